@@ -165,7 +165,9 @@ pub fn run_whole(host: &Host, program: &Path) -> Result<Process> {
 
 fn run_parts(host: &Host, program: &Path, parts: &[&str]) -> Result<Process> {
     let run = |name: &str| host.dir().join("run").join(name).into_os_string();
-    let args: [OsString; 10] = [
+    let args: [OsString; 11] = [
+        // Without a syslog daemon every log line goes to the console, which stalls keepalived.
+        "--no-syslog".into(),
         "-n".into(),
         "-l".into(),
         "-f".into(),

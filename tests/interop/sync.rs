@@ -154,7 +154,8 @@ fn keepalived(host: &Host, priority: u8) -> Result<Process> {
     );
     let file = host.dir().join("sync.conf");
     fs::write(&file, text)?;
-    let args = ["-n", "-l", "-D", "-P", "-f"].map(OsString::from).into_iter().chain([file.into_os_string()]);
+    let args =
+        ["--no-syslog", "-n", "-l", "-D", "-P", "-f"].map(OsString::from).into_iter().chain([file.into_os_string()]);
     let pids = ["-p", "/run/k.pid", "-r", "/run/v.pid"].map(OsString::from);
     host.start("keepalived", &program, &args.chain(pids).collect::<Vec<_>>(), &[])
 }

@@ -162,7 +162,8 @@ fn keepalived(scene: &Scene, script: &Path) -> Result<Option<Told>> {
     );
     let file = scene.legacy.dir().join("notify.conf");
     fs::write(&file, text)?;
-    let args = ["-n", "-l", "-D", "-P", "-f"].map(OsString::from).into_iter().chain([file.into_os_string()]);
+    let args =
+        ["--no-syslog", "-n", "-l", "-D", "-P", "-f"].map(OsString::from).into_iter().chain([file.into_os_string()]);
     let pids = ["-p", "/run/k.pid", "-r", "/run/v.pid"].map(OsString::from);
     let mut process = scene.legacy.start("keepalived", &program, &args.chain(pids).collect::<Vec<_>>(), &[])?;
     told.until("MASTER", 1)?;

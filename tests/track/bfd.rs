@@ -168,7 +168,7 @@ fn start_keepalived(host: &Host, program: &Path) -> Result<Process> {
     }
     fs::write(&file, text)?;
     let run = |name: &str| host.dir().join("run").join(name).into_os_string();
-    let mut args: Vec<OsString> = ["-n", "-l", "-D", "-f"].map(OsString::from).into();
+    let mut args: Vec<OsString> = ["--no-syslog", "-n", "-l", "-D", "-f"].map(OsString::from).into();
     args.push(file.into_os_string());
     for (option, name) in [("-p", "keepalived.pid"), ("-r", "vrrp.pid"), ("-c", "checkers.pid"), ("-b", "bfd.pid")] {
         args.extend([option.into(), run(name)]);

@@ -151,7 +151,7 @@ impl Stage {
         let host = self.host(number);
         let file = host.dir().join("keepalived.conf");
         fs::write(&file, text).with_context(|| file.display().to_string())?;
-        let words = ["-n", "-l", "-P", "-p", "/run/k.pid", "-r", "/run/v.pid", "-f"].map(OsString::from);
+        let words = ["--no-syslog", "-n", "-l", "-P", "-p", "/run/k.pid", "-r", "/run/v.pid", "-f"].map(OsString::from);
         let args: Vec<OsString> = words.into_iter().chain([file.into_os_string()]).collect();
         host.start("keepalived", &program, &args, &[])
     }
