@@ -1,7 +1,5 @@
 //! The command line.
 
-pub mod demo;
-
 mod check;
 mod client;
 mod guard;
@@ -152,7 +150,8 @@ enum Task {
         what: ConfigTask,
     },
     /// Three directors, a witness, a client, and faults, in namespaces of this machine. Needs no configuration.
-    Demo(demo::Options),
+    #[cfg(feature = "demo")]
+    Demo(hamesh_lab::demo::Options),
 }
 
 #[derive(Debug, Subcommand)]
@@ -334,8 +333,9 @@ pub fn main() -> ExitCode {
             ConfigTask::Check { file, id } => check::show(&file, id.as_deref()),
             ConfigTask::Convert { file, node, id } => convert(&file, node.as_deref(), id.as_deref()),
         },
+        #[cfg(feature = "demo")]
         Task::Demo(options) => {
-            return demo::run(&options).unwrap_or_else(|error| {
+            return hamesh_lab::demo::run(&options).unwrap_or_else(|error| {
                 eprintln!("hamesh: {error:#}");
                 ExitCode::FAILURE
             });

@@ -64,7 +64,7 @@ fn more_files() -> Result<()> {
 
 pub fn run(options: &Options) -> Result<bool> {
     more_files()?;
-    hamesh::lab::host::Netns::new().context("namespaces")?.run(|| {
+    hamesh_lab::host::Netns::new().context("namespaces")?.run(|| {
         let mut servers = Command::new(std::env::current_exe()?);
         let mut servers = servers.arg("check-servers").stdout(Stdio::piped()).spawn()?;
         let mut line = String::new();

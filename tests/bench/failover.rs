@@ -2,10 +2,11 @@
 //! where hamesh is not as much shorter as it is to be.
 
 use anyhow::{Context, Result};
-use hamesh::lab::cluster::{Cluster, cluster_toml};
-use hamesh::lab::host::Process;
-use hamesh::lab::legacy::{self, Dialect};
-use hamesh::lab::scene::{Scene, fresh_dir};
+use hamesh_lab::cluster::{Cluster, cluster_toml};
+use hamesh_lab::host::Process;
+use hamesh_lab::legacy::{self, Dialect};
+use hamesh_lab::scene::Scene;
+use hamesh_lab::workdir::fresh_dir;
 use nix::sys::signal::Signal;
 use std::fs;
 use std::path::Path;
@@ -67,7 +68,7 @@ impl Pair for Cluster {
 
     fn begin(&mut self) -> Result<()> {
         self.start(0, &[])?;
-        self.wait_whole(0, PATIENCE)
+        self.wait_whole(0)
     }
 }
 
@@ -101,9 +102,9 @@ impl Pair for Keepaliveds<'_> {
     }
 
     fn begin(&mut self) -> Result<()> {
-        let (host, nic) = (&self.scene.directors[0].host, hamesh::lab::LAN_NIC);
+        let (host, nic) = (&self.scene.directors[0].host, hamesh_lab::LAN_NIC);
         // A machine that died comes back without it.
-        host.remove_address(nic, hamesh::lab::VIP)?;
+        host.remove_address(nic, hamesh_lab::VIP)?;
         self.start(0)
     }
 }

@@ -6,9 +6,9 @@
 
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::realtime;
-use hamesh::lab::gated::Cable;
-use hamesh::lab::host::Netns;
-use hamesh::lab::{VIP, VIP6};
+use hamesh_lab::gated::Cable;
+use hamesh_lab::host::Netns;
+use hamesh_lab::{VIP, VIP6};
 use hamesh_fencing::clock::Moment;
 use hamesh_fencing::gate::{Devices, Gate};
 use hamesh_raft::command::{Definition, Family, GateId};

@@ -7,9 +7,9 @@ mod stage;
 mod wire;
 
 use anyhow::{Context, Result, ensure};
-use hamesh::lab::cluster::Cluster;
-use hamesh::lab::host::Process;
-use hamesh::lab::scene::fresh_dir;
+use hamesh_lab::cluster::Cluster;
+use hamesh_lab::host::Process;
+use hamesh_lab::workdir::fresh_dir;
 use nix::sys::signal::Signal;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use stage::{Size, Stage};

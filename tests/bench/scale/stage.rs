@@ -3,10 +3,10 @@
 use super::wire::{Heard, Owners};
 use anyhow::{Context, Result};
 use futures_util::TryStreamExt;
-use hamesh::lab::cluster::Cluster;
-use hamesh::lab::host::{Host, Process, link_index};
-use hamesh::lab::legacy;
-use hamesh::lab::scene::Scene;
+use hamesh_lab::cluster::Cluster;
+use hamesh_lab::host::{Host, Process, link_index};
+use hamesh_lab::legacy;
+use hamesh_lab::scene::Scene;
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth};
 use std::ffi::OsString;
