@@ -1,11 +1,11 @@
 //! `hamesh config check`.
 
 use super::{Exit, Failure};
+use crate::config;
 use crate::config::check::Probe;
-use crate::config::{self, Config};
 use crate::node;
 use crate::probe::script;
-use hamesh_fencing::gate::Gate;
+use hamesh_fencing::gate::{Gate, GateError};
 use hamesh_raft::command::Role;
 use nix::net::if_::if_nametoindex;
 use std::collections::BTreeSet;
@@ -48,7 +48,10 @@ pub(super) fn show(file: &Path, id: Option<&str>) -> Result<Exit, Failure> {
             unable.iter().for_each(|why| println!("warning: service.{name} has a check that says nothing: {why}"));
         }
         node::unforwarded(&config).iter().for_each(|why| println!("warning: {why}"));
-        warn_without_rules(&config);
+        // An unprivileged user cannot query nf_tables, and gets no warning.
+        if matches!(Gate::is_possible(), Ok(false)) {
+            println!("warning: {}", GateError::NoNfTables);
+        }
     }
     println!("{}: ok", file.display());
     Ok(Exit::Ok)
@@ -58,18 +61,4 @@ pub(super) fn show(file: &Path, id: Option<&str>) -> Result<Exit, Failure> {
 fn unable(probe: &Probe) -> Option<String> {
     let Probe::Script { command, user, .. } = probe else { return None };
     script::examine(command, user.as_deref()).err()
-}
-
-/// What a kernel without nf_tables means for a director. Who may not ask the kernel learns it from the daemon.
-fn warn_without_rules(config: &Config) {
-    if !matches!(Gate::is_possible(), Ok(false)) {
-        return;
-    }
-    println!(
-        "warning: this kernel has no nf_tables: without a gate the lifetimes of addresses end a claim, seconds later, and the \
-         others wait for it"
-    );
-    for need in node::needs_rules(config) {
-        println!("warning: hamesh does not start without nf_tables for {need}");
-    }
 }

@@ -1,7 +1,7 @@
 //! VIPs on an interface.
 //!
-//! They have a lifetime, the second line behind the gate: if nobody refreshes them the kernel removes them, up to half a
-//! second late. So they also go when hamesh does.
+//! Each address has a lifetime, so the kernel removes it after a crash. This is cleanup, not fencing: an idle kernel may
+//! remove an expired address arbitrarily late.
 
 use super::{KernelError, answer, request};
 use futures_util::TryStreamExt;

@@ -4,7 +4,6 @@ use super::address::{Addresses, Interface, Label, Look, Present, Vip};
 use super::link::{Change, Links, Watch, connect};
 use super::routing::{Fate, Hop, MAIN, METRICS, Prefix, Realms, Route, Routes, Routing, Rule};
 use super::sysctl::promote_secondaries;
-use hamesh_fencing::gate::Lifetimes;
 use hamesh_raft::command::Family;
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::File;
@@ -95,40 +94,20 @@ fn what_hamesh_put_on_any_interface_is_found_by_its_address_and_nothing_else_goe
     });
 }
 
-/// What a gate without nf_tables rests on (`hamesh_fencing::gate::Lifetimes`): 1.1 s, and what this test itself may be late.
-const LOOK: Duration = Duration::from_millis(1100 + 100);
-
 #[test]
-fn the_kernel_takes_an_address_off_a_second_after_its_end_at_the_latest_unless_it_is_idle() {
+fn address_without_refresh_is_removed_after_its_lifetime() {
     on_a_cable(async |_| {
         let (_, addresses, eth0) = eth0().await;
-        let vip = |n: u8| match n % 2 {
-            0 => vip(10 + n),
-            _ => Vip { address: format!("fd00::{n}").parse().unwrap(), prefix: 64, look: Default::default() },
-        };
-        // So that the kernel has just looked when one of them ends.
-        let mut set = Vec::new();
-        for n in 0..8 {
-            let asked = Instant::now();
-            addresses.set(&eth0, &[vip(n)], Duration::ZERO).await.unwrap();
-            set.push((vip(n), asked, Instant::now()));
-            tokio::time::sleep(Duration::from_millis(130)).await;
-        }
-        let release = rustix::system::uname().release().to_string_lossy().into_owned();
-        let mut latest = Duration::ZERO;
-        while !set.is_empty() {
-            let there: Vec<Vip> = addresses.list(&eth0).await.unwrap().iter().map(|is| is.vip).collect();
-            let now = Instant::now();
-            for (vip, asked, done) in set.extract_if(.., |(vip, ..)| !there.iter().any(|is| is.is(vip))) {
-                assert!(now - asked > Duration::from_millis(900), "{vip} lived for {:?}", now - asked);
-                if Lifetimes::end_in_time(vip.address, &release) {
-                    latest = latest.max(now - done);
-                }
+        let mut remaining = vec![vip(10), Vip::plain("fd00::10".parse().unwrap(), 64)];
+        let start = Instant::now();
+        addresses.set(&eth0, &remaining, Duration::ZERO).await.unwrap();
+        while !remaining.is_empty() {
+            let present = addresses.list(&eth0).await.unwrap();
+            for vip in remaining.extract_if(.., |vip| !present.iter().any(|found| found.vip.is(vip))) {
+                assert!(start.elapsed() > Duration::from_millis(900), "{vip} lived for {:?}", start.elapsed());
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        println!("the last to go lived for {latest:?}");
-        assert!(latest < Duration::from_secs(1) + LOOK, "one lived for {latest:?}");
     });
 }
 

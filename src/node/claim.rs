@@ -2,14 +2,13 @@
 //!
 //! Claim: the may-act record (written before), IPVS, addresses, gate, advert, announcement. Unclaim: gate, IPVS, the priority-0
 //! advert, the record, the Release, addresses. What counts is the shut gate: an address that is still there answers nobody, and
-//! one that cannot be removed is tried again and shown. Without nf_tables the addresses are what is shut, and go first.
+//! one that cannot be removed is tried again and shown.
 
 mod exchange;
 mod leftovers;
 
 use super::announce::{Announcer, Permit};
 use super::balance::{Balance, Order};
-use super::barrier::Barrier;
 use super::interfaces::{Interfaces, Sight};
 use super::lane::GateStatus;
 use super::lans;
@@ -30,6 +29,14 @@ use tokio::time::sleep;
 
 /// Between two refreshes of addresses at least: they live for a second more than they are set for.
 const REFRESH: Duration = Duration::from_millis(500);
+
+/// The minimum address lifetime behind a gate that no other process can remove. Behind any other gate, addresses live
+/// for one lease.
+const MIN_ADDRESS_LIFETIME: Duration = Duration::from_secs(10);
+/// The lifetime grows with the number of addresses, because refreshing thousands costs as much as advertising them.
+const LIFETIME_PER_ADDRESS: Duration = Duration::from_millis(15);
+/// Limits that growth: after a crash the addresses remain behind rules that another process may flush.
+const MAX_ADDRESS_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Between two tries to put the gate back.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -55,7 +62,8 @@ impl Grant<'_> {
 
 /// Gate, addresses, sockets and record.
 pub(crate) struct Hands {
-    pub(super) gate: Barrier,
+    /// `None` after [`Self::clear`] has removed it, or if fault injection disables it.
+    gate: Option<Gate>,
     /// keepalived puts addresses and services there, and takes them away: only the gate is ours.
     guard: bool,
     balance: Balance,
@@ -68,10 +76,8 @@ pub(crate) struct Hands {
     /// The shortest that one was set for since they were last.
     shortest: Duration,
     /// What was last armed for.
-    pub(super) deadline: Moment,
+    deadline: Moment,
     held: BTreeSet<Definition>,
-    /// What has addresses: that, and what is being claimed.
-    placed: BTreeSet<Definition>,
     /// What passes though it is not held.
     local: Option<(BTreeSet<IpAddr>, BTreeSet<Mac>)>,
     /// What nothing is delivered to, held or not. `None`: as an earlier run had it.
@@ -92,7 +98,7 @@ pub(crate) struct Hands {
 
 impl Hands {
     pub(crate) fn new(
-        gate: Barrier,
+        gate: Option<Gate>,
         guard: bool,
         balance: Balance,
         interfaces: Interfaces,
@@ -100,9 +106,8 @@ impl Hands {
         record: RecordFile,
         ttl: Duration,
     ) -> Self {
-        let held = gate.held();
-        let placed = held.clone();
-        let permit = (!gate.stops_announcements()).then(Permit::default);
+        let held = gate.iter().flat_map(Gate::held).cloned().collect();
+        let permit = gate.as_ref().is_some_and(|gate| !gate.sees_packet_sockets()).then(Permit::default);
         Self {
             gate,
             guard,
@@ -114,7 +119,6 @@ impl Hands {
             shortest: Duration::MAX,
             deadline: Moment::default(),
             held,
-            placed,
             local: None,
             deaf: None,
             leftovers: Leftovers::default(),
@@ -146,10 +150,8 @@ impl Hands {
         tracing::trace!("claiming");
         kill_point("claim", 1);
         let groups = &grant.groups;
-        let begun = grant.fits().and_then(|()| self.gate.begin(self.deadline).map_err(|error| error.to_string()));
-        let placed = begun.map(|()| {
+        let placed = grant.fits().map(|()| {
             groups.iter().for_each(|served| self.leftovers.take_up(served));
-            self.placed.extend(definitions(groups));
             let placed = groups.iter().flat_map(|served| served.placed());
             let places = placed.map(|(interface, vips)| (interface.clone(), vips.to_vec())).collect();
             let routing = groups.iter().map(|served| &served.config.routing).filter(|routing| !routing.is_empty());
@@ -169,7 +171,7 @@ impl Hands {
     pub(crate) fn open(&mut self, grants: &[Grant<'_>]) -> Result<(), String> {
         kill_point("claim", 2);
         let definitions: Vec<Definition> = grants.iter().flat_map(|grant| definitions(&grant.groups)).collect();
-        self.gate.hold(&definitions).map_err(|error| error.to_string())?;
+        self.update_gate(|gate| gate.hold(&definitions)).map_err(|error| error.to_string())?;
         self.held.extend(definitions);
         self.permit();
         kill_point("claim", 3);
@@ -187,10 +189,8 @@ impl Hands {
         tracing::trace!("unclaiming");
         kill_point("release", 1);
         let definitions = definitions(groups);
-        for set in [&mut self.held, &mut self.placed] {
-            set.retain(|held| !definitions.iter().any(|gone| gone.covers(held)));
-        }
-        let shut = self.gate.drop_hold(&definitions, self.placed.is_empty(), &self.interfaces);
+        self.held.retain(|held| !definitions.iter().any(|gone| gone.covers(held)));
+        let shut = self.update_gate(|gate| gate.drop_hold(&definitions));
         self.permit();
         kill_point("release", 2);
         for served in groups {
@@ -214,7 +214,8 @@ impl Hands {
     pub(crate) fn arm(&mut self, deadline: Moment, groups: &BTreeMap<GroupName, Served>) -> bool {
         let was_shut = self.trouble.is_some() || Moment::now().reached(self.deadline);
         // A gate that was not armed closes by itself; the next renewal tries again.
-        self.trouble = self.gate.arm(deadline).err().map(|error| format!("the gate was not armed: {error}"));
+        self.trouble =
+            self.update_gate(|gate| gate.arm(deadline)).err().map(|error| format!("the gate was not armed: {error}"));
         if let Some(trouble) = &self.trouble {
             tracing::warn!("{trouble}");
             return false;
@@ -237,10 +238,19 @@ impl Hands {
         was_shut && !self.held.is_empty()
     }
 
+    fn update_gate(&mut self, update: impl FnOnce(&mut Gate) -> Result<(), GateError>) -> Result<(), GateError> {
+        self.gate.as_mut().map_or(Ok(()), update)
+    }
+
     /// What addresses are to be set for now. They are refreshed in time.
     fn life(&mut self) -> Duration {
-        let held = self.held.iter().map(|held| held.addresses.len()).sum();
-        let life = self.gate.life(self.ttl, held);
+        let life = if self.gate.as_ref().is_some_and(Gate::persistent) {
+            let addresses: usize = self.held.iter().map(|held| held.addresses.len()).sum();
+            let scaled = LIFETIME_PER_ADDRESS.saturating_mul(u32::try_from(addresses).unwrap_or(u32::MAX));
+            self.ttl.max(scaled.clamp(MIN_ADDRESS_LIFETIME, MAX_ADDRESS_LIFETIME))
+        } else {
+            self.ttl
+        };
         self.shortest = self.shortest.min(life);
         self.refresh = self.refresh.earlier(Moment::now() + (life / 2).max(REFRESH));
         life
@@ -278,7 +288,7 @@ impl Hands {
     /// Lets pass what `members` forward to `addresses`, whoever holds them.
     pub(crate) fn serve_locally(&mut self, addresses: BTreeSet<IpAddr>, members: BTreeSet<Mac>) {
         let is_so = self.local.as_ref() == Some(&(addresses.clone(), members.clone()));
-        let Some(gate) = self.gate.rules().filter(|_| !is_so) else { return };
+        let Some(gate) = self.gate.as_mut().filter(|_| !is_so) else { return };
         let (to, from): (Vec<_>, Vec<_>) = (addresses.iter().copied().collect(), members.iter().copied().collect());
         match gate.serve_locally(&to, &from) {
             Ok(()) => self.local = Some((addresses, members)),
@@ -290,7 +300,7 @@ impl Hands {
     pub(crate) fn refuse(&mut self, addresses: BTreeSet<IpAddr>) {
         // Beside a keepalived that is its own matter.
         let differs = !self.guard && self.deaf.as_ref() != Some(&addresses);
-        let Some(gate) = self.gate.rules().filter(|_| differs) else { return };
+        let Some(gate) = self.gate.as_mut().filter(|_| differs) else { return };
         match gate.refuse(&addresses.iter().copied().collect::<Vec<_>>()) {
             Ok(()) => self.deaf = Some(addresses),
             Err(error) => tracing::error!(%error, "packets to VIPs with `accept = false` are taken; trying again"),
@@ -305,12 +315,13 @@ impl Hands {
             self.interfaces.remove_device(&device).await?;
         }
         self.devices = made;
-        self.gate.guard(configs).map_err(|error| error.to_string())
+        let groups: Vec<_> = configs.iter().flat_map(|config| config.definitions()).collect();
+        self.update_gate(|gate| gate.guard(&groups, &lans::gate_devices(configs))).map_err(|error| error.to_string())
     }
 
     /// Interfaces have come or gone: what of them the gate looks at is to be looked at.
     pub(crate) fn interfaces_changed(&mut self) -> Result<(), GateError> {
-        self.gate.rules().map_or(Ok(()), Gate::interfaces_changed)
+        self.update_gate(Gate::interfaces_changed)
     }
 
     /// Brings a device with a virtual MAC up, which the gate looks at already.
@@ -335,10 +346,9 @@ impl Hands {
 
     /// Shuts the whole gate.
     pub(crate) fn shut(&mut self) -> Result<(), GateError> {
-        self.gate.shut(&self.interfaces)?;
+        self.update_gate(Gate::shut)?;
         self.balance.order(Order::WithdrawAll(None));
         self.held.clear();
-        self.placed.clear();
         self.permit();
         Ok(())
     }
@@ -354,7 +364,7 @@ impl Hands {
     /// Removes what was unclaimed, at first at once; puts a gate back that somebody else has changed (kernels before 6.9).
     pub(crate) fn tidy(&mut self) {
         let now = Moment::now();
-        if let Some(gate) = self.gate.rules()
+        if let Some(gate) = self.gate.as_mut()
             && now.reached(self.again)
         {
             match gate.check().and_then(|whole| if whole { Ok(true) } else { gate.put_back().map(|()| false) }) {
@@ -379,13 +389,13 @@ impl Hands {
 
     /// What a keepalived on this host has said; nothing where it cannot be asked for.
     pub(crate) fn said(&mut self) -> Option<Vec<Said>> {
-        let said = self.gate.rules()?.said();
+        let said = self.gate.as_mut()?.said();
         said.inspect_err(|error| tracing::warn!(%error, "what keepalived says is not heard")).ok()
     }
 
     /// The wall clock was set.
     pub(crate) fn wall_clock(&mut self) {
-        if let Some(gate) = self.gate.rules()
+        if let Some(gate) = self.gate.as_mut()
             && let Err(error) = gate.rearm_wall_clock()
         {
             tracing::warn!(%error, "the gate was not armed for the new wall clock");
@@ -415,7 +425,7 @@ impl Hands {
                 return tracing::warn!(%error, "the gate stays, shut");
             }
         }
-        if let Err(error) = std::mem::replace(&mut self.gate, Barrier::Off).remove() {
+        if let Some(Err(error)) = self.gate.take().map(Gate::remove) {
             tracing::warn!(%error, "the gate stays, shut");
         }
     }
@@ -443,7 +453,10 @@ impl Hands {
     }
 
     pub(crate) fn gate(&self) -> GateStatus {
-        self.gate.status()
+        self.gate.as_ref().map_or(GateStatus::Off, |gate| GateStatus::Rules {
+            persistent: gate.persistent(),
+            packet_sockets: gate.sees_packet_sockets(),
+        })
     }
 
     /// What a person should know.

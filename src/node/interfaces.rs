@@ -16,10 +16,9 @@ use futures_util::FutureExt;
 use hamesh_fencing::clock::Moment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 use tokio::runtime::Builder;
-use tokio::sync::mpsc::error::{TryRecvError, TrySendError};
+use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 
@@ -52,7 +51,6 @@ pub(crate) struct Sight {
 enum Order {
     Place(Places, Vec<Routing>, Duration, Done),
     Remove(Interface, Vec<Vip>, Done),
-    TakeOff(Vec<IpAddr>, SyncSender<Result<(), KernelError>>),
     Raise(Interface, Done),
     RemoveDevice(String, Done),
     Route(Routing, Done),
@@ -131,20 +129,6 @@ impl Interfaces {
     /// As [`Addresses::set`].
     pub(crate) async fn set(&self, interface: &Interface, vips: &[Vip], ttl: Duration) -> Result<(), String> {
         self.ask(|done| Order::Place(vec![(interface.clone(), vips.to_vec())], Vec::new(), ttl, done)).await
-    }
-
-    /// As [`Addresses::remove_everywhere`], and waits for it: nothing else is to happen before.
-    pub(crate) fn take_off(&self, addresses: Vec<IpAddr>) -> Result<(), String> {
-        let (done, answer) = sync_channel(1);
-        let mut order = Order::TakeOff(addresses, done);
-        while let Err(error) = self.orders.try_send(order) {
-            match error {
-                TrySendError::Full(again) => order = again,
-                TrySendError::Closed(_) => return Err(UNANSWERED.to_owned()),
-            }
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        answer.recv().map_err(|_| UNANSWERED.to_owned())?.map_err(|error| error.to_string())
     }
 
     /// As [`Routes::set`].
@@ -258,12 +242,8 @@ async fn obey(
                 done.send(placed).ok();
             }
             Order::Remove(interface, vips, done) => {
-                refresh.leave_out(|place, vip| *place == interface && vips.iter().any(|gone| gone.is(vip)));
+                refresh.leave_out(&interface, &vips);
                 done.send(addresses.remove(&interface, &vips).await).ok();
-            }
-            Order::TakeOff(vips, done) => {
-                refresh.leave_out(|_, vip| vips.contains(&vip.address));
-                done.send(addresses.remove_everywhere(&vips).await).ok();
             }
             Order::Route(routing, done) => drop(done.send(routes.set(&routing).await)),
             Order::Unroute(routing, done) => drop(done.send(routes.remove(&routing).await)),
@@ -321,9 +301,9 @@ impl Refresh {
     }
 
     /// What is removed is not to come back.
-    fn leave_out(&mut self, is_gone: impl Fn(&Interface, &Vip) -> bool) {
-        for (interface, vips) in &mut self.rest {
-            vips.retain(|vip| !is_gone(interface, vip));
+    fn leave_out(&mut self, interface: &Interface, removed: &[Vip]) {
+        for (_, vips) in self.rest.iter_mut().filter(|(place, _)| place == interface) {
+            vips.retain(|vip| !removed.iter().any(|gone| gone.is(vip)));
         }
     }
 }

@@ -125,8 +125,6 @@ pub(crate) enum InterfaceStatus {
 pub(crate) enum GateStatus {
     /// Whether nobody else can change it, and whether it sees what packet sockets send.
     Rules { persistent: bool, packet_sockets: bool },
-    /// There is none: addresses end, so much later than a gate would shut.
-    Lifetimes(Duration),
     /// Switched off.
     Off,
 }

@@ -14,6 +14,7 @@ use crate::vrrp::Auth;
 use crate::vrrp::advert::Header;
 use anyhow::Context;
 use hamesh_fencing::clock::Moment;
+use hamesh_fencing::gate::Devices;
 use hamesh_raft::command::{Family, GroupName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -67,6 +68,21 @@ pub(super) fn names(config: &Config) -> BTreeSet<LanName> {
 /// The interfaces below them.
 pub(super) fn interfaces(config: &Config) -> BTreeSet<String> {
     config.groups.values().flat_map(VipGroup::interfaces).map(str::to_owned).collect()
+}
+
+/// The network devices that the gate filters.
+pub(super) fn gate_devices(configs: &[&Config]) -> Devices {
+    let of = |group: &VipGroup| {
+        let devices = group.macvlans().into_iter().map(|device| (group.definition(), device.name.to_owned()));
+        devices.collect::<Vec<_>>()
+    };
+    let groups = configs.iter().flat_map(|config| config.groups.values());
+    let interfaces: BTreeSet<String> = configs.iter().flat_map(|config| interfaces(config)).collect();
+    Devices {
+        vrrp: interfaces.into_iter().collect(),
+        virtual_macs: groups.filter(|group| group.priority.is_some()).flat_map(of).collect(),
+        made_elsewhere: configs.iter().any(|config| config.node.guard),
+    }
 }
 
 /// The devices with virtual MACs that are made on them, now or when they come.

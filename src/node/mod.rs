@@ -11,7 +11,6 @@
 
 mod announce;
 mod balance;
-mod barrier;
 mod beside;
 mod bfd;
 mod certificate;
@@ -49,7 +48,6 @@ mod track;
 mod voice;
 mod warnings;
 
-pub use barrier::needs_rules;
 pub(crate) use core::Core;
 pub use daemon::{Ending, mark_founding, run};
 pub use prepare::{remove_gate, shut_gate};
@@ -58,3 +56,13 @@ pub use restart::{Running, is_rehearsal};
 pub use status::Picture;
 pub(crate) use status::number;
 pub use warnings::unforwarded;
+
+/// Loads the configuration of a director with the given cluster.toml.
+#[cfg(test)]
+fn configured(cluster: &str) -> crate::config::Config {
+    let dir = tempfile::tempdir().unwrap();
+    let node = "[node]\nname = \"lb1\"\nlisten = \"10.0.0.1:7112\"\ncluster = \"cluster.toml\"\n";
+    std::fs::write(dir.path().join("hamesh.toml"), node).unwrap();
+    std::fs::write(dir.path().join("cluster.toml"), cluster).unwrap();
+    crate::config::load(&dir.path().join("hamesh.toml")).unwrap()
+}

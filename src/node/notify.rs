@@ -321,8 +321,8 @@ fn post(config: &Config) -> Option<mpsc::Sender<Message>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::barrier::tests::configured;
     use super::*;
+    use crate::node::configured;
     use crate::notify::What;
     use std::fs;
 

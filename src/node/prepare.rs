@@ -2,11 +2,9 @@
 //!
 //! A killed predecessor is resumed when its may-act record and the gate found here belong together, and the times and the
 //! recorded groups are still the configured ones. Otherwise the gate is shut first, then the addresses go, and the next `Open` supersedes
-//! its session at once, because it names the gate that was found and shut. Without nf_tables there is no gate to find, and
-//! nothing is resumed: that session ends by its promises.
+//! its session at once, because it names the gate that was found and shut.
 
 use super::balance::Balance;
-use super::barrier::{Barrier, devices, needs_rules};
 use super::claim::Hands;
 use super::director::{Director, Occurred, Silence, Site};
 use super::interfaces::Interfaces;
@@ -21,8 +19,8 @@ use crate::kernel::link::{self, Links};
 use crate::kernel::routing::Routes;
 use crate::net::authority::random;
 use anyhow::{Context, bail};
-use hamesh_fencing::clock::{Moment, promise_for};
-use hamesh_fencing::gate::{Devices, Gate, GateError, Keeper, Lifetimes};
+use hamesh_fencing::clock::{LATENESS, Moment, promise_for};
+use hamesh_fencing::gate::{Devices, Gate, GateError, Keeper};
 use hamesh_fencing::holder::{Holder, Identity, Terms};
 use hamesh_fencing::record::{MayAct, RecordFile};
 use hamesh_raft::command::{Definition, GateId, GroupName, NodeId};
@@ -72,9 +70,9 @@ impl Prepared {
         }
         let guard = config.node.guard;
         let made = make_devices(&links, &config, &found).await?;
-        let devices = devices(&[&config]);
-        let (gate, resumed) = take_gate(&config, record, &definitions, &devices, &addresses, &links).await?;
-        if guard && !gate.stops_announcements() {
+        let devices = lans::gate_devices(&[&config]);
+        let (mut gate, resumed) = take_gate(&config, record, &definitions, &devices, &addresses, &links).await?;
+        if let Some(gate) = gate.take_if(|gate| guard && !gate.sees_packet_sockets()) {
             gate.remove()?;
             bail!(NO_EGRESS);
         }
@@ -86,12 +84,11 @@ impl Prepared {
             links.raise(device).await?;
         }
         let id = match &gate {
-            Barrier::Rules(gate) => gate.id(),
-            // Of this run only, in which it is shut before the next session is opened.
-            Barrier::Lifetimes(..) | Barrier::Off => GateId(u128::from_be_bytes(random()?)),
+            Some(gate) => gate.id(),
+            None => GateId(u128::from_be_bytes(random()?)),
         };
         let ttl = config.lease.ttl;
-        let terms = Terms { ttl, promise: promise_for(ttl, gate.lateness()), renew: config.lease.renew };
+        let terms = Terms { ttl, promise: promise_for(ttl, LATENESS), renew: config.lease.renew };
         if resumed.is_none() {
             record_file.write(None).context("cannot remove the may-act record")?;
         }
@@ -120,7 +117,7 @@ impl Prepared {
         }
         Routes::new(links.clone()).clean(&kept).await?;
         let (tell, occurrences) = mpsc::channel(QUEUE);
-        if let Barrier::Rules(gate) = &gate {
+        if let Some(gate) = &gate {
             watch_wall_clock(gate, tell.clone())?;
         }
         let lans = lans::open(&config, &lans::names(&config), &tell).await?;
@@ -177,16 +174,12 @@ async fn take_gate(
     devices: &Devices,
     addresses: &Addresses,
     links: &Links,
-) -> anyhow::Result<(Barrier, Option<MayAct>)> {
+) -> anyhow::Result<(Option<Gate>, Option<MayAct>)> {
     if std::env::var(NO_GATE).is_ok_and(|value| value == "1") {
         tracing::error!("{NO_GATE} is set: THE GATE IS OFF, nothing keeps a frozen node from answering");
-        return Ok((Barrier::Off, None));
+        return Ok((None, None));
     }
-    let mut keeper = match acquire().await {
-        Err(GateError::NoRules) => return Ok((without_rules(config)?, None)),
-        keeper => keeper?,
-    };
-    let rules = |gate| Barrier::Rules(Box::new(gate));
+    let mut keeper = acquire().await?;
     let found = keeper.found();
     // What has left the configuration goes while the predecessor's gate still guards it.
     let strays = keeper.strays(definitions)?;
@@ -205,11 +198,11 @@ async fn take_gate(
         && keeper.holds_only(&recorded, devices)?
     {
         match keeper.adopt(definitions, devices) {
-            Ok(gate) => return Ok((rules(gate), Some(record))),
+            Ok(gate) => return Ok((Some(gate), Some(record))),
             Err(error) => {
                 tracing::warn!(%error, "the predecessor's gate was not adopted; it is shut");
                 let gate = acquire().await?.install(record.gate, definitions, devices)?;
-                return Ok((rules(gate), None));
+                return Ok((Some(gate), None));
             }
         }
     }
@@ -218,24 +211,7 @@ async fn take_gate(
         Some(id) => id,
         None => GateId(u128::from_be_bytes(random()?)),
     };
-    Ok((rules(keeper.install(id, definitions, devices)?), None))
-}
-
-/// What takes the gate's place on a kernel without nf_tables, for a configuration that can do with it.
-fn without_rules(config: &Config) -> anyhow::Result<Barrier> {
-    let needs = needs_rules(config);
-    if !needs.is_empty() {
-        bail!(
-            "this kernel has no nf_tables, and the configuration needs them:\n  {}\nLoad nf_tables, or take that out",
-            needs.join("\n  ")
-        );
-    }
-    let lifetimes = Lifetimes::acquire(config.lease.ttl)?;
-    tracing::warn!(
-        lateness = ?lifetimes.lateness(),
-        "NO GATE: this kernel has no nf_tables. The lifetimes of addresses end a claim, later than a gate would, and the others wait for it"
-    );
-    Ok(Barrier::Lifetimes(lifetimes, lans::vips(config).into_iter().collect()))
+    Ok((Some(keeper.install(id, definitions, devices)?), None))
 }
 
 /// Shuts the gate of this network namespace for what `config` says keepalived may hold here, before that starts: a guard that
@@ -252,7 +228,7 @@ pub fn shut_gate(config: &Config) -> anyhow::Result<bool> {
         Some(id) => id,
         None => GateId(u128::from_be_bytes(random()?)),
     };
-    let gate = keeper.install(id, &config.definitions(), &devices(&[config]))?;
+    let gate = keeper.install(id, &config.definitions(), &lans::gate_devices(&[config]))?;
     if !gate.sees_packet_sockets() {
         gate.remove()?;
         bail!(NO_EGRESS);
@@ -316,8 +292,8 @@ fn watch_wall_clock(gate: &Gate, tell: mpsc::Sender<Occurred>) -> anyhow::Result
 
 #[cfg(test)]
 mod tests {
-    use super::super::barrier::tests::configured;
     use super::*;
+    use crate::node::configured;
     use hamesh_raft::command::{Sid, Token};
 
     /// What was resumed under a lease of its own was later given up with nothing shut, and another node could be granted it.

@@ -4,10 +4,9 @@
 //! in one go. So whatever is wrong, in a file or on the machine, changes nothing.
 
 use super::balance::{self, Order};
-use super::barrier::needs_rules;
 use super::core::{Core, lock};
 use super::director::Occurred;
-use super::lane::{GateStatus, LaneInput};
+use super::lane::LaneInput;
 use super::lans::{self, LanName};
 use super::notify;
 use super::served::{Served, configured};
@@ -56,12 +55,6 @@ async fn changed(core: &Core) -> Result<String, String> {
         let what = [other, terms].concat().join(", ");
         return Err(format!("{what} cannot change while hamesh runs. Restart it for that{how}"));
     }
-    if matches!(lock(&core.lane_status).gate, Some(GateStatus::Lifetimes(_))) {
-        let needs = needs_rules(&fresh);
-        if !needs.is_empty() {
-            return Err(format!("this kernel has no nf_tables, which these need: {}", needs.join("; ")));
-        }
-    }
     if fresh.groups.is_empty() && !running.groups.is_empty() {
         // An empty file is rather half a write than a wish.
         return Err("no VIP group is configured any more: drain this node, or stop hamesh, if that is meant".to_owned());
@@ -80,7 +73,7 @@ async fn changed(core: &Core) -> Result<String, String> {
             ));
         }
         super::bfd::can_listen(&running, &fresh).map_err(|error| format!("{error:#}"))?;
-        super::restart::rehearse(core).await?;
+        super::restart::rehearse(&core.file).await?;
     }
     if running.node.role == Role::Director {
         // The last of what may be refused, for it removes what an earlier run has left in IPVS.

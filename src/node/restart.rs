@@ -4,8 +4,7 @@
 //! the addresses), and the same resume takes it up. It is an exec and no end of the process, so that no supervisor's pause
 //! is taken from the lease, and the old process keeps renewing it until the last moment.
 
-use super::core::{Core, lock};
-use super::lane::GateStatus;
+use super::core::Core;
 use super::reload;
 use super::signals::Ends;
 use crate::admin;
@@ -44,7 +43,7 @@ fn program() -> OsString {
 ///
 /// # Errors
 /// It cannot be run, or what it says of the configuration.
-async fn rehearsed(file: &Path) -> Result<(), String> {
+pub(super) async fn rehearse(file: &Path) -> Result<(), String> {
     let mut check = tokio::process::Command::new(program());
     check.args(["config", "check"]).arg(file).env(LAYOUT, codec::VERSION.to_string()).kill_on_drop(true);
     let checked = timeout(REHEARSAL, check.output()).await.map_err(|_| format!("not checked within {REHEARSAL:?}"))?;
@@ -55,21 +54,9 @@ async fn rehearsed(file: &Path) -> Result<(), String> {
     Err(format!("{}: {}", checked.status, String::from_utf8_lossy(&checked.stderr).trim()))
 }
 
-/// Whether a restart in place would go on with the leases, as far as this configuration says what the running one does.
-///
-/// # Errors
-/// Why it would not.
-pub(super) async fn rehearse(core: &Core) -> Result<(), String> {
-    let gate = lock(&core.lane_status).gate;
-    if let Some(GateStatus::Lifetimes(_)) = gate {
-        return Err("without nf_tables no lease is resumed. Stop and start hamesh: that hands over".to_owned());
-    }
-    rehearsed(&core.file).await
-}
-
 /// Whether a signal may restart this node in place, with the configuration that is on disk now.
 pub(super) async fn may_replace(core: &Core) -> Result<(), String> {
-    rehearse(core).await?;
+    rehearse(&core.file).await?;
     let fresh = config::load(&core.file).map_err(|errors| errors.to_string())?;
     let running = core.config();
     let other = reload::another_node(&running, &fresh);

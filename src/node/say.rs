@@ -5,7 +5,6 @@ use super::claim::Hands;
 use super::outbox::{Way, complain};
 use super::served::{self, Served};
 use crate::vrrp::TTL;
-use hamesh_fencing::clock::Moment;
 use hamesh_raft::command::Family;
 use std::net::IpAddr;
 
@@ -14,8 +13,8 @@ impl Hands {
     pub(crate) fn advert(&mut self, served: &mut Served, priority: u8) {
         let last = || served.spoke_from.filter(|_| priority == 0);
         let Some(source) = served.own_address().or_else(last) else { return };
-        // What says that we stop does not wait, and comes after whatever does; nor does what no rule would keep back then.
-        let waits = priority > 0 && self.gate.stops_adverts();
+        // A priority-0 advertisement is sent immediately, after those already queued.
+        let waits = priority > 0;
         if !waits {
             self.post();
         }
@@ -48,9 +47,6 @@ impl Hands {
 
     fn send(&mut self, served: &mut Served, priority: u8, mut message: Vec<u8>, way: Way) {
         let Some(voice) = &served.voice else { return };
-        if priority > 0 && !self.gate.stops_adverts() && Moment::now().reached(self.deadline) {
-            return tracing::debug!(group = %served.name, "too late for an advert");
-        }
         let Way { source, to, ttl } = way;
         if let Some(trailers) = &mut served.trailers {
             message = trailers.sign(served::clock(), message, source, to);

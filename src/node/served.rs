@@ -362,7 +362,7 @@ fn source(group: &VipGroup, link: &Link) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::barrier::tests::configured;
+    use crate::node::configured;
 
     fn served(lines: &str) -> Served {
         let vip = "[vip.web]\ninterface = \"eth0\"\nvrid = 51\naddresses = [\"203.0.113.10/24\"]\n";

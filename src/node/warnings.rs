@@ -225,13 +225,6 @@ pub fn unforwarded(config: &Config) -> Vec<String> {
 fn gate_warnings(gate: GateStatus) -> Vec<String> {
     let (persistent, packet_sockets) = match gate {
         GateStatus::Rules { persistent, packet_sockets } => (persistent, packet_sockets),
-        GateStatus::Lifetimes(lateness) => {
-            return vec![format!(
-                "NO GATE: this kernel has no nf_tables. The lifetimes of addresses end a claim here, up to {:.1} s later than a gate \
-                 would, and the others wait for as much longer. A holder that is frozen is killed. Load nf_tables, and restart",
-                lateness.as_secs_f32()
-            )];
-        }
         GateStatus::Off => {
             return vec![
                 "THE GATE IS OFF (HAMESH_UNSAFE_NO_GATE): nothing keeps a frozen node from answering. For experiments only"

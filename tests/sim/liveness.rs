@@ -354,7 +354,7 @@ impl World {
         let lost: Vec<_> = lost.filter(|group| !self.eligible(group, victim).is_empty()).collect();
         let truth = self.checks.truth.clone();
         let ttl = truth.sessions.values().filter(|session| session.node == victim).map(|session| session.ttl);
-        // A gate that is later than rules are makes everybody wait for as much longer.
+        // Additional gate lateness lengthens the promise, and so the failover.
         let lease = ttl.max().unwrap_or_default() + self.net.lateness.saturating_sub(LATENESS);
         self.net.note(victim, || "TRIAL: the machine is gone".to_owned());
         self.net.count("trial: crash");

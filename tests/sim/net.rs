@@ -146,7 +146,7 @@ impl Net {
         let wide = profiles.iter().all(|profile| profile.ttl >= Duration::from_secs(1)) && rng.bool();
         let base = if wide { Duration::from_millis(20) } else { Duration::ZERO };
         let calm = [15, 40, 100, 250][rng.usize(0..4)];
-        // That of nf_tables, and that of address lifetimes where there is no better gate.
+        // The larger value exposes a promise that omits the lateness; message delays can hide the real 12 ms.
         let lateness = [LATENESS, LATENESS * 20][rng.usize(0..2)];
         let late = [15, 15, 100, 400][rng.usize(0..4)];
         let lan = Lan::any(&mut rng);

@@ -29,7 +29,7 @@ impl Keeper {
         let lock = Lock::take()?;
         let found = Kernel::find();
         let found = found.map_err(|source| GateError::Io { what: "open a netlink socket for nftables", source })?;
-        let mut kernel = found.ok_or(GateError::NoRules)?;
+        let mut kernel = found.ok_or(GateError::NoNfTables)?;
         let mut found = Vec::new();
         let mut whole = true;
         for table in Table::ALL {

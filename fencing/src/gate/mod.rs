@@ -16,8 +16,7 @@
 //! Limits: another process can change the tables before Linux 6.9 ([`Gate::check`]), and later too while nobody owns
 //! them: between the death of one process and the start of the next. Before Linux 5.16 what packet sockets send is not
 //! seen; with `PACKET_QDISC_BYPASS` it never is. What gets a VIP as its source on its way through, from NAT or IPVS, is known by that
-//! being an address of this host: once it has left, connections of before may go on. A kernel without nf_tables has [`Lifetimes`]
-//! instead.
+//! being an address of this host: once it has left, connections of before may go on.
 
 mod batch;
 mod claims;
@@ -25,7 +24,6 @@ mod deaf;
 mod expression;
 mod judge;
 mod keeper;
-mod lifetimes;
 mod local;
 mod lock;
 mod repair;
@@ -38,10 +36,9 @@ mod tests;
 mod wall;
 
 pub use keeper::Keeper;
-pub use lifetimes::Lifetimes;
 pub use said::Said;
 
-use crate::clock::{LATENESS, Moment};
+use crate::clock::Moment;
 use batch::{Failure, Kernel, Request};
 use hamesh_raft::command::{Definition, GateId};
 use local::Local;
@@ -68,9 +65,12 @@ pub enum GateError {
     /// The lock is taken.
     #[error("another hamesh director runs in this network namespace")]
     Locked,
-    /// There is nothing to make rules with: see [`Lifetimes`].
-    #[error("this kernel has no nf_tables")]
-    NoRules,
+    /// The kernel has no nf_tables, and could not load it as a module.
+    #[error(
+        "cannot fence VIPs: this kernel has no nf_tables, which every director needs. Run `modprobe nf_tables`, or boot \
+         a kernel built with CONFIG_NF_TABLES"
+    )]
+    NoNfTables,
     /// A process that does not hold the lock owns the tables.
     #[error("the nftables table `hamesh` belongs to another process (netlink port {0})")]
     Owned(u32),
@@ -156,7 +156,7 @@ impl Gate {
     ///
     /// # Errors
     /// [`GateError::Locked`] if another director runs here; [`GateError::Owned`]. Either passes by itself when a process
-    /// before this one is still ending, or had just started a child: ask again. [`GateError::NoRules`]. No privilege for netlink.
+    /// before this one is still ending, or had just started a child: ask again. [`GateError::NoNfTables`]. No privilege for netlink.
     pub fn acquire() -> Result<Keeper, GateError> {
         Keeper::acquire()
     }
@@ -172,11 +172,6 @@ impl Gate {
     /// The random number that is kept in the gate itself.
     pub fn id(&self) -> GateId {
         self.id
-    }
-
-    /// How long after its deadline this gate may still let a packet out: q of the session's promise.
-    pub fn lateness(&self) -> Duration {
-        LATENESS
     }
 
     /// Whether no other process can change the gate, and it outlives this one (Linux 6.9).

@@ -14,13 +14,10 @@ impl Hands {
         let held = groups.iter().filter(|(before, _)| self.held.contains(before));
         let (before, after): (Vec<_>, Vec<_>) = held.cloned().unzip();
         if !before.is_empty() {
-            self.gate.amend(&before, &after, &self.interfaces)?;
+            self.update_gate(|gate| gate.amend(&before, &after))?;
         }
-        for set in [&mut self.held, &mut self.placed] {
-            let here = groups.iter().filter(|(before, _)| set.remove(before)).map(|(_, after)| after.clone());
-            let here: Vec<Definition> = here.collect();
-            set.extend(here);
-        }
+        self.held.retain(|held| !before.contains(held));
+        self.held.extend(after);
         self.permit();
         Ok(())
     }
