@@ -9,6 +9,7 @@ mod leftovers;
 
 use super::announce::{Announcer, Permit};
 use super::balance::{Balance, Order};
+use super::fault_injection::kill_point;
 use super::interfaces::{Interfaces, Sight};
 use super::lane::GateStatus;
 use super::lans;
@@ -470,12 +471,4 @@ impl Hands {
 
 fn definitions(groups: &[&Served]) -> Vec<Definition> {
     groups.iter().map(|served| served.definition.clone()).collect()
-}
-
-/// For tests of kill -9 between two steps: `HAMESH_KILL_POINT=claim:2` kills this process there.
-fn kill_point(sequence: &str, step: u8) {
-    let Ok(wanted) = std::env::var("HAMESH_KILL_POINT") else { return };
-    if wanted == format!("{sequence}:{step}") {
-        rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL).ok();
-    }
 }

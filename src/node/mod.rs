@@ -20,6 +20,7 @@ mod daemon;
 mod director;
 mod elsewhere;
 mod errands;
+mod fault_injection;
 mod fixed;
 mod flight;
 mod health;

@@ -7,6 +7,7 @@
 use super::balance::Balance;
 use super::claim::Hands;
 use super::director::{Director, Occurred, Silence, Site};
+use super::fault_injection;
 use super::interfaces::Interfaces;
 use super::lans;
 use super::memory::Memory;
@@ -33,8 +34,6 @@ use tokio::time::sleep;
 
 /// Packets that wait for the lane: a thousand virtual routers may be heard at once. What comes beyond is dropped, as a full socket would.
 const QUEUE: usize = 1024;
-/// Switches the gate off, for the experiment that shows what it is for.
-const NO_GATE: &str = "HAMESH_UNSAFE_NO_GATE";
 /// Why there is no guard, and no gate that would keep the VIPs dark for want of one.
 const NO_EGRESS: &str = "a guard needs Linux 5.16 or newer, with nftables' egress hook: on this kernel the announcements of a keepalived \
     that is MASTER behind a shut gate would pass it, and draw the traffic of its VIPs. keepalived is left as it is, unguarded";
@@ -175,8 +174,8 @@ async fn take_gate(
     addresses: &Addresses,
     links: &Links,
 ) -> anyhow::Result<(Option<Gate>, Option<MayAct>)> {
-    if std::env::var(NO_GATE).is_ok_and(|value| value == "1") {
-        tracing::error!("{NO_GATE} is set: THE GATE IS OFF, nothing keeps a frozen node from answering");
+    if fault_injection::gate_disabled() {
+        tracing::error!("gate disabled by fault injection");
         return Ok((None, None));
     }
     let mut keeper = acquire().await?;

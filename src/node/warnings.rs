@@ -226,10 +226,7 @@ fn gate_warnings(gate: GateStatus) -> Vec<String> {
     let (persistent, packet_sockets) = match gate {
         GateStatus::Rules { persistent, packet_sockets } => (persistent, packet_sockets),
         GateStatus::Off => {
-            return vec![
-                "THE GATE IS OFF (HAMESH_UNSAFE_NO_GATE): nothing keeps a frozen node from answering. For experiments only"
-                    .to_owned(),
-            ];
+            return vec!["THE GATE IS OFF: the VIPs of this node are not fenced".to_owned()];
         }
     };
     let older = [
