@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::{Exit, Failure, run};
 use crate::config;
-use crate::node;
+use crate::node::{self, IpvsMode};
 use clap::Args;
 use std::path::Path;
 
@@ -41,7 +41,7 @@ pub(super) fn guard(file: &Path, task: &Task) -> Result<Exit, Failure> {
             println!("{}", if shut { "the gate is shut" } else { "hamesh runs, and has the gate" });
             Ok(Exit::Ok)
         }
-        None => run(file),
+        None => run(file, IpvsMode::Enabled),
     }
 }
 

@@ -14,7 +14,7 @@ use crate::net::hello::wall_now;
 use crate::net::identity::Identity;
 use crate::net::invitation::JoinString;
 use crate::net::join::{JoinError, Joiner, join};
-use crate::node::{self, Ending};
+use crate::node::{self, Ending, IpvsMode};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use client::Client;
 use hamesh_raft::command::Role;
@@ -99,6 +99,12 @@ enum Task {
     Run {
         #[command(flatten)]
         file: ConfigFile,
+        /// Run and report health checks, but do not program IPVS.
+        ///
+        /// Use this to try a configuration on a kernel without IPVS. The node still holds VIPs but balances no
+        /// traffic, and `hamesh status` shows a warning. The flag stays in effect across reloads and restarts in place.
+        #[arg(long)]
+        no_ipvs: bool,
     },
     /// Run beside an unmodified keepalived, in the foreground: it elects and serves, and its VIPs answer only under a lease.
     /// Needs `node.guard` in the configuration.
@@ -305,7 +311,7 @@ pub fn main() -> ExitCode {
         Task::Init { file, name } => init(&file.config, &name),
         Task::Token { door, role, ttl } => token(&door, role.into(), ttl),
         Task::Join { joinstring, file } => join_cluster(&joinstring, &file.config),
-        Task::Run { file } => run(&file.config),
+        Task::Run { file, no_ipvs } => run(&file.config, if no_ipvs { IpvsMode::Disabled } else { IpvsMode::Enabled }),
         Task::Guard { file, task } => guard::guard(&file.config, &task),
         Task::Status { door, json } => socket(&door).and_then(|socket| status::show(&Client::new(socket), json)),
         Task::Reload { door } => reload(&door),
@@ -414,7 +420,7 @@ fn join_cluster(joinstring: &str, file: &Path) -> Result<Exit, Failure> {
     Ok(Exit::Ok)
 }
 
-fn run(file: &Path) -> Result<Exit, Failure> {
+fn run(file: &Path, ipvs: IpvsMode) -> Result<Exit, Failure> {
     use tracing_subscriber::EnvFilter;
     let filter = EnvFilter::try_from_env("HAMESH_LOG")
         .unwrap_or_else(|_| EnvFilter::new("info,openraft=error,chitchat=warn,quinn=warn"));
@@ -422,7 +428,7 @@ fn run(file: &Path) -> Result<Exit, Failure> {
     let lines = log.clone();
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(move || lines.clone()).with_ansi(false).init();
     let config = config::load(file)?;
-    let ending = node::run(file, config);
+    let ending = node::run(file, config, ipvs);
     log.flush();
     match ending? {
         Ending::Closed => Ok(Exit::Ok),

@@ -44,8 +44,16 @@ const SOON: Duration = Duration::from_millis(200);
 const LOOK_SHARE: u32 = 50;
 /// How long a start may take to remove what an earlier run has left.
 const CLEANING: Duration = Duration::from_secs(60);
-/// Leaves IPVS alone, for laboratories whose kernel has none.
-const NO_IPVS: &str = "HAMESH_UNSAFE_NO_IPVS";
+
+/// Whether the daemon programs the kernel's IPVS table.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum IpvsMode {
+    /// Services are programmed while their VIP is held.
+    #[default]
+    Enabled,
+    /// `hamesh run --no-ipvs`: health checks run, but IPVS is neither read nor changed.
+    Disabled,
+}
 
 /// What the table is to become.
 pub(crate) enum Order {
@@ -84,6 +92,7 @@ pub(crate) struct Balance(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
+    mode: IpvsMode,
     /// What an earlier run has left of the groups whose claim goes on.
     left: Mutex<Table>,
     /// Once there is a thread.
@@ -93,6 +102,14 @@ struct Shared {
 }
 
 impl Balance {
+    pub(crate) fn new(mode: IpvsMode) -> Self {
+        Self(Arc::new(Shared { mode, ..Shared::default() }))
+    }
+
+    pub(crate) fn is_disabled(&self) -> bool {
+        self.0.mode == IpvsMode::Disabled
+    }
+
     /// Starts the thread where there are services, in this network namespace, after it has removed every service that is
     /// ours but those of the groups that are `held`, whose claim goes on. One that runs stays. What was ours in an earlier
     /// run, and is not configured any more, goes in any case.
@@ -100,6 +117,9 @@ impl Balance {
     /// # Errors
     /// No IPVS, or what an earlier run has left cannot be removed.
     pub(crate) fn begin(&self, config: &Config, held: BTreeSet<GroupName>) -> anyhow::Result<()> {
+        if self.is_disabled() {
+            return Ok(());
+        }
         if self.0.orders.get().is_some() {
             let (done, loaded) = sync_channel(1);
             self.order(Order::Load(schedulers(config), done));
@@ -108,10 +128,6 @@ impl Balance {
         }
         let mut owned = Owned::open(&config.node.data_dir);
         if config.services.is_empty() && owned.is_empty() {
-            return Ok(());
-        }
-        if std::env::var(NO_IPVS).is_ok_and(|value| value == "1") {
-            tracing::error!("{NO_IPVS} is set: servers are watched and nothing is balanced");
             return Ok(());
         }
         if config.services.is_empty() {
@@ -195,6 +211,16 @@ pub(crate) fn scope(config: &Config) -> Scope {
     Scope { addresses: groups.flat_map(|(_, group)| group.definition().addresses).collect(), marks: marks.collect() }
 }
 
+fn open_ipvs() -> anyhow::Result<Ipvs> {
+    match Ipvs::open() {
+        Err(error) if error.kind() == ErrorKind::NotFound => anyhow::bail!(
+            "cannot program the configured services: this kernel has no IPVS. Run `modprobe ip_vs`, or use \
+             `hamesh run --no-ipvs` to run health checks without load balancing"
+        ),
+        opened => opened.context("cannot program the configured services"),
+    }
+}
+
 fn schedulers(config: &Config) -> BTreeSet<&'static str> {
     config.services.values().map(|service| service.scheduler).collect()
 }
@@ -217,7 +243,7 @@ fn follow(
     let (scope, schedulers, config) = (scope(config), schedulers(config), config.ipvs.clone());
     let (ready_in, ready) = sync_channel(1);
     std::thread::Builder::new().name("ipvs".to_owned()).spawn(move || {
-        let ipvs = Ipvs::open().context("services are configured");
+        let ipvs = open_ipvs();
         let begun = ipvs.and_then(|mut ipvs| {
             // Nothing of others goes while a claim of ours goes on.
             if config.flush && held.is_empty() {

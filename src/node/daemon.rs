@@ -3,7 +3,7 @@
 //! What a killed predecessor left is taken care of before anything else: its gate is adopted and its session resumed if
 //! the may-act record and the gate belong together, or the gate is shut and the addresses are removed.
 
-use super::balance::Balance;
+use super::balance::{Balance, IpvsMode};
 use super::beside;
 use super::certificate;
 use super::core::{Core, lock};
@@ -88,13 +88,13 @@ enum Stop {
 ///
 /// # Errors
 /// Why it did not start, or could not go on.
-pub fn run(file: &Path, config: Config) -> anyhow::Result<Ending> {
+pub fn run(file: &Path, config: Config, ipvs: IpvsMode) -> anyhow::Result<Ending> {
     // From here on a stop is a hand-over, however early it comes: a start may just have resumed a session.
     let signals = Signals::catch()?;
     restart::end_children();
     Raft::warm_up();
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let result = runtime.block_on(node(file.to_owned(), config, signals));
+    let result = runtime.block_on(node(file.to_owned(), config, ipvs, signals));
     if let Ok(Some(ends)) = result {
         return Ok(Ending::Kept(Running::of(runtime, ends)));
     }
@@ -119,7 +119,7 @@ struct LaneParts {
 }
 
 /// Returns what may still end a run that is to be replaced, and nothing of one that has ended.
-async fn node(file: PathBuf, config: Config, mut signals: Signals) -> anyhow::Result<Option<Ends>> {
+async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signals) -> anyhow::Result<Option<Ends>> {
     let started = Moment::now();
     let config = Arc::new(config);
     let data_dir = config.node.data_dir.clone();
@@ -150,7 +150,10 @@ async fn node(file: PathBuf, config: Config, mut signals: Signals) -> anyhow::Re
     let (parts_in, parts) = oneshot::channel();
     let (prepared_in, prepared) = oneshot::channel();
     let lane_config = config.clone();
-    let balance = Balance::default();
+    let balance = Balance::new(ipvs);
+    if balance.is_disabled() {
+        tracing::warn!("IPVS disabled by --no-ipvs");
+    }
     let lane_balance = balance.clone();
     let lane = std::thread::Builder::new().name("lane".to_owned());
     let lane = lane.spawn(move || {

@@ -49,6 +49,7 @@ mod track;
 mod voice;
 mod warnings;
 
+pub use balance::IpvsMode;
 pub(crate) use core::Core;
 pub use daemon::{Ending, mark_founding, run};
 pub use prepare::{remove_gate, shut_gate};

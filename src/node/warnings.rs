@@ -74,6 +74,12 @@ impl Core {
             warnings.push(format!("{0} is drained: `hamesh node undrain {0}` puts it back into service", member.name));
         }
         warnings.extend(certificate::warnings(&self.identity, wall_now()));
+        if self.balance.is_disabled() {
+            warnings.push(
+                "started with --no-ipvs: this node balances no traffic. Start it without the flag to use IPVS"
+                    .to_owned(),
+            );
+        }
         warnings.extend(lane.warnings.iter().cloned());
         self.warn_of_groups(state, lane, &name, &mut warnings);
         self.warn_of_wishes(state, &name, &mut warnings);

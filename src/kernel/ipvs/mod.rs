@@ -17,7 +17,6 @@ use attribute::{Attributes, Writer};
 use codec::{attribute as attributes, command};
 use genetlink::Family;
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -73,12 +72,7 @@ impl Ipvs {
     /// # Errors
     /// This kernel has no IPVS, or this process may not change it.
     pub fn open() -> Result<Self, KernelError> {
-        Family::open("IPVS", 1).map(Self).map_err(|error| {
-            let absent = error.kind() == ErrorKind::NotFound;
-            let advice =
-                "open IPVS, which this kernel does not have; `modprobe ip_vs` loads it where there is the module";
-            KernelError::new(if absent { advice } else { "open IPVS" }, error)
-        })
+        Family::open("IPVS", 1).map(Self).map_err(|error| KernelError::new("open IPVS", error))
     }
 
     /// All services, without their servers.
