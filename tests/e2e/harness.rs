@@ -41,7 +41,7 @@ impl TestCase {
         Self { name: format!("full::{}", self.name), ..self }
     }
 
-    /// Declares the installed programs that the case starts.
+    /// Declares the installed programs that the case starts. An absolute path names any file that must exist.
     pub fn needs(mut self, programs: &[&'static str]) -> Self {
         self.programs.extend(programs);
         self

@@ -1,62 +1,64 @@
-//! A control group of version 1 for one of the processes under test. It goes when dropped.
+//! Version 1 control groups for the processes under test.
 
 use anyhow::{Context, Result, ensure};
+use hamesh_lab::host::{Process, local_output};
+use hamesh_lab::wait::TIMEOUT;
 use std::fs;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::path::{Path, PathBuf};
 
+// Each controller is identified by the process list of its root group, which tests declare as a prerequisite.
+pub const BLKIO: &str = "/sys/fs/cgroup/blkio/cgroup.procs";
+pub const CPU: &str = "/sys/fs/cgroup/cpu/cgroup.procs";
+pub const FREEZER: &str = "/sys/fs/cgroup/freezer/cgroup.procs";
+pub const MEMORY: &str = "/sys/fs/cgroup/memory/cgroup.procs";
+
+/// A control group. Dropping it moves its processes to the root group and removes it.
 pub struct Cgroup {
-    controller: PathBuf,
+    controller: &'static str,
     dir: PathBuf,
 }
 
 impl Cgroup {
-    pub fn new(controller: &str, name: &str) -> Result<Self> {
-        let controller = PathBuf::from("/sys/fs/cgroup").join(controller);
-        ensure!(
-            controller.join("tasks").exists(),
-            "{}: not there; this fault needs control groups of version 1 (mount -t cgroup -o NAME)",
-            controller.display()
-        );
-        let dir = controller.join(format!("hamesh-lab-{}-{name}", std::process::id()));
-        fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
+    pub fn new(controller: &'static str) -> Result<Self> {
+        let dir = Path::new(controller).with_file_name(format!("hamesh-test-{:x}", fastrand::u64(..)));
+        fs::create_dir(&dir).with_context(|| format!("creating {}", dir.display()))?;
         Ok(Self { controller, dir })
     }
 
     pub fn set(&self, file: &str, value: &str) -> Result<()> {
-        let file = self.dir.join(file);
-        fs::write(&file, value).with_context(|| format!("{value} into {}", file.display()))
+        fs::write(self.dir.join(file), value).with_context(|| format!("writing {value} to {file}"))
     }
 
     pub fn get(&self, file: &str) -> Result<String> {
-        let file = self.dir.join(file);
-        Ok(fs::read_to_string(&file).with_context(|| file.display().to_string())?.trim().to_owned())
+        Ok(fs::read_to_string(self.dir.join(file)).with_context(|| format!("reading {file}"))?.trim().to_owned())
     }
 
-    /// All threads of a process are in it from now on.
-    pub fn take(&self, process: u32) -> Result<()> {
-        self.set("cgroup.procs", &process.to_string())
+    pub fn add(&self, process: &Process) -> Result<()> {
+        self.set("cgroup.procs", &process.id().to_string())
     }
 
-    /// Runs a program in it to its end.
-    pub fn run(&self, program: &str, args: &[&str]) -> Result<()> {
-        let script = format!("echo $$ > {}/cgroup.procs && exec \"$0\" \"$@\"", self.dir.display());
-        let mut command = Command::new("sh");
-        command.arg("-c").arg(script).arg(program).args(args);
-        let done = command.stdin(Stdio::null()).output().with_context(|| program.to_owned())?;
-        ensure!(done.status.success(), "{program}: {}: {}", done.status, String::from_utf8_lossy(&done.stderr).trim());
+    /// Writes `blocks` blocks of 64 KiB from inside the group, and flushes each one. Unflushed pages cannot be reclaimed
+    /// and would trigger the OOM killer.
+    pub fn write_synchronously(&self, file: &Path, blocks: u32) -> Result<()> {
+        let script = format!(
+            "echo $$ >'{}/cgroup.procs' && exec dd if=/dev/zero of='{}' bs=64k count={blocks} oflag=dsync",
+            self.dir.display(),
+            file.display()
+        );
+        let (status, _, stderr) = local_output(Path::new("sh"), &["-c", &script], TIMEOUT)?;
+        ensure!(status.success(), "dd ended with {status}: {stderr}");
         Ok(())
     }
 }
 
 impl Drop for Cgroup {
     fn drop(&mut self) {
-        for process in fs::read_to_string(self.dir.join("cgroup.procs")).unwrap_or_default().lines() {
-            // One that has just ended is out too.
-            drop(fs::write(self.controller.join("cgroup.procs"), process));
+        for process in self.get("cgroup.procs").unwrap_or_default().lines() {
+            // The process may have exited.
+            drop(fs::write(self.controller, process));
         }
         if let Err(error) = fs::remove_dir(&self.dir) {
-            eprintln!("faults: {}: {error}", self.dir.display());
+            eprintln!("removing {} failed: {error}", self.dir.display());
         }
     }
 }

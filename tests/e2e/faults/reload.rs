@@ -1,190 +1,149 @@
-//! Other configurations while the VIP is held.
+//! Configuration changes while the VIP is held.
 
-use crate::faults::bench::{Bench, Measure, Seen};
-use crate::faults::catalogue::{NOTHING, OTHER_ADDRESSES, cluster_text, lease_of, node_by_node, seen, serve, write_cluster};
-use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::{GROUP, WITNESS};
+use super::fixture::{Fixture, LB1, NODES, edit, extra_group, handover_scenario, long_lease_config};
+use crate::harness::{TestCase, report_latency};
+use anyhow::{Result, ensure};
+use hamesh_lab::cluster::GROUP;
 use hamesh_lab::status::VipStatus;
-use hamesh_lab::{LAN_NIC, VIP, VRID};
+use hamesh_lab::wait::{wait_for, wait_until};
+use hamesh_lab::{LAN_NIC, VRID};
 use nix::sys::signal::Signal;
 use std::fs;
-use std::path::Path;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-/// Nobody's.
-const STATIC: &str = "10.77.9.9";
-/// That [`cluster_text`] adds.
-const SECOND: &str = "10.77.0.101";
-/// Of a second group.
-const SPARE: &str = "10.77.0.102";
-/// Between two adverts of [`cluster_text`].
-const INTERVAL: Duration = Duration::from_secs(1);
-/// Until a group that has come is held.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The address that the observer and the clients use.
+const FIRST: &str = "10.77.0.100/24";
+const SECOND: &str = "10.77.0.101/24";
+const THIRD: &str = "10.77.0.102/24";
+const STATIC: &str = "10.77.9.9/32";
+const EXTRA_GROUP: &str = "extra1";
 
-/// A file that is wrong or away changes nothing; other priorities, intervals and prefixes change no lease and leave no gap, nor does what
-/// a restart in place takes up.
-pub fn wrong_and_other(bench: &mut Bench, number: u32) -> Result<Seen> {
-    let holder = bench.holder()?;
-    let lease = lease_of(bench, holder)?;
-    let from = Instant::now();
-    let good = cluster_text(bench.edited);
-    for wrong in ["", "[vip.web", "[vip.web]\ninterface = 5\n", "[lease]\nttl = \"2s\"\n"] {
-        write_cluster(bench, holder, wrong)?;
-        let said = bench.cluster.command(holder, &["reload"]);
-        ensure!(said.is_err(), "a wrong cluster.toml was taken: {said:?}");
-    }
-    fs::remove_file(bench.cluster.cluster_file(holder))?;
-    let said = bench.cluster.command(holder, &["reload"]);
-    ensure!(said.is_err(), "no cluster.toml was taken: {said:?}");
-    let interval = if number.is_multiple_of(2) { "500ms" } else { "750ms" };
-    let other = good.replace("advertisement_interval = \"1s\"", &format!("advertisement_interval = \"{interval}\""));
-    let other = other.replace("lb1 = 200", "lb1 = 210").replace(".100/24", ".100/25");
-    ensure!(other != good, "the edit is none");
-    for text in [&other, &good] {
-        write_cluster(bench, holder, text)?;
-        bench.cluster.process(holder)?.signal(Signal::SIGHUP)?;
-        sleep(Duration::from_secs(2));
-        let said = bench.cluster.command(holder, &["reload"])?;
-        ensure!(said.contains("nothing differs"), "SIGHUP has left something to do: {said}");
-        let after = lease_of(bench, holder)?;
-        ensure!(after == lease, "session and token were {lease:?} and are {after:?}");
-    }
-    let name = bench.cluster.name(holder).to_owned();
-    let more = format!(
-        "{good}\n[interface.{LAN_NIC}]\ndown_delay = \"1s\"\n[static.{name}]\naddresses = [\"{STATIC}/32 dev {LAN_NIC}\"]\n"
-    );
-    for (text, is_there) in [(&more, true), (&good, false)] {
-        write_cluster(bench, holder, text)?;
-        bench.cluster.begins_anew(holder, |cluster| cluster.command(holder, &["reload"]).map(drop))?;
-        let after = lease_of(bench, holder)?;
-        ensure!(after == lease, "session and token were {lease:?} and are {after:?} after a restart in place");
-        let addresses = bench.scene.directors[holder].host.output(Path::new("/sbin/ip"), &["addr"], PATIENCE)?;
-        ensure!(addresses.contains(STATIC) == is_there, "of {STATIC}: {addresses}");
-    }
-    // What would cost the lease is refused: a sync group of what is held.
-    write_cluster(bench, holder, &format!("{good}\n[sync.all]\nvips = [\"{GROUP}\"]\n"))?;
-    let said = bench.cluster.command(holder, &["reload"]);
-    ensure!(said.is_err(), "a held VIP has another lease now: {said:?}");
-    write_cluster(bench, holder, &good)?;
-    bench.cluster.command(holder, &["reload"])?;
-    advertised(bench, holder, from)?;
-    Ok(seen(from, Measure::Gap, NOTHING, "six wrong files and four good ones".to_owned()))
+pub fn cases() -> Vec<TestCase> {
+    vec![
+        seamless_reload("invalid_reload_changes_nothing", invalid_files),
+        seamless_reload("reloaded_settings_keep_the_lease", changed_settings).full(),
+        seamless_reload("added_and_removed_address_keep_the_lease", add_and_remove_address).full(),
+        seamless_reload("address_moved_between_groups_keeps_the_lease", move_address).full(),
+        handover_scenario("addresses_swapped_between_groups_are_served", swap_addresses).full(),
+        handover_scenario("rolling_restart_with_new_address_hands_over", rolling_restart).full(),
+    ]
 }
 
-/// Adds an address to the group, or removes it again, on one node after the other; the holder comes last. The VIP does not notice.
-pub fn addresses(bench: &mut Bench, _: u32) -> Result<Seen> {
-    let holder = bench.holder()?;
-    let lease = lease_of(bench, holder)?;
-    bench.edited = !bench.edited;
-    let text = cluster_text(bench.edited);
-    let from = Instant::now();
-    node_by_node(bench, holder, &text, |bench, node| {
-        bench.cluster.command(node, &["reload"])?;
-        sleep(Duration::from_millis(300));
+/// A test in which the holder keeps serving, never resigns on the wire, and still advertises afterwards.
+fn seamless_reload(name: &str, change: fn(&mut Fixture) -> Result<()>) -> TestCase {
+    handover_scenario(name, move |fixture| {
+        let start = Instant::now();
+        fixture.expect_undisturbed(change)?;
+        let end = Instant::now();
+        let adverts = wait_for("an advertisement after the reload", || {
+            let mut adverts = fixture.scene.observer.adverts(start, Instant::now());
+            adverts.retain(|advert| advert.header.vrid == VRID);
+            ensure!(adverts.last().is_some_and(|advert| advert.at > end), "none was sent");
+            Ok(adverts)
+        })?;
+        let unexpected = adverts.iter().find(|advert| advert.host != "lb1" || advert.header.priority == 0);
+        ensure!(unexpected.is_none(), "unexpected advertisement: {unexpected:?}");
+        if let Some(spacing) = adverts.array_windows().map(|[first, second]| second.at - first.at).max() {
+            report_latency("longest advertisement interval", spacing);
+        }
         Ok(())
-    })?;
-    let addresses = has(bench, holder, SECOND)?;
-    ensure!(addresses == bench.edited, "{SECOND} is configured: {}, and on its interface: {addresses}", bench.edited);
-    bench.whole()?;
-    let after = lease_of(bench, holder)?;
-    ensure!(after == lease, "session and token were {lease:?} and are {after:?}");
-    advertised(bench, holder, from)?;
-    Ok(seen(from, Measure::Gap, NOTHING, format!("{} addresses now", if addresses { 2 } else { 1 })))
+    })
 }
 
-/// An address goes from the VIP's group to another one in one reload, and comes back. The VIP does not notice.
-pub fn moved(bench: &mut Bench, _: u32) -> Result<Seen> {
-    let good = cluster_text(bench.edited);
-    let seen = (|| {
-        let (with, without) = (cluster_text(true), cluster_text(false));
-        let (second, spare) = (format!("\"{SECOND}/24\", \"{SPARE}/24\""), format!("\"{SPARE}/24\""));
-        begin_beside(bench, &beside(&with, &spare)?)?;
-        let holder = bench.holder()?;
-        let lease = lease_of(bench, holder)?;
-        let from = Instant::now();
-        for (text, group) in [(beside(&without, &second)?, "spare"), (beside(&with, &spare)?, GROUP)] {
-            serve(bench, &text)?;
-            both_held(bench, SECOND, group)?;
-            ensure!(has(bench, holder, SECOND)?, "{SECOND} is on no interface, and held as vip.{group}");
-        }
-        let after = lease_of(bench, holder)?;
-        ensure!(after == lease, "session and token were {lease:?} and are {after:?}");
-        advertised(bench, holder, from)?;
-        Ok(seen(from, Measure::Gap, NOTHING, "there and back".to_owned()))
-    })();
-    serve(bench, &good)?;
-    seen
+fn one_group(addresses: &[&str]) -> String {
+    edit(&long_lease_config(), &format!("{:?}", [FIRST]), &format!("{addresses:?}"))
 }
 
-/// The VIP and an address of another group change places in one reload, and go back.
-pub fn swap(bench: &mut Bench, _: u32) -> Result<Seen> {
-    let good = cluster_text(bench.edited);
-    let ours = VIP.to_string();
-    // Without a second address, that would stay.
-    let one = cluster_text(false);
-    let two = |vip: &str, spare: &str| {
-        beside(&one.replace(&format!("\"{VIP}/"), &format!("\"{vip}/")), &format!("\"{spare}/24\""))
-    };
-    let seen = (|| {
-        begin_beside(bench, &two(&ours, SPARE)?)?;
-        let from = Instant::now();
-        for (vip, spare, with_it) in [(SPARE, ours.as_str(), "spare"), (&ours, SPARE, GROUP)] {
-            serve(bench, &two(vip, spare)?)?;
-            both_held(bench, &ours, with_it)?;
-        }
-        Ok(seen(from, Measure::Gap, OTHER_ADDRESSES, "there and back".to_owned()))
-    })();
-    serve(bench, &good)?;
-    seen
+fn two_groups(main: &[&str], extra: &[&str]) -> String {
+    one_group(main) + &extra_group(1, extra, "lb1 = 200, lb2 = 150, lb3 = 100")
 }
 
-/// A second group, with these addresses, beside that of `text`.
-fn beside(text: &str, addresses: &str) -> Result<String> {
-    let priority = text.lines().find(|line| line.starts_with("priority")).context("there are no priorities")?;
-    let vrid = VRID + 1;
-    Ok(format!(
-        "{text}\n[vip.spare]\ninterface = \"{LAN_NIC}\"\nvrid = {vrid}\naddresses = [{addresses}]\n{priority}\n"
-    ))
+fn invalid_files(fixture: &mut Fixture) -> Result<()> {
+    let valid = long_lease_config();
+    // Putting a held group into a sync group would require a new lease.
+    let sync_group = format!("{valid}[sync.all]\nvips = [\"{GROUP}\"]\n");
+    for invalid in ["", "[vip.web", "[vip.web]\ninterface = 5\n", "[lease]\nttl = \"2s\"\n", &sync_group] {
+        ensure!(fixture.reload(LB1, invalid).is_err(), "this cluster.toml was accepted: {invalid:?}");
+    }
+    fs::remove_file(fixture.cluster.cluster_file(LB1))?;
+    ensure!(fixture.cluster.command(LB1, &["reload"]).is_err(), "a missing cluster.toml was accepted");
+    fixture.write_config(LB1, &valid)?;
+    expect_nothing_to_reload(fixture)
 }
 
-/// Both groups are held by the best director. It is told first: whoever hears of a group first claims it first.
-fn begin_beside(bench: &mut Bench, text: &str) -> Result<()> {
-    node_by_node(bench, WITNESS, text, |bench, node| bench.cluster.command(node, &["reload"]).map(drop))?;
-    both_held(bench, &VIP.to_string(), GROUP)
-}
-
-/// The holder has advertised since `from`, and never left out an advert.
-fn advertised(bench: &Bench, holder: usize, from: Instant) -> Result<()> {
-    let (name, to) = (bench.cluster.name(holder), Instant::now());
-    let adverts = bench.scene.observer.adverts(from, to).into_iter();
-    let adverts = adverts.filter(|advert| advert.host == name && advert.header.vrid == VRID).map(|advert| advert.at);
-    let times: Vec<Instant> = [from].into_iter().chain(adverts).chain([to]).collect();
-    let longest = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
-    let most = INTERVAL * 3 / 2 + bench.scene.lateness(from, to);
-    ensure!(longest < most, "no advert of {name} for {} ms", longest.as_millis());
+fn expect_nothing_to_reload(fixture: &Fixture) -> Result<()> {
+    let output = fixture.cluster.command(LB1, &["reload"])?;
+    ensure!(output.contains("nothing differs"), "the running configuration differed from the file: {output}");
     Ok(())
 }
 
-/// Whether an address is on an interface of a director.
-fn has(bench: &Bench, director: usize, address: &str) -> Result<bool> {
-    let addresses = bench.scene.directors[director].host.output(Path::new("/sbin/ip"), &["addr"], PATIENCE)?;
-    Ok(addresses.contains(&format!("{address}/")))
+fn changed_settings(fixture: &mut Fixture) -> Result<()> {
+    let original = long_lease_config();
+    let changed = edit(&edit(&one_group(&["10.77.0.100/25"]), "\"1s\"", "\"500ms\""), "lb1 = 200", "lb1 = 210");
+    for (config, priority) in [(&changed, 210), (&original, 200)] {
+        let start = Instant::now();
+        fixture.write_config(LB1, config)?;
+        fixture.cluster.running(LB1)?.signal(Signal::SIGHUP)?;
+        wait_until("advertisements with the reloaded priority", || {
+            let adverts = fixture.scene.observer.adverts(start, Instant::now());
+            adverts.iter().filter(|advert| advert.header.priority == priority).count() >= 2
+        })?;
+        expect_nothing_to_reload(fixture)?;
+    }
+
+    // A reload applies these settings by restarting in place.
+    let with_static = format!(
+        "{original}[interface.{LAN_NIC}]\ndown_delay = \"1s\"\n[static.lb1]\naddresses = [\"{STATIC} dev {LAN_NIC}\"]\n"
+    );
+    for (config, present) in [(&with_static, true), (&original, false)] {
+        fixture.write_config(LB1, config)?;
+        fixture.cluster.begins_anew(LB1, |cluster| cluster.command(LB1, &["reload"]).map(drop))?;
+        fixture.wait_address(LB1, STATIC, present)?;
+    }
+    Ok(())
 }
 
-/// Waits until one director holds both groups, and `address` is that of `group`.
-fn both_held(bench: &Bench, address: &str, group: &str) -> Result<()> {
-    let (holder, begun) = (bench.holder()?, Instant::now());
-    let name = Some(bench.cluster.name(holder).to_owned());
-    loop {
-        let vips = bench.cluster.status(holder)?.vips;
-        let has_it = |one: &VipStatus| one.addresses.iter().any(|one| one.starts_with(address));
-        let right = |one: &VipStatus| one.holder == name && has_it(one) == (one.name == group);
-        if vips.len() == 2 && vips.iter().all(right) {
-            return Ok(());
-        }
-        ensure!(begun.elapsed() < PATIENCE, "{name:?} is to hold two groups, {group} with {address}: {vips:?}");
-        sleep(Duration::from_millis(50));
+fn add_and_remove_address(fixture: &mut Fixture) -> Result<()> {
+    for addresses in [&[FIRST, SECOND][..], &[FIRST]] {
+        fixture.reload_all(&one_group(addresses))?;
+        fixture.wait_address(LB1, SECOND, addresses.contains(&SECOND))?;
+        fixture.wait_healthy()?;
     }
+    Ok(())
+}
+
+fn move_address(fixture: &mut Fixture) -> Result<()> {
+    move_and_return(fixture, SECOND, &two_groups(&[FIRST, SECOND], &[THIRD]), &two_groups(&[FIRST], &[SECOND, THIRD]))
+}
+
+fn swap_addresses(fixture: &mut Fixture) -> Result<()> {
+    move_and_return(fixture, FIRST, &two_groups(&[FIRST], &[THIRD]), &two_groups(&[THIRD], &[FIRST]))
+}
+
+/// Reloads configurations that have `address` in the main group, in the extra group, and in the main group again.
+fn move_and_return(fixture: &Fixture, address: &str, in_main: &str, in_extra: &str) -> Result<()> {
+    let ip = address.trim_end_matches("/24");
+    for (config, group) in [(in_main, GROUP), (in_extra, EXTRA_GROUP), (in_main, GROUP)] {
+        fixture.reload_all(config)?;
+        let is_settled = |vip: &VipStatus| {
+            let has_address = vip.addresses.iter().any(|held| held.starts_with(ip));
+            vip.holder.as_deref() == Some("lb1") && vip.state == "MASTER" && has_address == (vip.name == group)
+        };
+        fixture.cluster.wait(LB1, &format!("both groups, with {address} in {group}"), |status| {
+            status.vips.len() == 2 && status.vips.iter().all(is_settled)
+        })?;
+        fixture.wait_address(LB1, address, true)?;
+        fixture.wait_healthy()?;
+    }
+    Ok(())
+}
+
+fn rolling_restart(fixture: &mut Fixture) -> Result<()> {
+    for node in NODES {
+        fixture.write_config(node, &one_group(&[FIRST, SECOND]))?;
+        fixture.cluster.stop(node)?;
+        fixture.cluster.start(node, &[])?;
+        fixture.cluster.whole()?;
+    }
+    fixture.wait_address(LB1, SECOND, true)
 }

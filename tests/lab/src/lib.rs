@@ -12,7 +12,7 @@ pub mod frame;
 pub mod frr;
 pub mod gated;
 pub mod host;
-pub mod lateness;
+mod lateness;
 pub mod legacy;
 pub mod metrics;
 pub mod observer;

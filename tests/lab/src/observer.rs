@@ -31,8 +31,8 @@ const FRESH: u32 = 5;
 /// A tick this late makes a measurement noisy: the machine, not the system under test, was away.
 pub const NOISE: Duration = Duration::from_millis(30);
 
-/// An advertisement and an answer of one claim are at most this far apart, on a busy machine too.
-const CLOSE: Duration = Duration::from_millis(100);
+/// A host that advertises the VIP must answer one of this many probes before or after the advertisement.
+const CLAIM_WINDOW: u32 = 50;
 
 const MARK: [u8; 2] = [0x02, 0x6f];
 
@@ -50,6 +50,8 @@ pub struct Owned {
     pub from: Instant,
     /// Sending of the last probe that was answered.
     pub to: Instant,
+    first_probe: u32,
+    last_probe: u32,
 }
 
 /// An advertisement seen on the wire.
@@ -63,6 +65,9 @@ pub struct Advert {
     pub mac: Mac,
     /// What it said.
     pub header: VrrpHeader,
+    /// The number of the latest probe at that time.
+    probe: u32,
+    lists_vip: bool,
 }
 
 #[derive(Debug)]
@@ -73,8 +78,8 @@ struct Record {
     host_of: HashMap<Port, usize>,
     sent: Vec<Instant>,
     owned: Vec<Owned>,
-    /// For each host, the index of its latest span in `owned` and the number of the last probe it answered.
-    latest: HashMap<usize, (usize, u32)>,
+    /// For each host, the index of its latest span in `owned`.
+    latest: HashMap<usize, usize>,
     /// The number of the latest probe.
     probe: u32,
     gaps: Vec<(Instant, Instant)>,
@@ -146,7 +151,12 @@ impl Tap for Probe {
         let Some(&host) = record.host_of.get(&from) else { return false };
         if let Some(header) = VrrpHeader::parse(frame) {
             let mac = source(frame).unwrap_or_default();
-            let advert = Advert { at: now, host: record.hosts[host].clone(), mac, header };
+            let lists_vip = match record.vip {
+                IpAddr::V4(vip) => frame.array_windows().any(|bytes| *bytes == vip.octets()),
+                IpAddr::V6(vip) => frame.array_windows().any(|bytes| *bytes == vip.octets()),
+            };
+            let advert =
+                Advert { at: now, host: record.hosts[host].clone(), mac, header, probe: record.probe, lists_vip };
             record.adverts.push(advert);
         } else if let Some(arp) = Arp::parse(frame) {
             if arp.target.0[..2] == MARK {
@@ -210,23 +220,27 @@ impl Record {
         }
         self.last_answer = now;
         match self.latest.get(&host) {
-            Some(&(index, last)) if self.continues_span(host, last, probe) => {
-                self.latest.insert(host, (index, last.max(probe)));
-                self.owned[index].to = self.owned[index].to.max(sent);
+            Some(&index) if self.continues_span(&self.owned[index], probe) => {
+                let span = &mut self.owned[index];
+                span.to = span.to.max(sent);
+                span.last_probe = span.last_probe.max(probe);
             }
             Some(_) | None => {
-                self.latest.insert(host, (self.owned.len(), probe));
-                self.owned.push(Owned { host, from: now, to: sent });
+                self.latest.insert(host, self.owned.len());
+                self.owned.push(Owned { host, from: now, to: sent, first_probe: probe, last_probe: probe });
             }
         }
     }
 
-    /// Whether a reply to `probe` extends the span in which `host` last answered the probe `last`. It does not if another
-    /// host answered only the probes in between: that is a move and a move back, not an overlap.
-    fn continues_span(&self, host: usize, last: u32, probe: u32) -> bool {
-        let replaced =
-            self.latest.iter().any(|(&other, &(_, answered))| other != host && last < answered && answered < probe);
-        probe.saturating_sub(last) <= MERGE && !replaced
+    /// Whether a reply to `probe` extends `span`. It does not if another host answered only probes in between: that is a
+    /// move and a move back, not an overlap.
+    fn continues_span(&self, span: &Owned, probe: u32) -> bool {
+        let replaced = self.latest_spans().any(|other| span.last_probe < other.first_probe && other.last_probe < probe);
+        probe.saturating_sub(span.last_probe) <= MERGE && !replaced
+    }
+
+    fn latest_spans(&self) -> impl Iterator<Item = &Owned> {
+        self.latest.values().map(|&index| &self.owned[index])
     }
 }
 
@@ -241,8 +255,8 @@ impl Observer {
     #[must_use]
     pub fn owners(&self) -> Vec<String> {
         let record = lock(&self.0);
-        let fresh = record.latest.iter().filter(|(_, (_, answered))| record.probe.saturating_sub(*answered) < FRESH);
-        let mut owners: Vec<String> = fresh.map(|(&host, _)| record.hosts[host].clone()).collect();
+        let fresh = record.latest_spans().filter(|span| record.probe.saturating_sub(span.last_probe) < FRESH);
+        let mut owners: Vec<String> = fresh.map(|span| record.hosts[span.host].clone()).collect();
         owners.sort();
         owners
     }
@@ -259,13 +273,11 @@ impl Observer {
     #[must_use]
     pub fn owned_since(&self, host: &str, from: Instant) -> bool {
         let record = lock(&self.0);
-        let Some((_, &(index, answered))) = record.latest.iter().find(|(owner, _)| record.hosts[**owner] == host)
-        else {
+        let Some(span) = record.latest_spans().find(|span| record.hosts[span.host] == host) else {
             return false;
         };
-        let span = record.owned[index];
         let alone = record.owned.iter().all(|other| other.host == span.host || other.to < from);
-        alone && span.from <= from && record.probe.saturating_sub(answered) <= MERGE
+        alone && span.from <= from && record.probe.saturating_sub(span.last_probe) <= MERGE
     }
 
     /// The spans that touch `[from, to]`.
@@ -319,11 +331,13 @@ impl Observer {
     pub fn false_claims(&self, from: Instant, to: Instant) -> Vec<Advert> {
         let record = lock(&self.0);
         let answered = |advert: &Advert| {
-            let near = |span: &&Owned| span.from <= advert.at + CLOSE && advert.at <= span.to + CLOSE;
+            let near = |span: &&Owned| {
+                span.first_probe <= advert.probe + CLAIM_WINDOW && advert.probe <= span.last_probe + CLAIM_WINDOW
+            };
             record.owned.iter().filter(near).any(|span| record.hosts[span.host] == advert.host)
         };
         let inside = record.adverts.iter().filter(|advert| advert.at >= from && advert.at <= to);
-        inside.filter(|advert| advert.header.priority > 0 && !answered(advert)).cloned().collect()
+        inside.filter(|advert| advert.lists_vip && advert.header.priority > 0 && !answered(advert)).cloned().collect()
     }
 
     /// Who announced the VIP (gratuitous ARP) in `[from, to]`.
@@ -366,7 +380,13 @@ mod tests {
     use super::*;
 
     fn span(base: Instant, host: usize, from: u64, to: u64) -> Owned {
-        Owned { host, from: base + Duration::from_millis(from), to: base + Duration::from_millis(to) }
+        Owned {
+            host,
+            from: base + Duration::from_millis(from),
+            to: base + Duration::from_millis(to),
+            first_probe: 0,
+            last_probe: 0,
+        }
     }
 
     #[test]
@@ -376,6 +396,35 @@ mod tests {
         assert_eq!(overlap(&[span(base, 0, 0, 100), span(base, 1, 100, 200)], base, end), Duration::ZERO);
         let double = [span(base, 0, 0, 100), span(base, 1, 80, 200), span(base, 2, 90, 95)];
         assert_eq!(overlap(&double, base, end), Duration::from_millis(20));
+    }
+
+    /// Replays probes that are a second apart, as on a machine that pauses. Each lists the hosts that answer it.
+    fn replay(start: Instant, probes: &[&[usize]]) -> Observer {
+        let (observer, mut tap) = observer(crate::VIP.into(), TICK);
+        lock(&observer.0).hosts = vec!["lb1".to_owned(), "lb2".to_owned()];
+        for (probe, hosts) in (1..).zip(probes) {
+            let now = start + Duration::from_secs(1) * (probe - 1);
+            tap.tick(now);
+            hosts.iter().for_each(|&host| lock(&observer.0).answered(host, probe, now));
+        }
+        observer
+    }
+
+    #[test]
+    fn only_unanswered_probes_interrupt_ownership() {
+        let start = Instant::now();
+        let mut probes: [&[usize]; 20] = [&[0]; 20];
+        assert!(replay(start, &probes).owned_since("lb1", start));
+        probes[5..15].fill(&[]);
+        assert!(!replay(start, &probes).owned_since("lb1", start));
+    }
+
+    #[test]
+    fn quick_move_and_return_is_not_an_overlap() {
+        let start = Instant::now();
+        let overlap = |probes| replay(start, probes).two_owners(start, start + Duration::from_secs(9), |_| true);
+        assert_eq!(overlap(&[&[0], &[1], &[1], &[0]]), Duration::ZERO);
+        assert_eq!(overlap(&[&[0], &[0, 1], &[0, 1], &[0]]), Duration::from_secs(1));
     }
 
     #[test]

@@ -2,7 +2,6 @@
 
 use super::client::{Client, Service};
 use super::host::Host;
-use super::lateness::Processors;
 use super::observer::{Observer, TICK, observer};
 use super::switch::{Port, Switch};
 use super::wait::wait_for;
@@ -61,7 +60,6 @@ pub struct Scene {
     vip: IpAddr,
     /// The judge.
     pub observer: Observer,
-    processors: Processors,
     #[expect(dead_code, reason = "held for its drop")]
     legacy_service: Service,
 }
@@ -159,7 +157,6 @@ impl Scene {
             clients,
             vip,
             observer,
-            processors: Processors::watch()?,
             legacy_service,
         })
     }
@@ -209,7 +206,7 @@ impl Scene {
     #[must_use]
     pub fn lateness(&self, from: Instant, to: Instant) -> Duration {
         let clients = self.clients.iter().map(|(client, _)| client.lateness(from, to));
-        let own = clients.chain([self.observer.lateness(from, to), self.processors.lateness(from, to)]);
+        let own = clients.chain([self.observer.lateness(from, to)]);
         own.max().unwrap_or_default()
     }
 
@@ -270,92 +267,69 @@ impl Scene {
 mod tests {
     use super::*;
     use crate::frame::Kind;
+    use crate::wait::wait_until;
 
-    const LOOK: Duration = Duration::from_millis(400);
-
-    fn stage() -> (tempfile::TempDir, Scene) {
-        let dir = tempfile::tempdir().expect("a directory");
-        let scene = Scene::set(dir.path(), 7).expect("the laboratory needs root");
+    /// A network in which lb1 has the VIP as a static address.
+    fn network() -> (tempfile::TempDir, Scene) {
+        let dir = tempfile::tempdir().unwrap();
+        let scene = Scene::set(dir.path(), 7).unwrap();
+        scene.directors[0].host.address(LAN_NIC, VIP, 32).unwrap();
+        scene.wait_owner("lb1").unwrap();
         (dir, scene)
     }
 
-    fn claim(scene: &Scene, director: usize) {
-        scene.directors[director].host.address(LAN_NIC, VIP, 32).expect("an address");
-    }
-
-    fn two_owners_now(scene: &Scene) -> Duration {
-        thread::sleep(LOOK);
-        let now = Instant::now();
-        scene.observer.two_owners(now.checked_sub(LOOK).unwrap_or(now), now, |_| true)
+    fn replies(scene: &Scene, client: usize) -> u64 {
+        scene.clients[client].0.answers().values().sum()
     }
 
     #[test]
-    fn two_owners_are_seen_through_a_partition_and_one_is_not_called_two() {
-        let (_dir, scene) = stage();
-        claim(&scene, 0);
-        assert_eq!(two_owners_now(&scene), Duration::ZERO);
-        assert_eq!(scene.observer.owners(), ["lb1"]);
-        let cut = scene.lan.cut(&[scene.directors[0].lan], &scene.lan_without(0, &[]), Kind::Any);
-        claim(&scene, 1);
-        assert!(two_owners_now(&scene) > LOOK / 2);
-        drop(cut);
-        scene.directors[0].host.remove_address(LAN_NIC, VIP).expect("removed");
-        thread::sleep(Duration::from_millis(50));
-        assert_eq!(two_owners_now(&scene), Duration::ZERO);
-        assert_eq!(scene.observer.owners(), ["lb2"]);
+    #[ignore = "needs network namespaces"]
+    fn observer_detects_two_owners_across_a_partition() {
+        let start = Instant::now();
+        let (_dir, scene) = network();
+        let overlap = |from| scene.observer.two_owners(from, Instant::now(), |_| true);
+        assert_eq!(overlap(start), Duration::ZERO);
+        let _cut = scene.lan.cut(&[scene.directors[0].lan], &scene.lan_without(0, &[]), Kind::Any);
+        scene.directors[1].host.address(LAN_NIC, VIP, 32).unwrap();
+        wait_until("an overlap", || overlap(start) > Duration::from_millis(200)).unwrap();
+        scene.directors[0].host.remove_address(LAN_NIC, VIP).unwrap();
+        let removed = Instant::now();
+        wait_until("one owner", || scene.observer.owners() == ["lb2"]).unwrap();
+        assert_eq!(overlap(removed), Duration::ZERO);
     }
 
     #[test]
-    fn a_cut_darkens_the_clients_behind_it_only_and_counts_what_it_took() {
-        let (_dir, scene) = stage();
-        claim(&scene, 0);
-        scene.settled(Duration::from_millis(100), Duration::from_secs(3)).expect("answered");
-        let from = Instant::now();
-        // One way: the questions arrive, the answers do not.
+    #[ignore = "needs network namespaces"]
+    fn one_way_cut_affects_only_the_client_behind_it() {
+        let (_dir, scene) = network();
         let cut = scene.lan.cut_one_way(&[scene.directors[0].lan], &[scene.clients[1].1], Kind::Any);
-        thread::sleep(LOOK);
-        let to = Instant::now();
-        assert!(cut.harmed() > 20, "{} frames", cut.harmed());
-        assert!(scene.clients[1].0.outage(from, to) > LOOK / 2);
-        assert!(scene.clients[0].0.outage(from, to) < LOOK / 2);
+        let (start, before) = (Instant::now(), replies(&scene, 0));
+        wait_until("lost replies", || cut.harmed() > 200 && replies(&scene, 0) > before + 200).unwrap();
+        assert!(scene.clients[1].0.unanswered(start, Instant::now()).len() > 100);
         drop(cut);
-        scene.settled(Duration::from_millis(100), Duration::from_secs(3)).expect("answered again");
+        scene.wait_owner("lb1").unwrap();
     }
 
     #[test]
-    fn a_lossy_network_loses_about_what_it_should() {
-        let (_dir, scene) = stage();
-        claim(&scene, 0);
-        scene.settled(Duration::from_millis(100), Duration::from_secs(3)).expect("answered");
-        let answered = || scene.clients[0].0.answers().values().sum::<u64>();
-        let before = answered();
-        let loss = scene.lan.lossy(&[scene.directors[0].lan, scene.clients[0].1], 300);
-        thread::sleep(Duration::from_secs(3));
-        let answers = answered() - before;
-        // Of 600 questions, or what a busy machine asks of them, 0.7 * 0.7 are answered and the others lost on one of the ways:
-        // 49 %, with a standard deviation of 2 %.
-        let all = answers + loss.harmed();
-        assert!(all > 200, "{all} questions in 3 s");
-        assert!((all * 39 / 100..all * 59 / 100).contains(&answers), "{answers} answers, {} lost", loss.harmed());
+    #[ignore = "needs network namespaces"]
+    fn lossy_link_drops_the_configured_share() {
+        let (_dir, scene) = network();
+        let _loss = scene.lan.lossy(&[scene.directors[0].lan, scene.clients[0].1], 300);
+        let (start, before) = (Instant::now(), replies(&scene, 0));
+        wait_until("1,000 replies", || replies(&scene, 0) > before + 1000).unwrap();
+        let answered = usize::try_from(replies(&scene, 0) - before).unwrap();
+        let lost = scene.clients[0].0.unanswered(start, Instant::now()).len();
+        // Request and reply each survive with 70 %, which gives 49 % with a standard deviation of about 1 %.
+        assert!((39..59).contains(&(answered * 100 / (answered + lost))), "{answered} answered, {lost} lost");
     }
 
     #[test]
-    fn a_pulled_second_cable_is_silent_and_a_plugged_one_answers_for_its_host() {
-        let (_dir, scene) = stage();
-        claim(&scene, 0);
-        let second = &scene.directors[0];
-        let others = scene.lan_without(0, &[]);
-        let _cut = scene.lan.cut(&[second.lan], &others, Kind::Any);
-        thread::sleep(LOOK);
-        let heard = |client: usize| scene.clients[client].0.last_answer().0.elapsed() < Duration::from_millis(50);
-        assert!(!heard(0));
-        scene.lan.plug(second.second, true);
-        scene.directors[0].host.remove_address(LAN_NIC, VIP).expect("removed");
-        second.host.address(SECOND_NIC, VIP, 32).expect("an address");
-        let deadline = Instant::now() + Duration::from_secs(5);
-        while !heard(0) && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(10));
-        }
-        assert_eq!(scene.observer.owners(), ["lb1"], "one host, by whichever NIC");
+    #[ignore = "needs network namespaces"]
+    fn second_interface_answers_for_its_host_only_when_plugged() {
+        let (_dir, scene) = network();
+        scene.lan.plug(scene.directors[0].lan, false);
+        wait_until("no owner", || scene.observer.owners().is_empty()).unwrap();
+        scene.lan.plug(scene.directors[0].second, true);
+        wait_until("lb1 to answer", || scene.observer.owners() == ["lb1"]).unwrap();
     }
 }

@@ -63,6 +63,15 @@ pub struct VipStatus {
     pub unfenced: bool,
     /// As granted, or as the answering node has them.
     pub addresses: Vec<String>,
+    /// The directors that could hold the group.
+    pub candidates: Vec<CandidateStatus>,
+}
+
+/// One of `candidates` of a VIP group.
+#[derive(Clone, Debug, Deserialize)]
+pub struct CandidateStatus {
+    /// The director's name.
+    pub node: String,
 }
 
 impl Status {

@@ -1,0 +1,327 @@
+//! The cluster that every fault scenario starts from, and the checks that follow every scenario.
+
+use super::tokens::{RaftLogs, TokenSampler};
+use crate::harness::{TestCase, hamesh, report_latency};
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::cluster::{Cluster, GROUP, WITNESS, cluster_toml};
+use hamesh_lab::frame::Kind;
+use hamesh_lab::host::Host;
+use hamesh_lab::legacy::Dialect;
+use hamesh_lab::scene::{PRIORITIES, Scene};
+use hamesh_lab::switch::Fault;
+use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
+use hamesh_lab::{LAN_NIC, VRID};
+use nix::mount::{MntFlags, umount2};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{env, fs};
+
+/// The director with the highest priority. It holds the VIP when a scenario starts.
+pub const LB1: usize = 0;
+/// The director that takes over from [`LB1`].
+pub const LB2: usize = 1;
+/// The director with the lowest priority.
+pub const LB3: usize = 2;
+/// All nodes, with the holder last, as in a rolling change.
+pub const NODES: [usize; 4] = [WITNESS, LB3, LB2, LB1];
+
+/// The lease duration of [`default_config`].
+pub const DEFAULT_LEASE: Duration = Duration::from_secs(1);
+/// How long a fault is kept in place to see that nothing more happens: several times [`DEFAULT_LEASE`].
+pub const FAULT_DURATION: Duration = Duration::from_secs(6);
+/// The same for faults whose effect is random or builds up.
+pub const SOAK_DURATION: Duration = Duration::from_secs(15);
+
+/// A `cluster.toml` with one VIP group and the default lease.
+pub fn default_config() -> String {
+    cluster_toml(Dialect::V3, &PRIORITIES)
+}
+
+/// A `cluster.toml` whose lease outlasts a restart of the daemon, even on an overloaded machine.
+pub fn long_lease_config() -> String {
+    edit(&default_config(), "profile = \"default\"", "ttl = \"10s\"")
+}
+
+/// Replaces text that must be present.
+pub fn edit(config: &str, old: &str, new: &str) -> String {
+    assert!(config.contains(old), "the configuration does not contain `{old}`");
+    config.replace(old, new)
+}
+
+/// The section of the additional VIP group `extraN`. `priorities` is the content of its priority table.
+pub fn extra_group(number: u8, addresses: &[&str], priorities: &str) -> String {
+    format!(
+        "[vip.extra{number}]\ninterface = \"{LAN_NIC}\"\nvrid = {}\naddresses = {addresses:?}\n\
+         priority = {{ {priorities} }}\n",
+        VRID + number
+    )
+}
+
+/// The seed of random faults. `HAMESH_TEST_SEED` selects another one.
+pub fn seed() -> Result<u64> {
+    env::var("HAMESH_TEST_SEED").map_or(Ok(1), |seed| seed.parse().context("HAMESH_TEST_SEED is not a number"))
+}
+
+/// Injects a fault and checks its effect. It may leave daemons stopped or frozen.
+pub trait Scenario: FnOnce(&mut Fixture) -> Result<()> + 'static {}
+impl<F: FnOnce(&mut Fixture) -> Result<()> + 'static> Scenario for F {}
+
+/// A test that runs `body` on a cluster with the default configuration.
+pub fn scenario(name: &str, body: impl Scenario) -> TestCase {
+    scenario_with(name, default_config(), body)
+}
+
+/// A test that runs `body` on a cluster with the given `cluster.toml`.
+pub fn scenario_with(name: &str, config: String, body: impl Scenario) -> TestCase {
+    TestCase::new(format!("faults::{name}"), move |dir| Fixture::start(dir, &config)?.run(body)).needs(&["ip"])
+}
+
+/// A test in which the VIP must stay on [`LB1`], without an outage.
+pub fn harmless_scenario(name: &str, body: impl Scenario) -> TestCase {
+    scenario(name, |fixture| fixture.expect_undisturbed(body))
+}
+
+/// A test in which the VIP must only move by handover, never because a lease expired.
+pub fn handover_scenario(name: &str, body: impl Scenario) -> TestCase {
+    scenario_with(name, long_lease_config(), |fixture| {
+        fixture.expect_lease_expiry(false);
+        body(fixture)
+    })
+}
+
+/// The session and fencing token under which the VIP is held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Grant {
+    pub session: u64,
+    pub token: u64,
+}
+
+/// A cluster on its test network. Initially [`LB1`] holds the VIP and the witness is the Raft leader.
+pub struct Fixture {
+    pub cluster: Cluster,
+    pub scene: Scene,
+    created: Instant,
+    expiry_expected: Option<bool>,
+}
+
+impl Fixture {
+    pub fn start(dir: &Path, config: &str) -> Result<Self> {
+        let created = Instant::now();
+        let scene = Scene::set(dir, seed()?)?;
+        let cluster = Cluster::form(&scene, hamesh(), config, |_| {}).context("forming the cluster")?;
+        let fixture = Self { cluster, scene, created, expiry_expected: None };
+        fixture.wait_leader(WITNESS)?;
+        fixture.wait_healthy()?;
+        Ok(fixture)
+    }
+
+    fn run(mut self, scenario: impl Scenario) -> Result<()> {
+        let sampler = TokenSampler::start(&self.cluster);
+        let start = Instant::now();
+        let result = scenario(&mut self).and_then(|()| {
+            let end = Instant::now();
+            let outage = self.scene.observer.longest_gap(start, end).max(self.scene.clients[1].0.outage(start, end));
+            report_latency("longest outage", outage);
+            self.recover().context("recovering after the fault")
+        });
+        // A safety violation is reported even if the scenario failed too.
+        self.check_single_owner()?;
+        result?;
+        let false_claims = self.scene.observer.false_claims(start, Instant::now());
+        ensure!(false_claims.is_empty(), "a host advertised the VIP without serving it: {false_claims:?}");
+        sampler.check()?;
+        self.check_logs()
+    }
+
+    /// Fails if two directors have ever answered for the VIP at once.
+    pub fn check_single_owner(&self) -> Result<()> {
+        let is_director = |host: &str| self.scene.director(host).is_some();
+        let overlap = self.scene.observer.two_owners(self.created, Instant::now(), is_director);
+        ensure!(overlap.is_zero(), "two directors owned the VIP for {overlap:?}");
+        Ok(())
+    }
+
+    fn check_logs(&mut self) -> Result<()> {
+        let last_index = self.cluster.status(LB1)?.cluster.applied;
+        // One clean stop ensures that one log records every commit. The others are read as a crash leaves them.
+        self.cluster.stop(LB1)?;
+        [LB2, LB3, WITNESS].into_iter().try_for_each(|node| self.cluster.kill(node))?;
+        let logs = RaftLogs::read(&self.cluster)?;
+        logs.check_tokens()?;
+        let expired = logs.first_expiry().is_some_and(|index| index <= last_index);
+        let found = if expired { "an unexpected" } else { "no" };
+        ensure!(self.expiry_expected.is_none_or(|expected| expected == expired), "the log has {found} lease expiry");
+        Ok(())
+    }
+
+    /// Requires that a lease has expired by the end of the test, or that none has.
+    pub fn expect_lease_expiry(&mut self, expected: bool) {
+        self.expiry_expected = Some(expected);
+    }
+
+    /// Starts stopped daemons, resumes frozen ones, and waits until the VIP is back on [`LB1`].
+    pub fn recover(&mut self) -> Result<()> {
+        for node in NODES {
+            if self.cluster.runs(node) {
+                self.cluster.thaw(node)?;
+            } else {
+                self.cluster.start(node, &[])?;
+            }
+        }
+        self.wait_healthy()
+    }
+
+    /// Waits until all nodes are connected, every director could take the VIP, and [`LB1`] serves it.
+    pub fn wait_healthy(&self) -> Result<()> {
+        self.cluster.whole()?;
+        self.cluster.wait(LB1, "every director to be a candidate", |status| {
+            status.vip().is_some_and(|vip| vip.candidates.len() == PRIORITIES.len())
+        })?;
+        self.wait_owner(LB1)
+    }
+
+    pub fn wait_owner(&self, node: usize) -> Result<()> {
+        self.scene.wait_owner(self.cluster.name(node))
+    }
+
+    /// Checks that no probe sent more than `gate_timeout` from now is answered. The kernel enforces this bound, so it
+    /// holds on a slow machine too.
+    pub fn expect_silence_after(&self, gate_timeout: Duration) -> Result<()> {
+        let deadline = Instant::now() + gate_timeout;
+        holds_for(gate_timeout * 2, || {
+            let answer = self.scene.observer.first_answer(deadline, |_| true);
+            ensure!(answer.is_none(), "the VIP was answered after the gate's deadline");
+            Ok(())
+        })
+    }
+
+    /// Waits until `address`, with its prefix length, is present or absent on the interfaces of `director`.
+    pub fn wait_address(&self, director: usize, address: &str, present: bool) -> Result<()> {
+        wait_for(&format!("{address} to be {}", if present { "added" } else { "removed" }), || {
+            let addresses = self.host(director).output(Path::new("ip"), &["-brief", "address"], TIMEOUT)?;
+            ensure!(addresses.contains(address) == present, "the addresses are: {addresses}");
+            Ok(())
+        })
+    }
+
+    pub fn wait_leader(&self, node: usize) -> Result<()> {
+        let name = self.cluster.name(node);
+        self.cluster.wait(node, "Raft leadership", |status| status.cluster.leader.as_deref() == Some(name)).map(drop)
+    }
+
+    /// Waits until the status of `node` has a warning that contains all of `words`.
+    pub fn wait_warning(&self, node: usize, words: &[&str]) -> Result<()> {
+        let matches = |warning: &String| words.iter().all(|word| warning.contains(word));
+        self.cluster.wait(node, &format!("a warning with {words:?}"), |status| status.warnings.iter().any(matches))?;
+        Ok(())
+    }
+
+    /// Injects a fault and checks that [`LB2`] takes over, announces the VIP and keeps it while the fault lasts.
+    /// Returns the value of `inject`, which may be a guard that keeps the fault in place.
+    pub fn expect_failover<T>(&mut self, inject: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        let (before, start) = (self.grant(LB1)?, Instant::now());
+        let fault = inject(self)?;
+        self.wait_owner(LB2)?;
+        self.expect_owner_stays(LB2)?;
+        let announcements = self.scene.observer.announcements(start, Instant::now());
+        ensure!(announcements.iter().any(|(_, host)| host == self.cluster.name(LB2)), "lb2 sent no gratuitous ARP");
+        let after = self.grant(LB2)?;
+        ensure!(after.token > before.token, "the token did not increase: {before:?}, then {after:?}");
+        Ok(fault)
+    }
+
+    /// Checks that `node` alone answers for the VIP, continuously, for [`FAULT_DURATION`].
+    pub fn expect_owner_stays(&self, node: usize) -> Result<()> {
+        let start = Instant::now();
+        holds_for(FAULT_DURATION, || self.check_owned_since(node, start))
+    }
+
+    /// Runs `fault` and checks that [`LB1`] kept its grant and answered for the VIP throughout.
+    pub fn expect_undisturbed(&mut self, fault: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        let (before, start) = (self.grant(LB1)?, Instant::now());
+        fault(self)?;
+        self.check_owned_since(LB1, start)?;
+        let after = self.grant(LB1)?;
+        ensure!(after == before, "the grant changed from {before:?} to {after:?}");
+        self.check_requests_answered(start)
+    }
+
+    pub fn check_owned_since(&self, node: usize, start: Instant) -> Result<()> {
+        let (observer, name) = (&self.scene.observer, self.cluster.name(node));
+        ensure!(
+            observer.owned_since(name, start),
+            "{name} did not own the VIP continuously: longest outage {:?}, current owners {:?}",
+            observer.longest_gap(start, Instant::now()),
+            observer.owners()
+        );
+        Ok(())
+    }
+
+    /// Checks that every client request since `start` gets a reply, however late.
+    fn check_requests_answered(&self, start: Instant) -> Result<()> {
+        let end = Instant::now();
+        wait_until("a reply to every client request", || {
+            self.scene.clients.iter().all(|(client, _)| client.unanswered(start, end).is_empty())
+        })
+    }
+
+    /// The current grant, according to `node`.
+    pub fn grant(&self, node: usize) -> Result<Grant> {
+        let status = self.cluster.status(node)?;
+        let grant = status.vip().and_then(|vip| Some(Grant { session: vip.session?, token: vip.token? }));
+        grant.with_context(|| format!("the VIP has no holder: {status:?}"))
+    }
+
+    pub fn host(&self, director: usize) -> &Host {
+        &self.scene.directors[director].host
+    }
+
+    /// Cuts `node` off the mesh network until the returned fault is dropped.
+    pub fn isolate(&self, node: usize) -> Fault {
+        self.scene.mesh.cut(&[self.scene.mesh_port(node)], &self.scene.mesh_without(node), Kind::Any)
+    }
+
+    /// Pins the VIP to `node` and waits until it serves.
+    pub fn move_vip(&self, node: usize) -> Result<()> {
+        self.cluster.command(WITNESS, &["vip", "move", GROUP, "--to", self.cluster.name(node)])?;
+        self.wait_owner(node)
+    }
+
+    pub fn unpin_vip(&self) -> Result<()> {
+        self.cluster.command(WITNESS, &["vip", "unpin", GROUP]).map(drop)
+    }
+
+    pub fn write_config(&self, node: usize, config: &str) -> Result<()> {
+        let file = self.cluster.cluster_file(node);
+        fs::write(&file, config).with_context(|| format!("writing {}", file.display()))
+    }
+
+    /// Replaces the `cluster.toml` of `node` and runs `hamesh reload`.
+    pub fn reload(&self, node: usize, config: &str) -> Result<()> {
+        self.write_config(node, config)?;
+        self.cluster.command(node, &["reload"]).map(drop)
+    }
+
+    pub fn reload_all(&self, config: &str) -> Result<()> {
+        NODES.into_iter().try_for_each(|node| self.reload(node, config))
+    }
+
+    /// Everything that the daemon of `node` has logged.
+    pub fn log(&self, node: usize) -> String {
+        fs::read_to_string(self.cluster.log(node)).unwrap_or_default()
+    }
+}
+
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        // Disk scenarios mount the data directories, which would prevent their removal.
+        for node in NODES {
+            umount2(&self.cluster.data_dir(node), MntFlags::MNT_DETACH).ok();
+        }
+    }
+}
+
+/// Ends a network fault, once it has affected at least one frame.
+pub fn heal(fault: Fault) -> Result<()> {
+    wait_until("the fault to affect a frame", || fault.harmed() > 0)
+}

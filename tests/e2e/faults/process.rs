@@ -1,0 +1,210 @@
+//! Daemons that stop, restart, crash or freeze, and kernel state that another program removes.
+
+use super::fixture::{
+    DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, default_config, edit, extra_group, handover_scenario,
+    harmless_scenario, long_lease_config, scenario, scenario_with,
+};
+use crate::harness::TestCase;
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::wait::{TIMEOUT, wait_until};
+use hamesh_lab::{LAN_NIC, VIP};
+use nix::sys::signal::Signal;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::Duration;
+
+pub fn cases() -> Vec<TestCase> {
+    let mut cases = vec![
+        TestCase::new("faults::negative_control_without_gate_has_two_owners", negative_control),
+        scenario("killed_holder_is_replaced", kill_holder),
+        scenario("frozen_holder_is_replaced", freeze_holder),
+        scenario("frozen_holder_is_fenced_on_second_interface", freeze_with_second_interface).full(),
+        scenario("frozen_holder_is_fenced_after_ruleset_flush", freeze_after_flush).needs(&["nft"]),
+        handover_scenario("stopped_holder_hands_over", |fixture| fixture.expect_failover(|f| f.cluster.stop(LB1))),
+        handover_scenario("stop_during_restart_hands_over", stop_during_restart).full(),
+        scenario_with("restart_in_place_drops_no_request", long_lease_config(), |f| restart_in_place(f, 5)),
+        scenario_with("hundred_restarts_drop_no_request", long_lease_config(), |f| restart_in_place(f, 100)).full(),
+        scenario_with("restart_after_kill_resumes_lease", long_lease_config(), restart_after_kill).full(),
+        scenario("removed_address_is_restored", remove_address).full(),
+        harmless_scenario("killed_leader_moves_no_vip", kill_leader),
+        scenario("killed_holder_that_leads_is_replaced", kill_leading_holder),
+        scenario("killed_leader_and_holder_recover_on_restart", kill_leader_and_holder).full(),
+        scenario("all_nodes_killed_recover_on_restart", kill_all),
+        scenario_with("group_of_121_addresses_fails_over", many_addresses_config(), many_addresses).full(),
+    ];
+    let name = |point: &str| format!("holder_killed_at_{}_is_replaced", point.replace(':', "_step_"));
+    for point in ["claim:1", "claim:2", "claim:3", "record:1", "record:2"] {
+        cases.push(scenario(&name(point), move |fixture| kill_during_claim(fixture, point)).full());
+    }
+    for point in ["release:1", "release:2", "release:3"] {
+        cases.push(scenario(&name(point), move |fixture| kill_during_release(fixture, point)).full());
+    }
+    cases
+}
+
+/// Shows that the check for two owners can fail: without its gate, a frozen holder answers beside its successor.
+fn negative_control(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::start(dir, &default_config())?;
+    restart_with_variable(&mut fixture, "HAMESH_UNSAFE_NO_GATE", "1")?;
+    fixture.wait_healthy()?;
+    fixture.check_single_owner()?;
+    fixture.cluster.freeze(LB1)?;
+    wait_until("the observer to detect two owners", || fixture.check_single_owner().is_err())
+}
+
+fn restart_with_variable(fixture: &mut Fixture, variable: &str, value: &str) -> Result<()> {
+    fixture.cluster.stop(LB1)?;
+    fixture.cluster.start(LB1, &[(variable, value.to_owned())])
+}
+
+fn kill_holder(fixture: &mut Fixture) -> Result<()> {
+    fixture.expect_lease_expiry(true);
+    fixture.expect_failover(|fixture| fixture.cluster.kill(LB1))
+}
+
+fn freeze_holder(fixture: &mut Fixture) -> Result<()> {
+    fixture.expect_failover(|fixture| fixture.cluster.freeze(LB1))?;
+    let state = fixture.cluster.running(LB1)?.state();
+    ensure!(state == Some('T'), "the daemon did not stay frozen: its state is {state:?}");
+    Ok(())
+}
+
+fn freeze_with_second_interface(fixture: &mut Fixture) -> Result<()> {
+    fixture.scene.lan.plug(fixture.scene.directors[LB1].second, true);
+    freeze_holder(fixture)
+}
+
+/// A firewall flushes the ruleset when it starts.
+fn freeze_after_flush(fixture: &mut Fixture) -> Result<()> {
+    let nft = |args: &[&str]| fixture.host(LB1).output(Path::new("nft"), args, TIMEOUT);
+    for _ in 0..20 {
+        // Since Linux 6.9 the gate's tables have an owner, and the flush skips them or fails.
+        drop(nft(&["flush", "ruleset"]));
+        wait_until("the gate's tables", || nft(&["list", "tables"]).is_ok_and(|tables| tables.contains("hamesh")))?;
+    }
+    fixture.wait_healthy()?;
+    freeze_holder(fixture)
+}
+
+/// Depending on the delay, SIGTERM reaches the daemon before or after its exec.
+fn stop_during_restart(fixture: &mut Fixture) -> Result<()> {
+    for delay in [0, 40, 80, 120, 160, 300].map(Duration::from_millis) {
+        fixture.cluster.running(LB1)?.signal(Signal::SIGUSR2)?;
+        sleep(delay);
+        fixture.cluster.stop(LB1).with_context(|| format!("stopping {delay:?} after SIGUSR2"))?;
+        fixture.wait_owner(LB2)?;
+        fixture.recover()?;
+    }
+    Ok(())
+}
+
+fn restart_in_place(fixture: &mut Fixture, times: u32) -> Result<()> {
+    fixture.expect_undisturbed(|fixture| {
+        for _ in 0..times {
+            fixture.cluster.restart(LB1)?;
+            fixture.cluster.wait_whole(LB1)?;
+        }
+        outlast_long_lease(fixture)
+    })
+}
+
+fn restart_after_kill(fixture: &mut Fixture) -> Result<()> {
+    fixture.expect_undisturbed(|fixture| {
+        fixture.cluster.kill(LB1)?;
+        fixture.recover()?;
+        outlast_long_lease(fixture)
+    })
+}
+
+/// Shows that the new process renews the lease, by watching for longer than the old process's last renewal is valid.
+fn outlast_long_lease(fixture: &Fixture) -> Result<()> {
+    fixture.expect_owner_stays(LB1)?;
+    fixture.expect_owner_stays(LB1)
+}
+
+fn remove_address(fixture: &mut Fixture) -> Result<()> {
+    let before = fixture.grant(LB1)?;
+    ensure!(fixture.host(LB1).remove_address(LAN_NIC, VIP)?, "the holder did not have the address");
+    fixture.wait_address(LB1, &format!("{VIP}/24"), true)?;
+    fixture.wait_owner(LB1)?;
+    ensure!(fixture.grant(LB1)? == before, "the address was restored under a new grant");
+    Ok(())
+}
+
+/// Leadership also prefers nodes that hold no VIP: first a standby, then the witness again.
+fn kill_leader(fixture: &mut Fixture) -> Result<()> {
+    fixture.cluster.kill(WITNESS)?;
+    let standbys = [LB2, LB3].map(|node| Some(fixture.cluster.name(node)));
+    fixture.cluster.wait(LB1, "a standby to lead", |status| standbys.contains(&status.cluster.leader.as_deref()))?;
+    fixture.expect_owner_stays(LB1)?;
+    fixture.cluster.start(WITNESS, &[])?;
+    fixture.wait_leader(WITNESS)
+}
+
+/// Leadership goes to the voter that is not drained and has the fewest leases, so this forces it onto the holder.
+fn kill_leading_holder(fixture: &mut Fixture) -> Result<()> {
+    let mut config = default_config();
+    for (number, priorities) in (1..).zip(["lb2 = 100", "lb2 = 100", "lb3 = 100", "lb3 = 100"]) {
+        config += &extra_group(number, &[&format!("10.77.0.20{number}/24")], priorities);
+    }
+    fixture.reload_all(&config)?;
+    fixture
+        .cluster
+        .wait(LB1, "five held groups", |status| status.vips.iter().filter(|vip| vip.holder.is_some()).count() == 5)?;
+    fixture.cluster.command(LB1, &["node", "drain", fixture.cluster.name(WITNESS)])?;
+    fixture.wait_leader(LB1)?;
+    kill_holder(fixture)
+}
+
+fn kill_leader_and_holder(fixture: &mut Fixture) -> Result<()> {
+    fixture.cluster.kill(WITNESS)?;
+    fixture.cluster.kill(LB1)?;
+    let holder = fixture.cluster.name(LB1).to_owned();
+    wait_until("the holder's gate to close", || !fixture.scene.observer.owners().contains(&holder))?;
+    fixture.recover()
+}
+
+fn kill_all(fixture: &mut Fixture) -> Result<()> {
+    NODES.into_iter().try_for_each(|node| fixture.cluster.kill(node))?;
+    fixture.expect_silence_after(DEFAULT_LEASE)?;
+    fixture.recover()
+}
+
+fn many_addresses_config() -> String {
+    let addresses: String = (1..=120).map(|host| format!(", \"10.77.1.{host}/24\"")).collect();
+    edit(&default_config(), "/24\"", &format!("/24\"{addresses}"))
+}
+
+fn many_addresses(fixture: &mut Fixture) -> Result<()> {
+    fixture.move_vip(LB2)?;
+    fixture.cluster.kill(LB2)?;
+    fixture.wait_owner(LB1)?;
+    let held = fixture.cluster.status(WITNESS)?.vip().context("no VIP group")?.addresses.len();
+    ensure!(held == 121, "{held} addresses are held");
+    fixture.wait_address(LB1, "10.77.1.120/24", true)?;
+    fixture.unpin_vip()
+}
+
+/// The preferred director returns, preempts, and crashes while it claims the VIP.
+fn kill_during_claim(fixture: &mut Fixture, point: &str) -> Result<()> {
+    restart_with_variable(fixture, "HAMESH_KILL_POINT", point)?;
+    expect_crash_and_takeover(fixture)
+}
+
+fn kill_during_release(fixture: &mut Fixture, point: &str) -> Result<()> {
+    restart_with_variable(fixture, "HAMESH_KILL_POINT", point)?;
+    fixture.wait_healthy()?;
+    fixture.cluster.running(LB1)?.signal(Signal::SIGTERM)?;
+    expect_crash_and_takeover(fixture)
+}
+
+fn expect_crash_and_takeover(fixture: &mut Fixture) -> Result<()> {
+    let exit = fixture.cluster.process(LB1)?.wait(TIMEOUT)?.context("the kill point was not reached")?;
+    ensure!(exit.signal() == Some(libc::SIGKILL), "the daemon ended with {exit}, not at the kill point");
+    fixture.cluster.wait(LB2, "the session of lb1 to end", |status| {
+        status.vip().is_some_and(|vip| vip.candidates.iter().all(|candidate| candidate.node != "lb1"))
+    })?;
+    fixture.wait_owner(LB2)
+}
