@@ -41,7 +41,7 @@ fn outside() -> Result<ExitCode> {
     if let Err(error) = unshare(flags) {
         let why =
             if user.is_root() { "root without CAP_SYS_ADMIN" } else { "unprivileged user namespaces are not allowed" };
-        bail!("the laboratory needs root here: {why} ({error})");
+        bail!("cannot create the namespaces for the test network: {why} ({error}); run this as root on the host");
     }
     if !user.is_root() {
         fs::write("/proc/self/setgroups", "deny").context("setgroups")?;

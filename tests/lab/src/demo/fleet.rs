@@ -1,4 +1,4 @@
-//! Who plays the directors: hamesh beside a legacy peer, or keepalived alone.
+//! The daemons on the directors: hamesh with a keepalived peer, or keepalived alone.
 
 use crate::cluster::Cluster;
 use crate::host::{Host, Process};

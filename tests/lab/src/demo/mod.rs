@@ -1,11 +1,10 @@
-//! `hamesh demo`: every fault of a small cluster, shown on this machine within two minutes.
+//! `hamesh demo`: failover of a small cluster on this machine, in about a minute.
 //!
-//! It builds a LAN with three directors, two clients and, if keepalived is installed, a legacy peer, and a mesh
-//! network with a witness, all in namespaces of its own; forms the cluster as a person would; and lets an observer
-//! on the wire judge.
+//! The demo creates three directors, a witness, two clients and, if keepalived is installed, a keepalived peer, all in
+//! its own namespaces. It forms the cluster with the normal commands, injects faults and measures them on the wire.
 
 mod fleet;
-mod story;
+mod steps;
 mod table;
 
 use crate::legacy::{self, Dialect};
@@ -18,12 +17,12 @@ use fleet::Fleet;
 use std::fs;
 use std::process::ExitCode;
 use std::time::Duration;
-use story::Story;
+use steps::Console;
 
-/// What `hamesh demo` can be told.
+/// The options of `hamesh demo`.
 #[derive(clap::Args, Debug)]
 pub struct Options {
-    /// Run the same story with three of these instead of hamesh, for comparison
+    /// Run the same faults against this program instead of hamesh, for comparison
     #[arg(long)]
     versus: Option<Versus>,
     /// Keep configurations, data and logs also after a success
@@ -31,7 +30,7 @@ pub struct Options {
     keep: bool,
 }
 
-/// What hamesh can be compared with.
+/// The programs that hamesh can be compared with.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Versus {
     /// The keepalived that is installed.
@@ -43,13 +42,13 @@ enum Versus {
 /// The exit code is 1 when two hamesh nodes ever owned the VIP at once, or a fault had no recovery.
 ///
 /// # Errors
-/// The laboratory cannot be built, or the cluster cannot be formed.
+/// The test network cannot be created, or the cluster cannot be formed.
 pub fn run(options: &Options) -> Result<ExitCode> {
     if let Some(code) = sandbox::enter()? {
         return Ok(code);
     }
     let dir = fresh_dir("demo")?;
-    let passed = play(options, &dir).with_context(|| format!("logs are kept in {}", dir.display()))?;
+    let passed = run_in(options, &dir).with_context(|| format!("logs are kept in {}", dir.display()))?;
     if passed && !options.keep {
         fs::remove_dir_all(&dir).with_context(|| dir.display().to_string())?;
     } else {
@@ -58,28 +57,28 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn play(options: &Options, dir: &std::path::Path) -> Result<bool> {
+fn run_in(options: &Options, dir: &std::path::Path) -> Result<bool> {
     let keepalived = legacy::keepalived();
-    let story = Story::begin();
-    story.say("a LAN 10.77.0.0/24, a mesh network 10.78.0.0/24, hosts lb1 lb2 lb3 witness client1 client2");
+    let console = Console::new();
+    console.print("a LAN 10.77.0.0/24, a mesh network 10.78.0.0/24, hosts lb1 lb2 lb3 witness client1 client2");
     let scene = Scene::set(dir, 1)?;
     let fleet = match options.versus {
         Some(Versus::Keepalived) => {
             let program = keepalived.context("keepalived is not installed")?;
-            story.say(&format!("{} on lb1, lb2 and lb3, priorities {PRIORITIES:?}", program.display()));
+            console.print(&format!("{} on lb1, lb2 and lb3, priorities {PRIORITIES:?}", program.display()));
             Fleet::keepalived(&scene, program)?
         }
         None => {
             let program = std::env::current_exe().context("own path")?;
             let toml = cluster::cluster_toml(Dialect::V3, &PRIORITIES);
-            let formed = cluster::Cluster::form(&scene, &program, &toml, |command| story.say(command));
+            let formed = cluster::Cluster::form(&scene, &program, &toml, |command| console.print(command));
             Fleet::hamesh(formed.context("forming the cluster")?, keepalived)
         }
     };
-    story.say("waiting for the VIP 10.77.0.100 to be answered");
+    console.print("waiting for the VIP 10.77.0.100 to become reachable");
     scene.settled(Duration::from_millis(700), Duration::from_secs(20))?;
-    let told = story.tell(&scene, fleet);
-    println!("\n{}", table::render(&told.rows));
-    println!("{}", told.verdict);
-    Ok(told.passed)
+    let report = console.run_steps(&scene, fleet);
+    println!("\n{}", table::render(&report.rows));
+    println!("{}", report.verdict);
+    Ok(report.passed)
 }

@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// What one fault came to.
+/// The result of one fault.
 pub(super) struct Row {
     pub(super) fault: &'static str,
-    /// Longest time that nobody answered a client.
+    /// The longest time in which a client received no reply.
     pub(super) gap: Duration,
     /// Time with two owners among the directors.
     pub(super) two: Duration,
@@ -15,7 +15,7 @@ pub(super) struct Row {
     pub(super) note: String,
 }
 
-const HEAD: [&str; 5] = ["fault", "longest gap", "two owners", "legacy too", ""];
+const HEAD: [&str; 5] = ["fault", "outage", "two owners", "keepalived overlap", ""];
 
 pub(super) fn render(rows: &[Row]) -> String {
     let cells: Vec<[String; 5]> = rows

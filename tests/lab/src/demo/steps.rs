@@ -1,4 +1,4 @@
-//! The story: one fault after another on one cluster, each judged from the wire.
+//! The faults of the demo, injected one after another into one cluster and measured on the wire.
 
 use super::fleet::Fleet;
 use super::table::{Row, milliseconds};
@@ -12,57 +12,55 @@ use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How long a fault may keep everybody from the VIP, and the cluster from being well again, before the story gives
-/// up on it.
-const TAKEOVER: Duration = Duration::from_secs(10);
-const RECOVERY: Duration = Duration::from_secs(12);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// How long the VIP must be quiet with one owner between two faults.
-const STEADY: Duration = Duration::from_millis(700);
+/// The next fault starts once the VIP has had one owner for this long.
+const STABLE_WINDOW: Duration = Duration::from_millis(700);
 
-/// What was seen.
-pub(super) struct Told {
+/// The results of the demo.
+pub(super) struct Report {
     pub(super) rows: Vec<Row>,
     pub(super) passed: bool,
     pub(super) verdict: String,
 }
 
-/// Tells and keeps the time.
-pub(super) struct Story {
-    begun: Instant,
+/// Prints progress with the elapsed time.
+pub(super) struct Console {
+    start: Instant,
 }
 
-impl Story {
-    pub(super) fn begin() -> Self {
-        Self { begun: Instant::now() }
+impl Console {
+    pub(super) fn new() -> Self {
+        Self { start: Instant::now() }
     }
 
-    pub(super) fn say(&self, line: &str) {
-        println!("{:6.1} s  {line}", self.begun.elapsed().as_secs_f64());
+    pub(super) fn print(&self, line: &str) {
+        println!("{:6.1} s  {line}", self.start.elapsed().as_secs_f64());
     }
 
-    pub(super) fn tell(&self, scene: &Scene, fleet: Fleet) -> Told {
-        let mut act = Act { story: self, scene, fleet, rows: Vec::new(), fault: "", unrecovered: BTreeSet::new() };
+    pub(super) fn run_steps(&self, scene: &Scene, fleet: Fleet) -> Report {
+        let mut demo = Demo { console: self, scene, fleet, rows: Vec::new(), fault: "", unrecovered: BTreeSet::new() };
         let start = Instant::now();
-        // What was seen until something went wrong is told nevertheless.
-        let broken = act.play().err();
-        act.end(start, broken)
+        // The results up to an error are still reported.
+        let broken = demo.run().err();
+        demo.end(start, broken)
     }
 }
 
-struct Act<'a> {
-    story: &'a Story,
+struct Demo<'a> {
+    console: &'a Console,
     scene: &'a Scene,
     fleet: Fleet,
     rows: Vec<Row>,
-    /// The one that is told of.
+    /// The current fault.
     fault: &'static str,
-    /// Those without a recovery.
+    /// The faults from which the cluster did not recover.
     unrecovered: BTreeSet<&'static str>,
 }
 
-impl Act<'_> {
-    fn play(&mut self) -> Result<()> {
+impl Demo<'_> {
+    fn run(&mut self) -> Result<()> {
         self.steady()?;
         self.planned_stop()?;
         self.crash()?;
@@ -78,7 +76,7 @@ impl Act<'_> {
 
     fn steady(&mut self) -> Result<()> {
         let with_legacy = self.fleet.legacy(self.scene, true)?;
-        self.chapter("steady", "nothing happens for 4 s", with_legacy, |_| {
+        self.step("no fault", "observing for 4 s", with_legacy, |_| {
             sleep(Duration::from_secs(4));
             Ok(String::new())
         })
@@ -88,12 +86,12 @@ impl Act<'_> {
         let with_legacy = self.fleet.legacy(self.scene, true)?;
         let holder = self.holder()?;
         let line = format!("{}, the MASTER, is stopped (SIGTERM)", self.name(holder));
-        self.chapter("planned stop", &line, with_legacy, |act| {
+        self.step("planned stop", &line, with_legacy, |demo| {
             let at = Instant::now();
-            act.fleet.stop(holder)?;
-            let note = act.takeover(at, holder);
+            demo.fleet.stop(holder)?;
+            let note = demo.takeover(at, holder);
             sleep(Duration::from_secs(1));
-            act.fleet.start(holder)?;
+            demo.fleet.start(holder)?;
             Ok(note)
         })
     }
@@ -102,12 +100,12 @@ impl Act<'_> {
         let with_legacy = self.fleet.legacy(self.scene, true)?;
         let holder = self.holder()?;
         let line = format!("{}, the MASTER, is killed (kill -9)", self.name(holder));
-        self.chapter("kill -9", &line, with_legacy, |act| {
+        self.step("kill -9", &line, with_legacy, |demo| {
             let at = Instant::now();
-            act.fleet.kill(holder)?;
-            let note = act.takeover(at, holder);
+            demo.fleet.kill(holder)?;
+            let note = demo.takeover(at, holder);
             sleep(Duration::from_secs(2));
-            act.fleet.start(holder)?;
+            demo.fleet.start(holder)?;
             Ok(note)
         })
     }
@@ -116,12 +114,12 @@ impl Act<'_> {
         self.fleet.legacy(self.scene, false)?;
         let holder = self.holder()?;
         let line = format!("{}, the MASTER, is frozen for 7 s (SIGSTOP)", self.name(holder));
-        self.chapter("frozen 7 s", &line, false, |act| {
+        self.step("frozen 7 s", &line, false, |demo| {
             let at = Instant::now();
-            act.fleet.freeze(holder)?;
-            let note = act.takeover(at, holder);
+            demo.fleet.freeze(holder)?;
+            let note = demo.takeover(at, holder);
             sleep(Duration::from_secs(7).saturating_sub(at.elapsed()));
-            act.fleet.thaw(holder)?;
+            demo.fleet.thaw(holder)?;
             Ok(note)
         })
     }
@@ -130,54 +128,56 @@ impl Act<'_> {
         let holder = self.holder()?;
         let near = [self.scene.directors[holder].lan, self.scene.clients[0].1];
         let line = format!("the LAN splits for 6 s: {} and client1 on one side", self.name(holder));
-        self.chapter("LAN partition", &line, false, |act| {
-            let far = act.scene.lan_without(holder, &near);
-            let cut = act.scene.lan.cut(&near, &far, Kind::Any);
-            act.split(cut, holder)
+        self.step("LAN partition", &line, false, |demo| {
+            let far = demo.scene.lan_without(holder, &near);
+            let cut = demo.scene.lan.cut(&near, &far, Kind::Any);
+            demo.split(cut, holder)
         })
     }
 
     fn mesh_partition(&mut self) -> Result<()> {
         let holder = self.holder()?;
         let line = format!("{}, the holder, loses the mesh network for 6 s", self.name(holder));
-        self.chapter("mesh partition", &line, false, |act| {
-            let others: Vec<Port> = act.scene.mesh_without(holder);
-            let cut = act.scene.mesh.cut(&[act.scene.mesh_port(holder)], &others, Kind::Any);
-            act.split(cut, holder)
+        self.step("mesh partition", &line, false, |demo| {
+            let others: Vec<Port> = demo.scene.mesh_without(holder);
+            let cut = demo.scene.mesh.cut(&[demo.scene.mesh_port(holder)], &others, Kind::Any);
+            demo.split(cut, holder)
         })
     }
 
     /// Keeps a partition up for 6 s, in which the VIP must come back to the side of client2 and stay there.
     fn split(&mut self, cut: Fault, holder: usize) -> Result<String> {
         let at = Instant::now();
-        let note = self.successor(at, holder, Duration::from_secs(5)).unwrap_or_else(|nobody| nobody);
+        let note = self.successor(at, holder, Duration::from_secs(5)).unwrap_or_else(|failure| failure);
         sleep(Duration::from_secs(6).saturating_sub(at.elapsed()));
-        ensure!(cut.harmed() > 0, "the cut took no frame");
-        let note = format!("{note}, {} frames cut", cut.harmed());
+        ensure!(cut.harmed() > 0, "the partition dropped no frame");
         let end = Instant::now();
         let late = at + Duration::from_secs(4);
-        let dark: Duration = self.scene.clients[1].0.outages(late, end).iter().map(|(from, to)| *to - *from).sum();
-        if dark <= Duration::from_millis(200) {
+        let unserved: Duration = self.scene.clients[1].0.outages(late, end).iter().map(|(from, to)| *to - *from).sum();
+        if unserved <= Duration::from_millis(200) {
             return Ok(note);
         }
         self.unrecovered.insert(self.fault);
-        Ok(format!("{note}; client2 dark again for {} of the last 2 s", milliseconds(dark)))
+        Ok(format!("{note}; client2 had no service for {} of the last 2 s", milliseconds(unserved)))
     }
 
     fn leader_loss(&mut self) -> Result<()> {
         let Fleet::Hamesh { cluster, .. } = &self.fleet else { return Ok(()) };
-        let leader = cluster.leader().context("no node names a Raft leader")?;
+        let leader = cluster.leader().context("no node reports a Raft leader")?;
         let also = if leader == self.holder()? { ", also the holder" } else { "" };
         let line = format!("{}, the Raft leader{also}, is killed (kill -9)", cluster.name(leader));
-        self.chapter("Raft leader lost", &line, false, |act| {
-            act.fleet.kill(leader)?;
+        self.step("Raft leader lost", &line, false, |demo| {
+            demo.fleet.kill(leader)?;
             sleep(Duration::from_secs(3));
-            let new = match &act.fleet {
+            let new = match &demo.fleet {
                 Fleet::Hamesh { cluster, .. } => cluster.leader().map(|leader| cluster.name(leader).to_owned()),
                 Fleet::Keepalived { .. } => None,
             };
-            act.fleet.start(leader)?;
-            Ok(new.map_or_else(|| act.lost("no new leader within 3 s".to_owned()), |new| format!("{new} leads")))
+            demo.fleet.start(leader)?;
+            Ok(new.map_or_else(
+                || demo.record_failure("no new leader within 3 s".to_owned()),
+                |new| format!("{new} is the new leader"),
+            ))
         })
     }
 
@@ -185,9 +185,9 @@ impl Act<'_> {
         let with_legacy = self.fleet.legacy(self.scene, true)?;
         let holder = self.holder()?;
         let others: Vec<usize> = (0..=WITNESS).filter(|node| *node != holder).collect();
-        sleep(Duration::from_secs(1)); // the legacy peer must have heard the MASTER
+        sleep(Duration::from_secs(1)); // the legacy peer must receive an advertisement first
         let line = format!("all nodes but {} are killed: no quorum", self.name(holder));
-        let back = if with_legacy { " and the legacy peer answers instead" } else { "" };
+        let back = if with_legacy { "; keepalived takes over" } else { "" };
         self.open("quorum lost", &line);
         let at = Instant::now();
         for node in &others {
@@ -199,7 +199,7 @@ impl Act<'_> {
         let silent = owners.iter().all(|owner| self.scene.director(owner).is_none());
         let note = format!(
             "{}{}",
-            if silent { "hamesh is silent" } else { "hamesh still answers" },
+            if silent { "hamesh stops serving" } else { "hamesh is still serving" },
             if owners.is_empty() { "" } else { back }
         );
         if !silent {
@@ -211,29 +211,29 @@ impl Act<'_> {
         for node in &others {
             self.fleet.start(*node)?;
         }
-        let settled = self.home();
+        let settled = self.wait_failback();
         let ours = self.scene.observer.first_answer(lost, |name| self.scene.director(name).is_some());
         let note = match (&settled, ours) {
-            (Ok(_), Some(at)) => format!("hamesh answers again after {}", milliseconds(at - lost)),
-            (Ok(_) | Err(_), _) => self.not_well(),
+            (Ok(_), Some(at)) => format!("hamesh serves again after {}", milliseconds(at - lost)),
+            (Ok(_) | Err(_), _) => self.record_no_recovery(),
         };
         self.close("recovery", lost, Instant::now(), with_legacy, note);
         Ok(())
     }
 
-    /// One fault: `happen` makes it and ends it, then the cluster must come back to one owner.
-    fn chapter(
+    /// One fault: `inject` starts and ends it, and then the VIP must return to lb1.
+    fn step(
         &mut self,
         fault: &'static str,
         line: &str,
         with_legacy: bool,
-        happen: impl FnOnce(&mut Self) -> Result<String>,
+        inject: impl FnOnce(&mut Self) -> Result<String>,
     ) -> Result<()> {
         self.open(fault, line);
         let from = Instant::now();
-        let mut note = happen(self).with_context(|| fault.to_owned())?;
-        if self.home().is_err() {
-            note = format!("{note}{}{}", if note.is_empty() { "" } else { "; " }, self.not_well());
+        let mut note = inject(self).with_context(|| fault.to_owned())?;
+        if self.wait_failback().is_err() {
+            note = format!("{note}{}{}", if note.is_empty() { "" } else { "; " }, self.record_no_recovery());
         }
         self.close(fault, from, Instant::now(), with_legacy, note);
         Ok(())
@@ -241,7 +241,7 @@ impl Act<'_> {
 
     fn open(&mut self, fault: &'static str, line: &str) {
         self.fault = fault;
-        self.story.say(&format!("{fault}: {line}"));
+        self.console.print(&format!("{fault}: {line}"));
     }
 
     fn close(&mut self, fault: &'static str, from: Instant, to: Instant, with_legacy: bool, mut note: String) {
@@ -261,87 +261,87 @@ impl Act<'_> {
             );
         }
         let colon = if note.is_empty() { "" } else { ": " };
-        self.story.say(&format!(
-            "    longest gap {}, two owners {}{colon}{note}",
-            milliseconds(gap),
-            milliseconds(two)
-        ));
+        self.console.print(&format!("    outage {}, two owners {}{colon}{note}", milliseconds(gap), milliseconds(two)));
         let legacy = with_legacy.then(|| all.saturating_sub(two));
         self.rows.push(Row { fault, gap, two, legacy, note });
     }
 
-    fn end(self, start: Instant, broken: Option<anyhow::Error>) -> Told {
+    fn end(self, start: Instant, broken: Option<anyhow::Error>) -> Report {
         let ours = |name: &str| self.scene.director(name).is_some();
         let two = self.scene.observer.two_owners(start, Instant::now(), ours);
         let hamesh = self.fleet.is_hamesh();
         let passed = broken.is_none() && (!hamesh || (two.is_zero() && self.unrecovered.is_empty()));
-        let who = if hamesh { "hamesh nodes" } else { "keepaliveds" };
+        let who = if hamesh { "hamesh nodes" } else { "keepalived nodes" };
         let mut verdict = if two.is_zero() {
             format!("At no time did two {who} answer for the VIP.")
         } else {
-            format!("Two {who} answered for the VIP for {} in all.", milliseconds(two))
+            format!("Two {who} answered for the VIP for {} in total.", milliseconds(two))
         };
         if !self.unrecovered.is_empty() {
             let faults: Vec<&str> = self.unrecovered.into_iter().collect();
             verdict += &format!(" No recovery from: {}.", faults.join(", "));
         }
         if let Some(error) = broken {
-            verdict += &format!(" The story broke off: {error:#}.");
+            verdict += &format!(" The demo was aborted: {error:#}.");
         }
         if !passed {
             verdict = format!("FAILED: {verdict}");
         }
-        Told { rows: self.rows, passed, verdict }
+        Report { rows: self.rows, passed, verdict }
     }
 
-    /// What is said of a fault that had no recovery.
-    fn lost(&mut self, note: String) -> String {
+    /// Records that the current fault had no recovery, and returns `note`.
+    fn record_failure(&mut self, note: String) -> String {
         self.unrecovered.insert(self.fault);
         note
     }
 
-    fn not_well(&mut self) -> String {
+    fn record_no_recovery(&mut self) -> String {
         self.unrecovered.insert(self.fault);
-        let dark = self.scene.clients.iter().filter(|(client, _)| client.last_answer().0.elapsed() > TAKEOVER / 20);
-        let dark: Vec<&str> = dark.map(|(client, _)| client.name()).collect();
+        let unserved =
+            self.scene.clients.iter().filter(|(client, _)| client.last_answer().0.elapsed() > TAKEOVER_TIMEOUT / 20);
+        let unserved: Vec<&str> = unserved.map(|(client, _)| client.name()).collect();
         let owners = self.scene.observer.owners();
-        match (owners.as_slice(), dark.is_empty()) {
-            ([_], false) => format!("{} still dark {RECOVERY:?} after the heal (stale ARP)", dark.join(" and ")),
-            _ => format!("no recovery within {RECOVERY:?}, answering: [{}]", owners.join(", ")),
+        match (owners.as_slice(), unserved.is_empty()) {
+            ([_], false) => format!(
+                "{} still without service {RECOVERY_TIMEOUT:?} after the heal (stale ARP)",
+                unserved.join(" and ")
+            ),
+            _ => format!("no recovery within {RECOVERY_TIMEOUT:?}, answering: [{}]", owners.join(", ")),
         }
     }
 
     fn holder(&self) -> Result<usize> {
-        let owner = self.scene.settled(STEADY, TAKEOVER)?;
-        self.scene.director(&owner).with_context(|| format!("{owner} answers for the VIP, and is no director"))
+        let owner = self.scene.settled(STABLE_WINDOW, TAKEOVER_TIMEOUT)?;
+        self.scene.director(&owner).with_context(|| format!("{owner} answers for the VIP, but is not a director"))
     }
 
     fn name(&self, director: usize) -> &str {
         self.scene.directors[director].host.name()
     }
 
-    /// Waits for another host than `holder` to answer, and says which and when.
+    /// Waits for another host than `holder` to answer, and describes the takeover.
     fn takeover(&mut self, since: Instant, holder: usize) -> String {
-        self.successor(since, holder, TAKEOVER).unwrap_or_else(|nobody| self.lost(nobody))
+        self.successor(since, holder, TAKEOVER_TIMEOUT).unwrap_or_else(|failure| self.record_failure(failure))
     }
 
-    fn successor(&self, since: Instant, holder: usize, patience: Duration) -> Result<String, String> {
+    fn successor(&self, since: Instant, holder: usize, timeout: Duration) -> Result<String, String> {
         let holder = self.name(holder);
-        while since.elapsed() < patience {
+        while since.elapsed() < timeout {
             if let Some(at) = self.scene.observer.first_answer(since, |name| name != holder) {
                 let by = self.scene.observer.owners().into_iter().find(|name| name != holder).unwrap_or_default();
-                return Ok(format!("{by} answers after {}", milliseconds(at.saturating_duration_since(since))));
+                return Ok(format!("{by} takes over after {}", milliseconds(at.saturating_duration_since(since))));
             }
             sleep(Duration::from_millis(2));
         }
-        Err(format!("nobody else answered within {patience:?}"))
+        Err(format!("no takeover within {timeout:?}"))
     }
 
-    /// Waits until all is well: one owner, heard by both clients, and it is the director with the best priority.
-    fn home(&self) -> Result<()> {
-        let deadline = Instant::now() + RECOVERY;
+    /// Waits until the director with the highest priority is the only owner and serves both clients.
+    fn wait_failback(&self) -> Result<()> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            let owner = self.scene.settled(STEADY, deadline.saturating_duration_since(Instant::now()))?;
+            let owner = self.scene.settled(STABLE_WINDOW, deadline.saturating_duration_since(Instant::now()))?;
             ensure!(Instant::now() < deadline, "{owner} answers, not the director with the best priority");
             if owner == self.name(0) {
                 return Ok(());
