@@ -1,0 +1,308 @@
+//! Validates the configuration examples and relative links in `README.md` and `deploy/docs/`.
+//!
+//! Every fenced `toml` and `keepalived` block must load without errors:
+//!
+//! - A `toml` block whose first line is `# hamesh.toml` or `# cluster.toml` is a complete file. The name may include a
+//!   directory.
+//! - Any other `toml` block is a fragment, merged into the last complete `toml` block above it on the same page. Tables
+//!   merge recursively and other values are replaced. Fragments do not affect each other.
+//! - A `keepalived` block is a complete `keepalived.conf`.
+//!
+//! In `toml` blocks, paths ending in `.toml`, `.conf`, `.pass` (VRRP password), `.key` (HMAC key) or `.pem` (TLS
+//! certificate or key) are redirected to fixtures, so the result does not depend on the files of the host.
+
+use anyhow::{Context, Result, bail, ensure};
+use regex::Regex;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use tempfile::TempDir;
+use toml::{Table, Value};
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// The node that loads `cluster.toml` and `keepalived.conf` examples.
+const NODE_FIXTURE: &str = r#"
+[node]
+name = "lb1"
+listen = "198.18.0.1:7112"
+keepalived_id = "lb1"
+"#;
+
+const KEEPALIVED_FIXTURE: &str = "
+vrrp_instance fixture {
+    interface eth0
+    virtual_router_id 1
+    virtual_ipaddress {
+        198.18.0.2/24
+    }
+}
+";
+
+#[test]
+fn configuration_examples_are_valid() -> Result<()> {
+    let loader = ExampleLoader::new()?;
+    let pages = read_manual()?;
+    assert!(pages.iter().flat_map(|page| &page.blocks).any(|block| block.language == "toml"), "no examples found");
+    let failures: Vec<_> = pages.iter().flat_map(|page| loader.check_page(page)).collect();
+    assert!(failures.is_empty(), "invalid examples:\n\n{}", failures.join("\n\n"));
+    Ok(())
+}
+
+#[test]
+fn relative_links_resolve() -> Result<()> {
+    let mut failures = Vec::new();
+    for page in read_manual()? {
+        failures.extend(check_links(&page)?);
+    }
+    assert!(failures.is_empty(), "broken links:\n{}", failures.join("\n"));
+    Ok(())
+}
+
+#[test]
+fn invalid_examples_and_links_are_reported_by_line() -> Result<()> {
+    let text = "# Title
+```toml
+lease.ttl = '1s' # no complete example above
+```
+```toml
+# cluster.toml
+[lease]
+profile = 'vm'
+```
+```toml
+lease.ttl = '1s' # conflicts with the profile
+```
+```keepalived
+unknown_keyword
+```
+[valid](#title)
+[missing anchor](#missing)
+[missing file](missing.md)
+";
+    let page = Page::parse(Path::new("page.md"), text)?;
+    let failures = [ExampleLoader::new()?.check_page(&page), check_links(&page)?].concat();
+    let lines: Vec<_> = failures.iter().filter_map(|failure| failure.split(':').nth(1)).collect();
+    assert_eq!(lines, ["2", "10", "13", "17", "18"], "{failures:#?}");
+    Ok(())
+}
+
+fn read_manual() -> Result<Vec<Page>> {
+    let mut pages = Vec::new();
+    let mut pending = vec![Path::new(ROOT).join("README.md"), Path::new(ROOT).join("deploy/docs")];
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            for entry in fs::read_dir(&path)? {
+                pending.push(entry?.path());
+            }
+        } else if is_markdown(&path) {
+            pages.push(Page::read(&path)?);
+        }
+    }
+    pages.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(pages)
+}
+
+fn is_markdown(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "md")
+}
+
+struct Page {
+    path: PathBuf,
+    blocks: Vec<CodeBlock>,
+    /// The lines outside code blocks, with their numbers.
+    prose: Vec<(usize, String)>,
+}
+
+struct CodeBlock {
+    /// The line number of the opening fence.
+    line: usize,
+    language: String,
+    text: String,
+}
+
+impl Page {
+    fn read(path: &Path) -> Result<Self> {
+        let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        Self::parse(path, &text)
+    }
+
+    fn parse(path: &Path, text: &str) -> Result<Self> {
+        let mut page = Self { path: path.to_owned(), blocks: Vec::new(), prose: Vec::new() };
+        // Code blocks can be nested in lists and block quotes.
+        let mut lines = (1_usize..).zip(text.lines().map(|line| line.trim_start_matches([' ', '\t', '>'])));
+        while let Some((number, line)) = lines.next() {
+            if !line.starts_with("```") && !line.starts_with("~~~") {
+                page.prose.push((number, line.to_owned()));
+                continue;
+            }
+            let info = line.trim_start_matches(['`', '~']);
+            let fence = &line[..line.len() - info.len()];
+            let language = info.trim().split([' ', ',']).next().unwrap_or_default().to_lowercase();
+            let mut text = String::new();
+            loop {
+                match lines.next() {
+                    Some((_, line)) if line.trim_end() == fence => break,
+                    Some((_, line)) => text.extend([line, "\n"]),
+                    None => bail!("{}: unclosed code block", page.location(number)),
+                }
+            }
+            page.blocks.push(CodeBlock { line: number, language, text });
+        }
+        Ok(page)
+    }
+
+    fn location(&self, line: usize) -> String {
+        format!("{}:{line}", self.path.strip_prefix(ROOT).unwrap_or(&self.path).display())
+    }
+
+    /// The anchors that GitHub generates for the headings. Repeated headings get the suffixes `-1`, `-2` and so on.
+    fn anchors(&self) -> BTreeSet<String> {
+        let mut anchors = BTreeSet::new();
+        for (_, line) in &self.prose {
+            let Some(heading) = line.trim_start_matches('#').strip_prefix(' ') else { continue };
+            let mut slug = heading.trim().to_lowercase().replace(' ', "-");
+            slug.retain(|c| c.is_alphanumeric() || matches!(c, '-' | '_'));
+            let mut anchor = slug.clone();
+            let mut repeats = 0;
+            while !anchors.insert(anchor) {
+                repeats += 1;
+                anchor = format!("{slug}-{repeats}");
+            }
+        }
+        anchors
+    }
+}
+
+#[derive(Clone, Copy)]
+enum FileKind {
+    Node,
+    Cluster,
+    Keepalived,
+}
+
+impl FileKind {
+    /// Reads the file name comment of a `toml` block. Returns `None` for a fragment.
+    fn from_comment(text: &str) -> Option<Self> {
+        let path = text.lines().next()?.strip_prefix("# ")?.split([' ', ':', ',']).next()?;
+        match path.rsplit('/').next()? {
+            "hamesh.toml" => Some(Self::Node),
+            "cluster.toml" => Some(Self::Cluster),
+            _ => None,
+        }
+    }
+}
+
+struct ExampleLoader {
+    directory: TempDir,
+    file_reference: Regex,
+}
+
+impl ExampleLoader {
+    fn new() -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let tls = rcgen::generate_simple_self_signed(["example.org".to_owned()])?;
+        let pem = [tls.cert.pem(), tls.signing_key.serialize_pem()].concat();
+        for (name, contents) in [
+            ("fixture.toml", "[lease]\n"),
+            ("fixture.conf", KEEPALIVED_FIXTURE),
+            ("fixture.pass", "secret"),
+            ("fixture.key", "0123456789abcdef0123456789abcdef"),
+            ("fixture.pem", pem.as_str()),
+        ] {
+            fs::write(directory.path().join(name), contents)?;
+        }
+        Ok(Self { directory, file_reference: Regex::new(r#""[^"\s]+\.(toml|conf|pass|key|pem)""#)? })
+    }
+
+    /// Returns one message per invalid example.
+    fn check_page(&self, page: &Page) -> Vec<String> {
+        let mut failures = Vec::new();
+        let mut base = None;
+        for block in &page.blocks {
+            let result = match (block.language.as_str(), FileKind::from_comment(&block.text)) {
+                ("toml", Some(kind)) => {
+                    base = Some((kind, block.text.as_str()));
+                    self.load_file(kind, &block.text)
+                }
+                ("toml", None) => self.load_fragment(base, &block.text),
+                ("keepalived", _) => self.load_file(FileKind::Keepalived, &block.text),
+                _ => continue,
+            };
+            if let Err(error) = result {
+                failures.push(format!("{}: {error:#}", page.location(block.line)));
+            }
+        }
+        failures
+    }
+
+    fn load_fragment(&self, base: Option<(FileKind, &str)>, fragment: &str) -> Result<()> {
+        let (kind, base) = base.context("no complete example above; start with `# hamesh.toml` or `# cluster.toml`")?;
+        let mut table: Table = base.parse()?;
+        merge_tables(&mut table, fragment.parse()?);
+        self.load_file(kind, &toml::to_string(&table)?)
+    }
+
+    fn load_file(&self, kind: FileKind, text: &str) -> Result<()> {
+        let directory = self.directory.path();
+        let redirected = self.file_reference.replace_all(text, r#""fixture.$1""#).into_owned();
+        let node = match kind {
+            FileKind::Node => redirected,
+            FileKind::Cluster => {
+                fs::write(directory.join("cluster.toml"), redirected)?;
+                format!("{NODE_FIXTURE}cluster = 'cluster.toml'\n")
+            }
+            FileKind::Keepalived => {
+                fs::write(directory.join("keepalived.conf"), text)?;
+                format!("{NODE_FIXTURE}keepalived_config = 'keepalived.conf'\n")
+            }
+        };
+        let path = directory.join("hamesh.toml");
+        fs::write(&path, node)?;
+        hamesh::config::load(&path)?;
+        Ok(())
+    }
+}
+
+fn merge_tables(base: &mut Table, fragment: Table) {
+    for (key, value) in fragment {
+        match (base.get_mut(&key), value) {
+            (Some(Value::Table(existing)), Value::Table(table)) => merge_tables(existing, table),
+            (_, value) => {
+                base.insert(key, value);
+            }
+        }
+    }
+}
+
+/// Returns one message per broken inline link, image or link definition.
+fn check_links(page: &Page) -> Result<Vec<String>> {
+    // The first alternative consumes code spans, which can contain text that resembles a link.
+    let link = Regex::new(r"`[^`]*`|\]\(([^)\s]+)|^\[[^\]^]+\]:\s+(\S+)")?;
+    let mut failures = Vec::new();
+    for (number, line) in &page.prose {
+        for target in link.captures_iter(line).filter_map(|captures| captures.get(1).or(captures.get(2))) {
+            if let Err(error) = resolve_link(page, target.as_str()) {
+                failures.push(format!("{}: {}: {error:#}", page.location(*number), target.as_str()));
+            }
+        }
+    }
+    Ok(failures)
+}
+
+fn resolve_link(page: &Page, target: &str) -> Result<()> {
+    if target.contains("://") || target.starts_with("mailto:") {
+        return Ok(());
+    }
+    let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+    if file.is_empty() {
+        ensure!(page.anchors().contains(anchor), "no such heading");
+        return Ok(());
+    }
+    let path = page.path.parent().context("page has no directory")?.join(file);
+    ensure!(path.exists(), "no such file");
+    if !anchor.is_empty() && is_markdown(&path) {
+        ensure!(Page::read(&path)?.anchors().contains(anchor), "no such heading");
+    }
+    Ok(())
+}
