@@ -86,7 +86,7 @@ pub(super) async fn may_replace(core: &Core) -> Result<(), String> {
 pub fn is_rehearsal() -> Result<bool, String> {
     match std::env::var(LAYOUT) {
         Ok(layout) if layout != codec::VERSION.to_string() => Err(format!(
-            "the running hamesh writes layout {layout} and this one reads {}: they are no members of one cluster. See Limits in the README",
+            "the running hamesh writes layout {layout} and this one reads {}: the versions are incompatible. See Upgrading in deploy/docs/operations.md",
             codec::VERSION
         )),
         asked => Ok(asked.is_ok()),

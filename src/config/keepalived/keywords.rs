@@ -90,7 +90,6 @@ pub(super) fn report(word: &Word, known: &[&'static str], log: &Log) {
 mod tests {
     use super::*;
     use crate::config::check;
-    use std::path::Path;
 
     /// Every keyword of keepalived 2.2.7 to 2.4.3 of these blocks, with those that its manual does not name.
     const KEYWORDS: &[(&str, &str)] = &[
@@ -240,28 +239,19 @@ mod tests {
         assert_eq!(said.next(), None);
     }
 
-    /// The table for people; `HAMESH_BLESS=1` writes it anew.
     #[test]
-    fn the_table_is_in_deploy() {
-        let mut text = String::from(
-            "# Keywords of keepalived.conf that hamesh does not serve\n\nAll others of `global_defs`, `vrrp_instance`, `vrrp_sync_group`, \
-             `vrrp_script` and `virtual_server` are. Each of these is reported with its line and this reason;\nwhat is *ignored* with a warning is done in another \
-             way, what is *refused* is an error. So is a MAC or a `group` behind `use_vmac`.\n\n| keyword | | reason, and what to do |\n|---|---|---|\n",
-        );
-        for (outcome, words, reason) in TABLE.iter().filter(|(_, words, _)| !words.starts_with("real_server")) {
-            let words: Vec<_> = words.split_whitespace().map(|word| format!("`{word}`")).collect();
-            let outcome = if *outcome == OwnWay { "ignored" } else { "refused" };
-            text += &format!("| {} | {outcome} | {reason} |\n", words.join(", "));
+    fn manual_lists_every_unsupported_keyword() {
+        let manual = include_str!("../../../deploy/docs/migrating-from-keepalived.md");
+        let (_, lists) = manual.split_once("## Rejected keywords").expect("a section of rejected keywords");
+        let (rejected, ignored) = lists.split_once("## Ignored keywords").expect("a section of ignored keywords");
+        for (outcome, words, _) in TABLE.iter().filter(|(_, words, _)| !words.starts_with("real_server")) {
+            let section = if *outcome == OwnWay { ignored } else { rejected };
+            for word in words.split_whitespace() {
+                assert!(section.contains(&format!("`{word}`")), "the manual omits the keyword `{word}`");
+            }
         }
-        text += "\nOf a route:\n\n| word | | |\n|---|---|---|\n| `protocol` | ignored | that of everything that hamesh adds is 112, VRRP's own number |\n";
-        for (word, reason) in crate::config::route::REFUSED {
-            text += &format!("| `{word}` | refused | {reason} |\n");
+        for (word, _) in crate::config::route::REFUSED {
+            assert!(rejected.contains(&format!("`{word}`")), "the manual omits the route option `{word}`");
         }
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/keepalived.md");
-        if std::env::var_os("HAMESH_BLESS").is_some() {
-            std::fs::write(&file, &text).expect("written");
-        }
-        let there = std::fs::read_to_string(&file).unwrap_or_default();
-        assert!(there == text, "deploy/keepalived.md is not the table any more: HAMESH_BLESS=1 writes it");
     }
 }
