@@ -20,5 +20,7 @@ pub mod net;
 pub mod node;
 pub mod notify;
 pub mod probe;
+#[cfg(test)]
+mod testing;
 pub mod track;
 pub mod vrrp;

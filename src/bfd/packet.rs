@@ -248,6 +248,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::testing::proptest_config())]
+
         #[test]
         fn whatever_comes_is_judged_and_what_is_taken_comes_back(bytes in prop::collection::vec(any::<u8>(), 0..40), like in any::<bool>()) {
             let mut bytes = bytes;

@@ -340,7 +340,7 @@ fn a_suspended_machine_does_not_spin_when_it_wakes() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(16))]
+    #![proptest_config(ProptestConfig { cases: 16, ..crate::testing::proptest_config() })]
 
     /// Whatever is lost, and whatever else comes: the ends are up again when the link is well, and nobody sends faster than agreed.
     #[test]

@@ -116,6 +116,8 @@ fn distance(present: &Table, wanted: &Table) -> usize {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::proptest_config())]
+
     #[test]
     fn a_plan_is_refused_nowhere_ends_at_what_is_wanted_and_has_no_command_too_many(
         present in table(), wanted in table(),

@@ -151,6 +151,8 @@ fn behind_a_script_that_hangs_the_latest_wait_and_others_do_not() {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::proptest_config())]
+
     /// For one group at most one script runs, and those that run are in the order of the notices.
     #[test]
     fn in_order_and_never_two(events in proptest::collection::vec(proptest::option::of(0u64..1000), 1..200)) {

@@ -294,6 +294,8 @@ fn an_owner_keeps_its_priority_and_can_fail() {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::proptest_config())]
+
     #[test]
     fn a_priority_stays_in_its_range(
         base in 1..=254u8,

@@ -447,6 +447,8 @@ fn definitions_and_conditions_make_up_instances_and_errors_point_through_them() 
 }
 
 proptest::proptest! {
+    #![proptest_config(crate::testing::proptest_config())]
+
     #[test]
     fn no_text_makes_either_parser_panic(text in "([a-z_ ]|[{}\\[\\]=\"'#!$@~.,0-9\n]|vrrp_instance |virtual_ipaddress |\\[vip.a\\]\n|é){0,80}") {
         let log = Log::default();

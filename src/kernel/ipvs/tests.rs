@@ -39,6 +39,8 @@ const TRAFFIC: Traffic =
     Traffic { connections: 1 << 33, packets_in: 2 << 33, packets_out: 3 << 33, bytes_in: 4 << 33, bytes_out: 5 << 33 };
 
 proptest! {
+    #![proptest_config(crate::testing::proptest_config())]
+
     #[test]
     fn a_service_comes_back_as_it_was_sent((key, settings) in keyed()) {
         let dumped = as_dumped(&Change::AddService(key, settings.clone()), &counts(false));

@@ -254,6 +254,8 @@ fn sent(format: &Format, priority: u8) -> (Header, Vec<u8>) {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::proptest_config())]
+
     #[test]
     fn what_is_encoded_is_decoded(format in any_format(), priority: u8) {
         let (header, message) = sent(&format, priority);

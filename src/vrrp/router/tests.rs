@@ -404,6 +404,8 @@ fn any_parameters() -> impl Strategy<Value = Parameters> {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::proptest_config())]
+
     #[test]
     fn whatever_happens_only_a_master_speaks(
         parameters in any_parameters(),
