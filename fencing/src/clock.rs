@@ -156,13 +156,13 @@ mod tests {
 
     #[test]
     fn a_reading_counts_what_the_kernel_counts() {
-        let before = (read(ClockId::MonotonicRaw), read(ClockId::Boottime).saturating_sub(read(ClockId::Monotonic)));
+        let clocks = || [ClockId::MonotonicRaw, ClockId::Boottime, ClockId::Monotonic].map(read);
+        let [raw_before, boot_before, monotonic_before] = clocks();
         let now = Moment::now();
-        let slept = now.with_sleep - now.raw;
-        assert!(now.raw >= before.0);
-        // Whatever NTP does to the two meanwhile: the difference is the sleep and nothing else.
-        let apart = slept.abs_diff(before.1);
-        assert!(apart < Duration::from_millis(5), "{slept:?} of sleep, and the kernel says {:?}", before.1);
+        let [raw_after, boot_after, monotonic_after] = clocks();
+        assert!((raw_before..=raw_after).contains(&now.raw));
+        let suspended = boot_before.saturating_sub(monotonic_after)..=boot_after.saturating_sub(monotonic_before);
+        assert!(suspended.contains(&(now.with_sleep - now.raw)), "{now:?}, suspended for {suspended:?}");
     }
 
     #[test]

@@ -4,9 +4,9 @@ use super::*;
 use netlink_packet_netfilter::nftables::NfTablesMessageType;
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
 use std::sync::mpsc;
-use std::time::Instant;
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn others_cannot_flush_the_gate_of_a_frozen_process() {
     let lan = Lan::new();
     let mut process = Process::start(&lan.director);
@@ -20,13 +20,17 @@ fn others_cannot_flush_the_gate_of_a_frozen_process() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn the_next_process_takes_over_an_open_gate_without_losing_a_packet() {
     let lan = Lan::new();
     let mut first = Process::start(&lan.director);
     assert_eq!(first.tell("install"), "done");
     assert_eq!(first.tell("hold"), "done");
     let (asleep_too, raw) = Moment::now().both();
-    assert_eq!(first.tell(&format!("arm {} {}", (asleep_too + 5 * S).as_nanos(), (raw + 5 * S).as_nanos())), "done");
+    assert_eq!(
+        first.tell(&format!("arm {} {}", (asleep_too + LONG_LEASE).as_nanos(), (raw + LONG_LEASE).as_nanos())),
+        "done"
+    );
     // Asked all the time, from before the death until after the take-over.
     let (stop, stopped) = mpsc::channel::<()>();
     let wire = lan.client.wire("br0", ARP);
@@ -38,7 +42,7 @@ fn the_next_process_takes_over_an_open_gate_without_losing_a_packet() {
             }
             let start = Instant::now();
             let mut frames = Vec::new();
-            while start.elapsed() < S / 5 && !frames.iter().any(|frame| is_answer(frame, VIP)) {
+            while start.elapsed() < TIMEOUT && !frames.iter().any(|frame| is_answer(frame, VIP)) {
                 frames.extend(wire.frames_within(Duration::from_millis(1)));
             }
             dark += usize::from(!frames.iter().any(|frame| is_answer(frame, VIP)));
@@ -59,7 +63,7 @@ fn the_next_process_takes_over_an_open_gate_without_losing_a_packet() {
         assert!(lan.director.command("nft", "flush ruleset").status.success());
     }
     let mut gate = lan.director.run(adopt);
-    gate.arm(Moment::now() + 10 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     stop.send(()).unwrap();
     assert_eq!(asking.join().unwrap(), 0, "unanswered");
     assert_eq!(lan.answers(VIP), 3);
@@ -68,6 +72,7 @@ fn the_next_process_takes_over_an_open_gate_without_losing_a_packet() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_new_gate_takes_the_place_of_an_old_one_without_a_moment_between() {
     let lan = Lan::new();
     let mut gate = Some(installed(&lan));
@@ -93,11 +98,12 @@ fn a_new_gate_takes_the_place_of_an_old_one_without_a_moment_between() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_group_that_is_no_longer_configured_is_not_taken_over() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&groups()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     drop(gate);
     let adopt = || acquire().adopt(&[group(WEB, VIP), group(53, OTHER_VIP)], &devices()).unwrap();
     let gate = lan.director.run(adopt);
@@ -106,6 +112,7 @@ fn a_group_that_is_no_longer_configured_is_not_taken_over() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn an_address_that_left_the_configuration_is_named_before_nothing_guards_it() {
     let lan = Lan::new();
     lan.director.run(|| {
@@ -123,6 +130,7 @@ fn an_address_that_left_the_configuration_is_named_before_nothing_guards_it() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_gate_that_is_not_whole_is_not_found() {
     let lan = Lan::new();
     let found = || acquire().found();
@@ -141,6 +149,7 @@ fn a_gate_that_is_not_whole_is_not_found() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn one_director_per_network_namespace() {
     let (here, there) = (Host::new(), Host::new());
     let install = || acquire().install(ID, &groups(), &Devices::default()).unwrap();
@@ -152,6 +161,7 @@ fn one_director_per_network_namespace() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn tables_that_somebody_else_owns_are_told() {
     let host = Host::new();
     let mut gate = host.run(|| acquire().install(ID, &[], &Devices::default()).unwrap());
@@ -165,6 +175,7 @@ fn tables_that_somebody_else_owns_are_told() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn without_ownership_a_flushed_gate_is_noticed_and_put_back_as_it_was() {
     let lan = Lan::new();
     // As on a kernel before 6.9.
@@ -177,7 +188,7 @@ fn without_ownership_a_flushed_gate_is_noticed_and_put_back_as_it_was() {
     assert!(!gate.persistent());
     assert!(gate.check().unwrap());
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert!(gate.check().unwrap());
     gate.serve_locally(&[VIP.into()], &[[2; 6]]).unwrap();
     gate.refuse(&[OTHER_VIP.into()]).unwrap();
@@ -218,7 +229,7 @@ fn without_ownership_a_flushed_gate_is_noticed_and_put_back_as_it_was() {
     gate.refuse(&[]).unwrap();
     assert!(lan.director.command("nft", "flush ruleset").status.success());
     assert!(!gate.check().unwrap());
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0), "the next renewal puts it back too");
     assert!(lan.director.command("nft", "flush ruleset").status.success());
     gate.drop_hold(&web()).unwrap();
@@ -255,6 +266,7 @@ fn a_kernel_is_asked_for_less_only_when_it_lacks_what_was_asked() {
 
 /// Egress is a hook that Linux has not before 5.16, and refuses by its number. This kernel is asked for one that it has not either.
 #[test]
+#[ignore = "needs network namespaces"]
 fn without_the_egress_hook_only_packet_sockets_pass_a_shut_gate() {
     // `NFTA_HOOK_HOOKNUM`, as an attribute, and the last byte of another.
     const EGRESS: [u8; 8] = [8, 0, 1, 0, 0, 0, 0, 1];
@@ -287,8 +299,8 @@ fn without_the_egress_hook_only_packet_sockets_pass_a_shut_gate() {
     gate.guard(&groups(), &Devices { vrrp: vec!["eth0".into(), "eth1".into()], ..Devices::default() }).unwrap();
     gate.interfaces_changed().unwrap();
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0));
-    thread::sleep(S);
+    sleep_until(arm_briefly(&mut gate, || lan.answers(VIP) == 3));
     assert_eq!((lan.answers(VIP), lan.echoes(VIP)), (0, false));
 }

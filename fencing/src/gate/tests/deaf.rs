@@ -3,11 +3,12 @@
 use super::*;
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn what_is_sent_to_it_is_dropped_and_it_is_told_where_it_is() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&groups()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert!(lan.echoes(VIP) && lan.echoes(OTHER_VIP));
     gate.refuse(&[VIP.into()]).unwrap();
     assert_eq!((lan.answers(VIP), lan.echoes(VIP)), (3, false));
@@ -25,12 +26,13 @@ fn what_is_sent_to_it_is_dropped_and_it_is_told_where_it_is() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn hosts_route_by_it() {
     let lan = Lan::new();
     lan.route_by_the_vip();
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     gate.refuse(&[VIP.into()]).unwrap();
     assert!(lan.passes(S / 5));
 }

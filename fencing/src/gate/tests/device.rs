@@ -56,31 +56,31 @@ fn said(lan: &Lan) -> usize {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn nothing_leaves_a_virtual_mac_while_its_group_is_shut() {
     let lan = lan();
-    assert!(said(&lan) > 4, "without a gate it says much, or this test shows nothing");
+    assert!(eventually(|| said(&lan) > 4), "without a gate it says much, or this test shows nothing");
     let mut gate = gate(&lan);
     assert_eq!((said(&lan), lan.answers(VIP)), (0, 0));
     assert_eq!(lan.answers(DIRECTOR), 3, "its parent is a way of its own");
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert!(said(&lan) >= 3);
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0));
     let wire = lan.client.wire("br0", ARP);
     wire.send(&arp(1, wire.mac, CLIENT, VIP));
-    let answers = wire.frames_within(S / 20);
-    let answer = answers.iter().find(|frame| is_answer(frame, VIP)).expect("an answer");
+    let answer = wire.receive(|frame| is_answer(frame, VIP));
     assert_eq!((&answer.bytes[6..12], &answer.bytes[22..28]), (&VIRTUAL[..], &VIRTUAL[..]));
-    gate.arm(Moment::now() + S / 2).unwrap();
-    thread::sleep(S / 2);
+    sleep_until(arm_briefly(&mut gate, || lan.answers(VIP) == 3));
     assert_eq!((said(&lan), lan.answers(VIP)), (0, 0), "the session is over");
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert!(said(&lan) >= 3);
     gate.drop_hold(&web()).unwrap();
     assert_eq!((said(&lan), lan.answers(VIP)), (0, 0));
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn nothing_enters_a_virtual_mac_while_its_group_is_shut() {
     let lan = lan();
     // As a router of the LAN: what a switch floods to all ports must not be forwarded by each of them.
@@ -91,7 +91,7 @@ fn nothing_enters_a_virtual_mac_while_its_group_is_shut() {
     let mut gate = gate(&lan);
     assert!(!passes());
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert!(passes());
     // Its parent forwards all the time: that is the host's own MAC.
     gate.shut().unwrap();
@@ -101,11 +101,12 @@ fn nothing_enters_a_virtual_mac_while_its_group_is_shut() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_gate_with_a_device_is_taken_over_with_it() {
     let lan = lan();
     let mut first = gate(&lan);
     first.hold(&web()).unwrap();
-    first.arm(Moment::now() + 30 * S).unwrap();
+    first.arm(Moment::now() + LONG_LEASE).unwrap();
     drop(first);
     let with = || Devices {
         vrrp: vec!["eth0".into()],
@@ -124,13 +125,14 @@ fn a_gate_with_a_device_is_taken_over_with_it() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn vips_on_a_macvlan_that_is_the_vrrp_interface_are_gated_like_any() {
     let lan = Lan::new();
     lan.director.ip(&format!("addr del {VIP}/24 dev eth0"));
     lan.director.ip("link add link eth0 name lan0 type macvlan mode bridge");
     lan.director.ip("link set lan0 up");
     lan.director.ip(&format!("addr add {VIP}/32 dev lan0"));
-    assert!((0..100).any(|_| lan.answers(VIP) == 3));
+    assert!(eventually(|| lan.answers(VIP) == 3));
     let mut gate = lan.director.run(|| {
         let devices = Devices { vrrp: vec!["lan0".into(), "eth0".into()], ..Devices::default() };
         acquire().install(ID, &groups(), &devices).unwrap()
@@ -142,6 +144,6 @@ fn vips_on_a_macvlan_that_is_the_vrrp_interface_are_gated_like_any() {
     };
     assert_eq!((lan.answers(VIP), announce()), (0, false));
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP), announce()), (3, true));
 }

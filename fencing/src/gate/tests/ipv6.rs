@@ -22,7 +22,7 @@ fn sixes() -> Vec<Definition> {
     vec![six(WEB, VIP6), six(API, OTHER6)]
 }
 
-/// The two hosts of [`Lan`], which speak IPv6 too: the director has both VIPs, each with an echo server.
+/// The two hosts of [`Lan`], which speak IPv6 too: the director has both VIPs.
 struct Lan6(Lan);
 
 impl Lan6 {
@@ -30,19 +30,13 @@ impl Lan6 {
         let lan = Lan::new();
         for address in [DIRECTOR6, VIP6, OTHER6] {
             lan.director.ip(&format!("addr add {address}/64 dev eth0 nodad"));
-            let echo = lan.director.run(move || UdpSocket::bind((address, ECHO)).unwrap());
-            echo.set_read_timeout(Some(30 * S)).unwrap();
-            thread::spawn(move || {
-                let mut bytes = [0; 64];
-                while let Ok((length, from)) = echo.recv_from(&mut bytes) {
-                    // A shut gate refuses with EPERM: that is what is tested.
-                    drop(echo.send_to(&bytes[..length], from));
-                }
-            });
         }
         lan.client.ip(&format!("addr add {CLIENT6}/64 dev br0 nodad"));
         let lan = Self(lan);
-        assert!((0..100).any(|_| lan.answers(DIRECTOR6) > 0), "the LAN does not come up");
+        assert!(
+            eventually(|| [DIRECTOR6, VIP6, OTHER6].into_iter().all(|address| lan.answers(address) > 0)),
+            "the LAN does not come up"
+        );
         lan
     }
 
@@ -56,26 +50,12 @@ impl Lan6 {
         let [.., a, b, c] = target.octets();
         let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
         let question = discovery(SOLICITATION, wire.mac, CLIENT6, group, target);
-        (0..3)
-            .filter(|_| {
-                wire.send(&question);
-                wire.frames_within(S / 50).iter().any(|frame| tells_of(frame, target))
-            })
-            .count()
+        wire.count_replies(&question, |frame| tells_of(frame, target))
     }
 
     /// Whether the client's UDP datagram to `target` comes back, with neighbour discovery out of the way.
     fn echoes(&self, target: Ipv6Addr) -> bool {
-        let mac = self.0.director.wire("eth0", IPV6).mac.map(|byte| format!("{byte:02x}")).join(":");
-        self.0.client.ip(&format!("neigh replace {target} lladdr {mac} dev br0 nud permanent"));
-        let echoed = self.0.client.run(move || {
-            let socket = UdpSocket::bind((CLIENT6, 0)).unwrap();
-            socket.set_read_timeout(Some(S / 10)).unwrap();
-            socket.send_to(b"hello", (target, ECHO)).unwrap();
-            socket.recv_from(&mut [0; 64]).is_ok_and(|(_, from)| from.ip() == target)
-        });
-        self.0.client.ip(&format!("neigh del {target} dev br0"));
-        echoed
+        self.0.echoes_from(CLIENT6.into(), target.into())
     }
 }
 
@@ -114,6 +94,7 @@ fn tells_of(frame: &Frame, target: Ipv6Addr) -> bool {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_shut_gate_lets_no_vip_answer_and_an_open_one_exactly_what_is_held() {
     let lan = Lan6::new();
     assert_eq!(
@@ -123,7 +104,7 @@ fn a_shut_gate_lets_no_vip_answer_and_an_open_one_exactly_what_is_held() {
     );
     assert!(lan.echoes(VIP6) && lan.echoes(OTHER6));
     let mut gate = lan.gate(sixes());
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP6), lan.answers(OTHER6)), (0, 0), "armed, and nothing is held");
     assert!(!lan.echoes(VIP6));
     assert!(lan.answers(DIRECTOR6) == 3 && lan.echoes(DIRECTOR6), "the director's own address is not guarded");
@@ -133,13 +114,12 @@ fn a_shut_gate_lets_no_vip_answer_and_an_open_one_exactly_what_is_held() {
     gate.drop_hold(&[six(WEB, VIP6)]).unwrap();
     assert_eq!((lan.answers(VIP6), lan.echoes(VIP6)), (0, false));
     gate.hold(&[six(WEB, VIP6)]).unwrap();
-    gate.arm(Moment::now() + S / 2).unwrap();
-    assert_eq!(lan.answers(VIP6), 3);
-    thread::sleep(S / 2);
+    sleep_until(arm_briefly(&mut gate, || lan.answers(VIP6) == 3));
     assert_eq!((lan.answers(VIP6), lan.echoes(VIP6)), (0, false), "the session is over");
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn nor_does_it_by_another_interface_on_the_same_lan() {
     let lan = Lan6::new();
     // What IPv6 asks goes to a group that only the interface of the address has joined; unicast goes by either.
@@ -153,16 +133,17 @@ fn nor_does_it_by_another_interface_on_the_same_lan() {
     let wire = lan.0.client.wire("br0", IPV6);
     lan.0.client.ip("link set p0 down");
     lan.0.director.ip(&format!("addr add {VIP6}/64 dev eth1 nodad"));
-    assert!((0..100).any(|_| asks(&wire)), "without a gate eth1 answers, or this test shows nothing");
+    assert!(eventually(|| asks(&wire)), "without a gate eth1 answers, or this test shows nothing");
     let _gate = lan.gate(sixes());
     assert!(!asks(&wire));
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn families_do_not_open_each_other() {
     let lan = Lan6::new();
     let mut gate = lan.gate([groups(), sixes()].concat());
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     gate.hold(&web()).unwrap();
     assert_eq!((lan.0.answers(VIP), lan.answers(VIP6)), (3, 0));
     assert_eq!(adverts_that_pass(&lan).0, [(WEB, 0)], "the virtual router of IPv4 has the same number");
@@ -173,12 +154,13 @@ fn families_do_not_open_each_other() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn what_is_held_of_both_families_is_taken_over() {
     let lan = Lan6::new();
     let all = || [groups(), sixes()].concat();
     let mut gate = lan.gate(all());
     gate.hold(&[group(WEB, VIP), six(API, OTHER6)]).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     drop(gate);
     let gate = lan.0.director.run(move || {
         let mut keeper = acquire();
@@ -222,6 +204,7 @@ fn adverts_that_pass(lan: &Lan6) -> (Adverts, Adverts) {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_shut_gate_stops_adverts_with_a_priority_and_passes_those_without() {
     let lan = Lan6::new();
     let all = vec![(WEB, 150), (WEB, 0), (API, 150)];
@@ -229,12 +212,13 @@ fn a_shut_gate_stops_adverts_with_a_priority_and_passes_those_without() {
     let mut gate = lan.gate(sixes());
     assert_eq!(adverts_that_pass(&lan), (vec![(WEB, 0)], vec![(WEB, 0)]));
     gate.hold(&[six(WEB, VIP6)]).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     let open = vec![(WEB, 150), (WEB, 0)];
     assert_eq!(adverts_that_pass(&lan), (open.clone(), open));
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_shut_gate_stops_announcements_of_packet_sockets_and_of_raw_ones() {
     let lan = Lan6::new();
     let (client, director) = (lan.0.client.wire("p0", ALL), lan.0.director.wire("eth0", IPV6));
@@ -265,11 +249,12 @@ fn a_shut_gate_stops_announcements_of_packet_sockets_and_of_raw_ones() {
     let mut gate = lan.gate(sixes());
     assert_eq!(announce(), [false, false, true, false, false]);
     gate.hold(&[six(WEB, VIP6)]).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert_eq!(announce(), [true; 5]);
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_backup_reaches_the_master_and_hears_it() {
     let lan = Lan6::new();
     let _gate = lan.gate(sixes());
@@ -279,10 +264,10 @@ fn a_backup_reaches_the_master_and_hears_it() {
         lan.0.client.ip(&format!("addr add {vip}/64 dev br0 nodad"));
     }
     let server = lan.0.client.run(|| UdpSocket::bind((VIP6, 9)).unwrap());
-    server.set_read_timeout(Some(S)).unwrap();
+    server.set_read_timeout(Some(TIMEOUT)).unwrap();
     let socket = lan.0.director.run(|| {
         let socket = UdpSocket::bind((DIRECTOR6, 9)).unwrap();
-        socket.set_read_timeout(Some(S)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.send_to(b"to a VIP", (VIP6, 9)).unwrap();
         socket
     });
@@ -295,12 +280,12 @@ fn a_backup_reaches_the_master_and_hears_it() {
     let mut announcement = discovery(ADVERTISEMENT, [2, 0, 0, 0, 0, 9], VIP6, ALL_NODES, VIP6);
     announcement[6..12].copy_from_slice(&wire.mac);
     wire.send(&announcement);
-    thread::sleep(S / 20);
-    let neighbours = String::from_utf8(lan.0.director.command("ip", "neigh show fd09::10").stdout).unwrap();
-    assert!(neighbours.contains("02:00:00:00:00:09"), "the announcement was not heard: {neighbours}");
+    let neighbours = || String::from_utf8(lan.0.director.command("ip", "neigh show fd09::10").stdout).unwrap();
+    assert!(eventually(|| neighbours().contains("02:00:00:00:00:09")), "announcement not received: {}", neighbours());
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn what_is_on_its_way_through_passes() {
     let lan = Lan6::new();
     let lan = &lan;
@@ -318,10 +303,10 @@ fn what_is_on_its_way_through_passes() {
     behind.ip(&format!("addr add {VIP6}/128 dev eth0 nodad"));
     let _gate = lan.gate(sixes());
     let server = lan.0.client.run(|| UdpSocket::bind((CLIENT6, 9)).unwrap());
-    server.set_read_timeout(Some(S)).unwrap();
+    server.set_read_timeout(Some(DROP_WINDOW)).unwrap();
     let socket = behind.run(|| UdpSocket::bind((VIP6, 9)).unwrap());
     // The first may wait for neighbours to be found.
-    let passes = (0..20).any(|_| {
+    let passes = eventually(|| {
         socket.send_to(b"through", (CLIENT6, 9)).unwrap();
         server.recv_from(&mut [0; 16]).is_ok()
     });
@@ -329,11 +314,12 @@ fn what_is_on_its_way_through_passes() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn neighbours_find_an_address_that_takes_nothing() {
     let lan = Lan6::new();
     let mut gate = lan.gate(sixes());
     gate.hold(&sixes()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     gate.refuse(&[VIP6.into()]).unwrap();
     assert_eq!((lan.answers(VIP6), lan.echoes(VIP6)), (3, false));
     assert_eq!((lan.answers(OTHER6), lan.echoes(OTHER6)), (3, true));
@@ -343,10 +329,10 @@ fn neighbours_find_an_address_that_takes_nothing() {
     let director = lan.0.director.wire("eth0", IPV6).mac;
     question[..6].copy_from_slice(&director);
     wire.send(&question);
-    assert!(wire.frames_within(S / 20).iter().any(|frame| tells_of(frame, VIP6)));
+    wire.receive(|frame| tells_of(frame, VIP6));
     // And where this host asks in its name, it hears the answer.
     lan.0.director.ip("neigh flush dev eth0");
     lan.0.director.run(|| UdpSocket::bind((VIP6, 0)).unwrap().send_to(b"hello", (CLIENT6, ECHO)).unwrap());
     let datagram = |frame: &Frame| is_from(frame, VIP6) && frame.bytes[20] == 17;
-    assert!(wire.frames_within(S / 10).iter().any(datagram));
+    wire.receive(datagram);
 }

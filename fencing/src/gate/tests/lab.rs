@@ -9,21 +9,37 @@ use nix::sys::socket::{
 };
 use rustix::time::{ClockId, clock_gettime};
 use socket2::{Domain, Protocol, Socket, Type};
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, IoSliceMut, Write};
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub const VIP: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 10);
 pub const OTHER_VIP: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 11);
 pub const DIRECTOR: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 100);
 pub const ECHO: u16 = 7;
-/// Longer than any test talks to the echo servers, which end then.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Limits the wait for an event that must happen.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// A packet counts as dropped after this time. Only the kernel handles it meanwhile, normally within the `send` call.
+pub const DROP_WINDOW: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Returns whether `condition` becomes true within [`TIMEOUT`].
+pub fn eventually(mut condition: impl FnMut() -> bool) -> bool {
+    let start = Instant::now();
+    while !condition() {
+        if start.elapsed() > TIMEOUT {
+            return false;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    true
+}
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -39,11 +55,12 @@ impl Host {
         let (jobs, queue) = mpsc::channel::<Job>();
         let (ready, task) = mpsc::channel();
         thread::spawn(move || {
-            unshare(CloneFlags::CLONE_NEWNET).expect("these tests make network namespaces: run them as root");
+            unshare(CloneFlags::CLONE_NEWNET)
+                .expect("cannot create a network namespace: run as root or in `unshare -Urnm`");
             ready.send(nix::unistd::gettid().as_raw()).unwrap();
             queue.iter().for_each(|job| job());
         });
-        let task = task.recv().expect("these tests make network namespaces: run them as root");
+        let task = task.recv().expect("cannot create a network namespace: run as root or in `unshare -Urnm`");
         let host = Self { jobs, task };
         host.ip("link set lo up");
         host
@@ -141,6 +158,33 @@ impl Wire {
         }
     }
 
+    /// Sends `request` three times. Returns the highest number of replies from one interface.
+    pub fn count_replies(&self, request: &[u8], is_reply: impl Fn(&Frame) -> bool) -> usize {
+        const REQUESTS: usize = 3;
+        (0..REQUESTS).for_each(|_| self.send(request));
+        let mut by_sender = BTreeMap::new();
+        // Counting polls lengthens the window when the machine pauses.
+        for _ in 0..DROP_WINDOW.as_millis() / POLL_INTERVAL.as_millis() {
+            for frame in self.frames_within(POLL_INTERVAL).into_iter().filter(&is_reply) {
+                *by_sender.entry(frame.bytes[6..12].to_vec()).or_insert(0) += 1;
+            }
+            if by_sender.values().any(|replies| *replies >= REQUESTS) {
+                return REQUESTS;
+            }
+        }
+        by_sender.into_values().max().unwrap_or(0)
+    }
+
+    /// Waits up to [`TIMEOUT`] for a matching frame.
+    pub fn receive(&self, matches: impl Fn(&Frame) -> bool) -> Frame {
+        let mut found = None;
+        eventually(|| {
+            found = self.frames().into_iter().find(&matches);
+            found.is_some()
+        });
+        found.expect("timed out waiting for a frame")
+    }
+
     /// The frames of the next `span`.
     pub fn frames_within(&self, span: Duration) -> Vec<Frame> {
         thread::sleep(span);
@@ -191,7 +235,7 @@ pub struct Lan {
 }
 
 impl Lan {
-    /// `eth0` has the director's own address, both VIPs, and a server that echoes UDP; `eth1` has no address.
+    /// `eth0` has the director's own address and both VIPs; `eth1` has no address.
     pub fn new() -> Self {
         let (director, client) = (Host::new(), Host::new());
         client.ip("link add br0 type bridge");
@@ -206,20 +250,9 @@ impl Lan {
         for vip in [VIP, OTHER_VIP] {
             director.ip(&format!("addr add {vip}/24 dev eth0"));
         }
-        for address in [DIRECTOR, VIP, OTHER_VIP] {
-            let echo = director.run(move || UdpSocket::bind((address, ECHO)).unwrap());
-            echo.set_read_timeout(Some(PATIENCE)).unwrap();
-            thread::spawn(move || {
-                let mut bytes = [0; 64];
-                while let Ok((length, from)) = echo.recv_from(&mut bytes) {
-                    // A shut gate refuses with EPERM: that is what is tested.
-                    drop(echo.send_to(&bytes[..length], from));
-                }
-            });
-        }
         let lan = Self { director, client };
         // Until the bridge has both ports forwarding.
-        assert!((0..100).any(|_| lan.answers(DIRECTOR) > 0), "the LAN does not come up");
+        assert!(eventually(|| lan.answers(DIRECTOR) > 0), "the LAN does not come up");
         lan
     }
 
@@ -244,24 +277,27 @@ impl Lan {
     /// How many of three ARP requests from the client are answered, on any way.
     pub fn answers(&self, target: Ipv4Addr) -> usize {
         let wire = self.client.wire("br0", ARP);
-        (0..3)
-            .filter(|_| {
-                wire.send(&arp(1, wire.mac, CLIENT, target));
-                wire.frames_within(Duration::from_millis(20)).iter().any(|frame| is_answer(frame, target))
-            })
-            .count()
+        wire.count_replies(&arp(1, wire.mac, CLIENT, target), |frame| is_answer(frame, target))
     }
 
     /// Whether the client's UDP datagram to `target` comes back, with ARP out of the way.
     pub fn echoes(&self, target: Ipv4Addr) -> bool {
+        self.echoes_from(CLIENT.into(), target.into())
+    }
+
+    /// As [`Self::echoes`], for either family. This thread acts as both ends, so the result does not depend on scheduling.
+    pub fn echoes_from(&self, source: IpAddr, target: IpAddr) -> bool {
         let mac = self.director.run(|| link("eth0").addr().unwrap()).map(|byte| format!("{byte:02x}")).join(":");
         self.client.ip(&format!("neigh replace {target} lladdr {mac} dev br0 nud permanent"));
-        let echoed = self.client.run(move || {
-            let socket = UdpSocket::bind((CLIENT, 0)).unwrap();
-            socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-            socket.send_to(b"hello", (target, ECHO)).unwrap();
-            socket.recv_from(&mut [0; 64]).is_ok_and(|(_, from)| from.ip() == target)
+        let [client, server] = [(&self.client, source), (&self.director, target)].map(|(host, address)| {
+            let socket = host.run(move || UdpSocket::bind((address, 0)).unwrap());
+            socket.set_read_timeout(Some(DROP_WINDOW)).unwrap();
+            socket
         });
+        client.send_to(b"hello", server.local_addr().unwrap()).unwrap();
+        // A closed gate drops the request, or rejects the reply with EPERM.
+        let echoed = server.recv_from(&mut [0; 64]).and_then(|(_, from)| server.send_to(b"hello", from)).is_ok()
+            && client.recv_from(&mut [0; 64]).is_ok_and(|(_, from)| from.ip() == target);
         self.client.ip(&format!("neigh del {target} dev br0"));
         echoed
     }

@@ -1,4 +1,4 @@
-//! The gate in the kernel. Needs root: every test makes its own network namespaces and fails without.
+//! The gate in the kernel. Each test creates its own network namespaces.
 
 mod between;
 mod deaf;
@@ -15,11 +15,14 @@ use lab::*;
 use std::io::BufRead;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::thread;
+use std::time::Instant;
 
 const ID: GateId = GateId(0x1234_5678_9abc_def0);
 const WEB: u8 = 51;
 const API: u8 = 52;
 const S: Duration = Duration::from_secs(1);
+/// Outlasts every test. Arming may take 1 % of the lease, so a slow machine cannot make it late either.
+const LONG_LEASE: Duration = Duration::from_secs(3600);
 
 /// (VRID, priority) of adverts.
 type Adverts = Vec<(u8, u8)>;
@@ -39,7 +42,8 @@ fn devices() -> Devices {
 /// Acquires, and asks again while it is refused so: other tests start programs, and until such a child runs its
 /// program it has this process's sockets too, with the lock and the tables of a gate that was just dropped.
 fn acquire_unless(refused: fn(&GateError) -> bool) -> Result<Keeper, GateError> {
-    for _ in 0..100 {
+    let start = Instant::now();
+    while start.elapsed() < TIMEOUT {
         match Gate::acquire() {
             Err(error) if refused(&error) => thread::sleep(S / 100),
             result => return result,
@@ -65,6 +69,28 @@ fn web() -> Vec<Definition> {
     vec![group(WEB, VIP)]
 }
 
+/// Returns false if arming took too long. The gate then closes itself, which is correct on a slow machine.
+fn try_arm(gate: &mut Gate, deadline: Moment) -> bool {
+    match gate.arm(deadline) {
+        Ok(()) => true,
+        Err(GateError::Late) => false,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+/// Arms the gate for one second and returns the deadline. `is_open` must hold if it finishes early in the lease.
+fn arm_briefly(gate: &mut Gate, is_open: impl FnOnce() -> bool) -> Moment {
+    let start = Moment::now();
+    if try_arm(gate, start + S) {
+        assert!(is_open() || Moment::now().reached(start + S * 3 / 4), "the gate is closed during its lease");
+    }
+    start + S
+}
+
+fn sleep_until(deadline: Moment) {
+    thread::sleep(Moment::now().until(deadline));
+}
+
 /// Not a test of its own: what [`Process`] runs.
 #[test]
 fn obedient() {
@@ -81,7 +107,10 @@ fn obedient() {
             (["hold"], Some(gate)) => gate.hold(&web()).unwrap(),
             (["arm", boot, raw], Some(gate)) => {
                 let nanos = |text: &str| Duration::from_nanos(text.parse().unwrap());
-                gate.arm(Moment::at(nanos(boot), nanos(raw))).unwrap();
+                if !try_arm(gate, Moment::at(nanos(boot), nanos(raw))) {
+                    println!("> late");
+                    continue;
+                }
             }
             _ => panic!("not understood: {order}"),
         }

@@ -45,6 +45,7 @@ pub(super) fn adverts_that_pass(lan: &Lan) -> (Adverts, Adverts) {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_shut_gate_lets_no_vip_answer() {
     let lan = Lan::new();
     assert_eq!(lan.answers(VIP), 3, "without a gate the VIP answers, or this test shows nothing");
@@ -57,6 +58,7 @@ fn a_shut_gate_lets_no_vip_answer() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_real_server_of_other_directors_takes_what_they_forward_and_nothing_else() {
     let lan = Lan::new();
     let member = lan.client.wire("br0", ALL).mac;
@@ -73,19 +75,21 @@ fn a_real_server_of_other_directors_takes_what_they_forward_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn nor_does_it_by_another_interface_on_the_same_lan() {
     let lan = Lan::new();
     lan.client.ip("link set p0 down");
-    assert!((0..100).any(|_| lan.answers(VIP) == 3), "without a gate eth1 answers for the address of eth0");
+    assert!(eventually(|| lan.answers(VIP) == 3), "without a gate eth1 answers for the address of eth0");
     let _gate = installed(&lan);
     assert_eq!(lan.answers(VIP), 0);
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn an_open_gate_lets_exactly_what_is_held_answer() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert_eq!(lan.answers(VIP), 0, "armed, and nothing is held");
     gate.hold(&web()).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0));
@@ -97,11 +101,12 @@ fn an_open_gate_lets_exactly_what_is_held_answer() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn shutting_one_group_of_two_leaves_the_other_open() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&groups()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 3));
     gate.drop_hold(&web()).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (0, 3));
@@ -109,6 +114,7 @@ fn shutting_one_group_of_two_leaves_the_other_open() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn two_groups_of_one_vrid_are_silent_only_when_both_are_dropped() {
     let lan = Lan::new();
     let both = vec![group(WEB, VIP), group(WEB, OTHER_VIP)];
@@ -117,7 +123,7 @@ fn two_groups_of_one_vrid_are_silent_only_when_both_are_dropped() {
         move || acquire().install(ID, &both, &devices()).unwrap()
     });
     gate.hold(&both).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     gate.drop_hold(&both[..1]).unwrap();
     assert!(adverts_that_pass(&lan).0.contains(&(WEB, 150)));
     gate.drop_hold(&both[1..]).unwrap();
@@ -125,6 +131,7 @@ fn two_groups_of_one_vrid_are_silent_only_when_both_are_dropped() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn other_addresses_are_held_without_a_moment_between_for_those_that_stay() {
     let lan = Lan::new();
     let [one, other] = [VIP, OTHER_VIP].map(|vip| group(WEB, vip));
@@ -136,7 +143,7 @@ fn other_addresses_are_held_without_a_moment_between_for_those_that_stay() {
         move || acquire().install(ID, &both, &devices()).unwrap()
     });
     gate.hold(std::slice::from_ref(&one)).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0));
     for (before, after, answers) in [(&one, &both, (3, 3)), (&both, &other, (0, 3)), (&other, &one, (3, 0))] {
         gate.amend(std::slice::from_ref(before), std::slice::from_ref(after)).unwrap();
@@ -151,6 +158,7 @@ fn other_addresses_are_held_without_a_moment_between_for_those_that_stay() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_shut_gate_stops_adverts_with_a_priority_and_passes_those_without() {
     let lan = Lan::new();
     let all = vec![(WEB, 150), (WEB, 0), (API, 150)];
@@ -159,11 +167,12 @@ fn a_shut_gate_stops_adverts_with_a_priority_and_passes_those_without() {
     let mut gate = installed(&lan);
     assert_eq!(adverts_that_pass(&lan), (vec![(WEB, 0)], vec![(WEB, 0); 2]));
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     assert_eq!(adverts_that_pass(&lan), (vec![(WEB, 150), (WEB, 0)], [[(WEB, 150); 2], [(WEB, 0); 2]].concat()));
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_shut_gate_stops_announcements_of_packet_sockets() {
     let lan = Lan::new();
     let (client, director) = (lan.client.wire("p0", ALL), lan.director.wire("eth0", ARP));
@@ -191,6 +200,7 @@ fn a_shut_gate_stops_announcements_of_packet_sockets() {
 
 /// Since Linux 6.16 the kernel sees to it; before, whoever has the gate says that something has come.
 #[test]
+#[ignore = "needs network namespaces"]
 fn what_packet_sockets_send_on_an_interface_that_comes_later_is_gated() {
     for by_itself in [true, false] {
         let lan = Lan::new();
@@ -217,7 +227,7 @@ fn what_packet_sockets_send_on_an_interface_that_comes_later_is_gated() {
                 let frames = client.frames_within(S / 20);
                 [VIP, DIRECTOR].map(|sender| frames.iter().any(|frame| is_arp_from(frame, sender)))
             };
-            assert!((0..100).any(|_| announce()[1]), "the cable does not come up");
+            assert!(eventually(|| announce()[1]), "the cable does not come up");
             assert_eq!(announce(), [!by_itself, true]);
             gate.interfaces_changed().unwrap();
             assert_eq!(announce(), [false, true]);
@@ -228,6 +238,7 @@ fn what_packet_sockets_send_on_an_interface_that_comes_later_is_gated() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_backup_reaches_the_master_and_hears_it() {
     let lan = Lan::new();
     let _gate = installed(&lan);
@@ -239,7 +250,7 @@ fn a_backup_reaches_the_master_and_hears_it() {
     let server = lan.client.run(|| UdpSocketOf::bind((VIP, 9)));
     let answer = lan.director.run(|| {
         let socket = UdpSocket::bind((DIRECTOR, 9)).unwrap();
-        socket.set_read_timeout(Some(S)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.send_to(b"to a VIP", (VIP, 9)).unwrap();
         socket
     });
@@ -251,9 +262,8 @@ fn a_backup_reaches_the_master_and_hears_it() {
     let mut announcement = arp(1, new, VIP, VIP);
     announcement[6..12].copy_from_slice(&wire.mac);
     wire.send(&announcement);
-    thread::sleep(S / 20);
-    let neighbours = String::from_utf8(lan.director.command("ip", "neigh show 10.9.0.10").stdout).unwrap();
-    assert!(neighbours.contains("02:00:00:00:00:09"), "the announcement was not heard: {neighbours}");
+    let neighbours = || String::from_utf8(lan.director.command("ip", "neigh show 10.9.0.10").stdout).unwrap();
+    assert!(eventually(|| neighbours().contains("02:00:00:00:00:09")), "announcement not received: {}", neighbours());
 }
 
 /// A UDP server of a test.
@@ -262,7 +272,7 @@ struct UdpSocketOf(UdpSocket);
 impl UdpSocketOf {
     fn bind(address: (Ipv4Addr, u16)) -> Self {
         let socket = UdpSocket::bind(address).unwrap();
-        socket.set_read_timeout(Some(S)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self(socket)
     }
 
@@ -274,6 +284,7 @@ impl UdpSocketOf {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn what_is_on_its_way_through_passes_and_what_was_translated_here_does_not() {
     let lan = Lan::new();
     // A host behind the director, which is its router.
@@ -314,11 +325,12 @@ fn what_is_on_its_way_through_passes_and_what_was_translated_here_does_not() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn groups_change_while_the_gate_is_open() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&groups()).unwrap();
-    gate.arm(Moment::now() + 30 * S).unwrap();
+    gate.arm(Moment::now() + LONG_LEASE).unwrap();
     gate.guard(&[group(WEB, VIP), group(54, OTHER_VIP)], &devices()).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0), "another VRID is another group");
     gate.guard(&web(), &devices()).unwrap();
