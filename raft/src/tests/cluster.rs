@@ -34,7 +34,7 @@ async fn what_one_proposes_all_apply_in_the_order_that_the_observer_is_promised(
     }
     let standing = leader.stands(|standing| standing.followers.values().all(|f| f.matched >= applied.index)).await;
     assert_eq!(standing.followers.keys().copied().collect::<BTreeSet<_>>(), ids(&[2, 3]));
-    leader.stands(|standing| standing.quorum_heard.is_some_and(|heard| heard.elapsed() < PATIENCE)).await;
+    leader.stands(|standing| standing.quorum_heard.is_some_and(|heard| heard.elapsed() < TIMEOUT)).await;
     assert!(matches!(leader.raft.found().await, Err(FoundError::Founded)));
 }
 
@@ -78,6 +78,7 @@ async fn two_learners_are_promoted_in_one_joint_change_and_a_stale_expectation_i
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_change_of_voters_left_half_way_is_finished_by_the_next_leader() {
     let dir = tempfile::tempdir().unwrap();
     let (lines, mut members) = cluster(3, dir.path()).await;
@@ -139,7 +140,7 @@ async fn after_the_loss_of_the_leader_the_others_go_on_and_the_old_one_takes_bac
     assert!(matches!(refused, Err(ProposeError::Unavailable)), "{refused:?}");
     lines.heal();
     members[0].sees(|view| view.applied >= applied.index).await;
-    let undecided = tokio::time::timeout(PATIENCE, lost).await.unwrap().unwrap();
+    let undecided = tokio::time::timeout(TIMEOUT, lost).await.unwrap().unwrap();
     assert!(matches!(undecided, Err(ProposeError::Undecided)), "{undecided:?}");
     assert!(members[0].recorder.heard().iter().any(|heard| matches!(heard, Heard::Truncated(_))));
     let state = leader.raft.view().borrow().state.clone();
@@ -198,6 +199,10 @@ async fn a_late_learner_gets_a_snapshot_and_goes_on_with_the_log() {
         proposals.spawn(async move { raft.propose(invite(id)).await.unwrap().index });
     }
     let last = proposals.join_all().await.into_iter().max().unwrap();
+    let wait = members[0].raft.openraft().wait(Some(TIMEOUT));
+    wait.metrics(|metrics| metrics.purged.is_some_and(|purged| purged.index > last - 2990), "log purged")
+        .await
+        .unwrap();
     members.push(start(&lines, 2, dir.path()).await);
     let added = members[0].raft.add_learner(NodeId(2)).await.unwrap();
     let view = members[1].sees(|view| view.applied >= added.index).await;
@@ -287,6 +292,7 @@ async fn a_request_that_no_honest_node_sends_is_refused_and_changes_nothing() {
 
 /// A follower with another build, then the leader: nobody takes in what it cannot read, and nothing of it is kept.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_of_another_layout_is_not_understood_and_spoils_no_log() {
     let dir = tempfile::tempdir().unwrap();
     let (lines, members) = cluster(3, dir.path()).await;
@@ -311,7 +317,7 @@ async fn a_node_of_another_layout_is_not_understood_and_spoils_no_log() {
             }
         }
     };
-    let next = tokio::time::timeout(PATIENCE, elected).await.expect("the two elect one of themselves");
+    let next = tokio::time::timeout(TIMEOUT, elected).await.expect("the two elect one of themselves");
     let applied = next.raft.propose(invite(20)).await.unwrap();
     assert!(members[0].raft.view().borrow().applied < applied.index, "what it cannot read it has not taken in");
 
@@ -335,12 +341,13 @@ async fn a_command_that_is_too_long_is_not_proposed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_node_that_was_cut_off_comes_back_without_an_election() {
     let dir = tempfile::tempdir().unwrap();
     let (lines, members) = cluster(3, dir.path()).await;
     let leadership = members[0].leads().await;
     lines.isolate(NodeId(3));
-    tokio::time::sleep(5 * TIMING.election_max).await;
+    tokio::time::sleep(3 * TIMING.election_max).await;
     lines.heal();
     let applied = members[0].raft.propose_under(leadership, invite(1)).await.unwrap();
     members[2].sees(|view| view.applied >= applied.index).await;

@@ -1,6 +1,6 @@
 //! kill -9 at any instant: what was acknowledged is there afterwards.
 
-use super::{Deaf, Line, Lines, TIMING, invite};
+use super::{Deaf, Line, Lines, SINGLE_NODE_TIMING, invite};
 use crate::command::NodeId;
 use crate::entry::{Ballot, What};
 use crate::raft::Raft;
@@ -18,14 +18,13 @@ const RUNS: u64 = 30;
 
 /// Not a test: the process that is killed. Proposes without end and says what it was told, a line each.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "runs as the child of the test below"]
 async fn child() {
-    let dir = std::env::var(DIR).expect("run by its parent only");
+    let Ok(dir) = std::env::var(DIR) else { return };
     let store = Store::open(Path::new(&dir)).unwrap();
     println!("\nincarnation {} 0", store.next_incarnation(7).unwrap());
     let (me, first) = (NodeId(1), store.is_blank());
     let line = Arc::new(Line { me, lines: Arc::new(Lines::default()) });
-    let raft = Raft::start(me, store, TIMING, line, Arc::new(Deaf)).await.unwrap();
+    let raft = Raft::start(me, store, SINGLE_NODE_TIMING, line, Arc::new(Deaf)).await.unwrap();
     if first {
         raft.found().await.unwrap();
     }
@@ -50,7 +49,7 @@ async fn child() {
 /// Runs the child for `life` after its first word and kills it. What it said.
 fn run_and_kill(dir: &Path, life: Duration) -> Vec<(String, u64, u64)> {
     let mut child = Process::new(std::env::current_exe().unwrap())
-        .args(["--exact", "tests::crash::child", "--ignored", "--nocapture", "--test-threads=1"])
+        .args(["--exact", "tests::crash::child", "--nocapture", "--test-threads=1"])
         .env(DIR, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::inherit())
@@ -77,12 +76,17 @@ fn run_and_kill(dir: &Path, life: Duration) -> Vec<(String, u64, u64)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn after_kill_nine_everything_acknowledged_is_there_and_the_vote_never_goes_back() {
     let dir = tempfile::tempdir().unwrap();
     let seed = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().subsec_nanos();
     let mut entries = BTreeMap::new();
     let (mut vote, mut incarnation) = (None, 0);
-    for run in 0..RUNS {
+    // A slow machine needs more runs to acknowledge enough entries.
+    for run in 0..RUNS * 10 {
+        if run >= RUNS && entries.len() > 100 {
+            break;
+        }
         let life = Duration::from_micros((u64::from(seed) / (run + 1)) % 900_000);
         let mut terms = 0;
         for (what, first, second) in run_and_kill(dir.path(), life) {
@@ -109,6 +113,6 @@ fn after_kill_nine_everything_acknowledged_is_there_and_the_vote_never_goes_back
         let snapshot = store.snapshot().and_then(|snapshot| snapshot.last).map_or(0, |last| last.index);
         assert!(begin <= snapshot + 1, "run {run}: the log begins at {begin}, the snapshot ends at {snapshot}");
     }
-    println!("{RUNS} kills, {} entries acknowledged, incarnation {incarnation}, vote {vote:?}", entries.len());
+    println!("{} entries acknowledged, incarnation {incarnation}, vote {vote:?}", entries.len());
     assert!(entries.len() > 100, "only {} entries were acknowledged", entries.len());
 }

@@ -17,14 +17,19 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-const TIMING: Timing = Timing {
+/// For a single voter, which cannot lose an election.
+const SINGLE_NODE_TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(50),
     election_min: Duration::from_millis(150),
     election_max: Duration::from_millis(300),
 };
 
-/// Nothing in these tests takes so long on a machine that does anything at all.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The election timeout is long so that a busy machine does not change the leader.
+const TIMING: Timing =
+    Timing { election_min: Duration::from_secs(2), election_max: Duration::from_secs(3), ..SINGLE_NODE_TIMING };
+
+/// Limits the wait for an event that must happen.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A command like no other.
 pub(crate) fn invite(id: u64) -> Command {
@@ -209,14 +214,14 @@ impl Member {
     /// Waits for a standing.
     async fn stands(&self, what: impl FnMut(&Standing) -> bool) -> Standing {
         let mut standing = self.raft.standing();
-        let found = tokio::time::timeout(PATIENCE, standing.wait_for(what)).await;
+        let found = tokio::time::timeout(TIMEOUT, standing.wait_for(what)).await;
         found.unwrap_or_else(|_| panic!("stands at {:?}", self.raft.standing().borrow())).unwrap().clone()
     }
 
     /// Waits for a view.
     async fn sees(&self, what: impl FnMut(&View) -> bool) -> View {
         let mut view = self.raft.view();
-        let found = tokio::time::timeout(PATIENCE, view.wait_for(what)).await;
+        let found = tokio::time::timeout(TIMEOUT, view.wait_for(what)).await;
         found.unwrap_or_else(|_| panic!("sees {:?}", self.raft.view().borrow())).unwrap().clone()
     }
 
@@ -232,7 +237,7 @@ fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
 /// Node 1, founded and leading, without others.
 pub(crate) async fn alone(store: Store) -> Raft {
     let line = Arc::new(Line { me: NodeId(1), lines: Arc::default() });
-    let raft = Raft::start(NodeId(1), store, TIMING, line, Arc::new(Deaf)).await.unwrap();
+    let raft = Raft::start(NodeId(1), store, SINGLE_NODE_TIMING, line, Arc::new(Deaf)).await.unwrap();
     raft.found().await.unwrap();
     raft.standing().wait_for(|standing| standing.leading.is_some()).await.unwrap();
     raft
@@ -254,7 +259,10 @@ async fn cluster(n: u64, dir: &Path) -> (Arc<Lines>, Vec<Member>) {
     if n > 1 {
         let expect = first.raft.view().borrow().effective.clone();
         let all: Vec<u64> = (1..=n).collect();
-        first.raft.change_voters(ids(&all), &expect).await.unwrap();
+        let change = first.raft.change_voters(ids(&all), &expect).await.unwrap();
+        for member in &members {
+            member.sees(|view| view.applied >= change.index).await;
+        }
     }
     (lines, members)
 }

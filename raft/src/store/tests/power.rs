@@ -124,7 +124,11 @@ fn after_a_power_loss_every_reported_write_is_there() {
     writer::commit(&database, &[], &mut None).unwrap();
     drop(database);
     let (mut next, mut torn) = (0, 0);
-    for loss in 0..LOSSES {
+    // Scheduling decides how many losses interrupt a write, so continue until enough have.
+    for loss in 0..LOSSES * 20 {
+        if loss >= LOSSES && torn > LOSSES / 4 {
+            break;
+        }
         let store = store_on(disk.clone());
         let (logged, voted) = (Arc::new(AtomicU64::new(next)), Arc::new(AtomicU64::new(0)));
         let mut terms = store.vote().map_or(0, |vote| vote.by.term);
@@ -163,6 +167,6 @@ fn after_a_power_loss_every_reported_write_is_there() {
         assert!(term >= voted, "loss {loss}: a vote in term {voted} was reported, {term} is there");
         next = len;
     }
-    println!("{LOSSES} losses, {torn} of them within a write, {next} entries");
-    assert!(torn > LOSSES / 4, "only {torn} of {LOSSES} losses came within a write");
+    println!("{torn} losses within a write, {next} entries");
+    assert!(torn > LOSSES / 4, "only {torn} losses came within a write");
 }
