@@ -1,6 +1,19 @@
 //! Helpers shared by the unit tests.
 
 use proptest::test_runner::{Config, FileFailurePersistence};
+use std::time::{Duration, Instant};
+
+/// Limits the wait for an event that must happen.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Polls `condition` until it is true. Panics after [`TIMEOUT`].
+pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let start = Instant::now();
+    while !condition().await {
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {description}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
 
 /// Keeps the seeds of failed cases below `tests/`.
 pub(crate) fn proptest_config() -> Config {

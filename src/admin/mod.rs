@@ -160,16 +160,15 @@ mod tests {
     #[tokio::test]
     async fn doors_that_another_program_has_are_known_before_this_run_ends() {
         let dir = tempfile::tempdir().unwrap();
-        let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let theirs = std::net::TcpListener::bind(taken).unwrap();
+        let theirs = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let taken = theirs.local_addr().unwrap();
         let admin = |socket: &str, metrics| Admin { socket: dir.path().join(socket), metrics };
         let running = admin("hamesh.sock", None);
         assert!(can_serve(&running, &running).is_ok(), "its own");
         let why = can_serve(&running, &admin("hamesh.sock", Some(taken))).unwrap_err();
         assert!(why.to_string().contains("cannot serve metrics"), "{why}");
         assert!(can_serve(&admin("hamesh.sock", Some(taken)), &admin("hamesh.sock", Some(taken))).is_ok(), "its own");
-        drop(theirs);
-        let fresh = admin("run/other.sock", Some(taken));
+        let fresh = admin("run/other.sock", Some((taken.ip(), 0).into()));
         can_serve(&running, &fresh).unwrap();
         assert!(!fresh.socket.exists(), "it is the next run's");
         fs::write(dir.path().join("file"), "").unwrap();

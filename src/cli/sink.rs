@@ -124,7 +124,10 @@ mod tests {
         turn.send(()).unwrap();
         let mut log = Sink::to(Pipe { turns, read }).unwrap();
         log.write_all(b"stopping\n").unwrap();
+        let start = std::time::Instant::now();
         log.flush();
-        assert_eq!(lines.try_recv().unwrap(), "stopping\n");
+        // The line may still be queued only if the flush timed out.
+        let wait = if start.elapsed() < LAST_LINES { Duration::ZERO } else { crate::testing::TIMEOUT };
+        assert_eq!(lines.recv_timeout(wait).unwrap(), "stopping\n");
     }
 }

@@ -1,9 +1,10 @@
-//! Needs root: every test makes its own network namespaces and fails without.
+//! Tests against the running kernel, each in its own network namespaces.
 
 use super::address::{Addresses, Interface, Label, Look, Present, Vip};
 use super::link::{Change, Links, Watch, connect};
 use super::routing::{Fate, Hop, MAIN, METRICS, Prefix, Realms, Route, Routes, Routing, Rule};
 use super::sysctl::promote_secondaries;
+use crate::testing::{TIMEOUT, wait_until};
 use hamesh_raft::command::Family;
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::File;
@@ -33,7 +34,8 @@ impl Cable {
 /// Runs a test on a thread that is `here`, with a tokio runtime of its own. The namespaces have no names and end with it.
 pub(crate) fn on_a_cable(test: impl AsyncFnOnce(Cable) + Send + 'static) {
     let namespace = || {
-        unshare(CloneFlags::CLONE_NEWNET).expect("these tests make network namespaces: run them as root");
+        unshare(CloneFlags::CLONE_NEWNET)
+            .expect("cannot create a network namespace: run as root or in `unshare -Urnm`");
         ip("link set lo up");
         File::open("/proc/thread-self/ns/net").unwrap()
     };
@@ -49,7 +51,11 @@ pub(crate) fn on_a_cable(test: impl AsyncFnOnce(Cable) + Send + 'static) {
         number(1);
         cable.there(|| number(2));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async { timeout(Duration::from_secs(30), test(cable)).await.unwrap() });
+        runtime.block_on(async {
+            let is_up = || listed("link show eth0").contains("state UP");
+            wait_until("both ends have carrier", async || is_up() && cable.there(is_up)).await;
+            timeout(TIMEOUT * 2, test(cable)).await.unwrap();
+        });
     };
     if let Err(panic) = thread::spawn(run).join() {
         std::panic::resume_unwind(panic);
@@ -61,6 +67,8 @@ pub(crate) fn ip(arguments: &str) {
     assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
+/// An address lifetime that outlasts every test.
+pub(crate) const LONG_LIFETIME: Duration = Duration::from_secs(600);
 const OWN: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 
 fn vip(last: u8) -> Vip {
@@ -78,14 +86,15 @@ async fn present(addresses: &Addresses, interface: &Interface) -> Vec<Vip> {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn what_hamesh_put_on_any_interface_is_found_by_its_address_and_nothing_else_goes() {
     on_a_cable(async |_| {
         let (links, addresses) = connect().unwrap();
         let eth0 = links.get("eth0", &[]).await.unwrap().unwrap().interface;
         let lo = links.get("lo", &[]).await.unwrap().unwrap().interface;
         let vip = |last| Vip::plain(IpAddr::V4(Ipv4Addr::new(10, 9, 0, last)), 24);
-        addresses.set(&eth0, &[vip(10), vip(11)], Duration::from_secs(9)).await.unwrap();
-        addresses.set(&lo, &[vip(12)], Duration::from_secs(9)).await.unwrap();
+        addresses.set(&eth0, &[vip(10), vip(11)], LONG_LIFETIME).await.unwrap();
+        addresses.set(&lo, &[vip(12)], LONG_LIFETIME).await.unwrap();
         addresses.remove_everywhere(&[vip(1).address, vip(11).address, vip(12).address]).await.unwrap();
         let left = async |on, last| addresses.list(on).await.unwrap().iter().any(|p| p.vip == vip(last));
         assert!(left(&eth0, 1).await, "it is the host's own");
@@ -95,6 +104,7 @@ fn what_hamesh_put_on_any_interface_is_found_by_its_address_and_nothing_else_goe
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn address_without_refresh_is_removed_after_its_lifetime() {
     on_a_cable(async |_| {
         let (_, addresses, eth0) = eth0().await;
@@ -112,19 +122,28 @@ fn address_without_refresh_is_removed_after_its_lifetime() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_vip_lives_for_its_lease_in_whole_seconds_and_one_more() {
     on_a_cable(async |_| {
         let (_, addresses, eth0) = eth0().await;
         let six = Vip::plain("fd00::10".parse().unwrap(), 64);
         let vips = [vip(10), Vip::plain("203.0.113.10".parse().unwrap(), 32), six];
-        for (ttl, seconds) in
-            [(Duration::from_millis(300), 2), (Duration::from_secs(1), 2), (Duration::from_millis(2100), 4)]
-        {
+        for (ttl, seconds) in [
+            (Duration::from_millis(600_300), 602),
+            (Duration::from_secs(601), 602),
+            (Duration::from_millis(602_100), 604),
+        ] {
+            let start = Instant::now();
             addresses.set(&eth0, &vips, ttl).await.unwrap();
             let all = addresses.list(&eth0).await.unwrap();
             for vip in vips {
                 let is = all.iter().find(|is| is.vip == vip).unwrap();
-                assert_eq!((is.ours, is.lifetime), (true, Some(Duration::from_secs(seconds))), "{vip} for {ttl:?}");
+                // The kernel reports the remaining lifetime, and counts it in jiffies.
+                let age = (start.elapsed() + Duration::from_millis(20)).as_secs();
+                assert!(
+                    is.ours && (seconds - age..=seconds).contains(&is.lifetime.unwrap().as_secs()),
+                    "{is:?} for {ttl:?}"
+                );
             }
             let own = all.iter().find(|is| is.vip == vip(1)).unwrap();
             assert_eq!((own.ours, own.lifetime), (false, None));
@@ -140,6 +159,7 @@ fn a_vip_lives_for_its_lease_in_whole_seconds_and_one_more() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn what_is_said_of_an_address_beside_is_there_and_goes_with_it() {
     on_a_cable(async |_| {
         let (_, addresses, eth0) = eth0().await;
@@ -156,7 +176,7 @@ fn what_is_said_of_an_address_beside_is_there_and_goes_with_it() {
             String::from_utf8(Command::new("ip").args(["addr", "show", "dev", "eth0"]).output().unwrap().stdout)
                 .unwrap()
         };
-        for ttl in [9, 10] {
+        for ttl in [600, 601] {
             addresses.set(&eth0, &[four, six], Duration::from_secs(ttl)).await.unwrap();
             assert!(shown().contains("10.9.7.10/24 brd 10.9.7.255 scope link"), "{}", shown());
             assert!(shown().contains("eth0:vip\n"), "{}", shown());
@@ -173,6 +193,7 @@ fn what_is_said_of_an_address_beside_is_there_and_goes_with_it() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn an_address_at_one_end_of_a_link_is_known_by_its_peer() {
     on_a_cable(async |_| {
         let (_, addresses, eth0) = eth0().await;
@@ -183,7 +204,7 @@ fn an_address_at_one_end_of_a_link_is_known_by_its_peer() {
         let ends = [end("10.8.0.1", "10.8.0.2"), end("10.8.0.1", "10.8.0.3"), end("fd08::1", "fd08::2")];
         let there = async || addresses.list(&eth0).await.unwrap().into_iter().map(|is| is.vip).collect::<Vec<_>>();
         for _ in 0..2 {
-            addresses.set(&eth0, &ends, Duration::from_secs(9)).await.unwrap();
+            addresses.set(&eth0, &ends, LONG_LIFETIME).await.unwrap();
         }
         assert!(listed("route get 10.8.0.2").contains("dev eth0 src 10.8.0.1"), "a way to the other end");
         let now = there().await;
@@ -195,6 +216,7 @@ fn an_address_at_one_end_of_a_link_is_known_by_its_peer() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn the_source_of_ipv6_adverts_is_a_proven_link_local_address_that_is_no_vip() {
     on_a_cable(async |_| {
         let (links, addresses, eth0) = eth0().await;
@@ -202,14 +224,19 @@ fn the_source_of_ipv6_adverts_is_a_proven_link_local_address_that_is_no_vip() {
         ip("addr flush dev eth0");
         let own = |link: super::link::Link| link.v6.map(|own| own.to_string());
         let router = Vip::plain("fe80::51".parse().unwrap(), 64);
-        addresses.set(&eth0, &[router], Duration::from_secs(9)).await.unwrap();
+        addresses.set(&eth0, &[router], LONG_LIFETIME).await.unwrap();
         ip("addr add fe80::52/64 dev eth0 nodad");
         ip("addr add 2001:db8::1/64 dev eth0 nodad");
         let vips = [router.address, "fe80::52".parse().unwrap()];
         assert_eq!(own(links.get("eth0", &vips).await.unwrap().unwrap()), None);
         let mut watch = Watch::start().unwrap();
+        let set_dad_probes = |count| std::fs::write("/proc/sys/net/ipv6/conf/eth0/dad_transmits", count).unwrap();
+        set_dad_probes("200");
         ip("addr add fe80::1/64 dev eth0");
         assert_eq!(own(links.get("eth0", &vips).await.unwrap().unwrap()), None, "it may be a duplicate");
+        ip("addr del fe80::1/64 dev eth0");
+        set_dad_probes("1");
+        ip("addr add fe80::1/64 dev eth0");
         while own(links.get("eth0", &vips).await.unwrap().unwrap()).as_deref() != Some("fe80::1") {
             watch.next().await.unwrap();
         }
@@ -217,21 +244,19 @@ fn the_source_of_ipv6_adverts_is_a_proven_link_local_address_that_is_no_vip() {
 }
 
 #[test]
-fn a_vip_that_nobody_refreshes_is_removed_by_the_kernel() {
+#[ignore = "needs network namespaces"]
+fn refreshed_address_outlives_its_first_lifetime() {
     on_a_cable(async |_| {
         let (_, addresses, eth0) = eth0().await;
-        addresses.set(&eth0, &[vip(10)], Duration::ZERO).await.unwrap();
-        for _ in 0..3 {
-            tokio::time::sleep(Duration::from_millis(600)).await;
-            addresses.set(&eth0, &[vip(10)], Duration::ZERO).await.unwrap();
-        }
+        addresses.set(&eth0, &[vip(10), vip(11)], Duration::ZERO).await.unwrap();
+        addresses.set(&eth0, &[vip(10)], LONG_LIFETIME).await.unwrap();
+        wait_until("the other address expires", async || !present(&addresses, &eth0).await.contains(&vip(11))).await;
         assert_eq!(present(&addresses, &eth0).await, [vip(1), vip(10)]);
-        tokio::time::sleep(Duration::from_millis(2200)).await;
-        assert_eq!(present(&addresses, &eth0).await, [vip(1)]);
     });
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_virtual_mac_is_made_once_silent_and_never_out_of_something_else() {
     on_a_cable(async |_| {
         let (links, addresses, eth0) = eth0().await;
@@ -287,13 +312,14 @@ fn a_virtual_mac_is_made_once_silent_and_never_out_of_something_else() {
 
 /// Who is asked has to be asked from somewhere: hosts behind a router, and those that have no other address.
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_vip_of_ipv6_with_a_virtual_mac_reaches_who_has_a_link_local_address_alone() {
     on_a_cable(async |cable| {
         let (links, addresses, eth0) = eth0().await;
         let device = links.ensure_macvlan("vrrp6.51", &eth0, [0, 0, 0x5e, 0, 2, 51]).await.unwrap();
         links.raise(&device).await.unwrap();
         let vip = IpAddr::from([0x2001, 0xdb8, 9, 0, 0, 0, 0, 0x100]);
-        addresses.set(&device, &[Vip::plain(vip, 64)], Duration::from_secs(60)).await.unwrap();
+        addresses.set(&device, &[Vip::plain(vip, 64)], LONG_LIFETIME).await.unwrap();
         // RFC 9568 section 7.4: every router would have the address that is made of that MAC.
         let own: Vec<IpAddr> = addresses.list(&device).await.unwrap().iter().map(|own| own.vip.address).collect();
         assert!(own.len() > 1 && !own.contains(&"fe80::200:5eff:fe00:233".parse().unwrap()), "{own:?}");
@@ -319,12 +345,13 @@ fn a_vip_of_ipv6_with_a_virtual_mac_reaches_who_has_a_link_local_address_alone()
 
 /// The kernel keeps the prefix of the one that was there, and removes none by another.
 #[test]
+#[ignore = "needs network namespaces"]
 fn an_address_of_ipv6_is_removed_whatever_its_prefix() {
     on_a_cable(async |_| {
         let (_, addresses, eth0) = eth0().await;
         ip("addr add 2001:db8:9::9/64 dev eth0 nodad");
         let vip = Vip::plain("2001:db8:9::9".parse().unwrap(), 128);
-        addresses.set(&eth0, &[vip], Duration::from_secs(60)).await.unwrap();
+        addresses.set(&eth0, &[vip], LONG_LIFETIME).await.unwrap();
         let there = async || addresses.list(&eth0).await.unwrap().iter().any(|there| there.vip.address == vip.address);
         assert!(there().await);
         addresses.remove(&eth0, &[vip]).await.unwrap();
@@ -333,6 +360,7 @@ fn an_address_of_ipv6_is_removed_whatever_its_prefix() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn an_error_names_the_address_and_the_interface() {
     on_a_cable(async |_| {
         let (_, addresses, _) = eth0().await;
@@ -346,29 +374,30 @@ fn an_error_names_the_address_and_the_interface() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn removing_one_vip_leaves_the_others_of_its_network() {
     on_a_cable(async |_| {
         let (_, addresses, eth0) = eth0().await;
         let vips = [20, 21].map(|last| Vip::plain(Ipv4Addr::new(203, 0, 113, last).into(), 24));
-        let minute = Duration::from_secs(60);
-        addresses.set(&eth0, &vips, minute).await.unwrap();
+        addresses.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
         addresses.remove(&eth0, &vips[..1]).await.unwrap();
         assert_eq!(present(&addresses, &eth0).await, [vip(1)], "both gone, or this test shows nothing");
         promote_secondaries("eth0").unwrap();
         promote_secondaries("eth0").unwrap();
-        addresses.set(&eth0, &vips, minute).await.unwrap();
+        addresses.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
         addresses.remove(&eth0, &vips[..1]).await.unwrap();
         assert_eq!(present(&addresses, &eth0).await, [vip(1), vips[1]]);
     });
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_link_is_up_while_it_has_carrier_and_its_address_is_no_vip() {
     on_a_cable(async |cable| {
         let (links, addresses, eth0) = eth0().await;
         let mut watch = Watch::start().unwrap();
         ip("link set eth0 address 02:00:00:00:00:01");
-        addresses.set(&eth0, &[vip(10)], Duration::from_secs(60)).await.unwrap();
+        addresses.set(&eth0, &[vip(10)], LONG_LIFETIME).await.unwrap();
         ip("addr add 203.0.113.9/32 dev eth0");
         let vips = [IpAddr::from([203, 0, 113, 9])];
         let link = links.get("eth0", &vips).await.unwrap().unwrap();
@@ -409,6 +438,7 @@ fn listed(arguments: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn routes_and_rules_come_and_go_and_those_of_others_stay() {
     on_a_cable(async |_| {
         let (links, _, _) = eth0().await;
@@ -537,6 +567,7 @@ fn routes_and_rules_come_and_go_and_those_of_others_stay() {
 
 /// Kernels before 5.18 keep no mark: this one is newer.
 #[test]
+#[ignore = "needs network namespaces"]
 fn what_is_static_is_kept_and_of_it_only_our_own_is_taken_away() {
     on_a_cable(async |_cable| {
         let (links, addresses, interface) = eth0().await;
@@ -563,13 +594,14 @@ fn what_is_static_is_kept_and_of_it_only_our_own_is_taken_away() {
 
 /// As a router's announcement gives it one.
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_vip_that_goes_leaves_the_network_of_an_address_that_has_an_end() {
     on_a_cable(async |_| {
         ip("address add 2001:db8::1/64 dev eth0 nodad valid_lft 3600 preferred_lft 3600");
         let (links, addresses) = connect().unwrap();
         let vip = Vip::plain("2001:db8::10".parse().unwrap(), 64);
         let link = links.get("eth0", &[vip.address]).await.unwrap().unwrap();
-        let life = Duration::from_secs(9);
+        let life = LONG_LIFETIME;
         addresses.set(&link.interface, &[link.beside_own(vip)], life).await.unwrap();
         addresses.set(&link.interface, &[link.beside_own(vip)], life).await.unwrap();
         addresses.remove(&link.interface, &[vip]).await.unwrap();

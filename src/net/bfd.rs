@@ -183,28 +183,34 @@ mod tests {
         }
     }
 
-    /// Over loopback, at the port of several hops, which this machine has free.
-    #[tokio::test]
-    async fn what_is_said_is_heard_with_its_ends_and_its_ttl() {
-        for (family, there, here) in [(Family::V4, "127.0.0.1", "127.0.0.7"), (Family::V6, "::1", "::1")] {
-            let (there, here): (IpAddr, IpAddr) = (there.parse().unwrap(), here.parse().unwrap());
-            let ear = Ear::listen(Ear::bind(family, true).unwrap(), true).unwrap();
-            let mut voice = Voice::new(&settings(there, here));
-            voice.send("test", b"twelve bytes");
-            let mut buffer = [0; 64];
-            let heard = loop {
-                tokio::time::timeout(Duration::from_secs(20), ear.ready()).await.unwrap();
-                match ear.try_receive(&mut buffer) {
-                    Ok(heard) => break heard,
-                    Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
-                }
-            };
-            assert_eq!(heard, Some(Arrived { source: here, destination: there, ttl: 255, interface: 1, length: 12 }));
-            let port = voice.socket.unwrap().local_addr().unwrap().port();
-            assert!(SOURCES.contains(&port), "{port}");
-            let taken = Ear::bind(family, true).unwrap_err();
-            assert_eq!(taken.kind(), ErrorKind::AddrInUse);
-        }
+    /// The BFD port is fixed, so this test needs its own loopback interface.
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn what_is_said_is_heard_with_its_ends_and_its_ttl() {
+        crate::kernel::tests::on_a_cable(async |_| {
+            for (family, there, here) in [(Family::V4, "127.0.0.1", "127.0.0.7"), (Family::V6, "::1", "::1")] {
+                let (there, here): (IpAddr, IpAddr) = (there.parse().unwrap(), here.parse().unwrap());
+                let ear = Ear::listen(Ear::bind(family, true).unwrap(), true).unwrap();
+                let mut voice = Voice::new(&settings(there, here));
+                voice.send("test", b"twelve bytes");
+                let mut buffer = [0; 64];
+                let heard = loop {
+                    ear.ready().await;
+                    match ear.try_receive(&mut buffer) {
+                        Ok(heard) => break heard,
+                        Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
+                    }
+                };
+                assert_eq!(
+                    heard,
+                    Some(Arrived { source: here, destination: there, ttl: 255, interface: 1, length: 12 })
+                );
+                let port = voice.socket.unwrap().local_addr().unwrap().port();
+                assert!(SOURCES.contains(&port), "{port}");
+                let taken = Ear::bind(family, true).unwrap_err();
+                assert_eq!(taken.kind(), ErrorKind::AddrInUse);
+            }
+        });
     }
 
     #[test]

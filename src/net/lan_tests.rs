@@ -1,4 +1,4 @@
-//! Needs root: every test makes its own network namespaces and fails without.
+//! Tests against the running kernel, each in its own network namespaces.
 
 use super::arp::{self, Mac};
 use super::ndp;
@@ -7,6 +7,7 @@ use super::vrrp::{Carries, Received, VrrpSocket};
 use crate::kernel::address::Interface;
 use crate::kernel::link::{Link, connect};
 use crate::kernel::tests::{Cable, ip, on_a_cable};
+use crate::testing::TIMEOUT;
 use crate::vrrp::advert::Header;
 use crate::vrrp::ah::Authentication;
 use crate::vrrp::{Password, group};
@@ -91,6 +92,7 @@ fn only_whole_neighbour_discovery_that_nobody_forwarded_is_read() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn what_is_announced_and_asked_is_heard_on_the_other_side_and_not_on_this() {
     on_a_cable(async |cable| {
         ip("link set eth0 address 02:00:00:00:00:01");
@@ -113,6 +115,7 @@ fn what_is_announced_and_asked_is_heard_on_the_other_side_and_not_on_this() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn over_ipv6_the_neighbour_is_heard_and_other_packets_are_not() {
     on_a_cable(async |cable| {
         let (own, neighbour) = link_local(&cable).await;
@@ -151,6 +154,7 @@ async fn link_local(cable: &Cable) -> (Ipv6Addr, Ipv6Addr) {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn an_advert_over_ipv6_goes_out_as_keepalived_sends_it() {
     on_a_cable(async |cable| {
         let (here, there) = link_local(&cable).await;
@@ -159,7 +163,7 @@ fn an_advert_over_ipv6_goes_out_as_keepalived_sends_it() {
             let all = socket2::Protocol::from(i32::from(3u16.to_be()));
             socket2::Socket::new(socket2::Domain::PACKET, socket2::Type::RAW, Some(all)).unwrap()
         });
-        wire.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+        wire.set_read_timeout(Some(TIMEOUT)).unwrap();
         let payload = [0x31, 0x33, 0x96, 1, 0, 100, 0x3c, 0xd0, 0xfd, 0x77, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0];
         let mut buffer = vec![0; 65_535];
         for destination in [group(Family::V6), there.into()] {
@@ -185,6 +189,7 @@ fn an_advert_over_ipv6_goes_out_as_keepalived_sends_it() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn an_advert_goes_out_as_keepalived_sends_it() {
     on_a_cable(async |cable| {
         // The VIP comes first on the interface, and is not the source all the same.
@@ -209,6 +214,7 @@ fn an_advert_goes_out_as_keepalived_sends_it() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn many_go_out_in_their_order_and_one_that_is_refused_is_told() {
     on_a_cable(async |cable| {
         let (here, there) = sockets(&cable, Family::V4, Carries::Vrrp).await;
@@ -225,6 +231,7 @@ fn many_go_out_in_their_order_and_one_that_is_refused_is_told() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn an_authenticated_advert_comes_by_a_socket_of_its_own() {
     on_a_cable(async |cable| {
         let (here, there) = sockets(&cable, Family::V4, Carries::Authenticated).await;

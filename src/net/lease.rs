@@ -134,6 +134,11 @@ impl LeasePlane {
     pub async fn close(&self) {
         self.plane.close().await;
     }
+
+    #[cfg(test)]
+    pub(super) fn path_stats(&self, to: NodeId) -> Option<quinn::PathStats> {
+        Some(self.plane.outgoing(to)?.stats().path)
+    }
 }
 
 /// The lease plane's address of a member that listens at `listen`. A `listen` port of 65535 has none above it and wraps to

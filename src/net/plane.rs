@@ -105,8 +105,8 @@ const GOODBYE: VarInt = VarInt::from_u32(0);
 const SUPERSEDED: VarInt = VarInt::from_u32(3);
 /// Handshakes and hellos in flight.
 const HANDSHAKES: usize = 64;
-/// How long an incoming handshake and hello may take.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long an incoming handshake and hello may take, unless [`Timing::attempt`] is longer.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Plane {
     /// Listens at `setup.address(listen)`. Must be called within the runtime that is to drive the plane.
@@ -333,7 +333,8 @@ impl Plane {
             let plane = self.clone();
             tokio::spawn(async move {
                 let address = incoming.remote_address();
-                let received = timeout(PATIENCE, plane.receive(incoming)).await;
+                let received =
+                    timeout(HANDSHAKE_TIMEOUT.max(plane.setup.timing.attempt), plane.receive(incoming)).await;
                 drop(permit);
                 match received {
                     Ok(Ok(Received::Member(shown, connection, hello))) => plane.take(shown, connection, &hello).await,

@@ -156,6 +156,7 @@ impl Burst {
 mod tests {
     use super::*;
     use crate::kernel::tests::{ip, on_a_cable};
+    use crate::testing::TIMEOUT;
     use hamesh_raft::command::Family;
     use tokio::time::timeout;
 
@@ -163,6 +164,7 @@ mod tests {
     const PACE: Duration = Duration::from_millis(20);
 
     #[test]
+    #[ignore = "needs network namespaces"]
     fn every_group_is_announced_once_before_one_is_twice() {
         on_a_cable(async |cable| {
             ip("link set eth0 address 02:00:00:00:00:01");
@@ -178,7 +180,7 @@ mod tests {
                 }
                 while announcer.round() {}
                 for next in [a, b, c, a, b, c, a, b] {
-                    assert_eq!(timeout(PACE * 10, there.heard()).await.unwrap().unwrap().ip, next);
+                    assert_eq!(there.heard().await.unwrap().ip, next);
                 }
                 assert!(timeout(PACE * 2, there.heard()).await.is_err());
             }
@@ -187,6 +189,7 @@ mod tests {
 
     /// The kernel keeps nothing back here, as before Linux 5.16.
     #[test]
+    #[ignore = "needs network namespaces"]
     fn a_burst_ends_with_the_lease_and_announces_nothing_else() {
         on_a_cable(async |cable| {
             ip("link set eth0 address 02:00:00:00:00:01");
@@ -207,17 +210,28 @@ mod tests {
             announcer.announce("eth0", burst(held));
             assert!(timeout(PACE * 3, there.heard()).await.is_err(), "nothing is held yet");
 
-            let end = Moment::now() + PACE * 10;
-            permit.give([held].into(), end);
+            permit.give([held].into(), Moment::now() + TIMEOUT);
             announcer.announce("eth0", burst(given_up));
             announcer.announce("eth0", burst(held));
-            let mut heard = 0;
-            while let Ok(one) = timeout(PACE * 10, there.heard()).await {
-                assert_eq!(one.unwrap().ip, held);
-                assert!(!Moment::now().reached(end + PACE), "announced after the lease");
-                heard += 1;
+            for _ in 0..3 {
+                assert_eq!(there.heard().await.unwrap().ip, held);
             }
-            assert!((3..=11).contains(&heard), "{heard} of 200");
+            let end = Moment::now() + PACE * 3;
+            permit.give([held].into(), end);
+            while !Moment::now().reached(end) {
+                sleep(Moment::now().until(end)).await;
+            }
+            // The marker separates the announcements sent during the lease from any later ones.
+            let marker = IpAddr::from([10, 9, 0, 99]);
+            socket.announce(MAC, marker, false).unwrap();
+            loop {
+                let address = there.heard().await.unwrap().ip;
+                if address == marker {
+                    break;
+                }
+                assert_eq!(address, held);
+            }
+            assert!(timeout(PACE * 10, there.heard()).await.is_err(), "announced after the lease");
         });
     }
 }

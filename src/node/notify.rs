@@ -324,17 +324,19 @@ mod tests {
     use super::*;
     use crate::node::configured;
     use crate::notify::What;
+    use crate::testing::wait_until;
     use std::fs;
 
     #[tokio::test]
     async fn what_takes_long_runs_on_and_what_comes_next_does_not_wait() {
         let dir = tempfile::tempdir().unwrap();
         let said = dir.path().join("said");
+        fs::write(&said, "").unwrap();
         let run = |line: &str| format!("{{ command = [\"/bin/sh\", \"-c\", \"{line} >> {}\"] }}", said.display());
         let cluster = format!(
-            "[notify]\ntimeout = \"100ms\"\n[vip.web]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"203.0.113.10/24\"]\n\
+            "[notify]\ntimeout = \"2s\"\n[vip.web]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"203.0.113.10/24\"]\n\
              notify = {{ master = {}, backup = {} }}\n",
-            run("sleep 1; echo promoted"),
+            run(&format!("while [ -e {0} ] && [ ! -s {0} ]; do sleep 0.05; done; echo promoted", said.display())),
             run("echo demoted")
         );
         let config = Arc::new(configured(&cluster));
@@ -342,12 +344,6 @@ mod tests {
         for what in [What::Master, What::Backup] {
             notices.tell(Notice { object: Object::Instance("web".to_owned()), what, priority: 100, token: None });
         }
-        for _ in 0..1000 {
-            if fs::read_to_string(&said).is_ok_and(|said| said == "demoted\npromoted\n") {
-                return;
-            }
-            sleep(Duration::from_millis(10)).await;
-        }
-        unreachable!("{:?}", fs::read_to_string(&said));
+        wait_until("both scripts finish", async || fs::read_to_string(&said).unwrap() == "demoted\npromoted\n").await;
     }
 }

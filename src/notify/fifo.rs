@@ -60,9 +60,9 @@ mod tests {
     use super::*;
     use std::io::Read;
 
-    /// Needs root: it is given away.
     #[test]
-    fn the_fifo_of_another_user_is_opened_again() {
+    #[ignore = "needs root"]
+    fn fifo_of_another_user_is_reopened_as_root() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("fifo");
         for _ in 0..2 {

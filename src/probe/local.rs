@@ -175,6 +175,7 @@ fn command_of(process: &Path, name: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
     use crate::config::track::Delays;
+    use crate::testing::{TIMEOUT, wait_until};
 
     fn command(words: &[&str]) -> Vec<String> {
         words.iter().map(|word| (*word).to_owned()).collect()
@@ -184,14 +185,14 @@ mod tests {
     async fn a_dynamic_script_says_the_weight() {
         let run = async |code: &str, dynamic| {
             let command = command(&["/bin/sh", "-c", &format!("exit {code}")]);
-            script(&command, None, Duration::from_secs(5), dynamic).await.ok()
+            script(&command, None, TIMEOUT, dynamic).await.ok()
         };
         assert_eq!(run("0", true).await, Some(Share::Configured));
         assert_eq!(run("1", true).await, None);
         assert_eq!(run("2", true).await, Some(Share::Exactly(0)));
         assert_eq!(run("255", true).await, Some(Share::Exactly(253)));
         assert_eq!(run("2", false).await, None);
-        let gone = script(&command(&["/no/such/script"]), None, Duration::from_secs(5), false).await;
+        let gone = script(&command(&["/no/such/script"]), None, TIMEOUT, false).await;
         assert!(matches!(gone, Err(Trouble::Here(_))), "it says nothing of the server: {gone:?}");
     }
 
@@ -230,37 +231,31 @@ mod tests {
         assert_eq!(file(&path, 0, false).await, Ok(Share::Configured));
     }
 
-    /// The answer, `wanted` or the last: in the midst of execve(2) a process has no command line.
-    async fn once_started<T: PartialEq>(wanted: T, ask: impl AsyncFn() -> T) -> T {
-        for _ in 0..100 {
-            if ask().await == wanted {
-                return wanted;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        ask().await
-    }
-
     #[tokio::test]
     async fn processes_are_counted_by_their_arguments() {
         let start = |argument: &str| std::process::Command::new("/bin/sleep").args([argument, "0"]).spawn().unwrap();
-        // Longer than anybody else sleeps.
-        let mut children = ["98765432", "98765432", "98765433"].map(start);
+        // The process id keeps concurrent test runs apart.
+        let durations = ["", "1", "2"].map(|suffix| format!("600.{:07}{suffix}", std::process::id()));
+        let [prefix, first, second] = durations.each_ref().map(String::as_str);
+        let mut children = [first, first, second].map(start);
         for (words, arguments, found) in [
-            (&["sleep", "98765432", "0"][..], Arguments::Exact, 2),
-            (&["/bin/sleep", "98765432", "0"], Arguments::Exact, 2),
-            (&["sleep", "98765432"], Arguments::Exact, 0),
-            (&["sleep", "98765432"], Arguments::Partial, 2),
-            (&["sleep", "9876543"], Arguments::Partial, 0),
-            (&["sleep", "98765433", ""], Arguments::Initial, 1),
-            (&["sleep", "9876543"], Arguments::Initial, 3),
-            (&["sleep", "98765433", "0", "1"], Arguments::Initial, 0),
-            (&["bin/sleep", "98765432", "0"], Arguments::Exact, 0),
+            (&["sleep", first, "0"][..], Arguments::Exact, 2),
+            (&["/bin/sleep", first, "0"], Arguments::Exact, 2),
+            (&["sleep", first], Arguments::Exact, 0),
+            (&["sleep", first], Arguments::Partial, 2),
+            (&["sleep", prefix], Arguments::Partial, 0),
+            (&["sleep", second, ""], Arguments::Initial, 1),
+            (&["sleep", prefix], Arguments::Initial, 3),
+            (&["sleep", second, "0", "1"], Arguments::Initial, 0),
+            (&["bin/sleep", first, "0"], Arguments::Exact, 0),
         ] {
             let process =
                 Process { command: command(words), arguments, least: 1, most: None, delays: Delays::default() };
-            let last = once_started(Ok(found), async || count(&process).await).await;
-            assert_eq!(last, Ok(found), "{words:?} {arguments:?}");
+            // A process has no command line during execve(2).
+            wait_until(&format!("{found} processes match {words:?} {arguments:?}"), async || {
+                count(&process).await == Ok(found)
+            })
+            .await;
         }
         for child in &mut children {
             child.kill().unwrap();
@@ -271,7 +266,7 @@ mod tests {
     #[tokio::test]
     async fn a_process_is_found_by_its_name() {
         let mut child = std::process::Command::new("/bin/sleep").arg("600").spawn().unwrap();
-        assert_eq!(once_started(Ok(()), async || process("sleep").await).await, Ok(()));
+        wait_until("the process is found", async || process("sleep").await.is_ok()).await;
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(process("no-such-program-anywhere").await.is_err());
@@ -316,6 +311,6 @@ mod tests {
         let patience = Duration::from_millis(50);
         assert!(tokio::time::timeout(patience, process("sleep")).await.is_err());
         drop(last);
-        assert!(tokio::time::timeout(Duration::from_secs(60), process("no-such-program")).await.is_ok());
+        assert!(tokio::time::timeout(TIMEOUT, process("no-such-program")).await.is_ok());
     }
 }

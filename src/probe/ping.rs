@@ -75,36 +75,44 @@ mod tests {
     use super::*;
     use crate::config::check::{Check, Probe};
     use crate::health::Said;
+    use crate::testing::TIMEOUT;
     use std::time::Duration;
 
-    /// Needs root, for the raw socket.
-    #[tokio::test]
-    async fn this_machine_answers_itself_and_an_address_of_nobody_does_not() {
-        let interval = Duration::from_secs(1);
-        let (way, timeout) = (Way::default(), Duration::from_millis(500));
-        let check = Check {
-            probe: Probe::Ping,
-            way,
-            interval,
-            again: interval,
-            timeout,
-            warmup: interval,
-            fall: 1,
-            rise: 1,
-            slow: None,
-            loss: None,
-        };
-        let ask = async |ip: &str| super::super::ask(SocketAddr::new(ip.parse().unwrap(), 0), &check).await.said;
-        for own in ["127.0.0.1", "127.9.9.9", "::1"] {
-            assert!(matches!(ask(own).await, Said::Up(_)), "{own}");
-        }
-        let elsewhere =
-            Check { way: Way { interface: Some("no-such-if".to_owned()), ..check.way.clone() }, ..check.clone() };
-        let asked = super::super::ask(SocketAddr::new("127.0.0.1".parse().unwrap(), 0), &elsewhere).await.said;
-        assert!(matches!(asked, Said::Unasked(_)), "{asked:?}");
-        // It never leaves loopback, where nobody has the address.
-        let nobody = Check { way: Way { interface: Some("lo".to_owned()), ..check.way.clone() }, ..check.clone() };
-        let asked = super::super::ask(SocketAddr::new("192.0.2.1".parse().unwrap(), 0), &nobody).await.said;
-        assert_eq!(asked, Said::Down("no answer within 500ms".to_owned()));
+    /// The raw socket needs `CAP_NET_RAW`.
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn this_machine_answers_itself_and_an_address_of_nobody_does_not() {
+        crate::kernel::tests::on_a_cable(async |_| {
+            let interval = Duration::from_secs(1);
+            let (way, timeout) = (Way::default(), TIMEOUT);
+            let check = Check {
+                probe: Probe::Ping,
+                way,
+                interval,
+                again: interval,
+                timeout,
+                warmup: interval,
+                fall: 1,
+                rise: 1,
+                slow: None,
+                loss: None,
+            };
+            let ask = async |ip: &str| super::super::ask(SocketAddr::new(ip.parse().unwrap(), 0), &check).await.said;
+            for own in ["127.0.0.1", "127.9.9.9", "::1"] {
+                assert!(matches!(ask(own).await, Said::Up(_)), "{own}");
+            }
+            let elsewhere =
+                Check { way: Way { interface: Some("no-such-if".to_owned()), ..check.way.clone() }, ..check.clone() };
+            let asked = super::super::ask(SocketAddr::new("127.0.0.1".parse().unwrap(), 0), &elsewhere).await.said;
+            assert!(matches!(asked, Said::Unasked(_)), "{asked:?}");
+            // It never leaves loopback, where nobody has the address.
+            let nobody = Check {
+                timeout: Duration::from_millis(500),
+                way: Way { interface: Some("lo".to_owned()), ..check.way.clone() },
+                ..check.clone()
+            };
+            let asked = super::super::ask(SocketAddr::new("192.0.2.1".parse().unwrap(), 0), &nobody).await.said;
+            assert_eq!(asked, Said::Down("no answer within 500ms".to_owned()));
+        });
     }
 }

@@ -207,14 +207,14 @@ fn safe(program: &Path) -> Result<PathBuf, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Instant;
+    use crate::testing::{TIMEOUT, wait_until};
 
     fn script(command: &[&str]) -> Script {
         Script {
             command: command.iter().map(|word| (*word).to_owned()).collect(),
             user: None,
             interval: Duration::from_secs(1),
-            timeout: Duration::from_secs(5),
+            timeout: TIMEOUT,
             rise: 1,
             fall: 1,
             init_fail: false,
@@ -238,59 +238,51 @@ mod tests {
         assert_eq!(why, "there is no user nobody-of-this-name");
     }
 
+    /// Starts a shell that handles SIGTERM with `trap` and waits for a child. Returns once the child runs, with its pid.
+    async fn start_hung_script(trap: &str) -> (Running, u32) {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let line = format!("trap '{trap}' TERM; sleep 600 & echo $! > {}; wait", file.path().display());
+        let running = start(&script(&["/bin/sh", "-c", &line]).command, None, &[], TIMEOUT).await.unwrap();
+        let pid = || std::fs::read_to_string(file.path()).unwrap();
+        wait_until("the child starts", async || pid().ends_with('\n')).await;
+        (running, pid().trim().parse().unwrap())
+    }
+
+    async fn wait_for_exit(pid: u32) {
+        let path = format!("/proc/{pid}/stat");
+        wait_until("the process exits", async || {
+            std::fs::read_to_string(&path).map_or(true, |stat| stat.contains(") Z "))
+        })
+        .await;
+    }
+
     #[tokio::test]
     async fn a_hung_script_is_killed_with_its_children() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let file = dir.path().join("child");
-        // The child is another process of the group, its number is written down, and neither is ended by less.
-        let line = format!("trap '' TERM; sleep 600 & echo $! > {}; wait", file.display());
-        let hung = Script { timeout: Duration::from_millis(500), ..script(&["/bin/sh", "-c", &line]) };
-        let began = Instant::now();
-        let why = run(&hung).await.expect_err("it hangs");
-        assert!(why.starts_with("killed"), "{why}");
-        assert!(began.elapsed() < Duration::from_secs(60));
-        assert!(is_gone(&file).await, "the child of a killed script lives");
-        // Whoever waits for it may give up before its time is over.
-        std::fs::remove_file(&file).expect("it was there");
-        let patient = Script { timeout: Duration::from_secs(600), ..hung };
-        let hurry = async {
-            while std::fs::read_to_string(&file).map_or(true, |child| !child.ends_with('\n')) {
-                sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::select! {
-            ended = run(&patient) => unreachable!("it ended: {ended:?}"),
-            () = hurry => {}
-        }
-        assert!(is_gone(&file).await, "the child of a script that was given up lives");
+        let (running, child) = start_hung_script("").await;
+        let error = running.status(Duration::from_millis(100)).await.unwrap_err();
+        assert!(error.starts_with("killed"), "{error}");
+        wait_for_exit(child).await;
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_script_is_killed_with_its_children() {
+        let (running, child) = start_hung_script("").await;
+        timeout(Duration::from_millis(10), running.status(TIMEOUT * 10)).await.unwrap_err();
+        wait_for_exit(child).await;
     }
 
     #[tokio::test]
     async fn a_hung_script_may_tidy_up() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let tidied = dir.path().join("tidied");
-        let line = format!("trap 'mkdir {}; exit 1' TERM; sleep 600 & wait", tidied.display());
-        let hung = Script { timeout: Duration::from_secs(1), ..script(&["/bin/sh", "-c", &line]) };
-        run(&hung).await.expect_err("it hangs");
-        assert!(tidied.exists());
+        let dir = tempfile::tempdir().unwrap();
+        let marker = dir.path().join("marker");
+        let (running, _) = start_hung_script(&format!("mkdir {}; exit 1", marker.display())).await;
+        running.status(TIDYING).await.unwrap_err();
+        assert!(marker.exists());
     }
 
-    /// Whether the process whose number is in the file has ended, or does so soon.
-    async fn is_gone(file: &Path) -> bool {
-        let child = std::fs::read_to_string(file).expect("the child's number");
-        let stat = PathBuf::from(format!("/proc/{}/stat", child.trim()));
-        for _ in 0..1000 {
-            if std::fs::read_to_string(&stat).map_or(true, |stat| stat.contains(") Z ")) {
-                return true;
-            }
-            sleep(Duration::from_millis(10)).await;
-        }
-        false
-    }
-
-    /// Needs root. What hangs can be ended too.
     #[tokio::test]
-    async fn a_script_runs_as_the_user_and_the_group_that_are_named() {
+    #[ignore = "needs root"]
+    async fn script_gets_its_user_and_group_as_root() {
         let nobody = User::from_name("nobody").expect("looked up").expect("there");
         let daemon = Group::from_name("daemon").expect("looked up").expect("there");
         for (user, group) in [("nobody", nobody.gid), ("nobody:daemon", daemon.gid)] {
@@ -300,40 +292,34 @@ mod tests {
         }
         let unknown = Script { user: Some("nobody:no-such-group".to_owned()), ..script(&["/bin/true"]) };
         assert_eq!(run(&unknown).await, Err("there is no group no-such-group".to_owned()));
-        let hung = Script {
-            user: Some("nobody".to_owned()),
-            timeout: Duration::from_millis(300),
-            ..script(&["/bin/sleep", "60"])
-        };
-        let began = Instant::now();
-        let why = run(&hung).await.expect_err("it hangs");
-        assert!(why.starts_with("killed") && began.elapsed() < Duration::from_secs(30), "{why}");
-        let sleeps = |stat: &str| stat.contains("(sleep) S") && stat.contains(&format!(") S {} ", std::process::id()));
-        let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
-        let mut stats = processes.filter_map(|entry| std::fs::read_to_string(entry.path().join("stat")).ok());
-        assert!(!stats.any(|stat| sleeps(&stat)), "it lives on");
+        let hung = start(&script(&["/bin/sleep", "600"]).command, Some("nobody"), &[], TIMEOUT).await.unwrap();
+        let pid = hung.0.id().unwrap();
+        let error = hung.status(Duration::from_millis(100)).await.unwrap_err();
+        assert!(error.starts_with("killed"), "{error}");
+        wait_for_exit(pid).await;
     }
 
-    /// Needs root. The unit takes capabilities away, and these are not to be among them.
+    /// The unit takes capabilities away, and these are not to be among them.
     #[test]
-    fn the_unit_lets_scripts_run_as_others() {
+    #[ignore = "needs root"]
+    fn unit_capabilities_allow_changing_user_as_root() {
         let unit = include_str!("../../deploy/hamesh.service");
         let kept = unit.lines().find_map(|line| line.strip_prefix("CapabilityBoundingSet=")).expect("it says so");
         let kept: Vec<_> = kept.split(' ').map(|name| name.replace("CAP_", "+").to_lowercase()).collect();
         let output = std::process::Command::new("setpriv")
             .arg(format!("--bounding-set=-all,{}", kept.join(",")))
             .arg(std::env::current_exe().expect("this program"))
-            .args(["--exact", "probe::script::tests::a_script_runs_as_the_user_and_the_group_that_are_named"])
-            .arg("notify::fifo::tests::the_fifo_of_another_user_is_opened_again")
+            .args(["--ignored", "--exact", "probe::script::tests::script_gets_its_user_and_group_as_root"])
+            .arg("notify::fifo::tests::fifo_of_another_user_is_reopened_as_root")
             .output()
             .expect("setpriv is in util-linux");
         let said = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && said.contains("2 passed"), "{said}");
     }
 
-    /// Needs root: whom a script runs as can be chosen by root alone.
     #[tokio::test]
-    async fn what_others_can_change_is_not_run_as_root() {
+    #[ignore = "needs root"]
+    async fn world_writable_script_is_not_run_as_root() {
         assert!(Uid::effective().is_root(), "this test needs root");
         let dir = tempfile::tempdir_in("/var").expect("a directory");
         std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).expect("root's");

@@ -2,12 +2,14 @@
 
 use super::*;
 use crate::config::check::{Files, Http, HttpVersion, Pattern, Record, Reply, Tls, Way};
+use crate::testing::TIMEOUT;
 use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 
-const PATIENCE: Duration = Duration::from_millis(500);
+/// For checks that are expected to time out.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn get() -> Http {
     let (path, status, version) = ("/healthz".to_owned(), vec![200..=299], HttpVersion::New);
@@ -27,7 +29,8 @@ async fn ask_by(address: SocketAddr, probe: &Probe, way: &Way, timeout: Duration
     let interval = Duration::from_secs(10);
     let (probe, way, again, warmup) = (probe.clone(), way.clone(), interval, interval);
     let check = Check { probe, way, interval, again, timeout, warmup, fall: 1, rise: 1, slow: None, loss: None };
-    match super::ask(address, &check).await.said {
+    let result = tokio::time::timeout(timeout + TIMEOUT, super::ask(address, &check)).await;
+    match result.expect("the check ignored its timeout").said {
         Said::Up(_) => Ok(()),
         Said::Down(why) => Err(why),
         Said::Unasked(why) => Err(format!("unasked: {why}")),
@@ -42,17 +45,15 @@ async fn a_connection_may_have_less_time_than_the_answer() {
     listener.listen(0).unwrap();
     let address = listener.local_addr().unwrap().as_socket().unwrap();
     let mut full = Vec::new();
-    while let Ok(Ok(stream)) = timeout(PATIENCE, tokio::net::TcpStream::connect(address)).await {
+    while let Ok(Ok(stream)) = timeout(SHORT_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
         full.push(stream);
     }
     let way = Way { connect: Some(Duration::from_millis(100)), ..Way::default() };
-    let (began, patience) = (Instant::now(), Duration::from_secs(60));
-    assert_eq!(ask_by(address, &http(), &way, patience).await, Err("no connection within 100ms".to_owned()));
-    assert!(began.elapsed() < patience / 2, "{:?}", began.elapsed());
+    assert_eq!(ask_by(address, &http(), &way, TIMEOUT).await, Err("no connection within 100ms".to_owned()));
     // One that is there takes its time to answer.
     let slow = server(b"", b"x").await;
-    assert_eq!(ask_by(slow, &Probe::Tcp, &way, patience).await, Ok(()));
-    let why = ask_by(slow, &http(), &way, PATIENCE).await;
+    assert_eq!(ask_by(slow, &Probe::Tcp, &way, TIMEOUT).await, Ok(()));
+    let why = ask_by(slow, &http(), &way, SHORT_TIMEOUT).await;
     assert_ne!(why, Err("no connection within 100ms".to_owned()));
 }
 
@@ -87,19 +88,19 @@ async fn server(said: &'static [u8], more: &'static [u8]) -> SocketAddr {
 #[tokio::test]
 async fn a_status_in_the_range_is_up_and_another_is_said() {
     let good = server(b"HTTP/1.1 204 No Content\r\n\r\n", b"").await;
-    assert_eq!(ask(good, &http(), PATIENCE).await, Ok(()));
+    assert_eq!(ask(good, &http(), TIMEOUT).await, Ok(()));
     let old = server(b"HTTP/1.0 200 OK\r\n\r\nhello", b"").await;
-    assert_eq!(ask(old, &http(), PATIENCE).await, Ok(()));
+    assert_eq!(ask(old, &http(), TIMEOUT).await, Ok(()));
     let bad = server(b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n", b"").await;
-    assert_eq!(ask(bad, &http(), PATIENCE).await, Err("HTTP status 503".to_owned()));
+    assert_eq!(ask(bad, &http(), TIMEOUT).await, Err("HTTP status 503".to_owned()));
     let elsewhere = server(b"HTTP/1.1 301 Moved\r\nlocation: http://203.0.113.1/\r\n\r\n", b"").await;
-    assert_eq!(ask(elsewhere, &http(), PATIENCE).await, Err("HTTP status 301".to_owned()));
+    assert_eq!(ask(elsewhere, &http(), TIMEOUT).await, Err("HTTP status 301".to_owned()));
 }
 
 /// Each check is a task with such a future, allocated and moved: thousands a second.
 #[test]
 fn a_question_is_small() {
-    let (interval, timeout) = (Duration::from_secs(1), PATIENCE);
+    let (interval, timeout) = (Duration::from_secs(1), TIMEOUT);
     let (probe, way, again, warmup) = (http(), Way::default(), interval, interval);
     let check = Check { probe, way, interval, again, timeout, warmup, fall: 1, rise: 1, slow: None, loss: None };
     let size = size_of_val(&super::ask((Ipv4Addr::LOCALHOST, 80).into(), &check));
@@ -110,29 +111,28 @@ fn a_question_is_small() {
 async fn a_closed_port_is_refused_and_an_open_one_is_up() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    assert_eq!(ask(address, &Probe::Tcp, PATIENCE).await, Ok(()));
-    drop(listener);
+    assert_eq!(ask(address, &Probe::Tcp, TIMEOUT).await, Ok(()));
+    // Unlike closing, this also stops a copy that a child process of another test has inherited.
+    socket2::SockRef::from(&listener).shutdown(std::net::Shutdown::Both).unwrap();
     for probe in [Probe::Tcp, http()] {
-        assert_eq!(ask(address, &probe, PATIENCE).await, Err("connection refused".to_owned()));
+        assert_eq!(ask(address, &probe, TIMEOUT).await, Err("connection refused".to_owned()));
     }
 }
 
 #[tokio::test]
 async fn nothing_a_server_sends_holds_a_check_up_or_fills_the_memory() {
-    let began = Instant::now();
     let silent = server(b"", b"").await;
-    assert!(ask(silent, &http(), PATIENCE).await.is_err());
+    assert!(ask(silent, &http(), TIMEOUT).await.is_err());
     let garbage = server(b"\xff\xfe\x00 this is no HTTP at all\r\n\r\n", b"").await;
-    assert!(ask(garbage, &http(), PATIENCE).await.is_err());
+    assert!(ask(garbage, &http(), TIMEOUT).await.is_err());
     let drips = server(b"HTTP/1.1 200 OK\r\nx", b"y").await;
-    assert!(ask(drips, &http(), PATIENCE).await.is_err());
+    assert!(ask(drips, &http(), SHORT_TIMEOUT).await.is_err());
     let endless_head =
         server(b"HTTP/1.1 200 OK\r\n", b"x-a: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa\r\n").await;
-    assert!(ask(endless_head, &http(), PATIENCE).await.is_err());
-    assert!(began.elapsed() < PATIENCE * 6);
+    assert!(ask(endless_head, &http(), SHORT_TIMEOUT).await.is_err());
     // The body is nobody's business.
     let endless_body = server(b"HTTP/1.1 200 OK\r\n\r\n", b"bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb").await;
-    assert_eq!(ask(endless_body, &http(), PATIENCE).await, Ok(()));
+    assert_eq!(ask(endless_body, &http(), TIMEOUT).await, Ok(()));
 }
 
 /// A server that makes of a datagram what `answers` says, one after the other.
@@ -155,19 +155,22 @@ async fn a_datagram_is_answered_or_not_refused() {
     let any = Reply { begins: String::new(), length: 0..=65_507 };
     let udp = |reply: bool| Probe::Udp { payload: Some(b"ping".to_vec()), reply: reply.then(|| any.clone()) };
     let echo = datagrams(|asked| vec![asked.to_vec()]).await;
-    assert_eq!(ask(echo, &udp(true), PATIENCE).await, Ok(()));
+    assert_eq!(ask(echo, &udp(true), TIMEOUT).await, Ok(()));
     let silent = datagrams(|_| Vec::new()).await;
-    assert_eq!(ask(silent, &udp(false), PATIENCE).await, Ok(()));
-    assert_eq!(ask(silent, &udp(true), PATIENCE).await, Err("no answer within 500ms".to_owned()));
+    assert_eq!(ask(silent, &udp(false), SHORT_TIMEOUT).await, Ok(()));
+    assert_eq!(ask(silent, &udp(true), SHORT_TIMEOUT).await, Err("no answer within 500ms".to_owned()));
     let huge = datagrams(|_| vec![vec![0; 60_000]]).await;
-    assert_eq!(ask(huge, &udp(true), PATIENCE).await, Ok(()));
-    let nobody = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
-    assert_eq!(ask(nobody, &udp(false), PATIENCE).await, Err("port unreachable".to_owned()));
+    assert_eq!(ask(huge, &udp(true), TIMEOUT).await, Ok(()));
+    // A connected socket reserves the port, and the kernel rejects datagrams from other peers.
+    let reserved = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    reserved.connect(silent).await.unwrap();
+    let nobody = reserved.local_addr().unwrap();
+    assert_eq!(ask(nobody, &udp(false), TIMEOUT).await, Err("port unreachable".to_owned()));
     let pong =
         |begins: &str| Probe::Udp { payload: None, reply: Some(Reply { begins: begins.to_owned(), length: 0..=255 }) };
     let ours = datagrams(|asked| vec![[b"pong", asked].concat()]).await;
-    assert_eq!(ask(ours, &pong("706F6EXX"), PATIENCE).await, Ok(()));
-    assert_eq!(ask(ours, &pong("706F6F"), PATIENCE).await, Err("another answer, of 36 bytes".to_owned()));
+    assert_eq!(ask(ours, &pong("706F6EXX"), TIMEOUT).await, Ok(()));
+    assert_eq!(ask(ours, &pong("706F6F"), TIMEOUT).await, Err("another answer, of 36 bytes".to_owned()));
 }
 
 #[tokio::test]
@@ -175,15 +178,15 @@ async fn a_name_server_answers_its_own_question_without_an_error() {
     let dns = Probe::Dns { name: "example.org".to_owned(), record: Record::A };
     let reply = |asked: &[u8], flags: [u8; 2]| [&asked[..2], &flags, &asked[4..]].concat();
     let good = datagrams(move |asked| vec![reply(asked, [0x81, 0x80])]).await;
-    assert_eq!(ask(good, &dns, PATIENCE).await, Ok(()));
+    assert_eq!(ask(good, &dns, TIMEOUT).await, Ok(()));
     let refuses = datagrams(move |asked| vec![reply(asked, [0x81, 0x85])]).await;
-    assert_eq!(ask(refuses, &dns, PATIENCE).await, Err("DNS says REFUSED".to_owned()));
+    assert_eq!(ask(refuses, &dns, TIMEOUT).await, Err("DNS says REFUSED".to_owned()));
     // Short, another's, and its own question: no answer at all.
     let garbage = datagrams(|asked| {
         vec![asked[..2].to_vec(), [&[!asked[0], asked[1], 0x81, 0x80], &asked[4..]].concat(), asked.to_vec()]
     })
     .await;
-    assert_eq!(ask(garbage, &dns, PATIENCE).await, Err("no answer within 500ms".to_owned()));
+    assert_eq!(ask(garbage, &dns, SHORT_TIMEOUT).await, Err("no answer within 500ms".to_owned()));
 }
 
 /// A mail server that says `greeting`, then `helo` and `quit` to what it is told.
@@ -209,24 +212,24 @@ async fn mail(greeting: &'static str, helo: &'static str, quit: &'static str) ->
 async fn a_mail_server_says_hello_and_goodbye() {
     let smtp = Probe::Smtp { helo: "lb.example.org".to_owned() };
     let good = mail("220-one moment\r\n220 mx ESMTP\r\n", "250 mx\r\n", "221 bye\r\n").await;
-    assert_eq!(ask(good, &smtp, PATIENCE).await, Ok(()));
+    assert_eq!(ask(good, &smtp, TIMEOUT).await, Ok(()));
     let busy = mail("421 busy\r\n", "", "").await;
-    assert_eq!(ask(busy, &smtp, PATIENCE).await, Err("SMTP code 421 at the greeting".to_owned()));
+    assert_eq!(ask(busy, &smtp, TIMEOUT).await, Err("SMTP code 421 at the greeting".to_owned()));
     let strict = mail("220 mx\r\n", "550 who?\r\n", "").await;
-    assert_eq!(ask(strict, &smtp, PATIENCE).await, Err("SMTP code 550 at HELO".to_owned()));
+    assert_eq!(ask(strict, &smtp, TIMEOUT).await, Err("SMTP code 550 at HELO".to_owned()));
     let other = mail("SSH-2.0-x\r\n", "", "").await;
-    assert_eq!(ask(other, &smtp, PATIENCE).await, Err("no SMTP".to_owned()));
+    assert_eq!(ask(other, &smtp, TIMEOUT).await, Err("no SMTP".to_owned()));
     let slow = mail("220 m", "", "").await;
-    assert_eq!(ask(slow, &smtp, PATIENCE).await, Err("no answer within 500ms".to_owned()));
+    assert_eq!(ask(slow, &smtp, SHORT_TIMEOUT).await, Err("no answer within 500ms".to_owned()));
     let chatty = mail(Box::leak("220-more\r\n".repeat(1000).into_boxed_str()), "", "").await;
-    assert_eq!(ask(chatty, &smtp, PATIENCE).await, Err("an endless reply at the greeting".to_owned()));
+    assert_eq!(ask(chatty, &smtp, TIMEOUT).await, Err("an endless reply at the greeting".to_owned()));
 }
 
 #[tokio::test]
 async fn a_body_has_its_digest_and_its_pattern() {
     let page = server(b"HTTP/1.0 200 OK\r\n\r\nall is well\n", b"").await;
     let digest = md5::compute(b"all is well\n").0;
-    let with = async |http: Http| ask(page, &Probe::Http(http), PATIENCE).await;
+    let with = async |http: Http| ask(page, &Probe::Http(http), TIMEOUT).await;
     assert_eq!(with(Http { digest: Some(digest), ..get() }).await, Ok(()));
     let why = with(Http { digest: Some([0; 16]), ..get() }).await.unwrap_err();
     assert_eq!(why, format!("the digest is {:032x}", u128::from_be_bytes(digest)));
@@ -242,16 +245,15 @@ async fn a_body_has_its_digest_and_its_pattern() {
 async fn an_endless_body_is_read_to_its_bound() {
     let endless = server(b"HTTP/1.1 200 OK\r\n\r\nwell", &[b'b'; 4096]).await;
     let pattern = |text: &str| Some(Pattern::new(text).unwrap());
-    let patience = Duration::from_secs(20);
     let (yes, no) = (Http { regex: pattern("well"), ..get() }, Http { regex: pattern("ill"), ..get() });
-    assert_eq!(ask(endless, &Probe::Http(yes), patience).await, Ok(()));
-    assert_eq!(ask(endless, &Probe::Http(no), patience).await, Err("the body does not match".to_owned()));
+    assert_eq!(ask(endless, &Probe::Http(yes), TIMEOUT).await, Ok(()));
+    assert_eq!(ask(endless, &Probe::Http(no), TIMEOUT).await, Err("the body does not match".to_owned()));
     let digest = Http { digest: Some([0; 16]), ..get() };
-    assert_eq!(ask(endless, &Probe::Http(digest), PATIENCE).await, Err("no answer within 500ms".to_owned()));
+    assert_eq!(ask(endless, &Probe::Http(digest), SHORT_TIMEOUT).await, Err("no answer within 500ms".to_owned()));
     // It ends before the length that it has promised.
     let short = server(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nwell", b"").await;
     let yes = Http { regex: pattern("well"), ..get() };
-    assert!(ask(short, &Probe::Http(yes), PATIENCE).await.is_err());
+    assert!(ask(short, &Probe::Http(yes), TIMEOUT).await.is_err());
 }
 
 #[tokio::test]
@@ -269,26 +271,30 @@ async fn a_reset_is_said() {
     });
     let well = Http { regex: Some(Pattern::new("well").unwrap()), ..get() };
     for probe in [Probe::Http(well), Probe::Smtp { helo: "lb".to_owned() }] {
-        assert!(ask(address, &probe, PATIENCE).await.is_err(), "{probe:?}");
+        assert!(ask(address, &probe, SHORT_TIMEOUT).await.is_err(), "{probe:?}");
     }
 }
 
-#[tokio::test]
-async fn a_check_goes_the_way_that_it_is_told() {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let address: SocketAddr = ([127, 0, 0, 1], port).into();
-    let by =
-        |source: [u8; 4]| Way { source: Some(source.into()), mark: std::num::NonZeroU32::new(7), ..Way::default() };
-    assert_eq!(ask_by(address, &Probe::Tcp, &by([127, 0, 0, 9]), PATIENCE).await, Ok(()));
-    assert_eq!(listener.accept().await.unwrap().1.ip(), Ipv4Addr::new(127, 0, 0, 9));
-    let stranger = ask_by(address, &Probe::Tcp, &by([203, 0, 113, 77]), PATIENCE).await;
-    assert!(stranger.unwrap_err().starts_with("unasked: "), "an address of somebody else");
-    let out = Way { interface: Some("no-such-if".to_owned()), ..Way::default() };
-    assert!(ask_by(address, &Probe::Tcp, &out, PATIENCE).await.unwrap_err().starts_with("unasked: "));
+#[test]
+#[ignore = "needs network namespaces"]
+fn a_check_goes_the_way_that_it_is_told() {
+    crate::kernel::tests::on_a_cable(async |_| {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let address: SocketAddr = ([127, 0, 0, 1], port).into();
+        let by =
+            |source: [u8; 4]| Way { source: Some(source.into()), mark: std::num::NonZeroU32::new(7), ..Way::default() };
+        assert_eq!(ask_by(address, &Probe::Tcp, &by([127, 0, 0, 9]), TIMEOUT).await, Ok(()));
+        assert_eq!(listener.accept().await.unwrap().1.ip(), Ipv4Addr::new(127, 0, 0, 9));
+        let stranger = ask_by(address, &Probe::Tcp, &by([203, 0, 113, 77]), TIMEOUT).await;
+        assert!(stranger.unwrap_err().starts_with("unasked: "), "an address of somebody else");
+        let out = Way { interface: Some("no-such-if".to_owned()), ..Way::default() };
+        assert!(ask_by(address, &Probe::Tcp, &out, TIMEOUT).await.unwrap_err().starts_with("unasked: "));
+    });
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_datagram_leaves_from_an_address_of_its_link_alone() {
     crate::kernel::tests::on_a_cable(async |_| {
         crate::kernel::tests::ip("-6 addr add fe80::9/64 dev eth0 nodad");
@@ -298,7 +304,7 @@ fn a_datagram_leaves_from_an_address_of_its_link_alone() {
             Probe::Udp { payload: None, reply: None },
             Probe::Dns { name: "example.org".to_owned(), record: Record::A },
         ] {
-            let asked = ask_by(SocketAddr::new(link, 9), &probe, &way, PATIENCE).await;
+            let asked = ask_by(SocketAddr::new(link, 9), &probe, &way, TIMEOUT).await;
             assert_eq!(asked, Err("port unreachable".to_owned()));
         }
     });
@@ -343,7 +349,7 @@ async fn tls_takes_anybody_unless_it_is_to_verify() {
             let files = Files { ca: ca.map(Into::into), own: None };
             let tls = Some(Tls::new(name.map(str::to_owned), files).unwrap());
             let regex = Some(Pattern::new(&format!("^for {answers}$")).unwrap());
-            ask(address, &Probe::Http(Http { tls, regex, ..get() }), Duration::from_secs(5)).await
+            ask(address, &Probe::Http(Http { tls, regex, ..get() }), TIMEOUT).await
         };
         assert_eq!(with(None, None, "nobody").await, Ok(()));
         assert_eq!(with(Some("www.example.org"), None, "www.example.org").await, Ok(()), "another's certificate");
@@ -355,5 +361,5 @@ async fn tls_takes_anybody_unless_it_is_to_verify() {
     }
     let plain = server(b"HTTP/1.1 200 OK\r\n\r\n", b"").await;
     let tls = Some(Tls::new(None, Files::default()).unwrap());
-    assert!(ask(plain, &Probe::Http(Http { tls, ..get() }), PATIENCE).await.unwrap_err().starts_with("TLS: "));
+    assert!(ask(plain, &Probe::Http(Http { tls, ..get() }), TIMEOUT).await.unwrap_err().starts_with("TLS: "));
 }

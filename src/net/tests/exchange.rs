@@ -26,8 +26,8 @@ async fn what_was_not_sent_of_a_question_that_was_given_up_is_not_sent() {
     let body = vec![7; 1 << 16];
     let asked = timeout(Duration::from_millis(200), exchange(&to, Kind::Raft, &body)).await;
     assert!(asked.is_err(), "nobody answers");
-    let (_send, mut recv) = timeout(Duration::from_secs(5), from.accept_bi()).await.unwrap().unwrap();
-    let reset = timeout(Duration::from_secs(5), recv.received_reset()).await.expect("it is still being sent");
+    let (_send, mut recv) = timeout(TIMEOUT, from.accept_bi()).await.unwrap().unwrap();
+    let reset = timeout(TIMEOUT, recv.received_reset()).await.expect("it is still being sent");
     assert!(reset.unwrap().is_some(), "it was sent to its end");
 }
 
@@ -46,7 +46,7 @@ async fn a_message_is_its_packet_and_nothing_is_said_of_its_stream() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    timeout(Duration::from_secs(5), told).await.expect("what was told has arrived");
+    timeout(TIMEOUT, told).await.expect("what was told has arrived");
     exchange(&to, Kind::Raft, b"what was to be said has been said").await.unwrap();
     let (said, heard) = (to.stats().frame_tx, to.stats().frame_rx);
     assert_eq!((said.stop_sending, heard.stop_sending, said.reset_stream, heard.reset_stream), (0, 0, 0, 0));

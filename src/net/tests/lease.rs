@@ -2,11 +2,9 @@ use super::line::{Line, lead};
 use super::*;
 use crate::net::lease::{DATAGRAM_LIMIT, Datagram, LeasePlane, SendError};
 use bytes::Bytes;
-use std::time::Instant;
 use tokio::sync::mpsc::Receiver;
-use tokio::time::timeout_at;
 
-const TIMING: Timing = Timing { idle: Duration::from_secs(2), attempt: Duration::from_secs(1), ..Timing::LEASE };
+const TIMING: Timing = Timing { idle: SLOW.idle, attempt: Duration::from_secs(1), ..Timing::LEASE };
 
 fn node(paper: &Paper, id: u64) -> (LeasePlane, Receiver<Datagram>) {
     let identity = paper.identities[&NodeId(id)].clone();
@@ -29,10 +27,10 @@ async fn a_datagram_goes_there_and_its_reply_comes_back_on_the_same_connection()
     until(one.reachable(), "linked", all_linked).await;
     tokio::spawn(echo(two.clone(), asked));
     one.send(NodeId(2), Bytes::from_static(b"renew")).unwrap();
-    let back = timeout(Duration::from_secs(2), answers.recv()).await.unwrap().unwrap();
+    let back = timeout(TIMEOUT, answers.recv()).await.unwrap().unwrap();
     assert_eq!((back.from, &back.bytes[..]), (NodeId(2), &b"renew"[..]));
     one.send(NodeId(2), vec![1; DATAGRAM_LIMIT].into()).unwrap();
-    let back = timeout(Duration::from_secs(2), answers.recv()).await.unwrap().unwrap();
+    let back = timeout(TIMEOUT, answers.recv()).await.unwrap().unwrap();
     assert_eq!(back.bytes.len(), DATAGRAM_LIMIT);
     assert_eq!(one.send(NodeId(2), vec![1; DATAGRAM_LIMIT + 1].into()), Err(SendError::TooLong));
     assert_eq!(one.send(NodeId(3), Bytes::new()), Err(SendError::NotConnected));
@@ -49,7 +47,7 @@ async fn of_what_could_not_be_sent_yet_only_the_newest_is_kept() {
     for number in 0..100u8 {
         one.send(NodeId(2), vec![number; 300].into()).unwrap();
     }
-    let first = timeout(Duration::from_secs(2), asked.recv()).await.unwrap().unwrap();
+    let first = timeout(TIMEOUT, asked.recv()).await.unwrap().unwrap();
     assert_eq!(first.bytes[0], 99);
     assert!(timeout(Duration::from_millis(100), asked.recv()).await.is_err(), "and nothing else");
     two.close().await;
@@ -83,39 +81,30 @@ async fn strangers_and_other_lineages_are_not_heard() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn loss_and_delay_do_not_hold_back_what_is_sent() {
+async fn loss_and_delay_do_not_shrink_the_congestion_window() {
     let paper = Paper::new(23, 2);
     let (two, asked) = node(&paper, 2);
     tokio::spawn(echo(two.clone(), asked));
     // Node 1 sees node 2 behind the bad path.
     let bad = Line::new(Duration::from_millis(50), 30, u32::MAX);
     let identity = paper.identities[&NodeId(1)].clone();
-    let timing = Timing { attempt: Duration::from_secs(1), ..Timing::LEASE };
-    let (one, mut answers) = LeasePlane::bind(paper.address(1), identity, 1, timing).unwrap();
+    let (one, mut answers) = LeasePlane::bind(paper.address(1), identity, 1, TIMING).unwrap();
     let mut members = paper.members.clone();
     members.get_mut(&NodeId(2)).unwrap().address = lead(paper.address(2), &bad, &bad).await;
     one.set_peers(members);
     let up = |reach: &BTreeMap<NodeId, Reach>| reach[&NodeId(2)].outgoing.is_some();
     until(one.reachable(), "linked over the bad path", up).await;
-    // 16 kB are under way all the time: a window that shrinks with every loss lets pass a third of it (tried).
-    let (mut delays, mut sent_at) = (BTreeMap::new(), Vec::new());
-    for number in 0..200u16 {
-        one.send(NodeId(2), [number.to_be_bytes().as_slice(), &[0; 398]].concat().into()).ok();
-        sent_at.push(Instant::now());
-        let pause = if number == 199 { 300 } else { 5 };
-        let next = tokio::time::Instant::now() + Duration::from_millis(pause);
-        while let Ok(Some(answer)) = timeout_at(next, answers.recv()).await {
-            let number = u16::from_be_bytes([answer.bytes[0], answer.bytes[1]]);
-            delays.insert(number, sent_at[usize::from(number)].elapsed());
+    let mut replies = 0;
+    wait_until("datagrams are both lost and answered", async || {
+        one.send(NodeId(2), vec![0; 400].into()).unwrap();
+        while answers.try_recv().is_ok() {
+            replies += 1;
         }
-    }
-    let mut sorted: Vec<Duration> = delays.values().copied().collect();
-    sorted.sort();
-    let (count, middle) = (sorted.len(), sorted[sorted.len() / 2]);
-    println!("{count} of 200 answered, half within {middle:?}, all within {:?}", sorted.last());
-    // 0.7 x 0.7 = 98 are expected, with a deviation of 7.
-    assert!((65..=135).contains(&count), "{count}");
-    assert!(middle < Duration::from_millis(250), "{middle:?}");
+        let path = one.path_stats(NodeId(2)).unwrap();
+        assert_eq!(path.cwnd, 1 << 20, "{path:?}");
+        replies >= 20 && path.congestion_events >= 5
+    })
+    .await;
     one.close().await;
     two.close().await;
 }

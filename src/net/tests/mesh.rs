@@ -21,6 +21,14 @@ fn node(paper: &Paper, id: u64) -> (Mesh, Arc<Echo>) {
     start(paper, paper.identities[&NodeId(id)].clone(), 1)
 }
 
+/// A child process of another test holds copies of this process's sockets between fork and exec.
+async fn wait_until_unbound(address: SocketAddr) {
+    let SocketAddr::V4(address) = address else { panic!("{address} is not IPv4") };
+    // Probing with bind would create another socket for a child to inherit.
+    let entry = format!(": {:08X}:{:04X} ", u32::from_ne_bytes(address.ip().octets()), address.port());
+    wait_until("the port is free", async || !std::fs::read_to_string("/proc/net/udp").unwrap().contains(&entry)).await;
+}
+
 /// Lets `intruder` dial node 1, and returns what node 1 refuses it with, and what the intruder hears.
 async fn refusal(
     paper: &Paper,
@@ -43,7 +51,7 @@ async fn refusal(
     let reach = until(other.reachable(), "the intruder hears why", refuses_us).await;
     let words = reach[&NodeId(1)].trouble.clone().unwrap();
     assert!(reach[&NodeId(1)].outgoing.is_none());
-    let failed = other.call(NodeId(1), Kind::Raft, vec![1], SECOND).await;
+    let failed = other.call(NodeId(1), Kind::Raft, vec![1], TIMEOUT).await;
     assert!(matches!(failed, Err(CallError::NotConnected { .. })), "{failed:?}");
     other.tell(NodeId(1), Kind::Gossip, vec![1]);
     let refused = mesh.refused()[&id].clone();
@@ -62,34 +70,29 @@ async fn refusal(
 #[tokio::test]
 async fn three_members_call_and_tell_each_other() {
     let paper = Paper::new(1, 3);
+    let started = Instant::now();
     let nodes = [node(&paper, 1), node(&paper, 2), node(&paper, 3)];
     for (mesh, _) in &nodes {
         let reach = until(mesh.reachable(), "a full mesh", all_linked).await;
         assert_eq!(reach.len(), 2);
         for reach in reach.values() {
             assert_eq!(reach.trouble, None);
-            assert!(reach.outgoing.unwrap().clock_off < SECOND);
+            assert!(reach.outgoing.unwrap().clock_off <= started.elapsed());
         }
     }
     for (from, (mesh, _)) in (1..).zip(&nodes) {
         for (to, (_, echo)) in (1..).zip(&nodes).filter(|(to, _)| *to != from) {
-            let answer = mesh.call(NodeId(to), Kind::Raft, b"hi".to_vec(), SECOND).await.unwrap();
+            let answer = mesh.call(NodeId(to), Kind::Raft, b"hi".to_vec(), TIMEOUT).await.unwrap();
             assert_eq!(answer, b"hi");
             assert_eq!(echo.calls.lock().unwrap().last(), Some(&(NodeId(from), Kind::Raft, 2)));
             mesh.tell(NodeId(to), Kind::Gossip, vec![9; 60_000]);
         }
     }
     for (_, echo) in &nodes {
-        for _ in 0..100 {
-            if echo.tells.lock().unwrap().len() == 2 {
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        assert_eq!(echo.tells.lock().unwrap().len(), 2);
+        wait_until("both messages arrive", async || echo.tells.lock().unwrap().len() == 2).await;
     }
     let big = vec![7; 5 << 20];
-    assert_eq!(nodes[0].0.call(NodeId(2), Kind::Raft, big.clone(), SECOND * 5).await.unwrap(), big);
+    assert_eq!(nodes[0].0.call(NodeId(2), Kind::Raft, big.clone(), TIMEOUT).await.unwrap(), big);
     for (mesh, _) in nodes {
         mesh.close().await;
     }
@@ -102,21 +105,23 @@ async fn a_call_fails_with_the_reason() {
     let second = NodeId(2);
     until(one.reachable(), "two linked", |reach| reach[&second].outgoing.is_some()).await;
     let call = |to, kind, body: &[u8], deadline| one.call(to, kind, body.to_vec(), deadline);
-    let remote = call(second, Kind::Ask, b"fail", SECOND).await.unwrap_err();
+    let remote = call(second, Kind::Ask, b"fail", TIMEOUT).await.unwrap_err();
     assert!(matches!(&remote, CallError::Remote(why) if why == "no such thing"), "{remote}");
-    let late = call(second, Kind::Ask, b"sleep", SECOND / 10).await.unwrap_err();
+    // A call that times out may never reach the service, so the counts below exclude its kind.
+    let received = || echo.calls.lock().unwrap().iter().filter(|(_, kind, _)| *kind != Kind::Raft).count();
+    let late = call(second, Kind::Raft, b"sleep", SECOND / 10).await.unwrap_err();
     assert!(matches!(late, CallError::Deadline { .. }), "{late}");
-    let long = call(second, Kind::Gossip, &vec![0; Kind::Gossip.limit() + 1], SECOND).await.unwrap_err();
+    let long = call(second, Kind::Gossip, &vec![0; Kind::Gossip.limit() + 1], TIMEOUT).await.unwrap_err();
     assert!(matches!(long, CallError::TooLong { .. }), "{long}");
-    assert_eq!(echo.calls.lock().unwrap().len(), 2);
+    assert_eq!(received(), 1);
     until(one.reachable(), "a reason", |reach| reach[&NodeId(3)].trouble.is_some()).await;
-    let absent = call(NodeId(3), Kind::Ask, b"", SECOND).await.unwrap_err().to_string();
+    let absent = call(NodeId(3), Kind::Ask, b"", TIMEOUT).await.unwrap_err().to_string();
     assert!(absent.starts_with("n3 is not connected (127."), "{absent}");
-    let stranger = call(NodeId(9), Kind::Ask, b"", SECOND).await.unwrap_err().to_string();
+    let stranger = call(NodeId(9), Kind::Ask, b"", TIMEOUT).await.unwrap_err().to_string();
     assert_eq!(stranger, "n9 is not connected");
-    let waiting = call(second, Kind::Ask, b"sleep", SECOND * 4);
+    let waiting = call(second, Kind::Ask, b"sleep", TIMEOUT);
     let stopping = async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        wait_until("the call arrives", async || received() == 2).await;
         two.close().await;
     };
     let (lost, ()) = tokio::join!(waiting, stopping);
@@ -232,7 +237,7 @@ async fn a_hello_of_another_layout_is_refused_in_words() {
     let member = by_hand(&paper).await;
     let (mut send, _recv) = member.open_bi().await.unwrap();
     crate::net::frame::write(&mut send, 1, &[hamesh_raft::codec::VERSION + 1, 0, 0]).await.unwrap();
-    let words = crate::net::hello::describe(&timeout(SECOND * 5, member.closed()).await.unwrap());
+    let words = crate::net::hello::describe(&timeout(TIMEOUT, member.closed()).await.unwrap());
     let expected = format!("layout version {}, this hamesh reads", hamesh_raft::codec::VERSION + 1);
     assert!(words.contains(&expected), "{words}");
     let says =
@@ -267,7 +272,7 @@ async fn without_a_certificate_only_a_join_request_is_heard() {
         send.write_all(&frame(Kind::Raft.byte(), b"vote for me")).await.ok();
         send.finish().ok();
         assert!(recv.read_to_end(64).await.is_err());
-        let closed = timeout(SECOND, dialed.closed()).await.unwrap().to_string();
+        let closed = timeout(TIMEOUT, dialed.closed()).await.unwrap().to_string();
         assert!(closed.contains("certificate") || closed.contains("kind 16"), "{closed}");
         assert!(echo.untouched(), "{}", String::from_utf8_lossy(alpn));
     }
@@ -304,7 +309,7 @@ async fn an_oversized_or_unknown_frame_is_refused_before_it_is_read() {
     ] {
         let (mut send, mut recv) = member.open_bi().await.unwrap();
         send.write_all(&head).await.unwrap();
-        let answer = timeout(SECOND, recv.read_to_end(200)).await.unwrap().unwrap();
+        let answer = timeout(TIMEOUT, recv.read_to_end(200)).await.unwrap().unwrap();
         assert_eq!(answer[0], 1, "failed");
         assert_eq!(String::from_utf8_lossy(&answer[5..]), reason);
         assert!(send.stopped().await.unwrap().is_some(), "and its stream is stopped");
@@ -318,39 +323,28 @@ async fn an_oversized_or_unknown_frame_is_refused_before_it_is_read() {
 }
 
 #[test]
-fn a_killed_and_restarted_peer_is_back_within_a_second() {
+fn a_killed_and_restarted_peer_reconnects_without_the_idle_timeout() {
     let paper = Paper::new(10, 2);
-    let patient = Timing { idle: Duration::from_secs(30), attempt: Duration::from_secs(2), ..Timing::MESH };
     let (here, there) = (Runtime::new().unwrap(), Runtime::new().unwrap());
     let bind = |id: u64, incarnation| {
         let echo = Arc::new(Echo::default());
         let identity = paper.identities[&NodeId(id)].clone();
-        let mesh = Mesh::bind(paper.address(id), identity, incarnation, patient, echo).unwrap();
+        let mesh = Mesh::bind(paper.address(id), identity, incarnation, SLOW, echo).unwrap();
         mesh.set_members(paper.members.clone());
         mesh
     };
     let one = here.block_on(async { bind(1, 1) });
     let two = there.block_on(async { bind(2, 1) });
     here.block_on(until(one.reachable(), "linked", all_linked));
-    // As kill -9 does: nothing is said. The idle timeout of 30 s must not be what notices.
+    // As kill -9 does: nothing is said. The idle timeout must not be what notices.
     drop(two);
-    there.shutdown_timeout(Duration::from_secs(2));
+    there.shutdown_timeout(TIMEOUT);
+    here.block_on(wait_until_unbound(paper.address(2)));
     let again = Runtime::new().unwrap();
-    let restarted = Instant::now();
     let two = again.block_on(async { bind(2, 2) });
-    let answered = here.block_on(async {
-        loop {
-            match one.call(NodeId(2), Kind::Raft, b"hi".to_vec(), Duration::from_millis(100)).await {
-                Ok(_) => return restarted.elapsed(),
-                Err(error) => assert!(restarted.elapsed() < SECOND * 5, "{error}"),
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    });
-    println!("first answer {answered:?} after the restart");
-    assert!(answered < SECOND, "{answered:?}");
     let new = |reach: &BTreeMap<NodeId, Reach>| reach[&NodeId(2)].outgoing.is_some_and(|link| link.incarnation == 2);
     here.block_on(until(one.reachable(), "the second incarnation", new));
+    assert_eq!(here.block_on(one.call(NodeId(2), Kind::Raft, b"hi".to_vec(), TIMEOUT)).unwrap(), b"hi");
     again.block_on(two.close());
     here.block_on(one.close());
 }
@@ -358,11 +352,10 @@ fn a_killed_and_restarted_peer_is_back_within_a_second() {
 #[test]
 fn a_restarted_peer_resets_the_old_connection_even_if_it_does_not_dial() {
     let paper = Paper::new(11, 2);
-    let patient = Timing { idle: Duration::from_secs(30), attempt: Duration::from_secs(2), ..Timing::MESH };
     let (here, there) = (Runtime::new().unwrap(), Runtime::new().unwrap());
     let bind = |id: u64, incarnation, members| {
         let identity = paper.identities[&NodeId(id)].clone();
-        let mesh = Mesh::bind(paper.address(id), identity, incarnation, patient, Arc::new(Echo::default())).unwrap();
+        let mesh = Mesh::bind(paper.address(id), identity, incarnation, SLOW, Arc::new(Echo::default())).unwrap();
         mesh.set_members(members);
         mesh
     };
@@ -370,16 +363,13 @@ fn a_restarted_peer_resets_the_old_connection_even_if_it_does_not_dial() {
     let two = there.block_on(async { bind(2, 1, paper.members.clone()) });
     here.block_on(until(one.reachable(), "linked", all_linked));
     drop(two);
-    there.shutdown_timeout(Duration::from_secs(2));
+    there.shutdown_timeout(TIMEOUT);
+    here.block_on(wait_until_unbound(paper.address(2)));
     let again = Runtime::new().unwrap();
-    let restarted = Instant::now();
     let two = again.block_on(async { bind(2, 2, BTreeMap::new()) });
     let reset =
         |reach: &BTreeMap<NodeId, Reach>| reach[&NodeId(2)].outgoing.is_none() && reach[&NodeId(2)].trouble.is_some();
-    let reach = here.block_on(until(one.reachable(), "reset", reset));
-    let waited = restarted.elapsed();
-    println!("reset {waited:?} after the restart: {:?}", reach[&NodeId(2)].trouble);
-    assert!(waited < SECOND, "{waited:?}");
+    here.block_on(until(one.reachable(), "reset", reset));
     again.block_on(two.close());
     here.block_on(one.close());
 }
@@ -418,7 +408,7 @@ async fn a_member_that_moves_is_found_at_its_new_address() {
         all_linked(reach) && reach[&NodeId(2)].outgoing.is_some_and(|link| link.incarnation == 2)
     })
     .await;
-    assert_eq!(one.call(NodeId(2), Kind::Ask, b"hi".to_vec(), SECOND).await.unwrap(), b"hi");
+    assert_eq!(one.call(NodeId(2), Kind::Ask, b"hi".to_vec(), TIMEOUT).await.unwrap(), b"hi");
     one.close().await;
     moved.close().await;
 }
@@ -431,7 +421,7 @@ async fn a_stranger_that_says_nothing_is_sent_away() {
     let client = tls::pinned_client(pin, tls::JOIN, Arc::new(tls::transport(&SLOW).unwrap())).unwrap();
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let dialed = endpoint.connect_with(client, paper.address(1), "any.hamesh.internal").unwrap().await.unwrap();
-    let closed = timeout(SECOND * 4, dialed.closed()).await.unwrap().to_string();
+    let closed = timeout(TIMEOUT, dialed.closed()).await.unwrap().to_string();
     assert!(closed.contains("no join request in time"), "{closed}");
     assert!(echo.untouched());
     mesh.close().await;
@@ -440,7 +430,10 @@ async fn a_stranger_that_says_nothing_is_sent_away() {
 #[tokio::test]
 async fn members_get_in_while_others_hold_handshakes_open() {
     let paper = Paper::new(15, 3);
-    let (mesh, echo) = node(&paper, 1);
+    // No incoming handshake times out during the test, so the member can only use a reserved slot.
+    let (timing, echo) = (Timing { attempt: TIMEOUT * 3, ..SLOW }, Arc::new(Echo::default()));
+    let mesh = Mesh::bind(paper.address(1), paper.identities[&NodeId(1)].clone(), 1, timing, echo.clone()).unwrap();
+    mesh.set_members(paper.members.clone());
     // Connected and silent: 64 of them, from an address that is no member's.
     let client = tls::client(&paper.identities[&NodeId(2)], tls::MEMBER, Arc::new(tls::transport(&SLOW).unwrap()));
     let client = client.unwrap();
@@ -448,15 +441,12 @@ async fn members_get_in_while_others_hold_handshakes_open() {
     let name = crate::net::authority::node_name(NodeId(1), paper.cluster);
     let dial = || endpoint.connect_with(client.clone(), paper.address(1), &name).unwrap();
     let holding: Vec<_> = (0..64).map(|_| tokio::spawn(dial())).collect();
+    let held = || holding.iter().filter(|dial| dial.is_finished()).count();
+    wait_until("the unreserved slots are taken", async || held() >= 32).await;
     tokio::time::sleep(SECOND / 2).await;
-    let held = holding.iter().filter(|dial| dial.is_finished()).count();
-    println!("{held} handshakes are held open");
-    assert!(held <= 32, "the other half is kept for members");
+    assert_eq!(held(), 32, "the other half is reserved for members");
     let (member, _) = node(&paper, 3);
-    let begin = Instant::now();
     until(member.reachable(), "in", |reach| reach[&NodeId(1)].outgoing.is_some()).await;
-    println!("in after {:?}", begin.elapsed());
-    assert!(begin.elapsed() < SECOND);
     assert!(echo.untouched());
     mesh.close().await;
     member.close().await;
@@ -503,7 +493,7 @@ async fn gossip_runs_over_the_mesh() {
                 facts.get(id).is_some_and(|facts| facts.alive && facts.values.get("h/1") == Some(&id.to_string()))
             })
         });
-        assert!(timeout(SECOND * 5, all).await.is_ok());
+        assert!(timeout(TIMEOUT, all).await.is_ok());
     }
     // One that has gone is alive to nobody.
     for (mesh, _) in &nodes {

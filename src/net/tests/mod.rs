@@ -13,11 +13,12 @@ use super::hello::{Peer, wall_now};
 use super::identity::{Identity, NodeRecord};
 use super::mesh::Service;
 use super::{Reach, Timing};
+use crate::testing::{TIMEOUT, wait_until};
 use futures_util::future::BoxFuture;
 use hamesh_raft::command::{ClusterId, Lineage, NodeId, Role};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -25,10 +26,10 @@ use tokio::time::timeout;
 
 /// An address that no other test uses, with the port after it.
 pub(super) fn address() -> SocketAddr {
-    static NEXT: AtomicU8 = AtomicU8::new(1);
-    let process = u8::try_from(std::process::id() % 120).unwrap() + 100;
-    let test = NEXT.fetch_add(1, Ordering::Relaxed);
-    SocketAddr::new(Ipv4Addr::new(127, process, test, 1).into(), 7112)
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(17112);
+    // A process id has at most 22 bits, so each process has its own address in 127.64.0.0/10.
+    let ip = Ipv4Addr::from_bits(0x7f40_0000 | std::process::id());
+    SocketAddr::new(ip.into(), NEXT_PORT.fetch_add(2, Ordering::Relaxed))
 }
 
 /// A cluster on paper: its CA, and members with keys and addresses.
@@ -102,10 +103,7 @@ impl Service for Echo {
         Box::pin(async move {
             match body.as_slice() {
                 b"fail" => Err("no such thing".into()),
-                b"sleep" => {
-                    tokio::time::sleep(Duration::from_secs(5)).await;
-                    Ok(body)
-                }
+                b"sleep" => std::future::pending().await,
                 _ => Ok(body),
             }
         })
@@ -127,8 +125,7 @@ pub(super) async fn until(
     what: &str,
     mut holds: impl FnMut(&BTreeMap<NodeId, Reach>) -> bool,
 ) -> BTreeMap<NodeId, Reach> {
-    let met =
-        timeout(Duration::from_secs(8), reach.wait_for(|reach| holds(reach))).await.map(|met| met.unwrap().clone());
+    let met = timeout(TIMEOUT, reach.wait_for(|reach| holds(reach))).await.map(|met| met.unwrap().clone());
     met.unwrap_or_else(|_| panic!("{what}: {:#?}", *reach.borrow()))
 }
 
@@ -136,6 +133,6 @@ pub(super) fn all_linked(reach: &BTreeMap<NodeId, Reach>) -> bool {
     reach.values().all(|reach| reach.outgoing.is_some() && reach.incoming.is_some())
 }
 
-/// Patient with a loaded machine.
+/// The idle timeout is far longer than [`TIMEOUT`], so it never ends a connection during a test.
 pub(super) const SLOW: Timing =
-    Timing { attempt: Duration::from_secs(2), idle: Duration::from_secs(3), ..Timing::MESH };
+    Timing { attempt: Duration::from_secs(2), idle: Duration::from_secs(600), ..Timing::MESH };

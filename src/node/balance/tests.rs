@@ -1,46 +1,79 @@
 use super::*;
+use crate::testing::TIMEOUT;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::runtime::Builder;
+use tokio::time::sleep;
 
-/// How long a claim waits for a thread that asks the kernel again and again, so long each time, and then is done, or
-/// computes, or hangs in the kernel.
-async fn waits(calls: &[u64], last: Last) -> Duration {
-    let balance = Balance::default();
+/// Starts a claim. The test replaces the IPVS thread, and completes the claim through the sender.
+fn start_claim(balance: &Balance) -> (BoxFuture<'static, ()>, oneshot::Sender<()>) {
     let (sender, orders) = channel();
     balance.0.orders.set(sender).unwrap();
-    let (progress, calls) = (balance.0.progress.clone(), calls.to_vec());
-    std::thread::spawn(move || {
-        let Ok(Order::Serve(_, done)) = orders.recv() else { panic!("another order") };
-        let pause = |millis| std::thread::sleep(Duration::from_millis(millis));
-        calls.into_iter().for_each(|millis| progress.ask(|| pause(millis)));
-        match last {
-            Last::Done => {}
-            Last::Computes => pause(1_000),
-            Last::Hangs => progress.ask(|| pause(6_000)),
-        }
-        done.send(()).ok();
-    });
-    let began = Instant::now();
-    balance.serve(vec!["web".to_owned()]).await;
-    began.elapsed()
+    let mut claim = balance.serve(vec!["web".to_owned()]).boxed();
+    let Ok(Order::Serve(_, done)) = orders.try_recv() else { panic!("expected Order::Serve") };
+    assert!((&mut claim).now_or_never().is_none());
+    (claim, done)
 }
 
-enum Last {
-    Done,
-    Computes,
-    Hangs,
+/// Lets the claim check for progress exactly once. Returns whether it stopped waiting.
+async fn ends_at_next_check(claim: &mut BoxFuture<'static, ()>) -> bool {
+    sleep(PATIENCE).await;
+    claim.now_or_never().is_some()
+}
+
+fn during_kernel_call(test: impl AsyncFnOnce(&Balance)) {
+    let (balance, runtime) = (Balance::default(), Builder::new_current_thread().enable_time().build().unwrap());
+    balance.0.progress.ask(|| runtime.block_on(test(&balance)));
 }
 
 #[tokio::test]
-async fn a_claim_waits_while_more_gets_in_and_not_for_a_kernel_that_hangs() {
-    let millis = Duration::from_millis;
-    let whole = waits(&[50; 20], Last::Done).await;
-    assert!(whole >= millis(1_000), "it was over after {whole:?}");
-    let computes = waits(&[], Last::Computes).await;
-    assert!(computes >= millis(1_000), "{computes:?}");
-    let hangs = waits(&[], Last::Hangs).await;
-    assert!((PATIENCE..LONGEST).contains(&hangs), "{hangs:?}");
-    let endless = waits(&[50; 400], Last::Done).await;
-    assert!((LONGEST..LONGEST * 3).contains(&endless), "{endless:?}");
-    let began = Instant::now();
-    Balance::default().serve(vec!["web".to_owned()]).await;
-    assert!(began.elapsed() < LONGEST, "without a thread there is nobody to wait for");
+async fn claim_waits_while_the_thread_computes() {
+    let (mut claim, done) = start_claim(&Balance::default());
+    assert!(!ends_at_next_check(&mut claim).await);
+    done.send(()).unwrap();
+    assert!(claim.now_or_never().is_some());
+}
+
+#[test]
+fn claim_stops_waiting_when_a_kernel_call_hangs() {
+    during_kernel_call(async |balance| {
+        let (mut claim, _done) = start_claim(balance);
+        assert!(ends_at_next_check(&mut claim).await);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn claim_waits_up_to_its_limit_while_the_kernel_makes_progress() {
+    during_kernel_call(async |balance| {
+        let start = Instant::now();
+        let (mut claim, _done) = start_claim(balance);
+        balance.0.progress.goes_on();
+        while !ends_at_next_check(&mut claim).await {
+            assert!(start.elapsed() < TIMEOUT, "the claim never ends");
+            balance.0.progress.goes_on();
+        }
+        assert!(start.elapsed() >= LONGEST);
+    });
+}
+
+#[tokio::test]
+async fn disabled_ipvs_starts_no_thread_and_delays_no_claim() {
+    let config = crate::node::configured(
+        r#"
+        [vip.web]
+        interface = "eth0"
+        vrid = 51
+        addresses = ["203.0.113.10/24"]
+        [service.web]
+        vip = "web"
+        listen = "203.0.113.10:80"
+        forwarding = "nat"
+        server = [{ address = "10.0.5.11:80" }]
+        "#,
+    );
+    let balance = Balance::new(IpvsMode::Disabled);
+    balance.begin(&config, BTreeSet::new()).unwrap();
+    assert!(balance.0.orders.get().is_none());
+    assert!(balance.serve(vec!["web".to_owned()]).now_or_never().is_some());
 }

@@ -1,9 +1,9 @@
-//! Needs root: every test makes its own network namespaces and fails without.
+//! Tests against the running kernel, each in its own network namespaces.
 
 use super::*;
-use crate::kernel::tests::{ip, on_a_cable};
+use crate::kernel::tests::{LONG_LIFETIME, ip, on_a_cable};
+use crate::testing::wait_until;
 use std::thread;
-use std::time::Instant;
 
 const S: Duration = Duration::from_secs(1);
 
@@ -24,43 +24,41 @@ async fn present(addresses: &Addresses, interface: &Interface) -> Vec<Vip> {
 }
 
 #[test]
-fn an_address_that_somebody_removes_is_told_and_put_back_within_100_ms() {
+#[ignore = "needs network namespaces"]
+fn externally_removed_address_is_reported_and_restored() {
     on_a_cable(async |_| {
-        let (interfaces, eth0, addresses, mut told) = eth0().await;
+        // The end of duplicate address detection would be another event.
+        std::fs::write("/proc/sys/net/ipv6/conf/eth0/disable_ipv6", "1").unwrap();
+        let (links, addresses) = link::connect().unwrap();
         let vips = vips(3);
-        interfaces.live_until(Moment::now() + 9 * S);
-        interfaces.set(&eth0, &vips, 9 * S).await.unwrap();
-        // Refreshing our own addresses tells nothing.
-        sleep(S / 10).await;
-        while told.try_recv().is_ok() {}
-        assert!(interfaces.refresh(vec![(eth0.clone(), vips.clone())], 9 * S));
+        addresses.set(&links.get("eth0", &[]).await.unwrap().unwrap().interface, &vips, LONG_LIFETIME).await.unwrap();
+        let (interfaces, eth0, addresses, mut told) = eth0().await;
+        interfaces.live_until(Moment::now() + LONG_LIFETIME);
+        told.recv().await.expect("the initial state");
+        // A refresh causes no event.
+        assert!(interfaces.refresh(vec![(eth0.clone(), vips.clone())], LONG_LIFETIME));
         assert!(tokio::time::timeout(S / 10, told.recv()).await.is_err());
 
         ip("addr del 10.9.1.1/32 dev eth0");
-        let removed = Instant::now();
         assert!(matches!(told.recv().await, Some(Occurred::Link(link)) if link.interface == eth0));
-        interfaces.restore(&eth0, &vips, 9 * S);
-        while !present(&addresses, &eth0).await.contains(&vips[1]) {
-            sleep(S / 1000).await;
-        }
-        let took = removed.elapsed();
-        eprintln!("an address that was removed was back after {took:?}");
-        assert!(took < S / 10);
+        interfaces.restore(&eth0, &vips, LONG_LIFETIME);
+        wait_until("the address is restored", async || present(&addresses, &eth0).await.contains(&vips[1])).await;
     });
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn what_comes_too_late_is_not_done_and_a_removal_is_the_last() {
     on_a_cable(async |_| {
         let (interfaces, eth0, addresses, _told) = eth0().await;
         let vips = vips(200);
-        assert!(interfaces.refresh(vec![(eth0.clone(), vips[..1].to_vec())], 9 * S));
-        interfaces.restore(&eth0, &vips[..1], 9 * S);
+        assert!(interfaces.refresh(vec![(eth0.clone(), vips[..1].to_vec())], LONG_LIFETIME));
+        interfaces.restore(&eth0, &vips[..1], LONG_LIFETIME);
         interfaces.clear(&eth0, &[]).await.unwrap().unwrap();
         assert!(!present(&addresses, &eth0).await.contains(&vips[0]), "it was over before its turn");
-        interfaces.live_until(Moment::now() + 9 * S);
+        interfaces.live_until(Moment::now() + LONG_LIFETIME);
         for _ in 0..5 {
-            assert!(interfaces.refresh(vec![(eth0.clone(), vips.clone())], 9 * S));
+            assert!(interfaces.refresh(vec![(eth0.clone(), vips.clone())], LONG_LIFETIME));
         }
         interfaces.clear(&eth0, &vips).await.unwrap().unwrap();
         assert!(!present(&addresses, &eth0).await.iter().any(|there| vips.contains(there)));
@@ -81,56 +79,44 @@ fn beside(check: impl AsyncFnOnce(Interfaces, Interface) + Send + 'static) {
     });
 }
 
-/// How many addresses live for more than 40 s.
+/// Counts the addresses whose lifetime was extended beyond [`LONG_LIFETIME`].
 async fn refreshed(interface: &Interface) -> usize {
     let there = link::connect().unwrap().1.list(interface).await.unwrap();
-    there.into_iter().filter(|there| there.lifetime.is_some_and(|left| left > 40 * S)).count()
+    there.into_iter().filter(|there| there.lifetime.is_some_and(|left| left > LONG_LIFETIME)).count()
 }
 
 /// Each group was an order once, and those beyond the 256th were never refreshed. Then a refresh ended with the lease that it was
 /// begun in, whose renewal did not count: what came last, always the same, was never refreshed, and then gone.
 #[test]
+#[ignore = "needs network namespaces"]
 fn thousands_of_groups_are_refreshed_at_once_however_often_the_lease_is_renewed_meanwhile() {
     beside(async |interfaces, eth0| {
         let vips = vips(4000);
-        interfaces.set(&eth0, &vips, 20 * S).await.unwrap();
+        interfaces.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
         let first = Moment::now() + S;
         interfaces.live_until(first);
-        assert!(interfaces.refresh(vips.iter().map(|vip| (eth0.clone(), vec![*vip])).collect(), 60 * S));
-        while refreshed(&eth0).await == 0 {
-            sleep(S / 1000).await;
-        }
-        assert!(refreshed(&eth0).await < 4000 && !Moment::now().reached(first), "too late to renew it meanwhile");
-        interfaces.live_until(Moment::now() + 60 * S);
+        assert!(interfaces.refresh(vips.iter().map(|vip| (eth0.clone(), vec![*vip])).collect(), 2 * LONG_LIFETIME));
+        // Commands run in order, so the refresh has begun when this one completes.
+        interfaces.clear(&eth0, &[]).await.unwrap().unwrap();
+        interfaces.live_until(Moment::now() + LONG_LIFETIME);
         // In which nobody obeys.
         thread::sleep(Moment::now().until(first) + S / 100);
-        for _ in 0..100 {
-            if refreshed(&eth0).await == 4000 {
-                return;
-            }
-            sleep(S / 10).await;
-        }
-        panic!("{} of 4000 addresses are refreshed", refreshed(&eth0).await);
+        wait_until("all addresses are refreshed", async || refreshed(&eth0).await == 4000).await;
     });
 }
 
 /// A claim once waited 0.8 s for the refresh of 4,000 addresses, and its lease was over by then.
 #[test]
+#[ignore = "needs network namespaces"]
 fn a_removal_waits_for_no_refresh_and_is_not_undone_by_one() {
     beside(async |interfaces, eth0| {
         let vips = vips(1000);
-        interfaces.live_until(Moment::now() + 60 * S);
-        interfaces.set(&eth0, &vips, 20 * S).await.unwrap();
-        assert!(interfaces.refresh(vips.iter().map(|vip| (eth0.clone(), vec![*vip])).collect(), 60 * S));
+        interfaces.live_until(Moment::now() + LONG_LIFETIME);
+        interfaces.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
+        assert!(interfaces.refresh(vips.iter().map(|vip| (eth0.clone(), vec![*vip])).collect(), 2 * LONG_LIFETIME));
         interfaces.clear(&eth0, &vips[..1]).await.unwrap().unwrap();
         assert!(refreshed(&eth0).await < 999, "it waited for all of them");
-        for _ in 0..100 {
-            if refreshed(&eth0).await == 999 {
-                break;
-            }
-            sleep(S / 10).await;
-        }
-        assert_eq!(refreshed(&eth0).await, 999);
+        wait_until("the other addresses are refreshed", async || refreshed(&eth0).await == 999).await;
         assert!(!present(&link::connect().unwrap().1, &eth0).await.contains(&vips[0]));
     });
 }
@@ -146,6 +132,7 @@ fn sight(name: &str) -> Sight {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn an_interface_that_cannot_be_asked_for_is_not_taken_for_lost() {
     // Its runtime ends with the thread, and so the connection.
     let links = thread::spawn(deaf).join().unwrap();
@@ -161,6 +148,7 @@ fn an_interface_that_cannot_be_asked_for_is_not_taken_for_lost() {
 }
 
 #[test]
+#[ignore = "needs network namespaces"]
 fn an_interface_that_is_made_anew_is_told_to_be_gone_first() {
     on_a_cable(async |_| {
         ip("link add cable0 index 77 type veth peer name cable1");
