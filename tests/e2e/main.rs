@@ -3,11 +3,16 @@
 
 mod faults;
 mod harness;
+mod health;
+mod members;
+mod notify;
+mod testbed;
+mod track;
 
 use anyhow::Result;
 use std::process::ExitCode;
 
 fn main() -> Result<ExitCode> {
-    let areas = [faults::cases()];
+    let areas = [faults::cases(), health::cases(), members::cases(), notify::cases(), track::cases()];
     harness::run(areas.into_iter().flatten().collect())
 }

@@ -1,18 +1,22 @@
-//! Checks against servers that Debian has, configured as an operator would: nginx and haproxy with TLS, bind, dnsmasq, opensmtpd.
+//! Every check type against real servers: nginx and HAProxy with TLS, BIND, dnsmasq and OpenSMTPD.
 
-use anyhow::{Context, Result, ensure};
-use hamesh::config;
+use crate::harness::TestCase;
+use crate::testbed::ensure_contains;
+use anyhow::{Context, Result, anyhow, ensure};
+use hamesh::config::{self, check::Check};
 use hamesh::health::Said;
-use hamesh_lab::host::{Host, Process};
+use hamesh_lab::host::{Host, Process, find_program};
+use hamesh_lab::wait::{TIMEOUT, wait_for};
 use std::ffi::OsString;
 use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::process::Command;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The failure reason of a check that times out.
+const TIMED_OUT: &str = "no answer within";
+/// The timeout of a check that is expected to time out.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE: &str = "all is well\n";
 
 const NGINX: &str = r#"daemon off; worker_processes 1; error_log stderr; pid DIR/nginx.pid;
@@ -30,12 +34,12 @@ http {
 }
 "#;
 
-/// What it serves is nginx's, but a page of its own and a backend that is not there.
+/// Proxies to nginx, except for a few fixed responses and one backend that is down.
 const HAPROXY: &str = r#"defaults
   mode http
-  timeout connect 1s
-  timeout client 5s
-  timeout server 5s
+  timeout connect 60s
+  timeout client 60s
+  timeout server 60s
 frontend web
   bind 127.0.0.1:8090
   bind 127.0.0.1:8490 ssl crt DIR/both.pem alpn h2,http/1.1 strict-sni
@@ -72,16 +76,16 @@ web CNAME www
 
 const SMTPD: &str = "listen on 127.0.0.1 port 2525\naction none relay\nmatch for domain none.invalid action none\n";
 
-/// For the SOA record of example.org, with the number abcd.
-const QUESTION: &str = "abcd00000001000000000000076578616d706c65036f72670000060001";
+/// A query for the SOA record of example.org, with ID 0xabcd.
+const DNS_QUERY: &str = "abcd00000001000000000000076578616d706c65036f72670000060001";
 
-/// Who comes to the two DNS servers by TCP is to come as it was told.
-const FILTER: &str = "add table inet ways; add chain inet ways out { type filter hook output priority 0; };
-    add rule inet ways out tcp dport 5310 meta mark != 7 reject with tcp reset;
-    add rule inet ways out tcp dport 5300 ip saddr != 127.0.0.9 reject with tcp reset;
-    add rule inet ways out tcp dport 5300 tcp sport != 3333 reject with tcp reset";
+/// Rejects TCP connections to the DNS servers unless the check applies its `mark`, `source` and `source_port`.
+const FILTER: &str = "add table inet checks; add chain inet checks out { type filter hook output priority 0; };
+    add rule inet checks out tcp dport 5310 meta mark != 7 reject with tcp reset;
+    add rule inet checks out tcp dport 5300 ip saddr != 127.0.0.9 reject with tcp reset;
+    add rule inet checks out tcp dport 5300 tcp sport != 3333 reject with tcp reset";
 
-/// What is asked at which port, and how the answer begins: "" for a good one.
+/// Server address, check options, and the start of the failure reason. The reason is empty if the check must pass.
 const CHECKS: &[(&str, &str, &str)] = &[
     ("127.0.0.1:8080", "tcp = {}", ""),
     ("127.0.0.1:8081", "tcp = {}", "connection refused"),
@@ -129,135 +133,145 @@ const CHECKS: &[(&str, &str, &str)] = &[
     ("127.0.0.1:5300", r#"dns = { name = "www.example.org", type = "A" }"#, ""),
     ("127.0.0.1:5300", r#"dns = { name = "mail.example.org", type = "MX" }"#, "DNS says NXDOMAIN"),
     ("127.0.0.1:5301", "dns = {}", "port unreachable"),
-    ("127.0.0.1:5310", r#"udp = { payload = "QUESTION", reply = "abcd84XX" }"#, ""),
-    ("127.0.0.1:5301", r#"udp = { payload = "QUESTION" }"#, "port unreachable"),
+    ("127.0.0.1:5310", r#"udp = { payload = "DNS_QUERY", reply = "abcd84XX" }"#, ""),
+    ("127.0.0.1:5301", r#"udp = { payload = "DNS_QUERY" }"#, "port unreachable"),
     // See `FILTER`.
     ("127.0.0.1:5310", "tcp = {}", "connection refused"),
     ("127.0.0.1:5310", "tcp = {}, mark = 7", ""),
     ("127.0.0.1:5300", "tcp = {}", "connection refused"),
     ("127.0.0.1:5300", r#"tcp = {}, source = "127.0.0.9", source_port = 3333, interface = "lo""#, ""),
     ("127.0.0.1:2525", r#"smtp = { helo = "lb.example.org" }"#, ""),
-    ("127.0.0.1:8080", r#"smtp = {}"#, "no answer within"),
+    ("127.0.0.1:8080", r#"smtp = {}"#, TIMED_OUT),
     ("127.0.0.1:1", "ping = {}", ""),
     ("[::1]:1", "ping = {}", ""),
     ("127.0.0.1:1", r#"process = { name = "dnsmasq" }"#, ""),
     ("127.0.0.1:1", r#"process = { name = "no-such-program" }"#, "no process no-such-program runs"),
 ];
 
-/// All of [`CHECKS`]. Returns how many there were.
-pub fn against_real_servers(dir: &Path) -> Result<u32> {
-    let host = Host::new("pool", dir)?;
-    let _servers = serve(&host)?;
-    host.output(Path::new("nft"), &[FILTER], PATIENCE)?;
-    let shown = ["-T", "-s", "127.0.0.1", "-p", "8080", "-u", "/page"];
-    let genhash = host.output(Path::new("keepalived"), &shown, PATIENCE)?;
-    let digest = genhash.split_whitespace().last().context("genhash says nothing")?.to_owned();
-    let place = host.dir().display().to_string();
-    let fill = |text: &str| text.replace("DIGEST", &digest).replace("QUESTION", QUESTION).replace("DIR", &place);
-    for (address, asked, expected) in CHECKS {
-        let check = read(host.dir(), &fill(asked))?;
-        let address: SocketAddr = address.parse()?;
-        let answer = host.netns().run(|| {
-            let ask = hamesh::probe::ask(address, &check);
-            Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(ask))
-        })?;
-        let fits = match &answer.said {
-            Said::Up(_) => expected.is_empty(),
-            Said::Down(why) => !expected.is_empty() && why.starts_with(&fill(expected)),
-            Said::Unasked(_) => false,
-        };
-        ensure!(fits, "{address} {asked}: {answer:?}, wanted {expected:?}");
-    }
-    println!(
-        "{} checks of nginx, haproxy, bind, dnsmasq and opensmtpd answer as they should; genhash has the same digest",
-        CHECKS.len()
-    );
-    Ok(u32::try_from(CHECKS.len())?)
+pub fn cases() -> Vec<TestCase> {
+    let programs = ["nft", "keepalived", "openssl", "nginx", "haproxy", "named", "dnsmasq", "smtpd"];
+    // nginx and smtpd change user.
+    vec![
+        TestCase::new("health::checks_classify_real_servers", checks_classify_real_servers)
+            .full()
+            .needs(&programs)
+            .needs_root(),
+    ]
 }
 
-/// A check as it is written in cluster.toml.
-fn read(dir: &Path, asked: &str) -> Result<config::check::Check> {
+fn checks_classify_real_servers(dir: &Path) -> Result<()> {
+    let host = Host::new("pool", dir)?;
+    write_server_files(&host)?;
+    let _servers = start_servers(&host)?;
+    host.output(&program("nft")?, &[FILTER], TIMEOUT)?;
+    // Page digests must be compatible with keepalived's genhash.
+    let genhash = run(&host, "keepalived", "-T -s 127.0.0.1 -p 8080 -u /page")?;
+    let digest = genhash.split_whitespace().last().context("genhash printed nothing")?;
+    let expand = |text: &str| expand_dir(&host, &text.replace("DIGEST", digest).replace("DNS_QUERY", DNS_QUERY));
+    for &(address, options, expected) in CHECKS {
+        let timeout = if expected == TIMED_OUT { SHORT_TIMEOUT } else { TIMEOUT };
+        let check = parse_check(host.dir(), &expand(options), timeout)?;
+        let address: SocketAddr = address.parse()?;
+        let result = host.netns().run(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            Ok(runtime.block_on(hamesh::probe::ask(address, &check)))
+        })?;
+        let matches = match &result.said {
+            Said::Up(_) => expected.is_empty(),
+            Said::Down(reason) => !expected.is_empty() && reason.starts_with(&expand(expected)),
+            Said::Unasked(_) => false,
+        };
+        ensure!(matches, "{address} {options}: {result:?}, expected {expected:?}");
+    }
+    Ok(())
+}
+
+/// Parses the options of a check as part of a complete configuration.
+fn parse_check(dir: &Path, options: &str, timeout: Duration) -> Result<Check> {
     let cluster = format!(
-        "[vip.web]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"10.77.0.100/24\"]\n[service.web]\nvip = \"web\"\n\
-         listen = \"10.77.0.100:80\"\nforwarding = \"nat\"\nserver = [{{ address = \"127.0.0.1:1\" }}]\n\
-         check = {{ {asked}, interval = \"5s\", timeout = \"4s\" }}\n"
+        r#"[vip.web]
+interface = "eth0"
+vrid = 1
+addresses = ["10.77.0.100/24"]
+[service.web]
+vip = "web"
+listen = "10.77.0.100:80"
+forwarding = "nat"
+server = [{{ address = "127.0.0.1:1" }}]
+check = {{ {options}, timeout = "{}s" }}
+"#,
+        timeout.as_secs()
     );
     fs::write(dir.join("cluster.toml"), cluster)?;
     let node = "[node]\nname = \"lb1\"\nlisten = \"10.77.9.9:7112\"\ncluster = \"cluster.toml\"\n";
     fs::write(dir.join("hamesh.toml"), node)?;
-    let config = config::load(&dir.join("hamesh.toml")).map_err(|errors| anyhow::anyhow!("{asked}: {errors}"))?;
-    config.services["web"].servers[0].checks.first().cloned().context("no check")
+    let config = config::load(&dir.join("hamesh.toml")).map_err(|errors| anyhow!("{options}: {errors}"))?;
+    config.services["web"].servers[0].checks.first().cloned().context("the server has no check")
 }
 
-fn serve(host: &Host) -> Result<Vec<Process>> {
-    let dir = host.dir();
-    fs::create_dir_all(dir.join("www"))?;
-    fs::write(dir.join("www/page"), PAGE)?;
-    for name in ["", "other"] {
-        let (key, certificate) = if name.is_empty() { ("key", "cert") } else { ("other-key", "other") };
-        let mut openssl = Command::new("openssl");
-        openssl.args([
-            "req",
-            "-x509",
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            "ec_paramgen_curve:prime256v1",
-            "-nodes",
-            "-days",
-            "2",
-        ]);
-        openssl.args(["-subj", "/CN=www.example.org", "-addext", "subjectAltName=DNS:www.example.org", "-addext"]);
-        openssl.args(["basicConstraints=critical,CA:FALSE", "-keyout"]).arg(dir.join(format!("{key}.pem")));
-        let made = openssl.arg("-out").arg(dir.join(format!("{certificate}.pem"))).output().context("openssl")?;
-        ensure!(made.status.success(), "openssl: {}", String::from_utf8_lossy(&made.stderr));
+fn write_server_files(host: &Host) -> Result<()> {
+    for (key, certificate) in [("key", "cert"), ("other-key", "other")] {
+        let request = format!(
+            "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=www.example.org \
+             -addext subjectAltName=DNS:www.example.org -addext basicConstraints=critical,CA:FALSE \
+             -keyout DIR/{key}.pem -out DIR/{certificate}.pem"
+        );
+        run(host, "openssl", &request)?;
     }
-    let both = ["cert.pem", "key.pem"].map(|name| fs::read_to_string(dir.join(name)));
-    let both = both.into_iter().collect::<Result<String, _>>()?;
+    let dir = host.dir();
+    let bundle = [fs::read(dir.join("cert.pem"))?, fs::read(dir.join("key.pem"))?].concat();
+    fs::write(dir.join("both.pem"), bundle)?;
+    fs::create_dir(dir.join("www"))?;
     for (name, text) in [
-        ("both.pem", both.as_str()),
+        ("www/page", PAGE),
         ("nginx.conf", NGINX),
         ("haproxy.cfg", HAPROXY),
         ("named.conf", NAMED),
         ("zone", ZONE),
         ("smtpd.conf", SMTPD),
     ] {
-        fs::write(dir.join(name), text.replace("DIR", &dir.display().to_string()))?;
+        fs::write(dir.join(name), expand_dir(host, text))?;
     }
-    let start = |program: &str, args: &[&str]| {
-        let args: Vec<OsString> =
-            args.iter().map(|arg| arg.replace("DIR", &dir.display().to_string()).into()).collect();
-        host.start(program, Path::new(program), &args, &[])
-    };
+    Ok(())
+}
+
+fn start_servers(host: &Host) -> Result<Vec<Process>> {
+    let start = |name: &str, arguments: &str| host.start(name, &program(name)?, &split_arguments(host, arguments), &[]);
     let servers = vec![
-        start("nginx", &["-p", "DIR", "-c", "DIR/nginx.conf"])?,
+        start("nginx", "-p DIR -c DIR/nginx.conf")?,
         start(
             "dnsmasq",
-            &["-d", "-C", "/dev/null", "-p", "5300", "--listen-address=127.0.0.1", "--bind-interfaces", "--no-resolv"]
-                .into_iter()
-                .chain(["--no-hosts", "--pid-file=", "--user=root", "--local=/example.org/"])
-                .chain(["--host-record=www.example.org,10.77.0.100"])
-                .collect::<Vec<_>>(),
+            "-d -C /dev/null -p 5300 --listen-address=127.0.0.1 --bind-interfaces --no-resolv --no-hosts --pid-file= \
+             --user=root --local=/example.org/ --host-record=www.example.org,10.77.0.100",
         )?,
-        start("smtpd", &["-d", "-f", "DIR/smtpd.conf"])?,
-        start("haproxy", &["-db", "-f", "DIR/haproxy.cfg"])?,
-        start("named", &["-g", "-n", "1", "-c", "DIR/named.conf"])?,
+        start("smtpd", "-d -f DIR/smtpd.conf")?,
+        start("haproxy", "-db -f DIR/haproxy.cfg")?,
+        start("named", "-g -n 1 -c DIR/named.conf")?,
     ];
-    let began = Instant::now();
-    for (port, udp) in
-        [(8080, false), (8444, false), (8090, false), (8490, false), (5300, true), (5310, true), (2525, false)]
-    {
-        let listens = || {
-            host.netns().run(|| {
-                let table =
-                    fs::read_to_string(if udp { "/proc/thread-self/net/udp" } else { "/proc/thread-self/net/tcp" });
-                Ok(table.is_ok_and(|table| table.contains(&format!("0100007F:{port:04X} "))))
-            })
-        };
-        while !listens()? {
-            ensure!(began.elapsed() < PATIENCE, "nobody listens at port {port}");
-            sleep(Duration::from_millis(20));
-        }
+    for port in [8080, 8444, 8090, 8490, 5300, 5310, 2525] {
+        wait_for(&format!("a listener on port {port}"), || {
+            let sockets = host.netns().run(|| Ok(fs::read_to_string("/proc/thread-self/net/tcp")?))?;
+            ensure_contains(&sockets, &[&format!("0100007F:{port:04X} ")])
+        })?;
     }
+    // BIND listens before it loads its zones.
+    wait_for("BIND", || ensure_contains(&fs::read_to_string(host.dir().join("named.log"))?, &["all zones loaded"]))?;
     Ok(servers)
+}
+
+fn program(name: &str) -> Result<PathBuf> {
+    find_program(name).with_context(|| format!("{name} is not installed"))
+}
+
+fn run(host: &Host, name: &str, arguments: &str) -> Result<String> {
+    host.output(&program(name)?, &split_arguments(host, arguments), TIMEOUT)
+}
+
+fn split_arguments(host: &Host, arguments: &str) -> Vec<OsString> {
+    arguments.split(' ').map(|argument| expand_dir(host, argument).into()).collect()
+}
+
+/// Replaces `DIR` with the directory of `host`.
+fn expand_dir(host: &Host, text: &str) -> String {
+    text.replace("DIR", &host.dir().to_string_lossy())
 }

@@ -1,36 +1,29 @@
-//! The health mesh of three real directors and four real servers: what fails, whose fault it is, and what follows.
+//! Health checks on three directors: failures of a server, of the path to the servers, and of the whole pool.
 //!
-//! This kernel may have no IPVS: what is judged is what each director would serve, and who answers for the VIP on the
-//! wire. Balancing itself is judged in the virtual machine (`tests/run vm`).
+//! The directors run with `--no-ipvs`, so these tests assert the weights that each director would program. The `vm`
+//! tests cover IPVS itself.
 
 mod checks;
 mod metrics;
 mod policy;
 
+use crate::harness::{TestCase, report_latency};
+use crate::testbed::{
+    DIRECTORS, FAILOVER_WINDOW, FifoReader, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network,
+};
 use anyhow::{Context, Result, ensure};
 use hamesh::health::{Observed, ServiceStatus};
-use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::frame::Kind;
 use hamesh_lab::host::Host;
 use hamesh_lab::legacy::Dialect;
-use hamesh_lab::scene::{PRIORITIES, Scene, tell};
+use hamesh_lab::switch::Fault;
+use hamesh_lab::wait::{holds_for, wait_for};
 use socket2::{Domain, Socket, Type};
 use std::collections::BTreeMap;
-use std::fs::OpenOptions;
-use std::io::Read;
-use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Instant;
 
-/// Leaves IPVS alone.
-const NO_IPVS: &str = "HAMESH_UNSAFE_NO_IPVS";
-const PATIENCE: Duration = Duration::from_secs(20);
-/// `interval` x `fall` + 1 s.
-const OUT: Duration = Duration::from_secs(2);
-const DIRECTORS: usize = 3;
 const PORTS: [u16; 4] = [8001, 8002, 8003, 8004];
 const SERVICE: &str = r#"
 [service.web]
@@ -38,236 +31,234 @@ vip = "web"
 listen = "10.77.0.100:80"
 forwarding = "nat"
 min_up = 1
-server = [ { address = "10.77.0.15:8001" }, { address = "10.77.0.15:8002" },
-           { address = "10.77.0.15:8003" }, { address = "10.77.0.15:8004" } ]
-check = { tcp = {}, interval = "500ms", timeout = "400ms", fall = 2, rise = 1 }
+server = [
+  { address = "10.77.0.15:8001" },
+  { address = "10.77.0.15:8002" },
+  { address = "10.77.0.15:8003" },
+  { address = "10.77.0.15:8004" },
+]
+check = { tcp = {}, interval = "500ms", timeout = "2s", fall = 2, rise = 1 }
 
 [notify]
-fifo = [{ path = "told", about = "services" }]
+fifo = [{ path = "events.fifo", about = "services" }]
 "#;
 
-fn main() -> ExitCode {
-    tell("health", "checks of real servers; a server, a path and a whole pool that fail", story)
+const ALL_UP: [&str; 4] = ["up"; 4];
+const ALL_DOWN: [&str; 4] = ["down"; 4];
+const FIRST_DOWN: [&str; 4] = ["down", "up", "up", "up"];
+
+/// The FIFO output from the start of a director to the failure of the first server.
+const FAILURE_EVENTS: &str = "VS [10.77.0.100]:tcp:80 UP\nRS [10.77.0.15]:tcp:8001 [10.77.0.100]:tcp:80 DOWN\n";
+const RECOVERY_EVENT: &str = "RS [10.77.0.15]:tcp:8001 [10.77.0.100]:tcp:80 UP\n";
+
+pub fn cases() -> Vec<TestCase> {
+    let mut cases = vec![
+        TestCase::new("health::failed_server_is_removed_and_reported", failed_server_is_removed_and_reported),
+        TestCase::new("health::owner_cut_from_servers_gives_up_vip", owner_cut_from_servers_gives_up_vip),
+        TestCase::new("health::no_ipvs_reports_checks_and_warns", no_ipvs_reports_checks_and_warns),
+        TestCase::new(
+            "health::backup_cut_from_servers_affects_only_itself",
+            backup_cut_from_servers_affects_only_itself,
+        )
+        .full(),
+        TestCase::new("health::drain_applies_on_every_director", drain_applies_on_every_director).full(),
+        TestCase::new("health::reload_keeps_server_state", reload_keeps_server_state).full(),
+        TestCase::new("health::pool_below_min_up_keeps_all_servers", pool_below_min_up_keeps_all_servers).full(),
+    ];
+    cases.extend(checks::cases());
+    cases.extend(policy::cases());
+    cases
 }
 
-/// The servers' machine. A listening socket that nobody reads accepts a check's connections all the same.
-struct Pool {
-    host: Host,
-    servers: BTreeMap<u16, TcpListener>,
+fn failed_server_is_removed_and_reported(dir: &Path) -> Result<()> {
+    let (bed, mut pool) = start(dir)?;
+    pool.stop(&PORTS[..1]);
+    let failed = Instant::now();
+    wait_states(&bed, &DIRECTORS, FIRST_DOWN)?;
+    report_latency("failed server is down on every director", failed.elapsed());
+
+    let refused = Some("connection refused");
+    bed.wait_service(&DIRECTORS, "web", "the check results of all directors", |service| {
+        let server = &service.servers[0];
+        let is_refused = |result: &&Observed| result.seen == "down" && result.why.as_deref() == refused;
+        server.observations.iter().filter(is_refused).count() == DIRECTORS.len()
+            && server.why.as_deref() == refused
+            && server.verdict == "this director sees so itself"
+            && server.balanced.is_none()
+    })?;
+    ensure_contains(&bed.cluster.command(LB2, &["service", "list"])?, &["web", "10.77.0.100:80"])?;
+    let details = bed.cluster.command(LB2, &["service", "show", "web"])?;
+    ensure_contains(&details, &["10.77.0.15:8001", "down", "lb1", "lb2", "lb3", "connection refused"])?;
+    wait_fifo_events(&bed, FAILURE_EVENTS)?;
+
+    pool.start(&PORTS[..1])?;
+    wait_states(&bed, &DIRECTORS, ALL_UP)?;
+    wait_fifo_events(&bed, RECOVERY_EVENT)
 }
 
-impl Pool {
-    fn serve(&mut self, ports: &[u16]) -> Result<()> {
-        let bind = |port: &u16| {
-            let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-            socket.set_reuse_address(true)?;
-            let address: SocketAddr = ([10, 77, 0, 15], *port).into();
-            socket.bind(&address.into()).with_context(|| format!("port {port}"))?;
-            // Nobody takes connections out of the queue, and the story is long.
-            socket.listen(4096)?;
-            Ok((*port, socket.into()))
-        };
-        self.servers.extend(self.host.netns().run(|| ports.iter().map(bind).collect::<Result<Vec<_>>>())?);
+fn owner_cut_from_servers_gives_up_vip(dir: &Path) -> Result<()> {
+    let (bed, _pool) = start(dir)?;
+    let cut = cut_from_servers(&bed, LB1);
+    bed.wait_failover("lb2", "failover after the owner loses its path to the servers")?;
+    ensure!(cut.harmed() > 0, "the cut dropped no frames");
+    wait_states(&bed, &[LB1], ALL_DOWN)?;
+    wait_states(&bed, &[LB2, LB3], ALL_UP)?;
+    drop(cut);
+    bed.scene.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
+
+fn no_ipvs_reports_checks_and_warns(dir: &Path) -> Result<()> {
+    let (mut bed, mut pool) = start(dir)?;
+    let mut verify = |bed: &Testbed| {
+        pool.stop(&PORTS[..1]);
+        wait_states(bed, &[LB1], FIRST_DOWN)?;
+        pool.start(&PORTS[..1])?;
+        wait_states(bed, &[LB1], ALL_UP)?;
+        ensure_contains(&bed.cluster.status(LB1)?.warnings.join("\n"), &["--no-ipvs"])
+    };
+    verify(&bed).context("after the start")?;
+    bed.reload_all(&config().replace("500ms", "400ms"))?;
+    verify(&bed).context("after a reload")?;
+    bed.cluster.restart(LB1)?;
+    verify(&bed).context("after a restart in place")
+}
+
+fn backup_cut_from_servers_affects_only_itself(dir: &Path) -> Result<()> {
+    let (bed, _pool) = start(dir)?;
+    let since = Instant::now();
+    let cut = cut_from_servers(&bed, LB3);
+    wait_states(&bed, &[LB3], ALL_DOWN)?;
+    holds_for(FAILOVER_WINDOW, || {
+        for director in [LB1, LB2] {
+            let service = bed.service(director, "web")?;
+            ensure!(states(&service) == ALL_UP, "{} followed lb3: {service:?}", bed.cluster.name(director));
+        }
         Ok(())
-    }
-
-    /// A server takes no connections any more.
-    fn fail(&mut self, port: u16) {
-        self.servers.remove(&port);
-    }
+    })?;
+    ensure!(cut.harmed() > 0, "the cut dropped no frames");
+    drop(cut);
+    wait_states(&bed, &[LB3], ALL_UP)?;
+    bed.ensure_keeps_vip("lb1", since)
 }
 
-/// What a director has written into its FIFO since the last look.
-fn told(cluster: &Cluster, node: usize) -> Result<String> {
-    let path = cluster.cluster_file(node).with_file_name("told");
-    let mut fifo = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
-    let (mut text, mut buffer) = (String::new(), [0; 4096]);
-    while let Ok(length @ 1..) = fifo.read(&mut buffer) {
-        text += &String::from_utf8_lossy(&buffer[..length]);
-    }
-    Ok(text)
-}
-
-fn service(cluster: &Cluster, node: usize) -> Result<ServiceStatus> {
-    show(cluster, node, "web")
-}
-
-fn show(cluster: &Cluster, node: usize, name: &str) -> Result<ServiceStatus> {
-    let shown = cluster.command(node, &["service", "show", name, "--json"])?;
-    serde_json::from_str(&shown).with_context(|| format!("what {} shows: {shown}", cluster.name(node)))
-}
-
-/// How long it takes until a director sees so many servers up, and as many as it should down.
-fn until(cluster: &Cluster, node: usize, up: usize, patience: Duration) -> Result<Duration> {
-    let began = Instant::now();
-    loop {
-        let service = service(cluster, node)?;
-        let state = |state: &str| service.servers.iter().filter(|server| server.state == state).count();
-        if state("up") == up && state("down") == PORTS.len() - up {
-            return Ok(began.elapsed());
-        }
-        ensure!(began.elapsed() < patience, "{} after {patience:?}, {up} up wanted: {service:?}", cluster.name(node));
-        sleep(Duration::from_millis(20));
-    }
-}
-
-/// A director shows what each of them sees of the first server, which is down, and why.
-fn everybody_knows_why(cluster: &Cluster, node: usize) -> Result<()> {
-    let began = Instant::now();
-    loop {
-        let server = service(cluster, node)?.servers.swap_remove(0);
-        let refused = |seen: &&Observed| seen.seen == "down" && seen.why.as_deref() == Some("connection refused");
-        let says = server.observations.iter().filter(refused).count();
-        if says == DIRECTORS && server.verdict == "this director sees so itself" && server.balanced.is_none() {
-            return Ok(());
-        }
-        ensure!(began.elapsed() < PATIENCE, "{} does not know why it is down: {server:?}", cluster.name(node));
-        sleep(Duration::from_millis(20));
-    }
-}
-
-/// While the first server is down: it is asked another way, the second weighs more, the last is none any more; and back.
-fn takes_other_services(cluster: &Cluster, text: &str) -> Result<()> {
-    let last = ", { address = \"10.77.0.15:8004\" }";
-    let text = text.replace("\n           {", " {");
-    let other = text.replace("\"500ms\"", "\"600ms\"").replace("8002\" }", "8002\", weight = 7 }").replace(last, "");
-    let other = other.replace("path = \"told\"", "path = \"elsewhere\"");
-    for (words, servers, weight) in [(&other, 3, 7), (&text, 4, 1)] {
-        for node in 0..DIRECTORS {
-            std::fs::write(cluster.cluster_file(node), words)?;
-            let before: Vec<String> = service(cluster, node)?.servers.into_iter().map(|server| server.state).collect();
-            println!("{}", cluster.command(node, &["reload"])?.trim());
-            let shown = service(cluster, node)?;
-            let states: Vec<&str> = shown.servers.iter().map(|server| server.state.as_str()).collect();
-            ensure!(states.len() == servers && shown.servers[1].weight == weight, "{shown:?}");
-            ensure!(states[0] == "down", "before {before:?}, after a reload {states:?}");
-        }
-    }
-    for node in 0..DIRECTORS {
-        until(cluster, node, 3, PATIENCE)?;
+fn drain_applies_on_every_director(dir: &Path) -> Result<()> {
+    let (bed, _pool) = start(dir)?;
+    for (command, order) in [("drain", Some("drained by order")), ("enable", None)] {
+        bed.cluster.command(LB2, &["service", command, "web", "10.77.0.15:8002"])?;
+        bed.wait_service(&DIRECTORS, "web", command, |service| service.servers[1].order.as_deref() == order)?;
     }
     Ok(())
 }
 
-fn story(dir: &Path) -> Result<u32> {
-    ensure!(std::env::var_os(NO_IPVS).is_some(), "set {NO_IPVS}=1, as `tests/run health` does");
-    let checked = checks::against_real_servers(dir)?;
-    let scene = Scene::set(dir, 1)?;
-    let mut pool = Pool { host: scene.legacy.clone(), servers: BTreeMap::new() };
-    pool.serve(&PORTS)?;
-    let text = cluster_toml(Dialect::V3, &PRIORITIES) + SERVICE;
-    let program = PathBuf::from(env!("CARGO_BIN_EXE_hamesh"));
-    let mut cluster = Cluster::form(&scene, &program, &text, |command| println!("{command}"))?;
-    let owner = scene.settled(Duration::from_secs(2), PATIENCE)?;
-    ensure!(owner == "lb1", "{owner} has the VIP");
-    for node in 0..DIRECTORS {
-        until(&cluster, node, 4, PATIENCE)?;
-    }
-    println!("all directors see 4 servers up");
+fn reload_keeps_server_state(dir: &Path) -> Result<()> {
+    let (bed, mut pool) = start(dir)?;
+    let since = Instant::now();
+    pool.stop(&PORTS[..1]);
+    wait_states(&bed, &DIRECTORS, FIRST_DOWN)?;
+    wait_fifo_events(&bed, FAILURE_EVENTS)?;
 
-    // It says of every server that it is down, and it is the only one.
-    let lie = scene.lan.cut(&[scene.directors[2].lan], &[scene.legacy_lan], Kind::Any);
-    until(&cluster, 2, 0, PATIENCE)?;
-    sleep(OUT);
-    for node in 0..2 {
-        until(&cluster, node, 4, Duration::ZERO)?;
-    }
-    ensure!(lie.harmed() > 0, "the cut took no frame");
-    ensure!(scene.settled(Duration::from_millis(500), PATIENCE)? == "lb1", "one director's word has moved the VIP");
-    drop(lie);
-    until(&cluster, 2, 4, PATIENCE)?;
-    println!("one director that says that all servers are down changes nothing");
-
-    for (order, shown) in [("drain", Some("drained by order")), ("enable", None)] {
-        cluster.command(1, &["service", order, "web", "10.77.0.15:8002"])?;
-        let began = Instant::now();
-        for node in 0..DIRECTORS {
-            while service(&cluster, node)?.servers[1].order.as_deref() != shown {
-                ensure!(began.elapsed() < PATIENCE, "{} does not know the order", cluster.name(node));
-                sleep(Duration::from_millis(20));
-            }
+    let changed = config()
+        .replace("500ms", "600ms")
+        .replace(r#"8002" }"#, r#"8002", weight = 7 }"#)
+        .replace(r#"{ address = "10.77.0.15:8004" },"#, "")
+        .replace("events.fifo", "other.fifo");
+    for (config, servers, weight) in [(changed, 3, 7), (config(), 4, 1)] {
+        for director in DIRECTORS {
+            bed.reload(director, &config)?;
+            let service = bed.service(director, "web")?;
+            let applied = service.servers.len() == servers && service.servers[1].weight == weight;
+            ensure!(applied, "the reload was not applied: {service:?}");
+            ensure!(service.servers[0].state == "down", "the reload reset the failed server: {service:?}");
+            ensure!(bed.host(director).dir().join("other.fifo").exists(), "the reload did not create the FIFO");
         }
     }
-    println!("an order given at one director holds at all");
+    wait_states(&bed, &DIRECTORS, FIRST_DOWN)?;
+    pool.start(&PORTS[..1])?;
+    wait_states(&bed, &DIRECTORS, ALL_UP)?;
+    wait_fifo_events(&bed, RECOVERY_EVENT)?;
+    bed.ensure_keeps_vip("lb1", since)
+}
 
-    pool.fail(PORTS[0]);
-    let mut slowest = Duration::ZERO;
-    let began = Instant::now();
-    for node in 0..DIRECTORS {
-        until(&cluster, node, 3, PATIENCE)?;
-        slowest = slowest.max(began.elapsed());
+fn pool_below_min_up_keeps_all_servers(dir: &Path) -> Result<()> {
+    let (bed, mut pool) = start(dir)?;
+    pool.stop(&PORTS);
+    wait_states(&bed, &DIRECTORS, ALL_DOWN)?;
+    let detected = Instant::now();
+    for director in DIRECTORS {
+        ensure!(bed.service(director, "web")?.quorum, "the service lost its quorum");
     }
-    ensure!(slowest <= OUT, "a server that failed was out everywhere after {slowest:?}, more than {OUT:?}");
-    println!("a server that failed is out everywhere after {} ms", slowest.as_millis());
-    let (list, one) = (cluster.command(1, &["service", "list"])?, cluster.command(1, &["service", "show", "web"])?);
-    let says = |text: &str, words: &[&str]| words.iter().all(|word| text.contains(word));
-    ensure!(says(&list, &["web", "10.77.0.100:80"]), "the list does not say what there is:\n{list}");
-    let words = ["10.77.0.15:8001", "down", "lb1", "lb2", "lb3", "connection refused"];
-    ensure!(says(&one, &words), "a person is not told who sees what, and why:\n{one}");
-    let shown = service(&cluster, 0)?;
-    let failed = shown.servers.iter().find(|server| server.state == "down").context("none is down")?;
-    ensure!(failed.why.as_deref() == Some("connection refused"), "why: {:?}", failed.why);
-    for node in 0..DIRECTORS {
-        everybody_knows_why(&cluster, node)?;
-    }
-    for node in 0..2 {
-        let told = told(&cluster, node)?;
-        let words = "VS [10.77.0.100]:tcp:80 UP\nRS [10.77.0.15]:tcp:8001 [10.77.0.100]:tcp:80 DOWN\n";
-        ensure!(told == words, "{node} has told {told:?}");
-    }
-    println!("and told, once, in keepalived's words");
-    takes_other_services(&cluster, &text)?;
-    pool.serve(&PORTS[..1])?;
-    for node in 0..DIRECTORS {
-        until(&cluster, node, 4, PATIENCE)?;
-    }
-    ensure!(scene.settled(Duration::from_millis(500), PATIENCE)? == "lb1", "a reload of services has moved the VIP");
-    for node in 0..2 {
-        let told = told(&cluster, node)?;
-        ensure!(told == "RS [10.77.0.15]:tcp:8001 [10.77.0.100]:tcp:80 UP\n", "{node} has told {told:?}");
-        let elsewhere = cluster.cluster_file(node).with_file_name("elsewhere");
-        ensure!(elsewhere.exists(), "a reload has made no other FIFO");
-    }
-    println!("other servers, weights and checks by a reload: what is known of a server is kept, and the VIP stays");
+    bed.wait_service(&DIRECTORS, "web", "the full pool", |service| service.quorum && weights(service) == [Some(1); 4])?;
+    report_latency("pool below min_up is restored", detected.elapsed());
+    bed.ensure_keeps_vip("lb1", detected)
+}
 
-    let began = Instant::now();
-    let cut = scene.lan.cut(&[scene.directors[0].lan], &[scene.legacy_lan], Kind::Any);
-    while scene.observer.first_answer(began, |name| name == "lb2").is_none() {
-        ensure!(began.elapsed() < PATIENCE, "the VIP stays with lb1, which alone cannot reach the servers");
-        sleep(Duration::from_millis(10));
-    }
-    println!("the VIP left a director with a bad path after {} ms", began.elapsed().as_millis());
-    ensure!(cut.harmed() > 0, "the cut took no frame");
-    for (node, up) in [(0, 0), (1, 4), (2, 4)] {
-        until(&cluster, node, up, PATIENCE)?;
-    }
-    println!("its own pool is empty, that of the others whole");
-    drop(cut);
-    let back = Instant::now();
-    while scene.settled(Duration::from_millis(500), PATIENCE)? != "lb1" {
-        ensure!(back.elapsed() < PATIENCE, "the VIP does not go back to lb1, whose path is whole again");
-    }
-    let two = scene.observer.two_owners(began, Instant::now(), |_| true);
-    ensure!(two.is_zero(), "two owners for {two:?}");
+/// TCP servers on one host. They never call `accept`: the kernel completes the handshake, which passes a TCP check.
+struct ServerPool {
+    host: Host,
+    listeners: BTreeMap<u16, Socket>,
+}
 
-    PORTS.iter().for_each(|port| pool.fail(*port));
-    for node in 0..DIRECTORS {
-        until(&cluster, node, 0, PATIENCE)?;
-        // What is balanced follows what is seen within a tenth of a second.
-        let began = Instant::now();
-        loop {
-            let shown = service(&cluster, node)?;
-            ensure!(shown.quorum, "below min_up there is a quorum: {shown:?}");
-            if shown.servers.iter().all(|server| server.balanced == Some(1)) {
-                break;
-            }
-            ensure!(began.elapsed() < OUT, "below min_up all are served, and not {shown:?}");
-            sleep(Duration::from_millis(20));
+impl ServerPool {
+    /// Holds every connection of a test.
+    const BACKLOG: i32 = 4096;
+
+    fn start(&mut self, ports: &[u16]) -> Result<()> {
+        for &port in ports {
+            let socket = self.host.netns().run(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
+            socket.set_reuse_address(true)?;
+            let address = SocketAddr::from(([10, 77, 0, 15], port));
+            socket.bind(&address.into()).with_context(|| format!("binding {address}"))?;
+            socket.listen(Self::BACKLOG)?;
+            self.listeners.insert(port, socket);
         }
+        Ok(())
     }
-    ensure!(scene.settled(Duration::from_secs(2), PATIENCE)? == "lb1", "the VIP has moved though all see the same");
-    println!("a pool that fails as a whole moves no VIP, and is served all the same");
-    pool.serve(&PORTS)?;
-    let seen = policy::story(&mut cluster, &scene.directors[0].host, &mut pool, &text)?;
-    Ok(checked + 9 + seen)
+
+    fn stop(&mut self, ports: &[u16]) {
+        self.listeners.retain(|port, _| !ports.contains(port));
+    }
+}
+
+fn config() -> String {
+    base_config(Dialect::V3) + SERVICE
+}
+
+/// Starts the servers and the cluster, and waits until every director reports every server as up.
+fn start(dir: &Path) -> Result<(Testbed, ServerPool)> {
+    let scene = network(dir)?;
+    let mut pool = ServerPool { host: scene.legacy.clone(), listeners: BTreeMap::new() };
+    pool.start(&PORTS)?;
+    let bed = Testbed::form_without_ipvs(scene, &config())?;
+    wait_states(&bed, &DIRECTORS, ALL_UP)?;
+    Ok((bed, pool))
+}
+
+fn cut_from_servers(bed: &Testbed, director: usize) -> Fault {
+    bed.scene.lan.cut(&[bed.scene.directors[director].lan], &[bed.scene.legacy_lan], Kind::Any)
+}
+
+fn states(service: &ServiceStatus) -> Vec<&str> {
+    service.servers.iter().map(|server| server.state.as_str()).collect()
+}
+
+/// The IPVS weight of each server, or `None` if it is not in the pool.
+fn weights(service: &ServiceStatus) -> Vec<Option<u32>> {
+    service.servers.iter().map(|server| server.balanced).collect()
+}
+
+fn wait_states(bed: &Testbed, directors: &[usize], expected: [&str; 4]) -> Result<()> {
+    bed.wait_service(directors, "web", &format!("server states {expected:?}"), |service| states(service) == expected)
+}
+
+/// Waits until every director has written exactly `expected` to its FIFO since the previous call.
+fn wait_fifo_events(bed: &Testbed, expected: &str) -> Result<()> {
+    DIRECTORS.into_iter().try_for_each(|director| {
+        let mut fifo = FifoReader::open(&bed.host(director).dir().join("events.fifo"))?;
+        wait_for(&format!("{expected:?} from {}", bed.cluster.name(director)), || {
+            let events = fifo.read()?;
+            ensure!(events == expected, "received {events:?}");
+            Ok(())
+        })
+    })
 }

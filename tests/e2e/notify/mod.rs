@@ -1,291 +1,284 @@
-//! Who is told of a takeover, on real directors and by a real keepalived: the same scripts with the same arguments, and the same lines
-//! in a FIFO, and the same mails. A script that hangs and a FIFO that nobody reads hold up neither the lease nor a stop.
+//! Notify scripts, FIFO lines and mail, compared with those of a real keepalived.
 
-mod postbox;
+mod smtp;
 
+use crate::harness::{TestCase, report_latency};
+use crate::testbed::{
+    FifoReader, LB1, LB2, Testbed, UPLINK, UPLINK_PEER, add_uplink, base_config, ensure_contains, network,
+};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Host;
 use hamesh_lab::legacy::{self, Dialect};
-use hamesh_lab::scene::{PRIORITIES, Scene, tell};
+use hamesh_lab::scene::Scene;
+use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX, VIP, VRID};
 use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
-use postbox::{ADDRESS, Postbox};
-use std::ffi::OsString;
-use std::fs::{self, File, OpenOptions};
-use std::io::Read;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use nix::unistd::mkfifo;
+use smtp::SmtpServer;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-const PATIENCE: Duration = Duration::from_secs(30);
-/// A stop takes no longer, whatever hangs.
-const STOPPED: Duration = Duration::from_secs(6);
-/// How long the owner must not have changed.
-const STEADY: Duration = Duration::from_secs(2);
-/// The cable of an interface that only the priority depends on, and its other end.
-const CABLE: [&str; 2] = ["uplink", "provider"];
+/// Appends `<argument>... token` to `/run/calls`, in one write because keepalived runs scripts concurrently.
+/// Hangs instead, once, if `/run/hang` exists.
+const SCRIPT: &str = r#"#!/bin/sh
+if [ -e /run/hang ]; then rm /run/hang; sleep 600; fi
+line=$(printf '<%s>' "$@")
+echo "$line ${HAMESH_TOKEN:-none}" >>/run/calls
+"#;
 
-fn main() -> ExitCode {
-    tell("notify", "keepalived's scripts, arguments and FIFO lines, tokens, and what hangs", story)
+/// The states of a router that starts, goes through [`Recorder::run_transitions`], and stops.
+const STATES: [&str; 6] = ["BACKUP", "MASTER", "FAULT", "BACKUP", "MASTER", "STOP"];
+
+pub fn cases() -> Vec<TestCase> {
+    vec![
+        TestCase::new("notify::scripts_fifo_and_mail_match_keepalived", scripts_fifo_and_mail_match_keepalived)
+            .needs(&["ip", "keepalived"])
+            .needs_root(),
+        TestCase::new("notify::hung_script_blocks_neither_lease_nor_stop", hung_script_blocks_neither_lease_nor_stop)
+            .full()
+            .needs(&["ip"])
+            .needs_root(),
+        TestCase::new("notify::restart_in_place_skips_startup_script", restart_in_place_skips_startup_script)
+            .full()
+            .needs(&["ip"])
+            .needs_root(),
+    ]
 }
 
-/// What one host was told.
-struct Told {
-    host: Host,
-    fifo: File,
-    lines: String,
-    post: Postbox,
-}
+fn scripts_fifo_and_mail_match_keepalived(dir: &Path) -> Result<()> {
+    let scene = network(dir)?;
+    let mut reference = record_keepalived(&scene)?;
+    let (mut bed, [mut lb1, lb2, _lb3]) = start(scene)?;
 
-impl Told {
-    fn new(host: &Host) -> Result<Self> {
-        let pipe = host.dir().join("run/pipe");
-        nix::unistd::mkfifo(&pipe, Mode::from_bits_truncate(0o600)).context("a FIFO")?;
-        let fifo = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&pipe)?;
-        Ok(Self { host: host.clone(), fifo, lines: String::new(), post: Postbox::open(host)? })
-    }
-
-    fn file(&self) -> PathBuf {
-        self.host.dir().join("run/told")
-    }
-
-    /// What scripts wrote down: `<argument>... token`, a line each and one write each, because two scripts run at once.
-    fn scripts(&self) -> String {
-        fs::read_to_string(self.file()).unwrap_or_default()
-    }
-
-    /// Those of keepalived's `notify`, or the others: among themselves they have an order.
-    fn arguments(&self, any: bool) -> Vec<String> {
-        let scripts = self.scripts();
-        let lines = scripts.lines().filter(|line| line.starts_with("<any>") == any);
-        lines.filter_map(|line| Some(line.rsplit_once(' ')?.0.to_owned())).collect()
-    }
-
-    /// The tokens that MASTER was told with.
-    fn tokens(&self) -> Vec<u64> {
-        let scripts = self.scripts();
-        let masters = scripts.lines().filter(|line| line.starts_with("<master>"));
-        masters.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect()
-    }
-
-    fn fifo(&mut self) -> &str {
-        let mut buffer = [0; 4096];
-        while let Ok(length) = self.fifo.read(&mut buffer) {
-            self.lines += &String::from_utf8_lossy(&buffer[..length]);
-        }
-        &self.lines
-    }
-
-    /// Waits for the last argument of what came last.
-    fn until(&self, state: &str, times: usize) -> Result<()> {
-        let begun = Instant::now();
-        let wanted = format!(" {state} ").replace(' ', "");
-        let count = || self.arguments(true).iter().filter(|line| line.contains(&format!("<{wanted}>"))).count();
-        while count() < times {
-            ensure!(
-                begun.elapsed() < PATIENCE,
-                "{} is not told {state} {times} times: {}",
-                self.host.name(),
-                self.scripts()
-            );
-            sleep(Duration::from_millis(20));
-        }
+    // Record a start into an existing cluster, not the founding of one.
+    bed.cluster.stop(LB1)?;
+    lb1.wait_calls("<STOP>", 1)?;
+    lb1.clear()?;
+    bed.cluster.start(LB1, &[])?;
+    lb1.run_transitions(|| bed.scene.wait_owner("lb2"))?;
+    let expected_mail = reference.state_mail();
+    wait_for(&format!("the mail that keepalived sent, {expected_mail:#?}"), || {
+        ensure!(lb1.state_mail().ends_with(&expected_mail), "received {:#?}", lb1.state_mail());
         Ok(())
-    }
+    })?;
+    bed.cluster.stop(LB1)?;
+    lb1.wait_calls("<STOP>", 1)?;
 
-    fn forget(&mut self) -> Result<()> {
-        self.fifo();
-        self.lines.clear();
-        fs::write(self.file(), "").context("what was told")
-    }
-
-    fn ip(&self, words: &[&str]) -> Result<()> {
-        self.host.output(Path::new("/sbin/ip"), words, PATIENCE).map(drop)
-    }
-
-    /// From MASTER: the priority falls and rises, the interface goes and comes.
-    fn trouble(&mut self, masters: usize) -> Result<()> {
-        for (carrier, priority) in [("down", "180"), ("up", "200")] {
-            self.ip(&["link", "set", CABLE[1], carrier])?;
-            let line = format!("MASTER_PRIORITY {priority}\n");
-            let begun = Instant::now();
-            while !self.fifo().ends_with(&line) {
-                ensure!(begun.elapsed() < PATIENCE, "{} does not write {line}: {}", self.host.name(), self.lines);
-                sleep(Duration::from_millis(20));
-            }
-        }
-        self.ip(&["link", "set", LAN_NIC, "down"])?;
-        self.until("FAULT", 1)?;
-        self.ip(&["link", "set", LAN_NIC, "up"])?;
-        self.until("MASTER", masters + 1)
-    }
-}
-
-fn with_cable(host: &Host) -> Result<()> {
-    let ip = |words: &[&str]| host.output(Path::new("/sbin/ip"), words, PATIENCE);
-    ip(&["link", "add", CABLE[0], "type", "veth", "peer", "name", CABLE[1]])?;
-    ip(&["link", "set", CABLE[0], "up"])?;
-    ip(&["link", "set", CABLE[1], "up"]).map(drop)
-}
-
-fn script(dir: &Path) -> Result<PathBuf> {
-    let script = dir.join("tell");
-    let text = "#!/bin/sh
-if [ -e /run/hang ]; then sleep 600; fi
-line=$(printf '<%s>' \"$@\")
-echo \"$line ${HAMESH_TOKEN:-none}\" >>/run/told
-";
-    fs::write(&script, text)?;
-    fs::set_permissions(&script, PermissionsExt::from_mode(0o755))?;
-    Ok(script)
-}
-
-/// keepalived alone on the LAN, through the same story.
-fn keepalived(scene: &Scene, script: &Path) -> Result<Option<Told>> {
-    let Some(program) = legacy::keepalived() else { return Ok(None) };
-    let mut told = Told::new(&scene.legacy)?;
-    with_cable(&scene.legacy)?;
-    let tell = script.display();
-    let text = format!(
-        "global_defs {{\n router_id x\n vrrp_version 3\n script_user root\n enable_script_security\n vrrp_notify_fifo /run/pipe\n \
-         vrrp_notify_priority_changes true\n smtp_server {} {}\n \
-         notification_email {{\n a@x.org\n }}\n notification_email_from k@x.org\n startup_script \"{tell} startup\"\n shutdown_script \"{tell} shutdown 'x y'\"\n}}\n\
-         vrrp_instance web {{\n state BACKUP\n interface {LAN_NIC}\n virtual_router_id {VRID}\n priority 200\n advert_int 1\n smtp_alert\n \
-         track_interface {{\n {} weight -20\n }}\n virtual_ipaddress {{\n {VIP}/{PREFIX}\n }}\n \
-         notify_master \"{tell} master 'a b'\"\n notify_backup \"{tell} backup\"\n notify_fault \"{tell} fault\"\n \
-         notify_stop \"{tell} stop\"\n notify \"{tell} any x\"\n}}\n",
-        ADDRESS.0, ADDRESS.1, CABLE[0]
-    );
-    let file = scene.legacy.dir().join("notify.conf");
-    fs::write(&file, text)?;
-    let args =
-        ["--no-syslog", "-n", "-l", "-D", "-P", "-f"].map(OsString::from).into_iter().chain([file.into_os_string()]);
-    let pids = ["-p", "/run/k.pid", "-r", "/run/v.pid"].map(OsString::from);
-    let mut process = scene.legacy.start("keepalived", &program, &args.chain(pids).collect::<Vec<_>>(), &[])?;
-    told.until("MASTER", 1)?;
-    told.trouble(1)?;
-    // It takes along what is not delivered yet.
-    let begun = Instant::now();
-    while told.post.subjects().len() < 5 {
-        ensure!(begun.elapsed() < PATIENCE, "keepalived has mailed no more than {:?}", told.post.subjects());
-        sleep(Duration::from_millis(20));
-    }
-    process.signal(Signal::SIGTERM)?;
-    process.wait(PATIENCE)?.context("keepalived does not end")?;
-    told.until("STOP", 1)?;
-    told.fifo();
-    Ok(Some(told))
-}
-
-fn story(dir: &Path) -> Result<u32> {
-    let scene = Scene::set(dir, 1)?;
-    let script = script(dir)?;
-    let theirs = keepalived(&scene, &script)?;
-    let tell = |words: &str| format!("{{ command = [\"{}\", {words}] }}", script.display());
-    let text = cluster_toml(Dialect::V3, &PRIORITIES)
-        + &format!(
-            "track = [{{ interface = \"{}\", weight = -20 }}]
-notify = {{ master = {}, backup = {}, fault = {}, stop = {}, any = {}, priority_changes = true, mail = true }}
-[notify]
-mail = {{ to = [\"a@x.org\"], from = \"h@x.org\", name = \"x\", server = \"{}:{}\" }}
-fifo = [{{ path = \"/run/pipe\" }}]
-startup = {}
-shutdown = {}
-",
-            CABLE[0],
-            tell("\"master\", \"a b\""),
-            tell("\"backup\""),
-            tell("\"fault\""),
-            tell("\"stop\""),
-            tell("\"any\", \"x\""),
-            ADDRESS.0,
-            ADDRESS.1,
-            tell("\"startup\""),
-            tell("\"shutdown\", \"x y\""),
-        );
-    let mut told = Vec::new();
-    for director in &scene.directors {
-        with_cable(&director.host)?;
-        told.push(Told::new(&director.host)?);
-    }
-    let program = PathBuf::from(env!("CARGO_BIN_EXE_hamesh"));
-    let mut cluster = Cluster::form(&scene, &program, &text, |command| println!("{command}"))?;
-    let began = Instant::now();
-
-    // From the start of one director to its stop. Which of the others takes over meanwhile is not this story's.
-    cluster.stop(0)?;
-    told[0].until("STOP", 1)?;
-    told[0].forget()?;
-    cluster.start(0, &[])?;
-    told[0].until("MASTER", 1)?;
-    told[0].trouble(1)?;
-    // A script that hangs on whoever is next.
-    let hang = |director: usize| scene.directors[director].host.dir().join("run/hang");
-    fs::write(hang(1), "")?;
-    fs::write(hang(2), "")?;
-    cluster.stop(0)?;
-    told[0].until("STOP", 1)?;
-    let fifo = told[0].fifo().to_owned();
-    let any: Vec<_> = ["BACKUP", "MASTER", "FAULT", "BACKUP", "MASTER", "STOP"]
-        .iter()
-        .map(|state| format!("<any><x><INSTANCE><web><{state}><200>"))
-        .collect();
-    ensure!(told[0].arguments(true) == any, "`any` got {:?}", told[0].arguments(true));
-    let others =
+    let (generic, specific): (Vec<_>, Vec<_>) = lb1.calls().into_iter().partition(|call| call.starts_with("<any>"));
+    let expected = STATES.map(|state| format!("<any><x><INSTANCE><web><{state}><200>"));
+    ensure!(generic == expected, "the `any` script received {generic:?}");
+    let expected =
         ["<startup>", "<backup>", "<master><a b>", "<fault>", "<backup>", "<master><a b>", "<stop>", "<shutdown><x y>"];
-    ensure!(told[0].arguments(false) == others, "the others got {:?}", told[0].arguments(false));
-    println!("hamesh told in order:\n{fifo}");
-    match &theirs {
-        Some(theirs) => {
-            ensure!(theirs.lines == fifo, "keepalived wrote\n{}and hamesh\n{fifo}", theirs.lines);
-            for any in [true, false] {
-                let (ours, theirs) = (told[0].arguments(any), theirs.arguments(any));
-                ensure!(ours == theirs, "keepalived's scripts got {theirs:?}, hamesh's {ours:?}");
-            }
-            // That of its end keepalived writes and does not deliver.
-            let mails = |post: &Postbox| {
-                post.subjects().into_iter().filter(|subject| !subject.ends_with("Stopping")).collect::<Vec<_>>()
-            };
-            let (ours, theirs) = (mails(&told[0].post), mails(&theirs.post));
-            ensure!(
-                ours.ends_with(&theirs) && !theirs.is_empty(),
-                "keepalived mailed {theirs:#?}, and hamesh {ours:#?}"
-            );
-            println!("and keepalived the same, word by word, {} mails among them", theirs.len());
-        }
-        None => println!("keepalived is not installed: NOT COMPARED"),
-    }
-    let own = told[0].tokens();
-    let others: Vec<u64> = told[1..].iter().flat_map(Told::tokens).collect();
-    ensure!(own.len() == 2, "tokens {own:?}");
-    ensure!(others.iter().any(|token| (own[0]..own[1]).contains(token)), "no token of {others:?} is between {own:?}");
+    ensure!(specific == expected, "the other scripts received {specific:?}");
 
-    // Whoever has it now has it while its script hangs.
-    let holder = scene.settled(3 * STEADY, PATIENCE)?;
-    let holder = scene.director(&holder).context("a director")?;
-    ensure!(holder != 0 && cluster.status(holder)?.vip().context("a VIP")?.state == "MASTER");
-    for director in [1, 2] {
-        fs::remove_file(hang(director))?;
-    }
+    // keepalived does not wait for one script before it starts the next. Its FIFO has the order.
+    let (mut actual, mut expected) = (lb1.calls(), reference.calls());
+    actual.sort();
+    expected.sort();
+    ensure!(actual == expected, "hamesh passed {actual:?}, keepalived passed {expected:?}");
+    let (actual, expected) = (lb1.fifo.read()?, reference.fifo.read()?);
+    ensure!(actual == expected, "hamesh wrote\n{actual}keepalived wrote\n{expected}");
+
+    let tokens = lb1.master_tokens();
+    ensure!(tokens.len() == 2, "lb1 was MASTER twice, with tokens {tokens:?}");
+    wait_for(&format!("a token of lb2 between {tokens:?}"), || {
+        let interim = lb2.master_tokens();
+        ensure!(interim.iter().any(|&token| tokens[0] < token && token < tokens[1]), "lb2 had {interim:?}");
+        Ok(())
+    })?;
+    bed.ensure_never_two_owners()
+}
+
+fn hung_script_blocks_neither_lease_nor_stop(dir: &Path) -> Result<()> {
+    let (mut bed, [_lb1, lb2, _lb3]) = start(network(dir)?)?;
+    lb2.wait_calls("<BACKUP>", 1)?;
+    let marker = bed.host(LB2).dir().join("run/hang");
+    fs::write(&marker, "")?;
+    bed.cluster.stop(LB1)?;
+    wait_until("the script to hang", || !marker.exists())?;
+    bed.scene.wait_owner("lb2")?;
+    bed.ensure_keeps_vip("lb2", Instant::now())?;
+    bed.wait_state(LB2, "MASTER", &[])?;
+
+    // The script and `notify.timeout` both last far longer than `stop` waits.
     let stopping = Instant::now();
-    cluster.stop(holder)?;
-    let took = stopping.elapsed();
-    ensure!(took < STOPPED, "a stop beside a hung script took {} ms", took.as_millis());
-    told[holder].until("STOP", 1)?;
-    println!("a stop beside a hung script took {} ms", took.as_millis());
-    // Two of four nodes may be too few for a quorum.
-    cluster.start(0, &[])?;
-    let next = scene.settled(STEADY, PATIENCE)?;
-    ensure!(next != cluster.name(holder), "the VIP is still {next}'s");
-    let startups = || told[0].arguments(false).iter().filter(|line| *line == "<startup>").count();
-    ensure!(startups() == 2, "two starts, and {} startups", startups());
-    cluster.restart(0)?;
-    ensure!(startups() == 2, "a restart in place has run the startup script");
-    let two = scene.observer.two_owners(began, Instant::now(), |_| true);
-    ensure!(two.is_zero(), "two owners for {two:?}");
-    Ok(if theirs.is_some() { 5 } else { 4 })
+    bed.cluster.stop(LB2)?;
+    report_latency("stop with a hung notify script", stopping.elapsed());
+    lb2.wait_calls("<STOP>", 1)?;
+    bed.cluster.start(LB1, &[])?;
+    bed.scene.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
+
+fn restart_in_place_skips_startup_script(dir: &Path) -> Result<()> {
+    let (mut bed, [lb1, _lb2, _lb3]) = start(network(dir)?)?;
+    bed.cluster.stop(LB1)?;
+    bed.cluster.start(LB1, &[])?;
+    lb1.wait_calls("<startup>", 2)?;
+    bed.scene.wait_owner("lb1")?;
+    bed.cluster.restart(LB1)?;
+    ensure!(lb1.count_calls("<startup>") == 2, "expected one startup call per start: {:?}", lb1.calls());
+    bed.ensure_never_two_owners()
+}
+
+/// Records the notifications of one host.
+struct Recorder {
+    host: Host,
+    fifo: FifoReader,
+    smtp: SmtpServer,
+}
+
+impl Recorder {
+    /// Creates the FIFO, the mail server and the tracked interface that both configurations use.
+    fn install(host: &Host) -> Result<Self> {
+        add_uplink(host)?;
+        let path = host.dir().join("run/events.fifo");
+        mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR).context("creating the FIFO")?;
+        Ok(Self { host: host.clone(), fifo: FifoReader::open(&path)?, smtp: SmtpServer::start(host)? })
+    }
+
+    fn script_log(&self) -> String {
+        fs::read_to_string(self.host.dir().join("run/calls")).unwrap_or_default()
+    }
+
+    /// The arguments of each script call, in order.
+    fn calls(&self) -> Vec<String> {
+        self.script_log().lines().filter_map(|line| Some(line.rsplit_once(' ')?.0.to_owned())).collect()
+    }
+
+    fn count_calls(&self, argument: &str) -> usize {
+        self.calls().iter().filter(|call| call.contains(argument)).count()
+    }
+
+    fn wait_calls(&self, argument: &str, count: usize) -> Result<()> {
+        wait_for(&format!("{count} script calls with {argument} on {}", self.host.name()), || {
+            ensure!(self.count_calls(argument) >= count, "calls so far: {:?}", self.calls());
+            Ok(())
+        })
+    }
+
+    fn master_tokens(&self) -> Vec<u64> {
+        let log = self.script_log();
+        let calls = log.lines().filter(|line| line.starts_with("<master>"));
+        calls.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect()
+    }
+
+    /// The mail subjects, except for STOP: keepalived exits before it delivers that mail.
+    fn state_mail(&self) -> Vec<String> {
+        self.smtp.subjects().into_iter().filter(|subject| !subject.ends_with("Stopping")).collect()
+    }
+
+    /// Discards the script calls and FIFO lines recorded so far.
+    fn clear(&mut self) -> Result<()> {
+        fs::remove_file(self.host.dir().join("run/calls"))?;
+        self.fifo.clear()
+    }
+
+    /// Waits for MASTER, lowers and restores the priority, then causes a FAULT that lasts until `during_fault` returns.
+    fn run_transitions(&mut self, during_fault: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.wait_calls("<MASTER>", 1)?;
+        for (carrier, line) in [(false, "MASTER_PRIORITY 180\n"), (true, "MASTER_PRIORITY 200\n")] {
+            self.host.set_up(UPLINK_PEER, carrier)?;
+            wait_for("the priority change", || ensure_contains(self.fifo.read()?, &[line]))?;
+        }
+        self.host.set_up(LAN_NIC, false)?;
+        self.wait_calls("<FAULT>", 1)?;
+        during_fault()?;
+        self.host.set_up(LAN_NIC, true)?;
+        self.wait_calls("<MASTER>", 2)
+    }
+}
+
+fn write_script(dir: &Path) -> Result<PathBuf> {
+    let path = dir.join("notify.sh");
+    fs::write(&path, SCRIPT)?;
+    fs::set_permissions(&path, Permissions::from_mode(0o755))?;
+    Ok(path)
+}
+
+/// Starts the cluster with a recorder on each director.
+fn start(scene: Scene) -> Result<(Testbed, [Recorder; 3])> {
+    let config = format!(
+        r#"{base}track = [{{ interface = "{UPLINK}", weight = -20 }}]
+[vip.web.notify]
+master = {{ command = ["{script}", "master", "a b"] }}
+backup = {{ command = ["{script}", "backup"] }}
+fault = {{ command = ["{script}", "fault"] }}
+stop = {{ command = ["{script}", "stop"] }}
+any = {{ command = ["{script}", "any", "x"] }}
+priority_changes = true
+mail = true
+[notify]
+timeout = "600s"
+mail = {{ to = ["noc@example.org"], from = "lb@example.org", name = "lb", server = "{smtp}" }}
+fifo = [{{ path = "/run/events.fifo" }}]
+startup = {{ command = ["{script}", "startup"] }}
+shutdown = {{ command = ["{script}", "shutdown", "x y"] }}
+"#,
+        base = base_config(Dialect::V3),
+        script = write_script(&scene.dir)?.display(),
+        smtp = smtp::ADDRESS,
+    );
+    let [lb1, lb2, lb3] = std::array::from_fn(|director| Recorder::install(&scene.directors[director].host));
+    let recorders = [lb1?, lb2?, lb3?];
+    Ok((Testbed::form(scene, &config)?, recorders))
+}
+
+/// Takes keepalived through [`STATES`], alone on the LAN.
+fn record_keepalived(scene: &Scene) -> Result<Recorder> {
+    let host = &scene.legacy;
+    let config = format!(
+        r#"global_defs {{
+    router_id lb
+    vrrp_version 3
+    script_user root
+    enable_script_security
+    vrrp_notify_fifo /run/events.fifo
+    vrrp_notify_priority_changes true
+    smtp_server {smtp_host} {smtp_port}
+    notification_email {{
+        noc@example.org
+    }}
+    notification_email_from lb@example.org
+    startup_script "{script} startup"
+    shutdown_script "{script} shutdown 'x y'"
+}}
+vrrp_instance web {{
+    state BACKUP
+    interface {LAN_NIC}
+    virtual_router_id {VRID}
+    priority 200
+    advert_int 0.2
+    smtp_alert
+    track_interface {{
+        {UPLINK} weight -20
+    }}
+    virtual_ipaddress {{
+        {VIP}/{PREFIX}
+    }}
+    notify_master "{script} master 'a b'"
+    notify_backup "{script} backup"
+    notify_fault "{script} fault"
+    notify_stop "{script} stop"
+    notify "{script} any x"
+}}
+"#,
+        script = write_script(host.dir())?.display(),
+        smtp_host = smtp::ADDRESS.ip(),
+        smtp_port = smtp::ADDRESS.port(),
+    );
+    fs::write(legacy::configuration_of(host), config)?;
+    let mut recorder = Recorder::install(host)?;
+    let mut keepalived = legacy::run(host, &legacy::keepalived().context("keepalived is not installed")?)?;
+    recorder.run_transitions(|| Ok(()))?;
+    // A stop discards undelivered mail and terminates running scripts.
+    wait_until("keepalived's mail", || recorder.state_mail().len() >= STATES.len() - 1)?;
+    recorder.wait_calls("<master>", 2)?;
+    keepalived.signal(Signal::SIGTERM)?;
+    keepalived.wait(TIMEOUT)?.context("keepalived did not exit")?;
+    recorder.wait_calls("<STOP>", 1)?;
+    Ok(recorder)
 }

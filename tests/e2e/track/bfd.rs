@@ -1,198 +1,198 @@
-//! BFD with keepalived's and FRR's: a router that a director does not hear moves the VIP away from it, and takes its server out there.
+//! BFD against keepalived and FRR. One session is both tracked by the VIP group and used as a server's health check.
 
-use super::{PATIENCE, STEADY, moves_to, status};
+use crate::harness::{TestCase, report_latency};
+use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, ensure};
-use hamesh::health::ServiceStatus;
-use hamesh_lab::cluster::{Cluster, cluster_toml};
+use hamesh::bfd::SessionStatus;
 use hamesh_lab::frame::Kind;
-use hamesh_lab::host::{Host, Process};
-use hamesh_lab::legacy::{Dialect, keepalived};
-use hamesh_lab::scene::{PRIORITIES, Scene, routers};
+use hamesh_lab::host::{Host, Process, find_program};
+use hamesh_lab::legacy::{self, Dialect};
+use hamesh_lab::scene::routers;
+use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX6};
 use nix::unistd::User;
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::chown;
-use std::path::{Path, PathBuf};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::time::Instant;
 
-/// How the link-local addresses begin that come of the laboratory's MACs.
-const LOCAL: &str = "fe80::aff:fe4d:";
-const BFDD: &str = "/usr/lib/frr/bfdd";
-/// `multiplier` x the interval, and a second for a busy machine.
-const NOTICED: Duration = Duration::from_millis(1500);
+const INTERVAL_MS: u32 = 200;
+const MULTIPLIER: u32 = 10;
 
-pub fn story(dir: &Path, program: &Path) -> Result<()> {
-    let scene = Scene::set(dir, 2)?;
-    let six = routers(true);
-    for (director, own) in scene.directors.iter().zip(six.1) {
-        director.host.address(LAN_NIC, own, PREFIX6)?;
-    }
-    scene.legacy.address(LAN_NIC, six.0, PREFIX6)?;
-    let router = keepalived().context("keepalived is not installed")?;
-    let mut router = start_keepalived(&scene.legacy, &router)?;
-    let (there, directors) = routers(false);
-    let sources: Vec<String> = (1..).zip(directors).map(|(number, own)| format!("lb{number} = \"{own}\"")).collect();
-    let common = "min_tx = \"100ms\"\nmin_rx = \"100ms\"\nmultiplier = 5\n";
-    let text = cluster_toml(Dialect::V3, &PRIORITIES)
-        + &format!(
-            "track = [{{ bfd = \"router\" }}]
-[bfd.router]
-neighbour = \"{there}\"
-source = {{ {} }}
-{common}
-[bfd.six]
-neighbour = \"{}\"
-ttl = 64
-{common}
-[bfd.lb1]
-neighbour = \"{LOCAL}b%{LAN_NIC}\"
-{common}
-[bfd.lb2]
-neighbour = \"{LOCAL}c%{LAN_NIC}\"
-{common}
-[bfd.far]
-neighbour = \"{there}\"
-multihop = true
-{common}
-[service.web]
-vip = \"web\"
-listen = \"10.77.0.100:80\"
-forwarding = \"nat\"
-server = [{{ address = \"{there}:80\" }}]
-check = {{ bfd = \"router\" }}
-",
-            sources.join(", "),
-            six.0
-        );
-    let cluster = Cluster::form(&scene, program, &text, |command| println!("{command}"))?;
-    let began = Instant::now();
-    moves_to(&scene, "lb1")?;
-    for node in 0..directors.len() {
-        until(&cluster, node, "router", true, PATIENCE)?;
-        until(&cluster, node, "six", true, PATIENCE)?;
-        until(&cluster, node, "far", false, PATIENCE)?;
-        served(&cluster, node, "up")?;
-    }
-    let log = fs::read_to_string(scene.legacy.dir().join("keepalived.log"))?;
-    for session in ["lb1", "lb2", "lb3", "lb1-6"] {
-        ensure!(log.contains(&format!("({session}) Entering Up state")), "keepalived's {session} is not up: {log}");
-    }
-    println!("keepalived's sessions are up, over IPv4 and IPv6");
-    // keepalived has no link-local neighbours, and FRR none without zebra.
-    until(&cluster, 0, "lb2", true, PATIENCE)?;
-    until(&cluster, 1, "lb1", true, PATIENCE)?;
-    until(&cluster, 2, "lb1", false, PATIENCE)?;
+pub fn cases() -> Vec<TestCase> {
+    vec![
+        TestCase::new("track::bfd_timeout_moves_vip_and_removes_server", bfd_timeout_moves_vip_and_removes_server)
+            .full()
+            .needs(&["keepalived"]),
+        TestCase::new("track::bfd_recovers_when_frr_replaces_keepalived", bfd_recovers_when_frr_replaces_keepalived)
+            .full()
+            .needs(&["keepalived", "bfdd"])
+            .needs_root(),
+    ]
+}
 
-    let cut_at = Instant::now();
-    let cut = scene.lan.cut(&[scene.directors[0].lan], &[scene.legacy_lan], Kind::Any);
-    until(&cluster, 0, "router", false, NOTICED)?;
-    moves_to(&scene, "lb2")?;
-    let after = cut_at.elapsed().saturating_sub(STEADY);
-    println!("a cut to the router moved the VIP after {} ms", after.as_millis());
-    ensure!(cut.harmed() > 0, "the cut took no frame");
-    let (said, state) = status(&cluster)?;
-    ensure!(state == "FAULT", "lb1 is in {state}");
-    ensure!(
-        said.contains("bfd router is down (control detection time expired): FAULT here"),
-        "status says why: {said}"
-    );
-    served(&cluster, 0, "down")?;
-    served(&cluster, 1, "up")?;
+fn bfd_timeout_moves_vip_and_removes_server(dir: &Path) -> Result<()> {
+    let (bed, _keepalived) = start(dir)?;
+    wait_session(&bed, &DIRECTORS, "ipv6", true)?;
+    for name in ["lb1", "lb2", "lb3", "lb1-6"] {
+        wait_for("keepalived's side of the session", || {
+            let log = fs::read_to_string(bed.scene.legacy.dir().join("keepalived.log"))?;
+            ensure_contains(&log, &[&format!("({name}) Entering Up state")])
+        })?;
+    }
+    // keepalived does not support link-local neighbours, so lb1 and lb2 use each other. lb1 has no session for lb3.
+    wait_session(&bed, &[LB1], "lb2", true)?;
+    wait_session(&bed, &[LB2], "lb1", true)?;
+    wait_session(&bed, &[LB3], "lb1", false)?;
+    wait_for("the negotiated detection time", || {
+        let session = session(&bed, LB1, "router")?;
+        ensure!(session.detection_ms == f64::from(INTERVAL_MS * MULTIPLIER), "last status: {session:?}");
+        Ok(())
+    })?;
+
+    let cut = bed.scene.lan.cut(&[bed.scene.directors[LB1].lan], &[bed.scene.legacy_lan], Kind::Any);
+    wait_router_down(&bed, &[LB1], "a cut")?;
+    bed.scene.wait_owner("lb2")?;
+    ensure!(cut.harmed() > 0, "the cut dropped no frames");
+    bed.wait_state(LB1, "FAULT", &["bfd router is down (control detection time expired): FAULT here"])?;
+    wait_server(&bed, &[LB2], "up")?;
     drop(cut);
-    println!("and back after {} ms", moves_to(&scene, "lb1")?.as_millis());
+    bed.scene.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
 
-    router.kill()?;
-    let killed = Instant::now();
-    for node in 0..directors.len() {
-        until(&cluster, node, "router", false, NOTICED)?;
-        served(&cluster, node, "down")?;
-    }
-    while !scene.observer.owners().is_empty() {
-        ensure!(killed.elapsed() < PATIENCE, "{:?} has the VIP without the router", scene.observer.owners());
-        sleep(Duration::from_millis(20));
-    }
-    println!("a keepalived that is killed is down everywhere");
+fn bfd_recovers_when_frr_replaces_keepalived(dir: &Path) -> Result<()> {
+    let (bed, mut keepalived) = start(dir)?;
+    wait_session(&bed, &DIRECTORS, "multihop", false)?;
+    keepalived.kill()?;
+    wait_router_down(&bed, &DIRECTORS, "a crash of the peer")?;
+    wait_until("every director to release the VIP", || bed.scene.observer.owners().is_empty())?;
 
-    let _frr = start_frr(&scene.legacy, directors)?;
-    for node in 0..directors.len() {
-        until(&cluster, node, "router", true, PATIENCE)?;
-        until(&cluster, node, "far", true, PATIENCE)?;
+    let _frr = start_frr(&bed.scene.legacy)?;
+    wait_session(&bed, &DIRECTORS, "router", true)?;
+    wait_session(&bed, &DIRECTORS, "multihop", true)?;
+    bed.scene.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
+
+/// Starts the cluster with keepalived as its router, and waits until the tracked session is up.
+fn start(dir: &Path) -> Result<(Testbed, Process)> {
+    let scene = network(dir)?;
+    let (router, directors) = routers(true);
+    for (director, address) in scene.directors.iter().zip(directors) {
+        director.host.address(LAN_NIC, address, PREFIX6)?;
     }
-    moves_to(&scene, "lb1")?;
-    println!("FRR in its place is up, over one hop and several, and the VIP back");
-    let two = scene.observer.two_owners(began, Instant::now(), |_| true);
-    ensure!(two.is_zero(), "two owners for {two:?}");
+    scene.legacy.address(LAN_NIC, router, PREFIX6)?;
+    let keepalived = start_keepalived(&scene.legacy)?;
+    let bed = Testbed::form_without_ipvs(scene, &config())?;
+    wait_session(&bed, &DIRECTORS, "router", true)?;
+    wait_server(&bed, &DIRECTORS, "up")?;
+    Ok((bed, keepalived))
+}
+
+fn config() -> String {
+    let base = base_config(Dialect::V3);
+    let (router, [lb1, lb2, lb3]) = routers(false);
+    let (router6, _) = routers(true);
+    let timers = format!("min_tx = \"{INTERVAL_MS}ms\"\nmin_rx = \"{INTERVAL_MS}ms\"\nmultiplier = {MULTIPLIER}");
+    format!(
+        r#"{base}track = [{{ bfd = "router" }}]
+[bfd.router]
+neighbour = "{router}"
+source = {{ lb1 = "{lb1}", lb2 = "{lb2}", lb3 = "{lb3}" }}
+{timers}
+[bfd.ipv6]
+neighbour = "{router6}"
+ttl = 64
+{timers}
+[bfd.lb1]
+neighbour = "fe80::aff:fe4d:b%{LAN_NIC}"
+{timers}
+[bfd.lb2]
+neighbour = "fe80::aff:fe4d:c%{LAN_NIC}"
+{timers}
+[bfd.multihop]
+neighbour = "{router}"
+multihop = true
+{timers}
+[service.web]
+vip = "web"
+listen = "10.77.0.100:80"
+forwarding = "nat"
+server = [{{ address = "{router}:80" }}]
+check = {{ bfd = "router" }}
+"#
+    )
+}
+
+fn session(bed: &Testbed, director: usize, name: &str) -> Result<SessionStatus> {
+    let sessions: Vec<SessionStatus> = serde_json::from_value(bed.status_json(director)?["bfd"].take())?;
+    sessions.into_iter().find(|session| session.name == name).with_context(|| format!("no session is named {name}"))
+}
+
+fn wait_session(bed: &Testbed, directors: &[usize], name: &str, up: bool) -> Result<()> {
+    directors.iter().try_for_each(|&director| {
+        wait_for(&format!("session {name} to have up = {up} on {}", bed.cluster.name(director)), || {
+            let session = session(bed, director, name)?;
+            ensure!(session.up == Some(up), "last status: {session:?}");
+            Ok(())
+        })
+    })
+}
+
+fn wait_server(bed: &Testbed, directors: &[usize], state: &str) -> Result<()> {
+    bed.wait_service(directors, "web", &format!("the server to be {state}"), |web| web.servers[0].state == state)
+}
+
+fn wait_router_down(bed: &Testbed, directors: &[usize], cause: &str) -> Result<()> {
+    let start = Instant::now();
+    wait_session(bed, directors, "router", false)?;
+    wait_server(bed, directors, "down")?;
+    report_latency(&format!("BFD at {MULTIPLIER} x {INTERVAL_MS} ms removes a server after {cause}"), start.elapsed());
     Ok(())
 }
 
-/// Waits until a director counts the session as up, or down.
-fn until(cluster: &Cluster, node: usize, session: &str, up: bool, patience: Duration) -> Result<()> {
-    let began = Instant::now();
-    loop {
-        let status = cluster.command(node, &["status", "--json"])?;
-        let status: serde_json::Value = serde_json::from_str(&status)?;
-        let sessions = status["bfd"].as_array().context("no sessions in the status")?;
-        let session = sessions.iter().find(|one| one["name"] == session).context("no such session")?;
-        if session["up"] == up {
-            return Ok(());
+fn start_keepalived(host: &Host) -> Result<Process> {
+    let mut config = String::new();
+    for (ipv6, suffix) in [(false, ""), (true, "-6")] {
+        let (source, directors) = routers(ipv6);
+        for (number, neighbour) in (1..).zip(directors) {
+            config += &format!(
+                "bfd_instance lb{number}{suffix} {{
+    neighbor_ip {neighbour}
+    source_ip {source}
+    min_rx {INTERVAL_MS}
+    min_tx {INTERVAL_MS}
+    multiplier {MULTIPLIER}
+}}
+"
+            );
         }
-        ensure!(began.elapsed() < patience, "{} after {patience:?}: {session}", cluster.name(node));
-        sleep(Duration::from_millis(20));
     }
+    fs::write(legacy::configuration_of(host), config)?;
+    legacy::run_whole(host, &legacy::keepalived().context("keepalived is not installed")?)
 }
 
-/// Waits until the session's server is in this state there.
-fn served(cluster: &Cluster, node: usize, state: &str) -> Result<()> {
-    let began = Instant::now();
-    loop {
-        let shown = cluster.command(node, &["service", "show", "web", "--json"])?;
-        let service: ServiceStatus = serde_json::from_str(&shown)?;
-        if service.servers[0].state == state {
-            return Ok(());
-        }
-        ensure!(began.elapsed() < NOTICED, "{} has no server that is {state}: {service:?}", cluster.name(node));
-        sleep(Duration::from_millis(20));
-    }
-}
-
-fn start_keepalived(host: &Host, program: &Path) -> Result<Process> {
-    let session = |name: &str, neighbour, source| {
-        format!("bfd_instance {name} {{\n neighbor_ip {neighbour}\n source_ip {source}\n min_rx 100\n min_tx 100\n}}\n")
-    };
-    let (mut text, file) = (String::new(), host.dir().join("keepalived.conf"));
-    for (six, suffix) in [(false, ""), (true, "-6")] {
-        let (own, directors) = routers(six);
-        text.extend((1..).zip(directors).map(|(number, peer)| session(&format!("lb{number}{suffix}"), peer, own)));
-    }
-    fs::write(&file, text)?;
-    let run = |name: &str| host.dir().join("run").join(name).into_os_string();
-    let mut args: Vec<OsString> = ["--no-syslog", "-n", "-l", "-D", "-f"].map(OsString::from).into();
-    args.push(file.into_os_string());
-    for (option, name) in [("-p", "keepalived.pid"), ("-r", "vrrp.pid"), ("-c", "checkers.pid"), ("-b", "bfd.pid")] {
-        args.extend([option.into(), run(name)]);
-    }
-    host.start("keepalived", program, &args, &[])
-}
-
-fn start_frr(host: &Host, directors: [std::net::IpAddr; 3]) -> Result<Process> {
-    let user = User::from_name("frr")?.context("FRR is not installed: there is no user frr")?;
-    let run: PathBuf = host.dir().join("run/frr");
-    fs::create_dir_all(&run)?;
-    let own = routers(false).0;
-    let mut text = "bfd\n".to_owned();
+fn start_frr(host: &Host) -> Result<Process> {
+    let (source, directors) = routers(false);
+    let mut config = "bfd\n".to_owned();
     for peer in directors {
-        for hops in ["", " multihop"] {
-            text += &format!(" peer {peer}{hops} local-address {own}\n  no shutdown\n exit\n");
+        for mode in ["", " multihop"] {
+            config += &format!(" peer {peer}{mode} local-address {source}\n");
+            config += &format!("  detect-multiplier {MULTIPLIER}\n  no shutdown\n exit\n");
         }
     }
-    let file = run.join("bfdd.conf");
-    fs::write(&file, text + "exit\n")?;
-    for path in [&run, &file] {
+    let run_dir = host.dir().join("run/frr");
+    fs::create_dir_all(&run_dir)?;
+    let file = run_dir.join("bfdd.conf");
+    fs::write(&file, config + "exit\n")?;
+    let user = User::from_name("frr")?.context("the user frr does not exist")?;
+    for path in [&run_dir, &file] {
         chown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
     }
-    let args = "-f /run/frr/bfdd.conf -i /run/frr/bfdd.pid -z /run/frr/zserv.api --vty_socket /run/frr --bfdctl /run/frr/bfdd.sock --log stdout";
+    let args = "-f /run/frr/bfdd.conf -i /run/frr/bfdd.pid -z /run/frr/zserv.api --vty_socket /run/frr \
+                --bfdctl /run/frr/bfdd.sock --log stdout";
     let args: Vec<OsString> = args.split(' ').map(OsString::from).collect();
-    host.start("bfdd", Path::new(BFDD), &args, &[])
+    host.start("bfdd", &find_program("bfdd").context("bfdd is not installed")?, &args, &[])
 }

@@ -1,223 +1,230 @@
-//! What a VIP group tracks, on three real directors: a script, a file, an interface, a process and a BFD session that go bad move the VIP away,
-//! and back when they are well again. The wire says who has it.
+//! Tracked scripts, files, interfaces, processes and BFD sessions: a failure moves the VIP, and recovery moves it back.
 
+mod address_device;
 mod bfd;
-mod comes;
-mod elsewhere;
+mod hotplug;
 
+use crate::harness::{TestCase, report_latency};
+use crate::testbed::{LB1, Testbed, UPLINK, UPLINK_PEER, add_uplink, base_config, ip, network};
 use anyhow::{Context, Result, ensure};
-use clap::Parser;
-use hamesh_lab::acts::{self, Act};
-use hamesh_lab::cluster::{Cluster, cluster_toml};
+use hamesh_lab::host::Host;
 use hamesh_lab::legacy::Dialect;
-use hamesh_lab::scene::{PRIORITIES, Scene};
-use std::collections::BTreeSet;
+use hamesh_lab::wait::{holds_for, wait_for, wait_until};
+use std::fmt::Display;
 use std::fs;
 use std::path::Path;
-use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(20);
-/// How long the owner must not have changed.
-const STEADY: Duration = Duration::from_secs(2);
+/// Lowers the priority of lb1 from 200 to 140, below the 150 of lb2.
+const PENALTY: i32 = -60;
+/// A script timeout that no test reaches.
+const LONG_TIMEOUT: &str = "600s";
+const DOWN_DELAY: Duration = Duration::from_secs(5);
+const FLAP_LENGTH: Duration = Duration::from_millis(300);
 
-/// What moves a VIP.
-#[derive(Parser, Debug)]
-struct Options {
-    /// Only this act, by its name in the output
-    #[arg(long)]
-    only: Option<String>,
-}
-
-fn main() -> ExitCode {
-    type Story = fn(&Path, &Path) -> Result<()>;
-    let play =
-        |story: Story| move |dir: &Path| story(dir, Path::new(env!("CARGO_BIN_EXE_hamesh"))).map(|()| String::new());
-    let acts = vec![
-        Act::new("things", play(story)),
-        Act::new("comes", play(|dir, program| comes::story(dir, program, Dialect::V3))),
-        Act::new("comes MAC", play(|dir, program| comes::story(dir, program, Dialect { mac: true, ..Dialect::V3 }))),
-        // Half a second is judged in these.
-        Act::alone("router", play(bfd::story)),
-        Act::alone("elsewhere", play(elsewhere::story)),
+pub fn cases() -> Vec<TestCase> {
+    let mut cases = vec![
+        TestCase::new("track::failing_script_causes_fault", failing_script_causes_fault).needs_root(),
+        TestCase::new("track::file_value_lowers_priority", file_value_lowers_priority),
+        TestCase::new("track::hung_script_times_out", hung_script_times_out).full().needs_root(),
+        TestCase::new("track::reload_changes_script_weight", reload_changes_script_weight).full().needs_root(),
+        TestCase::new("track::restart_keeps_vip_and_kills_hung_script", restart_keeps_vip_and_kills_hung_script)
+            .full()
+            .needs_root(),
+        TestCase::new("track::carrier_loss_counts_after_down_delay", carrier_loss_counts_after_down_delay)
+            .full()
+            .needs(&["ip"]),
+        TestCase::new("track::process_exit_lowers_priority", process_exit_lowers_priority).full(),
+        TestCase::new(
+            "track::deleted_static_address_and_route_are_restored",
+            deleted_static_address_and_route_are_restored,
+        )
+        .full()
+        .needs(&["ip"]),
     ];
-    let about =
-        "a script, a file, an interface, a process, a router, interfaces that come and go, a VIP on another one";
-    acts::play("track", about, acts, Options::parse().only.as_deref())
+    cases.extend(address_device::cases());
+    cases.extend(bfd::cases());
+    cases.extend(hotplug::cases());
+    cases
 }
 
-/// Shorter than `down_delay`.
-const FLAP: Duration = Duration::from_millis(300);
-/// lb1 has it by its configuration.
-const STILL: &str = "10.88.0.1";
-const BEYOND: &str = "10.89.0.0/16";
-
-/// The cable of an interface that nothing but the tracking needs, and its other end.
-const CABLE: [&str; 2] = ["uplink", "provider"];
-
-fn ip(scene: &Scene, director: usize, words: &[&str]) -> Result<()> {
-    scene.directors[director].host.output(Path::new("/sbin/ip"), words, PATIENCE).map(drop)
+fn failing_script_causes_fault(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &script_config(0, LONG_TIMEOUT))?;
+    let marker = bed.host(LB1).dir().join("run/fail");
+    fs::write(&marker, "")?;
+    bed.wait_failover("lb2", "failover after a tracked script fails")?;
+    bed.wait_state(LB1, "FAULT", &["script check is down (exit status: 1): FAULT here"])?;
+    fs::remove_file(marker)?;
+    bed.wait_failover("lb1", "failback after a tracked script recovers")?;
+    bed.ensure_never_two_owners()
 }
 
-/// Waits until the VIP is `wanted`'s and stays there.
-fn moves_to(scene: &Scene, wanted: &str) -> Result<Duration> {
-    let began = Instant::now();
-    while scene.settled(STEADY, PATIENCE)? != wanted {
-        ensure!(began.elapsed() < PATIENCE, "the VIP does not move to {wanted}");
-    }
-    Ok(began.elapsed().saturating_sub(STEADY))
+fn file_value_lowers_priority(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &(base_config(Dialect::V3) + "track = [{ file = \"penalty\" }]\n"))?;
+    let file = bed.host(LB1).dir().join("penalty");
+    fs::write(&file, format!("{PENALTY}\n"))?;
+    bed.wait_failover("lb2", "failover after a tracked file lowers the priority")?;
+    bed.wait_state(LB1, "BACKUP", &["lb1 140", "is -60: -60 here"])?;
+    fs::remove_file(file)?;
+    bed.scene.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
 }
 
-/// What `status` of lb1 warns of, and its state.
-fn status(cluster: &Cluster) -> Result<(String, String)> {
-    let warnings = cluster.command(0, &["status"])?;
-    let state = cluster.status(0)?.vip().context("no VIP in the status")?.state.clone();
-    Ok((warnings, state))
+fn hung_script_times_out(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &script_config(0, "2s"))?;
+    let marker = bed.host(LB1).dir().join("run/hang");
+    fs::write(&marker, "")?;
+    bed.scene.wait_owner("lb2")?;
+    bed.wait_state(LB1, "FAULT", &["killed: it took longer than 2s"])?;
+    fs::remove_file(marker)?;
+    bed.scene.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
 }
 
-fn story(dir: &Path, program: &Path) -> Result<()> {
-    let scene = Scene::set(dir, 1)?;
-    // The file is the same for all hosts here; what is in it says whom it is about.
-    let (sick, hung) = (dir.join("sick"), dir.join("hung"));
-    let here = |file: &Path| format!("[ -e {0} ] && ip -o -4 address | grep -qFf {0}", file.display());
-    let line = format!("if {}; then sleep 600; fi; if {}; then exit 1; fi", here(&hung), here(&sick));
-    let text = cluster_toml(Dialect::V3, &PRIORITIES)
-        + &format!(
-            "track = [{{ script = \"check\" }}, {{ file = \"burden\" }}, {{ interface = \"{}\", weight = -60 }}]
+fn reload_changes_script_weight(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &script_config(0, LONG_TIMEOUT))?;
+    let since = Instant::now();
+    bed.reload_all(&script_config(PENALTY, LONG_TIMEOUT).replace("300ms", "200ms"))?;
+    bed.ensure_keeps_vip("lb1", since)?;
+    let marker = bed.host(LB1).dir().join("run/fail");
+    fs::write(&marker, "")?;
+    bed.scene.wait_owner("lb2")?;
+    bed.wait_state(LB1, "BACKUP", &["lb1 140"])?;
+    fs::remove_file(marker)?;
+    bed.scene.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
+
+fn restart_keeps_vip_and_kills_hung_script(dir: &Path) -> Result<()> {
+    let mut bed = Testbed::form(network(dir)?, &script_config(PENALTY, LONG_TIMEOUT))?;
+    let run_dir = bed.host(LB1).dir().join("run");
+    fs::write(run_dir.join("hang"), "")?;
+    let pid: u32 =
+        wait_for("the script to hang", || Ok(fs::read_to_string(run_dir.join("hung.pid"))?.trim().parse()?))?;
+    fs::remove_file(run_dir.join("hang"))?;
+
+    let since = Instant::now();
+    report_latency("restart in place with a hung track script", bed.cluster.restart(LB1)?);
+    bed.ensure_keeps_vip("lb1", since)?;
+    wait_until("the hung script to be killed and reaped", || !Path::new(&format!("/proc/{pid}")).exists())?;
+
+    fs::write(run_dir.join("fail"), "")?;
+    bed.scene.wait_owner("lb2").context("tracking after the restart")?;
+    bed.ensure_never_two_owners()
+}
+
+fn carrier_loss_counts_after_down_delay(dir: &Path) -> Result<()> {
+    const REASON: &str = "interface uplink is down";
+    let options = format!(
+        r#"track = [{{ interface = "{UPLINK}", weight = {PENALTY} }}]
+[interface.{UPLINK}]
+down_delay = "{}s"
+up_delay = "0s"
+"#,
+        DOWN_DELAY.as_secs()
+    );
+    let bed = start_with_uplinks(dir, &options)?;
+    let set_carrier = |up| bed.host(LB1).set_up(UPLINK_PEER, up);
+
+    let flapped = Instant::now();
+    set_carrier(false)?;
+    sleep(FLAP_LENGTH);
+    set_carrier(true)?;
+    holds_for(DOWN_DELAY, || {
+        ensure!(!bed.cluster.command(LB1, &["status"])?.contains(REASON), "a short flap counted as a failure");
+        Ok(())
+    })?;
+    bed.ensure_keeps_vip("lb1", flapped)?;
+
+    let lost = Instant::now();
+    set_carrier(false)?;
+    bed.scene.wait_owner("lb2")?;
+    ensure!(lost.elapsed() >= DOWN_DELAY, "the VIP moved before down_delay had passed");
+    bed.wait_state(LB1, "BACKUP", &[REASON])?;
+    set_carrier(true)?;
+    bed.scene.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
+
+fn process_exit_lowers_priority(dir: &Path) -> Result<()> {
+    const NAME: &str = "hamesh-agent";
+    let config = base_config(Dialect::V3);
+    let bed = Testbed::form(network(dir)?, &config)?;
+    let program = dir.join(NAME);
+    fs::copy("/bin/sleep", &program)?;
+    let start_agent = || bed.host(LB1).start(NAME, &program, &["600".into()], &[]);
+    let mut agent = start_agent()?;
+
+    // All hosts share one PID namespace, so only lb1 tracks the process.
+    let since = Instant::now();
+    bed.reload(LB1, &format!("{config}track = [{{ process = \"{NAME}\", weight = {PENALTY} }}]\n"))?;
+    bed.ensure_keeps_vip("lb1", since)?;
+    agent.kill()?;
+    bed.wait_failover("lb2", "failover after a tracked process exits")?;
+    bed.wait_state(LB1, "BACKUP", &[NAME])?;
+    let _agent = start_agent()?;
+    bed.scene.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
+
+fn deleted_static_address_and_route_are_restored(dir: &Path) -> Result<()> {
+    const ADDRESS: &str = "10.88.0.1";
+    const ROUTE: &str = "10.89.0.0/16";
+    let options = format!(
+        r#"[static.lb1]
+addresses = ["{ADDRESS}/24 dev {UPLINK}"]
+routes = ["{ROUTE} via 10.88.0.2 dev {UPLINK}"]
+"#
+    );
+    let mut bed = start_with_uplinks(dir, &options)?;
+    let host = bed.host(LB1).clone();
+    let ensure_present = |expected: bool| {
+        let (address, route) = (has_address(&host, UPLINK, ADDRESS)?, ip(&host, "route")?.contains(ROUTE));
+        ensure!(address == expected && route == expected, "address present: {address}, route present: {route}");
+        Ok(())
+    };
+    wait_for("the static address and route", || ensure_present(true))?;
+    bed.cluster.restart(LB1)?;
+    ensure_present(true).context("after a restart in place")?;
+    ip(&host, &format!("route del {ROUTE}"))?;
+    ip(&host, &format!("address flush dev {UPLINK}"))?;
+    wait_for("the static address and route to be restored", || ensure_present(true))?;
+    bed.cluster.stop(LB1)?;
+    ensure_present(false).context("after a stop")
+}
+
+/// Tracks a script that hangs if its host has `/run/hang`, and fails if it has `/run/fail`. Weight 0 means FAULT.
+fn script_config(weight: i32, timeout: &str) -> String {
+    let base = base_config(Dialect::V3);
+    format!(
+        r#"{base}track = [{{ script = "check", weight = {weight} }}]
 [track_script.check]
-command = [\"/bin/sh\", \"-c\", \"{line}\"]
-interval = \"300ms\"
-timeout = \"1s\"
+command = ["/bin/sh", "-c", "if [ -e /run/hang ]; then echo $$ > /run/hung.pid; sleep 600; fi; [ ! -e /run/fail ]"]
+interval = "300ms"
+timeout = "{timeout}"
 fall = 2
 rise = 2
-",
-            CABLE[0]
-        )
-        + &format!(
-            "[static.lb1]\naddresses = [\"{STILL}/24 dev {0}\"]\nroutes = [\"{BEYOND} via 10.88.0.2 dev {0}\"]\n[interface.{0}]\ndown_delay = \"1s\"\nup_delay = \"0s\"\n",
-            CABLE[0]
-        );
-    for director in 0..scene.directors.len() {
-        ip(&scene, director, &["link", "add", CABLE[0], "type", "veth", "peer", "name", CABLE[1]])?;
-        ip(&scene, director, &["link", "set", CABLE[0], "up"])?;
-        ip(&scene, director, &["link", "set", CABLE[1], "up"])?;
-    }
-    let mut cluster = Cluster::form(&scene, program, &text, |command| println!("{command}"))?;
-    let began = Instant::now();
-    moves_to(&scene, "lb1")?;
-
-    fs::write(&sick, "10.77.0.11/\n")?;
-    println!("a script that fails moved the VIP after {} ms", moves_to(&scene, "lb2")?.as_millis());
-    let (said, state) = status(&cluster)?;
-    ensure!(state == "FAULT", "lb1 is in {state}");
-    ensure!(said.contains("script check is down (exit status: 1): FAULT here"), "status says why: {said}");
-    fs::remove_file(&sick)?;
-    println!("and back after {} ms", moves_to(&scene, "lb1")?.as_millis());
-
-    let burden = cluster.cluster_file(0).with_file_name("burden");
-    fs::write(&burden, "-60\n")?;
-    println!("a file with -60 moved it after {} ms", moves_to(&scene, "lb2")?.as_millis());
-    let (said, state) = status(&cluster)?;
-    ensure!(state == "BACKUP", "lb1 is in {state}");
-    ensure!(said.contains("lb1 140") && said.contains("is -60: -60 here"), "status says why: {said}");
-    fs::remove_file(&burden)?;
-    moves_to(&scene, "lb1")?;
-
-    let flap = Instant::now();
-    ip(&scene, 0, &["link", "set", CABLE[1], "down"])?;
-    sleep(FLAP);
-    ip(&scene, 0, &["link", "set", CABLE[1], "up"])?;
-    sleep(STEADY);
-    let moved = scene.observer.first_answer(flap, |name| name != "lb1");
-    ensure!(moved.is_none(), "an interface that flaps has moved the VIP");
-    ip(&scene, 0, &["link", "set", CABLE[1], "down"])?;
-    println!("an interface without carrier moved it after {} ms", moves_to(&scene, "lb2")?.as_millis());
-    let (said, _) = status(&cluster)?;
-    ensure!(said.contains("interface uplink is down"), "status says why: {said}");
-    ip(&scene, 0, &["link", "set", CABLE[1], "up"])?;
-    moves_to(&scene, "lb1")?;
-
-    fs::write(&hung, "10.77.0.11/\n")?;
-    println!("a hung script moved it after {} ms", moves_to(&scene, "lb2")?.as_millis());
-    let (said, _) = status(&cluster)?;
-    ensure!(said.contains("killed: it took longer than 1s"), "status says why: {said}");
-    fs::remove_file(&hung)?;
-    moves_to(&scene, "lb1")?;
-    let other =
-        text.replace("script = \"check\" }", "script = \"check\", weight = -60 }").replace("\"300ms\"", "\"200ms\"");
-    for node in 0..scene.directors.len() {
-        fs::write(cluster.cluster_file(node), &other)?;
-        println!("{}", cluster.command(node, &["reload"])?.trim());
-    }
-    ensure!(scene.settled(STEADY, PATIENCE)? == "lb1", "a reload of what is tracked has moved the VIP");
-    restart(&scene, &mut cluster, &hung)?;
-    fs::write(&sick, "10.77.0.11/\n")?;
-    println!("with another weight the script moved it after {} ms", moves_to(&scene, "lb2")?.as_millis());
-    let (said, state) = status(&cluster)?;
-    ensure!(state == "BACKUP" && said.contains("lb1 140"), "lb1 is in {state}: {said}");
-    fs::remove_file(&sick)?;
-    moves_to(&scene, "lb1")?;
-    process(&scene, &cluster, &other)?;
-    let two = scene.observer.two_owners(began, Instant::now(), |_| true);
-    ensure!(two.is_zero(), "two owners for {two:?}");
-
-    let there = |scene: &Scene| {
-        let show = |words: &[&str]| scene.directors[0].host.output(Path::new("/sbin/ip"), words, PATIENCE);
-        Ok::<_, anyhow::Error>([show(&["address"])?.contains(STILL), show(&["route"])?.contains(BEYOND)])
-    };
-    ensure!(there(&scene)? == [true; 2], "what is static is not there");
-    ip(&scene, 0, &["route", "del", BEYOND])?;
-    ip(&scene, 0, &["address", "flush", "dev", CABLE[0]])?;
-    let taken = Instant::now();
-    while there(&scene)? != [true; 2] {
-        ensure!(taken.elapsed() < PATIENCE, "what is static is not put back: {:?}", there(&scene)?);
-        sleep(Duration::from_millis(50));
-    }
-    println!("what is static was put back after {} ms", taken.elapsed().as_millis());
-    cluster.stop(0)?;
-    ensure!(there(&scene)? == [false; 2], "a stop has left what is static");
-    Ok(())
+"#
+    )
 }
 
-/// In place, while a script hangs: the lease goes on, and the script does not.
-fn restart(scene: &Scene, cluster: &mut Cluster, hung: &Path) -> Result<()> {
-    fs::write(hung, "10.77.0.11/\n")?;
-    sleep(FLAP * 2);
-    let began = Instant::now();
-    println!("restarted in place within {} ms", cluster.restart(0)?.as_millis());
-    fs::remove_file(hung)?;
-    sleep(STEADY);
-    let moved = scene.observer.first_answer(began, |name| name != "lb1");
-    ensure!(moved.is_none(), "a restart in place of a director that tracks something has moved the VIP");
-    let id = cluster.process(0)?.id();
-    let children = || {
-        let tasks = fs::read_dir(format!("/proc/{id}/task"))?.flatten();
-        let children: String = tasks.flat_map(|task| fs::read_to_string(task.path().join("children"))).collect();
-        Ok::<_, anyhow::Error>(children.split_whitespace().map(str::to_owned).collect::<BTreeSet<_>>())
-    };
-    let before = children()?;
-    sleep(STEADY);
-    let left: Vec<_> = children()?.intersection(&before).cloned().collect();
-    ensure!(left.is_empty(), "scripts of the run before are still there: {left:?}");
-    Ok(())
+fn start_with_uplinks(dir: &Path, options: &str) -> Result<Testbed> {
+    let scene = network(dir)?;
+    scene.directors.iter().try_for_each(|director| add_uplink(&director.host))?;
+    Testbed::form(scene, &(base_config(Dialect::V3) + options))
 }
 
-/// All hosts here see the same processes, so only lb1 tracks one.
-fn process(scene: &Scene, cluster: &Cluster, text: &str) -> Result<()> {
-    const NAME: &str = "hamesh-agent";
-    let agent = cluster.cluster_file(0).with_file_name(NAME);
-    fs::copy("/bin/sleep", &agent)?;
-    let start = || scene.legacy.start(NAME, &agent, &["600".into()], &[]);
-    let mut running = start()?;
-    let tracked = format!("track = [{{ process = \"{NAME}\", weight = -60 }}, ");
-    fs::write(cluster.cluster_file(0), text.replace("track = [", &tracked))?;
-    println!("{}", cluster.command(0, &["reload"])?.trim());
-    ensure!(scene.settled(STEADY, PATIENCE)? == "lb1", "a process that runs has moved the VIP");
-    running.kill()?;
-    println!("a process that ended moved it after {} ms", moves_to(scene, "lb2")?.as_millis());
-    let (said, state) = status(cluster)?;
-    ensure!(state == "BACKUP" && said.contains(NAME), "lb1 is in {state}: {said}");
-    let _running = start()?;
-    moves_to(scene, "lb1").map(drop)
+fn has_address(host: &Host, interface: &str, address: impl Display) -> Result<bool> {
+    Ok(ip(host, &format!("-4 address show dev {interface}"))?.contains(&format!(" {address}/")))
+}
+
+fn wait_address(host: &Host, interface: &str, address: impl Display) -> Result<()> {
+    let expected = format!("{address} on {interface} of {}", host.name());
+    wait_until(&expected, || matches!(has_address(host, interface, &address), Ok(true)))
+}
+
+fn wait_address_removed(host: &Host, interface: &str, address: impl Display) -> Result<()> {
+    let expected = format!("the removal of {address} from {interface} of {}", host.name());
+    wait_until(&expected, || matches!(has_address(host, interface, &address), Ok(false)))
 }

@@ -1,0 +1,185 @@
+//! A test network with a running cluster, and the steps that the health, members, notify and track tests share.
+
+use crate::harness::{hamesh, report_latency};
+use anyhow::{Context, Result, ensure};
+use hamesh::health::ServiceStatus;
+use hamesh_lab::VIP;
+use hamesh_lab::cluster::{Cluster, cluster_toml};
+use hamesh_lab::host::{Host, find_program};
+use hamesh_lab::legacy::Dialect;
+use hamesh_lab::scene::{PRIORITIES, Scene};
+use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
+use serde_json::Value;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+pub const LB1: usize = 0;
+pub const LB2: usize = 1;
+pub const LB3: usize = 2;
+/// In order of decreasing priority.
+pub const DIRECTORS: [usize; 3] = [LB1, LB2, LB3];
+
+/// The interface that [`add_uplink`] creates.
+pub const UPLINK: &str = "uplink";
+/// The other end of [`UPLINK`]. Setting it down removes the carrier.
+pub const UPLINK_PEER: &str = "provider";
+
+/// Longer than a lease and than VRRP's master down interval, so that an unwanted failover has time to happen.
+pub const FAILOVER_WINDOW: Duration = Duration::from_secs(4);
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
+
+pub struct Testbed {
+    pub cluster: Cluster,
+    pub scene: Scene,
+    started: Instant,
+}
+
+impl Testbed {
+    /// Starts a cluster with `start`, and waits until `owner` has the VIP.
+    pub fn new(scene: Scene, owner: &str, start: impl FnOnce(&Scene) -> Result<Cluster>) -> Result<Self> {
+        let started = Instant::now();
+        let cluster = start(&scene)?;
+        scene.wait_owner(owner)?;
+        Ok(Self { cluster, scene, started })
+    }
+
+    /// Three directors and a witness, with the VIP on lb1.
+    pub fn form(scene: Scene, config: &str) -> Result<Self> {
+        Self::new(scene, "lb1", |scene| Cluster::form(scene, hamesh(), config, |_| {}))
+    }
+
+    /// As [`Self::form`], for a configuration with services.
+    pub fn form_without_ipvs(scene: Scene, config: &str) -> Result<Self> {
+        Self::new(scene, "lb1", |scene| Cluster::form_without_ipvs(scene, hamesh(), config))
+    }
+
+    pub fn host(&self, director: usize) -> &Host {
+        &self.scene.directors[director].host
+    }
+
+    pub fn reload(&self, director: usize, config: &str) -> Result<()> {
+        fs::write(self.cluster.cluster_file(director), config)?;
+        self.cluster.command(director, &["reload"]).map(drop)
+    }
+
+    pub fn reload_all(&self, config: &str) -> Result<()> {
+        DIRECTORS.into_iter().try_for_each(|director| self.reload(director, config))
+    }
+
+    /// The complete status, for the fields that [`Cluster::status`] omits.
+    pub fn status_json(&self, node: usize) -> Result<Value> {
+        Ok(serde_json::from_str(&self.cluster.command(node, &["status", "--json"])?)?)
+    }
+
+    pub fn service(&self, director: usize, name: &str) -> Result<ServiceStatus> {
+        let output = self.cluster.command(director, &["service", "show", name, "--json"])?;
+        serde_json::from_str(&output).with_context(|| format!("parsing {output}"))
+    }
+
+    /// Waits until the service `name` satisfies `condition` on each of `directors`.
+    pub fn wait_service(
+        &self,
+        directors: &[usize],
+        name: &str,
+        expected: &str,
+        condition: impl Fn(&ServiceStatus) -> bool,
+    ) -> Result<()> {
+        directors.iter().try_for_each(|&director| {
+            wait_for(&format!("{expected} on {}", self.cluster.name(director)), || {
+                let service = self.service(director, name)?;
+                ensure!(condition(&service), "last status: {service:?}");
+                Ok(())
+            })
+        })
+    }
+
+    /// Waits until a director is in the VRRP state `state` and `hamesh status` prints all of `reasons`.
+    pub fn wait_state(&self, director: usize, state: &str, reasons: &[&str]) -> Result<()> {
+        self.cluster.wait(director, state, |status| status.vip().is_some_and(|vip| vip.state == state))?;
+        wait_for("the reason in the status", || ensure_contains(&self.cluster.command(director, &["status"])?, reasons))
+    }
+
+    /// Waits until `owner` has the VIP, and reports the time from this call to its first reply.
+    pub fn wait_failover(&self, owner: &str, label: &str) -> Result<()> {
+        let start = Instant::now();
+        self.scene.wait_owner(owner)?;
+        let first_reply = self.scene.observer.first_answer(start, |host| host == owner).unwrap_or(start);
+        report_latency(label, first_reply - start);
+        Ok(())
+    }
+
+    /// Asserts that only `owner` has the VIP, without an outage, from `since` until [`FAILOVER_WINDOW`] from now.
+    pub fn ensure_keeps_vip(&self, owner: &str, since: Instant) -> Result<()> {
+        let observer = &self.scene.observer;
+        holds_for(FAILOVER_WINDOW, || {
+            ensure!(observer.owned_since(owner, since), "{owner} lost the VIP; owners now: {:?}", observer.owners());
+            Ok(())
+        })
+    }
+
+    pub fn ensure_never_two_owners(&self) -> Result<()> {
+        let overlap = self.scene.observer.two_owners(self.started, Instant::now(), |_| true);
+        ensure!(overlap.is_zero(), "the VIP had two owners for {overlap:?}");
+        Ok(())
+    }
+}
+
+pub fn network(dir: &Path) -> Result<Scene> {
+    Scene::set_for(dir, 1, VIP.into(), PROBE_INTERVAL)
+}
+
+/// A `cluster.toml` that ends inside the VIP group's table. Its 3 s lease outlasts the stalls of an overloaded machine.
+pub fn base_config(dialect: Dialect) -> String {
+    cluster_toml(dialect, &PRIORITIES).replace(r#"profile = "default""#, r#"profile = "wan""#)
+}
+
+/// Runs `ip` with space-separated arguments and returns its output.
+pub fn ip(host: &Host, arguments: &str) -> Result<String> {
+    let arguments: Vec<&str> = arguments.split(' ').collect();
+    host.output(&find_program("ip").context("ip is not installed")?, &arguments, TIMEOUT)
+}
+
+/// Creates an interface that carries no traffic.
+pub fn add_uplink(host: &Host) -> Result<()> {
+    ip(host, &format!("link add {UPLINK} type veth peer name {UPLINK_PEER}"))?;
+    host.set_up(UPLINK, true)?;
+    host.set_up(UPLINK_PEER, true)?;
+    wait_until("carrier", || ip(host, &format!("link show {UPLINK}")).is_ok_and(|link| link.contains("state UP")))
+}
+
+pub fn ensure_contains(text: &str, phrases: &[&str]) -> Result<()> {
+    for phrase in phrases {
+        ensure!(text.contains(phrase), "`{phrase}` is missing from:\n{text}");
+    }
+    Ok(())
+}
+
+/// Collects the output of a notify FIFO.
+pub struct FifoReader {
+    file: File,
+    text: String,
+}
+
+impl FifoReader {
+    pub fn open(path: &Path) -> Result<Self> {
+        let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+        Ok(Self { file: file.with_context(|| format!("opening {}", path.display()))?, text: String::new() })
+    }
+
+    /// Everything received so far.
+    pub fn read(&mut self) -> Result<&str> {
+        match self.file.read_to_string(&mut self.text) {
+            Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error.into()),
+            _ => Ok(&self.text),
+        }
+    }
+
+    pub fn clear(&mut self) -> Result<()> {
+        self.read()?;
+        self.text.clear();
+        Ok(())
+    }
+}

@@ -1,0 +1,132 @@
+//! A VIP group is in FAULT while its interface is missing, and recovers without a reload when the interface appears.
+
+use super::{wait_address, wait_address_removed};
+use crate::harness::{TestCase, hamesh, report_latency};
+use crate::testbed::{LB1, Testbed, UPLINK, add_uplink, base_config, ensure_contains, ip, network};
+use anyhow::Result;
+use hamesh_lab::cluster::Cluster;
+use hamesh_lab::legacy::Dialect;
+use hamesh_lab::scene::routers;
+use hamesh_lab::wait::wait_for;
+use hamesh_lab::{LAN_NIC, PREFIX, VIP, VRID};
+use std::path::Path;
+use std::time::Instant;
+
+const VIRTUAL_MAC: Dialect = Dialect { mac: true, ..Dialect::V3 };
+const RENAMED_NIC: &str = "renamed0";
+
+pub fn cases() -> Vec<TestCase> {
+    let mut cases = vec![
+        TestCase::new("track::deleted_vmac_device_is_recreated", deleted_vmac_device_is_recreated),
+        TestCase::new("track::group_added_by_reload_waits_for_interface", group_added_by_reload_waits_for_interface),
+    ];
+    for (suffix, dialect) in [("", Dialect::V3), ("_with_vmac", VIRTUAL_MAC)] {
+        cases.push(TestCase::new(format!("track::missing_interface_causes_fault{suffix}"), move |dir| {
+            missing_interface_causes_fault(dir, dialect)
+        }));
+        cases.push(TestCase::new(format!("track::renamed_interface_loses_vip{suffix}"), move |dir| {
+            renamed_interface_loses_vip(dir, dialect)
+        }));
+    }
+    cases.into_iter().map(|case| case.full().needs(&["ip"])).collect()
+}
+
+fn missing_interface_causes_fault(dir: &Path, dialect: Dialect) -> Result<()> {
+    let scene = network(dir)?;
+    let delete = format!("link del {LAN_NIC}");
+    ip(&scene.directors[LB1].host, &delete)?;
+    let bed = Testbed::new(scene, "lb2", |scene| Cluster::form(scene, hamesh(), &base_config(dialect), |_| {}))?;
+    bed.wait_state(LB1, "FAULT", &["its interface eth0 is not there"])?;
+    create_interface(&bed)?;
+    wait_recovery(&bed, "the interface appears")?;
+
+    ip(bed.host(LB1), &delete)?;
+    bed.scene.wait_owner("lb2")?;
+    create_interface(&bed)?;
+    wait_recovery(&bed, "the interface is recreated")?;
+    bed.ensure_never_two_owners()
+}
+
+fn renamed_interface_loses_vip(dir: &Path, dialect: Dialect) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &base_config(dialect))?;
+    let host = bed.host(LB1);
+    let rename = |from: &str, to: &str| ip(host, &format!("link set {from} name {to}"));
+    rename(LAN_NIC, RENAMED_NIC)?;
+    bed.scene.wait_owner("lb2")?;
+    wait_address_removed(host, RENAMED_NIC, VIP)?;
+    rename(RENAMED_NIC, LAN_NIC)?;
+    wait_recovery(&bed, "the interface is renamed back")?;
+
+    rename(LAN_NIC, RENAMED_NIC)?;
+    ip(host, &format!("address flush dev {RENAMED_NIC}"))?;
+    bed.scene.wait_owner("lb2")?;
+    create_interface(&bed)?;
+    wait_recovery(&bed, "another interface takes the name")?;
+    wait_address_removed(host, RENAMED_NIC, VIP)?;
+    if dialect.mac {
+        wait_vmac_device(&bed)?;
+    }
+    bed.ensure_never_two_owners()
+}
+
+fn deleted_vmac_device_is_recreated(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &base_config(VIRTUAL_MAC))?;
+    let (host, device) = (bed.host(LB1), format!("vrrp.{VRID}"));
+    ip(host, &format!("link del {device}"))?;
+    let deleted = Instant::now();
+    wait_vmac_device(&bed)?;
+    report_latency("virtual MAC device is recreated", deleted.elapsed());
+    wait_address(host, &device, VIP)?;
+    bed.scene.wait_owner("lb1")?;
+
+    host.set_up(&device, false)?;
+    bed.scene.wait_owner("lb2")?;
+    host.set_up(&device, true)?;
+    wait_recovery(&bed, "the virtual MAC device is set up")?;
+    bed.ensure_never_two_owners()
+}
+
+fn group_added_by_reload_waits_for_interface(dir: &Path) -> Result<()> {
+    let config = base_config(Dialect::V3);
+    let bed = Testbed::form(network(dir)?, &config)?;
+    let wait_states = |states: &[&str]| {
+        bed.cluster.wait(LB1, &states.join(" or "), |status| {
+            status.vips.iter().any(|vip| vip.name == "late" && states.contains(&vip.state.as_str()))
+        })
+    };
+    bed.reload_all(&format!(
+        "{config}[vip.late]\ninterface = \"{UPLINK}\"\nvrid = 60\naddresses = [\"10.99.0.100/24\"]\n"
+    ))?;
+    let reloaded = Instant::now();
+    wait_states(&["FAULT"])?;
+    report_latency("new group without its interface enters FAULT", reloaded.elapsed());
+
+    add_uplink(bed.host(LB1))?;
+    bed.host(LB1).address(UPLINK, [10, 99, 0, 11], PREFIX)?;
+    let created = Instant::now();
+    wait_states(&["BACKUP", "MASTER"])?;
+    report_latency("FAULT ends after the interface of a new group appears", created.elapsed());
+    wait_states(&["MASTER"])?;
+    wait_address(bed.host(LB1), UPLINK, "10.99.0.100")?;
+    bed.ensure_never_two_owners()
+}
+
+/// Gives lb1 a new LAN interface with its original MAC and address.
+fn create_interface(bed: &Testbed) -> Result<()> {
+    let (_, addresses) = routers(false);
+    bed.scene.lan.attach(bed.host(LB1), LAN_NIC, [2, 0, 10, 77, 0, 11])?;
+    bed.host(LB1).address(LAN_NIC, addresses[LB1], PREFIX)
+}
+
+/// Waits until lb1 leaves FAULT and takes the VIP back.
+fn wait_recovery(bed: &Testbed, cause: &str) -> Result<()> {
+    let start = Instant::now();
+    bed.cluster.wait(LB1, "the end of FAULT", |status| status.vip().is_some_and(|vip| vip.state != "FAULT"))?;
+    report_latency(&format!("FAULT ends after {cause}"), start.elapsed());
+    bed.scene.wait_owner("lb1")
+}
+
+fn wait_vmac_device(bed: &Testbed) -> Result<()> {
+    let device = format!("vrrp.{VRID}@{LAN_NIC}:");
+    wait_for("the virtual MAC device", || ensure_contains(&ip(bed.host(LB1), "link show")?, &[&device]))
+}
