@@ -1,429 +1,209 @@
-//! Three keepaliveds, unmodified, each with a hamesh that guards it: `guard [--short] [--only NAME]`.
+//! Guard mode: three unmodified keepalived instances, each fenced by the hamesh on its host.
 //!
-//! Whatever keepalived believes, two hosts never answer for the VIP: not at shut gates that hold back every advert, not with
-//! VRRP cut between them, not when one or the other is killed. What keepalived's election is meant to bring about comes
-//! about: priorities, preemption, tracking. Without guards the same cut makes several owners, or the laboratory is blind.
+//! keepalived still decides the election, but two hosts never answer for the VIP, even if several instances are MASTER.
+//! The negative control shows that the same partition produces several owners without guards.
 
+use crate::harness::{TestCase, hamesh, report_latency};
+use crate::vrrp::{
+    self, TAKEOVER_ADVERTS, V2, V2_AH, V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, advert_int, dialect_name,
+    ensure_no_director_overlap, ensure_owned_since, run_on, shortest_interval, stop_keepalived, unicast_options,
+    wait_adverts,
+};
 use anyhow::{Context, Result, bail, ensure};
-use clap::Parser;
 use hamesh_lab::LAN_NIC;
-use hamesh_lab::acts::{self, Act};
 use hamesh_lab::cluster::{Cluster, GROUP};
 use hamesh_lab::frame::Kind;
-use hamesh_lab::host::Process;
-use hamesh_lab::legacy::{self, Auth, Dialect};
+use hamesh_lab::host::{Host, Process};
+use hamesh_lab::legacy::{self, Dialect};
 use hamesh_lab::observer::TICK;
-use hamesh_lab::scene::{self, PRIORITIES, Scene};
-use hamesh_lab::switch::Port;
-use nix::sys::signal::Signal;
-use std::fs;
-use std::net::IpAddr;
+use hamesh_lab::scene::{Director, PRIORITIES, Scene, routers};
+use hamesh_lab::switch::Fault;
+use hamesh_lab::wait::{holds_for, wait_for, wait_until};
+use std::fs::{self, Permissions};
+use std::ops::Range;
 use std::os::unix::fs::{PermissionsExt, chown};
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::thread::sleep;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Three keepaliveds, each with a guard.
-#[derive(Parser, Debug)]
-struct Options {
-    /// Only the dialects that differ most
-    #[arg(long)]
-    short: bool,
-    /// Only this act, by its name in the output
-    #[arg(long)]
-    only: Option<String>,
-}
+const DIRECTORS: Range<usize> = 0..PRIORITIES.len();
+/// Twice the lease time. The kernel closes the gate, so this limit does not depend on the load of the machine.
+const LEASE_EXPIRY: Duration = Duration::from_secs(2);
+/// How long a closed gate is probed.
+const CLOSED_GATE_WINDOW: Duration = Duration::from_secs(1);
+/// The script `healthy` fails while this file exists in the directory of the host.
+const UNHEALTHY_FILE: &str = "unhealthy";
+/// Without timed repeats, gratuitous ARP can only come from a guard that has opened its gate.
+const NO_GARP_REPEATS: &str = "garp_master_delay 0\ngarp_master_refresh 0\n";
+/// Configuration that a guard must accept and leave to keepalived.
+const VIRTUAL_ROUTES: &str = "virtual_routes {\n198.51.100.0/24 via 10.77.0.31 dev eth0\n}\n";
 
-const PATIENCE: Duration = Duration::from_secs(30);
-/// How long the owner must not have changed.
-const STEADY: Duration = Duration::from_secs(1);
-/// Longer than any keepalived waits before it is MASTER.
-const WHILE: Duration = Duration::from_secs(6);
-
-const V3: Dialect = Dialect::V3;
-const IPV6: Dialect = Dialect { ipv6: true, ..V3 };
-const MAC: Dialect = Dialect { mac: true, ..V3 };
-const IPV6_MAC: Dialect = Dialect { ipv6: true, mac: true, ..V3 };
-const V2: Dialect = Dialect::V2;
-const AH: Dialect = Dialect { auth: Auth::Ah, ..V2 };
-const UNICAST: Dialect = Dialect { unicast: true, ..V3 };
-
-/// What a guard has no say in.
-const OTHERS: &str = "    virtual_routes {\n        198.51.100.0/24 via 10.77.0.31 dev eth0\n    }\n";
-
-type Scenario = fn(&mut Stage) -> Result<()>;
-
-/// What is played: its name, how keepalived speaks, what its instance has more, the scenario, and whether the short form has it.
-const SCENARIOS: [(&str, Dialect, &str, Scenario, bool); 13] = [
-    ("without guards", V3, "", unguarded, true),
-    ("v3", V3, OTHERS, whole, true),
-    ("v3 IPv6", IPV6, "", split_and_killed, false),
-    ("v3 MAC", MAC, "", split_and_killed, true),
-    ("v3 IPv6 MAC", IPV6_MAC, "", split_and_killed, true),
-    ("v2", V2, "", split_and_killed, false),
-    ("v2 AH", AH, "", split_and_killed, true),
-    ("v3 unicast", UNICAST, "", split_and_killed, false),
-    ("nopreempt", V3, "    nopreempt\n", nopreempt, true),
-    ("preempt_delay", V3, "    preempt_delay 8\n", delayed, true),
-    ("a sync group", V3, "", synced, true),
-    ("tracking", V3, "    track_script {\n        sick\n    }\n", tracking, true),
-    ("a script that asks the guard", V3, "    track_script {\n        lease\n    }\n", asking, true),
-];
-
-fn main() -> ExitCode {
-    let options = Options::parse();
-    let wanted = |(name, .., short): &(&str, Dialect, &str, Scenario, bool)| {
-        options.only.as_ref().map_or(*short || !options.short, |only| only == name)
+pub fn cases() -> Vec<TestCase> {
+    let partition = |dialect: Dialect| {
+        let name = format!("guard::{}_partition_and_crash_leave_one_owner", dialect_name(dialect));
+        TestCase::new(name, move |dir| partition_and_crash_leave_one_owner(dir, dialect))
     };
-    let acts = SCENARIOS.into_iter().filter(wanted).map(|(name, dialect, more, scenario, _)| {
-        Act::new(name, move |dir| {
-            let mut stage = Stage::set(dialect, more, dir)?;
-            scenario(&mut stage)?;
-            Ok(String::new())
-        })
-    });
-    acts::play("guard", "keepalived under a lease, never two owners", acts.collect(), options.only.as_deref())
+    let default = [
+        partition(V3),
+        TestCase::new("guard::unguarded_partition_has_several_owners", unguarded_partition_has_several_owners),
+    ];
+    let dialects = [V3_IPV6, V3_VMAC, V3_IPV6_VMAC, V3_UNICAST, V2, V2_AH].map(partition);
+    let others = [
+        TestCase::new("guard::firewall_change_keeps_owner", firewall_change_keeps_owner).needs(&["nft"]),
+        TestCase::new("guard::stopped_keepalived_fails_over", stopped_keepalived_fails_over),
+        TestCase::new("guard::killed_or_stopped_guard_fails_over", killed_or_stopped_guard_fails_over),
+        TestCase::new("guard::lost_quorum_closes_gate", lost_quorum_closes_gate),
+        TestCase::new("guard::run_beside_keepalived_is_refused", run_beside_keepalived_is_refused),
+        TestCase::new("guard::nopreempt_keeps_owner", nopreempt_keeps_owner),
+        TestCase::new("guard::preempt_delay_postpones_takeover", preempt_delay_postpones_takeover),
+        TestCase::new("guard::boot_unit_reads_file_of_other_user", boot_unit_reads_file_of_other_user).needs_root(),
+        // keepalived calls setgroups(2) to run a script, which an unprivileged user namespace forbids.
+        TestCase::new("guard::sync_group_fails_over_together", sync_group_fails_over_together).needs_root(),
+        TestCase::new("guard::failing_track_script_moves_lease", failing_track_script_moves_lease).needs_root(),
+        TestCase::new("guard::check_script_demotes_isolated_master", check_script_demotes_isolated_master).needs_root(),
+    ];
+    let full = dialects.into_iter().chain(others).map(TestCase::full);
+    default.into_iter().chain(full).map(|case| case.needs(&["keepalived", "ip", "setpriv"])).collect()
 }
 
-struct Stage {
-    // Dropped first: what runs on the scene.
-    keepaliveds: Vec<Option<Process>>,
-    cluster: Cluster,
-    scene: Scene,
-    dialect: Dialect,
-    keepalived: PathBuf,
-    began: Instant,
-}
-
-impl Stage {
-    /// Hosts with their files; nothing runs.
-    fn set(dialect: Dialect, more: &str, dir: &Path) -> Result<Self> {
-        let keepalived = legacy::keepalived().context("keepalived is not installed")?;
-        let scene = Scene::set_for(dir, 1, dialect.vip().0, TICK)?;
-        let hamesh = Path::new(env!("CARGO_BIN_EXE_hamesh"));
-        let (_, routers) = scene::routers(dialect.ipv6);
-        for (number, director) in scene.directors.iter().enumerate() {
-            let dir = director.host.dir().display();
-            let scripts = format!(
-                "vrrp_script sick {{
-    script \"/usr/bin/test ! -e {dir}/sick\"
-    interval 1
-    weight -120
-    user root
-}}
-vrrp_script lease {{
-    script \"{hamesh} guard --check {GROUP} --config {dir}/hamesh.toml\"
-    interval 1
-    timeout 3
-    fall 2
-    rise 1
-    user root
-}}
-",
-                hamesh = hamesh.display()
-            );
-            let unicast = if dialect.unicast { peers(&routers, number) } else { String::new() };
-            legacy::write(&director.host, dialect, director.priority, "1", (&scripts, &format!("{more}{unicast}")))?;
-        }
-        let cluster = Cluster::of_guards(&scene, hamesh)?;
-        let keepaliveds = scene.directors.iter().map(|_| None).collect();
-        Ok(Self { keepaliveds, cluster, scene, dialect, keepalived, began: Instant::now() })
-    }
-
-    fn start(&mut self, director: usize) -> Result<()> {
-        let process = legacy::run(&self.scene.directors[director].host, &self.keepalived)?;
-        self.keepaliveds[director] = Some(process);
-        Ok(())
-    }
-
-    fn start_all(&mut self) -> Result<()> {
-        (0..PRIORITIES.len()).try_for_each(|director| self.start(director))
-    }
-
-    fn process(&mut self, director: usize) -> Result<Process> {
-        self.keepaliveds[director].take().context("keepalived does not run there")
-    }
-
-    /// Whether keepalived has put the VIP there, which it does as MASTER and as nothing else.
-    fn has_vip(&self, director: usize) -> Result<bool> {
-        let host = &self.scene.directors[director].host;
-        let list = host.output(Path::new("/sbin/ip"), &["-o", "address"], PATIENCE)?;
-        Ok(list.contains(&format!(" {}/", self.dialect.vip().0)))
-    }
-
-    /// Waits until keepalived is MASTER on these hosts and on no others.
-    fn masters(&self, wanted: &[usize]) -> Result<()> {
-        let begun = Instant::now();
-        loop {
-            let mut there = Vec::new();
-            for director in 0..PRIORITIES.len() {
-                if self.has_vip(director)? {
-                    there.push(director);
-                }
-            }
-            if there == wanted {
-                return Ok(());
-            }
-            ensure!(begun.elapsed() < PATIENCE, "keepalived is MASTER on {there:?} and not on {wanted:?}");
-            sleep(Duration::from_millis(100));
-        }
-    }
-
-    fn owned_by(&self, director: usize) -> Result<()> {
-        let (name, begun) = (self.scene.directors[director].host.name(), Instant::now());
-        loop {
-            let owner = self.scene.settled(STEADY, PATIENCE)?;
-            if owner == name {
-                return Ok(());
-            }
-            ensure!(begun.elapsed() < PATIENCE, "{owner} owns the VIP, not {name}");
-        }
-    }
-
-    /// For a while nobody but this one, and nobody less.
-    fn stays_with(&self, director: usize, time: Duration) -> Result<()> {
-        let (name, from) = (self.scene.directors[director].host.name(), Instant::now());
-        sleep(time);
-        let (hosts, to) = (self.scene.observer.hosts(), Instant::now());
-        for span in self.scene.observer.spans(from, to) {
-            ensure!(hosts[span.host] == name, "{} answered, and not {name}", hosts[span.host]);
-        }
-        let dark = self.scene.observer.longest_gap(from, to);
-        ensure!(dark < Duration::from_secs(1), "nobody answered for {} ms", dark.as_millis());
-        Ok(())
-    }
-
-    fn dark(&self, from: Instant) -> Result<()> {
-        let (hosts, spans) = (self.scene.observer.hosts(), self.scene.observer.spans(from, Instant::now()));
-        match spans.first() {
-            Some(span) => bail!("{} answered", hosts[span.host]),
-            None => Ok(()),
-        }
-    }
-
-    /// The end of every act: two owners at no time.
-    fn never_two(&self) -> Result<()> {
-        let two = self.scene.observer.two_owners(self.began, Instant::now(), |_| true);
-        ensure!(two.is_zero(), "two owners for {two:?}");
-        Ok(())
-    }
-
-    fn lan(&self) -> Vec<Port> {
-        self.scene.directors.iter().map(|director| director.lan).collect()
-    }
-
-    /// The exit code of the command for a `vrrp_script`.
-    fn check(&self, director: usize) -> Result<()> {
-        self.cluster.command(director, &["guard", "--check", GROUP]).map(drop)
-    }
-}
-
-/// What a keepalived says of the others where nobody speaks to all.
-fn peers(routers: &[IpAddr], own: usize) -> String {
-    let others = routers.iter().enumerate().filter(|(number, _)| *number != own);
-    let others: String = others.map(|(_, address)| format!("        {address}\n")).collect();
-    format!("    unicast_src_ip {}\n    unicast_peer {{\n{others}    }}\n", routers[own])
-}
-
-/// The control: what keepalived does by itself.
-fn unguarded(stage: &mut Stage) -> Result<()> {
-    stage.start_all()?;
-    stage.owned_by(0)?;
-    let lan = stage.lan();
+fn unguarded_partition_has_several_owners(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::configure(dir, V3, "")?;
+    fixture.start_all_keepalived()?;
+    fixture.wait_sole_master(0)?;
     let from = Instant::now();
-    let cut = stage.scene.lan.cut(&lan, &lan, Kind::Vrrp);
-    stage.masters(&[0, 1, 2])?;
-    sleep(Duration::from_secs(2));
-    ensure!(cut.harmed() > 0, "nothing was cut");
-    let two = stage.scene.observer.two_owners(from, Instant::now(), |_| true);
-    ensure!(two > Duration::from_secs(1), "two owners for {two:?} only: the observer is blind");
-    println!("without guards: two owners for {} ms", two.as_millis());
-    Ok(())
+    let _partition = fixture.partition_vrrp()?;
+    wait_until("the observer to record a second of overlap", || {
+        fixture.scene.observer.two_owners(from, Instant::now(), vrrp::is_director) > Duration::from_secs(1)
+    })
 }
 
-/// What the boot runs before keepalived: the command of its unit, with no more capabilities than that leaves it.
-fn boot(stage: &Stage, director: usize) -> Result<()> {
-    const UNIT: &str = include_str!("../../deploy/hamesh-guard-boot.service");
-    let setting = |name: &str| {
-        let value = UNIT.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-        value.with_context(|| format!("the boot's unit has no {name}"))
-    };
-    let host = &stage.scene.directors[director].host;
-    // As keepalived, which has all of root's, may read it.
-    let file = legacy::configuration_of(host);
-    chown(&file, Some(65534), None)?;
-    fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
-    let etc = format!("{}/", host.dir().display());
-    let command =
-        setting("ExecStart")?.replace("/usr/bin/hamesh", env!("CARGO_BIN_EXE_hamesh")).replace("/etc/hamesh/", &etc);
-    let left = setting("CapabilityBoundingSet")?.to_lowercase().replace("cap_", "+").replace(' ', ",");
-    let bounds = format!("--bounding-set=-all,{left}");
-    let args: Vec<&str> = ["--no-new-privs", &bounds].into_iter().chain(command.split(' ')).collect();
-    let said = host.output(Path::new("/usr/bin/setpriv"), &args, PATIENCE)?;
-    ensure!(said.contains("the gate is shut"), "the boot's unit says {said:?}");
-    Ok(())
+fn partition_and_crash_leave_one_owner(dir: &Path, dialect: Dialect) -> Result<()> {
+    let mut fixture = Fixture::configure(dir, dialect, if dialect == V3 { VIRTUAL_ROUTES } else { "" })?;
+    fixture.boot()?;
+    let status = fixture.cluster.command(0, &["status"])?;
+    ensure!(status.contains("the guard of its keepalived"), "the status does not show guard mode:\n{status}");
+    fixture.ensure_partition_keeps_owner()?;
+    fixture.crash_and_restart_keepalived()?;
+    fixture.finish()
 }
 
-/// The boot's gate, keepalived behind it, then the guards: the highest priority has the VIP, and the others are BACKUP.
-fn gathered(stage: &mut Stage) -> Result<()> {
-    (0..PRIORITIES.len()).try_for_each(|director| boot(stage, director))?;
-    stage.start_all()?;
-    // No advert passes, so each is MASTER. Behind a virtual MAC's gate too.
-    stage.masters(&[0, 1, 2])?;
-    sleep(Duration::from_secs(1));
-    stage.dark(stage.began).context("behind the gate that the boot has shut")?;
+/// Before Linux 6.9 any change of the ruleset makes hamesh rewrite the gate, which loses its record of advertisements.
+fn firewall_change_keeps_owner(dir: &Path) -> Result<()> {
+    let fixture = Fixture::booted(dir)?;
     let from = Instant::now();
-    stage.cluster.gather(&mut |_| {})?;
-    stage.owned_by(0).context("the highest priority")?;
-    stage.masters(&[0]).context("the others hear it")?;
-    let announced = stage.scene.observer.announcements(from, Instant::now());
-    ensure!(announced.iter().any(|(_, host)| host == "lb1"), "the VIP was not announced: {announced:?}");
-    stage.check(0)
-}
-
-/// VRRP cut: all of them MASTER, one of them owner.
-fn split(stage: &Stage) -> Result<()> {
-    let lan = stage.lan();
-    let cut = stage.scene.lan.cut(&lan, &lan, Kind::Vrrp);
-    stage.masters(&[0, 1, 2]).context("with VRRP cut")?;
-    stage.stays_with(0, WHILE).context("with VRRP cut")?;
-    ensure!(cut.harmed() > 0, "nothing was cut");
-    drop(cut);
-    stage.masters(&[0]).context("after the cut")?;
-    stage.stays_with(0, Duration::from_secs(2)).context("after the cut")
-}
-
-/// `kill -9` of keepalived, whose address stays, and its return.
-fn keepalived_killed(stage: &mut Stage) -> Result<()> {
-    stage.process(0)?.kill()?;
-    ensure!(stage.has_vip(0)?, "a killed keepalived leaves its address, or this shows nothing");
-    stage.owned_by(1).context("with keepalived killed")?;
-    stage.start(0)?;
-    stage.owned_by(0).context("keepalived is back, and preempts")?;
-    stage.masters(&[0])
-}
-
-fn split_and_killed(stage: &mut Stage) -> Result<()> {
-    gathered(stage)?;
-    split(stage)?;
-    keepalived_killed(stage)?;
-    stage.never_two()
-}
-
-fn whole(stage: &mut Stage) -> Result<()> {
-    gathered(stage)?;
-    let said = stage.cluster.command(0, &["status"])?;
-    ensure!(said.contains("the guard of its keepalived"), "status says nothing of a guard: {said}");
-    // A change of somebody's firewall: before Linux 6.9 the gate is written anew then, and has heard nothing yet.
-    for name in ["one", "other"] {
-        stage.scene.directors[0].host.output(Path::new("/usr/sbin/nft"), &["add", "table", "inet", name], PATIENCE)?;
-        stage.stays_with(0, Duration::from_secs(2)).context("with another table in the rule set")?;
+    for table in ["first", "second"] {
+        run_on(fixture.host(0), "nft", &["add", "table", "inet", table])?;
+        fixture.ensure_owner_stays(0, from)?;
     }
-    split(stage)?;
-    keepalived_killed(stage)?;
+    fixture.finish()
+}
 
-    // The planned way.
+fn stopped_keepalived_fails_over(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::booted(dir)?;
     let from = Instant::now();
-    let stopped = stage.process(0)?;
-    stopped.signal(Signal::SIGTERM)?;
-    stage.owned_by(1).context("with keepalived stopped")?;
-    println!("keepalived stopped: dark for {} ms", stage.scene.observer.longest_gap(from, Instant::now()).as_millis());
-    drop(stopped);
-    stage.start(0)?;
-    stage.owned_by(0)?;
+    stop_keepalived(fixture.take_keepalived(0)?)?;
+    fixture.scene.wait_owner("lb2")?;
+    report_latency("failover after stopping keepalived", fixture.scene.observer.longest_gap(from, Instant::now()));
+    fixture.start_keepalived(0)?;
+    fixture.wait_sole_master(0)?;
+    fixture.finish()
+}
 
-    // The guard: dark there by the end of its lease, although keepalived goes on as MASTER.
-    stage.cluster.kill(0)?;
-    sleep(Duration::from_secs(2));
-    let from = Instant::now();
-    ensure!(stage.has_vip(0)?, "keepalived is MASTER still");
-    stage.owned_by(1).context("with the guard killed")?;
-    let hosts = stage.scene.observer.hosts();
-    let spans = stage.scene.observer.spans(from, Instant::now());
-    ensure!(spans.iter().all(|span| hosts[span.host] != "lb1"), "lb1 answered without a guard");
-    stage.cluster.start(0, &[])?;
-    stage.owned_by(0).context("with the guard back")?;
-
-    // Stopped, it leaves the gate behind.
-    stage.cluster.stop(0)?;
-    stage.owned_by(1).context("with the guard stopped")?;
-    stage.cluster.start(0, &[])?;
-    stage.owned_by(0)?;
-    stage.masters(&[0])?;
-
-    // No quorum, no VIP.
-    for node in 1..stage.cluster.size() {
-        stage.cluster.kill(node)?;
+fn killed_or_stopped_guard_fails_over(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::booted(dir)?;
+    for end_guard in [Cluster::kill, Cluster::stop] {
+        end_guard(&mut fixture.cluster, 0)?;
+        let expiry = Instant::now() + LEASE_EXPIRY;
+        fixture.scene.wait_owner("lb2")?;
+        fixture.ensure_fenced_from(expiry, |host| host == "lb1")?;
+        ensure!(fixture.has_vip(0)?, "keepalived removed the VIP, so the gate was not tested");
+        fixture.cluster.start(0, &[])?;
+        fixture.wait_sole_master(0)?;
     }
-    sleep(Duration::from_secs(3));
+    fixture.finish()
+}
+
+fn lost_quorum_closes_gate(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::booted(dir)?;
+    let size = fixture.cluster.size();
+    (1..size).try_for_each(|node| fixture.cluster.kill(node))?;
+    fixture.ensure_fenced_from(Instant::now() + LEASE_EXPIRY, |_| true)?;
+    wait_for("the check to report the lost quorum", || ensure_fails_with(fixture.check_lease(0, GROUP), "no quorum"))?;
+    (1..size).try_for_each(|node| fixture.cluster.start(node, &[]))?;
+    fixture.scene.wait_owner("lb1")?;
+    fixture.finish()
+}
+
+/// An operator ends guard mode but forgets to stop keepalived.
+fn run_beside_keepalived_is_refused(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::booted(dir)?;
+    fixture.cluster.stop(0)?;
+    let file = fixture.host(0).dir().join("hamesh.toml");
+    fs::write(&file, fs::read_to_string(&file)?.replace("guard = true", ""))?;
+    ensure_fails_with(fixture.cluster.command(0, &["run"]), "Stop the keepalived here first")?;
+    ensure!(fixture.has_vip(0)?, "the refused start removed keepalived's VIP");
+    ensure_no_director_overlap(&fixture.scene.observer, fixture.started)?;
+
+    fixture.cluster.command(0, &["guard", "--off"])?;
     let from = Instant::now();
-    sleep(Duration::from_secs(1));
-    stage.dark(from).context("without a quorum")?;
-    let refused = stage.check(0);
-    ensure!(refused.as_ref().is_err_and(|error| format!("{error:#}").contains("no quorum")), "{refused:?}");
-    for node in 1..stage.cluster.size() {
-        stage.cluster.start(node, &[])?;
-    }
-    stage.owned_by(0).context("with a quorum again")?;
-    stage.never_two()?;
-
-    // The end of a migration, with a step forgotten: nothing is taken from a keepalived that is MASTER.
-    stage.cluster.stop(0)?;
-    let file = stage.scene.directors[0].host.dir().join("hamesh.toml");
-    let text = fs::read_to_string(&file)?;
-    fs::write(&file, text.replace("guard = true", ""))?;
-    let Err(error) = stage.cluster.command(0, &["run"]) else {
-        bail!("hamesh runs beside keepalived, and is no guard")
-    };
-    ensure!(
-        format!("{error:#}").contains("Stop the keepalived here first"),
-        "beside keepalived hamesh said: {error:#}"
-    );
-    ensure!(stage.has_vip(0)?, "keepalived has lost the VIP to a hamesh that did not start");
-    // Without its gate the host is as it was before.
-    stage.cluster.command(0, &["guard", "--off"])?;
-    Ok(())
+    wait_until("lb1 to answer without its gate", || {
+        fixture.scene.observer.first_answer(from, |host| host == "lb1").is_some()
+    })
 }
 
-fn nopreempt(stage: &mut Stage) -> Result<()> {
-    stage.cluster.gather(&mut |_| {})?;
-    stage.start(1)?;
-    stage.owned_by(1)?;
-    stage.start(0)?;
-    stage.stays_with(1, WHILE * 2).context("beside a higher priority that does not preempt")?;
-    stage.masters(&[1])?;
-    stage.process(1)?.kill()?;
-    stage.owned_by(0)?;
-    stage.start(1)?;
-    stage.stays_with(0, WHILE)?;
-    stage.never_two()
+fn nopreempt_keeps_owner(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::configure(dir, V3, "nopreempt\n")?;
+    fixture.start_guards()?;
+    fixture.start_keepalived(1)?;
+    fixture.scene.wait_owner("lb2")?;
+    let from = Instant::now();
+    fixture.start_keepalived(0)?;
+    fixture.ensure_owner_stays(1, from)?;
+    fixture.wait_masters(&[1])?;
+
+    fixture.take_keepalived(1)?.kill()?;
+    fixture.scene.wait_owner("lb1")?;
+    let from = Instant::now();
+    fixture.start_keepalived(1)?;
+    fixture.ensure_owner_stays(0, from)?;
+    fixture.finish()
 }
 
-/// A higher priority that waits before it preempts: so does the lease.
-fn delayed(stage: &mut Stage) -> Result<()> {
-    stage.cluster.gather(&mut |_| {})?;
-    stage.start(1)?;
-    stage.owned_by(1)?;
-    stage.start(0)?;
-    stage.stays_with(1, WHILE).context("within the delay")?;
-    stage.owned_by(0).context("after the delay")?;
-    stage.masters(&[0])?;
-    stage.never_two()
+fn preempt_delay_postpones_takeover(dir: &Path) -> Result<()> {
+    const DELAY: Duration = Duration::from_secs(5);
+    let mut fixture = Fixture::configure(dir, V3, &format!("preempt_delay {}\n", DELAY.as_secs()))?;
+    fixture.start_guards()?;
+    fixture.start_keepalived(1)?;
+    fixture.scene.wait_owner("lb2")?;
+    let from = Instant::now();
+    fixture.start_keepalived(0)?;
+    fixture.wait_sole_master(0)?;
+    let spans = fixture.scene.observer.spans(from, Instant::now());
+    let kept = spans.first().context("the VIP had no owner")?.to - from;
+    ensure!(kept >= DELAY, "lb2 kept the VIP for only {kept:?}");
+    fixture.finish()
 }
 
-/// Two VIPs that go together: what is wrong with one takes the other along, in keepalived and in the lease.
-fn synced(stage: &mut Stage) -> Result<()> {
-    for director in &stage.scene.directors {
-        let more = format!(
-            "vrrp_instance mail {{
+/// keepalived runs with all capabilities, so its configuration may be private to any user.
+fn boot_unit_reads_file_of_other_user(dir: &Path) -> Result<()> {
+    const NOBODY: u32 = 65534;
+    let fixture = Fixture::configure(dir, V3, "")?;
+    let file = legacy::configuration_of(fixture.host(0));
+    chown(&file, Some(NOBODY), None)?;
+    fs::set_permissions(&file, Permissions::from_mode(0o600))?;
+    run_boot_unit(fixture.host(0))
+}
+
+fn sync_group_fails_over_together(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::configure_with_blocks(dir, V3, "", |director| {
+        format!(
+            "{script}vrrp_instance mail {{
     state BACKUP
     interface {LAN_NIC}
     virtual_router_id 52
-    priority {}
-    advert_int 1
+    priority {priority}
+    advert_int {interval}
     track_script {{
-        sick weight 0
+        healthy weight 0
     }}
     virtual_ipaddress {{
         10.77.0.252/24
@@ -436,50 +216,259 @@ vrrp_sync_group both {{
     }}
 }}
 ",
-            director.priority
-        );
-        let file = legacy::configuration_of(&director.host);
-        let text = fs::read_to_string(&file)? + &more;
-        fs::write(&file, text)?;
+            script = health_script(director),
+            priority = director.priority,
+            interval = advert_int(shortest_interval(V3)),
+        )
+    })?;
+    fixture.boot()?;
+    fixture.ensure_partition_keeps_owner()?;
+    let unhealthy = fixture.host(0).dir().join(UNHEALTHY_FILE);
+    fs::write(&unhealthy, "")?;
+    fixture.wait_sole_master(1)?;
+    wait_for("the check of the second VIP to pass", || fixture.check_lease(1, "mail"))?;
+    fs::remove_file(&unhealthy)?;
+    fixture.wait_sole_master(0)?;
+    fixture.crash_and_restart_keepalived()?;
+    fixture.finish()
+}
+
+fn failing_track_script_moves_lease(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::configure_with_blocks(dir, V3, "track_script {\nhealthy\n}\n", health_script)?;
+    fixture.boot()?;
+    let unhealthy = fixture.host(0).dir().join(UNHEALTHY_FILE);
+    fs::write(&unhealthy, "")?;
+    fixture.wait_sole_master(1)?;
+    fs::remove_file(&unhealthy)?;
+    fixture.wait_sole_master(0)?;
+    fixture.finish()
+}
+
+/// With `hamesh guard --check` as a tracked script, keepalived leaves the MASTER state when its guard has no quorum.
+fn check_script_demotes_isolated_master(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::configure_with_blocks(dir, V3, "track_script {\nlease\n}\n", |director| {
+        format!(
+            "vrrp_script lease {{
+    script \"{hamesh} guard --check {GROUP} --config {dir}/hamesh.toml\"
+    interval 1
+    timeout 3
+    fall 2
+    rise 1
+    user root
+}}
+",
+            hamesh = hamesh().display(),
+            dir = director.host.dir().display(),
+        )
+    })?;
+    fixture.start_guards()?;
+    fixture.start_all_keepalived()?;
+    fixture.wait_sole_master(0)?;
+    let scene = &fixture.scene;
+    let partition = scene.mesh.cut(&[scene.mesh_port(0)], &scene.mesh_without(0), Kind::Any);
+    fixture.wait_sole_master(1)?;
+    ensure!(partition.harmed() > 0, "the partition dropped no packets");
+    drop(partition);
+    fixture.wait_sole_master(0)?;
+    fixture.finish()
+}
+
+fn health_script(director: &Director) -> String {
+    format!(
+        "vrrp_script healthy {{
+    script \"/usr/bin/test ! -e {}\"
+    interval 1
+    timeout 30
+    weight -120
+    user root
+}}
+",
+        director.host.dir().join(UNHEALTHY_FILE).display()
+    )
+}
+
+/// Runs the command of the systemd unit that closes the gate at boot, with only the capabilities of that unit.
+fn run_boot_unit(host: &Host) -> Result<()> {
+    const UNIT: &str = include_str!("../../../deploy/hamesh-guard-boot.service");
+    let setting = |name: &str| {
+        let value = UNIT.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+        value.with_context(|| format!("the boot unit has no {name}"))
+    };
+    let command = setting("ExecStart")?
+        .replace("/usr/bin/hamesh", &hamesh().to_string_lossy())
+        .replace("/etc/hamesh", &host.dir().to_string_lossy());
+    let capabilities = setting("CapabilityBoundingSet")?.to_lowercase().replace("cap_", "+").replace(' ', ",");
+    let bounding_set = format!("--bounding-set=-all,{capabilities}");
+    let args: Vec<&str> = ["--no-new-privs", &bounding_set].into_iter().chain(command.split(' ')).collect();
+    let output = run_on(host, "setpriv", &args)?;
+    ensure!(output.contains("the gate is shut"), "unexpected output of the boot unit: {output:?}");
+    Ok(())
+}
+
+fn ensure_fails_with(result: Result<String>, phrase: &str) -> Result<()> {
+    match result {
+        Err(error) if format!("{error:#}").contains(phrase) => Ok(()),
+        Err(error) => Err(error.context(format!("the error lacks `{phrase}`"))),
+        Ok(output) => bail!("the command succeeded: {output}"),
     }
-    gathered(stage)?;
-    split(stage)?;
-    let sick = stage.scene.directors[0].host.dir().join("sick");
-    fs::write(&sick, "")?;
-    stage.owned_by(1).context("with lb1 sick for the other VIP")?;
-    stage.masters(&[1])?;
-    stage.cluster.command(1, &["guard", "--check", "mail"])?;
-    fs::remove_file(&sick)?;
-    stage.owned_by(0).context("with lb1 well again")?;
-    keepalived_killed(stage)?;
-    stage.never_two()
 }
 
-/// A lower priority, because of what keepalived tracks, is a lower one for the mesh.
-fn tracking(stage: &mut Stage) -> Result<()> {
-    gathered(stage)?;
-    let sick = stage.scene.directors[0].host.dir().join("sick");
-    fs::write(&sick, "")?;
-    stage.owned_by(1).context("with a failing script of lb1")?;
-    stage.masters(&[1])?;
-    fs::remove_file(&sick)?;
-    stage.owned_by(0).context("with its script well again")?;
-    stage.masters(&[0])?;
-    stage.never_two()
+struct Fixture {
+    // Declared first, so that the daemons stop before their network is removed.
+    keepalived: [Option<Process>; PRIORITIES.len()],
+    cluster: Cluster,
+    scene: Scene,
+    dialect: Dialect,
+    started: Instant,
 }
 
-/// A `vrrp_script` that asks the guard: whoever is cut off from the mesh is MASTER of nothing.
-fn asking(stage: &mut Stage) -> Result<()> {
-    stage.cluster.gather(&mut |_| {})?;
-    stage.start_all()?;
-    stage.owned_by(0)?;
-    stage.masters(&[0])?;
-    let cut = stage.scene.mesh.cut(&[stage.scene.mesh_port(0)], &stage.scene.mesh_without(0), Kind::Any);
-    stage.owned_by(1).context("with lb1 cut off from the mesh")?;
-    stage.masters(&[1]).context("with lb1 cut off from the mesh")?;
-    ensure!(cut.harmed() > 0, "nothing was cut");
-    drop(cut);
-    stage.owned_by(0).context("with lb1 in the mesh again")?;
-    stage.masters(&[0])?;
-    stage.never_two()
+impl Fixture {
+    /// Creates the hosts and their configuration, with extra instance `options`. Starts no daemon.
+    fn configure(dir: &Path, dialect: Dialect, options: &str) -> Result<Self> {
+        Self::configure_with_blocks(dir, dialect, options, |_| String::new())
+    }
+
+    /// As [`Self::configure`], with extra top-level `blocks` in each `keepalived.conf`.
+    fn configure_with_blocks(
+        dir: &Path,
+        dialect: Dialect,
+        options: &str,
+        blocks: impl Fn(&Director) -> String,
+    ) -> Result<Self> {
+        let scene = Scene::set_for(dir, 1, dialect.vip().0, TICK)?;
+        let interval = advert_int(shortest_interval(dialect));
+        for (director, address) in scene.directors.iter().zip(routers(dialect.ipv6).1) {
+            let unicast = if dialect.unicast { unicast_options(address) } else { String::new() };
+            legacy::write(
+                &director.host,
+                dialect,
+                director.priority,
+                &interval,
+                (&blocks(director), &(unicast + NO_GARP_REPEATS + options)),
+            )?;
+        }
+        let cluster = Cluster::of_guards(&scene, hamesh())?;
+        Ok(Self { keepalived: Default::default(), cluster, scene, dialect, started: Instant::now() })
+    }
+
+    /// A running VRRPv3 cluster in which lb1 owns the VIP.
+    fn booted(dir: &Path) -> Result<Self> {
+        let mut fixture = Self::configure(dir, V3, VIRTUAL_ROUTES)?;
+        fixture.boot()?;
+        Ok(fixture)
+    }
+
+    /// Starts the boot unit, keepalived and the guards in the order that systemd does, and waits until lb1 owns the VIP.
+    fn boot(&mut self) -> Result<()> {
+        DIRECTORS.into_iter().try_for_each(|director| run_boot_unit(self.host(director)))?;
+        self.start_all_keepalived()?;
+        // Closed gates drop advertisements, so every keepalived becomes MASTER.
+        self.wait_masters(&[0, 1, 2])?;
+        self.ensure_fenced_from(self.started, |_| true).context("before the guards started")?;
+
+        let from = Instant::now();
+        self.start_guards()?;
+        self.wait_sole_master(0)?;
+        wait_until("gratuitous ARP from lb1", || {
+            self.scene.observer.announcements(from, Instant::now()).iter().any(|(_, host)| host == "lb1")
+        })?;
+        wait_for("the check to pass on lb1", || self.check_lease(0, GROUP)).map(drop)
+    }
+
+    /// The last check of a guarded case.
+    fn finish(self) -> Result<()> {
+        ensure_no_director_overlap(&self.scene.observer, self.started)
+    }
+
+    fn host(&self, director: usize) -> &Host {
+        &self.scene.directors[director].host
+    }
+
+    fn start_guards(&mut self) -> Result<()> {
+        self.cluster.gather(&mut |_| {})
+    }
+
+    fn start_keepalived(&mut self, director: usize) -> Result<()> {
+        self.keepalived[director] = Some(vrrp::start_keepalived(self.host(director))?);
+        Ok(())
+    }
+
+    fn start_all_keepalived(&mut self) -> Result<()> {
+        DIRECTORS.into_iter().try_for_each(|director| self.start_keepalived(director))
+    }
+
+    fn take_keepalived(&mut self, director: usize) -> Result<Process> {
+        self.keepalived[director].take().context("keepalived is not running")
+    }
+
+    fn check_lease(&self, director: usize, vip: &str) -> Result<String> {
+        self.cluster.command(director, &["guard", "--check", vip])
+    }
+
+    /// Whether the VIP is assigned to an interface. A running keepalived assigns it exactly while it is MASTER.
+    fn has_vip(&self, director: usize) -> Result<bool> {
+        Ok(run_on(self.host(director), "ip", &["-o", "address"])?.contains(&format!(" {}/", self.dialect.vip().0)))
+    }
+
+    /// Waits until keepalived is MASTER on exactly the `expected` directors.
+    fn wait_masters(&self, expected: &[usize]) -> Result<()> {
+        wait_for(&format!("keepalived to be MASTER on the directors {expected:?}"), || {
+            for director in DIRECTORS {
+                let is_master = self.has_vip(director)?;
+                let state = if is_master { "MASTER" } else { "not MASTER" };
+                ensure!(is_master == expected.contains(&director), "{} is {state}", self.host(director).name());
+            }
+            Ok(())
+        })
+    }
+
+    /// Waits until `director` owns the VIP and no other keepalived is MASTER.
+    fn wait_sole_master(&self, director: usize) -> Result<()> {
+        self.scene.wait_owner(self.host(director).name())?;
+        self.wait_masters(&[director])
+    }
+
+    /// Checks that `director` has owned the VIP since `from`, and keeps it for long enough that keepalived and then the
+    /// lease could have failed over.
+    fn ensure_owner_stays(&self, director: usize, from: Instant) -> Result<()> {
+        let (observer, name) = (&self.scene.observer, self.host(director).name());
+        wait_adverts(observer, name, TAKEOVER_ADVERTS)?;
+        holds_for(LEASE_EXPIRY, || ensure_owned_since(observer, name, from))
+    }
+
+    /// Checks that none of the selected hosts answers for the VIP after `from`, which may be in the future.
+    fn ensure_fenced_from(&self, from: Instant, among: impl Fn(&str) -> bool) -> Result<()> {
+        let observer = &self.scene.observer;
+        holds_for(from.saturating_duration_since(Instant::now()) + CLOSED_GATE_WINDOW, || {
+            let answered = observer.first_answer(from, &among).is_some();
+            ensure!(!answered, "a host answered without a lease; the owners are {:?}", observer.owners());
+            Ok(())
+        })
+    }
+
+    /// Drops VRRP between the directors until the result is dropped, and waits until every keepalived is MASTER.
+    fn partition_vrrp(&self) -> Result<Fault> {
+        let ports: Vec<_> = self.scene.directors.iter().map(|director| director.lan).collect();
+        let partition = self.scene.lan.cut(&ports, &ports, Kind::Vrrp);
+        self.wait_masters(&[0, 1, 2])?;
+        ensure!(partition.harmed() > 0, "the partition dropped no packets");
+        Ok(partition)
+    }
+
+    fn ensure_partition_keeps_owner(&self) -> Result<()> {
+        let from = Instant::now();
+        let partition = self.partition_vrrp()?;
+        self.ensure_owner_stays(0, from).context("during the partition")?;
+        drop(partition);
+        self.wait_masters(&[0])?;
+        holds_for(LEASE_EXPIRY, || ensure_owned_since(&self.scene.observer, "lb1", from)).context("after the partition")
+    }
+
+    fn crash_and_restart_keepalived(&mut self) -> Result<()> {
+        self.take_keepalived(0)?.kill()?;
+        ensure!(self.has_vip(0)?, "the killed keepalived removed the VIP, so the gate was not tested");
+        self.scene.wait_owner("lb2").context("after killing keepalived")?;
+        self.start_keepalived(0)?;
+        self.wait_sole_master(0).context("after restarting keepalived")
+    }
 }

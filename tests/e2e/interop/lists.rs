@@ -1,119 +1,116 @@
-//! Lists of addresses that are edited on one router after the other, beside a keepalived that throws away every advert whose
-//! list is not its own.
+//! Address lists that differ between routers, as they do during a rolling edit.
+//!
+//! keepalived before 2.3 discards an advertisement whose list is not its own, and then becomes a second MASTER. hamesh
+//! prevents that by also advertising its previous lists and the lists that it has received.
 
-use super::{ABOVE, ADVERT, BELOW, Stage, end};
+use super::fixture::{Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol};
+use crate::harness::{TestCase, report_latency};
+use crate::vrrp::{
+    TAKEOVER_ADVERTS, V2, V3, count_adverts, dialect_name, ensure_owned_since, wait_adverts, wait_logged,
+};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::cluster_toml;
 use hamesh_lab::host::Process;
 use hamesh_lab::legacy::{self, Dialect};
 use hamesh_lab::scene::PRIORITIES;
+use hamesh_lab::wait::wait_until;
 use nix::sys::signal::Signal;
 use std::fs;
 use std::path::Path;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-/// Longer than a BACKUP waits for an advert that counts.
-const WATCH: Duration = Duration::from_secs(6);
-/// What a keepalived that was edited first may answer beside the holder: until it has been told in its own words.
-const TOLD: Duration = Duration::from_millis(100);
-const VIPS: [&str; 4] = ["10.77.0.100/24", "10.77.0.101/24", "10.77.0.102/24", "10.77.0.103/24"];
+/// Every router starts with only the first address.
+const ADDRESSES: [&str; 3] = ["10.77.0.100/24", "10.77.0.101/24", "10.77.0.102/24"];
 
-/// `dialect` with more and more addresses: hamesh is edited first, and then keepalived is.
-pub fn edited(dir: &Path, dialect: Dialect) -> Result<String> {
-    let mut stage = Stage::set(dialect, &cluster_toml(dialect, &PRIORITIES), dir)?;
-    let program = legacy::keepalived().context("keepalived is not installed")?;
-    legacy::write(&stage.scene.legacy, dialect, BELOW, "1", ("", ""))?;
-    let keepalived = legacy::run(&stage.scene.legacy, &program)?;
-    stage.no_flapping("lb1", PRIORITIES[0], ADVERT * 3)?;
-
-    let quiet = |stage: &Stage, what: &str, from: Instant| -> Result<()> {
-        sleep(WATCH);
-        stage.owned_by("lb1").with_context(|| what.to_owned())?;
-        let claims = claims(stage, from);
-        ensure!(claims == 0, "{what}: keepalived has claimed {claims} times, nobody told it in its own words");
-        ensure!(stage.overlap(from, Duration::ZERO)?.is_zero(), "{what}: two owners");
-        Ok(())
-    };
-    let from = Instant::now();
-    edit_hamesh(&stage, 2)?;
-    quiet(&stage, "hamesh edited, and keepalived not", from)?;
-    let from = Instant::now();
-    edit_hamesh(&stage, 3)?;
-    stage.cluster.restart(0)?;
-    quiet(&stage, "hamesh edited twice and restarted in place, and keepalived not", from)?;
-    let from = Instant::now();
-    edit_keepalived(&stage, &keepalived, 3)?;
-    quiet(&stage, "both edited", from)?;
-
-    // The wrong way round: nobody can know that before it claims.
-    let from = Instant::now();
-    edit_keepalived(&stage, &keepalived, 4)?;
-    claim(&stage, from)?;
-    let shown = stage.shown(Instant::now(), "FOREIGN")?;
-    sleep(WATCH * 2);
-    stage.owned_by("lb1").context("keepalived edited first")?;
-    let first = claims(&stage, from);
-    ensure!((1..=2).contains(&first), "keepalived has claimed {first} times, where it was edited first");
-    let overlap = stage.overlap(from, TOLD)?;
-    let from = Instant::now();
-    edit_hamesh(&stage, 4)?;
-    quiet(&stage, "hamesh edited last", from)?;
-    another_cluster(&stage, &keepalived)?;
-    end(keepalived)?;
-    Ok(format!(
-        "no claim where hamesh is edited first; else one, with {} ms of two owners, shown as FOREIGN after {} ms",
-        overlap.as_millis(),
-        shown.as_millis()
-    ))
+pub fn cases() -> Vec<TestCase> {
+    let cases = [V3, V2].into_iter().flat_map(|dialect| {
+        let name = |suffix: &str| format!("interop::{}_{suffix}", dialect_name(dialect));
+        [
+            TestCase::new(name("list_edited_in_hamesh_first_keeps_master"), move |dir| {
+                hamesh_edited_first(dir, dialect)
+            }),
+            TestCase::new(name("list_edited_in_keepalived_first_converges"), move |dir| {
+                keepalived_edited_first(dir, dialect)
+            }),
+            TestCase::new(name("disjoint_list_with_same_vrid_is_ignored"), move |dir| disjoint_list(dir, dialect)),
+        ]
+    });
+    cases.map(|case| case.needs(&["keepalived"]).full()).collect()
 }
 
-/// A stronger keepalived that has the virtual router's number by accident, and another address: each keeps its own.
-fn another_cluster(stage: &Stage, keepalived: &Process) -> Result<()> {
-    let host = &stage.scene.legacy;
-    legacy::write(host, stage.dialect, ABOVE, "1", ("", ""))?;
-    let file = legacy::configuration_of(host);
-    fs::write(&file, fs::read_to_string(&file)?.replace(VIPS[0], "10.77.0.109/24"))?;
+fn hamesh_edited_first(dir: &Path, dialect: Dialect) -> Result<()> {
+    // The restart interrupts advertisements, so keepalived needs the longer interval.
+    let mut fixture = Fixture::start(dir, Protocol::with_default_interval(dialect), "")?;
     let from = Instant::now();
-    keepalived.signal(Signal::SIGHUP)?;
-    claim(stage, from)?;
-    stage.shown(Instant::now(), "lists none of our addresses")?;
-    sleep(WATCH);
-    stage.owned_by("lb1").context("beside another cluster with the same VRID")
+    let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
+    edit_hamesh(&fixture, &ADDRESSES[..2])?;
+    ensure_peer_stays_backup(&fixture, from).context("after one edit")?;
+    edit_hamesh(&fixture, &ADDRESSES)?;
+    fixture.cluster.restart(0)?;
+    ensure_peer_stays_backup(&fixture, from).context("after two edits and a restart")?;
+    edit_keepalived(&fixture, &keepalived, LOW_PRIORITY, &ADDRESSES)?;
+    ensure_peer_stays_backup(&fixture, from).context("after editing keepalived too")?;
+    fixture.finish()
 }
 
-/// Waits for keepalived's first claim since `from`.
-fn claim(stage: &Stage, from: Instant) -> Result<()> {
-    while claims(stage, from) == 0 {
-        ensure!(from.elapsed() < WATCH * 2, "keepalived does not claim, and this shows nothing");
-        sleep(Duration::from_millis(10));
-    }
+/// hamesh learns the new list only when keepalived advertises it, so keepalived becomes MASTER once.
+fn keepalived_edited_first(dir: &Path, dialect: Dialect) -> Result<()> {
+    let fixture = Fixture::start(dir, Protocol::fast(dialect), "")?;
+    let scene = &fixture.scene;
+    let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
+    let from = Instant::now();
+    wait_logged(&scene.legacy, "keepalived", "Entering BACKUP STATE\n", || {
+        edit_keepalived(&fixture, &keepalived, LOW_PRIORITY, &ADDRESSES)?;
+        wait_until("keepalived to claim the VIP", || count_adverts(&scene.observer, PEER, from) > 0)?;
+        fixture.wait_warning("FOREIGN")
+    })?;
+    wait_adverts(&scene.observer, "lb1", 1)?;
+    scene.wait_owner("lb1")?;
+    report_latency("overlap after editing keepalived first", scene.observer.two_owners(from, Instant::now(), |_| true));
+
+    let from = Instant::now();
+    ensure_peer_stays_backup(&fixture, from).context("after hamesh learned the list")?;
+    edit_hamesh(&fixture, &ADDRESSES)?;
+    ensure_peer_stays_backup(&fixture, from).context("after editing hamesh too")?;
+    fixture.finish()
+}
+
+/// Another cluster uses the same VRID by accident. Each MASTER keeps its own addresses.
+fn disjoint_list(dir: &Path, dialect: Dialect) -> Result<()> {
+    let fixture = Fixture::start(dir, Protocol::fast(dialect), "")?;
+    let (observer, from) = (&fixture.scene.observer, Instant::now());
+    let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
+    edit_keepalived(&fixture, &keepalived, HIGH_PRIORITY, &["10.77.0.109/24"])?;
+    wait_adverts(observer, PEER, 1)?;
+    fixture.wait_warning("lists none of our addresses")?;
+    wait_adverts(observer, PEER, TAKEOVER_ADVERTS)?;
+    ensure_owned_since(observer, "lb1", from)?;
+    fixture.finish()
+}
+
+fn ensure_peer_stays_backup(fixture: &Fixture, from: Instant) -> Result<()> {
+    let observer = &fixture.scene.observer;
+    wait_adverts(observer, "lb1", TAKEOVER_ADVERTS)?;
+    fixture.scene.wait_owner("lb1")?;
+    let claims = count_adverts(observer, PEER, from);
+    ensure!(claims == 0, "keepalived sent {claims} advertisements");
+    let overlap = observer.two_owners(from, Instant::now(), |_| true);
+    ensure!(overlap.is_zero(), "two hosts owned the VIP for {overlap:?}");
     Ok(())
 }
 
-/// The adverts of keepalived since `from`.
-fn claims(stage: &Stage, from: Instant) -> usize {
-    let adverts = stage.scene.observer.adverts(from, Instant::now());
-    adverts.iter().filter(|advert| advert.host == "legacy" && advert.header.priority > 0).count()
+/// Reloads one director per advertisement, the MASTER last.
+fn edit_hamesh(fixture: &Fixture, addresses: &[&str]) -> Result<()> {
+    let toml = fixture.protocol.cluster_toml(&PRIORITIES, "").replace(ADDRESSES[0], &addresses.join("\", \""));
+    (0..PRIORITIES.len()).rev().try_for_each(|node| {
+        fixture.reload_director(node, &toml)?;
+        wait_adverts(&fixture.scene.observer, "lb1", 1)
+    })
 }
 
-/// The holder comes last.
-fn edit_hamesh(stage: &Stage, addresses: usize) -> Result<()> {
-    let listed: Vec<String> = VIPS[..addresses].iter().map(|vip| format!("\"{vip}\"")).collect();
-    let text = cluster_toml(stage.dialect, &PRIORITIES).replace(&format!("\"{}\"", VIPS[0]), &listed.join(", "));
-    for node in (0..PRIORITIES.len()).rev() {
-        fs::write(stage.cluster.cluster_file(node), &text)?;
-        stage.cluster.command(node, &["reload"])?;
-        sleep(ADVERT / 2);
-    }
-    Ok(())
-}
-
-fn edit_keepalived(stage: &Stage, keepalived: &Process, addresses: usize) -> Result<()> {
-    let host = &stage.scene.legacy;
-    legacy::write(host, stage.dialect, BELOW, "1", ("", ""))?;
+fn edit_keepalived(fixture: &Fixture, keepalived: &Process, priority: u8, addresses: &[&str]) -> Result<()> {
+    let host = &fixture.scene.legacy;
+    fixture.configure_keepalived(priority, "")?;
     let file = legacy::configuration_of(host);
-    let text = fs::read_to_string(&file)?.replace(VIPS[0], &VIPS[..addresses].join("\n        "));
-    fs::write(&file, text)?;
-    keepalived.signal(Signal::SIGHUP)
+    fs::write(&file, fs::read_to_string(&file)?.replace(ADDRESSES[0], &addresses.join("\n")))?;
+    wait_logged(host, "keepalived", "Reloading", || keepalived.signal(Signal::SIGHUP))
 }

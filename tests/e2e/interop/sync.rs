@@ -1,249 +1,289 @@
-//! Two virtual routers on two LANs that move together, beside a keepalived with the same sync group: whoever has one has both,
-//! and what takes one away takes both.
+//! A sync group of two virtual routers on two LANs: both VIPs always move together.
 
-use super::{ABOVE, ADVERT, BELOW, PATIENCE, TICK, end, every, hostile};
+use super::fixture::{Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol, new_scene};
+use super::hostile::send_low_priority_advert;
+use super::inside_lan::{INSIDE_NIC, INSIDE_VIP, InsideLan};
+use crate::harness::{TestCase, report_latency};
+use crate::vrrp::{
+    self, TAKEOVER_ADVERTS, V3, advert_int, count_adverts, ensure_no_director_overlap, is_director, run_on,
+    stop_keepalived,
+};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::{Host, Process};
-use hamesh_lab::legacy::{self, Dialect};
-use hamesh_lab::observer::{self, Observer, observer};
-use hamesh_lab::scene::{Director, PRIORITIES, Scene};
-use hamesh_lab::switch::Switch;
-use hamesh_lab::{LAN_NIC, PREFIX, VIP, VRID};
+use hamesh_lab::scene::PRIORITIES;
+use hamesh_lab::wait::{wait_for, wait_until};
+use hamesh_lab::{PREFIX, VRID, legacy};
 use nix::sys::stat::Mode;
-use std::ffi::OsString;
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::io::Read;
-use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-pub(super) const NIC: &str = "inside";
-pub(super) const INSIDE: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 100);
-/// How long nothing must have changed.
-const STEADY: Duration = Duration::from_secs(2);
+const INSIDE_VRID: u8 = VRID + 1;
 
-/// The routers of the scene, which have a second LAN.
-pub(super) struct Stage {
-    pub(super) scene: Scene,
-    pub(super) lan: Switch,
-    pub(super) inside: Observer,
+pub fn cases() -> Vec<TestCase> {
+    vec![
+        TestCase::new("interop::sync_group_moves_to_and_from_keepalived", moves_to_and_from_keepalived)
+            .needs(&["keepalived", "ip"]),
+        TestCase::new("interop::sync_group_fails_over_when_one_link_fails", fails_over_when_one_link_fails)
+            .needs(&["ip"])
+            .full(),
+        TestCase::new("interop::sync_group_moves_with_routes_and_rules", moves_with_routes_and_rules)
+            .needs(&["ip"])
+            .full(),
+        TestCase::new("interop::sync_group_announces_both_vips_after_claim", announces_both_vips_after_claim).full(),
+    ]
 }
 
-impl Stage {
-    pub(super) fn set(dir: &Path) -> Result<Self> {
-        let scene = Scene::set_for(dir, 1, IpAddr::V4(VIP), TICK)?;
-        let (inside, tap) = observer(IpAddr::V4(INSIDE), observer::TICK);
-        let lan = Switch::new("inside", 2, Some(tap)).context("the second LAN")?;
-        let routers = scene.directors.iter().map(|director| &director.host).chain([&scene.legacy]);
-        for (host, number) in routers.zip([11, 12, 13, 15]) {
-            lan.attach(host, NIC, [2, 0, 10, 79, 0, number])?;
-            host.address(NIC, Ipv4Addr::new(10, 79, 0, number), PREFIX)?;
-        }
-        Ok(Self { scene, lan, inside })
+fn moves_to_and_from_keepalived(dir: &Path) -> Result<()> {
+    let mut group = SyncGroup::start(dir)?;
+    let mut peer_fifo = NotifyFifo::create(&group.fixture.scene.legacy, LOW_PRIORITY)?;
+    let keepalived = group.start_keepalived(LOW_PRIORITY)?;
+    group.fixture.ensure_stable_master("lb1", PRIORITIES[0])?;
+    group.wait_routes_only_on("lb1")?;
+    peer_fifo.discard();
+    group.fixture.stop_directors()?;
+    group.wait_owner(PEER).context("after stopping the directors")?;
+    group.wait_routes_only_on(PEER)?;
+    // The same parser reads the notifications of hamesh, so this shows that the formats match.
+    peer_fifo.wait_state("MASTER")?;
+    group.fixture.start_directors()?;
+    group.wait_owner("lb1").context("after starting the directors")?;
+    stop_keepalived(keepalived)?;
+
+    let keepalived = group.start_keepalived(HIGH_PRIORITY)?;
+    group.wait_owner(PEER).context("with a higher-priority keepalived")?;
+    stop_keepalived(keepalived)?;
+    group.wait_owner("lb1").context("after stopping keepalived")?;
+    report_latency("sync group split between hamesh and keepalived", group.longest_split(|_| true));
+    group.finish()
+}
+
+fn fails_over_when_one_link_fails(dir: &Path) -> Result<()> {
+    let mut group = SyncGroup::start(dir)?;
+    group.fifos[0].wait_state("MASTER")?;
+    group.fifos[1].wait_state("BACKUP")?;
+
+    group.fixture.scene.directors[0].host.set_up(INSIDE_NIC, false)?;
+    group.wait_owner("lb2")?;
+    group.fifos[0].expect_transitions(&["FAULT"])?;
+    group.fifos[1].expect_transitions(&["MASTER"])?;
+    group.fixture.cluster.wait(0, "both VIPs in FAULT", |status| status.vips.iter().all(|vip| vip.state == "FAULT"))?;
+
+    group.fixture.scene.directors[0].host.set_up(INSIDE_NIC, true)?;
+    group.wait_owner("lb1")?;
+    group.fifos[0].expect_transitions(&["BACKUP", "MASTER"])?;
+    group.fifos[1].expect_transitions(&["BACKUP"])?;
+    group.wait_routes_only_on("lb1")?;
+    group.finish()
+}
+
+fn moves_with_routes_and_rules(dir: &Path) -> Result<()> {
+    let group = SyncGroup::start(dir)?;
+    let Fixture { cluster, scene, .. } = &group.fixture;
+    group.wait_routes_only_on("lb1")?;
+    run_on(&scene.directors[0].host, "ip", &["route", "flush", "table", "100"])?;
+    run_on(&scene.directors[0].host, "ip", &["rule", "del", "priority", "500", "protocol", "112"])?;
+    group.wait_routes_only_on("lb1").context("after deleting the route and the rule")?;
+
+    // Commands accept the name of the group or of either VIP.
+    for (name, target) in [("inside", "lb3"), ("edge", "lb1")] {
+        cluster.command(0, &["vip", "move", name, "--to", target])?;
+        group.wait_owner(target)?;
+        group.wait_routes_only_on(target)?;
+    }
+    cluster.command(0, &["vip", "unpin", "web"])?;
+    group.finish()
+}
+
+/// A peer that claims one VIP has claimed both, so the neighbour caches on both LANs need correcting.
+fn announces_both_vips_after_claim(dir: &Path) -> Result<()> {
+    let group = SyncGroup::start(dir)?;
+    let observer = &group.inside.observer;
+    wait_until("the initial gratuitous ARP to end", || {
+        let announcements = observer.announcements(group.fixture.started, Instant::now());
+        announcements.last().is_some_and(|(last, _)| count_adverts(observer, "lb1", *last) >= TAKEOVER_ADVERTS)
+    })?;
+    let from = Instant::now();
+    send_low_priority_advert(&group.fixture.scene)?;
+    wait_until("gratuitous ARP on the inside LAN", || !observer.announcements(from, Instant::now()).is_empty())?;
+    report_latency("gratuitous ARP after a claim on the other LAN", from.elapsed());
+    group.finish()
+}
+
+/// A cluster with the sync group `edge`, of the VIPs `web` and `inside`.
+struct SyncGroup {
+    fixture: Fixture,
+    inside: InsideLan,
+    /// One for each director.
+    fifos: Vec<NotifyFifo>,
+}
+
+impl SyncGroup {
+    /// Forms the cluster, and waits until lb1 owns both VIPs under one token.
+    fn start(dir: &Path) -> Result<Self> {
+        let protocol = Protocol::fast(V3);
+        let scene = new_scene(dir, protocol)?;
+        let inside = InsideLan::attach(&scene)?;
+        let fifos = scene.directors.iter().map(|director| NotifyFifo::create(&director.host, director.priority));
+        let fifos = fifos.collect::<Result<_>>()?;
+        let [lb1, lb2, lb3] = PRIORITIES;
+        let interval = protocol.interval.as_millis();
+        // Timed repeats of gratuitous ARP are off, so that they cannot be mistaken for the response to a claim.
+        let tables = format!(
+            r#"
+[vip.inside]
+interface = "{INSIDE_NIC}"
+vrid = {INSIDE_VRID}
+advertisement_interval = "{interval}ms"
+addresses = ["{INSIDE_VIP}/{PREFIX}"]
+priority = {{ lb1 = {lb1}, lb2 = {lb2}, lb3 = {lb3} }}
+routes = ["default via 10.79.0.1 table 100"]
+rules = ["from 10.79.0.0/24 lookup 100 priority 500"]
+garp = {{ delay = "0s", refresh = "0s" }}
+
+[sync.edge]
+vips = ["web", "inside"]
+
+[notify]
+fifo = [{{ path = "/run/pipe" }}]
+"#
+        );
+        let fixture = Fixture::start_on(scene, protocol, &protocol.cluster_toml(&PRIORITIES, &tables))?;
+        inside.wait_owner_of_both(&fixture.scene, "lb1")?;
+        let status = fixture
+            .cluster
+            .wait(0, "both VIPs in MASTER", |status| status.vips.iter().all(|vip| vip.state == "MASTER"))?;
+        let tokens: Vec<_> = status.vips.iter().map(|vip| vip.token).collect();
+        ensure!(matches!(tokens[..], [Some(a), Some(b)] if a == b), "the VIPs do not share a token: {tokens:?}");
+        Ok(Self { fixture, inside, fifos })
     }
 
-    /// Waits until `name` alone has answered on both LANs for a while.
-    pub(super) fn both_owned_by(&self, name: &str) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let outside = self.scene.settled(STEADY, PATIENCE)?;
-            let inside = self.inside.owners();
-            if outside == name && inside == [name] {
-                return Ok(());
+    fn finish(self) -> Result<()> {
+        let split = self.longest_split(is_director);
+        ensure!(split.is_zero(), "two directors owned one VIP each for {split:?}");
+        ensure_no_director_overlap(&self.inside.observer, self.fixture.started).context("on the inside LAN")?;
+        self.fixture.finish()
+    }
+
+    fn start_keepalived(&self, priority: u8) -> Result<Process> {
+        let (host, interval) = (&self.fixture.scene.legacy, advert_int(self.fixture.protocol.interval));
+        let blocks = format!(
+            "global_defs {{
+    vrrp_notify_fifo /run/pipe
+}}
+vrrp_sync_group edge {{
+    group {{
+        web
+        inside
+    }}
+}}
+vrrp_instance inside {{
+    state BACKUP
+    interface {INSIDE_NIC}
+    virtual_router_id {INSIDE_VRID}
+    priority {priority}
+    advert_int {interval}
+    virtual_ipaddress {{
+        {INSIDE_VIP}/{PREFIX}
+    }}
+}}
+"
+        );
+        legacy::write(host, V3, priority, &interval, (&blocks, ""))?;
+        vrrp::start_keepalived(host)
+    }
+
+    fn wait_owner(&self, owner: &str) -> Result<()> {
+        self.inside.wait_owner_of_both(&self.fixture.scene, owner)
+    }
+
+    /// Waits until each director has the route and the rule if it is `owner`, and neither otherwise.
+    fn wait_routes_only_on(&self, owner: &str) -> Result<()> {
+        wait_for(&format!("the route and the rule to follow {owner}"), || {
+            for host in self.fixture.scene.directors.iter().map(|director| &director.host) {
+                let routes = run_on(host, "ip", &["route", "show", "table", "all"])?;
+                let has_route = routes.contains(&format!("default via 10.79.0.1 dev {INSIDE_NIC} table 100"));
+                let has_rule = run_on(host, "ip", &["rule"])?.contains("from 10.79.0.0/24 lookup 100");
+                let expected = host.name() == owner;
+                ensure!([has_route, has_rule] == [expected; 2], "{}: route {has_route}, rule {has_rule}", host.name());
             }
-            ensure!(Instant::now() < deadline, "{outside} owns the one, {inside:?} the other, and not {name} both");
-            sleep(Duration::from_millis(50));
-        }
+            Ok(())
+        })
     }
 
-    /// Waits until exactly these directors have the route and the rule.
-    fn routed(&self, wanted: &[bool]) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let has = |director: &Director| {
-                let ip = |words: &[&str]| director.host.output(Path::new("/sbin/ip"), words, PATIENCE);
-                // Of a table that never was, ip says so and fails.
-                let route = ip(&["route", "show", "table", "100"]).is_ok_and(|routes| routes.contains("default via"));
-                Ok((route, ip(&["rule"])?.contains("from 10.79.0.0/24 lookup 100")))
-            };
-            let now = self.scene.directors.iter().map(has).collect::<Result<Vec<_>>>()?;
-            if now.iter().zip(wanted).all(|(now, wanted)| *now == (*wanted, *wanted)) {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "route and rule are there: {now:?}, not {wanted:?}");
-            sleep(Duration::from_millis(50));
-        }
-    }
-
-    /// How long two hosts each had one, at most.
-    fn apart(&self, from: Instant) -> Result<Duration> {
-        let (to, names, other_names) = (Instant::now(), self.scene.observer.hosts(), self.inside.hosts());
+    /// The longest time for which two of the selected hosts owned one VIP each.
+    fn longest_split(&self, among: impl Fn(&str) -> bool) -> Duration {
+        let (outside, inside) = (&self.fixture.scene.observer, &self.inside.observer);
+        let (outside_hosts, inside_hosts) = (outside.hosts(), inside.hosts());
+        let (from, to) = (self.fixture.started, Instant::now());
         let mut longest = Duration::ZERO;
-        for one in self.scene.observer.spans(from, to) {
-            for other in self.inside.spans(from, to) {
-                if names[one.host] != other_names[other.host] {
-                    let together = one.to.min(other.to).saturating_duration_since(one.from.max(other.from));
-                    longest = longest.max(together);
+        for a in outside.spans(from, to) {
+            for b in inside.spans(from, to) {
+                let (host_a, host_b) = (&outside_hosts[a.host], &inside_hosts[b.host]);
+                if host_a != host_b && among(host_a) && among(host_b) {
+                    longest = longest.max(a.to.min(b.to).saturating_duration_since(a.from.max(b.from)));
                 }
             }
         }
-        ensure!(longest <= ADVERT * 2, "two hosts had one each for {longest:?}");
-        Ok(longest)
+        longest
     }
 }
 
-/// What a host tells by FIFO.
-struct Told(File);
+/// The reading end of a host's notify FIFO.
+struct NotifyFifo {
+    file: File,
+    priority: u8,
+    /// Lines that were read but not yet consumed.
+    pending: String,
+}
 
-impl Told {
-    fn new(host: &Host) -> Result<Self> {
-        let pipe = host.dir().join("run/pipe");
-        nix::unistd::mkfifo(&pipe, Mode::from_bits_truncate(0o600)).context("a FIFO")?;
-        Ok(Self(OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&pipe)?))
+impl NotifyFifo {
+    fn create(host: &Host, priority: u8) -> Result<Self> {
+        let path = host.dir().join("run/pipe");
+        nix::unistd::mkfifo(&path, Mode::from_bits_truncate(0o600)).context("creating the notify FIFO")?;
+        // Write access prevents end-of-file while the daemon is not running.
+        let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&path)?;
+        Ok(Self { file, priority, pending: String::new() })
     }
 
-    /// What it was since the last call, a line each.
-    fn lines(&mut self) -> Vec<String> {
-        let (mut text, mut buffer) = (String::new(), [0; 4096]);
-        while let Ok(length) = self.0.read(&mut buffer) {
-            text += &String::from_utf8_lossy(&buffer[..length]);
+    fn read_available(&mut self) {
+        let mut buffer = [0; 4096];
+        while let Ok(length) = self.file.read(&mut buffer) {
+            self.pending += &String::from_utf8_lossy(&buffer[..length]);
         }
-        text.lines().map(str::to_owned).collect()
     }
 
-    /// Those lines are of these states, in this order, for the sync group and for each of its instances.
-    fn are(&mut self, states: &[&str], priority: u8) -> Result<()> {
-        let told = self.states(priority)?;
-        ensure!(told == states, "told {told:?}, not {states:?}");
+    fn discard(&mut self) {
+        self.read_available();
+        self.pending.clear();
+    }
+
+    /// Waits until the group and both instances have reported the same transitions, ending in `state`. Consumes and
+    /// returns those transitions.
+    fn wait_state(&mut self, state: &str) -> Result<Vec<String>> {
+        wait_for(&format!("the {state} notifications"), || {
+            self.read_available();
+            let states = self.pending_states("GROUP \"edge\"", 0);
+            let instances = ["INSTANCE \"web\"", "INSTANCE \"inside\""];
+            let consistent = instances.iter().all(|instance| self.pending_states(instance, self.priority) == states)
+                && self.pending.lines().count() == 3 * states.len();
+            ensure!(consistent && states.last().is_some_and(|last| last == state), "received:\n{}", self.pending);
+            self.pending.clear();
+            Ok(states)
+        })
+    }
+
+    fn expect_transitions(&mut self, expected: &[&str]) -> Result<()> {
+        let states = self.wait_state(expected.last().context("no transition is expected")?)?;
+        ensure!(states == expected, "notified of {states:?}, expected {expected:?}");
         Ok(())
     }
 
-    /// The states that those lines tell of the sync group, and of each of its instances too.
-    fn states(&mut self, priority: u8) -> Result<Vec<String>> {
-        let lines = self.lines();
-        let of = |kind: &str, priority: u8| {
-            let (head, tail) = (format!("{kind} "), format!(" {priority}"));
-            let state = |line: &String| Some(line.strip_prefix(&head)?.strip_suffix(&tail)?.to_owned());
-            lines.iter().filter_map(state).collect::<Vec<_>>()
-        };
-        let states = of("GROUP \"edge\"", 0);
-        for instance in ["INSTANCE \"web\"", "INSTANCE \"inside\""] {
-            ensure!(of(instance, priority) == states, "not all are told the same: {lines:?}");
-        }
-        ensure!(lines.len() == states.len() * 3, "something else is told: {lines:?}");
-        Ok(states)
+    fn pending_states(&self, subject: &str, priority: u8) -> Vec<String> {
+        let (prefix, suffix) = (format!("{subject} "), format!(" {priority}"));
+        let states = self.pending.lines().filter_map(|line| line.strip_prefix(&prefix)?.strip_suffix(&suffix));
+        states.map(str::to_owned).collect()
     }
-}
-
-fn keepalived(host: &Host, priority: u8) -> Result<Process> {
-    let program = legacy::keepalived().context("keepalived is not installed")?;
-    let instance = |name: &str, nic: &str, vrid: u8, vip: Ipv4Addr| {
-        format!(
-            "vrrp_instance {name} {{\n state BACKUP\n interface {nic}\n virtual_router_id {vrid}\n priority {priority}\n \
-             advert_int 1\n virtual_ipaddress {{\n {vip}/{PREFIX}\n }}\n}}\n"
-        )
-    };
-    let text = format!(
-        "global_defs {{\n router_id x\n vrrp_version 3\n vrrp_notify_fifo /run/pipe\n}}\n\
-         vrrp_sync_group edge {{\n group {{\n web\n inside\n }}\n}}\n{}{}",
-        instance("web", LAN_NIC, VRID, VIP),
-        instance("inside", NIC, VRID + 1, INSIDE)
-    );
-    let file = host.dir().join("sync.conf");
-    fs::write(&file, text)?;
-    let args =
-        ["--no-syslog", "-n", "-l", "-D", "-P", "-f"].map(OsString::from).into_iter().chain([file.into_os_string()]);
-    let pids = ["-p", "/run/k.pid", "-r", "/run/v.pid"].map(OsString::from);
-    host.start("keepalived", &program, &args.chain(pids).collect::<Vec<_>>(), &[])
-}
-
-pub(super) fn together(dir: &Path) -> Result<String> {
-    let stage = Stage::set(dir)?;
-    let (scene, hosts) = (&stage.scene, &stage.scene.directors);
-    let mut told = hosts.iter().map(|director| Told::new(&director.host)).collect::<Result<Vec<_>>>()?;
-    let mut theirs = Told::new(&scene.legacy)?;
-    let priorities: Vec<_> =
-        (1..).zip(PRIORITIES).map(|(number, priority)| format!("lb{number} = {priority}")).collect();
-    let toml = cluster_toml(Dialect::V3, &PRIORITIES)
-        + &format!(
-            "[vip.inside]\ninterface = \"{NIC}\"\nvrid = {}\naddresses = [\"{INSIDE}/{PREFIX}\"]\npriority = {{ {} }}\n\
-             routes = [\"default via 10.79.0.1 table 100\"]\nrules = [\"from 10.79.0.0/24 lookup 100 priority 500\"]\n\
-             [sync.edge]\nvips = [\"web\", \"inside\"]\n[notify]\nfifo = [{{ path = \"/run/pipe\" }}]\n",
-            VRID + 1,
-            priorities.join(", ")
-        );
-    let hamesh = Path::new(env!("CARGO_BIN_EXE_hamesh"));
-    let begun = Instant::now();
-    let mut cluster = Cluster::form(scene, hamesh, &toml, |_| {})?;
-    stage.both_owned_by("lb1")?;
-    let status = cluster.status(0)?;
-    let tokens: Vec<_> = status.vips.iter().map(|vip| (vip.name.as_str(), vip.state.as_str(), vip.token)).collect();
-    let token = status.vip().context("no VIP")?.token;
-    ensure!(
-        token.is_some() && tokens == [("inside", "MASTER", token), ("web", "MASTER", token)],
-        "one lease: {tokens:?}"
-    );
-
-    // One interface goes: both VIPs go, and lb1 is in FAULT with both. It comes back, and both come.
-    told.iter_mut().for_each(|told| drop(told.lines()));
-    hosts[0].host.set_up(NIC, false)?;
-    stage.both_owned_by("lb2").context("with an interface of lb1 down")?;
-    told[0].are(&["FAULT"], PRIORITIES[0])?;
-    told[1].are(&["MASTER"], PRIORITIES[1])?;
-    ensure!(cluster.status(0)?.vips.iter().all(|vip| vip.state == "FAULT"), "lb1 is not in FAULT with both");
-    hosts[0].host.set_up(NIC, true)?;
-    hosts[0].host.address(NIC, Ipv4Addr::new(10, 79, 0, 11), PREFIX).ok();
-    stage.both_owned_by("lb1").context("with the interface back")?;
-    told[0].are(&["BACKUP", "MASTER"], PRIORITIES[0])?;
-    told[1].are(&["BACKUP"], PRIORITIES[1])?;
-
-    // Routes and rules are where the VIPs are, and are put back.
-    stage.routed(&[true, false, false])?;
-    hosts[0].host.output(Path::new("/sbin/ip"), &["route", "flush", "table", "100"], PATIENCE)?;
-    hosts[0].host.output(Path::new("/sbin/ip"), &["rule", "del", "priority", "500", "protocol", "112"], PATIENCE)?;
-    stage.routed(&[true, false, false]).context("after somebody has removed them")?;
-
-    // An order for one is one for both, whichever name is said.
-    cluster.command(0, &["vip", "move", "inside", "--to", "lb3"])?;
-    stage.both_owned_by("lb3")?;
-    stage.routed(&[false, false, true])?;
-    cluster.command(0, &["vip", "move", "edge", "--to", "lb1"])?;
-    stage.both_owned_by("lb1")?;
-    cluster.command(0, &["vip", "unpin", "web"])?;
-    let between_us = stage.apart(begun)?;
-
-    // A weaker keepalived backs both up; a stronger one takes both, and gives both back.
-    let weak = keepalived(&scene.legacy, BELOW)?;
-    sleep(ADVERT * 5);
-    theirs.lines();
-    every(&mut cluster, Cluster::stop)?;
-    stage.both_owned_by("legacy").context("with every director stopped")?;
-    stage.routed(&[false, false, false])?;
-    // While they stop one after the other it may have been MASTER before.
-    ensure!(theirs.states(BELOW)?.last().is_some_and(|last| last == "MASTER"), "keepalived is no MASTER");
-    every(&mut cluster, |cluster, node| cluster.start(node, &[]))?;
-    stage.both_owned_by("lb1").context("with the directors back")?;
-    end(weak)?;
-    let strong = keepalived(&scene.legacy, ABOVE)?;
-    stage.both_owned_by("legacy").context("with a stronger keepalived")?;
-    end(strong)?;
-    stage.both_owned_by("lb1").context("with the stronger keepalived stopped")?;
-    let apart = stage.apart(begun)?;
-
-    // Whoever hears a claim on one LAN announces itself on both: who gives way does so with both, and says so on one.
-    sleep(ADVERT * 6);
-    let from = Instant::now();
-    hostile::lower_claims(scene, Duration::ZERO)?;
-    sleep(ADVERT);
-    ensure!(!stage.inside.announcements(from, Instant::now()).is_empty(), "nothing was announced on the other LAN");
-    let two = stage.inside.two_owners(begun, Instant::now(), |host| host.starts_with("lb"));
-    ensure!(two.is_zero(), "two directors owned the second VIP for {two:?}");
-    Ok(format!(
-        "both VIPs with one token; apart for {} ms between directors, {} ms with keepalived",
-        between_us.as_millis(),
-        apart.as_millis()
-    ))
 }
