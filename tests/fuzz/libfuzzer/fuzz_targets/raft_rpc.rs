@@ -1,0 +1,5 @@
+#![no_main]
+
+use hamesh_fuzz::{export_seeds, seeds, targets};
+
+libfuzzer_sys::fuzz_target!(init: export_seeds(seeds::raft_rpc), |input| targets::raft_rpc(input));

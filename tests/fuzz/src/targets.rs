@@ -1,0 +1,157 @@
+//! One function per fuzz target. No input may cause a panic or a hang.
+
+use crate::{sandbox, vrrp};
+use hamesh::ipvs::Scope;
+use hamesh::net::hello::Hello;
+use hamesh::net::invitation::JoinString;
+use hamesh::net::join::{JoinAnswer, JoinRequest};
+use hamesh::net::{arp, authority, ndp};
+use hamesh::probe::{dns, ping, smtp};
+use hamesh::vrrp::lists::Lists;
+use hamesh::vrrp::{ah, hmac};
+use hamesh::{bfd, config, track};
+use hamesh_fencing::message::Message;
+use hamesh_fencing::record::MayAct;
+use hamesh_gossip::observation;
+use hamesh_raft::command::{ClusterId, Command, Family};
+use hamesh_raft::state::State;
+use hamesh_raft::{Noted, codec};
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use tempfile::TempDir;
+
+pub(crate) const CLUSTER: ClusterId = ClusterId(7);
+pub(crate) const ECHO_REQUEST: [u8; 24] = [8; 24];
+const DNS_QUERY_ID: u16 = 0x1234;
+const IPV4_HEADER_LEN: usize = 20;
+
+/// ARP and neighbour discovery frames.
+pub fn arp_ndp(input: &[u8]) {
+    consume(arp::parse(input));
+    consume(ndp::parse(input));
+}
+
+/// BFD control packets.
+pub fn bfd(input: &[u8]) {
+    consume(bfd::packet::Packet::parse(input));
+}
+
+/// `hamesh config check` and `hamesh config convert`, on TOML and keepalived files.
+pub fn config(input: &[u8]) {
+    let directory = TempDir::new().expect("create a temporary directory");
+    let path = directory.path().join("x.conf");
+    std::fs::write(&path, input).expect("write the configuration");
+    sandbox::run(directory.path(), || {
+        if let Err(errors) = config::check(&path, Some("lb2")) {
+            // Rendering detects invalid spans.
+            errors.iter().for_each(|error| consume(error.to_string()));
+        }
+        consume(config::convert(&path, Some("lb1"), None));
+    });
+}
+
+/// Replies to DNS and ping health checks.
+pub fn dns_icmp(input: &[u8]) {
+    consume(dns::read(DNS_QUERY_ID, input));
+    for ipv6 in [false, true] {
+        consume(ping::is_reply(ipv6, &ECHO_REQUEST, input));
+    }
+}
+
+/// Gossip datagrams.
+pub fn gossip(input: &[u8]) {
+    consume(hamesh_gossip::heard(input));
+}
+
+/// Health check results shared through gossip. Decoded results must survive a round trip.
+pub fn health_observations(input: &[u8]) {
+    let text = &*String::from_utf8_lossy(input);
+    // Weights apply only to healthy servers, so one server is always up.
+    let entries = [("seen/00", text), ("seen/01", "0000000000000001u"), ("weight/00", text), ("why/00", text)];
+    let entries = entries.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    consume(observation::decode_reasons(&entries));
+    let decoded = observation::decode(&entries);
+    assert_eq!(observation::decode(&observation::encode(&decoded)), decoded);
+}
+
+/// The argument of `hamesh join`.
+pub fn join_token(input: &[u8]) {
+    consume(JoinString::parse(&String::from_utf8_lossy(input)));
+}
+
+/// Lease, handshake and join messages, Raft commands, and the lease record.
+pub fn mesh_message(input: &[u8]) {
+    decode::<Message>(input);
+    decode::<MayAct>(input);
+    decode::<Command>(input);
+    decode::<Hello>(input);
+    decode::<JoinRequest>(input);
+    decode::<JoinAnswer>(input);
+}
+
+/// Raft log entries and snapshots.
+pub fn raft_log(input: &[u8]) {
+    decode::<Noted>(input);
+    decode::<State>(input);
+}
+
+/// Raft requests and responses.
+pub fn raft_rpc(input: &[u8]) {
+    consume(hamesh_raft::heard(input));
+}
+
+/// Replies to SMTP health checks.
+pub fn smtp_reply(input: &[u8]) {
+    consume(smtp::end(input));
+}
+
+/// State outside the Raft log: VRRP address lists, the IPVS scope, and certificates.
+pub fn state_files(input: &[u8]) {
+    decode::<BTreeMap<String, Lists>>(input);
+    consume(serde_json::from_slice::<Scope>(input));
+    let from_pem = authority::certificate_from_pem(&String::from_utf8_lossy(input)).ok();
+    let certificate = from_pem.as_deref().unwrap_or(input);
+    consume(authority::node_of(certificate, CLUSTER));
+    consume(authority::ends_at(certificate));
+}
+
+/// The contents of a tracked file.
+pub fn track_file(input: &[u8]) {
+    consume(track::number(&String::from_utf8_lossy(input)));
+}
+
+/// VRRP advertisements, both unchanged and with a correct checksum.
+pub fn vrrp_advert(input: &[u8]) {
+    let mut repaired = input.to_vec();
+    for format in vrrp::formats() {
+        vrrp::repair_checksum(&mut repaired, format.family);
+        for message in [input, &repaired] {
+            consume(format.decode(message, &vrrp::ip_header(format.family)));
+        }
+    }
+}
+
+/// IPv4 packets with a VRRPv2 authentication header.
+pub fn vrrp_ah(input: &[u8]) {
+    let (ip, payload) = input.split_at(input.len().min(IPV4_HEADER_LEN));
+    consume(vrrp::authentication().open(ip, payload, &vrrp::ip_header(Family::V4)));
+    consume(ah::vrid(payload));
+}
+
+/// VRRP advertisements with an HMAC trailer.
+pub fn vrrp_hmac(input: &[u8]) {
+    for family in Family::ALL {
+        for mode in [hmac::Mode::Enforce, hmac::Mode::Permissive] {
+            consume(vrrp::hmac_trailers(mode).open(vrrp::hmac_clock(), input, &vrrp::ip_header(family)));
+        }
+    }
+}
+
+fn decode<T: DeserializeOwned>(input: &[u8]) {
+    consume(codec::decode::<T>(input, 1 << 16).map_err(|error| error.to_string()));
+}
+
+/// Keeps the compiler from removing the call that produced `result`.
+fn consume<T>(result: T) {
+    std::hint::black_box(result);
+}

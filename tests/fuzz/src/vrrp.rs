@@ -1,0 +1,85 @@
+//! Router settings shared by the VRRP targets and their seeds.
+
+use hamesh::vrrp::advert::{Format, Header};
+use hamesh::vrrp::ah::Authentication;
+use hamesh::vrrp::checksum::{self, Form};
+use hamesh::vrrp::{Auth, Password, TTL, Version, group, hmac};
+use hamesh_raft::command::Family;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+pub fn source(family: Family) -> IpAddr {
+    match family {
+        Family::V4 => Ipv4Addr::new(10, 0, 0, 2).into(),
+        Family::V6 => Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 2).into(),
+    }
+}
+
+pub fn ip_header(family: Family) -> Header {
+    Header { source: source(family), destination: group(family), ttl: TTL }
+}
+
+pub fn formats() -> [Format; 4] {
+    [
+        format(Version::V2, Family::V4, Auth::None),
+        format(Version::V2, Family::V4, Auth::Pass(Password::cut("secret"))),
+        format(Version::V3, Family::V4, Auth::None),
+        format(Version::V3, Family::V6, Auth::None),
+    ]
+}
+
+fn format(version: Version, family: Family, auth: Auth) -> Format {
+    let addresses = match family {
+        Family::V4 => vec![Ipv4Addr::new(10, 0, 0, 1).into(), Ipv4Addr::new(10, 0, 0, 9).into()],
+        Family::V6 => vec![Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1).into()],
+    };
+    let (interval, checksum) = (Duration::from_secs(1), Form::Pseudo);
+    Format { family, version, vrid: 51, interval, auth, checksum, addresses, unicast: None }
+}
+
+pub fn advert(format: &Format) -> Vec<u8> {
+    format.encode(100, source(format.family), group(format.family))
+}
+
+pub fn authentication() -> Authentication {
+    Authentication::new(Password::cut("secret"), 0)
+}
+
+pub fn hmac_trailers(mode: hmac::Mode) -> hmac::Trailers {
+    let keys = BTreeMap::from([(1, hmac::Key(vec![7; 32]))]);
+    hmac::Trailers::new(hmac::Settings { keys, active: 1, mode, window: None })
+}
+
+pub fn hmac_clock() -> hmac::Clock {
+    hmac::Clock::at(Duration::from_secs(9))
+}
+
+pub fn repair_checksum(message: &mut [u8], family: Family) {
+    if message.len() < 8 {
+        return;
+    }
+    message[6..8].fill(0);
+    // Version 2 has no pseudo-header.
+    let v2 = message[0] >> 4 == 2;
+    let form = if v2 { Form::Plain } else { Form::Pseudo };
+    let sum = checksum::of(form, message, source(family), group(family));
+    message[6..8].copy_from_slice(&sum.to_be_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mutated_advert_is_accepted_only_after_checksum_repair() {
+        for format in formats() {
+            let header = ip_header(format.family);
+            let mut message = advert(&format);
+            message[2] = 200;
+            assert!(format.decode(&message, &header).is_err());
+            repair_checksum(&mut message, format.family);
+            assert_eq!(format.decode(&message, &header).unwrap().priority, 200);
+        }
+    }
+}
