@@ -3,11 +3,11 @@
 //! Everything is as quick as can be but the first director's node, the followers, their disks and the ways between: whoever
 //! is slow is the one that may do harm. So the other director and the leader act at once in every step.
 
-use crate::faults::Faults;
-use crate::part::{Part, digest};
-use crate::story::Thing;
-use crate::voters::Member;
-use crate::{VOTERS, moment};
+use crate::model::faults::Faults;
+use crate::model::part::{Part, digest};
+use crate::model::story::Thing;
+use crate::model::voters::Member;
+use crate::model::{VOTERS, moment};
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder;
 use hamesh_fencing::message::{Message, Renew};
@@ -17,7 +17,7 @@ use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub use crate::directors::Director;
+pub use crate::model::directors::Director;
 
 /// The VIP.
 pub const GROUP: &str = "web";

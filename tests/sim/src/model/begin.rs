@@ -1,10 +1,10 @@
 //! Where a search begins: the first director holds the VIP, promised by all, and all is calm.
 
-use crate::cluster::{Cluster, Director, GROUP, Step, Way, id, membership};
-use crate::faults::Faults;
-use crate::part::Part;
-use crate::voters::Member;
-use crate::{LEASE, VOTERS, moment};
+use crate::model::cluster::{Cluster, Director, GROUP, Step, Way, id, membership};
+use crate::model::faults::Faults;
+use crate::model::part::Part;
+use crate::model::voters::Member;
+use crate::model::{LEASE, VOTERS, moment};
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder;
 use hamesh_raft::command::{Applicant, ClusterId, Command, InvitationId, Leadership, Lineage, NodeId, Role};

@@ -1,10 +1,10 @@
 //! The three voters and their disks, and the leader's grantor beside each.
 
-use crate::cluster::{Cluster, GROUP, id, membership};
-use crate::log::Entry;
-use crate::part::Part;
-use crate::story::Thing;
-use crate::{LEASE, moment};
+use crate::model::cluster::{Cluster, GROUP, id, membership};
+use crate::model::log::Entry;
+use crate::model::part::Part;
+use crate::model::story::Thing;
+use crate::model::{LEASE, moment};
 use hamesh_fencing::clock::Moment;
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::message::{Ask, Message};

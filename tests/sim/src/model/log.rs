@@ -3,11 +3,11 @@
 //! What an older leader goes on to propose is of no account: what it proposes before a majority has the next one's first entry
 //! may as well come before the election, and what comes later is never committed.
 
-use crate::cluster::{Cluster, id};
-use crate::part::Part;
-use crate::story::Thing;
-use crate::voters::Member;
-use crate::{VOTERS, moment};
+use crate::model::cluster::{Cluster, id};
+use crate::model::part::Part;
+use crate::model::story::Thing;
+use crate::model::voters::Member;
+use crate::model::{VOTERS, moment};
 use hamesh_fencing::{grantor, voter};
 use hamesh_raft::command::{Command, Leadership};
 use std::sync::Arc;

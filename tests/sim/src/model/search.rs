@@ -2,15 +2,11 @@
 //!
 //! Depth first, so that what waits is a path and not a frontier; what is known of a state that was seen is 16 bytes.
 
-use crate::cluster::{Cluster, Step};
-use crate::story::Thing;
+use crate::model::cluster::{Cluster, Step};
+use crate::model::story::Thing;
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-
-/// States of one search: two such searches at once stay below 4 GB.
-const LIMIT: usize = 45_000_000;
 
 /// What a search came to.
 #[derive(Default)]
@@ -25,9 +21,8 @@ pub struct Found {
     pub broken_off: Option<String>,
 }
 
-/// Searches all that may follow `start` until the tick `until`, for so long at most and until somebody says stop.
-pub fn search(start: &Cluster, until: u32, at_most: Duration, stop: &AtomicBool) -> Found {
-    let begin = Instant::now();
+/// Searches the states reachable from `start` up to the tick `until`. Ends early at `max_states`, or when `stop` is set.
+pub fn search(start: &Cluster, until: u32, max_states: usize, stop: &AtomicBool) -> Found {
     let mut found = Found::default();
     let mut seen: HashSet<u128, BuildHasherDefault<Whole>> = HashSet::default();
     seen.insert(start.clone().digest());
@@ -59,11 +54,11 @@ pub fn search(start: &Cluster, until: u32, at_most: Duration, stop: &AtomicBool)
         let steps = next.steps(until);
         path.push((next, steps, step));
         found.depth = found.depth.max(path.len() - 1);
-        if seen.len() >= LIMIT {
-            found.broken_off = Some(format!("more than {LIMIT} states"));
+        if seen.len() >= max_states {
+            found.broken_off = Some(format!("more than {max_states} states"));
             break;
         }
-        if found.transitions.is_multiple_of(1 << 10) && (begin.elapsed() > at_most || stop.load(Ordering::Relaxed)) {
+        if stop.load(Ordering::Relaxed) {
             found.broken_off = Some("stopped".to_owned());
             break;
         }

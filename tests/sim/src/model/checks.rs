@@ -1,9 +1,9 @@
 //! What must never be seen: S1 to S5, in every state.
 //!
-//! S2 is looked at where an entry is applied for the first time, and again by each that applies it later ([`crate::voters`]).
+//! S2 is looked at where an entry is applied for the first time, and again by each that applies it later ([`crate::model::voters`]).
 
-use crate::cluster::{Cluster, GROUP, id, membership};
-use crate::{LEASE, moment};
+use crate::model::cluster::{Cluster, GROUP, id, membership};
+use crate::model::{LEASE, moment};
 use hamesh_fencing::holder::{self, Holder};
 use hamesh_fencing::message::{Ack, Message, Renew};
 use hamesh_fencing::voter;

@@ -1,8 +1,8 @@
 //! The two directors: their minds, and the hands and gates that these order, without failure and at once.
 
-use crate::cluster::{Cluster, GROUP, Way, id, membership};
-use crate::story::Thing;
-use crate::{LEASE, TICK, VOTERS, moment};
+use crate::model::cluster::{Cluster, GROUP, Way, id, membership};
+use crate::model::story::Thing;
+use crate::model::{LEASE, TICK, VOTERS, moment};
 use hamesh_fencing::clock::{LATENESS, Moment, promise_for};
 use hamesh_fencing::holder::{self, Action, Holder, Identity, Terms};
 use hamesh_fencing::message::{Message, Renew};

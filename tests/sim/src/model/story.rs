@@ -1,7 +1,7 @@
 //! What a search must have met to mean something, and how a path is told.
 
-use crate::cluster::{Cluster, GROUP, Step, Way};
-use crate::moment;
+use crate::model::cluster::{Cluster, GROUP, Step, Way};
+use crate::model::moment;
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
