@@ -25,7 +25,12 @@ const REARM: Duration = Duration::from_millis(5);
 const TAKEOVER: Duration = Duration::from_millis(500);
 
 /// So many of the trials are made in one schedule, beside the crash at its end.
-const TRIALS: usize = 3;
+const TRIALS: usize = 4;
+
+/// The longest outage after any fault other than a crash: 2L + 1 s.
+fn failover_bound(ttl: Duration) -> Duration {
+    ttl * 2 + Duration::from_secs(1)
+}
 
 /// What was seen of the groups over a while.
 #[derive(Default)]
@@ -51,7 +56,9 @@ impl World {
                 None => format!("L1: the cluster does not come to rest after the faults; leaders {leaders:?}"),
             });
         }
-        let mut trials: [fn(&mut Self); 7] = [
+        let mut trials: [fn(&mut Self); 9] = [
+            Self::lose_standby,
+            Self::disrupt_holder,
             Self::loses_the_leader,
             Self::restarts,
             Self::moves,
@@ -202,6 +209,74 @@ impl World {
         }
     }
 
+    /// L2: losing a node that neither leads nor holds a VIP interrupts no VIP.
+    fn lose_standby(&mut self) {
+        let owners: Vec<NodeId> = self.owners().into_values().flatten().collect();
+        let followers = self.nodes.iter().filter(|node| !node.leads()).map(|node| node.id);
+        let standbys: Vec<NodeId> =
+            followers.filter(|id| !owners.contains(id) && self.has_quorum_without(*id)).collect();
+        let Some(standby) = self.net.rng.choice(standbys) else { return };
+        self.net.note(standby, || "TRIAL: a standby is lost".to_owned());
+        self.net.count("trial: standby lost");
+        let downtime = failover_bound(self.longest_ttl());
+        self.kill(standby, "killed", downtime);
+        let seen = self.watch(downtime, |_| false);
+        if let Some(group) = seen.dark.keys().next().or(seen.elsewhere.first()) {
+            self.fails(format!("L2: the loss of the standby {standby} interrupted vip.{group}"));
+        }
+    }
+
+    /// L1: a VIP fails over within 2L + 1 s while its holder is paused or cut off.
+    fn disrupt_holder(&mut self) {
+        let Some((group, holder, _)) = self.any_move() else { return };
+        if !self.has_quorum_without(holder) {
+            return;
+        }
+        // With mixed profiles, an election takes as long as the slowest profile allows.
+        let bound = failover_bound(self.longest_ttl());
+        let deadline = self.net.now + bound;
+        let peers = self.nodes.iter().map(|node| node.id).filter(|id| *id != holder);
+        let outbound = peers.clone().map(|peer| (holder, peer));
+        let inbound = peers.map(|peer| (peer, holder));
+        let trial = match self.net.rng.u8(0..3) {
+            0 => {
+                self.net.cuts.insert(0, outbound.chain(inbound).collect());
+                "trial: holder isolated"
+            }
+            1 => {
+                self.net.cuts.insert(0, outbound.collect());
+                "trial: holder cannot send"
+            }
+            _ => {
+                self.node(holder).expect("the holder is a node").frozen = deadline;
+                "trial: holder paused"
+            }
+        };
+        self.net.note(holder, || trial.to_owned());
+        self.net.count(trial);
+        // With `quorum_loss = "vrrp"`, the old holder's gate may be open as well.
+        let failed_over = |world: &Self| {
+            let mut peers = world.nodes.iter().filter(|node| node.id != holder);
+            peers.any(|node| node.gates.iter().any(|gate| gate.is_open(&node.clocks, world.net.now, &group)))
+        };
+        self.watch(bound, failed_over);
+        if !failed_over(self) {
+            self.fails(format!("L1: vip.{group} did not fail over from {holder} within {bound:?} ({trial})"));
+        }
+        self.run_until(deadline);
+        self.net.cuts.clear();
+    }
+
+    fn longest_ttl(&self) -> Duration {
+        let sessions = self.checks.truth.sessions.values().map(|session| session.ttl);
+        sessions.chain(self.nodes.iter().map(|node| node.profile.ttl)).max().unwrap_or_default()
+    }
+
+    fn has_quorum_without(&self, node: NodeId) -> bool {
+        let leader = self.nodes.iter().find(|node| node.leads()).and_then(|node| node.process.as_ref());
+        !self.votes(node) || leader.is_some_and(|leader| leader.raft.effective().voters().len() >= 3)
+    }
+
     /// L2: a restart within L drops no packet. That of a leader takes an election, too; and a leader of another profile may
     /// say too seldom what is committed.
     fn restarts(&mut self) {
@@ -279,12 +354,12 @@ impl World {
     /// L1: a holder that is heard and hears nothing loses its groups to others (V1). Not a voter: that would be the Raft's affair.
     fn hears_nothing(&mut self) {
         let Some((group, from, _)) = self.any_move() else { return };
-        let Some((ttl, promise)) = self.terms(from).filter(|_| !self.votes(from)) else { return };
+        let Some(ttl) = self.session_ttl(from).filter(|_| !self.votes(from)) else { return };
         self.net.note(from, || "TRIAL: hears nothing any more".to_owned());
         self.net.count("trial: hears nothing");
         let others = self.nodes.iter().map(|node| node.id).filter(|id| *id != from);
         self.net.cuts.insert(0, others.map(|other| (other, from)).collect());
-        let span = ttl + promise + TAKEOVER * 2 + self.net.base * 12;
+        let span = failover_bound(ttl);
         self.watch(span, |world| world.owner(&group).is_some_and(|owner| owner != from));
         if self.owner(&group).is_none_or(|owner| owner == from) {
             self.fails(format!("L1: vip.{group} stays with {from}, which hears nothing, for {span:?}"));
@@ -296,16 +371,16 @@ impl World {
     fn grantee_is_cut_off(&mut self) {
         let Some((group, _, to)) = self.any_move() else { return };
         let Some(leader) = self.nodes.iter().find(|node| node.leads()).map(|node| node.id) else { return };
-        let Some((ttl, promise)) = self.terms(to).filter(|_| !self.votes(to) && to != leader) else { return };
+        let Some(ttl) = self.session_ttl(to).filter(|_| !self.votes(to) && to != leader) else { return };
         self.net.note(to, || format!("TRIAL: vip.{group} is moved here, and the leader is not heard"));
         self.net.count("trial: grantee cut off");
         self.net.cuts.insert(0, [(to, leader), (leader, to)].into());
         let chosen = self.nodes.iter().position(|node| node.id == leader).unwrap_or(0);
         let Self { net, nodes, .. } = self;
         nodes[chosen].propose(net, Command::Pin { group: group.clone(), node: Some(to) });
-        self.watch(Duration::from_millis(200) + self.net.base * 8, |_| false);
-        let span = ttl + promise + TAKEOVER * 2 + self.net.base * 12;
-        self.watch(span, |world| world.owner(&group).is_some());
+        let (span, handover) = (failover_bound(ttl), Duration::from_millis(200) + self.net.base * 8);
+        self.watch(handover, |_| false);
+        self.watch(span - handover, |world| world.owner(&group).is_some());
         if self.owner(&group).is_none() {
             self.fails(format!("L1: vip.{group} was granted to {to}, which cannot know, and is dark for {span:?}"));
         }
@@ -326,10 +401,10 @@ impl World {
         }
     }
 
-    /// L and Lg of a node's session.
-    fn terms(&self, node: NodeId) -> Option<(Duration, Duration)> {
+    /// L of a node's session.
+    fn session_ttl(&self, node: NodeId) -> Option<Duration> {
         let session = self.checks.truth.sessions.values().find(|session| session.node == node)?;
-        Some((session.ttl, session.promise))
+        Some(session.ttl)
     }
 
     fn votes(&self, node: NodeId) -> bool {
