@@ -6,11 +6,11 @@
 
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::realtime;
+use hamesh_fencing::clock::Moment;
+use hamesh_fencing::gate::{Devices, Gate};
 use hamesh_lab::gated::Cable;
 use hamesh_lab::host::Netns;
 use hamesh_lab::{VIP, VIP6};
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::gate::{Devices, Gate};
 use hamesh_raft::command::{Definition, Family, GateId};
 use rtnetlink::LinkVeth;
 use rustix::time::{ClockId, clock_gettime};

@@ -2,10 +2,10 @@
 
 use super::stage::{LANS, Size, lan};
 use anyhow::Result;
+use hamesh::vrrp;
 use hamesh_lab::frame::Arp;
 use hamesh_lab::host::{Host, link_index};
 use hamesh_lab::sys;
-use hamesh::vrrp;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use std::collections::BTreeMap;
 use std::io::Read;

@@ -177,7 +177,10 @@ impl Fixture {
         self.cluster.wait(LB1, "every director to be a candidate", |status| {
             status.vip().is_some_and(|vip| vip.candidates.len() == PRIORITIES.len())
         })?;
-        self.wait_owner(LB1)
+        self.wait_owner(LB1)?;
+        self.cluster
+            .wait(LB1, "its grant", |status| status.vip().and_then(|vip| vip.holder.as_deref()) == Some("lb1"))?;
+        Ok(())
     }
 
     pub fn wait_owner(&self, node: usize) -> Result<()> {
@@ -225,8 +228,9 @@ impl Fixture {
         self.expect_owner_stays(LB2)?;
         let announcements = self.scene.observer.announcements(start, Instant::now());
         ensure!(announcements.iter().any(|(_, host)| host == self.cluster.name(LB2)), "lb2 sent no gratuitous ARP");
-        let after = self.grant(LB2)?;
-        ensure!(after.token > before.token, "the token did not increase: {before:?}, then {after:?}");
+        // After a handover the successor serves before its grant is in the log.
+        self.cluster
+            .wait(LB2, "a larger token", |status| status.vip().and_then(|vip| vip.token) > Some(before.token))?;
         Ok(fault)
     }
 

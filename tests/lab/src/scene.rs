@@ -12,6 +12,9 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// The time between two requests of a client. Short overlaps are detected by the observer, which may probe faster.
+const CLIENT_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Ownership that has not changed for this long is stable.
 const STABLE_WINDOW: Duration = Duration::from_millis(500);
 
@@ -143,7 +146,7 @@ impl Scene {
         for number in CLIENTS..CLIENTS + 2 {
             let host = Host::new(&format!("client{}", number - CLIENTS + 1), dir)?;
             let port = join_lan(&host, number)?;
-            clients.push((Client::start(&host, vip, tick)?, port));
+            clients.push((Client::start(&host, vip, CLIENT_INTERVAL)?, port));
         }
         Ok(Self {
             dir: dir.to_owned(),
@@ -316,10 +319,10 @@ mod tests {
         let (_dir, scene) = network();
         let _loss = scene.lan.lossy(&[scene.directors[0].lan, scene.clients[0].1], 300);
         let (start, before) = (Instant::now(), replies(&scene, 0));
-        wait_until("1,000 replies", || replies(&scene, 0) > before + 1000).unwrap();
+        wait_until("400 replies", || replies(&scene, 0) > before + 400).unwrap();
         let answered = usize::try_from(replies(&scene, 0) - before).unwrap();
         let lost = scene.clients[0].0.unanswered(start, Instant::now()).len();
-        // Request and reply each survive with 70 %, which gives 49 % with a standard deviation of about 1 %.
+        // Request and reply each survive with 70 %, which gives 49 % with a standard deviation of under 2 %.
         assert!((39..59).contains(&(answered * 100 / (answered + lost))), "{answered} answered, {lost} lost");
     }
 
