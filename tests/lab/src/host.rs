@@ -233,6 +233,14 @@ impl Host {
         Ok(done.1)
     }
 
+    /// Runs a bash script on this host, up to its first failing command, and returns its standard output.
+    ///
+    /// # Errors
+    /// As [`Host::output`], with [`TIMEOUT`].
+    pub fn bash(&self, script: &str) -> Result<String> {
+        self.output(Path::new("/bin/bash"), &["-ec", script], TIMEOUT)
+    }
+
     /// A child inherits the namespaces of the thread that starts it; the thread ends, the child's namespaces stay.
     fn spawn(
         &self,

@@ -22,6 +22,7 @@ pub mod scene;
 pub mod status;
 pub mod switch;
 pub mod sys;
+pub mod vm;
 pub mod wait;
 pub mod workdir;
 
