@@ -1,67 +1,81 @@
-//! What things cost and how late they are: `bench [NAME]`. Each ends with one line that holds its figure.
+//! Benchmarks: `cargo bench --bench bench -- NAME`. They report measurements, and fail only on an error or a safety
+//! violation.
 
+mod check_rate;
 mod checks;
 mod failover;
 mod gate;
+mod ipvs_table;
 mod mesh;
 mod scale;
+mod single_node;
 
 use anyhow::Result;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
+use hamesh_lab::vm::{self, Vm};
+use hamesh_lab::workdir::with_fresh_dir;
 use hamesh_lab::{gated, sandbox};
+use std::path::Path;
 use std::process::ExitCode;
 
-/// What things cost and how late they are.
+/// Measures the latency and resource use of hamesh.
 #[derive(Parser, Debug)]
+#[command(bin_name = "cargo bench --bench bench --")]
 struct Options {
     #[command(subcommand)]
-    what: What,
+    benchmark: Option<Benchmark>,
+    /// Appended by `cargo bench`, and ignored
+    #[arg(long = "bench", global = true, hide = true)]
+    _bench: bool,
 }
 
 #[derive(Subcommand, Debug)]
-enum What {
-    /// How late the kernel shuts the gate of a stopped process, and what a renewal costs
+enum Benchmark {
+    /// When the kernel closes the gate of a frozen process, and the cost of a lease renewal
     Gate(gate::Options),
-    /// How long nobody answers when the MASTER stops or dies, beside keepalived in the same run
+    /// Outage after the MASTER stops or crashes, compared with keepalived
     Failover(failover::Options),
-    /// What many virtual routers cost, how even their adverts are and how owners change, beside keepalived in the same run
+    /// CPU, memory, advertisement jitter and failover time with many virtual routers, compared with keepalived
     Scale(scale::Options),
-    /// What checks of servers cost: processor and memory
+    /// CPU and memory use of health checks
     Checks(checks::Options),
-    /// What many directors with many targets cost, and how soon they agree
+    /// CPU use, traffic and convergence time of health gossip with many directors and servers
     Mesh(mesh::Options),
-    /// Not for people: the servers that are checked
+    /// Time to load, change and remove a large IPVS table, compared with keepalived (in a VM)
+    IpvsTable,
+    /// Highest health check rate that hamesh and keepalived both sustain, and CPU time per check (in a VM)
+    CheckRate,
+    /// Internal: the servers of `checks`
     #[command(hide = true)]
     CheckServers,
-    /// Not for people: the process that is stopped
+    /// Internal: the process that `gate` freezes
     #[command(hide = true, name = gated::ARGUMENT)]
-    BeStopped { vip: std::net::IpAddr },
+    GateProcess { vip: std::net::IpAddr },
 }
 
-fn main() -> ExitCode {
-    let options = Options::parse();
-    let done = match options.what {
-        What::BeStopped { .. } => gated::be_stopped().map(|()| true),
-        What::Failover(options) => sandboxed(|| failover::run(&options)),
-        What::Scale(options) => sandboxed(|| scale::run(&options)),
-        What::CheckServers => checks::serve().map(|()| true),
-        What::Checks(options) => sandboxed(|| checks::run(&options)),
-        What::Mesh(options) => mesh::run(&options),
-        What::Gate(options) => sandboxed(|| gate::run(&options)),
-    };
-    match done {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("bench: {error:#}");
-            ExitCode::FAILURE
-        }
+fn main() -> Result<ExitCode> {
+    match Options::parse().benchmark {
+        Some(Benchmark::Gate(options)) => return run_in_sandbox(|| gate::run(&options)),
+        Some(Benchmark::Failover(options)) => return run_in_sandbox(|| failover::run(&options)),
+        Some(Benchmark::Scale(options)) => return run_in_sandbox(|| scale::run(&options)),
+        Some(Benchmark::Checks(options)) => return run_in_sandbox(|| checks::run(&options)),
+        Some(Benchmark::Mesh(options)) => mesh::run(&options)?,
+        Some(Benchmark::IpvsTable) => run_in_vm("ipvs-table", ipvs_table::run)?,
+        Some(Benchmark::CheckRate) => run_in_vm("check-rate", check_rate::run)?,
+        Some(Benchmark::CheckServers) => checks::serve()?,
+        Some(Benchmark::GateProcess { .. }) => gated::be_stopped()?,
+        None => Options::command().print_help()?,
     }
+    Ok(ExitCode::SUCCESS)
 }
 
-fn sandboxed(run: impl FnOnce() -> Result<bool>) -> Result<bool> {
+fn run_in_sandbox(run: impl FnOnce() -> Result<()>) -> Result<ExitCode> {
     match sandbox::enter()? {
-        Some(code) => Ok(code == ExitCode::SUCCESS),
-        None => run(),
+        Some(code) => Ok(code),
+        None => run().map(|()| ExitCode::SUCCESS),
     }
+}
+
+fn run_in_vm(name: &str, run: fn(&Path) -> Result<()>) -> Result<()> {
+    if vm::is_guest() { with_fresh_dir(name, run) } else { Vm::default().run_current_exe(&[name]) }
 }

@@ -1,7 +1,7 @@
-//! What checks cost: so many a second against servers of another process, over loopback of a namespace.
+//! Measures the CPU and memory use of health checks against servers in another process, over loopback.
 //!
-//! The minds and the probes are the daemon's, on one thread as there. Every server has an address of its own and one
-//! listener hears for all.
+//! The daemon's health state machine and probes run on one thread, as they do in the daemon. Each server has its own
+//! address, and one listener accepts for all of them.
 
 use anyhow::{Context, Result};
 use hamesh::config::check::{Check, Http, HttpVersion, Probe, Way};
@@ -23,21 +23,19 @@ use tokio::task::JoinSet;
 
 #[derive(clap::Args, Debug)]
 pub struct Options {
-    /// Checks a second
+    /// Checks per second
     #[arg(long, value_delimiter = ',', default_values_t = [1_000, 10_000])]
     rates: Vec<u32>,
-    /// How long each is measured
+    /// Duration of each measurement
     #[arg(long, default_value_t = 10)]
     seconds: u64,
 }
 
 const PORT: u16 = 80;
-/// Less of the rate than this is short of it.
-const ENOUGH: f64 = 0.95;
 
-/// The servers: what is accepted is answered, and forgotten.
+/// The server process. It answers each request with status 200 and closes the connection.
 pub fn serve() -> Result<()> {
-    more_files()?;
+    raise_file_limit()?;
     let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?;
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT)).into())?;
     socket.listen(65_535)?;
@@ -56,19 +54,19 @@ pub fn serve() -> Result<()> {
     })
 }
 
-fn more_files() -> Result<()> {
+fn raise_file_limit() -> Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     Ok(setrlimit(Resource::Nofile, limit)?)
 }
 
-pub fn run(options: &Options) -> Result<bool> {
-    more_files()?;
-    hamesh_lab::host::Netns::new().context("namespaces")?.run(|| {
+pub fn run(options: &Options) -> Result<()> {
+    raise_file_limit()?;
+    hamesh_lab::host::Netns::new().context("creating a network namespace")?.run(|| {
         let mut servers = Command::new(std::env::current_exe()?);
         let mut servers = servers.arg("check-servers").stdout(Stdio::piped()).spawn()?;
         let mut line = String::new();
-        BufReader::new(servers.stdout.take().context("its output")?).read_line(&mut line)?;
+        BufReader::new(servers.stdout.take().context("the server process has no output pipe")?).read_line(&mut line)?;
         let measured = measure_all(options);
         servers.kill()?;
         servers.wait()?;
@@ -76,61 +74,58 @@ pub fn run(options: &Options) -> Result<bool> {
     })
 }
 
-fn measure_all(options: &Options) -> Result<bool> {
-    let (mut passed, mut failed) = (0, 0);
+fn measure_all(options: &Options) -> Result<()> {
     for rate in &options.rates {
-        for (name, probe) in [("tcp", Probe::Tcp), ("http", http())] {
+        for (name, probe) in [("tcp", Probe::Tcp), ("http", http_probe())] {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let Figure { answers, bad, cpu, took } = runtime.block_on(measure(*rate, probe, options.seconds));
-            let real = answers as f64 / took.as_secs_f64();
-            let short = bad > 0 || real < f64::from(*rate) * ENOUGH;
-            (passed, failed) = if short { (passed, failed + 1) } else { (passed + 1, failed) };
+            let Measurement { completed, failed, cpu, elapsed } =
+                runtime.block_on(measure(*rate, probe, options.seconds));
+            let achieved = completed as f64 / elapsed.as_secs_f64();
             println!(
-                "{name} {rate}/s: {real:.0}/s answered, {bad} badly, {:.1} % of a core, {:.1} us a check, {} MiB",
-                cpu.as_secs_f64() / took.as_secs_f64() * 100.0,
-                cpu.as_secs_f64() * 1e6 / (answers.max(1) as f64),
-                resident()? >> 10
+                "{name} {rate}/s: {achieved:.0}/s completed, {failed} failed, {:.1} % of a core, {:.1} us per check, {} MiB",
+                cpu.as_secs_f64() / elapsed.as_secs_f64() * 100.0,
+                cpu.as_secs_f64() * 1e6 / (completed.max(1) as f64),
+                resident_kib()? >> 10
             );
         }
     }
-    println!("checks: {passed} passed, {failed} failed");
-    Ok(failed == 0)
+    Ok(())
 }
 
-struct Figure {
-    answers: u64,
-    bad: u64,
+struct Measurement {
+    completed: u64,
+    failed: u64,
     cpu: Duration,
-    took: Duration,
+    elapsed: Duration,
 }
 
-async fn measure(rate: u32, probe: Probe, seconds: u64) -> Figure {
+async fn measure(rate: u32, probe: Probe, seconds: u64) -> Measurement {
     let services = [("bench".to_owned(), service(rate, &probe))].into();
     let mut health = Health::new(Moment::now(), NodeId(1), HealthMesh::default(), &services);
-    let mut asked = JoinSet::new();
-    // First answers make a table, and are not what goes on.
-    let warm = Instant::now() + Duration::from_secs(3);
-    let (mut begun, mut answers, mut bad) = (None, 0, 0);
+    let mut probes = JoinSet::new();
+    // The first results build the service table, and are not measured.
+    let warm_up_end = Instant::now() + Duration::from_secs(3);
+    let (mut started, mut completed, mut failed) = (None, 0, 0);
     let mut event = Event::Tick;
     loop {
         for action in health.handle(Moment::now(), event) {
             if let Action::Ask(id, target) = action {
-                asked.spawn(async move { (id, hamesh::probe::ask(target.address, &target.check).await) });
+                probes.spawn(async move { (id, hamesh::probe::ask(target.address, &target.check).await) });
             }
         }
         let now = Instant::now();
-        match begun {
-            None if now >= warm => (begun, answers, bad) = (Some((now, cpu())), 0, 0),
+        match started {
+            None if now >= warm_up_end => (started, completed, failed) = (Some((now, process_cpu_time())), 0, 0),
             Some((at, before)) if now >= at + Duration::from_secs(seconds) => {
-                return Figure { answers, bad, cpu: cpu() - before, took: now - at };
+                return Measurement { completed, failed, cpu: process_cpu_time() - before, elapsed: now - at };
             }
             None | Some(_) => {}
         }
         let pause = Moment::now().until(health.next_deadline());
         event = tokio::select! {
-            Some(Ok((id, answer))) = asked.join_next(), if !asked.is_empty() => {
-                answers += 1;
-                bad += u64::from(!matches!(answer.said, Said::Up(_)));
+            Some(Ok((id, answer))) = probes.join_next(), if !probes.is_empty() => {
+                completed += 1;
+                failed += u64::from(!matches!(answer.said, Said::Up(_)));
                 Event::Answered(id, answer)
             }
             () = tokio::time::sleep(pause) => Event::Tick,
@@ -138,24 +133,23 @@ async fn measure(rate: u32, probe: Probe, seconds: u64) -> Figure {
     }
 }
 
-pub fn cpu() -> Duration {
+pub fn process_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec.try_into().unwrap_or(0), time.tv_nsec.try_into().unwrap_or(0))
 }
 
-/// KiB.
-fn resident() -> Result<u64> {
+fn resident_kib() -> Result<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("VmRSS")?;
     Ok(line.trim().trim_end_matches("kB").trim().parse()?)
 }
 
-fn http() -> Probe {
+fn http_probe() -> Probe {
     let (path, status, version) = ("/".to_owned(), vec![200..=200], HttpVersion::New);
     Probe::Http(Http { path, host: None, version, status, digest: None, regex: None, no_regex: None, tls: None })
 }
 
-/// Of so many servers, each asked every second.
+/// A service whose servers are each checked once per second.
 pub fn service(servers: u32, probe: &Probe) -> Service {
     let second = Duration::from_secs(1);
     let check = Check {
@@ -209,7 +203,7 @@ pub fn service(servers: u32, probe: &Probe) -> Service {
     }
 }
 
-/// The services of one name.
+/// A configuration of one service with TCP checks.
 pub fn services(servers: u32) -> BTreeMap<String, Service> {
     [("bench".to_owned(), service(servers, &Probe::Tcp))].into()
 }

@@ -1,8 +1,9 @@
-//! The gate of a process that is stopped with SIGSTOP in the middle of its lease: when does the last answer leave?
+//! Freezes a process during its lease with SIGSTOP, and measures when its gate lets the last reply through. A reply
+//! after the deadline is a safety violation.
 //!
-//! The judge is a client on a veth that asks for the VIP every millisecond, by ARP or by neighbour discovery; the kernel stamps what comes in. In every
-//! tenth trial somebody flushes the rule set while the process is stopped, where nobody can (Linux 6.9). A trial in which
-//! the client itself was away says nothing and is counted as blind.
+//! A client probes the VIP every millisecond by ARP or neighbour discovery, and the kernel timestamps the replies. On
+//! Linux 6.9 and later, where the gate must survive it, every tenth trial also flushes the rule set. A trial is
+//! inconclusive if the client itself was delayed.
 
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::realtime;
@@ -21,45 +22,45 @@ use std::time::{Duration, Instant};
 
 #[derive(clap::Args, Debug)]
 pub struct Options {
-    /// Trials of each length of lease
+    /// Trials per lease length and address family
     #[arg(long, default_value_t = 100)]
     trials: usize,
-    /// So many processes are stopped at the same time
+    /// Number of trials that run in parallel
     #[arg(long, default_value_t = 8)]
     lanes: usize,
-    /// The lengths, in milliseconds
+    /// Lease lengths in milliseconds
     #[arg(long, value_delimiter = ',', default_values_t = [125, 1000, 2000, 3000])]
     leases: Vec<u64>,
 }
 
-const TICK: Duration = Duration::from_millis(1);
-/// Asked so long after the deadline too.
-const TAIL: Duration = Duration::from_millis(100);
-/// Two questions further apart leave a hole that a late answer could have fallen into.
-const HOLE: Duration = Duration::from_millis(5);
-/// What is armed, as the gate's documentation has it.
+const PROBE_INTERVAL: Duration = Duration::from_millis(1);
+/// How long probing continues after the deadline.
+const PROBE_TAIL: Duration = Duration::from_millis(100);
+/// A longer gap between two probes could hide a late reply.
+const MAX_PROBE_GAP: Duration = Duration::from_millis(5);
+/// The gate is programmed to close after this percentage of the lease, minus [`ARMED_MARGIN`].
 const ARMED_PERCENT: u32 = 89;
-const ARMED_LESS: Duration = Duration::from_millis(20);
+const ARMED_MARGIN: Duration = Duration::from_millis(20);
 
 fn wall_clock() -> Duration {
     let time = clock_gettime(ClockId::Realtime);
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-/// What one trial saw, relative to the deadline on the wall clock.
+/// Times are in microseconds relative to the deadline, and negative before it.
 struct Trial {
-    /// When the last answer came. Negative: before the deadline. In microseconds, as all of these.
+    /// The arrival of the last reply.
     last: i64,
-    /// When the gate was to shut.
+    /// When the gate was programmed to close.
     nominal: i64,
-    blind: bool,
+    inconclusive: bool,
 }
 
-/// `None` when the gate was not opened, because the machine was away.
-fn trial(cable: &mut Cable, lease: Duration, flush: bool) -> Result<Option<Trial>> {
+/// Returns `None` if the gate stayed closed because opening it took too long.
+fn run_trial(cable: &mut Cable, lease: Duration, flush: bool) -> Result<Option<Trial>> {
     let end = Moment::now() + lease;
-    let begun = wall_clock();
-    let (deadline, nominal) = (begun + lease, begun + (lease * ARMED_PERCENT / 100).saturating_sub(ARMED_LESS));
+    let started = wall_clock();
+    let (deadline, nominal) = (started + lease, started + (lease * ARMED_PERCENT / 100).saturating_sub(ARMED_MARGIN));
     if !cable.arm(end)? {
         return Ok(None);
     }
@@ -69,66 +70,68 @@ fn trial(cable: &mut Cable, lease: Duration, flush: bool) -> Result<Option<Trial
         let flushed = cable.director().run(|| Ok(Command::new("nft").args(["flush", "ruleset"]).status()?))?;
         ensure!(flushed.success(), "nft flush ruleset: {flushed}");
     }
-    let (mut last, mut asked, mut widest) = (None, wall_clock(), Duration::ZERO);
+    let (mut last, mut probed, mut longest_gap) = (None, wall_clock(), Duration::ZERO);
     let mut next = Instant::now();
-    while asked < deadline + TAIL {
+    while probed < deadline + PROBE_TAIL {
         cable.ask()?;
         let now = wall_clock();
-        // Only where an answer would be late does a hole hide anything.
+        // A gap matters only after the gate should have closed.
         if now > nominal {
-            widest = widest.max(now.saturating_sub(asked.max(nominal)));
+            longest_gap = longest_gap.max(now.saturating_sub(probed.max(nominal)));
         }
-        asked = now;
-        next = (next + TICK).max(Instant::now());
+        probed = now;
+        next = (next + PROBE_INTERVAL).max(Instant::now());
         thread::sleep(next.saturating_duration_since(Instant::now()));
         last = cable.answered()?.or(last);
     }
     cable.go_on()?;
-    let last = last.context("no answer at all: the gate was never open")?;
+    let last = last.context("no reply: the gate was never open")?;
     let relative = |at: Duration| {
         let (at, deadline) = (at.as_micros().cast_signed(), deadline.as_micros().cast_signed());
         i64::try_from(at - deadline).unwrap_or(i64::MAX)
     };
-    Ok(Some(Trial { last: relative(last), nominal: relative(nominal), blind: widest > HOLE }))
+    Ok(Some(Trial { last: relative(last), nominal: relative(nominal), inconclusive: longest_gap > MAX_PROBE_GAP }))
 }
 
-pub fn run(options: &Options) -> Result<bool> {
-    ensure!(options.trials > 0 && options.lanes > 0, "at least one trial and one lane");
+pub fn run(options: &Options) -> Result<()> {
+    ensure!(options.trials > 0 && options.lanes > 0, "--trials and --lanes must be at least 1");
+    println!("Last reply of a frozen process in ms, relative to its deadline and to the gate's programmed timeout");
+    println!("({ARMED_PERCENT}% of the lease minus {ARMED_MARGIN:?}). Negative is earlier.\n");
     println!(
-        "The last answer of a process stopped in its lease, in ms before (-) or after (+) its deadline, and how late the"
+        "     lease  trials  flushed  inconclusive  deadline: median    p99.9      max   timeout: median    p99.9      max"
     );
-    println!("gate shut by what was armed (0.89 L less 20 ms).");
-    println!(
-        "\n         L  trials  flushed  blind      median  p99.9 late       worst   late by: median    p99.9    worst"
-    );
-    let (mut passed, mut failed) = (0, 0);
+    let mut violations = 0;
     for vip in [VIP.into(), VIP6.into()] {
         for lease in &options.leases {
-            let (in_time, late) = length(options, vip, Duration::from_millis(*lease))?;
-            (passed, failed) = (passed + in_time, failed + late);
+            violations += measure_lease(options, vip, Duration::from_millis(*lease))?;
         }
     }
-    println!("bench gate: {}, {passed} passed, {failed} failed", costs()?);
-    Ok(failed == 0)
+    measure_updates()?;
+    ensure!(violations == 0, "safety violation: {violations} trials had a reply after the deadline");
+    Ok(())
 }
-/// How many trials saw no answer after the deadline, and how many saw one.
-fn length(options: &Options, vip: IpAddr, lease: Duration) -> Result<(usize, usize)> {
-    let share = options.trials.div_ceil(options.lanes);
+
+/// Prints one row, and returns the number of trials with a reply after the deadline.
+fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usize> {
+    let trials_per_worker = options.trials.div_ceil(options.lanes);
     let worker = move || -> Result<(Vec<Trial>, usize)> {
         let mut cable = Cable::lay(vip)?;
-        // On a busy machine the figures must be the gate's, not ours.
+        // Keeps the client's scheduling delays out of the results.
         realtime::raise(realtime::INTERFACES);
         let (mut trials, mut flushed) = (Vec::new(), 0);
-        for number in 0..share {
+        for number in 0..trials_per_worker {
             let flush = cable.is_persistent() && number % 10 == 5;
             flushed += usize::from(flush);
-            trials.extend(trial(&mut cable, lease, flush)?);
+            trials.extend(run_trial(&mut cable, lease, flush)?);
         }
         Ok((trials, flushed))
     };
     let results: Vec<_> = thread::scope(|scope| {
         let workers: Vec<_> = (0..options.lanes).map(|_| scope.spawn(worker)).collect();
-        workers.into_iter().map(|worker| worker.join().map_err(|_| anyhow::anyhow!("a lane panicked"))?).collect()
+        workers
+            .into_iter()
+            .map(|worker| worker.join().map_err(|_| anyhow::anyhow!("a worker thread panicked"))?)
+            .collect()
     });
     let (mut trials, mut flushed) = (Vec::new(), 0);
     for result in results {
@@ -136,39 +139,37 @@ fn length(options: &Options, vip: IpAddr, lease: Duration) -> Result<(usize, usi
         trials.extend(some);
         flushed += times;
     }
-    let blind = trials.iter().filter(|trial| trial.blind).count();
-    let sorted = |of: &dyn Fn(&Trial) -> i64| {
-        let mut values: Vec<i64> = trials.iter().filter(|trial| !trial.blind).map(of).collect();
+    let inconclusive = trials.iter().filter(|trial| trial.inconclusive).count();
+    let sorted = |field: &dyn Fn(&Trial) -> i64| {
+        let mut values: Vec<i64> = trials.iter().filter(|trial| !trial.inconclusive).map(field).collect();
         values.sort_unstable();
         values
     };
     let (last, late) = (sorted(&|trial| trial.last), sorted(&|trial| trial.last - trial.nominal));
-    ensure!(!last.is_empty(), "every trial was blind: this machine is too busy");
-    let of = |values: &[i64], permille: usize| {
-        let place = (values.len() * permille).div_ceil(1000).clamp(1, values.len()) - 1;
-        f64::from(i32::try_from(values[place]).unwrap_or(i32::MAX)) / 1000.0
+    ensure!(!last.is_empty(), "every trial was inconclusive: this machine is too busy");
+    let quantile_ms = |values: &[i64], permille: usize| {
+        let index = (values.len() * permille).div_ceil(1000).clamp(1, values.len()) - 1;
+        f64::from(i32::try_from(values[index]).unwrap_or(i32::MAX)) / 1000.0
     };
     println!(
-        "{:>10}  {:>6}  {flushed:>7}  {blind:>5}  {:>+10.1}  {:>+10.1}  {:>+10.1}   {:>+15.1}  {:>+7.1}  {:>+7.1}",
+        "{:>10}  {:>6}  {flushed:>7}  {inconclusive:>12}  {:>+16.1}  {:>+7.1}  {:>+7.1}   {:>+15.1}  {:>+7.1}  {:>+7.1}",
         format!("v{} {} ms", if vip.is_ipv4() { 4 } else { 6 }, lease.as_millis()),
         trials.len(),
-        of(&last, 500),
-        of(&last, 999),
-        of(&last, 1000),
-        of(&late, 500),
-        of(&late, 999),
-        of(&late, 1000),
+        quantile_ms(&last, 500),
+        quantile_ms(&last, 999),
+        quantile_ms(&last, 1000),
+        quantile_ms(&late, 500),
+        quantile_ms(&late, 999),
+        quantile_ms(&late, 1000),
     );
-    // What is blind proves nothing; but a late answer that it saw it saw.
-    let late = trials.iter().filter(|trial| trial.last >= 0).count();
-    Ok((trials.iter().filter(|trial| trial.last < 0 && !trial.blind).count(), late))
+    // A late reply is a violation even in an otherwise inconclusive trial.
+    Ok(trials.iter().filter(|trial| trial.last >= 0).count())
 }
 
-/// What a renewal costs, and a gate that is written anew, with more and more VIPs, half of them IPv6, and with more interfaces.
-fn costs() -> Result<String> {
+/// Prints the time to renew and to rewrite the gate, by number of VIPs (half of them IPv6) and of interfaces.
+fn measure_updates() -> Result<()> {
     const RENEWALS: usize = 200;
-    println!("\n  VIPs  interfaces  a renewal: median      p99    worst  written anew");
-    let mut medians = Vec::new();
+    println!("\n  VIPs  interfaces     renewal: median      p99      max       rewrite");
     for (vips, interfaces) in [(2_u32, 1_usize), (200, 1), (2000, 1), (8000, 1), (2000, 8)] {
         let netns = Netns::new()?;
         let names: Vec<String> = (0..interfaces).map(|number| format!("v{number}")).collect();
@@ -178,13 +179,13 @@ fn costs() -> Result<String> {
                 Ok(())
             })?;
         }
-        let (mut times, anew) = netns.run(|| {
-            let four = (0..vips / 2).map(|number| IpAddr::from((0x0a09_0100 + number).to_be_bytes()));
-            let six =
+        let (mut times, rewrite) = netns.run(|| {
+            let v4 = (0..vips / 2).map(|number| IpAddr::from((0x0a09_0100 + number).to_be_bytes()));
+            let v6 =
                 (0..vips / 2).map(|number| Ipv6Addr::new(0xfd09, 0, 0, 0, 0, 0, 1, u16::try_from(number).unwrap_or(0)));
             let groups = [
-                Definition { family: Family::V4, vrid: 51, addresses: four.collect() },
-                Definition { family: Family::V6, vrid: 51, addresses: six.map(IpAddr::V6).collect() },
+                Definition { family: Family::V4, vrid: 51, addresses: v4.collect() },
+                Definition { family: Family::V6, vrid: 51, addresses: v6.map(IpAddr::V6).collect() },
             ];
             let mut gate =
                 Gate::acquire()?.install(GateId(1), &groups, &Devices { vrrp: names, ..Devices::default() })?;
@@ -192,7 +193,7 @@ fn costs() -> Result<String> {
             let mut times = Vec::new();
             for _ in 0..RENEWALS {
                 let start = Instant::now();
-                // One that took too long on a busy machine was undone, and counts all the same.
+                // A renewal that was reverted for being too slow is still a valid sample.
                 gate.arm(Moment::now() + Duration::from_secs(1)).ok();
                 times.push(start.elapsed());
             }
@@ -201,13 +202,12 @@ fn costs() -> Result<String> {
             Ok((times, start.elapsed()))
         })?;
         times.sort_unstable();
-        let [median, high, worst] =
-            [RENEWALS / 2, RENEWALS * 99 / 100, RENEWALS - 1].map(|place| times[place].as_micros());
+        let [median, p99, worst] =
+            [RENEWALS / 2, RENEWALS * 99 / 100, RENEWALS - 1].map(|index| times[index].as_micros());
         println!(
-            "{vips:>6}  {interfaces:>10}  {median:>15} us  {high:>4} us  {worst:>4} us  {:>9} us",
-            anew.as_micros()
+            "{vips:>6}  {interfaces:>10}  {median:>15} us  {p99:>4} us  {worst:>4} us  {:>9} us",
+            rewrite.as_micros()
         );
-        medians.push(median);
     }
-    Ok(format!("a renewal takes {} us with 2 VIPs, {} us with 8000", medians[0], medians[3]))
+    Ok(())
 }

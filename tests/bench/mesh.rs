@@ -1,8 +1,8 @@
-//! What the health mesh costs, and how soon all directors know: many of them with many targets, each with the mind and the
-//! gossip of the daemon, in one process. What the servers answer is played, and gossip's messages go from hand to hand:
-//! checks have their own figure, and the mesh's datagrams too.
+//! Measures the cost and convergence time of health gossip. All directors run the daemon's health state machine and
+//! gossip in one process. Check results are simulated and messages are passed in memory, so the cost of probes and of
+//! the transport is excluded.
 
-use super::checks::cpu;
+use super::checks::process_cpu_time;
 use anyhow::{Context, Result, ensure};
 use hamesh::config::service::HealthMesh;
 use hamesh::health::{Action, Answer, Event, Health, Said, Share};
@@ -19,55 +19,51 @@ use tokio::time::sleep;
 
 #[derive(clap::Args, Debug)]
 pub struct Options {
-    /// Directors
+    /// Number of directors
     #[arg(long, default_value_t = 24)]
     directors: u64,
-    /// Servers, each with a check a second
+    /// Number of servers, each checked once per second
     #[arg(long, default_value_t = 10_000)]
     targets: u32,
-    /// How long it is watched while nothing happens
+    /// Duration of the steady-state measurement
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Servers that fail, one after the other
+    /// Number of consecutive server failures
     #[arg(long, default_value_t = 10)]
     failures: u32,
-    /// Every answer gives the server a weight of its own, as a script's exit status may
+    /// Give each server its own dynamic weight, as a check script can
     #[arg(long)]
     weights: bool,
 }
 
-/// From the word of the observer that makes it true to the last director's table.
-const BOUND: Duration = Duration::from_secs(1);
-/// Of a core, of each director: what the mesh may cost while nothing happens.
-const SHARE: f64 = 1.0;
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Directors that must agree, and checks that must fail.
-const AGREE: usize = 2;
-/// Until every director knows every other, and has asked everything.
-const WARM: Duration = Duration::from_secs(6);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of directors that must report a failure before the server is removed.
+const REQUIRED_REPORTS: usize = 2;
+/// Long enough for the directors to discover each other and to check every server.
+const WARM_UP: Duration = Duration::from_secs(6);
 
-/// What all directors share: the network between them, the servers, and the clock of the judge.
-struct Stage {
-    ends: Mutex<BTreeMap<NodeId, Arc<Gossip>>>,
-    /// The server that fails, by number; none is past the last.
+/// The state that all directors share.
+struct Shared {
+    peers: Mutex<BTreeMap<NodeId, Arc<Gossip>>>,
+    /// The index of the failing server, or `u64::MAX` for none.
     failing: AtomicU64,
-    /// When who has said that something changed.
-    said: Mutex<Vec<Instant>>,
+    /// When each changed observation was published.
+    reports: Mutex<Vec<Instant>>,
     bytes: AtomicU64,
     weights: bool,
 }
 
-struct End {
+struct MemoryWire {
     me: NodeId,
-    stage: Arc<Stage>,
+    shared: Arc<Shared>,
 }
 
-impl Wire for End {
+impl Wire for MemoryWire {
     fn send(&self, to: NodeId, bytes: Vec<u8>) {
-        self.stage.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        let there = lock(&self.stage.ends).get(&to).cloned();
-        if let Some(there) = there {
-            there.hear(self.me, bytes);
+        self.shared.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        let peer = lock(&self.shared.peers).get(&to).cloned();
+        if let Some(peer) = peer {
+            peer.hear(self.me, bytes);
         }
     }
 }
@@ -76,8 +72,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A director, as the daemon's thread of checks is: told what gossip says, it says itself what it sees.
-async fn direct(me: NodeId, mut mind: Health, gossip: Arc<Gossip>, stage: Arc<Stage>, table: watch::Sender<usize>) {
+/// Mirrors the daemon's health thread. Publishes the number of servers in the director's table to `table`.
+async fn run_director(
+    me: NodeId,
+    mut health: Health,
+    gossip: Arc<Gossip>,
+    shared: Arc<Shared>,
+    table: watch::Sender<usize>,
+) {
     let mut facts = gossip.facts();
     let mut events = vec![Event::Tick];
     if me == NodeId(1) {
@@ -85,18 +87,19 @@ async fn direct(me: NodeId, mut mind: Health, gossip: Arc<Gossip>, stage: Arc<St
     }
     loop {
         while let Some(event) = events.pop() {
-            for action in mind.handle(Moment::now(), event) {
+            for action in health.handle(Moment::now(), event) {
                 match action {
                     Action::Ask(id, target) => {
-                        let fails = number(target.address) == stage.failing.load(Ordering::Relaxed);
-                        let own = u32::try_from(number(target.address) % 253).map_or(Share::Configured, Share::Exactly);
-                        let share = if stage.weights { own } else { Share::Configured };
-                        let said = if fails { Said::Down("no".to_owned()) } else { Said::Up(share) };
-                        events.push(Event::Answered(id, Answer { said, took: Duration::ZERO }));
+                        let fails = server_index(target.address) == shared.failing.load(Ordering::Relaxed);
+                        let own =
+                            u32::try_from(server_index(target.address) % 253).map_or(Share::Configured, Share::Exactly);
+                        let share = if shared.weights { own } else { Share::Configured };
+                        let result = if fails { Said::Down("no".to_owned()) } else { Said::Up(share) };
+                        events.push(Event::Answered(id, Answer { said: result, took: Duration::ZERO }));
                     }
                     Action::Say(key, value) => {
                         if key.starts_with("seen") {
-                            lock(&stage.said).push(Instant::now());
+                            lock(&shared.reports).push(Instant::now());
                         }
                         match value {
                             Some(value) => gossip.set_fact(key, value),
@@ -104,14 +107,14 @@ async fn direct(me: NodeId, mut mind: Health, gossip: Arc<Gossip>, stage: Arc<St
                         }
                     }
                     Action::Want(wanted) => {
-                        let serves = wanted["web"].values().map(|service| service.servers.len()).sum();
-                        table.send_replace(serves);
+                        let size = wanted["web"].values().map(|service| service.servers.len()).sum();
+                        table.send_replace(size);
                     }
                     Action::Tell(_) | Action::Short(..) => {}
                 }
             }
         }
-        let pause = Moment::now().wait(mind.next_deadline());
+        let pause = Moment::now().wait(health.next_deadline());
         events.push(tokio::select! {
             changed = facts.changed() => {
                 if changed.is_err() {
@@ -124,24 +127,25 @@ async fn direct(me: NodeId, mut mind: Health, gossip: Arc<Gossip>, stage: Arc<St
     }
 }
 
-/// Of a server among those of [`super::checks::services`].
-fn number(address: SocketAddr) -> u64 {
+/// The index of a server in [`super::checks::services`].
+fn server_index(address: SocketAddr) -> u64 {
     match address {
         SocketAddr::V4(address) => u64::from(address.ip().to_bits() & 0x00FF_FFFF) - 0x01_0000,
         SocketAddr::V6(_) => u64::MAX,
     }
 }
 
-pub fn run(options: &Options) -> Result<bool> {
+pub fn run(options: &Options) -> Result<()> {
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(measure(options))
 }
 
-async fn measure(options: &Options) -> Result<bool> {
+async fn measure(options: &Options) -> Result<()> {
     let (directors, targets) = (options.directors, usize::try_from(options.targets)?);
-    let stage = Arc::new(Stage {
-        ends: Mutex::default(),
+    println!("{directors} directors, {targets} servers");
+    let shared = Arc::new(Shared {
+        peers: Mutex::default(),
         failing: AtomicU64::new(u64::MAX),
-        said: Mutex::default(),
+        reports: Mutex::default(),
         bytes: AtomicU64::new(0),
         weights: options.weights,
     });
@@ -149,62 +153,61 @@ async fn measure(options: &Options) -> Result<bool> {
     let nodes: BTreeSet<NodeId> = (1..=directors).map(NodeId).collect();
     let mut tables = Vec::new();
     for me in nodes.iter().copied() {
-        let wire = Arc::new(End { me, stage: stage.clone() });
+        let wire = Arc::new(MemoryWire { me, shared: shared.clone() });
         let gossip = Arc::new(Gossip::start(me, 1, "bench", nodes.clone(), wire, INTERVAL).await?);
-        lock(&stage.ends).insert(me, gossip.clone());
-        let mind = Health::new(Moment::now(), me, HealthMesh::default(), &services);
-        let (tell, table) = watch::channel(0);
-        tokio::spawn(direct(me, mind, gossip, stage.clone(), tell));
+        lock(&shared.peers).insert(me, gossip.clone());
+        let health = Health::new(Moment::now(), me, HealthMesh::default(), &services);
+        let (sender, table) = watch::channel(0);
+        tokio::spawn(run_director(me, health, gossip, shared.clone(), sender));
         tables.push(table);
     }
-    sleep(WARM).await;
-    all_have(&mut tables, targets).await?;
+    sleep(WARM_UP).await;
+    wait_table_sizes(&mut tables, targets).await?;
 
-    let (before, began) = (cpu(), Instant::now());
-    stage.bytes.store(0, Ordering::Relaxed);
+    let (before, started) = (process_cpu_time(), Instant::now());
+    shared.bytes.store(0, Ordering::Relaxed);
     sleep(Duration::from_secs(options.seconds)).await;
-    let of_all = (cpu() - before).as_secs_f64() / began.elapsed().as_secs_f64() * 100.0;
-    let share = of_all / directors as f64;
-    let bytes = stage.bytes.load(Ordering::Relaxed) as f64 / began.elapsed().as_secs_f64() / directors as f64;
-    println!("steady: {share:.2} % of a core and {:.0} kB/s of gossip sent, each director's share", bytes / 1e3);
+    let total_percent = (process_cpu_time() - before).as_secs_f64() / started.elapsed().as_secs_f64() * 100.0;
+    let cpu_percent = total_percent / directors as f64;
+    let bytes = shared.bytes.load(Ordering::Relaxed) as f64 / started.elapsed().as_secs_f64() / directors as f64;
+    println!("steady state, per director: {cpu_percent:.2} % of a core, {:.0} kB/s of gossip sent", bytes / 1e3);
 
-    let mut spread = Vec::new();
+    let mut delays = Vec::new();
     for failure in 0..options.failures {
-        lock(&stage.said).clear();
-        stage.failing.store(u64::from(options.targets / options.failures.max(1) * failure), Ordering::Relaxed);
-        all_have(&mut tables, targets - 1).await?;
+        lock(&shared.reports).clear();
+        shared.failing.store(u64::from(options.targets / options.failures.max(1) * failure), Ordering::Relaxed);
+        wait_table_sizes(&mut tables, targets - 1).await?;
         let done = Instant::now();
-        let agreed = *lock(&stage.said).get(AGREE - 1).context("fewer have said it than must agree")?;
-        spread.push(done.saturating_duration_since(agreed));
-        stage.failing.store(u64::MAX, Ordering::Relaxed);
-        all_have(&mut tables, targets).await?;
-        // All that see it have said so before the next one fails.
+        let agreed = *lock(&shared.reports)
+            .get(REQUIRED_REPORTS - 1)
+            .context("a server was removed before enough directors reported it")?;
+        delays.push(done.saturating_duration_since(agreed));
+        shared.failing.store(u64::MAX, Ordering::Relaxed);
+        wait_table_sizes(&mut tables, targets).await?;
+        // Let every observer publish the recovery before the next failure.
         sleep(Duration::from_secs(2)).await;
     }
-    spread.sort();
-    let (median, slowest) = (spread.get(spread.len() / 2), spread.last());
-    let (median, slowest) = (median.context("no failure")?, slowest.context("no failure")?);
-    println!("a server that fails has left all tables {median:.0?} after enough have said so, {slowest:.0?} at most");
-    let checks = [share <= SHARE, *slowest <= BOUND];
-    let passed = checks.iter().filter(|good| **good).count();
-    println!(
-        "mesh: {directors} directors and {targets} servers, {share:.2} % of a core each, agreed within {} ms: {passed} passed, {} failed",
-        slowest.as_millis(),
-        checks.len() - passed
-    );
-    Ok(passed == checks.len())
+    delays.sort();
+    let (median, slowest) = (delays.get(delays.len() / 2), delays.last());
+    let (median, slowest) =
+        (median.context("--failures must be at least 1")?, slowest.context("--failures must be at least 1")?);
+    println!("confirmed failure to removal on all directors: median {median:.0?}, max {slowest:.0?}");
+    Ok(())
 }
 
-/// Waits until every director serves so many servers.
-async fn all_have(tables: &mut [watch::Receiver<usize>], servers: usize) -> Result<()> {
+/// Waits until every director's table has this number of servers.
+async fn wait_table_sizes(tables: &mut [watch::Receiver<usize>], servers: usize) -> Result<()> {
     let wait = async {
         for table in tables.iter_mut() {
-            table.wait_for(|serves| *serves == servers).await?;
+            table.wait_for(|size| *size == servers).await?;
         }
         anyhow::Ok(())
     };
-    let met = tokio::time::timeout(PATIENCE, wait).await;
-    let serve: Vec<usize> = tables.iter().map(|table| *table.borrow()).collect();
-    ensure!(met.is_ok_and(|met| met.is_ok()), "{servers} servers wanted after {PATIENCE:?}, the tables have {serve:?}");
+    let result = tokio::time::timeout(CONVERGENCE_TIMEOUT, wait).await;
+    let sizes: Vec<usize> = tables.iter().map(|table| *table.borrow()).collect();
+    ensure!(
+        result.is_ok_and(|result| result.is_ok()),
+        "timed out waiting for {servers} servers: the tables have {sizes:?}"
+    );
     Ok(())
 }

@@ -1,18 +1,18 @@
-//! Two directors with many virtual routers: what they cost, how even their adverts are, and how owners change, hamesh's and
-//! keepalived's in the same run.
+//! Measures CPU, memory, advertisement jitter and failover time of two directors with many virtual routers, with hamesh
+//! and with keepalived.
 //!
-//! The LANs are plain cables between the two, so that nothing of the laboratory stands in the way.
+//! The LANs are veth pairs, so that the lab's user-space switch is not a bottleneck.
 
-mod stage;
-mod wire;
+mod capture;
+mod network;
 
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::Cluster;
 use hamesh_lab::host::Process;
 use hamesh_lab::workdir::fresh_dir;
+use network::{Network, Size};
 use nix::sys::signal::Signal;
 use rustix::process::{Resource, getrlimit, setrlimit};
-use stage::{Size, Stage};
 use std::fs;
 use std::path::Path;
 use std::thread::sleep;
@@ -20,32 +20,30 @@ use std::time::{Duration, Instant};
 
 #[derive(clap::Args, Debug)]
 pub struct Options {
-    /// How many virtual routers, of four addresses each
+    /// Numbers of virtual routers, each with four addresses
     #[arg(long, value_delimiter = ',', default_values_t = [250, 1000])]
     routers: Vec<u16>,
-    /// Between two adverts, in milliseconds
+    /// Advertisement intervals in milliseconds
     #[arg(long, value_delimiter = ',', default_values_t = [1000, 100, 10])]
     intervals: Vec<u16>,
-    /// How long each is watched, in seconds
+    /// Duration of each steady-state measurement
     #[arg(long, default_value_t = 20)]
     seconds: u64,
-    /// The lease's profile, instead of `fast` from 100 ms to a second, and `default` below and above
+    /// hamesh's lease profile [default: `fast` for intervals of 100 to 999 ms, otherwise `default`]
     #[arg(long)]
     profile: Option<String>,
 }
 
-/// Until everybody has what is due to them.
-const PATIENCE: Duration = Duration::from_secs(180);
-/// Nothing has changed for this long.
-const CALM: Duration = Duration::from_secs(5);
+/// Limits the wait for one director to own all addresses.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
+/// The pause between two phases.
+const PHASE_PAUSE: Duration = Duration::from_secs(5);
 
-/// The two directors under one of the programs, the first with the higher priority.
+/// Two directors that run the same program. The first has the higher priority.
 trait Pair {
-    /// The two processes.
     fn processes(&self) -> Result<[&Process; 2]>;
-    /// `kill -9` of the first.
-    fn kill(&mut self) -> Result<()>;
-    fn begin(&mut self) -> Result<()>;
+    fn kill_master(&mut self) -> Result<()>;
+    fn restart_master(&mut self) -> Result<()>;
 }
 
 impl Pair for Cluster {
@@ -53,164 +51,176 @@ impl Pair for Cluster {
         Ok([self.running(0)?, self.running(1)?])
     }
 
-    fn kill(&mut self) -> Result<()> {
-        Self::kill(self, 0)
+    fn kill_master(&mut self) -> Result<()> {
+        self.kill(0)
     }
 
-    fn begin(&mut self) -> Result<()> {
+    fn restart_master(&mut self) -> Result<()> {
         self.start(0, &[])
     }
 }
 
-struct Keepaliveds<'a> {
-    stage: &'a Stage,
+struct KeepalivedPair<'a> {
+    network: &'a Network,
     size: Size,
     processes: [Option<Process>; 2],
 }
 
-impl Keepaliveds<'_> {
+impl KeepalivedPair<'_> {
     fn start(&mut self, number: usize) -> Result<()> {
-        self.processes[number] = Some(self.stage.keepalived(number, self.size)?);
+        self.processes[number] = Some(self.network.keepalived(number, self.size)?);
         Ok(())
     }
 }
 
-impl Pair for Keepaliveds<'_> {
+impl Pair for KeepalivedPair<'_> {
     fn processes(&self) -> Result<[&Process; 2]> {
-        let [Some(first), Some(second)] = &self.processes else { anyhow::bail!("a keepalived does not run") };
+        let [Some(first), Some(second)] = &self.processes else { anyhow::bail!("keepalived is not running") };
         Ok([first, second])
     }
 
-    fn kill(&mut self) -> Result<()> {
-        let mut process = self.processes[0].take().context("it does not run")?;
+    fn kill_master(&mut self) -> Result<()> {
+        let mut process = self.processes[0].take().context("keepalived is not running")?;
         process.kill()?;
-        self.stage.clear(0)
+        self.network.remove_vips(0)
     }
 
-    fn begin(&mut self) -> Result<()> {
+    fn restart_master(&mut self) -> Result<()> {
         self.start(0)
     }
 }
 
-/// What is written down of one program in one size.
-struct Figures {
-    /// Of the MASTER and of the BACKUP, in a core.
+/// The results of one program at one size.
+struct Measurement {
+    /// MASTER and BACKUP, as fractions of one core.
     cpu: [f64; 2],
-    /// Of both, in MiB.
+    /// MASTER and BACKUP, in MiB.
     memory: [u64; 2],
-    /// Between two adverts of a virtual router, as shares of the interval: median, p99, longest.
+    /// The gap between advertisements, in intervals: median, p99, maximum.
     spacing: [f64; 3],
-    /// Adverts of the BACKUP meanwhile.
-    false_masters: u64,
-    /// From the death of the MASTER until the last address was announced by the other.
-    takeover: String,
-    /// After it came back: how often an owner changed, of so many virtual routers, and how long that went on.
-    back: String,
+    /// Advertisements that the BACKUP sent in the steady state.
+    backup_adverts: u64,
+    /// From killing the MASTER until the BACKUP has announced every address.
+    failover: String,
+    /// The number and the duration of owner changes after the first director restarts.
+    failback: String,
 }
 
-fn measure(stage: &Stage, size: Size, seconds: u64, pair: &mut dyn Pair) -> Result<Figures> {
-    let begun = Instant::now();
-    while stage.present(0)? < size.addresses() {
-        ensure!(begun.elapsed() < PATIENCE, "the first has {} of {} addresses", stage.present(0)?, size.addresses());
-        sleep(CALM / 5);
+enum Outcome {
+    Settled(Measurement),
+    /// The first director never had all addresses.
+    Unsettled {
+        vips: usize,
+    },
+}
+
+fn measure(network: &Network, size: Size, seconds: u64, pair: &mut dyn Pair) -> Result<Outcome> {
+    let started = Instant::now();
+    while network.vip_count(0)? < size.addresses() {
+        if started.elapsed() >= SETTLE_TIMEOUT {
+            return Ok(Outcome::Unsettled { vips: network.vip_count(0)? });
+        }
+        sleep(PHASE_PAUSE / 5);
     }
-    sleep(CALM);
-    let watch = Duration::from_secs(seconds);
+    sleep(PHASE_PAUSE);
+    let window = Duration::from_secs(seconds);
     let before = pair.processes()?.map(Process::cpu);
-    let heard = stage.listen(watch, size)?;
+    let adverts = network.capture_adverts(window, size)?;
     let after = pair.processes()?.map(Process::cpu);
     let memory = pair.processes()?.map(|process| process.resident() >> 20);
-    let cpu = [0, 1].map(|one| (after[one].saturating_sub(before[one])).as_secs_f64() / watch.as_secs_f64());
-    let owners = stage.watch_owners()?;
-    pair.kill()?;
-    let missed = || format!("over {} s", PATIENCE.as_secs());
-    let takeover = owners.until_all(1, size, PATIENCE);
-    let takeover = takeover.map_or_else(missed, |took| format!("{} ms", took.as_millis()));
-    sleep(CALM);
-    owners.forget();
-    pair.begin()?;
-    let back = owners.until_all(0, size, PATIENCE);
-    sleep(CALM);
-    let (changes, took) = owners.changes();
-    let took = back.map_or_else(missed, |_| format!("{:.1} s", took.as_secs_f64()));
-    let back = format!("{changes}, {took}");
-    Ok(Figures { cpu, memory, spacing: heard.spacing, false_masters: heard.from_backup, takeover, back })
+    let cpu = [0, 1].map(|one| (after[one].saturating_sub(before[one])).as_secs_f64() / window.as_secs_f64());
+    let owners = network.watch_owners()?;
+    pair.kill_master()?;
+    let timed_out = || format!("over {} s", SETTLE_TIMEOUT.as_secs());
+    let failover = owners.wait_owns_all(1, size, SETTLE_TIMEOUT);
+    let failover = failover.map_or_else(timed_out, |elapsed| format!("{} ms", elapsed.as_millis()));
+    sleep(PHASE_PAUSE);
+    owners.reset();
+    pair.restart_master()?;
+    let failback = owners.wait_owns_all(0, size, SETTLE_TIMEOUT);
+    sleep(PHASE_PAUSE);
+    let (changes, elapsed) = owners.changes();
+    let elapsed = failback.map_or_else(timed_out, |_| format!("{:.1} s", elapsed.as_secs_f64()));
+    let failback = format!("{changes}, {elapsed}");
+    Ok(Outcome::Settled(Measurement {
+        cpu,
+        memory,
+        spacing: adverts.spacing,
+        backup_adverts: adverts.from_backup,
+        failover,
+        failback,
+    }))
 }
 
-/// # Errors
-/// A program cannot be started, or does not come to rest.
-pub fn run(options: &Options) -> Result<bool> {
+pub fn run(options: &Options) -> Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit)?;
     let dir = fresh_dir("scale")?;
+    println!("CPU and memory are MASTER / BACKUP. Gaps between advertisements are in intervals.");
     println!(
-        "{:>7} {:>8} {:10} {:>15} {:>13} {:>22} {:>6} {:>9} {:>17}",
+        "{:>7} {:>8} {:10} {:>15} {:>13} {:>22} {:>14} {:>9} {:>17}",
         "routers",
         "interval",
         "program",
         "% of a core",
         "MiB",
-        "advert p50, p99, max",
-        "false",
-        "takeover",
-        "changes, fail-back"
+        "gap p50, p99, max",
+        "BACKUP adverts",
+        "failover",
+        "changes, failback"
     );
-    let (mut passed, mut failed) = (0, 0);
+    let mut errors = 0;
     for &routers in &options.routers {
         for &interval in &options.intervals {
             let size = Size { routers, interval: Duration::from_millis(interval.into()) };
             for program in ["hamesh", "keepalived"] {
                 let dir = dir.join(format!("{program}-{routers}-{interval}"));
                 fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
-                // Who does not come to rest is a result too.
-                let clean = match play(&dir, size, options, program) {
-                    Ok(figures) => {
-                        print(size, program, &figures);
-                        figures.false_masters == 0
+                let columns = match measure_program(&dir, size, options, program) {
+                    Ok(Outcome::Settled(result)) => format_columns(&result),
+                    Ok(Outcome::Unsettled { vips }) => {
+                        format!("only {vips} of {} addresses after {SETTLE_TIMEOUT:?}", size.addresses())
                     }
                     Err(error) => {
-                        println!("{routers:>7} {interval:>5} ms {program:10} {error:#}");
-                        false
+                        errors += 1;
+                        format!("error: {error:#}")
                     }
                 };
-                if program == "hamesh" {
-                    (passed, failed) = if clean { (passed + 1, failed) } else { (passed, failed + 1) };
-                }
+                println!("{routers:>7} {interval:>5} ms {program:10} {columns}");
             }
         }
     }
     fs::remove_dir_all(&dir).with_context(|| dir.display().to_string())?;
-    println!("scale: sizes in which only the MASTER advertised, {passed} passed, {failed} failed");
-    Ok(failed == 0)
+    ensure!(errors == 0, "{errors} measurements ended with an error");
+    Ok(())
 }
 
-fn play(dir: &Path, size: Size, options: &Options, program: &str) -> Result<Figures> {
-    let stage = Stage::set(dir)?;
+fn measure_program(dir: &Path, size: Size, options: &Options, program: &str) -> Result<Outcome> {
+    let network = Network::new(dir)?;
     if program == "hamesh" {
-        let mut cluster = stage.cluster(size, options.profile.as_deref())?;
-        return measure(&stage, size, options.seconds, &mut cluster);
+        let mut cluster = network.cluster(size, options.profile.as_deref())?;
+        return measure(&network, size, options.seconds, &mut cluster);
     }
-    let mut pair = Keepaliveds { stage: &stage, size, processes: [None, None] };
+    let mut pair = KeepalivedPair { network: &network, size, processes: [None, None] };
     pair.start(0)?;
     pair.start(1)?;
-    let figures = measure(&stage, size, options.seconds, &mut pair);
+    let outcome = measure(&network, size, options.seconds, &mut pair);
     for mut process in pair.processes.into_iter().flatten() {
         process.signal(Signal::SIGTERM)?;
-        process.wait(PATIENCE)?;
+        process.wait(SETTLE_TIMEOUT)?;
     }
-    figures
+    outcome
 }
 
-fn print(size: Size, program: &str, figures: &Figures) {
-    let Figures { cpu: [master, backup], memory: [m1, m2], spacing: [p50, p99, max], takeover, back, .. } = figures;
-    println!(
-        "{:>7} {:>5} ms {program:10} {:>15} {:>13} {:>22} {:>6} {takeover:>9} {back:>17}",
-        size.routers,
-        size.interval.as_millis(),
+fn format_columns(result: &Measurement) -> String {
+    let Measurement { cpu: [master, backup], memory: [m1, m2], spacing: [p50, p99, max], failover, failback, .. } =
+        result;
+    format!(
+        "{:>15} {:>13} {:>22} {:>14} {failover:>9} {failback:>17}",
         format!("{:.1} / {:.1}", master * 100.0, backup * 100.0),
         format!("{m1} / {m2}"),
         format!("{:.2}, {:.2}, {:.2}", p50, p99, max),
-        figures.false_masters,
-    );
+        result.backup_adverts,
+    )
 }

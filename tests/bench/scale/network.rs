@@ -1,6 +1,6 @@
-//! Two directors on four cables, and the files of both programs.
+//! Two directors joined by four LANs, and the configuration of both programs.
 
-use super::wire::{Heard, Owners};
+use super::capture::{AdvertStats, OwnerTracker};
 use anyhow::{Context, Result};
 use futures_util::TryStreamExt;
 use hamesh_lab::cluster::Cluster;
@@ -9,7 +9,6 @@ use hamesh_lab::legacy;
 use hamesh_lab::scene::Scene;
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth};
-use std::ffi::OsString;
 use std::fmt::Write;
 use std::fs;
 use std::net::Ipv4Addr;
@@ -19,12 +18,11 @@ use std::path::Path;
 use std::time::Duration;
 
 /// A VRID has eight bits: more virtual routers need more LANs.
-const PER_LAN: u16 = 250;
+const ROUTERS_PER_LAN: u16 = 250;
 pub const LANS: u16 = 4;
-/// The addresses of a virtual router.
-pub const EACH: u8 = 4;
-/// Of these intervals hamesh has the profile `fast`.
-const FAST: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(1);
+pub const VIPS_PER_ROUTER: u8 = 4;
+/// The advertisement intervals at which hamesh uses the lease profile `fast`.
+const FAST_INTERVALS: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(1);
 const PRIORITIES: [u8; 2] = [150, 100];
 
 #[derive(Clone, Copy, Debug)]
@@ -35,12 +33,12 @@ pub struct Size {
 
 impl Size {
     pub fn addresses(self) -> usize {
-        usize::from(self.routers) * usize::from(EACH)
+        usize::from(self.routers) * usize::from(VIPS_PER_ROUTER)
     }
 
     /// LAN and VRID of each virtual router.
     fn all(self) -> impl Iterator<Item = (u16, u8)> {
-        (0..self.routers).filter_map(|n| Some((n / PER_LAN, u8::try_from(n % PER_LAN + 1).ok()?)))
+        (0..self.routers).filter_map(|n| Some((n / ROUTERS_PER_LAN, u8::try_from(n % ROUTERS_PER_LAN + 1).ok()?)))
     }
 }
 
@@ -53,38 +51,43 @@ fn address(lan: u16, third: u8, fourth: u8) -> Ipv4Addr {
 }
 
 fn vips(lan: u16, vrid: u8) -> impl Iterator<Item = Ipv4Addr> {
-    (1..=EACH).map(move |number| address(lan, number, vrid))
+    (1..=VIPS_PER_ROUTER).map(move |number| address(lan, number, vrid))
 }
 
-/// Asked for by themselves: `ip` wants the links too, and waits for whoever is adding thousands of addresses.
-async fn moving(handle: &Handle) -> Result<Vec<AddressMessage>> {
+/// Uses netlink directly, because `ip` also dumps the links and then blocks while addresses are being added.
+async fn list_vips(handle: &Handle) -> Result<Vec<AddressMessage>> {
     let all: Vec<_> = handle.address().get().execute().try_collect().await?;
     Ok(all.into_iter().filter(|message| message.header.prefix_len == 32).collect())
 }
 
-pub struct Stage {
+pub struct Network {
     scene: Scene,
 }
 
-impl Stage {
-    pub fn set(dir: &Path) -> Result<Self> {
-        let stage = Self { scene: Scene::set(dir, 1)? };
+impl Network {
+    pub fn new(dir: &Path) -> Result<Self> {
+        let network = Self { scene: Scene::set(dir, 1)? };
         for number in 0..LANS {
-            stage.cable(0, 1, number)?;
-            // The third is no candidate for anything, but reads the same file. Its cable ends in a witness.
-            stage.cable(2, 3, number)?;
+            network.connect(0, 1, number)?;
+            // lb3 is not a candidate, but shares the configuration and therefore needs the interfaces.
+            network.connect(2, 3, number)?;
         }
-        Ok(stage)
+        Ok(network)
     }
 
-    fn cable(&self, one: usize, other: usize, number: u16) -> Result<()> {
+    fn connect(&self, one: usize, other: usize, number: u16) -> Result<()> {
         let (one, other) = (self.host(one), self.host(other));
         let target = other.netns().as_raw_fd();
         one.netns().netlink(|handle| async move {
-            handle.link().add(LinkVeth::new(&lan(number), "far").build()).execute().await.context("a cable")?;
+            handle
+                .link()
+                .add(LinkVeth::new(&lan(number), "far").build())
+                .execute()
+                .await
+                .context("creating a veth pair")?;
             let far = LinkUnspec::new_with_index(link_index(&handle, "far").await?);
             let moved = far.name(lan(number)).setns_by_fd(target).build();
-            handle.link().change(moved).execute().await.context("its far end")
+            handle.link().change(moved).execute().await.context("moving the veth peer")
         })?;
         for (host, fourth) in [(one, 1), (other, 2)] {
             host.set_up(&lan(number), true)?;
@@ -97,24 +100,23 @@ impl Stage {
         self.scene.directors.get(number).map_or(&self.scene.witness, |director| &director.host)
     }
 
-    /// How many addresses a director has of those that move.
-    pub fn present(&self, number: usize) -> Result<usize> {
-        self.host(number).netns().netlink(|handle| async move { Ok(moving(&handle).await?.len()) })
+    pub fn vip_count(&self, number: usize) -> Result<usize> {
+        self.host(number).netns().netlink(|handle| async move { Ok(list_vips(&handle).await?.len()) })
     }
 
-    /// A machine that died comes back without its addresses.
-    pub fn clear(&self, number: usize) -> Result<()> {
+    /// A crashed machine reboots without its VIPs.
+    pub fn remove_vips(&self, number: usize) -> Result<()> {
         self.host(number).netns().netlink(|handle| async move {
-            for message in moving(&handle).await? {
+            for message in list_vips(&handle).await? {
                 handle.address().del(message).execute().await?;
             }
             Ok(())
         })
     }
 
-    /// A lease of 125 ms is over where a machine has far more to do than it can, which is what the shortest intervals are for.
+    /// The shortest intervals overload the machine, so the 125 ms lease of the profile `fast` would expire.
     pub fn cluster(&self, size: Size, profile: Option<&str>) -> Result<Cluster> {
-        let usual = if FAST.contains(&size.interval) { "fast" } else { "default" };
+        let usual = if FAST_INTERVALS.contains(&size.interval) { "fast" } else { "default" };
         let profile = profile.unwrap_or(usual);
         let mut toml = format!("[lease]\nprofile = \"{profile}\"\n");
         for (number, vrid) in size.all() {
@@ -149,20 +151,16 @@ impl Stage {
             )?;
         }
         let host = self.host(number);
-        let file = host.dir().join("keepalived.conf");
+        let file = legacy::configuration_of(host);
         fs::write(&file, text).with_context(|| file.display().to_string())?;
-        let words = ["--no-syslog", "-n", "-l", "-P", "-p", "/run/k.pid", "-r", "/run/v.pid", "-f"].map(OsString::from);
-        let args: Vec<OsString> = words.into_iter().chain([file.into_os_string()]).collect();
-        host.start("keepalived", &program, &args, &[])
+        legacy::run(host, &program)
     }
 
-    /// Hears both for a while.
-    pub fn listen(&self, watch: Duration, size: Size) -> Result<Heard> {
-        Heard::listen(self.host(0), self.host(1), watch, size.interval)
+    pub fn capture_adverts(&self, window: Duration, size: Size) -> Result<AdvertStats> {
+        AdvertStats::capture(self.host(0), self.host(1), window, size.interval)
     }
 
-    /// Sees who announces what from now on.
-    pub fn watch_owners(&self) -> Result<Owners> {
-        Owners::watch([self.host(0), self.host(1)])
+    pub fn watch_owners(&self) -> Result<OwnerTracker> {
+        OwnerTracker::watch([self.host(0), self.host(1)])
     }
 }
