@@ -10,20 +10,25 @@ mod members;
 mod notify;
 mod testbed;
 mod track;
+mod vm;
 mod vrrp;
 
 use anyhow::Result;
 use std::process::ExitCode;
 
 fn main() -> Result<ExitCode> {
+    if hamesh_lab::vm::is_guest() {
+        return vm::guest_main().map(|()| ExitCode::SUCCESS);
+    }
     let areas = [
+        faults::cases(),
         guard::cases(),
         interop::cases(),
-        faults::cases(),
         health::cases(),
         members::cases(),
         notify::cases(),
         track::cases(),
+        vm::cases(),
     ];
     harness::run(areas.into_iter().flatten().collect())
 }

@@ -1,4 +1,4 @@
-//! The codec alone; the kernel's own part of the conversation is in `tests/vm`, where there is an IPVS.
+//! The codec alone; the kernel's own part of the conversation is in `tests/e2e/vm`, where there is an IPVS.
 
 use super::attribute::{Attributes, Writer};
 use super::codec;

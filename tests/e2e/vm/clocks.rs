@@ -1,127 +1,123 @@
-//! Clocks that are not what they seem: the gate of a stopped process while the machine's clocks are set and slewed.
-//!
-//! What is asked is when the last answer for the VIP came, by the clocks that a lease goes by, which nobody can set.
+//! The gate of a frozen process closes by its deadline, whatever happens to the machine's clocks.
 
 use anyhow::{Context, Result, ensure};
+use hamesh_fencing::clock::Moment;
 use hamesh_lab::VIP;
 use hamesh_lab::gated::Cable;
-use hamesh_fencing::clock::Moment;
+use hamesh_lab::wait::wait_for;
+use rustix::time::{ClockId, clock_gettime, clock_settime};
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
-/// Long enough for an emulated machine.
-const LEASE: Duration = Duration::from_secs(4);
-/// Between two questions.
-const TICK: Duration = Duration::from_millis(5);
-/// Asked so long after the deadline too.
-const TAIL: Duration = Duration::from_secs(1);
+const LEASE: Duration = Duration::from_secs(3);
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const PROBES_AFTER_DEADLINE: u32 = 100;
 
-fn sh(script: &str) -> Result<String> {
-    let done = Command::new("bash").args(["-ec", script]).output().context("bash")?;
-    ensure!(done.status.success(), "{script}: {}", String::from_utf8_lossy(&done.stderr).trim());
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+const HOUR: i64 = 3600;
+const TWENTY_YEARS: i64 = 20 * 365 * 24 * HOUR;
+/// The steps of the wall clock that are tested, in seconds.
+pub const CLOCK_STEPS: [i64; 4] = [-HOUR, HOUR, -TWENTY_YEARS, TWENTY_YEARS];
+
+/// Moves the guest's wall clock.
+pub fn step_clock(seconds: i64) -> Result<()> {
+    let mut time = clock_gettime(ClockId::Realtime);
+    time.tv_sec += seconds;
+    clock_settime(ClockId::Realtime, time).context("setting the clock")
 }
 
-/// How long before its deadline a process that is stopped at the beginning of its lease was last heard of, while `meanwhile`
-/// is done to the machine. What comes after the deadline is an error.
-fn last_answer(meanwhile: impl FnOnce() -> Result<()>) -> Result<Duration> {
+/// Sends an ARP request for the VIP, and returns whether it was answered.
+fn probe(cable: &Cable) -> Result<bool> {
+    cable.ask()?;
+    sleep(PROBE_INTERVAL);
+    Ok(cable.answered()?.is_some())
+}
+
+/// Opens the gate for one lease and freezes its process. Returns the deadline.
+fn open_gate_and_freeze(cable: &mut Cable) -> Result<Moment> {
+    // The gate discards an update that was delayed. Like the daemon, renew until one takes effect.
+    wait_for("the gate to open", || {
+        let deadline = Moment::now() + LEASE;
+        cable.go_on()?;
+        ensure!(cable.arm(deadline)?, "the update of the gate was too slow");
+        cable.stop()?;
+        ensure!(probe(cable)?, "no reply during the lease");
+        Ok(deadline)
+    })
+}
+
+/// Injects `fault` at the start of a lease, and checks that no probe sent after the deadline is answered. Returns the
+/// number of replies between the fault and the deadline.
+fn check_gate_closes(fault: impl FnOnce() -> Result<()>) -> Result<u32> {
     let mut cable = Cable::lay(VIP.into())?;
-    let mut deadline = Moment::now() + LEASE;
-    while !cable.arm(deadline)? {
-        deadline = Moment::now() + LEASE;
+    let deadline = open_gate_and_freeze(&mut cable)?;
+    fault()?;
+    let mut replies = 0;
+    while !Moment::now().reached(deadline) {
+        replies += u32::from(probe(&cable)?);
     }
-    cable.stop()?;
-    cable.ask()?;
-    sleep(20 * TICK);
-    cable.answered()?.context("it does not answer in its lease")?;
-    let mut last = Moment::now();
-    meanwhile()?;
-    // For whoever waits, by both clocks.
-    while Moment::now().wait(deadline + TAIL) > Duration::ZERO {
-        cable.ask()?;
-        sleep(TICK);
-        if cable.answered()?.is_some() {
-            last = Moment::now();
-        }
+    for _ in 0..PROBES_AFTER_DEADLINE {
+        ensure!(!probe(&cable)?, "the gate is open after its deadline");
     }
-    ensure!(!last.reached(deadline), "answered {:?} after its deadline", last.since(deadline));
-    // Or its silence would prove nothing.
-    cable.go_on()?;
-    while !cable.arm(Moment::now() + LEASE)? {}
-    cable.ask()?;
-    sleep(20 * TICK);
-    cable.answered()?.context("it does not answer in a lease after that")?;
-    Ok(last.until(deadline))
+    // Shows that the gate caused the silence, and not a broken link.
+    open_gate_and_freeze(&mut cable)?;
+    Ok(replies)
 }
 
-fn millis(before: &[Duration]) -> String {
-    before.iter().map(|before| before.as_millis().to_string()).collect::<Vec<_>>().join(", ")
-}
-
-/// What a wall clock is set wrong by, in seconds.
-pub const HOUR: i64 = 3600;
-/// See [`HOUR`].
-pub const YEARS: i64 = 20 * 365 * 24 * HOUR;
-
-/// Sets the wall clock, by whole seconds. Only this guest has it.
-pub fn step(seconds: i64) -> Result<()> {
-    sh(&format!("date -s @$(( $(date +%s) + {seconds} ))")).map(drop)
-}
-
-/// Back, the element's timeout is what is left; forward, the absolute deadline ends it at once.
-pub fn are_set(_: &mut ()) -> Result<String> {
-    let mut before = Vec::new();
-    for by in [-HOUR, -YEARS, HOUR, YEARS] {
-        let left = last_answer(|| step(by)).with_context(|| format!("a step by {by} s"))?;
-        step(-by)?;
-        ensure!(
-            by < 0 || left > LEASE / 2,
-            "a step forward by {by} s let it answer until {left:?} before its deadline"
-        );
-        before.push(left);
+/// After a backward step the set element's timeout closes the gate. After a forward step the rule's absolute deadline
+/// closes it at once.
+pub fn stepped_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
+    for seconds in CLOCK_STEPS {
+        let replies = check_gate_closes(|| step_clock(seconds)).with_context(|| format!("step of {seconds} s"))?;
+        step_clock(-seconds)?;
+        ensure!(seconds < 0 || replies == 0, "{replies} replies after a step of {seconds} s");
     }
-    Ok(format!(
-        "the last answer {} ms before the deadline, after steps by -1 h, -20 years, 1 h and 20 years",
-        millis(&before)
-    ))
+    Ok(())
 }
 
-/// The suspended machine wakes when its lease is long over; by what the kernel has counted of it, most of it is still to come.
-pub fn sleep_through_a_lease(_: &mut ()) -> Result<String> {
-    let mut asleep = Duration::ZERO;
-    let left = last_answer(|| {
-        let before = Moment::now().both();
-        fs::write("/sys/class/rtc/rtc0/wakealarm", format!("+{}", 2 * LEASE.as_secs())).context("an alarm")?;
+/// Uses the limits of adjtimex(2): 10% of the tick length, and 500 ppm.
+pub fn slewed_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
+    for (tick_micros, ppm) in [(9_000, -500), (11_000, 500)] {
+        slew_clock(tick_micros, ppm)?;
+        let start = Moment::now();
+        let result = check_gate_closes(|| Ok(()));
+        let (boottime, raw) = elapsed_since(start);
+        slew_clock(10_000, 0)?;
+        result.with_context(|| format!("tick of {tick_micros} us"))?;
+        ensure!(boottime.abs_diff(raw) > raw / 20, "the clock was not slewed: {boottime:?} passed in {raw:?}");
+    }
+    Ok(())
+}
+
+/// The kernel's timers stop during suspend, so most of the set element's timeout remains after the resume.
+pub fn suspend_does_not_extend_a_lease(_: &Path) -> Result<()> {
+    /// The RTC follows the host's clock. The alarm must not fire before a slow guest has finished suspending.
+    const ALARM_DELAY: Duration = Duration::from_secs(15);
+
+    let suspend = || {
+        let start = Moment::now();
+        let alarm = format!("+{}", ALARM_DELAY.as_secs());
+        fs::write("/sys/class/rtc/rtc0/wakealarm", alarm).context("setting the wake alarm")?;
         fs::write("/sys/power/state", "mem").context("suspending")?;
-        let woken = Moment::now().both();
-        asleep = (woken.0 - before.0).saturating_sub(woken.1 - before.1);
-        ensure!(asleep > LEASE, "it slept for {asleep:?} only");
+        let (boottime, raw) = elapsed_since(start);
+        let suspended = boottime.saturating_sub(raw);
+        ensure!(suspended > LEASE, "the guest was suspended for only {suspended:?}");
         Ok(())
-    })?;
-    Ok(format!(
-        "the last answer {} ms before the deadline, none after {} ms of sleep",
-        left.as_millis(),
-        asleep.as_millis()
-    ))
+    };
+    check_gate_closes(suspend).map(drop)
 }
 
-/// As far as the kernel lets NTP: a tenth of each tick, and 500 ppm.
-pub fn are_slewed(_: &mut ()) -> Result<String> {
-    let slew = |tick: u32, frequency: i32| sh(&format!("busybox adjtimex -q -t {tick} -f {frequency}")).map(drop);
-    let mut before = Vec::new();
-    for (tick, frequency) in [(9000, -500 << 16), (11000, 500 << 16)] {
-        slew(tick, frequency)?;
-        let left = last_answer(|| Ok(()));
-        slew(10_000, 0)?;
-        before.push(left.with_context(|| format!("ticks of {tick} us"))?);
-    }
-    ensure!(
-        before[0] < before[1],
-        "slow clocks left {:?}, and fast ones {:?}: they were not slewed",
-        before[0],
-        before[1]
-    );
-    Ok(format!("the last answer {} ms before the deadline, with clocks 10.05 % slow and fast", millis(&before)))
+fn slew_clock(tick_micros: u32, ppm: i32) -> Result<()> {
+    let arguments = format!("adjtimex -q -t {tick_micros} -f {}", ppm << 16);
+    let status = Command::new("busybox").args(arguments.split(' ')).status().context("starting busybox")?;
+    ensure!(status.success(), "{arguments}: {status}");
+    Ok(())
+}
+
+/// The elapsed time on `CLOCK_BOOTTIME` and on `CLOCK_MONOTONIC_RAW`, which ignores slewing and suspend.
+fn elapsed_since(start: Moment) -> (Duration, Duration) {
+    let (start, now) = (start.both(), Moment::now().both());
+    (now.0 - start.0, now.1 - start.1)
 }

@@ -1,186 +1,167 @@
-//! IPVS for real: `vm [NAME...]` boots a virtual machine whose kernel has it (`tests/vm/boot`), and this same program is then
-//! what runs inside. Needs root, and of Debian qemu-system-x86, busybox-static, kmod, cpio and ipvsadm.
+//! Tests that need a kernel of their own. Each test case boots a virtual machine, in which this executable runs a list
+//! of checks and prints a line for each.
+//!
+//! The guests use [`Vm::virtual_time`]. A long lease alone would not protect them from a loaded host, because hamesh
+//! closes its gate when one nftables update takes more than about 1% of the lease.
+//!
+//! To run a single check: `tests/lab/vm boot --virtual-time target/debug/deps/e2e-HASH MODULE::CHECK`.
 
-mod big;
 mod clocks;
-mod cluster;
-mod large;
-mod lifetimes;
+mod daemon;
+mod interfaces;
+mod network;
+mod nftables;
 mod node;
 mod pair;
-mod rate;
 mod schedulers;
-mod stage;
 mod table;
 mod traffic;
 
-use anyhow::{Context, Result};
-use cluster::Cluster;
+use crate::harness::TestCase;
+use anyhow::{Context, Result, ensure};
 use hamesh_lab::gated;
-use stage::Stage;
+use hamesh_lab::vm::{REQUIRED_PROGRAMS, Vm};
+use hamesh_lab::workdir::{fresh_dir, print_log_tails};
 use std::path::Path;
-use std::process::{Command, ExitCode};
 use std::time::Instant;
 
-type Case<On> = (&'static str, fn(&mut On) -> Result<String>);
-
-/// Each makes the machines that it needs.
-const ALONE: &[Case<()>] = &[
-    ("table", table::is_what_ipvsadm_shows),
-    ("restore", table::what_ipvsadm_restores_is_the_same_table),
-    ("plan", table::a_plan_is_carried_out_and_leaves_others_alone),
-    ("refusal", table::a_refusal_names_its_change_and_stops_nothing),
-    ("settings", table::timeouts_and_synchronization),
-    ("node", node::serves_under_the_lease_and_only_then),
-    ("flush", node::flush::is_put_right),
-    ("guard", node::guard::outlasts_flushes),
-    ("lans", node::lans::hold_vips),
-    ("set", clocks::are_set),
-    ("slewed", clocks::are_slewed),
-    ("large", large::table_is_whole_when_the_gate_opens),
-];
-
-/// A director whose table the test writes itself.
-const TRAFFIC: &[Case<Stage>] = &[
-    ("nat", traffic::nat),
-    ("weights", traffic::weights),
-    ("persistence", traffic::persistence),
-    ("schedulers", schedulers::share_out),
-    ("granularity", schedulers::clients_that_count_as_one),
-    ("one-packet", schedulers::datagrams_each_by_itself),
-    ("sctp", schedulers::sctp),
-    ("direct", traffic::direct),
-    ("tunnels", traffic::tunnels),
-    ("told", traffic::told),
-];
-
-/// Two directors and a witness that run hamesh. The last one stops the first.
-const PAIR: &[Case<Cluster>] = &[
-    ("holder", pair::holder),
-    ("group", pair::group),
-    ("repair", pair::repair),
-    ("death", pair::death),
-    ("drain", pair::drain),
-    ("clock", pair::clock),
-    ("lease", pair::lease),
-    ("crash", pair::crash),
-    ("freeze", pair::freeze),
-    ("localnode", pair::localnode),
-    ("stop", pair::stop),
-];
-
-/// What takes long, and is run where it is named. Each makes the machines that it needs.
-const LONG: &[Case<()>] = &[
-    ("big", big::beside_keepalived),
-    ("rate", rate::beside_keepalived),
-    ("watchdog", node::feeds_the_watchdog_while_it_turns),
-];
-
-/// In a machine of its own, whose kernel has no nf_tables, and where it is named. The second is for a quick machine.
-const LIFETIMES: &str = "lifetimes";
-const WITHOUT_NFTABLES: &[Case<()>] =
-    &[("alone", node::falls_silent_without_nf_tables), ("frozen", lifetimes::end_what_is_frozen)];
-
-/// The same, in a machine whose root is in memory.
-const SUSPEND: &str = "suspend";
-const IN_MEMORY: &[Case<()>] = &[("asleep", clocks::sleep_through_a_lease)];
-
-fn main() -> ExitCode {
-    let only: Vec<String> = std::env::args().skip(1).collect();
-    if only.first().is_some_and(|first| first == gated::ARGUMENT) {
-        return match gated::be_stopped() {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                eprintln!("vm: {error:#}");
-                ExitCode::FAILURE
-            }
-        };
-    }
-    let inside = std::fs::read_to_string("/proc/cmdline").is_ok_and(|line| line.contains("hamesh.vm"));
-    if inside { guest(&only) } else { host(&only) }
+/// A function that runs in the guest. By default it receives an empty directory and builds its own hosts.
+struct Check<Body = fn(&Path) -> Result<()>> {
+    name: &'static str,
+    body: Body,
 }
 
-fn host(only: &[String]) -> ExitCode {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let boot = || -> Result<bool> {
-        let me = std::env::current_exe().context("own path")?;
-        let mut command = Command::new(root.join("tests/vm/boot"));
-        command.arg(root.join("target/vm")).arg(me).args(only);
-        if only == [LIFETIMES] {
-            command.env("HAMESH_VM_KERNEL", "module_blacklist=nf_tables");
-        } else if only == [SUSPEND] {
-            command.env("HAMESH_VM_MEMORY", "1");
-        }
-        Ok(command.status().context("starting tests/vm/boot")?.success())
-    };
-    match boot() {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("vm: {error:#}");
-            ExitCode::FAILURE
-        }
+/// Lists checks, each named after its function.
+macro_rules! checks {
+    ($($body:path),+ $(,)?) => { &[$(Check { name: stringify!($body), body: $body }),+] };
+}
+use checks;
+
+/// One test case.
+struct Boot {
+    name: &'static str,
+    vm: Vm,
+    /// The installed programs that the checks start.
+    programs: &'static [&'static str],
+    checks: &'static [Check],
+}
+
+const GUEST: Vm = Vm { virtual_time: true, root_in_memory: false, kernel_arguments: "" };
+
+const DEFAULT_BOOT: Boot = Boot {
+    name: "vm::ipvs_forwards_traffic_under_a_lease",
+    vm: GUEST,
+    programs: &["ip", "ipvsadm"],
+    checks: checks![
+        table::written_table_matches_ipvsadm_output,
+        table::table_restored_by_ipvsadm_reads_back_equal,
+        table::updates_keep_foreign_services,
+        table::rejected_change_is_reported_and_others_apply,
+        table::timeouts_and_sync_daemons_read_back_equal,
+        traffic::nat_balances_tcp_and_udp,
+        traffic::direct_routing_balances_tcp,
+        traffic::every_tunnel_type_balances_tcp,
+        node::serves_only_under_a_lease,
+    ],
+};
+
+const FULL_BOOTS: &[Boot] = &[
+    Boot {
+        name: "vm::service_options_control_scheduling",
+        vm: GUEST,
+        programs: &["ip", "nft"],
+        checks: checks![
+            traffic::nat_balances_sctp,
+            traffic::synchronized_connections_survive_failover,
+            schedulers::each_scheduler_follows_its_policy,
+            schedulers::thresholds_limit_connections,
+            schedulers::persistence_binds_a_client_to_a_server,
+            schedulers::persistence_granularity_groups_clients,
+            schedulers::one_packet_schedules_each_datagram,
+        ],
+    },
+    Boot {
+        name: "vm::node_maintains_its_ipvs_table",
+        vm: GUEST,
+        programs: &["ip", "ipvsadm"],
+        checks: checks![
+            node::reload_changes_services_and_keeps_connections,
+            node::restart_in_place_keeps_a_dead_server_out,
+            node::start_after_kill_removes_stale_services,
+            node::large_table_is_complete_before_the_gate_opens,
+        ],
+    },
+    Boot {
+        name: "vm::gate_and_watchdog_fence_a_frozen_node",
+        vm: GUEST,
+        programs: &["ip", "nft", "keepalived"],
+        checks: checks![
+            nftables::flushed_gate_is_restored,
+            nftables::guard_keeps_its_lease_across_flushes,
+            interfaces::vips_on_vlan_vrf_and_ipvlan_are_fenced,
+            node::watchdog_fires_only_while_frozen,
+        ],
+    },
+    Boot {
+        name: "vm::services_fail_over_between_two_directors",
+        vm: GUEST,
+        programs: &["ip", "ipvsadm", "nft"],
+        checks: checks![pair::services_follow_the_lease],
+    },
+    Boot {
+        name: "vm::clock_changes_and_suspend_do_not_extend_a_lease",
+        vm: Vm { root_in_memory: true, ..GUEST },
+        programs: &[],
+        // Suspend comes last, because the kernel cannot load modules afterwards.
+        checks: checks![
+            clocks::stepped_clock_does_not_extend_a_lease,
+            clocks::slewed_clock_does_not_extend_a_lease,
+            clocks::suspend_does_not_extend_a_lease,
+        ],
+    },
+    Boot {
+        name: "vm::kernel_without_nf_tables_is_rejected",
+        vm: Vm { kernel_arguments: "module_blacklist=nf_tables", ..GUEST },
+        programs: &["ip"],
+        checks: checks![nftables::start_without_nf_tables_fails],
+    },
+];
+
+impl Boot {
+    fn test_case(&'static self) -> TestCase {
+        let names: Vec<&str> = self.checks.iter().map(|check| check.name).collect();
+        TestCase::new(self.name, move |_| self.vm.run_current_exe(&names)).needs(REQUIRED_PROGRAMS).needs(self.programs)
     }
 }
 
-fn guest(only: &[String]) -> ExitCode {
-    let mut tally = Tally { only, passed: 0, failed: 0 };
-    tally.run("alone", ALONE, || Ok(()));
-    let stage = tally.run("traffic", TRAFFIC, Stage::set);
-    if only.is_empty() {
-        println!("pair: NOT RUN: three daemons need a quick machine and a release build; `vm pair` runs it");
-    } else if only == [LIFETIMES] {
-        tally.run(LIFETIMES, WITHOUT_NFTABLES, || Ok(()));
-    } else if only == [SUSPEND] {
-        tally.run(SUSPEND, IN_MEMORY, || Ok(()));
-    } else {
-        tally.run("long", LONG, || Ok(()));
-        tally.run("pair", PAIR, || Cluster::form(stage.map_or_else(Stage::set, Ok)?));
-    }
-    println!("vm: {} passed, {} failed", tally.passed, tally.failed);
-    if tally.failed == 0 && tally.passed > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+pub fn cases() -> Vec<TestCase> {
+    FULL_BOOTS.iter().map(|boot| boot.test_case().full()).chain([DEFAULT_BOOT.test_case()]).collect()
 }
 
-struct Tally<'a> {
-    /// The names of the cases to run, or of groups of them; none is all.
-    only: &'a [String],
-    passed: u32,
-    failed: u32,
+/// The entry point inside the guest. The arguments are the names of the checks to run.
+pub fn guest_main() -> Result<()> {
+    let names: Vec<String> = std::env::args().skip(1).collect();
+    if names.first().context("expected the names of checks")? == gated::ARGUMENT {
+        return gated::be_stopped();
+    }
+    let mut failed = Vec::new();
+    for name in names {
+        let mut checks = FULL_BOOTS.iter().flat_map(|boot| boot.checks).chain(DEFAULT_BOOT.checks);
+        let check = checks.find(|check| check.name == name).with_context(|| format!("no check is named {name}"))?;
+        let dir = fresh_dir("vm")?;
+        if let Err(error) = run_and_report(&name, || (check.body)(&dir)) {
+            println!("{error:#}");
+            print_log_tails(&dir);
+            failed.push(name);
+        }
+    }
+    ensure!(failed.is_empty(), "failed checks: {}", failed.join(", "));
+    Ok(())
 }
 
-impl Tally<'_> {
-    /// Runs a group of cases on one and the same thing, which is made if there is a case to run.
-    fn run<On>(&mut self, group: &str, cases: &[Case<On>], make: impl FnOnce() -> Result<On>) -> Option<On> {
-        let named = |name: &str| self.only.is_empty() || self.only.iter().any(|only| only == name || only == group);
-        let chosen: Vec<_> = cases.iter().filter(|(name, _)| named(name)).collect();
-        if chosen.is_empty() {
-            return None;
-        }
-        let begun = Instant::now();
-        let mut on = match make() {
-            Ok(on) => on,
-            Err(error) => {
-                println!("{group}: FAILED to begin: {error:#}");
-                self.failed += 1;
-                return None;
-            }
-        };
-        println!("{group}: ready in {:.1} s", begun.elapsed().as_secs_f32());
-        for (name, case) in chosen {
-            let begun = Instant::now();
-            let result = case(&mut on);
-            let seconds = begun.elapsed().as_secs_f32();
-            match result {
-                Ok(figure) => {
-                    self.passed += 1;
-                    println!("{name}: ok in {seconds:.1} s{}{figure}", if figure.is_empty() { "" } else { ", " });
-                }
-                Err(error) => {
-                    self.failed += 1;
-                    println!("{name}: FAILED in {seconds:.1} s, {error:#}");
-                }
-            }
-        }
-        Some(on)
-    }
+fn run_and_report(name: &str, body: impl FnOnce() -> Result<()>) -> Result<()> {
+    let start = Instant::now();
+    let result = body();
+    println!("{name}: {} ({:.1} s)", if result.is_ok() { "ok" } else { "FAILED" }, start.elapsed().as_secs_f32());
+    result
 }

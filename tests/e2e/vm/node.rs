@@ -1,422 +1,260 @@
-//! A whole node that serves under its lease: a cluster of one, which a slow machine can run too.
+//! A cluster of one node that programs IPVS under its lease.
 
-pub mod flush;
-pub mod guard;
-pub mod lans;
-
-use crate::vm::stage::{NAMES, PATIENCE, SERVERS, Stage, VIP, sh};
+use super::daemon::{Daemon, EMPTY_TABLE, LEASE, TableSize, service_toml, vips_toml};
+use super::network::{Network, SERVER_NAMES, SERVERS, V4, V6, VIP, service_addr, socket_addr};
+use super::table::{open_ipvs, saved_rules, tcp_key};
 use anyhow::{Context, Result, ensure};
 use hamesh::health::ServiceStatus;
-use hamesh::ipvs::Scope;
-use hamesh::kernel::ipvs::Ipvs;
-use hamesh_lab::host::{Host, Process};
-use hamesh_fencing::gate::{Gate, Lifetimes};
+use hamesh_lab::status::Status;
+use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
 use nix::sys::signal::Signal;
-use std::ffi::OsStr;
-use std::fs;
-use std::net::{IpAddr, SocketAddr};
-use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::net::TcpStream;
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Long enough for an emulated machine.
-const LEASE: Duration = Duration::from_secs(10);
-/// For one connection.
-const SHORTLY: Duration = Duration::from_secs(5);
-const HAMESH: &str = env!("CARGO_BIN_EXE_hamesh");
-/// A server that never was.
-const DEAD: &str = "10.5.0.98:80";
-/// Where somebody else balances.
-const STRANGER: &str = "10.5.0.99:80";
+/// The table of [`config_with_services`].
+const FULL_TABLE: TableSize = TableSize { services: 2, servers: 4 };
 
-/// The stage with a hamesh on its director.
-pub struct Director {
-    pub stage: Stage,
-    process: Option<Process>,
-    table: Ipvs,
+pub fn config_without_services() -> String {
+    vips_toml("100")
 }
 
-fn groups() -> String {
-    let mut text = format!("[lease]\nttl = \"{}s\"\n", LEASE.as_secs());
-    for (family, (name, vip)) in ["web", "web6"].into_iter().zip(VIP).enumerate() {
-        text += &format!(
-            "[vip.{name}]\ninterface = \"eth0\"\nvrid = {}\naddresses = [\"{vip}/{}\"]\npriority = 100\n",
-            51 + family,
-            [24, 64][family]
-        );
-    }
-    text
+pub fn config_with_services() -> String {
+    config_without_services() + &service_toml(V4) + &service_toml(V6)
 }
 
-fn services() -> String {
-    let mut text = String::new();
-    for (family, (name, vip)) in ["web", "web6"].into_iter().zip(VIP).enumerate() {
-        let end = |ip: &str| SocketAddr::new(ip.parse().expect("an address of this file"), 80);
-        let servers: Vec<String> =
-            SERVERS.iter().map(|server| format!("{{ address = \"{}\" }}", end(server[family]))).collect();
-        text += &format!(
-            "[service.{name}]\nvip = \"{name}\"\nlisten = \"{}\"\nscheduler = \"rr\"\nforwarding = \"direct\"\n\
-             server = [{}]\n",
-            end(vip),
-            servers.join(", ")
-        );
-    }
-    text
+fn start_serving(dir: &Path) -> Result<(Network, Daemon)> {
+    let network = Network::for_direct_routing(dir)?;
+    let daemon = Daemon::bootstrap(&network.director, "", &config_with_services())?;
+    network.wait_served_by(SERVER_NAMES)?;
+    daemon.check_table(FULL_TABLE)?;
+    Ok((network, daemon))
 }
 
-impl Director {
-    /// `more`: lines of `[node]`; `cluster`: its cluster.toml.
-    pub fn begin(more: &str, cluster: &str) -> Result<Self> {
-        let stage = Stage::set()?;
-        stage.vips_on_the_servers()?;
-        Self::on(stage, more, cluster)
-    }
-
-    fn on(stage: Stage, more: &str, cluster: &str) -> Result<Self> {
-        let table = stage.director.netns().run(|| Ok(Ipvs::open()?))?;
-        let mut director = Self { stage, process: None, table };
-        let dir = director.host().dir().display();
-        let text = format!(
-            "[node]\nname = \"lb1\"\nlisten = \"10.5.0.1:7112\"\ndata_dir = \"{dir}/data\"\n\
-             cluster = \"{dir}/cluster.toml\"\n{more}[admin]\nsocket = \"{dir}/run/hamesh.sock\"\n"
-        );
-        fs::write(director.config(), text)?;
-        fs::write(director.host().dir().join("cluster.toml"), cluster)?;
-        let config = director.config();
-        director.host().output(
-            Path::new(HAMESH),
-            &["init".as_ref(), "--config".as_ref(), config.as_os_str()],
-            PATIENCE,
-        )?;
-        director.start()?;
-        Ok(director)
-    }
-
-    fn host(&self) -> &Host {
-        &self.stage.director
-    }
-
-    fn config(&self) -> PathBuf {
-        self.host().dir().join("hamesh.toml")
-    }
-
-    fn start(&mut self) -> Result<()> {
-        let args = ["run".into(), "--config".into(), self.config().into_os_string()];
-        self.process = Some(self.host().start("hamesh", Path::new(HAMESH), &args, &[])?);
+/// Checks that `action` makes the daemon delete the services that it has served. A single node adds them again too
+/// quickly for polling to notice, so the evidence is that the kernel's connection counters return to zero.
+fn expect_services_deleted(daemon: &mut Daemon, action: impl FnOnce(&mut Daemon) -> Result<()>) -> Result<()> {
+    let mut ipvs = open_ipvs(&daemon.host)?;
+    let keys = [V4, V6].map(service_addr).map(tcp_key);
+    let mut check_used_services = |expected: usize| {
+        let services = ipvs.services()?;
+        let used = services.iter().filter(|(key, _, traffic)| keys.contains(key) && traffic.connections > 0).count();
+        ensure!(used == expected, "{used} services have counted connections");
         Ok(())
-    }
-
-    fn signal(&self, signal: Signal) -> Result<()> {
-        self.process.as_ref().context("it runs")?.signal(signal)
-    }
-
-    fn until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> Result<bool>) -> Result<Duration> {
-        let begun = Instant::now();
-        loop {
-            let trouble = match holds(self) {
-                Ok(true) => return Ok(begun.elapsed()),
-                Ok(false) => String::new(),
-                Err(error) => format!(": {error:#}"),
-            };
-            if begun.elapsed() > PATIENCE {
-                anyhow::bail!("{what}: not after {PATIENCE:?}{trouble}\n{}", self.log());
-            }
-            sleep(Duration::from_millis(5));
-        }
-    }
-
-    /// The end of what hamesh has logged.
-    pub fn log(&self) -> String {
-        let log = fs::read_to_string(self.host().dir().join("hamesh.log")).unwrap_or_default();
-        log.lines().skip(log.lines().count().saturating_sub(15)).collect::<Vec<_>>().join("\n")
-    }
-
-    /// The services and servers that the kernel has.
-    pub fn programmed(&mut self) -> Result<(usize, usize)> {
-        let addresses = VIP.map(|ip| ip.parse::<IpAddr>().expect("an address of this file")).into();
-        let table = self.table.table(&Scope { addresses, ..Scope::default() })?;
-        Ok((table.len(), table.values().map(|service| service.servers.len()).sum()))
-    }
-
-    /// Each server that the kernel has with its service and weight, as `ipvsadm -Sn` has them.
-    fn saved(&self) -> Result<Vec<String>> {
-        let saved = sh(self.host(), "ipvsadm -Sn")?;
-        Ok(saved.lines().filter(|line| line.starts_with("-a")).map(|line| line.trim_end().to_owned()).collect())
-    }
-
-    /// Has hamesh read `text` in the place of its cluster.toml.
-    fn reload(&self, text: &str) -> Result<String> {
-        fs::write(self.host().dir().join("cluster.toml"), text)?;
-        let config = self.config();
-        let args = ["reload".as_ref(), "--config".as_ref(), config.as_os_str()];
-        self.host().output(Path::new(HAMESH), &args, PATIENCE)
-    }
-
-    /// The client is answered by both servers, in both families.
-    fn served(&self) -> Result<bool> {
-        for vip in VIP {
-            let vip = SocketAddr::new(vip.parse()?, 80);
-            let mut answers = [self.stage.ask(vip, SHORTLY)?, self.stage.ask(vip, SHORTLY)?];
-            answers.sort();
-            ensure!(answers == NAMES, "{vip} was answered by {answers:?}");
-        }
-        Ok(true)
-    }
-
-    /// The connections that it shows, of a service and of the servers it has.
-    fn counted(&self) -> Result<(u64, u64)> {
-        let dir = self.host().dir().join("run/hamesh.sock");
-        let args = ["service", "show", "web", "--json", "--socket"].map(OsStr::new);
-        let shown = self.host().output(Path::new(HAMESH), &[&args[..], &[dir.as_os_str()]].concat(), PATIENCE)?;
-        let shown: ServiceStatus = serde_json::from_str(&shown).with_context(|| shown.clone())?;
-        let of_servers = shown.servers.iter().filter_map(|server| server.traffic).map(|traffic| traffic.connections);
-        Ok((shown.traffic.unwrap_or_default().connections, of_servers.sum()))
-    }
-
-    pub fn mac(&self, interface: &str) -> Result<String> {
-        let script = format!(r"ip -o link show {interface} | sed -n 's|.*link/ether \([^ ]*\).*|\1|p'");
-        Ok(sh(self.host(), &script)?.trim().to_owned())
-    }
-
-    /// Whether a server of its own is reached at a VIP of it now.
-    fn answers(&self, vip: &str) -> bool {
-        vip.parse().is_ok_and(|vip| self.stage.ask(SocketAddr::new(vip, 80), SOON).is_ok())
-    }
-
-    /// Whether it answers for the VIP to somebody who goes to it past ARP.
-    fn answers_by_mac(&self) -> Result<bool> {
-        let mac = self.mac("eth0")?;
-        sh(&self.stage.router, &format!("ip neigh replace {} lladdr {mac} dev br0 nud permanent", VIP[0]))?;
-        let answer = self.stage.ask(SocketAddr::new(VIP[0].parse()?, 80), SHORTLY);
-        sh(&self.stage.router, &format!("ip neigh del {} dev br0", VIP[0]))?;
-        Ok(answer.is_ok())
-    }
-}
-
-/// Services and servers come, go and change while connections of those that stay go on.
-fn takes_other_services(director: &mut Director) -> Result<()> {
-    let vip = SocketAddr::new(VIP[0].parse()?, 80);
-    let mut talks = [director.stage.converse(vip, SHORTLY)?, director.stage.converse(vip, SHORTLY)?];
-    talks.sort_by(|a, b| a.with.cmp(&b.with));
-    let [first, second] = SERVERS.map(|server| server[0]);
-    let section =
-        |server: &str, more: &str| format!("vip = \"web\"\nforwarding = \"direct\"\nserver = [{server}]\n{more}");
-    let text = groups() + &services();
-    let other = format!(
-        "{}[service.web]\nlisten = \"{vip}\"\nscheduler = \"wrr\"\n{}[service.more]\nlisten = \"{}:81\"\n{}",
-        groups(),
-        section(
-            &format!("{{ address = \"{first}:80\", weight = 3 }}"),
-            "check = { tcp = {}, interval = \"2s\", timeout = \"2s\", fall = 2, rise = 1 }\n"
-        ),
-        VIP[0],
-        section(&format!("{{ address = \"{second}:81\" }}"), "")
-    );
-    let other = other + "\n[ipvs]\ntimeouts = { tcp = \"500s\" }\n";
-    let wrong = director.reload(&other.replace("wrr", "nonesuch"));
-    ensure!(wrong.is_err(), "a scheduler that is none was taken: {wrong:?}");
-    ensure!(director.programmed()? == (2, 4), "a file that is wrong has changed something");
-    director.reload(&other)?;
-    let weights = [format!("-a -t {vip} -r {first}:80 -g -w 3"), format!("-a -t {}:81 -r {second}:81 -g -w 1", VIP[0])];
-    director.until("other services", |d| {
-        let saved = d.saved()?;
-        ensure!(saved == weights, "{saved:?}");
-        Ok(true)
-    })?;
-    let times = director.table.timeouts()?;
-    ensure!(times.tcp == Duration::from_secs(500), "after a reload silent connections go after {:?}", times.tcp);
-    talks[0].goes_on().context("a connection of a server that stays")?;
-    ensure!(director.stage.ask(vip, SHORTLY)? == NAMES[0], "it is not the one server that answers");
-    director.reload(&text)?;
-    director.until("the services as they were", |d| Ok(d.programmed()? == (2, 4)))?;
-    director.until("service as it was", |d| d.served())?;
-    talks[0].goes_on().context("a connection of a server that stays, after the second reload")
-}
-
-/// A restart in place leaves a server out that is dead. Otherwise it would be in for the two seconds that it takes to see that again.
-fn restarts_with_what_it_found(director: &mut Director) -> Result<()> {
-    let [vip, first] = [VIP[0], SERVERS[0][0]];
-    let service = format!(
-        "[service.web]\nvip = \"web\"\nlisten = \"{vip}:80\"\nforwarding = \"direct\"\nserver = [{{ address = \"{first}:80\" }}, \
-         {{ address = \"{DEAD}\" }}]\ncheck = {{ tcp = {{}}, interval = \"1s\", timeout = \"1s\", fall = 3, rise = 1 }}\n"
-    );
-    director.reload(&(groups() + &service))?;
-    let whole = [format!("-a -t {vip}:80 -r {first}:80 -g -w 1")];
-    director.until("a dead server that goes", |d| Ok(d.saved()? == whole))?;
-    let starts = |d: &Director| {
-        let log = fs::read_to_string(d.host().dir().join("hamesh.log"))?;
-        Ok::<_, anyhow::Error>(log.matches("registered node=").count())
     };
-    let before = starts(director)?;
-    director.signal(Signal::SIGUSR2)?;
-    let mut over = None::<Instant>;
-    while over.is_none_or(|over| over.elapsed() < Duration::from_secs(1)) {
-        let saved = director.saved()?;
-        ensure!(saved == whole, "over a restart in place IPVS had {saved:?}");
-        if over.is_none() && starts(director)? > before {
-            over = Some(Instant::now());
-        }
-    }
-    director.reload(&(groups() + &services()))?;
-    director.until("the services as they were", |d| Ok(d.programmed()? == (2, 4)))?;
-    director.until("service as it was", |d| d.served()).map(drop)
+    wait_for("the kernel to count connections", || check_used_services(keys.len()))?;
+    action(daemon)?;
+    wait_for("the old services to be deleted", || check_used_services(0))
 }
 
-pub fn serves_under_the_lease_and_only_then(_: &mut ()) -> Result<String> {
-    let mut director = Director::begin("", &(groups() + &services()))?;
-    let (all, none) = ((2, 4), (0, 0));
-    director.until("the first service", |d| d.served())?;
-    ensure!(director.programmed()? == all, "the holder has {:?}", director.programmed()?);
-    // One by each server at least: a client that was not answered in time has asked again.
-    director.until("connections that are shown", |d| {
-        let (all, each) = d.counted()?;
-        ensure!(all >= 2 && all == each, "{all} of the service, {each} of its servers");
-        Ok(true)
+pub fn serves_only_under_a_lease(dir: &Path) -> Result<()> {
+    let (network, mut daemon) = start_serving(dir)?;
+    wait_for("connection counters in `service show`", || {
+        let service: ServiceStatus = serde_json::from_str(&daemon.command(&["service", "show", "web", "--json"])?)?;
+        let total = service.traffic.unwrap_or_default().connections;
+        let sum: u64 = service.servers.iter().filter_map(|server| Some(server.traffic?.connections)).sum();
+        ensure!(total >= 2 && total == sum, "the service has {total} connections and its servers have {sum}");
+        Ok(())
     })?;
-    takes_other_services(&mut director)?;
-    restarts_with_what_it_found(&mut director)?;
 
-    // What somebody else does to it is put right.
-    sh(director.host(), "ipvsadm -C")?;
-    let repaired = director.until("a table that is put right", |d| Ok(d.programmed()? == all))?;
-    sh(director.host(), &format!("ipvsadm -a -t {}:80 -r 10.5.0.99:80 -g", VIP[0]))?;
-    director.until("a strange server that goes", |d| Ok(d.programmed()? == all))?;
-    director.until("service after that", |d| d.served())?;
-
-    // Killed: its services stay, behind a shut gate, and the next start removes them first, and nobody else's.
-    sh(director.host(), &format!("ipvsadm -A -t {STRANGER} -s rr"))?;
-    let stranger = |director: &Director| Ok::<_, anyhow::Error>(sh(director.host(), "ipvsadm -Sn")?.contains(STRANGER));
-    director.process.take().context("it runs")?.kill()?;
-    sleep(LEASE + Duration::from_secs(2));
-    ensure!(director.programmed()? == all, "a killed director's services are gone, and nobody removed them");
-    ensure!(!director.answers_by_mac()?, "a killed director answers without a lease");
-    // Without its record it cannot go on with its session; with it, its services would rightly stay.
-    fs::remove_file(director.host().dir().join("run/may-act"))?;
-    director.start()?;
-    director.until("services of a killed run that go", |d| Ok(d.programmed()? == none))?;
-    director.until("service after a restart", |d| d.served())?;
-    ensure!(stranger(&director)?, "somebody else's service is gone");
-
-    // Frozen beyond its lease: the gate is shut, and once it wakes the services go.
-    director.signal(Signal::SIGSTOP)?;
-    sleep(LEASE + Duration::from_secs(2));
-    ensure!(!director.answers_by_mac()?, "a frozen director answers without a lease");
-    director.signal(Signal::SIGCONT)?;
-    let lost = director.until("services of a lost lease that go", |d| Ok(d.programmed()? == none))?;
-    director.until("service after the freeze", |d| d.served())?;
-
-    // Killed, and its services are configured no more: the next start removes what is left all the same. With `flush` what is
-    // others' goes too, before its first services come.
-    director.process.take().context("it runs")?.kill()?;
-    ensure!(director.programmed()? == all, "a killed director's services are gone, and nobody removed them");
-    let flushes = groups() + "[ipvs]\nflush = true\n";
-    fs::write(director.host().dir().join("cluster.toml"), &flushes)?;
-    fs::remove_file(director.host().dir().join("run/may-act"))?;
-    director.start()?;
-    director.until("services that are configured no more", |d| Ok(d.programmed()? == none))?;
-    director.until("a director that can be asked", |d| Ok(d.reload(&(flushes.clone() + &services())).is_ok()))?;
-    director.until("service that a reload brings back", |d| d.served())?;
-    ensure!(!stranger(&director)?, "somebody else's service has outlived a flush");
-
-    // A stop leaves nothing.
-    director.signal(Signal::SIGTERM)?;
-    let status = director.process.as_mut().context("it runs")?.wait(PATIENCE)?.context("it does not end")?;
-    ensure!(status.success(), "it ended with {status}");
-    ensure!(director.programmed()? == none, "a director that was stopped left {:?}", director.programmed()?);
-    Ok(format!(
-        "ipvsadm -C put right after {} ms, services gone {} ms after a freeze beyond the lease",
-        repaired.as_millis(),
-        lost.as_millis()
-    ))
-}
-
-/// Much longer than the lease: a machine that is reset is no news to the others. An emulated one starts slowly.
-const MARGIN: Duration = Duration::from_secs(60);
-
-/// softdog says in the kernel's log what it would do, instead of doing it.
-pub fn feeds_the_watchdog_while_it_turns(_: &mut ()) -> Result<String> {
-    let fired = || -> Result<usize> {
-        let log = std::process::Command::new("dmesg").output()?;
-        Ok(String::from_utf8_lossy(&log.stdout).lines().filter(|line| line.contains("Reboot ignored")).count())
-    };
-    let load = format!("softdog soft_margin={} soft_noboot=1", MARGIN.as_secs());
-    let loaded = std::process::Command::new("modprobe").args(load.split(' ')).status()?;
-    ensure!(loaded.success(), "modprobe {load}: {loaded}");
-    let mut director = Director::begin("watchdog = \"/dev/watchdog\"\n", &(groups() + &services()))?;
-    director.until("the first service", |d| d.served())?;
-    let second = fs::OpenOptions::new().write(true).open("/dev/watchdog");
-    ensure!(second.is_err(), "nobody has the watchdog");
-    let longer = MARGIN + Duration::from_secs(10);
-    sleep(longer);
-    ensure!(fired()? == 0, "it has fired while hamesh ran");
-
-    // A kill is no clean end, and the next start comes in time.
-    director.process.take().context("it runs")?.kill()?;
-    sleep(Duration::from_secs(2));
-    director.start()?;
-    director.until("service after a kill", |d| d.served())?;
-    sleep(longer);
-    ensure!(fired()? == 0, "it has fired though hamesh came back");
-
-    director.signal(Signal::SIGSTOP)?;
-    sleep(longer);
-    let frozen = fired()?;
-    ensure!(frozen > 0, "it has not fired while hamesh was frozen");
-    director.signal(Signal::SIGCONT)?;
-    director.until("service after the freeze", |d| d.served())?;
-
-    director.signal(Signal::SIGTERM)?;
-    let status = director.process.as_mut().context("it runs")?.wait(PATIENCE)?.context("it does not end")?;
-    ensure!(status.success(), "it ended with {status}");
-    let before = fired()?;
-    sleep(longer);
-    ensure!(fired()? == before, "it has fired after a clean stop");
-    Ok(format!("fired {frozen} times while frozen, and at no other time"))
-}
-
-/// Freezes that are measured.
-const FREEZES: u32 = 3;
-/// For one question of many.
-const SOON: Duration = Duration::from_secs(1);
-
-/// Without nf_tables a frozen holder is killed, and its addresses end: nobody else has to come for that.
-pub fn falls_silent_without_nf_tables(_: &mut ()) -> Result<String> {
-    ensure!(
-        !Gate::is_possible()?,
-        "this kernel has nf_tables: the machine is to be started with module_blacklist=nf_tables"
-    );
-    // This kernel does not end IPv6 addresses in time.
-    let groups = groups();
-    let four = groups.split("[vip.web6]").next().context("a group")?;
-    let mut director = Director::begin("", four)?;
-    let _serving = director.stage.serve(director.host(), "lb1")?;
-    let bound = LEASE + Lifetimes::lateness_for(LEASE);
-    let mut last = Vec::new();
-    for _ in 0..FREEZES {
-        director.until("answers", |d| Ok(d.answers(VIP[0])))?;
-        director.signal(Signal::SIGSTOP)?;
-        let begun = Instant::now();
-        let mut latest = Duration::ZERO;
-        while begun.elapsed() < bound + SOON {
-            if director.answers(VIP[0]) {
-                latest = begun.elapsed();
-            }
-            sleep(Duration::from_millis(20));
-        }
-        ensure!(latest < bound, "it answered {latest:?} after it was stopped, and others are let in after {bound:?}");
-        let ended =
-            director.process.as_mut().context("it runs")?.wait(SOON)?.context("what is frozen was not killed")?;
-        ensure!(ended.signal() == Some(9), "it ended with {ended}");
-        last.push(latest.as_millis());
-        director.start()?;
+    for change in ["ipvsadm -C", "ipvsadm -a -t 10.5.0.100:80 -r 10.5.0.99:80 -g"] {
+        daemon.host.bash(change)?;
+        daemon.wait_table(FULL_TABLE).with_context(|| format!("after `{change}`"))?;
     }
-    let config = director.config();
-    let checked = director.host().output(
-        Path::new(HAMESH),
-        &["config".as_ref(), "check".as_ref(), config.as_os_str()],
-        PATIENCE,
-    )?;
-    ensure!(checked.contains("no nf_tables"), "config check says {checked}");
-    Ok(format!("the last answer {last:?} ms after it was stopped, others let in after {} ms", bound.as_millis()))
+    network.wait_served_by(SERVER_NAMES)?;
+
+    // The positive control for the probe below.
+    network.with_static_arp(&daemon.host, VIP[V4], || network.connect(service_addr(V4)))?;
+    daemon.freeze_past_lease()?;
+    ensure!(!network.serves_at_mac(&daemon.host, VIP[V4])?, "a frozen director serves without a lease");
+    expect_services_deleted(&mut daemon, |daemon| daemon.signal(Signal::SIGCONT))?;
+    network.wait_served_by(SERVER_NAMES)?;
+
+    daemon.stop()?;
+    daemon.check_table(EMPTY_TABLE).context("after a clean stop")
+}
+
+pub fn reload_changes_services_and_keeps_connections(dir: &Path) -> Result<()> {
+    const NEW_SERVICES: &str = r#"
+        [ipvs]
+        timeouts = { tcp = "500s" }
+
+        [service.web]
+        vip = "web"
+        listen = "10.5.0.100:80"
+        scheduler = "wrr"
+        forwarding = "direct"
+        server = [{ address = "10.5.0.12:80", weight = 3 }]
+        check = { tcp = {}, interval = "2s", timeout = "2s", fall = 2, rise = 1 }
+
+        [service.added]
+        vip = "web"
+        listen = "10.5.0.100:81"
+        forwarding = "direct"
+        server = [{ address = "10.5.0.13:81" }]
+    "#;
+    const NEW_RULES: &str = "\
+        -A -t 10.5.0.100:80 -s wrr\n\
+        -A -t 10.5.0.100:81 -s wlc\n\
+        -a -t 10.5.0.100:80 -r 10.5.0.12:80 -g -w 3\n\
+        -a -t 10.5.0.100:81 -r 10.5.0.13:81 -g -w 1\n";
+
+    let (network, daemon) = start_serving(dir)?;
+    let [mut to_kept_server, _to_removed_server] = network.connect_to_each_server(service_addr(V4))?;
+    let new_config = config_without_services() + NEW_SERVICES;
+    ensure!(daemon.reload(&new_config.replace("wrr", "unknown")).is_err(), "an unknown scheduler was accepted");
+    daemon.check_table(FULL_TABLE).context("after a rejected reload")?;
+
+    daemon.reload(&new_config)?;
+    wait_for("the new services and timeout", || {
+        let rules = saved_rules(&daemon.host)?;
+        ensure!(rules == NEW_RULES, "ipvsadm -Sn printed\n{rules}");
+        let timeout = open_ipvs(&daemon.host)?.timeouts()?.tcp;
+        ensure!(timeout == Duration::from_secs(500), "the TCP timeout is {timeout:?}");
+        Ok(())
+    })?;
+    to_kept_server.ping().context("after the first reload")?;
+    ensure!(network.distribution(service_addr(V4), 2)? == [2, 0], "the removed server received a connection");
+
+    daemon.reload(&config_with_services())?;
+    daemon.wait_table(FULL_TABLE)?;
+    network.wait_served_by(SERVER_NAMES)?;
+    to_kept_server.ping().context("after the second reload")
+}
+
+/// A daemon that lost its health state would add the dead server again until three more checks have failed.
+pub fn restart_in_place_keeps_a_dead_server_out(dir: &Path) -> Result<()> {
+    let mut network = Network::for_direct_routing(dir)?;
+    network.stop_server(1);
+    let check = r#"check = { tcp = {}, interval = "1s", timeout = "1s", fall = 3, rise = 1 }"#;
+    let mut daemon =
+        Daemon::bootstrap(&network.director, "", &(config_without_services() + &service_toml(V4) + check))?;
+    daemon.wait_gate_open()?;
+    let live_server = [(SERVERS[0][V4], 1)];
+    wait_for("the dead server to be removed", || daemon.check_weights(&live_server))?;
+
+    let incarnation = |daemon: &Daemon| daemon.status().map(|status: Status| status.nodes[0].incarnation);
+    let before = incarnation(&daemon)?;
+    daemon.signal(Signal::SIGUSR2)?;
+    let deadline = Instant::now() + TIMEOUT;
+    while !incarnation(&daemon).is_ok_and(|current| current > before) {
+        ensure!(Instant::now() < deadline, "hamesh did not restart");
+        holds_for(Duration::from_millis(200), || daemon.check_weights(&live_server))?;
+    }
+    holds_for(Duration::from_secs(1), || daemon.check_weights(&live_server))?;
+
+    network.start_server(1)?;
+    daemon.reload(&config_with_services())?;
+    daemon.wait_table(FULL_TABLE)?;
+    network.wait_served_by(SERVER_NAMES)
+}
+
+pub fn start_after_kill_removes_stale_services(dir: &Path) -> Result<()> {
+    const FOREIGN_SERVICE: &str = "10.5.0.99:80";
+    // With its session record the daemon could resume the lease, and would then keep the services.
+    let start_new_session = |daemon: &mut Daemon| {
+        fs::remove_file(daemon.host.dir().join("run/may-act"))?;
+        daemon.start()
+    };
+
+    let (network, mut daemon) = start_serving(dir)?;
+    daemon.host.bash(&format!("ipvsadm -A -t {FOREIGN_SERVICE} -s rr"))?;
+    daemon.kill()?;
+    sleep(LEASE);
+    daemon.check_table(FULL_TABLE).context("after SIGKILL")?;
+    ensure!(!network.serves_at_mac(&daemon.host, VIP[V4])?, "a killed director serves without a lease");
+    expect_services_deleted(&mut daemon, start_new_session)?;
+    network.wait_served_by(SERVER_NAMES)?;
+    ensure!(saved_rules(&daemon.host)?.contains(FOREIGN_SERVICE), "the foreign service was deleted");
+
+    // Stale services are removed even if they are no longer configured.
+    let flush = "[ipvs]\nflush = true\n";
+    daemon.kill()?;
+    daemon.check_table(FULL_TABLE).context("after the second SIGKILL")?;
+    daemon.write_cluster_toml(&(config_without_services() + flush))?;
+    start_new_session(&mut daemon)?;
+    daemon.wait_table(EMPTY_TABLE)?;
+
+    // `flush` also removes foreign services, before the first service is added.
+    daemon.wait_status("a quorum", |status| status.cluster.quorum)?;
+    daemon.reload(&(config_with_services() + flush))?;
+    network.wait_served_by(SERVER_NAMES)?;
+    ensure!(!saved_rules(&daemon.host)?.contains(FOREIGN_SERVICE), "the foreign service survived `flush = true`");
+    Ok(())
+}
+
+/// The table takes longer to write than the 500 ms for which hamesh waits for an unresponsive kernel. A closed gate
+/// drops a connection attempt, whereas an open gate without the service refuses it.
+pub fn large_table_is_complete_before_the_gate_opens(dir: &Path) -> Result<()> {
+    const FILLER_SERVICES: u16 = 100;
+    const SERVERS_PER_FILLER: u16 = 80;
+    /// Services are added in the order of their ports.
+    const LAST_PORT: u16 = 60_000;
+    const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+
+    let nat_service = |port: u16, servers: u16| {
+        let server = |index| format!("{{ address = \"{}:{}\" }}, ", SERVERS[0][V4], 80 + index);
+        format!(
+            "[service.port{port}]\nvip = \"web\"\nlisten = \"{}:{port}\"\nforwarding = \"nat\"\nserver = [{}]\n",
+            VIP[V4],
+            (0..servers).map(server).collect::<String>()
+        )
+    };
+    let fillers: String = (0..FILLER_SERVICES).map(|index| nat_service(1000 + index, SERVERS_PER_FILLER)).collect();
+    let config = config_without_services() + &fillers + &nat_service(LAST_PORT, 1);
+
+    let network = Network::for_nat(dir)?;
+    network.with_static_arp(&network.director, VIP[V4], || {
+        let daemon = Daemon::bootstrap(&network.director, "", &config)?;
+        let deadline = Instant::now() + TIMEOUT;
+        network.client.netns().run(|| {
+            while let Err(error) = TcpStream::connect_timeout(&socket_addr(VIP[V4], LAST_PORT), PROBE_INTERVAL) {
+                ensure!(error.kind() != ErrorKind::ConnectionRefused, "the gate opened before the table was complete");
+                ensure!(Instant::now() < deadline, "the last service is unreachable: {error}");
+            }
+            Ok(())
+        })?;
+        let (services, servers) = (FILLER_SERVICES + 1, FILLER_SERVICES * SERVERS_PER_FILLER + 1);
+        daemon.check_table(TableSize { services: services.into(), servers: servers.into() })
+    })
+}
+
+pub fn watchdog_fires_only_while_frozen(dir: &Path) -> Result<()> {
+    const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(8);
+
+    let network = Network::for_direct_routing(dir)?;
+    let host = &network.director;
+    // With soft_noboot, softdog logs a message instead of resetting the machine.
+    host.bash(&format!("modprobe softdog soft_margin={} soft_noboot=1", WATCHDOG_TIMEOUT.as_secs()))?;
+    let expirations_after_timeout = || {
+        sleep(WATCHDOG_TIMEOUT + Duration::from_secs(1));
+        host.bash("busybox dmesg").map(|log| log.matches("Reboot ignored").count())
+    };
+
+    let mut daemon = Daemon::bootstrap(host, "watchdog = \"/dev/watchdog\"", &config_with_services())?;
+    network.wait_served_by(SERVER_NAMES)?;
+    ensure!(expirations_after_timeout()? == 0, "the watchdog fired while hamesh was running");
+    let second_open = File::options().write(true).open("/dev/watchdog");
+    ensure!(second_open.is_err_and(|error| error.kind() == ErrorKind::ResourceBusy), "the watchdog is not in use");
+
+    daemon.kill()?;
+    daemon.start()?;
+    ensure!(expirations_after_timeout()? == 0, "the watchdog fired although hamesh was restarted");
+    network.wait_served_by(SERVER_NAMES)?;
+
+    daemon.signal(Signal::SIGSTOP)?;
+    let expirations = wait_for("the watchdog to fire", || {
+        let expirations = expirations_after_timeout()?;
+        ensure!(expirations > 0, "softdog has logged nothing");
+        Ok(expirations)
+    })?;
+    daemon.signal(Signal::SIGCONT)?;
+    network.wait_served_by(SERVER_NAMES)?;
+
+    daemon.stop()?;
+    ensure!(expirations_after_timeout()? == expirations, "the watchdog fired after a clean stop");
+    Ok(())
 }

@@ -1,19 +1,38 @@
-//! Whole nodes, which serve under the lease and only then.
+//! Two directors and a witness in front of the real servers.
 
-use crate::vm::clocks::{HOUR, YEARS, step};
-use crate::vm::cluster::{Cluster, DRAIN, HERE, LEASE, MARK, SHORTLY, SORRY, vip};
-use crate::vm::stage::{MORE, NAMES, SERVERS, VIP, sh};
+use super::clocks::{CLOCK_STEPS, step_clock};
+use super::daemon::{
+    Daemon, EMPTY_TABLE, FWMARK, LEASE, LOCALNODE_VIP, TableSize, group_toml, service_toml, vips_toml,
+};
+use super::network::{
+    Connection, DualStack, EXTRA_VIPS, Network, PORT, SECOND_DIRECTOR, SERVER_NAMES, SERVERS, TcpServer, V4, V6, VIP,
+    accept_vips, mark_packets, service_addr, socket_addr,
+};
+use super::table::saved_rules;
+use super::{Check, checks, run_and_report};
+use crate::harness::report_latency;
 use anyhow::{Context, Result, ensure};
+use hamesh_lab::host::Host;
+use hamesh_lab::legacy;
+use hamesh_lab::metrics::metrics;
+use hamesh_lab::status::Status;
+use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
 use nix::sys::signal::Signal;
+use serde_json::Value;
+use std::fs;
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Services and servers of the holder: two with a sorry server, one of the directors themselves, one of SCTP, and a group's.
-const ALL: (usize, usize) = (7, 13);
-const NONE: (usize, usize) = (0, 0);
+/// The witness's host is also the sorry server.
+const WITNESS: DualStack = ["10.5.0.14", "fd05::14"];
+const SORRY_SERVER: &str = "sorry";
+/// How long a drained server stays in the table.
+const DRAIN_TIME: Duration = Duration::from_secs(8);
 
-/// What `ipvsadm -Sn` says of it, sorted.
-const SAVED: &str = "\
+const FULL_TABLE: TableSize = TableSize { services: 7, servers: 13 };
+/// The sorted output of `ipvsadm -Sn` on the holder.
+const SAVED_RULES: &str = "\
 -A --sctp-service 10.5.0.100:9899 -s wlc
 -A -f 7 -s rr
 -A -t 10.5.0.100:80 -s rr
@@ -36,240 +55,342 @@ const SAVED: &str = "\
 -a -t [fd05::100]:80 -r [fd05::13]:80 -g -w 1
 ";
 
-/// The first director holds everything, and serves.
-fn home(cluster: &mut Cluster) -> Result<()> {
-    cluster.until("the whole table on lb1", |c| Ok(c.programmed(0)? == ALL))?;
-    cluster.until("service by lb1", |c| c.serves(0, NAMES))?;
+fn cluster_toml() -> String {
+    const PRIORITIES: &str = "{ lb1 = 200, lb2 = 100 }";
+    const OTHER_SECTIONS: &str = r#"
+        [ipvs]
+        sync = { interface = "eth0", vip = "web", id = 51 }
+        timeouts = { tcp = "800s", tcp_fin = "60s", udp = "200s" }
+
+        [service.local]
+        vip = "local"
+        listen = "10.5.0.104:80"
+        scheduler = "rr"
+        forwarding = "direct"
+        server = [{ address = "10.5.0.1:80" }, { address = "10.5.0.2:80" }]
+
+        [service.signalling]
+        vip = "web"
+        listen = "10.5.0.100:9899"
+        protocol = "sctp"
+        forwarding = "nat"
+        server = [{ address = "10.5.0.12:9899", upper = 100, lower = 10 }]
+    "#;
+
+    let mut text =
+        vips_toml(PRIORITIES) + &group_toml("local", "eth0", 54, LOCALNODE_VIP, PRIORITIES) + "localnode = true\n";
+    for family in [V4, V6] {
+        text += &service_toml(family);
+        text += &format!(
+            "sorry_server = \"{}\"\ndrain = \"{}s\"\n\
+             check = {{ tcp = {{}}, interval = \"2s\", timeout = \"2s\", fall = 2, rise = 1 }}\n",
+            socket_addr(WITNESS[family], PORT),
+            DRAIN_TIME.as_secs()
+        );
+    }
+    text + OTHER_SECTIONS
+}
+
+/// Configures a virtual server group for [`EXTRA_VIPS`] in keepalived's syntax: two by an address range and the third
+/// by a firewall mark. Returns the `[node]` option that loads it.
+fn configure_server_group(host: &Host, priority: u8) -> Result<String> {
+    let config = format!(
+        "vrrp_instance extra {{
+            interface eth0
+            virtual_router_id 61
+            priority {priority}
+            virtual_ipaddress {{
+                10.5.0.101/24
+                10.5.0.102/24
+                10.5.0.103/24
+            }}
+        }}
+        virtual_server_group pool {{
+            10.5.0.101-102 80
+            fwmark {FWMARK}
+        }}
+        virtual_server group pool {{
+            protocol TCP
+            lvs_sched rr
+            lvs_method DR
+            real_server 10.5.0.12 80 {{
+                weight 1
+            }}
+            real_server 10.5.0.13 80 {{
+                weight 1
+            }}
+        }}\n"
+    );
+    let file = legacy::configuration_of(host);
+    fs::write(&file, config)?;
+    mark_packets(host, "ip daddr 10.5.0.103", FWMARK)?;
+    Ok(format!("keepalived_config = \"{}\"", file.display()))
+}
+
+struct Pair {
+    network: Network,
+    /// The director with the higher priority.
+    lb1: Daemon,
+    lb2: Daemon,
+    _witness: Daemon,
+    _sorry_server: TcpServer,
+}
+
+impl Pair {
+    fn start(dir: &Path) -> Result<Self> {
+        let network = Network::for_direct_routing(dir)?;
+        let lb2_host = network.add_host("lb2", SECOND_DIRECTOR)?;
+        let witness_host = network.add_host("witness", WITNESS)?;
+        accept_vips(&witness_host)?;
+        let sorry_server = TcpServer::start(&witness_host, SORRY_SERVER)?;
+
+        let lb1 =
+            Daemon::bootstrap(&network.director, &configure_server_group(&network.director, 200)?, &cluster_toml())?;
+        lb1.wait_status("a quorum", |status| status.cluster.quorum)?;
+        let mut lb2 = Daemon::configure(&lb2_host, SECOND_DIRECTOR[V4], &configure_server_group(&lb2_host, 100)?)?;
+        let mut witness = Daemon::configure(&witness_host, WITNESS[V4], "role = \"witness\"")?;
+        for (daemon, role) in [(&mut lb2, "director"), (&mut witness, "witness")] {
+            let output = lb1.command(&["token", "--role", role])?;
+            daemon.command(&["join", output.trim().lines().last().context("hamesh token printed nothing")?])?;
+            daemon.start()?;
+            daemon.wait_status("a quorum", |status| status.cluster.quorum)?;
+        }
+        lb1.wait_status("three voters", |status| status.nodes.iter().filter(|node| node.voter).count() == 3)?;
+        Ok(Self { network, lb1, lb2, _witness: witness, _sorry_server: sorry_server })
+    }
+
+    /// Waits until `director` holds every VIP group and serves the client.
+    fn wait_holder(&self, director: &Daemon) -> Result<()> {
+        director.wait_gate_open()?;
+        director.wait_table(FULL_TABLE)?;
+        self.network.wait_served_by(SERVER_NAMES)
+    }
+
+    /// Drops lb1's mesh traffic, so that it can neither renew nor acquire a lease.
+    fn partition_lb1(&self) -> Result<()> {
+        let script = "nft 'add table inet partition
+            add chain inet partition in { type filter hook input priority 0; }
+            add rule inet partition in udp dport 7112-7113 drop
+            add rule inet partition in udp sport 7112-7113 drop
+            add chain inet partition out { type filter hook output priority 0; }
+            add rule inet partition out udp dport 7112-7113 drop'";
+        self.lb1.host.bash(script).map(drop)
+    }
+
+    fn heal_partition(&self) -> Result<()> {
+        self.lb1.host.bash("nft delete table inet partition").map(drop)
+    }
+
+    /// Waits until lb1 only sends connection state and lb2 only receives it. A new holder briefly does both.
+    fn wait_sync_daemons(&self) -> Result<()> {
+        for (director, role) in [(&self.lb1, "master"), (&self.lb2, "backup")] {
+            wait_for(&format!("the {role} sync daemon"), || {
+                let output = director.host.bash("ipvsadm -Ln --daemon")?;
+                let expected = format!("{role} sync daemon (mcast=eth0, syncid=51");
+                ensure!(output.contains(&expected) && output.lines().count() == 1, "ipvsadm printed {output}");
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+}
+
+type Step = Check<fn(&mut Pair) -> Result<()>>;
+
+/// The steps share one cluster, because forming it is slow under emulation. Each starts with lb1 as the holder.
+pub fn services_follow_the_lease(dir: &Path) -> Result<()> {
+    let mut pair = Pair::start(dir)?;
+    let steps: &[Step] = checks![
+        only_the_holder_has_services,
+        server_group_balances_ranges_and_marks,
+        external_changes_are_repaired_and_counted,
+        dead_servers_give_way_to_the_sorry_server,
+        drain_keeps_established_connections,
+        clock_steps_keep_the_lease,
+        partition_moves_services_and_connections,
+        killed_holder_is_fenced,
+        frozen_holder_is_fenced,
+        localnode_backup_serves_only_forwarded_traffic,
+        stop_removes_services_and_sync_daemon,
+    ];
+    steps.iter().try_for_each(|step| {
+        run_and_report(&format!("pair::{}", step.name), || {
+            pair.wait_holder(&pair.lb1)?;
+            (step.body)(&mut pair)
+        })
+    })
+}
+
+fn only_the_holder_has_services(pair: &mut Pair) -> Result<()> {
+    let rules = saved_rules(&pair.lb1.host)?;
+    ensure!(rules == SAVED_RULES, "ipvsadm -Sn printed\n{rules}");
+    let thresholds = pair.lb1.host.bash("ipvsadm -Ln --thresholds")?;
+    ensure!(thresholds.contains("10.5.0.12:9899               100        10"), "the thresholds are\n{thresholds}");
+    pair.wait_sync_daemons()?;
+    for director in [&pair.lb1, &pair.lb2] {
+        let timeouts = director.host.bash("ipvsadm -Ln --timeout")?;
+        ensure!(timeouts.contains("800 60 200"), "ipvsadm printed {timeouts}");
+    }
+    pair.lb2.check_table(EMPTY_TABLE)
+}
+
+fn server_group_balances_ranges_and_marks(pair: &mut Pair) -> Result<()> {
+    for vip in EXTRA_VIPS {
+        let counts = pair.network.distribution(socket_addr(vip, PORT), 4)?;
+        ensure!(counts == [2, 2], "{vip} distributed connections as {counts:?}");
+    }
     Ok(())
 }
 
-pub fn holder(cluster: &mut Cluster) -> Result<String> {
-    home(cluster)?;
-    let mut saved: Vec<String> = sh(cluster.host(0), "ipvsadm -Sn")?.lines().map(|l| l.trim_end().to_owned()).collect();
-    saved.sort_unstable();
-    let saved: String = saved.iter().map(|line| format!("{line}\n")).collect();
-    ensure!(saved == SAVED, "ipvsadm -Sn says\n{saved}");
-    let thresholds = sh(cluster.host(0), "ipvsadm -Ln --thresholds")?;
-    ensure!(thresholds.contains("10.5.0.12:9899               100        10"), "thresholds are\n{thresholds}");
-    for (number, role, other) in [(0, "master", "backup"), (1, "backup", "master")] {
-        let daemon = format!("{role} sync daemon (mcast=eth0, syncid=51");
-        // A new holder listens on until what it was told of is tied to its servers.
-        cluster.until("timeouts and synchronization", |c| {
-            let said = sh(c.host(number), "ipvsadm -Ln --timeout; ipvsadm -Ln --daemon")?;
-            ensure!(said.contains("800 60 200"), "the timeouts are {said}");
-            ensure!(said.contains(&daemon) && !said.contains(&format!("{other} sync")), "{role}: {said}");
-            Ok(true)
+fn external_changes_are_repaired_and_counted(pair: &mut Pair) -> Result<()> {
+    let lb1 = &pair.lb1;
+    let repairs = || metrics(&lb1.host)?.remove("hamesh_ipvs_repaired_total").context("the metric is missing");
+    let expected = repairs()? + f64::from(u32::try_from(FULL_TABLE.services + FULL_TABLE.servers + 2)?);
+    for change in ["-C", "-a -t 10.5.0.100:80 -r 10.5.0.99:80 -g", "-d -f 7 -r 10.5.0.12:80"] {
+        lb1.host.bash(&format!("ipvsadm {change}"))?;
+        lb1.wait_table(FULL_TABLE).with_context(|| format!("after `ipvsadm {change}`"))?;
+    }
+    wait_for("the repairs to be counted", || {
+        let counted = repairs()?;
+        ensure!(counted == expected, "the counter is {counted}, expected {expected}");
+        Ok(())
+    })
+}
+
+fn dead_servers_give_way_to_the_sorry_server(pair: &mut Pair) -> Result<()> {
+    pair.network.stop_server(1);
+    // Only the main service of each family has a health check.
+    pair.lb1.wait_table(TableSize { servers: FULL_TABLE.servers - 2, ..FULL_TABLE })?;
+    for target in [V4, V6].map(service_addr) {
+        ensure!(pair.network.distribution(target, 2)? == [2, 0], "{target} still uses the dead server");
+    }
+    pair.network.stop_server(0);
+    pair.network.wait_served_by([SORRY_SERVER; 2])?;
+    (0..SERVERS.len()).try_for_each(|index| pair.network.start_server(index))
+}
+
+/// The number of active connections of each server of a service, according to the director's status.
+fn active_connections(director: &Daemon, service_name: &str) -> Result<Vec<u64>> {
+    let status: Value = director.status()?;
+    let service = status["services"].as_array().into_iter().flatten().find(|service| service["name"] == service_name);
+    let servers = service.and_then(|service| service["servers"].as_array()).context("the service is missing")?;
+    Ok(servers.iter().filter_map(|server| server["connections"]["active"].as_u64()).collect())
+}
+
+fn drain_keeps_established_connections(pair: &mut Pair) -> Result<()> {
+    let Pair { network, lb1, .. } = pair;
+    let mut connections = network.connect_to_each_server(service_addr(V4))?;
+    wait_for("active connections in the status", || {
+        let active = active_connections(lb1, "web")?;
+        ensure!(active.iter().filter(|&&count| count > 0).count() == 2, "the servers have {active:?}");
+        Ok(())
+    })?;
+
+    let [kept, drained] = SERVERS.map(|server| server[V4]);
+    let target = socket_addr(drained, PORT).to_string();
+    let start = Instant::now();
+    lb1.command(&["service", "drain", "web", &target])?;
+    wait_for("weight 0", || lb1.check_weights(&[(kept, 1), (drained, 0)]))?;
+    connections.iter_mut().try_for_each(Connection::ping).context("during the drain")?;
+    ensure!(network.distribution(service_addr(V4), 4)? == [4, 0], "the drained server received a new connection");
+    wait_for("the drained server to be removed", || lb1.check_weights(&[(kept, 1)]))?;
+    ensure!(start.elapsed() >= DRAIN_TIME, "the server was removed after only {:?}", start.elapsed());
+    connections[0].ping().context("after the drain")?;
+
+    lb1.command(&["service", "weight", "web", &target, "5"])?;
+    wait_for("the new weight", || lb1.check_weights(&[(kept, 1), (drained, 5)]))?;
+    lb1.command(&["service", "disable", "web", &target])?;
+    wait_for("the disabled server to be removed", || lb1.check_weights(&[(kept, 1)]))?;
+    lb1.command(&["service", "enable", "web", &target]).map(drop)
+}
+
+/// The three nodes share the guest's clock.
+fn clock_steps_keep_the_lease(pair: &mut Pair) -> Result<()> {
+    let leases = || -> Result<Vec<_>> {
+        Ok(pair.lb1.status::<Status>()?.vips.into_iter().map(|vip| (vip.holder, vip.session, vip.token)).collect())
+    };
+    let before = leases()?;
+    for seconds in CLOCK_STEPS {
+        step_clock(seconds)?;
+        // The wrong time lasts for at least one renewal.
+        sleep(LEASE / 3);
+        pair.wait_holder(&pair.lb1).with_context(|| format!("after a step of {seconds} s"))?;
+        step_clock(-seconds)?;
+    }
+    holds_for(LEASE / 3, || {
+        let after = leases()?;
+        ensure!(after == before, "the leases changed from {before:?} to {after:?}");
+        Ok(())
+    })
+}
+
+fn partition_moves_services_and_connections(pair: &mut Pair) -> Result<()> {
+    let mut connections = [pair.network.connect(service_addr(V4))?, pair.network.connect(service_addr(V6))?];
+    connections.iter_mut().try_for_each(|connection| connection.wait_synchronized(&pair.lb2.host))?;
+
+    pair.partition_lb1()?;
+    // Repeat, because an acknowledgement that was already in flight can extend the lease.
+    let (mut expiry, deadline) = (Instant::now(), Instant::now() + TIMEOUT);
+    while let Some(millis @ 1..) = pair.lb1.status::<Value>()?["vips"][0]["lease_remaining_ms"].as_u64() {
+        expiry = Instant::now() + Duration::from_millis(millis);
+        ensure!(expiry < deadline, "lb1 renews its lease without a quorum");
+        sleep(Duration::from_millis(millis));
+    }
+    pair.lb1.wait_table(EMPTY_TABLE)?;
+    report_latency("services removed after lease expiry (emulated)", expiry.elapsed());
+
+    pair.wait_holder(&pair.lb2)?;
+    connections.iter_mut().try_for_each(Connection::ping).context("after the failover")?;
+    // The kernel counts a synchronized connection only once it is bound to a server.
+    for service in ["web", "web6"] {
+        wait_for("lb2 to bind the connection to its server", || {
+            ensure!(active_connections(&pair.lb2, service)?.iter().sum::<u64>() > 0, "{service} has no connection");
+            Ok(())
         })?;
     }
-    ensure!(cluster.programmed(1)? == NONE, "the other has {:?}", cluster.programmed(1)?);
-    Ok(format!("{} services as ipvsadm -Sn has them, timeouts and sync daemons", ALL.0))
+    pair.heal_partition()
 }
 
-pub fn group(cluster: &mut Cluster) -> Result<String> {
-    home(cluster)?;
-    for ip in MORE {
-        let at = std::net::SocketAddr::new(ip.parse()?, 80);
-        let counts = cluster.stage.count(at, 4)?;
-        ensure!(counts == [2, 2], "{at} was shared out {counts:?}");
-    }
-    Ok(format!("a group of two addresses, and what has the mark {MARK}"))
+/// Checks that lb2 takes over from a failed lb1, that lb1's stale services are unreachable, and that lb1 removes them
+/// after `recover`.
+fn check_fencing_and_cleanup(pair: &mut Pair, recover: impl FnOnce(&mut Daemon) -> Result<()>) -> Result<()> {
+    pair.wait_holder(&pair.lb2)?;
+    pair.lb1.check_table(FULL_TABLE)?;
+    ensure!(!pair.network.serves_at_mac(&pair.lb1.host, VIP[V4])?, "lb1 serves without a lease");
+    // The partition keeps lb1 from taking the VIPs back before its empty table has been observed.
+    pair.partition_lb1()?;
+    recover(&mut pair.lb1)?;
+    pair.lb1.wait_table(EMPTY_TABLE)?;
+    pair.heal_partition()
 }
 
-pub fn repair(cluster: &mut Cluster) -> Result<String> {
-    home(cluster)?;
-    let before = cluster.metric(0, "hamesh_ipvs_repaired_total")?;
-    sh(cluster.host(0), "ipvsadm -C")?;
-    let repaired = cluster.until("a table that is put right", |c| Ok(c.programmed(0)? == ALL))?;
-    sh(cluster.host(0), "ipvsadm -a -t 10.5.0.100:80 -r 10.5.0.99:80 -g; ipvsadm -d -f 7 -r 10.5.0.12:80")?;
-    cluster.until("strange servers that go", |c| Ok(c.programmed(0)? == ALL && c.weights(0)?.len() == 2))?;
-    let counted = f64::from(u32::try_from(ALL.0 + ALL.1)?) + 2.0;
-    cluster.until("a count of all of it", |c| {
-        let now = c.metric(0, "hamesh_ipvs_repaired_total")?;
-        ensure!(now == before + counted, "{now} after {before}");
-        Ok(true)
+fn killed_holder_is_fenced(pair: &mut Pair) -> Result<()> {
+    pair.lb1.kill()?;
+    check_fencing_and_cleanup(pair, Daemon::start)
+}
+
+fn frozen_holder_is_fenced(pair: &mut Pair) -> Result<()> {
+    pair.lb1.signal(Signal::SIGSTOP)?;
+    check_fencing_and_cleanup(pair, |lb1| lb1.signal(Signal::SIGCONT))
+}
+
+fn localnode_backup_serves_only_forwarded_traffic(pair: &mut Pair) -> Result<()> {
+    let _servers = [TcpServer::start(&pair.lb1.host, "lb1")?, TcpServer::start(&pair.lb2.host, "lb2")?];
+    wait_for("replies from both directors", || {
+        let probes = (0..4).map(|_| pair.network.probe(socket_addr(LOCALNODE_VIP, PORT)));
+        let mut replies = probes.collect::<Result<Vec<_>>>()?;
+        replies.sort();
+        ensure!(replies == ["lb1", "lb1", "lb2", "lb2"], "the replies are {replies:?}");
+        Ok(())
     })?;
-    Ok(format!("ipvsadm -C put right after {} ms, {counted} changes counted", repaired.as_millis()))
+    ensure!(!pair.network.serves_at_mac(&pair.lb2.host, LOCALNODE_VIP)?, "lb2 serves traffic that lb1 did not forward");
+    Ok(())
 }
 
-pub fn death(cluster: &mut Cluster) -> Result<String> {
-    home(cluster)?;
-    cluster.stage.set_serving(1, false);
-    let one = (ALL.0, ALL.1 - 2);
-    let gone = cluster.until("a dead server that leaves", |c| Ok(c.programmed(0)? == one))?;
-    ensure!(cluster.serves(0, [NAMES[0]; 2])?, "the other does not serve");
-    cluster.stage.set_serving(0, false);
-    cluster.until("the sorry server", |c| c.serves(0, [SORRY; 2]))?;
-    (0..2).for_each(|server| cluster.stage.set_serving(server, true));
-    home(cluster)?;
-    Ok(format!("a dead server out after {} ms, then the sorry server, and back", gone.as_millis()))
-}
-
-pub fn drain(cluster: &mut Cluster) -> Result<String> {
-    home(cluster)?;
-    let mut both = [cluster.stage.converse(vip(0), SHORTLY)?, cluster.stage.converse(vip(0), SHORTLY)?];
-    both.sort_by(|a, b| a.with.cmp(&b.with));
-    cluster.until("connections that are counted", |c| {
-        let status = c.status(0)?;
-        let web = status["services"].as_array().into_iter().flatten().find(|service| service["name"] == "web");
-        let servers = web.and_then(|web| web["servers"].as_array()).into_iter().flatten();
-        Ok(servers.filter(|server| server["connections"]["active"].as_u64() >= Some(1)).count() == 2)
-    })?;
-    let at = format!("{}:80", SERVERS[1][0]);
-    let [s1, s2] = SERVERS.map(|server| server[0].to_owned());
-    let (full, zero) = ((s1, 1), (s2, 0));
-    cluster.command(0, &["service", "drain", "web", &at])?;
-    cluster.until("weight 0", |c| Ok(c.weights(0)? == [full.clone(), zero.clone()]))?;
-    let begun = Instant::now();
-    let counts = cluster.stage.count(vip(0), 4)?;
-    ensure!(counts == [4, 0], "new connections went to {counts:?}");
-    both.iter_mut().try_for_each(|conversation| conversation.goes_on()).context("an established connection")?;
-    cluster.until("a drained server that leaves", |c| Ok(c.weights(0)? == [full.clone()]))?;
-    ensure!(begun.elapsed() + SHORTLY > DRAIN, "it left after {:?}", begun.elapsed());
-    both[0].goes_on().context("a connection of the other server")?;
-    cluster.command(0, &["service", "weight", "web", &at, "5"])?;
-    cluster.until("another weight", |c| Ok(c.weights(0)?.last() == Some(&(zero.0.clone(), 5))))?;
-    cluster.command(0, &["service", "disable", "web", &at])?;
-    cluster.until("a disabled server that leaves", |c| Ok(c.weights(0)? == [full.clone()]))?;
-    cluster.command(0, &["service", "enable", "web", &at])?;
-    home(cluster)?;
-    Ok("established connections go on, new ones go elsewhere; weight, disable, enable".to_owned())
-}
-
-/// The wall clock of all three is set, forth and back: nothing moves, and the table stays.
-pub fn clock(cluster: &mut Cluster) -> Result<String> {
-    home(cluster)?;
-    let lease = |cluster: &Cluster| -> Result<String> {
-        let vip = &cluster.status(0)?["vips"][0];
-        Ok(format!("{}: session {}, token {}", vip["holder"], vip["session"], vip["token"]))
-    };
-    let before = lease(cluster)?;
-    for by in [-HOUR, HOUR, -YEARS, YEARS] {
-        step(by)?;
-        // A renewal under the new time.
-        sleep(LEASE / 3);
-        let served = cluster.serves(0, NAMES);
-        step(-by)?;
-        ensure!(
-            served.with_context(|| format!("with a clock off by {by} s"))?,
-            "not by lb1, with a clock off by {by} s"
-        );
-    }
-    sleep(LEASE / 3);
-    let after = lease(cluster)?;
-    ensure!(before == after, "{before}, and then {after}");
-    home(cluster)?;
-    Ok(format!("a clock set by an hour and by 20 years, forth and back, moves nothing; {after}"))
-}
-
-/// How long services of a lost lease may be there. What is built for debugging, and emulated, is slow.
-const LEFT: Duration = Duration::from_millis(if cfg!(debug_assertions) { 1000 } else { 100 });
-/// An emulated machine whose host does something else is late whatever runs in it: the best of so many counts.
-const TRIES: usize = 4;
-
-/// The holder runs on and loses its lease.
-pub fn lease(cluster: &mut Cluster) -> Result<String> {
-    let mut late = Vec::new();
-    while late.len() < TRIES && late.iter().all(|late| *late >= LEFT) {
-        home(cluster)?;
-        let lost = lost(cluster);
-        // Whatever has come of it: the next cases are not to begin behind this.
-        sh(cluster.host(0), "nft delete table inet cut")?;
-        late.push(lost?);
-    }
-    home(cluster)?;
-    ensure!(late.iter().any(|late| *late < LEFT), "services of a lost lease were there for {late:?}");
-    let tries: Vec<String> = late.iter().map(|late| late.as_millis().to_string()).collect();
-    Ok(format!("services gone {} ms after the lease's end; connections of both families outlive it", tries.join(", ")))
-}
-
-fn lost(cluster: &mut Cluster) -> Result<Duration> {
-    let mut talks = [cluster.stage.converse(vip(0), SHORTLY)?, cluster.stage.converse(vip(1), SHORTLY)?];
-    // The kernel tells of a connection once it has had three packets.
-    talks.iter_mut().try_for_each(|talk| (0..3).try_for_each(|_| talk.goes_on()))?;
-    sh(
-        cluster.host(0),
-        "nft 'add table inet cut; add chain inet cut in { type filter hook input priority 0; }; \
-         add rule inet cut in udp dport 7112-7113 drop; add rule inet cut in udp sport 7112-7113 drop; \
-         add chain inet cut out { type filter hook output priority 0; }; add rule inet cut out udp dport 7112-7113 drop'",
-    )?;
-    // An ack may have been on its way; the last figure is the one that counts.
-    let mut end = Instant::now();
-    loop {
-        let asked = Instant::now();
-        let Some(left) = cluster.status(0)?["vips"][0]["lease_remaining_ms"].as_u64() else { break };
-        end = asked + Duration::from_millis(left);
-        if left < 1000 {
-            break;
-        }
-        sleep(Duration::from_millis(100));
-    }
-    cluster.until("services of a lost lease that go", |c| Ok(c.programmed(0)? == NONE))?;
-    let late = Instant::now().saturating_duration_since(end);
-    cluster.until("service by lb2", |c| c.serves(1, NAMES))?;
-    for talk in &mut talks {
-        talk.goes_on().context("a connection over a takeover")?;
-    }
-    // The kernel counts what is tied to a server.
-    cluster.until("connections that are tied to their servers", |c| Ok(active(&c.status(1)?) >= talks.len() as u64))?;
-    Ok(late)
-}
-
-/// The open connections of all services of a director.
-fn active(status: &serde_json::Value) -> u64 {
-    let services = status["services"].as_array().into_iter().flatten();
-    let servers = services.flat_map(|service| service["servers"].as_array().into_iter().flatten());
-    servers.filter_map(|server| server["connections"]["active"].as_u64()).sum()
-}
-
-pub fn crash(cluster: &mut Cluster) -> Result<String> {
-    home(cluster)?;
-    cluster.kill(0)?;
-    let taken = cluster.until("service by lb2", |c| c.serves(1, NAMES))?;
-    ensure!(cluster.programmed(0)? == ALL, "a killed director's services are gone, and nobody removed them");
-    ensure!(!cluster.answers_by_mac(0, VIP[0])?, "a killed director answers without a lease");
-    cluster.start(0)?;
-    cluster.until("services of a killed run that go first", |c| Ok(c.programmed(0)? == NONE))?;
-    home(cluster)?;
-    Ok(format!(
-        "taken over after {} ms, unreachable on the killed one, and removed by its next start",
-        taken.as_millis()
-    ))
-}
-
-pub fn freeze(cluster: &mut Cluster) -> Result<String> {
-    home(cluster)?;
-    cluster.signal(0, Signal::SIGSTOP)?;
-    sleep(LEASE);
-    let taken = cluster.until("service by lb2", |c| c.serves(1, NAMES));
-    let answers = cluster.answers_by_mac(0, VIP[0]);
-    cluster.signal(0, Signal::SIGCONT)?;
-    taken?;
-    ensure!(!answers?, "a frozen director answers without a lease");
-    let gone = cluster.until("services of a lost lease that go", |c| Ok(c.programmed(0)? == NONE))?;
-    home(cluster)?;
-    Ok(format!("services gone {} ms after it woke", gone.as_millis()))
-}
-
-/// The directors are real servers themselves, the one that holds the VIP and the one that does not.
-pub fn localnode(cluster: &mut Cluster) -> Result<String> {
-    home(cluster)?;
-    let _serving = [cluster.stage.serve(cluster.host(0), "lb1")?, cluster.stage.serve(cluster.host(1), "lb2")?];
-    let at = std::net::SocketAddr::new(HERE.parse()?, 80);
-    cluster.until("an answer of each director", |c| {
-        let mut answers = (0..4).map(|_| c.stage.ask(at, SHORTLY)).collect::<Result<Vec<_>>>()?;
-        answers.sort();
-        ensure!(answers == ["lb1", "lb1", "lb2", "lb2"], "{answers:?}");
-        Ok(true)
-    })?;
-    ensure!(!cluster.answers_by_mac(1, HERE)?, "the other director answers somebody who is no director");
-    Ok("a director that does not hold the VIP serves what the holder forwards, and nobody else".to_owned())
-}
-
-pub fn stop(cluster: &mut Cluster) -> Result<String> {
-    home(cluster)?;
-    cluster.stop(0)?;
-    ensure!(cluster.programmed(0)? == NONE, "a director that was stopped left {:?}", cluster.programmed(0)?);
-    ensure!(sh(cluster.host(0), "ipvsadm -Ln --daemon")?.trim().is_empty(), "it left a sync daemon");
-    cluster.until("service by lb2", |c| c.serves(1, NAMES))?;
-    Ok(String::new())
+fn stop_removes_services_and_sync_daemon(pair: &mut Pair) -> Result<()> {
+    pair.lb1.stop()?;
+    pair.lb1.check_table(EMPTY_TABLE)?;
+    let daemons = pair.lb1.host.bash("ipvsadm -Ln --daemon")?;
+    ensure!(daemons.trim().is_empty(), "a sync daemon is still running: {daemons}");
+    pair.wait_holder(&pair.lb2)
 }

@@ -1,388 +1,301 @@
-//! What each of the kernel's schedulers does with real connections, and what else decides where one goes: thresholds, clients that
-//! count as one, datagrams each by itself.
-//!
-//! A new connection is told apart by who answers it; those that are held open are what schedulers count.
+//! The effect of schedulers, weights, thresholds, persistence and one-packet scheduling on real connections.
 
-use crate::vm::stage::{NAMES, PATIENCE, SERVERS, Stage, VIP, ip, sh};
-use crate::vm::table::{make, service};
-use crate::vm::traffic::{open, scope};
-use anyhow::{Context, Result, ensure};
-use hamesh::ipvs::{
-    Endpoint, Forwarding, Granularity, Persistence, Protocol, SchedulerFlags, Scope, Server, ServiceKey, Table,
+use super::network::{
+    CLIENT, Connection, Network, SERVER_NAMES, SERVERS, V4, V6, VIP, add_addresses, ip, mark_packets, parse_ip,
+    service_addr, socket_addr,
 };
-use hamesh::kernel::ipvs::Ipvs;
+use super::table::{mark, open_ipvs, tcp_key, write_table, write_table_in};
+use super::traffic::{become_director, dual_stack_table, persistent_table, round_robin_table, two_server_service};
+use anyhow::{Context, Result, ensure};
+use hamesh::ipvs::{Connections, Forwarding, Granularity, Protocol, Scope, Service, ServiceKey, Table};
+use hamesh_lab::wait::wait_for;
 use hamesh_raft::command::Family;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::num::NonZeroU32;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::sync::atomic::{AtomicU16, Ordering};
 
-/// Of a service with thresholds, which goes on beside the others.
-const LIMITED: u16 = 81;
-/// Ports of services one after the other: the kernel takes a server that comes again to the same one for what it was, with the
-/// connections that are not forgotten yet.
-const PORTS: std::ops::Range<u16> = 1001..1020;
-/// The ports whose packets have a mark, which is the port.
-const MARKED: std::ops::Range<u16> = 1101..1104;
-/// Addresses of the director beside the first, enough to be hashed to both servers.
+/// Additional addresses of the director, enough to be hashed to both servers.
 const DESTINATIONS: [&str; 8] =
     ["10.5.0.101", "10.5.0.102", "10.5.0.103", "10.5.0.105", "10.5.0.106", "10.5.0.107", "10.5.0.108", "10.5.0.109"];
-/// Further addresses of the client: the first four are in one net with its own, the rest in another.
+/// Additional addresses of the client. The first half of each list is in the client's own subnet.
 const CLIENTS: [&str; 8] =
     ["10.6.0.3", "10.6.0.4", "10.6.0.5", "10.6.0.6", "10.6.1.3", "10.6.1.4", "10.6.1.5", "10.6.1.6"];
 const CLIENTS6: [&str; 2] = ["fd06::3", "fd06:0:0:1::3"];
 
-fn at(ip: &str, port: u16) -> Result<SocketAddr> {
-    Ok(SocketAddr::new(ip.parse()?, port))
+fn add_client_addresses(network: &Network) -> Result<()> {
+    add_addresses(&network.client, "eth0", &[CLIENTS.as_slice(), &CLIENTS6].concat())?;
+    ip(&network.router, "route add 10.6.1.0/24 via 10.6.0.2; route add fd06:0:0:1::/64 via fd06::2").map(drop)
 }
 
-fn servers(weights: [u32; 2]) -> Result<Vec<(Endpoint, Server)>> {
-    let one = |(server, weight): (&[&str; 2], u32)| {
-        Ok((Endpoint::from(at(server[0], 80)?), Server::new(Forwarding::Nat, weight)))
-    };
-    SERVERS.iter().zip(weights).map(one).collect()
+fn nat_service(scheduler: &str, weights: [u32; 2]) -> Service {
+    two_server_service(V4, scheduler, Forwarding::Nat, weights)
 }
 
-/// Connections of the client that stay open, each with the number of its server.
-struct Held<'a> {
-    stage: &'a Stage,
-    open: Vec<(usize, crate::vm::stage::Conversation)>,
+/// Each service gets a new port, because the kernel restores the connection counts of a recreated service's servers.
+fn unused_port() -> u16 {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(1001);
+    NEXT_PORT.fetch_add(1, Ordering::Relaxed)
 }
 
-impl<'a> Held<'a> {
-    fn new(stage: &'a Stage) -> Self {
-        Self { stage, open: Vec::new() }
+/// An IPv4 service on the director, and the client's open connections to it. Servers are indexes into [`SERVERS`].
+struct TestService<'a> {
+    network: &'a Network,
+    key: ServiceKey,
+    port: u16,
+    connections: [Vec<Connection>; 2],
+}
+
+impl<'a> TestService<'a> {
+    fn on_vip(network: &'a Network, service: Service) -> Result<Self> {
+        let port = unused_port();
+        let key = tcp_key(socket_addr(VIP[V4], port));
+        write_table(&mut open_ipvs(&network.director)?, &[(key, service)].into())?;
+        Ok(Self { network, key, port, connections: Default::default() })
     }
 
-    /// Opens one more, and says who has it.
-    fn more(&mut self, to: SocketAddr) -> Result<usize> {
-        let conversation = self.stage.converse(to, PATIENCE)?;
-        let who = number(&conversation.with)?;
-        self.open.push((who, conversation));
-        Ok(who)
+    /// A firewall-mark service, which covers one port on all of the director's addresses.
+    fn on_all_addresses(network: &'a Network, service: Service) -> Result<Self> {
+        let port = unused_port();
+        mark_packets(&network.director, &format!("tcp dport {port}"), port.into())?;
+        let key = ServiceKey::Mark(mark(port.into()), Family::V4);
+        let scope = Scope { marks: [(mark(port.into()), Family::V4)].into(), ..Scope::default() };
+        write_table_in(&mut open_ipvs(&network.director)?, &scope, &[(key, service)].into())?;
+        Ok(Self { network, key, port, connections: Default::default() })
     }
 
-    /// So many more.
-    fn many(&mut self, to: SocketAddr, count: usize) -> Result<Vec<usize>> {
-        (0..count).map(|_| self.more(to)).collect()
+    /// Opens `count` connections to the VIP and keeps them open. Returns the server of each.
+    fn open(&mut self, count: usize) -> Result<Vec<usize>> {
+        self.open_to(VIP[V4], count)
     }
 
-    /// Ends those with a server, and waits until the kernel has seen that.
-    fn end(&mut self, who: usize, ipvs: &mut Ipvs, key: &ServiceKey) -> Result<()> {
-        self.open.retain(|(with, _)| *with != who);
-        let until = Instant::now() + PATIENCE;
-        let server = Endpoint::from(at(SERVERS[who][0], 80)?);
-        loop {
-            let all = ipvs.servers(key)?;
-            let now = all.iter().find(|(at, ..)| *at == server).context("it is there")?.2;
-            if now.active == 0 {
-                return Ok(());
-            }
-            ensure!(Instant::now() < until, "connections that have ended are active: {now:?}");
-            sleep(Duration::from_millis(10));
+    fn open_to(&mut self, destination: &str, count: usize) -> Result<Vec<usize>> {
+        let open_one = |_| {
+            let connection = self.network.connect(socket_addr(destination, self.port))?;
+            let server = connection.server_index()?;
+            self.connections[server].push(connection);
+            Ok(server)
+        };
+        (0..count).map(open_one).collect()
+    }
+
+    /// The server that a connection from this source reaches.
+    fn server_for(&self, source: &str, source_port: u16) -> Result<usize> {
+        self.network.connect_from(socket_addr(source, source_port), socket_addr(VIP[V4], self.port))?.server_index()
+    }
+
+    fn open_counts(&self) -> [usize; 2] {
+        self.connections.each_ref().map(Vec::len)
+    }
+
+    /// Closes the connections to a server, and waits until the kernel counts none as active.
+    fn close_all(&mut self, server: usize) -> Result<()> {
+        self.connections[server].clear();
+        self.wait_kernel_counts(server, |counts| counts.active == 0)
+    }
+
+    fn wait_kernel_counts(&self, server: usize, condition: impl Fn(&Connections) -> bool) -> Result<()> {
+        let mut ipvs = open_ipvs(&self.network.director)?;
+        wait_for("the kernel to release closed connections", || {
+            let servers = ipvs.servers(&self.key)?;
+            let entry = servers.iter().find(|(endpoint, ..)| endpoint.ip == parse_ip(SERVERS[server][V4]));
+            let (_, _, counts, _) = entry.context("the server is missing")?;
+            ensure!(condition(counts), "the server has {counts:?}");
+            Ok(())
+        })
+    }
+}
+
+pub fn each_scheduler_follows_its_policy(dir: &Path) -> Result<()> {
+    let network = Network::for_nat(dir)?;
+    add_addresses(&network.director, "eth0", &[VIP.as_slice(), &DESTINATIONS].concat())?;
+    add_client_addresses(&network)?;
+    check_weighted_round_robin(&network)?;
+    check_least_connections(&network)?;
+    check_two_random_choices(&network)?;
+    check_failover_and_overflow(&network)?;
+    check_destination_hashing(&network)?;
+    check_locality(&network)?;
+    check_source_hashing(&network)
+}
+
+fn check_weighted_round_robin(network: &Network) -> Result<()> {
+    let mut ipvs = open_ipvs(&network.director)?;
+    let table =
+        |weights| dual_stack_table(Protocol::Tcp, |family| two_server_service(family, "wrr", Forwarding::Nat, weights));
+    for (weights, expected) in [([3, 1], [15, 5]), ([1, 4], [4, 16]), ([0, 1], [0, 20])] {
+        write_table(&mut ipvs, &table(weights))?;
+        for target in [V4, V6].map(service_addr) {
+            let counts = network.distribution(target, 20)?;
+            ensure!(counts == expected, "wrr on {target} with weights {weights:?} distributed {counts:?}");
         }
     }
+    write_table(&mut ipvs, &table([0, 0]))?;
+    ensure!(network.probe(service_addr(V4)).is_err(), "wrr chose a server of weight 0");
+    Ok(())
 }
 
-fn number(name: &str) -> Result<usize> {
-    NAMES.iter().position(|known| *known == name).with_context(|| format!("{name:?} answered"))
-}
-
-/// The director's table, which has one service after the other beside the limited one.
-struct Turns {
-    ipvs: Ipvs,
-    ports: std::ops::Range<u16>,
-    marked: std::ops::Range<u16>,
-}
-
-impl Turns {
-    /// A service with this scheduler and these weights: on the first address, or for what is marked.
-    fn next(
-        &mut self,
-        scheduler: &str,
-        weights: [u32; 2],
-        flags: SchedulerFlags,
-        marked: bool,
-    ) -> Result<(ServiceKey, u16)> {
-        let port = if marked { &mut self.marked } else { &mut self.ports }.next().context("a port")?;
-        let mark = NonZeroU32::new(port.into()).context("not 0")?;
-        let on = ServiceKey::Address(Protocol::Tcp, Endpoint::from(at(VIP[0], port)?));
-        let key = if marked { ServiceKey::Mark(mark, Family::V4) } else { on };
-        let mut one = service(scheduler, servers(weights)?);
-        one.settings.flags = flags;
-        let marks = MARKED.filter_map(|mark| Some((NonZeroU32::new(mark.into())?, Family::V4))).collect();
-        let all = Scope { marks, ..scope() };
-        let mut table = self.ipvs.table(&all)?;
-        table.retain(|key, _| matches!(key, ServiceKey::Address(_, at) if at.port == LIMITED));
-        table.insert(key, one);
-        make(&mut self.ipvs, &all, &table).with_context(|| scheduler.to_owned())?;
-        Ok((key, port))
-    }
-}
-
-/// A server takes no more at its upper threshold, and takes them again below its lower one. What ends it is the kernel's own time
-/// for connections that were reset, ten seconds: so others are tried meanwhile.
-fn begin_limited<'a>(stage: &'a Stage, ipvs: &mut Ipvs) -> Result<(ServiceKey, Held<'a>)> {
-    let key = ServiceKey::Address(Protocol::Tcp, Endpoint::from(at(VIP[0], LIMITED)?));
-    let mut limited = service("rr", servers([1, 1])?);
-    for (server, upper) in limited.servers.values_mut().zip([3, 0]) {
-        (server.upper, server.lower) = (upper, upper.min(2));
-    }
-    make(ipvs, &scope(), &[(key, limited)].into())?;
-    let mut held = Held::new(stage);
-    let went = held.many(at(VIP[0], LIMITED)?, 10)?;
-    ensure!(went.iter().filter(|who| **who == 0).count() == 3, "with a threshold of 3 connections went to {went:?}");
-    for (who, conversation) in &held.open {
-        if *who == 0 {
-            conversation.reset_when_it_ends()?;
+fn check_least_connections(network: &Network) -> Result<()> {
+    // sed includes the new connection in its estimate, so the heavier server gets both of the first two.
+    // nq always prefers an idle server.
+    for (scheduler, weights, after_two, after_eight) in [
+        ("lc", [1, 1], [1, 1], [4, 4]),
+        ("wlc", [3, 1], [1, 1], [6, 2]),
+        ("nq", [3, 1], [1, 1], [6, 2]),
+        ("sed", [3, 1], [2, 0], [6, 2]),
+    ] {
+        let mut service = TestService::on_vip(network, nat_service(scheduler, weights))?;
+        for (additional, expected) in [(2, after_two), (6, after_eight)] {
+            service.open(additional)?;
+            let counts = service.open_counts();
+            ensure!(counts == expected, "{scheduler} distributed {counts:?}, expected {expected:?}");
         }
-    }
-    held.open.retain(|(who, _)| *who != 0);
-    Ok((key, held))
-}
-
-fn end_limited(ipvs: &mut Ipvs, (key, mut held): (ServiceKey, Held<'_>)) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
-    while ipvs.servers(&key)?.iter().any(|(_, server, now, _)| server.upper > 0 && now.active + now.inactive > 1) {
-        ensure!(Instant::now() < until, "connections that were reset are still counted");
-        sleep(Duration::from_millis(100));
-    }
-    let went = held.many(at(VIP[0], LIMITED)?, 4)?;
-    ensure!(went.contains(&0), "below its lower threshold it got none: {went:?}");
-    Ok(())
-}
-
-pub fn share_out(stage: &mut Stage) -> Result<String> {
-    stage.vips_on_the_director()?;
-    stage.back_by_the_director()?;
-    more_addresses(stage)?;
-    let mut turns = Turns { ipvs: open(stage)?, ports: PORTS, marked: MARKED };
-    let limited = begin_limited(stage, &mut turns.ipvs)?;
-    by_connections(stage, &mut turns).context("by connections")?;
-    let random = at_random(stage, &mut turns).context("at random")?;
-    by_weight(stage, &mut turns).context("by weight")?;
-    by_destination(stage, &mut turns).context("by destination")?;
-    by_source(stage, &mut turns).context("by source")?;
-    end_limited(&mut turns.ipvs, limited).context("thresholds")?;
-    stage.clear_the_director()?;
-    Ok(format!("lc, wlc, sed, nq, fo, ovf, dh, lblc, lblcr, sh and mh, and thresholds; {random}"))
-}
-
-/// More addresses of the client and of the director, and a mark for what is sent to these.
-fn more_addresses(stage: &Stage) -> Result<()> {
-    let each =
-        |ips: &[&str], on: &str| ips.iter().map(|ip| format!("addr replace {ip} dev {on}; ")).collect::<String>();
-    ip(&stage.client, &(each(&CLIENTS, "eth0") + &each(&CLIENTS6, "eth0")))?;
-    ip(&stage.router, "route replace 10.6.1.0/24 via 10.6.0.2; route replace fd06:0:0:1::/64 via fd06::2")?;
-    ip(&stage.director, &each(&DESTINATIONS, "eth0"))?;
-    let rules = MARKED.map(|port| format!("add rule ip scheduled pre tcp dport {port} meta mark set {port}; "));
-    sh(
-        &stage.director,
-        &format!(
-            "nft 'add table ip scheduled; add chain ip scheduled pre {{ type filter hook prerouting priority mangle; }}; \
-             flush table ip scheduled; {}'",
-            rules.collect::<String>()
-        ),
-    )?;
-    Ok(())
-}
-
-/// Those that look at the connections there are.
-fn by_connections(stage: &Stage, turns: &mut Turns) -> Result<()> {
-    let none = SchedulerFlags::default();
-    // Round robin would go on in turn; these fill up what has become less. An expected delay counts the next connection too,
-    // and so the heavier one is given two before the other has one; whoever never queues gives an idle one the next.
-    for (scheduler, weights, first) in
-        [("lc", [1, 1], [1, 1]), ("wlc", [3, 1], [1, 1]), ("nq", [3, 1], [1, 1]), ("sed", [3, 1], [2, 0])]
-    {
-        let (key, port) = turns.next(scheduler, weights, none, false)?;
-        let to = at(VIP[0], port)?;
-        let mut held = Held::new(stage);
-        let went = held.many(to, 2)?;
-        let counts = [0, 1].map(|who| went.iter().filter(|with| **with == who).count());
-        ensure!(counts == first, "{scheduler} with {weights:?} gave the first two {went:?}");
-        let more = held.many(to, 6)?;
-        let all = [0, 1].map(|who| held.open.iter().filter(|(with, _)| *with == who).count());
-        let share = if weights == [1, 1] { [4, 4] } else { [6, 2] };
-        ensure!(all == share, "{scheduler} with {weights:?} shared out {all:?}, the last {more:?}");
-        held.end(0, &mut turns.ipvs, &key)?;
-        let again = held.many(to, share[0] - 1)?;
-        ensure!(again.iter().all(|who| *who == 0), "{scheduler}: the idle one was not given the next {again:?}");
+        // Unlike round robin, these schedulers refill a server that has become idle.
+        service.close_all(0)?;
+        let chosen = service.open(after_eight[0] - 1)?;
+        ensure!(!chosen.contains(&1), "{scheduler} chose {chosen:?} while server 0 was idle");
     }
     Ok(())
 }
 
-/// The better of two at random. Debian's kernel does not have it.
-fn at_random(stage: &Stage, turns: &mut Turns) -> Result<&'static str> {
-    if sh(&stage.director, "modprobe -q ip_vs_twos").is_err() {
-        return Ok("twos NOT TRIED: this kernel has no ip_vs_twos");
+fn check_two_random_choices(network: &Network) -> Result<()> {
+    if network.director.bash("modprobe -q ip_vs_twos").is_err() {
+        println!("skipping the twos scheduler: this kernel has no ip_vs_twos");
+        return Ok(());
     }
-    let (_, port) = turns.next("twos", [1, 1], SchedulerFlags::default(), false)?;
-    let went = Held::new(stage).many(at(VIP[0], port)?, 16)?;
-    let first = went.iter().filter(|who| **who == 0).count();
-    ensure!((3..=13).contains(&first), "twos gave {went:?}");
-    Ok("twos")
-}
-
-/// Those that give to one as long as that can.
-fn by_weight(stage: &Stage, turns: &mut Turns) -> Result<()> {
-    let none = SchedulerFlags::default();
-    for (weights, who) in [([1, 5], 1), ([5, 1], 0), ([0, 1], 1)] {
-        let (_, port) = turns.next("fo", weights, none, false)?;
-        let went = Held::new(stage).many(at(VIP[0], port)?, 4)?;
-        ensure!(went == [who; 4], "fo with {weights:?} gave {went:?}");
-    }
-    // The kernel lets a server have one more than its weight says.
-    let (key, port) = turns.next("ovf", [1, 2], none, false)?;
-    let to = at(VIP[0], port)?;
-    let mut held = Held::new(stage);
-    let went = held.many(to, 5)?;
-    ensure!(went == [1, 1, 1, 0, 0], "ovf gave {went:?}");
-    ensure!(stage.ask(to, Duration::from_secs(2)).is_err(), "ovf gave more than all weights");
-    held.end(1, &mut turns.ipvs, &key)?;
-    ensure!(held.more(to)? == 1, "ovf does not go back to the heavier one");
+    let mut service = TestService::on_vip(network, nat_service("twos", [1, 1]))?;
+    service.open(64)?;
+    let counts = service.open_counts();
+    ensure!(counts.iter().all(|&count| count >= 12), "twos distributed {counts:?}");
     Ok(())
 }
 
-/// Those that keep a destination with its server: what several addresses of the director are, by their mark.
-fn by_destination(stage: &Stage, turns: &mut Turns) -> Result<()> {
-    let none = SchedulerFlags::default();
-    let (_, port) = turns.next("dh", [1, 1], none, true)?;
-    let mut used = BTreeSet::new();
-    for ip in DESTINATIONS {
-        let to = at(ip, port)?;
-        let went = Held::new(stage).many(to, 3)?;
-        ensure!(went == [went[0]; 3], "dh gave {to} to {went:?}");
-        used.insert(went[0]);
+fn check_failover_and_overflow(network: &Network) -> Result<()> {
+    for (weights, heaviest) in [([1, 5], 1), ([5, 1], 0), ([0, 1], 1)] {
+        let chosen = TestService::on_vip(network, nat_service("fo", weights))?.open(4)?;
+        ensure!(chosen == [heaviest; 4], "fo with weights {weights:?} chose {chosen:?}");
     }
-    ensure!(used.len() == 2, "dh gave all destinations to one");
+    // The kernel allows each server one connection more than its weight.
+    let mut service = TestService::on_vip(network, nat_service("ovf", [1, 2]))?;
+    let chosen = service.open(5)?;
+    ensure!(chosen == [1, 1, 1, 0, 0], "ovf chose {chosen:?}");
+    ensure!(network.probe(socket_addr(VIP[V4], service.port)).is_err(), "ovf chose a full server");
+    service.close_all(1)?;
+    ensure!(service.open(1)? == [1], "ovf did not return to the heavier server");
+    Ok(())
+}
+
+fn check_destination_hashing(network: &Network) -> Result<()> {
+    let mut service = TestService::on_all_addresses(network, nat_service("dh", [1, 1]))?;
+    for destination in DESTINATIONS {
+        let chosen = service.open_to(destination, 3)?;
+        ensure!(chosen == [chosen[0]; 3], "dh chose {chosen:?} for {destination}");
+    }
+    ensure!(!service.open_counts().contains(&0), "dh chose one server for all destinations");
+    Ok(())
+}
+
+fn check_locality(network: &Network) -> Result<()> {
     for scheduler in ["lblc", "lblcr"] {
-        let (key, port) = turns.next(scheduler, [2, 2], none, true)?;
-        let targets = [at(VIP[0], port)?, at(DESTINATIONS[0], port)?];
-        let mut held = Held::new(stage);
-        let went = held.many(targets[0], 3)?;
-        let (with, other) = (went[0], 1 - went[0]);
-        ensure!(went == [with; 3], "{scheduler} gave one destination to {went:?}");
-        let moved = held.more(targets[0])?;
-        ensure!(moved == other, "{scheduler} does not leave a server that has more than its weight");
-        // The first has nothing to do any more: its destination is with the other one now, or with both.
-        held.end(with, &mut turns.ipvs, &key)?;
-        let next = held.more(targets[0])?;
-        let expected = if scheduler == "lblc" { other } else { with };
-        ensure!(next == expected, "{scheduler} gave the next to {}", NAMES[next]);
+        let mut service = TestService::on_all_addresses(network, nat_service(scheduler, [2, 2]))?;
+        let chosen = service.open(3)?;
+        let (first, second) = (chosen[0], 1 - chosen[0]);
+        ensure!(chosen == [first; 3], "{scheduler} chose {chosen:?} for one destination");
+        ensure!(service.open(1)? == [second], "{scheduler} chose an overloaded server");
+        // lblc has moved the destination to the second server, whereas lblcr has assigned it to both.
+        service.close_all(first)?;
         if scheduler == "lblc" {
-            let elsewhere = held.more(targets[1])?;
-            ensure!(elsewhere == with, "lblc gave another destination to the one with more connections");
+            ensure!(service.open(1)? == [second], "lblc moved the destination back");
+            ensure!(service.open_to(DESTINATIONS[0], 1)? == [first], "lblc gave a new destination to the busy server");
+        } else {
+            ensure!(service.open(1)? == [first], "lblcr did not choose the idle server");
         }
     }
     Ok(())
 }
 
-/// Those that keep a client with its server.
-fn by_source(stage: &Stage, turns: &mut Turns) -> Result<()> {
-    let (none, ports) = (SchedulerFlags::default(), SchedulerFlags { second: true, ..SchedulerFlags::default() });
-    let from = |client: SocketAddr, to| number(&stage.converse_from(client, to, PATIENCE)?.with);
+fn check_source_hashing(network: &Network) -> Result<()> {
     for scheduler in ["sh", "mh"] {
-        let (_, port) = turns.next(scheduler, [1, 1], none, false)?;
-        let to = at(VIP[0], port)?;
-        let all = || CLIENTS.iter().map(|client| from(at(client, 0)?, to)).collect::<Result<Vec<_>>>();
-        let (first, again) = (all()?, all()?);
-        ensure!(first == again, "{scheduler} gave clients {first:?}, and then {again:?}");
-        ensure!(first.contains(&0) && first.contains(&1), "{scheduler} gave all clients {first:?}");
-        let (_, port) = turns.next(scheduler, [1, 1], ports, false)?;
-        let to = at(VIP[0], port)?;
-        let went = (20_001..20_009).map(|port| from(at(CLIENTS[0], port)?, to)).collect::<Result<Vec<_>>>()?;
-        ensure!(went.contains(&0) && went.contains(&1), "{scheduler} by port gave one client {went:?}");
+        let service = TestService::on_vip(network, nat_service(scheduler, [1, 1]))?;
+        let connect_all = || CLIENTS.iter().map(|client| service.server_for(client, 0)).collect::<Result<Vec<_>>>();
+        let (first, second) = (connect_all()?, connect_all()?);
+        ensure!(first == second, "{scheduler} chose {first:?} and then {second:?}");
+        ensure!(first.contains(&0) && first.contains(&1), "{scheduler} chose one server for all clients");
+
+        let mut with_port = nat_service(scheduler, [1, 1]);
+        // The flag sh-port or mh-port.
+        with_port.settings.flags.second = true;
+        let service = TestService::on_vip(network, with_port)?;
+        let used: Result<BTreeSet<_>> = (20_001..=20_008).map(|port| service.server_for(CLIENTS[0], port)).collect();
+        ensure!(used?.len() == 2, "{scheduler}-port chose one server for all source ports");
     }
     Ok(())
 }
 
-/// Clients of one net are one, and a client of another is another.
-pub fn clients_that_count_as_one(stage: &mut Stage) -> Result<String> {
-    stage.vips_on_the_director()?;
-    stage.back_by_the_director()?;
-    more_addresses(stage)?;
-    let mut ipvs = open(stage)?;
-    let mut table = Table::new();
-    for (family, granularity) in
-        [Granularity::Netmask([255, 255, 255, 0].into()), Granularity::Prefix(64)].into_iter().enumerate()
-    {
-        let mut all = Vec::new();
-        for server in &SERVERS {
-            all.push((Endpoint::from(at(server[family], 80)?), Server::new(Forwarding::Nat, 1)));
-        }
-        let mut one = service("rr", all);
-        one.settings.persistence = Some(Persistence { timeout: PATIENCE, granularity, engine: None });
-        table.insert(ServiceKey::Address(Protocol::Tcp, Endpoint::from(at(VIP[family], 80)?)), one);
-    }
-    make(&mut ipvs, &scope(), &table)?;
-    let from = |client: &str, family: usize| -> Result<usize> {
-        number(&stage.converse_from(at(client, 0)?, at(VIP[family], 80)?, PATIENCE)?.with)
-    };
-    let (near, far) = CLIENTS.split_at(4);
-    let near = near.iter().map(|client| from(client, 0)).collect::<Result<Vec<_>>>()?;
-    let far = far.iter().map(|client| from(client, 0)).collect::<Result<Vec<_>>>()?;
-    ensure!(near == [near[0]; 4] && far == [1 - near[0]; 4], "two nets were given {near:?} and {far:?}");
-    let six = ["fd06::2", CLIENTS6[0], CLIENTS6[1]].iter().map(|client| from(client, 1)).collect::<Result<Vec<_>>>()?;
-    ensure!(six[0] == six[1] && six[1] != six[2], "three IPv6 clients of two nets were given {six:?}");
-    Ok("of /24 and /64".to_owned())
+pub fn thresholds_limit_connections(dir: &Path) -> Result<()> {
+    let network = Network::for_nat(dir)?;
+    become_director(&network.director)?;
+    let mut limited = nat_service("rr", [1, 1]);
+    let first = limited.servers.values_mut().next().context("the service has no server")?;
+    (first.upper, first.lower) = (3, 2);
+    let mut service = TestService::on_vip(&network, limited)?;
+    let chosen = service.open(10)?;
+    ensure!(service.open_counts() == [3, 7], "with an upper threshold of 3, rr chose {chosen:?}");
+
+    service.connections[0].drain(..).try_for_each(Connection::reset)?;
+    service.wait_kernel_counts(0, |counts| counts.active + counts.inactive < 2)?;
+    ensure!(service.open(4)?.contains(&0), "the server received no connection below its lower threshold");
+    Ok(())
 }
 
-/// Datagrams of one socket of the client go to its server, or each to the next.
-pub fn datagrams_each_by_itself(stage: &mut Stage) -> Result<String> {
-    stage.vips_on_the_director()?;
-    // What no connection is remembered of is not translated back.
-    stage.back_by_the_router()?;
-    stage.vips_on_the_servers()?;
-    let mut ipvs = open(stage)?;
-    for one_packet in [false, true] {
-        let mut table = Table::new();
-        for (family, vip) in VIP.iter().enumerate() {
-            let mut all = Vec::new();
-            for server in &SERVERS {
-                all.push((Endpoint::from(at(server[family], 80)?), Server::new(Forwarding::Direct, 1)));
+pub fn persistence_binds_a_client_to_a_server(dir: &Path) -> Result<()> {
+    let network = Network::for_nat(dir)?;
+    let mut ipvs = become_director(&network.director)?;
+    write_table(&mut ipvs, &persistent_table(Forwarding::Nat, Granularity::finest))?;
+    for target in [V4, V6].map(service_addr) {
+        let counts = network.distribution(target, 8)?;
+        ensure!(counts.contains(&8), "{target} distributed one client as {counts:?}");
+        let bound: u32 = ipvs.servers(&tcp_key(target))?.iter().map(|(_, _, counts, _)| counts.persistent).sum();
+        ensure!(bound == 1, "{target} counts {bound} persistent clients");
+    }
+    Ok(())
+}
+
+pub fn persistence_granularity_groups_clients(dir: &Path) -> Result<()> {
+    let network = Network::for_nat(dir)?;
+    add_client_addresses(&network)?;
+    let table = persistent_table(Forwarding::Nat, |family| match family {
+        Family::V4 => Granularity::Netmask([255, 255, 255, 0].into()),
+        Family::V6 => Granularity::Prefix(64),
+    });
+    write_table(&mut become_director(&network.director)?, &table)?;
+    for (family, clients) in [(V4, CLIENTS.as_slice()), (V6, &CLIENTS6)] {
+        let server_for = |client| network.connect_from(socket_addr(client, 0), service_addr(family))?.server_index();
+        let own_server = server_for(CLIENT[family])?;
+        let (own_subnet, other_subnet) = clients.split_at(clients.len() / 2);
+        for (subnet, expected) in [(own_subnet, own_server), (other_subnet, 1 - own_server)] {
+            for client in subnet {
+                ensure!(server_for(client)? == expected, "{client} did not reach the server of its subnet");
             }
-            let mut one = service("rr", all);
-            one.settings.one_packet = one_packet;
-            table.insert(ServiceKey::Address(Protocol::Udp, Endpoint::from(at(vip, 80)?)), one);
-        }
-        make(&mut ipvs, &scope(), &Table::new())?;
-        make(&mut ipvs, &scope(), &table)?;
-        for vip in VIP {
-            let answers = stage.datagrams(at(vip, 80)?, 6)?;
-            let first = answers.iter().filter(|name| **name == NAMES[0]).count();
-            let fits = if one_packet { first == 3 } else { first == 0 || first == 6 };
-            ensure!(fits, "one_packet = {one_packet}: {vip} answered {answers:?}");
         }
     }
-    Ok("UDP over IPv4 and IPv6".to_owned())
+    Ok(())
 }
 
-/// SCTP, translated in both families.
-pub fn sctp(stage: &mut Stage) -> Result<String> {
-    stage.vips_on_the_director()?;
-    stage.back_by_the_director()?;
-    for host in stage.servers.iter().chain([&stage.client]) {
-        sh(host, "modprobe sctp")?;
-    }
-    let mut ipvs = open(stage)?;
-    let mut table = Table::new();
-    for (family, vip) in VIP.iter().enumerate() {
-        let mut all = Vec::new();
-        for (server, name) in SERVERS.iter().zip(NAMES) {
-            let address = at(server[family], 9899)?;
-            stage.serve_sctp(address, name)?;
-            all.push((Endpoint::from(address), Server::new(Forwarding::Nat, 1)));
+pub fn one_packet_schedules_each_datagram(dir: &Path) -> Result<()> {
+    // NAT could not translate the replies, because one-packet scheduling keeps no connection entries.
+    let network = Network::for_direct_routing(dir)?;
+    let mut ipvs = become_director(&network.director)?;
+    for (one_packet, expected) in [(false, [0, 6]), (true, [3, 3])] {
+        let mut table = round_robin_table(Protocol::Udp, Forwarding::Direct);
+        table.values_mut().for_each(|service| service.settings.one_packet = one_packet);
+        write_table(&mut ipvs, &Table::new())?;
+        write_table(&mut ipvs, &table)?;
+        for family in [V4, V6] {
+            let replies = network.send_datagrams(family, unused_port(), 6)?;
+            let mut counts = SERVER_NAMES.map(|name| replies.iter().filter(|(server, _)| server == name).count());
+            counts.sort_unstable();
+            ensure!(counts == expected, "with one_packet = {one_packet} the replies are {replies:?}");
         }
-        table.insert(ServiceKey::Address(Protocol::Sctp, Endpoint::from(at(vip, 9899)?)), service("rr", all));
     }
-    make(&mut ipvs, &scope(), &table)?;
-    for (vip, own) in VIP.iter().zip(["10.6.0.2", "fd06::2"]) {
-        let (to, own) = (at(vip, 9899)?, own.parse()?);
-        let answers = (0..4).map(|_| stage.ask_by_sctp(own, to)).collect::<Result<Vec<_>>>()?;
-        let counts = NAMES.map(|name| answers.iter().filter(|answer| *answer == name).count());
-        ensure!(counts == [2, 2], "SCTP to {vip} was answered by {answers:?}");
-    }
-    Ok("over IPv4 and IPv6".to_owned())
+    Ok(())
 }

@@ -1,119 +1,138 @@
-//! What hamesh writes and what ipvsadm reads, and the other way round.
+//! Compares hamesh's IPVS netlink client with ipvsadm, in both directions.
 
-use crate::vm::stage::sh;
+use super::network::{VIP, ip, parse_ip};
 use anyhow::{Context, Result, ensure};
 use hamesh::ipvs::{
     Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, Scope, Server, Service, ServiceKey,
     Settings, Table, Tunnel, plan,
 };
-use hamesh::kernel::KernelError;
 use hamesh::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts};
 use hamesh_lab::host::Host;
 use hamesh_raft::command::Family;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::Path;
 use std::time::Duration;
 
-pub fn at(text: &str) -> Endpoint {
-    Endpoint::from(text.parse::<SocketAddr>().expect("an address and port"))
+fn endpoint(literal: &str) -> Endpoint {
+    literal.parse::<SocketAddr>().expect("a valid socket address literal").into()
 }
 
-pub fn address(protocol: Protocol, text: &str) -> ServiceKey {
-    ServiceKey::Address(protocol, at(text))
+fn key(protocol: Protocol, literal: &str) -> ServiceKey {
+    ServiceKey::Address(protocol, endpoint(literal))
+}
+
+pub fn tcp_key(address: SocketAddr) -> ServiceKey {
+    ServiceKey::Address(Protocol::Tcp, address.into())
+}
+
+pub fn mark(number: u32) -> NonZeroU32 {
+    NonZeroU32::new(number).expect("a firewall mark is not 0")
 }
 
 pub fn service(scheduler: &str, servers: impl IntoIterator<Item = (Endpoint, Server)>) -> Service {
     Service { settings: Settings::new(scheduler), servers: servers.into_iter().collect() }
 }
 
-/// Makes the table of `scope` what is wanted, by a plan; says what was refused.
-pub fn make(ipvs: &mut Ipvs, scope: &Scope, wanted: &Table) -> Result<()> {
-    let present = ipvs.table(scope)?;
-    let refused = ipvs.apply(&plan(&present, wanted));
-    ensure!(refused.is_empty(), "refused: {}", list(&refused));
-    ensure!(ipvs.table(scope)? == *wanted, "the table is not what was wanted");
+/// A sync daemon on `eth0` that leaves all optional settings to the kernel.
+pub fn sync_daemon(role: SyncRole, id: u8) -> SyncDaemon {
+    SyncDaemon { role, interface: "eth0".to_owned(), id, longest: None, group: None, port: None, ttl: None }
+}
+
+pub fn open_ipvs(host: &Host) -> Result<Ipvs> {
+    host.netns().run(|| Ok(Ipvs::open()?))
+}
+
+/// The VIPs, and the marks of [`sample_table`].
+fn default_scope() -> Scope {
+    Scope { addresses: VIP.map(parse_ip).into(), marks: [(mark(7), Family::V4), (mark(8), Family::V6)].into() }
+}
+
+pub fn write_table(ipvs: &mut Ipvs, desired: &Table) -> Result<()> {
+    write_table_in(ipvs, &default_scope(), desired)
+}
+
+/// Replaces the services in `scope` with `desired`, and verifies the result by reading it back.
+pub fn write_table_in(ipvs: &mut Ipvs, scope: &Scope, desired: &Table) -> Result<()> {
+    let current = ipvs.table(scope)?;
+    let errors = ipvs.apply(&plan(&current, desired));
+    ensure!(errors.is_empty(), "the kernel rejected changes: {errors:?}");
+    let written = ipvs.table(scope)?;
+    ensure!(written == *desired, "the kernel has {written:?}, expected {desired:?}");
     Ok(())
 }
 
-fn list(errors: &[KernelError]) -> String {
-    errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+/// The sorted output of `ipvsadm -Sn`.
+pub fn saved_rules(host: &Host) -> Result<String> {
+    Ok(sort_lines(&host.bash("ipvsadm -Sn")?))
 }
 
-/// A host that has routes, without which the kernel takes no address for a server's; and its IPVS.
-fn alone() -> Result<(Host, Ipvs)> {
-    let host = Host::new("alone", Path::new("/tmp/table"))?;
-    sh(
+/// The kernel accepts a real server only if it has a route to it.
+fn host_with_routes(dir: &Path) -> Result<(Host, Ipvs)> {
+    let host = Host::new("director", dir)?;
+    ip(
         &host,
-        "ip link add eth0 type veth peer name eth1; ip link set eth0 up; ip link set eth1 up; \
-        ip addr add 10.5.0.1/16 dev eth0; ip -6 addr add fd05::1/64 dev eth0 nodad",
+        "link add eth0 type veth peer name eth1; link set eth0 up; link set eth1 up; \
+         addr add 10.5.0.1/16 dev eth0; addr add fd05::1/64 dev eth0 nodad",
     )?;
-    let ipvs = host.netns().run(|| Ok(Ipvs::open()?))?;
+    let ipvs = open_ipvs(&host)?;
     Ok((host, ipvs))
 }
 
-fn everything() -> Scope {
-    Scope {
-        addresses: ["10.5.0.100", "fd05::100"].map(|ip| ip.parse::<IpAddr>().expect("an address")).into(),
-        marks: [(mark(7), Family::V4), (mark(8), Family::V6)].into(),
-    }
-}
-
-fn mark(number: u32) -> NonZeroU32 {
-    NonZeroU32::new(number).expect("no mark is 0")
-}
-
-/// One of each thing that can be said.
-fn one_of_each() -> Table {
+/// Uses every kind of service, setting and forwarding method.
+fn sample_table() -> Table {
     let nat = |weight| Server::new(Forwarding::Nat, weight);
     let direct = |weight| Server::new(Forwarding::Direct, weight);
     let tunnel = |tunnel| Server::new(Forwarding::Tunnel(tunnel), 1);
     let gue = |port, checksum| tunnel(Tunnel::Gue { port, checksum });
-    let mut hashed = service("mh", [(at("10.5.0.12:443"), direct(1))]);
+    let mut hashed = service("mh", [(endpoint("10.5.0.12:443"), direct(1))]);
     (hashed.settings.flags.first, hashed.settings.flags.second) = (true, true);
-    let mut sip = service("rr", [(at("10.5.0.12:5060"), nat(1))]);
+    let mut sip = service("rr", [(endpoint("10.5.0.12:5060"), nat(1))]);
     sip.settings.one_packet = true;
     let persistence = |seconds, granularity, engine: Option<&str>| {
         let (timeout, engine) = (Duration::from_secs(seconds), engine.map(str::to_owned));
         Some(Persistence { timeout, granularity, engine })
     };
     sip.settings.persistence = persistence(30, Granularity::finest(Family::V4), Some("sip"));
-    let mut all_ports = service("wlc", [(at("10.5.0.12:0"), nat(1))]);
+    let mut all_ports = service("wlc", [(endpoint("10.5.0.12:0"), nat(1))]);
     all_ports.settings.persistence = persistence(360, Granularity::Netmask(Ipv4Addr::new(255, 255, 255, 0)), None);
-    let mut marked = service("sh", [(at("[fd05::12]:0"), direct(2))]);
+    let mut marked = service("sh", [(endpoint("[fd05::12]:0"), direct(2))]);
     marked.settings.persistence = persistence(60, Granularity::Prefix(64), None);
     marked.settings.flags.second = true;
     Table::from([
         (
-            address(Protocol::Tcp, "10.5.0.100:80"),
+            key(Protocol::Tcp, "10.5.0.100:80"),
             service(
                 "wrr",
                 [
-                    (at("10.5.0.12:8080"), Server { forwarding: Forwarding::Nat, weight: 3, upper: 100, lower: 10 }),
-                    (at("10.5.0.13:8080"), nat(0)),
-                    (at("10.5.0.14:80"), tunnel(Tunnel::Ipip)),
-                    (at("10.5.0.15:80"), gue(6080, Checksum::None)),
-                    (at("10.5.0.16:80"), gue(6081, Checksum::Full)),
-                    (at("10.5.0.17:80"), gue(6082, Checksum::Remote)),
-                    (at("10.5.0.18:80"), tunnel(Tunnel::Gre { checksum: Checksum::None })),
-                    (at("10.5.0.19:80"), tunnel(Tunnel::Gre { checksum: Checksum::Full })),
-                    (at("[fd05::20]:80"), tunnel(Tunnel::Ipip)),
+                    (
+                        endpoint("10.5.0.12:8080"),
+                        Server { forwarding: Forwarding::Nat, weight: 3, upper: 100, lower: 10 },
+                    ),
+                    (endpoint("10.5.0.13:8080"), nat(0)),
+                    (endpoint("10.5.0.14:80"), tunnel(Tunnel::Ipip)),
+                    (endpoint("10.5.0.15:80"), gue(6080, Checksum::None)),
+                    (endpoint("10.5.0.16:80"), gue(6081, Checksum::Full)),
+                    (endpoint("10.5.0.17:80"), gue(6082, Checksum::Remote)),
+                    (endpoint("10.5.0.18:80"), tunnel(Tunnel::Gre { checksum: Checksum::None })),
+                    (endpoint("10.5.0.19:80"), tunnel(Tunnel::Gre { checksum: Checksum::Full })),
+                    (endpoint("[fd05::20]:80"), tunnel(Tunnel::Ipip)),
                 ],
             ),
         ),
-        (address(Protocol::Tcp, "10.5.0.100:0"), all_ports),
-        (address(Protocol::Tcp, "10.5.0.100:443"), hashed),
-        (address(Protocol::Udp, "10.5.0.100:5060"), sip),
-        (address(Protocol::Sctp, "10.5.0.100:9899"), service("lc", [])),
-        (address(Protocol::Tcp, "[fd05::100]:80"), service("fo", [(at("[fd05::12]:80"), nat(2_147_483_647))])),
-        (address(Protocol::Udp, "[fd05::100]:53"), service("sed", [(at("[fd05::13]:53"), direct(1))])),
-        (ServiceKey::Mark(mark(7), Family::V4), service("ovf", [(at("10.5.0.12:0"), direct(5))])),
+        (key(Protocol::Tcp, "10.5.0.100:0"), all_ports),
+        (key(Protocol::Tcp, "10.5.0.100:443"), hashed),
+        (key(Protocol::Udp, "10.5.0.100:5060"), sip),
+        (key(Protocol::Sctp, "10.5.0.100:9899"), service("lc", [])),
+        (key(Protocol::Tcp, "[fd05::100]:80"), service("fo", [(endpoint("[fd05::12]:80"), nat(2_147_483_647))])),
+        (key(Protocol::Udp, "[fd05::100]:53"), service("sed", [(endpoint("[fd05::13]:53"), direct(1))])),
+        (ServiceKey::Mark(mark(7), Family::V4), service("ovf", [(endpoint("10.5.0.12:0"), direct(5))])),
         (ServiceKey::Mark(mark(8), Family::V6), marked),
     ])
 }
 
-/// What `ipvsadm -Sn` says of it, sorted.
-const SAVED: &str = "\
+/// The sorted output of `ipvsadm -Sn` for [`sample_table`].
+const SAVED_RULES: &str = "\
 -A --sctp-service 10.5.0.100:9899 -s lc
 -A -f 7 -s ovf
 -A -f 8 -6 -s sh -p 60 -M 64 -b sh-port
@@ -141,8 +160,8 @@ const SAVED: &str = "\
 -a -u [fd05::100]:53 -r [fd05::13]:53 -g -w 1
 ";
 
-/// What `ipvsadm -Ln` says of it, and of thresholds, sorted.
-const LISTED: &str = "\
+/// The sorted output of `ipvsadm -Ln` for [`sample_table`], and two lines of `--thresholds`.
+const LISTING: &str = "\
 \x20 -> 10.5.0.12:0                  Masq    1      0          0
 \x20 -> 10.5.0.12:0                  Route   5      0          0
 \x20 -> 10.5.0.12:443                Route   1      0          0
@@ -175,40 +194,40 @@ UDP  10.5.0.100:5060 rr persistent 30 pe sip ops
 UDP  [fd05::100]:53 sed
 ";
 
-pub fn is_what_ipvsadm_shows(_: &mut ()) -> Result<String> {
-    let (host, mut ipvs) = alone()?;
-    make(&mut ipvs, &everything(), &one_of_each())?;
-    let saved = sorted(&sh(&host, "ipvsadm -Sn")?);
-    ensure!(saved == SAVED, "ipvsadm -Sn says\n{saved}");
-    let listed = sorted(&sh(&host, "ipvsadm -Ln; ipvsadm -Ln --thresholds | grep 8080")?);
-    ensure!(listed == LISTED, "ipvsadm -Ln says\n{listed}");
-    Ok(format!("{} services of every kind", one_of_each().len()))
+pub fn written_table_matches_ipvsadm_output(dir: &Path) -> Result<()> {
+    let (host, mut ipvs) = host_with_routes(dir)?;
+    write_table(&mut ipvs, &sample_table())?;
+    let saved = saved_rules(&host)?;
+    ensure!(saved == SAVED_RULES, "ipvsadm -Sn printed\n{saved}");
+    let listed = sort_lines(&host.bash("ipvsadm -Ln; ipvsadm -Ln --thresholds | grep 8080")?);
+    ensure!(listed == LISTING, "ipvsadm -Ln printed\n{listed}");
+    Ok(())
 }
 
-pub fn what_ipvsadm_restores_is_the_same_table(_: &mut ()) -> Result<String> {
-    let (host, mut ipvs) = alone()?;
-    let mut wanted = one_of_each();
-    make(&mut ipvs, &everything(), &wanted)?;
-    sh(&host, "ipvsadm -Sn >/tmp/saved; ipvsadm -C")?;
-    ensure!(ipvs.table(&everything())?.is_empty(), "ipvsadm -C left something");
-    sh(&host, "ipvsadm -R </tmp/saved")?;
+pub fn table_restored_by_ipvsadm_reads_back_equal(dir: &Path) -> Result<()> {
+    let (host, mut ipvs) = host_with_routes(dir)?;
+    let mut expected = sample_table();
+    write_table(&mut ipvs, &expected)?;
+    host.bash("ipvsadm -Sn >/run/saved; ipvsadm -C")?;
+    ensure!(ipvs.table(&default_scope())?.is_empty(), "ipvsadm -C left services behind");
+    host.bash("ipvsadm -R </run/saved")?;
     // ipvsadm saves no thresholds.
-    let servers = wanted.values_mut().flat_map(|service| service.servers.values_mut());
+    let servers = expected.values_mut().flat_map(|service| service.servers.values_mut());
     servers.for_each(|server| (server.upper, server.lower) = (0, 0));
-    ensure!(ipvs.table(&everything())? == wanted, "ipvsadm restored another table");
-    Ok(String::new())
+    ensure!(ipvs.table(&default_scope())? == expected, "ipvsadm restored a different table");
+    Ok(())
 }
 
-pub fn a_plan_is_carried_out_and_leaves_others_alone(_: &mut ()) -> Result<String> {
-    let (host, mut ipvs) = alone()?;
-    sh(&host, "ipvsadm -A -t 10.5.0.99:80 -s rr; ipvsadm -a -t 10.5.0.99:80 -r 10.5.0.12:80 -m")?;
-    make(&mut ipvs, &everything(), &one_of_each())?;
-    // Every setting, weight and kind of forwarding becomes another one, some servers and services go, and others come.
-    let mut other = one_of_each();
-    let gone = address(Protocol::Tcp, "10.5.0.100:443");
-    other.remove(&gone).context("was there")?;
-    other.insert(address(Protocol::Udp, "10.5.0.100:443"), service("twos", []));
-    for service in other.values_mut() {
+pub fn updates_keep_foreign_services(dir: &Path) -> Result<()> {
+    let (host, mut ipvs) = host_with_routes(dir)?;
+    host.bash("ipvsadm -A -t 10.5.0.99:80 -s rr; ipvsadm -a -t 10.5.0.99:80 -r 10.5.0.12:80 -m")?;
+    write_table(&mut ipvs, &sample_table())?;
+    // Change every setting, weight and forwarding method, and add and remove entries.
+    let mut changed = sample_table();
+    let removed = key(Protocol::Tcp, "10.5.0.100:443");
+    changed.remove(&removed).context("the sample table lacks the service")?;
+    changed.insert(key(Protocol::Udp, "10.5.0.100:443"), service("twos", []));
+    for service in changed.values_mut() {
         service.settings.scheduler = "lblcr".to_owned();
         service.settings.persistence = None;
         service.settings.one_packet = false;
@@ -220,70 +239,70 @@ pub fn a_plan_is_carried_out_and_leaves_others_alone(_: &mut ()) -> Result<Strin
         }
     }
     // A service for every port must be persistent.
-    let all_ports = address(Protocol::Tcp, "10.5.0.100:0");
-    other.remove(&all_ports).context("was there")?;
-    make(&mut ipvs, &everything(), &other)?;
-    make(&mut ipvs, &everything(), &one_of_each())?;
-    make(&mut ipvs, &everything(), &Table::new())?;
-    let left = sh(&host, "ipvsadm -Sn")?;
-    ensure!(left.lines().count() == 2 && left.contains("-A -t 10.5.0.99:80"), "somebody else's service: {left}");
-    Ok(String::new())
+    let all_ports = key(Protocol::Tcp, "10.5.0.100:0");
+    changed.remove(&all_ports).context("the sample table lacks the service")?;
+    write_table(&mut ipvs, &changed)?;
+    write_table(&mut ipvs, &sample_table())?;
+    write_table(&mut ipvs, &Table::new())?;
+    let left = host.bash("ipvsadm -Sn")?;
+    ensure!(
+        left.lines().count() == 2 && left.contains("-A -t 10.5.0.99:80"),
+        "expected only the foreign service: {left}"
+    );
+    Ok(())
 }
 
-pub fn a_refusal_names_its_change_and_stops_nothing(_: &mut ()) -> Result<String> {
-    let (_host, mut ipvs) = alone()?;
-    let (first, second) = (address(Protocol::Tcp, "10.5.0.100:1"), address(Protocol::Tcp, "10.5.0.100:2"));
+pub fn rejected_change_is_reported_and_others_apply(dir: &Path) -> Result<()> {
+    let (_host, mut ipvs) = host_with_routes(dir)?;
+    let (first, second) = (key(Protocol::Tcp, "10.5.0.100:1"), key(Protocol::Tcp, "10.5.0.100:2"));
     let server = Server::new(Forwarding::Nat, 1);
     let changes = [
-        Change::AddServer(first, at("10.5.0.12:1"), server),
-        Change::AddService(first, Settings::new("nonesuch")),
+        Change::AddServer(first, endpoint("10.5.0.12:1"), server),
+        Change::AddService(first, Settings::new("unknown")),
         Change::AddService(second, Settings::new("rr")),
-        Change::AddServer(second, at("224.0.0.1:1"), server),
+        Change::AddServer(second, endpoint("224.0.0.1:1"), server),
         Change::AddService(second, Settings::new("rr")),
     ];
-    let refused = ipvs.apply(&changes);
-    ensure!(refused.len() == 4, "refused: {}", list(&refused));
-    for (change, error) in [&changes[0], &changes[1], &changes[3], &changes[4]].into_iter().zip(&refused) {
-        ensure!(error.to_string().starts_with(&change.to_string()), "{change} was refused as {error}");
+    let errors = ipvs.apply(&changes);
+    ensure!(errors.len() == 4, "expected four errors: {errors:?}");
+    for (change, error) in [&changes[0], &changes[1], &changes[3], &changes[4]].into_iter().zip(&errors) {
+        ensure!(error.to_string().starts_with(&change.to_string()), "the error for `{change}` is `{error}`");
     }
-    let table = ipvs.table(&everything())?;
-    ensure!(table.keys().eq([&second]), "what was possible is not done");
-    Ok(list(&refused[..1]))
+    let table = ipvs.table(&default_scope())?;
+    ensure!(table.keys().eq([&second]), "expected only the valid service: {table:?}");
+    Ok(())
 }
 
-pub fn timeouts_and_synchronization(_: &mut ()) -> Result<String> {
-    let (host, mut ipvs) = alone()?;
+pub fn timeouts_and_sync_daemons_read_back_equal(dir: &Path) -> Result<()> {
+    let (host, mut ipvs) = host_with_routes(dir)?;
     let seconds = Duration::from_secs;
     let timeouts = Timeouts { tcp: seconds(800), tcp_fin: seconds(60), udp: seconds(200) };
     ipvs.set_timeouts(timeouts)?;
     ensure!(ipvs.timeouts()? == timeouts, "the timeouts are {:?}", ipvs.timeouts()?);
-    let said = sh(&host, "ipvsadm -Ln --timeout")?;
-    ensure!(said.contains("800 60 200"), "ipvsadm says {said}");
-    let daemon = |role, id| SyncDaemon {
-        role,
-        interface: "eth0".to_owned(),
-        id,
-        // What the kernel takes where nothing is said: an Ethernet frame's worth, and what the manual of ipvsadm has.
+    let output = host.bash("ipvsadm -Ln --timeout")?;
+    ensure!(output.contains("800 60 200"), "ipvsadm printed {output}");
+    let with_defaults = |role, id| SyncDaemon {
+        // The kernel's defaults: the UDP payload of one Ethernet frame, and the values in ipvsadm(8).
         longest: Some(1472),
         group: Some([224, 0, 0, 81].into()),
         port: Some(8848),
         ttl: Some(1),
+        ..sync_daemon(role, id)
     };
-    let both = [daemon(SyncRole::Master, 51), daemon(SyncRole::Backup, 52)];
-    for daemon in both.clone() {
-        ipvs.start_sync(&SyncDaemon { longest: None, group: None, port: None, ttl: None, ..daemon })?;
-    }
+    ipvs.start_sync(&sync_daemon(SyncRole::Master, 51))?;
+    ipvs.start_sync(&sync_daemon(SyncRole::Backup, 52))?;
+    let both = [with_defaults(SyncRole::Master, 51), with_defaults(SyncRole::Backup, 52)];
     ensure!(ipvs.sync_daemons()? == both, "running: {:?}", ipvs.sync_daemons()?);
-    let said = sh(&host, "ipvsadm -Ln --daemon")?;
-    ensure!(said.contains("master sync daemon (mcast=eth0, syncid=51"), "ipvsadm says {said}");
+    let output = host.bash("ipvsadm -Ln --daemon")?;
+    ensure!(output.contains("master sync daemon (mcast=eth0, syncid=51"), "ipvsadm printed {output}");
     ipvs.stop_sync(SyncRole::Master)?;
     ensure!(ipvs.sync_daemons()? == both[1..], "running: {:?}", ipvs.sync_daemons()?);
     ipvs.stop_sync(SyncRole::Backup)?;
-    ipvs.stop_sync(SyncRole::Backup).context("one that does not run is stopped")?;
-    Ok(String::new())
+    ipvs.stop_sync(SyncRole::Backup).context("stopping a daemon that is not running")?;
+    Ok(())
 }
 
-fn sorted(text: &str) -> String {
+fn sort_lines(text: &str) -> String {
     let mut lines: Vec<&str> = text.lines().map(str::trim_end).collect();
     lines.sort_unstable();
     lines.iter().map(|line| format!("{line}\n")).collect()

@@ -1,260 +1,216 @@
-//! Connections of a client, through every kind of forwarding and in both families.
+//! Client traffic through each forwarding method, over IPv4 and IPv6. The checks write the IPVS table themselves.
 
-use crate::vm::stage::{Conversation, NAMES, PATIENCE, SERVERS, Stage, VIP, forwards, sh};
-use crate::vm::table::{at, make, service};
+use super::network::{
+    CLIENT, Connection, Network, PORT, SECOND_DIRECTOR, SERVER_NAMES, SERVERS, V4, V6, VIP, add_addresses, ip,
+    service_addr, socket_addr, synchronized_entries,
+};
+use super::table::{open_ipvs, service, sync_daemon, tcp_key, write_table};
 use anyhow::{Context, Result, ensure};
 use hamesh::ipvs::{
-    Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, Scope, Server, ServiceKey, Table, Tunnel,
+    Checksum, Forwarding, Granularity, Persistence, Protocol, Server, Service, ServiceKey, Table, Tunnel,
 };
-use hamesh::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, tell_again};
+use hamesh::kernel::ipvs::{Ipvs, SyncRole, tell_again};
 use hamesh_lab::host::Host;
+use hamesh_lab::wait::{TIMEOUT, wait_for};
+use hamesh_raft::command::Family;
+use socket2::{Domain, Socket, Type};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::io::Read;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::thread;
+use std::time::Duration;
 
-/// Places in pairs of addresses.
-const V4: usize = 0;
-const V6: usize = 1;
+/// The connections that [`check_round_robin`] sends to each server in each family.
+const CONNECTIONS_PER_SERVER: usize = 4;
 
-fn vip(family: usize) -> Result<SocketAddr> {
-    Ok(SocketAddr::new(VIP[family].parse()?, 80))
+/// Adds the VIPs to a host that runs no daemon, and opens its IPVS table.
+pub fn become_director(host: &Host) -> Result<Ipvs> {
+    add_addresses(host, "eth0", &VIP)?;
+    open_ipvs(host)
 }
 
-pub fn scope() -> Scope {
-    Scope { addresses: VIP.map(|ip| ip.parse::<IpAddr>().expect("an address")).into(), ..Scope::default() }
+/// A service with both real servers.
+pub fn two_server_service(family: usize, scheduler: &str, forwarding: Forwarding, weights: [u32; 2]) -> Service {
+    let endpoints = SERVERS.map(|server| socket_addr(server[family], PORT).into());
+    service(scheduler, endpoints.into_iter().zip(weights.map(|weight| Server::new(forwarding, weight))))
 }
 
-fn endpoint(ip: &str) -> Result<Endpoint> {
-    Ok(Endpoint { ip: ip.parse()?, port: 80 })
+/// The main service of each family.
+pub fn dual_stack_table(protocol: Protocol, service_of: impl Fn(usize) -> Service) -> Table {
+    [V4, V6].map(|family| (ServiceKey::Address(protocol, service_addr(family).into()), service_of(family))).into()
 }
 
-/// A service of each family for a protocol, with both servers.
-fn both(protocol: Protocol, scheduler: &str, forwarding: Forwarding, weights: [u32; 2]) -> Result<Table> {
-    let mut table = Table::new();
-    for (family, vip) in VIP.iter().enumerate() {
-        let mut servers = Vec::new();
-        for (server, weight) in SERVERS.iter().zip(weights) {
-            servers.push((endpoint(server[family])?, Server::new(forwarding, weight)));
-        }
-        table.insert(ServiceKey::Address(protocol, endpoint(vip)?), service(scheduler, servers));
+pub fn round_robin_table(protocol: Protocol, forwarding: Forwarding) -> Table {
+    dual_stack_table(protocol, |family| two_server_service(family, "rr", forwarding, [1, 1]))
+}
+
+pub fn persistent_table(forwarding: Forwarding, granularity_of: impl Fn(Family) -> Granularity) -> Table {
+    let mut table = round_robin_table(Protocol::Tcp, forwarding);
+    for (key, service) in &mut table {
+        let (timeout, granularity) = (Duration::from_secs(300), granularity_of(key.family()));
+        service.settings.persistence = Some(Persistence { timeout, granularity, engine: None });
     }
-    Ok(table)
+    table
 }
 
-pub fn open(stage: &Stage) -> Result<Ipvs> {
-    stage.director.netns().run(|| Ok(Ipvs::open()?))
-}
-
-/// Eight connections of each family are shared out evenly, and the kernel counts them, up to two seconds late.
-fn serves(stage: &Stage, ipvs: &mut Ipvs, families: &[usize]) -> Result<()> {
-    let mut counted = |family: usize| -> Result<Vec<u64>> {
-        let key = ServiceKey::Address(Protocol::Tcp, endpoint(VIP[family])?);
-        Ok(ipvs.servers(&key)?.iter().map(|(_, _, _, traffic)| traffic.connections).collect())
-    };
-    stage.counts_are_settled();
-    let before = [counted(0)?, counted(1)?];
-    for &family in families {
-        let counts = stage.count(vip(family)?, 8).with_context(|| format!("to {}", VIP[family]))?;
-        ensure!(counts == [4, 4], "{} shared out {counts:?}", VIP[family]);
-    }
-    for &family in families {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let new: Vec<u64> =
-                counted(family)?.iter().zip(&before[family]).map(|(now, before)| now - before).collect();
-            if new == [4, 4] {
-                break;
-            }
-            ensure!(Instant::now() < deadline, "the kernel has counted {new:?} connections of 4 and 4");
-            sleep(Duration::from_millis(100));
-        }
+fn check_round_robin(network: &Network) -> Result<()> {
+    for target in [V4, V6].map(service_addr) {
+        let counts = network.distribution(target, 2 * CONNECTIONS_PER_SERVER)?;
+        ensure!(counts == [CONNECTIONS_PER_SERVER; 2], "{target} distributed connections as {counts:?}");
     }
     Ok(())
 }
 
-pub fn nat(stage: &mut Stage) -> Result<String> {
-    stage.vips_on_the_director()?;
-    stage.back_by_the_director()?;
-    let mut ipvs = open(stage)?;
-    let mut table = both(Protocol::Tcp, "rr", Forwarding::Nat, [1, 1])?;
-    table.append(&mut both(Protocol::Udp, "rr", Forwarding::Nat, [1, 1])?);
-    make(&mut ipvs, &scope(), &table)?;
-    serves(stage, &mut ipvs, &[V4, V6])?;
+/// The kernel updates its counters every two seconds.
+fn wait_connections_counted(ipvs: &mut Ipvs, per_server: usize) -> Result<()> {
+    wait_for(&format!("the kernel to count {per_server} connections per server"), || {
+        for target in [V4, V6].map(service_addr) {
+            let counts: Vec<u64> =
+                ipvs.servers(&tcp_key(target))?.iter().map(|(.., traffic)| traffic.connections).collect();
+            ensure!(counts == [u64::try_from(per_server)?; 2], "{target} has counted {counts:?}");
+        }
+        Ok(())
+    })
+}
+
+pub fn nat_balances_tcp_and_udp(dir: &Path) -> Result<()> {
+    let network = Network::for_nat(dir)?;
+    let mut ipvs = become_director(&network.director)?;
+    let mut table = round_robin_table(Protocol::Tcp, Forwarding::Nat);
+    table.extend(round_robin_table(Protocol::Udp, Forwarding::Nat));
+    write_table(&mut ipvs, &table)?;
+    check_round_robin(&network)?;
     for family in [V4, V6] {
-        let answers = [stage.ask_by_datagram(vip(family)?)?, stage.ask_by_datagram(vip(family)?)?];
-        ensure!(answers[0] != answers[1] && answers.iter().all(|a| NAMES.contains(&&**a)), "UDP: {answers:?}");
+        let mut replies = [network.send_datagrams(family, 5001, 1)?, network.send_datagrams(family, 5002, 1)?].concat();
+        replies.sort();
+        let expected = SERVER_NAMES.map(|name| (name.to_owned(), service_addr(family)));
+        ensure!(replies == expected, "the UDP replies are {replies:?}");
     }
-    Ok("TCP and UDP over IPv4 and IPv6".to_owned())
+    wait_connections_counted(&mut ipvs, CONNECTIONS_PER_SERVER)
 }
 
-pub fn direct(stage: &mut Stage) -> Result<String> {
-    stage.vips_on_the_director()?;
-    stage.back_by_the_router()?;
-    stage.vips_on_the_servers()?;
-    let mut ipvs = open(stage)?;
-    make(&mut ipvs, &scope(), &both(Protocol::Tcp, "rr", Forwarding::Direct, [1, 1])?)?;
-    serves(stage, &mut ipvs, &[V4, V6])?;
-    Ok("TCP over IPv4 and IPv6".to_owned())
+pub fn direct_routing_balances_tcp(dir: &Path) -> Result<()> {
+    let network = Network::for_direct_routing(dir)?;
+    let mut ipvs = become_director(&network.director)?;
+    write_table(&mut ipvs, &round_robin_table(Protocol::Tcp, Forwarding::Direct))?;
+    check_round_robin(&network)?;
+    wait_connections_counted(&mut ipvs, CONNECTIONS_PER_SERVER)
 }
 
-pub fn tunnels(stage: &mut Stage) -> Result<String> {
-    stage.vips_on_the_director()?;
-    for server in &stage.servers {
-        // The devices that take whatever comes.
-        sh(
+pub fn every_tunnel_type_balances_tcp(dir: &Path) -> Result<()> {
+    let network = Network::for_direct_routing(dir)?;
+    let mut ipvs = become_director(&network.director)?;
+    network.director.bash("modprobe -a ipip ip6_tunnel ip_gre ip6_gre fou fou6")?;
+    for server in &network.servers {
+        // The fallback devices accept packets from any tunnel endpoint.
+        ip(server, "link set tunl0 up; link set ip6tnl0 up; link set gre0 up; link set ip6gre0 up")?;
+        server.bash("ip fou add port 6080 gue; ip -6 fou add port 6080 gue")?;
+    }
+    let mut connections = 0;
+    let mut check_tunnel = |tunnel| {
+        write_table(&mut ipvs, &round_robin_table(Protocol::Tcp, Forwarding::Tunnel(tunnel)))?;
+        connections += CONNECTIONS_PER_SERVER;
+        check_round_robin(&network).with_context(|| format!("{tunnel:?}"))
+    };
+    check_tunnel(Tunnel::Ipip)?;
+    for checksum in [Checksum::None, Checksum::Full, Checksum::Remote] {
+        check_tunnel(Tunnel::Gue { port: 6080, checksum })?;
+    }
+    check_tunnel(Tunnel::Gre { checksum: Checksum::None })?;
+
+    // The fallback devices reject GRE with a checksum, and these devices reject GRE without one.
+    for (server, [v4, v6]) in network.servers.iter().zip(SERVERS) {
+        ip(
             server,
-            "modprobe -a ipip ip6_tunnel ip_gre ip6_gre fou fou6; ip fou add port 6080 gue; ip -6 fou add port 6080 gue; \
-             for device in tunl0 ip6tnl0 gre0 ip6gre0; do ip link set $device up; \
-             sysctl -qw net.ipv4.conf.$device.rp_filter=0; done",
+            &format!("link add csum4 up type gre local {v4} icsum; link add csum6 up type ip6gre local {v6} icsum"),
         )?;
     }
-    stage.back_by_the_router()?;
-    stage.vips_on_the_servers()?;
-    let mut ipvs = open(stage)?;
-    let gue = |checksum| Tunnel::Gue { port: 6080, checksum };
-    let gre = |checksum| Tunnel::Gre { checksum };
-    let kinds = [
-        Tunnel::Ipip,
-        gre(Checksum::None),
-        gre(Checksum::Full),
-        gue(Checksum::None),
-        gue(Checksum::Full),
-        gue(Checksum::Remote),
-    ];
-    for kind in kinds {
-        // What takes whatever comes takes no summed GRE.
-        let summed = kind == gre(Checksum::Full);
-        if summed {
-            summed_gre(stage, "add")?;
-        }
-        make(&mut ipvs, &scope(), &both(Protocol::Tcp, "rr", Forwarding::Tunnel(kind), [1, 1])?)?;
-        serves(stage, &mut ipvs, &[V4, V6]).with_context(|| format!("{kind:?}"))?;
-        if summed {
-            summed_gre(stage, "del")?;
-        }
-    }
-    Ok("ipip, gre and gue over IPv4 and IPv6".to_owned())
+    check_tunnel(Tunnel::Gre { checksum: Checksum::Full })?;
+    wait_connections_counted(&mut ipvs, connections)
 }
 
-/// Devices of the servers that take GRE with a checksum, and none without.
-fn summed_gre(stage: &Stage, verb: &str) -> Result<()> {
-    for (server, [v4, v6]) in stage.servers.iter().zip(SERVERS) {
-        for (device, kind) in [("sum4", format!("gre local {v4}")), ("sum6", format!("ip6gre local {v6}"))] {
-            let script = match verb {
-                "add" => format!(
-                    "ip link add {device} type {kind} icsum; ip link set {device} up; \
-                     sysctl -qw net.ipv4.conf.{device}.rp_filter=0"
-                ),
-                _ => format!("ip link del {device}"),
-            };
-            sh(server, &script)?;
+pub fn nat_balances_sctp(dir: &Path) -> Result<()> {
+    let network = Network::for_nat(dir)?;
+    network.director.bash("modprobe sctp")?;
+    write_table(&mut become_director(&network.director)?, &round_robin_table(Protocol::Sctp, Forwarding::Nat))?;
+    for family in [V4, V6] {
+        for (index, name) in SERVER_NAMES.into_iter().enumerate() {
+            let listener = bind_sctp(&network.servers[index], socket_addr(SERVERS[index][family], PORT))?;
+            listener.listen(16)?;
+            thread::spawn(move || {
+                while let Ok((association, _)) = listener.accept() {
+                    association.send(name.as_bytes()).ok();
+                }
+            });
         }
+        let mut replies = Vec::new();
+        for port in 5001..=5004 {
+            let mut socket = bind_sctp(&network.client, socket_addr(CLIENT[family], port))?;
+            socket.connect(&service_addr(family).into())?;
+            let mut buffer = [0; 64];
+            let length = socket.read(&mut buffer)?;
+            replies.push(String::from_utf8_lossy(&buffer[..length]).into_owned());
+        }
+        replies.sort();
+        ensure!(replies == ["s1", "s1", "s2", "s2"], "{} reached {replies:?}", VIP[family]);
     }
     Ok(())
 }
 
-pub fn weights(stage: &mut Stage) -> Result<String> {
-    stage.vips_on_the_director()?;
-    stage.back_by_the_director()?;
-    let mut ipvs = open(stage)?;
-    for (weights, shares) in [([3, 1], [15, 5]), ([1, 4], [4, 16]), ([0, 1], [0, 20])] {
-        make(&mut ipvs, &scope(), &both(Protocol::Tcp, "wrr", Forwarding::Nat, weights)?)?;
-        for family in [V4, V6] {
-            let counts = stage.count(vip(family)?, 20)?;
-            ensure!(counts == shares, "weights {weights:?} shared out {counts:?}");
-        }
-    }
-    // With no server left a client is turned away.
-    make(&mut ipvs, &scope(), &both(Protocol::Tcp, "wrr", Forwarding::Nat, [0, 0])?)?;
-    ensure!(stage.ask(vip(0)?, Duration::from_secs(2)).is_err(), "a service without weight was answered");
-    Ok(String::new())
+/// Binding to one address disables multihoming, whose additional addresses NAT does not translate.
+fn bind_sctp(host: &Host, address: SocketAddr) -> Result<Socket> {
+    let protocol = Some(libc::IPPROTO_SCTP.into());
+    let socket = host.netns().run(|| Ok(Socket::new(Domain::for_address(address), Type::STREAM, protocol)?))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_write_timeout(Some(TIMEOUT))?;
+    socket.bind(&address.into())?;
+    Ok(socket)
 }
 
-pub fn persistence(stage: &mut Stage) -> Result<String> {
-    stage.vips_on_the_director()?;
-    stage.back_by_the_director()?;
-    let mut ipvs = open(stage)?;
-    let mut table = both(Protocol::Tcp, "rr", Forwarding::Nat, [1, 1])?;
-    for (key, service) in &mut table {
-        let granularity = Granularity::finest(key.family());
-        service.settings.persistence = Some(Persistence { timeout: PATIENCE, granularity, engine: None });
-    }
-    make(&mut ipvs, &scope(), &table)?;
-    for family in [V4, V6] {
-        let counts = stage.count(vip(family)?, 8)?;
-        ensure!(counts.contains(&8), "a persistent client was shared out {counts:?}");
-    }
-    let persistent: u32 =
-        ipvs.servers(&ServiceKey::Address(Protocol::Tcp, at("10.5.0.100:80")))?.iter().map(|s| s.2.persistent).sum();
-    ensure!(persistent == 1, "{persistent} clients are bound");
-    Ok(String::new())
-}
+/// The backup has no services while it receives the connections, so it must bind them to their servers afterwards.
+pub fn synchronized_connections_survive_failover(dir: &Path) -> Result<()> {
+    const CLIENTS: [&str; 6] = ["10.6.0.3", "10.6.0.4", "10.6.0.5", "10.6.0.6", "10.6.0.7", "10.6.0.8"];
+    const SYNC_ID: u8 = 5;
 
-/// Another director takes over that had no servers while it was told of connections.
-pub fn told(stage: &mut Stage) -> Result<String> {
-    const TOLD: Duration = Duration::from_secs(5);
-    stage.vips_on_the_director()?;
-    for server in &stage.servers {
-        sh(
-            server,
-            "modprobe -a ipip ip6_tunnel; for device in tunl0 ip6tnl0; do ip link set $device up; \
-             sysctl -qw net.ipv4.conf.$device.rp_filter=0; done",
-        )?;
+    let network = Network::for_direct_routing(dir)?;
+    add_addresses(&network.client, "eth0", &CLIENTS)?;
+    network.director.bash("modprobe -a ipip ip6_tunnel")?;
+    for server in &network.servers {
+        ip(server, "link set tunl0 up; link set ip6tnl0 up")?;
     }
-    stage.back_by_the_router()?;
-    stage.vips_on_the_servers()?;
-    let next = Host::new("next", Path::new("/tmp/stage"))?;
-    stage.on_the_lan(&next, ["10.5.0.3", "fd05::3"])?;
-    forwards(&next)?;
-    let (mut first, mut second) = (open(stage)?, next.netns().run(|| Ok(Ipvs::open()?))?);
-    let daemon = |role| SyncDaemon {
-        role,
-        interface: "eth0".to_owned(),
-        id: 5,
-        longest: None,
-        group: None,
-        port: None,
-        ttl: None,
-    };
-    first.start_sync(&daemon(SyncRole::Master))?;
-    second.start_sync(&daemon(SyncRole::Backup))?;
-    let mut table = both(Protocol::Tcp, "rr", Forwarding::Tunnel(Tunnel::Ipip), [1, 1])?;
-    for (key, service) in &mut table {
-        let granularity = Granularity::finest(key.family());
-        service.settings.persistence = Some(Persistence { timeout: PATIENCE, granularity, engine: None });
+    let backup = network.add_host("lb2", SECOND_DIRECTOR)?;
+    let receiver = sync_daemon(SyncRole::Backup, SYNC_ID);
+    open_ipvs(&backup)?.start_sync(&receiver)?;
+    let mut master_ipvs = become_director(&network.director)?;
+    master_ipvs.start_sync(&sync_daemon(SyncRole::Master, SYNC_ID))?;
+    let table = persistent_table(Forwarding::Tunnel(Tunnel::Ipip), Granularity::finest);
+    write_table(&mut master_ipvs, &table)?;
+
+    let connect = |client| network.connect_from(socket_addr(client, 0), service_addr(V4));
+    let mut connections = CLIENTS.into_iter().map(connect).collect::<Result<Vec<_>>>()?;
+    connections.push(network.connect(service_addr(V6))?);
+    connections.iter_mut().try_for_each(|connection| connection.wait_synchronized(&backup))?;
+    // Each connection has a persistence template.
+    let entries = 2 * connections.len();
+    wait_for("the persistence templates to be synchronized", || {
+        let received = synchronized_entries(&backup)?.len();
+        ensure!(received == entries, "the backup has {received} of {entries} entries");
+        Ok(())
+    })?;
+
+    ip(&network.director, &format!("addr del {}/32 dev eth0; addr del {}/128 dev eth0", VIP[V4], VIP[V6]))?;
+    master_ipvs.flush()?;
+    write_table(&mut become_director(&backup)?, &table)?;
+    let replayed = backup.netns().run(|| Ok(tell_again(&receiver, &BTreeMap::new())?))?;
+    ensure!(replayed == entries, "{replayed} of {entries} entries were replayed");
+    ip(&network.router, "neigh flush dev lan")?;
+
+    connections.iter_mut().try_for_each(Connection::ping).context("after the failover")?;
+    // In reverse order, round robin without the templates would give each client the other server.
+    for (client, old) in CLIENTS.into_iter().zip(&connections).rev() {
+        let new = connect(client)?;
+        ensure!(new.server == old.server, "{client} moved from {} to {}", old.server, new.server);
     }
-    make(&mut first, &scope(), &table)?;
-    let clients: Vec<String> = (2..8).map(|last| format!("10.6.0.{last}")).collect();
-    let owns: String = clients.iter().map(|client| format!("ip addr replace {client}/24 dev eth0; ")).collect();
-    sh(&stage.client, &owns)?;
-    let from = |client: &String| stage.converse_from(SocketAddr::new(client.parse()?, 0), vip(V4)?, PATIENCE);
-    let mut talks = clients.iter().map(from).collect::<Result<Vec<_>>>()?;
-    let with: Vec<String> = talks.iter().map(|talk| talk.with.clone()).collect();
-    talks.push(stage.converse(vip(V6)?, PATIENCE)?);
-    // The kernel tells of a connection once it has had three packets.
-    talks.iter_mut().try_for_each(|talk| (0..3).try_for_each(|_| talk.goes_on()))?;
-    // Each connection, and with whom its client stays.
-    let all = talks.len() * 2;
-    let begun = Instant::now();
-    let known = || sh(&next, "grep -c SYNC /proc/net/ip_vs_conn_sync || true");
-    while known()?.trim() != all.to_string() {
-        ensure!(begun.elapsed() < TOLD * 4, "it was told of {} connections and clients", known()?.trim());
-        sleep(Duration::from_millis(50));
-    }
-    sh(
-        &stage.director,
-        &format!("ip addr del {}/32 dev eth0; ip addr del {}/128 dev eth0; ipvsadm -C", VIP[0], VIP[1]),
-    )?;
-    sh(&next, &format!("ip addr add {}/32 dev eth0; ip addr add {}/128 dev eth0 preferred_lft 0", VIP[0], VIP[1]))?;
-    sh(&stage.router, "ip neigh flush dev br0")?;
-    make(&mut second, &scope(), &table)?;
-    let again = next.netns().run(move || Ok(tell_again(&daemon(SyncRole::Backup), &BTreeMap::new())?))?;
-    ensure!(again == all, "told again of {again}");
-    talks.iter_mut().try_for_each(Conversation::goes_on).context("a connection through a tunnel")?;
-    // In another order, so that chance would give them others.
-    let anew = clients.iter().rev().map(|client| Ok(from(client)?.with)).collect::<Result<Vec<_>>>()?;
-    ensure!(anew.iter().rev().eq(&with), "clients of {with:?} came to {anew:?}, the last one first");
-    Ok("connections through tunnels go on over a takeover, and clients stay with their servers".to_owned())
+    Ok(())
 }

@@ -1,0 +1,151 @@
+//! The gate on a kernel without nf_tables, and on a kernel before 6.9, where any process can flush it.
+
+use super::daemon::{Daemon, lease_toml};
+use super::network::{Network, SERVER_NAMES, V4, VIP, parse_ip};
+use super::node::{config_with_services, config_without_services};
+use crate::harness::report_latency;
+use anyhow::{Context, Result, anyhow, ensure};
+use hamesh_lab::host::Host;
+use hamesh_lab::legacy::{self, Dialect};
+use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
+use netlink_packet_core::NetlinkBuffer;
+use netlink_sys::Socket;
+use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use socket2::SockRef;
+use std::net::IpAddr;
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+const FLUSHES: usize = 5;
+/// Logged when the periodic check restores the gate, but not when a lease renewal does.
+const GATE_RESTORED: &str = "others have changed the rule set";
+
+pub fn flushed_gate_is_restored(dir: &Path) -> Result<()> {
+    let network = Network::for_direct_routing(dir)?;
+    let mut daemon = Daemon::bootstrap(&network.director, "", &config_without_services())?;
+    daemon.wait_gate_open()?;
+    // This also covers adding the first service to a VIP that is already held.
+    daemon.reload(&config_with_services())?;
+    network.wait_served_by(SERVER_NAMES)?;
+
+    for index in 0..FLUSHES {
+        daemon.host.bash(&format!("nft add table ip unrelated{index}"))?;
+        holds_for(Duration::from_millis(100), || {
+            ensure!(!daemon.log()?.contains(GATE_RESTORED), "an unrelated table made hamesh rewrite the gate");
+            Ok(())
+        })?;
+    }
+
+    for _ in 0..FLUSHES {
+        report_latency("flushed gate restored (emulated)", flush_and_wait_for_gate(&daemon.host)?);
+        network.wait_served_by(SERVER_NAMES)?;
+    }
+    ensure!(daemon.log()?.contains(GATE_RESTORED), "only lease renewals restored the gate");
+
+    daemon.freeze_past_lease()?;
+    ensure!(!network.serves_at_mac(&daemon.host, VIP[V4])?, "the restored gate stays open without a lease");
+    Ok(())
+}
+
+/// The gate records keepalived's advertisements, and a flush erases that record until the next advertisement.
+pub fn guard_keeps_its_lease_across_flushes(dir: &Path) -> Result<()> {
+    /// In seconds. Long enough that most flushes are not followed by an advertisement.
+    const ADVERT_INTERVAL: &str = "3";
+
+    let network = Network::for_nat(dir)?;
+    let host = &network.director;
+    let program = legacy::keepalived().context("keepalived is not installed")?;
+    let _keepalived = legacy::start_every(host, &program, Dialect::V3, 100, None, ADVERT_INTERVAL)?;
+    let options = format!("guard = true\nkeepalived_config = \"{}\"", legacy::configuration_of(host).display());
+    let daemon = Daemon::bootstrap(host, &options, &lease_toml())?;
+
+    let holds_first_lease = || {
+        let log = daemon.log()?;
+        let claims = log.matches("claimed group=web").count();
+        ensure!(claims == 1, "the guard claimed the VIP {claims} times");
+        ensure!(!log.contains("from=MASTER"), "the guard released its lease");
+        Ok(())
+    };
+    wait_for("the guard to claim the VIP", holds_first_lease)?;
+    for _ in 0..FLUSHES {
+        flush_and_wait_for_gate(host)?;
+        holds_for(Duration::from_secs(1), holds_first_lease)?;
+    }
+    Ok(())
+}
+
+pub fn start_without_nf_tables_fails(dir: &Path) -> Result<()> {
+    let network = Network::for_nat(dir)?;
+    let groups = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
+    let address_events = subscribe(&network.director, NETLINK_ROUTE, &groups)?;
+
+    let mut daemon = Daemon::bootstrap(&network.director, "", &config_without_services())?;
+    let status = daemon.wait_exit()?;
+    ensure!(status.code() == Some(1), "hamesh ended with {status}");
+    ensure!(daemon.log()?.contains("nf_tables"), "the error does not mention nf_tables");
+
+    // Events also reveal an address that was removed again before the exit.
+    address_events.set_non_blocking(true)?;
+    while let Ok((event, _)) = address_events.recv_from_full() {
+        for vip in VIP.map(parse_ip) {
+            let added = match vip {
+                IpAddr::V4(vip) => contains_bytes(&event, &vip.octets()),
+                IpAddr::V6(vip) => contains_bytes(&event, &vip.octets()),
+            };
+            ensure!(!added, "hamesh added {vip} without a gate");
+        }
+    }
+    Ok(())
+}
+
+/// Flushes the rule set, and returns for how long the gate was missing.
+fn flush_and_wait_for_gate(host: &Host) -> Result<Duration> {
+    let table_events = subscribe(host, NETLINK_NETFILTER, &[libc::NFNLGRP_NFTABLES.cast_unsigned()])?;
+    // Events have no timestamps, so they must be read while nft is still running.
+    let reader = thread::spawn(move || wait_tables_recreated(&table_events));
+    host.bash("nft flush ruleset")?;
+    reader.join().map_err(|_| anyhow!("the event reader panicked"))?
+}
+
+/// Returns the time from the deletion of the first hamesh table until all deleted tables exist again.
+fn wait_tables_recreated(events: &Socket) -> Result<Duration> {
+    const NEW_TABLE: i32 = libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_NEWTABLE;
+    const DELETE_TABLE: i32 = libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_DELTABLE;
+
+    let (mut missing, mut first_deletion) = (0, None);
+    loop {
+        let (datagram, _) = events.recv_from_full().context("waiting for the gate to be deleted and restored")?;
+        let mut rest = datagram.as_slice();
+        while let Ok(message) = NetlinkBuffer::new_checked(rest) {
+            rest = rest.get(usize::try_from(message.length())?.next_multiple_of(4)..).unwrap_or_default();
+            if !contains_bytes(message.payload(), b"hamesh\0") {
+                continue;
+            }
+            match i32::from(message.message_type()) {
+                DELETE_TABLE => {
+                    missing += 1;
+                    first_deletion.get_or_insert_with(Instant::now);
+                }
+                NEW_TABLE => missing -= 1,
+                _ => {}
+            }
+        }
+        if let (0, Some(start)) = (missing, first_deletion) {
+            return Ok(start.elapsed());
+        }
+    }
+}
+
+/// Opens a socket that receives the events of netlink multicast `groups` on a host.
+fn subscribe(host: &Host, protocol: isize, groups: &[u32]) -> Result<Socket> {
+    let mut socket = host.netns().run(|| Ok(Socket::new(protocol)?))?;
+    socket.bind_auto()?;
+    groups.iter().try_for_each(|&group| socket.add_membership(group))?;
+    SockRef::from(&socket).set_read_timeout(Some(TIMEOUT))?;
+    Ok(socket)
+}
+
+fn contains_bytes(haystack: &[u8], needle: &[u8]) -> bool {
+    haystack.windows(needle.len()).any(|window| window == needle)
+}
