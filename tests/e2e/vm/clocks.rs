@@ -10,7 +10,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const LEASE: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -81,12 +81,12 @@ pub fn stepped_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
 pub fn slewed_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
     for (tick_micros, ppm) in [(9_000, -500), (11_000, 500)] {
         slew_clock(tick_micros, ppm)?;
-        let start = Moment::now();
+        let (start, slewed_start) = (Moment::now(), Instant::now());
         let result = check_gate_closes(|| Ok(()));
-        let (boottime, raw) = elapsed_since(start);
+        let (slewed, raw) = (slewed_start.elapsed(), elapsed_since(start).1);
         slew_clock(10_000, 0)?;
         result.with_context(|| format!("tick of {tick_micros} us"))?;
-        ensure!(boottime.abs_diff(raw) > raw / 20, "the clock was not slewed: {boottime:?} passed in {raw:?}");
+        ensure!(slewed.abs_diff(raw) > raw / 20, "the clock was not slewed: {slewed:?} passed in {raw:?}");
     }
     Ok(())
 }
@@ -101,8 +101,8 @@ pub fn suspend_does_not_extend_a_lease(_: &Path) -> Result<()> {
         let alarm = format!("+{}", ALARM_DELAY.as_secs());
         fs::write("/sys/class/rtc/rtc0/wakealarm", alarm).context("setting the wake alarm")?;
         fs::write("/sys/power/state", "mem").context("suspending")?;
-        let (boottime, raw) = elapsed_since(start);
-        let suspended = boottime.saturating_sub(raw);
+        let (with_suspend, raw) = elapsed_since(start);
+        let suspended = with_suspend.saturating_sub(raw);
         ensure!(suspended > LEASE, "the guest was suspended for only {suspended:?}");
         Ok(())
     };
@@ -116,7 +116,7 @@ fn slew_clock(tick_micros: u32, ppm: i32) -> Result<()> {
     Ok(())
 }
 
-/// The elapsed time on `CLOCK_BOOTTIME` and on `CLOCK_MONOTONIC_RAW`, which ignores slewing and suspend.
+/// The elapsed time on the lease clock, which ignores slewing: with and without the time spent suspended.
 fn elapsed_since(start: Moment) -> (Duration, Duration) {
     let (start, now) = (start.both(), Moment::now().both());
     (now.0 - start.0, now.1 - start.1)
