@@ -80,8 +80,11 @@ fn beside(check: impl AsyncFnOnce(Interfaces, Interface) + Send + 'static) {
 }
 
 /// Counts the addresses whose lifetime was extended beyond [`LONG_LIFETIME`].
-async fn refreshed(interface: &Interface) -> usize {
-    let there = link::connect().unwrap().1.list(interface).await.unwrap();
+/// Blocks the calling thread, so that a refresh on that thread cannot advance during the count.
+fn refreshed(interface: &Interface) -> usize {
+    let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
+    let list = || runtime().block_on(async { link::connect().unwrap().1.list(interface).await.unwrap() });
+    let there = thread::scope(|scope| scope.spawn(list).join().unwrap());
     there.into_iter().filter(|there| there.lifetime.is_some_and(|left| left > LONG_LIFETIME)).count()
 }
 
@@ -101,7 +104,7 @@ fn thousands_of_groups_are_refreshed_at_once_however_often_the_lease_is_renewed_
         interfaces.live_until(Moment::now() + LONG_LIFETIME);
         // In which nobody obeys.
         thread::sleep(Moment::now().until(first) + S / 100);
-        wait_until("all addresses are refreshed", async || refreshed(&eth0).await == 4000).await;
+        wait_until("all addresses are refreshed", async || refreshed(&eth0) == 4000).await;
     });
 }
 
@@ -115,8 +118,8 @@ fn a_removal_waits_for_no_refresh_and_is_not_undone_by_one() {
         interfaces.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
         assert!(interfaces.refresh(vips.iter().map(|vip| (eth0.clone(), vec![*vip])).collect(), 2 * LONG_LIFETIME));
         interfaces.clear(&eth0, &vips[..1]).await.unwrap().unwrap();
-        assert!(refreshed(&eth0).await < 999, "it waited for all of them");
-        wait_until("the other addresses are refreshed", async || refreshed(&eth0).await == 999).await;
+        assert!(refreshed(&eth0) < 999, "it waited for all of them");
+        wait_until("the other addresses are refreshed", async || refreshed(&eth0) == 999).await;
         assert!(!present(&link::connect().unwrap().1, &eth0).await.contains(&vips[0]));
     });
 }
