@@ -1,14 +1,15 @@
 //! A test network with a running cluster, and the steps that the health, members, notify and track tests share.
 
 use crate::harness::{hamesh, report_latency};
+use crate::vrrp::{ensure_owned_since, run_on};
 use anyhow::{Context, Result, ensure};
 use hamesh::health::ServiceStatus;
 use hamesh_lab::VIP;
 use hamesh_lab::cluster::{Cluster, cluster_toml};
-use hamesh_lab::host::{Host, find_program};
+use hamesh_lab::host::Host;
 use hamesh_lab::legacy::Dialect;
 use hamesh_lab::scene::{PRIORITIES, Scene};
-use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
+use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
@@ -113,11 +114,7 @@ impl Testbed {
 
     /// Asserts that only `owner` has the VIP, without an outage, from `since` until [`FAILOVER_WINDOW`] from now.
     pub fn ensure_keeps_vip(&self, owner: &str, since: Instant) -> Result<()> {
-        let observer = &self.scene.observer;
-        holds_for(FAILOVER_WINDOW, || {
-            ensure!(observer.owned_since(owner, since), "{owner} lost the VIP; owners now: {:?}", observer.owners());
-            Ok(())
-        })
+        holds_for(FAILOVER_WINDOW, || ensure_owned_since(&self.scene.observer, owner, since))
     }
 
     pub fn ensure_never_two_owners(&self) -> Result<()> {
@@ -139,7 +136,7 @@ pub fn base_config(dialect: Dialect) -> String {
 /// Runs `ip` with space-separated arguments and returns its output.
 pub fn ip(host: &Host, arguments: &str) -> Result<String> {
     let arguments: Vec<&str> = arguments.split(' ').collect();
-    host.output(&find_program("ip").context("ip is not installed")?, &arguments, TIMEOUT)
+    run_on(host, "ip", &arguments)
 }
 
 /// Creates an interface that carries no traffic.

@@ -1,4 +1,4 @@
-//! Helpers for the tests that run VRRP against keepalived.
+//! VRRP dialects, assertions on advertisements and ownership, and control of keepalived.
 
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::{Host, Process, find_program};

@@ -2,6 +2,8 @@
 
 use super::tokens::{RaftLogs, TokenSampler};
 use crate::harness::{TestCase, hamesh, report_latency};
+pub use crate::testbed::{LB1, LB2, LB3};
+use crate::vrrp::{ensure_no_director_overlap, ensure_owned_since};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, GROUP, WITNESS, cluster_toml};
 use hamesh_lab::frame::Kind;
@@ -16,12 +18,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-/// The director with the highest priority. It holds the VIP when a scenario starts.
-pub const LB1: usize = 0;
-/// The director that takes over from [`LB1`].
-pub const LB2: usize = 1;
-/// The director with the lowest priority.
-pub const LB3: usize = 2;
 /// All nodes, with the holder last, as in a rolling change.
 pub const NODES: [usize; 4] = [WITNESS, LB3, LB2, LB1];
 
@@ -135,10 +131,7 @@ impl Fixture {
 
     /// Fails if two directors have ever answered for the VIP at once.
     pub fn check_single_owner(&self) -> Result<()> {
-        let is_director = |host: &str| self.scene.director(host).is_some();
-        let overlap = self.scene.observer.two_owners(self.created, Instant::now(), is_director);
-        ensure!(overlap.is_zero(), "two directors owned the VIP for {overlap:?}");
-        Ok(())
+        ensure_no_director_overlap(&self.scene.observer, self.created)
     }
 
     fn check_logs(&mut self) -> Result<()> {
@@ -251,14 +244,7 @@ impl Fixture {
     }
 
     pub fn check_owned_since(&self, node: usize, start: Instant) -> Result<()> {
-        let (observer, name) = (&self.scene.observer, self.cluster.name(node));
-        ensure!(
-            observer.owned_since(name, start),
-            "{name} did not own the VIP continuously: longest outage {:?}, current owners {:?}",
-            observer.longest_gap(start, Instant::now()),
-            observer.owners()
-        );
-        Ok(())
+        ensure_owned_since(&self.scene.observer, self.cluster.name(node), start)
     }
 
     /// Checks that every client request since `start` gets a reply, however late.

@@ -128,8 +128,6 @@ struct Heard {
     last: Instant,
     from: String,
     outages: Vec<(Instant, Instant)>,
-    /// From the last answer of one host to the first of the next.
-    changes: Vec<(Instant, Instant)>,
     /// When the questions were asked that have had no answer.
     open: BTreeMap<u64, Instant>,
     answers: BTreeMap<String, u64>,
@@ -160,7 +158,6 @@ impl Client {
             last: now,
             from: String::new(),
             outages: Vec::new(),
-            changes: Vec::new(),
             open: BTreeMap::new(),
             answers: BTreeMap::new(),
             late: Lateness::default(),
@@ -195,15 +192,6 @@ impl Client {
         let all = heard.outages.iter().chain(std::iter::once(&running));
         let inside = all.map(|(start, end)| ((*start).max(from), (*end).min(to)));
         inside.filter(|(start, end)| end.saturating_duration_since(*start) > self.tick * SILENCE).collect()
-    }
-
-    /// In `[from, to]`, the longest time between the last answer of one host and the first of the next; `None` when it stayed
-    /// one host. Pauses of this machine at other times are not in it.
-    #[must_use]
-    pub fn change(&self, from: Instant, to: Instant) -> Option<Duration> {
-        let heard = lock(&self.heard);
-        let inside = heard.changes.iter().filter(|(start, end)| *start >= from && *end <= to);
-        inside.map(|(start, end)| *end - *start).max()
     }
 
     /// The longest of the [`Client::outages`].
@@ -263,9 +251,8 @@ fn listen(socket: &UdpSocket, until: Instant, sequence: u64, silence: Duration, 
             let outage = (heard.last, now);
             heard.outages.push(outage);
         }
-        let before = std::mem::replace(&mut heard.last, now);
+        heard.last = now;
         if heard.from != name {
-            heard.changes.push((before, now));
             heard.from = name.clone().into_owned();
         }
         *heard.answers.entry(name.into_owned()).or_default() += 1;

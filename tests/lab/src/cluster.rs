@@ -348,18 +348,15 @@ impl Cluster {
         self.nodes[node].socket()
     }
 
-    /// How to ask a node for its status, from anywhere: its admin socket is a file.
-    #[must_use]
-    pub fn asker(&self, node: usize) -> Asker {
-        Asker { program: self.program.clone(), socket: self.nodes[node].socket(), name: self.name(node).to_owned() }
-    }
-
-    /// A node's status.
+    /// Runs `hamesh status --json` for a node. A node without a quorum returns a status too.
     ///
     /// # Errors
-    /// No answer, or not one that can be read.
+    /// The daemon does not respond within [`TIMEOUT`], or the output cannot be parsed.
     pub fn status(&self, node: usize) -> Result<Status> {
-        self.asker(node).status()
+        let args: [OsString; 4] = ["status".into(), "--json".into(), "--socket".into(), self.socket(node).into()];
+        let (exit, out, err) = local_output(&self.program, &args, TIMEOUT)?;
+        serde_json::from_str(&out)
+            .with_context(|| format!("status of {}: {exit}: {} {out}", self.name(node), err.trim()))
     }
 
     /// The Raft leader, by the word of any running node that sees one.
@@ -437,30 +434,4 @@ metrics = \"{METRICS}\"
         rack = number + 1,
         socket = node.socket().display(),
     )
-}
-
-/// Asks one node for its status.
-#[derive(Clone, Debug)]
-pub struct Asker {
-    program: PathBuf,
-    socket: PathBuf,
-    name: String,
-}
-
-impl Asker {
-    /// The node's name.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Runs `hamesh status --json`. Exit code 4, no quorum, comes with a status too.
-    ///
-    /// # Errors
-    /// No answer within [`TIMEOUT`], or not one that can be read.
-    pub fn status(&self) -> Result<Status> {
-        let args: [OsString; 4] = ["status".into(), "--json".into(), "--socket".into(), (&self.socket).into()];
-        let (exit, out, err) = local_output(&self.program, &args, TIMEOUT)?;
-        serde_json::from_str(&out).with_context(|| format!("status of {}: {exit}: {} {out}", self.name, err.trim()))
-    }
 }

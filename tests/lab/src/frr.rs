@@ -23,12 +23,6 @@ const PROGRAMS: &str = "/usr/lib/frr";
 /// Whom they run as.
 const USER: &str = "frr";
 
-/// Whether it is installed.
-#[must_use]
-pub fn is_installed() -> bool {
-    Path::new(PROGRAMS).join("vrrpd").is_file()
-}
-
 /// vrrpd, and zebra, which speaks with the kernel for it.
 #[derive(Debug)]
 pub struct Frr {
