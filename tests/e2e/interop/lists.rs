@@ -82,7 +82,8 @@ fn disjoint_list(dir: &Path, dialect: Dialect) -> Result<()> {
     edit_keepalived(&fixture, &keepalived, HIGH_PRIORITY, &["10.77.0.109/24"])?;
     wait_adverts(observer, PEER, 1)?;
     fixture.wait_warning("lists none of our addresses")?;
-    wait_adverts(observer, PEER, TAKEOVER_ADVERTS)?;
+    // keepalived 2.2.7 almost stops advertising while it discards advertisements at its own rate, so count those of lb1.
+    wait_adverts(observer, "lb1", TAKEOVER_ADVERTS)?;
     ensure_owned_since(observer, "lb1", from)?;
     fixture.finish()
 }
