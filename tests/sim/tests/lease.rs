@@ -1,7 +1,7 @@
 //! The lease protocol in the simulator and the model checker. Seeds are fixed, so every machine gets the same result.
 
 use hamesh_fencing::clock::DRIFT_PPM;
-use hamesh_sim::{model, simulator};
+use hamesh_sim::simulator;
 
 #[test]
 fn same_seed_produces_same_trace() {
@@ -24,8 +24,13 @@ fn long_simulation_covers_every_fault_and_finds_no_violation() {
     assert!(report.missing_events().is_empty(), "{report}");
 }
 
-#[test]
-#[ignore = "slow"]
-fn exhaustive_search_finds_no_violation() -> Result<(), String> {
-    model::check(false, model::MAX_STATES)
+/// Only `tests/run full` runs tests with this prefix.
+mod full {
+    use hamesh_sim::model;
+
+    #[test]
+    #[ignore = "slow"]
+    fn exhaustive_search_finds_no_violation() -> Result<(), String> {
+        model::check(false, model::MAX_STATES)
+    }
 }
