@@ -79,13 +79,13 @@ fn beside(check: impl AsyncFnOnce(Interfaces, Interface) + Send + 'static) {
     });
 }
 
-/// Counts the addresses whose lifetime was extended beyond [`LONG_LIFETIME`].
+/// Counts the addresses whose lifetime was doubled. The margin allows for lifetimes being rounded up.
 /// Blocks the calling thread, so that a refresh on that thread cannot advance during the count.
 fn refreshed(interface: &Interface) -> usize {
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
     let list = || runtime().block_on(async { link::connect().unwrap().1.list(interface).await.unwrap() });
     let there = thread::scope(|scope| scope.spawn(list).join().unwrap());
-    there.into_iter().filter(|there| there.lifetime.is_some_and(|left| left > LONG_LIFETIME)).count()
+    there.into_iter().filter(|there| there.lifetime.is_some_and(|left| left > LONG_LIFETIME * 3 / 2)).count()
 }
 
 /// Each group was an order once, and those beyond the 256th were never refreshed. Then a refresh ended with the lease that it was
