@@ -77,7 +77,7 @@ enum Task {
         #[arg(long, default_value = "hamesh")]
         name: String,
     },
-    /// Print a join string: it admits one node, once, and pins the cluster's CA.
+    /// Print a single-use join token. It admits one node and pins the cluster's CA.
     Token {
         #[command(flatten)]
         door: Door,
@@ -90,7 +90,8 @@ enum Task {
     },
     /// Make this node a member. Then `hamesh run` starts it.
     Join {
-        /// As `hamesh token` printed it.
+        /// The join token that `hamesh token` printed.
+        #[arg(value_name = "TOKEN")]
         joinstring: String,
         #[command(flatten)]
         file: ConfigFile,
@@ -122,7 +123,7 @@ enum Task {
         #[arg(long)]
         json: bool,
     },
-    /// Have this node's daemon read its files again. What is wrong in them changes nothing.
+    /// Reload this node's configuration. If it is invalid, the running configuration stays in effect.
     Reload {
         #[command(flatten)]
         door: Door,
@@ -155,7 +156,7 @@ enum Task {
         #[command(subcommand)]
         what: ConfigTask,
     },
-    /// Three directors, a witness, a client, and faults, in namespaces of this machine. Needs no configuration.
+    /// Show failovers of a small cluster in private network namespaces. Needs no configuration.
     #[cfg(feature = "demo")]
     Demo(hamesh_lab::demo::Options),
 }
