@@ -366,7 +366,7 @@ fn init(file: &Path, name: &str) -> Result<Exit, Failure> {
     println!("its CA and identity are in {}", node.data_dir.display());
     println!();
     println!("next: hamesh run --config {}", file.display());
-    println!("then, for every other node: hamesh token, and over there: hamesh join JOINSTRING");
+    println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
     Ok(Exit::Ok)
 }
 
