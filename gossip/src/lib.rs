@@ -262,9 +262,15 @@ impl Keeper {
     /// Of every member the facts of its latest incarnation.
     fn snapshot(&mut self, state: &Chitchat, members: &BTreeSet<NodeId>, turns: u32) -> BTreeMap<NodeId, Facts> {
         let mut latest: BTreeMap<NodeId, (&ChitchatId, &NodeState)> = BTreeMap::new();
+        let published = self.publish.borrow();
         for (id, values) in state.node_states() {
             let Some(node) = node_at(id.gossip_advertise_addr) else { continue };
             if node != self.me && !members.contains(&node) {
+                continue;
+            }
+            // chitchat removes dead incarnations in any order, so an older one can outlast the latest.
+            let superseded = published.get(&node).is_some_and(|known| id.generation_id < known.incarnation);
+            if superseded && state.dead_nodes().any(|dead| dead == id) {
                 continue;
             }
             let newer = latest.get(&node).is_none_or(|(known, _)| known.generation_id < id.generation_id);
@@ -276,7 +282,6 @@ impl Keeper {
             (*node, Pulse::feel(id, state, self.pulses.get(node), turns))
         };
         self.pulses = latest.iter().map(pulse).collect();
-        let published = self.publish.borrow();
         let facts = |(node, (id, state)): (NodeId, (&ChitchatId, &NodeState))| {
             let alive = node == self.me || self.pulses.get(&node).is_some_and(Pulse::is_alive);
             let (incarnation, version) = (id.generation_id, state.max_version());
