@@ -214,9 +214,14 @@ impl Hands {
     /// what was said of VIPs that are held.
     pub(crate) fn arm(&mut self, deadline: Moment, groups: &BTreeMap<GroupName, Served>) -> bool {
         let was_shut = self.trouble.is_some() || Moment::now().reached(self.deadline);
+        let armed = self.update_gate(|gate| match gate.arm(deadline) {
+            // A stall during the update has shut the gate, but the lease may still be valid. Waiting for the next
+            // renewal would turn that stall into an outage.
+            Err(GateError::Late) => gate.arm(deadline),
+            result => result,
+        });
         // A gate that was not armed closes by itself; the next renewal tries again.
-        self.trouble =
-            self.update_gate(|gate| gate.arm(deadline)).err().map(|error| format!("the gate was not armed: {error}"));
+        self.trouble = armed.err().map(|error| format!("the gate was not armed: {error}"));
         if let Some(trouble) = &self.trouble {
             tracing::warn!("{trouble}");
             return false;
