@@ -438,8 +438,8 @@ fn listed(arguments: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs network namespaces"]
-fn routes_and_rules_come_and_go_and_those_of_others_stay() {
+#[ignore = "needs root"] // A user namespace does not map the rule's range of user IDs.
+fn routes_and_rules_are_added_and_removed_without_touching_others_as_root() {
     on_a_cable(async |_| {
         let (links, _, _) = eth0().await;
         ip("addr add fd09::1/64 dev eth0 nodad");
