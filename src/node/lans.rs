@@ -1,5 +1,6 @@
 //! The LANs that a director speaks on: an interface and a family each, with sockets for adverts and for neighbours.
 
+use super::balance;
 use super::director::Occurred;
 use super::interfaces::Sight;
 use super::voice::{self, Outlet, make_devices};
@@ -8,6 +9,7 @@ use crate::kernel::KernelError;
 use crate::kernel::address::Interface;
 use crate::kernel::link::{self, Link};
 use crate::kernel::sysctl::{answer_for_own_addresses, ask_for_own_addresses, promote_secondaries};
+use crate::net::lease::lease_address;
 use crate::net::neighbour::{Heard, NeighbourSocket};
 use crate::net::vrrp::{Carries, VrrpSocket};
 use crate::vrrp::Auth;
@@ -78,7 +80,10 @@ pub(super) fn gate_devices(configs: &[&Config]) -> Devices {
     };
     let groups = configs.iter().flat_map(|config| config.groups.values());
     let interfaces: BTreeSet<String> = configs.iter().flat_map(|config| interfaces(config)).collect();
+    let marks = configs.iter().filter(|config| !config.node.guard).flat_map(|config| balance::scope(config).marks);
     Devices {
+        mesh: configs.iter().flat_map(|config| [config.node.listen, lease_address(config.node.listen)]).collect(),
+        service_marks: marks.map(|(mark, _)| mark.get()).collect(),
         vrrp: interfaces.into_iter().collect(),
         virtual_macs: groups.filter(|group| group.priority.is_some()).flat_map(of).collect(),
         made_elsewhere: configs.iter().any(|config| config.node.guard),

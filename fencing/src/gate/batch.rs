@@ -35,7 +35,7 @@ pub(super) struct Request {
 impl Request {
     /// `flags`: `NLM_F_CREATE` and its like; `NLM_F_REQUEST` goes without saying.
     pub(super) fn new(table: Table, message: NfTablesMessage, flags: u16) -> Self {
-        Self { table, kind: message.message_type(), bytes: written(table.family(), 0, message, flags) }
+        Self { table, kind: message.message_type(), bytes: encode(table.family(), 0, message, flags) }
     }
 
     pub(super) fn is_rule(&self) -> bool {
@@ -102,7 +102,7 @@ impl Kernel {
             return Ok(());
         }
         let mut bytes = Vec::new();
-        let mark = |mark| written(NetfilterProtoFamily::Unspec, NFTABLES, mark, 0);
+        let mark = |mark| encode(NetfilterProtoFamily::Unspec, NFTABLES, mark, 0);
         let begin = self.put(&mut bytes, &mark(ControlMessage::BatchBegin), 0);
         for (place, request) in requests.iter().enumerate() {
             let ack = if place + 1 == requests.len() { NLM_F_ACK } else { 0 };
@@ -152,7 +152,7 @@ impl Kernel {
         let interrupted = |message: &Vec<u8>| {
             NetlinkBuffer::new_checked(message).is_ok_and(|message| message.flags() & NLM_F_DUMP_INTR != 0)
         };
-        let question = written(family, 0, question.clone(), NLM_F_DUMP);
+        let question = encode(family, 0, question.clone(), NLM_F_DUMP);
         for _ in 0..DUMP_ATTEMPTS {
             let mut bytes = Vec::new();
             self.put(&mut bytes, &question, 0);
@@ -169,7 +169,7 @@ impl Kernel {
     pub(super) fn generation(&mut self) -> io::Result<u32> {
         let mut bytes = Vec::new();
         let question = NfTablesMessage::GetGen(GenMessage { attributes: Vec::new() });
-        self.put(&mut bytes, &written(NetfilterProtoFamily::Unspec, 0, question, 0), 0);
+        self.put(&mut bytes, &encode(NetfilterProtoFamily::Unspec, 0, question, 0), 0);
         self.socket.send(&bytes, 0)?;
         for answer in self.answers()?.into_iter().filter_map(object) {
             if let NfTablesMessage::NewGen(generation) = answer?
@@ -205,19 +205,30 @@ impl Kernel {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(messages),
                 Err(error) => return Err(error),
             };
-            let mut rest = &datagram[..];
-            while !rest.is_empty() {
-                let length = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?.length();
-                let length = usize::try_from(length).map_err(io::Error::other)?;
-                messages.push(rest[..length].to_vec());
-                rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-            }
+            messages.extend(split_messages(&datagram)?);
         }
     }
 }
 
+pub(super) fn split_messages(mut datagram: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    let mut messages = Vec::new();
+    while !datagram.is_empty() {
+        let length = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?.length();
+        let length = usize::try_from(length).map_err(io::Error::other)?;
+        messages.push(datagram[..length].to_vec());
+        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    Ok(messages)
+}
+
+/// Sends one message with `NLM_F_ACK` outside a transaction, and returns the kernel's result.
+pub(super) fn request(socket: &Socket, message: &[u8]) -> io::Result<()> {
+    socket.send(message, 0)?;
+    object(deserialize(&socket.recv_from_full()?.0)?).transpose().map(drop)
+}
+
 /// A message without a number.
-fn written<T: Into<NetfilterMessageInner>>(
+pub(super) fn encode<T: Into<NetfilterMessageInner>>(
     family: NetfilterProtoFamily,
     resource: u16,
     inner: T,
@@ -238,11 +249,11 @@ impl fmt::Display for Request {
     }
 }
 
-fn is(error: &io::Error, errno: Errno) -> bool {
+pub(super) fn is(error: &io::Error, errno: Errno) -> bool {
     error.raw_os_error() == Some(errno.raw_os_error())
 }
 
-fn deserialize(message: &[u8]) -> io::Result<NetlinkMessage<NetfilterMessage>> {
+pub(super) fn deserialize(message: &[u8]) -> io::Result<NetlinkMessage<NetfilterMessage>> {
     NetlinkMessage::deserialize(message).map_err(io::Error::other)
 }
 

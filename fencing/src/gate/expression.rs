@@ -1,228 +1,245 @@
-//! The few nf_tables expressions that the rules are made of. They work on register 1, and once on the one beside it.
+//! The nf_tables expressions that the gate uses. Each function returns a part of a rule, and works on register 1.
 
 use hamesh_raft::command::Family;
 use netlink_packet_core::DefaultNla;
 use netlink_packet_netfilter::nftables::*;
+use std::time::Duration;
 
-/// Of a lookup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Membership {
-    Inside,
-    Outside,
-}
+type Part = Vec<Expressions>;
 
-/// `RTN_LOCAL`, as [`source_type`] gives it.
-pub(super) const LOCAL: [u8; 4] = 2u32.to_ne_bytes();
+// `enum nft_payload_bases`.
+const LINK_HEADER: u32 = 0;
+const NETWORK_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
 
-fn payload(base: u32, offset: u32, length: u32) -> Expressions {
-    payload_into(Register::Reg1, base, offset, length)
-}
-
-fn payload_into(register: Register, base: u32, offset: u32, length: u32) -> Expressions {
-    Expressions::Payload(vec![
+fn payload(register: Register, base: u32, offset: u32, length: u32) -> Part {
+    vec![Expressions::Payload(vec![
         Payload::DestinationRegister(register),
         Payload::Base(base),
         Payload::Offset(offset),
         Payload::Len(length),
-    ])
+    ])]
 }
 
-/// Of Ethernet: who has sent it on this link.
-pub(super) fn link_source() -> Expressions {
-    payload(0, 6, 6)
+fn network(offset: u32, length: u32) -> Part {
+    payload(Register::Reg1, NETWORK_HEADER, offset, length)
 }
 
-fn network(offset: u32, length: u32) -> Expressions {
-    payload(1, offset, length)
+/// Loads bytes that follow the IP header and its extension headers.
+pub(super) fn transport(offset: u32, length: u32) -> Part {
+    payload(Register::Reg1, TRANSPORT_HEADER, offset, length)
 }
 
-/// Bytes behind the IP header, whatever its length.
-pub(super) fn transport(offset: u32, length: u32) -> Expressions {
-    payload(2, offset, length)
+/// Loads the source MAC of a packet that arrived over Ethernet.
+pub(super) fn ethernet_source() -> Part {
+    const ARPHRD_ETHER: u16 = 1;
+    [meta(MetaKey::Iftype), equal(&ARPHRD_ETHER.to_ne_bytes()), payload(Register::Reg1, LINK_HEADER, 6, 6)].concat()
 }
 
-/// The same into register 2, which continues the 16 bytes of register 1.
-pub(super) fn transport_beside(offset: u32, length: u32) -> Expressions {
-    payload_into(Register::Reg2, 2, offset, length)
-}
-
-/// Of ARP over Ethernet for IPv4 (RFC 826).
-pub(super) fn arp_operation() -> Expressions {
+pub(super) fn arp_operation() -> Part {
     network(6, 2)
 }
 
-pub(super) fn arp_sender() -> Expressions {
+pub(super) fn arp_sender() -> Part {
     network(14, 4)
 }
 
-pub(super) fn arp_target() -> Expressions {
+pub(super) fn arp_target() -> Part {
     network(24, 4)
 }
 
-/// Matches one family in a table that carries both.
-pub(super) fn is(family: Family) -> Vec<Expressions> {
-    const NFPROTO_IPV4: [u8; 1] = [2];
-    const NFPROTO_IPV6: [u8; 1] = [10];
-    let number = match family {
-        Family::V4 => NFPROTO_IPV4,
-        Family::V6 => NFPROTO_IPV6,
-    };
-    vec![meta(MetaKey::Nfproto), equal(&number)]
-}
-
-/// What the IP header carries, behind all extension headers.
-pub(super) fn carries(protocol: u8) -> Vec<Expressions> {
-    vec![meta(MetaKey::L4Proto), equal(&[protocol])]
-}
-
-pub(super) fn ip_source(family: Family) -> Expressions {
+pub(super) fn ip_source(family: Family) -> Part {
     match family {
         Family::V4 => network(12, 4),
         Family::V6 => network(8, 16),
     }
 }
 
-pub(super) fn ip_destination(family: Family) -> Expressions {
+pub(super) fn ip_destination(family: Family) -> Part {
     match family {
         Family::V4 => network(16, 4),
         Family::V6 => network(24, 16),
     }
 }
 
-/// Matches a message of neighbour discovery (RFC 4861 sections 4.3 and 4.4).
-pub(super) fn discovery(kind: u8) -> Vec<Expressions> {
-    const ICMPV6: u8 = 58;
-    [carries(ICMPV6), vec![transport(0, 1), equal(&[kind])]].concat()
+pub(super) fn meta(key: MetaKey) -> Part {
+    vec![Expressions::Meta(vec![Meta::DestinationRegister(Register::Reg1), Meta::Key(key)])]
 }
 
-/// What a solicitation asks for and an advertisement tells of.
-pub(super) fn discovery_target() -> Expressions {
-    transport(8, 16)
+pub(super) fn store_meta(key: MetaKey) -> Part {
+    vec![Expressions::Meta(vec![Meta::SourceRegister(Register::Reg1), Meta::Key(key)])]
 }
 
-pub(super) fn meta(key: MetaKey) -> Expressions {
-    Expressions::Meta(vec![Meta::DestinationRegister(Register::Reg1), Meta::Key(key)])
+pub(super) fn constant(value: &[u8]) -> Part {
+    vec![Expressions::Immediate(vec![
+        Immediate::DestinationRegister(Register::Reg1),
+        Immediate::Data(DataAttribute::Value(value.to_vec())),
+    ])]
 }
 
-/// What the source address is to this host, as a route type.
-pub(super) fn source_type() -> Expressions {
-    const NFTA_FIB_DREG: u16 = 1;
-    const NFTA_FIB_RESULT: u16 = 2;
-    const NFTA_FIB_FLAGS: u16 = 3;
-    const ADDRESS_TYPE: u32 = 3;
-    const OF_SOURCE: u32 = 1;
-    other(
-        "fib",
-        &[(NFTA_FIB_DREG, Register::Reg1.into()), (NFTA_FIB_RESULT, ADDRESS_TYPE), (NFTA_FIB_FLAGS, OF_SOURCE)],
-    )
+fn register_after_address(family: Family) -> Register {
+    match family {
+        Family::V4 => Register::Reg32_01,
+        Family::V6 => Register::Reg2,
+    }
 }
 
-/// Turns a number from the host's byte order, in which `cmp` cannot say which is less.
-pub(super) fn to_network_order(length: u32) -> Expressions {
+/// Concatenates the loaded address with `meta priority`.
+pub(super) fn append_priority(family: Family) -> Part {
+    let register = Meta::DestinationRegister(register_after_address(family));
+    vec![Expressions::Meta(vec![register, Meta::Key(MetaKey::Priority)])]
+}
+
+/// Concatenates the loaded address with the source port.
+pub(super) fn append_source_port(family: Family) -> Part {
+    payload(register_after_address(family), TRANSPORT_HEADER, 0, 2)
+}
+
+/// Concatenates the loaded interface name with [`transport`] bytes.
+pub(super) fn append_transport_to_name(offset: u32, length: u32) -> Part {
+    payload(Register::Reg2, TRANSPORT_HEADER, offset, length)
+}
+
+/// Computes `value & mask ^ xor` on 32 bits in host byte order.
+pub(super) fn and_xor(mask: u32, xor: u32) -> Part {
+    let data = |value: u32| DataAttribute::Value(value.to_ne_bytes().into());
+    vec![Expressions::Bitwise(vec![
+        Bitwise::SourceRegister(Register::Reg1),
+        Bitwise::DestinationRegister(Register::Reg1),
+        Bitwise::Length(4),
+        Bitwise::Mask(data(mask)),
+        Bitwise::Xor(data(xor)),
+    ])]
+}
+
+/// Loads the nanoseconds since the Unix epoch in network byte order, which [`less`] and [`at_least`] need.
+pub(super) fn wall_time() -> Part {
     const NFTA_BYTEORDER_SREG: u16 = 1;
     const NFTA_BYTEORDER_DREG: u16 = 2;
     const NFTA_BYTEORDER_OP: u16 = 3;
     const NFTA_BYTEORDER_LEN: u16 = 4;
     const NFTA_BYTEORDER_SIZE: u16 = 5;
     const HTON: u32 = 1;
-    let register = Register::Reg1.into();
-    other(
-        "byteorder",
-        &[
-            (NFTA_BYTEORDER_SREG, register),
-            (NFTA_BYTEORDER_DREG, register),
-            (NFTA_BYTEORDER_OP, HTON),
-            (NFTA_BYTEORDER_LEN, length),
-            (NFTA_BYTEORDER_SIZE, length),
-        ],
-    )
+    let attributes = vec![
+        number(NFTA_BYTEORDER_SREG, Register::Reg1.into()),
+        number(NFTA_BYTEORDER_DREG, Register::Reg1.into()),
+        number(NFTA_BYTEORDER_OP, HTON),
+        number(NFTA_BYTEORDER_LEN, 8),
+        number(NFTA_BYTEORDER_SIZE, 8),
+    ];
+    [meta(MetaKey::TimeNs), untyped("byteorder", attributes)].concat()
 }
 
-/// Puts what is in register 1 and on into a set, or renews it there, for so long.
-pub(super) fn update(set: &str, lifetime: std::time::Duration) -> Expressions {
+pub(super) fn has_ethertype(ethertype: u16) -> Part {
+    [meta(MetaKey::EtherTypeProtocol), equal(&ethertype.to_be_bytes())].concat()
+}
+
+pub(super) fn has_protocol(protocol: u8) -> Part {
+    [meta(MetaKey::L4Proto), equal(&[protocol])].concat()
+}
+
+pub(super) fn has_icmpv6_type(kind: u8) -> Part {
+    const ICMPV6: u8 = 58;
+    [has_protocol(ICMPV6), transport(0, 1), equal(&[kind])].concat()
+}
+
+fn compare(operator: Operator, value: &[u8]) -> Part {
+    vec![Expressions::Cmp(vec![
+        Cmp::SourceRegister(Register::Reg1),
+        Cmp::Op(operator),
+        Cmp::Data(DataAttribute::Value(value.to_vec())),
+    ])]
+}
+
+pub(super) fn equal(value: &[u8]) -> Part {
+    compare(Operator::Equal, value)
+}
+
+pub(super) fn not_equal(value: &[u8]) -> Part {
+    compare(Operator::NotEqual, value)
+}
+
+pub(super) fn less(value: &[u8]) -> Part {
+    compare(Operator::LessThan, value)
+}
+
+pub(super) fn at_least(value: &[u8]) -> Part {
+    compare(Operator::GreatherThanEqual, value)
+}
+
+fn lookup(set: &str, option: Lookup) -> Part {
+    vec![Expressions::Lookup(vec![Lookup::Set(set.into()), Lookup::SourceRegister(Register::Reg1), option])]
+}
+
+pub(super) fn is_in(set: &str) -> Part {
+    lookup(set, Lookup::Flags(0))
+}
+
+pub(super) fn is_not_in(set: &str) -> Part {
+    const NFT_LOOKUP_F_INV: u32 = 1;
+    lookup(set, Lookup::Flags(NFT_LOOKUP_F_INV))
+}
+
+/// Replaces the loaded key with its value in a map.
+pub(super) fn map(name: &str) -> Part {
+    lookup(name, Lookup::DestinationRegister(Register::Reg1))
+}
+
+/// Adds the loaded key to a dynamic set, or restarts its timeout.
+pub(super) fn update(set: &str, timeout: Option<Duration>) -> Part {
     const NFTA_DYNSET_SET_NAME: u16 = 1;
     const NFTA_DYNSET_OP: u16 = 3;
     const NFTA_DYNSET_SREG_KEY: u16 = 4;
     const NFTA_DYNSET_TIMEOUT: u16 = 6;
     const UPDATE: u32 = 1;
-    let milliseconds = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
-    let attributes = vec![
+    let mut attributes = vec![
         DefaultNla::new(NFTA_DYNSET_SET_NAME, format!("{set}\0").into_bytes()),
-        DefaultNla::new(NFTA_DYNSET_OP, UPDATE.to_be_bytes().to_vec()),
-        DefaultNla::new(NFTA_DYNSET_SREG_KEY, u32::from(Register::Reg1).to_be_bytes().to_vec()),
-        DefaultNla::new(NFTA_DYNSET_TIMEOUT, milliseconds.to_be_bytes().to_vec()),
+        number(NFTA_DYNSET_OP, UPDATE),
+        number(NFTA_DYNSET_SREG_KEY, Register::Reg1.into()),
     ];
-    Expressions::Other { expression_type: "dynset".into(), attributes }
+    if let Some(timeout) = timeout {
+        let milliseconds = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        attributes.push(DefaultNla::new(NFTA_DYNSET_TIMEOUT, milliseconds.to_be_bytes().into()));
+    }
+    untyped("dynset", attributes)
 }
 
-fn other(name: &str, attributes: &[(u16, u32)]) -> Expressions {
-    let attribute = |&(kind, value): &(u16, u32)| DefaultNla::new(kind, value.to_be_bytes().to_vec());
-    Expressions::Other { expression_type: name.into(), attributes: attributes.iter().map(attribute).collect() }
+/// Exempts the packet from connection tracking and NAT. Unlike `ct`, this does not turn connection tracking on.
+pub(super) fn notrack() -> Part {
+    untyped("notrack", Vec::new())
 }
 
-fn compare(operator: Operator, value: &[u8]) -> Expressions {
-    Expressions::Cmp(vec![
-        Cmp::SourceRegister(Register::Reg1),
-        Cmp::Op(operator),
-        Cmp::Data(DataAttribute::Value(value.to_vec())),
-    ])
+/// An expression that netlink-packet-netfilter has no type for.
+fn untyped(name: &str, attributes: Vec<DefaultNla>) -> Part {
+    vec![Expressions::Other { expression_type: name.into(), attributes }]
 }
 
-pub(super) fn equal(value: &[u8]) -> Expressions {
-    compare(Operator::Equal, value)
+fn number(kind: u16, value: u32) -> DefaultNla {
+    DefaultNla::new(kind, value.to_be_bytes().into())
 }
 
-pub(super) fn not_equal(value: &[u8]) -> Expressions {
-    compare(Operator::NotEqual, value)
-}
-
-/// Compares as bytes, so as a number in network order.
-pub(super) fn less(value: &[u8]) -> Expressions {
-    compare(Operator::LessThan, value)
-}
-
-/// As [`less`].
-pub(super) fn at_least(value: &[u8]) -> Expressions {
-    compare(Operator::GreatherThanEqual, value)
-}
-
-pub(super) fn load(value: &[u8]) -> Expressions {
-    Expressions::Immediate(vec![
-        Immediate::DestinationRegister(Register::Reg1),
-        Immediate::Data(DataAttribute::Value(value.to_vec())),
-    ])
-}
-
-pub(super) fn lookup(set: &str, membership: Membership) -> Expressions {
-    const INVERT: u32 = 1;
-    let flags = match membership {
-        Membership::Inside => 0,
-        Membership::Outside => INVERT,
-    };
-    Expressions::Lookup(vec![Lookup::Set(set.into()), Lookup::SourceRegister(Register::Reg1), Lookup::Flags(flags)])
-}
-
-fn verdict(attributes: Vec<VerdictAttribute>) -> Expressions {
-    Expressions::Immediate(vec![
+fn verdict(attributes: Vec<VerdictAttribute>) -> Part {
+    vec![Expressions::Immediate(vec![
         Immediate::DestinationRegister(Register::Verdict),
         Immediate::Data(DataAttribute::Verdict(attributes)),
-    ])
+    ])]
 }
 
-pub(super) fn drop_it() -> Expressions {
+pub(super) fn drop_packet() -> Part {
     const NF_DROP: u32 = 0;
     verdict(vec![VerdictAttribute::Code(Verdict::Other(NF_DROP))])
 }
 
-pub(super) fn accept() -> Expressions {
+pub(super) fn accept() -> Part {
     const NF_ACCEPT: u32 = 1;
     verdict(vec![VerdictAttribute::Code(Verdict::Other(NF_ACCEPT))])
 }
 
-pub(super) fn give_back() -> Expressions {
+/// nft's `return`.
+pub(super) fn leave_chain() -> Part {
     verdict(vec![VerdictAttribute::Code(Verdict::Return)])
 }
 
-pub(super) fn jump(chain: &str) -> Expressions {
+pub(super) fn jump(chain: &str) -> Part {
     verdict(vec![VerdictAttribute::Code(Verdict::Jump), VerdictAttribute::Chain(chain.into())])
 }

@@ -1,19 +1,17 @@
 //! The way to a gate: the lock first, then what an earlier run left.
 
 use super::batch::{Failure, Kernel, Request};
-use super::local::Local;
 use super::lock::Lock;
 use super::repair::spare;
 use super::rules::{self, Abilities, Table};
 use super::said::Heard;
-use super::sets::{Contents, Pair};
+use super::sets::{self, Contents, Elements, Pair};
 use super::survey::Found;
 use super::wall::WallClock;
 use super::{Devices, Gate, GateError, after, refusal, unread};
 use hamesh_raft::command::{Definition, GateId};
 use netlink_packet_netfilter::nftables::NfTablesMessageType;
 use rustix::io::Errno;
-use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -26,10 +24,10 @@ pub struct Keeper {
 
 impl Keeper {
     pub(super) fn acquire() -> Result<Self, GateError> {
-        let lock = Lock::take()?;
         let found = Kernel::find();
         let found = found.map_err(|source| GateError::Io { what: "open a netlink socket for nftables", source })?;
         let mut kernel = found.ok_or(GateError::NoNfTables)?;
+        let lock = Lock::take()?;
         let mut found = Vec::new();
         let mut whole = true;
         for table in Table::ALL {
@@ -127,6 +125,15 @@ impl Keeper {
         })
     }
 
+    /// Deletes all tables of the gate, even if it is damaged or a restored copy.
+    ///
+    /// # Errors
+    /// The kernel rejected the transaction.
+    pub fn remove(mut self) -> Result<(), GateError> {
+        let requests = self.kernel.clearing().map_err(unread)?;
+        self.kernel.commit(&requests).map_err(|failure| refusal(&requests, failure))
+    }
+
     /// Commits what `requests` gives for the devices of egress, with as many abilities as this kernel has.
     pub(super) fn write(
         mut self,
@@ -143,7 +150,8 @@ impl Keeper {
             let generation = self.kernel.generation().map_err(unread)?;
             let names = self.kernel.egress(devices, abilities);
             let mut requests = requests(abilities, &names);
-            requests.extend(devices.listen());
+            requests.extend(devices.guard_rules());
+            requests.extend(sets::replace(&devices.elements()));
             match self.kernel.commit(&requests) {
                 Ok(()) => {
                     return Ok(Gate {
@@ -155,8 +163,7 @@ impl Keeper {
                         groups: groups.to_vec(),
                         devices: devices.clone(),
                         held,
-                        local: Local::default(),
-                        deaf: BTreeSet::new(),
+                        options: Elements::new(),
                         deadline: None,
                         generation: Some(after(generation)),
                         said: Heard::new(),
@@ -189,7 +196,7 @@ pub(super) fn weaker(abilities: Abilities, requests: &[Request], failure: &Failu
     }
     if request.kind == NfTablesMessageType::NewRule && unknown {
         return match request.table {
-            Table::Inet if abilities.fib => Some(Abilities { fib: false, ..abilities }),
+            Table::Inet if abilities.notrack => Some(Abilities { notrack: false, ..abilities }),
             Table::Netdev if abilities.routes => Some(Abilities { routes: false, ..abilities }),
             Table::Arp | Table::Inet | Table::Netdev => None,
         };

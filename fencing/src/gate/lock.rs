@@ -1,25 +1,33 @@
-//! One director per network namespace: a lock with exactly the gate's scope.
+//! The lock that permits one director per network namespace.
 //!
-//! A pid file has the scope of a file system, and a file that was removed and made again is two locks. An abstract
-//! socket belongs to the network namespace, as the gate does, and ends with the process, however it ends.
+//! It is an NFLOG group to which nothing logs. A group has one subscriber, belongs to the namespace, and is released
+//! when the process exits. Unlike an abstract socket, it needs `CAP_NET_ADMIN`. Unlike an owned table, it exists on all
+//! kernels and is not part of a saved rule set.
 
 use super::GateError;
+use super::batch::{encode, request};
+use netlink_packet_core::NLM_F_ACK;
+use netlink_packet_netfilter::NetfilterProtoFamily;
+use netlink_packet_netfilter::nflog::{ConfigCmd, ULogMessage};
+use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 use std::io::ErrorKind;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-const NAME: &[u8] = b"hamesh/director";
+pub(super) const GROUP: u16 = 7112;
 
-/// Held for as long as it lives.
+/// Holds the lock until it is dropped.
 #[derive(Debug)]
-pub(super) struct Lock(#[allow(dead_code, reason = "the bound socket is the lock")] UnixDatagram);
+pub(super) struct Lock(#[expect(dead_code, reason = "the subscribed socket is the lock")] Socket);
 
 impl Lock {
+    /// The caller must have `CAP_NET_ADMIN`, because the kernel reports a group in use as `EPERM` too.
     pub(super) fn take() -> Result<Self, GateError> {
-        let failed = |source| GateError::Io { what: "take the lock of this network namespace", source };
-        let name = SocketAddr::from_abstract_name(NAME).map_err(failed)?;
-        UnixDatagram::bind_addr(&name)
-            .map(Self)
-            .map_err(|error| if error.kind() == ErrorKind::AddrInUse { GateError::Locked } else { failed(error) })
+        let bind = ULogMessage::Config(vec![ConfigCmd::Bind.into()]);
+        let bind = encode(NetfilterProtoFamily::Unspec, GROUP, bind, NLM_F_ACK);
+        let socket = Socket::new(NETLINK_NETFILTER).map_err(GateError::NoLock)?;
+        match request(&socket, &bind) {
+            Ok(()) => Ok(Self(socket)),
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(GateError::Locked),
+            Err(error) => Err(GateError::NoLock(error)),
+        }
     }
 }

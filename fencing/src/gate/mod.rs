@@ -5,26 +5,25 @@
 //! the wall clock is before an absolute deadline. The timeout runs on jiffies and stops in suspend; the deadline does
 //! not, and ends what was armed by a process that was frozen in the act. Either alone shuts.
 //!
-//! Shut, the gate drops: ARP requests and neighbour solicitations for a VIP, IP to a VIP that would be delivered locally;
-//! on every way out ARP and IP whose sender is a VIP and neighbour advertisements of one, and adverts of its virtual
-//! routers with a priority above 0. It passes traffic out *to* a
-//! VIP and in *from* one, what is only on its way through the host, and adverts with priority 0: a BACKUP must reach
-//! the MASTER, and say that it stops. And where this host serves as a real server, what members forward to a VIP
-//! ([`Gate::serve_locally`]). A device with a virtual MAC ([`Devices::virtual_macs`]) is shut as a whole, but
-//! for the adverts that come in.
+//! A closed gate drops:
 //!
-//! Limits: another process can change the tables before Linux 6.9 ([`Gate::check`]), and later too while nobody owns
-//! them: between the death of one process and the start of the next. Before Linux 5.16 what packet sockets send is not
-//! seen; with `PACKET_QDISC_BYPASS` it never is. What gets a VIP as its source on its way through, from NAT or IPVS, is known by that
-//! being an address of this host: once it has left, connections of before may go on.
+//! - packets for a VIP that this host would deliver, balance or translate;
+//! - packets that get a VIP as their source on this host;
+//! - ARP and neighbour discovery for a VIP, and VRRP advertisements with a priority above 0;
+//! - all traffic of a device with a virtual MAC, except incoming advertisements.
+//!
+//! It passes traffic to and from the holder, including routed and bridged traffic, and the packets that other directors
+//! forward to a local real server ([`Gate::serve_locally`]). [`chains`] explains the rules.
+//!
+//! Limits: another process can change the tables before Linux 6.9 ([`Gate::check`]), and on any kernel while no daemon
+//! runs. [`flowtables`], XDP and tc programs bypass the gate. So do packet sockets before Linux 5.16.
 
 mod batch;
-mod claims;
-mod deaf;
+mod chains;
+mod conntrack;
+mod datatype;
 mod expression;
-mod judge;
 mod keeper;
-mod local;
 mod lock;
 mod repair;
 mod rules;
@@ -35,19 +34,21 @@ mod survey;
 mod tests;
 mod wall;
 
+pub use conntrack::delete_nat_mappings;
 pub use keeper::Keeper;
+pub use rules::NAME as TABLE_NAME;
 pub use said::Said;
+pub use survey::flowtables;
 
 use crate::clock::Moment;
 use batch::{Failure, Kernel, Request};
 use hamesh_raft::command::{Definition, GateId};
-use local::Local;
 use lock::Lock;
 use repair::spare;
 use rules::{Abilities, Table};
-use sets::{Contents, Pair};
+use sets::{Contents, Elements, Pair, Set};
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 use std::{fmt, io};
@@ -58,13 +59,19 @@ use wall::WallClock;
 const SLEW_PERCENT: u32 = 89;
 /// Taken off: half for the granularity of jiffies and for packets that are on their way out, half for the time that an arm takes.
 const MARGIN: Duration = Duration::from_millis(20);
+/// The gate closes if the wall clock is this far behind the last renewal. That keeps a saved copy of the rules closed on
+/// a machine that boots with its clock in the past.
+const MAX_BACKWARD_STEP: Duration = Duration::from_secs(5);
 
 /// Why the gate could not be changed. Unless said otherwise nothing was changed then.
 #[derive(Debug, thiserror::Error)]
 pub enum GateError {
     /// The lock is taken.
-    #[error("another hamesh director runs in this network namespace")]
+    #[error("another hamesh director runs in this network namespace: NFLOG group {} is in use", lock::GROUP)]
     Locked,
+    /// The kernel does not provide the lock.
+    #[error("cannot lock this network namespace: {0}. Run `modprobe nfnetlink_log`")]
+    NoLock(io::Error),
     /// The kernel has no nf_tables, and could not load it as a module.
     #[error(
         "cannot fence VIPs: this kernel has no nf_tables, which every director needs. Run `modprobe nf_tables`, or boot \
@@ -112,6 +119,10 @@ pub struct Devices {
     /// Somebody else makes the devices with virtual MACs, whenever it likes. What its packet sockets send on one is
     /// gated on the interface below, as far as it is of a VIP, and its adverts are noted for [`Gate::said`].
     pub made_elsewhere: bool,
+    /// The local UDP endpoints of the mesh, which are exempted from source NAT to a VIP.
+    pub mesh: Vec<SocketAddr>,
+    /// The firewall marks of IPVS services. Marked packets are only delivered while the session lives.
+    pub service_marks: BTreeSet<u32>,
 }
 
 impl Devices {
@@ -122,9 +133,18 @@ impl Devices {
         names.into_iter().collect()
     }
 
-    /// The rules by which somebody else is heard.
-    fn listen(&self) -> Vec<Request> {
-        if self.made_elsewhere { said::listen().into() } else { Vec::new() }
+    /// The additional rules of guard mode.
+    fn guard_rules(&self) -> Vec<Request> {
+        let rules = chains::record_adverts().into_iter().filter(|_| self.made_elsewhere);
+        rules.map(|rule| rules::rule(Table::Inet, chains::RECORD_ADVERTS, rule)).collect()
+    }
+
+    fn elements(&self) -> Elements {
+        let padded = |[high, low]: [u8; 2]| [high, low, 0, 0];
+        let mesh = self.mesh.iter().map(|endpoint| (endpoint.ip(), padded(endpoint.port().to_be_bytes())));
+        let mut elements = sets::per_family(Set::Mesh, mesh);
+        elements.insert(Set::ServiceMarks, self.service_marks.iter().map(|mark| mark.to_ne_bytes().into()).collect());
+        elements
     }
 }
 
@@ -138,9 +158,8 @@ pub struct Gate {
     groups: Vec<Definition>,
     devices: Devices,
     held: Vec<Definition>,
-    local: Local,
-    /// Addresses that nothing is delivered to.
-    deaf: BTreeSet<IpAddr>,
+    /// The sets written by [`Gate::serve_locally`] and [`Gate::refuse`].
+    options: Elements,
     /// What the session was last armed for.
     deadline: Option<Moment>,
     /// The generation of the rule set that our own last commit made, as long as it surely made one.
@@ -184,6 +203,11 @@ impl Gate {
         self.abilities.egress
     }
 
+    /// The addresses of all guarded groups.
+    pub fn addresses(&self) -> BTreeSet<IpAddr> {
+        Contents::of(&self.groups, &self.devices).addresses
+    }
+
     /// The groups that are held, whether or not the session lives.
     pub fn held(&self) -> &[Definition] {
         &self.held
@@ -195,13 +219,15 @@ impl Gate {
     /// [`GateError::Late`]: the deadline is nearer than 23 ms, and nothing was changed; or this took longer than 10 ms and 1 % of
     /// what was left, and the session was ended at once. Otherwise what was armed before stays armed.
     pub fn arm(&mut self, deadline: Moment) -> Result<(), GateError> {
-        match self.timed(deadline, Vec::new()) {
-            Err(GateError::Refused { .. }) if !self.persistent() => {
-                self.deadline = Some(deadline);
-                self.put_back()
+        // The tables may have been replaced by a saved copy, which holds other VIPs.
+        if self.check()? {
+            match self.timed(deadline, Vec::new()) {
+                Err(GateError::Refused { .. }) if !self.persistent() => {}
+                result => return result,
             }
-            result => result,
         }
+        self.deadline = Some(deadline);
+        self.put_back()
     }
 
     /// Lets `groups` answer while the session lives. They stay held until dropped, however many sessions pass.
@@ -217,7 +243,7 @@ impl Gate {
         let is_there = Contents::of(&self.held, &self.devices).contains(&contents);
         let before = self.held.clone();
         self.held.extend(groups.iter().filter(|group| !before.contains(group)).cloned());
-        let add = everywhere(|table| sets::add(table, Pair::Held, &contents));
+        let add = sets::add(&contents.elements(Pair::Held));
         let result = if is_there { self.commit(&add) } else { self.change(&add) };
         self.settle(result).inspect_err(|error| {
             // Otherwise they may be open, and are to be dropped.
@@ -241,8 +267,7 @@ impl Gate {
             return Err(GateError::Unguarded(*address));
         }
         let (comes, goes) = (wanted.without(&there), there.without(&wanted));
-        let change = |table| [sets::add(table, Pair::Held, &comes), sets::remove(table, Pair::Held, &goes)].concat();
-        let requests = everywhere(change);
+        let requests = [sets::add(&comes.elements(Pair::Held)), sets::remove(&goes.elements(Pair::Held))].concat();
         let before = std::mem::replace(&mut self.held, held);
         if requests.is_empty() {
             return Ok(());
@@ -269,8 +294,8 @@ impl Gate {
         // Two groups on two interfaces can have the same VRID.
         let contents = Contents::of(&gone, &self.devices).without(&Contents::of(&kept, &self.devices));
         let before = std::mem::replace(&mut self.held, kept);
-        let remove = |table| sets::remove(table, Pair::Held, &contents);
-        let result = self.change(&everywhere(remove));
+        let remove = sets::remove(&contents.elements(Pair::Held));
+        let result = self.change(&remove);
         match self.settle(result) {
             // Written anew without them, and shut until it is armed.
             Ok(()) | Err(GateError::Late) => Ok(()),
@@ -287,7 +312,7 @@ impl Gate {
     /// The kernel's own; then what is held is open until the deadline at most.
     pub fn shut(&mut self) -> Result<(), GateError> {
         let before = (std::mem::take(&mut self.held), self.deadline.take());
-        let requests = everywhere(|table| [rules::shut(table), sets::empty(table, Pair::Held)].concat());
+        let requests = [everywhere(rules::shut), sets::replace(&Contents::default().elements(Pair::Held))].concat();
         let result = self.change(&requests);
         self.settle(result).inspect_err(|_| (self.held, self.deadline) = before)
     }
@@ -304,7 +329,7 @@ impl Gate {
             self.held.iter().filter(|held| groups.iter().any(|group| group.covers(held))).cloned().collect();
         let kept = Contents::of(&held, &self.devices);
         let before = (std::mem::replace(&mut self.groups, groups.to_vec()), std::mem::replace(&mut self.held, held));
-        let result = self.commit(&everywhere(|table| sets::fill(table, &guarded, &kept)));
+        let result = self.commit(&[sets::fill(&guarded, &kept), sets::replace(&devices.elements())].concat());
         self.settle(result).inspect_err(|_| (self.groups, self.held) = before)
     }
 
@@ -314,11 +339,9 @@ impl Gate {
     /// # Errors
     /// The kernel's own.
     pub fn serve_locally(&mut self, addresses: &[IpAddr], members: &[[u8; 6]]) -> Result<(), GateError> {
-        let (addresses, members) = (addresses.iter().copied().collect(), members.iter().copied().collect());
-        let before = std::mem::replace(&mut self.local, Local { addresses, members });
-        let requests = everywhere(|table| local::fill(table, &self.local));
-        let result = self.commit(&requests);
-        self.settle(result).inspect_err(|_| self.local = before)
+        let mut elements = sets::addresses(Set::Localnode, addresses);
+        elements.insert(Set::DirectorMacs, members.iter().map(Vec::from).collect());
+        self.set_options(elements)
     }
 
     /// Takes no packets to `addresses`, also while they are held; what only comes by them passes.
@@ -326,17 +349,21 @@ impl Gate {
     /// # Errors
     /// The kernel's own.
     pub fn refuse(&mut self, addresses: &[IpAddr]) -> Result<(), GateError> {
-        let before = std::mem::replace(&mut self.deaf, addresses.iter().copied().collect());
-        let requests = everywhere(|table| deaf::fill(table, &self.deaf));
-        let result = self.commit(&requests);
-        self.settle(result).inspect_err(|_| self.deaf = before)
+        self.set_options(sets::addresses(Set::NoAccept, addresses))
+    }
+
+    fn set_options(&mut self, elements: Elements) -> Result<(), GateError> {
+        let before = self.options.clone();
+        let result = self.commit(&sets::replace(&elements));
+        self.options.extend(elements);
+        self.settle(result).inspect_err(|_| self.options = before)
     }
 
     /// Gates what packet sockets send on `devices`.
     fn look_at(&mut self, devices: &Devices) -> Result<(), GateError> {
         let mut requests = self.kernel.clearing_egress().map_err(unread)?;
         let names = self.kernel.egress(devices, self.abilities);
-        requests.extend(rules::ways(Table::Netdev, self.abilities, &names));
+        requests.extend(rules::egress(self.abilities, &names));
         if !requests.is_empty() {
             self.commit(&requests)?;
         }
@@ -378,7 +405,7 @@ impl Gate {
     /// # Errors
     /// The kernel's own.
     pub fn remove(mut self) -> Result<(), GateError> {
-        let requests = Table::ALL.map(rules::delete_table);
+        let requests = self.kernel.clearing().map_err(unread)?;
         self.commit(&requests)
     }
 
@@ -389,7 +416,8 @@ impl Gate {
         // The wall clock is read first: being stopped between the two readings only makes both ends earlier.
         let wall = WallClock::now();
         let span = arming(Moment::now(), deadline).ok_or(GateError::Late)?;
-        requests.extend(everywhere(|table| rules::arm(table, span, wall + span)));
+        requests
+            .extend(everywhere(|table| rules::arm(table, span, wall.saturating_sub(MAX_BACKWARD_STEP)..wall + span)));
         let result = self.change(&requests);
         if Moment::now().reached(start + slowest(start.until(deadline))) {
             self.deadline = None;

@@ -2,8 +2,8 @@
 
 use super::batch::Request;
 use super::rules;
-use super::sets::{self, Contents, Pair};
-use super::{Gate, GateError, after, arming, deaf, everywhere, local, refusal, unread};
+use super::sets::{self, Contents, Elements, Pair};
+use super::{Gate, GateError, after, arming, everywhere, refusal, unread};
 use crate::clock::Moment;
 use hamesh_raft::command::GateId;
 use std::io;
@@ -21,15 +21,8 @@ impl Gate {
             return Ok(true);
         }
         // Mostly it was a table of their own that others have changed, and what is open stays so.
-        let rules = frame.iter().chain(&self.devices.listen()).filter(|request| request.is_rule()).count();
-        let of = |pair, groups: &[_]| Contents::of(groups, &self.devices).elements(pair);
-        let elements = [
-            of(Pair::Guarded, &self.groups),
-            of(Pair::Held, &self.held),
-            local::elements(&self.local),
-            deaf::elements(&self.deaf),
-        ];
-        match self.kernel.is_whole(rules, &elements.concat()) {
+        let rules = frame.iter().chain(&self.devices.guard_rules()).filter(|request| request.is_rule()).count();
+        match self.kernel.is_whole(rules, &self.elements()) {
             Ok(true) => self.generation = Some(generation),
             Ok(false) => return Ok(false),
             // They are at it: looked at again.
@@ -37,6 +30,15 @@ impl Gate {
             Err(error) => return Err(unread(error)),
         }
         Ok(true)
+    }
+
+    /// The expected contents of the sets that this process has filled.
+    fn elements(&self) -> Elements {
+        let mut elements = self.options.clone();
+        elements.extend(Contents::of(&self.groups, &self.devices).elements(Pair::Guarded));
+        elements.extend(Contents::of(&self.held, &self.devices).elements(Pair::Held));
+        elements.extend(self.devices.elements());
+        elements
     }
 
     /// Writes the whole gate anew, shut, with what is held; then opens it until its last deadline.
@@ -52,12 +54,7 @@ impl Gate {
         let empty = spare.unwrap_or_else(|| rules::frame(self.id, self.abilities, &names));
         // A table that is not there cannot be deleted.
         let gone = |table| vec![rules::table(table, self.id, self.abilities), rules::delete_table(table)];
-        let (guarded, held) = (Contents::of(&self.groups, &self.devices), Contents::of(&self.held, &self.devices));
-        let add = |table| [sets::add(table, Pair::Guarded, &guarded), sets::add(table, Pair::Held, &held)].concat();
-        let mut requests = [everywhere(gone), empty, everywhere(add)].concat();
-        requests.extend(self.devices.listen());
-        requests.extend(everywhere(|table| local::fill(table, &self.local)));
-        requests.extend(everywhere(|table| deaf::fill(table, &self.deaf)));
+        let requests = [everywhere(gone), empty, sets::add(&self.elements()), self.devices.guard_rules()].concat();
         let before = self.kernel.generation().map_err(unread)?;
         // To make the tables takes longer than a hand may take to arm them: the kernel waits for its hooks.
         self.kernel.commit(&requests).map_err(|failure| refusal(&requests, failure))?;

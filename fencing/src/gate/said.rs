@@ -5,21 +5,19 @@
 //! killed keepalived. Packet sockets see no advert that a shut gate drops; here it is noted first, in a set whose elements
 //! the kernel makes and renews, one for each device, virtual router and priority.
 
-use super::batch::{Kernel, Request};
-use super::claims::{AH, AH_LENGTH, VRRP};
-use super::expression::*;
-use super::rules::{self, Table};
+use super::batch::Kernel;
+use super::rules::Table;
 use super::sets::{Set, device_name};
 use super::{Gate, GateError, unread};
 use crate::clock::Moment;
 use hamesh_raft::command::Family;
-use netlink_packet_netfilter::nftables::{Expressions, MetaKey, SetElementAttribute};
+use netlink_packet_netfilter::nftables::SetElementAttribute;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
 /// Longer than anybody wants to know; then it is forgotten.
-const KEPT: Duration = Duration::from_secs(600);
+pub(super) const KEPT: Duration = Duration::from_secs(600);
 
 /// What [`DEVICE`] bytes of name are followed by: virtual router and priority.
 const DEVICE: usize = 16;
@@ -85,41 +83,6 @@ impl Kernel {
             let (device, [vrid, priority, ..]) = key.split_at_checked(DEVICE)? else { return None };
             Some(((device_name(device)?, family, *vrid, *priority), left?.min(KEPT)))
         };
-        Ok(self.elements(Table::Inet, Set::Said(family))?.iter().filter_map(parse).collect())
-    }
-}
-
-/// The base chain before the one that judges. It has rules where somebody else's adverts are to be heard: to note each of its own
-/// adverts would cost a director of a thousand virtual routers more than to judge them.
-pub(super) const SAID: &str = "said";
-
-/// The rules of [`SAID`].
-pub(super) fn listen() -> [Request; 2] {
-    let ours = [meta(MetaKey::Iif), equal(&[0; 4])];
-    let plain = [&ours[..], &carries(VRRP), &[jump(PLAIN.chain)]].concat();
-    let behind = [transport(0, 1), equal(&[VRRP]), jump(SEALED.chain)];
-    let sealed = [&ours[..], &carries(AH), &behind].concat();
-    [plain, sealed].map(|rule| rules::rule(Table::Inet, SAID, rule))
-}
-
-/// A chain that notes adverts behind a header of this length. It is one of its own: nft cannot list such a rule behind a
-/// match for a protocol that it does not know.
-pub(super) struct Note {
-    pub(super) chain: &'static str,
-    behind: u32,
-}
-
-/// Of plain adverts.
-pub(super) const PLAIN: Note = Note { chain: "note", behind: 0 };
-/// Of those behind an authentication header.
-pub(super) const SEALED: Note = Note { chain: "note_ah", behind: AH_LENGTH };
-
-impl Note {
-    pub(super) fn rules(&self) -> [Vec<Expressions>; 2] {
-        let into = |family| {
-            let key = [meta(MetaKey::Oifname), transport_beside(self.behind + 1, 2)];
-            [is(family), key.to_vec(), vec![update(Set::Said(family).name(), KEPT)]].concat()
-        };
-        Family::ALL.map(into)
+        Ok(self.elements(Table::Inet, Set::Adverts(family))?.iter().filter_map(parse).collect())
     }
 }

@@ -1,134 +1,157 @@
-//! The sets of the gate: what it guards and what is held, as the kernel has it, and how that is changed.
+//! The sets of the gate, and the requests that change them.
 
 use super::Devices;
 use super::batch::Request;
+use super::chains::DESTINATION_TAG;
+use super::datatype::{Datatype, key_layout, set_user_data};
 use super::rules::{NAME, Table};
-use super::{deaf, local};
 use hamesh_raft::command::{Definition, Family};
 use netlink_packet_core::NLM_F_CREATE;
 use netlink_packet_netfilter::nftables::*;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// A set of a table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Set {
-    /// The addresses that this gate guards.
-    Vip(Family),
-    /// Those that this node holds.
-    Held(Family),
-    /// The virtual routers that this gate guards.
-    Vrid(Family),
-    /// Those that this node holds.
-    VridHeld(Family),
-    /// The devices with a virtual MAC.
-    Device,
-    /// Those of groups that this node holds.
-    DeviceHeld,
-    /// Holds one element, with a timeout, while the session lives.
-    Session,
-    /// What routers on this host advertise: see [`super::said`].
-    Said(Family),
-    /// The addresses that pass a shut gate where members forward to them.
-    Local(Family),
-    /// The MACs of members.
-    Member,
-    /// The addresses that nothing is delivered to.
-    Deaf(Family),
-}
-
-impl Set {
-    pub(super) fn name(self) -> &'static str {
-        use Family::{V4, V6};
-        match self {
-            Self::Vip(V4) => "vip4",
-            Self::Vip(V6) => "vip6",
-            Self::Held(V4) => "held4",
-            Self::Held(V6) => "held6",
-            Self::Vrid(V4) => "vrid4",
-            Self::Vrid(V6) => "vrid6",
-            Self::VridHeld(V4) => "vrid4_held",
-            Self::VridHeld(V6) => "vrid6_held",
-            Self::Device => "device",
-            Self::DeviceHeld => "device_held",
-            Self::Session => "session",
-            Self::Said(V4) => "said4",
-            Self::Said(V6) => "said6",
-            Self::Local(V4) => "local4",
-            Self::Local(V6) => "local6",
-            Self::Member => "member",
-            Self::Deaf(V4) => "deaf4",
-            Self::Deaf(V6) => "deaf6",
-        }
-    }
-
-    /// Number in a transaction, key type in nft's own numbers (only `nft list` reads it), key length in bytes.
-    fn shape(self) -> (u32, u32, u32) {
-        const IPV4_ADDR: u32 = 7;
-        const IPV6_ADDR: u32 = 8;
-        const INTEGER: u32 = 4;
-        const MARK: u32 = 19;
-        const IFNAME: u32 = 41;
-        /// Two bytes; each part of a concatenation is filled up to four.
-        const IFNAME_AND_TWO: u32 = IFNAME << 6 | 13;
-        const ETHER_ADDR: u32 = 9;
-        use Family::{V4, V6};
-        match self {
-            Self::Vip(V4) => (1, IPV4_ADDR, 4),
-            Self::Held(V4) => (2, IPV4_ADDR, 4),
-            Self::Vrid(V4) => (3, INTEGER, 1),
-            Self::VridHeld(V4) => (4, INTEGER, 1),
-            Self::Session => (5, MARK, 4),
-            Self::Vip(V6) => (6, IPV6_ADDR, 16),
-            Self::Held(V6) => (7, IPV6_ADDR, 16),
-            Self::Vrid(V6) => (8, INTEGER, 1),
-            Self::VridHeld(V6) => (9, INTEGER, 1),
-            Self::Device => (10, IFNAME, 16),
-            Self::DeviceHeld => (11, IFNAME, 16),
-            Self::Said(V4) => (15, IFNAME_AND_TWO, 20),
-            Self::Said(V6) => (16, IFNAME_AND_TWO, 20),
-            Self::Local(V4) => (12, IPV4_ADDR, 4),
-            Self::Local(V6) => (13, IPV6_ADDR, 16),
-            Self::Member => (14, ETHER_ADDR, 6),
-            Self::Deaf(V4) => (17, IPV4_ADDR, 4),
-            Self::Deaf(V6) => (18, IPV6_ADDR, 16),
-        }
-    }
-}
-
-/// What is guarded and what is held of the same kind: addresses, the virtual routers that advertise them, and devices.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Selects one of two related sets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pair {
+    /// The elements of all configured groups.
     Guarded,
+    /// The elements of the groups that this node holds.
     Held,
 }
 
-impl Pair {
-    pub(super) fn addresses(self, family: Family) -> Set {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Set {
+    Addresses(Pair, Family),
+    /// The IPv6 addresses again, typed as raw bytes, because nft 1.0.6 has no name for the target of neighbour discovery.
+    NdTargets(Pair),
+    Vrids(Pair, Family),
+    /// Devices with a virtual MAC.
+    Devices(Pair),
+    /// Contains one element, which times out with the lease.
+    Session,
+    /// Maps each guarded address to its tag. See [`super::chains`].
+    TagMap(Family),
+    /// The same pairs as a set, because a rule cannot compare a map's value with a packet.
+    Tags(Family),
+    /// The VIPs for which this host is a real server of other directors.
+    Localnode(Family),
+    DirectorMacs,
+    /// The VIPs with `accept = false`.
+    NoAccept(Family),
+    /// The firewall marks of IPVS services.
+    ServiceMarks,
+    /// The address and ports of this node's mesh sockets.
+    Mesh(Family),
+    /// The kernel adds an element when source NAT has matched a mesh packet.
+    MeshUntracked,
+    /// The kernel adds the device, VRID and priority of each advertisement in guard mode.
+    Adverts(Family),
+}
+
+impl Set {
+    /// The sets that `table` has.
+    pub(super) fn all(table: Table) -> Vec<Self> {
+        use Family::{V4, V6};
+        let mut sets = vec![Self::Session];
+        for pair in [Pair::Guarded, Pair::Held] {
+            sets.extend([Self::Devices(pair), Self::Addresses(pair, V4)]);
+            if table != Table::Arp {
+                sets.extend([Self::Addresses(pair, V6), Self::NdTargets(pair)]);
+                sets.extend([Self::Vrids(pair, V4), Self::Vrids(pair, V6)]);
+            }
+        }
+        if table != Table::Arp {
+            sets.extend(Family::ALL.map(Self::Localnode));
+        }
+        if table == Table::Inet {
+            let per_family = [Self::TagMap, Self::Tags, Self::NoAccept, Self::Mesh, Self::Adverts];
+            sets.extend(per_family.into_iter().flat_map(|set| Family::ALL.map(set)));
+            sets.extend([Self::DirectorMacs, Self::ServiceMarks, Self::MeshUntracked]);
+        }
+        sets
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        use {Family::*, Pair::*};
         match self {
-            Self::Guarded => Set::Vip(family),
-            Self::Held => Set::Held(family),
+            Self::Addresses(Guarded, V4) => "vip4",
+            Self::Addresses(Guarded, V6) => "vip6",
+            Self::Addresses(Held, V4) => "held4",
+            Self::Addresses(Held, V6) => "held6",
+            Self::NdTargets(Guarded) => "nd_target",
+            Self::NdTargets(Held) => "nd_target_held",
+            Self::Vrids(Guarded, V4) => "vrid4",
+            Self::Vrids(Guarded, V6) => "vrid6",
+            Self::Vrids(Held, V4) => "vrid4_held",
+            Self::Vrids(Held, V6) => "vrid6_held",
+            Self::Devices(Guarded) => "vmac",
+            Self::Devices(Held) => "vmac_held",
+            Self::Session => "session",
+            Self::TagMap(V4) => "tag_of4",
+            Self::TagMap(V6) => "tag_of6",
+            Self::Tags(V4) => "tags4",
+            Self::Tags(V6) => "tags6",
+            Self::Localnode(V4) => "localnode4",
+            Self::Localnode(V6) => "localnode6",
+            Self::DirectorMacs => "director_macs",
+            Self::NoAccept(V4) => "no_accept4",
+            Self::NoAccept(V6) => "no_accept6",
+            Self::ServiceMarks => "service_marks",
+            Self::Mesh(V4) => "mesh4",
+            Self::Mesh(V6) => "mesh6",
+            Self::MeshUntracked => "mesh_untracked",
+            Self::Adverts(V4) => "adverts4",
+            Self::Adverts(V6) => "adverts6",
         }
     }
 
-    pub(super) fn vrids(self, family: Family) -> Set {
+    fn key(self) -> Vec<Datatype> {
+        use Datatype::*;
         match self {
-            Self::Guarded => Set::Vrid(family),
-            Self::Held => Set::VridHeld(family),
+            Self::Addresses(_, family) | Self::TagMap(family) | Self::Localnode(family) | Self::NoAccept(family) => {
+                vec![Address(family)]
+            }
+            Self::NdTargets(_) => vec![Raw { offset: 8, length: 16 }],
+            Self::Vrids(..) => vec![Raw { offset: 1, length: 1 }],
+            Self::Devices(_) => vec![InterfaceName],
+            Self::Session | Self::ServiceMarks => vec![Mark],
+            Self::Tags(family) => vec![Address(family), Priority],
+            Self::DirectorMacs => vec![Mac],
+            Self::Mesh(family) => vec![Address(family), Port],
+            Self::MeshUntracked => vec![Protocol],
+            Self::Adverts(_) => vec![InterfaceName, Raw { offset: 1, length: 2 }],
         }
     }
 
-    pub(super) fn devices(self) -> Set {
-        match self {
-            Self::Guarded => Set::Device,
-            Self::Held => Set::DeviceHeld,
-        }
+    fn is_map(self) -> bool {
+        matches!(self, Self::TagMap(_))
     }
+}
 
-    pub(super) fn sets(self, table: Table) -> impl Iterator<Item = Set> {
-        let of_families =
-            table.families().iter().flat_map(move |family| [self.addresses(*family), self.vrids(*family)]);
-        of_families.chain([self.devices()])
+/// The elements of several sets, in the kernel's encoding. The element of a map is its key followed by its value.
+pub(super) type Elements = BTreeMap<Set, BTreeSet<Vec<u8>>>;
+
+/// Builds one set per family from addresses, each followed by further bytes.
+pub(super) fn per_family<const N: usize>(
+    set: impl Fn(Family) -> Set,
+    entries: impl IntoIterator<Item = (IpAddr, [u8; N])>,
+) -> Elements {
+    let mut elements = Elements::from(Family::ALL.map(|family| (set(family), BTreeSet::new())));
+    for (address, suffix) in entries {
+        elements.entry(set(Family::of(address))).or_default().insert([octets(address), suffix.into()].concat());
+    }
+    elements
+}
+
+pub(super) fn addresses<'a>(set: impl Fn(Family) -> Set, addresses: impl IntoIterator<Item = &'a IpAddr>) -> Elements {
+    per_family(set, addresses.into_iter().map(|address| (*address, [])))
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
     }
 }
 
@@ -165,24 +188,23 @@ impl Contents {
             && self.devices.is_superset(&others.devices)
     }
 
-    /// Each element, with its set.
-    pub(super) fn elements(&self, pair: Pair) -> Vec<(Set, Vec<u8>)> {
-        let of_families = Family::ALL.into_iter().flat_map(|family| {
-            let sets = [pair.addresses(family), pair.vrids(family)].into_iter().zip(self.keys(family));
-            sets.flat_map(|(set, keys)| keys.into_iter().map(move |key| (set, key)))
-        });
-        of_families.chain(self.devices.iter().map(|name| (pair.devices(), device_key(name)))).collect()
-    }
-
-    /// The elements of a family's sets: addresses, and virtual routers.
-    fn keys(&self, family: Family) -> [Vec<Vec<u8>>; 2] {
-        let octets = |address: &IpAddr| match address {
-            IpAddr::V4(address) => address.octets().to_vec(),
-            IpAddr::V6(address) => address.octets().to_vec(),
-        };
-        let addresses = self.addresses.iter().filter(|address| Family::of(**address) == family).map(octets);
-        let vrids = self.vrids.iter().filter(|(of, _)| *of == family).map(|(_, vrid)| vec![*vrid]);
-        [addresses.collect(), vrids.collect()]
+    /// Every set of `pair`, including the empty ones.
+    pub(super) fn elements(&self, pair: Pair) -> Elements {
+        let mut elements = addresses(|family| Set::Addresses(pair, family), &self.addresses);
+        let ipv6 = self.addresses.iter().copied().filter(IpAddr::is_ipv6);
+        elements.insert(Set::NdTargets(pair), ipv6.map(octets).collect());
+        elements.insert(Set::Devices(pair), self.devices.iter().map(|name| device_key(name)).collect());
+        for family in Family::ALL {
+            let vrids = self.vrids.iter().filter(|(of, _)| *of == family).map(|(_, vrid)| vec![*vrid]);
+            elements.insert(Set::Vrids(pair, family), vrids.collect());
+        }
+        if pair == Pair::Guarded {
+            let tags = (1..=0xffff).cycle().map(|number: u32| (DESTINATION_TAG | number).to_ne_bytes());
+            let tagged = self.addresses.iter().copied().zip(tags);
+            elements.extend(per_family(Set::TagMap, tagged.clone()));
+            elements.extend(per_family(Set::Tags, tagged));
+        }
+        elements
     }
 }
 
@@ -202,118 +224,78 @@ pub(super) fn device_name(key: &[u8]) -> Option<String> {
     String::from_utf8(name.to_vec()).ok()
 }
 
-/// The sets of a table whose elements stay until they are changed.
-pub(super) fn filled(table: Table) -> impl Iterator<Item = Set> {
-    let others = local::sets(table).iter().chain(deaf::sets(table)).copied();
-    Pair::Guarded.sets(table).chain(Pair::Held.sets(table)).chain(others)
-}
-
-/// Makes a set.
-pub(super) fn declare(table: Table, set: Set) -> Request {
-    let (number, kind, length) = set.shape();
-    let flags = match set {
-        Set::Session => SetFlags::Timeout,
-        Set::Said(_) => SetFlags::Timeout | SetFlags::Eval,
-        Set::Vip(_)
-        | Set::Held(_)
-        | Set::Vrid(_)
-        | Set::VridHeld(_)
-        | Set::Device
-        | Set::DeviceHeld
-        | Set::Local(_)
-        | Set::Deaf(_)
-        | Set::Member => SetFlags::empty(),
+/// Creates the sets of a table.
+pub(super) fn declare(table: Table) -> Vec<Request> {
+    let declare = |(id, set): (u32, Set)| {
+        let mut flags = SetFlags::empty();
+        flags.set(SetFlags::Map, set.is_map());
+        flags.set(SetFlags::Timeout, matches!(set, Set::Session | Set::Adverts(_)));
+        flags.set(SetFlags::Eval, matches!(set, Set::MeshUntracked | Set::Adverts(_)));
+        let (key, value) = (set.key(), set.is_map().then_some(Datatype::Priority));
+        let (key_type, key_length) = key_layout(&key);
+        let mut attributes = vec![
+            SetAttribute::Table(NAME.into()),
+            SetAttribute::Name(set.name().into()),
+            SetAttribute::Flags(flags),
+            SetAttribute::KeyType(key_type),
+            SetAttribute::KeyLen(key_length),
+            SetAttribute::Id(id),
+            SetAttribute::UserData(set_user_data(&key, value)),
+        ];
+        if let Some(value) = value {
+            attributes.extend([SetAttribute::DataType(value.id()), SetAttribute::DataLen(value.length())]);
+        }
+        Request::new(table, NfTablesMessage::NewSet(SetMessage { attributes }), NLM_F_CREATE)
     };
-    let attributes = vec![
-        SetAttribute::Table(NAME.into()),
-        SetAttribute::Name(set.name().into()),
-        SetAttribute::Flags(flags),
-        SetAttribute::KeyType(kind),
-        SetAttribute::KeyLen(length),
-        SetAttribute::Id(number),
-    ];
-    Request::new(table, NfTablesMessage::NewSet(SetMessage { attributes }), NLM_F_CREATE)
+    (1..).zip(Set::all(table)).map(declare).collect()
 }
 
-/// Replaces what a table guards and holds.
-pub(super) fn fill(table: Table, guarded: &Contents, held: &Contents) -> Vec<Request> {
-    let sets = Pair::Guarded.sets(table).chain(Pair::Held.sets(table));
-    let mut requests: Vec<_> = sets.map(|set| flush(table, set)).collect();
-    requests.extend(add(table, Pair::Guarded, guarded));
-    requests.extend(add(table, Pair::Held, held));
-    requests
+/// Each set of `elements`, once for every table that has it.
+pub(super) fn in_tables(elements: &Elements) -> impl Iterator<Item = (Table, Set, &BTreeSet<Vec<u8>>)> {
+    let sets = Table::ALL.into_iter().flat_map(|table| Set::all(table).into_iter().map(move |set| (table, set)));
+    sets.filter_map(|(table, set)| Some((table, set, elements.get(&set)?)))
 }
 
-/// Takes everything out of a set.
+/// Replaces the guarded and the held elements.
+pub(super) fn fill(guarded: &Contents, held: &Contents) -> Vec<Request> {
+    [replace(&guarded.elements(Pair::Guarded)), replace(&held.elements(Pair::Held))].concat()
+}
+
+/// Replaces the contents of the sets in `elements`.
+pub(super) fn replace(elements: &Elements) -> Vec<Request> {
+    in_tables(elements).map(|(table, set, _)| flush(table, set)).chain(add(elements)).collect()
+}
+
 pub(super) fn flush(table: Table, set: Set) -> Request {
     let attributes = vec![SetElementList::Table(NAME.into()), SetElementList::Set(set.name().into())];
     Request::new(table, NfTablesMessage::DeleteSetElement(SetElementMessage { attributes }), 0)
 }
 
-/// Empties a pair of sets.
-pub(super) fn empty(table: Table, pair: Pair) -> Vec<Request> {
-    pair.sets(table).map(|set| flush(table, set)).collect()
+/// The kernel ignores elements that already exist.
+pub(super) fn add(elements: &Elements) -> Vec<Request> {
+    changes(elements, NfTablesMessage::NewSetElement, NLM_F_CREATE)
 }
 
-/// Puts contents into a pair of sets; what is in already stays.
-pub(super) fn add(table: Table, pair: Pair, contents: &Contents) -> Vec<Request> {
-    let message = |set, keys| Request::new(table, NfTablesMessage::NewSetElement(elements(set, keys)), NLM_F_CREATE);
-    changes(table, pair, contents, &message)
+/// The kernel rejects the transaction if an element does not exist.
+pub(super) fn remove(elements: &Elements) -> Vec<Request> {
+    changes(elements, NfTablesMessage::DeleteSetElement, 0)
 }
 
-/// Replaces what `sets` have: each key belongs to one of them, or to one that the table has not.
-pub(super) fn replace(table: Table, sets: &[Set], keys: &[(Set, Vec<u8>)]) -> Vec<Request> {
+fn changes(all: &Elements, operation: fn(SetElementMessage) -> NfTablesMessage, flags: u16) -> Vec<Request> {
+    /// An attribute holds 64 KiB, and an element takes up to 40 bytes.
+    const PER_MESSAGE: usize = 1024;
+    let data = |bytes: &[u8]| DataAttribute::Value(bytes.into());
     let mut requests = Vec::new();
-    for set in sets {
-        let own: Vec<_> = keys.iter().filter(|(of, _)| of == set).map(|(_, key)| key.clone()).collect();
-        requests.push(flush(table, *set));
-        requests.extend(add_keys(table, *set, &own));
-    }
-    requests
-}
-
-/// An address as a key of that of its family.
-pub(super) fn keyed(set: fn(Family) -> Set, address: IpAddr) -> (Set, Vec<u8>) {
-    match address {
-        IpAddr::V4(address) => (set(Family::V4), address.octets().to_vec()),
-        IpAddr::V6(address) => (set(Family::V6), address.octets().to_vec()),
-    }
-}
-
-/// Puts keys into a set.
-fn add_keys(table: Table, set: Set, keys: &[Vec<u8>]) -> Vec<Request> {
-    let element = |key: &Vec<u8>| vec![SetElementAttribute::Key(DataAttribute::Value(key.clone()))];
-    let message = |keys: &[Vec<u8>]| elements(set, keys.iter().map(element).collect());
-    let messages = keys.chunks(PER_MESSAGE).map(message);
-    messages.map(|message| Request::new(table, NfTablesMessage::NewSetElement(message), NLM_F_CREATE)).collect()
-}
-
-/// Takes contents out of a pair of sets. The kernel refuses what is not in.
-pub(super) fn remove(table: Table, pair: Pair, contents: &Contents) -> Vec<Request> {
-    let message = |set, keys| Request::new(table, NfTablesMessage::DeleteSetElement(elements(set, keys)), 0);
-    changes(table, pair, contents, &message)
-}
-
-/// The length of an attribute is 16 bits wide, and an element takes 20 bytes, or 32 for IPv6.
-const PER_MESSAGE: usize = 1024;
-
-fn changes(
-    table: Table,
-    pair: Pair,
-    contents: &Contents,
-    message: &dyn Fn(Set, Vec<Vec<SetElementAttribute>>) -> Request,
-) -> Vec<Request> {
-    let element = |key: &Vec<u8>| vec![SetElementAttribute::Key(DataAttribute::Value(key.clone()))];
-    let mut requests = Vec::new();
-    for family in table.families() {
-        let sets = [pair.addresses(*family), pair.vrids(*family)];
-        for (set, keys) in sets.into_iter().zip(contents.keys(*family)) {
-            requests.extend(keys.chunks(PER_MESSAGE).map(|keys| message(set, keys.iter().map(element).collect())));
+    for (table, set, members) in in_tables(all) {
+        let encode = |element: &Vec<u8>| match element.split_last_chunk::<4>().filter(|_| set.is_map()) {
+            Some((key, value)) => vec![SetElementAttribute::Key(data(key)), SetElementAttribute::Data(data(value))],
+            None => vec![SetElementAttribute::Key(data(element))],
+        };
+        for chunk in Vec::from_iter(members).chunks(PER_MESSAGE) {
+            let message = elements(set, chunk.iter().copied().map(encode).collect());
+            requests.push(Request::new(table, operation(message), flags));
         }
     }
-    let devices: Vec<_> = contents.devices.iter().map(|name| device_key(name)).collect();
-    let devices = devices.chunks(PER_MESSAGE);
-    requests.extend(devices.map(|keys| message(pair.devices(), keys.iter().map(element).collect())));
     requests
 }
 

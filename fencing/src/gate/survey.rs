@@ -2,11 +2,13 @@
 
 use super::Devices;
 use super::batch::{self, Kernel, Request};
-use super::expression::drop_it;
-use super::rules::{self, Abilities, LEASE, NAME, Table};
-use super::sets::{self, Contents, Pair, Set, device_name};
+use super::chains::{ACCEPT_IF_LEASED, EGRESS, LEASE};
+use super::expression::drop_packet;
+use super::rules::{self, Abilities, NAME, Table};
+use super::sets::{self, Contents, Elements, Pair, Set, device_name};
 use hamesh_raft::command::{Family, GateId};
-use netlink_packet_core::{DecodeError, NetlinkBuffer, NlasIterator, Parseable};
+use netlink_packet_core::{DecodeError, NetlinkBuffer, Nla, NlasIterator, Parseable};
+use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::*;
 use std::collections::BTreeSet;
 use std::io;
@@ -60,10 +62,10 @@ impl Kernel {
     /// The request that takes away the egress chain, if it is there: the kernel removes it with its last interface.
     pub(super) fn clearing_egress(&mut self) -> io::Result<Vec<Request>> {
         let question = NfTablesMessage::GetChain(ChainMessage { attributes: Vec::new() });
-        let ours = [ChainAttribute::Table(NAME.into()), ChainAttribute::Name(rules::EGRESS.into())];
+        let ours = [ChainAttribute::Table(NAME.into()), ChainAttribute::Name(EGRESS.into())];
         let is_ours = |answer: &NfTablesMessage| matches!(answer, NfTablesMessage::NewChain(chain) if ours.iter().all(|a| chain.attributes.contains(a)));
         let there = self.dump(Table::Netdev.family(), &question)?.iter().any(is_ours);
-        Ok(there.then(|| rules::delete_chain(Table::Netdev, rules::EGRESS)).into_iter().collect())
+        Ok(there.then(|| rules::delete_chain(Table::Netdev, EGRESS)).into_iter().collect())
     }
 
     /// The devices that egress is to look at, as far as this kernel takes them.
@@ -78,31 +80,30 @@ impl Kernel {
     pub(super) fn lease_is_whole(&mut self, table: Table) -> io::Result<bool> {
         let attributes = vec![RuleAttribute::Table(NAME.into()), RuleAttribute::Chain(LEASE.into())];
         let answers = self.dump(table.family(), &NfTablesMessage::GetRule(RuleMessage { attributes }))?;
-        let drops = RuleAttribute::Expressions(vec![drop_it().into()]);
+        let drops = RuleAttribute::Expressions(drop_packet().into_iter().map(Into::into).collect());
         let ends_so = |answer: &NfTablesMessage| matches!(answer, NfTablesMessage::NewRule(rule) if rule.attributes.contains(&drops));
         Ok(answers.len() <= 2 && answers.last().is_some_and(ends_so))
     }
 
     /// Whether our tables have so many rules, with those of a shut gate, and their sets these elements.
-    pub(super) fn is_whole(&mut self, rules: usize, elements: &[(Set, Vec<u8>)]) -> io::Result<bool> {
-        let of_lease = RuleAttribute::Chain(LEASE.into());
+    pub(super) fn is_whole(&mut self, rules: usize, elements: &Elements) -> io::Result<bool> {
+        let lease_chains = [LEASE, ACCEPT_IF_LEASED].map(|chain| RuleAttribute::Chain(chain.into()));
         let mut there = 0;
         for table in Table::ALL {
-            if !self.lease_is_whole(table)? {
+            if self.table(table)?.is_none_or(|found| found.id.is_none()) || !self.lease_is_whole(table)? {
                 return Ok(false);
             }
             let attributes = vec![RuleAttribute::Table(NAME.into())];
             let answers = self.dump(table.family(), &NfTablesMessage::GetRule(RuleMessage { attributes }))?;
-            let is_other = |answer: &&NfTablesMessage| matches!(answer, NfTablesMessage::NewRule(rule) if !rule.attributes.contains(&of_lease));
+            let is_other = |answer: &&NfTablesMessage| matches!(answer, NfTablesMessage::NewRule(rule) if !lease_chains.iter().any(|chain| rule.attributes.contains(chain)));
             there += 1 + answers.iter().filter(is_other).count();
         }
         if there != rules {
             return Ok(false);
         }
         // They are there as long as rules look them up.
-        for (table, set) in Table::ALL.into_iter().flat_map(|table| sets::filled(table).map(move |set| (table, set))) {
-            let wanted: BTreeSet<_> = elements.iter().filter(|(of, _)| *of == set).map(|(_, key)| key).collect();
-            if self.members(table, set)?.iter().collect::<BTreeSet<_>>() != wanted {
+        for (table, set, expected) in sets::in_tables(elements) {
+            if self.members(table, set)? != *expected {
                 return Ok(false);
             }
         }
@@ -113,22 +114,30 @@ impl Kernel {
     pub(super) fn contents(&mut self, pair: Pair) -> io::Result<Contents> {
         let mut contents = Contents::default();
         for family in Family::ALL {
-            let vrids = self.members(Table::Inet, pair.vrids(family))?;
+            let vrids = self.members(Table::Inet, Set::Vrids(pair, family))?;
             contents.vrids.extend(vrids.iter().filter_map(|key| Some((family, *key.first()?))));
             let address = |key: &Vec<u8>| match family {
                 Family::V4 => <[u8; 4]>::try_from(&key[..]).ok().map(IpAddr::from),
                 Family::V6 => <[u8; 16]>::try_from(&key[..]).ok().map(IpAddr::from),
             };
-            contents.addresses.extend(self.members(Table::Inet, pair.addresses(family))?.iter().filter_map(address));
+            contents
+                .addresses
+                .extend(self.members(Table::Inet, Set::Addresses(pair, family))?.iter().filter_map(address));
         }
         contents.devices =
-            self.members(Table::Inet, pair.devices())?.iter().filter_map(|key| device_name(key)).collect();
+            self.members(Table::Inet, Set::Devices(pair))?.iter().filter_map(|key| device_name(key)).collect();
         Ok(contents)
     }
 
-    /// The keys of a set.
-    fn members(&mut self, table: Table, set: Set) -> io::Result<Vec<Vec<u8>>> {
-        Ok(self.elements(table, set)?.iter().filter_map(|element| key(element).cloned()).collect())
+    /// The contents of a set, encoded as in [`Elements`].
+    fn members(&mut self, table: Table, set: Set) -> io::Result<BTreeSet<Vec<u8>>> {
+        use {DataAttribute::Value, SetElementAttribute::*};
+        let bytes = |attribute| if let Key(Value(bytes)) | Data(Value(bytes)) = attribute { bytes } else { Vec::new() };
+        Ok(self
+            .elements(table, set)?
+            .into_iter()
+            .map(|element| element.into_iter().flat_map(bytes).collect())
+            .collect())
     }
 
     /// The elements of a set.
@@ -137,6 +146,24 @@ impl Kernel {
         let question = NfTablesMessage::GetSetElement(SetElementMessage { attributes });
         Ok(self.dump_as(table.family(), &question, read_elements)?.concat())
     }
+}
+
+/// The names of all flowtables in this network namespace. The flows in a flowtable bypass the gate.
+///
+/// # Errors
+/// The rule set cannot be read.
+pub fn flowtables() -> io::Result<Vec<String>> {
+    const NFTA_FLOWTABLE_NAME: u16 = 2;
+    let Some(mut kernel) = Kernel::find()? else { return Ok(Vec::new()) };
+    let name = |message| {
+        let NfTablesMessage::NewFlowTable(attributes) = message else { return None };
+        let name = attributes.iter().find(|attribute| attribute.kind() == NFTA_FLOWTABLE_NAME)?;
+        let mut bytes = vec![0; name.value_len()];
+        name.emit_value(&mut bytes);
+        Some(String::from_utf8_lossy(&bytes).trim_end_matches('\0').to_owned())
+    };
+    let messages = kernel.dump(NetfilterProtoFamily::Unspec, &NfTablesMessage::GetFlowTable(Vec::new()))?;
+    Ok(messages.into_iter().filter_map(name).collect())
 }
 
 /// The elements in one message of a list, each read by itself: netlink-packet-netfilter 0.4.0 writes the whole list out for an

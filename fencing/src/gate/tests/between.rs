@@ -201,8 +201,8 @@ fn without_ownership_a_flushed_gate_is_noticed_and_put_back_as_it_was() {
         "flush table netdev hamesh",
         "flush set arp hamesh vip4",
         "flush set inet hamesh vrid4_held",
-        "flush set inet hamesh deaf4",
-        "flush set netdev hamesh local4",
+        "flush set inet hamesh no_accept4",
+        "flush set netdev hamesh localnode4",
         "delete table arp hamesh",
     ] {
         nft(harm);
@@ -257,7 +257,7 @@ fn a_kernel_is_asked_for_less_only_when_it_lacks_what_was_asked() {
     assert_eq!(less(table, Errno::INVAL), Some(Abilities { persistent: false, ..all }));
     assert_eq!(less(egress, Errno::OPNOTSUPP), Some(Abilities { egress: false, ..all }));
     assert_eq!(less(egress, Errno::NOENT), Some(Abilities { absent: false, ..all }));
-    assert_eq!(less(rule, Errno::NOENT), Some(Abilities { fib: false, ..all }));
+    assert_eq!(less(rule, Errno::NOENT), Some(Abilities { notrack: false, ..all }));
     assert_eq!(less(way, Errno::OPNOTSUPP), Some(Abilities { routes: false, ..all }));
     for (place, errno) in [(table, Errno::PERM), (egress, Errno::NOMEM), (rule, Errno::NOMEM)] {
         assert_eq!(less(place, errno), None);

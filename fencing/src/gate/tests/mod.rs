@@ -3,6 +3,7 @@
 mod between;
 mod deaf;
 mod device;
+mod firewall;
 mod ipv6;
 mod lab;
 mod said;

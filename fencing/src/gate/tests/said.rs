@@ -37,21 +37,6 @@ fn adverts_are_noted_at_a_shut_gate_too_each_with_its_age() {
     gate.put_back().unwrap();
     assert_eq!(words(&mut gate), heard);
     assert!(gate.said().unwrap().iter().all(|said| said.age > Duration::ZERO));
-    // People look at their rules with nft, which must be able to: it once aborted, on all that the host has.
-    let listing = lan.director.command("nft", "list ruleset");
-    let said = String::from_utf8_lossy(&listing.stdout);
-    assert!(listing.status.success(), "{listing:?}");
-    for what in [
-        "table netdev hamesh",
-        "set said4",
-        "chain said",
-        "chain note_ah",
-        "chain advert4",
-        "chain sealed",
-        "chain egress",
-    ] {
-        assert!(said.contains(what), "{what} is not in {said}");
-    }
 }
 
 #[test]

@@ -85,7 +85,7 @@ fn a_process_that_was_stopped_in_the_act_of_arming_shuts_at_once() {
     let far: Vec<_> = (0..60_000u32).map(|i| IpAddr::from(Ipv4Addr::from(0x0b00_0000 + i))).collect();
     let crowd = Definition { family: Family::V4, vrid: 99, addresses: far };
     let contents = Contents::of(&[crowd], &devices());
-    let slow = everywhere(|table| sets::add(table, Pair::Guarded, &contents));
+    let slow = sets::add(&contents.elements(Pair::Held));
     assert!(matches!(gate.timed(Moment::now() + S, slow), Err(GateError::Late)));
     assert_eq!(lan.answers(VIP), 0);
     gate.arm(Moment::now() + LONG_LEASE).unwrap();
@@ -99,7 +99,7 @@ fn the_wall_clock_shuts_where_the_timeout_would_not() {
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
     let end = WallClock::now() + S / 2;
-    gate.commit(&everywhere(|table| rules::arm(table, LONG_LEASE, end))).unwrap();
+    gate.commit(&everywhere(|table| rules::arm(table, LONG_LEASE, Duration::ZERO..end))).unwrap();
     assert!(lan.answers(VIP) == 3 || WallClock::now() >= end);
     thread::sleep(end.saturating_sub(WallClock::now()));
     assert_eq!(lan.answers(VIP), 0);
@@ -112,7 +112,7 @@ fn the_timeout_shuts_where_the_wall_clock_would_not() {
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
     let (start, end) = (Instant::now(), WallClock::now() + LONG_LEASE);
-    gate.commit(&everywhere(|table| rules::arm(table, S / 2, end))).unwrap();
+    gate.commit(&everywhere(|table| rules::arm(table, S / 2, Duration::ZERO..end))).unwrap();
     let deadline = Moment::now() + S / 2 + LATENESS;
     assert!(lan.answers(VIP) == 3 || start.elapsed() >= S / 2 - LATENESS);
     sleep_until(deadline);
@@ -161,7 +161,7 @@ fn a_hand_that_was_frozen_before_it_sent_opens_nothing() {
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
     let end = WallClock::now() + S / 2;
-    let computed = everywhere(|table| rules::arm(table, S / 2, end));
+    let computed = everywhere(|table| rules::arm(table, S / 2, Duration::ZERO..end));
     thread::sleep(S / 2);
     gate.commit(&computed).unwrap();
     assert_eq!(lan.answers(VIP), 0, "the element lives, and its deadline is over");

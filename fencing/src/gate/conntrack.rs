@@ -1,0 +1,68 @@
+//! Deletes the NAT mappings of VIPs.
+
+use super::batch::{deserialize, encode, is, request, split_messages};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkPayload, Nla};
+use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, IPTuple, Tuple};
+use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
+use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
+use rustix::io::Errno;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+
+/// Deletes each tracked connection that has DNAT from one of `vips`, or SNAT to one.
+///
+/// Call this before removing the gate. A mapping outlives the address, so its connection would otherwise resume beside
+/// the new holder. This reads the whole connection table, which can take seconds.
+///
+/// # Errors
+/// A netlink request failed. A kernel without connection tracking is not an error.
+pub fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
+    let (reader, writer) = (Socket::new(NETLINK_NETFILTER)?, Socket::new(NETLINK_NETFILTER)?);
+    reader.send(&encode(NetfilterProtoFamily::Unspec, 0, ConntrackMessage::Get(Vec::new()), NLM_F_DUMP), 0)?;
+    loop {
+        for message in split_messages(&reader.recv_from_full()?.0)? {
+            match deserialize(&message)?.payload {
+                NetlinkPayload::InnerMessage(entry) => delete_if_mapped(&writer, entry, vips)?,
+                NetlinkPayload::Error(error) if !is(&error.to_io(), Errno::INVAL) => return Err(error.to_io()),
+                NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(()),
+                NetlinkPayload::Noop | NetlinkPayload::Overrun(_) | _ => {}
+            }
+        }
+    }
+}
+
+fn delete_if_mapped(socket: &Socket, entry: NetfilterMessage, vips: &BTreeSet<IpAddr>) -> io::Result<()> {
+    const CTA_ZONE: u16 = 18;
+    let NetfilterMessageInner::Conntrack(ConntrackMessage::New(mut attributes)) = entry.inner else { return Ok(()) };
+    let (mut original, mut reply) = (None, None);
+    for attribute in &attributes {
+        if let ConntrackAttribute::CtaTupleOrig(tuple) = attribute {
+            original = addresses(tuple);
+        } else if let ConntrackAttribute::CtaTupleReply(tuple) = attribute {
+            reply = addresses(tuple);
+        }
+    }
+    let Some(((client, service), (server, client_alias))) = original.zip(reply) else { return Ok(()) };
+    let is_mapped = |outside, inside| outside != inside && vips.contains(&outside);
+    if !is_mapped(service, server) && !is_mapped(client_alias, client) {
+        return Ok(());
+    }
+    attributes.retain(|key| matches!(key, ConntrackAttribute::CtaTupleOrig(_)) || key.kind() == CTA_ZONE);
+    match request(socket, &encode(entry.header.family, 0, ConntrackMessage::Delete(attributes), NLM_F_ACK)) {
+        // The connection has ended since it was listed.
+        Err(error) if is(&error, Errno::NOENT) => Ok(()),
+        result => result,
+    }
+}
+
+/// The source and destination of a tuple.
+fn addresses(tuple: &[Tuple]) -> Option<(IpAddr, IpAddr)> {
+    tuple.iter().find_map(|part| {
+        let Tuple::Ip(addresses) = part else { return None };
+        let [IPTuple::SourceAddress(source), IPTuple::DestinationAddress(destination)] = addresses[..] else {
+            return None;
+        };
+        Some((source, destination))
+    })
+}
