@@ -26,6 +26,8 @@ pub use wish::PAUSE_OF_PREEMPTION;
 
 /// How long a proposal may stay without effect before it is made again.
 const PATIENCE: Duration = Duration::from_millis(250);
+/// How long a stop waits for the cluster. After that the holder closes its gate and leaves the session to expire.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The times of a session, from its profile and the gate it really has (H2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -104,7 +106,7 @@ pub enum Action {
     Cede(NodeId, Token),
     /// Bring this to the leader. Its effect is awaited in the applied state.
     Propose(Command),
-    /// The session is closed and nothing is held.
+    /// Nothing is held, and the session is closed or left to expire.
     Stopped,
 }
 
@@ -332,7 +334,9 @@ impl Holder {
 
     /// Brings everything in line with the applied state and the time; called after each event.
     fn settle(&mut self, now: Moment, actions: &mut Vec<Action>) {
+        let stop_timed_out = self.stopping.is_some_and(|since| now.since(since) >= STOP_TIMEOUT);
         match self.phase {
+            Phase::Live { .. } | Phase::Closing { .. } if stop_timed_out => self.die(now, actions),
             Phase::Live { sid } => self.live(now, sid, actions),
             Phase::Shutting { asked } => {
                 if now.since(asked) >= PATIENCE {

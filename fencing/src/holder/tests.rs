@@ -345,6 +345,16 @@ fn a_stop_closes_and_clears_the_record() {
     assert_eq!(bench.applied(at(40)), [Action::Stopped]);
 }
 
+#[test]
+fn stop_without_a_quorum_ends_after_the_gate_is_closed() {
+    let (mut bench, _, token) = Bench::holding();
+    bench.does(at(20), Event::Stop);
+    bench.does(at(30), Event::Unclaimed(web(), token));
+    assert!(!bench.does(at(3019), Event::Tick).contains(&Action::Shut));
+    assert_eq!(bench.does(at(3020), Event::Tick), [Action::Record(None), Action::Shut]);
+    assert_eq!(bench.does(at(3021), Event::Shut), [Action::Stopped]);
+}
+
 impl Bench {
     /// Another director, with a session that stands for web.
     fn other(&mut self) -> Sid {
