@@ -14,7 +14,7 @@ pub(super) struct Task {
     /// Load the shut gate and return: before keepalived starts.
     #[arg(long)]
     shut: bool,
-    /// Take the gate away: on a host that needs no guard any more.
+    /// Remove the VIP addresses and the gate that a stopped or killed daemon has left.
     #[arg(long)]
     off: bool,
     /// Exit with 0 if this host may hold the VIP, a group's name or an address: for a `vrrp_script`.
@@ -24,8 +24,8 @@ pub(super) struct Task {
 
 pub(super) fn guard(file: &Path, task: &Task) -> Result<Exit, Failure> {
     if task.off {
-        node::remove_gate()?;
-        println!("no gate is here any more: keepalived's VIPs answer whenever it is MASTER");
+        node::remove_gate(file)?;
+        println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
         return Ok(Exit::Ok);
     }
     // keepalived goes on while somebody edits its file: a question about its VIPs does not depend on that.

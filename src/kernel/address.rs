@@ -12,6 +12,7 @@ use netlink_packet_route::address::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::Handle;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -227,10 +228,22 @@ impl Addresses {
     /// # Errors
     /// The kernel could not be asked.
     pub async fn everywhere(&self, addresses: &[IpAddr]) -> Result<Vec<(u32, Present)>, KernelError> {
+        let addresses = BTreeSet::from_iter(addresses);
+        Ok(self.all().await?.filter(|(_, found)| addresses.contains(&found.vip.address)).collect())
+    }
+
+    /// The VIPs on any interface that carry hamesh's protocol number. Empty before Linux 5.18.
+    ///
+    /// # Errors
+    /// The addresses cannot be listed.
+    pub async fn added_by_hamesh(&self) -> Result<Vec<IpAddr>, KernelError> {
+        Ok(self.all().await?.filter(|(_, found)| found.ours).map(|(_, found)| found.vip.address).collect())
+    }
+
+    async fn all(&self) -> Result<impl Iterator<Item = (u32, Present)>, KernelError> {
         let answers: Result<Vec<_>, _> = self.0.address().get().execute().try_collect().await;
         let messages = answers.map_err(|error| KernelError::new("list all addresses", answer(error)))?;
-        let found = messages.iter().filter_map(|message| Some((message.header.index, present(message)?)));
-        Ok(found.filter(|(_, found)| addresses.contains(&found.vip.address)).collect())
+        Ok(messages.into_iter().filter_map(|message| Some((message.header.index, present(&message)?))))
     }
 
     /// Adds what of `addresses` is not there, without an end.

@@ -7,7 +7,9 @@ use futures_util::StreamExt;
 use futures_util::TryStreamExt;
 use hamesh_raft::command::Family;
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
-use netlink_packet_route::link::{InfoData, InfoMacVlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, MacVlanMode};
+use netlink_packet_route::link::{
+    InfoData, InfoMacVlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, MacVlanMode, XdpAttached,
+};
 use netlink_packet_route::rule::RuleAttribute;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::{Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_connection, new_multicast_connection};
@@ -164,6 +166,29 @@ impl Links {
         match self.0.link().del(there.header.index).execute().await.map_err(answer) {
             Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(failed(error)),
             Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Whether an XDP program or a tc filter processes the interface's packets before netfilter does.
+    ///
+    /// # Errors
+    /// The interface cannot be read. A missing interface is not an error.
+    pub async fn has_ingress_program(&self, name: &str) -> Result<bool, KernelError> {
+        let failed = |error| KernelError::new(format_args!("list the ingress programs of {name}"), error);
+        let Some(link) = self.find(name).await.map_err(failed)? else { return Ok(false) };
+        let detached = LinkXdp::Attached(XdpAttached::None);
+        if link
+            .attributes
+            .iter()
+            .any(|attribute| matches!(attribute, LinkAttribute::Xdp(xdp) if !xdp.contains(&detached)))
+        {
+            return Ok(true);
+        }
+        let filters = self.0.traffic_filter(link.header.index.cast_signed()).get().ingress().execute();
+        match filters.try_collect::<Vec<_>>().await.map_err(answer) {
+            // The kernel has no tc.
+            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
+            filters => Ok(!filters.map_err(failed)?.is_empty()),
         }
     }
 

@@ -126,17 +126,10 @@ impl Balance {
             // A kernel that does not answer says nothing against them.
             return loaded.recv_timeout(LONGEST).unwrap_or(Ok(()));
         }
-        let mut owned = Owned::open(&config.node.data_dir);
-        if config.services.is_empty() && owned.is_empty() {
-            return Ok(());
-        }
         if config.services.is_empty() {
-            return match Ipvs::open() {
-                // A kernel without IPVS has no services.
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-                opened => Ok(owned.own(&Scope::default(), &mut opened?)?),
-            };
+            return remove_stale_services(&config.node.data_dir);
         }
+        let owned = Owned::open(&config.node.data_dir);
         let (sender, orders) = channel();
         let shared = (self.0.status.clone(), self.0.progress.clone());
         let left = follow(orders, shared, owned, held, config)?;
@@ -209,6 +202,19 @@ pub(crate) fn scope(config: &Config) -> Scope {
         ServiceKey::Address(..) => None,
     });
     Scope { addresses: groups.flat_map(|(_, group)| group.definition().addresses).collect(), marks: marks.collect() }
+}
+
+/// Removes all services that an earlier run with this data directory has programmed.
+pub(super) fn remove_stale_services(data_dir: &std::path::Path) -> anyhow::Result<()> {
+    let mut owned = Owned::open(data_dir);
+    if owned.is_empty() {
+        return Ok(());
+    }
+    match Ipvs::open() {
+        // A kernel without IPVS has no services.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        opened => Ok(owned.own(&Scope::default(), &mut opened?)?),
+    }
 }
 
 fn open_ipvs() -> anyhow::Result<Ipvs> {

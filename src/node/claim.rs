@@ -9,6 +9,7 @@ mod leftovers;
 
 use super::announce::{Announcer, Permit};
 use super::balance::{Balance, Order};
+use super::cleanup::GATE_LEFT;
 use super::fault_injection::kill_point;
 use super::interfaces::{Interfaces, Sight};
 use super::lane::GateStatus;
@@ -31,10 +32,8 @@ use tokio::time::sleep;
 /// Between two refreshes of addresses at least: they live for a second more than they are set for.
 const REFRESH: Duration = Duration::from_millis(500);
 
-/// The minimum address lifetime behind a gate that no other process can remove. Behind any other gate, addresses live
-/// for one lease.
-const MIN_ADDRESS_LIFETIME: Duration = Duration::from_secs(10);
-/// The lifetime grows with the number of addresses, because refreshing thousands costs as much as advertising them.
+/// Addresses normally live for one lease, because any process can flush the gate of a killed daemon. Refreshing
+/// thousands that often costs as much as advertising them, so behind a persistent gate the lifetime grows with their number.
 const LIFETIME_PER_ADDRESS: Duration = Duration::from_millis(15);
 /// Limits that growth: after a crash the addresses remain behind rules that another process may flush.
 const MAX_ADDRESS_LIFETIME: Duration = Duration::from_secs(60);
@@ -63,7 +62,7 @@ impl Grant<'_> {
 
 /// Gate, addresses, sockets and record.
 pub(crate) struct Hands {
-    /// `None` after [`Self::clear`] has removed it, or if fault injection disables it.
+    /// `None` after [`Self::clear`] has returned it, or if fault injection disables it.
     gate: Option<Gate>,
     /// keepalived puts addresses and services there, and takes them away: only the gate is ours.
     guard: bool,
@@ -253,7 +252,7 @@ impl Hands {
         let life = if self.gate.as_ref().is_some_and(Gate::persistent) {
             let addresses: usize = self.held.iter().map(|held| held.addresses.len()).sum();
             let scaled = LIFETIME_PER_ADDRESS.saturating_mul(u32::try_from(addresses).unwrap_or(u32::MAX));
-            self.ttl.max(scaled.clamp(MIN_ADDRESS_LIFETIME, MAX_ADDRESS_LIFETIME))
+            self.ttl.max(scaled.min(MAX_ADDRESS_LIFETIME))
         } else {
             self.ttl
         };
@@ -408,13 +407,11 @@ impl Hands {
         }
     }
 
-    /// After the last unclaim: this host is no director any more until the next start. An address that is still there
-    /// needs the gate: the next holder answers for it.
-    pub(crate) async fn clear(&mut self) {
+    /// Removes services, addresses and devices at a stop. Returns the gate if nothing needs it any longer.
+    pub(crate) async fn clear(&mut self) -> Option<Gate> {
         if self.guard {
-            return tracing::info!(
-                "the gate stays, shut: keepalived may be MASTER. `hamesh guard --off` takes it away"
-            );
+            tracing::info!("gate left closed because keepalived may be MASTER; `hamesh guard --off` removes it");
+            return None;
         }
         self.balance.withdraw_all().await;
         self.leftovers.hurry();
@@ -424,16 +421,16 @@ impl Hands {
             self.tidy();
         }
         if !self.leftovers.is_empty() {
-            return tracing::warn!(left = ?self.leftovers, "addresses are left; the gate stays, shut");
+            tracing::error!(addresses = ?self.leftovers, "{GATE_LEFT}");
+            return None;
         }
         for device in &self.devices {
             if let Err(error) = self.interfaces.remove_device(device).await {
-                return tracing::warn!(%error, "the gate stays, shut");
+                tracing::error!(%error, "{GATE_LEFT}");
+                return None;
             }
         }
-        if let Some(Err(error)) = self.gate.take().map(Gate::remove) {
-            tracing::warn!(%error, "the gate stays, shut");
-        }
+        self.gate.take()
     }
 
     pub(crate) fn holds(&self, definition: &Definition) -> bool {

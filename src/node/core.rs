@@ -3,6 +3,7 @@
 use super::balance::Balance;
 use super::bfd::Board;
 use super::director::Silence;
+use super::host_check::Finding;
 use super::lane::{LaneInput, LaneStatus};
 use super::notify::Notices;
 use super::ports::OverMesh;
@@ -21,6 +22,7 @@ use hamesh_raft::codec;
 use hamesh_raft::command::{Command, NodeId, Outcome, Sid};
 use hamesh_raft::state::State;
 use hamesh_raft::{ProposeError, Raft};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -56,6 +58,7 @@ pub(crate) struct Core {
     pub(crate) health: Mutex<Health>,
     pub(crate) tracks: Mutex<Tracks>,
     pub(crate) bfd: Board,
+    pub(crate) host_findings: watch::Sender<BTreeSet<Finding>>,
     pub(crate) notices: Notices,
     pub(crate) balance: Balance,
     /// The CA, once this node has its key.

@@ -6,6 +6,7 @@
 use super::balance::{Balance, IpvsMode};
 use super::beside;
 use super::certificate;
+use super::cleanup::{GATE_LEFT, remove_own_gate};
 use super::core::{Core, lock};
 use super::director::Silence;
 use super::errands;
@@ -54,8 +55,8 @@ const QUEUE: usize = 1024;
 const FOUNDING: &str = "founding";
 /// In the data directory once a member knew a later start of this node: why. What was written here since is of no use.
 const OUTLIVED: &str = "outlived";
-/// How long a stop may wait for the hand-over.
-const HAND_OVER: Duration = Duration::from_secs(3);
+/// How long a stop waits for the handover and for the removal of services and addresses.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Between two looks at whether a node without Raft still holds anything.
 const STILL_HELD: Duration = Duration::from_millis(500);
 /// The fact that says so of a node, and why.
@@ -234,6 +235,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         health: Mutex::new(health),
         tracks: Mutex::new(tracks),
         bfd,
+        host_findings: watch::Sender::default(),
         notices,
         balance,
         authority,
@@ -260,6 +262,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     if director {
         checks = Some(super::health::start(core.clone())?);
         super::track::start(core.clone())?;
+        super::host_check::start(core.current.subscribe(), core.host_findings.clone())?;
         still = Some(tokio::spawn(super::fixed::keep(core.config().fixed.clone())));
     }
     let admin = admin::serve(core.clone())?;
@@ -292,9 +295,18 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         return Ok(Some(signals.ends));
     }
     tracing::info!("stopping: handing over");
-    // The lane hands over; without a quorum nobody answers, and the gate and the promises end it.
-    if core.lane.send(LaneInput::Stop).await.is_ok() && timeout(HAND_OVER, stopped).await.is_err() {
-        tracing::warn!("not closed in time: the session ends by its promises");
+    let gate = match core.lane.send(LaneInput::Stop).await {
+        Ok(()) => timeout(CLEANUP_TIMEOUT, stopped).await.ok().and_then(Result::ok),
+        Err(_) => None,
+    };
+    match gate {
+        Some(Some(gate)) => {
+            if let Err(error) = tokio::task::block_in_place(|| remove_own_gate(*gate)) {
+                tracing::error!(error = format!("{error:#}"), "{GATE_LEFT}");
+            }
+        }
+        None if director => tracing::error!(error = "the lease thread did not respond", "{GATE_LEFT}"),
+        Some(None) | None => {}
     }
     if let Some(checks) = &checks {
         checks.finish().await;

@@ -4,6 +4,7 @@ use super::core::Core;
 use super::flight::Flight;
 use super::lan::Neighbours;
 use super::lane::{LaneInput, LaneOutput};
+use hamesh_fencing::gate::Gate;
 use hamesh_gossip::of_the_living;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ const FLIGHT: Duration = Duration::from_secs(5);
 pub(super) async fn run(
     core: Arc<Core>,
     mut outputs: mpsc::UnboundedReceiver<(LaneOutput, Option<Flight>)>,
-    stopped: oneshot::Sender<()>,
+    stopped: oneshot::Sender<Option<Box<Gate>>>,
 ) {
     let mut stopped = Some(stopped);
     while let Some((output, flight)) = outputs.recv().await {
@@ -51,9 +52,9 @@ pub(super) async fn run(
             LaneOutput::Fact(key, value) => core.gossip.set_fact(key, value),
             LaneOutput::Notice(notice) => core.notices.tell(notice),
             LaneOutput::Retract(key) => core.gossip.remove_fact(key),
-            LaneOutput::Stopped => {
+            LaneOutput::Stopped(gate) => {
                 if let Some(stopped) = stopped.take() {
-                    stopped.send(()).ok();
+                    stopped.send(gate).ok();
                 }
             }
         }

@@ -21,6 +21,7 @@ use crate::vrrp::news::Latest;
 use crate::vrrp::router::Foreign;
 use bytes::Bytes;
 use hamesh_fencing::clock::Moment;
+use hamesh_fencing::gate::Gate;
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder;
 use hamesh_fencing::message::{Ack, Known, Message};
@@ -74,8 +75,8 @@ pub(crate) enum LaneOutput {
     Notice(Notice),
     /// Take a fact back.
     Retract(String),
-    /// The director has handed over and closed.
-    Stopped,
+    /// The director has stopped serving. The receiver removes the gate, because that can block.
+    Stopped(Option<Box<Gate>>),
 }
 
 /// What people see of the lane.
@@ -299,7 +300,7 @@ impl Lane {
                 }
                 match &self.director {
                     Some(_) => self.holder(holder::Event::Stop).await,
-                    None => self.say(LaneOutput::Stopped),
+                    None => self.say(LaneOutput::Stopped(None)),
                 }
             }
         }
@@ -448,7 +449,7 @@ impl Lane {
         let flight = match &output {
             LaneOutput::Propose(command) => Some(self.flights.begin(None, command)),
             LaneOutput::ProposeUnder(leadership, command) => Some(self.flights.begin(Some(*leadership), command)),
-            LaneOutput::Fact(..) | LaneOutput::Notice(_) | LaneOutput::Retract(_) | LaneOutput::Stopped => None,
+            LaneOutput::Fact(..) | LaneOutput::Notice(_) | LaneOutput::Retract(_) | LaneOutput::Stopped(_) => None,
         };
         if let Some(None) = flight {
             return;

@@ -235,16 +235,6 @@ pub fn shut_gate(config: &Config) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// Takes the gate away that a guard has left.
-///
-/// # Errors
-/// A hamesh that runs has it; what is wrong with it.
-pub fn remove_gate() -> anyhow::Result<()> {
-    let keeper = Gate::acquire()?;
-    let id = keeper.found().unwrap_or(GateId(0));
-    Ok(keeper.install(id, &[], &Devices::default())?.remove()?)
-}
-
 /// The groups of the recorded leases as they are configured now, if this node still serves them all.
 fn served_now(config: &Config, record: &MayAct) -> Option<Vec<Definition>> {
     let leases = record.pairs.iter().map(|(lease, _)| config.members(lease)).collect::<Vec<_>>();

@@ -85,6 +85,7 @@ impl Core {
         self.warn_of_wishes(state, &name, &mut warnings);
         warnings.extend(self.config().warnings.iter().map(ToString::to_string));
         warnings.extend(unforwarded(&self.config()));
+        warnings.extend(self.host_findings.borrow().iter().map(ToString::to_string));
         let own = state.members.get(&self.me);
         if own.is_some_and(|member| member.role != self.config().node.role) {
             warnings.push("this node's role in its file is not the one it was admitted with, which counts".to_owned());

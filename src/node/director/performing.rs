@@ -72,8 +72,8 @@ impl Director {
                 }
                 holder::Action::Propose(command) => self.outputs.push(LaneOutput::Propose(command)),
                 holder::Action::Stopped => {
-                    self.hands.clear().await;
-                    self.outputs.push(LaneOutput::Stopped);
+                    let gate = self.hands.clear().await;
+                    self.outputs.push(LaneOutput::Stopped(gate.map(Box::new)));
                 }
             }
         }

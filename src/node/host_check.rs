@@ -1,0 +1,135 @@
+//! Detects host settings that bypass the gate or conflict with it.
+
+use super::lans;
+use crate::config::Config;
+use crate::kernel::address::Addresses;
+use crate::kernel::link::{self, Links};
+use hamesh_fencing::gate::{TABLE_NAME, flowtables};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fmt, fs, io, thread};
+use tokio::runtime::Builder;
+use tokio::sync::watch;
+
+const MIN_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval is this many times the duration of a check, which grows with the number of addresses.
+const IDLE_RATIO: u32 = 200;
+/// The files that distributions load into nftables at boot.
+const FIREWALL_FILES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
+
+/// A setting that the operator should know about. `Display` gives the effect and the remedy.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Finding {
+    Flowtable { name: String },
+    IngressProgram { interface: String },
+    VipOnOtherDevice { vip: IpAddr, device: String },
+    SavedGate { file: &'static str },
+    CheckFailed { cause: String },
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Flowtable { name } => write!(
+                f,
+                "connections in the nftables flowtable {name} are not fenced. Make sure that `flow add` skips \
+                 connections that are translated from or to a VIP"
+            ),
+            Self::IngressProgram { interface } => write!(
+                f,
+                "{interface} has an XDP program or a tc ingress filter. Packets that it redirects or answers are not \
+                 fenced. Make sure that it passes VIP traffic to the kernel unchanged"
+            ),
+            Self::VipOnOtherDevice { vip, device } => write!(
+                f,
+                "the VIP {vip} is also on {device}, so it is unreachable from this host and its containers while \
+                 another node holds it. Remove it from {device}, or give local clients another address"
+            ),
+            Self::SavedGate { file } => write!(
+                f,
+                "{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail. \
+                 Delete the tables named {TABLE_NAME} from that file"
+            ),
+            Self::CheckFailed { cause } => {
+                write!(f, "cannot check this host for settings that bypass fencing: {cause}")
+            }
+        }
+    }
+}
+
+/// Starts a thread that checks the host periodically, until `config` is closed. It logs each new finding.
+pub(super) fn start(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSet<Finding>>) -> io::Result<()> {
+    let runtime = Builder::new_current_thread().enable_io().build()?;
+    let (links, addresses) = {
+        let _context = runtime.enter();
+        link::connect()?
+    };
+    thread::Builder::new().name("host-check".to_owned()).spawn(move || {
+        while config.has_changed().is_ok() {
+            let (start, current) = (Instant::now(), config.borrow().clone());
+            let mut findings = BTreeSet::new();
+            if let Err(error) = runtime.block_on(check(&current, &links, &addresses, &mut findings)) {
+                findings.insert(Finding::CheckFailed { cause: error.to_string() });
+            }
+            let previous = output.send_replace(findings.clone());
+            for finding in findings.difference(&previous) {
+                tracing::warn!(%finding, "host setting affects fencing");
+            }
+            thread::sleep((start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL));
+        }
+    })?;
+    Ok(())
+}
+
+async fn check(
+    config: &Config,
+    links: &Links,
+    addresses: &Addresses,
+    findings: &mut BTreeSet<Finding>,
+) -> anyhow::Result<()> {
+    let is_saved = |file: &&str| fs::read_to_string(file).is_ok_and(|text| defines_gate(&text));
+    findings.extend(FIREWALL_FILES.into_iter().filter(is_saved).map(|file| Finding::SavedGate { file }));
+    findings.extend(flowtables()?.into_iter().map(|name| Finding::Flowtable { name }));
+    for interface in lans::interfaces(config) {
+        if links.has_ingress_program(&interface).await? {
+            findings.insert(Finding::IngressProgram { interface });
+        }
+    }
+
+    let mut expected_devices = BTreeMap::new();
+    for group in config.groups.values() {
+        for (vip, _) in group.all() {
+            let devices = group.macvlans().into_iter().map(|device| device.name).chain([group.interface_of(vip)]);
+            expected_devices.insert(vip, devices.collect::<Vec<_>>());
+        }
+    }
+    let vips = Vec::from_iter(expected_devices.keys().copied());
+    for (index, present) in addresses.everywhere(&vips).await?.into_iter().filter(|(_, present)| !present.ours) {
+        let vip = present.vip.address;
+        // An error means that the device has just been deleted.
+        let Ok(device) = nix::net::if_::if_indextoname(index) else { continue };
+        let device = device.to_string_lossy().into_owned();
+        if !expected_devices[&vip].contains(&device.as_str()) {
+            findings.insert(Finding::VipOnOtherDevice { vip, device });
+        }
+    }
+    Ok(())
+}
+
+fn defines_gate(ruleset: &str) -> bool {
+    ruleset.lines().any(|line| matches!(Vec::from_iter(line.split_whitespace())[..], ["table", _, TABLE_NAME, "{", ..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_definition_of_the_gate_counts_as_a_saved_copy() {
+        assert!(defines_gate("flush ruleset\ntable inet hamesh { # progname hamesh\n}"));
+        assert!(!defines_gate("# table inet hamesh {\ntable inet hamesh_ports {\n}"));
+    }
+}
