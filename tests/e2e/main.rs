@@ -5,6 +5,7 @@ mod faults;
 mod guard;
 mod harness;
 mod health;
+mod host;
 mod interop;
 mod members;
 mod notify;
@@ -25,6 +26,7 @@ fn main() -> Result<ExitCode> {
         guard::cases(),
         interop::cases(),
         health::cases(),
+        host::cases(),
         members::cases(),
         notify::cases(),
         track::cases(),

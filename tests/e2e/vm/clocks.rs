@@ -66,13 +66,13 @@ fn check_gate_closes(fault: impl FnOnce() -> Result<()>) -> Result<u32> {
     Ok(replies)
 }
 
-/// After a backward step the set element's timeout closes the gate. After a forward step the rule's absolute deadline
-/// closes it at once.
+/// A large step in either direction closes the gate at once. After a small backward step, the element's timeout closes it.
 pub fn stepped_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
-    for seconds in CLOCK_STEPS {
+    const SMALL_STEP: i64 = -3;
+    for seconds in CLOCK_STEPS.into_iter().chain([SMALL_STEP]) {
         let replies = check_gate_closes(|| step_clock(seconds)).with_context(|| format!("step of {seconds} s"))?;
         step_clock(-seconds)?;
-        ensure!(seconds < 0 || replies == 0, "{replies} replies after a step of {seconds} s");
+        ensure!(seconds == SMALL_STEP || replies == 0, "{replies} replies after a step of {seconds} s");
     }
     Ok(())
 }

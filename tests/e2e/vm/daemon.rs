@@ -27,7 +27,7 @@ pub const LOCALNODE_VIP: &str = "10.5.0.104";
 /// The firewall mark of a service.
 pub const FWMARK: u32 = 7;
 /// The name of the VIP group, and of its service, for each family.
-const GROUPS: [&str; 2] = ["web", "web6"];
+pub const GROUPS: [&str; 2] = ["web", "web6"];
 
 pub fn lease_toml() -> String {
     format!("[lease]\nttl = \"{}s\"\ndamping = \"0s\"\n", LEASE.as_secs())
@@ -93,6 +93,33 @@ impl Daemon {
         daemon.command(&["init"])?;
         daemon.start()?;
         Ok(daemon)
+    }
+
+    /// Joins and starts two more nodes, and waits until all three vote.
+    pub fn admit(&self, director: &mut Self, witness: &mut Self) -> Result<()> {
+        self.wait_status("a quorum", |status| status.cluster.quorum)?;
+        for (daemon, role) in [(director, "director"), (witness, "witness")] {
+            let output = self.command(&["token", "--role", role])?;
+            daemon.command(&["join", output.trim().lines().last().context("hamesh token printed nothing")?])?;
+            daemon.start()?;
+            daemon.wait_status("a quorum", |status| status.cluster.quorum)?;
+        }
+        self.wait_status("three voters", |status| status.nodes.iter().filter(|node| node.voter).count() == 3)
+    }
+
+    /// Drops this node's mesh traffic, so that it can neither renew nor acquire a lease.
+    pub fn partition(&self) -> Result<()> {
+        let script = "nft 'add table inet partition
+            add chain inet partition in { type filter hook input priority 0; }
+            add rule inet partition in udp dport 7112-7113 drop
+            add rule inet partition in udp sport 7112-7113 drop
+            add chain inet partition out { type filter hook output priority 0; }
+            add rule inet partition out udp dport 7112-7113 drop'";
+        self.host.bash(script).map(drop)
+    }
+
+    pub fn heal_partition(&self) -> Result<()> {
+        self.host.bash("nft delete table inet partition").map(drop)
     }
 
     pub fn write_cluster_toml(&self, text: &str) -> Result<()> {
@@ -168,6 +195,12 @@ impl Daemon {
             let status = self.status()?;
             ensure!(condition(&status), "last status: {status:?}");
             Ok(())
+        })
+    }
+
+    pub fn wait_warning(&self, text: &str) -> Result<()> {
+        self.wait_status(&format!("the warning `{text}`"), |status| {
+            status.warnings.iter().any(|line| line.contains(text))
         })
     }
 

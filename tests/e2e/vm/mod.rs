@@ -7,9 +7,9 @@
 //! To run a single check: `tests/lab/vm boot --virtual-time target/debug/deps/e2e-HASH MODULE::CHECK`.
 
 mod clocks;
-mod daemon;
+pub mod daemon;
 mod interfaces;
-mod network;
+pub mod network;
 mod nftables;
 mod node;
 mod pair;
@@ -18,6 +18,7 @@ mod table;
 mod traffic;
 
 use crate::harness::TestCase;
+use crate::host::paths::{Fault, all_paths_are_fenced};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::gated;
 use hamesh_lab::vm::{REQUIRED_PROGRAMS, Vm};
@@ -97,6 +98,7 @@ const FULL_BOOTS: &[Boot] = &[
         programs: &["ip", "nft", "keepalived"],
         checks: checks![
             nftables::flushed_gate_is_restored,
+            nftables::saved_ruleset_is_replaced,
             nftables::guard_keeps_its_lease_across_flushes,
             interfaces::vips_on_vlan_vrf_and_ipvlan_are_fenced,
             node::watchdog_fires_only_while_frozen,
@@ -107,6 +109,16 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "ipvsadm", "nft"],
         checks: checks![pair::services_follow_the_lease],
+    },
+    Boot {
+        name: "vm::every_forwarding_path_is_fenced",
+        vm: GUEST,
+        programs: &["ip", "nft"],
+        checks: &[
+            Check { name: "paths::partition", body: |dir| all_paths_are_fenced(dir, Fault::Partition) },
+            Check { name: "paths::freeze", body: |dir| all_paths_are_fenced(dir, Fault::Freeze) },
+            Check { name: "paths::kill", body: |dir| all_paths_are_fenced(dir, Fault::Kill) },
+        ],
     },
     Boot {
         name: "vm::clock_changes_and_suspend_do_not_extend_a_lease",

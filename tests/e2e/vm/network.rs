@@ -1,4 +1,4 @@
-//! The network inside the guest: a client behind a router, and a director and two real servers on the router's LAN.
+//! The network of the VM and host tests: a client behind a router, and a director and two real servers on the router's LAN.
 
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
@@ -27,7 +27,7 @@ pub const SECOND_DIRECTOR: DualStack = ["10.5.0.2", "fd05::2"];
 pub const SERVERS: [DualStack; 2] = [["10.5.0.12", "fd05::12"], ["10.5.0.13", "fd05::13"]];
 /// Each real server replies with its name.
 pub const SERVER_NAMES: [&str; 2] = ["s1", "s2"];
-const ROUTER: DualStack = ["10.5.0.254", "fd05::fe"];
+pub const ROUTER: DualStack = ["10.5.0.254", "fd05::fe"];
 
 /// The port of the real servers, and of most services.
 pub const PORT: u16 = 80;
@@ -52,6 +52,10 @@ pub fn ip(host: &Host, commands: &str) -> Result<String> {
     let batch = host.dir().join("ip.batch");
     fs::write(&batch, commands.replace("; ", "\n") + "\n")?;
     host.output(Path::new("ip"), &[Path::new("-batch"), &batch], TIMEOUT).with_context(|| commands.to_owned())
+}
+
+pub fn nft(host: &Host, script: &str) -> Result<String> {
+    host.output(Path::new("nft"), &[script], TIMEOUT)
 }
 
 pub fn add_addresses(host: &Host, interface: &str, addresses: &[&str]) -> Result<()> {
@@ -107,7 +111,7 @@ fn attach_host(dir: &Path, name: &str, router: &Host, bridge: &str) -> Result<Ho
     Ok(host)
 }
 
-fn configure_eth0(host: &Host, [v4, v6]: DualStack, [gateway4, gateway6]: DualStack) -> Result<()> {
+pub fn configure_eth0(host: &Host, [v4, v6]: DualStack, [gateway4, gateway6]: DualStack) -> Result<()> {
     let commands = format!(
         "link set eth0 up; addr add {v4}/24 dev eth0; addr add {v6}/64 dev eth0; \
          route add default via {gateway4}; route add default via {gateway6}"

@@ -1,7 +1,7 @@
 //! The gate on a kernel without nf_tables, and on a kernel before 6.9, where any process can flush it.
 
 use super::daemon::{Daemon, lease_toml};
-use super::network::{Network, SERVER_NAMES, V4, VIP, parse_ip};
+use super::network::{Network, SERVER_NAMES, TcpServer, V4, VIP, nft, parse_ip};
 use super::node::{config_with_services, config_without_services};
 use crate::harness::report_latency;
 use anyhow::{Context, Result, anyhow, ensure};
@@ -12,6 +12,7 @@ use netlink_packet_core::NetlinkBuffer;
 use netlink_sys::Socket;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use socket2::SockRef;
+use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 use std::thread;
@@ -72,6 +73,29 @@ pub fn guard_keeps_its_lease_across_flushes(dir: &Path) -> Result<()> {
         flush_and_wait_for_gate(host)?;
         holds_for(Duration::from_secs(1), holds_first_lease)?;
     }
+    Ok(())
+}
+
+/// Saves the rule set of a holder, and loads it before the next start and again while the daemon runs.
+/// This needs a kernel before 6.9, because later ones refuse changes to the gate of a running daemon.
+pub fn saved_ruleset_is_replaced(dir: &Path) -> Result<()> {
+    let network = Network::for_nat(dir)?;
+    let mut daemon = Daemon::bootstrap(&network.director, "", &config_without_services())?;
+    daemon.wait_gate_open()?;
+    nft(&daemon.host, "add table inet own")?;
+    // The guest's root is a private overlay.
+    fs::write("/etc/nftables.conf", format!("flush ruleset\n{}", nft(&daemon.host, "list ruleset")?))?;
+    daemon.wait_warning("/etc/nftables.conf contains a saved copy")?;
+    daemon.stop()?;
+
+    daemon.host.bash("nft -f /etc/nftables.conf")?;
+    daemon.start()?;
+    daemon.wait_gate_open()?;
+    daemon.host.bash("nft -f /etc/nftables.conf")?;
+    let _server = TcpServer::start(&daemon.host, "lb1")?;
+    network.wait_served_by(["lb1"; 2])?;
+    daemon.stop()?;
+    ensure!(nft(&daemon.host, "list tables")? == "table inet own\n", "the host's table is not the only one left");
     Ok(())
 }
 

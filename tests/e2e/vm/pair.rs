@@ -146,16 +146,9 @@ impl Pair {
 
         let lb1 =
             Daemon::bootstrap(&network.director, &configure_server_group(&network.director, 200)?, &cluster_toml())?;
-        lb1.wait_status("a quorum", |status| status.cluster.quorum)?;
         let mut lb2 = Daemon::configure(&lb2_host, SECOND_DIRECTOR[V4], &configure_server_group(&lb2_host, 100)?)?;
         let mut witness = Daemon::configure(&witness_host, WITNESS[V4], "role = \"witness\"")?;
-        for (daemon, role) in [(&mut lb2, "director"), (&mut witness, "witness")] {
-            let output = lb1.command(&["token", "--role", role])?;
-            daemon.command(&["join", output.trim().lines().last().context("hamesh token printed nothing")?])?;
-            daemon.start()?;
-            daemon.wait_status("a quorum", |status| status.cluster.quorum)?;
-        }
-        lb1.wait_status("three voters", |status| status.nodes.iter().filter(|node| node.voter).count() == 3)?;
+        lb1.admit(&mut lb2, &mut witness)?;
         Ok(Self { network, lb1, lb2, _witness: witness, _sorry_server: sorry_server })
     }
 
@@ -164,21 +157,6 @@ impl Pair {
         director.wait_gate_open()?;
         director.wait_table(FULL_TABLE)?;
         self.network.wait_served_by(SERVER_NAMES)
-    }
-
-    /// Drops lb1's mesh traffic, so that it can neither renew nor acquire a lease.
-    fn partition_lb1(&self) -> Result<()> {
-        let script = "nft 'add table inet partition
-            add chain inet partition in { type filter hook input priority 0; }
-            add rule inet partition in udp dport 7112-7113 drop
-            add rule inet partition in udp sport 7112-7113 drop
-            add chain inet partition out { type filter hook output priority 0; }
-            add rule inet partition out udp dport 7112-7113 drop'";
-        self.lb1.host.bash(script).map(drop)
-    }
-
-    fn heal_partition(&self) -> Result<()> {
-        self.lb1.host.bash("nft delete table inet partition").map(drop)
     }
 
     /// Waits until lb1 only sends connection state and lb2 only receives it. A new holder briefly does both.
@@ -328,7 +306,7 @@ fn partition_moves_services_and_connections(pair: &mut Pair) -> Result<()> {
     let mut connections = [pair.network.connect(service_addr(V4))?, pair.network.connect(service_addr(V6))?];
     connections.iter_mut().try_for_each(|connection| connection.wait_synchronized(&pair.lb2.host))?;
 
-    pair.partition_lb1()?;
+    pair.lb1.partition()?;
     // Repeat, because an acknowledgement that was already in flight can extend the lease.
     let (mut expiry, deadline) = (Instant::now(), Instant::now() + TIMEOUT);
     while let Some(millis @ 1..) = pair.lb1.status::<Value>()?["vips"][0]["lease_remaining_ms"].as_u64() {
@@ -348,7 +326,7 @@ fn partition_moves_services_and_connections(pair: &mut Pair) -> Result<()> {
             Ok(())
         })?;
     }
-    pair.heal_partition()
+    pair.lb1.heal_partition()
 }
 
 /// Checks that lb2 takes over from a failed lb1, that lb1's stale services are unreachable, and that lb1 removes them
@@ -358,10 +336,10 @@ fn check_fencing_and_cleanup(pair: &mut Pair, recover: impl FnOnce(&mut Daemon) 
     pair.lb1.check_table(FULL_TABLE)?;
     ensure!(!pair.network.serves_at_mac(&pair.lb1.host, VIP[V4])?, "lb1 serves without a lease");
     // The partition keeps lb1 from taking the VIPs back before its empty table has been observed.
-    pair.partition_lb1()?;
+    pair.lb1.partition()?;
     recover(&mut pair.lb1)?;
     pair.lb1.wait_table(EMPTY_TABLE)?;
-    pair.heal_partition()
+    pair.lb1.heal_partition()
 }
 
 fn killed_holder_is_fenced(pair: &mut Pair) -> Result<()> {
