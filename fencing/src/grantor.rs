@@ -5,20 +5,25 @@
 
 mod choice;
 mod losses;
+mod replication;
+mod stalled;
 
 use crate::clock::{Moment, promise_for};
-use crate::message::{Ask, Known, Tell};
+use crate::message::{Ask, Known, Relayed, Tell};
 use choice::Candidates;
 use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, Sid};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{Group, Holder, Session, State};
 use losses::Losses;
+use replication::Replication;
 use serde::{Deserialize, Serialize};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+pub use replication::LogProgress;
 
 /// How long a proposal or a request may stay without effect before it is made again.
 const PATIENCE: Duration = Duration::from_millis(100);
@@ -61,6 +66,10 @@ pub enum Event {
     Leads(Option<Leadership>),
     /// The nodes that replicate to this leader now.
     Replicating(BTreeSet<NodeId>),
+    /// How far the log has been replicated. Follows each [`Event::Replicating`].
+    Progress(LogProgress),
+    /// A holder sent these proposals over the lease port.
+    Relayed(NodeId, Vec<Relayed>),
     /// A voter's answer; this node's own voter answers too.
     Told(NodeId, Tell),
     /// What directors hear on the LAN of each group.
@@ -89,11 +98,12 @@ pub struct Grantor {
     membership: Membership,
     voters_since: Moment,
     replicating: BTreeSet<NodeId>,
+    replication: Replication,
     hears: BTreeMap<GroupName, BTreeMap<NodeId, Hearing>>,
     own: BTreeMap<Sid, Known>,
     suspects: BTreeMap<Sid, Suspect>,
     groups: BTreeMap<GroupName, Attention>,
-    /// Sessions that hold groups, with the index of what gave them the latest.
+    /// Sessions that hold groups, with the index of the latest entry that granted one or named its successor.
     latest: BTreeMap<Sid, u64>,
     losses: Losses,
     round: u64,
@@ -146,6 +156,8 @@ struct Attention {
     asked: Option<Moment>,
     /// What the holder stands on, and when this leader saw that first.
     granted: Option<(u64, Moment)>,
+    /// The index of the entry that named the successor, and when this leader first saw it.
+    successor_named: Option<(u64, Moment)>,
     /// The better candidate, and since when it has been one.
     better: Option<(Sid, Moment)>,
     moved_for_lan: Option<Moment>,
@@ -162,6 +174,7 @@ impl Grantor {
             membership: Membership::default(),
             voters_since: started,
             replicating: BTreeSet::new(),
+            replication: Replication::default(),
             hears: BTreeMap::new(),
             own: BTreeMap::new(),
             suspects: BTreeMap::new(),
@@ -207,11 +220,18 @@ impl Grantor {
                 // Nothing is inherited: what an earlier leadership measured is void.
                 self.suspects.clear();
                 self.groups.clear();
+                self.replication = Replication::default();
                 turn = Turn::All;
             }
-            // These two move nothing by themselves: the next tick goes by them.
+            // These move nothing by themselves: the next tick goes by them.
             Event::Replicating(nodes) => {
-                self.replicating = nodes;
+                self.replication.reachable = nodes;
+                self.replicating = self.replication.replicating(now);
+                return Vec::new();
+            }
+            Event::Progress(progress) => {
+                self.replication.update(now, progress);
+                self.replicating = self.replication.replicating(now);
                 return Vec::new();
             }
             Event::Hears(hears) => {
@@ -222,6 +242,9 @@ impl Grantor {
                 if let Some(suspect) = self.suspects.get_mut(&tell.sid).filter(|s| s.round == tell.round) {
                     suspect.told.insert(from, (now, tell.known));
                 }
+            }
+            Event::Relayed(from, batch) => {
+                return batch.into_iter().filter_map(|relayed| self.propose_relayed(from, relayed)).collect();
             }
             Event::Known(own) => self.own = own,
             Event::Tick(own) => (self.own, turn) = (own, Turn::All),
@@ -310,7 +333,11 @@ impl Grantor {
             let own = self.own.get(sid);
             // A grantee that does not take what it was given (V3). One that has seen its latest grant has taken all.
             let seen = own.is_some_and(|known| self.latest.get(sid).is_none_or(|index| known.acted >= *index));
-            let untaken = if seen { None } else { self.untaken(now, *sid, session.ttl) };
+            let untaken = if seen {
+                None
+            } else {
+                self.untaken(now, *sid, session.ttl).max(self.overdue_handover(now, *sid, session))
+            };
             let dead = dead_after(session);
             let silent = own.is_none_or(|known| known.silent >= dead);
             let fenced = session.fenced.is_some();
@@ -375,6 +402,8 @@ impl Grantor {
             let free = group.holder.is_none();
             let best = if free { self.candidates(name, &state, &taken).fit().first().copied() } else { None };
             let attention = self.groups.entry(name.clone()).or_default();
+            let named = |index| attention.successor_named.filter(|(known, _)| *known == index).unwrap_or((index, now));
+            attention.successor_named = group.heir.as_ref().map(|successor| named(successor.since));
             match &group.holder {
                 Some(holder) => {
                     if attention.granted.is_none_or(|(since, _)| since != holder.since) {
@@ -463,12 +492,13 @@ fn dead_after(session: &Session) -> Duration {
     promise_for(session.ttl, Duration::ZERO)
 }
 
-/// What made each session that holds groups the holder of the latest.
+/// For each session that holds groups, the latest entry that granted one or named its successor.
 fn latest(state: &State) -> BTreeMap<Sid, u64> {
     let mut latest = BTreeMap::new();
-    for holder in state.groups.values().filter_map(|group| group.holder.as_ref()) {
+    for group in state.groups.values() {
+        let Some(holder) = &group.holder else { continue };
         let index = latest.entry(holder.sid).or_insert(holder.since);
-        *index = holder.since.max(*index);
+        *index = group.heir.as_ref().unwrap_or(holder).since.max(*index);
     }
     latest
 }

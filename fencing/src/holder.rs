@@ -7,16 +7,18 @@
 
 mod claims;
 mod promises;
+mod relay;
 mod wish;
 
 use crate::clock::Moment;
-use crate::message::{Ack, Renew};
+use crate::message::{Ack, Relayed, Renew};
 use crate::record::MayAct;
 use claims::Claims;
 use hamesh_raft::command::{Command, Definition, GateId, GroupName, NodeId, Sid, Token};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{Candidate, State};
 use promises::Promises;
+use relay::RelayTimer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +30,8 @@ pub use wish::PAUSE_OF_PREEMPTION;
 const PATIENCE: Duration = Duration::from_millis(250);
 /// How long a stop waits for the cluster. After that the holder closes its gate and leaves the session to expire.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a resumed session waits for the log, if L is shorter. This allows for an election.
+const MIN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// The times of a session, from its profile and the gate it really has (H2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -106,6 +110,8 @@ pub enum Action {
     Cede(NodeId, Token),
     /// Bring this to the leader. Its effect is awaited in the applied state.
     Propose(Command),
+    /// Send these proposals to these voters over the lease port. Ordered and voided like [`Action::Propose`].
+    Relay(BTreeSet<NodeId>, Vec<Relayed>),
     /// Nothing is held, and the session is closed or left to expire.
     Stopped,
 }
@@ -156,6 +162,9 @@ pub struct Holder {
     stopping: Option<Moment>,
     promises: Promises,
     claims: Claims,
+    relay: RelayTimer,
+    /// When a resumed session ends if the applied state is still too old to act on.
+    catch_up_deadline: Option<Moment>,
     wishes: BTreeMap<GroupName, Wish>,
     applied: u64,
     state: Arc<State>,
@@ -186,6 +195,8 @@ impl Holder {
             stopping: None,
             promises: Promises::default(),
             claims: Claims::default(),
+            relay: RelayTimer::default(),
+            catch_up_deadline: None,
             wishes: BTreeMap::new(),
             applied: 0,
             state: Arc::new(State::default()),
@@ -202,6 +213,7 @@ impl Holder {
         holder.phase = Phase::Live { sid: record.sid };
         holder.promises = Promises::begin(now, now + terms.ttl);
         holder.claims = Claims::resumed(record, now + terms.ttl);
+        holder.catch_up_deadline = Some(now + terms.ttl.max(MIN_CATCH_UP_TIMEOUT));
         holder
     }
 
@@ -278,7 +290,7 @@ impl Holder {
     /// When to be asked again at the latest.
     pub fn next_deadline(&self, now: Moment) -> Option<Moment> {
         match self.phase {
-            Phase::Live { .. } => Some(self.promises.next_deadline(now + PATIENCE)),
+            Phase::Live { .. } => Some(self.promises.next_deadline(self.relay.deadline().unwrap_or(now + PATIENCE))),
             Phase::Shutting { .. } | Phase::Opening { .. } | Phase::Closing { .. } => Some(now + PATIENCE / 4),
             Phase::Stopped => None,
         }
@@ -407,6 +419,12 @@ impl Holder {
         if over || self.promises.is_dead(now) {
             return self.die(now, actions);
         }
+        // Further renewals would keep the groups from other nodes, although this one cannot serve them (V14).
+        if self.catch_up_deadline.take_if(|deadline| now.reached(*deadline)).is_some()
+            && !(self.claims.may_arm(sid, &self.state) && self.claims.may_go_by(self.applied))
+        {
+            return self.die(now, actions);
+        }
         let due = self.look == Look::Due;
         let settles = due
             && self.promises.deadline().is_some()
@@ -428,10 +446,22 @@ impl Holder {
                 self.look = if stands && self.claims.is_settled() { Look::Calm } else { Look::Again };
             }
         }
+        if due {
+            self.relay_unapplied(now, sid, actions);
+        }
         if let Some(seq) = self.promises.renew(now, self.terms.renew) {
             let voters = self.promises.voters(&self.membership);
             let acted = if self.promises.deadline().is_some() { self.applied } else { 0 };
             actions.push(Action::Send(voters, Renew { sid, seq, process: self.me.process, acted }));
+        }
+    }
+
+    fn relay_unapplied(&mut self, now: Moment, sid: Sid, actions: &mut Vec<Action>) {
+        let unapplied = self.claims.unapplied(sid, &self.state, &self.wishes);
+        if let Some(batch) = self.relay.next_batch(now, &unapplied) {
+            // As before every Release: an earlier write of the record may have failed (H1).
+            actions.push(self.claims.recorded(&self.record_of(sid)));
+            actions.push(Action::Relay(self.promises.voters(&self.membership), batch));
         }
     }
 
@@ -442,6 +472,7 @@ impl Holder {
         actions.extend(self.claims.abandon());
         self.look = Look::Due;
         self.promises = Promises::default();
+        (self.relay, self.catch_up_deadline) = (RelayTimer::default(), None);
         self.phase = Phase::Shutting { asked: now };
     }
 

@@ -1,6 +1,6 @@
 //! What holders, voters and the leader say to each other on the lease plane.
 
-use hamesh_raft::command::{Sid, Token};
+use hamesh_raft::command::{GroupName, Sid, Token};
 use hamesh_raft::membership::Membership;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -18,6 +18,31 @@ pub enum Message {
     Tell(Tell),
     /// Holder to heir: my gate is shut for all that comes to you under this token.
     Ceded(Token),
+    /// Holder to voters: proposals that have stayed unapplied. The leader proposes them for the holder (V14).
+    Relay(Vec<Relayed>),
+}
+
+/// A proposal about one grant, in a form that fits a datagram.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Relayed {
+    /// The granted group.
+    pub group: GroupName,
+    /// The sender's token for the group.
+    pub token: Token,
+    /// The proposed change.
+    pub change: Change,
+}
+
+/// A change that can cause a handover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Change {
+    /// The gate is closed for the group, and the grant has been removed from the may-act record.
+    Release {
+        /// The sender's own session, if it only needs a newer token.
+        to: Option<Sid>,
+    },
+    /// The holder's effective VRRP priority has changed to this value.
+    Priority(u8),
 }
 
 /// A request for promises.

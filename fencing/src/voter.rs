@@ -182,7 +182,7 @@ impl Voter {
                 let known = self.known(now, *sid)?;
                 Some(Message::Tell(Tell { sid: *sid, round: *round, known }))
             }
-            Message::Ack(_) | Message::Tell(_) | Message::Ceded(_) => None,
+            Message::Ack(_) | Message::Tell(_) | Message::Ceded(_) | Message::Relay(_) => None,
         }
     }
 

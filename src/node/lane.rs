@@ -22,7 +22,7 @@ use crate::vrrp::router::Foreign;
 use bytes::Bytes;
 use hamesh_fencing::clock::Moment;
 use hamesh_fencing::gate::Gate;
-use hamesh_fencing::grantor::{self, Grantor};
+use hamesh_fencing::grantor::{self, Grantor, LogProgress};
 use hamesh_fencing::holder;
 use hamesh_fencing::message::{Ack, Known, Message};
 use hamesh_fencing::voter::{self, Voter};
@@ -237,6 +237,10 @@ impl Lane {
                 self.grantor(grantor::Event::Told(from, tell));
                 return false;
             }
+            Message::Relay(batch) => {
+                self.grantor(grantor::Event::Relayed(from, batch));
+                return false;
+            }
             Message::Ack(ack) => holder::Event::Heard(from, ack),
             Message::Ceded(token) => holder::Event::Ceded(from, token),
         };
@@ -263,6 +267,9 @@ impl Lane {
         let mut replicating: BTreeSet<NodeId> = heard.copied().collect();
         replicating.insert(self.me);
         self.grantor(grantor::Event::Replicating(replicating));
+        let matched = standing.followers.iter().map(|(node, follower)| (*node, follower.matched)).collect();
+        let applied = self.view.borrow().applied;
+        self.grantor(grantor::Event::Progress(LogProgress { appended: standing.last_log, applied, matched }));
     }
 
     async fn told(&mut self, input: LaneInput) {

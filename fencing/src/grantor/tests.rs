@@ -1,4 +1,5 @@
 mod flapping;
+mod stalled;
 
 use super::*;
 use hamesh_raft::command::{Applicant, ClusterId, Definition, Family, GateId, InvitationId, Lineage, Role};

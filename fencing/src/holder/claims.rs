@@ -4,6 +4,7 @@ mod amendment;
 
 use super::{Action, Wish};
 use crate::clock::Moment;
+use crate::message::{Change, Relayed};
 use crate::record::MayAct;
 use amendment::Amendment;
 use hamesh_raft::command::{Command, Definition, GroupName, NodeId, Sid, Token};
@@ -136,7 +137,8 @@ impl Claims {
 
     /// Whether every group is held, and nothing on its way.
     pub(super) fn is_settled(&self) -> bool {
-        self.groups.values().all(|claim| claim.step == Step::Held && claim.amendment.is_none())
+        self.predecessor_until.is_some()
+            && self.groups.values().all(|claim| claim.step == Step::Held && claim.amendment.is_none())
     }
 
     /// Whether the group is on its way out of this session.
@@ -217,7 +219,9 @@ impl Claims {
                 && may_have_heir(group, sid, definition, state);
             match self.groups.get_mut(group) {
                 None => {
-                    let Some(predecessor_until) = self.predecessor_until else { continue };
+                    // If the registration is overdue, no grant counts as fresh, so the group is released (V14).
+                    let overdue = self.unasked_until.is_some_and(|until| now.reached(until)).then_some(u64::MAX);
+                    let Some(predecessor_until) = self.predecessor_until.or(overdue) else { continue };
                     let fresh = token.index > predecessor_until && !self.released.contains(&token);
                     let step = if fresh && wish.is_some() { Step::Claiming } else { Step::Releasing };
                     // What a killed predecessor may have released is exchanged for a newer token: it stays here, and so does a pin.
@@ -288,8 +292,25 @@ impl Claims {
         shut.into_iter().filter(|(_, shut)| *shut).map(|((node, token), _)| Action::Cede(node, token)).collect()
     }
 
+    /// The releases and priority changes of this session's groups that the applied state does not show yet.
+    pub(super) fn unapplied(&self, sid: Sid, state: &State, wishes: &BTreeMap<GroupName, Wish>) -> Vec<Relayed> {
+        let unapplied = self.groups.iter().filter_map(|(group, claim)| {
+            let change = match claim.step {
+                Step::Releasing => claim.proposed.map(|_| Change::Release { to: claim.to })?,
+                Step::Held => {
+                    let priority = wishes.get(group)?.candidate.priority;
+                    let applied = state.groups.get(group)?.candidates.get(&sid)?.priority;
+                    (priority != applied).then_some(Change::Priority(priority))?
+                }
+                Step::Resumed | Step::Claiming | Step::Unclaiming => return None,
+            };
+            Some(Relayed { group: group.clone(), token: claim.token, change })
+        });
+        unapplied.collect()
+    }
+
     /// The record with the pairs of now, once for whatever follows it.
-    fn recorded(&self, record: &MayAct) -> Action {
+    pub(super) fn recorded(&self, record: &MayAct) -> Action {
         Action::Record(Some(MayAct { pairs: self.pairs.clone(), ..record.clone() }))
     }
 

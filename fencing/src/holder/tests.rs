@@ -455,7 +455,9 @@ fn amended(actions: &[Action]) -> Vec<&Action> {
     let is_of_it = |action: &&Action| match action {
         Action::Record(_) | Action::Amend(..) | Action::Claim(..) | Action::Unclaim(..) => true,
         Action::Propose(command) => matches!(command, Command::Amend { .. } | Command::Release { .. }),
-        Action::Send(..) | Action::Arm(_) | Action::Shut | Action::Cede(..) | Action::Stopped => false,
+        Action::Send(..) | Action::Arm(_) | Action::Shut | Action::Cede(..) | Action::Relay(..) | Action::Stopped => {
+            false
+        }
     };
     actions.iter().filter(is_of_it).collect()
 }
@@ -516,4 +518,35 @@ fn what_is_resumed_is_claimed_by_no_older_state_than_it_was_recorded_by() {
         let seen = acks.into_iter().flat_map(|(from, ack)| holder.handle(at(103), Event::Heard(NodeId(from), ack)));
         assert_eq!(seen.filter(|action| matches!(action, Action::Claim(..))).count(), usize::from(claims));
     }
+}
+
+#[test]
+fn unapplied_release_is_relayed_after_the_record_is_written() {
+    let (mut bench, _, token) = Bench::holding();
+    let relays = |actions: Vec<Action>| actions.iter().any(|action| matches!(action, Action::Relay(..)));
+    bench.does(at(10), Event::Refuse(web()));
+    assert!(!relays(bench.does(at(300), Event::Tick)), "the gate may still be open");
+    assert!(!relays(bench.does(at(310), Event::Unclaimed(web(), token))));
+    let actions = bench.does(at(560), Event::Tick);
+    let [.., Action::Record(Some(record)), Action::Relay(_, batch), Action::Send(..)] = actions.as_slice() else {
+        panic!("{actions:?}")
+    };
+    assert!(record.pairs.is_empty());
+    assert_eq!(*batch, [Relayed { group: web(), token, change: crate::message::Change::Release { to: None } }]);
+    bench.commit(&actions);
+    assert!(!relays(bench.applied(at(900))));
+}
+
+#[test]
+fn resumed_session_that_cannot_register_releases_unrecorded_grant() {
+    let (mut bench, sid, token) = Bench::holding();
+    let me = Identity { incarnation: 2, ..bench.holder.me };
+    bench.holder = Holder::resume(at(0), me, TERMS.renew, bench.holder.record_of(sid));
+    for millis in [0, 500] {
+        bench.applied(at(millis));
+        for voter in [2, 3] {
+            assert!(proposals(&bench.ack(at(millis), sid, voter, &voters(1, &[1, 2, 3]))).is_empty());
+        }
+    }
+    assert_eq!(proposals(&bench.does(at(1000), Event::Tick)), [&Command::Release { group: web(), token, to: None }]);
 }

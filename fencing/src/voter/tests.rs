@@ -49,7 +49,10 @@ fn renew(voter: &mut Voter, now: Moment) -> Option<Ack> {
     let message = Message::Renew(Renew { sid: SID, seq: 9, process: 5, acted: 3 });
     match voter.handle(now, Event::Heard(ME, &message)).pop() {
         Some(Action::Answer(Message::Ack(ack))) => Some(ack),
-        Some(Action::Answer(Message::Renew(_) | Message::Ask(_) | Message::Ceded(_) | Message::Tell(_))) | None => None,
+        Some(Action::Answer(
+            Message::Renew(_) | Message::Ask(_) | Message::Ceded(_) | Message::Tell(_) | Message::Relay(_),
+        ))
+        | None => None,
     }
 }
 

@@ -23,8 +23,10 @@ impl Director {
                 | holder::Action::Amend(..)
                 | holder::Action::Cede(..)
                 | holder::Action::Propose(_)
+                | holder::Action::Relay(..)
                     if stuck => {}
                 holder::Action::Send(voters, renew) => self.messages.push_back((voters, Message::Renew(renew))),
+                holder::Action::Relay(voters, batch) => self.messages.push_back((voters, Message::Relay(batch))),
                 holder::Action::Cede(heir, token) => {
                     self.messages.push_back((BTreeSet::from([heir]), Message::Ceded(token)));
                 }

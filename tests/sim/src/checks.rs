@@ -79,7 +79,14 @@ impl Checks {
             }
             let born = *self.born.entry(*sid).or_insert(net.now);
             let fresh = session.fenced.is_some() && self.truth.sessions.get(sid).is_none_or(|s| s.fenced.is_none());
-            if fresh && net.healed.is_some_and(|healed| born > healed) && net.now < born + session.ttl {
+            // A session that is cut off from the log and misses a grant is fenced at any age (V14).
+            let is_cut = || state.members.keys().any(|peer| net.is_cut(*peer, session.node));
+            let misses_grant = || state.held_by(*sid).next().is_some() && is_cut();
+            if fresh
+                && !misses_grant()
+                && net.healed.is_some_and(|healed| born > healed)
+                && net.now < born + session.ttl
+            {
                 let age = net.now - born;
                 self.violated(
                     net.now,

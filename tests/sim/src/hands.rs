@@ -113,7 +113,12 @@ impl Node {
         let mut routed = None;
         match step {
             Step::Ordered(
-                Action::Arm(_) | Action::Claim(..) | Action::Amend(..) | Action::Cede(..) | Action::Propose(_),
+                Action::Arm(_)
+                | Action::Claim(..)
+                | Action::Amend(..)
+                | Action::Cede(..)
+                | Action::Propose(_)
+                | Action::Relay(..),
             ) if stuck.is_some() => {}
             Step::Ordered(Action::Arm(deadline)) => {
                 next = Gate::compute(&self.clocks, net.now, deadline).map(Step::Arm);
@@ -189,6 +194,12 @@ impl Node {
             Step::Tell(event) => told = Some(event),
             Step::Ordered(Action::Propose(command)) => self.propose(net, command),
             Step::Ordered(Action::Cede(heir, token)) => self.say(net, heir, Msg::Lease(Message::Ceded(token))),
+            Step::Ordered(Action::Relay(voters, batch)) => {
+                net.count("proposal relayed");
+                for voter in voters {
+                    self.say(net, voter, Msg::Lease(Message::Relay(batch.clone())));
+                }
+            }
             Step::Ordered(Action::Stopped) => {
                 net.count("stopped by SIGTERM");
                 net.note(self.id, || "has stopped".to_owned());

@@ -246,6 +246,7 @@ impl Node {
             process.grantor.handle(now, grantor::Event::Hears(self.hears.clone()));
         }
         process.grantor.handle(now, grantor::Event::Replicating(replicating));
+        process.grantor.handle(now, grantor::Event::Progress(process.raft.progress()));
         let actions = process.grantor.handle(now, grantor::Event::Tick(own));
         self.grant(net, actions);
     }
@@ -361,6 +362,11 @@ impl Node {
                 net.note(self.id, || format!("is told by {from}: {tell:?}"));
                 let actions = process.grantor.handle(now, grantor::Event::Told(from, tell));
                 self.grant(net, actions);
+            }
+            Message::Relay(batch) => {
+                let actions = process.grantor.handle(now, grantor::Event::Relayed(from, batch));
+                self.grant(net, actions);
+                self.perform_raft(net, now);
             }
             Message::Ceded(token) => {
                 net.count("ceded");

@@ -65,6 +65,7 @@ const MUST_HAPPEN: &[&str] = &[
     "preempted by VRRP",
     "priority changed",
     "profile changed",
+    "proposal relayed",
     "record not written",
     "release",
     "resumed",

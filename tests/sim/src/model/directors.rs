@@ -123,7 +123,9 @@ impl Cluster {
                 let answers = self.members[voter].voter.handle(moment(self.tick), voter::Event::Heard(node, message));
                 answers.into_iter().map(|voter::Action::Answer(answer)| answer).collect()
             }
-            Message::Ack(_) | Message::Ask(_) | Message::Tell(_) | Message::Ceded(_) => vec![message.clone()],
+            Message::Ack(_) | Message::Ask(_) | Message::Tell(_) | Message::Ceded(_) | Message::Relay(_) => {
+                vec![message.clone()]
+            }
         };
         for message in acks {
             if let Message::Ack(ack) = message {
@@ -166,6 +168,8 @@ impl Cluster {
                     }
                     Action::Propose(command) if at == 0 => self.on_its_way(command),
                     Action::Propose(command) => self.propose(command),
+                    // A relayed proposal is a copy of one that is already in flight.
+                    Action::Relay(..) => {}
                     Action::Stopped => {}
                 }
             }

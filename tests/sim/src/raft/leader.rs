@@ -3,6 +3,7 @@
 use super::{BATCH, Out, Raft, Role, Rpc};
 use crate::clocks::Time;
 use crate::log::What;
+use hamesh_fencing::grantor::LogProgress;
 use hamesh_raft::command::{Leadership, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +17,13 @@ impl Raft {
             }
             Role::Follower | Role::Candidate(_) => BTreeSet::new(),
         }
+    }
+
+    pub fn progress(&self) -> LogProgress {
+        let Role::Leader { next, matched, .. } = &self.role else { return LogProgress::default() };
+        let followers = next.keys().filter(|node| **node != self.me);
+        let matched = followers.map(|node| (*node, matched.get(node).copied().unwrap_or(0))).collect();
+        LogProgress { appended: self.last().1, applied: self.applied, matched }
     }
 
     pub(super) fn count(&mut self, t: Time) {

@@ -1,0 +1,69 @@
+//! Detects followers that have stopped following the log (V14).
+//!
+//! Heartbeats alone do not show this: a follower whose disk hangs may still respond to them.
+
+use crate::clock::Moment;
+use hamesh_raft::command::NodeId;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// A follower is stalled after this long without progress, plus [`Replication::allowance`].
+const STALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Log indexes, as the leader knows them.
+#[derive(Clone, Debug, Default, Hash)]
+pub struct LogProgress {
+    /// The last entry in the leader's log.
+    pub appended: u64,
+    /// The last entry that the leader has applied.
+    pub applied: u64,
+    /// The last entry that each follower has written to its disk.
+    pub matched: BTreeMap<NodeId, u64>,
+}
+
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct Replication {
+    /// The nodes that respond to heartbeats, and the leader.
+    pub(super) reachable: BTreeSet<NodeId>,
+    progress: LogProgress,
+    /// Since when each follower has been unreachable, or has lacked committed entries without writing any.
+    waiting_since: BTreeMap<NodeId, Moment>,
+    /// The indexes of pending entries, and when they were appended.
+    uncommitted: VecDeque<(u64, Moment)>,
+    /// How long the last commit took.
+    commit_latency: Duration,
+}
+
+impl Replication {
+    pub(super) fn update(&mut self, now: Moment, progress: LogProgress) {
+        if progress.appended > self.progress.appended {
+            self.uncommitted.push_back((progress.appended, now));
+        }
+        while let Some((_, appended)) = self.uncommitted.pop_front_if(|(index, _)| *index <= progress.applied) {
+            self.commit_latency = now.since(appended);
+        }
+        let waiting = progress.matched.iter().filter_map(|(node, matched)| {
+            let unchanged = self.progress.matched.get(node) == Some(matched);
+            let since = self.waiting_since.get(node).copied().filter(|_| unchanged).unwrap_or(now);
+            (*matched < progress.applied || !self.reachable.contains(node)).then_some((*node, since))
+        });
+        self.waiting_since = waiting.collect();
+        self.progress = progress;
+    }
+
+    /// Extends timeouts while commits are slow. A follower that is as slow as the quorum has not failed, and it may have
+    /// to finish one flush before it starts the next.
+    pub(super) fn allowance(&self, now: Moment) -> Duration {
+        let pending = self.uncommitted.front().map_or(Duration::ZERO, |(_, appended)| now.since(*appended));
+        self.commit_latency.max(pending) * 2
+    }
+
+    pub(super) fn is_stalled(&self, now: Moment, node: NodeId) -> bool {
+        self.waiting_since.get(&node).is_some_and(|since| now.since(*since) >= STALL_TIMEOUT + self.allowance(now))
+    }
+
+    /// The nodes that would apply a new entry promptly.
+    pub(super) fn replicating(&self, now: Moment) -> BTreeSet<NodeId> {
+        self.reachable.iter().copied().filter(|node| !self.is_stalled(now, *node)).collect()
+    }
+}

@@ -1,0 +1,74 @@
+//! Paces the proposals that a holder repeats over the lease port (V14).
+
+use crate::clock::Moment;
+use crate::message::Relayed;
+use hamesh_raft::codec;
+use std::time::Duration;
+
+/// How long proposals stay unapplied before they are relayed, and the pause between two passes over them.
+const RELAY_DELAY: Duration = Duration::from_millis(250);
+/// The time between two datagrams of one pass.
+const BATCH_INTERVAL: Duration = Duration::from_millis(40);
+/// A batch ends once it has this many bytes. A full datagram would displace a renewal from the send queue.
+const BATCH_BYTES: usize = 256;
+
+/// Cycles through the unapplied proposals, because a holder without the log cannot see which ones took effect.
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct RelayTimer {
+    due: Option<Moment>,
+    /// How many proposals the current pass has sent.
+    sent: usize,
+}
+
+impl RelayTimer {
+    pub(super) fn deadline(&self) -> Option<Moment> {
+        self.due
+    }
+
+    /// The part of `unapplied` to send now, if any.
+    pub(super) fn next_batch(&mut self, now: Moment, unapplied: &[Relayed]) -> Option<Vec<Relayed>> {
+        if unapplied.is_empty() {
+            *self = Self::default();
+            return None;
+        }
+        if !now.reached(*self.due.get_or_insert(now + RELAY_DELAY)) {
+            return None;
+        }
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < BATCH_BYTES
+            && let Some(proposal) = unapplied.get(self.sent)
+        {
+            bytes += codec::encode(proposal).len();
+            batch.push(proposal.clone());
+            self.sent += 1;
+        }
+        if self.sent < unapplied.len() {
+            self.due = Some(now + BATCH_INTERVAL);
+        } else {
+            (self.due, self.sent) = (Some(now + RELAY_DELAY), 0);
+        }
+        (!batch.is_empty()).then_some(batch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::Change;
+    use hamesh_raft::command::Token;
+
+    #[test]
+    fn thousand_releases_are_relayed_within_three_seconds() {
+        let (token, change) = (Token { lineage: 1, index: 5000 }, Change::Release { to: None });
+        let unapplied: Vec<_> = (0..1000).map(|n| Relayed { group: format!("VI_{n}"), token, change }).collect();
+        let (mut timer, mut now, mut sent) = (RelayTimer::default(), Moment::default(), Vec::new());
+        while sent.len() < unapplied.len() {
+            now = timer.deadline().unwrap_or(now);
+            let batch = timer.next_batch(now, &unapplied).unwrap_or_default();
+            assert!(codec::encode(&batch).len() < BATCH_BYTES + 32);
+            sent.extend(batch);
+        }
+        assert_eq!(sent, unapplied);
+        assert!(now.since(Moment::default()) < Duration::from_secs(3), "{now:?}");
+    }
+}
