@@ -97,6 +97,7 @@ async fn move_to(core: &Core, vip: GroupName, to: &str) -> Result<String, Troubl
     propose(core, Command::Pin { group: lease.clone(), node: Some(node) }).await?;
     let there = |view: &View, _: &Standing| view.state.holder_node(&lease) == Some(node);
     let along = if lease == vip { String::new() } else { format!(", with all of {lease}") };
+    let limit = order_timeout(core);
     if comes_to(core, there).await {
         return Ok(format!("{vip} is on {to}{along}"));
     }
@@ -107,7 +108,7 @@ async fn move_to(core: &Core, vip: GroupName, to: &str) -> Result<String, Troubl
         Some(None) => format!("{to} did not take it"),
         None => format!("{to} is no candidate any more"),
     };
-    Err((StatusCode::GATEWAY_TIMEOUT, format!("{vip} was not moved within {CARRIED_OUT:?}: {why}. See hamesh status")))
+    Err((StatusCode::GATEWAY_TIMEOUT, format!("{vip} was not moved within {limit:?}: {why}. See hamesh status")))
 }
 
 async fn drain(core: &Core, name: &str) -> Result<String, Trouble> {
@@ -145,7 +146,7 @@ async fn remove(core: &Core, name: &str) -> Result<String, Trouble> {
     if comes_to(core, |view, _| !view.effective.members().contains(&node)).await {
         return Ok(format!("{name} is no member any more; its name and address are free"));
     }
-    let why = format!("{name} is no member any more, but the voters have not changed within {CARRIED_OUT:?}");
+    let why = format!("{name} is no member any more, but the voters have not changed within {:?}", order_timeout(core));
     Err((StatusCode::GATEWAY_TIMEOUT, format!("{why}. They will as soon as the leader can: see hamesh status")))
 }
 
@@ -172,6 +173,11 @@ async fn serve(
     Ok(done)
 }
 
+/// Replacing a holder that cannot follow the log takes up to two lease durations.
+fn order_timeout(core: &Core) -> Duration {
+    CARRIED_OUT + core.state().sessions.values().map(|session| session.ttl).max().unwrap_or_default() * 2
+}
+
 /// Waits until this node sees it.
 async fn comes_to(core: &Core, seen: impl Fn(&View, &Standing) -> bool) -> bool {
     let (mut view, mut standing) = (core.raft.view(), core.raft.standing());
@@ -187,7 +193,7 @@ async fn comes_to(core: &Core, seen: impl Fn(&View, &Standing) -> bool) -> bool 
         }
         true
     };
-    timeout(CARRIED_OUT, waits).await.unwrap_or(false)
+    timeout(order_timeout(core), waits).await.unwrap_or(false)
 }
 
 async fn propose(core: &Core, command: Command) -> Result<(), Trouble> {

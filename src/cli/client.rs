@@ -2,6 +2,7 @@
 
 use super::{Exit, Failure};
 use crate::admin::{InvitationAnswer, InvitationRequest, Order, OrderAnswer};
+use crate::config::profile::LONGEST_TTL;
 use crate::node::Picture;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
@@ -51,7 +52,8 @@ impl Client {
 
     /// Has something done.
     pub(super) fn order(&self, order: &Order) -> Result<OrderAnswer, Failure> {
-        self.call(Method::POST, "/v1/orders", serde_json::to_vec(order)?.into())
+        // The daemon may have to wait for leases to expire.
+        self.call_within(PATIENCE + LONGEST_TTL * 2, Method::POST, "/v1/orders", serde_json::to_vec(order)?.into())
     }
 
     /// Has the files read again.
@@ -60,8 +62,18 @@ impl Client {
     }
 
     fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<T, Failure> {
+        self.call_within(PATIENCE, method, path, body)
+    }
+
+    fn call_within<T: DeserializeOwned>(
+        &self,
+        limit: Duration,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<T, Failure> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let answer = runtime.block_on(async { timeout(PATIENCE, self.exchange(method, path, body)).await });
+        let answer = runtime.block_on(async { timeout(limit, self.exchange(method, path, body)).await });
         let body = answer.map_err(|_| Failure {
             message: format!("the daemon at {} does not answer", self.socket.display()),
             exit: Exit::NotReachable,
