@@ -152,7 +152,9 @@ fn better_leader(
         (*node == core.me && leased.is_empty(), drained, !witness, leases.count())
     };
     let voters = view.membership.voters();
-    let candidates = voters.intersection(ready).filter(|node| answers(node));
+    // A leader whose lease port is blocked receives no renewals, so it cannot choose a successor for any VIP.
+    let lease_port_open = |node: &NodeId| leased.is_empty() || leased.contains(node);
+    let candidates = voters.intersection(ready).filter(|node| answers(node) && lease_port_open(node));
     let best = candidates.min_by_key(|node| (burden(node), **node)).copied()?;
     (burden(&best) < burden(&core.me)).then_some(best)
 }
