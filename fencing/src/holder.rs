@@ -8,6 +8,7 @@
 mod claims;
 mod promises;
 mod relay;
+mod standby;
 mod wish;
 
 use crate::clock::Moment;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use wish::Wish;
 
+pub use standby::{ConfirmedHolder, STANDBY_ROUND};
 pub use wish::PAUSE_OF_PREEMPTION;
 
 /// How long a proposal may stay without effect before it is made again.

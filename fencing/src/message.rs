@@ -12,9 +12,9 @@ pub enum Message {
     Renew(Renew),
     /// Voter to holder: promised.
     Ack(Ack),
-    /// Leader to voter: what do you know of this session?
+    /// Leader or standby to voter: what do you know of this session?
     Ask(Ask),
-    /// Voter to leader: this.
+    /// Voter to leader or standby: this.
     Tell(Tell),
     /// Holder to heir: my gate is shut for all that comes to you under this token.
     Ceded(Token),

@@ -12,6 +12,7 @@ mod links;
 mod listening;
 mod looking;
 mod performing;
+mod standby;
 mod telling;
 mod turning;
 mod whose;

@@ -24,7 +24,7 @@ use hamesh_fencing::clock::Moment;
 use hamesh_fencing::gate::Gate;
 use hamesh_fencing::grantor::{self, Grantor, LogProgress};
 use hamesh_fencing::holder;
-use hamesh_fencing::message::{Ack, Known, Message};
+use hamesh_fencing::message::{Known, Message};
 use hamesh_fencing::voter::{self, Voter};
 use hamesh_raft::codec;
 use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, Sid};
@@ -233,6 +233,11 @@ impl Lane {
                 }
                 return false;
             }
+            Message::Tell(response) if response.round == holder::STANDBY_ROUND => {
+                let Some(director) = &mut self.director else { return false };
+                director.confirm_holders(&response);
+                return true;
+            }
             Message::Tell(tell) => {
                 self.grantor(grantor::Event::Told(from, tell));
                 return false;
@@ -336,6 +341,9 @@ impl Lane {
         if let Some(director) = &mut self.director {
             director.look_around();
             director.alone(alone).await;
+            if !self.silence.is_kept() {
+                director.query_holders();
+            }
         }
         self.director_work().await;
         let mut fresh = match &self.director {
@@ -394,20 +402,26 @@ impl Lane {
         for output in outputs {
             self.say(output);
         }
-        let mut acks: Vec<Ack> = Vec::new();
+        let mut responses = Vec::new();
         for (nodes, message) in messages {
             let body = Bytes::from(codec::encode(&message));
             for node in nodes {
                 if node != self.me {
                     self.sent(self.plane.send(node, body.clone()));
-                } else if let Some(Message::Ack(ack)) = answer(&self.voter, self.me, &message) {
-                    acks.push(ack);
+                } else {
+                    responses.extend(answer(&self.voter, self.me, &message));
                 }
             }
         }
         if let Some(director) = &mut self.director {
             // Handled in the next turn: what others have answered meanwhile comes before it.
-            acks.into_iter().for_each(|ack| director.lease(holder::Event::Heard(self.me, ack)));
+            for response in responses {
+                if let Message::Ack(ack) = response {
+                    director.lease(holder::Event::Heard(self.me, ack));
+                } else if let Message::Tell(response) = response {
+                    director.confirm_holders(&response);
+                }
+            }
             director.tidy();
         }
         self.pace.worked(begun, Moment::now());

@@ -171,7 +171,8 @@ impl Guard {
             (Backup { .. } | Fault { .. }, E::Stop)                   => (Init, vec![]),
 
             // Nothing to do.
-            (Init, E::Tick | E::Heard { .. } | E::Revoked | E::LinkDown | E::LinkUp | E::Stop | E::Announce | E::Elected(_))
+            (_, E::MemberHolds { .. })
+            | (Init, E::Tick | E::Heard { .. } | E::Revoked | E::LinkDown | E::LinkUp | E::Stop | E::Announce | E::Elected(_))
             | (Backup { .. }, E::Start { .. } | E::Tick | E::Heard { .. } | E::Revoked | E::LinkUp | E::Announce | E::Elected(false))
             | (Claiming, E::Start { .. } | E::Tick | E::Heard { .. } | E::Revoked | E::LinkUp | E::Announce | E::Elected(true))
             | (Master(_), E::Start { .. } | E::Heard { .. } | E::Granted | E::LinkUp | E::Elected(true))

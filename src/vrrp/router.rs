@@ -13,6 +13,7 @@ use super::schedule::{Due, Schedule};
 use super::timing::Timing;
 use super::{LegacyPeers, OWNER, Version};
 use hamesh_fencing::clock::Moment;
+use hamesh_fencing::holder::ConfirmedHolder;
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -66,6 +67,13 @@ pub enum State {
     },
 }
 
+impl State {
+    /// Whether [`Event::MemberHolds`] could make this router a candidate.
+    pub fn awaits_member(self) -> bool {
+        matches!(self, Self::Backup { stance: Stance::Listening | Stance::Following(_), .. })
+    }
+}
+
 /// What a BACKUP waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stance {
@@ -99,6 +107,13 @@ pub enum Event {
         source: IpAddr,
         /// Whether that is a member of the mesh.
         member: bool,
+    },
+    /// A voter has confirmed that a member holds the lease. This replaces the member's next advertisement.
+    MemberHolds {
+        /// The member.
+        holder: ConfirmedHolder,
+        /// The source address of its advertisements, if known.
+        source: Option<IpAddr>,
     },
     /// The lease is held and the claim's kernel steps are done. A grant that comes while [`Status::candidate`] is
     /// false is better given back before any step: here it can only be answered with [`Action::Yield`].
@@ -177,6 +192,8 @@ pub struct Router {
     alone: bool,
     /// The end of the startup delay.
     begins_at: Moment,
+    /// Since when no advertisement has been missed or ignored.
+    listening_since: Moment,
     patience: Patience,
     sent: u64,
     heard: u64,
@@ -200,7 +217,18 @@ impl Router {
     pub fn new(parameters: Parameters) -> Self {
         let begins_at = Moment::default();
         let (state, patience) = (State::Init, Patience::Unasked);
-        Self { parameters, state, alone: false, begins_at, patience, sent: 0, heard: 0, strangers: 0, foreign: None }
+        Self {
+            parameters,
+            state,
+            alone: false,
+            begins_at,
+            listening_since: begins_at,
+            patience,
+            sent: 0,
+            heard: 0,
+            strangers: 0,
+            foreign: None,
+        }
     }
 
     /// The address our adverts come from has changed.
@@ -254,6 +282,9 @@ impl Router {
             self.begins_at = now + startup_delay.max(delay_after_boot.saturating_sub(now.both().0));
         }
         let (next, mut actions) = self.step(now, input);
+        if next.awaits_member() && !self.state.awaits_member() {
+            self.listening_since = now;
+        }
         self.state = next;
         if !matches!(self.state, State::Backup { .. }) {
             self.patience = Patience::Unasked;
@@ -340,6 +371,8 @@ impl Router {
                                                                => self.begin(now),
             (Backup { down_at, .. }, I::Tick) if now.reached(down_at)
                                                                => (Claiming, vec![Want]),
+            (Backup { down_at, stance: Listening | Following(_) }, I::MemberHolds)
+                                                               => (Backup { down_at, stance: Candidate }, vec![Want]),
             (Backup { stance: Listening, .. }, I::Member(every, _)) => (self.behind(now, every, Candidate), vec![Want]),
             (Backup { stance: Following(whom), .. }, I::Member(every, from)) if whom == from
                                                                => (self.behind(now, every, Candidate), vec![Want]),
@@ -393,7 +426,8 @@ impl Router {
                                                                => (Init, vec![]),
 
             // Nothing to do.
-            (Init, I::Tick | I::Revoked | I::LinkDown | I::LinkUp | I::Stop | I::Announce | I::Member(..)
+            (_, I::MemberHolds)
+            | (Init, I::Tick | I::Revoked | I::LinkDown | I::LinkUp | I::Stop | I::Announce | I::Member(..)
                 | I::MemberResigned(..) | I::Higher(..) | I::Lower(..) | I::Resigned(_) | I::Stranger)
             | (Backup { .. }, I::Start | I::Resume | I::Tick | I::Revoked | I::LinkUp | I::Announce | I::Lower(..) | I::Stranger)
             | (Backup { stance: Waiting | Following(_), .. }, I::Member(..) | I::MemberResigned(..))

@@ -550,3 +550,18 @@ fn resumed_session_that_cannot_register_releases_unrecorded_grant() {
     }
     assert_eq!(proposals(&bench.does(at(1000), Event::Tick)), [&Command::Release { group: web(), token, to: None }]);
 }
+
+#[test]
+fn holder_is_confirmed_only_by_a_renewal_and_a_current_log() {
+    use crate::message::{Known, Tell};
+    let (bench, sid, _) = Bench::holding();
+    let age = |renewed, acted| {
+        let response = Tell { sid, round: STANDBY_ROUND, known: Known { silent: L, renewed, acted, bound: false } };
+        bench.holder.confirm_holder("web", &response).map(|holder| holder.age)
+    };
+    assert_eq!(age(Some(L / 5), bench.index), Some(Duration::ZERO));
+    assert_eq!(age(Some(L), bench.index), Some(L / 2));
+    assert_eq!(age(Some(L / 5), bench.index + 1), None, "the local log is stale");
+    assert_eq!(age(Some(L / 5), 0), None, "the holder has no quorum");
+    assert_eq!(age(None, bench.index), None, "the voter has received no renewal");
+}

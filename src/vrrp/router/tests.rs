@@ -1,5 +1,6 @@
 //! Every row of the table, the timers with times worked out by hand, and what no sequence of events may cause.
 
+mod standby;
 mod waiting;
 
 use super::super::checksum::Form;

@@ -1,8 +1,9 @@
 //! What an event means to a router: whose advert it is, and whether its sender may be MASTER beside us.
 
 use super::super::advert::Advert;
-use super::{Event, Foreign, Parameters, Router, State};
+use super::{Event, Foreign, Parameters, Router, Stance, State};
 use hamesh_fencing::clock::Moment;
+use hamesh_fencing::holder::ConfirmedHolder;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ pub(super) enum Input {
     Announce,
     /// A member is MASTER, advertises so often, and is heard at this address.
     Member(Duration, IpAddr),
+    /// A member holds the lease, and no router outside the mesh has taken over from it.
+    MemberHolds,
     /// A member was, and advertised so often.
     MemberResigned(Duration, IpAddr),
     /// A router outside the mesh is MASTER by right.
@@ -44,7 +47,8 @@ impl Router {
             Event::LinkUp => Input::LinkUp,
             Event::Stop => Input::Stop,
             Event::Announce => Input::Announce,
-            Event::Elected(_) => Input::Stranger,
+            Event::MemberHolds { holder, source } if self.is_last_master(now, holder, source) => Input::MemberHolds,
+            Event::MemberHolds { .. } | Event::Elected(_) => Input::Stranger,
             Event::Heard { advert, source, member } => {
                 self.heard += 1;
                 let lower = self.is_lower(&advert, source);
@@ -58,6 +62,23 @@ impl Router {
                     (false, _) => self.weigh_foreign(now, &advert, source),
                 }
             }
+        }
+    }
+
+    /// Whether no other router can have become MASTER after `holder`.
+    fn is_last_master(&self, now: Moment, holder: ConfirmedHolder, source: Option<IpAddr>) -> bool {
+        if self.alone || holder.age > now.since(self.listening_since) {
+            return false;
+        }
+        let State::Backup { stance: Stance::Following(master), .. } = self.state else { return true };
+        match source {
+            Some(source) => source == master,
+            // The advertisement arrived before gossip delivered the holder's address.
+            None => self.foreign.is_some_and(|last| {
+                last.source == master
+                    && Some(last.priority) == holder.priority
+                    && holder.age <= now.since(last.heard_at)
+            }),
         }
     }
 

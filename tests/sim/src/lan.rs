@@ -10,7 +10,7 @@ use hamesh::vrrp::timing::Timing;
 use hamesh::vrrp::{Auth, LegacyPeers, TTL, Version, group as everybody};
 use hamesh_fencing::clock::Moment;
 use hamesh_fencing::holder;
-use hamesh_fencing::message::{Ack, Message, Renew};
+use hamesh_fencing::message::{Ack, Message, Renew, Tell};
 use hamesh_raft::command::{Family, GroupName, NodeId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::Holder;
@@ -117,6 +117,24 @@ impl Node {
         let due: Vec<_> = process.routers.iter().filter(|(_, router)| is_due(router)).map(|(g, _)| g.clone()).collect();
         for group in due {
             self.route(net, now, &group, Event::Tick);
+        }
+    }
+
+    pub fn query_holders(&self, net: &mut Net) {
+        let Some(Process { holder: Some(holder), routers, .. }) = &self.process else { return };
+        let waiting = routers.iter().filter(|(_, router)| router.state().awaits_member());
+        for (voters, query) in holder.holder_queries(waiting.map(|(group, _)| group.as_str())) {
+            for voter in voters {
+                self.say(net, voter, Msg::Lease(Message::Ask(query.clone())));
+            }
+        }
+    }
+
+    pub fn confirm_holders(&mut self, net: &mut Net, now: Moment, response: &Tell) {
+        let Some(Process { holder: Some(holder), routers, .. }) = &self.process else { return };
+        let confirm = |group: &GroupName| Some((group.clone(), holder.confirm_holder(group, response)?));
+        for (group, holder) in routers.keys().filter_map(confirm).collect::<Vec<_>>() {
+            self.route(net, now, &group, Event::MemberHolds { holder, source: Some(address(holder.node)) });
         }
     }
 

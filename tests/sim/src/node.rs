@@ -233,6 +233,7 @@ impl Node {
         self.tick_routers(net, now);
         self.hold(net, now, holder::Event::Tick);
         self.look_alone(net, now);
+        self.query_holders(net);
         self.sleep(net, now);
     }
 
@@ -358,6 +359,9 @@ impl Node {
         let Some(process) = &mut self.process else { return };
         match message {
             Message::Ack(ack) => self.hold(net, now, holder::Event::Heard(from, ack)),
+            Message::Tell(response) if response.round == holder::STANDBY_ROUND => {
+                self.confirm_holders(net, now, &response);
+            }
             Message::Tell(tell) => {
                 net.note(self.id, || format!("is told by {from}: {tell:?}"));
                 let actions = process.grantor.handle(now, grantor::Event::Told(from, tell));
