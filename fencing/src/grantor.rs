@@ -447,7 +447,7 @@ impl Grantor {
             };
             let better = attention.better.filter(|(_, since)| now.since(*since) >= PREEMPT_AFTER).map(|(sid, _)| sid);
             let damped = attention.moved_for_lan.is_some_and(|at| now.since(at) < DAMPING);
-            let is_new = attention.granted.is_none_or(|(_, since)| now.since(since) < HEARD_WITHIN);
+            let is_new = self.losses.granted_at(name).is_none_or(|since| now.since(since) < HEARD_WITHIN);
             let unheard = unheard.filter(|_| ordered.is_none() && !damped && !is_new);
             let ready = room > 0 && !moves(attention);
             let Some(to) = ordered.or(unheard).or(better).filter(|_| ready) else { continue };

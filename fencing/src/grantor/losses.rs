@@ -29,6 +29,7 @@ struct Granted {
     token: Token,
     node: NodeId,
     priority: u8,
+    at: Moment,
 }
 
 #[derive(Clone, Debug, Hash)]
@@ -49,7 +50,7 @@ impl Losses {
         self.counts.retain(|_, count| now.since(count.last) < memory);
         let Self { grants, counts, .. } = self;
         grants.retain(|group, old| {
-            let new = seen(state, group);
+            let new = seen(now, state, group);
             match &new {
                 Some(new) if new.token == old.token => return true,
                 Some(new) if new.node == old.node || new.priority > old.priority => return false,
@@ -65,11 +66,16 @@ impl Losses {
         });
         for group in state.groups.keys() {
             if !grants.contains_key(group)
-                && let Some(granted) = seen(state, group)
+                && let Some(granted) = seen(now, state, group)
             {
                 grants.insert(group.clone(), granted);
             }
         }
+    }
+
+    /// When this node applied the current grant of `group`, whether or not it was the leader then.
+    pub(super) fn granted_at(&self, group: &str) -> Option<Moment> {
+        self.grants.get(group).map(|grant| grant.at)
     }
 
     /// How often the node has lost the group of late, and how long it may not ask for it yet.
@@ -83,10 +89,10 @@ impl Losses {
     }
 }
 
-fn seen(state: &State, group: &str) -> Option<Granted> {
+fn seen(now: Moment, state: &State, group: &str) -> Option<Granted> {
     let (holder, node) = (state.holder(group)?, state.holder_node(group)?);
     let priority = state.groups.get(group)?.candidates.get(&holder.sid).map_or(0, |candidate| candidate.priority);
-    Some(Granted { token: holder.token, node, priority })
+    Some(Granted { token: holder.token, node, priority, at: now })
 }
 
 /// What `losses` within the memory cost.
