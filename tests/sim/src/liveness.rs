@@ -1,5 +1,7 @@
 //! What must be again when the faults are over: L1 to L3, each tried on the healed cluster.
 
+pub mod persistent;
+
 use crate::clocks::{Clocks, Time};
 use crate::faults;
 use crate::kernel::Gate;

@@ -3,6 +3,7 @@
 use crate::clocks::Time;
 use crate::faults;
 use crate::lan::{Lan, Packet};
+use crate::liveness::persistent::PersistentFaults;
 use crate::queue::{Counts, Queue};
 use crate::raft::Rpc;
 use hamesh::config::profile::{LeaseProfile, PROFILES};
@@ -88,6 +89,7 @@ pub struct Net {
     pub cuts: BTreeMap<u64, BTreeSet<(NodeId, NodeId)>>,
     /// The same on the LAN, which is another network.
     pub lan_cuts: BTreeMap<u64, BTreeSet<(NodeId, NodeId)>>,
+    pub persistent: PersistentFaults,
     pub lan: Lan,
     /// Everybody with a place on the LAN.
     pub directors: Vec<NodeId>,
@@ -159,6 +161,7 @@ impl Net {
             healed: None,
             cuts: BTreeMap::new(),
             lan_cuts: BTreeMap::new(),
+            persistent: PersistentFaults::default(),
             lan,
             directors: Vec::new(),
             quorum_loss,
@@ -322,7 +325,7 @@ impl Net {
         if self.unfenced.contains(&from) && !matches!(msg, Msg::Forged(_) | Msg::Hello { .. }) {
             self.violations.push(format!("S1: {from} serves without a lease and says {msg:?} to {to}"));
         }
-        if self.is_cut(from, to) {
+        if self.is_cut(from, to) || self.persistent.drops(from, to, &msg) {
             return self.count("message cut");
         }
         if self.chance(self.loss) {

@@ -8,10 +8,11 @@ pub use alone::{IDLE, UNFENCED};
 use crate::clocks::{Clocks, Time};
 use crate::hands::{Failing, Hands, Step};
 use crate::kernel::{Gate, Kind};
+use crate::liveness::persistent::Fault;
 use crate::log::{self, Disk};
 use crate::net::{Msg, Net, What};
 use crate::program::Program;
-use crate::raft::Raft;
+use crate::raft::{Raft, Rpc};
 use alone::Solitude;
 use hamesh::config::profile::{LeaseProfile, RaftTiming};
 use hamesh::vrrp::router::Router;
@@ -225,6 +226,10 @@ impl Node {
 
     fn tick(&mut self, net: &mut Net, now: Moment) {
         let Some(process) = &mut self.process else { return };
+        if net.persistent.has(self.id, &[Fault::DiskHangs]) {
+            // A campaign begins with a write.
+            process.raft.election_at = Time::MAX;
+        }
         process.raft.tick(net.now, election_timeout(&mut net.rng, self.profile.raft));
         self.perform_raft(net, now);
         self.register(net);
@@ -310,7 +315,7 @@ impl Node {
 
     fn flushed(&mut self, net: &mut Net, now: Moment, generation: u64, index: u64) {
         let Some(process) = &mut self.process else { return };
-        if process.generation == generation {
+        if process.generation == generation && !net.persistent.has(self.id, &[Fault::DiskHangs]) {
             process.flushing = false;
             process.raft.flushed(net.now, index);
             process.raft.on_disk(&mut self.disk);
@@ -331,7 +336,15 @@ impl Node {
         match msg {
             Msg::Hello { answered: false } => net.send(id, from, Msg::Hello { answered: true }),
             Msg::Hello { answered: true } => {}
-            Msg::Raft(rpc) => {
+            Msg::Raft(mut rpc) => {
+                // A node whose disk hangs responds to heartbeats, but it cannot vote or apply entries as a follower.
+                if net.persistent.has(id, &[Fault::DiskHangs]) {
+                    match &mut rpc {
+                        Rpc::Append { commit, .. } => *commit = 0,
+                        Rpc::Ballot { .. } | Rpc::Voted(_) | Rpc::Install { .. } => return,
+                        Rpc::Refused(_) | Rpc::Matched { .. } | Rpc::Mismatch { .. } => {}
+                    }
+                }
                 process.raft.heard(t, from, rpc, election_timeout(&mut net.rng, self.profile.raft));
                 self.perform_raft(net, now);
             }

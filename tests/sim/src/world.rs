@@ -4,6 +4,7 @@ use crate::checks::Checks;
 use crate::clocks::{Clocks, Time};
 use crate::faults;
 use crate::kernel::{Gate, Kind};
+use crate::liveness::persistent::Fault;
 use crate::log::{Disk, Snapshot};
 use crate::net::{Due, Net, What};
 use crate::node::Node;
@@ -98,9 +99,13 @@ impl World {
 
     /// Runs to the end or to the first violation.
     pub fn run(&mut self) {
-        self.run_until(self.ends);
-        if self.checks.violation.is_none() && self.heals {
-            self.recover();
+        if self.net.rng.u8(0..6) == 0 {
+            self.run_persistent_faults();
+        } else {
+            self.run_until(self.ends);
+            if self.checks.violation.is_none() && self.heals {
+                self.recover();
+            }
         }
         let Self { net, nodes, .. } = self;
         for node in nodes {
@@ -192,7 +197,9 @@ impl World {
 
     pub fn start(&mut self, id: NodeId) {
         let Self { net, nodes, .. } = self;
-        if let Some(node) = nodes.iter_mut().find(|node| node.id == id && node.process.is_none()) {
+        if let Some(node) = nodes.iter_mut().find(|node| node.id == id && node.process.is_none())
+            && !net.persistent.has(id, &[Fault::Killed, Fault::Stopped])
+        {
             node.start(net);
         }
     }
