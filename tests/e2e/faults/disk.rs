@@ -3,6 +3,7 @@
 use super::cgroup::{self, Cgroup};
 use super::fixture::{DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, SOAK_DURATION, Scenario, scenario, seed};
 use super::members::append_entries;
+use super::stalled::{Trigger, expect_handover, make_holder_lead};
 use crate::harness::TestCase;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{GROUP, WITNESS};
@@ -22,7 +23,13 @@ const RAFT_STORE: &str = "raft.redb";
 pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
         disk_scenario("full_disk_on_holder_moves_no_vip", full_disk),
-        disk_scenario("failed_disk_on_holder_moves_no_vip", failed_holder_disk),
+        disk_scenario("holder_with_stalled_disk_is_replaced_on_move", |f| stalled_holder_disk(f, false, Trigger::Move)),
+        disk_scenario("holder_with_stalled_disk_is_replaced_on_lan_failure", |f| {
+            stalled_holder_disk(f, false, Trigger::LanFailure)
+        }),
+        disk_scenario("leading_holder_with_stalled_disk_is_replaced", |f| {
+            stalled_holder_disk(f, true, Trigger::LinkDown)
+        }),
         disk_scenario("failed_disk_on_leader_moves_no_vip", failed_leader_disk),
         disk_scenario("damaged_or_outdated_store_is_refused", damaged_store),
         disk_scenario("power_loss_on_all_nodes_forgets_no_token", power_loss),
@@ -31,6 +38,12 @@ pub fn cases() -> Vec<TestCase> {
         let slow = disk_scenario(&format!("slow_disk_on_{place}_moves_no_vip"), |f| slow_disks(f, nodes));
         let stalled = disk_scenario(&format!("stalled_disk_on_{place}_moves_no_vip"), |f| stalled_disks(f, nodes));
         cases.extend([slow.needs(&[cgroup::BLKIO]), stalled]);
+    }
+    for (name, trigger) in
+        [("lan_failure", Trigger::LanFailure), ("lower_priority", Trigger::LowerPriority), ("drain", Trigger::Drain)]
+    {
+        let name = format!("holder_with_failed_disk_is_replaced_on_{name}");
+        cases.push(disk_scenario(&name, move |fixture| failed_holder_disk(fixture, trigger)));
     }
     cases
 }
@@ -158,12 +171,24 @@ fn full_disk(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.kill(LB1)
 }
 
-fn failed_holder_disk(fixture: &mut Fixture) -> Result<()> {
-    fail_disk(fixture, LB1, |fixture| fixture.wait_warning(LB2, &["lb1", "Raft has stopped"]))
+fn stalled_holder_disk(fixture: &mut Fixture, leads: bool, trigger: Trigger) -> Result<()> {
+    let disk = Disk::attach(fixture, LB1)?;
+    if leads {
+        make_holder_lead(fixture)?;
+    }
+    let _frozen = disk.freeze()?;
+    // A follower can still apply the first entry that it fails to write.
+    propose_entry(fixture);
+    expect_handover(fixture, trigger)
+}
+
+fn failed_holder_disk(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
+    fixture.add_trackers()?;
+    fail_disk(fixture, LB1, trigger, |fixture| fixture.wait_warning(LB2, &["lb1", "Raft has stopped"]))
 }
 
 fn failed_leader_disk(fixture: &mut Fixture) -> Result<()> {
-    fail_disk(fixture, WITNESS, |fixture| {
+    fail_disk(fixture, WITNESS, Trigger::Move, |fixture| {
         let is_director = |name: &str| fixture.scene.director(name).is_some();
         fixture
             .cluster
@@ -172,7 +197,13 @@ fn failed_leader_disk(fixture: &mut Fixture) -> Result<()> {
     })
 }
 
-fn fail_disk(fixture: &mut Fixture, node: usize, wait_detected: fn(&Fixture) -> Result<()>) -> Result<()> {
+/// The failure alone moves no VIP, and `trigger` still does.
+fn fail_disk(
+    fixture: &mut Fixture,
+    node: usize,
+    trigger: Trigger,
+    wait_detected: fn(&Fixture) -> Result<()>,
+) -> Result<()> {
     let disk = Disk::attach(fixture, node)?;
     fixture.expect_undisturbed(|fixture| {
         disk.fail()?;
@@ -180,6 +211,7 @@ fn fail_disk(fixture: &mut Fixture, node: usize, wait_detected: fn(&Fixture) -> 
         wait_detected(fixture)?;
         fixture.expect_owner_stays(LB1)
     })?;
+    expect_handover(fixture, trigger)?;
     fixture.cluster.kill(node)?;
     disk.remount("rw")
 }

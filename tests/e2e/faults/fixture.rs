@@ -14,7 +14,7 @@ use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
 use nix::mount::{MntFlags, umount2};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
@@ -27,6 +27,8 @@ pub const DEFAULT_LEASE: Duration = Duration::from_secs(1);
 pub const FAULT_DURATION: Duration = Duration::from_secs(6);
 /// The same for faults whose effect is random or builds up.
 pub const SOAK_DURATION: Duration = Duration::from_secs(15);
+/// The value for [`Fixture::set_tracker`] that causes FAULT.
+pub const TRACK_FAULT: i16 = -254;
 
 /// A `cluster.toml` with one VIP group and the default lease.
 pub fn default_config() -> String {
@@ -269,6 +271,34 @@ impl Fixture {
     /// Cuts `node` off the mesh network until the returned fault is dropped.
     pub fn isolate(&self, node: usize) -> Fault {
         self.scene.mesh.cut(&[self.scene.mesh_port(node)], &self.scene.mesh_without(node), Kind::Any)
+    }
+
+    /// Blocks one UDP port of `node` on the mesh network, in both directions.
+    pub fn block_port(&self, node: usize, port: u16) -> Fault {
+        self.scene.mesh.cut(&[self.scene.mesh_port(node)], &self.scene.mesh_without(node), Kind::Udp(port))
+    }
+
+    /// Drops all LAN frames to and from `director`. Its carrier stays up.
+    pub fn cut_lan(&self, director: usize) -> Fault {
+        self.scene.lan.cut(&[self.scene.directors[director].lan], &self.scene.lan_without(director, &[]), Kind::Any)
+    }
+
+    /// Reloads each director with [`default_config`] plus a tracked file of its own.
+    pub fn add_trackers(&self) -> Result<()> {
+        for director in [LB3, LB2, LB1] {
+            let track = format!("track = [{{ file = \"{}\", weight = 1 }}]\n", self.tracked_file(director).display());
+            self.reload(director, &(default_config() + &track))?;
+        }
+        self.wait_healthy()
+    }
+
+    /// Adds `value` to the priority of `director`. Needs [`Fixture::add_trackers`].
+    pub fn set_tracker(&self, director: usize, value: i16) -> Result<()> {
+        Ok(fs::write(self.tracked_file(director), value.to_string())?)
+    }
+
+    fn tracked_file(&self, director: usize) -> PathBuf {
+        self.cluster.data_dir(director).with_extension("track")
     }
 
     /// Pins the VIP to `node` and waits until it serves.

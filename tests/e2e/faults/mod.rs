@@ -11,8 +11,10 @@ mod network;
 mod placement;
 mod process;
 mod quorum_loss;
+mod random;
 mod reload;
 mod resources;
+mod stalled;
 mod tokens;
 
 use crate::harness::TestCase;
@@ -26,8 +28,10 @@ pub fn cases() -> Vec<TestCase> {
         placement::cases(),
         process::cases(),
         quorum_loss::cases(),
+        random::cases(),
         reload::cases(),
         resources::cases(),
+        stalled::cases(),
     ];
     groups.into_iter().flatten().collect()
 }

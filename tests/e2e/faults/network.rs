@@ -1,15 +1,14 @@
 //! Partitions, packet loss and other faults of the LAN and the mesh network.
 
-use super::fixture::{FAULT_DURATION, Fixture, LB1, LB2, LB3, SOAK_DURATION, harmless_scenario, heal, scenario, seed};
+use super::fixture::{FAULT_DURATION, Fixture, LB1, LB2, LB3, SOAK_DURATION, harmless_scenario, heal, scenario};
 use super::members::append_entries;
 use crate::harness::{TestCase, report_latency};
 use anyhow::{Result, ensure};
-use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::cluster::{MESH_PORT, WITNESS};
 use hamesh_lab::frame::Kind;
 use hamesh_lab::switch::{Fault, Harm};
-use hamesh_lab::wait::{TIMEOUT, wait_until};
+use hamesh_lab::wait::{TIMEOUT, holds_for, wait_until};
 use hamesh_lab::{LAN_NIC, VIP};
-use nix::sys::signal::Signal;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -17,7 +16,6 @@ use std::time::{Duration, Instant};
 const SLOW_LINK_BYTES_PER_SECOND: u32 = 125_000;
 /// The minimum IPv6 MTU plus the Ethernet header.
 const MIN_MTU_FRAME_BYTES: usize = 1280 + 14;
-const RANDOM_FAULT_ROUNDS: u32 = 60;
 
 pub fn cases() -> Vec<TestCase> {
     vec![
@@ -38,7 +36,7 @@ pub fn cases() -> Vec<TestCase> {
         harmless_scenario("mesh_works_with_minimum_mtu", minimum_mtu).full(),
         harmless_scenario("flushed_switch_table_drops_no_request", flush_switch_table).full(),
         scenario("address_conflict_is_reported_and_moves_no_lease", address_conflict).full(),
-        scenario("random_fault_pairs_never_give_two_owners", random_faults).full(),
+        scenario("witness_without_lease_port_does_not_regain_leadership", block_leader_lease_port).full(),
     ]
 }
 
@@ -175,35 +173,13 @@ fn address_conflict(fixture: &mut Fixture) -> Result<()> {
     Ok(())
 }
 
-/// Each round combines a mesh fault with a process fault.
-fn random_faults(fixture: &mut Fixture) -> Result<()> {
-    let mut random = fastrand::Rng::with_seed(seed()?);
-    for _ in 0..RANDOM_FAULT_ROUNDS {
-        let (director, node) = (random.usize(LB1..=LB3), random.usize(LB1..=WITNESS));
-        let _mesh_fault = match random.u8(0..3) {
-            0 => fixture.isolate(node),
-            1 => block_mesh_from(fixture, node),
-            _ => lose_frames(fixture, 300),
-        };
-        let duration = Duration::from_millis(random.u64(100..3000));
-        match random.u8(0..3) {
-            0 => {
-                fixture.cluster.freeze(director)?;
-                sleep(duration);
-                fixture.cluster.thaw(director)?;
-            }
-            1 => {
-                fixture.cluster.kill(director)?;
-                sleep(duration);
-                fixture.cluster.start(director, &[])?;
-            }
-            _ => {
-                // SIGUSR2 would end a process that has not installed its signal handlers yet.
-                fixture.cluster.wait(director, "the admin socket", |_| true)?;
-                fixture.cluster.running(director)?.signal(Signal::SIGUSR2)?;
-                sleep(duration);
-            }
-        }
-    }
-    Ok(())
+/// A leader that receives no renewals cannot choose a successor.
+fn block_leader_lease_port(fixture: &mut Fixture) -> Result<()> {
+    let blocked = fixture.block_port(WITNESS, MESH_PORT + 1);
+    wait_until("a director to lead", || fixture.cluster.leader().is_some_and(|leader| leader != WITNESS))?;
+    holds_for(SOAK_DURATION, || {
+        ensure!(fixture.cluster.leader() != Some(WITNESS), "the witness leads again");
+        Ok(())
+    })?;
+    heal(blocked)
 }

@@ -7,6 +7,7 @@ use super::fixture::{
 use crate::harness::TestCase;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::frame::Kind;
 use hamesh_lab::wait::{TIMEOUT, wait_until};
 use hamesh_lab::{LAN_NIC, VIP};
 use nix::sys::signal::Signal;
@@ -19,6 +20,7 @@ pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
         TestCase::new("faults::negative_control_without_gate_has_two_owners", negative_control),
         scenario("killed_holder_is_replaced", kill_holder),
+        scenario_with("new_standby_takes_over_without_an_advertisement", rare_advertisements(), new_standby),
         scenario("frozen_holder_is_replaced", freeze_holder),
         scenario("frozen_holder_is_fenced_on_second_interface", freeze_with_second_interface).full(),
         scenario("frozen_holder_is_fenced_after_ruleset_flush", freeze_after_flush).needs(&["nft"]),
@@ -52,6 +54,28 @@ fn negative_control(dir: &Path) -> Result<()> {
     fixture.check_single_owner()?;
     fixture.cluster.freeze(LB1)?;
     wait_until("the observer to detect two owners", || fixture.check_single_owner().is_err())
+}
+
+/// The VRRP timeout of two minutes outlasts every wait. Without legacy peers, the cluster forms at once.
+fn rare_advertisements() -> String {
+    edit(&default_config(), "advertisement_interval = \"1s\"", "advertisement_interval = \"40s\"")
+        + "legacy_peers = []\n"
+}
+
+fn new_standby(fixture: &mut Fixture) -> Result<()> {
+    let _no_advertisements = fixture.scene.lan.cut_one_way(
+        &[fixture.scene.directors[LB1].lan],
+        &[fixture.scene.directors[LB2].lan],
+        Kind::Vrrp,
+    );
+    fixture.cluster.stop(LB2)?;
+    fixture.write_config(LB2, &edit(&rare_advertisements(), "legacy_peers = []\n", ""))?;
+    fixture.cluster.command(WITNESS, &["node", "drain", "lb3"])?;
+    fixture.cluster.start(LB2, &[])?;
+    fixture.cluster.wait(LB2, "the admin socket", |_| true)?;
+    fixture.cluster.kill(LB1)?;
+    fixture.wait_owner(LB2)?;
+    fixture.cluster.command(WITNESS, &["node", "undrain", "lb3"]).map(drop)
 }
 
 fn restart_with_variable(fixture: &mut Fixture, variable: &str, value: &str) -> Result<()> {
