@@ -44,17 +44,23 @@ const AT_ONCE: usize = 64;
 /// for that leaves a thousand more.
 const KNOWN_WITHIN: Duration = Duration::from_millis(500);
 
-/// What a director hears of a group's holder on the LAN.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// The hosts that a director reaches on a group's LAN. For a lease that spans several LANs, the lowest value counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Hearing {
-    /// The holder, by its adverts or its own address.
-    Holder,
-    /// Not the holder, and in the same time a third host (V10).
+    /// No host replies to probes. The holder can report this too.
+    Nobody,
+    /// The holder does not reply, but another host does (V10).
+    SomeHosts,
+    /// As [`Self::SomeHosts`], on the side of a split LAN that has a majority of the directors.
     #[serde(rename = "others")]
     OnlyOthers,
-    /// Nobody.
-    Nobody,
+    /// Probing has no result yet, or no other director holds the group.
+    Unknown,
+    /// The holder's advertisements arrive, but it has never replied. It may be behind a router.
+    AdvertsOnly,
+    /// The holder replies.
+    Holder,
 }
 
 /// What happens to a grantor.

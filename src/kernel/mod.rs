@@ -4,6 +4,7 @@
 pub mod address;
 pub mod ipvs;
 pub mod link;
+pub mod neighbour;
 pub mod realtime;
 pub mod route;
 pub mod routing;

@@ -26,6 +26,13 @@ pub fn probe(mac: Mac, own: Ipv4Addr, neighbour: Ipv4Addr) -> [u8; FRAME] {
     request(mac, own, [0; 6], neighbour)
 }
 
+/// As [`probe`], sent only to `destination` (the unicast poll of RFC 1122 section 2.3.2.1).
+pub fn unicast_probe(mac: Mac, own: Ipv4Addr, destination: Mac, neighbour: Ipv4Addr) -> [u8; FRAME] {
+    let mut frame = probe(mac, own, neighbour);
+    frame[..6].copy_from_slice(&destination);
+    frame
+}
+
 fn request(mac: Mac, sender: Ipv4Addr, target_mac: Mac, target: Ipv4Addr) -> [u8; FRAME] {
     let mut frame = [0; FRAME];
     let mut place = 0;

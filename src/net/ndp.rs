@@ -38,6 +38,13 @@ pub fn probe(mac: Mac, own: Ipv6Addr, neighbour: Ipv6Addr) -> [u8; FRAME] {
     frame(mac, own, group, [SOLICITATION, 0], neighbour, SOURCE_LINK)
 }
 
+/// As [`probe`], sent only to `destination` (RFC 4861 section 7.3.1).
+pub fn unicast_probe(mac: Mac, own: Ipv6Addr, destination: Mac, neighbour: Ipv6Addr) -> [u8; FRAME] {
+    let mut frame = frame(mac, own, neighbour, [SOLICITATION, 0], neighbour, SOURCE_LINK);
+    frame[..6].copy_from_slice(&destination);
+    frame
+}
+
 fn frame(
     mac: Mac,
     source: Ipv6Addr,

@@ -77,6 +77,18 @@ impl NeighbourSocket {
         }
     }
 
+    /// As [`NeighbourSocket::probe`], sent only to `destination`.
+    ///
+    /// # Errors
+    /// As [`NeighbourSocket::announce`].
+    pub fn probe_unicast(&self, mac: Mac, own: IpAddr, destination: Mac, neighbour: IpAddr) -> io::Result<()> {
+        match (self.family, own, neighbour) {
+            (Family::V4, IpAddr::V4(own), IpAddr::V4(to)) => self.send(&arp::unicast_probe(mac, own, destination, to)),
+            (Family::V6, IpAddr::V6(own), IpAddr::V6(to)) => self.send(&ndp::unicast_probe(mac, own, destination, to)),
+            (Family::V4 | Family::V6, _, _) => Err(io::ErrorKind::InvalidInput.into()),
+        }
+    }
+
     /// Sends at once, or not at all.
     fn send(&self, frame: &[u8]) -> io::Result<()> {
         self.socket.send(frame).map(drop)

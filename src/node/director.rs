@@ -13,6 +13,7 @@ mod listening;
 mod looking;
 mod performing;
 mod standby;
+mod probing;
 mod telling;
 mod turning;
 mod whose;
@@ -38,8 +39,9 @@ use hamesh_fencing::clock::Moment;
 use hamesh_fencing::grantor::Hearing;
 use hamesh_fencing::holder::{self, Holder};
 use hamesh_fencing::message::Message;
-use hamesh_raft::command::{Family, GroupName, NodeId, Token};
+use hamesh_raft::command::{GroupName, NodeId, Token};
 use hamesh_raft::state::State;
+use probing::LanProbes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -59,8 +61,8 @@ const TURN: Duration = Duration::from_millis(5);
 pub(crate) enum Occurred {
     /// A VRRP packet; `ip` is the header of one that is authenticated, and empty otherwise.
     Packet { interface: Arc<str>, header: Header, ip: Vec<u8>, payload: Vec<u8> },
-    /// ARP or neighbour discovery of this sender, which says that `claimed` is at `mac`.
-    Neighbour { interface: String, sender: IpAddr, claimed: IpAddr, mac: Mac, answers: Option<IpAddr> },
+    /// ARP or neighbour discovery that maps `claimed` to `mac`.
+    Neighbour { interface: String, claimed: IpAddr, mac: Mac, answers: Option<IpAddr> },
     /// An interface as it is now.
     Link(Link),
     /// An interface is not there.
@@ -80,7 +82,6 @@ pub(crate) enum Occurred {
 /// An event for one of the minds, or what one has ordered and can wait.
 enum Happened {
     Router(GroupName, router::Event),
-    Probe(GroupName, Vec<IpAddr>),
     Opened(Opened),
     Reloaded(Fresh, Lans),
     Programmed(GroupName, Token),
@@ -105,10 +106,7 @@ pub(crate) struct Director {
     config: Arc<Config>,
     groups: BTreeMap<GroupName, Served>,
     whose: Whose,
-    /// What neighbours were heard on each interface since the ears had their turn, and whom they answered.
-    heard: BTreeMap<(String, Family), [BTreeSet<IpAddr>; 2]>,
-    /// When they had it.
-    heard_at: Moment,
+    probes: LanProbes,
     /// What follows for each group from what it tracks, as last told.
     effects: BTreeMap<GroupName, Effect>,
     alarms: Alarms,
@@ -164,11 +162,10 @@ impl Director {
             me,
             holder,
             spoken: lans::names(&config),
+            probes: LanProbes::new(lans::vips(&config)),
             config,
             groups,
             whose,
-            heard: BTreeMap::new(),
-            heard_at: Moment::default(),
             alarms: Alarms::default(),
             effects: BTreeMap::new(),
             turning: BTreeSet::new(),
@@ -205,7 +202,7 @@ impl Director {
         let Some(director) = director else { return std::future::pending().await };
         let now = Moment::now();
         let lease = director.holder.next_deadline(now).map(|deadline| now.until(deadline));
-        let next = director.alarms.next(now).into_iter().chain(lease).min();
+        let next = director.alarms.next(now).into_iter().chain(lease).chain(director.probes.next_timeout(now)).min();
         let pause = next.unwrap_or(Duration::from_secs(1));
         let nothing_waits = director.queue.is_empty() && director.leases.is_empty();
         let idle = nothing_waits && !director.hands.announcer.is_busy() && !director.hands.is_untidy();
@@ -334,7 +331,7 @@ impl Director {
     /// Handles what waits, and what comes of it. After a [`TURN`] the rest goes on waiting.
     pub(crate) async fn settle(&mut self) {
         let now = Moment::now();
-        self.hear(now);
+        self.send_probes(now);
         if self.holder.next_deadline(now).is_some_and(|deadline| now.reached(deadline)) {
             self.leases.push_back(holder::Event::Tick);
         }
@@ -376,10 +373,6 @@ impl Director {
                 Happened::Programmed(lease, token) => self.place(vec![(lease, token)]),
                 Happened::Placed(placed) => self.placed(placed),
                 Happened::Router(group, event) => self.route(now, &group, event),
-                Happened::Probe(group, targets) => {
-                    let Some(served) = self.groups.get(&group) else { continue };
-                    self.hands.probe(served, &targets);
-                }
             }
             now = Moment::now();
         }
@@ -404,9 +397,9 @@ impl Director {
             Occurred::Packet { interface, header, ip, payload } => {
                 self.packet(now, &interface, &header, &ip, &payload);
             }
-            Occurred::Neighbour { interface, sender, claimed, mac, answers } => {
+            Occurred::Neighbour { interface, claimed, mac, answers } => {
                 self.claimed(&interface, claimed, mac);
-                self.neighbour(interface, sender, answers);
+                self.probes.receive(interface, claimed, mac, answers);
             }
             Occurred::Link(link) => self.link(&link.interface.name, Some(&link)),
             Occurred::LinkGone(name) => self.link(&name, None),

@@ -9,7 +9,7 @@ use hamesh_gossip::of_the_living;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 
 /// One try to bring a command of the lane to the leader; the mind that wants it asks again.
@@ -24,6 +24,8 @@ pub(super) async fn run(
     stopped: oneshot::Sender<Option<Box<Gate>>>,
 ) {
     let mut stopped = Some(stopped);
+    let scan_requests = Arc::new(Notify::new());
+    tokio::spawn(super::probe_targets::run(core.clone(), scan_requests.clone()));
     while let Some((output, flight)) = outputs.recv().await {
         let core = core.clone();
         match output {
@@ -52,6 +54,7 @@ pub(super) async fn run(
             LaneOutput::Fact(key, value) => core.gossip.set_fact(key, value),
             LaneOutput::Notice(notice) => core.notices.tell(notice),
             LaneOutput::Retract(key) => core.gossip.remove_fact(key),
+            LaneOutput::ScanNeighbours => scan_requests.notify_one(),
             LaneOutput::Stopped(gate) => {
                 if let Some(stopped) = stopped.take() {
                     stopped.send(gate).ok();

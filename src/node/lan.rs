@@ -36,6 +36,9 @@ pub(crate) struct Member {
     pub(crate) address: IpAddr,
     /// Where it answers ARP or neighbour discovery.
     pub(crate) asked: IpAddr,
+    pub(crate) mac: Option<Mac>,
+    /// Whether it is running and could take the group.
+    pub(crate) up: bool,
 }
 
 /// Every director's place, by group.
@@ -92,7 +95,7 @@ impl Neighbours {
             for (node, place) in places {
                 let hearing = if place.up { place.hears } else { Hearing::Nobody };
                 let nodes = leases.entry(place.lease.as_ref().unwrap_or(group).clone()).or_default();
-                nodes.entry(*node).and_modify(|known| *known = lesser(*known, hearing)).or_insert(hearing);
+                nodes.entry(*node).and_modify(|known| *known = hearing.min(*known)).or_insert(hearing);
             }
         }
         leases
@@ -109,17 +112,9 @@ impl Neighbours {
         let places = self.places.get(group).into_iter().flatten();
         let member = |(node, place): (&NodeId, &Place)| {
             let address = place.address?;
-            Some(Member { node: *node, address, asked: place.asked.unwrap_or(address) })
+            Some(Member { node: *node, address, asked: place.asked.unwrap_or(address), mac: place.mac, up: place.up })
         };
         places.filter_map(member).collect()
-    }
-}
-
-fn lesser(one: Hearing, other: Hearing) -> Hearing {
-    match (one, other) {
-        (Hearing::Nobody, _) | (_, Hearing::Nobody) => Hearing::Nobody,
-        (Hearing::OnlyOthers, _) | (_, Hearing::OnlyOthers) => Hearing::OnlyOthers,
-        (Hearing::Holder, Hearing::Holder) => Hearing::Holder,
     }
 }
 

@@ -8,6 +8,7 @@ use super::core::lock;
 use super::director::{Director, Silence};
 use super::flight::{Flight, Flights};
 use super::lan::Neighbours;
+use super::lans::LanName;
 use super::pace::Pace;
 use super::reload::Fresh;
 use crate::kernel::watchdog::Watchdog;
@@ -18,6 +19,7 @@ use crate::track::Effect;
 use crate::vrrp::advert::Discard;
 use crate::vrrp::conflict::Conflict;
 use crate::vrrp::news::Latest;
+use crate::vrrp::reachability::ProbeTargets;
 use crate::vrrp::router::Foreign;
 use bytes::Bytes;
 use hamesh_fencing::clock::Moment;
@@ -50,6 +52,8 @@ const LOOK_ALONE: Duration = Duration::from_millis(10);
 pub(crate) enum LaneInput {
     /// What gossip says of the LANs.
     Neighbours(Arc<Neighbours>),
+    /// The hosts to probe on each LAN when no director replies.
+    ProbeTargets(BTreeMap<LanName, ProbeTargets>),
     /// Serve another configuration.
     Reload(Fresh),
     /// This director sees much less of the servers behind a group than others do, or not any more.
@@ -73,6 +77,8 @@ pub(crate) enum LaneOutput {
     Fact(String, String),
     /// Tell whoever wants to know.
     Notice(Notice),
+    /// Request fresh [`LaneInput::ProbeTargets`].
+    ScanNeighbours,
     /// Take a fact back.
     Retract(String),
     /// The director has stopped serving. The receiver removes the gate, because that can block.
@@ -286,6 +292,11 @@ impl Lane {
                     self.director_work().await;
                 }
             }
+            LaneInput::ProbeTargets(targets) => {
+                if let Some(director) = &mut self.director {
+                    director.set_probe_targets(targets);
+                }
+            }
             LaneInput::Reload(fresh) => match &self.director {
                 Some(director) => director.prepare(fresh),
                 None => drop(fresh.answer.send(Ok(()))),
@@ -470,7 +481,11 @@ impl Lane {
         let flight = match &output {
             LaneOutput::Propose(command) => Some(self.flights.begin(None, command)),
             LaneOutput::ProposeUnder(leadership, command) => Some(self.flights.begin(Some(*leadership), command)),
-            LaneOutput::Fact(..) | LaneOutput::Notice(_) | LaneOutput::Retract(_) | LaneOutput::Stopped(_) => None,
+            LaneOutput::Fact(..)
+            | LaneOutput::Notice(_)
+            | LaneOutput::Retract(_)
+            | LaneOutput::ScanNeighbours
+            | LaneOutput::Stopped(_) => None,
         };
         if let Some(None) = flight {
             return;

@@ -36,8 +36,8 @@ const FLOOD: u32 = 256;
 const FLOOD_PAUSE: Duration = Duration::from_millis(1);
 /// Adverts that follow each other are read together: a turn of the lane for each would cost more than they do.
 const GATHER: Duration = Duration::from_millis(1);
-/// The same of ARP and neighbour discovery, of which a LAN is full; nor are the ears told more often what they say.
-pub(super) const GATHER_NEIGHBOURS: Duration = Duration::from_millis(10);
+/// The same of ARP and neighbour discovery, of which a LAN is full.
+const GATHER_NEIGHBOURS: Duration = Duration::from_millis(10);
 
 /// An interface's name, and what is spoken there.
 pub(super) type LanName = (String, Family);
@@ -248,8 +248,8 @@ fn listen(
             };
             match heard {
                 Ok(heard) => {
-                    let Heard { ip: sender, claimed, mac, answers } = heard;
-                    let heard = Occurred::Neighbour { interface: name.clone(), sender, claimed, mac, answers };
+                    let Heard { claimed, mac, answers, .. } = heard;
+                    let heard = Occurred::Neighbour { interface: name.clone(), claimed, mac, answers };
                     if senders.try_send(heard).is_err() && senders.is_closed() {
                         return;
                     }

@@ -38,6 +38,7 @@ mod outbox;
 mod pace;
 mod ports;
 mod prepare;
+mod probe_targets;
 mod reload;
 mod requests;
 mod restart;

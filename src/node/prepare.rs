@@ -126,7 +126,7 @@ impl Prepared {
             let devices = made.iter().filter(|(of, _)| of == name);
             let outlets: Vec<_> = devices.map(|(_, device)| outlet(device, group)).collect::<Result<_, _>>()?;
             let outlet = outlets.into_iter().flatten().next();
-            let Some(mut served) = Served::new(now, name, &config, &lans, outlet) else { continue };
+            let Some(mut served) = Served::new(name, &config, &lans, outlet) else { continue };
             if restart::is_one() {
                 served.router.join_in();
             }

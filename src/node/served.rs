@@ -11,7 +11,6 @@ use crate::notify::What;
 use crate::vrrp::advert::{Advert, Discard, Format, Header};
 use crate::vrrp::ah::{self, Authentication};
 use crate::vrrp::guard::{Election, Guard};
-use crate::vrrp::hearing::Ear;
 use crate::vrrp::hmac::{Clock, Trailers};
 use crate::vrrp::lists::Lists;
 use crate::vrrp::news::{Latest, News};
@@ -49,7 +48,8 @@ pub(crate) struct Served {
     pub(crate) short: bool,
     pub(crate) format: Format,
     pub(crate) router: Election,
-    pub(crate) ear: Ear,
+    /// When the last advertisement from another director arrived.
+    pub(crate) last_advert: Option<Moment>,
     /// Who is on its LAN.
     pub(crate) members: Vec<Member>,
     /// Its interface as it is, or as it was.
@@ -83,13 +83,7 @@ pub(crate) struct Served {
 
 impl Served {
     /// A group on its LAN, if that is open, not started. `None` where it has no priority here.
-    pub(super) fn new(
-        now: Moment,
-        name: &GroupName,
-        whole: &Config,
-        lans: &Lans,
-        outlet: Option<Outlet>,
-    ) -> Option<Self> {
+    pub(super) fn new(name: &GroupName, whole: &Config, lans: &Lans, outlet: Option<Outlet>) -> Option<Self> {
         let config = whole.groups.get(name)?;
         let link = Link::absent(&config.interface);
         let parameters = config.parameters(source(config, &link))?;
@@ -113,7 +107,7 @@ impl Served {
             short: false,
             format: config.format(),
             router,
-            ear: Ear::new(now, config.interval),
+            last_advert: None,
             members: Vec::new(),
             place: link.interface.clone(),
             link,
@@ -204,7 +198,6 @@ impl Served {
         // What is tracked is told again.
         (self.fault, self.unseen) = (self.fault && !config.track.is_empty(), self.unseen && !config.track.is_empty());
         self.router.reconfigure(Parameters { priority: self.priority(), ..parameters });
-        self.ear.every(config.interval);
         match (&mut self.trailers, &config.hmac) {
             (Some(trailers), Some(settings)) => trailers.reconfigure(settings.clone()),
             (trailers, settings) => *trailers = settings.clone().map(Trailers::new),
@@ -367,7 +360,7 @@ mod tests {
     fn served(lines: &str) -> Served {
         let vip = "[vip.web]\ninterface = \"eth0\"\nvrid = 51\naddresses = [\"203.0.113.10/24\"]\n";
         let config = configured(&format!("{vip}{lines}\n"));
-        Served::new(Moment::now(), &"web".to_owned(), &config, &Lans::new(), None).unwrap()
+        Served::new(&"web".to_owned(), &config, &Lans::new(), None).unwrap()
     }
 
     #[test]

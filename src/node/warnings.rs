@@ -3,6 +3,7 @@
 use super::certificate;
 use super::core::{Core, lock};
 use super::daemon::RAFT_STOPPED;
+use super::lan::Neighbours;
 use super::lane::{GateStatus, InterfaceStatus, LaneStatus};
 use super::reload::WISH;
 use crate::config::Config;
@@ -12,6 +13,7 @@ use crate::kernel::sysctl;
 use crate::net::hello::wall_now;
 use crate::net::neighbour::written;
 use hamesh_fencing::clock::Moment;
+use hamesh_fencing::grantor::Hearing;
 use hamesh_raft::command::{Family, NodeId, Role};
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,6 +84,7 @@ impl Core {
         }
         warnings.extend(lane.warnings.iter().cloned());
         self.warn_of_groups(state, lane, &name, &mut warnings);
+        warnings.extend(self.unreachable_holders(state, &name));
         self.warn_of_wishes(state, &name, &mut warnings);
         warnings.extend(self.config().warnings.iter().map(ToString::to_string));
         warnings.extend(unforwarded(&self.config()));
@@ -187,6 +190,36 @@ impl Core {
             }
         }
         warnings.extend(lane.gate.into_iter().flat_map(gate_warnings));
+    }
+
+    /// One warning per holder, standby and interface, however many groups are affected.
+    fn unreachable_holders(&self, state: &State, name: &dyn Fn(&NodeId) -> String) -> Vec<String> {
+        let facts = hamesh_gossip::of_the_living(&self.gossip.facts().borrow());
+        let lans = Neighbours::from_facts(facts.iter().map(|(node, values)| (*node, &**values)));
+        let mut affected = BTreeMap::new();
+        for (group, places) in &lans.places {
+            for (node, place) in places.iter().filter(|(_, place)| place.up) {
+                let reached = match place.hears {
+                    Hearing::Nobody => "no other host either",
+                    Hearing::SomeHosts | Hearing::OnlyOthers => "other hosts",
+                    Hearing::Unknown | Hearing::AdvertsOnly | Hearing::Holder => continue,
+                };
+                let holder = state.holder_node(place.lease.as_ref().unwrap_or(group));
+                if let Some(holder) = holder.filter(|holder| holder != node) {
+                    affected.entry((holder, node, &place.interface, reached)).or_insert((group, 0)).1 += 1;
+                }
+            }
+        }
+        let warnings = affected.into_iter().map(|((holder, node, interface, reached), (group, count))| {
+            let (holder, node) = (name(&holder), name(node));
+            let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+            format!(
+                "vip.{group}{more}: the holder {holder} is unreachable on the LAN from {node}, which reaches {reached} \
+                 on {interface}. Check the switch ports and VLANs of both. If clients can reach only {node}, run \
+                 `hamesh vip move {group} --to {node}`"
+            )
+        });
+        warnings.collect()
     }
 
     /// A node's file is its wish. Every difference is shown with both values, gathered by gossip.

@@ -77,7 +77,7 @@ impl<'s> Candidates<'_, 's> {
         let better = |(_, session, candidate): &(Sid, &Session, &Candidate)| {
             (candidate.preempt || asks)
                 && candidate.priority > priority
-                && self.hearing(session.node) == Some(Hearing::Holder)
+                && matches!(self.hearing(session.node), Some(Hearing::Holder | Hearing::AdvertsOnly))
                 && self.losses.of(now, self.group, session.node).1.is_zero()
         };
         let better: BTreeSet<Sid> = self.all().filter(better).map(|(sid, ..)| sid).collect();
@@ -87,23 +87,32 @@ impl<'s> Candidates<'_, 's> {
         self.heirs(holder).find(|sid| better.contains(sid))
     }
 
-    /// The best of those that do not hear the holder and hear others, if they are most of the candidates (V10). Where others hear it the
-    /// LAN is split, and it stays unless its side is the smaller one: halves would take the group from each other for ever.
+    /// The best replacement for a holder that is unreachable on the LAN (V10).
+    ///
+    /// A holder that reaches no host, or whose report is missing, loses to any candidate that reaches one. Otherwise
+    /// the LAN is split and only a majority takes the group, because equal sides would take it from each other in turn.
     pub(super) fn unheard_holder(&self) -> Option<Sid> {
         let holder = self.state.holder(self.group)?;
-        let others: Vec<_> = self.all().filter(|(sid, ..)| *sid != holder.sid).collect();
-        let reporting: BTreeSet<Sid> = others
-            .iter()
-            .filter(|(_, session, _)| self.hearing(session.node) == Some(Hearing::OnlyOthers))
-            .map(|(sid, ..)| *sid)
-            .collect();
-        let hears =
-            |(_, session, _): &&(Sid, &Session, &Candidate)| self.hearing(session.node) == Some(Hearing::Holder);
-        let with_it = others.iter().filter(hears).count();
-        if reporting.len() * 2 <= others.len() || with_it > 0 && reporting.len() <= with_it + 1 {
+        let standbys = || self.all().filter(|(sid, ..)| *sid != holder.sid);
+        let reporting = |reports: &[Hearing]| -> BTreeSet<Sid> {
+            let matches = |node| self.hearing(node).is_some_and(|report| reports.contains(&report));
+            standbys().filter(|(_, session, _)| matches(session.node)).map(|(sid, ..)| sid).collect()
+        };
+        let unreached = reporting(&[Hearing::Holder]).is_empty();
+        let eligible = match self.hearing(self.state.holder_node(self.group)?) {
+            Some(Hearing::Nobody) if unreached => {
+                reporting(&[Hearing::SomeHosts, Hearing::OnlyOthers, Hearing::AdvertsOnly])
+            }
+            // The report is also missing during a restart, which must not move a VIP between routed directors.
+            None if unreached => reporting(&[Hearing::SomeHosts, Hearing::OnlyOthers]),
+            Some(_) | None => {
+                Some(reporting(&[Hearing::OnlyOthers])).filter(|side| side.len() * 2 > standbys().count() + 1)?
+            }
+        };
+        if eligible.is_empty() {
             return None;
         }
-        self.heirs(holder).find(|sid| reporting.contains(sid))
+        self.heirs(holder).find(|sid| eligible.contains(sid))
     }
 
     /// Those that are fit beside the holder.

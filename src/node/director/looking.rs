@@ -1,19 +1,18 @@
 //! What is done again and again for every group, whatever happens: who hears whom, what others are told of our LANs, and what
 //! people see.
 
-use super::{Director, Happened};
+use super::Director;
 use crate::config::VipGroup;
 use crate::node::elsewhere::Elsewhere;
 use crate::node::lan::{FACT, Place};
 use crate::node::lane::{GroupStatus, InterfaceStatus, LaneOutput, LaneStatus};
-use crate::vrrp::hearing;
 use hamesh_fencing::clock::Moment;
 use hamesh_fencing::holder;
 use hamesh_raft::command::GroupName;
 use std::collections::BTreeMap;
 
 impl Director {
-    /// The turn of the ears, and of what the holder asks for again.
+    /// Runs periodic work, and publishes each group's LAN state if it has changed.
     pub(crate) fn look_around(&mut self) {
         let now = Moment::now();
         if std::mem::take(&mut self.unkept) {
@@ -23,18 +22,11 @@ impl Director {
         self.hear_keepalived(now);
         self.look_for_conflicts(now);
         self.open_interfaces();
+        self.update_monitors();
         for (name, served) in &mut self.groups {
             let held_by = self.state.holder_node(&served.lease);
-            let event = if held_by == Some(self.me) {
-                hearing::Event::Holding
-            } else {
-                let members = served.members.iter();
-                let holder = members.clone().find(|member| Some(member.node) == held_by).map(|member| member.asked);
-                let others = members.filter(|member| member.node != self.me && Some(member.node) != held_by);
-                hearing::Event::Tick(holder, others.map(|member| member.asked).collect())
-            };
-            for hearing::Action::Probe(targets) in served.ear.handle(now, event) {
-                self.queue.push_back(Happened::Probe(name.clone(), targets));
+            if held_by == Some(self.me) {
+                served.last_advert = None;
             }
             let place = Place {
                 interface: served.config.interface.clone(),
@@ -42,7 +34,7 @@ impl Director {
                 address: served.own_address(),
                 asked: served.asked_at().filter(|asked| Some(*asked) != served.own_address()),
                 mac: served.link.mac,
-                hears: served.ear.hearing(now),
+                hears: self.probes.report(now, self.me, held_by, served),
                 lease: (served.lease != *name).then(|| served.lease.clone()),
             };
             if self.places.get(name) != Some(&place)

@@ -134,6 +134,7 @@ impl Director {
     /// The addresses of groups may be others than before.
     pub(super) fn know_addresses(&mut self) {
         self.whose = Whose::of(&self.groups);
+        self.probes.vips = lans::vips(&self.config);
         self.hands.refuse(deaf(&self.groups));
     }
 
@@ -212,7 +213,7 @@ impl Director {
             }
             Some(_) | None => {
                 // A device with a virtual MAC is made, and spoken through, as where its interface has just come.
-                let served = Served::new(Moment::now(), name, &self.config, &self.lans, None);
+                let served = Served::new(name, &self.config, &self.lans, None);
                 let Some(mut served) = served else { return };
                 served.router.join_in();
                 served.members = self.neighbours.members(name);

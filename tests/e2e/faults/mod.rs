@@ -6,6 +6,7 @@ mod cgroup;
 mod disk;
 mod fixture;
 mod flood;
+mod lan_port;
 mod members;
 mod network;
 mod placement;
@@ -23,6 +24,7 @@ pub fn cases() -> Vec<TestCase> {
     let groups = [
         disk::cases(),
         flood::cases(),
+        lan_port::cases(),
         members::cases(),
         network::cases(),
         placement::cases(),

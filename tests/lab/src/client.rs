@@ -137,7 +137,7 @@ struct Heard {
 /// Asks the VIP again and again.
 #[derive(Debug)]
 pub struct Client {
-    name: String,
+    host: Host,
     tick: Duration,
     heard: Arc<Mutex<Heard>>,
     #[expect(dead_code, reason = "held for its drop")]
@@ -175,13 +175,19 @@ impl Client {
             next = (next + tick).max(Instant::now());
             listen(socket, next, sequence, tick * SILENCE, &record);
         })?;
-        Ok(Self { name: host.name().to_owned(), tick, heard, worker })
+        Ok(Self { host: host.clone(), tick, heard, worker })
     }
 
     /// Its host's name.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.name
+        self.host.name()
+    }
+
+    /// The host that it runs on.
+    #[must_use]
+    pub fn host(&self) -> &Host {
+        &self.host
     }
 
     /// Every time in `[from, to]` without an answer, as far as it lies inside.

@@ -1,0 +1,274 @@
+//! Detects a LAN port that keeps its carrier but has stopped forwarding, in one direction or both.
+//!
+//! Each director probes its peers with ARP or NDP. Only a reply counts, because only a reply proves both directions.
+//! If no peer replies, the fault may be at either end, so the director probes other hosts on the LAN. The leader
+//! compares the resulting reports and decides whether to move a VIP.
+//!
+//! Timeouts are counted in rounds of probes, so a stalled process does not mistake its own delay for packet loss.
+
+use hamesh_fencing::clock::Moment;
+use hamesh_fencing::grantor::Hearing;
+use hamesh_raft::command::NodeId;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::time::Duration;
+
+type Mac = [u8; 6];
+
+/// The length of a round. Rounds follow each other without a pause while a result is pending.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
+/// The pause between rounds at other times.
+const IDLE_PAUSE: Duration = Duration::from_millis(400);
+/// Consecutive rounds without a reply that indicate a failure.
+const FAILURE_ROUNDS: u32 = 6;
+/// Another host must reply in this many of those rounds before the failure is attributed to the peer.
+const CONFIRMATION_ROUNDS: u32 = 3;
+/// The search for a responding host backs off after this many rounds.
+const FAST_SEARCH_ROUNDS: u32 = 20;
+/// It then uses one round in this many.
+const SLOW_SEARCH_PERIOD: u32 = 4;
+/// A search round probes this many [`ProbeTargets::hosts`], and one observed sender.
+const HOSTS_PER_ROUND: usize = 3;
+const MAX_OBSERVED_SENDERS: usize = 32;
+/// An advertisement this recent shows that the LAN is not split.
+const RECENT_ADVERT: Duration = Duration::from_millis(1250);
+
+/// The interface of another director.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PeerPort {
+    /// The director.
+    pub node: NodeId,
+    /// Probes go to this address, so that a second interface of the peer cannot reply for a dead one.
+    pub mac: Option<Mac>,
+}
+
+/// An ARP request or neighbour solicitation to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Probe {
+    /// The address to resolve.
+    pub address: IpAddr,
+    /// The destination of the frame, or `None` for broadcast.
+    pub mac: Option<Mac>,
+}
+
+/// The hosts to probe when no peer replies.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProbeTargets {
+    /// Addresses on the LAN, with the most likely to reply first.
+    pub hosts: Vec<IpAddr>,
+    /// This machine's interfaces and bridged guests. Their replies do not show that the LAN port works.
+    pub local_macs: BTreeSet<Mac>,
+}
+
+/// A VIP group that another director holds.
+#[derive(Clone, Copy, Debug)]
+pub struct StandbyView<'a> {
+    /// The holder.
+    pub holder: PeerPort,
+    /// The other directors that could take the group, without this one and the holder.
+    pub standbys: &'a [PeerPort],
+    /// The time since the group's last advertisement.
+    pub advert_age: Option<Duration>,
+    /// The configured advertisement interval.
+    pub advert_interval: Duration,
+}
+
+#[derive(Clone, Debug, Default)]
+struct PeerState {
+    address: Option<IpAddr>,
+    ever_replied: bool,
+    replied_in_round: bool,
+    missed_rounds: u32,
+    /// The missed rounds in which another host replied.
+    confirmed_rounds: u32,
+}
+
+impl PeerState {
+    fn is_reachable(&self) -> bool {
+        self.ever_replied && self.missed_rounds < FAILURE_ROUNDS
+    }
+
+    fn is_unreachable(&self) -> bool {
+        self.missed_rounds >= FAILURE_ROUNDS && self.confirmed_rounds >= CONFIRMATION_ROUNDS
+    }
+}
+
+/// Monitors one interface and address family, for all of its VIP groups.
+#[derive(Clone, Debug, Default)]
+pub struct ReachabilityMonitor {
+    peers: BTreeMap<PeerPort, PeerState>,
+    hosts: VecDeque<IpAddr>,
+    observed_senders: VecDeque<IpAddr>,
+    local_macs: BTreeSet<Mac>,
+    /// A host that has replied. No other host is probed while it keeps replying.
+    responder: Option<Probe>,
+    deadline: Moment,
+    round_open: bool,
+    replied_in_round: bool,
+    ever_replied: bool,
+    /// Consecutive rounds without any reply.
+    silent_rounds: u32,
+    scan_requested: bool,
+}
+
+impl ReachabilityMonitor {
+    /// Replaces the set of peers. A peer whose address is unknown counts as not replying.
+    pub fn set_peers(&mut self, peers: &BTreeMap<PeerPort, Option<IpAddr>>) {
+        self.peers.retain(|port, _| peers.contains_key(port));
+        for (port, address) in peers {
+            self.peers.entry(*port).or_default().address = *address;
+        }
+        if peers.is_empty() {
+            (self.round_open, self.silent_rounds) = (false, 0);
+        }
+    }
+
+    /// Replaces the hosts to probe. A search in progress continues with the hosts that are new.
+    pub fn set_targets(&mut self, ProbeTargets { mut hosts, local_macs }: ProbeTargets) {
+        if self.silent_rounds > 0 {
+            hosts.sort_by_cached_key(|host| self.hosts.iter().position(|known| known == host));
+        }
+        self.responder.take_if(|host| host.mac.is_some_and(|mac| local_macs.contains(&mac)));
+        (self.hosts, self.local_macs) = (hosts.into(), local_macs);
+    }
+
+    /// Records an ARP or NDP packet from `address`, which must not be a VIP. `is_reply` marks a reply to this director.
+    pub fn receive(&mut self, address: IpAddr, mac: Mac, is_reply: bool) {
+        let mut from_peer = false;
+        for peer in self.peers.values_mut().filter(|peer| peer.address == Some(address)) {
+            from_peer = true;
+            if is_reply {
+                (peer.ever_replied, peer.replied_in_round) = (true, true);
+                (peer.missed_rounds, peer.confirmed_rounds) = (0, 0);
+            }
+        }
+        if !from_peer {
+            if address.is_unspecified() || self.local_macs.contains(&mac) {
+                return;
+            }
+            if !self.observed_senders.contains(&address) {
+                self.observed_senders.push_front(address);
+                self.observed_senders.truncate(MAX_OBSERVED_SENDERS);
+            }
+            if is_reply && self.silent_rounds > 0 {
+                // The host may be a guest that the bridge has only just learned.
+                self.scan_requested = true;
+                self.responder = Some(Probe { address, mac: Some(mac) });
+            }
+        }
+        if is_reply {
+            (self.ever_replied, self.replied_in_round, self.silent_rounds) = (true, true, 0);
+        }
+    }
+
+    /// When [`Self::poll`] is due. A director without peers sends no probes.
+    pub fn next_deadline(&self) -> Option<Moment> {
+        (!self.peers.is_empty()).then_some(self.deadline)
+    }
+
+    /// Advances the timer and returns the probes to send.
+    pub fn poll(&mut self, now: Moment) -> Vec<Probe> {
+        if !self.next_deadline().is_some_and(|deadline| now.reached(deadline)) {
+            return Vec::new();
+        }
+        if std::mem::take(&mut self.round_open) {
+            self.finish_round();
+            if !self.is_result_pending() {
+                self.deadline = now + IDLE_PAUSE;
+                return Vec::new();
+            }
+        }
+        self.deadline = now + REPLY_TIMEOUT;
+        self.start_round()
+    }
+
+    /// Returns whether fresh [`ProbeTargets`] are needed, and clears the request.
+    pub fn take_scan_request(&mut self) -> bool {
+        std::mem::take(&mut self.scan_requested)
+    }
+
+    /// The report for a group that this director holds, or that has no holder.
+    pub fn own_report(&self) -> Hearing {
+        if self.is_silent() && self.expects_replies() { Hearing::Nobody } else { Hearing::Unknown }
+    }
+
+    /// The report for a group that another director holds.
+    pub fn standby_report(&self, group: StandbyView<'_>) -> Hearing {
+        let Some(holder) = self.peers.get(&group.holder) else { return Hearing::Unknown };
+        let advert_within = |limit| group.advert_age.is_some_and(|age| age < limit);
+        // A holder behind a router never replies to probes.
+        let adverts_only = !holder.ever_replied && advert_within(group.advert_interval * 3);
+        if self.is_silent() {
+            return if adverts_only && !self.expects_replies() { Hearing::AdvertsOnly } else { Hearing::Nobody };
+        }
+        if !holder.is_unreachable() {
+            return if holder.is_reachable() { Hearing::Holder } else { Hearing::Unknown };
+        }
+        if adverts_only {
+            return Hearing::AdvertsOnly;
+        }
+        let reached = group.standbys.iter().filter(|port| self.peers.get(port).is_some_and(PeerState::is_reachable));
+        let (this_side, directors) = (reached.count() + 1, group.standbys.len() + 2);
+        if this_side * 2 > directors && !advert_within(RECENT_ADVERT) {
+            Hearing::OnlyOthers
+        } else {
+            Hearing::SomeHosts
+        }
+    }
+
+    fn is_silent(&self) -> bool {
+        self.silent_rounds >= FAILURE_ROUNDS
+    }
+
+    /// False on a link with no sign of ARP or NDP, such as a tunnel.
+    fn expects_replies(&self) -> bool {
+        self.ever_replied || !self.hosts.is_empty() || !self.observed_senders.is_empty()
+    }
+
+    fn is_result_pending(&self) -> bool {
+        match self.silent_rounds {
+            0 => self.peers.values().any(|peer| peer.missed_rounds > 0 && !peer.is_unreachable()),
+            rounds => rounds < FAST_SEARCH_ROUNDS,
+        }
+    }
+
+    fn finish_round(&mut self) {
+        if !self.replied_in_round {
+            self.silent_rounds = self.silent_rounds.saturating_add(1);
+        }
+        let silent = self.is_silent();
+        for peer in self.peers.values_mut().filter(|peer| !peer.replied_in_round) {
+            peer.missed_rounds = peer.missed_rounds.saturating_add(1);
+            peer.confirmed_rounds =
+                if silent { 0 } else { peer.confirmed_rounds.saturating_add(self.replied_in_round.into()) };
+        }
+    }
+
+    fn start_round(&mut self) -> Vec<Probe> {
+        (self.round_open, self.replied_in_round) = (true, false);
+        let mut probes = Vec::new();
+        for (port, peer) in &mut self.peers {
+            peer.replied_in_round = false;
+            probes.extend(peer.address.map(|address| Probe { address, mac: port.mac }));
+        }
+        if self.peers.values().all(|peer| peer.missed_rounds > 0) {
+            probes.extend(self.responder);
+        }
+        let search_due =
+            self.silent_rounds < FAST_SEARCH_ROUNDS || self.silent_rounds.is_multiple_of(SLOW_SEARCH_PERIOD);
+        if self.silent_rounds > 0 && search_due {
+            self.scan_requested = true;
+            for (queue, limit) in [(&mut self.hosts, HOSTS_PER_ROUND), (&mut self.observed_senders, 1)] {
+                queue.retain(|host| self.peers.values().all(|peer| peer.address != Some(*host)));
+                let count = limit.min(queue.len());
+                probes.extend(queue.iter().take(count).map(|&address| Probe { address, mac: None }));
+                queue.rotate_left(count);
+            }
+            probes.dedup();
+        }
+        probes
+    }
+}
+
+#[cfg(test)]
+mod tests;

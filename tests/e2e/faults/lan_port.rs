@@ -1,0 +1,146 @@
+//! LAN ports that fail while keeping their carrier, with two directors and a witness.
+
+use super::fixture::{edit, heal};
+use crate::harness::{TestCase, hamesh};
+use crate::testbed::{LB1, LB2, Testbed, base_config, ip};
+use crate::vrrp::{V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, dialect_name};
+use anyhow::Result;
+use hamesh_lab::cluster::{Cluster, WITNESS};
+use hamesh_lab::frame::Kind;
+use hamesh_lab::host::Host;
+use hamesh_lab::legacy::Dialect;
+use hamesh_lab::scene::{Scene, routers};
+use hamesh_lab::switch::{Fault, Switch};
+use hamesh_lab::wait::wait_until;
+use hamesh_lab::{LAN_NIC, PREFIX};
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+pub fn cases() -> Vec<TestCase> {
+    let dead_port = |dialect| {
+        let name = format!("dead_port_moves_vip_{}", dialect_name(dialect));
+        case(&name, move |dir| expect_takeover(&start(dir, dialect)?, cut_holder))
+    };
+    let mut cases = vec![
+        dead_port(V3),
+        case("port_that_cannot_send_moves_vip", |dir| expect_takeover(&start(dir, V3_UNICAST)?, cut_sending)).full(),
+        case("port_that_cannot_receive_moves_vip", |dir| expect_takeover(&start(dir, V3)?, cut_receiving)).full(),
+        case("dead_port_moves_vip_between_adverts", long_interval).full(),
+        case("bridged_guest_does_not_hide_dead_uplink", bridged_guests).full(),
+        case("even_split_warns_and_moves_no_vip", even_split).full(),
+    ];
+    cases.extend([V3_IPV6, V3_UNICAST, V3_VMAC, V3_IPV6_VMAC].map(|dialect| dead_port(dialect).full()));
+    cases
+}
+
+fn case(name: &str, body: impl FnOnce(&Path) -> Result<()> + 'static) -> TestCase {
+    TestCase::new(format!("faults::lan_port::{name}"), body).needs(&["ip"])
+}
+
+/// A network whose clients resolve the VIP once, like a router with a long ARP timeout.
+fn network(dir: &Path, dialect: Dialect) -> Result<Scene> {
+    let scene = Scene::set_for(dir, 1, dialect.vip().0, Duration::from_millis(10))?;
+    for (client, _) in &scene.clients {
+        for table in ["arp_cache", "ndisc_cache"] {
+            ip(client.host(), &format!("ntable change name {table} dev {LAN_NIC} delay_probe 3600000"))?;
+        }
+    }
+    Ok(scene)
+}
+
+fn start(dir: &Path, dialect: Dialect) -> Result<Testbed> {
+    form(network(dir, dialect)?, &base_config(dialect))
+}
+
+/// The other nodes join after the clients have resolved the VIP, so only lb1 knows the clients.
+fn form(scene: Scene, config: &str) -> Result<Testbed> {
+    let config = format!("{config}legacy_peers = []\n");
+    Testbed::new(scene, "lb1", |scene| {
+        let mut cluster = Cluster::found(scene, hamesh(), &config, &mut |_| {})?;
+        scene.wait_owner("lb1")?;
+        [LB2, WITNESS].into_iter().try_for_each(|node| cluster.admit(node, &mut |_| {}))?;
+        cluster.wait(LB2, "three voters and two candidates", |status| {
+            status.nodes.iter().filter(|node| node.voter).count() == 3
+                && status.vip().is_some_and(|vip| vip.candidates.len() == 2)
+        })?;
+        Ok(cluster)
+    })
+}
+
+fn cut_holder(scene: &Scene) -> Fault {
+    scene.lan.cut(&[scene.directors[LB1].lan], &scene.lan_without(LB1, &[]), Kind::Any)
+}
+
+fn cut_sending(scene: &Scene) -> Fault {
+    scene.lan.cut_one_way(&[scene.directors[LB1].lan], &scene.lan_without(LB1, &[]), Kind::Any)
+}
+
+fn cut_receiving(scene: &Scene) -> Fault {
+    scene.lan.cut_one_way(&scene.lan_without(LB1, &[]), &[scene.directors[LB1].lan], Kind::Any)
+}
+
+/// After the takeover lb1 is a standby with a dead port and the higher priority. It must wait for the repair.
+fn expect_takeover(bed: &Testbed, inject: fn(&Scene) -> Fault) -> Result<()> {
+    bed.ensure_keeps_vip("lb1", Instant::now())?;
+    let fault = inject(&bed.scene);
+    bed.wait_failover("lb2", "takeover")?;
+    expect_warning_without_move(bed, "lb2", "lb1")?;
+    heal(fault)?;
+    bed.wait_failover("lb1", "preemption after the repair")?;
+    bed.ensure_never_two_owners()
+}
+
+fn expect_warning_without_move(bed: &Testbed, holder: &str, standby: &str) -> Result<()> {
+    let start = Instant::now();
+    bed.ensure_keeps_vip(holder, start)?;
+    let expected = format!("the holder {holder} is unreachable on the LAN from {standby}");
+    for node in [LB1, LB2, WITNESS] {
+        bed.cluster.wait(node, &expected, |status| status.warnings.iter().any(|text| text.contains(&expected)))?;
+    }
+    // Two windows outlast the leader's minimum time between moves.
+    bed.ensure_keeps_vip(holder, start)
+}
+
+fn long_interval(dir: &Path) -> Result<()> {
+    let config = edit(&base_config(V3), "interval = \"1s\"", "interval = \"40s\"");
+    expect_takeover(&form(network(dir, V3)?, &config)?, cut_holder)
+}
+
+fn bridged_guests(dir: &Path) -> Result<()> {
+    let scene = network(dir, V3)?;
+    let _guests = [add_bridge_with_guest(&scene, LB1, 41)?, add_bridge_with_guest(&scene, LB2, 42)?];
+    expect_takeover(&form(scene, &edit(&base_config(V3), LAN_NIC, "br0"))?, cut_holder)
+}
+
+/// Moves the director's address to a bridge. The guest is its default gateway, and so the first host to be probed.
+fn add_bridge_with_guest(scene: &Scene, director: usize, number: u8) -> Result<(Host, Switch)> {
+    let (host, address) = (&scene.directors[director].host, routers(false).1[director]);
+    let guest = Host::new(&format!("guest{number}"), &scene.dir)?;
+    let (cable, guest_address) = (Switch::new(guest.name(), 1, None)?, Ipv4Addr::new(10, 77, 0, number));
+    cable.attach(host, "guest", [2, 0, 10, 77, 2, number])?;
+    cable.attach(&guest, LAN_NIC, [2, 0, 10, 77, 0, number])?;
+    guest.address(LAN_NIC, guest_address, PREFIX)?;
+    host.remove_address(LAN_NIC, address)?;
+    ip(host, "link add br0 up type bridge")?;
+    for port in [LAN_NIC, "guest"] {
+        ip(host, &format!("link set {port} master br0 up"))?;
+    }
+    host.address("br0", address, PREFIX)?;
+    ip(host, &format!("route add default via {guest_address}"))?;
+    wait_until("the guest to reply", || {
+        let entry = host.bash(&format!("echo > /dev/udp/{guest_address}/9; ip neighbour show {guest_address}"));
+        entry.is_ok_and(|entry| entry.contains("lladdr"))
+    })?;
+    Ok((guest, cable))
+}
+
+fn even_split(dir: &Path) -> Result<()> {
+    let bed = start(dir, V3)?;
+    let side = [bed.scene.directors[LB1].lan, bed.scene.clients[0].1];
+    let split = bed.scene.lan.cut(&side, &bed.scene.lan_without(LB1, &side), Kind::Any);
+    expect_warning_without_move(&bed, "lb1", "lb2")?;
+    heal(split)?;
+    bed.cluster.wait(LB2, "no warning", |status| !status.warnings.iter().any(|text| text.contains("on the LAN")))?;
+    Ok(())
+}
