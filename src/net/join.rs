@@ -151,7 +151,7 @@ pub enum Refusal {
     },
     /// The member cannot reach the joiner.
     #[error(
-        "the cluster cannot reach this node at {address}: {why}; check `listen` in [node], and that UDP to it is open on this node's firewall and on the way (its port and the next)"
+        "the cluster cannot reach this node at {address}: {why}; check `listen` in [node], and that UDP to it is open on this node's firewall and on the way (its port and the next). NAT between nodes is not supported"
     )]
     NoWayBack {
         /// The joiner's `listen`.
@@ -253,7 +253,9 @@ pub enum JoinError {
         why: String,
     },
     /// Our own address.
-    #[error("cannot listen on {address}/udp: {source}: check `listen` in [node], and stop a hamesh that runs here")]
+    #[error(
+        "cannot listen on {address}/udp: {source}: check `listen` in [node], and stop a hamesh that runs here. The address must be on a local interface; NAT between nodes is not supported"
+    )]
     Listen {
         /// `[node] listen`.
         address: SocketAddr,
