@@ -21,12 +21,14 @@ pub fn next(
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
     let is_drained = state.members.get(&leader).is_some_and(|member| member.drained);
-    let heir = heir(state, ready, gone, leader).filter(|_| is_drained);
+    let heir = heir(state, ready, gone, leader).filter(|_| is_drained || is_witness(state, leader));
     let mut kept: BTreeSet<NodeId> = voters.iter().copied().filter(|node| state.members.contains_key(node)).collect();
     if kept.len().is_multiple_of(2) {
         if let Some(successor) = best(state, &kept, ready, gone) {
             kept.insert(successor);
-        } else if kept == *voters && heir.is_some_and(|heir| kept.contains(&heir)) {
+        } else if required_leader(state, voters).is_some_and(|director| director != leader)
+            || (kept == *voters && heir.is_some_and(|heir| kept.contains(&heir)))
+        {
             // It hands leadership over first, and is then the one that leaves.
             return None;
         } else if let Some(leaves) =
@@ -63,12 +65,32 @@ pub fn next(
     spread(state, voters, ready, gone, leader)
 }
 
+/// The director that must lead because only it and a witness remain of `voters`.
+///
+/// Two voters are reduced to the leader. If that were the witness, the loss of either machine would take the VIPs down.
+pub fn required_leader(state: &State, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
+    let remaining = voters.iter().copied().filter(|node| state.members.contains_key(node));
+    let (witnesses, directors): (Vec<_>, Vec<_>) = remaining.partition(|node| is_witness(state, *node));
+    match (witnesses.as_slice(), directors.as_slice()) {
+        ([_], [director]) => Some(*director),
+        _ => None,
+    }
+}
+
+fn is_witness(state: &State, node: NodeId) -> bool {
+    state.members.get(&node).is_some_and(|member| member.role == Role::Witness)
+}
+
 /// Who could vote alone in the place of the `leader`, which does now: what only one node votes for ends with that node. It is a
-/// director that serves and goes on doing so.
+/// director that serves and goes on doing so. A witness transfers its vote even to a drained director.
 pub fn heir(state: &State, ready: &BTreeSet<NodeId>, gone: &BTreeSet<NodeId>, leader: NodeId) -> Option<NodeId> {
     let stays = |node: &NodeId| {
         let serves = state.sessions.values().any(|session| session.node == *node && session.fenced.is_none());
-        serves && state.members.get(node).is_some_and(|member| member.role == Role::Director && !member.drained)
+        serves
+            && state
+                .members
+                .get(node)
+                .is_some_and(|member| member.role == Role::Director && (!member.drained || is_witness(state, leader)))
     };
     ready.difference(gone).copied().find(|node| *node != leader && stays(node))
 }
@@ -171,6 +193,40 @@ mod tests {
         state
     }
 
+    fn open_session(state: &mut State, node: u64) {
+        let (ttl, gate) = (Duration::from_secs(1), GateId(1));
+        let session = Session { node: NodeId(node), incarnation: 1, attempt: 1, ttl, promise: ttl, gate, fenced: None };
+        state.sessions.insert(Sid(node), session);
+    }
+
+    #[test]
+    fn removal_leaves_the_only_vote_with_the_director() {
+        let mut state = state(&[("a", Role::Director), ("b", Role::Director), ("c", Role::Witness)]);
+        let voters = set(&[1, 2, 3]);
+        assert_eq!(required_leader(&state, &voters), None);
+        state.apply(99, Leadership::default(), &Command::Remove { node: NodeId(2) });
+        assert_eq!(required_leader(&state, &voters), Some(NodeId(1)));
+        let next = |voters, ready, leader| next(&state, &set(voters), &set(ready), &set(&[]), NodeId(leader));
+        assert_eq!(next(&[1, 2, 3], &[1, 3], 3), None);
+        assert_eq!(next(&[1, 2, 3], &[3], 3), None);
+        assert_eq!(next(&[1, 2, 3], &[1, 3], 1), Some(set(&[1])));
+        assert_eq!(next(&[1], &[1, 3], 1), None);
+    }
+
+    #[test]
+    fn founding_witness_transfers_its_vote_to_a_director() {
+        for drained in [false, true] {
+            let mut state = state(&[("a", Role::Witness), ("b", Role::Director)]);
+            state.apply(99, Leadership::default(), &Command::Drain { node: NodeId(2), drained });
+            open_session(&mut state, 2);
+            let next = |voters, leader| next(&state, &set(voters), &set(&[1, 2]), &set(&[]), NodeId(leader));
+            assert_eq!(next(&[1], 1), Some(set(&[1, 2])));
+            assert_eq!(next(&[1, 2], 1), None);
+            assert_eq!(next(&[1, 2], 2), Some(set(&[2])));
+            assert_eq!(next(&[2], 2), None);
+        }
+    }
+
     #[test]
     fn two_nodes_have_one_voter_and_three_have_three() {
         let state = state(&[("a", Role::Director); 4]);
@@ -241,19 +297,8 @@ mod tests {
         };
         drain(&mut state, 98, true);
         assert_eq!(next(&state, &[1], 1), None, "the other does not serve yet");
-        for node in [1, 2] {
-            let (second, gate) = (Duration::from_secs(1), GateId(1));
-            let session = Session {
-                node: NodeId(node),
-                incarnation: 1,
-                attempt: 1,
-                ttl: second,
-                promise: second,
-                gate,
-                fenced: None,
-            };
-            state.sessions.insert(Sid(node), session);
-        }
+        open_session(&mut state, 1);
+        open_session(&mut state, 2);
         assert_eq!(next(&state, &[1], 1), Some(set(&[1, 2])));
         assert_eq!(next(&state, &[1, 2], 1), None, "the other is to lead first");
         assert_eq!(next(&state, &[1, 2], 2), Some(set(&[2])));

@@ -109,6 +109,11 @@ pub(crate) async fn keep(core: Arc<Core>) {
         {
             tracing::info!(from = ?half, to = ?next, "changing voters");
             report("change voters", timeout(CHANGE, core.raft.change_voters(next, &view.effective)).await);
+        } else if let Some(director) = voters::required_leader(&view.state, &view.effective.voters()) {
+            if director != core.me && ready.contains(&director) {
+                tracing::info!(to = %director, "transferring leadership to the only voting director");
+                report("transfer leadership", timeout(CHANGE, core.raft.transfer_leadership(director)).await);
+            }
         } else if let [_] = view.effective.halves.as_slice()
             && let Some(removed) = view.effective.learners.iter().find(|node| !view.state.members.contains_key(node))
         {

@@ -38,6 +38,8 @@ pub fn cases() -> Vec<TestCase> {
             .full()
             .needs(&["keepalived"]),
         TestCase::new("members::pair_stopped_together_keeps_one_voter", pair_stopped_together_keeps_one_voter).full(),
+        TestCase::new("members::removal_leaves_director_as_only_voter", removal_leaves_director_as_only_voter).full(),
+        TestCase::new("members::founding_witness_transfers_vote", founding_witness_transfers_vote).full(),
         TestCase::new("members::expiring_certificates_are_renewed", expiring_certificates_are_renewed).full(),
         TestCase::new(
             "members::expired_certificate_is_renewed_only_on_voter",
@@ -217,6 +219,32 @@ fn pair_stopped_together_keeps_one_voter(dir: &Path) -> Result<()> {
     bed.ensure_never_two_owners()
 }
 
+fn removal_leaves_director_as_only_voter(dir: &Path) -> Result<()> {
+    let mut bed = start_trio(dir)?;
+    bed.cluster.stop(LB2)?;
+    bed.cluster.wait(WITNESS, "lb2 to be unreachable", |status| !is_reachable(status, "lb2"))?;
+    bed.cluster.command(LB1, &["node", "remove", "lb2"])?;
+    bed.cluster.kill(WITNESS)?;
+    bed.ensure_keeps_vip("lb1", Instant::now())
+}
+
+fn founding_witness_transfers_vote(dir: &Path) -> Result<()> {
+    let mut bed = Testbed::new(network(dir)?, "lb1", |scene| {
+        let mut cluster = Cluster::configure(scene, hamesh(), &base_config(Dialect::V3))?;
+        fs::copy(cluster.cluster_file(LB1), cluster.cluster_file(WITNESS))?;
+        cluster.command(WITNESS, &["init"])?;
+        cluster.start(WITNESS, &[])?;
+        cluster.wait(WITNESS, "a quorum", |status| status.cluster.quorum)?;
+        cluster.command(LB1, &["join", &join_token(&cluster, WITNESS, &[])?])?;
+        cluster.start(LB1, &[])?;
+        Ok(cluster)
+    })?;
+    bed.cluster.wait(LB1, "lb1 to be the only voter", |status| voters(status) == ["lb1"])?;
+    bed.cluster.kill(WITNESS)?;
+    ensure!(ca_key(&bed.cluster, LB1).exists(), "lb1 did not receive the CA key");
+    bed.ensure_keeps_vip("lb1", Instant::now())
+}
+
 fn expiring_certificates_are_renewed(dir: &Path) -> Result<()> {
     let mut bed = start_cluster(dir)?;
     let cluster = &mut bed.cluster;
@@ -314,6 +342,15 @@ fn start_pair(dir: &Path) -> Result<Testbed> {
     let mut bed = start_founder(dir)?;
     bed.cluster.admit(LB2, &mut |_| {})?;
     wait_pair_ready(&bed, LB1)?;
+    Ok(bed)
+}
+
+/// lb1, lb2 and the witness, which leads.
+fn start_trio(dir: &Path) -> Result<Testbed> {
+    let mut bed = start_pair(dir)?;
+    bed.cluster.admit(WITNESS, &mut |_| {})?;
+    bed.cluster.wait(LB1, "the witness to lead", |status| status.cluster.leader.as_deref() == Some("witness"))?;
+    wait_voters_have_ca_key(&bed.cluster)?;
     Ok(bed)
 }
 

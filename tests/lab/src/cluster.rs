@@ -114,7 +114,11 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn configure(scene: &Scene, program: &Path, cluster_toml: &str) -> Result<Self> {
+    /// Writes the files of every node without starting any.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn configure(scene: &Scene, program: &Path, cluster_toml: &str) -> Result<Self> {
         let cluster = Self::of(scene, program, false)?;
         // Only the first has a cluster.toml; the others get theirs by joining.
         let file = cluster.cluster_file(0);
