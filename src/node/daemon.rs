@@ -43,7 +43,7 @@ use hamesh_raft::{ProposeError, Raft, Standing, View};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::Builder;
 use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -295,6 +295,11 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         return Ok(Some(signals.ends));
     }
     tracing::info!("stopping: handing over");
+    let stop_requested = Instant::now();
+    if stop.is_ok() {
+        // The VIPs stay up here while the successor starts.
+        members::wait_for_successor(&core, stop_requested).await;
+    }
     let gate = match core.lane.send(LaneInput::Stop).await {
         Ok(()) => timeout(CLEANUP_TIMEOUT, stopped).await.ok().and_then(Result::ok),
         Err(_) => None,
@@ -318,7 +323,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     }
     // It would take the vote back.
     housekeeping.abort();
-    members::leave_vote(&core).await;
+    members::leave_vote(&core, stop_requested).await;
     members::leave_leadership(&core).await;
     admin.close();
     core.mesh.close().await;

@@ -23,6 +23,11 @@ const TRANSFER_PAUSE: Duration = Duration::from_secs(5);
 const CATCH_UP: Duration = Duration::from_secs(5);
 /// A change of members may take this long.
 const CHANGE: Duration = Duration::from_secs(5);
+/// How long a stopping sole voter waits for another director to connect. This delays the last stop of a cluster.
+const SUCCESSOR_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stopping sole voter waits for a connected director to become ready.
+const SUCCESSOR_READY_TIMEOUT: Duration = Duration::from_secs(5);
+const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Registers this start, and waits until that is applied.
 ///
@@ -201,9 +206,54 @@ fn report<T, E: std::fmt::Display>(what: &str, result: Result<Result<T, E>, toki
     matches!(result, Ok(Ok(_)))
 }
 
+/// Waits for a director that can take over the only vote. The timeouts count from `stop_requested`.
+///
+/// Returns `None` after a timeout, and immediately if this node is not the only voter or no director is eligible.
+pub(crate) async fn wait_for_successor(core: &Core, stop_requested: Instant) -> Option<NodeId> {
+    loop {
+        let view = core.raft.view().borrow().clone();
+        if view.effective.voters() != BTreeSet::from([core.me]) {
+            return None;
+        }
+        let ready = ready(core.me, &view, &core.raft.standing().borrow());
+        let ready = &ready & &lock(&core.lane_status).leased;
+        if let Some(successor) = voters::heir(&view.state, &ready, &BTreeSet::new(), core.me) {
+            return Some(successor);
+        }
+        let links = core.mesh.reachable().borrow().clone();
+        let limit = view
+            .state
+            .members
+            .iter()
+            .filter(|(node, member)| **node != core.me && member.role == Role::Director && !member.drained)
+            .map(|(node, _)| match links.get(node).and_then(|link| link.incoming.or(link.outgoing)) {
+                Some(_) => SUCCESSOR_READY_TIMEOUT,
+                None => SUCCESSOR_CONNECT_TIMEOUT,
+            })
+            .max()?;
+        if stop_requested.elapsed() >= limit {
+            return None;
+        }
+        sleep(SUCCESSOR_POLL_INTERVAL).await;
+    }
+}
+
+/// Transfers the only vote before a stop, and logs an error if the other members are left without a quorum.
+pub(crate) async fn leave_vote(core: &Core, stop_requested: Instant) {
+    let successor = wait_for_successor(core, stop_requested).await;
+    transfer_vote(core, successor).await;
+    let view = core.raft.view().borrow().clone();
+    let others: BTreeSet<NodeId> = view.state.members.keys().copied().filter(|node| *node != core.me).collect();
+    if view.effective.is_voter(core.me) && !others.is_empty() && !view.effective.is_quorum(&others) {
+        tracing::error!(
+            "cannot transfer the only vote: no other director is ready. The cluster has no quorum until this node is started again"
+        );
+    }
+}
+
 /// Where one node votes, or two while the one hands its vote to the other, every lease would end with this run: another node is to
 /// vote alone before. Of two that stop together the last one to lead keeps the vote: its start needs no other.
-pub(crate) async fn leave_vote(core: &Core) {
+async fn transfer_vote(core: &Core, successor: Option<NodeId>) {
     let mut later = core.raft.view();
     let view = later.borrow().clone();
     let voters = view.effective.voters();
@@ -214,8 +264,7 @@ pub(crate) async fn leave_vote(core: &Core) {
     let heir = if let Some(heir) = voters.iter().copied().find(|node| *node != core.me) {
         heir
     } else {
-        let able = &ready(core.me, &view, &core.raft.standing().borrow()) & &lock(&core.lane_status).leased;
-        let Some(heir) = voters::heir(&view.state, &able, &BTreeSet::new(), core.me) else { return };
+        let Some(heir) = successor else { return };
         tracing::info!(to = %heir, "handing the only vote over");
         let calm = later.wait_for(|view| view.state.may_change_voters());
         report("see the last session end", timeout(CHANGE, async { calm.await.map(|_| ()) }).await);

@@ -40,6 +40,11 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new("members::pair_stopped_together_keeps_one_voter", pair_stopped_together_keeps_one_voter).full(),
         TestCase::new("members::removal_leaves_director_as_only_voter", removal_leaves_director_as_only_voter).full(),
         TestCase::new("members::founding_witness_transfers_vote", founding_witness_transfers_vote).full(),
+        TestCase::new(
+            "members::stopping_voter_waits_for_starting_successor",
+            stopping_voter_waits_for_starting_successor,
+        )
+        .full(),
         TestCase::new("members::expiring_certificates_are_renewed", expiring_certificates_are_renewed).full(),
         TestCase::new(
             "members::expired_certificate_is_renewed_only_on_voter",
@@ -243,6 +248,28 @@ fn founding_witness_transfers_vote(dir: &Path) -> Result<()> {
     bed.cluster.kill(WITNESS)?;
     ensure!(ca_key(&bed.cluster, LB1).exists(), "lb1 did not receive the CA key");
     bed.ensure_keeps_vip("lb1", Instant::now())
+}
+
+fn stopping_voter_waits_for_starting_successor(dir: &Path) -> Result<()> {
+    let mut bed = start_pair(dir)?;
+    let (cluster, scene) = (&mut bed.cluster, &bed.scene);
+    cluster.stop(LB2)?;
+    // Keeps lb2 from finishing its start until lb1 is stopping.
+    let firewall = scene.mesh.cut(&[scene.mesh_port(LB1)], &[scene.mesh_port(LB2)], Kind::Udp(MESH_PORT + 1));
+    cluster.start(LB2, &[])?;
+    cluster.wait(LB1, "lb2 to connect to the mesh port only", warns_about_lease_port)?;
+    cluster.running(LB1)?.signal(Signal::SIGTERM)?;
+    wait_for("lb1 to begin its stop", || ensure_contains(&fs::read_to_string(cluster.log(LB1))?, &["stopping"]))?;
+    sleep(Duration::from_millis(500));
+    drop(firewall);
+    cluster.stop(LB1)?;
+    scene.wait_owner("lb2")?;
+
+    const ERROR: &str = "cannot transfer the only vote";
+    ensure!(!fs::read_to_string(cluster.log(LB1))?.contains(ERROR), "lb1 reported a failed transfer");
+    cluster.stop(LB2)?;
+    ensure_contains(&fs::read_to_string(cluster.log(LB2))?, &[ERROR])?;
+    bed.ensure_never_two_owners()
 }
 
 fn expiring_certificates_are_renewed(dir: &Path) -> Result<()> {
