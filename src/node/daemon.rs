@@ -275,7 +275,9 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         tracing::info!(device = %path.display(), "the watchdog runs");
         core.lane.send(LaneInput::Watch(watchdog)).await.ok();
     }
+    let readiness = tokio::spawn(super::readiness::report(core.clone()));
     let stop = until_stopped(&core, &mut signals.ends).await;
+    readiness.abort();
     if let Ok(Stop::Restart) = stop {
         tracing::info!("restarting in place: the session goes on");
         // What a reload changed now would not be what the next run resumes.

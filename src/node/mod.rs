@@ -39,6 +39,7 @@ mod pace;
 mod ports;
 mod prepare;
 mod probe_targets;
+mod readiness;
 mod reload;
 mod requests;
 mod restart;

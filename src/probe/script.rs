@@ -146,7 +146,7 @@ fn prepare(command: &[String], user: Option<&str>) -> Result<Command, String> {
     let mut command = Command::new(real);
     command.arg0(program).args(arguments).process_group(0);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    for variable in ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH"] {
+    for variable in ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH", "NOTIFY_SOCKET"] {
         command.env_remove(variable);
     }
     if (uid, gid) != (own, own_group) {

@@ -19,6 +19,7 @@ use nix::sys::signal::Signal;
 use std::ffi::OsString;
 use std::fs;
 use std::net::Ipv4Addr;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -43,6 +44,11 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new(
             "members::stopping_voter_waits_for_starting_successor",
             stopping_voter_waits_for_starting_successor,
+        )
+        .full(),
+        TestCase::new(
+            "members::readiness_is_reported_with_and_without_quorum",
+            readiness_is_reported_with_and_without_quorum,
         )
         .full(),
         TestCase::new("members::expiring_certificates_are_renewed", expiring_certificates_are_renewed).full(),
@@ -270,6 +276,30 @@ fn stopping_voter_waits_for_starting_successor(dir: &Path) -> Result<()> {
     cluster.stop(LB2)?;
     ensure_contains(&fs::read_to_string(cluster.log(LB2))?, &[ERROR])?;
     bed.ensure_never_two_owners()
+}
+
+fn readiness_is_reported_with_and_without_quorum(dir: &Path) -> Result<()> {
+    let mut bed = start_pair(dir)?;
+    let cluster = &mut bed.cluster;
+    let (socket_path, script_output) = (dir.join("notify"), dir.join("environment"));
+    let socket = UnixDatagram::bind(&socket_path)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    let wait_ready = || {
+        let mut message = [0; 64];
+        let length = socket.recv(&mut message).context("waiting for the readiness notification")?;
+        ensure_contains(str::from_utf8(&message[..length])?, &["READY=1"])
+    };
+    let script = format!(r#"startup = {{ command = ["/bin/sh", "-c", "env > {}"] }}"#, script_output.display());
+    cluster.stop(LB2)?;
+    fs::write(cluster.cluster_file(LB2), format!("{}\n[notify]\n{script}\n", base_config(Dialect::V3)))?;
+    cluster.start(LB2, &[("NOTIFY_SOCKET", socket_path.display().to_string())])?;
+    wait_ready()?;
+    ensure!(!fs::read_to_string(cluster.log(LB2))?.contains("started without a quorum"), "lb2 reached no quorum");
+    ensure!(!fs::read_to_string(script_output)?.contains("NOTIFY_SOCKET"), "the script inherited NOTIFY_SOCKET");
+
+    cluster.kill(LB1)?;
+    cluster.running(LB2)?.signal(Signal::SIGUSR2)?;
+    wait_ready()
 }
 
 fn expiring_certificates_are_renewed(dir: &Path) -> Result<()> {
