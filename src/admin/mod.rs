@@ -140,6 +140,7 @@ async fn invite(
     let addresses: Vec<SocketAddr> = [core.config().node.listen].into_iter().chain(others).take(5).collect();
     let pin = core.identity.pin().map_err(|error| failed(error.to_string()))?;
     let join = JoinString::invite(request.role, addresses, pin).map_err(|error| failed(error.to_string()))?;
+    let join = JoinString { config_hash: core.token_config_hash(), ..join };
     let command = Command::Invite {
         id: join.invitation,
         secret_hash: join.secret_hash(),

@@ -408,6 +408,9 @@ fn join_cluster(joinstring: &str, file: &Path) -> Result<Exit, Failure> {
         && let Some(cluster) = &config.cluster
     {
         println!("copied the cluster's configuration to {}", cluster.path.display());
+    } else if let Some(cluster) = config.cluster.as_ref().filter(|cluster| cluster.text.is_none()) {
+        println!("no configuration was copied: the token was created on a witness or on a node without a cluster.toml");
+        println!("copy cluster.toml from a director to {}", cluster.path.display());
     }
     println!();
     // The files that cluster.toml names are not brought along.

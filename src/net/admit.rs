@@ -6,7 +6,7 @@
 
 use super::authority::{Authority, KeyHash, request_key_hash, sha256};
 use super::hello::Peer;
-use super::join::{Admitted, CLOCK_LIMIT, JOIN_REQUEST_LIMIT, JoinAnswer, JoinRequest, Refusal};
+use super::join::{Admitted, CLOCK_LIMIT, JOIN_REQUEST_LIMIT, JoinAnswer, JoinRequest, JoinStep, Refusal};
 use futures_util::future::BoxFuture;
 use hamesh_raft::codec;
 use hamesh_raft::command::{Applicant, ClusterId, InvitationId, Lineage, NodeId, Role, WallTime};
@@ -109,6 +109,12 @@ pub fn not_ready(why: &str) -> Vec<u8> {
 
 /// Decides on a join request, and carries it out.
 pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinAnswer {
+    if request.step == JoinStep::FetchConfig {
+        return match check_invitation(request, registrar) {
+            Ok(_) => JoinAnswer::Config(registrar.cluster().cluster_toml),
+            Err(refusal) => JoinAnswer::Refused(refusal),
+        };
+    }
     match registrar.leader() {
         Leader::Here => {}
         Leader::At(address) => return JoinAnswer::NotLeader(address),
@@ -131,15 +137,15 @@ pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinAnsw
     }
 }
 
-async fn carry_out(request: &JoinRequest, registrar: &dyn Registrar) -> Result<Admitted, Refusal> {
-    let bad = |why: String| Refusal::BadRequest { why };
+/// Checks that the invitation admits the requesting node, and returns the hash of that node's key.
+fn check_invitation(request: &JoinRequest, registrar: &dyn Registrar) -> Result<KeyHash, Refusal> {
     // The invitation first: whoever was not invited learns nothing about the cluster.
     let invitation = registrar
         .invitation(request.invitation)
         // Comparing hashes: how long that takes says nothing about the secret.
         .filter(|invitation| invitation.secret_hash == sha256(&request.secret))
         .ok_or(Refusal::UnknownInvitation)?;
-    let key = request_key_hash(&request.csr).map_err(|error| bad(error.to_string()))?;
+    let key = request_key_hash(&request.csr).map_err(|error| Refusal::BadRequest { why: error.to_string() })?;
     let now = registrar.now();
     match &invitation.used {
         Some(used) if used.key != key => return Err(Refusal::Used { by: used.name.clone() }),
@@ -154,6 +160,13 @@ async fn carry_out(request: &JoinRequest, registrar: &dyn Registrar) -> Result<A
     if request.role != invitation.role {
         return Err(Refusal::WrongRole { invited: invitation.role, asked: request.role });
     }
+    Ok(key)
+}
+
+async fn carry_out(request: &JoinRequest, registrar: &dyn Registrar) -> Result<Admitted, Refusal> {
+    let bad = |why: String| Refusal::BadRequest { why };
+    let key = check_invitation(request, registrar)?;
+    let now = registrar.now();
     let by = request.wall.abs_diff(now);
     if by > CLOCK_LIMIT {
         return Err(Refusal::ClockOff { by: Duration::from_secs(by.as_secs()), ahead: request.wall > now });
@@ -181,7 +194,6 @@ async fn carry_out(request: &JoinRequest, registrar: &dyn Registrar) -> Result<A
         cluster_name: cluster.name,
         lineage: cluster.lineage,
         members: cluster.members,
-        cluster_toml: cluster.cluster_toml,
     })
 }
 

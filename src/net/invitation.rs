@@ -26,6 +26,8 @@ pub struct JoinString {
     pub invitation: InvitationId,
     /// What proves that the bearer was invited. The cluster stores only its hash.
     pub secret: [u8; 16],
+    /// SHA-256 of the issuing director's cluster.toml. Without it, `join` copies no configuration.
+    pub config_hash: Option<[u8; 32]>,
 }
 
 /// Why a word is not a join string.
@@ -67,6 +69,7 @@ struct Payload {
     pin: KeyHash,
     invitation: InvitationId,
     secret: [u8; 16],
+    config_hash: Option<[u8; 32]>,
 }
 
 const PREFIX: &str = "hm1";
@@ -89,7 +92,7 @@ impl JoinString {
     /// The system gives no randomness.
     pub fn invite(role: Role, addresses: Vec<SocketAddr>, pin: KeyHash) -> Result<Self, AuthorityError> {
         let invitation = InvitationId(u64::from_be_bytes(random()?));
-        Ok(Self { role, addresses, pin, invitation, secret: random()? })
+        Ok(Self { role, addresses, pin, invitation, secret: random()?, config_hash: None })
     }
 
     /// What the cluster stores of the secret.
@@ -104,6 +107,7 @@ impl JoinString {
             pin: self.pin,
             invitation: self.invitation,
             secret: self.secret,
+            config_hash: self.config_hash,
         });
         let mut bytes = u16::try_from(payload.len()).unwrap_or(u16::MAX).to_be_bytes().to_vec();
         bytes.extend(payload);
@@ -151,9 +155,9 @@ impl JoinString {
         if rest.len() != wanted || checksum(role, payload) != *check || ENGINE.encode(&bytes) != body {
             return Err(JoinStringError::Checksum);
         }
-        let Payload { addresses, pin, invitation, secret } =
+        let Payload { addresses, pin, invitation, secret, config_hash } =
             codec::decode(payload.get(2..).unwrap_or_default(), LIMIT).map_err(|_| JoinStringError::Checksum)?;
-        Ok(Self { role, addresses, pin, invitation, secret })
+        Ok(Self { role, addresses, pin, invitation, secret, config_hash })
     }
 }
 
@@ -186,6 +190,7 @@ mod tests {
             pin: [7; 32],
             invitation: InvitationId(u64::MAX - 3),
             secret: [9; 16],
+            config_hash: Some([5; 32]),
         }
     }
 

@@ -4,7 +4,7 @@
 //! pinned CA. While it asks, it answers at its own `listen` address, so that the member can look whether the way back is
 //! open. A refused or failed join leaves nothing behind but the key, with which the next attempt is the same node.
 
-use super::authority::{AuthorityError, Key, certificate_to_pem, key_hash, node_of};
+use super::authority::{AuthorityError, Key, certificate_to_pem, key_hash, node_of, sha256};
 use super::frame::{self, FrameError};
 use super::hello::{Peer, describe, wall_now};
 use super::identity::{IdentityError, NodeRecord, install, pending_key, refuse_member, write_file};
@@ -20,14 +20,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 pub(super) const JOIN_KIND: u8 = 32;
 pub(super) const JOIN_REQUEST_LIMIT: usize = 16 << 10;
-/// The answer holds the members and cluster.toml.
+/// The answer holds the members or cluster.toml.
 pub(super) const JOIN_ANSWER_LIMIT: usize = 4 << 20;
 /// How far the clocks may be apart: invitations expire by them.
 pub const CLOCK_LIMIT: Duration = Duration::from_secs(30);
@@ -39,8 +39,19 @@ const ANSWER: Duration = Duration::from_secs(20);
 const HOPS: usize = 8;
 /// Before asking the same member again.
 const REPEAT: Duration = Duration::from_millis(300);
+/// How often each member is queried for the configuration. A follower may not have applied a new invitation yet.
+const FETCH_ATTEMPTS: usize = 4;
 /// TLS alert `unknown_ca` (RFC 8446 section 6.2).
 const UNKNOWN_CA: u8 = 48;
+
+/// The purpose of a [`JoinRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JoinStep {
+    /// Read any member's cluster.toml, without using up the invitation.
+    FetchConfig,
+    /// Become a member. Only the leader accepts this.
+    Admit,
+}
 
 /// What a joiner asks.
 #[derive(Clone, Serialize, Deserialize)]
@@ -61,6 +72,24 @@ pub struct JoinRequest {
     pub listen: SocketAddr,
     /// The joiner's clock.
     pub wall: WallTime,
+    /// The requested operation.
+    pub step: JoinStep,
+}
+
+impl JoinRequest {
+    fn new(step: JoinStep, invited: &JoinString, joiner: &Joiner, key: &Key) -> Result<Self, AuthorityError> {
+        Ok(Self {
+            invitation: invited.invitation,
+            secret: invited.secret,
+            csr: key.request()?,
+            name: joiner.name.clone(),
+            role: joiner.role,
+            rack: joiner.rack.clone(),
+            listen: joiner.listen,
+            wall: wall_now(),
+            step,
+        })
+    }
 }
 
 /// What the cluster answers.
@@ -72,6 +101,8 @@ pub enum JoinAnswer {
     Refused(Refusal),
     /// Ask there; this member does not lead.
     NotLeader(SocketAddr),
+    /// The member's cluster.toml. Untrusted unless it matches [`JoinString::config_hash`].
+    Config(String),
 }
 
 /// What makes a member.
@@ -91,8 +122,6 @@ pub struct Admitted {
     pub lineage: Lineage,
     /// Its members, the new one included.
     pub members: BTreeMap<NodeId, Peer>,
-    /// cluster.toml as the answering member has it.
-    pub cluster_toml: String,
 }
 
 /// Why the cluster does not admit a node.
@@ -252,6 +281,9 @@ pub enum JoinError {
         /// Why.
         why: String,
     },
+    /// No member supplied the configuration that the token pins.
+    #[error("cannot copy the configuration to {}: no reachable member has the version that the token was created with. Create a new token on a running director, or copy the file from a director and join again", .0.display())]
+    ConfigUnavailable(PathBuf),
     /// Our own address.
     #[error(
         "cannot listen on {address}/udp: {source}: check `listen` in [node], and stop a hamesh that runs here. The address must be on a local interface; NAT between nodes is not supported"
@@ -287,22 +319,63 @@ pub async fn join(invited: &JoinString, joiner: &Joiner) -> Result<Joined, JoinE
         return Err(JoinError::Refused(Refusal::WrongRole { invited: invited.role, asked: joiner.role }));
     }
     let key = pending_key(&joiner.data_dir)?;
+    let missing_file = joiner.cluster_file.as_deref().filter(|file| !file.exists());
     let back = answer_at(joiner.listen, &key)?;
-    let asked = ask(invited, joiner, &key).await;
+    let asked = async {
+        let config = match missing_file.zip(invited.config_hash) {
+            Some((file, hash)) => Some(fetch_config(invited, joiner, &key, file, hash).await?),
+            None => None,
+        };
+        ask(invited, joiner, &key).await.map(|answer| (config, answer))
+    }
+    .await;
     release(back, joiner.listen).await;
-    let (address, admitted) = asked?;
+    let (config, (address, admitted)) = asked?;
     let (record, certificate, ca) = check(invited, joiner, &key, &admitted)
         .map_err(|error| JoinError::WrongCluster { address, what: error.to_string() })?;
-    // Whoever admitted us may have none: a witness, or one that is configured by its keepalived.conf. A director would serve nothing
-    // then, and not say so; a witness needs nothing of it.
-    let useful = joiner.role == Role::Witness || !admitted.cluster_toml.is_empty();
-    let missing = joiner.cluster_file.as_ref().filter(|file| useful && !file.exists());
-    let copied_cluster_file = match missing {
-        Some(file) => write_file(file, admitted.cluster_toml.as_bytes(), 0o644).map(|()| true)?,
-        None => false,
-    };
+    let copied_cluster_file = config.is_some();
+    // A witness can run with an empty file. A director would silently serve nothing.
+    if let Some(file) = missing_file.filter(|_| copied_cluster_file || joiner.role == Role::Witness) {
+        write_file(file, config.unwrap_or_default().as_bytes(), 0o644)?;
+    }
     install(&joiner.data_dir, &record, &certificate, &ca, &admitted.members)?;
     Ok(Joined { record, members: admitted.members, copied_cluster_file })
+}
+
+/// Fetches the configuration with the given hash. The members are not trusted: a witness can impersonate any of them.
+async fn fetch_config(
+    invited: &JoinString,
+    joiner: &Joiner,
+    key: &Key,
+    file: &Path,
+    hash: [u8; 32],
+) -> Result<String, JoinError> {
+    let client = client_config(invited)?;
+    let request = JoinRequest::new(JoinStep::FetchConfig, invited, joiner, key)?;
+    let mut queue: VecDeque<_> = invited.addresses.iter().map(|address| (*address, 1)).collect();
+    let (mut failure, mut unreachable) = (None, Vec::new());
+    while let Some((address, attempt)) = queue.pop_front() {
+        if attempt > 1 {
+            sleep(REPEAT).await;
+        }
+        match ask_one(&client, address, &request).await {
+            Ok(JoinAnswer::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
+            Ok(JoinAnswer::Refused(Refusal::UnknownInvitation | Refusal::NotReady { .. }))
+                if attempt < FETCH_ATTEMPTS =>
+            {
+                queue.push_back((address, attempt + 1));
+            }
+            Ok(JoinAnswer::Refused(refusal)) => failure = failure.or(Some(JoinError::Refused(refusal))),
+            Ok(_) => failure = Some(JoinError::ConfigUnavailable(file.to_owned())),
+            Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
+            Err(error) => return Err(error),
+        }
+    }
+    Err(failure.unwrap_or(JoinError::Unreachable(unreachable)))
+}
+
+fn client_config(invited: &JoinString) -> Result<quinn::ClientConfig, TlsError> {
+    tls::pinned_client(Pin::Authority(invited.pin), tls::JOIN, Arc::new(tls::transport(&Timing::MESH)?))
 }
 
 /// Listens at the address that the node will have, with its key, for the member that looks for the way back.
@@ -340,7 +413,7 @@ async fn release(back: Endpoint, listen: SocketAddr) {
 
 /// Asks one member after the other, and the leader that they name.
 async fn ask(invited: &JoinString, joiner: &Joiner, key: &Key) -> Result<(SocketAddr, Admitted), JoinError> {
-    let client = tls::pinned_client(Pin::Authority(invited.pin), tls::JOIN, Arc::new(tls::transport(&Timing::MESH)?))?;
+    let client = client_config(invited)?;
     let mut ahead: VecDeque<SocketAddr> = invited.addresses.iter().copied().collect();
     let mut unreachable = Vec::new();
     let (mut other, mut asked) = (None, BTreeSet::new());
@@ -350,19 +423,11 @@ async fn ask(invited: &JoinString, joiner: &Joiner, key: &Key) -> Result<(Socket
             // They are electing a leader.
             sleep(REPEAT).await;
         }
-        let request = JoinRequest {
-            invitation: invited.invitation,
-            secret: invited.secret,
-            csr: key.request()?,
-            name: joiner.name.clone(),
-            role: joiner.role,
-            rack: joiner.rack.clone(),
-            listen: joiner.listen,
-            wall: wall_now(),
-        };
+        let request = JoinRequest::new(JoinStep::Admit, invited, joiner, key)?;
         match ask_one(&client, address, &request).await {
             Ok(JoinAnswer::Admitted(admitted)) => return Ok((address, *admitted)),
             Ok(JoinAnswer::NotLeader(leader)) => ahead.push_front(leader),
+            Ok(JoinAnswer::Config(_)) => unreachable.push((address, "unexpected response".into())),
             // Another member may be ready; of the other refusals one is as good as another.
             Ok(JoinAnswer::Refused(refusal @ Refusal::NotReady { .. })) => other = Some(JoinError::Refused(refusal)),
             Ok(JoinAnswer::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
@@ -440,7 +505,8 @@ fn check(
         name: joiner.name.clone(),
         role: joiner.role,
         cluster: admitted.cluster,
-        cluster_name: admitted.cluster_name.clone(),
+        // The name is printed to the operator's terminal.
+        cluster_name: admitted.cluster_name.replace(char::is_control, ""),
         lineage: admitted.lineage,
     };
     Ok((record, certificate, ca))

@@ -4,13 +4,13 @@ use super::core::{Core, lock};
 use super::director::Silence;
 use super::requests::{Reply, Request};
 use crate::net::admit::{self, ClusterFacts, Invitation, Leader, Registrar, Use};
-use crate::net::authority::{Authority, KeyHash};
+use crate::net::authority::{Authority, KeyHash, sha256};
 use crate::net::frame::Kind;
 use crate::net::hello::{Peer, wall_now};
 use crate::net::mesh::Service;
 use futures_util::future::BoxFuture;
 use hamesh_raft::codec;
-use hamesh_raft::command::{Applicant, Command, InvitationId, NodeId, Outcome, WallTime};
+use hamesh_raft::command::{Applicant, Command, InvitationId, NodeId, Outcome, Role, WallTime};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -88,6 +88,13 @@ impl Service for Ear {
 }
 
 impl Core {
+    /// The configuration that this node's join tokens pin. A witness pins none, because the file can name root scripts.
+    pub(crate) fn token_config_hash(&self) -> Option<[u8; 32]> {
+        let role = self.state().members.get(&self.me).map_or(self.identity.record.role, |member| member.role);
+        let text = self.cluster().cluster_toml;
+        (role == Role::Director && !text.is_empty()).then(|| sha256(text.as_bytes()))
+    }
+
     async fn serve(&self, from: NodeId, request: Request) -> Reply {
         match request {
             Request::Propose(command) => self.carry(from, command).await,

@@ -1,9 +1,9 @@
 use super::*;
 use crate::net::admit::{self, ClusterFacts, Invitation, Leader, Registrar, Use};
-use crate::net::authority::{KeyHash, key_hash};
+use crate::net::authority::{KeyHash, key_hash, sha256};
 use crate::net::identity::{IdentityError, first_members};
 use crate::net::invitation::JoinString;
-use crate::net::join::{JoinError, Joiner, Refusal, join};
+use crate::net::join::{JoinError, JoinStep, Joiner, Refusal, join};
 use crate::net::mesh::Mesh;
 use hamesh_raft::command::{Applicant, InvitationId, WallTime};
 use std::path::Path;
@@ -90,7 +90,8 @@ impl Service for Desk {
         let office = self.0.clone();
         Box::pin(async move {
             let answer = admit::answer(&body, &*office).await;
-            if office.table.lock().unwrap().lose_answers { b"?".to_vec() } else { answer }
+            let table = office.table.lock().unwrap();
+            if table.lose_answers && !table.joined.is_empty() { b"?".to_vec() } else { answer }
         })
     }
 }
@@ -146,7 +147,7 @@ impl Scene {
         let expires_at = wall_now() + Duration::from_secs(3600);
         let entry = Invitation { secret_hash: invited.secret_hash(), role, expires_at, used: None };
         self.office.table.lock().unwrap().invitations.insert(invited.invitation, entry);
-        invited
+        JoinString { config_hash: Some(sha256(self.office.facts.cluster_toml.as_bytes())), ..invited }
     }
 
     fn joiner(&self, name: &str) -> Joiner {
@@ -311,6 +312,7 @@ async fn a_joiner_that_cannot_be_reached_is_not_admitted() {
         rack: "r1".into(),
         listen,
         wall: wall_now(),
+        step: JoinStep::Admit,
     };
     let silent = address();
     let transport = crate::net::tls::transport(&SLOW).unwrap();
@@ -383,8 +385,29 @@ async fn a_follower_sends_the_joiner_to_the_leader() {
     });
     let listen = address();
     let follower = Mesh::bind(listen, identity, 1, SLOW, Arc::new(Desk(office))).unwrap();
-    let invited = JoinString { addresses: vec![listen], ..scene.invite(Role::Director) };
+    let invited = JoinString { addresses: vec![listen], config_hash: None, ..scene.invite(Role::Director) };
     assert_eq!(join(&invited, &scene.joiner("lb2")).await.unwrap().record.id, NodeId(2));
     follower.close().await;
+    scene.close().await;
+}
+
+#[tokio::test]
+async fn config_that_differs_from_the_token_fails_the_join() {
+    let scene = Scene::new(38);
+    let joiner = scene.joiner("lb2");
+    let token = JoinString { config_hash: Some(sha256(b"# original")), ..scene.invite(Role::Director) };
+    assert!(scene.refused(&token, &joiner).await.contains("copy the file from a director"));
+    std::fs::write(joiner.cluster_file.as_ref().unwrap(), "# original").unwrap();
+    join(&token, &joiner).await.expect("the token is still unused");
+    scene.close().await;
+}
+
+#[tokio::test]
+async fn token_without_hash_copies_no_config() {
+    let scene = Scene::new(39);
+    let joiner = scene.joiner("lb2");
+    let token = JoinString { config_hash: None, ..scene.invite(Role::Director) };
+    assert!(!join(&token, &joiner).await.unwrap().copied_cluster_file);
+    assert!(!joiner.cluster_file.unwrap().exists());
     scene.close().await;
 }

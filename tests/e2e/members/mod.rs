@@ -51,6 +51,7 @@ pub fn cases() -> Vec<TestCase> {
             readiness_is_reported_with_and_without_quorum,
         )
         .full(),
+        TestCase::new("members::witness_cannot_choose_config_of_joiner", witness_cannot_choose_config_of_joiner),
         TestCase::new("members::expiring_certificates_are_renewed", expiring_certificates_are_renewed).full(),
         TestCase::new(
             "members::expired_certificate_is_renewed_only_on_voter",
@@ -300,6 +301,24 @@ fn readiness_is_reported_with_and_without_quorum(dir: &Path) -> Result<()> {
     cluster.kill(LB1)?;
     cluster.running(LB2)?.signal(Signal::SIGUSR2)?;
     wait_ready()
+}
+
+fn witness_cannot_choose_config_of_joiner(dir: &Path) -> Result<()> {
+    let bed = start_trio(dir)?;
+    let (cluster, config) = (&bed.cluster, base_config(Dialect::V3));
+    fs::write(
+        cluster.cluster_file(WITNESS),
+        format!("{config}\n[notify]\nstartup = {{ command = [\"/bin/true\"] }}\n"),
+    )?;
+    cluster.command(WITNESS, &["reload"])?;
+
+    cluster.command(LB3, &["join", &join_token(cluster, LB1, &[])?])?;
+    ensure!(fs::read_to_string(cluster.cluster_file(LB3))? == config, "lb3 did not receive the file of lb1");
+
+    let node = ExtraNode::attach(&bed.scene)?;
+    let output = node.join("lb4", MESH_PORT, &join_token(cluster, WITNESS, &[])?)?;
+    ensure!(!node.host.dir().join("cluster.toml").exists(), "a token of the witness transferred a configuration");
+    ensure_contains(&output, &["copy cluster.toml from a director"])
 }
 
 fn expiring_certificates_are_renewed(dir: &Path) -> Result<()> {
