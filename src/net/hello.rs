@@ -117,6 +117,16 @@ pub enum HelloRefusal {
     /// No certificate of this cluster.
     #[error("{0}")]
     Certificate(String),
+    /// The member is running at its registered address, so the refused process is a clone.
+    #[error("{node} is already running at {original}, so the process at {clone} is a clone of it")]
+    Duplicate {
+        /// The identity that both processes use.
+        node: NodeId,
+        /// The registered address.
+        original: SocketAddr,
+        /// The source address of the refused connection.
+        clone: SocketAddr,
+    },
 }
 
 /// What a peer's certificate shows.
@@ -178,6 +188,22 @@ impl Admission {
     /// # Errors
     /// The reason why not.
     pub fn judge(&mut self, presented: Presented, hello: &Hello) -> Result<(), HelloRefusal> {
+        self.check(presented, hello)?;
+        self.seen.insert(hello.node, hello.incarnation);
+        Ok(())
+    }
+
+    /// Whether the incarnation in `hello` is registered, or has connected from the member's registered address.
+    pub fn is_known_process(&self, hello: &Hello) -> bool {
+        self.seen.get(&hello.node) == Some(&hello.incarnation)
+            || self.members.get(&hello.node).is_some_and(|member| member.incarnation == hello.incarnation)
+    }
+
+    /// Like [`Self::judge`], but does not record the incarnation.
+    ///
+    /// # Errors
+    /// The reason for the refusal.
+    pub fn check(&self, presented: Presented, hello: &Hello) -> Result<(), HelloRefusal> {
         if hello.protocol_max < PROTOCOLS.0 || hello.protocol_min > PROTOCOLS.1 {
             let refused = (hello.protocol_min, hello.protocol_max);
             return Err(HelloRefusal::Protocol { refuser: PROTOCOLS, refused });
@@ -200,7 +226,6 @@ impl Admission {
         if hello.incarnation < known || are_of_copies(hello.incarnation, known) {
             return Err(HelloRefusal::Stale { node, came: hello.incarnation, known });
         }
-        self.seen.insert(node, hello.incarnation);
         Ok(())
     }
 }
@@ -259,10 +284,10 @@ pub async fn introduce(
 ///
 /// # Errors
 /// Either end refuses the other, or the connection fails.
-pub async fn receive(
+pub async fn receive<F: Future<Output = Result<(), HelloRefusal>>>(
     connection: &Connection,
     me: &Hello,
-    judge: impl Fn(&Hello) -> Result<(), HelloRefusal>,
+    judge: impl FnOnce(Hello) -> F,
 ) -> Result<Hello, HelloError> {
     let (mut send, mut recv): (SendStream, RecvStream) = connection.accept_bi().await?;
     let read = read(&mut recv, HELLO).await;
@@ -271,7 +296,7 @@ pub async fn receive(
         connection.close(REFUSED, error.to_string().as_bytes());
     }
     let hello: Hello = read?;
-    if let Err(reason) = judge(&hello) {
+    if let Err(reason) = judge(hello).await {
         frame::write(&mut send, ANSWER, &codec::encode(&Answer::Refused(reason.clone()))).await?;
         frame::finish(&mut send);
         // Closing drops what is unsent; the dialer closes as soon as it has read the reason.

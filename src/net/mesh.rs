@@ -185,6 +185,21 @@ impl Mesh {
         self.plane.outlived()
     }
 
+    /// The address of each member's clone that this node refused in the last few minutes.
+    pub fn recent_clones(&self) -> BTreeMap<NodeId, SocketAddr> {
+        self.plane.recent_clones()
+    }
+
+    /// Probes this node's `previous` address for `duration`, while the members do the same.
+    ///
+    /// # Errors
+    /// This node is a clone of a running member, or its data is outdated.
+    pub async fn check_address_change(&self, previous: SocketAddr, duration: Duration) -> Result<(), HelloRefusal> {
+        // Does not end at the first refusal, so that every member can report the clone.
+        timeout(duration, self.plane.probe_own_identity(previous)).await.ok();
+        self.outlived().borrow().clone().map_or(Ok(()), Err)
+    }
+
     /// Whom this node refused last, and why, until it is admitted.
     pub fn refused(&self) -> BTreeMap<NodeId, HelloRefusal> {
         self.plane.refused()

@@ -3,6 +3,8 @@
 //! Two connections per pair, one dialed by each: requests of a node go out on its own, so nobody has to agree on which of
 //! two simultaneous ones lives. The mesh and the lease plane are both such endpoints and differ in their [`Traffic`].
 
+mod clones;
+
 use super::authority::{KeyHash, node_name};
 use super::hello::{self, Admission, Hello, HelloError, HelloRefusal, PROTOCOLS, Peer, Presented, describe, wall_now};
 use super::identity::Identity;
@@ -85,6 +87,8 @@ struct State {
     incoming: BTreeMap<NodeId, Connection>,
     /// Whom we refused last and why, members or not. Only bearers of a certificate get in here.
     refused: BTreeMap<NodeId, HelloRefusal>,
+    /// The address and time of the last refused clone of each member.
+    clones: BTreeMap<NodeId, (SocketAddr, Instant)>,
 }
 
 struct Dial {
@@ -93,6 +97,10 @@ struct Dial {
     /// The member has connected to us: no reason to be patient.
     heard: Arc<Notify>,
     task: AbortHandle,
+    /// The last connection ended because the member stopped cleanly.
+    stopped: bool,
+    /// The incarnation that connects from another address, and since when the registered address has been tried.
+    address_change: Option<(u64, Instant)>,
 }
 
 impl Dial {
@@ -102,6 +110,7 @@ impl Dial {
 }
 
 const GOODBYE: VarInt = VarInt::from_u32(0);
+const STOP_REASON: &[u8] = b"this node is stopping";
 const SUPERSEDED: VarInt = VarInt::from_u32(3);
 /// Handshakes and hellos in flight.
 const HANDSHAKES: usize = 64;
@@ -139,6 +148,7 @@ impl Plane {
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
             refused: BTreeMap::new(),
+            clones: BTreeMap::new(),
         };
         let plane = Arc::new(Self {
             endpoint,
@@ -175,7 +185,7 @@ impl Plane {
             state.dials.entry(node).or_insert_with(|| {
                 let heard = Arc::new(Notify::new());
                 let task = self.runtime.spawn(self.clone().keep(node, *peer, heard.clone())).abort_handle();
-                Dial { address: peer.address, key: peer.key, heard, task }
+                Dial { address: peer.address, key: peer.key, heard, task, stopped: false, address_change: None }
             });
         }
         self.reach.send_if_modified(|reach| {
@@ -214,7 +224,7 @@ impl Plane {
         for dial in dials.values() {
             dial.task.abort();
         }
-        self.endpoint.close(GOODBYE, b"this node is stopping");
+        self.endpoint.close(GOODBYE, STOP_REASON);
         if timeout(Duration::from_millis(500), self.endpoint.wait_idle()).await.is_err() {
             tracing::debug!(plane = self.setup.label, "closed without everybody's acknowledgement");
         }
@@ -266,6 +276,9 @@ impl Plane {
                     self.linked(node, Way::Outgoing, Some(link(&connection, &hello)));
                     self.traffic.carry(node, Way::Outgoing, connection.clone()).await;
                     let reason = connection.closed().await;
+                    if let Some(dial) = self.state().dials.get_mut(&node) {
+                        dial.stopped = matches!(&reason, quinn::ConnectionError::ApplicationClosed(close) if close.reason == STOP_REASON);
+                    }
                     self.state().outgoing.remove(&node);
                     self.linked(node, Way::Outgoing, None);
                     (pause, tries) = anew();
@@ -297,7 +310,7 @@ impl Plane {
         let greeted = hello::introduce(&connection, &self.hello(), |hello| self.judge(shown, hello)).await;
         match greeted {
             Ok(hello) => Ok((connection, hello)),
-            Err(HelloError::RefusesUs(reason @ HelloRefusal::Stale { .. })) => {
+            Err(HelloError::RefusesUs(reason @ (HelloRefusal::Stale { .. } | HelloRefusal::Duplicate { .. }))) => {
                 self.outlived.send_replace(Some(reason.clone()));
                 Err(HelloError::RefusesUs(reason).into())
             }
@@ -366,8 +379,14 @@ impl Plane {
                 return Err(HelloError::Refused(reason).into());
             }
         };
-        let judged = hello::receive(&connection, &self.hello(), |hello| self.judge(shown, hello)).await;
-        if let Err(error) = &judged {
+        let source = connection.remote_address();
+        let judged =
+            hello::receive(&connection, &self.hello(), |hello| self.check_incoming(shown, hello, source)).await;
+        // The failure of a clone does not concern the connected original.
+        let connected = self.reach.borrow().get(&shown.node).is_some_and(Reach::is_up);
+        if let Err(error) = &judged
+            && !connected
+        {
             self.trouble(shown.node, format!("{}: {error}", connection.remote_address()));
         }
         Ok(Received::Member(shown, connection, judged?))
@@ -410,8 +429,12 @@ impl Plane {
     }
 
     fn judge(&self, shown: Presented, hello: &Hello) -> Result<(), HelloRefusal> {
+        let judged = self.state().admission.judge(shown, hello);
+        self.record_result(shown, judged)
+    }
+
+    fn record_result(&self, shown: Presented, judged: Result<(), HelloRefusal>) -> Result<(), HelloRefusal> {
         let mut state = self.state();
-        let judged = state.admission.judge(shown, hello);
         match &judged {
             Ok(()) => {
                 state.refused.remove(&shown.node);

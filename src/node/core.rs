@@ -160,6 +160,9 @@ impl Core {
         if let Err(why) = self.may_propose(from, &command) {
             return Reply::Failed(why);
         }
+        if super::address_change::evicts_connected_member(self, &command) {
+            return Reply::Failed(format!("{from} is still connected at its registered address"));
+        }
         if let Command::Remove { node } = command
             && let Some(why) = self.lives(node)
         {

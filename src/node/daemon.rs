@@ -3,6 +3,7 @@
 //! What a killed predecessor left is taken care of before anything else: its gate is adopted and its session resumed if
 //! the may-act record and the gate belong together, or the gate is shut and the addresses are removed.
 
+use super::address_change;
 use super::balance::{Balance, IpvsMode};
 use super::beside;
 use super::certificate;
@@ -32,7 +33,7 @@ use crate::net::lease::LeasePlane;
 use crate::net::mesh::Mesh;
 use crate::net::{Reach, Timing};
 use crate::track::Tracks;
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use hamesh_fencing::clock::Moment;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_fencing::voter::Voter;
@@ -181,6 +182,9 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     let mesh = Mesh::bind(config.node.listen, identity.clone(), incarnation, Timing::MESH, ear.clone())?;
     let first = identity::first_members(&data_dir)?;
     mesh.set_members(first.clone());
+    if let Err(refusal) = address_change::check_at_start(me, config.node.listen, &store, &first, &mesh).await {
+        return Err(record_refusal(&data_dir, &refusal.to_string()));
+    }
     let voter = Arc::new(Mutex::new(Voter::new(me, started)));
     let grantor = Arc::new(Mutex::new(Grantor::new(started, config.lease.damping)));
     let raft_timing = hamesh_raft::Timing {
@@ -387,6 +391,16 @@ async fn without_raft(core: &Core) -> String {
     why
 }
 
+/// Disables this data directory and returns the error to exit with.
+///
+/// Otherwise a later start could reach an unused incarnation, or replace the original while that restarts.
+fn record_refusal(data_dir: &Path, reason: &str) -> anyhow::Error {
+    if let Err(error) = identity::write_file(&data_dir.join(OUTLIVED), reason.as_bytes(), 0o644) {
+        tracing::error!(%error, "cannot record the refusal; do not start this node again");
+    }
+    anyhow!("the cluster does not take this node: {reason}. Remove {} and `hamesh join` anew", data_dir.display())
+}
+
 /// Registers, then waits for a signal or a fatal error.
 async fn until_stopped(core: &Core, ends: &mut Ends) -> anyhow::Result<Stop> {
     let registered = async {
@@ -422,12 +436,7 @@ async fn until_stopped(core: &Core, ends: &mut Ends) -> anyhow::Result<Stop> {
         why = without_raft(core) => bail!("Raft has stopped: {why}"),
         // Neither the promises of a voter nor the leases of a director live on without it.
         () = core.lane.closed() => bail!("no lease can be kept here: see the line before"),
-        why = is_outlived => {
-            // Every start counts, and one of the next would be taken for a new one.
-            let file = core.config().node.data_dir.join(OUTLIVED);
-            std::fs::write(&file, &why).with_context(|| format!("cannot write {}", file.display()))?;
-            bail!("the cluster does not take this node: {why}. Remove {} and `hamesh join` anew", core.config().node.data_dir.display())
-        }
+        why = is_outlived => Err(record_refusal(&core.config().node.data_dir, &why)),
         why = registered => bail!("the cluster does not take this node: {why}. If its disk was lost or put back, remove {} and `hamesh join` anew",
             core.config().node.data_dir.display()),
     }

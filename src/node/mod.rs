@@ -9,6 +9,7 @@
 //! The lane never waits for the rest. What it wants proposed goes through a bounded queue; what the log has decided comes
 //! back as the applied state. The voter stands under one lock that both sides take for microseconds (H9).
 
+mod address_change;
 mod announce;
 mod balance;
 mod beside;

@@ -43,6 +43,12 @@ impl Core {
                 ));
             }
         }
+        for (node, address) in self.mesh.recent_clones() {
+            warnings.push(format!(
+                "refused a clone of {} at {address}. Stop hamesh on that machine and erase its data directory",
+                name(&node)
+            ));
+        }
         let away: Vec<String> = voting.difference(reachable).map(name).collect();
         if !quorum {
             warnings.push(if away.is_empty() {

@@ -108,3 +108,20 @@ async fn loss_and_delay_do_not_shrink_the_congestion_window() {
     one.close().await;
     two.close().await;
 }
+
+#[tokio::test(flavor = "current_thread")]
+async fn clone_of_running_member_cannot_send() {
+    let paper = Paper::new(42, 2);
+    let ((one, _), (original, _)) = (node(&paper, 1), node(&paper, 2));
+    until(one.reachable(), "linked", all_linked).await;
+    let (clone, _) = LeasePlane::bind(address(), paper.identities[&NodeId(2)].clone(), 2, TIMING).unwrap();
+    clone.set_peers(paper.members.clone());
+    until(clone.reachable(), "refused", |reach| {
+        reach[&NodeId(1)].trouble.as_ref().is_some_and(|error| error.contains("is a clone"))
+    })
+    .await;
+    assert_eq!(clone.send(NodeId(1), Bytes::new()), Err(SendError::NotConnected));
+    for plane in [one, original, clone] {
+        plane.close().await;
+    }
+}

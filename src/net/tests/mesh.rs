@@ -500,3 +500,45 @@ async fn gossip_runs_over_the_mesh() {
         mesh.close().await;
     }
 }
+
+/// Starts a second process with the identity of node 2 at a new address.
+fn start_clone(paper: &Paper, incarnation: u64) -> (Mesh, SocketAddr) {
+    let (listen, identity) = (address(), paper.identities[&NodeId(2)].clone());
+    let mesh = Mesh::bind(listen, identity, incarnation, SLOW, Arc::new(Echo::default())).unwrap();
+    mesh.set_members(paper.members.clone());
+    (mesh, listen)
+}
+
+#[tokio::test]
+async fn clone_of_running_member_is_refused_with_any_incarnation() {
+    let mut paper = Paper::new(40, 2);
+    paper.members.get_mut(&NodeId(2)).unwrap().incarnation = 1;
+    let ((one, _), (original, _)) = (node(&paper, 1), node(&paper, 2));
+    until(original.reachable(), "linked", all_linked).await;
+    let before = until(one.reachable(), "linked", all_linked).await;
+    for incarnation in [0, 2, 100] {
+        let (clone, listen) = start_clone(&paper, incarnation);
+        wait_until("the clone is refused", async || clone.outlived().borrow().is_some()).await;
+        let expected = HelloRefusal::Duplicate { node: NodeId(2), original: paper.address(2), clone: listen };
+        assert_eq!(*clone.outlived().borrow(), Some(expected));
+        assert_eq!(one.recent_clones()[&NodeId(2)], listen);
+        clone.close().await;
+    }
+    assert_eq!(*one.reachable().borrow(), before);
+    original.close().await;
+    one.close().await;
+}
+
+#[tokio::test]
+async fn unregistered_clone_does_not_lock_out_returning_original() {
+    let paper = Paper::new(41, 2);
+    let ((one, _), (clone, _)) = (node(&paper, 1), start_clone(&paper, 100));
+    until(clone.reachable(), "accepted", |reach| reach[&NodeId(1)].outgoing.is_some()).await;
+    let (original, _) = node(&paper, 2);
+    wait_until("the clone is refused", async || clone.outlived().borrow().is_some()).await;
+    until(original.reachable(), "linked", all_linked).await;
+    assert_eq!(*original.outlived().borrow(), None);
+    for mesh in [one, clone, original] {
+        mesh.close().await;
+    }
+}

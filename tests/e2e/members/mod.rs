@@ -1,5 +1,7 @@
 //! Cluster membership through the command line: joins, removals, voters and certificates.
 
+mod clones;
+
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, bail, ensure};
@@ -28,7 +30,7 @@ use std::time::{Duration, Instant};
 const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 
 pub fn cases() -> Vec<TestCase> {
-    vec![
+    let mut cases = vec![
         TestCase::new("members::invalid_joins_are_refused", invalid_joins_are_refused),
         TestCase::new("members::join_succeeds_without_founder", join_succeeds_without_founder),
         TestCase::new("members::node_with_lost_log_must_rejoin", node_with_lost_log_must_rejoin).full(),
@@ -58,7 +60,9 @@ pub fn cases() -> Vec<TestCase> {
             expired_certificate_is_renewed_only_on_voter,
         )
         .full(),
-    ]
+    ];
+    cases.extend(clones::cases());
+    cases
 }
 
 fn invalid_joins_are_refused(dir: &Path) -> Result<()> {

@@ -1,0 +1,123 @@
+//! Clones of running members, and the address changes that resemble them.
+
+use super::{ExtraNode, ensure_fails, is_reachable, start_founder, start_pair, start_trio, wait_candidates};
+use crate::harness::{TestCase, hamesh};
+use crate::testbed::{LB1, LB2, Testbed};
+use anyhow::{Result, ensure};
+use hamesh_lab::cluster::{MESH_PORT, WITNESS};
+use hamesh_lab::frame::Kind;
+use hamesh_lab::wait::TIMEOUT;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+pub fn cases() -> Vec<TestCase> {
+    vec![
+        TestCase::new("members::clone_of_any_member_is_refused", clone_of_any_member_is_refused),
+        TestCase::new("members::clone_of_single_node_is_refused", clone_of_single_node_is_refused).full(),
+        TestCase::new("members::clone_of_only_voter_is_refused_by_peer", clone_of_only_voter_is_refused_by_peer).full(),
+        TestCase::new("members::restart_changes_listen_address", restart_changes_listen_address).full(),
+    ]
+}
+
+fn clone_of_any_member_is_refused(dir: &Path) -> Result<()> {
+    let mut bed = start_trio(dir)?;
+    let machine = ExtraNode::attach(&bed.scene)?;
+    let start = Instant::now();
+    for original in [WITNESS, LB2, LB1] {
+        copy_node(&mut bed, original, &machine)?;
+        ensure_refused(&machine)?;
+        for node in [LB1, LB2, WITNESS] {
+            wait_clone_warning(&bed, node, original)?;
+        }
+    }
+    bed.ensure_keeps_vip("lb1", start)?;
+
+    // A supervisor restarts the clone while the original is down.
+    bed.cluster.stop(LB1)?;
+    ensure_refused(&machine)?;
+    bed.scene.wait_owner("lb2")?;
+    bed.cluster.start(LB1, &[])?;
+    bed.scene.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
+
+fn clone_of_single_node_is_refused(dir: &Path) -> Result<()> {
+    let mut bed = start_founder(dir)?;
+    let machine = ExtraNode::attach(&bed.scene)?;
+    copy_node(&mut bed, LB1, &machine)?;
+    ensure_refused(&machine)?;
+    wait_clone_warning(&bed, LB1, LB1)?;
+    bed.ensure_never_two_owners()
+}
+
+fn clone_of_only_voter_is_refused_by_peer(dir: &Path) -> Result<()> {
+    let mut bed = start_pair(dir)?;
+    let machine = ExtraNode::attach(&bed.scene)?;
+    copy_node(&mut bed, LB1, &machine)?;
+    let _partition = bed.scene.mesh.cut(&[machine.port], &[bed.scene.mesh_port(LB1)], Kind::Any);
+    ensure_refused(&machine)?;
+    wait_clone_warning(&bed, LB2, LB1)?;
+    bed.ensure_never_two_owners()
+}
+
+fn restart_changes_listen_address(dir: &Path) -> Result<()> {
+    let mut bed = start_trio(dir)?;
+    let file = config_file(&bed, LB1);
+    let config = fs::read_to_string(&file)?;
+    let set_port = |port: u16| fs::write(&file, config.replace(&format!(":{MESH_PORT}"), &format!(":{port}")));
+
+    let start = Instant::now();
+    set_port(7200)?;
+    bed.cluster.restart(LB1)?;
+    bed.ensure_keeps_vip("lb1", start)?;
+
+    for (port, clean) in [(7300, true), (7400, false)] {
+        set_port(port)?;
+        bed.cluster.begins_anew(LB1, |cluster| {
+            if clean { cluster.stop(LB1) } else { cluster.kill(LB1) }?;
+            cluster.start(LB1, &[])
+        })?;
+        let status = bed.cluster.wait(LB2, "lb1 to be reachable", |status| is_reachable(status, "lb1"))?;
+        ensure!(!status.warnings.iter().any(|warning| warning.contains("clone")), "{:?}", status.warnings);
+        wait_candidates(&bed, LB2, &["lb1"])?;
+        bed.scene.wait_owner("lb1")?;
+    }
+    bed.ensure_never_two_owners()
+}
+
+fn config_file(bed: &Testbed, node: usize) -> PathBuf {
+    bed.cluster.cluster_file(node).with_file_name("hamesh.toml")
+}
+
+/// Copies the data and configuration of a running node to `machine`, and adjusts `listen`.
+fn copy_node(bed: &mut Testbed, node: usize, machine: &ExtraNode) -> Result<()> {
+    let data_dir = machine.host.dir().join(bed.cluster.name(node));
+    fs::create_dir(&data_dir)?;
+    // The pause makes the copy consistent, like a disk snapshot.
+    bed.cluster.freeze(node)?;
+    for entry in fs::read_dir(bed.cluster.data_dir(node))? {
+        let entry = entry?;
+        fs::copy(entry.path(), data_dir.join(entry.file_name()))?;
+    }
+    bed.cluster.thaw(node)?;
+    let config = fs::read_to_string(config_file(bed, node))?
+        .replace(&*bed.cluster.data_dir(node).to_string_lossy(), &data_dir.to_string_lossy())
+        .replace(
+            &*bed.cluster.socket(node).to_string_lossy(),
+            &machine.host.dir().join("hamesh.sock").to_string_lossy(),
+        )
+        .replace(&bed.scene.mesh_address(node).to_string(), &ExtraNode::ADDRESS.to_string());
+    Ok(fs::write(machine.config_file(), config)?)
+}
+
+fn ensure_refused(machine: &ExtraNode) -> Result<()> {
+    let result = machine.host.output(hamesh(), &["run".into(), "--config".into(), machine.config_file()], TIMEOUT);
+    ensure_fails(result, &["exit status: 1", "is a clone"])
+}
+
+fn wait_clone_warning(bed: &Testbed, node: usize, original: usize) -> Result<()> {
+    let expected = format!("clone of {} at {}", bed.cluster.name(original), ExtraNode::ADDRESS);
+    bed.cluster.wait(node, &expected, |status| status.warnings.iter().any(|warning| warning.contains(&expected)))?;
+    Ok(())
+}
