@@ -143,7 +143,13 @@ impl Sessions {
             SessionStatus {
                 name: name.clone(),
                 neighbour: settings.neighbour,
-                state: format!("{own:?}"),
+                state: match own {
+                    State::AdminDown => "AdminDown",
+                    State::Down => "Down",
+                    State::Init => "Init",
+                    State::Up => "Up",
+                }
+                .to_owned(),
                 up: session.told(),
                 why,
                 detection_ms: session.detection().as_secs_f64() * 1000.0,

@@ -4,6 +4,7 @@
 //! rendezvous hashing chooses, and by the holder of the VIP in any case ([`machine`]). Each says by gossip what it sees; what the
 //! others say decides where a director has not looked itself, and shows one that it is its own path that is bad.
 
+mod encoding;
 mod machine;
 mod policy;
 mod verdict;

@@ -30,12 +30,7 @@ impl Target {
     /// The same on every node that asks the same, wherefrom it may ask: directors have addresses of their own. Of the targets
     /// of one director that differ in nothing else each has its place, in the order of the configuration, which they share.
     pub(super) fn id(&self, place: usize) -> TargetId {
-        let Check { probe, way, interval, again, timeout, warmup: _, fall, rise, slow, loss } = &self.check;
-        let connect = way.connect.map_or_else(String::new, |connect| format!(" {connect:?}"));
-        let way = (&way.interface, &way.mark);
-        let times = (interval, again, timeout, fall, rise, slow, loss);
-        let place = if place == 0 { String::new() } else { format!(" {place}") };
-        TargetId::of(&format!("{} {probe:?} {way:?} {times:?}{connect}{place}", self.address))
+        TargetId::of(&super::encoding::encode_target(self, place))
     }
 
     /// Wherefrom it is asked.

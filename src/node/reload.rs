@@ -18,6 +18,7 @@ use hamesh_raft::command::{Definition, Family, GroupName, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 /// More than these are counted and not named.
@@ -139,13 +140,13 @@ pub(crate) fn say_wishes(core: &Core, before: Option<&Config>) {
 
 /// One fact for each section of the file: gossip goes through every fact of every node at each turn.
 fn wishes(config: &Config) -> BTreeMap<String, String> {
-    let lease = BTreeMap::from([("ttl", format!("{:?}", config.lease.ttl))]);
+    let lease = BTreeMap::from([("ttl", encode_duration(config.lease.ttl))]);
     let groups = config.groups.iter().map(|(name, group)| {
         let addresses: Vec<String> = group.addresses.iter().map(|(ip, prefix)| format!("{ip}/{prefix}")).collect();
         let mut wishes = BTreeMap::from([
             ("vrid", group.vrid.to_string()),
             ("version", group.version.number().to_string()),
-            ("advertisement_interval", format!("{:?}", group.interval)),
+            ("advertisement_interval", encode_duration(group.interval)),
             ("addresses", addresses.join(" ")),
         ]);
         wishes.extend(group.sync.iter().map(|sync| ("sync", sync.clone())));
@@ -159,6 +160,14 @@ fn wishes(config: &Config) -> BTreeMap<String, String> {
     sections
         .filter_map(|(name, wishes)| Some((format!("{WISH}{name}"), serde_json::to_string(&wishes).ok()?)))
         .collect()
+}
+
+/// Nodes compare this text, so it must not change between versions.
+fn encode_duration(duration: Duration) -> String {
+    match (duration.as_secs(), duration.subsec_nanos()) {
+        (0, nanos) => format!("{}ms", f64::from(nanos) / 1e6),
+        _ => format!("{}s", duration.as_nanos() as f64 / 1e9),
+    }
 }
 
 /// A list that is too long to read, and for a message of gossip, is compared by its digest.
@@ -346,4 +355,15 @@ impl Turn {
 fn router(group: &VipGroup) -> (&str, Family, u8, BTreeSet<Macvlan<'_>>, Option<Family>) {
     let beside = group.virtual_mac().and_then(|_| other_family(group));
     (&group.interface, group.family, group.vrid, group.macvlans(), beside)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gossiped_durations_match_golden_values() {
+        let encoded = [10_500, 200_000, 1_000_000, 1_140_000].map(Duration::from_micros).map(encode_duration);
+        assert_eq!(encoded, ["10.5ms", "200ms", "1s", "1.14s"]);
+    }
 }

@@ -534,5 +534,9 @@ fn a_director_that_was_relieved_for_its_path_looks_on_until_that_is_well() {
     assert_eq!(mesh.short, BTreeSet::new());
     let before = mesh.asked[&NodeId(1)];
     mesh.pass(10 * SECOND, |_, _| true);
-    assert!(mesh.asked[&NodeId(1)] - before < 40, "it leaves to the observers what is theirs");
+    let (directors, health) = (mesh.minds.keys().copied().collect(), &mesh.minds[&NodeId(1)]);
+    let is_assigned = |id: &&TargetId| observers(**id, &directors, health.mesh.observers).contains(&NodeId(1));
+    let assigned = health.targets.keys().filter(is_assigned).count();
+    assert!(assigned < health.targets.len());
+    assert_eq!(mesh.asked[&NodeId(1)] - before, assigned * 10, "it leaves to the observers what is theirs");
 }
