@@ -281,8 +281,10 @@ async fn run_for(queue: Queue, run: Run, mut hurry: watch::Receiver<bool>) {
         hurry.wait_for(|hurry| *hurry).await.ok();
         sleep(HURRY).await;
     };
+    let script =
+        async { script::start(words, user.as_deref(), &variables, Duration::MAX).await?.status(Duration::MAX).await };
     let ended = tokio::select! {
-        ended = script::status_in(words, user.as_deref(), &variables, Duration::MAX) => ended,
+        ended = script => ended,
         () = hurried => Err("killed: hamesh stops".to_owned()),
     };
     match ended {

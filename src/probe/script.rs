@@ -1,10 +1,13 @@
-//! A program that says by its exit status whether something is well. No shell; all that it has started is killed with it when its
+//! A program that says by its exit status whether something is well. All that it has started is killed with it when its
 //! time is over; and what another user could replace is not run as root.
 
 use crate::config::track::Script;
 use futures_util::future::join_all;
 use nix::unistd::{AccessFlags, Gid, Group, Uid, User, access};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+use std::fs::File;
+use std::future::ready;
+use std::io::Read;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
@@ -32,20 +35,7 @@ pub async fn run(script: &Script) -> Result<(), String> {
 /// # Errors
 /// In words for people: it could not be run, or took too long.
 pub async fn status(command: &[String], user: Option<&str>, patience: Duration) -> Result<ExitStatus, String> {
-    status_in(command, user, &[], patience).await
-}
-
-/// As [`status`], with these variables beside hamesh's own.
-///
-/// # Errors
-/// As [`status`].
-pub async fn status_in(
-    command: &[String],
-    user: Option<&str>,
-    variables: &[(&str, String)],
-    patience: Duration,
-) -> Result<ExitStatus, String> {
-    start(command, user, variables, patience).await?.status(patience).await
+    start(command, user, &[], patience).await?.status(patience).await
 }
 
 /// A command that runs. Dropped before its end, it is killed with all that it has started.
@@ -112,17 +102,47 @@ pub async fn start(
     variables: &[(&str, String)],
     patience: Duration,
 ) -> Result<Running, String> {
+    let running = start_if(command, user, variables, patience, || ready(true)).await?;
+    running.ok_or_else(|| "not started".to_owned())
+}
+
+/// As [`start`], but returns `None` if `condition` is false. The condition is evaluated after the lookups of user and
+/// path, which can be slow, and immediately before the process is created.
+///
+/// An executable text file without a `#!` line is run by `/bin/sh`, as POSIX specifies for `execvp`.
+///
+/// # Errors
+/// As [`start`].
+pub async fn start_if<F: Future<Output = bool>>(
+    command: &[String],
+    user: Option<&str>,
+    variables: &[(&str, String)],
+    patience: Duration,
+    condition: impl Fn() -> F,
+) -> Result<Option<Running>, String> {
     let (command, user) = (command.to_vec(), user.map(str::to_owned));
     // Names and paths may be looked up on a network.
     let prepared = spawn_blocking(move || prepare(&command, user.as_deref()));
     let ended = timeout(patience, prepared).await;
-    let mut command = match ended {
+    let PreparedCommand { mut direct, mut with_shell } = match ended {
         Ok(Ok(prepared)) => prepared?,
         Ok(Err(error)) => return Err(format!("cannot be prepared: {error}")),
         Err(_) => return Err(format!("its user and path were not found out within {patience:?}")),
     };
-    command.envs(variables.iter().map(|(name, value)| (name, value)));
-    command.spawn().map(Running).map_err(|error| format!("cannot be run: {error}"))
+    let spawn = |command: &mut Command| command.envs(variables.iter().cloned()).spawn().map(Running);
+    let mut result = condition().await.then(|| spawn(&mut direct));
+    if matches!(&result, Some(Err(error)) if error.raw_os_error() == Some(libc::ENOEXEC))
+        && is_text_file(direct.as_std().get_program().as_ref())
+    {
+        result = condition().await.then(|| spawn(&mut with_shell));
+    }
+    result.transpose().map_err(|error| format!("cannot be run: {error}"))
+}
+
+/// A damaged binary must not reach the shell, whose exit status would count as the result of a check.
+fn is_text_file(path: &Path) -> bool {
+    let mut start = Vec::new();
+    File::open(path).and_then(|file| file.take(128).read_to_end(&mut start)).is_ok() && !start.contains(&0)
 }
 
 /// Whether a command could be started, as far as that can be seen without starting it.
@@ -130,12 +150,19 @@ pub async fn start(
 /// # Errors
 /// Why not, in words for people.
 pub fn examine(command: &[String], user: Option<&str>) -> Result<(), String> {
-    let command = prepare(command, user)?;
+    let command = prepare(command, user)?.direct;
     let program = Path::new(command.as_std().get_program());
     access(program, AccessFlags::X_OK).map_err(|error| format!("{} cannot be run: {error}", program.display()))
 }
 
-fn prepare(command: &[String], user: Option<&str>) -> Result<Command, String> {
+/// A command whose user and path have been resolved and checked.
+struct PreparedCommand {
+    direct: Command,
+    /// The fallback for a file whose format the kernel does not recognise.
+    with_shell: Command,
+}
+
+fn prepare(command: &[String], user: Option<&str>) -> Result<PreparedCommand, String> {
     let [program, arguments @ ..] = command else { return Err("there is no command".to_owned()) };
     let program = find_program(program)?;
     let user = user.map(find_user).transpose()?;
@@ -143,17 +170,21 @@ fn prepare(command: &[String], user: Option<&str>) -> Result<Command, String> {
     let (uid, gid) = user.unwrap_or((own, own_group));
     // What was looked at is what is run: a link may lead elsewhere by then.
     let real = if uid.is_root() { safe(&program)? } else { program.clone() };
-    let mut command = Command::new(real);
-    command.arg0(program).args(arguments).process_group(0);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    for variable in ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH", "NOTIFY_SOCKET"] {
-        command.env_remove(variable);
+    let (mut direct, mut with_shell) = (Command::new(&real), Command::new("/bin/sh"));
+    direct.arg0(program);
+    with_shell.arg("--").arg(real);
+    for command in [&mut direct, &mut with_shell] {
+        command.args(arguments).process_group(0);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        for variable in ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH", "NOTIFY_SOCKET"] {
+            command.env_remove(variable);
+        }
+        if (uid, gid) != (own, own_group) {
+            // Supplementary groups are dropped with the user.
+            command.uid(uid.as_raw()).gid(gid.as_raw());
+        }
     }
-    if (uid, gid) != (own, own_group) {
-        // Supplementary groups are dropped with the user.
-        command.uid(uid.as_raw()).gid(gid.as_raw());
-    }
-    Ok(command)
+    Ok(PreparedCommand { direct, with_shell })
 }
 
 /// A bare name, as keepalived.conf may have it, is looked for in `PATH`.
@@ -236,6 +267,34 @@ mod tests {
         let stranger = Script { user: Some("nobody-of-this-name".to_owned()), ..script(&["/bin/true"]) };
         let why = run(&stranger).await.expect_err("there is no such user");
         assert_eq!(why, "there is no user nobody-of-this-name");
+    }
+
+    /// Writes from a child process: a descriptor of this process could leak into a concurrent fork and cause ETXTBSY.
+    async fn write_program(dir: &Path, content: &str, mode: &str) -> String {
+        let path = dir.join("program").display().to_string();
+        let write = r#"printf "$1" >"$0" && chmod "$2" "$0" && chmod 755 "${0%/*}""#;
+        run(&script(&["/bin/sh", "-c", write, &path, content, mode])).await.unwrap();
+        path
+    }
+
+    #[tokio::test]
+    async fn script_without_interpreter_line_gets_arguments_environment_and_user() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = write_program(dir.path(), r#"[ "$1" = 'a; b' ] && [ $(id -u) = $USER_ID ] && exit 7"#, "755").await;
+        for user in [None, Uid::effective().is_root().then_some("nobody")] {
+            let uid = user.map_or_else(Uid::effective, |name| find_user(name).unwrap().0);
+            let running = start(&[path.clone(), "a; b".into()], user, &[("USER_ID", uid.to_string())], TIMEOUT).await;
+            assert_eq!(running.unwrap().status(TIMEOUT).await.unwrap().code(), Some(7), "{user:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn damaged_binary_and_non_executable_file_do_not_reach_the_shell() {
+        let dir = tempfile::tempdir().unwrap();
+        for (content, mode) in [(r"\177ELF\0\nexit 0", "755"), ("exit 0", "644")] {
+            let error = run(&script(&[&write_program(dir.path(), content, mode).await])).await.unwrap_err();
+            assert!(error.starts_with("cannot be run"), "{error}");
+        }
     }
 
     /// Starts a shell that handles SIGTERM with `trap` and waits for a child. Returns once the child runs, with its pid.

@@ -12,6 +12,7 @@ use hamesh_lab::legacy::Dialect;
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use std::fmt::Display;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -27,6 +28,9 @@ pub fn cases() -> Vec<TestCase> {
     let mut cases = vec![
         TestCase::new("track::failing_script_causes_fault", failing_script_causes_fault).needs_root(),
         TestCase::new("track::file_value_lowers_priority", file_value_lowers_priority),
+        TestCase::new("track::script_without_interpreter_line_runs", script_without_interpreter_line_runs)
+            .full()
+            .needs_root(),
         TestCase::new("track::hung_script_times_out", hung_script_times_out).full().needs_root(),
         TestCase::new("track::reload_changes_script_weight", reload_changes_script_weight).full().needs_root(),
         TestCase::new("track::restart_keeps_vip_and_kills_hung_script", restart_keeps_vip_and_kills_hung_script)
@@ -57,6 +61,17 @@ fn failing_script_causes_fault(dir: &Path) -> Result<()> {
     bed.wait_state(LB1, "FAULT", &["script check is down (exit status: 1): FAULT here"])?;
     fs::remove_file(marker)?;
     bed.wait_failover("lb1", "failback after a tracked script recovers")?;
+    bed.ensure_never_two_owners()
+}
+
+fn script_without_interpreter_line_runs(dir: &Path) -> Result<()> {
+    let script = dir.join("check");
+    fs::write(&script, "test ! -e /run/fail\n")?;
+    fs::set_permissions(&script, PermissionsExt::from_mode(0o755))?;
+    let track = format!("track = [{{ script = \"check\" }}]\n[track_script.check]\ncommand = [{script:?}]\n");
+    let bed = Testbed::form(network(dir)?, &(base_config(Dialect::V3) + &track))?;
+    fs::write(bed.host(LB1).dir().join("run/fail"), "")?;
+    bed.wait_state(LB1, "FAULT", &["script check is down (exit status: 1)"])?;
     bed.ensure_never_two_owners()
 }
 
