@@ -14,11 +14,13 @@ use super::fault_injection::kill_point;
 use super::interfaces::{Interfaces, Sight};
 use super::lane::GateStatus;
 use super::lans;
+use super::lease_tracker::LeaseTracker;
 use super::outbox::Outbox;
 use super::served::{self, Served};
 use crate::config::Config;
 use crate::kernel::address::{Interface, Vip};
 use crate::net::arp::Mac;
+use crate::notify::leases::LeaseEvent;
 use hamesh_fencing::clock::Moment;
 use hamesh_fencing::gate::{Gate, GateError, Said};
 use hamesh_fencing::record::{MayAct, RecordFile};
@@ -87,6 +89,7 @@ pub(crate) struct Hands {
     devices: BTreeSet<String>,
     pub(super) announcer: Announcer,
     pub(super) outbox: Outbox,
+    pub(super) lease_tracker: LeaseTracker,
     /// Where the gate does not see announcements.
     pub(super) permit: Option<Permit>,
     /// When the gate was whole, or put back, for the last time.
@@ -125,6 +128,7 @@ impl Hands {
             devices,
             announcer: Announcer::default(),
             outbox: Outbox::default(),
+            lease_tracker: LeaseTracker::default(),
             permit,
             whole: Moment::now(),
             again: Moment::default(),
@@ -176,6 +180,7 @@ impl Hands {
         self.permit();
         kill_point("claim", 3);
         for grant in grants {
+            self.lease_tracker.report_acquired(&grant.groups, grant.token);
             for served in &grant.groups {
                 tracing::info!(group = %served.name, token = %grant.token, "claimed");
             }
@@ -187,6 +192,7 @@ impl Hands {
     /// all of them.
     pub(crate) fn unclaim(&mut self, groups: &[&Served], token: Token) -> Result<(), GateError> {
         tracing::trace!("unclaiming");
+        self.lease_tracker.report_released(groups);
         kill_point("release", 1);
         let definitions = definitions(groups);
         self.held.retain(|held| !definitions.iter().any(|gone| gone.covers(held)));
@@ -212,6 +218,8 @@ impl Hands {
     /// Keeps the gate and the addresses alive until `deadline`. Returns whether the gate was shut before, and has kept back
     /// what was said of VIPs that are held.
     pub(crate) fn arm(&mut self, deadline: Moment, groups: &BTreeMap<GroupName, Served>) -> bool {
+        // The lease is valid even if arming fails.
+        self.lease_tracker.report(LeaseEvent::Renewed(deadline));
         let was_shut = self.trouble.is_some() || Moment::now().reached(self.deadline);
         let armed = self.update_gate(|gate| match gate.arm(deadline) {
             // A stall during the update has shut the gate, but the lease may still be valid. Waiting for the next
@@ -351,6 +359,7 @@ impl Hands {
 
     /// Shuts the whole gate.
     pub(crate) fn shut(&mut self) -> Result<(), GateError> {
+        self.lease_tracker.report(LeaseEvent::ReleasedAll);
         self.update_gate(Gate::shut)?;
         self.balance.order(Order::WithdrawAll(None));
         self.held.clear();

@@ -13,6 +13,7 @@ use super::director::Silence;
 use super::errands;
 use super::flight::{Flight, Flights};
 use super::lane::{Lane, LaneInput, LaneOutput, LaneStatus};
+use super::lease_tracker::LeaseTracker;
 use super::members;
 use super::notify::Notices;
 use super::once;
@@ -162,7 +163,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         lane_thread(lane_config, lane_balance, prepared_in, parts)
             .inspect_err(|error| tracing::error!("the thread that keeps leases has ended: {error:#}"))
     })?;
-    prepared.await.context("the lane's thread ended")??;
+    let lease_tracker = prepared.await.context("the lane's thread ended")??;
 
     let founding = data_dir.join(FOUNDING).exists();
     if let Ok(why) = std::fs::read_to_string(data_dir.join(OUTLIVED)) {
@@ -218,7 +219,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     let authority = Mutex::new(identity.authority.clone());
     let mut health = Health::new(started, me, config.health, &config.services);
     health.resume(&balance.take_left());
-    let notices = Notices::start(&config)?;
+    let notices = Notices::start(&config, lease_tracker)?;
     let tracks = Tracks::new(started, &config.groups, &config.scripts);
     let bfd = super::bfd::start(&config)?;
     let core = Arc::new(Core {
@@ -446,7 +447,7 @@ async fn until_stopped(core: &Core, ends: &mut Ends) -> anyhow::Result<Stop> {
 fn lane_thread(
     config: Arc<Config>,
     balance: Balance,
-    prepared: oneshot::Sender<anyhow::Result<()>>,
+    prepared: oneshot::Sender<anyhow::Result<LeaseTracker>>,
     parts: oneshot::Receiver<LaneParts>,
 ) -> anyhow::Result<()> {
     crate::kernel::realtime::raise(crate::kernel::realtime::LANE);
@@ -463,7 +464,7 @@ fn lane_thread(
             },
             Role::Witness => None,
         };
-        prepared.send(Ok(())).ok();
+        prepared.send(Ok(director.as_ref().map(Prepared::lease_tracker).unwrap_or_default())).ok();
         let Ok(parts) = parts.await else { return Ok(()) };
         let LaneParts {
             me,

@@ -31,6 +31,7 @@ mod interfaces;
 mod lan;
 mod lane;
 mod lans;
+mod lease_tracker;
 mod members;
 mod memory;
 mod notify;

@@ -1,5 +1,6 @@
 //! The notices' thread: runs scripts, writes into FIFOs, sends mail. Nothing else waits for it, but for a stop, and that not long.
 
+use super::lease_tracker::LeaseTracker;
 use crate::config::Config;
 use crate::config::notify::{Command, Fifo, Mail, Notify, Topic};
 use crate::notify::mail::{self, Message};
@@ -56,7 +57,7 @@ impl Notices {
     ///
     /// # Errors
     /// The system gives no thread.
-    pub(crate) fn start(config: &Arc<Config>) -> anyhow::Result<Self> {
+    pub(crate) fn start(config: &Arc<Config>, leases: LeaseTracker) -> anyhow::Result<Self> {
         let notifier = Notifier::new(&config.node.name, &config.notify, objects(config));
         let opened = config.notify.fifos.iter().filter_map(|fifo| {
             open_one(fifo).inspect_err(|error| tracing::error!(%error, "nobody is told by this FIFO")).ok()
@@ -67,6 +68,7 @@ impl Notices {
         let hand = Hand {
             config: config.clone(),
             notifier,
+            leases,
             readers: Vec::new(),
             fifos,
             post: None,
@@ -133,6 +135,7 @@ fn objects(config: &Config) -> Vec<(Object, Notify)> {
 struct Hand {
     config: Arc<Config>,
     notifier: Notifier,
+    leases: LeaseTracker,
     /// Of FIFOs.
     readers: Vec<Running>,
     fifos: Fifos,
@@ -146,6 +149,7 @@ struct Hand {
 
 impl Hand {
     async fn work(mut self, mut told: mpsc::Receiver<Told>) {
+        tokio::spawn(self.leases.clone().drain_periodically());
         self.post = post(&self.config);
         self.start_readers().await;
         let mut finish: Option<oneshot::Sender<()>> = None;
@@ -159,7 +163,7 @@ impl Hand {
                     Some(Told::Reload(config, fifos)) => {
                         self.adopt(&config, fifos).await;
                         let again = self.notifier.again();
-                        self.perform(again);
+                        self.perform(again).await;
                         continue;
                     }
                     Some(Told::Finish { stopped, done }) => {
@@ -183,7 +187,7 @@ impl Hand {
                 },
             };
             let actions = self.notifier.handle(event);
-            self.perform(actions);
+            self.perform(actions).await;
         }
         // They are in a hurry too.
         let all = u32::try_from(LATE).unwrap_or(u32::MAX);
@@ -218,12 +222,13 @@ impl Hand {
         script::end(std::mem::take(&mut self.readers), HURRY).await;
     }
 
-    fn perform(&mut self, actions: Vec<Action>) {
+    async fn perform(&mut self, actions: Vec<Action>) {
         for action in actions {
             match action {
                 Action::Run(queue, run) => {
                     let (turns, late) = (self.turns.clone(), self.late.clone());
                     let (patience, hurry) = (self.patience, self.hurry.subscribe());
+                    let leases = self.leases.clone();
                     self.runs.spawn(async move {
                         // What is run for a VIP waits for nobody.
                         let turn = match &queue {
@@ -231,7 +236,7 @@ impl Hand {
                             Queue::Vip(_) => None,
                         };
                         // What takes longer runs on: nobody knows what it is in the middle of.
-                        let mut running = tokio::spawn(run_for(queue.clone(), run, hurry));
+                        let mut running = tokio::spawn(run_for(queue.clone(), run, leases, hurry));
                         if timeout(patience, &mut running).await.is_err() {
                             if let Ok(room) = late.try_acquire_owned() {
                                 tracing::warn!(
@@ -248,7 +253,11 @@ impl Hand {
                         queue
                     });
                 }
-                Action::Write(topic, line) => {
+                Action::Write(topic, line, lease) => {
+                    if !self.leases.permits(lease.as_ref()).await {
+                        tracing::warn!(line = line.trim_end(), "FIFO line skipped: its lease has ended");
+                        continue;
+                    }
                     let hears = |about: &Option<Topic>| about.is_none_or(|about| about == topic);
                     for (_, fifo) in self.fifos.iter_mut().filter(|(about, _)| hears(about)) {
                         // A reader that is away would be told of with every line.
@@ -273,23 +282,29 @@ impl Hand {
     }
 }
 
-async fn run_for(queue: Queue, run: Run, mut hurry: watch::Receiver<bool>) {
-    let Run { command: Command { words, user }, token } = &run;
+async fn run_for(queue: Queue, run: Run, leases: LeaseTracker, mut hurry: watch::Receiver<bool>) {
+    let Run { command: Command { words, user }, token, lease } = &run;
     let variables: Vec<(&str, String)> = token.iter().map(|token| (TOKEN, token.to_string())).collect();
     let hurried = async {
         // Gone with the thread.
         hurry.wait_for(|hurry| *hurry).await.ok();
         sleep(HURRY).await;
     };
-    let script =
-        async { script::start(words, user.as_deref(), &variables, Duration::MAX).await?.status(Duration::MAX).await };
+    let script = async {
+        let permitted = || leases.permits(lease.as_ref());
+        match script::start_if(words, user.as_deref(), &variables, Duration::MAX, permitted).await? {
+            Some(running) => running.status(Duration::MAX).await.map(Some),
+            None => Ok(None),
+        }
+    };
     let ended = tokio::select! {
         ended = script => ended,
         () = hurried => Err("killed: hamesh stops".to_owned()),
     };
     match ended {
-        Ok(status) if status.success() => tracing::debug!(?queue, command = ?words, "told"),
-        Ok(status) => tracing::warn!(?queue, command = ?words, %status, "a notify script has failed"),
+        Ok(None) => tracing::warn!(?queue, command = ?words, token, "notify script skipped: its lease has ended"),
+        Ok(Some(status)) if status.success() => tracing::debug!(?queue, command = ?words, "told"),
+        Ok(Some(status)) => tracing::warn!(?queue, command = ?words, %status, "a notify script has failed"),
         Err(why) => tracing::error!(?queue, command = ?words, why, "a notify script"),
     }
 }
@@ -326,8 +341,22 @@ mod tests {
     use super::*;
     use crate::node::configured;
     use crate::notify::What;
-    use crate::testing::wait_until;
+    use crate::notify::leases::LeaseEvent;
+    use crate::testing::{TIMEOUT, wait_until};
+    use hamesh_fencing::clock::Moment;
     use std::fs;
+    use std::io::{BufRead, BufReader};
+
+    fn notice(what: What) -> Notice {
+        Notice { object: Object::Instance("web".to_owned()), what, priority: 100, token: Some(7) }
+    }
+
+    fn lease_until(deadline: Moment) -> LeaseTracker {
+        let leases = LeaseTracker::default();
+        leases.report(LeaseEvent::Acquired(Object::Instance("web".to_owned()), 7));
+        leases.report(LeaseEvent::Renewed(deadline));
+        leases
+    }
 
     #[tokio::test]
     async fn what_takes_long_runs_on_and_what_comes_next_does_not_wait() {
@@ -342,10 +371,47 @@ mod tests {
             run("echo demoted")
         );
         let config = Arc::new(configured(&cluster));
-        let notices = Notices::start(&config).unwrap();
+        let notices = Notices::start(&config, lease_until(Moment::now() + TIMEOUT)).unwrap();
         for what in [What::Master, What::Backup] {
-            notices.tell(Notice { object: Object::Instance("web".to_owned()), what, priority: 100, token: None });
+            notices.tell(notice(what));
         }
         wait_until("both scripts finish", async || fs::read_to_string(&said).unwrap() == "demoted\npromoted\n").await;
+    }
+
+    /// After a freeze, the notification thread can run before the lease thread.
+    #[tokio::test]
+    async fn master_notifications_of_overdue_lease_are_delivered_only_after_renewal() {
+        for (renewed, with_fifo) in [(false, false), (true, false), (false, true), (true, true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let (log, fifo) = (dir.path().join("log"), dir.path().join("fifo"));
+            let mut cluster = format!(
+                r#"[vip.web]
+interface = "eth0"
+vrid = 1
+addresses = ["203.0.113.10/24"]
+notify.any = {{ command = ["/bin/sh", "-c", "echo $3 >>$0", {log:?}] }}
+notify.master_rx_lower_pri = {{ command = ["/bin/sh", "-c", "echo LOWER >>$0", {log:?}] }}
+"#
+            );
+            if with_fifo {
+                cluster += &format!("[notify]\nfifo = [{{ path = {fifo:?} }}]\n");
+            }
+            let leases = lease_until(Moment::now());
+            let notices = Notices::start(&Arc::new(configured(&cluster)), leases.clone()).unwrap();
+            for what in [What::Master, What::MasterRxLowerPri, What::Backup] {
+                notices.tell(notice(what));
+            }
+            sleep(Duration::from_millis(200)).await;
+            assert!(!log.exists(), "a script ran after the deadline");
+
+            leases.report(if renewed { LeaseEvent::Renewed(Moment::now() + TIMEOUT) } else { LeaseEvent::ReleasedAll });
+            let calls = || fs::read_to_string(&log).unwrap_or_default();
+            wait_until("the BACKUP script runs", async || calls().ends_with("BACKUP\n")).await;
+            assert_eq!(calls(), if renewed { "MASTER\nLOWER\nBACKUP\n" } else { "BACKUP\n" });
+            if with_fifo {
+                let first = BufReader::new(fs::File::open(&fifo).unwrap()).lines().next().unwrap().unwrap();
+                assert_eq!(first.contains("MASTER"), renewed, "{first}");
+            }
+        }
     }
 }

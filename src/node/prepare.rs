@@ -10,6 +10,7 @@ use super::director::{Director, Occurred, Silence, Site};
 use super::fault_injection;
 use super::interfaces::Interfaces;
 use super::lans;
+use super::lease_tracker::LeaseTracker;
 use super::memory::Memory;
 use super::restart;
 use super::served::Served;
@@ -162,6 +163,10 @@ impl Prepared {
             None => Holder::new(me, self.terms),
         };
         Ok(Director::new(node, holder, self.site, &resumed, silence))
+    }
+
+    pub(super) fn lease_tracker(&self) -> LeaseTracker {
+        self.site.hands.lease_tracker.clone()
     }
 }
 

@@ -5,9 +5,11 @@
 //! latest state. [`fifo`] and [`mail`] are the hands.
 
 pub mod fifo;
+pub mod leases;
 pub mod mail;
 
 use crate::config::notify::{Command, Fifo, Mail, Notifications, Notify, Occasion, Topic};
+use leases::RequiredLease;
 use mail::Message;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -95,8 +97,8 @@ pub enum Event {
 pub enum Action {
     /// Run this; answer with [`Event::Ended`].
     Run(Queue, Run),
-    /// Write this line to every FIFO that is about it.
-    Write(Topic, String),
+    /// Write this line to every FIFO that is about it, unless the lease has ended.
+    Write(Topic, String, Option<RequiredLease>),
     /// Mail this.
     Mail(Message),
     /// These runs were given up: what is run there takes too long.
@@ -119,6 +121,8 @@ pub struct Run {
     pub command: Command,
     /// See [`TOKEN`].
     pub token: Option<u64>,
+    /// The script must not start after this lease has ended.
+    pub lease: Option<RequiredLease>,
 }
 
 /// What one object wants told.
@@ -170,7 +174,7 @@ impl Notifier {
     pub fn again(&self) -> Vec<Action> {
         let last = self.lines.values().filter(|line| self.again && !line.leaves).filter_map(|line| line.last.as_ref());
         let mut actions = Vec::new();
-        last.for_each(|notice| self.write(Topic::Vips, notice.to_string(), &mut actions));
+        last.for_each(|notice| self.write(Topic::Vips, notice.to_string(), notice.required_lease(), &mut actions));
         actions
     }
 
@@ -222,7 +226,7 @@ impl Notifier {
         }
         let notify = line.notify.clone();
         if notify.priority_changes || occasion.is_some() {
-            self.write(Topic::Vips, notice.to_string(), actions);
+            self.write(Topic::Vips, notice.to_string(), notice.required_lease(), actions);
         }
         let Some((occasion, is_state)) = occasion else { return };
         if is_state
@@ -240,12 +244,12 @@ impl Notifier {
         }
         let queue = Queue::Vip(notice.object.clone());
         // An advert is no state: one run that waits speaks for all of them.
-        let is_told = |run: &Run| !is_state && wanted.contains(&run.command);
+        let is_told = |run: &Run| !is_state && run.token == notice.token && wanted.contains(&run.command);
         if self.queues.get(&queue).is_some_and(|waiting| waiting.iter().any(is_told)) {
             return;
         }
         for command in wanted {
-            self.run(&queue, Run { command, token: notice.token }, actions);
+            self.run(&queue, Run { command, token: notice.token, lease: notice.required_lease() }, actions);
         }
     }
 
@@ -258,19 +262,19 @@ impl Notifier {
             ),
             None => (format!("VS {service} {word}\n"), format!("Virtualserver {service} - {word}")),
         };
-        self.write(Topic::Services, line, actions);
+        self.write(Topic::Services, line, None, actions);
         if let (Some(to), Some(text)) = (&self.mail, mail) {
             let subject = format!("[{}] {subject}", to.name.as_deref().unwrap_or(&self.node));
             actions.push(Action::Mail(Message { subject, body: format!("=> {text} <=") }));
         }
         if let Some(command) = script {
-            self.run(&Queue::Service(service, server), Run { command, token: None }, actions);
+            self.run(&Queue::Service(service, server), Run { command, token: None, lease: None }, actions);
         }
     }
 
-    fn write(&self, topic: Topic, line: String, actions: &mut Vec<Action>) {
+    fn write(&self, topic: Topic, line: String, lease: Option<RequiredLease>, actions: &mut Vec<Action>) {
         if self.fifos.iter().any(|fifo| fifo.about.is_none_or(|about| about == topic)) {
-            actions.push(Action::Write(topic, line));
+            actions.push(Action::Write(topic, line, lease));
         }
     }
 
@@ -327,6 +331,15 @@ impl fmt::Display for Notice {
 }
 
 impl Notice {
+    fn required_lease(&self) -> Option<RequiredLease> {
+        match self.what {
+            What::Master | What::MasterRxLowerPri | What::MasterPriority => {
+                Some(RequiredLease { object: self.object.clone(), token: self.token })
+            }
+            What::Backup | What::BackupPriority | What::Fault | What::Stop | What::Deleted => None,
+        }
+    }
+
     /// What keepalived appends to the command of `notify`.
     fn arguments(&self) -> [String; 4] {
         let (kind, name) = match &self.object {

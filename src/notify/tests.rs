@@ -44,7 +44,7 @@ fn runs(actions: &[Action]) -> Vec<String> {
 
 fn lines(actions: &[Action]) -> String {
     let line = |action: &Action| match action {
-        Action::Write(_, line) => Some(line.clone()),
+        Action::Write(_, line, _) => Some(line.clone()),
         Action::Run(..) | Action::Mail(_) | Action::GivenUp(..) => None,
     };
     actions.iter().filter_map(line).collect()
@@ -56,7 +56,8 @@ fn scripts_get_keepaliveds_arguments_one_after_the_other_with_the_token() {
     let begun = notifier.handle(notice(What::Master, Some(7)));
     assert_eq!(runs(&begun), ["/m a b"]);
     assert_eq!(lines(&begun), "INSTANCE \"web\" MASTER 150\n");
-    let run = Run { command: command(&["/m", "a b"]), token: Some(7) };
+    let lease = Some(RequiredLease { object: web(), token: Some(7) });
+    let run = Run { command: command(&["/m", "a b"]), token: Some(7), lease };
     assert!(begun.contains(&Action::Run(Queue::Vip(web()), run)));
     // What follows waits.
     let more = notifier.handle(notice(What::Backup, Some(7)));
@@ -200,9 +201,11 @@ fn what_is_told_of_services_is_in_keepaliveds_words() {
         actions.iter().find_map(mail).unwrap_or_default()
     };
     let server = notifier.handle(change(Some("[10.0.1.1]:tcp:8080"), false, &["/down"]));
-    assert!(
-        server.contains(&Action::Write(Topic::Services, "RS [10.0.1.1]:tcp:8080 [10.0.0.1]:tcp:80 DOWN\n".to_owned()))
-    );
+    assert!(server.contains(&Action::Write(
+        Topic::Services,
+        "RS [10.0.1.1]:tcp:8080 [10.0.0.1]:tcp:80 DOWN\n".to_owned(),
+        None
+    )));
     assert_eq!(
         mailed(&server),
         "[LVS_1] Realserver [10.0.1.1]:tcp:8080 of virtual server [10.0.0.1]:tcp:80 - DOWN: => why <="

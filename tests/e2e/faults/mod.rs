@@ -16,6 +16,7 @@ mod random;
 mod reload;
 mod resources;
 mod stalled;
+mod scripts;
 mod tokens;
 
 use crate::harness::TestCase;
@@ -34,6 +35,7 @@ pub fn cases() -> Vec<TestCase> {
         reload::cases(),
         resources::cases(),
         stalled::cases(),
+        scripts::cases(),
     ];
     groups.into_iter().flatten().collect()
 }

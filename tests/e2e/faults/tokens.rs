@@ -25,6 +25,9 @@ struct Sample {
     serving: bool,
 }
 
+/// A test that puts [`GROUP`] into a sync group must use this name, under which the log then records its grants.
+const SYNC_GROUP: &str = "edge";
+
 /// The samples from one run of one daemon, in order. Runs are kept apart because a restarted node replays its log.
 struct DaemonRun {
     node: String,
@@ -128,7 +131,9 @@ impl RaftLogs {
 
     pub fn check_tokens(&self) -> Result<()> {
         let grant = |line: &LogLine| match line {
-            LogLine::Grant { group, token, session } if group == GROUP => Some((*token, *session)),
+            LogLine::Grant { group, token, session } if group == GROUP || group == SYNC_GROUP => {
+                Some((*token, *session))
+            }
             LogLine::Grant { .. } | LogLine::Entry { .. } => None,
         };
         for log in &self.0 {
