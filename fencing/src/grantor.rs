@@ -334,6 +334,11 @@ impl Grantor {
         self.losses.of(now, group, node)
     }
 
+    /// [`Self::losses`] for every group and node with a recent loss.
+    pub fn all_losses(&self, now: Moment) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
+        self.losses.all(now)
+    }
+
     fn judge(&mut self, now: Moment, leadership: Leadership, actions: &mut Vec<Action>) {
         for (sid, session) in &self.state.clone().sessions {
             let own = self.own.get(sid);

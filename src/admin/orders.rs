@@ -121,7 +121,8 @@ async fn drain(core: &Core, name: &str) -> Result<String, Trouble> {
     if comes_to(core, idle).await {
         return Ok(format!("{name} is drained: it holds nothing and does not lead"));
     }
-    let held: Vec<GroupName> = holds(&core.raft.view().borrow(), node).into_iter().collect();
+    let view = core.raft.view().borrow().clone();
+    let held: Vec<GroupName> = holds(&view, node).into_iter().collect();
     let why = match held.as_slice() {
         [] => "it still leads, or has the only vote: no other node is ready".to_owned(),
         held if core.config().node.guard => {
@@ -182,7 +183,13 @@ fn order_timeout(core: &Core) -> Duration {
 async fn comes_to(core: &Core, seen: impl Fn(&View, &Standing) -> bool) -> bool {
     let (mut view, mut standing) = (core.raft.view(), core.raft.standing());
     let waits = async {
-        while !seen(&view.borrow_and_update(), &standing.borrow_and_update()) {
+        loop {
+            // A borrow blocks Raft, so the condition is evaluated on copies.
+            let current_view = view.borrow_and_update().clone();
+            let current_standing = standing.borrow_and_update().clone();
+            if seen(&current_view, &current_standing) {
+                return true;
+            }
             let changed = tokio::select! {
                 changed = view.changed() => changed,
                 changed = standing.changed() => changed,
@@ -191,7 +198,6 @@ async fn comes_to(core: &Core, seen: impl Fn(&View, &Standing) -> bool) -> bool 
                 return false;
             }
         }
-        true
     };
     timeout(order_timeout(core), waits).await.unwrap_or(false)
 }

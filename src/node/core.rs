@@ -54,7 +54,8 @@ pub(crate) struct Core {
     pub(crate) gossip: Gossip,
     pub(crate) grantor: Arc<Mutex<Grantor>>,
     pub(crate) lane: mpsc::Sender<LaneInput>,
-    pub(crate) lane_status: Arc<Mutex<LaneStatus>>,
+    /// The lease thread takes this lock: clone the `Arc` and release it.
+    pub(crate) lane_status: Arc<Mutex<Arc<LaneStatus>>>,
     pub(crate) health: Mutex<Health>,
     pub(crate) tracks: Mutex<Tracks>,
     pub(crate) bfd: Board,

@@ -115,7 +115,7 @@ struct LaneParts {
     standing: watch::Receiver<Standing>,
     inputs: mpsc::Receiver<LaneInput>,
     outputs: mpsc::UnboundedSender<(LaneOutput, Option<Flight>)>,
-    status: Arc<Mutex<LaneStatus>>,
+    status: Arc<Mutex<Arc<LaneStatus>>>,
     incarnation: u64,
     mesh: watch::Receiver<BTreeMap<NodeId, Reach>>,
     silence: Silence,
@@ -201,7 +201,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     let gossip = Gossip::start(me, incarnation, &cluster, peers, wire, hamesh_gossip::INTERVAL).await?;
     let (lane_in, inputs) = mpsc::channel(QUEUE);
     let (outputs, lane_out) = mpsc::unbounded_channel();
-    let lane_status = Arc::new(Mutex::new(LaneStatus::default()));
+    let lane_status = Arc::new(Mutex::new(Arc::new(LaneStatus::default())));
     let parts = LaneParts {
         me,
         identity: identity.clone(),

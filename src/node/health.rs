@@ -53,11 +53,13 @@ async fn run(
     let mut facts = core.gossip.facts();
     let mut view = core.raft.view();
     let mut asked = JoinSet::new();
-    let mut pending = lock(&core.health).handle(Moment::now(), Event::Orders(view.borrow().state.servers.clone()));
+    // A borrow of `view` blocks Raft, so it must end before this thread waits for a lock.
+    let initial = view.borrow_and_update().clone();
+    let mut pending = lock(&core.health).handle(Moment::now(), Event::Orders(initial.state.servers.clone()));
     let (mut board, mut deaf) = (core.bfd.clone(), false);
     board.mark_changed();
     let mut stopped: Option<oneshot::Sender<()>> = None;
-    let mut event = Event::Holds(holdings(&core, &view.borrow_and_update()));
+    let mut event = Event::Holds(holdings(&core, &initial));
     loop {
         pending.extend(lock(&core.health).handle(Moment::now(), event));
         for action in pending.drain(..) {
@@ -99,7 +101,7 @@ async fn run(
                 if changed.is_err() {
                     return;
                 }
-                let view = view.borrow_and_update();
+                let view = view.borrow_and_update().clone();
                 let orders = lock(&core.health).handle(Moment::now(), Event::Orders(view.state.servers.clone()));
                 pending.extend(orders);
                 Event::Holds(holdings(&core, &view))
@@ -111,7 +113,8 @@ async fn run(
                 let config = config.borrow_and_update().clone();
                 let services = Event::Services(config.health, config.services.clone());
                 pending.extend(lock(&core.health).handle(Moment::now(), services));
-                Event::Holds(holdings(&core, &view.borrow()))
+                let view = view.borrow().clone();
+                Event::Holds(holdings(&core, &view))
             }
             done = stops.recv(), if !stops.is_closed() => match done {
                 Some(done) => {

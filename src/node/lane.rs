@@ -95,6 +95,8 @@ pub(crate) struct LaneStatus {
     pub(crate) warnings: Vec<String>,
     /// Members that this node exchanges leases with: they have a port of their own.
     pub(crate) leased: BTreeSet<NodeId>,
+    /// A copy of [`Grantor::all_losses`], so that status requests do not lock the grantor.
+    pub(crate) losses: BTreeMap<(GroupName, NodeId), (u32, Duration)>,
 }
 
 /// One VIP group on this director.
@@ -149,7 +151,7 @@ pub(crate) struct Lane {
     pub(crate) inputs: mpsc::Receiver<LaneInput>,
     pub(crate) outputs: mpsc::UnboundedSender<(LaneOutput, Option<Flight>)>,
     pub(crate) flights: Flights,
-    pub(crate) status: Arc<Mutex<LaneStatus>>,
+    pub(crate) status: Arc<Mutex<Arc<LaneStatus>>>,
     pub(crate) heartbeat: Duration,
     /// When the next look is due.
     pub(crate) look: Moment,
@@ -367,7 +369,11 @@ impl Lane {
         let exposed = matches!(fresh.gate, Some(GateStatus::Rules { persistent: false, .. }));
         let often = if exposed { LOOK_EXPOSED } else { LOOK };
         self.look = now + if alone { LOOK_ALONE } else { often.max(LOOK_PER_GROUP.saturating_mul(groups)) };
-        *lock(&self.status) = fresh;
+        fresh.losses = lock(&self.grantor).all_losses(now);
+        // A preempted reader must not block this thread. The next scan publishes again.
+        if let Ok(mut status) = self.status.try_lock() {
+            *status = Arc::new(fresh);
+        }
         if !self.is_stuck()
             && let Some(watchdog) = &mut self.watchdog
         {

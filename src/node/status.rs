@@ -8,7 +8,6 @@ use super::lane::{GateStatus, LaneStatus};
 use crate::bfd::SessionStatus;
 use crate::health::ServiceStatus;
 use crate::track::TrackStatus;
-use hamesh_fencing::clock::Moment;
 use hamesh_raft::command::{NodeId, Sid, Token};
 use hamesh_raft::state::{Group, State};
 use hamesh_raft::voters;
@@ -252,13 +251,12 @@ impl Core {
         // That of a sync group is not this group's.
         let granted = holder.filter(|_| sync.is_none()).map(|holder| &holder.definition);
         let described = granted.or(wish.as_ref());
-        let (now, grantor) = (Moment::now(), lock(&self.grantor));
         let mut candidates: Vec<CandidatePicture> = known
             .candidates
             .iter()
             .map(|(sid, candidate)| {
                 let session = state.sessions.get(sid);
-                let losses = session.map(|session| grantor.losses(now, lease, session.node));
+                let losses = session.and_then(|session| lane.losses.get(&(lease.to_owned(), session.node)).copied());
                 let (losses, held_back) = losses.unwrap_or_default();
                 CandidatePicture {
                     node: node_of(*sid),
@@ -269,7 +267,6 @@ impl Core {
                 }
             })
             .collect();
-        drop(grantor);
         candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.priority));
         VipPicture {
             name: group.to_owned(),
@@ -299,6 +296,7 @@ impl Core {
 
     /// What VRRP has seen on this node, by group.
     pub(crate) fn vrrp(&self) -> BTreeMap<String, super::lane::GroupStatus> {
-        lock(&self.lane_status).groups.clone()
+        let status = lock(&self.lane_status).clone();
+        status.groups.clone()
     }
 }

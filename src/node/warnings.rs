@@ -34,7 +34,8 @@ impl Core {
         let name = |node: &NodeId| state.members.get(node).map_or_else(|| node.to_string(), |m| m.name.clone());
         let list = |nodes: Vec<String>| nodes.join(", ");
         let mut warnings = Vec::new();
-        for (node, facts) in self.gossip.facts().borrow().iter() {
+        let facts = self.gossip.facts().borrow().clone();
+        for (node, facts) in &facts {
             if let Some(why) = facts.values.get(RAFT_STOPPED) {
                 warnings.push(format!(
                     "{}: Raft has stopped, its vote does not count: {why}. Look at its disk, then restart hamesh there; \

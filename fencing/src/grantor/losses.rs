@@ -78,6 +78,10 @@ impl Losses {
         self.grants.get(group).map(|grant| grant.at)
     }
 
+    pub(super) fn all(&self, now: Moment) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
+        self.counts.keys().map(|(group, node)| ((group.clone(), *node), self.of(now, group, *node))).collect()
+    }
+
     /// How often the node has lost the group of late, and how long it may not ask for it yet.
     pub(super) fn of(&self, now: Moment, group: &str, node: NodeId) -> (u32, Duration) {
         let Some(count) = self.counts.get(&(group.to_owned(), node)) else { return (0, Duration::ZERO) };
