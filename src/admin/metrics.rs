@@ -1,75 +1,79 @@
 //! Metrics for Prometheus. Every name is in this file.
 
+use super::page::{Page, PageCache};
+use super::server::{Limits, Server};
 use crate::node::Core;
 use anyhow::Context;
 use axum::Router;
+use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
-use metrics::{counter, gauge};
-use metrics_exporter_prometheus::PrometheusBuilder;
-use metrics_util::MetricKindMask;
+use bytes::Bytes;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
 
-/// What was not said for so long, a service or a node that is no more, is not shown any more.
-const GONE: Duration = Duration::from_secs(10);
+/// The port is unauthenticated, so its clients may be hostile.
+const LIMITS: Limits = Limits {
+    connections: 64,
+    evict_after: Duration::from_secs(2),
+    single_request_timeout: Some(Duration::from_secs(30)),
+};
 
 /// Serves `GET /metrics` on `address`.
 ///
 /// # Errors
 /// The address is not to be had.
-pub(super) fn serve(core: Arc<Core>, address: SocketAddr) -> anyhow::Result<()> {
-    let recorder = PrometheusBuilder::new().idle_timeout(MetricKindMask::ALL, Some(GONE)).build_recorder();
-    let handle = recorder.handle();
-    metrics::set_global_recorder(recorder).map_err(|error| anyhow::anyhow!("metrics: {error}"))?;
-    let listener = listen(address)?;
-    listener.set_nonblocking(true)?;
-    let listener = tokio::net::TcpListener::from_std(listener)?;
-    // Whoever asks pays: a thousand VIPs are ten thousand numbers.
-    let page = move || {
-        measure(&core);
-        std::future::ready(handle.render())
+pub(super) fn serve(core: Arc<Core>, address: SocketAddr) -> anyhow::Result<Server> {
+    let cache = Arc::new(Mutex::new(PageCache::new(Instant::now())));
+    // Rendering blocks the server's thread, which only serves this page.
+    let scrape = move || async move {
+        let page = cache.lock().await.get(Instant::now, || render(&core));
+        ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], page)
     };
-    let router = Router::new().route("/metrics", get(page));
-    tokio::spawn(async move {
-        if let Err(error) = axum::serve(listener, router).await {
-            tracing::error!(%error, "the metrics page has ended");
-        }
-    });
-    Ok(())
+    Server::start("metrics", LIMITS, Router::new().route("/metrics", get(scrape)), || {
+        let listener = listen(address)?;
+        listener.set_nonblocking(true)?;
+        Ok(tokio::net::TcpListener::from_std(listener)?)
+    })
 }
 
 pub(super) fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address).with_context(|| format!("cannot serve metrics on {address}"))
 }
 
-/// Turns the picture of now into numbers.
-fn measure(core: &Core) {
+fn render(core: &Core) -> Bytes {
+    let mut page = Page::default();
     let picture = core.picture();
-    gauge!("hamesh_quorum").set(flag(picture.cluster.quorum));
-    gauge!("hamesh_leader").set(flag(picture.cluster.leader.as_ref() == Some(&picture.node)));
-    counter!("hamesh_raft_applied_index").absolute(picture.cluster.applied);
+    page.gauge("hamesh_quorum", &[], u8::from(picture.cluster.quorum));
+    page.gauge("hamesh_leader", &[], u8::from(picture.cluster.leader.as_ref() == Some(&picture.node)));
+    page.counter("hamesh_raft_applied_index", &[], picture.cluster.applied);
     for node in &picture.nodes {
-        gauge!("hamesh_node_reachable", "node" => node.name.clone()).set(flag(node.reachable));
+        page.gauge("hamesh_node_reachable", &[("node", &node.name)], u8::from(node.reachable));
     }
     for vip in &picture.vips {
-        let labels = [("vip", vip.name.clone())];
-        gauge!("hamesh_vip_master", &labels).set(flag(vip.state == "MASTER"));
-        gauge!("hamesh_vip_gate_open", &labels).set(flag(vip.gate == "open"));
-        gauge!("hamesh_vip_unfenced", &labels).set(flag(vip.unfenced));
-        gauge!("hamesh_vip_held", &labels).set(flag(vip.holder.is_some() && picture.cluster.quorum));
-        counter!("hamesh_vip_token", &labels).absolute(vip.token.unwrap_or(0));
+        let labels = [("vip", vip.name.as_str())];
+        page.gauge("hamesh_vip_master", &labels, u8::from(vip.state == "MASTER"));
+        page.gauge("hamesh_vip_gate_open", &labels, u8::from(vip.gate == "open"));
+        page.gauge("hamesh_vip_unfenced", &labels, u8::from(vip.unfenced));
+        page.gauge("hamesh_vip_held", &labels, u8::from(vip.holder.is_some() && picture.cluster.quorum));
+        if let Some(token) = vip.token {
+            page.counter("hamesh_vip_token", &labels, token);
+        }
         let remaining = Duration::from_millis(vip.lease_remaining_ms.unwrap_or(0));
-        gauge!("hamesh_lease_remaining_seconds", &labels).set(remaining.as_secs_f64());
+        page.gauge("hamesh_lease_remaining_seconds", &labels, remaining.as_secs_f64());
         for candidate in &vip.candidates {
-            let labels = [("vip", vip.name.clone()), ("node", candidate.node.clone())];
-            gauge!("hamesh_vip_recent_losses", &labels).set(candidate.losses);
-            gauge!("hamesh_vip_held_back_seconds", &labels)
-                .set(Duration::from_millis(candidate.held_back_ms).as_secs_f64());
+            let labels = [("vip", vip.name.as_str()), ("node", candidate.node.as_str())];
+            page.gauge("hamesh_vip_recent_losses", &labels, candidate.losses);
+            page.gauge(
+                "hamesh_vip_held_back_seconds",
+                &labels,
+                Duration::from_millis(candidate.held_back_ms).as_secs_f64(),
+            );
         }
     }
     for service in &picture.services {
-        gauge!("hamesh_service_quorum", "service" => service.name.clone()).set(flag(service.quorum));
+        page.gauge("hamesh_service_quorum", &[("service", &service.name)], u8::from(service.quorum));
         // The kernel counts from when the service was put in: these begin anew, with 0, where it is served again.
         let traffic = service.traffic.unwrap_or_default();
         for (name, count) in [
@@ -79,36 +83,33 @@ fn measure(core: &Core) {
             ("hamesh_service_bytes_in", traffic.bytes_in),
             ("hamesh_service_bytes_out", traffic.bytes_out),
         ] {
-            gauge!(name, "service" => service.name.clone()).set(count as f64);
+            page.gauge(name, &[("service", &service.name)], count);
         }
         for server in &service.servers {
-            let labels = [("service", service.name.clone()), ("server", server.address.to_string())];
-            gauge!("hamesh_server_up", &labels).set(flag(server.state != "down"));
+            let labels = [("service", service.name.as_str()), ("server", &server.address.to_string())];
+            page.gauge("hamesh_server_up", &labels, u8::from(server.state != "down"));
             let connections = server.connections.unwrap_or_default();
-            gauge!("hamesh_server_active_connections", &labels).set(connections.active);
-            gauge!("hamesh_server_inactive_connections", &labels).set(connections.inactive);
+            page.gauge("hamesh_server_active_connections", &labels, connections.active);
+            page.gauge("hamesh_server_inactive_connections", &labels, connections.inactive);
         }
     }
     for session in &picture.bfd {
-        let labels = [("session", session.name.clone()), ("neighbour", session.neighbour.to_string())];
-        gauge!("hamesh_bfd_up", &labels).set(flag(session.up == Some(true)));
+        let labels = [("session", session.name.as_str()), ("neighbour", &session.neighbour.to_string())];
+        page.gauge("hamesh_bfd_up", &labels, u8::from(session.up == Some(true)));
     }
     for (of, ends) in core.certificates() {
-        gauge!("hamesh_certificate_ends_timestamp_seconds", "of" => of).set(ends.as_secs_f64());
+        page.gauge("hamesh_certificate_ends_timestamp_seconds", &[("of", of)], ends.as_secs_f64());
     }
-    counter!("hamesh_ipvs_repaired_total").absolute(core.balance.status().repaired);
+    page.counter("hamesh_ipvs_repaired_total", &[], core.balance.status().repaired);
     for (group, local) in core.vrrp() {
-        counter!("hamesh_vrrp_adverts_sent_total", "vip" => group.clone()).absolute(local.vrrp.sent);
-        counter!("hamesh_vrrp_adverts_heard_total", "vip" => group.clone()).absolute(local.vrrp.heard);
+        page.counter("hamesh_vrrp_adverts_sent_total", &[("vip", &group)], local.vrrp.sent);
+        page.counter("hamesh_vrrp_adverts_heard_total", &[("vip", &group)], local.vrrp.heard);
         let conflicts = local.conflict.map_or(0, |conflict| conflict.times);
-        counter!("hamesh_vip_conflicts_total", "vip" => group.clone()).absolute(conflicts);
+        page.counter("hamesh_vip_conflicts_total", &[("vip", &group)], conflicts);
         for (reason, count) in local.discarded {
-            let labels = [("vip", group.clone()), ("reason", reason.to_owned())];
-            counter!("hamesh_vrrp_discarded_total", &labels).absolute(count);
+            let labels = [("vip", group.as_str()), ("reason", reason)];
+            page.counter("hamesh_vrrp_discarded_total", &labels, count);
         }
     }
-}
-
-fn flag(value: bool) -> f64 {
-    if value { 1.0 } else { 0.0 }
+    page.finish()
 }

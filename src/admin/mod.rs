@@ -2,9 +2,13 @@
 //!
 //! `GET /v1/status` answers with [`Picture`]; `POST /v1/invitations` makes a join string; `POST /v1/orders` moves VIPs and
 //! nodes; `POST /v1/reload` reads this node's files again. The socket is root's (mode 0600): whoever may open it may do what it offers.
+//!
+//! Each server has its own thread, so its clients delay neither Raft nor the other server.
 
 mod metrics;
 mod orders;
+mod page;
+mod server;
 
 pub use orders::{Order, OrderAnswer};
 
@@ -15,10 +19,12 @@ use crate::node::{Core, Picture};
 use anyhow::Context;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use hamesh_raft::command::{Command, Outcome, Role};
 use serde::{Deserialize, Serialize};
+use server::{Limits, Server};
 use std::fs::{self, Permissions};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -26,9 +32,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UnixListener;
+use tokio::sync::Mutex;
 
 /// How long an order may wait for a quorum.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// A command that waits for a quorum must be able to finish before its connection is evicted.
+const LIMITS: Limits = Limits { connections: 64, evict_after: Duration::from_secs(20), single_request_timeout: None };
 
 /// A wish for a join string.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -49,14 +58,23 @@ pub struct InvitationAnswer {
 /// The open doors; the socket is removed with them.
 pub(crate) struct Doors {
     socket: PathBuf,
+    server: Server,
+    /// Stops when dropped.
+    _metrics: Option<Server>,
 }
 
 impl Doors {
-    /// Removes the socket.
-    pub(crate) fn close(&self) {
+    /// Runs `task` on the admin thread.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.server.runtime().spawn(task);
+    }
+
+    /// Removes the socket and sends pending responses, such as that of a reload which causes a restart.
+    pub(crate) async fn close(&self) {
         if let Err(error) = fs::remove_file(&self.socket) {
             tracing::debug!(%error, "the admin socket was gone already");
         }
+        self.server.shut_down().await;
     }
 }
 
@@ -98,26 +116,26 @@ fn listen(socket: &Path) -> anyhow::Result<UnixListener> {
 pub(crate) fn serve(core: Arc<Core>) -> anyhow::Result<Doors> {
     let admin = core.config().admin.clone();
     let socket = admin.socket.clone();
-    let listener = listen(&socket)?;
     let router = Router::new()
         .route("/v1/status", get(status))
         .route("/v1/invitations", post(invite))
         .route("/v1/orders", post(orders::order))
         .route("/v1/reload", post(reload))
         .with_state(core.clone());
-    tokio::spawn(async move {
-        if let Err(error) = axum::serve(listener, router).await {
-            tracing::error!(%error, "the admin socket has ended");
-        }
-    });
-    if let Some(address) = admin.metrics {
-        metrics::serve(core, address)?;
-    }
-    Ok(Doors { socket })
+    let server = Server::start("admin", LIMITS, router, || listen(&socket))?;
+    let metrics = admin.metrics.map(|address| metrics::serve(core, address)).transpose()?;
+    Ok(Doors { socket, server, _metrics: metrics })
 }
 
-async fn status(State(core): State<Arc<Core>>) -> Json<Picture> {
-    Json(core.picture())
+/// A large status takes long to build. It is built on another thread, one at a time, so that commands are not delayed.
+async fn status(State(core): State<Arc<Core>>) -> Result<Response, (StatusCode, String)> {
+    static BUILDING: Mutex<()> = Mutex::const_new(());
+    let guard = BUILDING.lock().await;
+    let response = tokio::task::spawn_blocking(move || {
+        let _guard = guard;
+        Json::<Picture>(core.picture()).into_response()
+    });
+    response.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("cannot build the status: {error}")))
 }
 
 async fn reload(State(core): State<Arc<Core>>) -> Result<Json<OrderAnswer>, (StatusCode, String)> {

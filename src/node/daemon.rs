@@ -271,7 +271,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         still = Some(tokio::spawn(super::fixed::keep(core.config().fixed.clone())));
     }
     let admin = admin::serve(core.clone())?;
-    tokio::spawn(reload_when_told(core.clone(), signals.hup));
+    admin.spawn(reload_when_told(core.clone(), signals.hup));
     if let Some(path) = &core.config().node.watchdog {
         // The last of what may fail: an error after it would cost the machine.
         let watchdog = Watchdog::open(path).with_context(|| {
@@ -296,7 +296,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         }
         core.notices.finish(false).await;
         members::leave_leadership(&core).await;
-        admin.close();
+        admin.close().await;
         // The others know at once that the connections are gone. The rest ends as in a crash, and the lane as the last.
         core.mesh.close().await;
         return Ok(Some(signals.ends));
@@ -332,7 +332,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     housekeeping.abort();
     members::leave_vote(&core, stop_requested).await;
     members::leave_leadership(&core).await;
-    admin.close();
+    admin.close().await;
     core.mesh.close().await;
     core.raft.stop().await;
     if lane.is_finished() {

@@ -1,10 +1,11 @@
 //! The shell: one running node. It owns tokio, tasks and time, and wires minds to hands.
 //!
-//! Four threads of control, apart from each other (L4):
+//! Threads of control, apart from each other (L4):
 //! - the **lane**, one real-time thread: lease plane, voter's answers, grantor, holder, VRRP and gate;
 //! - the **notices**, one thread for scripts, FIFOs and mail, which nothing waits for;
 //! - the **interfaces**, one thread for addresses and links, which the lane waits for in a claim only;
-//! - everything else on tokio's workers: the mesh, Raft and its disk, gossip, admin.
+//! - the **admin** socket (with reloads) and the **metrics** port, one thread each;
+//! - everything else on tokio's workers: the mesh, Raft and its disk, gossip.
 //!
 //! The lane never waits for the rest. What it wants proposed goes through a bounded queue; what the log has decided comes
 //! back as the applied state. The voter stands under one lock that both sides take for microseconds (H9).

@@ -14,6 +14,7 @@ mod process;
 mod quorum_loss;
 mod random;
 mod reload;
+mod requests;
 mod resources;
 mod stalled;
 mod scripts;
@@ -33,6 +34,7 @@ pub fn cases() -> Vec<TestCase> {
         quorum_loss::cases(),
         random::cases(),
         reload::cases(),
+        requests::cases(),
         resources::cases(),
         stalled::cases(),
         scripts::cases(),

@@ -7,8 +7,7 @@ use hamesh_lab::metrics::metrics;
 use hamesh_lab::wait::wait_for;
 use std::collections::BTreeMap;
 
-/// Waits until lb1 exports exactly the series that its status implies. Values lag by up to a second, and the series of
-/// a removed service expire later still.
+/// Waits until lb1 exports exactly the series that its status implies.
 pub fn wait_match_status(bed: &Testbed) -> Result<()> {
     wait_for("the metrics to match the status", || {
         let expected = expected_series(bed)?;
