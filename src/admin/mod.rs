@@ -36,6 +36,7 @@ use tokio::sync::Mutex;
 
 /// How long an order may wait for a quorum.
 const PATIENCE: Duration = Duration::from_secs(10);
+const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
 /// A command that waits for a quorum must be able to finish before its connection is evicted.
 const LIMITS: Limits = Limits { connections: 64, evict_after: Duration::from_secs(20), single_request_timeout: None };
 
@@ -44,7 +45,7 @@ const LIMITS: Limits = Limits { connections: 64, evict_after: Duration::from_sec
 pub struct InvitationRequest {
     /// What it is to admit.
     pub role: Role,
-    /// Until it expires.
+    /// Until it expires: more than zero, and at most a year.
     pub ttl: Duration,
 }
 
@@ -151,6 +152,13 @@ async fn invite(
     State(core): State<Arc<Core>>,
     Json(request): Json<InvitationRequest>,
 ) -> Result<Json<InvitationAnswer>, (StatusCode, String)> {
+    if request.ttl.is_zero() || request.ttl > Duration::from_hours(MAX_TOKEN_TTL_HOURS) {
+        let reason = format!(
+            "cannot create a join token: ttl {:?} is out of range. Use more than 0s and at most {MAX_TOKEN_TTL_HOURS}h",
+            request.ttl
+        );
+        return Err((StatusCode::UNPROCESSABLE_ENTITY, reason));
+    }
     let failed = |why: String| (StatusCode::SERVICE_UNAVAILABLE, why);
     let state = core.state();
     // This node first: it is up; the voters after it.

@@ -3,6 +3,7 @@
 //! The order is an entry of the replicated log, so it holds whoever leads, and the answer comes when it is carried out.
 
 use super::PATIENCE;
+use crate::ipvs::MAX_WEIGHT;
 use crate::node::Core;
 use axum::Json;
 use axum::extract::State;
@@ -157,6 +158,12 @@ async fn serve(
     server: SocketAddr,
     order: Option<ServerOrder>,
 ) -> Result<String, Trouble> {
+    if let Some(ServerOrder::Weight(weight)) = order
+        && weight > MAX_WEIGHT
+    {
+        let reason = format!("cannot set the weight of {server}: {weight} is out of range. Use 0 to {MAX_WEIGHT}");
+        return Err((StatusCode::UNPROCESSABLE_ENTITY, reason));
+    }
     let config = core.config();
     let names = config.services.keys().map(String::as_str);
     let known = config.services.get(&service).ok_or_else(|| unknown("service", &service, names))?;

@@ -231,7 +231,7 @@ fn is_out(look: &Look) -> bool {
 
 fn full_weight(look: &Look) -> u32 {
     match look.order {
-        Some(ServerOrder::Weight(weight)) => weight,
+        Some(ServerOrder::Weight(weight)) => weight.min(ipvs::MAX_WEIGHT),
         Some(ServerOrder::Drain | ServerOrder::Disable) | None => look.weight,
     }
 }

@@ -1,5 +1,6 @@
 //! Clients that misuse the daemon's local interfaces.
 
+use super::admin::AdminConnection;
 use super::fixture::{Fixture, LB1, harmless_scenario};
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
@@ -10,7 +11,10 @@ use std::net::TcpStream;
 const IDLE_CONNECTIONS: usize = 180;
 
 pub fn cases() -> Vec<TestCase> {
-    vec![harmless_scenario("idle_metrics_clients_do_not_exhaust_descriptors", idle_metrics_clients).full()]
+    vec![
+        harmless_scenario("invalid_admin_requests_are_rejected", invalid_requests),
+        harmless_scenario("idle_metrics_clients_do_not_exhaust_descriptors", idle_metrics_clients).full(),
+    ]
 }
 
 fn idle_metrics_clients(fixture: &mut Fixture) -> Result<()> {
@@ -24,4 +28,26 @@ fn idle_metrics_clients(fixture: &mut Fixture) -> Result<()> {
     let after = fs::read_dir(&descriptors)?.count();
     ensure!(after < before + IDLE_CONNECTIONS / 2, "open descriptors rose from {before} to {after}");
     Ok(())
+}
+
+fn invalid_requests(fixture: &mut Fixture) -> Result<()> {
+    let invitation = |secs: u64, nanos: u32| format!(r#"{{"role":"witness","ttl":{{"secs":{secs},"nanos":{nanos}}}}}"#);
+    let weight =
+        |weight: i64| format!(r#"{{"server":{{"service":"s","server":"10.0.0.1:80","order":{{"weight":{weight}}}}}}}"#);
+    for (path, body, expected, reason) in [
+        ("invitations", invitation(u64::MAX, 0), 422, "out of range"),
+        ("invitations", invitation(u64::MAX, u32::MAX), 422, "overflow"),
+        ("invitations", invitation(0, 0), 422, "out of range"),
+        ("invitations", format!(r#"{{"x":{}"#, "[".repeat(60_000)), 400, "JSON"),
+        ("orders", weight(1 << 31), 422, "out of range"),
+        ("orders", weight(-1), 422, "expected u32"),
+        ("orders", r#"{"move":{"vip":"\u0000","to":"lb1"}}"#.to_owned(), 404, "no VIP group"),
+        ("orders", r#"{"remove":{"node":""}}"#.to_owned(), 404, "no node"),
+        ("orders", " ".repeat((64 << 10) + 1), 413, "length limit"),
+    ] {
+        let mut connection = AdminConnection::open(&fixture.cluster.socket(LB1))?;
+        let (code, text) = connection.request("POST", &format!("/v1/{path}"), &body)?;
+        ensure!(code == expected && text.contains(reason), "the response to {body:.100} was {code}: {text}");
+    }
+    fixture.cluster.command(LB1, &["token", "--ttl", "8760h"]).map(drop)
 }
