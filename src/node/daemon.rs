@@ -24,7 +24,7 @@ use super::reload::{reload, say_wishes};
 use super::restart::{self, Running};
 use super::roster;
 use super::service::Ear;
-use super::signals::{Ends, Signals};
+use super::signals::{Ends, Signals, ignore_dump_requests};
 use crate::admin;
 use crate::config::{self, Config};
 use crate::health::Health;
@@ -272,6 +272,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     }
     let admin = admin::serve(core.clone())?;
     admin.spawn(reload_when_told(core.clone(), signals.hup));
+    admin.spawn(ignore_dump_requests(signals.usr1));
     if let Some(path) = &core.config().node.watchdog {
         // The last of what may fail: an error after it would cost the machine.
         let watchdog = Watchdog::open(path).with_context(|| {

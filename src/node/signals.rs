@@ -9,12 +9,14 @@ use std::io;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-const ALL: [Number; 4] = [Number::SIGTERM, Number::SIGINT, Number::SIGUSR2, Number::SIGHUP];
+const ALL: [Number; 5] = [Number::SIGTERM, Number::SIGINT, Number::SIGUSR1, Number::SIGUSR2, Number::SIGHUP];
 
 pub(super) struct Signals {
     pub(super) ends: Ends,
     /// Reload.
     pub(super) hup: Signal,
+    /// See [`ignore_dump_requests`].
+    pub(super) usr1: Signal,
 }
 
 /// What ends a run.
@@ -38,7 +40,7 @@ impl Signals {
             int: signal(SignalKind::interrupt())?,
             usr2: signal(SignalKind::user_defined2())?,
         };
-        let signals = Self { ends, hup: signal(SignalKind::hangup())? };
+        let signals = Self { ends, hup: signal(SignalKind::hangup())?, usr1: signal(SignalKind::user_defined1())? };
         SigSet::from_iter(ALL).thread_unblock()?;
         Ok(signals)
     }
@@ -52,5 +54,12 @@ impl Ends {
             raise(Number::SIGTERM)?;
         }
         Ok(())
+    }
+}
+
+/// keepalived dumps its state on SIGUSR1, so existing monitoring may still send it. The default action is to terminate.
+pub(super) async fn ignore_dump_requests(mut usr1: Signal) {
+    while usr1.recv().await.is_some() {
+        tracing::warn!("SIGUSR1 ignored: hamesh writes no dump file. Use `hamesh status`");
     }
 }

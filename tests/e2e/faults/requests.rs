@@ -5,6 +5,8 @@ use super::fixture::{Fixture, LB1, harmless_scenario};
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
 use hamesh_lab::metrics::{METRICS, metrics};
+use hamesh_lab::wait::wait_until;
+use nix::sys::signal::Signal;
 use std::fs;
 use std::net::TcpStream;
 
@@ -14,6 +16,7 @@ pub fn cases() -> Vec<TestCase> {
     vec![
         harmless_scenario("invalid_admin_requests_are_rejected", invalid_requests),
         harmless_scenario("idle_metrics_clients_do_not_exhaust_descriptors", idle_metrics_clients).full(),
+        harmless_scenario("sigusr1_is_logged_and_ignored", send_sigusr1).full(),
     ]
 }
 
@@ -50,4 +53,10 @@ fn invalid_requests(fixture: &mut Fixture) -> Result<()> {
         ensure!(code == expected && text.contains(reason), "the response to {body:.100} was {code}: {text}");
     }
     fixture.cluster.command(LB1, &["token", "--ttl", "8760h"]).map(drop)
+}
+
+fn send_sigusr1(fixture: &mut Fixture) -> Result<()> {
+    fixture.cluster.running(LB1)?.signal(Signal::SIGUSR1)?;
+    wait_until("the log line", || fixture.log(LB1).contains("SIGUSR1 ignored"))?;
+    fixture.wait_healthy()
 }
