@@ -1,6 +1,6 @@
 //! Metrics for Prometheus. Every name is in this file.
 
-use super::page::{Page, PageCache};
+use super::page::PageCache;
 use super::server::{Limits, Server};
 use crate::node::Core;
 use anyhow::Context;
@@ -8,6 +8,8 @@ use axum::Router;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use bytes::Bytes;
+use metrics::{counter, gauge};
+use metrics_exporter_prometheus::PrometheusBuilder;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,38 +44,42 @@ pub(super) fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address).with_context(|| format!("cannot serve metrics on {address}"))
 }
 
+/// Each page has its own registry, so that removed servers disappear and no series stays in memory between scrapes.
 fn render(core: &Core) -> Bytes {
-    let mut page = Page::default();
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, || measure(core));
+    recorder.handle().render().into()
+}
+
+/// Turns the picture of now into numbers.
+fn measure(core: &Core) {
     let picture = core.picture();
-    page.gauge("hamesh_quorum", &[], u8::from(picture.cluster.quorum));
-    page.gauge("hamesh_leader", &[], u8::from(picture.cluster.leader.as_ref() == Some(&picture.node)));
-    page.counter("hamesh_raft_applied_index", &[], picture.cluster.applied);
+    gauge!("hamesh_quorum").set(flag(picture.cluster.quorum));
+    gauge!("hamesh_leader").set(flag(picture.cluster.leader.as_ref() == Some(&picture.node)));
+    counter!("hamesh_raft_applied_index").absolute(picture.cluster.applied);
     for node in &picture.nodes {
-        page.gauge("hamesh_node_reachable", &[("node", &node.name)], u8::from(node.reachable));
+        gauge!("hamesh_node_reachable", "node" => node.name.clone()).set(flag(node.reachable));
     }
     for vip in &picture.vips {
-        let labels = [("vip", vip.name.as_str())];
-        page.gauge("hamesh_vip_master", &labels, u8::from(vip.state == "MASTER"));
-        page.gauge("hamesh_vip_gate_open", &labels, u8::from(vip.gate == "open"));
-        page.gauge("hamesh_vip_unfenced", &labels, u8::from(vip.unfenced));
-        page.gauge("hamesh_vip_held", &labels, u8::from(vip.holder.is_some() && picture.cluster.quorum));
+        let labels = [("vip", vip.name.clone())];
+        gauge!("hamesh_vip_master", &labels).set(flag(vip.state == "MASTER"));
+        gauge!("hamesh_vip_gate_open", &labels).set(flag(vip.gate == "open"));
+        gauge!("hamesh_vip_unfenced", &labels).set(flag(vip.unfenced));
+        gauge!("hamesh_vip_held", &labels).set(flag(vip.holder.is_some() && picture.cluster.quorum));
         if let Some(token) = vip.token {
-            page.counter("hamesh_vip_token", &labels, token);
+            counter!("hamesh_vip_token", &labels).absolute(token);
         }
         let remaining = Duration::from_millis(vip.lease_remaining_ms.unwrap_or(0));
-        page.gauge("hamesh_lease_remaining_seconds", &labels, remaining.as_secs_f64());
+        gauge!("hamesh_lease_remaining_seconds", &labels).set(remaining.as_secs_f64());
         for candidate in &vip.candidates {
-            let labels = [("vip", vip.name.as_str()), ("node", candidate.node.as_str())];
-            page.gauge("hamesh_vip_recent_losses", &labels, candidate.losses);
-            page.gauge(
-                "hamesh_vip_held_back_seconds",
-                &labels,
-                Duration::from_millis(candidate.held_back_ms).as_secs_f64(),
-            );
+            let labels = [("vip", vip.name.clone()), ("node", candidate.node.clone())];
+            gauge!("hamesh_vip_recent_losses", &labels).set(candidate.losses);
+            gauge!("hamesh_vip_held_back_seconds", &labels)
+                .set(Duration::from_millis(candidate.held_back_ms).as_secs_f64());
         }
     }
     for service in &picture.services {
-        page.gauge("hamesh_service_quorum", &[("service", &service.name)], u8::from(service.quorum));
+        gauge!("hamesh_service_quorum", "service" => service.name.clone()).set(flag(service.quorum));
         // The kernel counts from when the service was put in: these begin anew, with 0, where it is served again.
         let traffic = service.traffic.unwrap_or_default();
         for (name, count) in [
@@ -83,33 +89,36 @@ fn render(core: &Core) -> Bytes {
             ("hamesh_service_bytes_in", traffic.bytes_in),
             ("hamesh_service_bytes_out", traffic.bytes_out),
         ] {
-            page.gauge(name, &[("service", &service.name)], count);
+            gauge!(name, "service" => service.name.clone()).set(count as f64);
         }
         for server in &service.servers {
-            let labels = [("service", service.name.as_str()), ("server", &server.address.to_string())];
-            page.gauge("hamesh_server_up", &labels, u8::from(server.state != "down"));
+            let labels = [("service", service.name.clone()), ("server", server.address.to_string())];
+            gauge!("hamesh_server_up", &labels).set(flag(server.state != "down"));
             let connections = server.connections.unwrap_or_default();
-            page.gauge("hamesh_server_active_connections", &labels, connections.active);
-            page.gauge("hamesh_server_inactive_connections", &labels, connections.inactive);
+            gauge!("hamesh_server_active_connections", &labels).set(connections.active);
+            gauge!("hamesh_server_inactive_connections", &labels).set(connections.inactive);
         }
     }
     for session in &picture.bfd {
-        let labels = [("session", session.name.as_str()), ("neighbour", &session.neighbour.to_string())];
-        page.gauge("hamesh_bfd_up", &labels, u8::from(session.up == Some(true)));
+        let labels = [("session", session.name.clone()), ("neighbour", session.neighbour.to_string())];
+        gauge!("hamesh_bfd_up", &labels).set(flag(session.up == Some(true)));
     }
     for (of, ends) in core.certificates() {
-        page.gauge("hamesh_certificate_ends_timestamp_seconds", &[("of", of)], ends.as_secs_f64());
+        gauge!("hamesh_certificate_ends_timestamp_seconds", "of" => of).set(ends.as_secs_f64());
     }
-    page.counter("hamesh_ipvs_repaired_total", &[], core.balance.status().repaired);
+    counter!("hamesh_ipvs_repaired_total").absolute(core.balance.status().repaired);
     for (group, local) in core.vrrp() {
-        page.counter("hamesh_vrrp_adverts_sent_total", &[("vip", &group)], local.vrrp.sent);
-        page.counter("hamesh_vrrp_adverts_heard_total", &[("vip", &group)], local.vrrp.heard);
+        counter!("hamesh_vrrp_adverts_sent_total", "vip" => group.clone()).absolute(local.vrrp.sent);
+        counter!("hamesh_vrrp_adverts_heard_total", "vip" => group.clone()).absolute(local.vrrp.heard);
         let conflicts = local.conflict.map_or(0, |conflict| conflict.times);
-        page.counter("hamesh_vip_conflicts_total", &[("vip", &group)], conflicts);
+        counter!("hamesh_vip_conflicts_total", "vip" => group.clone()).absolute(conflicts);
         for (reason, count) in local.discarded {
-            let labels = [("vip", group.as_str()), ("reason", reason)];
-            page.counter("hamesh_vrrp_discarded_total", &labels, count);
+            let labels = [("vip", group.clone()), ("reason", reason.to_owned())];
+            counter!("hamesh_vrrp_discarded_total", &labels).absolute(count);
         }
     }
-    page.finish()
+}
+
+fn flag(value: bool) -> f64 {
+    if value { 1.0 } else { 0.0 }
 }

@@ -1,6 +1,6 @@
 mod flapping;
-mod stalled;
 mod reachability;
+mod stalled;
 
 use super::*;
 use hamesh_raft::command::{Applicant, ClusterId, Definition, Family, GateId, InvitationId, Lineage, Role};

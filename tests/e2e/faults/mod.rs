@@ -16,8 +16,8 @@ mod random;
 mod reload;
 mod requests;
 mod resources;
-mod stalled;
 mod scripts;
+mod stalled;
 mod tokens;
 
 use crate::harness::TestCase;
