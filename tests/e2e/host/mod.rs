@@ -6,7 +6,7 @@ pub mod paths;
 
 use crate::harness::{TestCase, report_latency};
 use crate::vm::daemon::{Daemon, LEASE, vips_toml};
-use crate::vm::network::{Network, V4, VIP, ip, nft};
+use crate::vm::network::{Network, SECOND_DIRECTOR, SERVERS, V4, VIP, ip, nft};
 use anyhow::{Context, Result, ensure};
 use fixture::{Attachment, Fixture, check_clean, check_no_vips, config};
 use flow::check_blocked;
@@ -81,23 +81,18 @@ fn addresses_expire_after_kill_and_flush(dir: &Path) -> Result<()> {
 }
 
 fn source_nat_to_the_vip_keeps_the_lease(dir: &Path) -> Result<()> {
-    let mut fixture = Fixture::start(dir, Attachment::Routed, &config())?;
-    let daemons = [&mut fixture.witness, &mut fixture.lb2.daemon, &mut fixture.lb1.daemon];
-    daemons.into_iter().try_for_each(Daemon::stop)?;
-    // Without the witness and in a new conntrack zone, every mesh flow starts on a host with the rule.
-    let rules = format!(
-        "table ip site {{
-            chain inbound {{ type filter hook prerouting priority raw; ct zone set 1; }}
-            chain own {{ type filter hook output priority raw; ct zone set 1; }}
-            chain outbound {{ type nat hook postrouting priority 100; ip protocol != 112 snat to {}; }}
-        }}",
-        VIP[V4]
-    );
-    for director in [&mut fixture.lb1.daemon, &mut fixture.lb2.daemon] {
-        nft(&director.host, &rules)?;
+    let network = Network::for_nat(dir)?;
+    let mut lb1 = Daemon::bootstrap(&network.director, "", &config())?;
+    let mut lb2 = Daemon::configure(&network.add_host("lb2", SECOND_DIRECTOR)?, SECOND_DIRECTOR[V4], "")?;
+    let mut witness = Daemon::configure(&network.servers[0], SERVERS[0][V4], "role = \"witness\"")?;
+    lb1.admit(&mut lb2, &mut witness)?;
+    [&mut witness, &mut lb2, &mut lb1].into_iter().try_for_each(Daemon::stop)?;
+    // NAT only applies to new flows. Without the witness, every flow starts on a host with the rule.
+    let chain = format!("type nat hook postrouting priority 100; ip protocol != 112 snat to {}", VIP[V4]);
+    for director in [&mut lb1, &mut lb2] {
+        nft(&director.host, &format!("table ip site {{ chain outbound {{ {chain}; }}; }}"))?;
         director.start()?;
     }
-    let lb1 = &fixture.lb1.daemon;
     lb1.wait_gate_open()?;
     holds_for(LEASE * 2, || {
         let status: Status = lb1.status()?;

@@ -164,11 +164,10 @@ fn open_netfilter_flows(fixture: &Fixture) -> Result<Vec<Flow>> {
     let Fixture { network, lb1, .. } = fixture;
     let (host, client, remote) = (&lb1.daemon.host, (&network.client, VIP), (&network.client, CLIENT));
     let container = (&lb1.container, lb1.container_address);
-    let flows = [
+    let mut flows = vec![
         open("local socket", LOCAL, client, (host, VIP), true)?,
         open_published_flows(fixture)?,
         open("DNAT", DNAT, client, container, true)?,
-        open("DNAT to the LAN", HAIRPIN, client, (&network.servers[0], SERVERS[0]), true)?,
         // REDIRECT selects the oldest IPv4 address and the newest IPv6 address.
         open("REDIRECT", REDIRECT, client, (host, [DIRECTOR[V4], VIP[V6]]), true)?,
         open("TPROXY", TPROXY, client, (host, VIP), true)?,
@@ -177,6 +176,10 @@ fn open_netfilter_flows(fixture: &Fixture) -> Result<Vec<Flow>> {
         open("SNAT", LOCAL_SNAT, (host, CLIENT), remote, true)?,
         open("DNAT", LOCAL_DNAT, (host, VIP), container, false)?,
     ];
+    // A bridge does not send a translated frame back through the port on which it arrived.
+    if lb1.container_address == ROUTED_CONTAINER {
+        flows.push(open("DNAT to the LAN", HAIRPIN, client, (&network.servers[0], SERVERS[0]), true)?);
+    }
     Ok(flows.into_iter().flatten().collect())
 }
 
