@@ -21,17 +21,17 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new(format!("host::{name}"), body).needs(&["ip", "nft"])
     }
     let mut cases = vec![
-        case("stop_with_or_without_quorum_leaves_nothing", stop_with_or_without_quorum_leaves_nothing),
-        case("guard_off_after_kill_leaves_nothing", guard_off_after_kill_leaves_nothing),
+        case("stop_with_or_without_quorum_leaves_nothing", stop_with_or_without_quorum_leaves_nothing).needs_root(),
+        case("guard_off_after_kill_leaves_nothing", guard_off_after_kill_leaves_nothing).needs_root(),
         case("addresses_expire_after_kill_and_flush", addresses_expire_after_kill_and_flush),
         case("source_nat_to_the_vip_keeps_the_lease", source_nat_to_the_vip_keeps_the_lease).full(),
         case("status_explains_conflicting_settings", status_explains_conflicting_settings).needs(&["tc"]).full(),
     ];
     for (name, fault) in [("partitioned", Fault::Partition), ("frozen", Fault::Freeze), ("killed", Fault::Kill)] {
         let body = |attachment| move |dir: &Path| netfilter_paths_are_fenced(dir, attachment, fault);
-        cases.push(case(&format!("{name}_holder_with_a_container_is_fenced"), body(Attachment::Routed)));
+        cases.push(case(&format!("{name}_holder_with_a_container_is_fenced"), body(Attachment::Routed)).needs_root());
         let bridged = case(&format!("{name}_holder_with_a_bridged_guest_is_fenced"), body(Attachment::Bridged));
-        cases.push(bridged.needs(&["/proc/sys/net/bridge/bridge-nf-call-iptables"]).full());
+        cases.push(bridged.needs(&["/proc/sys/net/bridge/bridge-nf-call-iptables"]).needs_root().full());
     }
     cases
 }

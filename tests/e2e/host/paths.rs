@@ -82,6 +82,7 @@ fn check_reaches_holder(standby: &Director, holder: &Director) -> Result<()> {
 }
 
 /// Installs the NAT rules of all paths on both directors, and keeps the clients on lb1.
+/// Needs root, because recent kernels do not permit stateless NAT in a user namespace.
 pub fn install_rules(fixture: &Fixture) -> Result<()> {
     for director in [&fixture.lb1, &fixture.lb2] {
         nft(&director.daemon.host, &[V4, V6].map(|family| rules(family, director.container_address)).concat())?;
