@@ -67,6 +67,7 @@ const MESH_TAG: u32 = 0x7114_0000;
 // Chain priorities. Bridge netfilter needs the very first, and connection tracking the very last.
 const FIRST: i32 = i32::MIN + 1;
 const LAST: i32 = i32::MAX - 1;
+const BEFORE_DNAT: i32 = -101;
 /// After the rules that set firewall marks, and before IPVS (`NF_IP_PRI_NAT_SRC - 2`).
 const BEFORE_IPVS: i32 = 97;
 
@@ -242,7 +243,7 @@ fn arp_base_chains() -> [Chain; 2] {
     ]
 }
 
-fn inet_base_chains() -> [Chain; 8] {
+fn inet_base_chains() -> [Chain; 9] {
     use Family::{V4, V6};
     const PREROUTING: u32 = 0;
     const INPUT: u32 = 1;
@@ -256,6 +257,8 @@ fn inet_base_chains() -> [Chain; 8] {
     let verify_destination = || rule![has_tag(DESTINATION_TAG), jump(VERIFY_DESTINATION)];
 
     let prerouting = vec![Field::InputDevice.fence(table), tag_destination(V4), tag_destination(V6)];
+    // A QoS rule in a mangle chain may have overwritten the tag.
+    let retag = vec![verify_destination(), tag_destination(V4), tag_destination(V6)];
     let input = vec![
         rule![is_family(table, V6), has_icmpv6_type(SOLICITATION), jump(ND_TARGET)],
         Field::Destination(V4).fence(table),
@@ -285,6 +288,7 @@ fn inet_base_chains() -> [Chain; 8] {
     ];
     [
         base("prerouting", PREROUTING, FIRST, prerouting),
+        base("before_dnat", PREROUTING, BEFORE_DNAT, retag),
         base("prerouting_end", PREROUTING, LAST, vec![verify_destination()]),
         base("input", INPUT, BEFORE_IPVS, input),
         base("forward", FORWARD, FIRST, vec![tag_source(V4), tag_source(V6)]),

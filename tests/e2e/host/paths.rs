@@ -110,6 +110,7 @@ fn rules(family: usize, container: DualStack) -> String {
             }}
             chain marks {{
                 type filter hook prerouting priority mangle
+                {l4} th dport {DNAT} meta priority set 1:10
                 {l4} th dport {TPROXY} tproxy to {proxy} meta mark set 1
                 {l4} th dport {IPVS_MARK} meta mark set {IPVS_MARK}
                 {l4} th dport {IPVS_MARK_WITHOUT_VIP} meta mark set {IPVS_MARK_WITHOUT_VIP}
