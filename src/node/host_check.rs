@@ -4,7 +4,7 @@ use super::lans;
 use crate::config::Config;
 use crate::kernel::address::Addresses;
 use crate::kernel::link::{self, Links};
-use hamesh_fencing::gate::{TABLE_NAME, flowtables};
+use hamesh_fencing::gate::{TABLE_NAME, flowtables, is_mesh_untracked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ pub(crate) enum Finding {
     IngressProgram { interface: String },
     VipOnOtherDevice { vip: IpAddr, device: String },
     SavedGate { file: &'static str },
+    MeshTranslated { port: u16 },
     CheckFailed { cause: String },
 }
 
@@ -52,6 +53,12 @@ impl fmt::Display for Finding {
                 f,
                 "{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail. \
                  Delete the tables named {TABLE_NAME} from that file"
+            ),
+            Self::MeshTranslated { port } => write!(
+                f,
+                "source NAT to a VIP has matched mesh packets, so they now bypass connection tracking. If peers are \
+                 unreachable, accept UDP ports {port}-{} in the firewall, in both directions and in any state",
+                port.saturating_add(1)
             ),
             Self::CheckFailed { cause } => {
                 write!(f, "cannot check this host for settings that bypass fencing: {cause}")
@@ -93,6 +100,7 @@ async fn check(
     let is_saved = |file: &&str| fs::read_to_string(file).is_ok_and(|text| defines_gate(&text));
     findings.extend(FIREWALL_FILES.into_iter().filter(is_saved).map(|file| Finding::SavedGate { file }));
     findings.extend(flowtables()?.into_iter().map(|name| Finding::Flowtable { name }));
+    findings.extend(is_mesh_untracked()?.then_some(Finding::MeshTranslated { port: config.node.listen.port() }));
     for interface in lans::interfaces(config) {
         if links.has_ingress_program(&interface).await? {
             findings.insert(Finding::IngressProgram { interface });

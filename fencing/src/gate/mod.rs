@@ -38,7 +38,7 @@ pub use conntrack::delete_nat_mappings;
 pub use keeper::Keeper;
 pub use rules::NAME as TABLE_NAME;
 pub use said::Said;
-pub use survey::flowtables;
+pub use survey::{flowtables, is_mesh_untracked};
 
 use crate::clock::Moment;
 use batch::{Failure, Kernel, Request};

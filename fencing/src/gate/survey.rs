@@ -166,6 +166,18 @@ pub fn flowtables() -> io::Result<Vec<String>> {
     Ok(messages.into_iter().filter_map(name).collect())
 }
 
+/// Whether source NAT to a VIP has matched a mesh packet, so that the gate exempts the mesh from connection tracking.
+///
+/// # Errors
+/// The rule set cannot be read.
+pub fn is_mesh_untracked() -> io::Result<bool> {
+    let Some(mut kernel) = Kernel::find()? else { return Ok(false) };
+    match kernel.elements(Table::Inet, Set::MeshUntracked) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        elements => Ok(!elements?.is_empty()),
+    }
+}
+
 /// The elements in one message of a list, each read by itself: netlink-packet-netfilter 0.4.0 writes the whole list out for an
 /// error message at each, and a restart beside 4,000 VIPs took four seconds for it.
 fn read_elements(message: &[u8]) -> Option<io::Result<Vec<Vec<SetElementAttribute>>>> {

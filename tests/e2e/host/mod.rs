@@ -94,6 +94,7 @@ fn source_nat_to_the_vip_keeps_the_lease(dir: &Path) -> Result<()> {
         director.start()?;
     }
     lb1.wait_gate_open()?;
+    lb1.wait_warning("source NAT to a VIP has matched mesh packets")?;
     holds_for(LEASE * 2, || {
         let status: Status = lb1.status()?;
         ensure!(status.vips.iter().all(|vip| vip.gate == "open"), "lb1 lost a lease: {status:?}");
