@@ -42,10 +42,11 @@ fn alpha_server_is_unused_until_check_passes(dir: &Path) -> Result<()> {
     bed.reload_all(&(config() + &service_config(SERVICE, 81, &PORTS[..2], "alpha = true")))?;
     wait_servers(&bed, &["down", "up"], &[None, FULL])?;
     metrics::wait_match_status(&bed)?;
-    ensure_notifications(&bed, "8011", &[])?;
+    // The first result is always reported for an alpha server.
+    wait_notifications(&bed, "8011", &["down"])?;
     pool.start(&PORTS[..1])?;
     wait_servers(&bed, &["up"; 2], &[FULL; 2])?;
-    wait_notifications(&bed, "8011", &["up"])
+    wait_notifications(&bed, "8011", &["down", "up"])
 }
 
 fn inhibit_on_failure_sets_weight_zero(dir: &Path) -> Result<()> {
