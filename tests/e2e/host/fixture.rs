@@ -81,7 +81,8 @@ fn add_container(
     let (bridge, address, gateway) = match attachment {
         Attachment::Routed => {
             ip(host, "link add br0 up type bridge; addr add 172.17.0.1/24 dev br0; addr add fd17::1/64 dev br0")?;
-            let chain = "type nat hook postrouting priority 110; iifname br0 oifname eth0 masquerade";
+            // Only client ports. A masqueraded reply of a server would forward its port from the host's own address.
+            let chain = "type nat hook postrouting priority 110; iifname br0 oifname eth0 th sport > 9999 masquerade";
             nft(host, &format!("table inet runtime {{ chain out {{ {chain}; }}; }}"))?;
             ("br0", ROUTED_CONTAINER, ["172.17.0.1", "fd17::1"])
         }
