@@ -13,14 +13,14 @@ use std::ops::Add;
 use std::time::Duration;
 
 /// How far a crystal may be off, in parts per million: rho of the safety argument.
-pub const DRIFT_PPM: u32 = 500;
+pub const MAX_DRIFT_PPM: u32 = 500;
 
 /// Timer granularity plus the gate's lateness: q of the safety argument.
-pub const LATENESS: Duration = Duration::from_millis(12);
+pub const MAX_CLOSE_DELAY: Duration = Duration::from_millis(12);
 
 /// One reading of both clocks, each since its own unspecified beginning, which is the same for all processes until the machine boots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Moment {
+pub struct LeaseInstant {
     /// RAW, and the time in suspend.
     with_sleep: Duration,
     raw: Duration,
@@ -31,7 +31,7 @@ const TOGETHER: Duration = Duration::from_micros(20);
 /// So often they are tried, on a machine that keeps being interrupted between them.
 const TRIES: usize = 16;
 
-impl Moment {
+impl LeaseInstant {
     /// Reads both clocks.
     pub fn now() -> Self {
         let mut slept = (Duration::MAX, Duration::ZERO);
@@ -49,12 +49,12 @@ impl Moment {
     }
 
     /// A reading made up of two, for simulators and tests: RAW with the time in suspend, and RAW.
-    pub const fn at(with_sleep: Duration, raw: Duration) -> Self {
+    pub const fn from_parts(with_sleep: Duration, raw: Duration) -> Self {
         Self { with_sleep, raw }
     }
 
     /// The two, as [`Self::at`] takes them: to put deadlines in order, and to tell another process one.
-    pub const fn both(self) -> (Duration, Duration) {
+    pub const fn to_parts(self) -> (Duration, Duration) {
         (self.with_sleep, self.raw)
     }
 
@@ -76,7 +76,7 @@ impl Moment {
     }
 
     /// For whoever waits: what is left until [`Self::since`] says that `deadline` has come, by the clock that counts less.
-    pub fn wait(&self, deadline: Self) -> Duration {
+    pub fn wait_time(&self, deadline: Self) -> Duration {
         let left = |end: Duration, now: Duration| end.saturating_sub(now);
         left(deadline.with_sleep, self.with_sleep).max(left(deadline.raw, self.raw))
     }
@@ -87,7 +87,7 @@ impl Moment {
     }
 
     /// The last reading before this one, or it, that is whole `step`s of RAW after `origin`.
-    pub fn on_grid(self, origin: Self, step: Duration) -> Self {
+    pub fn round_down(self, origin: Self, step: Duration) -> Self {
         let passed = self.raw.saturating_sub(origin.raw);
         let beyond = passed.as_nanos().checked_rem(step.as_nanos()).unwrap_or_default();
         let beyond = Duration::from_nanos(u64::try_from(beyond).unwrap_or_default());
@@ -100,7 +100,7 @@ impl Moment {
     }
 }
 
-impl Add<Duration> for Moment {
+impl Add<Duration> for LeaseInstant {
     type Output = Self;
 
     fn add(self, span: Duration) -> Self {
@@ -110,9 +110,9 @@ impl Add<Duration> for Moment {
 
 /// Lg for a session of length `ttl` behind a gate that closes up to `lateness` late:
 /// `(L/(1-rho) + q)(1+rho)`, rounded up to a microsecond.
-pub fn promise_for(ttl: Duration, lateness: Duration) -> Duration {
+pub fn promise_duration(ttl: Duration, lateness: Duration) -> Duration {
     let million = 1_000_000u128;
-    let rho = u128::from(DRIFT_PPM);
+    let rho = u128::from(MAX_DRIFT_PPM);
     let slow = (ttl.as_nanos() * million).div_ceil(million - rho);
     let nanos = ((slow + lateness.as_nanos()) * (million + rho)).div_ceil(million);
     Duration::from_micros(u64::try_from(nanos.div_ceil(1000)).unwrap_or(u64::MAX))
@@ -132,33 +132,33 @@ mod tests {
 
     #[test]
     fn a_suspend_ends_the_holder_and_does_not_help_the_voter() {
-        let start = Moment::at(10 * S, 10 * S);
-        let resumed = Moment::at(20 * S, 10 * S);
+        let start = LeaseInstant::from_parts(10 * S, 10 * S);
+        let resumed = LeaseInstant::from_parts(20 * S, 10 * S);
         assert!(resumed.reached(start + S));
         assert_eq!(resumed.since(start), Duration::ZERO);
         assert_eq!(resumed.until(start + S), Duration::ZERO);
         // Who goes by `since` and slept for `until` would not sleep again.
-        assert_eq!(resumed.wait(start + S), S);
-        let later = Moment::at(21 * S, 11 * S);
-        assert_eq!((later.wait(start + S), later.since(start)), (Duration::ZERO, S));
+        assert_eq!(resumed.wait_time(start + S), S);
+        let later = LeaseInstant::from_parts(21 * S, 11 * S);
+        assert_eq!((later.wait_time(start + S), later.since(start)), (Duration::ZERO, S));
     }
 
     #[test]
     fn a_grid_moves_both_clocks_by_the_same() {
         let step = Duration::from_millis(10);
         let ms = Duration::from_millis;
-        let zero = Moment::default();
-        assert_eq!(Moment::at(ms(1_111), ms(1_009)).on_grid(zero, step), Moment::at(ms(1_102), ms(1_000)));
-        assert_eq!(Moment::at(ms(25), ms(20)).on_grid(zero, step), Moment::at(ms(25), ms(20)));
-        assert_eq!(Moment::at(ms(30), ms(28)).on_grid(Moment::at(ms(9), ms(3)), step), Moment::at(ms(25), ms(23)));
-        assert_eq!(Moment::at(ms(25), ms(23)).on_grid(zero, Duration::ZERO), Moment::at(ms(25), ms(23)));
+        let zero = LeaseInstant::default();
+        assert_eq!(LeaseInstant::from_parts(ms(1_111), ms(1_009)).round_down(zero, step), LeaseInstant::from_parts(ms(1_102), ms(1_000)));
+        assert_eq!(LeaseInstant::from_parts(ms(25), ms(20)).round_down(zero, step), LeaseInstant::from_parts(ms(25), ms(20)));
+        assert_eq!(LeaseInstant::from_parts(ms(30), ms(28)).round_down(LeaseInstant::from_parts(ms(9), ms(3)), step), LeaseInstant::from_parts(ms(25), ms(23)));
+        assert_eq!(LeaseInstant::from_parts(ms(25), ms(23)).round_down(zero, Duration::ZERO), LeaseInstant::from_parts(ms(25), ms(23)));
     }
 
     #[test]
     fn a_reading_counts_what_the_kernel_counts() {
         let clocks = || [ClockId::MonotonicRaw, ClockId::Boottime, ClockId::Monotonic].map(read);
         let [raw_before, boot_before, monotonic_before] = clocks();
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         let [raw_after, boot_after, monotonic_after] = clocks();
         assert!((raw_before..=raw_after).contains(&now.raw));
         let suspended = boot_before.saturating_sub(monotonic_after)..=boot_after.saturating_sub(monotonic_before);
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn the_promise_outlasts_the_lease_by_drift_and_lateness() {
-        assert_eq!(promise_for(S, LATENESS), Duration::from_micros(1_013_007));
-        assert!(promise_for(Duration::from_millis(300), LATENESS) > Duration::from_millis(312));
+        assert_eq!(promise_duration(S, MAX_CLOSE_DELAY), Duration::from_micros(1_013_007));
+        assert!(promise_duration(Duration::from_millis(300), MAX_CLOSE_DELAY) > Duration::from_millis(312));
     }
 }

@@ -8,12 +8,12 @@ mod losses;
 mod replication;
 mod stalled;
 
-use crate::clock::{Moment, promise_for};
-use crate::message::{Ask, Known, Relayed, Tell};
+use crate::clock::{LeaseInstant, promise_duration};
+use crate::message::{SessionQuery, SessionActivity, RelayedProposal, SessionReport};
 use choice::Candidates;
-use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, Sid};
+use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, SessionId};
 use hamesh_raft::membership::Membership;
-use hamesh_raft::state::{Group, Holder, Session, State};
+use hamesh_raft::state::{Group, Grant, Session, State};
 use losses::Losses;
 use replication::Replication;
 use serde::{Deserialize, Serialize};
@@ -47,14 +47,14 @@ const KNOWN_WITHIN: Duration = Duration::from_millis(500);
 /// The hosts that a director reaches on a group's LAN. For a lease that spans several LANs, the lowest value counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Hearing {
+pub enum LanReachability {
     /// No host replies to probes. The holder can report this too.
-    Nobody,
+    Isolated,
     /// The holder does not reply, but another host does (V10).
     SomeHosts,
     /// As [`Self::SomeHosts`], on the side of a split LAN that has a majority of the directors.
     #[serde(rename = "others")]
-    OnlyOthers,
+    Majority,
     /// Probing has no result yet, or no other director holds the group.
     Unknown,
     /// The holder's advertisements arrive, but it has never replied. It may be behind a router.
@@ -69,21 +69,21 @@ pub enum Event {
     /// The replicated state, and the membership applied last.
     Applied(Arc<State>, Membership),
     /// This node leads, its own no-op applied; or it does not.
-    Leads(Option<Leadership>),
+    LeadershipChanged(Option<Leadership>),
     /// The nodes that replicate to this leader now.
-    Replicating(BTreeSet<NodeId>),
+    ReachableNodes(BTreeSet<NodeId>),
     /// How far the log has been replicated. Follows each [`Event::Replicating`].
     Progress(LogProgress),
     /// A holder sent these proposals over the lease port.
-    Relayed(NodeId, Vec<Relayed>),
+    Relayed(NodeId, Vec<RelayedProposal>),
     /// A voter's answer; this node's own voter answers too.
-    Told(NodeId, Tell),
+    ReportReceived(NodeId, SessionReport),
     /// What directors hear on the LAN of each group.
-    Hears(BTreeMap<GroupName, BTreeMap<NodeId, Hearing>>),
+    LanReports(BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>>),
     /// What this node's own voter knows of every session now. It moves nothing but suspicion, and free groups.
-    Known(BTreeMap<Sid, Known>),
+    Known(BTreeMap<SessionId, SessionActivity>),
     /// The same, and time has passed: every group has its turn.
-    Tick(BTreeMap<Sid, Known>),
+    Tick(BTreeMap<SessionId, SessionActivity>),
 }
 
 /// What a grantor orders.
@@ -92,25 +92,25 @@ pub enum Action {
     /// Propose under this leadership only.
     Propose(Leadership, Command),
     /// Ask these voters.
-    Ask(BTreeSet<NodeId>, Ask),
+    SendQuery(BTreeSet<NodeId>, SessionQuery),
 }
 
 /// The leader's side of every lease.
 #[derive(Clone, Debug, Hash)]
 pub struct Grantor {
-    started: Moment,
+    started: LeaseInstant,
     leadership: Option<Leadership>,
     state: Arc<State>,
     membership: Membership,
-    voters_since: Moment,
+    voters_since: LeaseInstant,
     replicating: BTreeSet<NodeId>,
     replication: Replication,
-    hears: BTreeMap<GroupName, BTreeMap<NodeId, Hearing>>,
-    own: BTreeMap<Sid, Known>,
-    suspects: BTreeMap<Sid, Suspect>,
+    hears: BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>>,
+    own: BTreeMap<SessionId, SessionActivity>,
+    suspects: BTreeMap<SessionId, Suspect>,
     groups: BTreeMap<GroupName, Attention>,
     /// Sessions that hold groups, with the index of the latest entry that granted one or named its successor.
-    latest: BTreeMap<Sid, u64>,
+    latest: BTreeMap<SessionId, u64>,
     losses: Losses,
     round: u64,
 }
@@ -130,25 +130,25 @@ enum Turn {
 #[derive(Clone, Debug, Default, Hash)]
 struct Suspect {
     round: u64,
-    asked: Option<Moment>,
+    asked: Option<LeaseInstant>,
     proposed: Proposed,
     /// Whether the latest proposal was the Expire; the one after an applied Fence does not wait.
     expiring: bool,
     /// The latest answer of each voter, and when it came.
-    told: BTreeMap<NodeId, (Moment, Known)>,
+    told: BTreeMap<NodeId, (LeaseInstant, SessionActivity)>,
 }
 
 /// Whether an entry was proposed, and when it is proposed again: each time after twice as long. What was appended once stays
 /// in this leader's log, and on lines that are thin more of the same keeps it from the followers.
 #[derive(Clone, Copy, Debug, Default, Hash)]
-struct Proposed(Option<(Moment, Duration)>);
+struct Proposed(Option<(LeaseInstant, Duration)>);
 
 impl Proposed {
-    fn is_due(self, now: Moment) -> bool {
+    fn is_due(self, now: LeaseInstant) -> bool {
         self.0.is_none_or(|(at, patience)| now.since(at) >= patience)
     }
 
-    fn now(self, now: Moment) -> Self {
+    fn now(self, now: LeaseInstant) -> Self {
         Self(Some((now, self.0.map_or(PATIENCE, |(_, patience)| (patience * 2).min(MOST_PATIENCE)))))
     }
 }
@@ -158,21 +158,21 @@ impl Proposed {
 struct Attention {
     /// A grant, while the group is free, and to whom.
     proposed: Proposed,
-    to: Option<Sid>,
-    asked: Option<Moment>,
+    to: Option<SessionId>,
+    asked: Option<LeaseInstant>,
     /// What the holder stands on, and when this leader saw that first.
-    granted: Option<(u64, Moment)>,
+    granted: Option<(u64, LeaseInstant)>,
     /// The index of the entry that named the successor, and when this leader first saw it.
-    successor_named: Option<(u64, Moment)>,
+    successor_named: Option<(u64, LeaseInstant)>,
     /// The better candidate, and since when it has been one.
-    better: Option<(Sid, Moment)>,
-    moved_for_lan: Option<Moment>,
+    better: Option<(SessionId, LeaseInstant)>,
+    moved_for_lan: Option<LeaseInstant>,
 }
 
 impl Grantor {
     /// Of a process that begins at `started`. A director that loses a group again and again is held back from asking for
     /// it, for `damping` at most; zero holds nobody back.
-    pub fn new(started: Moment, damping: Duration) -> Self {
+    pub fn new(started: LeaseInstant, damping: Duration) -> Self {
         Self {
             started,
             leadership: None,
@@ -192,15 +192,15 @@ impl Grantor {
     }
 
     /// What happens now.
-    pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Action> {
+    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         let before = self.state.clone();
         let mut turn = Turn::Free;
         match event {
             Event::Applied(state, membership) => {
                 // Another leader's changes may be applied several at once and end where they began: any entry counts. Our
                 // own are applied one by one, and one that changes learners only delays nothing (V6).
-                let other = self.membership.index != membership.index && self.leadership != Some(membership.by);
-                let changed = other || self.membership.halves != membership.halves;
+                let other = self.membership.index != membership.index && self.leadership != Some(membership.leadership);
+                let changed = other || self.membership.voter_sets != membership.voter_sets;
                 if changed {
                     self.voters_since = now;
                 }
@@ -220,8 +220,8 @@ impl Grantor {
                 self.suspects.retain(|sid, _| self.state.sessions.contains_key(sid));
             }
             // Told again whenever a follower has answered.
-            Event::Leads(leadership) if leadership == self.leadership => return Vec::new(),
-            Event::Leads(leadership) => {
+            Event::LeadershipChanged(leadership) if leadership == self.leadership => return Vec::new(),
+            Event::LeadershipChanged(leadership) => {
                 self.leadership = leadership;
                 // Nothing is inherited: what an earlier leadership measured is void.
                 self.suspects.clear();
@@ -230,7 +230,7 @@ impl Grantor {
                 turn = Turn::All;
             }
             // These move nothing by themselves: the next tick goes by them.
-            Event::Replicating(nodes) => {
+            Event::ReachableNodes(nodes) => {
                 self.replication.reachable = nodes;
                 self.replicating = self.replication.replicating(now);
                 return Vec::new();
@@ -240,13 +240,13 @@ impl Grantor {
                 self.replicating = self.replication.replicating(now);
                 return Vec::new();
             }
-            Event::Hears(hears) => {
+            Event::LanReports(hears) => {
                 self.hears = hears;
                 return Vec::new();
             }
-            Event::Told(from, tell) => {
+            Event::ReportReceived(from, tell) => {
                 if let Some(suspect) = self.suspects.get_mut(&tell.sid).filter(|s| s.round == tell.round) {
-                    suspect.told.insert(from, (now, tell.known));
+                    suspect.told.insert(from, (now, tell.activity));
                 }
             }
             Event::Relayed(from, batch) => {
@@ -277,12 +277,12 @@ impl Grantor {
     }
 
     /// Completes an entry that frees groups with the names of the next holders (H12). Only a leader may be asked.
-    pub fn complete(&self, command: Command) -> Command {
-        let any = |of: &Candidates<'_, '_>, holder: &Holder| of.others(holder).next();
+    pub fn assign_successors(&self, command: Command) -> Command {
+        let any = |of: &Candidates<'_, '_>, holder: &Grant| of.others(holder).next();
         match command {
             Command::Release { group, token, to } => {
                 // An heir may have given it up before it is the holder here.
-                let mut known = self.state.holder(&group).into_iter().chain(self.state.heir(&group));
+                let mut known = self.state.holder(&group).into_iter().chain(self.state.successor(&group));
                 let leaving = known.find(|holder| holder.token == token).map(|holder| holder.sid);
                 let taken = OnceCell::new();
                 let fit = self.candidates(&group, &self.state, &taken).fit();
@@ -290,39 +290,39 @@ impl Grantor {
                 let to = to.filter(|sid| fit.contains(sid)).or_else(next);
                 Command::Release { group, token, to }
             }
-            Command::Close { sid, .. } => Command::Close { sid, grants: self.successors(sid, any) },
-            Command::Bequeath { sid, heirs } if heirs.is_empty() => {
-                Command::Bequeath { sid, heirs: self.successors(sid, |of, holder| of.heirs(holder).next()) }
+            Command::CloseSession { sid, .. } => Command::CloseSession { sid, grants: self.successors(sid, any) },
+            Command::PrepareTransfer { sid, successors: heirs } if heirs.is_empty() => {
+                Command::PrepareTransfer { sid, successors: self.successors(sid, |of, holder| of.heirs(holder).next()) }
             }
-            Command::Expire { sid, by, .. } => Command::Expire { sid, by, grants: self.successors(sid, any) },
-            Command::Found { .. }
+            Command::Expire { sid, measured_by: by, .. } => Command::Expire { sid, measured_by: by, grants: self.successors(sid, any) },
+            Command::Bootstrap { .. }
             | Command::Invite { .. }
             | Command::Join { .. }
             | Command::Register { .. }
-            | Command::Open { .. }
-            | Command::Candidate { .. }
-            | Command::Withdraw { .. }
-            | Command::Bequeath { .. }
+            | Command::OpenSession { .. }
+            | Command::DeclareCandidacy { .. }
+            | Command::WithdrawCandidacy { .. }
+            | Command::PrepareTransfer { .. }
             | Command::Amend { .. }
             | Command::Fence { .. }
             | Command::Grant { .. }
             | Command::Pin { .. }
             | Command::Drain { .. }
             | Command::Remove { .. }
-            | Command::Serve { .. } => command,
+            | Command::OverrideRealServer { .. } => command,
         }
     }
 
     /// How long until [`Event::Known`] is due, if something can be said of that: a session turns silent, the voters are asked
     /// about it again, or the last promise that stands in the way of its end runs out. `own` is what this node's voter knows now.
-    pub fn pause(&self, now: Moment, own: &BTreeMap<Sid, Known>) -> Option<Duration> {
+    pub fn pause(&self, now: LeaseInstant, own: &BTreeMap<SessionId, SessionActivity>) -> Option<Duration> {
         self.leadership?;
-        let pause = |(sid, session): (&Sid, &Session)| match self.suspects.get(sid) {
-            None => dead_after(session).checked_sub(own.get(sid)?.silent).filter(|left| !left.is_zero()),
+        let pause = |(sid, session): (&SessionId, &Session)| match self.suspects.get(sid) {
+            None => dead_after(session).checked_sub(own.get(sid)?.idle_time).filter(|left| !left.is_zero()),
             Some(suspect) => {
-                let over = |(at, known): &(Moment, Known)| now.wait(*at + session.promise.saturating_sub(known.silent));
+                let over = |(at, known): &(LeaseInstant, SessionActivity)| now.wait_time(*at + session.promise.saturating_sub(known.idle_time));
                 let over = suspect.told.values().map(over).filter(|left| !left.is_zero());
-                over.chain(suspect.asked.map(|at| now.wait(at + ASK_EVERY))).min()
+                over.chain(suspect.asked.map(|at| now.wait_time(at + ASK_EVERY))).min()
             }
         };
         self.state.sessions.iter().filter_map(pause).min()
@@ -330,29 +330,29 @@ impl Grantor {
 
     /// How often `node` has lost `group` of late though nobody ordered it and no better candidate asked for it, and how
     /// long it is held back from asking for it now.
-    pub fn losses(&self, now: Moment, group: &str, node: NodeId) -> (u32, Duration) {
+    pub fn losses(&self, now: LeaseInstant, group: &str, node: NodeId) -> (u32, Duration) {
         self.losses.of(now, group, node)
     }
 
     /// [`Self::losses`] for every group and node with a recent loss.
-    pub fn all_losses(&self, now: Moment) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
+    pub fn all_losses(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
         self.losses.all(now)
     }
 
-    fn judge(&mut self, now: Moment, leadership: Leadership, actions: &mut Vec<Action>) {
+    fn judge(&mut self, now: LeaseInstant, leadership: Leadership, actions: &mut Vec<Action>) {
         for (sid, session) in &self.state.clone().sessions {
             let own = self.own.get(sid);
             // A grantee that does not take what it was given (V3). One that has seen its latest grant has taken all.
-            let seen = own.is_some_and(|known| self.latest.get(sid).is_none_or(|index| known.acted >= *index));
+            let seen = own.is_some_and(|known| self.latest.get(sid).is_none_or(|index| known.acted_index >= *index));
             let untaken = if seen {
                 None
             } else {
                 self.untaken(now, *sid, session.ttl).max(self.overdue_handover(now, *sid, session))
             };
             let dead = dead_after(session);
-            let silent = own.is_none_or(|known| known.silent >= dead);
+            let silent = own.is_none_or(|known| known.idle_time >= dead);
             let fenced = session.fenced.is_some();
-            if !fenced && !silent && untaken.is_none_or(|index| own.is_some_and(|known| known.acted >= index)) {
+            if !fenced && !silent && untaken.is_none_or(|index| own.is_some_and(|known| known.acted_index >= index)) {
                 self.suspects.remove(sid);
                 continue;
             }
@@ -361,28 +361,28 @@ impl Grantor {
             self.round = self.round.max(suspect.round);
             if suspect.asked.is_none_or(|at| now.since(at) >= ASK_EVERY) {
                 suspect.asked = Some(now);
-                actions.push(Action::Ask(self.membership.voters(), Ask { sid: *sid, round: suspect.round }));
+                actions.push(Action::SendQuery(self.membership.voters(), SessionQuery { sid: *sid, round: suspect.round }));
             }
-            let those = |says: &dyn Fn(&Moment, &Known) -> bool| -> BTreeSet<NodeId> {
+            let those = |says: &dyn Fn(&LeaseInstant, &SessionActivity) -> bool| -> BTreeSet<NodeId> {
                 suspect.told.iter().filter(|(_, (at, known))| says(at, known)).map(|(node, _)| *node).collect()
             };
             let lg = session.promise;
             let verdict = if fenced {
                 // The age was true when it was told and only grows: a bound voter never acks again (H6).
-                let over = those(&|at, known| known.bound && now.since(*at).saturating_add(known.silent) >= lg);
+                let over = those(&|at, known| known.durably_fenced && now.since(*at).saturating_add(known.idle_time) >= lg);
                 let settled = now.since(self.voters_since) >= lg && now.since(self.started) >= lg;
                 // Each half by itself: a voter may ack under a change to one half that was never committed.
-                (settled && self.membership.meets_every_majority(&over)).then(|| Command::Expire {
+                (settled && self.membership.intersects_every_majority(&over)).then(|| Command::Expire {
                     sid: *sid,
-                    by: leadership,
+                    measured_by: leadership,
                     grants: Vec::new(),
                 })
             } else {
-                let recent = |at: &Moment| now.since(*at) < session.ttl / 4;
-                let hushed = those(&|at, known| recent(at) && known.silent >= dead);
-                let unseen = untaken.map(|index| those(&|at, known| recent(at) && known.acted < index));
-                let gone = silent && self.membership.meets_every_quorum(&hushed);
-                let idle = unseen.is_some_and(|unseen| self.membership.meets_every_quorum(&unseen));
+                let recent = |at: &LeaseInstant| now.since(*at) < session.ttl / 4;
+                let hushed = those(&|at, known| recent(at) && known.idle_time >= dead);
+                let unseen = untaken.map(|index| those(&|at, known| recent(at) && known.acted_index < index));
+                let gone = silent && self.membership.intersects_every_quorum(&hushed);
+                let idle = unseen.is_some_and(|unseen| self.membership.intersects_every_quorum(&unseen));
                 (gone || idle).then_some(Command::Fence { sid: *sid })
             };
             if let Some(command) = verdict
@@ -390,14 +390,14 @@ impl Grantor {
             {
                 let before = if suspect.expiring == fenced { suspect.proposed } else { Proposed::default() };
                 (suspect.proposed, suspect.expiring) = (before.now(now), fenced);
-                let command = self.complete(command);
+                let command = self.assign_successors(command);
                 actions.push(Action::Propose(leadership, command));
             }
         }
     }
 
     /// The index of a grant that `sid` should know of by now.
-    fn untaken(&self, now: Moment, sid: Sid, ttl: Duration) -> Option<u64> {
+    fn untaken(&self, now: LeaseInstant, sid: SessionId, ttl: Duration) -> Option<u64> {
         let held = self.state.held_by(sid).filter_map(|(group, holder)| {
             let (since, seen) = self.groups.get(group)?.granted?;
             (since == holder.since && now.since(seen) >= ttl.max(KNOWN_WITHIN)).then_some(since)
@@ -405,7 +405,7 @@ impl Grantor {
         held.max()
     }
 
-    fn grant(&mut self, now: Moment, leadership: Leadership, names: &[GroupName], actions: &mut Vec<Action>) {
+    fn grant(&mut self, now: LeaseInstant, leadership: Leadership, names: &[GroupName], actions: &mut Vec<Action>) {
         let (state, taken) = (self.state.clone(), OnceCell::new());
         let mut grants = Vec::new();
         for name in names {
@@ -414,7 +414,7 @@ impl Grantor {
             let best = if free { self.candidates(name, &state, &taken).fit().first().copied() } else { None };
             let attention = self.groups.entry(name.clone()).or_default();
             let named = |index| attention.successor_named.filter(|(known, _)| *known == index).unwrap_or((index, now));
-            attention.successor_named = group.heir.as_ref().map(|successor| named(successor.since));
+            attention.successor_named = group.successor.as_ref().map(|successor| named(successor.since));
             match &group.holder {
                 Some(holder) => {
                     if attention.granted.is_none_or(|(since, _)| since != holder.since) {
@@ -440,13 +440,13 @@ impl Grantor {
 
     /// Names heirs, to whom the holders hand over at once: by somebody's order, because the LAN does not hear them, or for a
     /// better candidate.
-    fn improve(&mut self, now: Moment, leadership: Leadership, names: &[GroupName], actions: &mut Vec<Action>) {
+    fn improve(&mut self, now: LeaseInstant, leadership: Leadership, names: &[GroupName], actions: &mut Vec<Action>) {
         let (state, taken) = (self.state.clone(), OnceCell::new());
         let moves = |attention: &Attention| attention.asked.is_some_and(|at| now.since(at) < PATIENCE * 5);
         let mut room = AT_ONCE.saturating_sub(self.groups.values().filter(|attention| moves(attention)).count());
-        let mut heirs: BTreeMap<Sid, Vec<(GroupName, Sid)>> = BTreeMap::new();
+        let mut heirs: BTreeMap<SessionId, Vec<(GroupName, SessionId)>> = BTreeMap::new();
         for name in names {
-            let Some(holder) = state.holder(name).filter(|_| state.heir(name).is_none()) else { continue };
+            let Some(holder) = state.holder(name).filter(|_| state.successor(name).is_none()) else { continue };
             let candidates = self.candidates(name, &state, &taken);
             let (ordered, unheard, better) =
                 (candidates.ordered(), candidates.unheard_holder(), candidates.better(now));
@@ -469,16 +469,16 @@ impl Grantor {
             room -= 1;
             heirs.entry(holder.sid).or_default().push((name.clone(), to));
         }
-        let bequeath = |(sid, heirs)| Action::Propose(leadership, Command::Bequeath { sid, heirs });
+        let bequeath = |(sid, heirs)| Action::Propose(leadership, Command::PrepareTransfer { sid, successors: heirs });
         actions.extend(heirs.into_iter().map(bequeath));
     }
 
     /// Who comes next for each group that a session holds, by the word of `next`.
     fn successors(
         &self,
-        leaving: Sid,
-        next: impl Fn(&Candidates<'_, '_>, &Holder) -> Option<Sid>,
-    ) -> Vec<(GroupName, Sid)> {
+        leaving: SessionId,
+        next: impl Fn(&Candidates<'_, '_>, &Grant) -> Option<SessionId>,
+    ) -> Vec<(GroupName, SessionId)> {
         let (held, taken) = (self.state.held_by(leaving), OnceCell::new());
         let next = held.filter_map(|(group, holder)| {
             Some((group.clone(), next(&self.candidates(group, &self.state, &taken), holder)?))
@@ -500,16 +500,16 @@ impl Grantor {
 /// A session that no quorum has promised anything for so long is dead, its own deadline is over: a Fence takes nothing from
 /// it. The promises last longer, and the Fence is on its way meanwhile.
 fn dead_after(session: &Session) -> Duration {
-    promise_for(session.ttl, Duration::ZERO)
+    promise_duration(session.ttl, Duration::ZERO)
 }
 
 /// For each session that holds groups, the latest entry that granted one or named its successor.
-fn latest(state: &State) -> BTreeMap<Sid, u64> {
+fn latest(state: &State) -> BTreeMap<SessionId, u64> {
     let mut latest = BTreeMap::new();
     for group in state.groups.values() {
         let Some(holder) = &group.holder else { continue };
         let index = latest.entry(holder.sid).or_insert(holder.since);
-        *index = group.heir.as_ref().unwrap_or(holder).since.max(*index);
+        *index = group.successor.as_ref().unwrap_or(holder).since.max(*index);
     }
     latest
 }

@@ -11,11 +11,11 @@ mod relay;
 mod standby;
 mod wish;
 
-use crate::clock::Moment;
-use crate::message::{Ack, Relayed, Renew};
-use crate::record::MayAct;
+use crate::clock::LeaseInstant;
+use crate::message::{Ack, RelayedProposal, Renew};
+use crate::record::LeaseRecord;
 use claims::Claims;
-use hamesh_raft::command::{Command, Definition, GateId, GroupName, NodeId, Sid, Token};
+use hamesh_raft::command::{Command, GroupDefinition, GateId, GroupName, NodeId, SessionId, FencingToken};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{Candidate, State};
 use promises::Promises;
@@ -26,7 +26,7 @@ use std::time::Duration;
 use wish::Wish;
 
 pub use standby::{ConfirmedHolder, STANDBY_ROUND};
-pub use wish::PAUSE_OF_PREEMPTION;
+pub use wish::MAX_PREEMPTION_BACKOFF;
 
 /// How long a proposal may stay without effect before it is made again.
 const PATIENCE: Duration = Duration::from_millis(250);
@@ -37,13 +37,13 @@ const MIN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// The times of a session, from its profile and the gate it really has (H2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Terms {
+pub struct LeaseTiming {
     /// L.
     pub ttl: Duration,
     /// Lg, see [`crate::clock::promise_for`].
     pub promise: Duration,
     /// R.
-    pub renew: Duration,
+    pub renew_interval: Duration,
 }
 
 /// Who this holder is.
@@ -65,26 +65,26 @@ pub enum Event {
     /// The replicated state after the entry of this index, and the membership in force.
     Applied(u64, Arc<State>, Membership),
     /// A voter promised.
-    Heard(NodeId, Ack),
+    AckReceived(NodeId, Ack),
     /// Time has passed.
     Tick,
     /// This node is willing to hold the group.
-    Want(GroupName, Candidate),
+    Campaign(GroupName, Candidate),
     /// This node is no longer willing to hold the group; it is given up if held.
-    Refuse(GroupName),
+    Resign(GroupName),
     /// Every step of the claim is done.
-    Claimed(GroupName, Token),
+    Claimed(GroupName, FencingToken),
     /// A step of the claim failed; the gate is shut for the group again.
-    ClaimFailed(GroupName, Token),
+    ClaimFailed(GroupName, FencingToken),
     /// The gate is shut for the group, and the kernel has said so.
-    Unclaimed(GroupName, Token),
+    Unclaimed(GroupName, FencingToken),
     /// What must not fail did: the gate could not be shut for a group, or the record not be replaced. The rest of that list
     /// of actions is void, and the lease is left to its deadline, which shuts the gate.
-    Stuck,
+    FencingFailed,
     /// The whole gate is shut, and the kernel has said so.
-    Shut,
+    GateClosed,
     /// This node's gate is shut for all that this session is the heir of under the token.
-    Ceded(NodeId, Token),
+    TransferReady(NodeId, FencingToken),
     /// Hand over and close.
     Stop,
 }
@@ -94,26 +94,26 @@ pub enum Event {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
     /// Send this to each of these voters.
-    Send(BTreeSet<NodeId>, Renew),
+    SendRenew(BTreeSet<NodeId>, Renew),
     /// The gate stays open until this moment.
-    Arm(Moment),
+    Arm(LeaseInstant),
     /// Shut the whole gate. Answered by [`Event::Shut`]; repeated until it is.
-    Shut,
+    CloseGate,
     /// Replace the may-act record; `None` removes it.
-    Record(Option<MayAct>),
+    WriteRecord(Option<LeaseRecord>),
     /// Claim the group, step by step. Answered by [`Event::Claimed`] or [`Event::ClaimFailed`].
-    Claim(GroupName, Token, Definition),
+    Claim(GroupName, FencingToken, GroupDefinition),
     /// Hold the group, which is claimed, with these addresses from now on: the gate is shut for what goes, and what stays is not
     /// interrupted. Nothing answers, but for [`Event::Stuck`].
-    Amend(GroupName, Token, Definition),
+    Amend(GroupName, FencingToken, GroupDefinition),
     /// Unclaim the group, step by step. Answered by [`Event::Unclaimed`] or [`Event::Stuck`].
-    Unclaim(GroupName, Token),
+    Unclaim(GroupName, FencingToken),
     /// Tell this node that what comes to it under the token is shut here.
-    Cede(NodeId, Token),
+    SendTransferReady(NodeId, FencingToken),
     /// Bring this to the leader. Its effect is awaited in the applied state.
     Propose(Command),
     /// Send these proposals to these voters over the lease port. Ordered and voided like [`Action::Propose`].
-    Relay(BTreeSet<NodeId>, Vec<Relayed>),
+    Relay(BTreeSet<NodeId>, Vec<RelayedProposal>),
     /// Nothing is held, and the session is closed or left to expire.
     Stopped,
 }
@@ -122,33 +122,33 @@ pub enum Action {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Status {
     /// The session, while there is one.
-    pub sid: Option<Sid>,
+    pub sid: Option<SessionId>,
     /// What is left of the lease; `None` without a quorum's promise.
     pub remaining: Option<Duration>,
     /// Groups claimed, with their tokens.
-    pub held: BTreeMap<GroupName, Token>,
+    pub held: BTreeMap<GroupName, FencingToken>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
     /// No session; the gate must be shut before the next one.
     Shutting {
-        asked: Moment,
+        asked: LeaseInstant,
     },
     /// No session; `Open` is on its way, or waits for the registration.
     Opening {
-        proposed: Option<Moment>,
+        proposed: Option<LeaseInstant>,
         /// How long this one is waited for; twice as long each time, or a slow commit would never be the latest.
         patience: Duration,
     },
     /// `Promises` has the deadline.
     Live {
-        sid: Sid,
+        sid: SessionId,
     },
     /// Everything is unclaimed; `Close` is on its way.
     Closing {
-        sid: Sid,
-        proposed: Moment,
+        sid: SessionId,
+        proposed: LeaseInstant,
     },
     Stopped,
 }
@@ -157,16 +157,16 @@ enum Phase {
 #[derive(Clone, Debug, Hash)]
 pub struct Holder {
     me: Identity,
-    terms: Terms,
+    terms: LeaseTiming,
     phase: Phase,
     attempt: u64,
     /// Since when, if it is to end.
-    stopping: Option<Moment>,
+    stopping: Option<LeaseInstant>,
     promises: Promises,
     claims: Claims,
     relay: RelayTimer,
     /// When a resumed session ends if the applied state is still too old to act on.
-    catch_up_deadline: Option<Moment>,
+    catch_up_deadline: Option<LeaseInstant>,
     wishes: BTreeMap<GroupName, Wish>,
     applied: u64,
     state: Arc<State>,
@@ -188,7 +188,7 @@ enum Look {
 
 impl Holder {
     /// A holder that begins with a shut gate and no session.
-    pub fn new(me: Identity, terms: Terms) -> Self {
+    pub fn new(me: Identity, terms: LeaseTiming) -> Self {
         Self {
             me,
             terms,
@@ -209,8 +209,8 @@ impl Holder {
 
     /// A holder that goes on with the session of a killed predecessor, whose gate, still in this network namespace, it
     /// has adopted. It acts for nothing but the recorded pairs, and for grants newer than its own registration (H1).
-    pub fn resume(now: Moment, me: Identity, renew: Duration, record: MayAct) -> Self {
-        let terms = Terms { ttl: record.ttl, promise: record.promise, renew };
+    pub fn resume(now: LeaseInstant, me: Identity, renew: Duration, record: LeaseRecord) -> Self {
+        let terms = LeaseTiming { ttl: record.ttl, promise: record.promise, renew_interval: renew };
         let mut holder = Self::new(me, terms);
         holder.phase = Phase::Live { sid: record.sid };
         holder.promises = Promises::begin(now, now + terms.ttl);
@@ -220,15 +220,15 @@ impl Holder {
     }
 
     /// What happens now.
-    pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Action> {
+    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         self.handle_all(now, [event])
     }
 
     /// What happens now, all of it: a thousand groups are looked at once for a thousand events.
-    pub fn handle_all(&mut self, now: Moment, events: impl IntoIterator<Item = Event>) -> Vec<Action> {
+    pub fn handle_all(&mut self, now: LeaseInstant, events: impl IntoIterator<Item = Event>) -> Vec<Action> {
         let mut actions = Vec::new();
         for event in events {
-            let looked = matches!(event, Event::Heard(..)) || (self.look == Look::Calm && matches!(event, Event::Tick));
+            let looked = matches!(event, Event::AckReceived(..)) || (self.look == Look::Calm && matches!(event, Event::Tick));
             if !looked {
                 self.look = Look::Due;
             }
@@ -238,7 +238,7 @@ impl Holder {
         actions
     }
 
-    fn note(&mut self, now: Moment, event: Event, actions: &mut Vec<Action>) {
+    fn note(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Applied(index, state, membership) => {
                 (self.applied, self.state, self.membership) = (index, state, membership);
@@ -247,10 +247,10 @@ impl Holder {
                     self.claims.registered_by(index);
                 }
             }
-            Event::Heard(from, ack) => self.heard(now, from, &ack, actions),
+            Event::AckReceived(from, ack) => self.heard(now, from, &ack, actions),
             Event::Tick => {}
-            Event::Want(group, candidate) => self.want(group, candidate),
-            Event::Refuse(group) => {
+            Event::Campaign(group, candidate) => self.want(group, candidate),
+            Event::Resign(group) => {
                 if let Some(wish) = self.wishes.get_mut(&group) {
                     wish.wanted = false;
                 }
@@ -269,20 +269,20 @@ impl Holder {
                 self.claims.unclaimed(&group, token);
             }
             Event::Unclaimed(group, token) => self.claims.unclaimed(&group, token),
-            Event::Stuck => self.promises.give_up(),
-            Event::Shut => {
+            Event::FencingFailed => self.promises.give_up(),
+            Event::GateClosed => {
                 if let Phase::Shutting { .. } = self.phase {
                     self.claims.all_unclaimed();
                     self.phase = Phase::Opening { proposed: None, patience: PATIENCE };
                 }
             }
-            Event::Ceded(from, token) => self.claims.ceded(from, token),
+            Event::TransferReady(from, token) => self.claims.ceded(from, token),
             Event::Stop => {
                 if let Phase::Live { sid } = self.phase
                     && self.stopping.is_none()
                     && self.state.held_by(sid).next().is_some()
                 {
-                    actions.push(Action::Propose(Command::Bequeath { sid, heirs: Vec::new() }));
+                    actions.push(Action::Propose(Command::PrepareTransfer { sid, successors: Vec::new() }));
                 }
                 self.stopping.get_or_insert(now);
             }
@@ -290,7 +290,7 @@ impl Holder {
     }
 
     /// When to be asked again at the latest.
-    pub fn next_deadline(&self, now: Moment) -> Option<Moment> {
+    pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
         match self.phase {
             Phase::Live { .. } => Some(self.promises.next_deadline(self.relay.deadline().unwrap_or(now + PATIENCE))),
             Phase::Shutting { .. } | Phase::Opening { .. } | Phase::Closing { .. } => Some(now + PATIENCE / 4),
@@ -299,7 +299,7 @@ impl Holder {
     }
 
     /// What a person would like to know.
-    pub fn status(&self, now: Moment) -> Status {
+    pub fn status(&self, now: LeaseInstant) -> Status {
         let sid = match self.phase {
             Phase::Live { sid } | Phase::Closing { sid, .. } => Some(sid),
             Phase::Shutting { .. } | Phase::Opening { .. } | Phase::Stopped => None,
@@ -309,12 +309,12 @@ impl Holder {
     }
 
     /// Whether the gate may be open for the group, or may come to be: a claim is on its way, held, or not yet undone.
-    pub fn uses(&self, group: &str) -> bool {
+    pub fn has_claim(&self, group: &str) -> bool {
         self.claims.uses(group)
     }
 
     /// Whether a session is over and the kernel has not said yet that its gate is shut.
-    pub fn is_shutting(&self) -> bool {
+    pub fn is_closing_gate(&self) -> bool {
         matches!(self.phase, Phase::Shutting { .. })
     }
 
@@ -331,7 +331,7 @@ impl Holder {
         self.wishes.entry(group).or_insert_with(|| Wish::new(candidate.clone())).want(candidate);
     }
 
-    fn heard(&mut self, now: Moment, from: NodeId, ack: &Ack, actions: &mut Vec<Action>) {
+    fn heard(&mut self, now: LeaseInstant, from: NodeId, ack: &Ack, actions: &mut Vec<Action>) {
         if ack.process != self.me.process || self.phase != (Phase::Live { sid: ack.sid }) {
             return;
         }
@@ -347,7 +347,7 @@ impl Holder {
     }
 
     /// Brings everything in line with the applied state and the time; called after each event.
-    fn settle(&mut self, now: Moment, actions: &mut Vec<Action>) {
+    fn settle(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
         let stop_timed_out = self.stopping.is_some_and(|since| now.since(since) >= STOP_TIMEOUT);
         match self.phase {
             Phase::Live { .. } | Phase::Closing { .. } if stop_timed_out => self.die(now, actions),
@@ -356,7 +356,7 @@ impl Holder {
                 if now.since(asked) >= PATIENCE {
                     self.phase = Phase::Shutting { asked: now };
                     // The record too: what failed may have been its removal, and `Open` must find none (H1).
-                    actions.extend([Action::Record(None), Action::Shut]);
+                    actions.extend([Action::WriteRecord(None), Action::CloseGate]);
                 }
             }
             Phase::Opening { proposed, patience } => self.opening(now, proposed, patience, actions),
@@ -366,15 +366,15 @@ impl Holder {
                     actions.push(Action::Stopped);
                 } else if now.since(proposed) >= PATIENCE {
                     self.phase = Phase::Closing { sid, proposed: now };
-                    actions.push(Action::Record(None));
-                    actions.push(Action::Propose(Command::Close { sid, grants: Vec::new() }));
+                    actions.push(Action::WriteRecord(None));
+                    actions.push(Action::Propose(Command::CloseSession { sid, grants: Vec::new() }));
                 }
             }
             Phase::Stopped => {}
         }
     }
 
-    fn opening(&mut self, now: Moment, proposed: Option<Moment>, patience: Duration, actions: &mut Vec<Action>) {
+    fn opening(&mut self, now: LeaseInstant, proposed: Option<LeaseInstant>, patience: Duration, actions: &mut Vec<Action>) {
         if self.stopping.is_some() {
             self.phase = Phase::Stopped;
             actions.push(Action::Stopped);
@@ -400,19 +400,19 @@ impl Holder {
             self.attempt += 1;
             let patience = if proposed.is_some() { (patience * 2).min(PATIENCE * 8) } else { patience };
             self.phase = Phase::Opening { proposed: Some(now), patience };
-            actions.push(Action::Propose(Command::Open {
+            actions.push(Action::Propose(Command::OpenSession {
                 node: self.me.node,
                 incarnation: self.me.incarnation,
                 attempt: self.attempt,
                 ttl: self.terms.ttl,
                 promise: self.terms.promise,
                 gate: self.me.gate,
-                shut: Some(self.me.gate),
+                closed_gate: Some(self.me.gate),
             }));
         }
     }
 
-    fn live(&mut self, now: Moment, sid: Sid, actions: &mut Vec<Action>) {
+    fn live(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
         // Before our own registration is applied, a state without the session may just be an old one.
         let over = match self.state.sessions.get(&sid) {
             Some(session) => session.fenced.is_some(),
@@ -436,9 +436,9 @@ impl Holder {
             self.claims.settle(now, sid, &self.state, self.stopping, &self.wishes, actions, self.record_of(sid));
         }
         if self.stopping.is_some() && self.claims.is_idle() {
-            actions.push(Action::Record(None));
+            actions.push(Action::WriteRecord(None));
             actions.extend(self.claims.cessions(sid, &self.state));
-            actions.push(Action::Propose(Command::Close { sid, grants: Vec::new() }));
+            actions.push(Action::Propose(Command::CloseSession { sid, grants: Vec::new() }));
             self.phase = Phase::Closing { sid, proposed: now };
             return;
         }
@@ -451,14 +451,14 @@ impl Holder {
         if due {
             self.relay_unapplied(now, sid, actions);
         }
-        if let Some(seq) = self.promises.renew(now, self.terms.renew) {
+        if let Some(seq) = self.promises.renew(now, self.terms.renew_interval) {
             let voters = self.promises.voters(&self.membership);
             let acted = if self.promises.deadline().is_some() { self.applied } else { 0 };
-            actions.push(Action::Send(voters, Renew { sid, seq, process: self.me.process, acted }));
+            actions.push(Action::SendRenew(voters, Renew { sid, seq, process: self.me.process, acted_index: acted }));
         }
     }
 
-    fn relay_unapplied(&mut self, now: Moment, sid: Sid, actions: &mut Vec<Action>) {
+    fn relay_unapplied(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
         let unapplied = self.claims.unapplied(sid, &self.state, &self.wishes);
         if let Some(batch) = self.relay.next_batch(now, &unapplied) {
             // As before every Release: an earlier write of the record may have failed (H1).
@@ -468,9 +468,9 @@ impl Holder {
     }
 
     /// The record goes first (H1), then the gate, then the rest; `Open` waits until the gate is shut.
-    fn die(&mut self, now: Moment, actions: &mut Vec<Action>) {
-        actions.push(Action::Record(None));
-        actions.push(Action::Shut);
+    fn die(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
+        actions.push(Action::WriteRecord(None));
+        actions.push(Action::CloseGate);
         actions.extend(self.claims.abandon());
         self.look = Look::Due;
         self.promises = Promises::default();
@@ -478,13 +478,13 @@ impl Holder {
         self.phase = Phase::Shutting { asked: now };
     }
 
-    fn record_of(&self, sid: Sid) -> MayAct {
-        let Terms { ttl, promise, .. } = self.terms;
-        MayAct { sid, ttl, promise, gate: self.me.gate, pairs: BTreeSet::new(), applied: self.applied }
+    fn record_of(&self, sid: SessionId) -> LeaseRecord {
+        let LeaseTiming { ttl, promise, .. } = self.terms;
+        LeaseRecord { sid, ttl, promise, gate: self.me.gate, grants: BTreeSet::new(), applied: self.applied }
     }
 
     /// Candidacies follow the wishes. Whether all do already.
-    fn stand(&mut self, now: Moment, sid: Sid, actions: &mut Vec<Action>) -> bool {
+    fn stand(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) -> bool {
         let mut stands = true;
         for (group, wish) in &mut self.wishes {
             let standing = self.state.groups.get(group).and_then(|g| g.candidates.get(&sid));
@@ -493,7 +493,7 @@ impl Holder {
             let preempts = wish.preempts(now);
             stands &= !wish.wanted || preempts == *preempt;
             let command = match (standing, wish.wanted) {
-                (Some(_), false) => Command::Withdraw { sid, group: group.clone() },
+                (Some(_), false) => Command::WithdrawCandidacy { sid, group: group.clone() },
                 (None, true) if waits => {
                     stands = false;
                     continue;
@@ -507,7 +507,7 @@ impl Holder {
                 }
                 (None | Some(_), true) => {
                     let (group, definition) = (group.clone(), definition.clone());
-                    Command::Candidate { sid, group, definition, priority: *priority, preempt: preempts }
+                    Command::DeclareCandidacy { sid, group, definition, priority: *priority, preempt: preempts }
                 }
                 (None, false) => continue,
             };

@@ -1,6 +1,6 @@
 //! What holders, voters and the leader say to each other on the lease plane.
 
-use hamesh_raft::command::{GroupName, Sid, Token};
+use hamesh_raft::command::{GroupName, SessionId, FencingToken};
 use hamesh_raft::membership::Membership;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -13,33 +13,33 @@ pub enum Message {
     /// Voter to holder: promised.
     Ack(Ack),
     /// Leader or standby to voter: what do you know of this session?
-    Ask(Ask),
+    SessionQuery(SessionQuery),
     /// Voter to leader or standby: this.
-    Tell(Tell),
+    SessionReport(SessionReport),
     /// Holder to heir: my gate is shut for all that comes to you under this token.
-    Ceded(Token),
+    TransferReady(FencingToken),
     /// Holder to voters: proposals that have stayed unapplied. The leader proposes them for the holder (V14).
-    Relay(Vec<Relayed>),
+    Relay(Vec<RelayedProposal>),
 }
 
 /// A proposal about one grant, in a form that fits a datagram.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Relayed {
+pub struct RelayedProposal {
     /// The granted group.
     pub group: GroupName,
     /// The sender's token for the group.
-    pub token: Token,
+    pub token: FencingToken,
     /// The proposed change.
-    pub change: Change,
+    pub change: GrantChange,
 }
 
 /// A change that can cause a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Change {
+pub enum GrantChange {
     /// The gate is closed for the group, and the grant has been removed from the may-act record.
     Release {
         /// The sender's own session, if it only needs a newer token.
-        to: Option<Sid>,
+        to: Option<SessionId>,
     },
     /// The holder's effective VRRP priority has changed to this value.
     Priority(u8),
@@ -49,20 +49,20 @@ pub enum Change {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Renew {
     /// For which session.
-    pub sid: Sid,
+    pub sid: SessionId,
     /// Of this transmission.
     pub seq: u64,
     /// Random, of the process: an ack for another process's Renew counts for nothing (H1).
     pub process: u64,
     /// The log index up to which the holder has acted on its grants (V3).
-    pub acted: u64,
+    pub acted_index: u64,
 }
 
 /// A promise: this voter lets no successor be granted before Lg has passed on its clocks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ack {
     /// Echoed.
-    pub sid: Sid,
+    pub sid: SessionId,
     /// Echoed.
     pub seq: u64,
     /// Echoed.
@@ -73,33 +73,33 @@ pub struct Ack {
 
 /// A question about a session.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Ask {
+pub struct SessionQuery {
     /// Which.
-    pub sid: Sid,
+    pub sid: SessionId,
     /// Of the asking leadership; echoed.
     pub round: u64,
 }
 
 /// What a voter knows of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Tell {
+pub struct SessionReport {
     /// Which.
-    pub sid: Sid,
+    pub sid: SessionId,
     /// Echoed.
     pub round: u64,
     /// What it knows.
-    pub known: Known,
+    pub activity: SessionActivity,
 }
 
 /// A voter's knowledge of one session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Known {
+pub struct SessionActivity {
     /// Since the last promise, or since the voter could first have given one, whichever is later.
-    pub silent: Duration,
+    pub idle_time: Duration,
     /// Since the last promise, if there was one.
-    pub renewed: Option<Duration>,
+    pub renewal_age: Option<Duration>,
     /// The greatest `acted` of its Renews.
-    pub acted: u64,
+    pub acted_index: u64,
     /// The Fence is applied and flushed here: `silent` can only grow from now on (H6).
-    pub bound: bool,
+    pub durably_fenced: bool,
 }

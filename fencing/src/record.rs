@@ -4,7 +4,7 @@
 //! its claim and removed before its Release is sent; the whole record is removed before `Open` and `Close` (H1).
 
 use hamesh_raft::codec;
-use hamesh_raft::command::{GateId, GroupName, Sid, Token};
+use hamesh_raft::command::{GateId, GroupName, SessionId, FencingToken};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,9 +17,9 @@ const LIMIT: usize = 1 << 20;
 
 /// What a holder may act for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct MayAct {
+pub struct LeaseRecord {
     /// The session.
-    pub sid: Sid,
+    pub sid: SessionId,
     /// Its L.
     pub ttl: Duration,
     /// Its Lg.
@@ -27,7 +27,7 @@ pub struct MayAct {
     /// The gate it acts behind; only in the same network namespace is it the same gate.
     pub gate: GateId,
     /// The grants it may act for.
-    pub pairs: BTreeSet<(GroupName, Token)>,
+    pub grants: BTreeSet<(GroupName, FencingToken)>,
     /// The entry whose state gave them. By an older one they may have addresses that are another's now.
     pub applied: u64,
 }
@@ -45,7 +45,7 @@ impl RecordFile {
     }
 
     /// The record, if there is a whole one. A damaged one counts as none: the session then ends by its promises.
-    pub fn read(&self) -> io::Result<Option<MayAct>> {
+    pub fn read(&self) -> io::Result<Option<LeaseRecord>> {
         match fs::read(&self.path) {
             Ok(bytes) => Ok(codec::decode(&bytes, LIMIT).ok()),
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
@@ -57,7 +57,7 @@ impl RecordFile {
     ///
     /// # Errors
     /// The old one is still there.
-    pub fn write(&self, record: Option<&MayAct>) -> io::Result<()> {
+    pub fn write(&self, record: Option<&LeaseRecord>) -> io::Result<()> {
         let Some(record) = record else {
             return match fs::remove_file(&self.path) {
                 Err(e) if e.kind() != ErrorKind::NotFound => Err(e),
@@ -82,7 +82,7 @@ mod tests {
         let file = RecordFile::in_directory(directory.path());
         let second = Duration::from_secs(1);
         let record =
-            MayAct { sid: Sid(1), ttl: second, promise: second, gate: GateId(1), pairs: BTreeSet::new(), applied: 1 };
+            LeaseRecord { sid: SessionId(1), ttl: second, promise: second, gate: GateId(1), grants: BTreeSet::new(), applied: 1 };
         file.write(Some(&record)).unwrap();
         assert_eq!(file.read().unwrap(), Some(record.clone()));
         // As on a full disk.

@@ -3,9 +3,9 @@
 //! One voter stands under one lock, together with the noting of the log: check, promise, ack, answer and note never
 //! interleave, and an entry is noted before its append is reported (H9). `now` is read after the message was received.
 
-use crate::clock::Moment;
-use crate::message::{Ack, Ask, Known, Message, Renew, Tell};
-use hamesh_raft::command::{Command, GateId, NodeId, Sid};
+use crate::clock::LeaseInstant;
+use crate::message::{Ack, SessionQuery, SessionActivity, Message, Renew, SessionReport};
+use hamesh_raft::command::{Command, GateId, NodeId, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
 use std::collections::BTreeMap;
@@ -24,24 +24,24 @@ pub enum Event<'a> {
     /// The state after the entry of this index, with the membership that was applied last.
     Applied(u64, &'a State, &'a Membership),
     /// A member said this.
-    Heard(NodeId, &'a Message),
+    Received(NodeId, &'a Message),
 }
 
 /// What a voter orders.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
     /// Say this to whoever was heard.
-    Answer(Message),
+    Reply(Message),
 }
 
 /// A voter's side of every lease.
 #[derive(Clone, Debug, Hash)]
 pub struct Voter {
     me: NodeId,
-    started: Moment,
-    voting_since: Option<Moment>,
+    started: LeaseInstant,
+    voting_since: Option<LeaseInstant>,
     memberships: Vec<Membership>,
-    sessions: BTreeMap<Sid, Watched>,
+    sessions: BTreeMap<SessionId, Watched>,
     unapplied: BTreeMap<u64, Ending>,
     durable: u64,
 }
@@ -50,8 +50,8 @@ pub struct Voter {
 struct Watched {
     node: NodeId,
     gate: GateId,
-    opened: Moment,
-    promised: Option<Moment>,
+    opened: LeaseInstant,
+    promised: Option<LeaseInstant>,
     acted: u64,
     fenced: Option<u64>,
 }
@@ -59,12 +59,12 @@ struct Watched {
 /// An entry that ends sessions once it is applied; until then it stops their acks.
 #[derive(Clone, Copy, Debug, Hash)]
 enum Ending {
-    Of(Sid),
+    Of(SessionId),
     Superseded { node: NodeId, gate: GateId },
 }
 
 impl Ending {
-    fn ends(&self, sid: Sid, watched: &Watched) -> bool {
+    fn ends(&self, sid: SessionId, watched: &Watched) -> bool {
         match self {
             Self::Of(ended) => *ended == sid,
             Self::Superseded { node, gate } => watched.node == *node && watched.gate == *gate,
@@ -74,7 +74,7 @@ impl Ending {
 
 impl Voter {
     /// A voter whose process begins at `started`, knowing nothing: its promises died with its predecessor.
-    pub fn new(me: NodeId, started: Moment) -> Self {
+    pub fn new(me: NodeId, started: LeaseInstant) -> Self {
         Self {
             me,
             started,
@@ -87,7 +87,7 @@ impl Voter {
     }
 
     /// What happens now.
-    pub fn handle(&mut self, now: Moment, event: Event<'_>) -> Vec<Action> {
+    pub fn handle(&mut self, now: LeaseInstant, event: Event<'_>) -> Vec<Action> {
         match event {
             Event::Appended(index, command) => self.note(index, command),
             Event::MembershipAppended(membership) => self.memberships.push(membership),
@@ -98,52 +98,52 @@ impl Voter {
             }
             Event::Flushed(index) => self.durable = self.durable.max(index),
             Event::Applied(index, state, membership) => self.apply(now, index, state, membership),
-            Event::Heard(from, message) => {
-                return self.answer(now, from, message).map(Action::Answer).into_iter().collect();
+            Event::Received(from, message) => {
+                return self.answer(now, from, message).map(Action::Reply).into_iter().collect();
             }
         }
         Vec::new()
     }
 
     /// The membership in force by this voter's log.
-    pub fn effective(&self) -> Option<&Membership> {
+    pub fn effective_membership(&self) -> Option<&Membership> {
         self.memberships.last()
     }
 
     /// What this voter knows of a session, now.
-    pub fn known(&self, now: Moment, sid: Sid) -> Option<Known> {
+    pub fn activity(&self, now: LeaseInstant, sid: SessionId) -> Option<SessionActivity> {
         let watched = self.sessions.get(&sid)?;
         let could_promise = self.started.later(self.voting_since?).later(watched.opened);
         let last = watched.promised.map_or(could_promise, |promised| promised.later(could_promise));
-        Some(Known {
-            silent: now.since(last),
-            renewed: watched.promised.map(|promised| now.since(promised)),
-            acted: watched.acted,
-            bound: watched.fenced.is_some_and(|index| index <= self.durable),
+        Some(SessionActivity {
+            idle_time: now.since(last),
+            renewal_age: watched.promised.map(|promised| now.since(promised)),
+            acted_index: watched.acted,
+            durably_fenced: watched.fenced.is_some_and(|index| index <= self.durable),
         })
     }
 
     /// Every session that this voter watches.
-    pub fn sessions(&self) -> impl Iterator<Item = Sid> {
+    pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.sessions.keys().copied()
     }
 
     fn note(&mut self, index: u64, command: &Command) {
         let ending = match command {
-            Command::Fence { sid } | Command::Expire { sid, .. } | Command::Close { sid, .. } => Ending::Of(*sid),
-            Command::Open { node, shut: Some(gate), .. } => Ending::Superseded { node: *node, gate: *gate },
-            Command::Open { shut: None, .. }
-            | Command::Found { .. }
+            Command::Fence { sid } | Command::Expire { sid, .. } | Command::CloseSession { sid, .. } => Ending::Of(*sid),
+            Command::OpenSession { node, closed_gate: Some(gate), .. } => Ending::Superseded { node: *node, gate: *gate },
+            Command::OpenSession { closed_gate: None, .. }
+            | Command::Bootstrap { .. }
             | Command::Invite { .. }
             | Command::Join { .. }
             | Command::Register { .. }
-            | Command::Candidate { .. }
-            | Command::Withdraw { .. }
+            | Command::DeclareCandidacy { .. }
+            | Command::WithdrawCandidacy { .. }
             | Command::Release { .. }
-            | Command::Bequeath { .. }
+            | Command::PrepareTransfer { .. }
             | Command::Amend { .. }
             | Command::Grant { .. }
-            | Command::Serve { .. }
+            | Command::OverrideRealServer { .. }
             | Command::Pin { .. }
             | Command::Drain { .. }
             | Command::Remove { .. } => return,
@@ -151,7 +151,7 @@ impl Voter {
         self.unapplied.insert(index, ending);
     }
 
-    fn apply(&mut self, now: Moment, index: u64, state: &State, membership: &Membership) {
+    fn apply(&mut self, now: LeaseInstant, index: u64, state: &State, membership: &Membership) {
         self.sessions.retain(|sid, _| state.sessions.contains_key(sid));
         for (sid, session) in &state.sessions {
             let watched = self.sessions.entry(*sid).or_insert_with(|| Watched {
@@ -174,19 +174,19 @@ impl Voter {
         }
     }
 
-    fn answer(&mut self, now: Moment, from: NodeId, message: &Message) -> Option<Message> {
+    fn answer(&mut self, now: LeaseInstant, from: NodeId, message: &Message) -> Option<Message> {
         match message {
             Message::Renew(renew) => self.promise(now, from, renew).map(Message::Ack),
-            Message::Ask(Ask { sid, round }) => {
-                self.effective().filter(|membership| membership.is_voter(self.me))?;
-                let known = self.known(now, *sid)?;
-                Some(Message::Tell(Tell { sid: *sid, round: *round, known }))
+            Message::SessionQuery(SessionQuery { sid, round }) => {
+                self.effective_membership().filter(|membership| membership.is_voter(self.me))?;
+                let known = self.activity(now, *sid)?;
+                Some(Message::SessionReport(SessionReport { sid: *sid, round: *round, activity: known }))
             }
-            Message::Ack(_) | Message::Tell(_) | Message::Ceded(_) | Message::Relay(_) => None,
+            Message::Ack(_) | Message::SessionReport(_) | Message::TransferReady(_) | Message::Relay(_) => None,
         }
     }
 
-    fn promise(&mut self, now: Moment, from: NodeId, renew: &Renew) -> Option<Ack> {
+    fn promise(&mut self, now: LeaseInstant, from: NodeId, renew: &Renew) -> Option<Ack> {
         let membership = self.memberships.last().filter(|membership| membership.is_voter(self.me))?;
         let watched = self.sessions.get_mut(&renew.sid)?;
         let ending = self.unapplied.values().any(|ending| ending.ends(renew.sid, watched));
@@ -194,7 +194,7 @@ impl Voter {
             return None;
         }
         watched.promised = Some(now);
-        watched.acted = watched.acted.max(renew.acted);
+        watched.acted = watched.acted.max(renew.acted_index);
         let membership = Membership { learners: Default::default(), ..membership.clone() };
         Some(Ack { sid: renew.sid, seq: renew.seq, process: renew.process, membership })
     }

@@ -32,7 +32,7 @@ mod tests {
     }
 
     fn targets() -> impl Iterator<Item = TargetId> {
-        (0..10_000u64).map(|n| TargetId::of(&n.to_string()))
+        (0..10_000u64).map(|n| TargetId::from_description(&n.to_string()))
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub mod observation;
 mod pulse;
 mod transport;
 
-pub use transport::Wire;
+pub use transport::GossipTransport;
 
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ListenerHandle, NodeState,
@@ -47,7 +47,7 @@ const GRAVE: u32 = 150;
 
 /// What is known of one node: of its latest incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct NodeFacts {
     /// Whether it has been heard, directly or through others, within the last ten intervals that this node was awake.
     pub alive: bool,
     /// Which of its starts wrote the values.
@@ -59,7 +59,7 @@ pub struct Facts {
 }
 
 /// What those say that are alive.
-pub fn of_the_living(facts: &BTreeMap<NodeId, Facts>) -> BTreeMap<NodeId, Arc<BTreeMap<String, String>>> {
+pub fn live_facts(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<NodeId, Arc<BTreeMap<String, String>>> {
     let alive = facts.iter().filter(|(_, facts)| facts.alive);
     alive.map(|(node, facts)| (*node, facts.values.clone())).collect()
 }
@@ -68,14 +68,14 @@ pub fn of_the_living(facts: &BTreeMap<NodeId, Facts>) -> BTreeMap<NodeId, Arc<BT
 ///
 /// # Errors
 /// What they are instead.
-pub fn heard(message: &[u8]) -> Result<(), String> {
+pub fn validate_message(message: &[u8]) -> Result<(), String> {
     transport::read(message).map(drop).map_err(|error| error.to_string())
 }
 
 /// A node's part in the gossip. Ends when it is dropped.
 pub struct Gossip {
     shared: Arc<Shared>,
-    facts: watch::Receiver<BTreeMap<NodeId, Facts>>,
+    facts: watch::Receiver<BTreeMap<NodeId, NodeFacts>>,
     deliver: mpsc::Sender<Incoming>,
     keeper: JoinHandle<()>,
 }
@@ -109,7 +109,7 @@ impl Gossip {
         incarnation: u64,
         cluster: &str,
         members: BTreeSet<NodeId>,
-        wire: Arc<dyn Wire>,
+        wire: Arc<dyn GossipTransport>,
         interval: Duration,
     ) -> Result<Self, StartError> {
         let (deliver, incoming) = mpsc::channel(QUEUE);
@@ -161,14 +161,14 @@ impl Gossip {
     }
 
     /// A gossip message came from a member over the wire. Dropped when too many wait.
-    pub fn hear(&self, from: NodeId, bytes: Vec<u8>) {
+    pub fn receive(&self, from: NodeId, bytes: Vec<u8>) {
         if self.deliver.try_send(Incoming { from, bytes, heard: Instant::now() }).is_err() {
             tracing::debug!(%from, "gossip message dropped");
         }
     }
 
     /// What every member says, this node included, and whether it lives. Changes wake the receiver.
-    pub fn facts(&self) -> watch::Receiver<BTreeMap<NodeId, Facts>> {
+    pub fn facts(&self) -> watch::Receiver<BTreeMap<NodeId, NodeFacts>> {
         self.facts.clone()
     }
 
@@ -196,7 +196,7 @@ struct Keeper {
     me: NodeId,
     interval: Duration,
     shared: Arc<Shared>,
-    publish: watch::Sender<BTreeMap<NodeId, Facts>>,
+    publish: watch::Sender<BTreeMap<NodeId, NodeFacts>>,
     pulses: BTreeMap<NodeId, Pulse>,
     chitchat: ChitchatHandle,
     _listener: ListenerHandle,
@@ -260,7 +260,7 @@ impl Keeper {
     }
 
     /// Of every member the facts of its latest incarnation.
-    fn snapshot(&mut self, state: &Chitchat, members: &BTreeSet<NodeId>, turns: u32) -> BTreeMap<NodeId, Facts> {
+    fn snapshot(&mut self, state: &Chitchat, members: &BTreeSet<NodeId>, turns: u32) -> BTreeMap<NodeId, NodeFacts> {
         let mut latest: BTreeMap<NodeId, (&ChitchatId, &NodeState)> = BTreeMap::new();
         let published = self.publish.borrow();
         for (id, values) in state.node_states() {
@@ -286,18 +286,18 @@ impl Keeper {
             let alive = node == self.me || self.pulses.get(&node).is_some_and(Pulse::is_alive);
             let (incarnation, version) = (id.generation_id, state.max_version());
             // Of one that was forgotten and is heard again everything comes anew, a little later.
-            let same = |known: &&Facts| known.incarnation == incarnation && known.version >= version;
+            let same = |known: &&NodeFacts| known.incarnation == incarnation && known.version >= version;
             let known = published.get(&node).filter(same);
             let version = known.map_or(version, |known| known.version);
             let values = known.map_or_else(
                 || Arc::new(state.key_values().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()),
                 |known| known.values.clone(),
             );
-            (node, Facts { alive, incarnation, values, version })
+            (node, NodeFacts { alive, incarnation, values, version })
         };
         let latest: BTreeMap<_, _> = latest.into_iter().map(facts).collect();
         let buried = published.iter().filter(|(node, _)| members.contains(node) && !latest.contains_key(node));
-        let buried = buried.map(|(node, facts)| (*node, Facts { alive: false, ..facts.clone() })).collect();
+        let buried = buried.map(|(node, facts)| (*node, NodeFacts { alive: false, ..facts.clone() })).collect();
         [latest, buried].into_iter().flatten().collect()
     }
 }
@@ -322,7 +322,7 @@ mod tests {
         bus: Arc<Bus>,
     }
 
-    impl Wire for End {
+    impl GossipTransport for End {
         fn send(&self, to: NodeId, bytes: Vec<u8>) {
             let bus = self.bus.0.lock().unwrap();
             if bus.contains_key(&self.me)
@@ -348,13 +348,13 @@ mod tests {
         tokio::spawn(async move {
             while let Some((from, bytes)) = arrived.recv().await {
                 let Some(gossip) = ear.upgrade() else { return };
-                gossip.hear(from, bytes);
+                gossip.receive(from, bytes);
             }
         });
         gossip
     }
 
-    async fn until(gossip: &Gossip, what: &str, mut holds: impl FnMut(&BTreeMap<NodeId, Facts>) -> bool) -> Duration {
+    async fn until(gossip: &Gossip, what: &str, mut holds: impl FnMut(&BTreeMap<NodeId, NodeFacts>) -> bool) -> Duration {
         let start = Instant::now();
         let mut facts = gossip.facts();
         let wait = facts.wait_for(|facts| holds(facts));
@@ -363,7 +363,7 @@ mod tests {
         start.elapsed()
     }
 
-    fn says(facts: &BTreeMap<NodeId, Facts>, node: u64, key: &str) -> Option<String> {
+    fn says(facts: &BTreeMap<NodeId, NodeFacts>, node: u64, key: &str) -> Option<String> {
         facts.get(&NodeId(node)).filter(|facts| facts.alive)?.values.get(key).cloned()
     }
 
@@ -375,7 +375,7 @@ mod tests {
             gossip.set_fact("rs/10.1.1.1:80", format!("up{}", at + 1));
         }
         for gossip in &nodes {
-            let all = |facts: &BTreeMap<NodeId, Facts>| {
+            let all = |facts: &BTreeMap<NodeId, NodeFacts>| {
                 (1..=3).all(|id| says(facts, id, "rs/10.1.1.1:80") == Some(format!("up{id}")))
             };
             println!("everybody's fact after {:?}", until(gossip, "three facts", all).await);
@@ -413,7 +413,7 @@ mod tests {
         // Messages older than one interval are dropped, so a short interval would turn load into packet loss.
         let start = |id| node_with_interval(&bus, id, 1, INTERVAL);
         let nodes = [start(1).await, start(2).await, start(3).await];
-        let all = |facts: &BTreeMap<NodeId, Facts>| facts.len() == 3 && facts.values().all(|facts| facts.alive);
+        let all = |facts: &BTreeMap<NodeId, NodeFacts>| facts.len() == 3 && facts.values().all(|facts| facts.alive);
         for gossip in &nodes {
             until(gossip, "all alive", all).await;
         }
@@ -485,7 +485,7 @@ mod tests {
         let bus = Arc::default();
         let (one, two) = (node(&bus, 1, 1).await, node(&bus, 2, 1).await);
         for garbage in [vec![], vec![0xff; 70_000], vec![0, 0, 1]] {
-            one.hear(NodeId(2), garbage);
+            one.receive(NodeId(2), garbage);
         }
         two.set_fact("k", "v");
         until(&one, "the fact", |facts| says(facts, 2, "k").is_some()).await;

@@ -27,7 +27,7 @@ pub struct TargetId(pub u64);
 
 /// What a director sees of a target, after as many answers as its check wants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum TargetState {
     /// It answers.
     Up,
     /// It does not, or not as it should.
@@ -36,21 +36,21 @@ pub enum Seen {
 
 /// The weight that an answer gives a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Share {
+pub enum WeightAdjustment {
     /// As configured.
     #[default]
     Configured,
     /// This instead.
-    Exactly(u32),
+    Absolute(u32),
     /// So much more, or less.
-    More(i64),
+    Relative(i64),
 }
 
 /// What a director finds that a server is to weigh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Weight {
+pub struct ObservedWeight {
     /// By what it has answered.
-    pub share: Share,
+    pub adjustment: WeightAdjustment,
     /// What of that is left, in percent, because it answers slowly.
     pub percent: u8,
 }
@@ -59,28 +59,28 @@ pub struct Weight {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
     /// Whether it is up.
-    pub seen: Seen,
+    pub state: TargetState,
     /// What it is to weigh while it is.
-    pub weight: Weight,
+    pub weight: ObservedWeight,
 }
 
-impl Default for Weight {
+impl Default for ObservedWeight {
     /// All that is configured.
     fn default() -> Self {
-        Self { share: Share::Configured, percent: 100 }
+        Self { adjustment: WeightAdjustment::Configured, percent: 100 }
     }
 }
 
-impl From<Seen> for Observation {
-    fn from(seen: Seen) -> Self {
-        Self { seen, weight: Weight::default() }
+impl From<TargetState> for Observation {
+    fn from(seen: TargetState) -> Self {
+        Self { state: seen, weight: ObservedWeight::default() }
     }
 }
 
 impl TargetId {
     /// Of a target that is described so: the first 64 bits of the text's FNV-1a hash, which never changes. Two targets of one
     /// id would share their observations; among 10,000 that is as likely as 1 to 370 billion.
-    pub fn of(description: &str) -> Self {
+    pub fn from_description(description: &str) -> Self {
         let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01B3);
         let hash = description.bytes().fold(0xCBF2_9CE4_8422_2325, step);
         // FNV's first bits hardly differ for texts that differ at their end, and they choose the bucket.
@@ -97,20 +97,20 @@ impl fmt::Display for TargetId {
 /// The facts that say this; buckets without a target have none.
 pub fn encode(observations: &BTreeMap<TargetId, Observation>) -> BTreeMap<String, String> {
     let mut facts: BTreeMap<String, String> = BTreeMap::new();
-    for (target, Observation { seen, weight }) in observations {
+    for (target, Observation { state: seen, weight }) in observations {
         let fact = facts.entry(bucket(SEEN, *target)).or_default();
         fact.push_str(&target.to_string());
         fact.push(match seen {
-            Seen::Up => 'u',
-            Seen::Down => 'd',
+            TargetState::Up => 'u',
+            TargetState::Down => 'd',
         });
-        if *seen == Seen::Up && *weight != Weight::default() {
-            let Weight { share, percent } = weight;
+        if *seen == TargetState::Up && *weight != ObservedWeight::default() {
+            let ObservedWeight { adjustment: share, percent } = weight;
             let fact = facts.entry(bucket(WEIGHT, *target)).or_default();
             fact.push_str(&match share {
-                Share::Configured => format!("{target}%{percent};"),
-                Share::Exactly(weight) => format!("{target}={weight}%{percent};"),
-                Share::More(more) => format!("{target}{more:+}%{percent};"),
+                WeightAdjustment::Configured => format!("{target}%{percent};"),
+                WeightAdjustment::Absolute(weight) => format!("{target}={weight}%{percent};"),
+                WeightAdjustment::Relative(more) => format!("{target}{more:+}%{percent};"),
             });
         }
     }
@@ -123,8 +123,8 @@ pub fn decode(facts: &BTreeMap<String, String>) -> BTreeMap<TargetId, Observatio
     let entry = |entry: &[u8]| {
         let target = target(str::from_utf8(&entry[..16]).ok()?)?;
         let seen = match entry[16] {
-            b'u' => Seen::Up,
-            b'd' => Seen::Down,
+            b'u' => TargetState::Up,
+            b'd' => TargetState::Down,
             _ => return None,
         };
         Some((target, seen.into()))
@@ -132,7 +132,7 @@ pub fn decode(facts: &BTreeMap<String, String>) -> BTreeMap<TargetId, Observatio
     let mut observations: BTreeMap<TargetId, Observation> = entries.filter_map(entry).collect();
     for (id, weight) in of(WEIGHT, facts).flat_map(|fact| fact.split(';')).filter_map(weight) {
         // The two facts may come one after the other.
-        if let Some(observation) = observations.get_mut(&id).filter(|observation| observation.seen == Seen::Up) {
+        if let Some(observation) = observations.get_mut(&id).filter(|observation| observation.state == TargetState::Up) {
             observation.weight = weight;
         }
     }
@@ -174,17 +174,17 @@ fn target(digits: &str) -> Option<TargetId> {
 }
 
 /// `TARGET[=N|+N|-N]%P`.
-fn weight(entry: &str) -> Option<(TargetId, Weight)> {
+fn weight(entry: &str) -> Option<(TargetId, ObservedWeight)> {
     let (id, rest) = entry.split_at_checked(16)?;
     let (share, percent) = rest.split_once('%')?;
     let share = match share.as_bytes() {
-        [] => Share::Configured,
-        [b'=', ..] => Share::Exactly(share[1..].parse().ok()?),
-        [b'+' | b'-', ..] => Share::More(share.parse().ok()?),
+        [] => WeightAdjustment::Configured,
+        [b'=', ..] => WeightAdjustment::Absolute(share[1..].parse().ok()?),
+        [b'+' | b'-', ..] => WeightAdjustment::Relative(share.parse().ok()?),
         _ => return None,
     };
     let percent = percent.parse().ok().filter(|percent| (1..=100).contains(percent))?;
-    Some((target(id)?, Weight { share, percent }))
+    Some((target(id)?, ObservedWeight { adjustment: share, percent }))
 }
 
 #[cfg(test)]
@@ -192,30 +192,30 @@ mod tests {
     use super::*;
 
     fn many() -> BTreeMap<TargetId, Observation> {
-        (0..1_250).map(|n| (TargetId::of(&format!("10.0.0.1:{n} tcp")), Seen::Up.into())).collect()
+        (0..1_250).map(|n| (TargetId::from_description(&format!("10.0.0.1:{n} tcp")), TargetState::Up.into())).collect()
     }
 
     #[test]
     fn what_is_said_is_heard() {
         let mut seen = many();
         assert!(encode(&seen).keys().all(|key| key.starts_with(SEEN)), "what weighs as configured costs nothing");
-        seen.insert(TargetId(0), Seen::Down.into());
-        seen.insert(TargetId(u64::MAX), Seen::Down.into());
+        seen.insert(TargetId(0), TargetState::Down.into());
+        seen.insert(TargetId(u64::MAX), TargetState::Down.into());
         let weights = [
-            (Share::Exactly(0), 100),
-            (Share::Exactly(u32::MAX), 100),
-            (Share::More(7), 40),
-            (Share::More(0), 100),
-            (Share::More(i64::MIN), 1),
-            (Share::Configured, 99),
+            (WeightAdjustment::Absolute(0), 100),
+            (WeightAdjustment::Absolute(u32::MAX), 100),
+            (WeightAdjustment::Relative(7), 40),
+            (WeightAdjustment::Relative(0), 100),
+            (WeightAdjustment::Relative(i64::MIN), 1),
+            (WeightAdjustment::Configured, 99),
         ];
         for (id, (share, percent)) in (1..).zip(weights) {
-            seen.insert(TargetId(id), Observation { seen: Seen::Up, weight: Weight { share, percent } });
+            seen.insert(TargetId(id), Observation { state: TargetState::Up, weight: ObservedWeight { adjustment: share, percent } });
         }
         assert_eq!(decode(&encode(&seen)), seen);
-        let weighs = Weight { share: Share::Exactly(3), percent: 100 };
-        let down = BTreeMap::from([(TargetId(1), Observation { seen: Seen::Down, weight: weighs })]);
-        assert_eq!(decode(&encode(&down)), BTreeMap::from([(TargetId(1), Seen::Down.into())]), "it weighs nothing now");
+        let weighs = ObservedWeight { adjustment: WeightAdjustment::Absolute(3), percent: 100 };
+        let down = BTreeMap::from([(TargetId(1), Observation { state: TargetState::Down, weight: weighs })]);
+        assert_eq!(decode(&encode(&down)), BTreeMap::from([(TargetId(1), TargetState::Down.into())]), "it weighs nothing now");
     }
 
     #[test]
@@ -223,7 +223,7 @@ mod tests {
         let mut seen = many();
         let before = encode(&seen);
         let first = *seen.keys().next().unwrap();
-        seen.insert(first, Seen::Down.into());
+        seen.insert(first, TargetState::Down.into());
         let after = encode(&seen);
         let changed: Vec<&String> = after.iter().filter(|(key, fact)| before[*key] != **fact).map(|(_, f)| f).collect();
         assert_eq!(changed.len(), 1);
@@ -242,7 +242,7 @@ mod tests {
             ("why/00", "short\n0000000000000001no\n\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}"),
         ];
         let facts = facts.map(|(key, fact)| (key.to_owned(), fact.to_owned())).into();
-        let said = BTreeMap::from([(TargetId(1), Seen::Down.into()), (TargetId(3), Seen::Up.into())]);
+        let said = BTreeMap::from([(TargetId(1), TargetState::Down.into()), (TargetId(3), TargetState::Up.into())]);
         assert_eq!(decode(&facts), said);
         assert_eq!(decode_reasons(&facts), BTreeMap::from([(TargetId(1), "no")]));
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 /// How gossip reaches other members. Up to 64 KiB per message, in no order, and lost ones are not missed.
-pub trait Wire: Send + Sync + 'static {
+pub trait GossipTransport: Send + Sync + 'static {
     /// Sends and forgets; must not block. What arrives goes to [`crate::Gossip::hear`] there.
     fn send(&self, to: NodeId, bytes: Vec<u8>);
 }
@@ -28,7 +28,7 @@ pub(crate) struct OverWire {
 }
 
 struct WireSocket {
-    wire: Arc<dyn Wire>,
+    wire: Arc<dyn GossipTransport>,
     incoming: mpsc::Receiver<Incoming>,
     /// How long a message may have waited here. What it asks for has come meanwhile, and would be sent again: on a machine that
     /// does not keep up more and more.
@@ -36,7 +36,7 @@ struct WireSocket {
 }
 
 impl OverWire {
-    pub(crate) fn new(wire: Arc<dyn Wire>, incoming: mpsc::Receiver<Incoming>, fresh: Duration) -> Self {
+    pub(crate) fn new(wire: Arc<dyn GossipTransport>, incoming: mpsc::Receiver<Incoming>, fresh: Duration) -> Self {
         Self { socket: Mutex::new(Some(WireSocket { wire, incoming, fresh })) }
     }
 }
@@ -104,7 +104,7 @@ mod tests {
 
     struct Nowhere;
 
-    impl Wire for Nowhere {
+    impl GossipTransport for Nowhere {
         fn send(&self, _: NodeId, _: Vec<u8>) {}
     }
 

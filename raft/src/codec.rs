@@ -86,16 +86,16 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, Deco
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, Definition, Family, GateId, Sid};
+    use crate::command::{Command, GroupDefinition, Family, GateId, SessionId};
     use proptest::prelude::*;
 
     type Shape = (String, Vec<(u64, Option<Vec<u8>>)>);
 
     fn sample() -> Command {
-        Command::Candidate {
-            sid: Sid(7),
+        Command::DeclareCandidacy {
+            sid: SessionId(7),
             group: "web".into(),
-            definition: Definition { family: Family::V4, vrid: 51, addresses: vec![[203, 0, 113, 10].into()] },
+            definition: GroupDefinition { family: Family::V4, vrid: 51, addresses: vec![[203, 0, 113, 10].into()] },
             priority: 200,
             preempt: true,
         }

@@ -14,23 +14,23 @@ pub struct NodeId(pub u64);
 
 /// A session: one run of hamesh on a node, the holder of leases. Its id is the log index of its `Open`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Sid(pub u64);
+pub struct SessionId(pub u64);
 
 /// The name of a VIP group, as in `[vip.NAME]`.
 pub type GroupName = String;
 
 /// The fencing token of a grant. Per VIP group it only grows: over restarts, snapshots and forced recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Token {
+pub struct FencingToken {
     /// The lineage's counter, raised by every forced recovery.
-    pub lineage: u32,
+    pub epoch: u32,
     /// The log index of the entry that granted.
     pub index: u64,
 }
 
 /// Which line of history a cluster is on. Equal counters with different ids refuse each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Lineage {
+pub struct ClusterEpoch {
     /// Raised by every forced recovery; 1 at the beginning.
     pub counter: u32,
     /// Random, drawn together with the counter.
@@ -88,7 +88,7 @@ impl Family {
 
 /// What a VIP group is on the LAN. Two nodes that differ here never hold the group beside each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Definition {
+pub struct GroupDefinition {
     /// Of the VRRP virtual router.
     pub family: Family,
     /// The virtual router's id, 1 to 255 (RFC 9568 section 5.2.3).
@@ -97,7 +97,7 @@ pub struct Definition {
     pub addresses: Vec<IpAddr>,
 }
 
-impl Definition {
+impl GroupDefinition {
     /// Whether this is the same virtual router with at least the same addresses.
     pub fn covers(&self, other: &Self) -> bool {
         (self.family, self.vrid) == (other.family, other.vrid)
@@ -114,7 +114,7 @@ pub struct InvitationId(pub u64);
 
 /// What a node says of itself when it joins.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Applicant {
+pub struct NewMember {
     /// Unique in the cluster.
     pub name: String,
     /// Must be the role that the invitation names.
@@ -131,15 +131,15 @@ pub struct Applicant {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Command {
     /// The first entry: the cluster exists, with one node.
-    Found {
+    Bootstrap {
         /// The cluster's random name.
         cluster: ClusterId,
         /// The cluster's name for people.
         name: String,
         /// The first lineage.
-        lineage: Lineage,
+        epoch: ClusterEpoch,
         /// The founding node; it gets id 1.
-        founder: Applicant,
+        first_member: NewMember,
     },
     /// An invitation may be used once, until it expires.
     Invite {
@@ -157,7 +157,7 @@ pub enum Command {
         /// The invitation, checked against its secret by the proposer.
         invitation: InvitationId,
         /// Who joins.
-        applicant: Applicant,
+        member: NewMember,
         /// The proposer's wall clock.
         at: WallTime,
     },
@@ -173,7 +173,7 @@ pub enum Command {
         address: SocketAddr,
     },
     /// A session begins.
-    Open {
+    OpenSession {
         /// Whose.
         node: NodeId,
         /// The incarnation that opens it; must be the registered one.
@@ -189,32 +189,32 @@ pub enum Command {
         gate: GateId,
         /// The gate of the same node's older session, which this process has found and shut in the kernel: that
         /// session is superseded at once. Otherwise both coexist until Fence and ages end the older (H7).
-        shut: Option<GateId>,
+        closed_gate: Option<GateId>,
     },
     /// A session ends by its own will, after it has unclaimed everything.
-    Close {
+    CloseSession {
         /// Which.
-        sid: Sid,
+        sid: SessionId,
         /// Who gets what it held.
-        grants: Vec<(GroupName, Sid)>,
+        grants: Vec<(GroupName, SessionId)>,
     },
     /// A session is willing to hold a group.
-    Candidate {
+    DeclareCandidacy {
         /// Which session.
-        sid: Sid,
+        sid: SessionId,
         /// The group.
         group: GroupName,
         /// The group as this node's configuration describes it (H11).
-        definition: Definition,
+        definition: GroupDefinition,
         /// Effective VRRP priority; 0: as a holder it asks to be relieved.
         priority: u8,
         /// False: it takes the group when it is free and never asks a living holder for it.
         preempt: bool,
     },
     /// A session is no longer willing to be granted a group. What it holds it keeps until it releases.
-    Withdraw {
+    WithdrawCandidacy {
         /// Which session.
-        sid: Sid,
+        sid: SessionId,
         /// The group.
         group: GroupName,
     },
@@ -224,17 +224,17 @@ pub enum Command {
         /// The group.
         group: GroupName,
         /// The grant that ends.
-        token: Token,
+        token: FencingToken,
         /// The next holder, named by the leader.
-        to: Option<Sid>,
+        to: Option<SessionId>,
     },
     /// What a session is to give up, and who has each group after it. The heir may act as soon as the holder says that its gate is
     /// shut: nothing else is waited for while nobody answers.
-    Bequeath {
+    PrepareTransfer {
         /// Whose.
-        sid: Sid,
+        sid: SessionId,
         /// The groups and their heirs, named by the leader; none yet: everything that the session holds.
-        heirs: Vec<(GroupName, Sid)>,
+        successors: Vec<(GroupName, SessionId)>,
     },
     /// The holder of a group describes it otherwise from now on, and keeps it. Its gate is shut for the addresses that go; for those
     /// that come it is opened after this.
@@ -244,26 +244,26 @@ pub enum Command {
         /// The entry that the holder stands on: one that comes late, or twice, is void.
         since: u64,
         /// The group with its new addresses.
-        definition: Definition,
+        definition: GroupDefinition,
     },
     /// No voter that has applied this acks the session again.
     Fence {
         /// Which.
-        sid: Sid,
+        sid: SessionId,
     },
     /// A fenced session is over. Counts only in the leadership that measured it.
     Expire {
         /// Which.
-        sid: Sid,
+        sid: SessionId,
         /// The leadership that measured the ages.
-        by: Leadership,
+        measured_by: Leadership,
         /// Who gets what it held.
-        grants: Vec<(GroupName, Sid)>,
+        grants: Vec<(GroupName, SessionId)>,
     },
     /// Free groups get holders: after a failure a thousand, which are to cost no more than one.
     Grant {
         /// The groups and their holders.
-        grants: Vec<(GroupName, Sid)>,
+        grants: Vec<(GroupName, SessionId)>,
     },
     /// Somebody moves a group: this node comes before every other, whatever their priorities, until it loses the group.
     /// `None` ends that.
@@ -286,20 +286,20 @@ pub enum Command {
         node: NodeId,
     },
     /// Somebody orders of a server what no file says. `None` ends that.
-    Serve {
+    OverrideRealServer {
         /// The service, by its name in the configuration.
         service: String,
         /// Where the server listens.
         server: SocketAddr,
         /// What it is to do.
-        order: Option<ServerOrder>,
+        setting: Option<RealServerOverride>,
     },
 }
 
 /// What people order of a server of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ServerOrder {
+pub enum RealServerOverride {
     /// This share instead of its own.
     Weight(u32),
     /// No new connections, and the time to end for those it has.
@@ -316,7 +316,7 @@ pub enum Outcome {
     /// `Join`: the id of the new node.
     Joined(NodeId),
     /// `Open`: the id of the new session.
-    Opened(Sid),
+    Opened(SessionId),
     /// Nothing changed, and why, in words for people.
     Refused(String),
 }
@@ -327,15 +327,15 @@ impl fmt::Display for NodeId {
     }
 }
 
-impl fmt::Display for Sid {
+impl fmt::Display for SessionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "s{}", self.0)
     }
 }
 
-impl fmt::Display for Token {
+impl fmt::Display for FencingToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.lineage, self.index)
+        write!(f, "{}.{}", self.epoch, self.index)
     }
 }
 

@@ -9,27 +9,27 @@ use std::sync::Arc;
 
 /// A place in the log: the entry that `by` put at `index`. Two logs that share a position share all before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Position {
+pub struct LogId {
     /// The leadership that wrote the entry.
-    pub by: Leadership,
+    pub leadership: Leadership,
     /// Counted from 0.
     pub index: u64,
 }
 
 /// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Noted {
+pub struct LogEntry {
     /// Its place in the log, counted from 0.
     pub index: u64,
     /// The leadership that wrote it.
-    pub by: Leadership,
+    pub leadership: Leadership,
     /// What it says.
-    pub what: What,
+    pub payload: EntryPayload,
 }
 
 /// What an entry says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum What {
+pub enum EntryPayload {
     /// Nothing: a new leader finds out with it what is committed.
     Blank,
     /// Something for [`State::apply`].
@@ -40,29 +40,29 @@ pub enum What {
 
 /// The vote of this node: for whom, and whether that one is known to lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Ballot {
-    pub(crate) by: Leadership,
-    pub(crate) won: bool,
+pub(crate) struct Vote {
+    pub(crate) leadership: Leadership,
+    pub(crate) committed: bool,
 }
 
 /// The state after `last`, in place of the entries up to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
-    pub(crate) last: Option<Position>,
+    pub(crate) last: Option<LogId>,
     pub(crate) membership: Membership,
     pub(crate) state: Arc<State>,
 }
 
-impl Noted {
+impl LogEntry {
     /// Where it stands.
-    pub fn position(&self) -> Position {
-        Position { by: self.by, index: self.index }
+    pub fn log_id(&self) -> LogId {
+        LogId { leadership: self.leadership, index: self.index }
     }
 }
 
-impl PartialOrd for Ballot {
+impl PartialOrd for Vote {
     /// A later leadership is greater; of the same one, the won ballot.
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some((self.by, self.won).cmp(&(other.by, other.won)))
+        Some((self.leadership, self.committed).cmp(&(other.leadership, other.committed)))
     }
 }

@@ -22,13 +22,13 @@ pub mod state;
 pub mod store;
 pub mod voters;
 
-pub use entry::{Noted, What};
-pub use network::{MAX_COMMAND, MAX_MESSAGE, heard};
+pub use entry::{LogEntry, EntryPayload};
+pub use network::{MAX_COMMAND, MAX_MESSAGE, validate_message};
 pub use raft::{
-    Applied, ChangeError, FoundError, Observer, Peers, ProposeError, Raft, ServeError, StartError, Stopped, Timing,
-    Unreachable, View,
+    Applied, MembershipChangeError, BootstrapError, LogObserver, RaftTransport, ProposeError, Raft, ServeError, StartError, Stopped, Timing,
+    Unreachable, ClusterView,
 };
-pub use standing::{Progress, Standing};
+pub use standing::{FollowerProgress, RaftStatus};
 pub use store::{Store, StoreError};
 
 #[cfg(test)]

@@ -2,10 +2,10 @@
 
 use crate::codec::{self, DecodeError};
 use crate::command::NodeId;
-use crate::entry::{Ballot, Noted, Position, Snapshot, What};
+use crate::entry::{Vote, LogEntry, LogId, Snapshot, EntryPayload};
 use crate::group::{self, Group, OpenRaft};
 use crate::membership::Membership;
-use crate::raft::{Peers, ServeError};
+use crate::raft::{RaftTransport, ServeError};
 use crate::state::State;
 use openraft::alias::{SnapshotMetaOf, SnapshotOf, VoteOf};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -35,40 +35,40 @@ const LATE: u32 = 4;
 /// What a node asks another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Request {
-    Append { leader: Ballot, after: Option<Position>, entries: Vec<Noted>, committed: Option<Position> },
-    Vote { candidate: Ballot, last: Option<Position>, transfer: bool },
-    PreVote { candidate: Ballot, last: Option<Position>, transfer: bool },
-    Snapshot { leader: Ballot, snapshot: Snapshot },
-    Transfer { leader: Ballot, to: NodeId, last: Option<Position> },
+    Append { leader: Vote, after: Option<LogId>, entries: Vec<LogEntry>, committed: Option<LogId> },
+    Vote { candidate: Vote, last: Option<LogId>, transfer: bool },
+    PreVote { candidate: Vote, last: Option<LogId>, transfer: bool },
+    Snapshot { leader: Vote, snapshot: Snapshot },
+    Transfer { leader: Vote, to: NodeId, last: Option<LogId> },
 }
 
 /// And hears.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Answer {
     Append(Appended),
-    Vote { ballot: Ballot, granted: bool, last: Option<Position> },
-    Snapshot { ballot: Ballot },
+    Vote { ballot: Vote, granted: bool, last: Option<LogId> },
+    Snapshot { ballot: Vote },
     Transfer(Transferred),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Appended {
     All,
-    UpTo(Option<Position>),
+    UpTo(Option<LogId>),
     Conflict,
-    Later(Ballot),
+    Later(Vote),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Transferred {
     Done,
-    VoteChanged { expected: Ballot, actual: Ballot },
-    NotFlushed { expected: Option<Position>, actual: Option<Position> },
+    VoteChanged { expected: Vote, actual: Vote },
+    NotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
 
 impl Request {
     /// In whose name it is asked.
-    fn by(&self) -> Ballot {
+    fn by(&self) -> Vote {
         match self {
             Self::Append { leader: by, .. }
             | Self::Vote { candidate: by, .. }
@@ -83,32 +83,32 @@ impl Request {
         match self {
             Self::Append { leader, after, entries, .. } => {
                 let mut next = after.map_or(0, |after| after.index.saturating_add(1));
-                let mut at = after.map(|after| after.by);
+                let mut at = after.map(|after| after.leadership);
                 for entry in entries {
                     if entry.index != next {
                         return Some("entries that do not follow each other");
                     }
-                    if at.is_some_and(|at| entry.by < at) || entry.by > leader.by {
+                    if at.is_some_and(|at| entry.leadership < at) || entry.leadership > leader.leadership {
                         return Some("an entry of a leadership that was not yet or no more");
                     }
-                    if let What::Membership(membership) = &entry.what
-                        && !(sound(membership) && (membership.by, membership.index) == (entry.by, entry.index))
+                    if let EntryPayload::Membership(membership) = &entry.payload
+                        && !(sound(membership) && (membership.leadership, membership.index) == (entry.leadership, entry.index))
                     {
                         return Some("a membership that cannot be, or of another entry");
                     }
                     next = next.saturating_add(1);
-                    at = Some(entry.by);
+                    at = Some(entry.leadership);
                 }
-                (!leader.won).then_some("an append by who has not won")
+                (!leader.committed).then_some("an append by who has not won")
             }
             Self::Snapshot { leader, snapshot } => {
-                let beyond = snapshot.last.is_none_or(|last| last.by > leader.by);
-                let fault = !leader.won || beyond || !sound(&snapshot.membership);
+                let beyond = snapshot.last.is_none_or(|last| last.leadership > leader.leadership);
+                let fault = !leader.committed || beyond || !sound(&snapshot.membership);
                 fault.then_some("a snapshot by who has not won, beyond its leadership, or for nobody")
             }
-            Self::Transfer { leader, .. } => (!leader.won).then_some("a transfer by who has not won"),
+            Self::Transfer { leader, .. } => (!leader.committed).then_some("a transfer by who has not won"),
             Self::Vote { candidate, .. } | Self::PreVote { candidate, .. } => {
-                candidate.won.then_some("a request for a vote that is won already")
+                candidate.committed.then_some("a request for a vote that is won already")
             }
         }
     }
@@ -116,14 +116,14 @@ impl Request {
 
 /// Whether somebody votes, in every half.
 fn sound(membership: &Membership) -> bool {
-    (1..=2).contains(&membership.halves.len()) && membership.halves.iter().all(|half| !half.is_empty())
+    (1..=2).contains(&membership.voter_sets.len()) && membership.voter_sets.iter().all(|half| !half.is_empty())
 }
 
 /// Whether a message is a request, and whether it is an answer, of another node: what is looked at before openraft sees it.
 ///
 /// # Errors
 /// Of each, what it is instead.
-pub fn heard(message: &[u8]) -> [Result<(), String>; 2] {
+pub fn validate_message(message: &[u8]) -> [Result<(), String>; 2] {
     let request = codec::decode::<Request>(message, MAX_MESSAGE).map_err(|error| error.to_string());
     let request = request.and_then(|request| request.fault().map_or(Ok(()), |fault| Err(fault.to_owned())));
     let answer = codec::decode::<Answer>(message, MAX_MESSAGE);
@@ -133,7 +133,7 @@ pub fn heard(message: &[u8]) -> [Result<(), String>; 2] {
 /// Answers a request of `from`, whose name the mesh has proved.
 pub(crate) async fn serve(raft: &OpenRaft, from: NodeId, request: &[u8]) -> Result<Vec<u8>, ServeError> {
     let request: Request = codec::decode(request, MAX_MESSAGE).map_err(ServeError::Malformed)?;
-    if request.by().by.node != from {
+    if request.by().leadership.node != from {
         return Err(ServeError::Refused { from, reason: "it speaks in the name of another node" });
     }
     if let Some(reason) = request.fault() {
@@ -186,7 +186,7 @@ pub(crate) async fn serve(raft: &OpenRaft, from: NodeId, request: &[u8]) -> Resu
     Ok(codec::encode(&answer))
 }
 
-fn vote_request(candidate: Ballot, last: Option<Position>, transfer: bool) -> VoteRequest<Group> {
+fn vote_request(candidate: Vote, last: Option<LogId>, transfer: bool) -> VoteRequest<Group> {
     let mut request = VoteRequest::new(group::vote(candidate), last.map(group::log_id));
     request.leadership_transfer = transfer;
     request
@@ -203,14 +203,14 @@ fn voted(response: &VoteResponse<Group>) -> Answer {
 /// Makes the callers that openraft wants, one for each node and purpose.
 pub(crate) struct Network {
     pub(crate) me: NodeId,
-    pub(crate) peers: Arc<dyn Peers>,
+    pub(crate) peers: Arc<dyn RaftTransport>,
 }
 
 /// Calls one node.
 pub(crate) struct Caller {
     me: NodeId,
     to: NodeId,
-    peers: Arc<dyn Peers>,
+    peers: Arc<dyn RaftTransport>,
     /// So many entries go at once: half as many after a call that failed, twice as many after one answered within a
     /// heartbeat, some more after a slower one. A line too thin for all of them would carry them again and again, and
     /// never to the end.

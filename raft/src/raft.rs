@@ -2,11 +2,11 @@
 
 use crate::codec::{self, DecodeError};
 use crate::command::{Command, Leadership, NodeId, Outcome};
-use crate::entry::{Noted, Position};
+use crate::entry::{LogEntry, LogId};
 use crate::group::{self, Group, Herald, LogStore, Machine, OpenRaft, Proposal};
 use crate::membership::Membership;
 use crate::network::{self, MAX_COMMAND, Network};
-use crate::standing::{Standing, follow};
+use crate::standing::{RaftStatus, follow};
 use crate::state::State;
 use crate::store::Store;
 use base2histogram::LogScale;
@@ -39,7 +39,7 @@ pub struct Timing {
 }
 
 /// How a node calls another. The mesh implements it.
-pub trait Peers: Send + Sync + 'static {
+pub trait RaftTransport: Send + Sync + 'static {
     /// Brings `request` to [`Raft::serve`] of `to` and its answer back. After `deadline` nobody waits any more.
     fn call(
         &self,
@@ -57,10 +57,10 @@ pub struct Unreachable(pub String);
 
 /// Hears what happens to the log and the state of this node. One call at a time, in the order of the events; the log,
 /// the state machine and the disk wait meanwhile, so it must be quick, and it must not call the group back.
-pub trait Observer: Send + Sync + 'static {
+pub trait LogObserver: Send + Sync + 'static {
     /// `entries` are in the log from here on; they are not yet on disk and not yet replicated or applied. At the start:
     /// all that are in the log and not applied.
-    fn appended(&self, entries: &[Noted]);
+    fn appended(&self, entries: &[LogEntry]);
     /// The entries from `from` on were taken back. None of them was ever committed.
     fn truncated(&self, from: u64);
     /// The log up to `index` is on this node's disk, as entries or in a snapshot. Entries may be applied before.
@@ -68,12 +68,12 @@ pub trait Observer: Send + Sync + 'static {
     /// The state has changed; whoever proposed the entries hears of it afterwards. Once at the start, with the state
     /// as it was restored. A snapshot from the leader can bring the state past entries that were never `appended`, and
     /// past such that were and are in it or are void: what counts is [`View::applied`].
-    fn applied(&self, view: &View);
+    fn applied(&self, view: &ClusterView);
 }
 
 /// What this node knows of the cluster.
 #[derive(Clone, Debug, Default)]
-pub struct View {
+pub struct ClusterView {
     /// The state after `applied`.
     pub state: Arc<State>,
     /// The index of the last applied entry; 0 before the first too.
@@ -111,10 +111,10 @@ pub struct Stopped(pub String);
 
 /// Why the cluster was not founded.
 #[derive(Debug, Error)]
-pub enum FoundError {
+pub enum BootstrapError {
     /// This node's log or vote is not empty.
     #[error("this node is part of a cluster already")]
-    Founded,
+    AlreadyBootstrapped,
     /// See [`Stopped`].
     #[error(transparent)]
     Stopped(#[from] Stopped),
@@ -128,10 +128,10 @@ pub enum ProposeError {
     NotLeader(Option<NodeId>),
     /// Not proposed: this node leads and has not heard from a quorum of late.
     #[error("no quorum answers")]
-    Unavailable,
+    NoQuorum,
     /// Proposed, and the leadership was lost over it: it may be applied yet, or never.
     #[error("the leadership changed meanwhile; whether the entry counts is unknown")]
-    Undecided,
+    LeadershipLost,
     /// Not proposed: longer than [`MAX_COMMAND`].
     #[error("a command of {0} bytes is too long")]
     TooLong(usize),
@@ -142,7 +142,7 @@ pub enum ProposeError {
 
 /// Why the membership was not changed.
 #[derive(Debug, Error)]
-pub enum ChangeError {
+pub enum MembershipChangeError {
     /// As any proposal.
     #[error(transparent)]
     Propose(#[from] ProposeError),
@@ -179,7 +179,7 @@ pub struct Raft {
     me: NodeId,
     inner: OpenRaft,
     herald: Arc<Herald>,
-    standing: watch::Receiver<Standing>,
+    standing: watch::Receiver<RaftStatus>,
     store: Store,
     runtime: Handle,
 }
@@ -202,8 +202,8 @@ impl Raft {
         me: NodeId,
         store: Store,
         timing: Timing,
-        peers: Arc<dyn Peers>,
-        observer: Arc<dyn Observer>,
+        peers: Arc<dyn RaftTransport>,
+        observer: Arc<dyn LogObserver>,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let config = group::config(&timing).map_err(|error| StartError::Timing(error.to_string()))?;
@@ -227,12 +227,12 @@ impl Raft {
     ///
     /// # Errors
     /// When this node has a log or a vote.
-    pub fn found(&self) -> BoxFuture<'_, Result<(), FoundError>> {
+    pub fn bootstrap(&self) -> BoxFuture<'_, Result<(), BootstrapError>> {
         Box::pin(async {
             let members = BTreeMap::from([(self.me.0, EmptyNode::new())]);
             self.inner.initialize(members).await.map_err(|error| match error {
-                RaftError::APIError(_) => FoundError::Founded,
-                RaftError::Fatal(fatal) => FoundError::Stopped(fatal.into()),
+                RaftError::APIError(_) => BootstrapError::AlreadyBootstrapped,
+                RaftError::Fatal(fatal) => BootstrapError::Stopped(fatal.into()),
             })
         })
     }
@@ -286,7 +286,7 @@ impl Raft {
     ///
     /// # Errors
     /// See [`ChangeError`].
-    pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<Applied, ChangeError>> {
+    pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<Applied, MembershipChangeError>> {
         Box::pin(async move {
             let written = self.inner.add_learner(node.0, EmptyNode::new(), false).await.map_err(change_error)?;
             Ok(Applied { index: written.log_id.index, outcome: written.data.0 })
@@ -300,7 +300,7 @@ impl Raft {
     /// # Errors
     /// `Changed` unless `expect` is the last membership in the log. A change that fails later, with the leadership,
     /// may stand half-way: in a joint membership that the next leader has to go on from.
-    pub async fn change_voters(&self, voters: BTreeSet<NodeId>, expect: &Membership) -> Result<Applied, ChangeError> {
+    pub async fn change_voters(&self, voters: BTreeSet<NodeId>, expect: &Membership) -> Result<Applied, MembershipChangeError> {
         let members = ChangeMembers::ReplaceAllVoters(voters.into_iter().map(|node| node.0).collect());
         self.change(members, true, expect).await
     }
@@ -309,9 +309,9 @@ impl Raft {
     ///
     /// # Errors
     /// As [`change_voters`](Self::change_voters).
-    pub async fn remove_learner(&self, node: NodeId, expect: &Membership) -> Result<Applied, ChangeError> {
+    pub async fn remove_learner(&self, node: NodeId, expect: &Membership) -> Result<Applied, MembershipChangeError> {
         if expect.is_voter(node) {
-            return Err(ChangeError::Impossible(format!("{node} votes")));
+            return Err(MembershipChangeError::Impossible(format!("{node} votes")));
         }
         self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node.0])), false, expect).await
     }
@@ -321,15 +321,15 @@ impl Raft {
         members: ChangeMembers<u64, EmptyNode>,
         retain: bool,
         expect: &Membership,
-    ) -> BoxFuture<'static, Result<Applied, ChangeError>> {
-        let expected = Position { by: expect.by, index: expect.index };
+    ) -> BoxFuture<'static, Result<Applied, MembershipChangeError>> {
+        let expected = LogId { leadership: expect.leadership, index: expect.index };
         let last: Option<LogIdOf<Group>> = (*expect != Membership::default()).then(|| group::log_id(expected));
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: last };
         let raft = self.inner.clone();
         // A task of its own: who gives up waiting must not leave the change half-way.
         let change = self.runtime.spawn(async move { raft.change_membership_if(members, retain, [unchanged]).await });
         Box::pin(async move {
-            let ended = |_| ChangeError::Propose(Stopped("the runtime ends".into()).into());
+            let ended = |_| MembershipChangeError::Propose(Stopped("the runtime ends".into()).into());
             let written = change.await.map_err(ended)?.map_err(change_error)?;
             Ok(Applied { index: written.log_id.index, outcome: written.data.0 })
         })
@@ -350,17 +350,17 @@ impl Raft {
     }
 
     /// What this node knows of the cluster, now and from now on.
-    pub fn view(&self) -> watch::Receiver<View> {
+    pub fn view(&self) -> watch::Receiver<ClusterView> {
         self.herald.views()
     }
 
     /// How the group does, now and from now on.
-    pub fn standing(&self) -> watch::Receiver<Standing> {
+    pub fn status(&self) -> watch::Receiver<RaftStatus> {
         self.standing.clone()
     }
 
     /// `node` can be reached again: what waits to call it again does so at once.
-    pub fn peer_back(&self, node: NodeId) {
+    pub fn reset_backoff(&self, node: NodeId) {
         let raft = self.inner.clone();
         // Only a stopped group refuses, and that one calls nobody.
         self.runtime.spawn(async move { raft.trigger().reset_backoff([node.0]).await.is_ok() });
@@ -386,31 +386,31 @@ impl fmt::Debug for Raft {
 fn write_error(error: ClientWriteError<Group>) -> ProposeError {
     match error {
         ClientWriteError::ForwardToLeader(ForwardToLeader { reason: ForwardReason::LeaseExpired, .. }) => {
-            ProposeError::Unavailable
+            ProposeError::NoQuorum
         }
         ClientWriteError::ForwardToLeader(to) => ProposeError::NotLeader(to.leader_id.map(NodeId)),
-        ClientWriteError::LogEntryDiscarded(_) => ProposeError::Undecided,
+        ClientWriteError::LogEntryDiscarded(_) => ProposeError::LeadershipLost,
         // Of a change of members only.
-        ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => ProposeError::Undecided,
+        ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => ProposeError::LeadershipLost,
     }
 }
 
-fn change_error(error: RaftError<Group, ClientWriteError<Group>>) -> ChangeError {
+fn change_error(error: RaftError<Group, ClientWriteError<Group>>) -> MembershipChangeError {
     match error {
-        RaftError::Fatal(fatal) => ChangeError::Propose(Stopped::from(fatal).into()),
-        RaftError::APIError(ClientWriteError::PreconditionFailed(failed)) => ChangeError::Changed(failed.to_string()),
+        RaftError::Fatal(fatal) => MembershipChangeError::Propose(Stopped::from(fatal).into()),
+        RaftError::APIError(ClientWriteError::PreconditionFailed(failed)) => MembershipChangeError::Changed(failed.to_string()),
         RaftError::APIError(ClientWriteError::ChangeMembershipError(refused)) => match refused {
             ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_) => {
-                ChangeError::Changed(refused.to_string())
+                MembershipChangeError::Changed(refused.to_string())
             }
             ChangeMembershipError::EmptyMembership(_)
             | ChangeMembershipError::LearnerNotFound(_)
             | ChangeMembershipError::UnsupportedMembershipTransition(_)
-            | ChangeMembershipError::NodeMetadataChanged(_) => ChangeError::Impossible(refused.to_string()),
+            | ChangeMembershipError::NodeMetadataChanged(_) => MembershipChangeError::Impossible(refused.to_string()),
         },
         RaftError::APIError(
             other @ (ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_)),
-        ) => ChangeError::Propose(write_error(other)),
+        ) => MembershipChangeError::Propose(write_error(other)),
     }
 }
 

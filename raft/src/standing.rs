@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 /// How the group does, as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct RaftStatus {
     /// The leader, as far as this node knows. It may be over.
     pub leader: Option<NodeId>,
     /// The greatest term this node has seen.
@@ -22,31 +22,31 @@ pub struct Standing {
     /// While leading: when the last call that a quorum has answered was sent. `CLOCK_MONOTONIC`; no lease rests on it.
     pub quorum_heard: Option<Instant>,
     /// While leading: all other members.
-    pub followers: BTreeMap<NodeId, Progress>,
+    pub followers: BTreeMap<NodeId, FollowerProgress>,
     /// The index of the last entry in the log; 0 for none too.
-    pub last_log: u64,
+    pub last_log_index: u64,
     /// Why the group does not run any more on this node. Nothing heals it but a restart of the process.
     pub fatal: Option<String>,
 }
 
-impl Standing {
+impl RaftStatus {
     /// Whether `node` has answered a call that was sent less than `span` ago. Only a leader calls, and never itself.
-    pub fn hears(&self, node: &NodeId, span: Duration) -> bool {
-        self.followers.get(node).and_then(|progress| progress.heard).is_some_and(|at| at.elapsed() < span)
+    pub fn responded_within(&self, node: &NodeId, span: Duration) -> bool {
+        self.followers.get(node).and_then(|progress| progress.last_acked).is_some_and(|at| at.elapsed() < span)
     }
 }
 
 /// How far a follower or learner is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct FollowerProgress {
     /// The index up to which its log is known to be the leader's; 0 for none too.
     pub matched: u64,
     /// When the last call that it answered was sent.
-    pub heard: Option<Instant>,
+    pub last_acked: Option<Instant>,
 }
 
 /// Keeps a [`Standing`] up to date for as long as the group runs.
-pub(crate) fn follow(raft: &OpenRaft) -> watch::Receiver<Standing> {
+pub(crate) fn follow(raft: &OpenRaft) -> watch::Receiver<RaftStatus> {
     let clock = Clock { theirs: <TokioInstant as openraft::Instant>::now(), ours: Instant::now() };
     let mut metrics = raft.metrics();
     // Cloned at once: openraft waits while its metrics are borrowed.
@@ -82,23 +82,23 @@ struct Clock {
     ours: Instant,
 }
 
-fn standing(metrics: &RaftMetrics<Group>, clock: &Clock) -> Standing {
+fn standing(metrics: &RaftMetrics<Group>, clock: &Clock) -> RaftStatus {
     let leads = metrics.state == ServerState::Leader && metrics.vote.committed;
     let own = group::leadership(&metrics.vote.leader_id);
-    let applied_by = metrics.last_applied.as_ref().map(|last| group::position(last).by);
+    let applied_by = metrics.last_applied.as_ref().map(|last| group::position(last).leadership);
     let instant = |at: SerdeInstantOf<Group>| clock.ours + (at.into_inner() - clock.theirs);
     let followers = metrics.replication.iter().flatten().map(|(node, matched)| {
         let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(node).copied().flatten());
         let matched = matched.as_ref().map_or(0, |matched| matched.index);
-        (NodeId(*node), Progress { matched, heard: heard.map(instant) })
+        (NodeId(*node), FollowerProgress { matched, last_acked: heard.map(instant) })
     });
-    Standing {
+    RaftStatus {
         leader: metrics.current_leader.map(NodeId),
         term: metrics.current_term,
         leading: (leads && applied_by == Some(own)).then_some(own),
         quorum_heard: metrics.last_quorum_acked.map(instant),
         followers: followers.filter(|(node, _)| node.0 != metrics.id).collect(),
-        last_log: metrics.last_log_index.unwrap_or(0),
+        last_log_index: metrics.last_log_index.unwrap_or(0),
         fatal: metrics.running_state.as_ref().err().map(ToString::to_string),
     }
 }

@@ -7,8 +7,8 @@ mod heirs;
 mod orders;
 
 use crate::command::{
-    Applicant, ClusterId, Command, Definition, GateId, GroupName, InvitationId, Leadership, Lineage, NodeId, Outcome,
-    Role, ServerOrder, Sid, Token, WallTime,
+    NewMember, ClusterId, Command, GroupDefinition, GateId, GroupName, InvitationId, Leadership, ClusterEpoch, NodeId, Outcome,
+    Role, RealServerOverride, SessionId, FencingToken, WallTime,
 };
 use heirs::pass_on;
 use orders::leave;
@@ -31,11 +31,11 @@ pub struct State {
     /// Who may join.
     pub invitations: BTreeMap<InvitationId, Invitation>,
     /// The sessions that may hold groups, or are fenced and not yet expired.
-    pub sessions: BTreeMap<Sid, Session>,
+    pub sessions: BTreeMap<SessionId, Session>,
     /// The VIP groups that have a holder or a candidate. States share those that no entry between them has changed.
     pub groups: BTreeMap<GroupName, Arc<Group>>,
     /// What people have ordered of servers, by the names of their services.
-    pub servers: BTreeMap<(String, SocketAddr), ServerOrder>,
+    pub server_overrides: BTreeMap<(String, SocketAddr), RealServerOverride>,
     last_node: u64,
 }
 
@@ -47,7 +47,7 @@ pub struct Cluster {
     /// Name for people.
     pub name: String,
     /// Which line of history this is.
-    pub lineage: Lineage,
+    pub epoch: ClusterEpoch,
 }
 
 /// One node of the cluster.
@@ -107,34 +107,34 @@ pub struct Session {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Group {
     /// Who may act for it, and as what.
-    pub holder: Option<Holder>,
+    pub holder: Option<Grant>,
     /// Who has it next: when the holder cedes it, gives it up or is over.
-    pub heir: Option<Holder>,
+    pub successor: Option<Grant>,
     /// Who is willing to be granted it, the holder among them.
-    pub candidates: BTreeMap<Sid, Candidate>,
+    pub candidates: BTreeMap<SessionId, Candidate>,
     /// The node that comes before every other, by somebody's order, until it loses the group.
     pub pinned: Option<NodeId>,
 }
 
 /// The grant of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Holder {
+pub struct Grant {
     /// The session.
-    pub sid: Sid,
+    pub sid: SessionId,
     /// The grant.
-    pub token: Token,
+    pub token: FencingToken,
     /// The entry that it stands on: the one that granted, what ended the holder that it was the heir of, or the latest that amended
     /// the definition.
     pub since: u64,
     /// The group as the holder had described it then.
-    pub definition: Definition,
+    pub definition: GroupDefinition,
 }
 
 /// A session's wish to hold a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Candidate {
     /// The group as this node describes it.
-    pub definition: Definition,
+    pub definition: GroupDefinition,
     /// Effective VRRP priority; 0: as a holder it asks to be relieved.
     pub priority: u8,
     /// Whether it may ask a living holder of lower priority to move.
@@ -145,43 +145,43 @@ impl State {
     /// Applies the entry at `index`, written by the leadership `by`.
     pub fn apply(&mut self, index: u64, by: Leadership, command: &Command) -> Outcome {
         let done = match command {
-            Command::Found { cluster, name, lineage, founder } => self.found(*cluster, name, *lineage, founder),
+            Command::Bootstrap { cluster, name, epoch: lineage, first_member: founder } => self.found(*cluster, name, *lineage, founder),
             Command::Invite { id, secret_hash, role, expires_at } => self.invite(
                 *id,
                 Invitation { secret_hash: *secret_hash, role: *role, expires_at: *expires_at, used_by: None },
             ),
-            Command::Join { invitation, applicant, at } => self.join(*invitation, applicant, *at),
+            Command::Join { invitation, member: applicant, at } => self.join(*invitation, applicant, *at),
             Command::Register { node, incarnation, rack, address } => {
                 self.register(*node, *incarnation, rack, *address)
             }
-            Command::Open { node, incarnation, attempt, ttl, promise, gate, shut } => {
+            Command::OpenSession { node, incarnation, attempt, ttl, promise, gate, closed_gate: shut } => {
                 let (node, incarnation, attempt) = (*node, *incarnation, *attempt);
                 let (ttl, promise, gate) = (*ttl, *promise, *gate);
-                self.open(Sid(index), Session { node, incarnation, attempt, ttl, promise, gate, fenced: None }, *shut)
+                self.open(SessionId(index), Session { node, incarnation, attempt, ttl, promise, gate, fenced: None }, *shut)
             }
-            Command::Close { sid, grants } => self.end(*sid, index).map(|()| self.grant_all(grants, index)),
-            Command::Candidate { sid, group, definition, priority, preempt } => self.stand(
+            Command::CloseSession { sid, grants } => self.end(*sid, index).map(|()| self.grant_all(grants, index)),
+            Command::DeclareCandidacy { sid, group, definition, priority, preempt } => self.stand(
                 *sid,
                 group,
                 Candidate { definition: definition.clone(), priority: *priority, preempt: *preempt },
             ),
-            Command::Withdraw { sid, group } => self.withdraw(*sid, group),
+            Command::WithdrawCandidacy { sid, group } => self.withdraw(*sid, group),
             Command::Release { group, token, to } => self.release(group, *token, *to, index),
-            Command::Bequeath { sid, heirs } => self.bequeath(*sid, heirs, index),
+            Command::PrepareTransfer { sid, successors: heirs } => self.bequeath(*sid, heirs, index),
             Command::Amend { group, since, definition } => self.amend(group, *since, definition, index),
             Command::Fence { sid } => self.fence(*sid, index),
-            Command::Expire { sid, by: measured_by, grants } => self.expire(*sid, *measured_by, by, grants, index),
+            Command::Expire { sid, measured_by, grants } => self.expire(*sid, *measured_by, by, grants, index),
             Command::Grant { grants } => self.grant(grants, index),
             Command::Pin { group, node } => self.pin(group, *node),
             Command::Drain { node, drained } => self.drain(*node, *drained),
             Command::Remove { node } => self.remove(*node),
-            Command::Serve { service, server, order } => self.serve(service, *server, *order),
+            Command::OverrideRealServer { service, server, setting: order } => self.serve(service, *server, *order),
         };
         done.unwrap_or_else(Outcome::Refused)
     }
 
     /// The session that may act for `group`, with its token.
-    pub fn holder(&self, group: &str) -> Option<&Holder> {
+    pub fn holder(&self, group: &str) -> Option<&Grant> {
         self.groups.get(group)?.holder.as_ref()
     }
 
@@ -191,8 +191,8 @@ impl State {
     }
 
     /// Who has `group` next.
-    pub fn heir(&self, group: &str) -> Option<&Holder> {
-        self.groups.get(group)?.heir.as_ref()
+    pub fn successor(&self, group: &str) -> Option<&Grant> {
+        self.groups.get(group)?.successor.as_ref()
     }
 
     /// The node whose session may act for `group`.
@@ -201,7 +201,7 @@ impl State {
     }
 
     /// Every group that `sid` holds, with its token.
-    pub fn held_by(&self, sid: Sid) -> impl Iterator<Item = (&GroupName, &Holder)> {
+    pub fn held_by(&self, sid: SessionId) -> impl Iterator<Item = (&GroupName, &Grant)> {
         self.groups.iter().filter_map(move |(name, group)| match &group.holder {
             Some(holder) if holder.sid == sid => Some((name, holder)),
             Some(_) | None => None,
@@ -219,7 +219,7 @@ impl State {
     }
 
     /// Every address that is held, with its group: an address belongs to one (H11).
-    pub fn taken(&self) -> BTreeMap<IpAddr, &GroupName> {
+    pub fn held_addresses(&self) -> BTreeMap<IpAddr, &GroupName> {
         let held = self.groups.iter().filter_map(|(name, group)| Some((name, group.holder.as_ref()?)));
         held.flat_map(|(name, holder)| holder.definition.addresses.iter().map(move |address| (*address, name)))
             .collect()
@@ -227,20 +227,20 @@ impl State {
 
     /// As [`Self::taken`], of one address.
     fn taken_by(&self, address: IpAddr) -> Option<&GroupName> {
-        let holds = |holder: &Holder| holder.definition.addresses.contains(&address);
+        let holds = |holder: &Grant| holder.definition.addresses.contains(&address);
         self.groups.iter().find(|(_, group)| group.holder.as_ref().is_some_and(holds)).map(|(name, _)| name)
     }
 
     /// Why `sid` could not be granted `group` if it were free now; `None` if it could.
-    pub fn obstacle(&self, group: &str, sid: Sid) -> Option<String> {
-        self.obstacle_among(group, sid, |address| self.taken_by(address))
+    pub fn ineligible_reason(&self, group: &str, sid: SessionId) -> Option<String> {
+        self.ineligible_reason_with(group, sid, |address| self.taken_by(address))
     }
 
     /// As [`Self::obstacle`], for whoever asks for many groups and has [`Self::taken`].
-    pub fn obstacle_among<'a>(
+    pub fn ineligible_reason_with<'a>(
         &'a self,
         group: &str,
-        sid: Sid,
+        sid: SessionId,
         taken: impl Fn(IpAddr) -> Option<&'a GroupName>,
     ) -> Option<String> {
         let Some(candidate) = self.groups.get(group).and_then(|g| g.candidates.get(&sid)) else {
@@ -258,11 +258,11 @@ impl State {
         elsewhere(group, &candidate.definition, taken)
     }
 
-    fn found(&mut self, id: ClusterId, name: &str, lineage: Lineage, founder: &Applicant) -> Result<Outcome, String> {
+    fn found(&mut self, id: ClusterId, name: &str, lineage: ClusterEpoch, founder: &NewMember) -> Result<Outcome, String> {
         if let Some(cluster) = &self.cluster {
             return Err(format!("the cluster {} exists already", cluster.name));
         }
-        self.cluster = Some(Cluster { id, name: name.to_owned(), lineage });
+        self.cluster = Some(Cluster { id, name: name.to_owned(), epoch: lineage });
         Ok(Outcome::Joined(self.admit(founder)))
     }
 
@@ -276,7 +276,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn join(&mut self, id: InvitationId, applicant: &Applicant, at: WallTime) -> Result<Outcome, String> {
+    fn join(&mut self, id: InvitationId, applicant: &NewMember, at: WallTime) -> Result<Outcome, String> {
         let invitation = self.invitations.get(&id).ok_or("no such invitation")?;
         if let Some(node) = invitation.used_by {
             // The same bearer asks again: its first answer was lost.
@@ -300,10 +300,10 @@ impl State {
         Ok(Outcome::Joined(node))
     }
 
-    fn admit(&mut self, applicant: &Applicant) -> NodeId {
+    fn admit(&mut self, applicant: &NewMember) -> NodeId {
         self.last_node += 1;
         let node = NodeId(self.last_node);
-        let Applicant { name, role, rack, address, key } = applicant.clone();
+        let NewMember { name, role, rack, address, key } = applicant.clone();
         self.members
             .insert(node, Member { name, role, rack, address, key, incarnation: 0, attempt: 0, drained: false });
         node
@@ -324,7 +324,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn open(&mut self, sid: Sid, session: Session, shut: Option<GateId>) -> Result<Outcome, String> {
+    fn open(&mut self, sid: SessionId, session: Session, shut: Option<GateId>) -> Result<Outcome, String> {
         let member = self.members.get_mut(&session.node).ok_or_else(|| format!("{} is no member", session.node))?;
         if session.incarnation != member.incarnation || session.attempt <= member.attempt {
             return Err(format!("{} has started or opened again since", member.name));
@@ -336,7 +336,7 @@ impl State {
             return Err("a promise must outlast its lease".to_owned());
         }
         member.attempt = session.attempt;
-        let older: Vec<Sid> = self
+        let older: Vec<SessionId> = self
             .sessions
             .iter()
             .filter(|(_, s)| s.node == session.node && Some(s.gate) == shut)
@@ -349,13 +349,13 @@ impl State {
         Ok(Outcome::Opened(sid))
     }
 
-    fn end(&mut self, sid: Sid, index: u64) -> Result<(), String> {
+    fn end(&mut self, sid: SessionId, index: u64) -> Result<(), String> {
         let session = self.sessions.remove(&sid).ok_or_else(|| format!("session {sid} is over"))?;
-        let is = |holder: &Option<Holder>| holder.as_ref().is_some_and(|holder| holder.sid == sid);
+        let is = |holder: &Option<Grant>| holder.as_ref().is_some_and(|holder| holder.sid == sid);
         for group in self.groups.values_mut() {
             leave(group, sid, session.node);
-            if is(&group.heir) {
-                Arc::make_mut(group).heir = None;
+            if is(&group.successor) {
+                Arc::make_mut(group).successor = None;
             }
             if is(&group.holder) {
                 pass_on(Arc::make_mut(group), index);
@@ -365,7 +365,7 @@ impl State {
         Ok(())
     }
 
-    fn stand(&mut self, sid: Sid, group: &GroupName, candidate: Candidate) -> Result<Outcome, String> {
+    fn stand(&mut self, sid: SessionId, group: &GroupName, candidate: Candidate) -> Result<Outcome, String> {
         let session = self.sessions.get(&sid).ok_or_else(|| format!("session {sid} is over"))?;
         if session.fenced.is_some() {
             return Err(format!("session {sid} is fenced"));
@@ -374,7 +374,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn withdraw(&mut self, sid: Sid, group: &str) -> Result<Outcome, String> {
+    fn withdraw(&mut self, sid: SessionId, group: &str) -> Result<Outcome, String> {
         let node =
             self.sessions.get(&sid).map(|session| session.node).ok_or_else(|| format!("session {sid} is over"))?;
         let group = self.groups.get_mut(group).ok_or("no such group")?;
@@ -383,7 +383,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn fence(&mut self, sid: Sid, index: u64) -> Result<Outcome, String> {
+    fn fence(&mut self, sid: SessionId, index: u64) -> Result<Outcome, String> {
         let session = self.sessions.get_mut(&sid).ok_or_else(|| format!("session {sid} is over"))?;
         session.fenced.get_or_insert(index);
         for group in self.groups.values_mut() {
@@ -395,10 +395,10 @@ impl State {
 
     fn expire(
         &mut self,
-        sid: Sid,
+        sid: SessionId,
         measured_by: Leadership,
         by: Leadership,
-        grants: &[(GroupName, Sid)],
+        grants: &[(GroupName, SessionId)],
         index: u64,
     ) -> Result<Outcome, String> {
         if measured_by != by {
@@ -412,19 +412,19 @@ impl State {
     }
 
     /// Grants what a session held that is over.
-    fn grant_all(&mut self, grants: &[(GroupName, Sid)], index: u64) -> Outcome {
+    fn grant_all(&mut self, grants: &[(GroupName, SessionId)], index: u64) -> Outcome {
         // One that may no longer have it leaves the group free for a Grant.
         self.grant(grants, index).unwrap_or(Outcome::Done)
     }
 
     /// Grants each group whose session nothing keeps from it. Refused is a list of which nothing was granted.
-    fn grant(&mut self, grants: &[(GroupName, Sid)], index: u64) -> Result<Outcome, String> {
+    fn grant(&mut self, grants: &[(GroupName, SessionId)], index: u64) -> Result<Outcome, String> {
         // Known once for all of them: otherwise each of a thousand groups would look at a thousand.
         let mut taken: BTreeMap<IpAddr, GroupName> =
-            self.taken().into_iter().map(|(address, group)| (address, group.clone())).collect();
+            self.held_addresses().into_iter().map(|(address, group)| (address, group.clone())).collect();
         let mut result = Err("no group is named".to_owned());
         for (group, sid) in grants {
-            let given = match self.obstacle_among(group, *sid, |address| taken.get(&address)) {
+            let given = match self.ineligible_reason_with(group, *sid, |address| taken.get(&address)) {
                 Some(why) => Err(why),
                 None => self.give(group, *sid, index),
             };
@@ -439,31 +439,31 @@ impl State {
         result
     }
 
-    fn grant_one(&mut self, name: &GroupName, sid: Sid, index: u64) -> Result<Outcome, String> {
-        match self.obstacle(name, sid) {
+    fn grant_one(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result<Outcome, String> {
+        match self.ineligible_reason(name, sid) {
             Some(why) => Err(why),
             None => self.give(name, sid, index),
         }
     }
 
     /// Grants a group to a session that nothing keeps from it.
-    fn give(&mut self, name: &GroupName, sid: Sid, index: u64) -> Result<Outcome, String> {
+    fn give(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result<Outcome, String> {
         let token = self.token(index);
         let group = self.groups.get_mut(name).ok_or("no such group")?;
         if let Some(holder) = &group.holder {
             return Err(format!("{name} is held by session {}", holder.sid));
         }
         let definition = group.candidates.get(&sid).map(|c| c.definition.clone()).ok_or("no candidate")?;
-        Arc::make_mut(group).holder = Some(Holder { sid, token, since: index, definition });
+        Arc::make_mut(group).holder = Some(Grant { sid, token, since: index, definition });
         Ok(Outcome::Done)
     }
 
-    fn amend(&mut self, name: &str, since: u64, definition: &Definition, index: u64) -> Result<Outcome, String> {
+    fn amend(&mut self, name: &str, since: u64, definition: &GroupDefinition, index: u64) -> Result<Outcome, String> {
         if let Some(why) = elsewhere(name, definition, |address| self.taken_by(address)) {
             return Err(why);
         }
         let group = self.groups.get_mut(name).ok_or("no such group")?;
-        if group.heir.is_some() {
+        if group.successor.is_some() {
             return Err(format!("{name} goes to another session as it is"));
         }
         match &mut Arc::make_mut(group).holder {
@@ -476,8 +476,8 @@ impl State {
     }
 
     /// Of a grant by the entry at `index`.
-    fn token(&self, index: u64) -> Token {
-        Token { lineage: self.cluster.as_ref().map_or(0, |cluster| cluster.lineage.counter), index }
+    fn token(&self, index: u64) -> FencingToken {
+        FencingToken { epoch: self.cluster.as_ref().map_or(0, |cluster| cluster.epoch.counter), index }
     }
 
     fn forget_empty_groups(&mut self) {
@@ -488,7 +488,7 @@ impl State {
 /// Why `group` cannot have all of these addresses.
 fn elsewhere<'a>(
     group: &str,
-    definition: &Definition,
+    definition: &GroupDefinition,
     taken: impl Fn(IpAddr) -> Option<&'a GroupName>,
 ) -> Option<String> {
     definition.addresses.iter().find_map(|address| {

@@ -9,7 +9,7 @@ use crate::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most voters.
-pub const MOST_VOTERS: usize = 5;
+pub const MAX_VOTERS: usize = 5;
 
 /// The next set of voters, one step from `voters`; `None` when nothing is to be done. `ready` nodes are reachable and caught
 /// up, and can promise leases; `gone` ones have been unreachable for long. The `leader` goes on voting.
@@ -21,7 +21,7 @@ pub fn next(
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
     let is_drained = state.members.get(&leader).is_some_and(|member| member.drained);
-    let heir = heir(state, ready, gone, leader).filter(|_| is_drained || is_witness(state, leader));
+    let heir = sole_voter_successor(state, ready, gone, leader).filter(|_| is_drained || is_witness(state, leader));
     let mut kept: BTreeSet<NodeId> = voters.iter().copied().filter(|node| state.members.contains_key(node)).collect();
     if kept.len().is_multiple_of(2) {
         if let Some(successor) = best(state, &kept, ready, gone) {
@@ -54,7 +54,7 @@ pub fn next(
     {
         grown.insert(another);
     }
-    if grown.len() == voters.len() + 2 && grown.len() <= MOST_VOTERS {
+    if grown.len() == voters.len() + 2 && grown.len() <= MAX_VOTERS {
         return Some(grown);
     }
     if voters.len() == 1
@@ -83,7 +83,7 @@ fn is_witness(state: &State, node: NodeId) -> bool {
 
 /// Who could vote alone in the place of the `leader`, which does now: what only one node votes for ends with that node. It is a
 /// director that serves and goes on doing so. A witness transfers its vote even to a drained director.
-pub fn heir(state: &State, ready: &BTreeSet<NodeId>, gone: &BTreeSet<NodeId>, leader: NodeId) -> Option<NodeId> {
+pub fn sole_voter_successor(state: &State, ready: &BTreeSet<NodeId>, gone: &BTreeSet<NodeId>, leader: NodeId) -> Option<NodeId> {
     let stays = |node: &NodeId| {
         let serves = state.sessions.values().any(|session| session.node == *node && session.fenced.is_none());
         serves
@@ -124,9 +124,9 @@ fn spread(
 }
 
 /// Why a member does not vote, in words for people.
-pub fn why_learner(state: &State, voters: &BTreeSet<NodeId>) -> String {
+pub fn learner_reason(state: &State, voters: &BTreeSet<NodeId>) -> String {
     match voters.len() {
-        MOST_VOTERS.. => format!("{MOST_VOTERS} voters are enough"),
+        MAX_VOTERS.. => format!("{MAX_VOTERS} voters are enough"),
         voting if voting + 2 <= state.members.len() => {
             "two at a time get a vote, when both are ready and reached for leases".to_owned()
         }
@@ -158,7 +158,7 @@ fn best(state: &State, voters: &BTreeSet<NodeId>, ready: &BTreeSet<NodeId>, gone
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Applicant, ClusterId, Command, GateId, InvitationId, Leadership, Lineage, Sid};
+    use crate::command::{NewMember, ClusterId, Command, GateId, InvitationId, Leadership, ClusterEpoch, SessionId};
     use crate::state::Session;
     use std::time::Duration;
 
@@ -174,7 +174,7 @@ mod tests {
             state.apply(index, Leadership::default(), &command);
         };
         for (n, (rack, role)) in nodes.iter().enumerate() {
-            let applicant = Applicant {
+            let applicant = NewMember {
                 name: format!("lb{n}"),
                 role: *role,
                 rack: (*rack).to_owned(),
@@ -182,13 +182,13 @@ mod tests {
                 key: [u8::try_from(n).unwrap(); 32],
             };
             if n == 0 {
-                let lineage = Lineage { counter: 1, id: 1 };
-                apply(Command::Found { cluster: ClusterId(1), name: "c".to_owned(), lineage, founder: applicant });
+                let lineage = ClusterEpoch { counter: 1, id: 1 };
+                apply(Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch: lineage, first_member: applicant });
                 continue;
             }
             let (id, expires_at) = (InvitationId(n as u64), Duration::from_secs(9));
             apply(Command::Invite { id, secret_hash: [0; 32], role: *role, expires_at });
-            apply(Command::Join { invitation: id, applicant, at: Duration::ZERO });
+            apply(Command::Join { invitation: id, member: applicant, at: Duration::ZERO });
         }
         state
     }
@@ -196,7 +196,7 @@ mod tests {
     fn open_session(state: &mut State, node: u64) {
         let (ttl, gate) = (Duration::from_secs(1), GateId(1));
         let session = Session { node: NodeId(node), incarnation: 1, attempt: 1, ttl, promise: ttl, gate, fenced: None };
-        state.sessions.insert(Sid(node), session);
+        state.sessions.insert(SessionId(node), session);
     }
 
     #[test]

@@ -3,10 +3,10 @@
 
 use hamesh_raft::codec;
 use hamesh_raft::command::{
-    Applicant, ClusterId, Command, Definition, Family, GateId, GroupName, InvitationId, Leadership, Lineage, NodeId,
-    Outcome, Role, Sid, Token,
+    NewMember, ClusterId, Command, GroupDefinition, Family, GateId, GroupName, InvitationId, Leadership, ClusterEpoch, NodeId,
+    Outcome, Role, SessionId, FencingToken,
 };
-use hamesh_raft::state::{Holder, State};
+use hamesh_raft::state::{Grant, State};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,24 +19,24 @@ fn leader(node: u64) -> Leadership {
     Leadership { term: 1, node: NodeId(node) }
 }
 
-fn applicant(name: &str, key: u8) -> Applicant {
+fn applicant(name: &str, key: u8) -> NewMember {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7112));
-    Applicant { name: name.to_owned(), role: Role::Director, rack: "r1".to_owned(), address, key: [key; 32] }
+    NewMember { name: name.to_owned(), role: Role::Director, rack: "r1".to_owned(), address, key: [key; 32] }
 }
 
 fn open(node: u64, incarnation: u64, attempt: u64, shut: bool) -> Command {
     let gate = GateId(u128::from(node));
     let (ttl, promise, shut) = (L, L * 2, shut.then_some(gate));
-    Command::Open { node: NodeId(node), incarnation, attempt, ttl, promise, gate, shut }
+    Command::OpenSession { node: NodeId(node), incarnation, attempt, ttl, promise, gate, closed_gate: shut }
 }
 
-fn candidate(sid: Sid, group: &str, addresses: &[u8]) -> Command {
+fn candidate(sid: SessionId, group: &str, addresses: &[u8]) -> Command {
     let addresses = addresses.iter().map(|last| IpAddr::from([203, 0, 113, *last])).collect();
-    let definition = Definition { family: Family::V4, vrid: 51, addresses };
-    Command::Candidate { sid, group: group.to_owned(), definition, priority: 100, preempt: true }
+    let definition = GroupDefinition { family: Family::V4, vrid: 51, addresses };
+    Command::DeclareCandidacy { sid, group: group.to_owned(), definition, priority: 100, preempt: true }
 }
 
-fn grant(group: &str, to: Sid) -> Command {
+fn grant(group: &str, to: SessionId) -> Command {
     Command::Grant { grants: vec![(group.to_owned(), to)] }
 }
 
@@ -59,9 +59,9 @@ impl Log {
     /// Three directors, each started once.
     fn new() -> Self {
         let mut log = Self { state: State::default(), index: 0 };
-        let lineage = Lineage { counter: 1, id: 7 };
+        let lineage = ClusterEpoch { counter: 1, id: 7 };
         let founder = applicant("lb1", 1);
-        log.add(&Command::Found { cluster: ClusterId(1), name: "c".to_owned(), lineage, founder });
+        log.add(&Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch: lineage, first_member: founder });
         for (node, name, key) in [(2, "lb2", 2), (3, "lb3", 3)] {
             log.invite(node);
             assert_eq!(log.join(node, name, key, Duration::ZERO), Outcome::Joined(NodeId(node)));
@@ -83,20 +83,20 @@ impl Log {
     }
 
     fn join(&mut self, invitation: u64, name: &str, key: u8, at: Duration) -> Outcome {
-        self.add(&Command::Join { invitation: InvitationId(invitation), applicant: applicant(name, key), at })
+        self.add(&Command::Join { invitation: InvitationId(invitation), member: applicant(name, key), at })
     }
 
-    fn session(&mut self, node: u64) -> Sid {
-        assert_eq!(self.add(&open(node, 1, self.index, false)), Outcome::Opened(Sid(self.index)));
-        Sid(self.index)
+    fn session(&mut self, node: u64) -> SessionId {
+        assert_eq!(self.add(&open(node, 1, self.index, false)), Outcome::Opened(SessionId(self.index)));
+        SessionId(self.index)
     }
 
-    fn holder(&self, group: &str) -> Option<(Sid, Token)> {
+    fn holder(&self, group: &str) -> Option<(SessionId, FencingToken)> {
         self.state.holder(group).map(|holder| (holder.sid, holder.token))
     }
 
-    fn granted_now(&self, to: Sid) -> Option<(Sid, Token)> {
-        Some((to, Token { lineage: 1, index: self.index }))
+    fn granted_now(&self, to: SessionId) -> Option<(SessionId, FencingToken)> {
+        Some((to, FencingToken { epoch: 1, index: self.index }))
     }
 }
 
@@ -121,8 +121,8 @@ fn an_invitation_admits_nobody_after_its_end_or_in_another_role_or_under_a_name_
     log.invite(9);
     assert!(refused(&log.join(9, "lb4", 4, HOUR)));
     assert!(refused(&log.join(9, "lb1", 4, L)));
-    let witness = Applicant { role: Role::Witness, ..applicant("w1", 4) };
-    assert!(refused(&log.add(&Command::Join { invitation: InvitationId(9), applicant: witness, at: L })));
+    let witness = NewMember { role: Role::Witness, ..applicant("w1", 4) };
+    assert!(refused(&log.add(&Command::Join { invitation: InvitationId(9), member: witness, at: L })));
     assert!(refused(&log.join(8, "lb4", 4, L)), "no such invitation");
     assert_eq!(log.join(9, "lb4", 4, L), Outcome::Joined(NodeId(4)), "none of those used it");
 }
@@ -148,7 +148,7 @@ fn a_group_is_granted_to_nobody_but_the_one_that_is_named() {
     log.add(&grant("web", first));
     assert_eq!(log.holder("web"), log.granted_now(first));
     assert!(refused(&log.add(&grant("web", second))), "it is held");
-    log.add(&Command::Close { sid: first, grants: Vec::new() });
+    log.add(&Command::CloseSession { sid: first, grants: Vec::new() });
     assert_eq!(log.holder("web"), None, "nobody was named, though one was willing");
 }
 
@@ -162,13 +162,13 @@ fn an_end_grants_each_group_whose_name_still_holds_and_leaves_the_others_free() 
     }
     log.add(&candidate(second, "web", &[10]));
     log.add(&candidate(second, "dns", &[12]));
-    log.add(&Command::Withdraw { sid: second, group: "dns".to_owned() });
+    log.add(&Command::WithdrawCandidacy { sid: second, group: "dns".to_owned() });
     assert!(log.state.may_change_voters());
     log.add(&Command::Fence { sid: first });
     assert!(!log.state.may_change_voters(), "a fenced session is not over");
     assert_eq!(log.holder("web").map(|(sid, _)| sid), Some(first), "a Fence frees nothing");
     let grants = ["web", "api", "dns"].map(|group| (group.to_owned(), second)).to_vec();
-    assert_eq!(log.add(&Command::Expire { sid: first, by: leader(1), grants }), Outcome::Done);
+    assert_eq!(log.add(&Command::Expire { sid: first, measured_by: leader(1), grants }), Outcome::Done);
     assert_eq!(log.holder("web"), log.granted_now(second));
     assert_eq!((log.holder("api"), log.holder("dns")), (None, None));
 }
@@ -180,21 +180,21 @@ fn an_address_of_a_held_group_is_granted_in_no_other_not_even_by_one_entry() {
     log.add(&candidate(first, "VI_1", &[10]));
     log.add(&candidate(second, "VI_WEB", &[10, 11]));
     log.add(&grant("VI_1", first));
-    assert!(log.state.obstacle("VI_WEB", second).is_some_and(|why| why.contains("203.0.113.10")));
+    assert!(log.state.ineligible_reason("VI_WEB", second).is_some_and(|why| why.contains("203.0.113.10")));
     assert!(refused(&log.add(&grant("VI_WEB", second))));
     log.add(&candidate(second, "VI_1", &[10]));
     let grants = vec![("VI_WEB".to_owned(), second), ("VI_1".to_owned(), second)];
-    log.add(&Command::Close { sid: first, grants });
+    log.add(&Command::CloseSession { sid: first, grants });
     assert_eq!(log.holder("VI_WEB"), log.granted_now(second), "free now");
     assert_eq!(log.holder("VI_1"), None, "its address went with the grant before");
 }
 
 #[test]
 fn an_heir_follows_its_holder_and_is_replaced_by_nobody() {
-    let endings: [fn(Sid, Token, Sid) -> Command; 3] = [
+    let endings: [fn(SessionId, FencingToken, SessionId) -> Command; 3] = [
         |_, token, other| Command::Release { group: "web".to_owned(), token, to: Some(other) },
-        |sid, _, other| Command::Close { sid, grants: vec![("web".to_owned(), other)] },
-        |sid, _, other| Command::Expire { sid, by: leader(1), grants: vec![("web".to_owned(), other)] },
+        |sid, _, other| Command::CloseSession { sid, grants: vec![("web".to_owned(), other)] },
+        |sid, _, other| Command::Expire { sid, measured_by: leader(1), grants: vec![("web".to_owned(), other)] },
     ];
     for (ending, is_fenced) in endings.into_iter().zip([false, false, true]) {
         let mut log = Log::new();
@@ -204,7 +204,7 @@ fn an_heir_follows_its_holder_and_is_replaced_by_nobody() {
         }
         log.add(&grant("web", holder));
         let (_, token) = log.holder("web").unwrap();
-        let bequeath = |to| Command::Bequeath { sid: holder, heirs: vec![("web".to_owned(), to)] };
+        let bequeath = |to| Command::PrepareTransfer { sid: holder, successors: vec![("web".to_owned(), to)] };
         assert!(refused(&log.add(&bequeath(holder))), "to itself");
         assert_eq!(log.add(&bequeath(heir)), Outcome::Done);
         let inherits = log.granted_now(heir);
@@ -215,7 +215,7 @@ fn an_heir_follows_its_holder_and_is_replaced_by_nobody() {
         }
         assert_eq!(log.add(&ending(holder, token, other)), Outcome::Done);
         assert_eq!(log.holder("web"), inherits, "whoever else is named");
-        assert_eq!((log.state.heir("web"), log.state.holder("web").unwrap().since), (None, log.index));
+        assert_eq!((log.state.successor("web"), log.state.holder("web").unwrap().since), (None, log.index));
     }
 }
 
@@ -228,8 +228,8 @@ fn one_that_describes_the_group_otherwise_or_may_have_nothing_is_no_heir() {
     log.add(&candidate(drained, "web", &[10]));
     log.add(&Command::Drain { node: NodeId(3), drained: true });
     log.add(&grant("web", holder));
-    for to in [other, drained, Sid(999)] {
-        assert!(refused(&log.add(&Command::Bequeath { sid: holder, heirs: vec![("web".to_owned(), to)] })), "{to}");
+    for to in [other, drained, SessionId(999)] {
+        assert!(refused(&log.add(&Command::PrepareTransfer { sid: holder, successors: vec![("web".to_owned(), to)] })), "{to}");
     }
 }
 
@@ -240,17 +240,17 @@ fn an_heir_that_gives_up_or_is_over_leaves_the_group_to_its_holder() {
     log.add(&candidate(holder, "web", &[10]));
     log.add(&grant("web", holder));
     let held = log.holder("web");
-    let bequeath = Command::Bequeath { sid: holder, heirs: vec![("web".to_owned(), heir)] };
+    let bequeath = Command::PrepareTransfer { sid: holder, successors: vec![("web".to_owned(), heir)] };
     log.add(&candidate(heir, "web", &[10]));
     log.add(&bequeath);
-    let token = Token { lineage: 1, index: log.index };
+    let token = FencingToken { epoch: 1, index: log.index };
     assert_eq!(log.add(&Command::Release { group: "web".to_owned(), token, to: Some(heir) }), Outcome::Done);
-    assert_eq!((log.holder("web"), log.state.heir("web")), (held, None));
+    assert_eq!((log.holder("web"), log.state.successor("web")), (held, None));
     assert!(refused(&log.add(&bequeath)), "it stands no more (V4)");
     log.add(&candidate(heir, "web", &[10]));
     assert_eq!(log.add(&bequeath), Outcome::Done);
-    log.add(&Command::Close { sid: heir, grants: Vec::new() });
-    assert_eq!((log.holder("web"), log.state.heir("web")), (held, None));
+    log.add(&Command::CloseSession { sid: heir, grants: Vec::new() });
+    assert_eq!((log.holder("web"), log.state.successor("web")), (held, None));
 }
 
 /// One entry of a hostile log: sessions and tokens are picked from all that there ever were.
@@ -294,8 +294,8 @@ fn step() -> impl Strategy<Value = Step> {
 /// What a hostile log can pick from.
 #[derive(Default)]
 struct Past {
-    sids: Vec<Sid>,
-    tokens: Vec<Token>,
+    sids: Vec<SessionId>,
+    tokens: Vec<FencingToken>,
     commands: Vec<Command>,
 }
 
@@ -307,19 +307,19 @@ impl Past {
     fn command(&self, step: &Step) -> Option<Command> {
         let sid = |which: &usize| pick(&self.sids, *which);
         let group = |which: &usize| GROUPS[*which].to_owned();
-        let all = |to: Sid| GROUPS.map(|group| (group.to_owned(), to)).to_vec();
+        let all = |to: SessionId| GROUPS.map(|group| (group.to_owned(), to)).to_vec();
         Some(match step {
             Step::Register(node, incarnation) => register(*node, *incarnation),
             Step::Open(node, incarnation, attempt, shut) => open(*node, *incarnation, *attempt, *shut),
-            Step::Close(s, to) => Command::Close { sid: sid(s)?, grants: all(sid(to)?) },
+            Step::Close(s, to) => Command::CloseSession { sid: sid(s)?, grants: all(sid(to)?) },
             Step::Candidate(s, g, addresses) => candidate(sid(s)?, GROUPS[*g], addresses),
-            Step::Withdraw(s, g) => Command::Withdraw { sid: sid(s)?, group: group(g) },
+            Step::Withdraw(s, g) => Command::WithdrawCandidacy { sid: sid(s)?, group: group(g) },
             Step::Release(g, token, to) => {
                 Command::Release { group: group(g), token: pick(&self.tokens, *token)?, to: to.as_ref().and_then(sid) }
             }
-            Step::Bequeath(s, to) => Command::Bequeath { sid: sid(s)?, heirs: all(sid(to)?) },
+            Step::Bequeath(s, to) => Command::PrepareTransfer { sid: sid(s)?, successors: all(sid(to)?) },
             Step::Fence(s) => Command::Fence { sid: sid(s)? },
-            Step::Expire(s, by, to) => Command::Expire { sid: sid(s)?, by: leader(*by), grants: all(sid(to)?) },
+            Step::Expire(s, by, to) => Command::Expire { sid: sid(s)?, measured_by: leader(*by), grants: all(sid(to)?) },
             Step::Grant(g, to) => grant(GROUPS[*g], sid(to)?),
             Step::Again(which) => pick(&self.commands, *which)?,
         })
@@ -327,13 +327,13 @@ impl Past {
 }
 
 /// Whether `command` is one that may end this grant.
-fn ends(command: &Command, sid: Sid, token: Token, before: &State) -> bool {
+fn ends(command: &Command, sid: SessionId, token: FencingToken, before: &State) -> bool {
     let session = &before.sessions[&sid];
     matches!(command, Command::Release { token: given, .. } if *given == token)
-        || matches!(command, Command::Close { sid: closed, .. } if *closed == sid)
-        || matches!(command, Command::Expire { sid: over, by, .. }
-            if *over == sid && *by == leader(1) && session.fenced.is_some())
-        || matches!(command, Command::Open { node, shut, .. } if *node == session.node && *shut == Some(session.gate))
+        || matches!(command, Command::CloseSession { sid: closed, .. } if *closed == sid)
+        || matches!(command, Command::Expire { sid: over, measured_by, .. }
+            if *over == sid && *measured_by == leader(1) && session.fenced.is_some())
+        || matches!(command, Command::OpenSession { node, closed_gate, .. } if *node == session.node && *closed_gate == Some(session.gate))
 }
 
 proptest! {
@@ -344,8 +344,8 @@ proptest! {
         steps in proptest::collection::vec(step(), 1..120)
     ) {
         let (mut log, mut past) = (Log::new(), Past::default());
-        let mut last: BTreeMap<GroupName, Token> = BTreeMap::new();
-        let mut over: BTreeSet<Sid> = BTreeSet::new();
+        let mut last: BTreeMap<GroupName, FencingToken> = BTreeMap::new();
+        let mut over: BTreeSet<SessionId> = BTreeSet::new();
         let mut attempts: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
         for step in &steps {
             let Some(command) = past.command(step) else { continue };
@@ -353,7 +353,7 @@ proptest! {
             let outcome = log.add(&command);
             past.commands.push(command.clone());
             if let Outcome::Opened(sid) = outcome {
-                prop_assert_eq!(sid, Sid(log.index));
+                prop_assert_eq!(sid, SessionId(log.index));
                 let session = &log.state.sessions[&sid];
                 let (start, attempt) = ((session.node, session.incarnation), session.attempt);
                 prop_assert!(attempts.insert(start, attempt).is_none_or(|before| before < attempt), "a late Open");
@@ -364,12 +364,12 @@ proptest! {
             }
             for (name, group) in &before.groups {
                 let Some(was) = &group.holder else { continue };
-                let now = |holder: Option<&Holder>| holder.map(|holder| (holder.sid, holder.token));
-                let (holder, heir) = (log.state.holder(name), log.state.heir(name));
+                let now = |holder: Option<&Grant>| holder.map(|holder| (holder.sid, holder.token));
+                let (holder, heir) = (log.state.holder(name), log.state.successor(name));
                 if holder != Some(was) {
                     prop_assert!(ends(&command, was.sid, was.token, &before), "{:?} took {} away", command, name);
                 }
-                let Some(next) = &group.heir else { continue };
+                let Some(next) = &group.successor else { continue };
                 // It may act already, or will: nobody comes between.
                 if heir != Some(next) && now(holder) != now(Some(next)) {
                     prop_assert!(ends(&command, next.sid, next.token, &before), "{:?} disinherited one of {}", command, name);
@@ -382,7 +382,7 @@ proptest! {
                 let own: BTreeSet<IpAddr> = holder.definition.addresses.iter().copied().collect();
                 prop_assert!(addresses.is_disjoint(&own), "an address in two groups");
                 addresses.extend(own);
-                let heir = group.heir.as_ref();
+                let heir = group.successor.as_ref();
                 prop_assert!(heir.is_none_or(|heir| heir.sid != holder.sid && heir.definition == holder.definition));
                 if last.get(name) != Some(&holder.token) {
                     prop_assert!(last.insert(name.clone(), holder.token).is_none_or(|token| token < holder.token));
@@ -391,7 +391,7 @@ proptest! {
                     if past.tokens.contains(&given.token) {
                         continue;
                     }
-                    prop_assert_eq!(given.token, Token { lineage: 1, index: log.index });
+                    prop_assert_eq!(given.token, FencingToken { epoch: 1, index: log.index });
                     prop_assert!(log.state.sessions[&given.sid].fenced.is_none(), "granted to a fenced session");
                     tokens.push(given.token);
                 }

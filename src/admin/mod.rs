@@ -12,9 +12,9 @@ mod server;
 
 pub use orders::{Order, OrderAnswer};
 
-use crate::config::Admin;
+use crate::config::AdminConfig;
 use crate::net::hello::wall_now;
-use crate::net::invitation::JoinString;
+use crate::net::invitation::JoinToken;
 use crate::node::{Core, Picture};
 use anyhow::Context;
 use axum::extract::State;
@@ -83,7 +83,7 @@ impl Doors {
 ///
 /// # Errors
 /// As [`serve`].
-pub(crate) fn can_serve(running: &Admin, fresh: &Admin) -> anyhow::Result<()> {
+pub(crate) fn can_serve(running: &AdminConfig, fresh: &AdminConfig) -> anyhow::Result<()> {
     if fresh.socket != running.socket {
         listen(&fresh.socket)?;
         fs::remove_file(&fresh.socket)?;
@@ -165,8 +165,8 @@ async fn invite(
     let others = state.members.iter().filter(|(node, _)| **node != core.me).map(|(_, member)| member.address);
     let addresses: Vec<SocketAddr> = [core.config().node.listen].into_iter().chain(others).take(5).collect();
     let pin = core.identity.pin().map_err(|error| failed(error.to_string()))?;
-    let join = JoinString::invite(request.role, addresses, pin).map_err(|error| failed(error.to_string()))?;
-    let join = JoinString { config_hash: core.token_config_hash(), ..join };
+    let join = JoinToken::generate(request.role, addresses, pin).map_err(|error| failed(error.to_string()))?;
+    let join = JoinToken { config_hash: core.token_config_hash(), ..join };
     let command = Command::Invite {
         id: join.invitation,
         secret_hash: join.secret_hash(),
@@ -189,7 +189,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let theirs = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = theirs.local_addr().unwrap();
-        let admin = |socket: &str, metrics| Admin { socket: dir.path().join(socket), metrics };
+        let admin = |socket: &str, metrics| AdminConfig { socket: dir.path().join(socket), metrics };
         let running = admin("hamesh.sock", None);
         assert!(can_serve(&running, &running).is_ok(), "its own");
         let why = can_serve(&running, &admin("hamesh.sock", Some(taken))).unwrap_err();

@@ -8,8 +8,8 @@ use crate::node::Core;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use hamesh_raft::command::{Command, GroupName, NodeId, Outcome, ServerOrder};
-use hamesh_raft::{Standing, View};
+use hamesh_raft::command::{Command, GroupName, NodeId, Outcome, RealServerOverride};
+use hamesh_raft::{RaftStatus, ClusterView};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -58,7 +58,7 @@ pub enum Order {
         /// Where the server listens.
         server: SocketAddr,
         /// What.
-        order: Option<ServerOrder>,
+        order: Option<RealServerOverride>,
     },
 }
 
@@ -96,7 +96,7 @@ pub(super) async fn order(
 async fn move_to(core: &Core, vip: GroupName, to: &str) -> Result<String, Trouble> {
     let (node, lease) = (known_node(core, to)?, known_lease(core, &vip)?);
     propose(core, Command::Pin { group: lease.clone(), node: Some(node) }).await?;
-    let there = |view: &View, _: &Standing| view.state.holder_node(&lease) == Some(node);
+    let there = |view: &ClusterView, _: &RaftStatus| view.state.holder_node(&lease) == Some(node);
     let along = if lease == vip { String::new() } else { format!(", with all of {lease}") };
     let limit = order_timeout(core);
     if comes_to(core, there).await {
@@ -104,7 +104,7 @@ async fn move_to(core: &Core, vip: GroupName, to: &str) -> Result<String, Troubl
     }
     let state = core.state();
     let sid = state.candidate_on(&lease, node);
-    let why = match sid.map(|sid| state.obstacle(&lease, sid)) {
+    let why = match sid.map(|sid| state.ineligible_reason(&lease, sid)) {
         Some(Some(why)) => why,
         Some(None) => format!("{to} did not take it"),
         None => format!("{to} is no candidate any more"),
@@ -115,7 +115,7 @@ async fn move_to(core: &Core, vip: GroupName, to: &str) -> Result<String, Troubl
 async fn drain(core: &Core, name: &str) -> Result<String, Trouble> {
     let node = known_node(core, name)?;
     propose(core, Command::Drain { node, drained: true }).await?;
-    let idle = |view: &View, standing: &Standing| {
+    let idle = |view: &ClusterView, standing: &RaftStatus| {
         let voters = view.effective.voters();
         holds(view, node).is_empty() && standing.leader != Some(node) && (voters.len() > 2 || !voters.contains(&node))
     };
@@ -156,9 +156,9 @@ async fn serve(
     core: &Core,
     service: String,
     server: SocketAddr,
-    order: Option<ServerOrder>,
+    order: Option<RealServerOverride>,
 ) -> Result<String, Trouble> {
-    if let Some(ServerOrder::Weight(weight)) = order
+    if let Some(RealServerOverride::Weight(weight)) = order
         && weight > MAX_WEIGHT
     {
         let reason = format!("cannot set the weight of {server}: {weight} is out of range. Use 0 to {MAX_WEIGHT}");
@@ -173,11 +173,11 @@ async fn serve(
     }
     let done = match order {
         None => format!("{server} of {service} is served as configured"),
-        Some(ServerOrder::Weight(weight)) => format!("{server} of {service} has weight {weight}"),
-        Some(ServerOrder::Drain) => format!("{server} of {service} gets no new connections"),
-        Some(ServerOrder::Disable) => format!("{server} of {service} is out"),
+        Some(RealServerOverride::Weight(weight)) => format!("{server} of {service} has weight {weight}"),
+        Some(RealServerOverride::Drain) => format!("{server} of {service} gets no new connections"),
+        Some(RealServerOverride::Disable) => format!("{server} of {service} is out"),
     };
-    propose(core, Command::Serve { service, server, order }).await?;
+    propose(core, Command::OverrideRealServer { service, server, setting: order }).await?;
     Ok(done)
 }
 
@@ -187,8 +187,8 @@ fn order_timeout(core: &Core) -> Duration {
 }
 
 /// Waits until this node sees it.
-async fn comes_to(core: &Core, seen: impl Fn(&View, &Standing) -> bool) -> bool {
-    let (mut view, mut standing) = (core.raft.view(), core.raft.standing());
+async fn comes_to(core: &Core, seen: impl Fn(&ClusterView, &RaftStatus) -> bool) -> bool {
+    let (mut view, mut standing) = (core.raft.view(), core.raft.status());
     let waits = async {
         loop {
             // A borrow blocks Raft, so the condition is evaluated on copies.
@@ -220,7 +220,7 @@ async fn propose(core: &Core, command: Command) -> Result<(), Trouble> {
     }
 }
 
-fn holds(view: &View, node: NodeId) -> BTreeSet<GroupName> {
+fn holds(view: &ClusterView, node: NodeId) -> BTreeSet<GroupName> {
     view.state.groups.keys().filter(|vip| view.state.holder_node(vip) == Some(node)).cloned().collect()
 }
 
@@ -233,7 +233,7 @@ fn known_node(core: &Core, name: &str) -> Result<NodeId, Trouble> {
 /// The lease of a VIP group, or of a sync group.
 fn known_lease(core: &Core, name: &str) -> Result<GroupName, Trouble> {
     let (state, config) = (core.state(), core.config());
-    let lease = config.lease(name);
+    let lease = config.group_of(name);
     if state.groups.contains_key(lease) {
         return Ok(lease.to_owned());
     }

@@ -6,8 +6,8 @@
 pub mod packet;
 mod session;
 
-use crate::config::bfd::Settings;
-use hamesh_fencing::clock::Moment;
+use crate::config::bfd::BfdConfig;
+use hamesh_fencing::clock::LeaseInstant;
 use packet::{Discard, LENGTH, Packet, State};
 use serde::{Deserialize, Serialize};
 use session::Session;
@@ -53,7 +53,7 @@ pub struct SessionStatus {
     /// What those who go by it count it as; none before it is known.
     pub up: Option<bool>,
     /// Why it went down last, or what is particular.
-    pub why: Option<String>,
+    pub reason: Option<String>,
     /// A silence of so many milliseconds ends it.
     pub detection_ms: f64,
 }
@@ -61,17 +61,17 @@ pub struct SessionStatus {
 impl SessionStatus {
     /// Up, or not and why; none before it is known.
     pub fn verdict(&self) -> Option<Result<(), String>> {
-        self.up.map(|up| if up { Ok(()) } else { Err(self.why.clone().unwrap_or_default()) })
+        self.up.map(|up| if up { Ok(()) } else { Err(self.reason.clone().unwrap_or_default()) })
     }
 }
 
 /// Every session of this node.
 #[derive(Debug)]
-pub struct Sessions(BTreeMap<String, (Settings, Session)>);
+pub struct Sessions(BTreeMap<String, (BfdConfig, Session)>);
 
 impl Sessions {
     /// Those of the configuration. The same seed has the same jitter and the same discriminators.
-    pub fn new(now: Moment, settings: &BTreeMap<String, Settings>, seed: u64) -> Self {
+    pub fn new(now: LeaseInstant, settings: &BTreeMap<String, BfdConfig>, seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut names = std::collections::BTreeSet::new();
         let mut sessions = BTreeMap::new();
@@ -90,14 +90,14 @@ impl Sessions {
     ///
     /// # Errors
     /// Why it changes nothing.
-    pub fn receive(&mut self, now: Moment, datagram: &Datagram<'_>) -> Result<Vec<Send>, Discard> {
+    pub fn receive(&mut self, now: LeaseInstant, datagram: &Datagram<'_>) -> Result<Vec<Send>, Discard> {
         let packet = Packet::parse(datagram.payload)?;
         let Datagram { multihop, source, interface, destination, ttl, .. } = *datagram;
         let found = self.0.iter_mut().find(|(_, (settings, session))| {
             settings.multihop == multihop
                 // Elsewhere the same link-local address is another neighbour.
                 && settings.interface.as_deref().is_none_or(|there| Some(there) == interface)
-                && match packet.yours {
+                && match packet.your_discriminator {
                     // The first ones are known by where they come from.
                     0 => settings.neighbour == source && settings.source.is_none_or(|own| own == destination),
                     name => session.mine == name,
@@ -112,7 +112,7 @@ impl Sessions {
     }
 
     /// [`Sessions::next_deadline`] has come: what is sent.
-    pub fn tick(&mut self, now: Moment) -> Vec<Send> {
+    pub fn tick(&mut self, now: LeaseInstant) -> Vec<Send> {
         let mut out = Vec::new();
         for (name, (_, session)) in &mut self.0 {
             if session.next_deadline().is_some_and(|due| now.reached(due)) {
@@ -124,13 +124,13 @@ impl Sessions {
     }
 
     /// When [`Sessions::tick`] is due.
-    pub fn next_deadline(&self) -> Option<Moment> {
-        self.0.values().filter_map(|(_, session)| session.next_deadline()).reduce(Moment::earlier)
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        self.0.values().filter_map(|(_, session)| session.next_deadline()).reduce(LeaseInstant::earlier)
     }
 
     /// Every session, as it is.
     pub fn status(&self) -> Vec<SessionStatus> {
-        let one = |(name, (settings, session)): (&String, &(Settings, Session))| {
+        let one = |(name, (settings, session)): (&String, &(BfdConfig, Session))| {
             let (own, remote, diagnostic) = session.ends();
             let why = match (session.told(), own, remote) {
                 (Some(true), State::Up, _) => None,
@@ -151,7 +151,7 @@ impl Sessions {
                 }
                 .to_owned(),
                 up: session.told(),
-                why,
+                reason: why,
                 detection_ms: session.detection().as_secs_f64() * 1000.0,
             }
         };

@@ -66,9 +66,9 @@ pub struct Packet {
     /// `Detect Mult`: so many of the sender's packets may be lost; not 0.
     pub multiplier: u8,
     /// `My Discriminator`: the sender's name for the session; not 0.
-    pub mine: u32,
+    pub my_discriminator: u32,
     /// `Your Discriminator`: the receiver's name for it, 0 when the sender does not know it.
-    pub yours: u32,
+    pub your_discriminator: u32,
     /// `Desired Min TX Interval`: the sender would send as often.
     pub min_tx: Duration,
     /// `Required Min RX Interval`: the sender can take packets as often; 0: none at all.
@@ -135,15 +135,15 @@ impl Packet {
             is_final: flag(0x10),
             demand: flag(0x02),
             multiplier: *multiplier,
-            mine: u32::from_be_bytes(*mine),
-            yours: u32::from_be_bytes(*yours),
+            my_discriminator: u32::from_be_bytes(*mine),
+            your_discriminator: u32::from_be_bytes(*yours),
             min_tx: micros(min_tx),
             min_rx: micros(min_rx),
         };
-        if packet.mine == 0 {
+        if packet.my_discriminator == 0 {
             return Err(Discard::Nameless);
         }
-        if packet.yours == 0 && matches!(packet.state, State::Init | State::Up) {
+        if packet.your_discriminator == 0 && matches!(packet.state, State::Init | State::Up) {
             return Err(Discard::Unknowing);
         }
         if authenticated { Err(Discard::Authenticated) } else { Ok(packet) }
@@ -162,7 +162,7 @@ impl Packet {
         let micros = |interval: Duration| u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);
         let mut bytes = [0; LENGTH];
         bytes[..4].copy_from_slice(&[VERSION << 5 | self.diagnostic.0 & 0x1f, flags, self.multiplier, 24]);
-        let words = [self.mine, self.yours, micros(self.min_tx), micros(self.min_rx)];
+        let words = [self.my_discriminator, self.your_discriminator, micros(self.min_tx), micros(self.min_rx)];
         for (place, word) in bytes[4..20].chunks_exact_mut(4).zip(words) {
             place.copy_from_slice(&word.to_be_bytes());
         }
@@ -189,8 +189,8 @@ mod tests {
             is_final: false,
             demand: false,
             multiplier: 5,
-            mine: 0x1a69_02c1,
-            yours: 0,
+            my_discriminator: 0x1a69_02c1,
+            your_discriminator: 0,
             min_tx: Duration::from_secs(1),
             min_rx: Duration::from_millis(10),
         }
@@ -201,15 +201,15 @@ mod tests {
         assert_eq!(Packet::parse(&DOWN), Ok(packet()));
         assert_eq!(packet().to_bytes(), DOWN);
         let interval = Duration::from_millis(10);
-        let up = Packet { state: State::Up, yours: 0x0527_6a14, min_tx: interval, ..packet() };
+        let up = Packet { state: State::Up, your_discriminator: 0x0527_6a14, min_tx: interval, ..packet() };
         assert_eq!(Packet::parse(&FINAL), Ok(Packet { is_final: true, ..up }));
         assert_eq!(Packet { is_final: true, ..up }.to_bytes(), FINAL);
         let interval = Duration::from_millis(300);
         let frr = Packet {
             poll: true,
             multiplier: 3,
-            mine: up.yours,
-            yours: up.mine,
+            my_discriminator: up.your_discriminator,
+            your_discriminator: up.my_discriminator,
             min_tx: interval,
             min_rx: interval,
             ..up

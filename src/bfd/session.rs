@@ -1,9 +1,9 @@
 //! One session, in asynchronous mode (RFC 5880 section 6): packets and time in, packets and a state out.
 
-use super::Settings;
+use super::BfdConfig;
 use super::packet::{Diagnostic, Packet, State};
 use fastrand::Rng;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
 /// A neighbour that was never heard is down after this; both ends of one that lives need a few packets, one a second.
@@ -21,7 +21,7 @@ pub(super) enum Event {
 /// A session with one neighbour.
 #[derive(Debug)]
 pub(super) struct Session {
-    settings: Settings,
+    settings: BfdConfig,
     rng: Rng,
     /// `bfd.LocalDiscr`: unique among the sessions of this node, not 0.
     pub mine: u32,
@@ -34,14 +34,14 @@ pub(super) struct Session {
     /// What was sent last, but for a poll and its answer.
     sent: Option<Packet>,
     /// The next one is due one `interval`, less the jitter, after that one.
-    next: Moment,
+    next: LeaseInstant,
     interval: Duration,
     /// Nothing heard until then is silence. `None` when there is nothing to lose.
-    expires: Option<Moment>,
+    expires: Option<LeaseInstant>,
     /// What those who go by it were told.
     told: Option<bool>,
     /// It has only begun, or its neighbour has ended it by order: not until then is it called down.
-    first: Option<Moment>,
+    first: Option<LeaseInstant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +56,7 @@ struct Remote {
 }
 
 impl Session {
-    pub fn new(now: Moment, settings: Settings, mine: u32, seed: u64) -> Self {
+    pub fn new(now: LeaseInstant, settings: BfdConfig, mine: u32, seed: u64) -> Self {
         let remote = Remote {
             name: 0,
             state: State::Down,
@@ -84,7 +84,7 @@ impl Session {
     }
 
     /// What is to be sent.
-    pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Packet> {
+    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Packet> {
         let answers = match event {
             Event::Heard(packet) => {
                 self.heard(now, packet);
@@ -119,9 +119,9 @@ impl Session {
     }
 
     /// When [`Event::Tick`] is due.
-    pub fn next_deadline(&self) -> Option<Moment> {
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
         let next = self.may_send().then_some(self.next);
-        [self.first, next, self.expires].into_iter().flatten().reduce(Moment::earlier)
+        [self.first, next, self.expires].into_iter().flatten().reduce(LeaseInstant::earlier)
     }
 
     /// Up or down for those who go by it; `None` while it is not known.
@@ -141,10 +141,10 @@ impl Session {
     }
 
     /// Section 6.8.6, from the point on where the session is known.
-    fn heard(&mut self, now: Moment, packet: Packet) {
+    fn heard(&mut self, now: LeaseInstant, packet: Packet) {
         let was = self.state;
         let Packet { state, demand, multiplier, min_tx, min_rx, .. } = packet;
-        self.remote = Remote { name: packet.mine, state, demand, multiplier, min_tx, min_rx };
+        self.remote = Remote { name: packet.my_discriminator, state, demand, multiplier, min_tx, min_rx };
         self.state = next(was, state);
         match (was, self.state) {
             (State::Init | State::Up, State::Down) => self.diagnostic = Diagnostic::NEIGHBOUR_SAID_SO,
@@ -161,7 +161,7 @@ impl Session {
     }
 
     /// Nothing was heard for the detection time.
-    fn expire(&mut self, now: Moment) {
+    fn expire(&mut self, now: LeaseInstant) {
         if self.expires.is_none_or(|end| !now.reached(end)) {
             return;
         }
@@ -175,7 +175,7 @@ impl Session {
     }
 
     /// A neighbour that ends its session by order says nothing of the path (RFC 5882 section 3.2): it counts as before.
-    fn conclude(&mut self, now: Moment) {
+    fn conclude(&mut self, now: LeaseInstant) {
         match (self.state, self.remote.state) {
             (State::Up, _) => (self.told, self.first) = (Some(true), None),
             // Once it is back, it has as long to come up as at the start.
@@ -218,8 +218,8 @@ impl Session {
             is_final,
             demand: false,
             multiplier: self.settings.multiplier,
-            mine: self.mine,
-            yours: self.remote.name,
+            my_discriminator: self.mine,
+            your_discriminator: self.remote.name,
             min_tx: self.min_tx(),
             min_rx: self.settings.min_rx,
         }

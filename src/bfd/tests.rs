@@ -9,8 +9,8 @@ fn ip(end: usize) -> IpAddr {
     ENDS[end].parse().unwrap()
 }
 
-fn settings(neighbour: usize, interval: Duration, multiplier: u8) -> Settings {
-    Settings {
+fn settings(neighbour: usize, interval: Duration, multiplier: u8) -> BfdConfig {
+    BfdConfig {
         neighbour: ip(neighbour),
         interface: None,
         source: None,
@@ -25,11 +25,11 @@ fn settings(neighbour: usize, interval: Duration, multiplier: u8) -> Settings {
     }
 }
 
-fn at(time: Duration) -> Moment {
-    Moment::at(time, time)
+fn at(time: Duration) -> LeaseInstant {
+    LeaseInstant::from_parts(time, time)
 }
 
-fn one(settings: Settings) -> Sessions {
+fn one(settings: BfdConfig) -> Sessions {
     Sessions::new(at(Duration::ZERO), &BTreeMap::from([("peer".to_owned(), settings)]), 7)
 }
 
@@ -50,7 +50,7 @@ struct Link {
 }
 
 impl Link {
-    fn new(first: Settings, second: Settings) -> Self {
+    fn new(first: BfdConfig, second: BfdConfig) -> Self {
         let ends = [one(first), Sessions::new(at(Duration::ZERO), &BTreeMap::from([("peer".to_owned(), second)]), 8)];
         Self { ends, now: Duration::ZERO, flying: Vec::new(), cut: [false; 2], sent: [Vec::new(), Vec::new()] }
     }
@@ -172,7 +172,7 @@ fn a_cut_in_either_way_is_seen_by_both_ends() {
         let diagnostics = [0, 1].map(|end| link.sent[end].last().unwrap().1.diagnostic);
         assert!(diagnostics.contains(&Diagnostic::EXPIRED));
         let silent = if broken[1] { 0 } else { 1 };
-        let why = link.ends[silent].status()[0].why.clone();
+        let why = link.ends[silent].status()[0].reason.clone();
         assert_eq!(why.as_deref(), Some("control detection time expired"));
         if broken[0] != broken[1] {
             assert_eq!(diagnostics[1 - silent], Diagnostic::NEIGHBOUR_SAID_SO);
@@ -180,13 +180,13 @@ fn a_cut_in_either_way_is_seen_by_both_ends() {
         link.cut = [false; 2];
         link.run(Duration::from_secs(3));
         assert_eq!(link.up(), [Some(true); 2], "and back");
-        assert_eq!(link.ends[0].status()[0].why, None);
+        assert_eq!(link.ends[0].status()[0].reason, None);
     }
 }
 
 #[test]
 fn who_waits_says_nothing_before_the_other_does() {
-    let passive = |neighbour| Settings { passive: true, ..settings(neighbour, Duration::from_millis(50), 3) };
+    let passive = |neighbour| BfdConfig { passive: true, ..settings(neighbour, Duration::from_millis(50), 3) };
     let mut both = Link::new(passive(1), passive(0));
     both.run(Duration::from_secs(5));
     assert!(both.sent.iter().all(Vec::is_empty), "nobody begins");
@@ -204,10 +204,10 @@ fn who_waits_says_nothing_before_the_other_does() {
 fn up() -> (Sessions, Packet) {
     let mut sessions = one(settings(1, Duration::from_millis(100), 3));
     let first = Packet::parse(&sessions.tick(at(Duration::ZERO))[0].1).unwrap();
-    let mut other = Packet { state: State::Init, mine: 99, yours: first.mine, ..first };
+    let mut other = Packet { state: State::Init, my_discriminator: 99, your_discriminator: first.my_discriminator, ..first };
     other.min_rx = Duration::from_millis(100);
     let answer = heard(&mut sessions, 1, other);
-    assert_eq!((answer[0].state, answer[0].yours, answer[0].poll), (State::Up, 99, true));
+    assert_eq!((answer[0].state, answer[0].your_discriminator, answer[0].poll), (State::Up, 99, true));
     (sessions, Packet { state: State::Up, min_tx: Duration::from_millis(100), ..other })
 }
 
@@ -241,7 +241,7 @@ fn a_neighbour_that_ends_its_session_by_order_is_not_down() {
     assert_eq!((status(&sessions).up, status(&sessions).state.as_str()), (Some(true), "Down"));
     sessions.tick(at(Duration::from_secs(60)));
     assert_eq!(status(&sessions).up, Some(true));
-    assert_eq!(status(&sessions).why.as_deref(), Some("its neighbour has ended it by order"));
+    assert_eq!(status(&sessions).reason.as_deref(), Some("its neighbour has ended it by order"));
     heard(&mut sessions, 60_001, Packet { state: State::Down, ..other });
     assert_eq!(
         (status(&sessions).up, status(&sessions).state.as_str()),
@@ -300,9 +300,9 @@ fn strangers_and_what_has_come_far_change_nothing() {
     refused(Datagram { ttl: 254, ..base }, Discard::Far);
     refused(Datagram { multihop: true, ..base }, Discard::Stranger);
     refused(Datagram { payload: &bytes[..20], ..base }, Discard::Short);
-    let wrong = Packet { yours: other.yours ^ 1, ..other }.to_bytes();
+    let wrong = Packet { your_discriminator: other.your_discriminator ^ 1, ..other }.to_bytes();
     refused(Datagram { payload: &wrong, ..base }, Discard::Stranger);
-    let new = Packet { yours: 0, state: State::Down, ..other }.to_bytes();
+    let new = Packet { your_discriminator: 0, state: State::Down, ..other }.to_bytes();
     refused(Datagram { payload: &new, source: "10.0.0.3".parse().unwrap(), ..base }, Discard::Stranger);
     // The session's own name is enough, wherever it comes from (section 6.3).
     let moved = Datagram { source: "10.0.0.3".parse().unwrap(), ..base };
@@ -321,9 +321,9 @@ fn hops_are_counted_as_keepalived_does() {
         (64, 2, 61, false),
         (255, ANY_HOPS, 1, true),
     ] {
-        let mut sessions = one(Settings { ttl, max_hops, ..settings(1, Duration::from_millis(100), 3) });
+        let mut sessions = one(BfdConfig { ttl, max_hops, ..settings(1, Duration::from_millis(100), 3) });
         let first = Packet::parse(&sessions.tick(at(Duration::ZERO))[0].1).unwrap();
-        let bytes = Packet { mine: 5, ..first }.to_bytes();
+        let bytes = Packet { my_discriminator: 5, ..first }.to_bytes();
         let result = sessions.receive(at(Duration::from_millis(1)), &Datagram { ttl: came, ..datagram(1, &bytes) });
         assert_eq!(result.is_ok(), passes, "{ttl} {max_hops} {came}");
     }
@@ -333,7 +333,7 @@ fn hops_are_counted_as_keepalived_does() {
 fn a_suspended_machine_does_not_spin_when_it_wakes() {
     let (mut sessions, _) = up();
     let hour = Duration::from_secs(3600);
-    let woken = Moment::at(hour, Duration::from_millis(50));
+    let woken = LeaseInstant::from_parts(hour, Duration::from_millis(50));
     sessions.tick(woken);
     assert_eq!(sessions.status()[0].up, Some(false), "nothing was heard for an hour");
     assert!(!woken.until(sessions.next_deadline().unwrap()).is_zero());
@@ -350,7 +350,7 @@ proptest! {
         junk in prop::collection::vec((any::<bool>(), any::<[u8; LENGTH]>()), 0..6),
     ) {
         let interval = Duration::from_millis(millis);
-        let first = Settings { passive, ..settings(1, interval, multiplier) };
+        let first = BfdConfig { passive, ..settings(1, interval, multiplier) };
         let mut link = Link::new(first, settings(0, interval, multiplier));
         for (number, (cut, span)) in troubles.into_iter().enumerate() {
             link.cut = cut;

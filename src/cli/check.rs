@@ -23,10 +23,10 @@ pub(super) fn show(file: &Path, id: Option<&str>) -> Result<Exit, Failure> {
         && let Ok(config) = config::load(file)
         && config.node.role == Role::Director
     {
-        for (name, group) in config.groups.iter().filter(|(_, group)| group.priority.is_some()) {
+        for (name, group) in config.instances.iter().filter(|(_, group)| group.priority.is_some()) {
             let made = group.macvlans();
             let below = |device| made.iter().find(|made| made.name == device).map_or(device, |made| made.parent);
-            let elsewhere = group.elsewhere().into_iter().filter(|interface| !group.does_without(interface)).map(below);
+            let elsewhere = group.secondary_interfaces().into_iter().filter(|interface| !group.is_untracked_interface(interface)).map(below);
             let needed: BTreeSet<&str> = elsewhere.chain([group.interface.as_str()]).collect();
             for interface in needed.into_iter().filter(|interface| if_nametoindex(*interface).is_err()) {
                 println!("warning: vip.{name} is in FAULT while this machine has no interface {interface}, as now");
@@ -34,7 +34,7 @@ pub(super) fn show(file: &Path, id: Option<&str>) -> Result<Exit, Failure> {
         }
         for (name, script) in &config.scripts {
             // keepalived forgets such a script, and goes on without it.
-            if let Err(why) = script::examine(&script.command, script.user.as_deref()) {
+            if let Err(why) = script::check_runnable(&script.command, script.user.as_deref()) {
                 println!("warning: track_script.{name} counts as failed: {why}");
             }
             // Left from the time when this host was one.
@@ -49,7 +49,7 @@ pub(super) fn show(file: &Path, id: Option<&str>) -> Result<Exit, Failure> {
         }
         node::unforwarded(&config).iter().for_each(|why| println!("warning: {why}"));
         // An unprivileged user cannot query nf_tables, and gets no warning.
-        if matches!(Gate::is_possible(), Ok(false)) {
+        if matches!(Gate::is_supported(), Ok(false)) {
             println!("warning: {}", GateError::NoNfTables);
         }
     }
@@ -60,5 +60,5 @@ pub(super) fn show(file: &Path, id: Option<&str>) -> Result<Exit, Failure> {
 /// Why the script of a check cannot be run.
 fn unable(probe: &Probe) -> Option<String> {
     let Probe::Script { command, user, .. } = probe else { return None };
-    script::examine(command, user.as_deref()).err()
+    script::check_runnable(command, user.as_deref()).err()
 }

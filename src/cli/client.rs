@@ -2,7 +2,7 @@
 
 use super::{Exit, Failure};
 use crate::admin::{InvitationAnswer, InvitationRequest, Order, OrderAnswer};
-use crate::config::profile::LONGEST_TTL;
+use crate::config::profile::MAX_LEASE_TTL;
 use crate::node::Picture;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
@@ -53,7 +53,7 @@ impl Client {
     /// Has something done.
     pub(super) fn order(&self, order: &Order) -> Result<OrderAnswer, Failure> {
         // The daemon may have to wait for leases to expire.
-        self.call_within(PATIENCE + LONGEST_TTL * 2, Method::POST, "/v1/orders", serde_json::to_vec(order)?.into())
+        self.call_within(PATIENCE + MAX_LEASE_TTL * 2, Method::POST, "/v1/orders", serde_json::to_vec(order)?.into())
     }
 
     /// Has the files read again.

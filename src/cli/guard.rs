@@ -29,7 +29,7 @@ pub(super) fn guard(file: &Path, task: &Task) -> Result<Exit, Failure> {
         return Ok(Exit::Ok);
     }
     // keepalived goes on while somebody edits its file: a question about its VIPs does not depend on that.
-    let (own, admin) = config::load_own(file)?;
+    let (own, admin) = config::load_node_settings(file)?;
     if !own.guard {
         let message = format!("{} does not say `guard = true` in [node]: this node is no guard", file.display());
         return Err(Failure { message, exit: Exit::Failed });

@@ -3,9 +3,9 @@
 use super::{Exit, Failure};
 use crate::config;
 use crate::node::number;
-use hamesh_raft::command::{GroupName, NodeId, Token};
+use hamesh_raft::command::{GroupName, NodeId, FencingToken};
 use hamesh_raft::state::State;
-use hamesh_raft::{Store, What};
+use hamesh_raft::{Store, EntryPayload};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -33,7 +33,7 @@ struct Line {
 
 /// Prints the history. The daemon must be stopped: the disk is its own while it runs.
 pub(super) fn show(file: &Path, json: bool) -> Result<Exit, Failure> {
-    let (own, _) = config::load_own(file)?;
+    let (own, _) = config::load_node_settings(file)?;
     // To open it would make one.
     let there = own.data_dir.join(hamesh_raft::store::FILE).try_exists().map_err(|error| {
         let denied = error.kind() == ErrorKind::PermissionDenied;
@@ -49,15 +49,15 @@ pub(super) fn show(file: &Path, json: bool) -> Result<Exit, Failure> {
     let mut held = BTreeMap::new();
     print_grants(0, &state, &mut held, json)?;
     for entry in entries {
-        let (said, outcome) = match &entry.what {
-            What::Command(command) => {
-                let outcome = state.apply(entry.index, entry.by, command);
+        let (said, outcome) = match &entry.payload {
+            EntryPayload::Command(command) => {
+                let outcome = state.apply(entry.index, entry.leadership, command);
                 (format!("{command:?}"), format!("{outcome:?}"))
             }
-            What::Membership(membership) => (format!("voters {:?}", membership.halves), String::new()),
-            What::Blank => ("a leader begins".to_owned(), String::new()),
+            EntryPayload::Membership(membership) => (format!("voters {:?}", membership.voter_sets), String::new()),
+            EntryPayload::Blank => ("a leader begins".to_owned(), String::new()),
         };
-        let line = Line { index: entry.index, term: entry.by.term, leader: entry.by.node, entry: said, outcome };
+        let line = Line { index: entry.index, term: entry.leadership.term, leader: entry.leadership.node, entry: said, outcome };
         if json {
             println!("{}", serde_json::to_string(&line)?);
         } else {
@@ -78,7 +78,7 @@ pub(super) fn show(file: &Path, json: bool) -> Result<Exit, Failure> {
 fn print_grants(
     index: u64,
     state: &State,
-    held: &mut BTreeMap<GroupName, Token>,
+    held: &mut BTreeMap<GroupName, FencingToken>,
     json: bool,
 ) -> Result<(), serde_json::Error> {
     for (group, known) in &state.groups {

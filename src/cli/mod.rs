@@ -12,13 +12,13 @@ use crate::admin::{InvitationRequest, Order};
 use crate::config;
 use crate::net::hello::wall_now;
 use crate::net::identity::Identity;
-use crate::net::invitation::JoinString;
+use crate::net::invitation::JoinToken;
 use crate::net::join::{JoinError, Joiner, join};
 use crate::node::{self, Ending, IpvsMode};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use client::Client;
 use hamesh_raft::command::Role;
-use hamesh_raft::command::ServerOrder;
+use hamesh_raft::command::RealServerOverride;
 use sink::Sink;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -231,7 +231,7 @@ struct ServerArgs {
 }
 
 impl ServerArgs {
-    fn order(self, what: Option<ServerOrder>) -> Result<Exit, Failure> {
+    fn order(self, what: Option<RealServerOverride>) -> Result<Exit, Failure> {
         order(&self.door, &Order::Server { service: self.service, server: self.server, order: what })
     }
 }
@@ -318,9 +318,9 @@ pub fn main() -> ExitCode {
         Task::Reload { door } => reload(&door),
         Task::Service { what } => match what {
             ServiceTask::List { door, json } => socket(&door).and_then(|at| service::list(&Client::new(at), json)),
-            ServiceTask::Weight { which, weight } => which.order(Some(ServerOrder::Weight(weight))),
-            ServiceTask::Drain(which) => which.order(Some(ServerOrder::Drain)),
-            ServiceTask::Disable(which) => which.order(Some(ServerOrder::Disable)),
+            ServiceTask::Weight { which, weight } => which.order(Some(RealServerOverride::Weight(weight))),
+            ServiceTask::Drain(which) => which.order(Some(RealServerOverride::Drain)),
+            ServiceTask::Disable(which) => which.order(Some(RealServerOverride::Disable)),
             ServiceTask::Enable(which) => which.order(None),
             ServiceTask::Show { name, door, json } => {
                 socket(&door).and_then(|at| service::show(&Client::new(at), &name, json))
@@ -360,7 +360,7 @@ pub fn main() -> ExitCode {
 fn init(file: &Path, name: &str) -> Result<Exit, Failure> {
     let config = config::load(file)?;
     let node = &config.node;
-    Identity::found(&node.data_dir, &node.name, name, node.role, wall_now())?;
+    Identity::bootstrap(&node.data_dir, &node.name, name, node.role, wall_now())?;
     node::mark_founding(&node.data_dir)?;
     println!("created cluster {name}; this node is {}, its only voter", node.name);
     println!("its CA and identity are in {}", node.data_dir.display());
@@ -387,12 +387,12 @@ fn reload(door: &Door) -> Result<Exit, Failure> {
 }
 
 fn join_cluster(joinstring: &str, file: &Path) -> Result<Exit, Failure> {
-    let invited = JoinString::parse(joinstring)?;
+    let invited = JoinToken::parse(joinstring)?;
     let config = config::load_for_join(file)?;
     let node = &config.node;
     let joiner = Joiner {
         data_dir: node.data_dir.clone(),
-        cluster_file: config.cluster.as_ref().map(|cluster| cluster.path.clone()),
+        cluster_file: config.cluster_file.as_ref().map(|cluster| cluster.path.clone()),
         name: node.name.clone(),
         role: node.role,
         rack: node.rack.clone(),
@@ -405,10 +405,10 @@ fn join_cluster(joinstring: &str, file: &Path) -> Result<Exit, Failure> {
     })?;
     println!("joined cluster {} as {} ({}, {})", joined.record.cluster_name, node.name, joined.record.id, node.role);
     if joined.copied_cluster_file
-        && let Some(cluster) = &config.cluster
+        && let Some(cluster) = &config.cluster_file
     {
         println!("copied the cluster's configuration to {}", cluster.path.display());
-    } else if let Some(cluster) = config.cluster.as_ref().filter(|cluster| cluster.text.is_none()) {
+    } else if let Some(cluster) = config.cluster_file.as_ref().filter(|cluster| cluster.text.is_none()) {
         println!("no configuration was copied: the token was created on a witness or on a node without a cluster.toml");
         println!("copy cluster.toml from a director to {}", cluster.path.display());
     }
@@ -451,6 +451,6 @@ fn convert(file: &Path, node: Option<&str>, id: Option<&str>) -> Result<Exit, Fa
 fn socket(door: &Door) -> Result<PathBuf, Failure> {
     match &door.socket {
         Some(socket) => Ok(socket.clone()),
-        None => Ok(config::load_own(&door.file.config)?.1.socket),
+        None => Ok(config::load_node_settings(&door.file.config)?.1.socket),
     }
 }

@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::status::{table, yes};
 use super::{Exit, Failure};
-use crate::health::{Observed, ServerStatus, ServiceStatus};
+use crate::health::{ObservationStatus, ServerStatus, ServiceStatus};
 use crate::ipvs::{Connections, Traffic};
 
 /// Prints every service in a line.
@@ -47,7 +47,7 @@ pub(super) fn show(client: &Client, name: &str, json: bool) -> Result<Exit, Fail
 }
 
 fn print(service: &ServiceStatus) {
-    let ServiceStatus { name, vip, listen, protocol, scheduler, quorum, traffic, sorry, servers } = service;
+    let ServiceStatus { name, vip, listen, protocol, scheduler, quorum, traffic, sorry_server_weight: sorry, servers } = service;
     let serves = if *quorum { "has its quorum" } else { "HAS LOST ITS QUORUM" };
     println!("service {name}   {protocol} {listen}   vip {vip}   {scheduler}   {serves}");
     match traffic {
@@ -59,7 +59,7 @@ fn print(service: &ServiceStatus) {
     }
     let mut lines = table(&["SERVER", "WEIGHT", "STATE", "ACTIVE", "INACTIVE", "ANSWERS IN", "SEEN", "WHY"]);
     for server in servers {
-        let ServerStatus { address, weight, order, connections, response_ms, observations, .. } = server;
+        let ServerStatus { address, weight, admin_override: order, connections, response_ms, observations, .. } = server;
         let now = |count: fn(&Connections) -> u32| connections.as_ref().map(|all| count(all).to_string());
         lines.add_row([
             address.to_string(),
@@ -76,7 +76,7 @@ fn print(service: &ServiceStatus) {
 }
 
 /// What one director sees, with its reason, or with the weight that it finds where that is another one.
-fn seen(Observed { director, seen, weight, why }: &Observed, agreed: u32) -> String {
+fn seen(ObservationStatus { director, state: seen, weight, reason: why }: &ObservationStatus, agreed: u32) -> String {
     let detail = match (why, weight) {
         (Some(why), _) => format!(" ({why})"),
         (None, Some(weight)) if *weight != agreed => format!(" (weight {weight})"),
@@ -87,11 +87,11 @@ fn seen(Observed { director, seen, weight, why }: &Observed, agreed: u32) -> Str
 
 /// By whose word a server is what it is, and what this director finds wrong; nothing where all see it up.
 fn why(server: &ServerStatus) -> String {
-    let well = server.state == "up" && server.observations.iter().all(|one| one.seen == "up");
-    match &server.why {
+    let well = server.state == "up" && server.observations.iter().all(|one| one.state == "up");
+    match &server.reason {
         why if well => why.clone().unwrap_or_default(),
-        Some(why) => format!("{}: {why}", server.verdict),
-        None => server.verdict.clone(),
+        Some(why) => format!("{}: {why}", server.explanation),
+        None => server.explanation.clone(),
     }
 }
 

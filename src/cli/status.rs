@@ -79,7 +79,7 @@ fn print(picture: &Picture) {
                 session.neighbour.to_string(),
                 session.state.clone(),
                 format!("{} ms", session.detection_ms),
-                session.why.clone().unwrap_or_default(),
+                session.reason.clone().unwrap_or_default(),
             ]);
         }
         println!("\n{sessions}");

@@ -1,16 +1,16 @@
 //! An address with what may be said of it beside, in the words of `ip address`: `IP[/LENGTH] [dev IF[@PARENT]] [scope S] [label L] [brd IP]
 //! [peer IP[/LENGTH]] [noprefixroute] [preferred_lft N] [no_track]`, of a VIP or of what is static, in both kinds of file.
 
-use super::diagnostic::{Diagnostic, Located, Log};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext};
 use super::group;
 use super::route;
-use crate::kernel::address::{FLAGS, Label, Look};
+use crate::kernel::address::{FLAGS, Label, AddressAttributes};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 /// What is said of an address beside itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Placing {
+pub struct AddressOptions {
     /// Its interface, where that is not its group's.
     pub device: Option<String>,
     /// What that is made on, with the group's virtual MAC.
@@ -18,13 +18,13 @@ pub struct Placing {
     /// Its group goes on without it while that interface is down.
     pub untracked: bool,
     /// What the kernel is told of it.
-    pub look: Look,
+    pub attributes: AddressAttributes,
 }
 
 /// In the words that are read, each after a space.
-impl fmt::Display for Placing {
+impl fmt::Display for AddressOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { device, parent, untracked, look } = self;
+        let Self { device, parent, untracked, attributes: look } = self;
         device.iter().try_for_each(|device| write!(f, " dev {device}"))?;
         parent.iter().try_for_each(|parent| write!(f, "@{parent}"))?;
         write!(f, "{look}{}", if *untracked { " no_track" } else { "" })
@@ -44,25 +44,25 @@ pub(super) fn show(address: IpAddr, length: u8, peer: Option<IpAddr>, beside: &s
 
 /// Reads the words of one. Of a word that is not known here `other` says whether to read on.
 pub(super) fn read(
-    words: &[Located<String>],
-    other: impl Fn(&Located<String>) -> bool,
-    log: &Log,
-) -> Option<(Located<(IpAddr, u8)>, Placing)> {
+    words: &[Spanned<String>],
+    other: impl Fn(&Spanned<String>) -> bool,
+    log: &ParseContext,
+) -> Option<(Spanned<(IpAddr, u8)>, AddressOptions)> {
     let (first, mut rest) = (words.first()?, words[1..].iter());
     let mut address = match group::address(&first.value) {
         Ok(address) => Some(address),
         Err(why) => {
-            log.add(Diagnostic::error(&first.place, why).help("for example \"203.0.113.10/24\""));
+            log.report(Diagnostic::error(&first.span, why).help("for example \"203.0.113.10/24\""));
             None
         }
     };
-    let mut placing = Placing::default();
+    let mut placing = AddressOptions::default();
     while let Some(word) = rest.next() {
         match word.value.as_str() {
             "no_track" => placing.untracked = true,
             "dev" | "scope" | "label" | "brd" | "broadcast" | "peer" | "preferred_lft" => {
                 let Some(value) = rest.next() else {
-                    log.add(Diagnostic::error(&word.place, format!("`{}` needs a value", word.value)));
+                    log.report(Diagnostic::error(&word.span, format!("`{}` needs a value", word.value)));
                     break;
                 };
                 if word.value == "peer" {
@@ -72,37 +72,37 @@ pub(super) fn read(
                 }
             }
             text => match FLAGS.iter().find(|(name, _)| *name == text) {
-                Some((_, flag)) => placing.look.flags |= flag,
+                Some((_, flag)) => placing.attributes.flags |= flag,
                 None if other(word) => {}
                 None => break,
             },
         }
     }
-    Some((Located { value: address?, place: first.place.clone() }, placing))
+    Some((Spanned { value: address?, span: first.span.clone() }, placing))
 }
 
 /// The other end of a point-to-point link. The length counts that is behind it, and none is that of a single address: as `ip` has it.
-fn peer(placing: &mut Placing, value: &Located<String>, address: Option<&mut (IpAddr, u8)>, log: &Log) {
+fn peer(placing: &mut AddressOptions, value: &Spanned<String>, address: Option<&mut (IpAddr, u8)>, log: &ParseContext) {
     let Some((own, length)) = address else { return };
     match group::address(&value.value) {
         Ok((peer, of_peer)) if peer.is_ipv4() == own.is_ipv4() && peer != *own => {
-            (placing.look.peer, *length) = (Some(peer), of_peer);
+            (placing.attributes.peer, *length) = (Some(peer), of_peer);
         }
         Ok(_) | Err(_) => {
             let message = format!("`{}` cannot be at the other end of `{own}`", value.value);
-            log.add(Diagnostic::error(&value.place, message));
+            log.report(Diagnostic::error(&value.span, message));
         }
     }
 }
 
 fn place(
-    placing: &mut Placing,
-    word: &Located<String>,
-    value: &Located<String>,
+    placing: &mut AddressOptions,
+    word: &Spanned<String>,
+    value: &Spanned<String>,
     address: Option<(IpAddr, u8)>,
-    log: &Log,
+    log: &ParseContext,
 ) {
-    let fault = |message: String| log.add(Diagnostic::error(&value.place, message));
+    let fault = |message: String| log.report(Diagnostic::error(&value.span, message));
     let text = &value.value;
     if word.value == "dev" {
         // As `ip link` shows one that is made on another.
@@ -120,22 +120,22 @@ fn place(
         if preferred.is_none() {
             fault(format!("`{text}` is no number of seconds, and not `forever`"));
         }
-        placing.look.preferred = preferred;
+        placing.attributes.preferred = preferred;
         return;
     }
     let Some((address, length)) = address else { return };
     let IpAddr::V4(address) = address else {
         let message = format!("an IPv6 address has no `{}`: it is ignored, as by keepalived", word.value);
-        return log.add(Diagnostic::warning(&word.place, message));
+        return log.report(Diagnostic::warning(&word.span, message));
     };
     match word.value.as_str() {
-        "scope" => placing.look.scope = route::scope_of(value, log).unwrap_or_default(),
+        "scope" => placing.attributes.scope = route::scope_of(value, log).unwrap_or_default(),
         "label" => match Label::new(text) {
-            Some(label) => placing.look.label = Some(label),
+            Some(label) => placing.attributes.label = Some(label),
             None => fault(format!("`{text}` is longer than the 15 bytes of a label")),
         },
         _ => match broadcast(text, address, length) {
-            Some(broadcast) => placing.look.broadcast = Some(broadcast),
+            Some(broadcast) => placing.attributes.broadcast = Some(broadcast),
             None => fault(format!("`{text}` is no broadcast address of `{address}/{length}`: an address, `+` or `-`")),
         },
     }

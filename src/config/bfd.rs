@@ -1,6 +1,6 @@
 //! `[bfd.NAME]`: sessions with neighbours, for `track` and `check`; `bfd_instance` of keepalived.conf.
 
-use super::diagnostic::{Diagnostic, Located, Log, nearest};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext, closest_match};
 use super::duration;
 use super::group::is_interface_name;
 use super::reader::{Section, Value};
@@ -23,7 +23,7 @@ const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration:
 
 /// A session with a neighbour.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct BfdConfig {
     /// The other end.
     pub neighbour: IpAddr,
     /// Where a neighbour with a link-local address is.
@@ -64,15 +64,15 @@ impl FromStr for Neighbour {
 }
 
 /// Sessions by their names.
-pub(super) type Sessions = BTreeMap<String, Settings>;
+pub(super) type Sessions = BTreeMap<String, BfdConfig>;
 
 /// Reads `[bfd.NAME]`, for the node `director`.
 pub(super) fn read(
-    name: Located<String>,
+    name: Spanned<String>,
     section: Section<'_>,
     director: Option<super::cluster::Director<'_>>,
-    log: &Log,
-) -> Option<(Located<String>, Settings)> {
+    log: &ParseContext,
+) -> Option<(Spanned<String>, BfdConfig)> {
     let time =
         |key, default| section.get(key).and_then(|value| interval(value.duration()?, key, log)).unwrap_or(default);
     let (min_tx, min_rx, idle_tx) = (time("min_tx", INTERVAL), time("min_rx", INTERVAL), time("idle_tx", IDLE));
@@ -83,7 +83,7 @@ pub(super) fn read(
     let multihop = truth("multihop");
     let Neighbour { address: neighbour, interface } =
         section.required("neighbour").and_then(|value| value.parsed("an address", "10.0.0.254"))?.value;
-    let settings = Settings {
+    let settings = BfdConfig {
         neighbour,
         interface,
         source: section
@@ -104,23 +104,23 @@ pub(super) fn read(
 }
 
 /// An interval that is one: `idle_tx` has a bound of its own.
-pub(super) fn interval(time: Located<Duration>, key: &str, log: &Log) -> Option<Duration> {
-    let Located { value, place } = time;
+pub(super) fn interval(time: Spanned<Duration>, key: &str, log: &ParseContext) -> Option<Duration> {
+    let Spanned { value, span: place } = time;
     let least = if key == "idle_tx" { IDLE } else { *INTERVALS.start() };
     if value < least || !INTERVALS.contains(&value) {
         let (least, most) = (duration::show(least), duration::show(*INTERVALS.end()));
-        log.add(Diagnostic::error(&place, format!("`{key}` must be between {least} and {most}")));
+        log.report(Diagnostic::error(&place, format!("`{key}` must be between {least} and {most}")));
         return None;
     }
     Some(value)
 }
 
 /// The sessions of a file, checked against each other.
-pub(super) fn collect(read: impl IntoIterator<Item = (Located<String>, Settings)>, log: &Log) -> Sessions {
+pub(super) fn collect(read: impl IntoIterator<Item = (Spanned<String>, BfdConfig)>, log: &ParseContext) -> Sessions {
     let mut sessions = Sessions::new();
-    for (Located { value: name, place }, settings) in read {
-        let fault = |message: String| log.add(Diagnostic::error(&place, message));
-        let Settings { neighbour, interface, source, multihop, .. } = &settings;
+    for (Spanned { value: name, span: place }, settings) in read {
+        let fault = |message: String| log.report(Diagnostic::error(&place, message));
+        let BfdConfig { neighbour, interface, source, multihop, .. } = &settings;
         if source.is_some_and(|source| source.is_ipv4() != neighbour.is_ipv4()) {
             fault(format!("`{name}` has a source of another family than its neighbour"));
         }
@@ -146,7 +146,7 @@ pub(super) fn collect(read: impl IntoIterator<Item = (Located<String>, Settings)
         if settings.ttl < settings.max_hops && settings.max_hops != ANY_HOPS {
             fault(format!("`{name}` lets packets come over more hops than its ttl has"));
         }
-        let ends = |of: &Settings| (of.neighbour, of.interface.clone(), of.source, of.multihop);
+        let ends = |of: &BfdConfig| (of.neighbour, of.interface.clone(), of.source, of.multihop);
         if let Some((twin, _)) = sessions.iter().find(|(_, other)| ends(other) == ends(&settings)) {
             fault(format!("`{name}` and `{twin}` are the same session: use one of them for both"));
         }
@@ -156,11 +156,11 @@ pub(super) fn collect(read: impl IntoIterator<Item = (Located<String>, Settings)
 }
 
 /// Whether there is such a session; what is wrong is noted where the name stands.
-pub(super) fn is_known(name: &Located<String>, sessions: &Sessions, log: &Log) -> bool {
+pub(super) fn is_known(name: &Spanned<String>, sessions: &Sessions, log: &ParseContext) -> bool {
     let known = sessions.contains_key(&name.value);
     if !known {
-        let error = Diagnostic::error(&name.place, format!("there is no section [bfd.{}]", name.value));
-        log.add(error.did_you_mean(nearest(&name.value, sessions.keys().map(String::as_str))));
+        let error = Diagnostic::error(&name.span, format!("there is no section [bfd.{}]", name.value));
+        log.report(error.did_you_mean(closest_match(&name.value, sessions.keys().map(String::as_str))));
     }
     known
 }

@@ -1,25 +1,25 @@
 //! `cluster.toml`: what is the same on every node.
 
-use super::address::{self, Placing};
+use super::address::{self, AddressOptions};
 use super::bfd;
-use super::diagnostic::{Diagnostic, Located, Log, Source};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext, SourceFile};
 use super::duration;
-use super::fixed::{self, Fixed};
+use super::fixed::{self, StaticConfig};
 use super::group::{self, DEFAULT_INTERVAL, DEFAULT_PRIORITY};
 use super::ipvs;
-use super::notify::{self, Notifications};
-use super::profile::{LONGEST_TTL, LeaseProfile, PROFILES};
+use super::notify::{self, NotifyConfig};
+use super::profile::{MAX_LEASE_TTL, LeaseProfile, LEASE_PROFILES};
 use super::reader::{Section, Value, parse};
 use super::route;
 use super::service;
 use super::sync;
 use super::timing;
-use super::track::{self, Script, Things};
+use super::track::{self, TrackScript, Things};
 use crate::kernel::routing::Routing;
-use crate::vrrp::checksum::Form;
+use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::hmac;
 use crate::vrrp::unicast::{Peer, Unicast};
-use crate::vrrp::{Auth, LegacyPeers, OWNER, Password, Version};
+use crate::vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Password, Version};
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -36,26 +36,26 @@ pub(super) struct Director<'a> {
 /// The file as read.
 pub(super) struct Cluster {
     pub lease: LeaseProfile,
-    pub groups: Vec<group::Draft>,
-    pub services: Vec<service::Draft>,
-    pub health: service::HealthMesh,
-    pub ipvs: ipvs::Ipvs,
-    pub scripts: BTreeMap<String, Script>,
-    pub bfd: BTreeMap<String, bfd::Settings>,
+    pub groups: Vec<group::RawInstance>,
+    pub services: Vec<service::RawService>,
+    pub health: service::HealthConfig,
+    pub ipvs: ipvs::IpvsConfig,
+    pub scripts: BTreeMap<String, TrackScript>,
+    pub bfd: BTreeMap<String, bfd::BfdConfig>,
     /// Of this node.
-    pub fixed: Fixed,
-    pub delays: BTreeMap<String, track::Delays>,
-    pub notify: Notifications,
-    pub syncs: Vec<sync::Draft>,
+    pub fixed: StaticConfig,
+    pub delays: BTreeMap<String, track::UpDownDelays>,
+    pub notify: NotifyConfig,
+    pub syncs: Vec<sync::RawSyncGroup>,
 }
 
 /// Reads the file; `None` after syntax errors. `director` is this node, if it may hold VIPs.
-pub(super) fn read(source: &Arc<Source>, director: Option<Director<'_>>, log: &Log) -> Option<Cluster> {
+pub(super) fn read(source: &Arc<SourceFile>, director: Option<Director<'_>>, log: &ParseContext) -> Option<Cluster> {
     let table = parse(source, log)?;
     let root = Section::root(&table, source, log);
     let lease = root.section("lease").map_or_else(LeaseProfile::default, |section| read_lease(section, log));
     let sections = |key| root.section(key).map(|section| section.sections()).unwrap_or_default();
-    let script = |(name, section): (Located<String>, _)| Some((name.value, track::read_script(section, log)?));
+    let script = |(name, section): (Spanned<String>, _)| Some((name.value, track::read_script(section, log)?));
     let scripts = sections("track_script").into_iter().filter_map(script).collect();
     let session = |(name, section)| bfd::read(name, section, director, log);
     let things = Things { scripts, bfd: bfd::collect(sections("bfd").into_iter().filter_map(session), log) };
@@ -80,8 +80,8 @@ pub(super) fn read(source: &Arc<Source>, director: Option<Director<'_>>, log: &L
     Some(Cluster { lease, groups, services, health, ipvs, scripts, bfd, fixed, delays, notify, syncs })
 }
 
-fn read_lease(section: Section<'_>, log: &Log) -> LeaseProfile {
-    let profile = section.get("profile").and_then(|value| value.choice(&PROFILES));
+fn read_lease(section: Section<'_>, log: &ParseContext) -> LeaseProfile {
+    let profile = section.get("profile").and_then(|value| value.choice(&LEASE_PROFILES));
     let ttl = section.get("ttl").and_then(Value::duration);
     let damping = section.get("damping").and_then(Value::duration).and_then(|d| timing::bounded(d, "damping", log));
     section.close();
@@ -89,50 +89,50 @@ fn read_lease(section: Section<'_>, log: &Log) -> LeaseProfile {
     LeaseProfile { damping: damping.unwrap_or(lease.damping), ..lease }
 }
 
-fn lease_of(profile: Option<Located<LeaseProfile>>, ttl: Option<Located<Duration>>, log: &Log) -> LeaseProfile {
+fn lease_of(profile: Option<Spanned<LeaseProfile>>, ttl: Option<Spanned<Duration>>, log: &ParseContext) -> LeaseProfile {
     match (profile, ttl) {
         (None, None) => LeaseProfile::default(),
         (Some(profile), None) => profile.value,
         (Some(profile), Some(ttl)) => {
-            let error = Diagnostic::error(&ttl.place, "`lease.profile` and `lease.ttl` exclude each other");
-            log.add(error.see(&profile.place, "this sets a ttl already"));
+            let error = Diagnostic::error(&ttl.span, "`lease.profile` and `lease.ttl` exclude each other");
+            log.report(error.related(&profile.span, "this sets a ttl already"));
             profile.value
         }
         (None, Some(ttl)) => custom_lease(&ttl, log),
     }
 }
 
-fn custom_lease(ttl: &Located<Duration>, log: &Log) -> LeaseProfile {
-    if ttl.value > LONGEST_TTL {
+fn custom_lease(ttl: &Spanned<Duration>, log: &ParseContext) -> LeaseProfile {
+    if ttl.value > MAX_LEASE_TTL {
         let message = format!("a lease of {} is too long", duration::show(ttl.value));
         let help =
-            format!("after a crash the addresses are dark for as long; the longest is {}", duration::show(LONGEST_TTL));
-        log.add(Diagnostic::error(&ttl.place, message).help(help));
+            format!("after a crash the addresses are dark for as long; the longest is {}", duration::show(MAX_LEASE_TTL));
+        log.report(Diagnostic::error(&ttl.span, message).help(help));
     }
     LeaseProfile::with_ttl(ttl.value).unwrap_or_else(|shortest| {
         let message = format!("a lease of {} is too short", duration::show(ttl.value));
         let help =
             format!("a gate that shuts before its end needs its margins: use {} or more", duration::show(shortest));
-        log.add(Diagnostic::error(&ttl.place, message).help(help));
+        log.report(Diagnostic::error(&ttl.span, message).help(help));
         LeaseProfile::default()
     })
 }
 
 fn read_group(
-    name: Located<String>,
+    name: Spanned<String>,
     section: Section<'_>,
     director: Option<Director<'_>>,
     lease: LeaseProfile,
     things: &Things,
-    log: &Log,
-) -> group::Draft {
+    log: &ParseContext,
+) -> group::RawInstance {
     let version = section.get("version").and_then(|value| value.integer(2..=3u8));
     let version = if version.is_some_and(|v| v.value == 2) { Version::V2 } else { Version::V3 };
     let interval = section.get("advertisement_interval").and_then(Value::duration);
     let checksum = section.get("checksum").and_then(|value| value.choice(&CHECKSUMS));
     if let Some(checksum) = checksum.as_ref().filter(|_| version == Version::V2) {
-        log.add(
-            Diagnostic::error(&checksum.place, "VRRP version 2 has one form of checksum").help("remove `checksum`"),
+        log.report(
+            Diagnostic::error(&checksum.span, "VRRP version 2 has one form of checksum").help("remove `checksum`"),
         );
     }
     let interface = section.required("interface").and_then(Value::string);
@@ -145,29 +145,29 @@ fn read_group(
     let family = addresses.first().map(|first| Family::of(first.value.0));
     let link_local = family.filter(|_| section.get("unicast").is_none());
     if let Some(checksum) = checksum.as_ref().filter(|_| family == Some(Family::V6)) {
-        log.add(
-            Diagnostic::error(&checksum.place, "over IPv6 VRRP has one form of checksum").help("remove `checksum`"),
+        log.report(
+            Diagnostic::error(&checksum.span, "over IPv6 VRRP has one form of checksum").help("remove `checksum`"),
         );
     }
-    let interval = interval.unwrap_or_else(|| Located { value: DEFAULT_INTERVAL, place: name.place.clone() });
+    let interval = interval.unwrap_or_else(|| Spanned { value: DEFAULT_INTERVAL, span: name.span.clone() });
     let authentication = section.get("authentication");
     let (auth, hmac) =
         authentication.and_then(|value| read_auth(value, version, interval.value, log)).unwrap_or_default();
-    let draft = group::Draft {
+    let draft = group::RawInstance {
         interface,
         vrid,
         virtual_mac: section.get("virtual_mac").and_then(read_virtual_mac),
-        plain_adverts: section
+        vmac_xmit_base: section
             .get("plain_adverts")
             .and_then(Value::boolean)
             .filter(|plain| plain.value)
-            .map(|plain| plain.place),
-        needs_interface: section.get("needs_interface").and_then(Value::boolean).is_none_or(|needs| needs.value),
+            .map(|plain| plain.span),
+        track_primary: section.get("needs_interface").and_then(Value::boolean).is_none_or(|needs| needs.value),
         version,
         interval,
         addresses,
         excluded,
-        placings,
+        address_options: placings,
         priority: read_rack_weight(&section, read_priority(&section, director), director, log),
         accept: section.get("accept").and_then(Value::boolean).is_none_or(|accept| accept.value),
         nopreempt: section.get("nopreempt").and_then(Value::boolean).is_some_and(|value| value.value),
@@ -180,11 +180,11 @@ fn read_group(
             .map_or(LegacyPeers::Any, LegacyPeers::Only),
         localnode: section.get("localnode").and_then(Value::boolean).is_some_and(|value| value.value),
         source: section.get("source").and_then(|value| read_source(value, director)),
-        needs_source: section.get("needs_source").and_then(Value::boolean).is_none_or(|needs| needs.value),
+        track_src_ip: section.get("needs_source").and_then(Value::boolean).is_none_or(|needs| needs.value),
         unicast: section.get("unicast").and_then(read_unicast),
         multicast: section.get("multicast").and_then(|value| value.parsed("an address", "224.0.0.77")),
         timing: timing::read(&section, log),
-        pace: section.get("pace").and_then(Value::string).map(|pace| pace.value),
+        garp_group: section.get("pace").and_then(Value::string).map(|pace| pace.value),
         track: section.get("track").map(|value| track::read_list(value, things, log)).unwrap_or_default(),
         notify: section.get("notify").map(|value| notify::read_group(value, log)).unwrap_or_default(),
         routing: Routing {
@@ -194,8 +194,8 @@ fn read_group(
                 .map(|value| route::read_list(value, route::numbered_rule, log))
                 .unwrap_or_default(),
         },
-        sync: None,
-        quorum_loss: read_quorum_loss(&section, lease, log),
+        sync_group: None,
+        unfenced_after: read_quorum_loss(&section, lease, log),
         name,
     };
     section.close();
@@ -206,39 +206,39 @@ fn read_group(
 const DEFAULT_QUORUM_LOSS_AFTER: Duration = Duration::from_secs(10);
 
 /// After how long without any member the group goes by VRRP alone, if it is to.
-fn read_quorum_loss(section: &Section<'_>, lease: LeaseProfile, log: &Log) -> Option<Located<Duration>> {
+fn read_quorum_loss(section: &Section<'_>, lease: LeaseProfile, log: &ParseContext) -> Option<Spanned<Duration>> {
     let policy = section.get("quorum_loss").and_then(|value| value.choice(&QUORUM_LOSS));
     let after = section.get("quorum_loss_after").and_then(Value::duration);
     let Some(policy) = policy.filter(|policy| policy.value) else {
         if let Some(after) = after {
-            let error = Diagnostic::error(&after.place, "`quorum_loss_after` has no effect without a `quorum_loss`");
-            log.add(error.help("say quorum_loss = \"vrrp\", or remove it"));
+            let error = Diagnostic::error(&after.span, "`quorum_loss_after` has no effect without a `quorum_loss`");
+            log.report(error.help("say quorum_loss = \"vrrp\", or remove it"));
         }
         return None;
     };
-    let after = after.unwrap_or(Located { value: DEFAULT_QUORUM_LOSS_AFTER, place: policy.place });
+    let after = after.unwrap_or(Spanned { value: DEFAULT_QUORUM_LOSS_AFTER, span: policy.span });
     // 2 Lg, and room for an election.
     let shortest = lease.ttl * 3;
     if after.value < shortest {
         let message =
             format!("after {} without a member the lease may still be another's", duration::show(after.value));
         let help = format!("use quorum_loss_after = \"{}\" or more: three leases", duration::show(shortest));
-        log.add(Diagnostic::error(&after.place, message).help(help));
+        log.report(Diagnostic::error(&after.span, message).help(help));
     }
-    timing::bounded(after.clone(), "quorum_loss_after", log).map(|value| Located { value, place: after.place })
+    timing::bounded(after.clone(), "quorum_loss_after", log).map(|value| Spanned { value, span: after.span })
 }
 
 const QUORUM_LOSS: [(&str, bool); 2] = [("release", false), ("vrrp", true)];
 
-const CHECKSUMS: [(&str, Form); 2] = [("pseudo", Form::Pseudo), ("plain", Form::Plain)];
+const CHECKSUMS: [(&str, ChecksumMode); 2] = [("pseudo", ChecksumMode::Pseudo), ("plain", ChecksumMode::Plain)];
 
-fn read_addresses(value: Value<'_>, placings: &mut BTreeMap<IpAddr, Placing>, log: &Log) -> Vec<Located<(IpAddr, u8)>> {
-    let unknown = |word: &Located<String>| {
-        let error = Diagnostic::error(&word.place, format!("`{}` is nothing that an address can have", word.value));
-        log.add(error.help("for example \"203.0.113.10/24\" or \"203.0.113.10/24 dev eth1 label eth1:1\""));
+fn read_addresses(value: Value<'_>, placings: &mut BTreeMap<IpAddr, AddressOptions>, log: &ParseContext) -> Vec<Spanned<(IpAddr, u8)>> {
+    let unknown = |word: &Spanned<String>| {
+        let error = Diagnostic::error(&word.span, format!("`{}` is nothing that an address can have", word.value));
+        log.report(error.help("for example \"203.0.113.10/24\" or \"203.0.113.10/24 dev eth1 label eth1:1\""));
         false
     };
-    let read = |words: &[Located<String>], log: &Log| address::read(words, unknown, log);
+    let read = |words: &[Spanned<String>], log: &ParseContext| address::read(words, unknown, log);
     let mut list = Vec::new();
     for (address, placing) in route::read_list(value, read, log) {
         placings.insert(address.value.0, placing);
@@ -248,7 +248,7 @@ fn read_addresses(value: Value<'_>, placings: &mut BTreeMap<IpAddr, Placing>, lo
 }
 
 /// True, or the name of the device.
-fn read_virtual_mac(value: Value<'_>) -> Option<Located<String>> {
+fn read_virtual_mac(value: Value<'_>) -> Option<Spanned<String>> {
     if value.is_boolean() {
         return value.boolean().filter(|yes| yes.value).map(|yes| yes.map(|_| String::new()));
     }
@@ -256,10 +256,10 @@ fn read_virtual_mac(value: Value<'_>) -> Option<Located<String>> {
 }
 
 /// Adverts come from the routers' own addresses, over IPv6 from link-local ones (RFC 9568 section 5.1.2.1).
-fn read_peers(value: Value<'_>, group: Option<Family>, log: &Log) -> Option<Vec<IpAddr>> {
-    let peers: Vec<Located<IpAddr>> =
+fn read_peers(value: Value<'_>, group: Option<Family>, log: &ParseContext) -> Option<Vec<IpAddr>> {
+    let peers: Vec<Spanned<IpAddr>> =
         value.list()?.into_iter().filter_map(|item| item.parsed("an address", "10.0.0.12")).collect();
-    for Located { value: peer, place } in &peers {
+    for Spanned { value: peer, span: place } in &peers {
         let (fits, what) = match group {
             Some(Family::V4) => (peer.is_ipv4(), "an IPv4 address"),
             Some(Family::V6) => (
@@ -269,7 +269,7 @@ fn read_peers(value: Value<'_>, group: Option<Family>, log: &Log) -> Option<Vec<
             None => continue,
         };
         if !fits {
-            log.add(
+            log.report(
                 Diagnostic::error(place, format!("adverts of this group never come from `{peer}`"))
                     .help(format!("name {what}: the one that the peer sends from")),
             );
@@ -279,7 +279,7 @@ fn read_peers(value: Value<'_>, group: Option<Family>, log: &Log) -> Option<Vec<
 }
 
 /// One address, or one for each node; a node without one takes the interface's.
-pub(super) fn read_source(value: Value<'_>, director: Option<Director<'_>>) -> Option<Located<IpAddr>> {
+pub(super) fn read_source(value: Value<'_>, director: Option<Director<'_>>) -> Option<Spanned<IpAddr>> {
     let address = |value: Value<'_>| value.parsed("an address", "10.0.0.11");
     if !value.is_table() {
         return address(value);
@@ -290,7 +290,7 @@ pub(super) fn read_source(value: Value<'_>, director: Option<Director<'_>>) -> O
 }
 
 /// `{ peers = ["10.0.0.11", { address = "10.1.0.12", min_ttl = 250 }] }`.
-fn read_unicast(value: Value<'_>) -> Option<Located<Unicast>> {
+fn read_unicast(value: Value<'_>) -> Option<Spanned<Unicast>> {
     let place = value.place.clone();
     let section = value.table()?;
     let ttl =
@@ -306,13 +306,13 @@ fn read_unicast(value: Value<'_>) -> Option<Located<Unicast>> {
         Some(Peer { address: address?.value, min_ttl: least.unwrap_or(0), max_ttl: most.unwrap_or(u8::MAX) })
     };
     let peers = section.required("peers").and_then(Value::list)?.into_iter().filter_map(peer);
-    let mut unicast = Unicast::to(peers);
+    let mut unicast = Unicast::new(peers);
     if let Some(check) = section.get("check_source").and_then(Value::boolean) {
         unicast.check_source = check.value;
     }
     unicast.ttl = ttl(&section, "ttl").unwrap_or(unicast.ttl);
     section.close();
-    Some(Located { value: unicast, place })
+    Some(Spanned { value: unicast, span: place })
 }
 
 /// One number for every node, or one for each that may hold the group.
@@ -332,14 +332,14 @@ fn read_priority(section: &Section<'_>, director: Option<Director<'_>>) -> Optio
 }
 
 /// Where priorities are given to others only, that may be meant, or a misspelled name: of all such groups it is said once.
-fn warn_of_none(groups: &[group::Draft], director: Option<Director<'_>>, log: &Log) {
+fn warn_of_none(groups: &[group::RawInstance], director: Option<Director<'_>>, log: &ParseContext) {
     let without: Vec<_> = groups.iter().filter(|group| group.priority.is_none()).collect();
     let (Some(Director { name, .. }), [first, others @ ..]) = (director, &without[..]) else { return };
     let which = match others.len() {
         0 => format!("`{}` and will never hold it", first.name.value),
         more => format!("`{}` and {more} more, and will never hold them", first.name.value),
     };
-    log.add(Diagnostic::warning(&first.name.place, format!("this node, `{name}`, has no priority for {which}")));
+    log.report(Diagnostic::warning(&first.name.span, format!("this node, `{name}`, has no priority for {which}")));
 }
 
 /// `{ r1 = 50, r2 = -20 }`: which racks the group prefers. Added to the priority of the directors that stand there.
@@ -347,7 +347,7 @@ fn read_rack_weight(
     section: &Section<'_>,
     priority: Option<u8>,
     director: Option<Director<'_>>,
-    log: &Log,
+    log: &ParseContext,
 ) -> Option<u8> {
     let Some(value) = section.get("rack_weight") else { return priority };
     let entries = value.table()?.entries();
@@ -357,14 +357,14 @@ fn read_rack_weight(
     let (priority, Some((_, weight))) = (priority?, racks.into_iter().find(|(name, _)| name == rack)) else {
         return priority;
     };
-    if priority == OWNER {
+    if priority == OWNER_PRIORITY {
         // It has the addresses wherever it stands, and nobody else becomes an owner by standing somewhere.
-        return Some(OWNER);
+        return Some(OWNER_PRIORITY);
     }
     let sum = i16::from(priority) + weight.value;
-    u8::try_from(sum).ok().filter(|sum| (1..OWNER).contains(sum)).or_else(|| {
+    u8::try_from(sum).ok().filter(|sum| (1..OWNER_PRIORITY).contains(sum)).or_else(|| {
         let message = format!("with the weight of rack `{rack}` this node's priority is {sum}");
-        log.add(Diagnostic::error(&weight.place, message).help("it is to be 1 to 254: change one of the two"));
+        log.report(Diagnostic::error(&weight.span, message).help("it is to be 1 to 254: change one of the two"));
         None
     })
 }
@@ -375,7 +375,7 @@ fn read_auth(
     value: Value<'_>,
     version: Version,
     interval: Duration,
-    log: &Log,
+    log: &ParseContext,
 ) -> Option<(Auth, Option<hmac::Settings>)> {
     let place = value.place.clone();
     let section = value.table()?;
@@ -386,20 +386,20 @@ fn read_auth(
     }
     if version == Version::V3 {
         let error = Diagnostic::error(&place, "VRRP version 3 has no authentication (RFC 9568 section 9)");
-        log.add(error.help("remove `authentication`, set version = 2, or use `hmac_files`"));
+        log.report(error.help("remove `authentication`, set version = 2, or use `hmac_files`"));
     }
     let (pass, ah) = (section.get("pass_file"), section.get("ah_file"));
     let authenticated = ah.is_some();
     if pass.is_some() == authenticated {
         let message = "`authentication` needs either `pass_file`, `ah_file` or `hmac_files`";
-        log.add(Diagnostic::error(&place, message));
+        log.report(Diagnostic::error(&place, message));
     }
     let file = pass.or(ah).and_then(Value::string);
     section.close();
     let file = file?;
-    let path = place.source.resolve(&file.value);
+    let path = place.file.resolve(&file.value);
     let fault = |message: String| {
-        log.add(Diagnostic::error(&file.place, message));
+        log.report(Diagnostic::error(&file.span, message));
         None
     };
     let text = match std::fs::read_to_string(&path) {
@@ -408,10 +408,10 @@ fn read_auth(
     };
     match text.trim_end_matches(['\r', '\n']) {
         "" => fault("the password is empty".to_owned()),
-        pass if pass.len() > Password::MAX => {
-            fault(format!("the password has {} bytes and VRRP sends only {}", pass.len(), Password::MAX))
+        pass if pass.len() > Password::MAX_LEN => {
+            fault(format!("the password has {} bytes and VRRP sends only {}", pass.len(), Password::MAX_LEN))
         }
-        pass if authenticated => Some((Auth::Ah(Password::cut(pass)), None)),
-        pass => Some((Auth::Pass(Password::cut(pass)), None)),
+        pass if authenticated => Some((Auth::Ah(Password::truncated(pass)), None)),
+        pass => Some((Auth::Pass(Password::truncated(pass)), None)),
     }
 }

@@ -6,13 +6,13 @@
 
 mod vip;
 
-use super::bfd::Settings;
-use super::check::{Check, Http, Probe, RECORDS, Slow, VERSIONS, Way};
-use super::diagnostic::{Diagnostic, Errors, Log, Place, Severity, Source};
-use super::ipvs::{Ipvs, Sync};
-use super::service::Server;
-use super::track::{Delays, Script};
-use super::{Kind, Service, forwarding, group, keepalived, kind, notify, service, unreadable};
+use super::bfd::BfdConfig;
+use super::check::{Check, HttpProbe, Probe, RECORDS, SlowPolicy, VERSIONS, ConnectOptions};
+use super::diagnostic::{Diagnostic, ConfigErrors, ParseContext, Span, Severity, SourceFile};
+use super::ipvs::{IpvsConfig, IpvsSyncConfig};
+use super::service::RealServerConfig;
+use super::track::{UpDownDelays, TrackScript};
+use super::{Kind, ServiceConfig, forwarding, group, keepalived, kind, notify, service, unreadable};
 use crate::ipvs::{Forwarding, Granularity, ServiceKey};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -25,20 +25,20 @@ use vip::{show_group, show_sync};
 ///
 /// # Errors
 /// What is wrong with the file, or cannot be said in cluster.toml.
-pub fn convert(path: &Path, node: Option<&str>, id: Option<&str>) -> Result<String, Errors> {
-    let log = Log::default();
-    let source = match Source::read(path) {
+pub fn convert(path: &Path, node: Option<&str>, id: Option<&str>) -> Result<String, ConfigErrors> {
+    let log = ParseContext::default();
+    let source = match SourceFile::read(path) {
         Ok(source) => source,
         Err(error) => return unreadable(path, &error, log),
     };
     if !matches!(kind(&source.text), Kind::Keepalived) {
-        let error = Diagnostic::error(&Place::file(&source), "this is no keepalived.conf, but a file of hamesh");
-        log.add(error.help("there is nothing to convert: `hamesh config check` says whether it is well"));
+        let error = Diagnostic::error(&Span::whole_file(&source), "this is no keepalived.conf, but a file of hamesh");
+        log.report(error.help("there is nothing to convert: `hamesh config check` says whether it is well"));
         return log.finish(|_| None);
     }
-    let setting = keepalived::Setting::new(id, false);
+    let setting = keepalived::ParseOptions::new(id, false);
     // Whatever `id` is: that chooses lines of the file.
-    let node = node.map_or_else(|| keepalived::Setting::new(None, false).id.to_lowercase(), str::to_owned);
+    let node = node.map_or_else(|| keepalived::ParseOptions::new(None, false).config_id.to_lowercase(), str::to_owned);
     let (mut groups, services, scripts, (told, ipvs, syncs, (bfd, fixed, delays))) =
         keepalived::read(&source, &setting, &log);
     let syncs = super::sync::apply(syncs, &mut groups, &log);
@@ -47,12 +47,12 @@ pub fn convert(path: &Path, node: Option<&str>, id: Option<&str>) -> Result<Stri
     super::ipvs::check(&ipvs, &groups, &log);
     super::fixed::check(&fixed, &groups, &log);
     let services = service::build(services, &groups, &told, &log);
-    let groups: BTreeMap<_, _> = groups.into_iter().filter_map(group::Draft::build).collect();
+    let groups: BTreeMap<_, _> = groups.into_iter().filter_map(group::RawInstance::build).collect();
     log.finish(|notes| {
         let mut text = format!("# From {}.\n", path.display());
         for note in notes.iter().filter(|note| note.severity == Severity::Warning) {
-            let (line, column) = note.place.line_column();
-            text += &format!("# {}:{line}:{column}: {}\n", note.place.source.path.display(), note.message);
+            let (line, column) = note.span.line_column();
+            text += &format!("# {}:{line}:{column}: {}\n", note.span.file.path.display(), note.message);
         }
         text += "# This file is for every node: add to each `priority` and `source`, and to unicast `peers`, what the files of the others have.\n\
                  # What else is of this machine, the `source` of a check and the `name` and `helo` of mail, is to be taken out.\n";
@@ -62,7 +62,7 @@ pub fn convert(path: &Path, node: Option<&str>, id: Option<&str>) -> Result<Stri
         scripts.iter().for_each(|(name, script)| text += &show_script(name, script));
         bfd.iter().for_each(|(name, session)| text += &show_bfd(name, session, &node));
         services.iter().for_each(|(name, service)| text += &show_service(name, service));
-        for (name, Delays { down, up }) in &delays {
+        for (name, UpDownDelays { down, up }) in &delays {
             let (down, up) = (seconds(*down), seconds(*up));
             text += &format!("\n[interface.{}]\ndown_delay = {down}\nup_delay = {up}\n", key(name));
         }
@@ -90,8 +90,8 @@ fn seconds(duration: Duration) -> String {
     format!("\"{}s\"", text.trim_end_matches('0').trim_end_matches('.'))
 }
 
-fn show_script(name: &str, script: &Script) -> String {
-    let Script { command, user, interval, timeout, rise, fall, init_fail } = script;
+fn show_script(name: &str, script: &TrackScript) -> String {
+    let TrackScript { command, user, interval, timeout, rise, fall, init_fail } = script;
     let command: Vec<_> = command.iter().map(quoted).collect();
     let user = user.as_ref().map(|user| format!("user = {}\n", quoted(user))).unwrap_or_default();
     format!(
@@ -103,8 +103,8 @@ fn show_script(name: &str, script: &Script) -> String {
     )
 }
 
-fn show_bfd(name: &str, settings: &Settings, node: &str) -> String {
-    let Settings {
+fn show_bfd(name: &str, settings: &BfdConfig, node: &str) -> String {
+    let BfdConfig {
         neighbour,
         interface,
         source,
@@ -129,12 +129,12 @@ fn show_bfd(name: &str, settings: &Settings, node: &str) -> String {
     )
 }
 
-fn show_service(name: &str, service: &Service) -> String {
-    let Service {
+fn show_service(name: &str, service: &ServiceConfig) -> String {
+    let ServiceConfig {
         vip, listen, protocol, scheduler, flags, one_packet, servers, persistence, granularity, engine, ..
     } = service;
-    let Service { drain, slow_start, quorum_up, quorum_down, sorry_server, quorum, hysteresis, min_up, .. } = service;
-    let Service { sorry_server_inhibit, omega, ha_suspend, mail, .. } = service;
+    let ServiceConfig { drain, slow_start, quorum_up, quorum_down, sorry_server, quorum, hysteresis, min_up, .. } = service;
+    let ServiceConfig { sorry_server_inhibit, omega, ha_suspend, mail, .. } = service;
     let common = sorry_server.map(|sorry| sorry.1).or(servers.first().map(|server| server.forwarding));
     let common = common.unwrap_or(Forwarding::Nat);
     // Said once where it is the same for all.
@@ -221,9 +221,9 @@ fn show_service(name: &str, service: &Service) -> String {
     text
 }
 
-fn show_server(server: &Server, common: Forwarding, same_checks: bool, mailed: bool) -> String {
-    let Server { address, weight, forwarding: way, checks, inhibit_on_failure, upper, lower, .. } = server;
-    let Server { alpha, notify_up, notify_down, .. } = server;
+fn show_server(server: &RealServerConfig, common: Forwarding, same_checks: bool, mailed: bool) -> String {
+    let RealServerConfig { address, weight, forwarding: way, checks, inhibit_on_failure, upper_threshold: upper, lower_threshold: lower, .. } = server;
+    let RealServerConfig { alpha, notify_up, notify_down, .. } = server;
     let mut text = format!("{{ address = {}, weight = {weight}", quoted(address));
     let mut part = |part: String| text += &format!(", {part}");
     if *way != common {
@@ -254,9 +254,9 @@ fn show_server(server: &Server, common: Forwarding, same_checks: bool, mailed: b
     text + " }"
 }
 
-fn show_ipvs(Ipvs { sync, timeouts, flush }: &Ipvs) -> String {
+fn show_ipvs(IpvsConfig { sync, timeouts, flush }: &IpvsConfig) -> String {
     let mut text = String::new();
-    if let Some(Sync { interface, vip, id, longest, group, port, ttl }) = sync {
+    if let Some(IpvsSyncConfig { interface, vip, id, maxlen: longest, group, port, ttl }) = sync {
         let mut sync = format!("interface = {}, id = {id}", quoted(interface));
         let mut part = |key: &str, value: Option<String>| {
             sync += &value.map(|value| format!(", {key} = {value}")).unwrap_or_default();
@@ -287,7 +287,7 @@ fn show_checks(checks: &[Check]) -> String {
     }
 }
 
-fn show_check(Check { probe, way, interval, again, timeout, warmup, fall, rise, slow, loss }: &Check) -> String {
+fn show_check(Check { probe, connect: way, interval, retry_interval: again, timeout, warmup, fall, rise, slow, loss }: &Check) -> String {
     let hex = |bytes: &[u8]| -> String { bytes.iter().map(|byte| format!("{byte:02x}")).collect() };
     let probe = match probe {
         Probe::Tcp => "tcp = {}".to_owned(),
@@ -295,7 +295,7 @@ fn show_check(Check { probe, way, interval, again, timeout, warmup, fall, rise, 
         Probe::Udp { payload, reply } => {
             let payload = payload.as_ref().map_or_else(|| "random".to_owned(), |payload| hex(payload));
             let reply = reply.as_ref().map_or_else(String::new, |reply| {
-                let begins = if reply.begins.is_empty() { "true".to_owned() } else { quoted(&reply.begins) };
+                let begins = if reply.prefix.is_empty() { "true".to_owned() } else { quoted(&reply.prefix) };
                 let (least, most) = (reply.length.start(), reply.length.end());
                 format!(", reply = {begins}, reply_min = {least}, reply_max = {most}")
             });
@@ -326,14 +326,14 @@ fn show_check(Check { probe, way, interval, again, timeout, warmup, fall, rise, 
     }
     let slow = match slow {
         None => String::new(),
-        Some(Slow { after, percent: 0 }) => format!(", slow = {}", seconds(*after)),
-        Some(Slow { after, percent }) => format!(", slow = {{ after = {}, percent = {percent} }}", seconds(*after)),
+        Some(SlowPolicy { threshold: after, weight_percent: 0 }) => format!(", slow = {}", seconds(*after)),
+        Some(SlowPolicy { threshold: after, weight_percent: percent }) => format!(", slow = {{ after = {}, percent = {percent} }}", seconds(*after)),
     };
-    let loss = loss.map(|loss| format!(", loss = {{ of = {}, most = {} }}", loss.of, loss.most)).unwrap_or_default();
+    let loss = loss.map(|loss| format!(", loss = {{ of = {}, most = {} }}", loss.window, loss.max_failures)).unwrap_or_default();
     text + &format!(", fall = {fall}, rise = {rise}{slow}{loss} }}")
 }
 
-fn show_http(Http { path, host, version, status, digest, regex, no_regex, tls }: &Http) -> String {
+fn show_http(HttpProbe { path, host, version, status, digest, regex, no_regex, tls }: &HttpProbe) -> String {
     let ranges: Vec<_> = status.iter().map(|range| format!("{}-{}", range.start(), range.end())).collect();
     let scheme = if tls.is_some() { "https" } else { "http" };
     let mut text = format!("{scheme} = {{ path = {}, status = {}", quoted(path), quoted(ranges.join(", ")));
@@ -343,11 +343,11 @@ fn show_http(Http { path, host, version, status, digest, regex, no_regex, tls }:
     part("host", host.clone());
     part("version", VERSIONS.iter().find(|(_, known)| known == version).map(|(name, _)| (*name).to_owned()));
     part("digest", digest.map(|digest| format!("{:032x}", u128::from_be_bytes(digest))));
-    part("regex", regex.as_ref().map(|regex| regex.text().to_owned()));
-    part("no_regex", no_regex.as_ref().map(|regex| regex.text().to_owned()));
+    part("regex", regex.as_ref().map(|regex| regex.as_str().to_owned()));
+    part("no_regex", no_regex.as_ref().map(|regex| regex.as_str().to_owned()));
     if let Some(tls) = tls {
         // Empty: none is asked for.
-        part("sni", Some(tls.name.clone().unwrap_or_default()));
+        part("sni", Some(tls.server_name.clone().unwrap_or_default()));
         let own = tls.files.own.as_ref();
         let file = |path: &std::path::PathBuf| path.display().to_string();
         part("ca", tls.files.ca.as_ref().map(file));
@@ -357,7 +357,7 @@ fn show_http(Http { path, host, version, status, digest, regex, no_regex, tls }:
     text + " }"
 }
 
-fn show_way(Way { address, port, source, source_port, interface, mark, connect }: &Way) -> String {
+fn show_way(ConnectOptions { address, port, source, source_port, interface, mark, timeout: connect }: &ConnectOptions) -> String {
     let mut text = String::new();
     let mut part = |key: &str, value: Option<String>| {
         text += &value.map(|value| format!(", {key} = {value}")).unwrap_or_default();

@@ -1,6 +1,6 @@
 //! `forwarding` of a service, of a server.
 
-use super::diagnostic::{Diagnostic, Log};
+use super::diagnostic::{Diagnostic, ParseContext};
 use super::reader::{Section, Value};
 use crate::ipvs::{Checksum, Forwarding, Tunnel};
 
@@ -11,7 +11,7 @@ const CHECKSUMS: [(&str, Checksum); 3] =
     [("none", Checksum::None), ("full", Checksum::Full), ("remote", Checksum::Remote)];
 
 /// `"nat"`, `"direct"`, `"tunnel"`, `{ gue = { port = 6080, checksum = "full" } }` or `{ gre = {} }`.
-pub(super) fn read(value: Value<'_>, log: &Log) -> Option<Forwarding> {
+pub(super) fn read(value: Value<'_>, log: &ParseContext) -> Option<Forwarding> {
     if !value.is_table() {
         return value.choice(&WORDS).map(|word| word.value);
     }
@@ -34,7 +34,7 @@ pub(super) fn read(value: Value<'_>, log: &Log) -> Option<Forwarding> {
         }),
         (None, None) | (Some(_), Some(_)) => {
             let error = Diagnostic::error(section.place(), "a tunnel is one of `gue` and `gre`");
-            log.add(error.help("for example { gue = { port = 6080 } }; IP in IP is \"tunnel\""));
+            log.report(error.help("for example { gue = { port = 6080 } }; IP in IP is \"tunnel\""));
             None
         }
     };

@@ -2,20 +2,20 @@
 
 mod check;
 
-use super::address::Placing;
-use super::diagnostic::{Located, Place};
-use super::notify::Notify;
-use super::track::{Track, Tracked};
+use super::address::AddressOptions;
+use super::diagnostic::{Spanned, Span};
+use super::notify::InstanceNotify;
+use super::track::{Track, TrackTarget};
 use crate::kernel::address::Vip;
 use crate::kernel::routing::Routing;
-use crate::vrrp::advert::Format;
-use crate::vrrp::checksum::Form;
+use crate::vrrp::advert::AdvertCodec;
+use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::hmac;
 use crate::vrrp::router::Parameters;
 use crate::vrrp::timing::Timing;
 use crate::vrrp::unicast::Unicast;
-use crate::vrrp::{Auth, LegacyPeers, OWNER, Version};
-use hamesh_raft::command::{Definition, Family, GroupName};
+use crate::vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};
+use hamesh_raft::command::{GroupDefinition, Family, GroupName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub struct Macvlan<'a> {
 
 /// A valid VIP group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VipGroup {
+pub struct InstanceConfig {
     /// The LAN it is on.
     pub interface: String,
     /// Of all its addresses.
@@ -51,9 +51,9 @@ pub struct VipGroup {
     /// on `interface` and answer with its MAC.
     pub virtual_mac: Option<String>,
     /// Its adverts come from `interface` all the same, with that one's MAC.
-    pub plain_adverts: bool,
+    pub vmac_xmit_base: bool,
     /// Whether it is in FAULT while `interface` is down.
-    pub needs_interface: bool,
+    pub track_primary: bool,
     /// Of VRRP.
     pub version: Version,
     /// Between two adverts. Version 2: whole seconds, 1 to 255. Version 3: 10 ms to 40.95 s in steps of 10 ms.
@@ -64,7 +64,7 @@ pub struct VipGroup {
     /// What moves along and is not advertised, of either family, with prefix lengths.
     pub excluded: Vec<(IpAddr, u8)>,
     /// What is said of some of them beside.
-    pub placings: BTreeMap<IpAddr, Placing>,
+    pub address_options: BTreeMap<IpAddr, AddressOptions>,
     /// This node's, 1 to 255. A node without one is never a candidate.
     pub priority: Option<u8>,
     /// Whether packets to its addresses are taken; an owner, priority 255, takes them anyway.
@@ -76,7 +76,7 @@ pub struct VipGroup {
     /// The trailer that adverts have, of either version.
     pub hmac: Option<hmac::Settings>,
     /// What we send; version 3 only.
-    pub checksum: Form,
+    pub checksum: ChecksumMode,
     /// Who outside the mesh is obeyed.
     pub legacy_peers: LegacyPeers,
     /// Directors that do not hold it are real servers of its services all the same, by direct forwarding.
@@ -84,7 +84,7 @@ pub struct VipGroup {
     /// Where its adverts come from, instead of the interface's first address.
     pub source: Option<IpAddr>,
     /// Whether it is in FAULT while `interface` has not got that address.
-    pub needs_source: bool,
+    pub track_src_ip: bool,
     /// To whom, instead of all VRRP routers of the LAN.
     pub unicast: Option<Unicast>,
     /// Which routers of the LAN, where not those of RFC 9568.
@@ -92,69 +92,69 @@ pub struct VipGroup {
     /// Its delays, and its bursts of announcements.
     pub timing: Timing,
     /// Groups with the same announce themselves one after the other, whatever their interfaces are.
-    pub pace: Option<String>,
+    pub garp_group: Option<String>,
     /// What its priority depends on.
     pub track: Vec<Track>,
     /// Who is told of its states.
-    pub notify: Notify,
+    pub notify: InstanceNotify,
     /// Routes and rules that are where it is MASTER.
     pub routing: Routing,
     /// The sync group that it is in: it moves with that one's lease, and not alone.
-    pub sync: Option<GroupName>,
+    pub sync_group: Option<GroupName>,
     /// After so long without any member it is served by VRRP alone, and two directors may own it. `None`: without a quorum
     /// it is dark.
-    pub quorum_loss: Option<Duration>,
+    pub unfenced_after: Option<Duration>,
 }
 
-impl VipGroup {
+impl InstanceConfig {
     /// The name of the lease that it moves with, where this is the group `name`.
-    pub fn lease<'a>(&'a self, name: &'a str) -> &'a str {
-        self.sync.as_deref().unwrap_or(name)
+    pub fn group_name<'a>(&'a self, name: &'a str) -> &'a str {
+        self.sync_group.as_deref().unwrap_or(name)
     }
 
     /// Every address that moves with the group, advertised or not.
-    pub fn all(&self) -> impl Iterator<Item = (IpAddr, u8)> {
+    pub fn all_addresses(&self) -> impl Iterator<Item = (IpAddr, u8)> {
         self.addresses.iter().chain(&self.excluded).copied()
     }
 
     /// The interface that an address of the group is on.
     pub fn interface_of(&self, address: IpAddr) -> &str {
-        self.placings.get(&address).and_then(|placing| placing.device.as_deref()).unwrap_or(&self.interface)
+        self.address_options.get(&address).and_then(|placing| placing.device.as_deref()).unwrap_or(&self.interface)
     }
 
     /// What of its addresses is on an interface; those on its own are on its device, where it has one.
-    pub fn on<'a>(&'a self, interface: &'a str) -> impl Iterator<Item = Vip> + 'a {
+    pub fn addresses_on<'a>(&'a self, interface: &'a str) -> impl Iterator<Item = Vip> + 'a {
         let vip = move |(address, prefix)| {
-            let look = self.placings.get(&address).map(|placing| placing.look).unwrap_or_default();
-            Vip { address, prefix, look }
+            let look = self.address_options.get(&address).map(|placing| placing.attributes).unwrap_or_default();
+            Vip { address, prefix_len: prefix, attributes: look }
         };
-        self.all().map(vip).filter(move |vip| self.interface_of(vip.address) == interface)
+        self.all_addresses().map(vip).filter(move |vip| self.interface_of(vip.address) == interface)
     }
 
     /// The interfaces beside its own that have some of its addresses.
-    pub fn elsewhere(&self) -> BTreeSet<&str> {
-        self.placings.values().filter_map(|placing| placing.device.as_deref()).collect()
+    pub fn secondary_interfaces(&self) -> BTreeSet<&str> {
+        self.address_options.values().filter_map(|placing| placing.device.as_deref()).collect()
     }
 
     /// Whether packets to its addresses are taken here.
-    pub fn accepts(&self) -> bool {
-        self.accept || self.priority == Some(OWNER)
+    pub fn accepts_packets(&self) -> bool {
+        self.accept || self.priority == Some(OWNER_PRIORITY)
     }
 
     /// The routers that its adverts go to by multicast.
-    pub fn routers(&self) -> IpAddr {
-        self.multicast.unwrap_or(crate::vrrp::group(self.family))
+    pub fn multicast_group(&self) -> IpAddr {
+        self.multicast.unwrap_or(crate::vrrp::multicast_group(self.family))
     }
 
     /// Whether it goes on while an interface beside its own is down.
-    pub fn does_without(&self, interface: &str) -> bool {
-        let untracked = |vip: Vip| self.placings.get(&vip.address).is_some_and(|placing| placing.untracked);
-        self.on(interface).all(untracked)
+    pub fn is_untracked_interface(&self, interface: &str) -> bool {
+        let untracked = |vip: Vip| self.address_options.get(&vip.address).is_some_and(|placing| placing.untracked);
+        self.addresses_on(interface).all(untracked)
     }
 
     /// The group without the addresses that a lease does not have.
     #[must_use]
-    pub fn within(&self, lease: &Definition) -> Self {
+    pub fn restricted_to(&self, lease: &GroupDefinition) -> Self {
         let mut group = self.clone();
         group.addresses.retain(|(address, _)| lease.addresses.contains(address));
         group.excluded.retain(|(address, _)| lease.addresses.contains(address));
@@ -162,10 +162,10 @@ impl VipGroup {
     }
 
     /// The group as the cluster compares it: every node's must be the same.
-    pub fn definition(&self) -> Definition {
-        let mut addresses: Vec<IpAddr> = self.all().map(|(address, _)| address).collect();
+    pub fn definition(&self) -> GroupDefinition {
+        let mut addresses: Vec<IpAddr> = self.all_addresses().map(|(address, _)| address).collect();
         addresses.sort_unstable();
-        Definition { family: self.family, vrid: self.vrid, addresses }
+        GroupDefinition { family: self.family, vrid: self.vrid, addresses }
     }
 
     /// The device with the virtual MAC, and that MAC.
@@ -176,7 +176,7 @@ impl VipGroup {
     /// Every device that is made for it: that one, and those of addresses that are elsewhere.
     pub fn macvlans(&self) -> BTreeSet<Macvlan<'_>> {
         let own = self.virtual_mac().map(|(name, mac)| Macvlan { name, parent: &self.interface, mac });
-        let elsewhere = self.placings.iter().filter_map(|(address, placing)| {
+        let elsewhere = self.address_options.iter().filter_map(|(address, placing)| {
             let (name, parent) = (placing.device.as_deref()?, placing.parent.as_deref()?);
             Some(Macvlan { name, parent, mac: virtual_mac(Family::of(*address), self.vrid) })
         });
@@ -184,21 +184,21 @@ impl VipGroup {
     }
 
     /// The interfaces that are to be there for it, made by somebody else.
-    pub fn interfaces(&self) -> BTreeSet<&str> {
+    pub fn required_interfaces(&self) -> BTreeSet<&str> {
         let elsewhere =
-            self.placings.values().filter_map(|placing| placing.parent.as_deref().or(placing.device.as_deref()));
+            self.address_options.values().filter_map(|placing| placing.parent.as_deref().or(placing.device.as_deref()));
         elsewhere.chain([self.interface.as_str()]).collect()
     }
 
     /// The group's form on the wire.
-    pub fn format(&self) -> Format {
+    pub fn advert_format(&self) -> AdvertCodec {
         let Self { family, version, vrid, interval, auth, checksum, .. } = *self;
         let addresses = self.addresses.iter().map(|(address, _)| *address).collect();
-        Format { family, version, vrid, interval, auth, checksum, addresses, unicast: self.unicast.clone() }
+        AdvertCodec { family, version, vrid, interval, auth, checksum, addresses, unicast: self.unicast.clone() }
     }
 
     /// What the virtual router is run with, sending from `source`; `None` where this node is no candidate.
-    pub fn parameters(&self, source: IpAddr) -> Option<Parameters> {
+    pub fn router_parameters(&self, source: IpAddr) -> Option<Parameters> {
         Some(Parameters {
             version: self.version,
             priority: self.priority?,
@@ -221,44 +221,44 @@ fn virtual_mac(family: Family, vrid: u8) -> [u8; 6] {
 }
 
 /// A group as read, perhaps with holes where something was wrong.
-pub(super) struct Draft {
-    pub name: Located<String>,
-    pub interface: Option<Located<String>>,
-    pub vrid: Option<Located<u8>>,
+pub(super) struct RawInstance {
+    pub name: Spanned<String>,
+    pub interface: Option<Spanned<String>>,
+    pub vrid: Option<Spanned<u8>>,
     /// An empty name is that of keepalived.
-    pub virtual_mac: Option<Located<String>>,
-    pub plain_adverts: Option<Place>,
-    pub needs_interface: bool,
+    pub virtual_mac: Option<Spanned<String>>,
+    pub vmac_xmit_base: Option<Span>,
+    pub track_primary: bool,
     pub version: Version,
-    pub interval: Located<Duration>,
-    pub addresses: Vec<Located<(IpAddr, u8)>>,
-    pub excluded: Vec<Located<(IpAddr, u8)>>,
+    pub interval: Spanned<Duration>,
+    pub addresses: Vec<Spanned<(IpAddr, u8)>>,
+    pub excluded: Vec<Spanned<(IpAddr, u8)>>,
     /// With those that say nothing, or that it is where it is anyway.
-    pub placings: BTreeMap<IpAddr, Placing>,
+    pub address_options: BTreeMap<IpAddr, AddressOptions>,
     pub priority: Option<u8>,
     pub accept: bool,
     pub nopreempt: bool,
     pub auth: Auth,
     pub hmac: Option<hmac::Settings>,
-    pub checksum: Form,
+    pub checksum: ChecksumMode,
     pub legacy_peers: LegacyPeers,
     pub localnode: bool,
-    pub source: Option<Located<IpAddr>>,
-    pub needs_source: bool,
-    pub unicast: Option<Located<Unicast>>,
-    pub multicast: Option<Located<IpAddr>>,
+    pub source: Option<Spanned<IpAddr>>,
+    pub track_src_ip: bool,
+    pub unicast: Option<Spanned<Unicast>>,
+    pub multicast: Option<Spanned<IpAddr>>,
     pub timing: Timing,
-    pub pace: Option<String>,
+    pub garp_group: Option<String>,
     pub track: Vec<Track>,
-    pub notify: Notify,
+    pub notify: InstanceNotify,
     pub routing: Routing,
-    pub sync: Option<GroupName>,
-    pub quorum_loss: Option<Located<Duration>>,
+    pub sync_group: Option<GroupName>,
+    pub unfenced_after: Option<Spanned<Duration>>,
 }
 
-impl Draft {
+impl RawInstance {
     /// Every address that moves with the group, advertised or not.
-    pub fn all(&self) -> impl Iterator<Item = &Located<(IpAddr, u8)>> {
+    pub fn all_addresses(&self) -> impl Iterator<Item = &Spanned<(IpAddr, u8)>> {
         self.addresses.iter().chain(&self.excluded)
     }
 
@@ -271,7 +271,7 @@ impl Draft {
     }
 
     /// The name of the device with the virtual MAC, which keepalived calls so too.
-    pub fn device(&self) -> Option<String> {
+    pub fn vmac_name(&self) -> Option<String> {
         let given = self.virtual_mac.as_ref()?;
         if !given.value.is_empty() {
             return Some(given.value.clone());
@@ -285,44 +285,44 @@ impl Draft {
 
     /// The other interface that an address is on.
     fn device_of(&self, address: IpAddr) -> Option<&String> {
-        let device = self.placings.get(&address)?.device.as_ref()?;
+        let device = self.address_options.get(&address)?.device.as_ref()?;
         let own = self.interface.as_ref().is_some_and(|own| own.value == *device);
-        (!own && self.device().as_ref() != Some(device)).then_some(device)
+        (!own && self.vmac_name().as_ref() != Some(device)).then_some(device)
     }
 
     /// What is said of an address that is not so anyway.
-    fn placing(&self, address: IpAddr, given: &Placing) -> Option<Placing> {
+    fn placing(&self, address: IpAddr, given: &AddressOptions) -> Option<AddressOptions> {
         let device = self.device_of(address).cloned();
         let parent = given.parent.clone().filter(|_| device.is_some());
-        let placing = Placing { untracked: given.untracked && device.is_some(), device, parent, look: given.look };
-        (placing != Placing::default()).then_some(placing)
+        let placing = AddressOptions { untracked: given.untracked && device.is_some(), device, parent, attributes: given.attributes };
+        (placing != AddressOptions::default()).then_some(placing)
     }
 
     /// Is in FAULT while this interface is down, as while its own is, whose rules are others.
-    pub fn depend(&mut self, interface: &str) {
+    pub fn require_interface(&mut self, interface: &str) {
         let own = self.interface.as_ref().is_some_and(|own| own.value == interface);
-        if own || self.device().is_some_and(|device| device == interface) {
+        if own || self.vmac_name().is_some_and(|device| device == interface) {
             return;
         }
-        let what = Tracked::Interface(interface.to_owned());
-        match self.track.iter_mut().find(|track| track.what == what) {
+        let what = TrackTarget::Interface(interface.to_owned());
+        match self.track.iter_mut().find(|track| track.target == what) {
             Some(track) => (track.weight, track.reverse) = (0, false),
-            None => self.track.push(Track { what, weight: 0, reverse: false }),
+            None => self.track.push(Track { target: what, weight: 0, reverse: false }),
         }
     }
 
     /// `None` when a part is missing, which was noted where it was missed.
-    pub fn build(mut self) -> Option<(String, VipGroup)> {
-        let needed: Vec<String> = self.routing.interfaces().cloned().collect();
-        needed.iter().for_each(|interface| self.depend(interface));
-        let placings = self.placings.iter();
+    pub fn build(mut self) -> Option<(String, InstanceConfig)> {
+        let needed: Vec<String> = self.routing.tracked_interfaces().cloned().collect();
+        needed.iter().for_each(|interface| self.require_interface(interface));
+        let placings = self.address_options.iter();
         let placings = placings.filter_map(|(address, given)| Some((*address, self.placing(*address, given)?)));
         let placings = placings.collect();
-        let group = VipGroup {
-            placings,
-            plain_adverts: self.plain_adverts.is_some(),
-            needs_interface: self.needs_interface,
-            virtual_mac: self.device(),
+        let group = InstanceConfig {
+            address_options: placings,
+            vmac_xmit_base: self.vmac_xmit_base.is_some(),
+            track_primary: self.track_primary,
+            virtual_mac: self.vmac_name(),
             family: self.family()?,
             interface: self.interface?.value,
             vrid: self.vrid?.value,
@@ -339,16 +339,16 @@ impl Draft {
             legacy_peers: self.legacy_peers,
             localnode: self.localnode,
             source: self.source.map(|source| source.value),
-            needs_source: self.needs_source,
+            track_src_ip: self.track_src_ip,
             multicast: self.multicast.filter(|_| self.unicast.is_none()).map(|group| group.value),
             unicast: self.unicast.map(|unicast| unicast.value),
             timing: self.timing,
-            pace: self.pace,
+            garp_group: self.garp_group,
             track: self.track,
             notify: self.notify,
             routing: self.routing,
-            sync: self.sync,
-            quorum_loss: self.quorum_loss.map(|after| after.value),
+            sync_group: self.sync_group,
+            unfenced_after: self.unfenced_after.map(|after| after.value),
         };
         Some((self.name.value, group))
     }

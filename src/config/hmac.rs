@@ -1,8 +1,8 @@
 //! keepalived's `auth_hmac`, in both kinds of file.
 
-use super::diagnostic::{Diagnostic, Located, Log, Place};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext, Span};
 use super::reader::Section;
-use crate::vrrp::hmac::{KEY, Key, Mode, Settings};
+use crate::vrrp::hmac::{KEY_LEN, Key, Mode, Settings};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -23,15 +23,15 @@ pub(super) fn window(interval: Duration) -> Duration {
 }
 
 /// Reads `{ hmac_files = { 1 = "web.key" }, active = 1, mode = "enforce", window = "5s" }`.
-pub(super) fn read(section: &Section<'_>, place: &Place, interval: Duration, log: &Log) -> Option<Settings> {
+pub(super) fn read(section: &Section<'_>, place: &Span, interval: Duration, log: &ParseContext) -> Option<Settings> {
     let mut keys = BTreeMap::new();
     for (name, file) in section.get("hmac_files")?.table()?.entries() {
         let Some(id) = name.value.parse().ok().filter(|id| *id >= 1) else {
-            log.add(Diagnostic::error(&name.place, "the number of a key is 1 to 255"));
+            log.report(Diagnostic::error(&name.span, "the number of a key is 1 to 255"));
             continue;
         };
         let Some(file) = file.string() else { continue };
-        keys.extend(from_file(&place.source.resolve(&file.value), &file.place, log).map(|key| (id, key)));
+        keys.extend(from_file(&place.file.resolve(&file.value), &file.span, log).map(|key| (id, key)));
     }
     let active = section.required("active").and_then(|value| value.integer(1..=255));
     let mode = section.get("mode").and_then(|value| value.choice(&MODES));
@@ -41,7 +41,7 @@ pub(super) fn read(section: &Section<'_>, place: &Place, interval: Duration, log
         && (given.value.subsec_nanos() > 0 || !WINDOW.contains(&given.value.as_secs()))
     {
         let message = "`window` is 1s to 300s, in whole seconds, or 0s: the clocks do not matter";
-        log.add(Diagnostic::error(&given.place, message));
+        log.report(Diagnostic::error(&given.span, message));
     }
     let window = given.map_or_else(|| window(interval), |given| given.value);
     let mode = mode.map_or(Mode::Enforce, |mode| mode.value);
@@ -51,31 +51,31 @@ pub(super) fn read(section: &Section<'_>, place: &Place, interval: Duration, log
 /// The settings, if there is a key to sign with.
 pub(super) fn complete(
     keys: BTreeMap<u8, Key>,
-    active: Located<u8>,
+    active: Spanned<u8>,
     mode: Mode,
     window: Option<Duration>,
-    log: &Log,
+    log: &ParseContext,
 ) -> Option<Settings> {
     if !keys.contains_key(&active.value) {
-        log.add(Diagnostic::error(&active.place, format!("there is no key {}", active.value)));
+        log.report(Diagnostic::error(&active.span, format!("there is no key {}", active.value)));
         return None;
     }
     Some(Settings { keys, active: active.value, mode, window })
 }
 
 /// A key of a file of its own.
-pub(super) fn from_file(path: &Path, place: &Place, log: &Log) -> Option<Key> {
+pub(super) fn from_file(path: &Path, place: &Span, log: &ParseContext) -> Option<Key> {
     match std::fs::read_to_string(path) {
         Ok(text) => key(text.trim_end_matches(['\r', '\n']), place, log),
         Err(error) => {
-            log.add(Diagnostic::error(place, format!("cannot read the key: {error}")));
+            log.report(Diagnostic::error(place, format!("cannot read the key: {error}")));
             None
         }
     }
 }
 
 /// A key as keepalived has it: plain characters, or `hex:` and bytes.
-pub(super) fn key(text: &str, place: &Place, log: &Log) -> Option<Key> {
+pub(super) fn key(text: &str, place: &Span, log: &ParseContext) -> Option<Key> {
     let key = match text.strip_prefix("hex:") {
         None => Some(text.as_bytes().to_vec()),
         Some(digits) if digits.bytes().all(|c| c.is_ascii_hexdigit()) && digits.len().is_multiple_of(2) => {
@@ -85,12 +85,12 @@ pub(super) fn key(text: &str, place: &Place, log: &Log) -> Option<Key> {
         Some(_) => None,
     };
     let Some(key) = key else {
-        log.add(Diagnostic::error(place, "a key behind `hex:` is pairs of hexadecimal digits"));
+        log.report(Diagnostic::error(place, "a key behind `hex:` is pairs of hexadecimal digits"));
         return None;
     };
-    if !KEY.contains(&key.len()) {
-        let message = format!("the key has {} bytes: {} to {} are needed", key.len(), KEY.start(), KEY.end());
-        log.add(Diagnostic::error(place, message).help("for example that of `openssl rand -hex 32`, behind `hex:`"));
+    if !KEY_LEN.contains(&key.len()) {
+        let message = format!("the key has {} bytes: {} to {} are needed", key.len(), KEY_LEN.start(), KEY_LEN.end());
+        log.report(Diagnostic::error(place, message).help("for example that of `openssl rand -hex 32`, behind `hex:`"));
         return None;
     }
     Some(Key(key))

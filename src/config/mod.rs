@@ -29,15 +29,15 @@ mod route;
 mod timing;
 
 pub use convert::convert;
-use diagnostic::{Diagnostic, Errors, Log, Place, Source};
-pub use group::{Macvlan, VipGroup};
-pub use ipvs::Ipvs;
-pub use node::{Admin, Node};
+use diagnostic::{Diagnostic, ConfigErrors, ParseContext, Span, SourceFile};
+pub use group::{Macvlan, InstanceConfig};
+pub use ipvs::IpvsConfig;
+pub use node::{AdminConfig, NodeConfig};
 pub use profile::LeaseProfile;
-pub use service::{HealthMesh, Service};
+pub use service::{HealthConfig, ServiceConfig};
 pub use sync::SyncGroup;
 
-use hamesh_raft::command::{Definition, GroupName, Role};
+use hamesh_raft::command::{GroupDefinition, GroupName, Role};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -48,33 +48,33 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// `[node]`.
-    pub node: Node,
+    pub node: NodeConfig,
     /// `[admin]`.
-    pub admin: Admin,
+    pub admin: AdminConfig,
     /// `[lease]`.
     pub lease: LeaseProfile,
     /// Every VIP group, of both kinds of file.
-    pub groups: BTreeMap<GroupName, VipGroup>,
+    pub instances: BTreeMap<GroupName, InstanceConfig>,
     /// The groups of them that move together, by the names of their leases.
-    pub syncs: BTreeMap<GroupName, SyncGroup>,
+    pub sync_groups: BTreeMap<GroupName, SyncGroup>,
     /// Every service.
-    pub services: BTreeMap<String, Service>,
+    pub services: BTreeMap<String, ServiceConfig>,
     /// The scripts that groups track.
-    pub scripts: BTreeMap<String, track::Script>,
+    pub scripts: BTreeMap<String, track::TrackScript>,
     /// The sessions that groups and checks go by.
-    pub bfd: BTreeMap<String, bfd::Settings>,
+    pub bfd: BTreeMap<String, bfd::BfdConfig>,
     /// How long changes of interfaces must last.
-    pub delays: BTreeMap<String, track::Delays>,
+    pub interface_delays: BTreeMap<String, track::UpDownDelays>,
     /// What is there while hamesh runs.
-    pub fixed: fixed::Fixed,
+    pub statics: fixed::StaticConfig,
     /// Who is told of states.
-    pub notify: notify::Notifications,
+    pub notify: notify::NotifyConfig,
     /// How servers are watched.
-    pub health: HealthMesh,
+    pub health: HealthConfig,
     /// What IPVS does beside.
-    pub ipvs: Ipvs,
+    pub ipvs: IpvsConfig,
     /// Where `cluster.toml` is, or is to be.
-    pub cluster: Option<ClusterFile>,
+    pub cluster_file: Option<ClusterFile>,
     /// What keepalived.conf includes, files and what names them, and whether that says something.
     pub included: BTreeMap<PathBuf, bool>,
     /// What works and may not be meant.
@@ -83,28 +83,28 @@ pub struct Config {
 
 impl Config {
     /// Every group's definition, served here or not.
-    pub fn definitions(&self) -> Vec<Definition> {
-        self.groups.values().map(VipGroup::definition).collect()
+    pub fn definitions(&self) -> Vec<GroupDefinition> {
+        self.instances.values().map(InstanceConfig::definition).collect()
     }
 
     /// A group, if this node serves it.
-    pub fn served(&self, name: &str) -> Option<&VipGroup> {
-        self.groups.get(name).filter(|group| group.priority.is_some())
+    pub fn local_instance(&self, name: &str) -> Option<&InstanceConfig> {
+        self.instances.get(name).filter(|group| group.priority.is_some())
     }
 
     /// The name of the lease that a group moves with; that of a group which is not configured here is its own.
-    pub fn lease<'a>(&'a self, group: &'a str) -> &'a str {
-        self.groups.get(group).map_or(group, |config| config.lease(group))
+    pub fn group_of<'a>(&'a self, group: &'a str) -> &'a str {
+        self.instances.get(group).map_or(group, |config| config.group_name(group))
     }
 
     /// The groups that move with the lease `name`, in the order of their sync group. One that moves with another lease is none of its own.
-    pub fn members(&self, name: &str) -> Vec<GroupName> {
-        match self.syncs.get(name) {
-            Some(sync) => sync.vips.clone(),
+    pub fn instances_of(&self, name: &str) -> Vec<GroupName> {
+        match self.sync_groups.get(name) {
+            Some(sync) => sync.instances.clone(),
             None => self
-                .groups
+                .instances
                 .get(name)
-                .filter(|group| group.sync.is_none())
+                .filter(|group| group.sync_group.is_none())
                 .map(|_| name.to_owned())
                 .into_iter()
                 .collect(),
@@ -113,17 +113,17 @@ impl Config {
 
     /// How long interfaces must be otherwise to count, and the devices with virtual MACs on them, which go down with them. A device
     /// that is made anew comes up at once: its interface is waited for already.
-    pub fn all_delays(&self) -> BTreeMap<String, track::Delays> {
-        let devices = self.groups.values().flat_map(VipGroup::macvlans);
+    pub fn link_delays(&self) -> BTreeMap<String, track::UpDownDelays> {
+        let devices = self.instances.values().flat_map(InstanceConfig::macvlans);
         let delayed = devices.filter_map(|device| {
-            let delays = track::Delays { up: Duration::ZERO, ..*self.delays.get(device.parent)? };
+            let delays = track::UpDownDelays { up: Duration::ZERO, ..*self.interface_delays.get(device.parent)? };
             Some((device.name.to_owned(), delays))
         });
-        delayed.chain(self.delays.clone()).collect()
+        delayed.chain(self.interface_delays.clone()).collect()
     }
 
     /// Whether IPVS is to know who holds a group: there are services behind it, or its holder tells others of connections.
-    pub fn is_balanced(&self, group: &str) -> bool {
+    pub fn uses_ipvs(&self, group: &str) -> bool {
         let tells = self.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_deref());
         tells == Some(group) || self.services.values().any(|service| service.vip == group)
     }
@@ -139,7 +139,7 @@ pub struct ClusterFile {
 }
 
 /// Reads and checks the configuration of a node from its `hamesh.toml`.
-pub fn load(path: &Path) -> Result<Config, Errors> {
+pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
     load_node(path, true)
 }
 
@@ -152,14 +152,14 @@ pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
 }
 
 /// Like [`load`], for a node that joins: `cluster.toml` may be absent, the join copies it there.
-pub fn load_for_join(path: &Path) -> Result<Config, Errors> {
+pub fn load_for_join(path: &Path) -> Result<Config, ConfigErrors> {
     load_node(path, false)
 }
 
 /// What a `hamesh.toml` says of the node itself and its daemon, whatever is wrong in the files that it names.
-pub fn load_own(path: &Path) -> Result<(Node, Admin), Errors> {
-    let log = Log::default();
-    match Source::read(path) {
+pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), ConfigErrors> {
+    let log = ParseContext::default();
+    match SourceFile::read(path) {
         Ok(source) => {
             let draft = node::read(&source, &log);
             log.finish(|_| draft?.build())
@@ -171,9 +171,9 @@ pub fn load_own(path: &Path) -> Result<(Node, Admin), Errors> {
 /// Checks a `hamesh.toml` with what it names, a `cluster.toml` or a `keepalived.conf`, told apart by their content.
 /// Returns the warnings. `id` is what the `@` lines of a keepalived.conf are compared with, keepalived's `-i`; `None`: the first part
 /// of this machine's name.
-pub fn check(path: &Path, id: Option<&str>) -> Result<Vec<Diagnostic>, Errors> {
-    let log = Log::default();
-    let source = match Source::read(path) {
+pub fn check(path: &Path, id: Option<&str>) -> Result<Vec<Diagnostic>, ConfigErrors> {
+    let log = ParseContext::default();
+    let source = match SourceFile::read(path) {
         Ok(source) => source,
         Err(error) => return unreadable(path, &error, log),
     };
@@ -187,7 +187,7 @@ pub fn check(path: &Path, id: Option<&str>) -> Result<Vec<Diagnostic>, Errors> {
             };
             cluster.map(parts).unwrap_or_default()
         }
-        Kind::Keepalived => keepalived::read(&source, &keepalived::Setting::new(id, false), &log),
+        Kind::Keepalived => keepalived::read(&source, &keepalived::ParseOptions::new(id, false), &log),
     };
     let (mut groups, services, _, (notify, ipvs, syncs, (_, fixed, _))) = groups;
     sync::apply(syncs, &mut groups, &log);
@@ -199,15 +199,15 @@ pub fn check(path: &Path, id: Option<&str>) -> Result<Vec<Diagnostic>, Errors> {
     log.finish(Some)
 }
 
-fn unreadable<T>(path: &Path, error: &std::io::Error, log: Log) -> Result<T, Errors> {
-    let source = Arc::new(Source { path: path.to_owned(), text: String::new() });
-    log.add(Diagnostic::error(&Place::file(&source), format!("cannot read the file: {error}")));
+fn unreadable<T>(path: &Path, error: &std::io::Error, log: ParseContext) -> Result<T, ConfigErrors> {
+    let source = Arc::new(SourceFile { path: path.to_owned(), text: String::new() });
+    log.report(Diagnostic::error(&Span::whole_file(&source), format!("cannot read the file: {error}")));
     log.finish(|_| None)
 }
 
-fn load_node(path: &Path, complete: bool) -> Result<Config, Errors> {
-    let log = Log::default();
-    let source = match Source::read(path) {
+fn load_node(path: &Path, complete: bool) -> Result<Config, ConfigErrors> {
+    let log = ParseContext::default();
+    let source = match SourceFile::read(path) {
         Ok(source) => source,
         Err(error) => return unreadable(path, &error, log),
     };
@@ -216,21 +216,21 @@ fn load_node(path: &Path, complete: bool) -> Result<Config, Errors> {
     };
     if draft.guard && (draft.role == Role::Witness || draft.keepalived.is_none()) {
         let error = Diagnostic::error(&draft.place, "a guard is a director with a `keepalived_config`");
-        log.add(error.help("name the file that the keepalived on this host is started with"));
+        log.report(error.help("name the file that the keepalived on this host is started with"));
     } else if draft.role == Role::Director && draft.cluster.is_none() && draft.keepalived.is_none() {
         let error = Diagnostic::error(&draft.place, "a director needs `cluster`, `keepalived_config` or both");
-        log.add(error.help("for example cluster = \"/etc/hamesh/cluster.toml\""));
+        log.report(error.help("for example cluster = \"/etc/hamesh/cluster.toml\""));
     }
 
     let (mut lease, mut groups, mut services) = (LeaseProfile::default(), Vec::new(), Vec::new());
-    let (mut health, mut ipvs) = (HealthMesh::default(), Ipvs::default());
+    let (mut health, mut ipvs) = (HealthConfig::default(), IpvsConfig::default());
     let (mut scripts, mut bfd) = (BTreeMap::new(), BTreeMap::new());
-    let (mut fixed, mut delays) = (fixed::Fixed::default(), BTreeMap::new());
-    let mut notify = notify::Notifications::default();
+    let (mut fixed, mut delays) = (fixed::StaticConfig::default(), BTreeMap::new());
+    let mut notify = notify::NotifyConfig::default();
     let mut syncs = Vec::new();
     let mut cluster_file = None;
     if let Some(file) = &draft.cluster {
-        let text = Source::read(&file.value);
+        let text = SourceFile::read(&file.value);
         let present = !text.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
         let said = text.as_ref().ok().map(|source| source.text.clone());
         cluster_file = Some(ClusterFile { path: file.value.clone(), text: said });
@@ -248,42 +248,42 @@ fn load_node(path: &Path, complete: bool) -> Result<Config, Errors> {
             Err(_) if !present && !complete => {}
             Err(error) => {
                 let message = format!("cannot read {}: {error}", file.value.display());
-                log.add(Diagnostic::error(&file.place, message));
+                log.report(Diagnostic::error(&file.span, message));
             }
         }
     }
     if let Some(group) = groups.first().filter(|_| draft.guard) {
-        let error = Diagnostic::error(&group.name.place, "a guard holds no VIP but those of its keepalived");
-        log.add(error.help("leave no more than `[lease]` in cluster.toml, the same on every node"));
+        let error = Diagnostic::error(&group.name.span, "a guard holds no VIP but those of its keepalived");
+        log.report(error.help("leave no more than `[lease]` in cluster.toml, the same on every node"));
     }
     if let Some(file) = &draft.keepalived {
-        match Source::read(&file.value) {
+        match SourceFile::read(&file.value) {
             Ok(source) => {
-                let setting = keepalived::Setting::new(draft.keepalived_id.as_deref(), draft.guard);
+                let setting = keepalived::ParseOptions::new(draft.keepalived_id.as_deref(), draft.guard);
                 let (mut instances, servers, more, (told, global, synced, (sessions, still, later))) =
                     keepalived::read(&source, &setting, &log);
                 if let Some(twin) = more.keys().find(|name| scripts.contains_key(*name)) {
                     let message = format!("script `{twin}` is in cluster.toml and in keepalived.conf");
-                    log.add(Diagnostic::error(&file.place, message).help("give it another name in one of them"));
+                    log.report(Diagnostic::error(&file.span, message).help("give it another name in one of them"));
                 }
-                if ipvs == Ipvs::default() {
+                if ipvs == IpvsConfig::default() {
                     ipvs = global;
                 }
                 scripts.extend(more);
                 if let Some(twin) = sessions.keys().find(|name| bfd.contains_key(*name)) {
                     let message = format!("bfd session `{twin}` is in cluster.toml and in keepalived.conf");
-                    log.add(Diagnostic::error(&file.place, message).help("give it another name in one of them"));
+                    log.report(Diagnostic::error(&file.span, message).help("give it another name in one of them"));
                 }
                 bfd.extend(sessions);
                 delays.extend(later);
                 if draft.role == Role::Director {
                     fixed.extend(still);
                 }
-                if notify == notify::Notifications::default() {
+                if notify == notify::NotifyConfig::default() {
                     notify = told;
-                } else if told != notify::Notifications::default() {
+                } else if told != notify::NotifyConfig::default() {
                     let message = "who is told of states is in cluster.toml and in keepalived.conf";
-                    log.add(Diagnostic::error(&file.place, message).help("leave it in one of them"));
+                    log.report(Diagnostic::error(&file.span, message).help("leave it in one of them"));
                 }
                 if draft.role == Role::Witness {
                     instances.iter_mut().for_each(|group| group.priority = None);
@@ -294,7 +294,7 @@ fn load_node(path: &Path, complete: bool) -> Result<Config, Errors> {
             }
             Err(error) => {
                 let message = format!("cannot read {}: {error}", file.value.display());
-                log.add(Diagnostic::error(&file.place, message));
+                log.report(Diagnostic::error(&file.span, message));
             }
         }
     }
@@ -304,7 +304,7 @@ fn load_node(path: &Path, complete: bool) -> Result<Config, Errors> {
     ipvs::check(&ipvs, &groups, &log);
     fixed::check(&fixed, &groups, &log);
     let services = service::build(services, &groups, &notify, &log);
-    let groups = groups.into_iter().filter_map(group::Draft::build).collect();
+    let groups = groups.into_iter().filter_map(group::RawInstance::build).collect();
     let (parts, included) = (draft.build(), log.included());
     log.finish(|warnings| {
         let (node, admin) = parts?;
@@ -312,17 +312,17 @@ fn load_node(path: &Path, complete: bool) -> Result<Config, Errors> {
             node,
             admin,
             lease,
-            groups,
-            syncs,
+            instances: groups,
+            sync_groups: syncs,
             services,
             scripts,
             bfd,
-            fixed,
-            delays,
+            statics: fixed,
+            interface_delays: delays,
             notify,
             health,
             ipvs,
-            cluster: cluster_file,
+            cluster_file,
             included,
             warnings,
         })

@@ -1,6 +1,6 @@
 //! `hamesh.toml`: this node.
 
-use super::diagnostic::{Diagnostic, Located, Log, Place, Source};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext, Span, SourceFile};
 use super::reader::{Section, Value, parse};
 use hamesh_raft::command::Role;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ const NAME: usize = 63;
 
 /// `[node]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Node {
+pub struct NodeConfig {
     /// Unique in the cluster; stands in certificates.
     pub name: String,
     /// Where it stands; voters are spread over racks.
@@ -33,7 +33,7 @@ pub struct Node {
 
 /// `[admin]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admin {
+pub struct AdminConfig {
     /// Where the command line reaches the daemon.
     pub socket: PathBuf,
     /// Where Prometheus scrapes, if anywhere.
@@ -42,33 +42,33 @@ pub struct Admin {
 
 /// The file as read, perhaps with holes where something was wrong.
 pub(super) struct Draft {
-    pub place: Place,
-    pub name: Option<Located<String>>,
+    pub place: Span,
+    pub name: Option<Spanned<String>>,
     pub role: Role,
-    pub listen: Option<Located<SocketAddr>>,
-    pub cluster: Option<Located<PathBuf>>,
-    pub keepalived: Option<Located<PathBuf>>,
+    pub listen: Option<Spanned<SocketAddr>>,
+    pub cluster: Option<Spanned<PathBuf>>,
+    pub keepalived: Option<Spanned<PathBuf>>,
     /// What that one's `@` lines are compared with: its keepalived's `-i`.
     pub keepalived_id: Option<String>,
     pub guard: bool,
     pub rack: String,
     data_dir: PathBuf,
-    watchdog: Option<Located<PathBuf>>,
-    admin: Admin,
+    watchdog: Option<Spanned<PathBuf>>,
+    admin: AdminConfig,
 }
 
 impl Draft {
     /// `None` when a part is missing, which was noted where it was missed.
-    pub fn build(self) -> Option<(Node, Admin)> {
+    pub fn build(self) -> Option<(NodeConfig, AdminConfig)> {
         let Self { rack, role, data_dir, guard, .. } = self;
         let watchdog = self.watchdog.map(|path| path.value);
-        let node = Node { name: self.name?.value, rack, role, listen: self.listen?.value, data_dir, guard, watchdog };
+        let node = NodeConfig { name: self.name?.value, rack, role, listen: self.listen?.value, data_dir, guard, watchdog };
         Some((node, self.admin))
     }
 }
 
 /// Reads the file; `None` after syntax errors.
-pub(super) fn read(source: &Arc<Source>, log: &Log) -> Option<Draft> {
+pub(super) fn read(source: &Arc<SourceFile>, log: &ParseContext) -> Option<Draft> {
     let table = parse(source, log)?;
     let root = Section::root(&table, source, log);
     let node = root.required("node");
@@ -97,13 +97,13 @@ pub(super) fn read(source: &Arc<Source>, log: &Log) -> Option<Draft> {
 
 const ROLES: [(&str, Role); 2] = [("director", Role::Director), ("witness", Role::Witness)];
 
-fn read_admin(section: Option<Section<'_>>, source: &Arc<Source>, log: &Log) -> Admin {
-    let mut admin = Admin { socket: "/run/hamesh/hamesh.sock".into(), metrics: None };
+fn read_admin(section: Option<Section<'_>>, source: &Arc<SourceFile>, log: &ParseContext) -> AdminConfig {
+    let mut admin = AdminConfig { socket: "/run/hamesh/hamesh.sock".into(), metrics: None };
     let Some(section) = section else { return admin };
     if let Some(socket) = section.get("socket").and_then(Value::string) {
         if socket.value.len() > SOCKET_PATH || socket.value.is_empty() {
             let message = format!("a socket's path has 1 to {SOCKET_PATH} bytes, this one has {}", socket.value.len());
-            log.add(Diagnostic::error(&socket.place, message));
+            log.report(Diagnostic::error(&socket.span, message));
         }
         admin.socket = source.resolve(&socket.value);
     }
@@ -113,11 +113,11 @@ fn read_admin(section: Option<Section<'_>>, source: &Arc<Source>, log: &Log) -> 
     admin
 }
 
-fn address(value: Value<'_>) -> Option<Located<SocketAddr>> {
+fn address(value: Value<'_>) -> Option<Spanned<SocketAddr>> {
     value.parsed("an address and port", "10.0.0.11:7112")
 }
 
-fn check_name(name: &Located<String>, log: &Log) {
+fn check_name(name: &Spanned<String>, log: &ParseContext) {
     let text = &name.value;
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if text.is_empty()
@@ -126,21 +126,21 @@ fn check_name(name: &Located<String>, log: &Log) {
         || text.starts_with('-')
         || text.ends_with('-')
     {
-        let error = Diagnostic::error(&name.place, format!("`{text}` cannot be the name of a node"));
+        let error = Diagnostic::error(&name.span, format!("`{text}` cannot be the name of a node"));
         let help =
             format!("it stands in certificates: up to {NAME} of a-z, 0-9 and `-`, which is neither first nor last");
-        log.add(error.help(help));
+        log.report(error.help(help));
     }
 }
 
-fn check_listen(listen: &Located<SocketAddr>, log: &Log) {
+fn check_listen(listen: &Spanned<SocketAddr>, log: &ParseContext) {
     let ip = listen.value.ip();
     if ip.is_unspecified() || ip.is_multicast() {
-        let error = Diagnostic::error(&listen.place, format!("other nodes cannot reach `{ip}`"));
-        log.add(error.help("name the address that they are to dial"));
+        let error = Diagnostic::error(&listen.span, format!("other nodes cannot reach `{ip}`"));
+        log.report(error.help("name the address that they are to dial"));
     }
     if matches!(listen.value.port(), 0 | u16::MAX) {
         let message = format!("`node.listen` cannot have port {}", listen.value.port());
-        log.add(Diagnostic::error(&listen.place, message).help("the lease plane takes the next port: use 1 to 65534"));
+        log.report(Diagnostic::error(&listen.span, message).help("the lease plane takes the next port: use 1 to 65534"));
     }
 }

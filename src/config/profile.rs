@@ -27,7 +27,7 @@ pub struct LeaseProfile {
 }
 
 /// Every named profile, the fastest first.
-pub const PROFILES: [(&str, LeaseProfile); 4] = [
+pub const LEASE_PROFILES: [(&str, LeaseProfile); 4] = [
     ("fast", profile(125, 25, 30, 100, 200)), // for machines that do not stand still: the gate shuts after 90 ms
     ("default", profile(1000, 200, 50, 150, 300)),
     ("vm", profile(2000, 400, 100, 300, 600)), // outlasts the pause of a live migration
@@ -35,14 +35,14 @@ pub const PROFILES: [(&str, LeaseProfile); 4] = [
 ];
 
 /// The longest lease: a crashed holder's addresses are dark for as long.
-pub const LONGEST_TTL: Duration = Duration::from_secs(60);
+pub const MAX_LEASE_TTL: Duration = Duration::from_secs(60);
 
 /// When none is given.
 pub(super) const DEFAULT_DAMPING: Duration = Duration::from_secs(30);
 
 impl Default for LeaseProfile {
     fn default() -> Self {
-        PROFILES[1].1
+        LEASE_PROFILES[1].1
     }
 }
 
@@ -53,13 +53,13 @@ impl LeaseProfile {
     /// # Errors
     /// It is shorter than that of the fastest profile, which is returned.
     pub fn with_ttl(ttl: Duration) -> Result<Self, Duration> {
-        let fastest = PROFILES[0].1;
+        let fastest = LEASE_PROFILES[0].1;
         if ttl < fastest.ttl {
             return Err(fastest.ttl);
         }
         let renew = ttl / 5;
         let fits = |raft: &RaftTiming| 2 * raft.election_max + renew <= ttl;
-        let raft = PROFILES.iter().rev().map(|(_, profile)| profile.raft).find(fits).unwrap_or(fastest.raft);
+        let raft = LEASE_PROFILES.iter().rev().map(|(_, profile)| profile.raft).find(fits).unwrap_or(fastest.raft);
         Ok(Self { ttl, renew, raft, damping: DEFAULT_DAMPING })
     }
 }
@@ -89,7 +89,7 @@ mod tests {
             [(125, 0), (300, 0), (500, 0), (749, 0), (750, 1), (1000, 1), (1500, 2), (2000, 2), (3000, 3), (9000, 3)]
         {
             let profile = LeaseProfile::with_ttl(ttl * MS).unwrap();
-            assert_eq!(profile.raft, PROFILES[named].1.raft, "{ttl} ms");
+            assert_eq!(profile.raft, LEASE_PROFILES[named].1.raft, "{ttl} ms");
             assert_eq!(profile.renew, ttl * MS / 5);
         }
     }
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn named_profiles_leave_four_renewals_to_lose() {
-        for (name, profile) in PROFILES {
+        for (name, profile) in LEASE_PROFILES {
             assert_eq!(profile.renew * 5, profile.ttl, "{name}");
             assert!(profile.raft.heartbeat * 2 < profile.raft.election_min, "{name}");
         }

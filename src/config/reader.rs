@@ -1,7 +1,7 @@
 //! Typed reading of TOML that goes on after a fault: every fault is noted with its place, and what could not be read
 //! is `None`. A section knows the keys it was asked for, so whatever is left over is unknown.
 
-use super::diagnostic::{Diagnostic, Located, Log, Place, Source, nearest};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext, Span, SourceFile, closest_match};
 use super::duration;
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
@@ -14,8 +14,8 @@ use toml::de::{DeTable, DeValue};
 pub(super) struct Section<'a> {
     table: &'a DeTable<'a>,
     name: String,
-    place: Place,
-    log: &'a Log,
+    place: Span,
+    log: &'a ParseContext,
     asked: RefCell<Vec<&'static str>>,
 }
 
@@ -23,34 +23,34 @@ pub(super) struct Section<'a> {
 pub(super) struct Value<'a> {
     value: &'a DeValue<'a>,
     name: String,
-    pub place: Place,
-    log: &'a Log,
+    pub place: Span,
+    log: &'a ParseContext,
 }
 
 /// The tables of a file, or `None` after its syntax errors were noted.
-pub(super) fn parse<'a>(source: &'a Arc<Source>, log: &Log) -> Option<DeTable<'a>> {
+pub(super) fn parse<'a>(source: &'a Arc<SourceFile>, log: &ParseContext) -> Option<DeTable<'a>> {
     let (table, errors) = DeTable::parse_recoverable(&source.text);
     for error in &errors {
-        let place = error.span().map_or_else(|| Place::file(source), |span| Place::at(source, span));
-        log.add(Diagnostic::error(&place, error.message()));
+        let place = error.span().map_or_else(|| Span::whole_file(source), |span| Span::at(source, span));
+        log.report(Diagnostic::error(&place, error.message()));
     }
     errors.is_empty().then(|| table.into_inner())
 }
 
 impl<'a> Section<'a> {
-    pub fn root(table: &'a DeTable<'a>, source: &Arc<Source>, log: &'a Log) -> Self {
-        Self { table, name: String::new(), place: Place::file(source), log, asked: RefCell::default() }
+    pub fn root(table: &'a DeTable<'a>, source: &Arc<SourceFile>, log: &'a ParseContext) -> Self {
+        Self { table, name: String::new(), place: Span::whole_file(source), log, asked: RefCell::default() }
     }
 
     /// Where the section begins.
-    pub fn place(&self) -> &Place {
+    pub fn place(&self) -> &Span {
         &self.place
     }
 
     pub fn get(&self, key: &'static str) -> Option<Value<'a>> {
         self.asked.borrow_mut().push(key);
         let value = self.table.get(key)?;
-        let place = Place::at(&self.place.source, value.span());
+        let place = Span::at(&self.place.file, value.span());
         Some(Value { value: value.get_ref(), name: self.path(key), place, log: self.log })
     }
 
@@ -62,7 +62,7 @@ impl<'a> Section<'a> {
             } else {
                 format!("`{}` needs `{key}`", self.name)
             };
-            self.log.add(Diagnostic::error(&self.place, message));
+            self.log.report(Diagnostic::error(&self.place, message));
         }
         value
     }
@@ -73,26 +73,26 @@ impl<'a> Section<'a> {
     }
 
     /// Every key with its value, whatever they are called, in the order of the file.
-    pub fn entries(&self) -> Vec<(Located<String>, Value<'a>)> {
+    pub fn entries(&self) -> Vec<(Spanned<String>, Value<'a>)> {
         let entry = |(key, value): (&'a toml::Spanned<toml::de::DeString<'a>>, &'a toml::Spanned<DeValue<'a>>)| {
-            let at = |span| Place::at(&self.place.source, span);
+            let at = |span| Span::at(&self.place.file, span);
             let value = Value {
                 value: value.get_ref(),
                 name: self.path(key.get_ref()),
                 place: at(value.span()),
                 log: self.log,
             };
-            (Located { value: key.get_ref().to_string(), place: at(key.span()) }, value)
+            (Spanned { value: key.get_ref().to_string(), span: at(key.span()) }, value)
         };
         let mut entries: Vec<_> = self.table.iter().map(entry).collect();
-        entries.sort_by_key(|(key, _)| key.place.span.as_ref().map(|span| span.start));
+        entries.sort_by_key(|(key, _)| key.span.range.as_ref().map(|span| span.start));
         entries
     }
 
     /// The sections under each key, with their names.
-    pub fn sections(&self) -> Vec<(Located<String>, Self)> {
-        let section = |(key, value): (Located<String>, Value<'a>)| {
-            let span = key.place.span.clone()?;
+    pub fn sections(&self) -> Vec<(Spanned<String>, Self)> {
+        let section = |(key, value): (Spanned<String>, Value<'a>)| {
+            let span = key.span.range.clone()?;
             Some((key, value.section(span)?))
         };
         self.entries().into_iter().filter_map(section).collect()
@@ -105,8 +105,8 @@ impl<'a> Section<'a> {
             if !asked.contains(&key.value.as_str()) {
                 let what = if value.value.is_table() && self.name.is_empty() { "section" } else { "key" };
                 let message = format!("unknown {what} `{}`", self.path(&key.value));
-                let meant = nearest(&key.value, asked.iter().copied());
-                self.log.add(Diagnostic::error(&key.place, message).did_you_mean(meant));
+                let meant = closest_match(&key.value, asked.iter().copied());
+                self.log.report(Diagnostic::error(&key.span, message).did_you_mean(meant));
             }
         }
     }
@@ -118,7 +118,7 @@ impl<'a> Section<'a> {
 
 impl<'a> Value<'a> {
     fn section(self, key: std::ops::Range<usize>) -> Option<Section<'a>> {
-        let place = Place::at(&self.place.source, key);
+        let place = Span::at(&self.place.file, key);
         match self.value.as_table() {
             Some(table) => Some(Section { table, name: self.name, place, log: self.log, asked: RefCell::default() }),
             None => self.expected("a table"),
@@ -127,7 +127,7 @@ impl<'a> Value<'a> {
 
     /// An inline table; its place is the whole of it.
     pub fn table(self) -> Option<Section<'a>> {
-        let span = self.place.span.clone()?;
+        let span = self.place.range.clone()?;
         self.section(span)
     }
 
@@ -150,7 +150,7 @@ impl<'a> Value<'a> {
         let item = |(i, value): (usize, &'a toml::Spanned<DeValue<'a>>)| Value {
             value: value.get_ref(),
             name: format!("{}[{i}]", self.name),
-            place: Place::at(&self.place.source, value.span()),
+            place: Span::at(&self.place.file, value.span()),
             log: self.log,
         };
         Some(array.iter().enumerate().map(item).collect())
@@ -165,21 +165,21 @@ impl<'a> Value<'a> {
         }
     }
 
-    pub fn string(self) -> Option<Located<String>> {
+    pub fn string(self) -> Option<Spanned<String>> {
         match self.value.as_str() {
-            Some(text) => Some(Located { value: text.to_owned(), place: self.place }),
+            Some(text) => Some(Spanned { value: text.to_owned(), span: self.place }),
             None => self.expected("a string"),
         }
     }
 
-    pub fn boolean(self) -> Option<Located<bool>> {
+    pub fn boolean(self) -> Option<Spanned<bool>> {
         match self.value.as_bool() {
-            Some(value) => Some(Located { value, place: self.place }),
+            Some(value) => Some(Spanned { value, span: self.place }),
             None => self.expected("true or false"),
         }
     }
 
-    pub fn integer<T>(self, range: RangeInclusive<T>) -> Option<Located<T>>
+    pub fn integer<T>(self, range: RangeInclusive<T>) -> Option<Spanned<T>>
     where
         T: PartialOrd + TryFrom<i64> + std::fmt::Display,
     {
@@ -188,7 +188,7 @@ impl<'a> Value<'a> {
         };
         let number = i64::from_str_radix(integer.as_str(), integer.radix()).ok().and_then(|n| T::try_from(n).ok());
         match number {
-            Some(value) if range.contains(&value) => Some(Located { value, place: self.place }),
+            Some(value) if range.contains(&value) => Some(Spanned { value, span: self.place }),
             Some(_) | None => {
                 let message = format!("`{}` must be between {} and {}", self.name, range.start(), range.end());
                 self.fault(Diagnostic::error(&self.place, message))
@@ -196,12 +196,12 @@ impl<'a> Value<'a> {
         }
     }
 
-    pub fn duration(self) -> Option<Located<Duration>> {
+    pub fn duration(self) -> Option<Spanned<Duration>> {
         let Some(text) = self.value.as_str() else {
             return self.expected("a duration such as \"1s\" or \"200ms\"");
         };
         match duration::parse(text) {
-            Ok(value) => Some(Located { value, place: self.place }),
+            Ok(value) => Some(Spanned { value, span: self.place }),
             Err(reason) => {
                 let message = format!("`{}` is not a duration: {reason}", self.name);
                 self.fault(Diagnostic::error(&self.place, message).help("write \"1s\", \"200ms\", \"1.5s\" or \"2m\""))
@@ -210,12 +210,12 @@ impl<'a> Value<'a> {
     }
 
     /// A string that `T` can be read from; `like` is an example of one.
-    pub fn parsed<T: FromStr>(self, what: &str, like: &str) -> Option<Located<T>> {
+    pub fn parsed<T: FromStr>(self, what: &str, like: &str) -> Option<Spanned<T>> {
         let Some(text) = self.value.as_str() else {
             return self.expected(&format!("{what} such as \"{like}\""));
         };
         match text.parse() {
-            Ok(value) => Some(Located { value, place: self.place }),
+            Ok(value) => Some(Spanned { value, span: self.place }),
             Err(_) => {
                 let message = format!("`{}` is not {what}", self.name);
                 self.fault(Diagnostic::error(&self.place, message).help(format!("for example \"{like}\"")))
@@ -224,18 +224,18 @@ impl<'a> Value<'a> {
     }
 
     /// One of a few words.
-    pub fn choice<T: Copy>(self, choices: &[(&'static str, T)]) -> Option<Located<T>> {
+    pub fn choice<T: Copy>(self, choices: &[(&'static str, T)]) -> Option<Spanned<T>> {
         let Some(text) = self.value.as_str() else {
             return self.expected("a string");
         };
         if let Some((_, value)) = choices.iter().find(|(word, _)| *word == text) {
-            return Some(Located { value: *value, place: self.place });
+            return Some(Spanned { value: *value, span: self.place });
         }
         let words: Vec<_> = choices.iter().map(|(word, _)| *word).collect();
         let all = words.iter().map(|word| format!("\"{word}\"")).collect::<Vec<_>>().join(", ");
         let message = format!("`{}` cannot be \"{text}\"", self.name);
         let error = Diagnostic::error(&self.place, message).label(format!("one of {all}"));
-        self.fault(error.did_you_mean(nearest(text, words)))
+        self.fault(error.did_you_mean(closest_match(text, words)))
     }
 
     /// Notes that the value is something else.
@@ -247,7 +247,7 @@ impl<'a> Value<'a> {
     }
 
     fn fault<T>(&self, error: Diagnostic) -> Option<T> {
-        self.log.add(error);
+        self.log.report(error);
         None
     }
 }

@@ -1,9 +1,9 @@
 //! Routes and rules in the words of `ip route` and `ip rule`, as both kinds of file have them.
 
-use super::diagnostic::{Diagnostic, Located, Log};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext};
 use super::group::is_interface_name;
 use super::reader::Value;
-use crate::kernel::routing::{Fate, Hop, MAIN, METRICS, PREFERENCES, Prefix, Realms, Route, Routing, Rule};
+use crate::kernel::routing::{RouteAction, NextHop, MAIN_TABLE, METRICS, PREFERENCES, Prefix, Realms, Route, Routing, Rule};
 use hamesh_raft::command::Family;
 use std::net::IpAddr;
 use std::slice::Iter;
@@ -53,17 +53,17 @@ const PROTOCOLS: [(&str, u8); 12] = [
     ("udplite", 136),
 ];
 
-type Words<'a> = Iter<'a, Located<String>>;
+type Words<'a> = Iter<'a, Spanned<String>>;
 
 /// Reads `vip.NAME.routes` or `rules`: a list of strings.
 pub(super) fn read_list<T>(
     value: Value<'_>,
-    read: impl Fn(&[Located<String>], &Log) -> Option<T>,
-    log: &Log,
+    read: impl Fn(&[Spanned<String>], &ParseContext) -> Option<T>,
+    log: &ParseContext,
 ) -> Vec<T> {
     let line = |item: Value<'_>| {
-        let Located { value: text, place } = item.string()?;
-        let word = |word: &str| Located { value: word.to_owned(), place: place.clone() };
+        let Spanned { value: text, span: place } = item.string()?;
+        let word = |word: &str| Spanned { value: word.to_owned(), span: place.clone() };
         let mut words: Vec<_> = text.split_whitespace().map(word).collect();
         if words.is_empty() {
             words.push(word(""));
@@ -82,14 +82,14 @@ pub(super) fn show(Routing { routes, rules }: &Routing, quoted: fn(String) -> St
 }
 
 /// Reads a route.
-pub(super) fn route(words: &[Located<String>], log: &Log) -> Option<Route> {
-    let mut route = Route::to(everything(Family::V4));
+pub(super) fn route(words: &[Spanned<String>], log: &ParseContext) -> Option<Route> {
+    let mut route = Route::new(everything(Family::V4));
     let (mut to, mut other) = (None, None);
     let mut rest = words.iter();
     while let Some(word) = rest.next() {
         match word.value.as_str() {
             "unicast" | "prepend" | "inet" | "inet6" => {}
-            kind @ ("blackhole" | "unreachable" | "prohibit" | "throw" | "local") => route.fate = fate_of(kind),
+            kind @ ("blackhole" | "unreachable" | "prohibit" | "throw" | "local") => route.action = fate_of(kind),
             "to" => to = Some(next(word, &mut rest, log)?),
             "via" | "gw" => route.via = Some(address(word, next(word, &mut rest, log)?, log)?),
             "or" => other = Some(address(word, next(word, &mut rest, log)?, log)?),
@@ -99,7 +99,7 @@ pub(super) fn route(words: &[Located<String>], log: &Log) -> Option<Route> {
                 let table = next(word, &mut rest, log)?;
                 route.table = table_of(table, log)?;
                 if route.table == LOCAL {
-                    log.add(Diagnostic::error(&table.place, "the routes in the table `local` are the kernel's own"));
+                    log.report(Diagnostic::error(&table.span, "the routes in the table `local` are the kernel's own"));
                     return None;
                 }
             }
@@ -134,11 +134,11 @@ pub(super) fn route(words: &[Located<String>], log: &Log) -> Option<Route> {
     if let Some(other) = other {
         // keepalived's word for a second router, which shares what goes there with the first.
         let (device, onlink) = (route.device.take(), std::mem::take(&mut route.onlink));
-        let hop = |via| Hop { via, device: device.clone(), weight: 1, onlink, realms: None };
+        let hop = |via| NextHop { via, device: device.clone(), weight: 1, onlink, realms: None };
         route.hops = vec![hop(route.via.take()), hop(Some(other))];
     }
     let Some(to) = to else {
-        log.add(Diagnostic::error(&words.first()?.place, "a route needs a destination").help(ROUTE));
+        log.report(Diagnostic::error(&words.first()?.span, "a route needs a destination").help(ROUTE));
         return None;
     };
     let six = words.iter().any(|word| word.value == "inet6");
@@ -152,18 +152,18 @@ pub(super) fn route(words: &[Located<String>], log: &Log) -> Option<Route> {
         "`realms` are of IPv4".to_owned()
     } else {
         let one_way = route.via.is_some() || route.device.is_some();
-        match (route.fate == Fate::Forward, one_way, route.hops.is_empty()) {
+        match (route.action == RouteAction::Forward, one_way, route.hops.is_empty()) {
             (true, false, true) => "a route needs `via`, `dev` or `nexthop`".to_owned(),
             (false, _, false) | (true, true, false) => "a route with `nexthop` has no other way".to_owned(),
             (true, true, true) | (true, false, false) | (false, _, true) => return Some(route),
         }
     };
-    log.add(Diagnostic::error(&to.place, wrong).help(ROUTE));
+    log.report(Diagnostic::error(&to.span, wrong).help(ROUTE));
     None
 }
 
 /// Reads one of [`METRICS`] with its value. Whether it is one.
-fn read_metric(route: &mut Route, word: &Located<String>, rest: &mut Words<'_>, log: &Log) -> Option<bool> {
+fn read_metric(route: &mut Route, word: &Spanned<String>, rest: &mut Words<'_>, log: &ParseContext) -> Option<bool> {
     let Some(at) = METRICS.iter().position(|(known, _)| *known == word.value) else { return Some(false) };
     let mut value = next(word, rest, log)?;
     if value.value == "lock" {
@@ -175,8 +175,8 @@ fn read_metric(route: &mut Route, word: &Located<String>, rest: &mut Words<'_>, 
 }
 
 /// What stands behind the first `nexthop`.
-fn read_hops(rest: &mut Words<'_>, log: &Log) -> Option<Vec<Hop>> {
-    let empty = || Hop { via: None, device: None, weight: 1, onlink: false, realms: None };
+fn read_hops(rest: &mut Words<'_>, log: &ParseContext) -> Option<Vec<NextHop>> {
+    let empty = || NextHop { via: None, device: None, weight: 1, onlink: false, realms: None };
     let (mut hops, mut hop) = (Vec::new(), empty());
     while let Some(word) = rest.next() {
         match word.value.as_str() {
@@ -198,20 +198,20 @@ fn read_hops(rest: &mut Words<'_>, log: &Log) -> Option<Vec<Hop>> {
 }
 
 /// Reads a rule that has a priority of its own.
-pub(super) fn numbered_rule(words: &[Located<String>], log: &Log) -> Option<Rule> {
+pub(super) fn numbered_rule(words: &[Spanned<String>], log: &ParseContext) -> Option<Rule> {
     rule(words, None, log)
 }
 
 /// Reads a rule. `usual` is the priority of one that has none.
-pub(super) fn rule(words: &[Located<String>], usual: Option<u32>, log: &Log) -> Option<Rule> {
+pub(super) fn rule(words: &[Spanned<String>], usual: Option<u32>, log: &ParseContext) -> Option<Rule> {
     let family = if is_about_ipv6(words) { Family::V6 } else { Family::V4 };
-    let mut rule = Rule::about_all(family);
+    let mut rule = Rule::new(family);
     let (mut table, mut priority) = (None, usual);
     let mut rest = words.iter();
     while let Some(word) = rest.next() {
         match word.value.as_str() {
             "inet" | "inet6" => {}
-            "not" => rule.not = true,
+            "not" => rule.invert = true,
             "from" => {
                 rule.from = Some(prefix(next(word, &mut rest, log)?, family, log)?).filter(|from| from.length > 0);
             }
@@ -221,8 +221,8 @@ pub(super) fn rule(words: &[Located<String>], usual: Option<u32>, log: &Log) -> 
             "iif" | "dev" => rule.iif = Some(interface(next(word, &mut rest, log)?, log)?),
             "oif" => rule.oif = Some(interface(next(word, &mut rest, log)?, log)?),
             "ipproto" => rule.protocol = Some(protocol_of(next(word, &mut rest, log)?, log)?),
-            "sport" => rule.sports = Some(range(word, next(word, &mut rest, log)?, log)?),
-            "dport" => rule.dports = Some(range(word, next(word, &mut rest, log)?, log)?),
+            "sport" => rule.source_ports = Some(range(word, next(word, &mut rest, log)?, log)?),
+            "dport" => rule.destination_ports = Some(range(word, next(word, &mut rest, log)?, log)?),
             "uidrange" => rule.users = Some(range(word, next(word, &mut rest, log)?, log)?),
             "tunnel-id" => rule.tunnel = Some(number(word, next(word, &mut rest, log)?, log)?),
             "suppress_prefixlength" | "sup_pl" => {
@@ -236,29 +236,29 @@ pub(super) fn rule(words: &[Located<String>], usual: Option<u32>, log: &Log) -> 
             "protocol" => protocol(word, next(word, &mut rest, log)?, log),
             // Before what becomes of the packets.
             "type" => {}
-            "goto" => rule.fate = Fate::Goto(number(word, next(word, &mut rest, log)?, log)?),
-            "nop" => rule.fate = Fate::Nop,
+            "goto" => rule.action = RouteAction::Goto(number(word, next(word, &mut rest, log)?, log)?),
+            "nop" => rule.action = RouteAction::Nop,
             "table" | "lookup" => table = Some(table_of(next(word, &mut rest, log)?, log)?),
             "priority" | "preference" | "order" => priority = Some(number(word, next(word, &mut rest, log)?, log)?),
-            kind @ ("blackhole" | "unreachable" | "prohibit") => rule.fate = fate_of(kind),
+            kind @ ("blackhole" | "unreachable" | "prohibit") => rule.action = fate_of(kind),
             "no_track" => rule.untracked = true,
             _ => return unsupported(word, "rule", RULE, log),
         }
     }
-    let place = &words.first()?.place;
-    if table.is_none() && rule.fate == Fate::Forward && !rule.l3mdev {
-        log.add(Diagnostic::error(place, "a rule needs a table to look into").help(RULE));
+    let place = &words.first()?.span;
+    if table.is_none() && rule.action == RouteAction::Forward && !rule.l3mdev {
+        log.report(Diagnostic::error(place, "a rule needs a table to look into").help(RULE));
         return None;
     }
     let Some(priority) = priority.filter(|priority| (1..32766).contains(priority)) else {
         // The kernel would give one, and the rule be nowhere to be found again.
-        log.add(Diagnostic::error(place, "a rule needs a `priority` from 1 to 32765").help(RULE));
+        log.report(Diagnostic::error(place, "a rule needs a `priority` from 1 to 32765").help(RULE));
         return None;
     };
-    if let Fate::Goto(target) = rule.fate
+    if let RouteAction::Goto(target) = rule.action
         && target <= priority
     {
-        log.add(Diagnostic::error(
+        log.report(Diagnostic::error(
             place,
             format!("`goto` leads on: to more than {priority}, which is its own priority"),
         ));
@@ -271,73 +271,73 @@ pub(super) fn rule(words: &[Located<String>], usual: Option<u32>, log: &Log) -> 
 const DEFAULT6: &str = "default6";
 
 /// Whether a rule is about packets of IPv6.
-pub(super) fn is_about_ipv6(words: &[Located<String>]) -> bool {
+pub(super) fn is_about_ipv6(words: &[Spanned<String>]) -> bool {
     words.iter().any(|word| word.value.contains(':') || ["inet6", DEFAULT6].contains(&word.value.as_str()))
 }
 
-fn next<'a>(word: &Located<String>, rest: &mut Words<'a>, log: &Log) -> Option<&'a Located<String>> {
+fn next<'a>(word: &Spanned<String>, rest: &mut Words<'a>, log: &ParseContext) -> Option<&'a Spanned<String>> {
     let mut next = rest.next();
     // keepalived lets the family stand before an address.
     if next.is_some_and(|next| ["inet", "inet6"].contains(&next.value.as_str())) {
         next = rest.next();
     }
     if next.is_none() {
-        log.add(Diagnostic::error(&word.place, format!("`{}` needs a value", word.value)));
+        log.report(Diagnostic::error(&word.span, format!("`{}` needs a value", word.value)));
     }
     next
 }
 
-fn unsupported<T>(word: &Located<String>, what: &str, known: &str, log: &Log) -> Option<T> {
+fn unsupported<T>(word: &Spanned<String>, what: &str, known: &str, log: &ParseContext) -> Option<T> {
     let message = format!("`{}` of a {what} is not supported by this version", word.value);
     let reason = REFUSED.iter().find(|(refused, _)| what != "rule" && *refused == word.value);
     let help = reason.map_or_else(|| format!("a {what} is {known}"), |(_, reason)| (*reason).to_owned());
-    log.add(Diagnostic::error(&word.place, message).help(help));
+    log.report(Diagnostic::error(&word.span, message).help(help));
     None
 }
 
 /// Ours are known by it.
-fn protocol(word: &Located<String>, value: &Located<String>, log: &Log) {
+fn protocol(word: &Spanned<String>, value: &Spanned<String>, log: &ParseContext) {
     if value.value != "112" {
-        let warning = Diagnostic::warning(&word.place, "`protocol` changes nothing");
-        log.add(warning.help("that of everything that hamesh adds is 112, VRRP's own number"));
+        let warning = Diagnostic::warning(&word.span, "`protocol` changes nothing");
+        log.report(warning.help("that of everything that hamesh adds is 112, VRRP's own number"));
     }
 }
 
-fn fate_of(kind: &str) -> Fate {
+fn fate_of(kind: &str) -> RouteAction {
     match kind {
-        "blackhole" => Fate::Blackhole,
-        "unreachable" => Fate::Unreachable,
-        "throw" => Fate::Throw,
-        "local" => Fate::Local,
-        _ => Fate::Prohibit,
+        "blackhole" => RouteAction::Blackhole,
+        "unreachable" => RouteAction::Unreachable,
+        "throw" => RouteAction::Throw,
+        "local" => RouteAction::Local,
+        _ => RouteAction::Prohibit,
     }
 }
 
-fn wrong<T>(word: &Located<String>, what: &str, log: &Log) -> Option<T> {
-    log.add(Diagnostic::error(&word.place, format!("`{}` is not {what}", word.value)));
+fn wrong<T>(word: &Spanned<String>, what: &str, log: &ParseContext) -> Option<T> {
+    log.report(Diagnostic::error(&word.span, format!("`{}` is not {what}", word.value)));
     None
 }
 
-fn address(keyword: &Located<String>, word: &Located<String>, log: &Log) -> Option<IpAddr> {
+fn address(keyword: &Spanned<String>, word: &Spanned<String>, log: &ParseContext) -> Option<IpAddr> {
     word.value.parse().ok().or_else(|| wrong(word, &format!("an address, which `{}` needs", keyword.value), log))
 }
 
-fn interface(word: &Located<String>, log: &Log) -> Option<String> {
+fn interface(word: &Spanned<String>, log: &ParseContext) -> Option<String> {
     if is_interface_name(&word.value) {
         return Some(word.value.clone());
     }
     wrong(word, "the name of an interface", log)
 }
 
-fn number<T: FromStr>(keyword: &Located<String>, word: &Located<String>, log: &Log) -> Option<T> {
+fn number<T: FromStr>(keyword: &Spanned<String>, word: &Spanned<String>, log: &ParseContext) -> Option<T> {
     word.value.parse().ok().or_else(|| wrong(word, &format!("a number, which `{}` needs", keyword.value), log))
 }
 
 /// `7`, or `7-9`.
 fn range<T: FromStr + Copy + PartialOrd>(
-    keyword: &Located<String>,
-    word: &Located<String>,
-    log: &Log,
+    keyword: &Spanned<String>,
+    word: &Spanned<String>,
+    log: &ParseContext,
 ) -> Option<(T, T)> {
     let (first, last) = word.value.split_once('-').unwrap_or((&word.value, &word.value));
     let both = first.parse().ok().zip(last.parse().ok()).filter(|(first, last)| first <= last);
@@ -345,7 +345,7 @@ fn range<T: FromStr + Copy + PartialOrd>(
 }
 
 /// A number as the kernel has it, or a time with `ms` or `s` behind it; `on` and `off`; `ecn`, the one feature there is.
-fn metric_of(keyword: &Located<String>, word: &Located<String>, log: &Log) -> Option<u32> {
+fn metric_of(keyword: &Spanned<String>, word: &Spanned<String>, log: &ParseContext) -> Option<u32> {
     let text = word.value.as_str();
     // What the kernel counts in a millisecond.
     let steps = match keyword.value.as_str() {
@@ -367,7 +367,7 @@ fn metric_of(keyword: &Located<String>, word: &Located<String>, log: &Log) -> Op
 }
 
 /// `[FROM/]TO`, numbers or names.
-fn realms_of(word: &Located<String>, log: &Log) -> Option<Realms> {
+fn realms_of(word: &Spanned<String>, log: &ParseContext) -> Option<Realms> {
     let named = |name: &str| named(&std::fs::read_to_string(REALMS).ok()?, name)?.try_into().ok();
     let realm = |text: &str| any_base(text).and_then(|number| number.try_into().ok()).or_else(|| named(text));
     let (from, to) = word.value.split_once('/').unwrap_or(("0", &word.value));
@@ -375,22 +375,22 @@ fn realms_of(word: &Located<String>, log: &Log) -> Option<Realms> {
     both.or_else(|| wrong(word, &format!("a realm or two, numbers or names in {REALMS}"), log))
 }
 
-fn tos_of(word: &Located<String>, log: &Log) -> Option<u8> {
+fn tos_of(word: &Spanned<String>, log: &ParseContext) -> Option<u8> {
     let number = any_base(&word.value).or_else(|| named(&std::fs::read_to_string(DSFIELD).ok()?, &word.value));
     let tos = number.and_then(|number| number.try_into().ok());
     tos.or_else(|| wrong(word, &format!("a type of service, 0 to 255, nor a name in {DSFIELD}"), log))
 }
 
-fn protocol_of(word: &Located<String>, log: &Log) -> Option<u8> {
+fn protocol_of(word: &Spanned<String>, log: &ParseContext) -> Option<u8> {
     let known = PROTOCOLS.iter().find(|(name, _)| *name == word.value).map(|(_, number)| *number);
     known.or_else(|| word.value.parse().ok()).or_else(|| wrong(word, "a protocol: tcp, udp, ... or a number", log))
 }
 
 /// A number, or a name: one of those that every machine has, or of `ip`'s own file.
-fn table_of(word: &Located<String>, log: &Log) -> Option<u32> {
+fn table_of(word: &Spanned<String>, log: &ParseContext) -> Option<u32> {
     match word.value.as_str() {
         "default" => Some(253),
-        "main" => Some(MAIN),
+        "main" => Some(MAIN_TABLE),
         "local" => Some(LOCAL),
         text => {
             let number = any_base(text).or_else(|| named(&std::fs::read_to_string(TABLES).ok()?, text));
@@ -416,7 +416,7 @@ fn any_base(text: &str) -> Option<u32> {
     text.strip_prefix("0x").map_or_else(|| text.parse().ok(), |hex| u32::from_str_radix(hex, 16).ok())
 }
 
-pub(super) fn scope_of(word: &Located<String>, log: &Log) -> Option<u8> {
+pub(super) fn scope_of(word: &Spanned<String>, log: &ParseContext) -> Option<u8> {
     match word.value.as_str() {
         "global" | "universe" => Some(0),
         "site" => Some(200),
@@ -426,14 +426,14 @@ pub(super) fn scope_of(word: &Located<String>, log: &Log) -> Option<u8> {
     }
 }
 
-fn mark_of(keyword: &Located<String>, word: &Located<String>, log: &Log) -> Option<(u32, u32)> {
+fn mark_of(keyword: &Spanned<String>, word: &Spanned<String>, log: &ParseContext) -> Option<(u32, u32)> {
     let (mark, mask) = word.value.split_once('/').unwrap_or((&word.value, "0xffffffff"));
     let both = any_base(mark).zip(any_base(mask));
     both.or_else(|| wrong(word, &format!("a mark, which `{}` needs", keyword.value), log))
 }
 
 /// `10.0.0.0/8`, an address, `default` or `all`. Bits beyond the length have no meaning, and the kernel refuses them.
-fn prefix(word: &Located<String>, family: Family, log: &Log) -> Option<Prefix> {
+fn prefix(word: &Spanned<String>, family: Family, log: &ParseContext) -> Option<Prefix> {
     match word.value.as_str() {
         "default" | "all" | "any" => return Some(everything(family)),
         DEFAULT6 => return Some(everything(Family::V6)),

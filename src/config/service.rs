@@ -4,9 +4,9 @@ mod rules;
 
 use super::bfd::Sessions;
 use super::check::{self, Check};
-use super::diagnostic::{Diagnostic, Located, Log, Place};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext, Span};
 use super::forwarding;
-use super::notify::{Command, read_command};
+use super::notify::{ScriptCommand, read_command};
 use super::reader::{Section, Value};
 use crate::ipvs::{Forwarding, Granularity, MAX_WEIGHT, Protocol, SCHEDULERS, SchedulerFlags, ServiceKey};
 use hamesh_raft::command::Family;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// A real server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Server {
+pub struct RealServerConfig {
     /// Where it listens.
     pub address: SocketAddr,
     /// Its share; 0 gets no new connections. At most 65535.
@@ -30,37 +30,37 @@ pub struct Server {
     /// While it is down it stays with weight 0, and keeps its connections.
     pub inhibit_on_failure: bool,
     /// From so many connections on it gets no new ones; 0 is without limit.
-    pub upper: u32,
+    pub upper_threshold: u32,
     /// Below so many it gets new ones again; 0 is three quarters of `upper`. Not above `upper`.
-    pub lower: u32,
+    pub lower_threshold: u32,
     /// It is down until a check has passed.
     pub alpha: bool,
     /// Run when this director sees it come up.
-    pub notify_up: Option<Command>,
+    pub notify_up: Option<ScriptCommand>,
     /// Run when this director sees it go down.
-    pub notify_down: Option<Command>,
+    pub notify_down: Option<ScriptCommand>,
     /// Whether either is mailed.
     pub mail: bool,
 }
 
 /// How the directors share their looking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HealthMesh {
+pub struct HealthConfig {
     /// Directors that watch a target, beside the holder of its VIP. 1 to 16.
     pub observers: usize,
     /// So many of them must see it down for one that does not watch it itself to call it down. 1 to `observers`.
-    pub agree: usize,
+    pub min_agreement: usize,
 }
 
-impl Default for HealthMesh {
+impl Default for HealthConfig {
     fn default() -> Self {
-        Self { observers: 3, agree: 2 }
+        Self { observers: 3, min_agreement: 2 }
     }
 }
 
 /// A valid service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Service {
+pub struct ServiceConfig {
     /// The VIP group it moves with.
     pub vip: String,
     /// What it takes: some of the group's addresses with a port each, or what the firewall has marked. At least one.
@@ -74,7 +74,7 @@ pub struct Service {
     /// Every datagram is balanced by itself: UDP only.
     pub one_packet: bool,
     /// Who serves.
-    pub servers: Vec<Server>,
+    pub servers: Vec<RealServerConfig>,
     /// A client stays with its server until it was away for so long. Whole seconds, at least one.
     pub persistence: Option<Duration>,
     /// Which clients count as one to persistence; `None`: each for itself.
@@ -86,9 +86,9 @@ pub struct Service {
     /// A server that has come back has its whole weight after this.
     pub slow_start: Duration,
     /// Run when this director sees the quorum reached.
-    pub quorum_up: Option<Command>,
+    pub quorum_up: Option<ScriptCommand>,
     /// Run when this director sees the quorum lost.
-    pub quorum_down: Option<Command>,
+    pub quorum_down: Option<ScriptCommand>,
     /// Whether either is mailed.
     pub mail: bool,
     /// Serves alone while the quorum is lost.
@@ -107,11 +107,11 @@ pub struct Service {
     pub min_up: usize,
 }
 
-impl Service {
+impl ServiceConfig {
     /// What keepalived calls the service of this name: its address or its mark, or with several of them its name.
-    pub fn title(&self, name: &str) -> String {
+    pub fn keepalived_name(&self, name: &str) -> String {
         match self.listen.as_slice() {
-            [ServiceKey::Address(protocol, at)] => title(*protocol, at.ip, at.port),
+            [ServiceKey::Address(protocol, at)] => keepalived_endpoint(*protocol, at.ip, at.port),
             [ServiceKey::Mark(mark, _)] => format!("FWM {mark}"),
             _ => format!("[{}]:0", name.split('/').next().unwrap_or(name)),
         }
@@ -119,7 +119,7 @@ impl Service {
 }
 
 /// `[203.0.113.10]:tcp:80`.
-pub fn title(protocol: Protocol, ip: IpAddr, port: u16) -> String {
+pub fn keepalived_endpoint(protocol: Protocol, ip: IpAddr, port: u16) -> String {
     format!("[{ip}]:{}:{port}", protocol.to_string().to_lowercase())
 }
 
@@ -130,25 +130,25 @@ pub(super) type Mark = (NonZeroU32, Option<Family>);
 pub(super) const FAMILIES: [(&str, Family); 2] = [("inet", Family::V4), ("inet6", Family::V6)];
 
 /// A service as read, perhaps with holes where something was wrong.
-pub(super) struct Draft {
-    pub name: Located<String>,
-    pub vip: Option<Located<String>>,
-    pub listen: Vec<Located<SocketAddr>>,
-    pub mark: Vec<Located<Mark>>,
+pub(super) struct RawService {
+    pub name: Spanned<String>,
+    pub vip: Option<Spanned<String>>,
+    pub listen: Vec<Spanned<SocketAddr>>,
+    pub mark: Vec<Spanned<Mark>>,
     pub protocol: Protocol,
     pub scheduler: &'static str,
     pub flags: SchedulerFlags,
     pub one_packet: bool,
-    pub servers: Vec<Located<Server>>,
+    pub servers: Vec<Spanned<RealServerConfig>>,
     pub persistence: Option<Duration>,
     pub granularity: Option<Granularity>,
     pub engine: Option<&'static str>,
     pub drain: Option<Duration>,
     pub slow_start: Duration,
-    pub quorum_up: Option<Command>,
-    pub quorum_down: Option<Command>,
+    pub quorum_up: Option<ScriptCommand>,
+    pub quorum_down: Option<ScriptCommand>,
     pub mail: bool,
-    pub sorry_server: Option<Located<(SocketAddr, Forwarding)>>,
+    pub sorry_server: Option<Spanned<(SocketAddr, Forwarding)>>,
     pub sorry_server_inhibit: bool,
     pub omega: bool,
     pub ha_suspend: bool,
@@ -163,8 +163,8 @@ struct Common {
     checks: Vec<Check>,
     inhibit_on_failure: bool,
     alpha: bool,
-    notify_up: Option<Command>,
-    notify_down: Option<Command>,
+    notify_up: Option<ScriptCommand>,
+    notify_down: Option<ScriptCommand>,
     mail: bool,
 }
 
@@ -188,22 +188,22 @@ pub(super) const ENGINES: [(&str, &str); 1] = [("sip", "sip")];
 const PROTOCOLS: [(&str, Protocol); 3] = [("tcp", Protocol::Tcp), ("udp", Protocol::Udp), ("sctp", Protocol::Sctp)];
 
 /// Reads `[health]`.
-pub(super) fn read_mesh(section: Section<'_>, log: &Log) -> HealthMesh {
-    let default = HealthMesh::default();
+pub(super) fn read_mesh(section: Section<'_>, log: &ParseContext) -> HealthConfig {
+    let default = HealthConfig::default();
     let observers = section.get("observers").and_then(|value| value.integer(1..=16u8));
     let agree = section.get("agree").and_then(|value| value.integer(1..=16u8));
     let place = section.place().clone();
     section.close();
-    let count = |value: Option<Located<u8>>, default| value.map_or(default, |value| usize::from(value.value));
+    let count = |value: Option<Spanned<u8>>, default| value.map_or(default, |value| usize::from(value.value));
     let observers = count(observers, default.observers);
-    let agree = count(agree, default.agree.min(observers));
+    let agree = count(agree, default.min_agreement.min(observers));
     if agree > observers {
-        log.add(Diagnostic::error(&place, format!("{agree} of {observers} observers cannot agree")));
+        log.report(Diagnostic::error(&place, format!("{agree} of {observers} observers cannot agree")));
     }
-    HealthMesh { observers, agree }
+    HealthConfig { observers, min_agreement: agree }
 }
 
-pub(super) fn read(name: Located<String>, section: Section<'_>, bfd: &Sessions, log: &Log) -> Draft {
+pub(super) fn read(name: Spanned<String>, section: Section<'_>, bfd: &Sessions, log: &ParseContext) -> RawService {
     let schedulers = SCHEDULERS.map(|name| (name, name));
     let truth = |key| section.get(key).and_then(Value::boolean).is_some_and(|v| v.value);
     let common = Common {
@@ -218,9 +218,9 @@ pub(super) fn read(name: Located<String>, section: Section<'_>, bfd: &Sessions, 
     let mut flags = SchedulerFlags::default();
     let set = section.get("scheduler_flags").and_then(Value::list).unwrap_or_default();
     set.into_iter().filter_map(|flag| flag.choice(&FLAGS)).for_each(|set| (set.value)(&mut flags));
-    let sorry_server: Option<Located<SocketAddr>> =
+    let sorry_server: Option<Spanned<SocketAddr>> =
         section.get("sorry_server").and_then(|value| value.parsed("an address and port", "10.0.5.99:80"));
-    let draft = Draft {
+    let draft = RawService {
         vip: section.required("vip").and_then(Value::string),
         listen: read_listen(&section),
         mark: read_marks(&section),
@@ -244,7 +244,7 @@ pub(super) fn read(name: Located<String>, section: Section<'_>, bfd: &Sessions, 
             .unwrap_or_default(),
         persistence: section.get("persistence").and_then(|value| read_persistence(value, log)),
         sorry_server: sorry_server
-            .and_then(|at| Some(Located { value: (at.value, common.forwarding?), place: at.place })),
+            .and_then(|at| Some(Spanned { value: (at.value, common.forwarding?), span: at.span })),
         sorry_server_inhibit: truth("sorry_server_inhibit"),
         omega: truth("omega"),
         ha_suspend: truth("ha_suspend"),
@@ -258,7 +258,7 @@ pub(super) fn read(name: Located<String>, section: Section<'_>, bfd: &Sessions, 
 }
 
 /// None where there is a mark.
-fn read_listen(section: &Section<'_>) -> Vec<Located<SocketAddr>> {
+fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
     let one = |value: Value<'_>| value.parsed("an address and port", "203.0.113.10:80");
     let marked = section.get("mark").is_some();
     let value = if marked { section.get("listen") } else { section.required("listen") };
@@ -266,10 +266,10 @@ fn read_listen(section: &Section<'_>) -> Vec<Located<SocketAddr>> {
 }
 
 /// A number, or one for a family: `{ inet6 = 7 }`; or a list of them.
-fn read_marks(section: &Section<'_>) -> Vec<Located<Mark>> {
+fn read_marks(section: &Section<'_>) -> Vec<Spanned<Mark>> {
     let number = |value: Value<'_>, family| {
         let mark = value.integer(1..=u32::MAX)?;
-        Some(Located { value: (NonZeroU32::new(mark.value)?, family), place: mark.place })
+        Some(Spanned { value: (NonZeroU32::new(mark.value)?, family), span: mark.span })
     };
     let one = |value: Value<'_>| {
         if !value.is_table() {
@@ -284,10 +284,10 @@ fn read_marks(section: &Section<'_>) -> Vec<Located<Mark>> {
     section.get("mark").map(Value::one_or_more).into_iter().flatten().flat_map(one).collect()
 }
 
-fn read_servers(value: Value<'_>, common: &Common, bfd: &Sessions, log: &Log) -> Option<Vec<Located<Server>>> {
+fn read_servers(value: Value<'_>, common: &Common, bfd: &Sessions, log: &ParseContext) -> Option<Vec<Spanned<RealServerConfig>>> {
     let server = |item: Value<'_>| {
         let section = item.table()?;
-        let address: Option<Located<SocketAddr>> =
+        let address: Option<Spanned<SocketAddr>> =
             section.required("address").and_then(|value| value.parsed("an address and port", "10.0.5.11:80"));
         let weight = section.get("weight").map_or(Some(1), |value| Some(value.integer(0..=MAX_WEIGHT)?.value));
         let alpha = section.get("alpha").and_then(Value::boolean).map(|v| v.value);
@@ -300,41 +300,41 @@ fn read_servers(value: Value<'_>, common: &Common, bfd: &Sessions, log: &Log) ->
         let (upper, lower) = (limit("upper").unwrap_or(0), limit("lower").unwrap_or(0));
         let checks = check::read(&section, bfd, log).unwrap_or_else(|| common.checks.clone());
         if lower > upper {
-            log.add(Diagnostic::error(section.place(), format!("`lower`, {lower}, is above `upper`, {upper}")));
+            log.report(Diagnostic::error(section.place(), format!("`lower`, {lower}, is above `upper`, {upper}")));
         }
         section.close();
         let address = address?;
-        let server = Server {
+        let server = RealServerConfig {
             address: address.value,
             weight: weight?,
             // Without one the service's own line is an error already.
             forwarding: forwarding.or(common.forwarding).unwrap_or(Forwarding::Nat),
             checks,
             inhibit_on_failure: inhibit.unwrap_or(common.inhibit_on_failure),
-            upper,
-            lower,
+            upper_threshold: upper,
+            lower_threshold: lower,
             alpha: alpha.unwrap_or(common.alpha),
             notify_up,
             notify_down,
             mail,
         };
-        Some(Located { value: server, place: address.place })
+        Some(Spanned { value: server, span: address.span })
     };
     Some(distinct(value.list()?.into_iter().filter_map(server), Diagnostic::error, log))
 }
 
 /// The same server twice would be one to IPVS: the first is left.
 pub(super) fn distinct(
-    servers: impl Iterator<Item = Located<Server>>,
-    twice: impl Fn(&Place, String) -> Diagnostic,
-    log: &Log,
-) -> Vec<Located<Server>> {
+    servers: impl Iterator<Item = Spanned<RealServerConfig>>,
+    twice: impl Fn(&Span, String) -> Diagnostic,
+    log: &ParseContext,
+) -> Vec<Spanned<RealServerConfig>> {
     let mut addresses = BTreeSet::new();
-    let is_new = |server: &Located<Server>| {
+    let is_new = |server: &Spanned<RealServerConfig>| {
         let address = server.value.address;
         let is_new = addresses.insert(address);
         if !is_new {
-            log.add(twice(&server.place, format!("server `{address}` is listed twice")));
+            log.report(twice(&server.span, format!("server `{address}` is listed twice")));
         }
         is_new
     };
@@ -342,30 +342,30 @@ pub(super) fn distinct(
 }
 
 /// The one port that a service is for; `None` with several, with every port, and with marked packets.
-pub(super) fn one_port(listen: &[Located<SocketAddr>], mark: &[Located<Mark>]) -> Option<u16> {
+pub(super) fn one_port(listen: &[Spanned<SocketAddr>], mark: &[Spanned<Mark>]) -> Option<u16> {
     let first = listen.first().filter(|_| mark.is_empty())?.value.port();
     (first > 0 && listen.iter().all(|at| at.value.port() == first)).then_some(first)
 }
 
-fn notify(parent: &Section<'_>, key: &'static str, log: &Log) -> Option<Command> {
+fn notify(parent: &Section<'_>, key: &'static str, log: &ParseContext) -> Option<ScriptCommand> {
     read_command(parent.get(key)?, log)
 }
 
 /// A netmask for IPv4, the length of a prefix for IPv6.
-pub(super) fn granularity(text: &Located<String>, log: &Log) -> Option<Granularity> {
+pub(super) fn granularity(text: &Spanned<String>, log: &ParseContext) -> Option<Granularity> {
     let mask = text.value.parse().ok().map(Granularity::Netmask);
     let prefix = text.value.parse().ok().filter(|prefix| (1..=128).contains(prefix)).map(Granularity::Prefix);
     if mask.or(prefix).is_none() {
         let message = format!("`{}` is neither a netmask nor the length of an IPv6 prefix", text.value);
-        log.add(Diagnostic::error(&text.place, message).help("for example \"255.255.255.0\", or \"64\""));
+        log.report(Diagnostic::error(&text.span, message).help("for example \"255.255.255.0\", or \"64\""));
     }
     mask.or(prefix)
 }
 
-fn read_persistence(value: Value<'_>, log: &Log) -> Option<Duration> {
+fn read_persistence(value: Value<'_>, log: &ParseContext) -> Option<Duration> {
     let timeout = value.duration()?;
     if timeout.value.subsec_nanos() != 0 || timeout.value.is_zero() {
-        log.add(Diagnostic::error(&timeout.place, "IPVS keeps clients for whole seconds, at least 1s"));
+        log.report(Diagnostic::error(&timeout.span, "IPVS keeps clients for whole seconds, at least 1s"));
     }
     Some(timeout.value)
 }

@@ -1,11 +1,11 @@
 //! Sync groups: VIP groups that move together, under one lease: `[sync.NAME]`, or `vrrp_sync_group` of keepalived.conf.
 
-use super::diagnostic::{Diagnostic, Located, Log, nearest};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext, closest_match};
 use super::group;
-use super::notify::{self, Notify};
+use super::notify::{self, InstanceNotify};
 use super::reader::{Section, Value};
 use super::track::{self, Things, Track};
-use crate::vrrp::OWNER;
+use crate::vrrp::OWNER_PRIORITY;
 use hamesh_raft::command::GroupName;
 use std::collections::BTreeMap;
 
@@ -13,29 +13,29 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncGroup {
     /// Its VIP groups, by their names; the first one's virtual router stands for all in the lease.
-    pub vips: Vec<GroupName>,
+    pub instances: Vec<GroupName>,
     /// Who is told of the states of the whole.
-    pub notify: Notify,
+    pub notify: InstanceNotify,
 }
 
 /// A sync group as read.
-pub(super) struct Draft {
-    pub name: Located<String>,
-    pub vips: Vec<Located<String>>,
+pub(super) struct RawSyncGroup {
+    pub name: Spanned<String>,
+    pub instances: Vec<Spanned<String>>,
     /// What every one of its VIP groups tracks beside its own.
     pub track: Vec<Track>,
     /// Whether weights that only some of them have count, as keepalived's `sync_group_tracking_weight` says.
-    pub weights: bool,
-    pub notify: Notify,
+    pub keep_instance_weights: bool,
+    pub notify: InstanceNotify,
 }
 
 /// Reads `[sync.NAME]`.
-pub(super) fn read(name: Located<String>, section: Section<'_>, things: &Things, log: &Log) -> Draft {
+pub(super) fn read(name: Spanned<String>, section: Section<'_>, things: &Things, log: &ParseContext) -> RawSyncGroup {
     let vips = section.required("vips").and_then(Value::list).unwrap_or_default();
-    let draft = Draft {
-        vips: vips.into_iter().filter_map(Value::string).collect(),
+    let draft = RawSyncGroup {
+        instances: vips.into_iter().filter_map(Value::string).collect(),
         track: section.get("track").map(|value| track::read_list(value, things, log)).unwrap_or_default(),
-        weights: true,
+        keep_instance_weights: true,
         notify: section.get("notify").map(|value| notify::read_group(value, log)).unwrap_or_default(),
         name,
     };
@@ -44,22 +44,22 @@ pub(super) fn read(name: Located<String>, section: Section<'_>, things: &Things,
 }
 
 /// Puts `groups` into their sync groups, and checks both. What a sync group tracks is tracked by each of its VIP groups.
-pub(super) fn apply(drafts: Vec<Draft>, groups: &mut [group::Draft], log: &Log) -> BTreeMap<GroupName, SyncGroup> {
+pub(super) fn apply(drafts: Vec<RawSyncGroup>, groups: &mut [group::RawInstance], log: &ParseContext) -> BTreeMap<GroupName, SyncGroup> {
     let mut syncs = BTreeMap::new();
     for mut draft in drafts {
         check_name(&draft, groups, &syncs, log);
         spare_owners(&mut draft, groups, log);
         let mut vips = Vec::new();
-        for vip in &draft.vips {
+        for vip in &draft.instances {
             let names = groups.iter().map(|group| group.name.value.clone()).collect::<Vec<_>>();
             let Some(group) = groups.iter_mut().find(|group| group.name.value == vip.value) else {
-                let error = Diagnostic::error(&vip.place, format!("there is no VIP group `{}`", vip.value));
-                log.add(error.did_you_mean(nearest(&vip.value, names.iter().map(String::as_str))));
+                let error = Diagnostic::error(&vip.span, format!("there is no VIP group `{}`", vip.value));
+                log.report(error.did_you_mean(closest_match(&vip.value, names.iter().map(String::as_str))));
                 continue;
             };
-            if let Some(other) = group.sync.replace(draft.name.value.clone()) {
-                let error = Diagnostic::error(&vip.place, format!("`{}` is in `{other}` already", vip.value));
-                log.add(error.help("a VIP group is in one sync group, and once"));
+            if let Some(other) = group.sync_group.replace(draft.name.value.clone()) {
+                let error = Diagnostic::error(&vip.span, format!("`{}` is in `{other}` already", vip.value));
+                log.report(error.help("a VIP group is in one sync group, and once"));
                 continue;
             }
             join(group, &draft, log);
@@ -67,63 +67,63 @@ pub(super) fn apply(drafts: Vec<Draft>, groups: &mut [group::Draft], log: &Log) 
         }
         if vips.len() == 1 {
             let message = format!("the sync group `{}` has one VIP group", draft.name.value);
-            log.add(Diagnostic::warning(&draft.name.place, message).help("it is for several that move together"));
+            log.report(Diagnostic::warning(&draft.name.span, message).help("it is for several that move together"));
         }
         all_or_none(&draft, groups, log);
         // In one order on every node, whatever that of the file is.
         vips.sort_unstable();
-        syncs.insert(draft.name.value, SyncGroup { vips, notify: draft.notify });
+        syncs.insert(draft.name.value, SyncGroup { instances: vips, notify: draft.notify });
     }
     syncs
 }
 
-fn check_name(draft: &Draft, groups: &[group::Draft], syncs: &BTreeMap<GroupName, SyncGroup>, log: &Log) {
-    let Located { value: name, place } = &draft.name;
+fn check_name(draft: &RawSyncGroup, groups: &[group::RawInstance], syncs: &BTreeMap<GroupName, SyncGroup>, log: &ParseContext) {
+    let Spanned { value: name, span: place } = &draft.name;
     if !group::is_group_name(name) {
         let error = Diagnostic::error(place, format!("`{name}` cannot be the name of a sync group"));
-        log.add(error.help(group::NAME_HELP));
+        log.report(error.help(group::NAME_HELP));
     }
     if syncs.contains_key(name) {
-        log.add(Diagnostic::error(place, format!("there are two sync groups `{name}`")));
+        log.report(Diagnostic::error(place, format!("there are two sync groups `{name}`")));
     }
     // Both would be the name of a lease.
-    let is_other = |group: &&group::Draft| {
-        group.name.value == *name && !draft.vips.iter().any(|vip| vip.value == group.name.value)
+    let is_other = |group: &&group::RawInstance| {
+        group.name.value == *name && !draft.instances.iter().any(|vip| vip.value == group.name.value)
     };
     if let Some(other) = groups.iter().find(is_other) {
         let error = Diagnostic::error(place, format!("`{name}` is the name of a VIP group that is not in it"));
-        log.add(error.see(&other.name.place, "this one").help("give the sync group another name"));
+        log.report(error.related(&other.name.span, "this one").help("give the sync group another name"));
     }
-    if draft.vips.is_empty() {
-        log.add(Diagnostic::error(place, format!("the sync group `{name}` has no VIP groups")));
+    if draft.instances.is_empty() {
+        log.report(Diagnostic::error(place, format!("the sync group `{name}` has no VIP groups")));
     }
 }
 
 /// A weight changes nothing where a priority is 255. So what is tracked means FAULT there, as with keepalived.
-fn spare_owners(draft: &mut Draft, groups: &[group::Draft], log: &Log) {
-    let is_in = |group: &&group::Draft| draft.vips.iter().any(|vip| vip.value == group.name.value);
-    let owner = groups.iter().filter(is_in).find(|group| group.priority == Some(OWNER));
+fn spare_owners(draft: &mut RawSyncGroup, groups: &[group::RawInstance], log: &ParseContext) {
+    let is_in = |group: &&group::RawInstance| draft.instances.iter().any(|vip| vip.value == group.name.value);
+    let owner = groups.iter().filter(is_in).find(|group| group.priority == Some(OWNER_PRIORITY));
     if let Some(owner) = owner.filter(|_| draft.track.iter().any(|track| track.weight != 0)) {
         let message = format!("the weights of what `{}` tracks do not count: it means FAULT", draft.name.value);
-        log.add(Diagnostic::warning(&draft.name.place, message).see(&owner.name.place, "this one has priority 255"));
+        log.report(Diagnostic::warning(&draft.name.span, message).related(&owner.name.span, "this one has priority 255"));
         draft.track.iter_mut().for_each(|track| track.weight = 0);
     }
 }
 
-fn join(group: &mut group::Draft, draft: &Draft, log: &Log) {
+fn join(group: &mut group::RawInstance, draft: &RawSyncGroup, log: &ParseContext) {
     let before = group.track.clone();
-    if !draft.weights {
+    if !draft.keep_instance_weights {
         group.track = group.track.drain(..).filter_map(|track| track.unweighted(false)).collect();
     }
     if group.track != before {
         let name = &group.name;
         let message = format!("the weights of what `{}` tracks do not count, as with keepalived", name.value);
         let help = "without one a file means FAULT, and the rest is not tracked: track it in the `vrrp_sync_group`, or say `sync_group_tracking_weight` there";
-        log.add(Diagnostic::warning(&name.place, message).see(&draft.name.place, "it is in here").help(help));
+        log.report(Diagnostic::warning(&name.span, message).related(&draft.name.span, "it is in here").help(help));
     }
     for track in &draft.track {
         // As with keepalived, what both track has the weight that the sync group gives it, unless it is FAULT to the group.
-        match group.track.iter_mut().find(|own| own.what == track.what) {
+        match group.track.iter_mut().find(|own| own.target == track.target) {
             Some(own) if own.weight != 0 => own.clone_from(track),
             Some(_) => {}
             None => group.track.push(track.clone()),
@@ -133,14 +133,14 @@ fn join(group: &mut group::Draft, draft: &Draft, log: &Log) {
 }
 
 /// A node that may not hold all of a sync group holds none of it.
-fn all_or_none(draft: &Draft, groups: &mut [group::Draft], log: &Log) {
-    let mine = |group: &&mut group::Draft| group.sync.as_ref() == Some(&draft.name.value);
+fn all_or_none(draft: &RawSyncGroup, groups: &mut [group::RawInstance], log: &ParseContext) {
+    let mine = |group: &&mut group::RawInstance| group.sync_group.as_ref() == Some(&draft.name.value);
     let without = groups.iter_mut().filter(mine).find(|group| group.priority.is_none()).map(|group| group.name.clone());
     let Some(without) = without else { return };
     for group in groups.iter_mut().filter(mine).filter(|group| group.priority.is_some()) {
         group.priority = None;
         let message =
             format!("this node never holds `{}`: it has no priority for `{}`", group.name.value, without.value);
-        log.add(Diagnostic::warning(&group.name.place, message).see(&draft.name.place, "both are in here"));
+        log.report(Diagnostic::warning(&group.name.span, message).related(&draft.name.span, "both are in here"));
     }
 }

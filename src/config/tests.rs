@@ -2,10 +2,10 @@
 
 use super::diagnostic::Severity;
 use super::*;
-use crate::vrrp::checksum::Form;
+use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::hmac::Mode;
 use crate::vrrp::{Auth, LegacyPeers, Password, Version};
-use hamesh_raft::command::{Definition, Family};
+use hamesh_raft::command::{GroupDefinition, Family};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -46,11 +46,11 @@ fn faults(files: Files<'_>) -> String {
         Err(errors) => errors.iter().cloned().collect(),
     };
     let mut text = String::new();
-    for Diagnostic { severity, place, message, help, .. } in &found {
+    for Diagnostic { severity, span: place, message, help, .. } in &found {
         let (line, column) = place.line_column();
         let severity = if *severity == Severity::Warning { "warning: " } else { "" };
         let help = help.as_ref().map(|help| format!(" / {help}")).unwrap_or_default();
-        text += &format!("{}:{line}:{column}: {severity}{message}{help}\n", place.source.path.display());
+        text += &format!("{}:{line}:{column}: {severity}{message}{help}\n", place.file.path.display());
     }
     text.replace(&dir, "")
 }
@@ -65,39 +65,39 @@ fn the_examples_in_deploy_are_right() {
     assert_eq!(config.admin.socket, Path::new("/run/hamesh/hamesh.sock"));
     assert_eq!(config.admin.metrics, Some("127.0.0.1:9746".parse().unwrap()));
     assert_eq!(config.lease, LeaseProfile::default());
-    let web = VipGroup {
+    let web = InstanceConfig {
         localnode: false,
         interface: "eth0".into(),
         family: Family::V4,
         vrid: 51,
         virtual_mac: None,
-        plain_adverts: false,
-        needs_interface: true,
+        vmac_xmit_base: false,
+        track_primary: true,
         version: Version::V3,
         interval: Duration::from_secs(1),
         addresses: vec![(IpAddr::from([203, 0, 113, 10]), 24)],
         excluded: Vec::new(),
-        placings: BTreeMap::new(),
+        address_options: BTreeMap::new(),
         priority: Some(200),
         accept: true,
         nopreempt: false,
         auth: Auth::None,
         hmac: None,
-        checksum: Form::Pseudo,
+        checksum: ChecksumMode::Pseudo,
         legacy_peers: LegacyPeers::Any,
         source: None,
-        needs_source: true,
+        track_src_ip: true,
         unicast: None,
         multicast: None,
         timing: crate::vrrp::timing::Timing::default(),
-        pace: None,
+        garp_group: None,
         track: Vec::new(),
-        notify: crate::config::notify::Notify::default(),
+        notify: crate::config::notify::InstanceNotify::default(),
         routing: crate::kernel::routing::Routing::default(),
-        sync: None,
-        quorum_loss: None,
+        sync_group: None,
+        unfenced_after: None,
     };
-    assert_eq!(config.groups, BTreeMap::from([("web".to_owned(), web)]));
+    assert_eq!(config.instances, BTreeMap::from([("web".to_owned(), web)]));
     assert_eq!(config.warnings, []);
     assert_eq!(check(&deploy.join("cluster.toml"), None), Ok(vec![]));
 }
@@ -114,14 +114,14 @@ fn the_examples_are_right_with_every_commented_line_too() {
     let cluster = whole(include_str!("../../deploy/cluster.toml")).replace("version = 3", "version = 2");
     let cluster = cluster.replace("checksum = \"plain\"", "");
     let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &cluster), ("web.pass", "hunter22\n")]);
-    let web = &config.groups["web"];
+    let web = &config.instances["web"];
     assert!(web.nopreempt);
-    assert_eq!(web.auth, Auth::Pass(Password::cut("hunter22")));
+    assert_eq!(web.auth, Auth::Pass(Password::truncated("hunter22")));
     assert_eq!(web.legacy_peers, LegacyPeers::Only(vec![IpAddr::from([10, 0, 0, 21])]));
     let service = &config.services["web"];
     assert_eq!((service.servers.len(), service.scheduler), (2, "wrr"));
     assert_eq!(service.servers[1].checks[0].fall, 3);
-    assert_eq!(config.health, HealthMesh { observers: 3, agree: 2 });
+    assert_eq!(config.health, HealthConfig { observers: 3, min_agreement: 2 });
     assert_eq!(config.warnings, []);
 }
 
@@ -251,8 +251,8 @@ fn a_node_that_joins_needs_no_cluster_file_yet() {
     let (config, dir) = within(&[("hamesh.toml", NODE)], |dir| load_for_join(&dir.join("hamesh.toml")));
     let config = config.unwrap();
     let file = ClusterFile { path: Path::new(&dir).join("cluster.toml"), text: None };
-    assert_eq!(config.cluster, Some(file));
-    assert!(config.groups.is_empty());
+    assert_eq!(config.cluster_file, Some(file));
+    assert!(config.instances.is_empty());
     let there = [("hamesh.toml", NODE), ("cluster.toml", "[vip.web]\n")];
     let (result, _) = within(&there, |dir| load_for_join(&dir.join("hamesh.toml")));
     assert!(result.is_err(), "a file that is there is checked");
@@ -261,7 +261,7 @@ fn a_node_that_joins_needs_no_cluster_file_yet() {
 #[test]
 fn a_daemon_is_reached_while_somebody_edits_the_other_files() {
     let there = [("hamesh.toml", NODE), ("cluster.toml", "[vip.web\n")];
-    let (own, _) = within(&there, |dir| load_own(&dir.join("hamesh.toml")).unwrap());
+    let (own, _) = within(&there, |dir| load_node_settings(&dir.join("hamesh.toml")).unwrap());
     assert_eq!((own.0.name.as_str(), own.1.socket.as_path()), ("lb1", Path::new("/run/hamesh/hamesh.sock")));
 }
 

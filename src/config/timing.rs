@@ -1,6 +1,6 @@
 //! The delays and bursts of a virtual router, as cluster.toml and keepalived.conf have them.
 
-use super::diagnostic::{Diagnostic, Located, Log};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext};
 use super::duration;
 use super::reader::{Section, Value};
 use crate::vrrp::timing::{Garp, Timing};
@@ -13,7 +13,7 @@ pub(super) const LONGEST: Duration = Duration::from_secs(1000);
 pub(super) const RAREST: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// Reads what a `[vip.NAME]` says of it.
-pub(super) fn read(section: &Section<'_>, log: &Log) -> Timing {
+pub(super) fn read(section: &Section<'_>, log: &ParseContext) -> Timing {
     let within = |most, section: &Section<'_>, key, default| {
         section.get(key).and_then(Value::duration).and_then(|time| within(most, time, key, log)).unwrap_or(default)
     };
@@ -23,7 +23,7 @@ pub(super) fn read(section: &Section<'_>, log: &Log) -> Timing {
         && let Some(delay) = section.get("preempt_delay")
     {
         let error = Diagnostic::error(&delay.place, "`preempt_delay` has no effect with `nopreempt`");
-        log.add(error.help("remove one of them"));
+        log.report(error.help("remove one of them"));
     }
     let default = Timing::default();
     Timing {
@@ -41,7 +41,7 @@ pub(super) fn read(section: &Section<'_>, log: &Log) -> Timing {
                 table
                     .get(key)
                     .and_then(|value| value.integer(least..=255))
-                    .map_or(default, |count: Located<u8>| count.value)
+                    .map_or(default, |count: Spanned<u8>| count.value)
             };
             let default = Garp::default();
             let (delay, repeat) = (time(&table, "delay", default.delay), count("repeat", 1, default.repeat));
@@ -104,15 +104,15 @@ pub(super) fn show(timing: &Timing, seconds: impl Fn(Duration) -> String) -> Vec
 }
 
 /// A delay that is not too long.
-pub(super) fn bounded(time: Located<Duration>, key: &str, log: &Log) -> Option<Duration> {
+pub(super) fn bounded(time: Spanned<Duration>, key: &str, log: &ParseContext) -> Option<Duration> {
     within(LONGEST, time, key, log)
 }
 
 /// A time that is no longer than `most`.
-pub(super) fn within(most: Duration, time: Located<Duration>, key: &str, log: &Log) -> Option<Duration> {
+pub(super) fn within(most: Duration, time: Spanned<Duration>, key: &str, log: &ParseContext) -> Option<Duration> {
     if time.value > most {
         let message = format!("`{key}` is longer than {}", duration::show(most));
-        log.add(Diagnostic::error(&time.place, message));
+        log.report(Diagnostic::error(&time.span, message));
         return None;
     }
     Some(time.value)

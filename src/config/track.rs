@@ -1,7 +1,7 @@
 //! What a VIP group's priority depends on beside its servers: `[track_script.NAME]`, and `vip.NAME.track`.
 
 use super::bfd;
-use super::diagnostic::{Diagnostic, Located, Log};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext};
 use super::reader::{Section, Value};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +15,7 @@ const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A program that says by its exit status whether this node is well: 0 is yes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Script {
+pub struct TrackScript {
     /// An absolute path, or a name to look for in `PATH`, and its arguments; there is no shell.
     pub command: Vec<String>,
     /// Whom it runs as; `None`: as hamesh does.
@@ -36,7 +36,7 @@ pub struct Script {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Track {
     /// What is looked at.
-    pub what: Tracked,
+    pub target: TrackTarget,
     /// -253 to 253. 0: FAULT while it is down. Positive: added while it is up; negative: while it is down. Of a file: its
     /// number is multiplied by it.
     pub weight: i16,
@@ -47,15 +47,15 @@ pub struct Track {
 impl Track {
     /// What keepalived leaves of it where weights do not count: in most sync groups, and to an `owner`.
     pub(super) fn unweighted(mut self, owner: bool) -> Option<Self> {
-        let stays = match self.what {
+        let stays = match self.target {
             _ if self.weight == 0 => true,
             // Forgotten there; of an interface, though its log says otherwise.
-            Tracked::Process(_) => return Some(self),
-            Tracked::Interface(_) if !owner => return Some(self),
-            Tracked::Interface(_) => false,
+            TrackTarget::Process(_) => return Some(self),
+            TrackTarget::Interface(_) if !owner => return Some(self),
+            TrackTarget::Interface(_) => false,
             // 1 is what it has when nothing is said.
-            Tracked::File(_) => self.weight == 1,
-            Tracked::Script(_) | Tracked::Bfd(_) => false,
+            TrackTarget::File(_) => self.weight == 1,
+            TrackTarget::Script(_) | TrackTarget::Bfd(_) => false,
         };
         self.weight = 0;
         stays.then_some(self)
@@ -64,7 +64,7 @@ impl Track {
 
 /// What can be looked at.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Tracked {
+pub enum TrackTarget {
     /// Up and with carrier.
     Interface(String),
     /// `[track_script.NAME]`.
@@ -74,25 +74,25 @@ pub enum Tracked {
     /// `[bfd.NAME]`: its neighbour is heard.
     Bfd(String),
     /// So many processes run as there are to.
-    Process(Process),
+    Process(TrackProcess),
 }
 
 /// A program, and how many of its processes are to run on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Process {
+pub struct TrackProcess {
     /// Its name, or its path as it was started with, and its arguments.
     pub command: Vec<String>,
     /// Which of its processes count.
-    pub arguments: Arguments,
+    pub arguments: ArgumentMatch,
     /// So many at least.
-    pub least: u32,
+    pub min_count: u32,
     /// So many at most.
-    pub most: Option<u32>,
+    pub max_count: Option<u32>,
     /// How long it must be otherwise to count.
-    pub delays: Delays,
+    pub delays: UpDownDelays,
 }
 
-impl fmt::Display for Process {
+impl fmt::Display for TrackProcess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.command.join(" "))
     }
@@ -100,7 +100,7 @@ impl fmt::Display for Process {
 
 /// What the arguments of a process are compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Arguments {
+pub enum ArgumentMatch {
     /// Nothing.
     Any,
     /// These, and no more.
@@ -112,16 +112,16 @@ pub enum Arguments {
 }
 
 /// In keepalived's words, but for the first two.
-pub(super) const ARGUMENTS: [(&str, Arguments); 4] = [
-    ("any", Arguments::Any),
-    ("exact", Arguments::Exact),
-    ("initial", Arguments::Initial),
-    ("partial", Arguments::Partial),
+pub(super) const ARGUMENTS: [(&str, ArgumentMatch); 4] = [
+    ("any", ArgumentMatch::Any),
+    ("exact", ArgumentMatch::Exact),
+    ("initial", ArgumentMatch::Initial),
+    ("partial", ArgumentMatch::Partial),
 ];
 
 /// How long a change of an interface, or of a process, must last to count; of an interface at most 255 s.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Delays {
+pub struct UpDownDelays {
     /// Of one that loses its carrier, or is set down.
     pub down: Duration,
     /// Of one that comes back.
@@ -132,38 +132,38 @@ pub struct Delays {
 pub(super) const LONGEST_DELAY: Duration = Duration::from_secs(255);
 
 /// Reads `[interface.NAME]`.
-pub(super) fn read_delays(section: Section<'_>, log: &Log) -> Option<Delays> {
+pub(super) fn read_delays(section: Section<'_>, log: &ParseContext) -> Option<UpDownDelays> {
     let delay = |value: Value<'_>| {
         let delay = value.duration()?;
         if delay.value > LONGEST_DELAY {
-            log.add(Diagnostic::error(&delay.place, "a delay of an interface is at most 255s"));
+            log.report(Diagnostic::error(&delay.span, "a delay of an interface is at most 255s"));
         }
         Some(delay.value)
     };
     let down = section.required("down_delay").and_then(delay);
     let up = section.get("up_delay").and_then(delay);
     section.close();
-    Some(Delays { down: down?, up: up.or(down)? })
+    Some(UpDownDelays { down: down?, up: up.or(down)? })
 }
 
 /// What the file names to be tracked.
 pub(super) struct Things {
-    pub scripts: BTreeMap<String, Script>,
-    pub bfd: BTreeMap<String, bfd::Settings>,
+    pub scripts: BTreeMap<String, TrackScript>,
+    pub bfd: BTreeMap<String, bfd::BfdConfig>,
 }
 
 /// Reads `[track_script.NAME]`.
-pub(super) fn read_script(section: Section<'_>, log: &Log) -> Option<Script> {
+pub(super) fn read_script(section: Section<'_>, log: &ParseContext) -> Option<TrackScript> {
     let command = section.required("command").and_then(|value| read_command(value, log));
     let user = section.get("user").and_then(Value::string).map(|user| user.value);
     let interval = section.get("interval").and_then(Value::duration);
     let timeout = section.get("timeout").and_then(Value::duration);
     for time in [&interval, &timeout].into_iter().flatten().filter(|time| time.value < Duration::from_millis(10)) {
-        log.add(Diagnostic::error(&time.place, "a script cannot be run more often than every 10ms"));
+        log.report(Diagnostic::error(&time.span, "a script cannot be run more often than every 10ms"));
     }
     let interval = interval.map_or(DEFAULT_INTERVAL, |interval| interval.value);
     let count = |key| section.get(key).and_then(|value| value.integer(1..=u32::MAX)).map_or(1, |count| count.value);
-    let script = Script {
+    let script = TrackScript {
         command: command.unwrap_or_default(),
         user,
         interval,
@@ -176,27 +176,27 @@ pub(super) fn read_script(section: Section<'_>, log: &Log) -> Option<Script> {
     Some(script).filter(|script| !script.command.is_empty())
 }
 
-pub(super) fn read_command(value: Value<'_>, log: &Log) -> Option<Vec<String>> {
+pub(super) fn read_command(value: Value<'_>, log: &ParseContext) -> Option<Vec<String>> {
     let place = value.place.clone();
     let words: Vec<String> = value.list()?.into_iter().filter_map(Value::string).map(|word| word.value).collect();
     // Where it is run from is nobody's business: a path is absolute, or there is none.
     if !words.first().is_some_and(|program| program.starts_with('/') || !program.is_empty() && !program.contains('/')) {
         let error =
             Diagnostic::error(&place, "a command begins with the absolute path of a program, or its name in `PATH`");
-        log.add(error.help("it is run without a shell: for example [\"/usr/bin/pgrep\", \"-x\", \"haproxy\"]"));
+        log.report(error.help("it is run without a shell: for example [\"/usr/bin/pgrep\", \"-x\", \"haproxy\"]"));
         return None;
     }
     Some(words)
 }
 
 /// Reads `vip.NAME.track`.
-pub(super) fn read_list(value: Value<'_>, things: &Things, log: &Log) -> Vec<Track> {
+pub(super) fn read_list(value: Value<'_>, things: &Things, log: &ParseContext) -> Vec<Track> {
     let mut tracks: Vec<Track> = Vec::new();
     for item in value.list().unwrap_or_default() {
         let place = item.place.clone();
         let Some(track) = item.table().and_then(|section| read_one(section, things, log)) else { continue };
-        if tracks.iter().any(|earlier| earlier.what == track.what) {
-            log.add(Diagnostic::error(&place, "this is tracked twice"));
+        if tracks.iter().any(|earlier| earlier.target == track.target) {
+            log.report(Diagnostic::error(&place, "this is tracked twice"));
         }
         tracks.push(track);
     }
@@ -204,7 +204,7 @@ pub(super) fn read_list(value: Value<'_>, things: &Things, log: &Log) -> Vec<Tra
 }
 
 /// `process = "NAME"` or `["NAME", "ARGUMENT"]`, with `arguments`, `least`, `most`, `up_delay` and `down_delay` beside it.
-fn read_process(value: Value<'_>, section: &Section<'_>, log: &Log) -> Option<Tracked> {
+fn read_process(value: Value<'_>, section: &Section<'_>, log: &ParseContext) -> Option<TrackTarget> {
     let place = value.place.clone();
     let command: Vec<String> = if value.is_list() {
         value.list()?.into_iter().filter_map(|word| Some(word.string()?.value)).collect()
@@ -212,50 +212,50 @@ fn read_process(value: Value<'_>, section: &Section<'_>, log: &Log) -> Option<Tr
         vec![value.string()?.value]
     };
     if command.first().is_none_or(String::is_empty) {
-        log.add(Diagnostic::error(&place, "a process has a name"));
+        log.report(Diagnostic::error(&place, "a process has a name"));
         return None;
     }
-    let usual = if command.len() > 1 { Arguments::Exact } else { Arguments::Any };
+    let usual = if command.len() > 1 { ArgumentMatch::Exact } else { ArgumentMatch::Any };
     let arguments = section.get("arguments").and_then(|value| value.choice(&ARGUMENTS));
     let number = |key| section.get(key).and_then(|value| value.integer(0..=u32::MAX));
     let delay = |key| section.get(key).and_then(Value::duration).map(|delay| delay.value).unwrap_or_default();
     let (least, most) = (number("least").map_or(1, |least| least.value), number("most"));
     if let Some(most) = most.as_ref().filter(|most| most.value > 0 && most.value < least) {
-        log.add(Diagnostic::error(&most.place, "`most` is less than `least`"));
+        log.report(Diagnostic::error(&most.span, "`most` is less than `least`"));
     }
     let most = most.map(|most| most.value);
-    Some(Tracked::Process(Process {
+    Some(TrackTarget::Process(TrackProcess {
         command,
         arguments: arguments.map_or(usual, |arguments| arguments.value),
         // None at most: one is one too many.
-        least: if most == Some(0) { 0 } else { least },
-        most,
-        delays: Delays { down: delay("down_delay"), up: delay("up_delay") },
+        min_count: if most == Some(0) { 0 } else { least },
+        max_count: most,
+        delays: UpDownDelays { down: delay("down_delay"), up: delay("up_delay") },
     }))
 }
 
-fn read_one(section: Section<'_>, things: &Things, log: &Log) -> Option<Track> {
+fn read_one(section: Section<'_>, things: &Things, log: &ParseContext) -> Option<Track> {
     let place = section.place().clone();
     let file = section.get("file").and_then(Value::string);
     // A 1 in a file is to be able to mean FAULT.
     let heaviest = HEAVIEST + i16::from(file.is_some());
     let weight = section.get("weight").and_then(|value| value.integer(-heaviest..=heaviest));
     let reverse = section.get("reverse").and_then(Value::boolean).is_some_and(|value| value.value);
-    let interface = section.get("interface").and_then(Value::string).map(|name| Tracked::Interface(name.value));
+    let interface = section.get("interface").and_then(Value::string).map(|name| TrackTarget::Interface(name.value));
     let script = section.get("script").and_then(Value::string);
     let scripts = &things.scripts;
     let unknown = script.as_ref().filter(|name| !scripts.contains_key(&name.value));
-    if let Some(Located { value: name, place }) = unknown {
+    if let Some(Spanned { value: name, span: place }) = unknown {
         let error = Diagnostic::error(place, format!("there is no section [track_script.{name}]"));
-        log.add(error.did_you_mean(super::diagnostic::nearest(name, scripts.keys().map(String::as_str))));
+        log.report(error.did_you_mean(super::diagnostic::closest_match(name, scripts.keys().map(String::as_str))));
     }
-    let script = script.map(|name| Tracked::Script(name.value));
-    let file = file.map(|file| Tracked::File(file.place.source.resolve(&file.value)));
+    let script = script.map(|name| TrackTarget::Script(name.value));
+    let file = file.map(|file| TrackTarget::File(file.span.file.resolve(&file.value)));
     let session = section.get("bfd").and_then(Value::string);
     if let Some(name) = &session {
         bfd::is_known(name, &things.bfd, log);
     }
-    let session = session.map(|name| Tracked::Bfd(name.value));
+    let session = session.map(|name| TrackTarget::Bfd(name.value));
     let process = section.get("process").and_then(|value| read_process(value, &section, log));
     section.close();
     // keepalived's defaults.
@@ -263,10 +263,10 @@ fn read_one(section: Section<'_>, things: &Things, log: &Log) -> Option<Track> {
     let mut named = [interface, script, file, session, process].into_iter().flatten();
     let (Some(what), None) = (named.next(), named.next()) else {
         let error = Diagnostic::error(&place, "an entry of `track` names one thing");
-        log.add(error.help(
+        log.report(error.help(
             "{ interface = \"eth1\" }, { script = \"NAME\" }, { bfd = \"NAME\" }, { process = \"haproxy\" } or { file = \"/run/maintenance\" }",
         ));
         return None;
     };
-    Some(Track { what, weight: weight.map_or(default, |weight| weight.value), reverse })
+    Some(Track { target: what, weight: weight.map_or(default, |weight| weight.value), reverse })
 }

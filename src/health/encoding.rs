@@ -5,24 +5,24 @@
 //! here. Append a new field only if it differs from its default, to preserve existing identifiers.
 
 use super::Target;
-use crate::config::check::{Check, Files, Http, HttpVersion, Loss, Pattern, Probe, Reply, Slow, Way};
+use crate::config::check::{Check, TlsFiles, HttpProbe, HttpVersion, LossPolicy, BodyPattern, Probe, UdpReply, SlowPolicy, ConnectOptions};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
 
 /// `source_index` distinguishes checks that differ only in their source address or port.
 pub(super) fn encode_target(Target { address, check }: &Target, source_index: usize) -> String {
-    let Check { probe, way, interval, again, timeout, warmup: _, fall, rise, slow, loss } = check;
+    let Check { probe, connect: way, interval, retry_interval: again, timeout, warmup: _, fall, rise, slow, loss } = check;
     // The target's address already includes the destination overrides. The source differs between directors.
-    let Way { address: _, port: _, source: _, source_port: _, interface, mark, connect } = way;
+    let ConnectOptions { address: _, port: _, source: _, source_port: _, interface, mark, timeout: connect } = way;
     json!([
         address.to_string(),
         encode_probe(probe),
         [interface, mark, connect.map(encode_duration)],
         [encode_duration(*interval), encode_duration(*again), encode_duration(*timeout)],
         [fall, rise],
-        slow.map(|Slow { after, percent }| (encode_duration(after), percent)),
-        loss.map(|Loss { of, most }| (of, most)),
+        slow.map(|SlowPolicy { threshold, weight_percent }| (encode_duration(threshold), weight_percent)),
+        loss.map(|LossPolicy { window, max_failures }| (window, max_failures)),
         source_index,
     ])
     .to_string()
@@ -33,7 +33,7 @@ fn encode_probe(probe: &Probe) -> Value {
         Probe::Tcp => json!(["tcp"]),
         Probe::Http(http) => encode_http(http),
         Probe::Udp { payload, reply } => {
-            let reply = reply.as_ref().map(|Reply { begins, length }| (begins, length.start(), length.end()));
+            let reply = reply.as_ref().map(|UdpReply { prefix: begins, length }| (begins, length.start(), length.end()));
             json!(["udp", payload, reply])
         }
         Probe::Dns { name, record } => json!(["dns", name, *record as u16]),
@@ -46,18 +46,18 @@ fn encode_probe(probe: &Probe) -> Value {
     }
 }
 
-fn encode_http(Http { path, host, version, status, digest, regex, no_regex, tls }: &Http) -> Value {
+fn encode_http(HttpProbe { path, host, version, status, digest, regex, no_regex, tls }: &HttpProbe) -> Value {
     let version = match version {
-        HttpVersion::Old => "1.0",
-        HttpVersion::OldClosing => "1.0C",
-        HttpVersion::New => "1.1",
+        HttpVersion::Http10 => "1.0",
+        HttpVersion::Http10Close => "1.0C",
+        HttpVersion::Http11 => "1.1",
     };
     let status: Vec<_> = status.iter().map(|range| (range.start(), range.end())).collect();
-    let patterns = [regex, no_regex].map(|pattern| pattern.as_ref().map(Pattern::text));
+    let patterns = [regex, no_regex].map(|pattern| pattern.as_ref().map(BodyPattern::as_str));
     let tls = tls.as_ref().map(|tls| {
-        let Files { ca, own } = &tls.files;
+        let TlsFiles { ca, own } = &tls.files;
         let client = own.as_ref().map(|(certificate, key)| (certificate.to_string_lossy(), key.to_string_lossy()));
-        json!([tls.name, ca.as_deref().map(Path::to_string_lossy), client])
+        json!([tls.server_name, ca.as_deref().map(Path::to_string_lossy), client])
     });
     json!(["http", path, host, version, status, digest, patterns, tls])
 }
@@ -70,7 +70,7 @@ fn encode_duration(duration: Duration) -> (u64, u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::check::{Record, Tls};
+    use crate::config::check::{DnsRecordType, TlsConfig};
     use std::num::NonZeroU32;
 
     #[test]
@@ -78,9 +78,9 @@ mod tests {
         let ms = Duration::from_millis;
         let check = Check {
             probe: Probe::Tcp,
-            way: Way::default(),
+            connect: ConnectOptions::default(),
             interval: ms(2000),
-            again: ms(500),
+            retry_interval: ms(500),
             timeout: ms(1000),
             warmup: ms(0),
             fall: 3,
@@ -95,22 +95,22 @@ mod tests {
         );
         assert_eq!(plain.id(0).0, 0xB2B9_DB86_950A_1071);
 
-        let way = Way {
+        let way = ConnectOptions {
             source: "2001:db8::2".parse().ok(),
             source_port: 999,
             interface: Some("eth1".into()),
             mark: NonZeroU32::new(7),
-            connect: Some(ms(250)),
-            ..Way::default()
+            timeout: Some(ms(250)),
+            ..ConnectOptions::default()
         };
-        let (slow, loss) = (Some(Slow { after: ms(800), percent: 40 }), Some(Loss { of: 10, most: 4 }));
-        let full = Target { address: "[2001:db8::1]:443".parse().unwrap(), check: Check { way, slow, loss, ..check } };
+        let (slow, loss) = (Some(SlowPolicy { threshold: ms(800), weight_percent: 40 }), Some(LossPolicy { window: 10, max_failures: 4 }));
+        let full = Target { address: "[2001:db8::1]:443".parse().unwrap(), check: Check { connect: way, slow, loss, ..check } };
         assert_eq!(full.id(1).0, 0x91D8_47B6_022E_0960);
     }
 
     #[test]
     fn probe_encodings_match_golden_values() {
-        let http = |version| Http {
+        let http = |version| HttpProbe {
             path: "/".into(),
             host: None,
             version,
@@ -120,13 +120,13 @@ mod tests {
             no_regex: None,
             tls: None,
         };
-        let mut tls = Tls::new(Some("sni".into()), Files::default()).unwrap();
-        tls.files = Files { ca: Some("/ca".into()), own: Some(("/crt".into(), "/key".into())) };
-        let https = Http { host: Some("h".into()), tls: Some(tls), ..http(HttpVersion::New) };
+        let mut tls = TlsConfig::new(Some("sni".into()), TlsFiles::default()).unwrap();
+        tls.files = TlsFiles { ca: Some("/ca".into()), own: Some(("/crt".into(), "/key".into())) };
+        let https = HttpProbe { host: Some("h".into()), tls: Some(tls), ..http(HttpVersion::Http11) };
         let matching =
-            Http { regex: Pattern::new("\"ü\\d").ok(), no_regex: Pattern::new("no").ok(), ..http(HttpVersion::Old) };
-        let digest = Http { digest: Some([1; 16]), ..http(HttpVersion::OldClosing) };
-        let reply = Some(Reply { begins: "0X".into(), length: 1..=9 });
+            HttpProbe { regex: BodyPattern::new("\"ü\\d").ok(), no_regex: BodyPattern::new("no").ok(), ..http(HttpVersion::Http10) };
+        let digest = HttpProbe { digest: Some([1; 16]), ..http(HttpVersion::Http10Close) };
+        let reply = Some(UdpReply { prefix: "0X".into(), length: 1..=9 });
         for (probe, expected) in [
             (
                 Probe::Http(https),
@@ -138,7 +138,7 @@ mod tests {
                 r#"["http","/",null,"1.0C",[[200,299]],[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],[null,null],null]"#,
             ),
             (Probe::Udp { payload: Some(vec![0, 255]), reply }, r#"["udp",[0,255],["0X",1,9]]"#),
-            (Probe::Dns { name: "example.org".into(), record: Record::Aaaa }, r#"["dns","example.org",28]"#),
+            (Probe::Dns { name: "example.org".into(), record: DnsRecordType::Aaaa }, r#"["dns","example.org",28]"#),
             (Probe::Smtp { helo: "lb".into() }, r#"["smtp","lb"]"#),
             (Probe::Ping, r#"["ping"]"#),
             (

@@ -3,19 +3,19 @@
 mod peers;
 mod status;
 
-use super::policy::{Conclusion, Look, Policy};
+use super::policy::{Conclusion, ServerInput, ServicePolicy};
 use super::verdict::{Opinions, Verdict, verdict};
-use super::watch::{Target, Watch};
-use super::{Answer, Said, Share};
+use super::watch::{Target, CheckState};
+use super::{CheckReport, CheckResult, WeightAdjustment};
 use crate::config::check::Probe;
-use crate::config::service::Server;
-use crate::config::{HealthMesh, Service};
+use crate::config::service::RealServerConfig;
+use crate::config::{HealthConfig, ServiceConfig};
 use crate::ipvs::{MAX_WEIGHT, Table};
-use crate::notify::Change;
-use hamesh_fencing::clock::Moment;
+use crate::notify::ServiceChange;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::assignment::observers;
-use hamesh_gossip::observation::{self, Observation, Seen, TargetId, Weight};
-use hamesh_raft::command::{GroupName, NodeId, ServerOrder};
+use hamesh_gossip::observation::{self, Observation, TargetState, TargetId, ObservedWeight};
+use hamesh_raft::command::{GroupName, NodeId, RealServerOverride};
 use peers::Peer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -32,31 +32,31 @@ const PACE: Duration = Duration::from_millis(100);
 const SPREAD: u32 = 64;
 
 /// The table of every VIP group that has services.
-pub type Wanted = BTreeMap<GroupName, Table>;
+pub type DesiredServices = BTreeMap<GroupName, Table>;
 
 /// The groups that this director holds.
-pub type Holdings = BTreeSet<GroupName>;
+pub type HeldGroups = BTreeSet<GroupName>;
 
 /// What people have ordered of the servers of services.
-pub type Orders = BTreeMap<(String, SocketAddr), ServerOrder>;
+pub type Overrides = BTreeMap<(String, SocketAddr), RealServerOverride>;
 
 /// What happens to the mesh's member on this director.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// The facts of every living node.
-    Facts(BTreeMap<NodeId, Arc<BTreeMap<String, String>>>),
+    Gossip(BTreeMap<NodeId, Arc<BTreeMap<String, String>>>),
     /// The services and how they are watched, from now on. What was there before keeps what is known of it.
-    Services(HealthMesh, BTreeMap<String, Service>),
+    Configure(HealthConfig, BTreeMap<String, ServiceConfig>),
     /// What this director holds now.
-    Holds(Holdings),
+    HeldGroups(HeldGroups),
     /// What people have ordered of servers.
-    Orders(Orders),
+    Overrides(Overrides),
     /// A BFD session is up, or not and why.
-    Session(String, Result<(), String>),
+    BfdSession(String, Result<(), String>),
     /// hamesh stops: what is told of it is all that comes of it.
     Stop,
     /// What came of [`Action::Ask`].
-    Answered(TargetId, Answer),
+    CheckCompleted(TargetId, CheckReport),
     /// [`Health::next_deadline`] has come.
     Tick,
 }
@@ -65,50 +65,50 @@ pub enum Event {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Ask a target, and say what came of it: [`Event::Answered`].
-    Ask(TargetId, Arc<Target>),
+    RunCheck(TargetId, Arc<Target>),
     /// Say this to the other nodes; `None` takes it back.
-    Say(String, Option<String>),
+    Publish(String, Option<String>),
     /// IPVS is to have this, where the group is held.
-    Want(Arc<Wanted>),
+    SetServices(Arc<DesiredServices>),
     /// Tell somebody that a server or a quorum has come or gone, in the order in which it is said.
-    Tell(Change),
+    Notify(ServiceChange),
     /// Whether this director sees much less of the servers behind a group than the others do.
-    Short(GroupName, bool),
+    PathDegraded(GroupName, bool),
 }
 
 /// A director's part in the health mesh.
 #[derive(Debug)]
-pub struct Health {
-    started: Moment,
+pub struct HealthMonitor {
+    started: LeaseInstant,
     me: NodeId,
-    mesh: HealthMesh,
+    mesh: HealthConfig,
     services: BTreeMap<String, Served>,
     targets: BTreeMap<TargetId, Watched>,
     /// When which target is to be asked, since the start. An entry whose target thinks otherwise is outdated.
     agenda: BTreeSet<(Duration, TargetId)>,
     peers: BTreeMap<NodeId, Peer>,
     /// What BFD sessions say.
-    sessions: BTreeMap<String, Said>,
-    holds: Holdings,
-    orders: Orders,
+    sessions: BTreeMap<String, CheckResult>,
+    holds: HeldGroups,
+    orders: Overrides,
     /// When time alone changes what IPVS is to have.
     next_turn: Option<Duration>,
     /// Something has changed since the last conclusion, and when that was.
     unsettled: bool,
     concluded: Duration,
     /// Among whom, and with what held here, the targets were shared out last.
-    shared: Option<(BTreeSet<NodeId>, Holdings)>,
+    shared: Option<(BTreeSet<NodeId>, HeldGroups)>,
     beat: u64,
     next_beat: Duration,
     said: BTreeMap<String, String>,
-    wanted: Option<Arc<Wanted>>,
+    wanted: Option<Arc<DesiredServices>>,
     short: BTreeSet<GroupName>,
 }
 
 #[derive(Debug)]
 struct Served {
-    service: Service,
-    policy: Policy,
+    service: ServiceConfig,
+    policy: ServicePolicy,
     /// What is asked of each of its servers, in their order.
     targets: Vec<Vec<TargetId>>,
 }
@@ -120,14 +120,14 @@ struct Watched {
     /// Nobody asks but who holds one of them.
     suspends: bool,
     /// While it is this director's to watch.
-    watch: Option<Watch>,
+    watch: Option<CheckState>,
     /// What the other directors find.
     others: Opinions,
 }
 
-impl Health {
+impl HealthMonitor {
     /// Of the director `me`, whose configuration has these services.
-    pub fn new(now: Moment, me: NodeId, mesh: HealthMesh, services: &BTreeMap<String, Service>) -> Self {
+    pub fn new(now: LeaseInstant, me: NodeId, mesh: HealthConfig, services: &BTreeMap<String, ServiceConfig>) -> Self {
         let mut health = Self {
             started: now,
             me,
@@ -137,8 +137,8 @@ impl Health {
             agenda: BTreeSet::new(),
             peers: BTreeMap::new(),
             sessions: BTreeMap::new(),
-            holds: Holdings::new(),
-            orders: Orders::new(),
+            holds: HeldGroups::new(),
+            orders: Overrides::new(),
             next_turn: None,
             unsettled: true,
             concluded: Duration::ZERO,
@@ -165,7 +165,7 @@ impl Health {
     /// Serves these from now on. A target that is still asked goes on where it was, and so does what a service knows of its
     /// servers: who asks a server something else believes what was seen before until there is an answer.
     /// Returns what is to be told of what is no more.
-    fn serve(&mut self, mesh: HealthMesh, services: &BTreeMap<String, Service>) -> Vec<Change> {
+    fn serve(&mut self, mesh: HealthConfig, services: &BTreeMap<String, ServiceConfig>) -> Vec<ServiceChange> {
         let mut told = Vec::new();
         let mut before = std::mem::take(&mut self.targets);
         let mut served = std::mem::take(&mut self.services);
@@ -191,7 +191,7 @@ impl Health {
             };
             let targets = service.servers.iter().map(|server| Target::of(server).map(&mut watch).collect()).collect();
             let mut policy =
-                served.remove(name).map_or_else(Policy::new, |Served { service: before, policy, .. }| {
+                served.remove(name).map_or_else(ServicePolicy::new, |Served { service: before, policy, .. }| {
                     told.extend(policy.without(name, &before, &service.servers));
                     policy
                 });
@@ -204,30 +204,30 @@ impl Health {
     }
 
     /// What happens now.
-    pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Action> {
+    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         let now = now.since(self.started);
         if matches!(event, Event::Stop) {
             let told = self.services.iter().filter(|(_, served)| served.service.omega);
             let farewell = told.flat_map(|(name, served)| served.policy.farewell(name, &served.service));
-            return farewell.map(Action::Tell).collect();
+            return farewell.map(Action::Notify).collect();
         }
         let mut actions = Vec::new();
-        let at_once = matches!(event, Event::Services(..) | Event::Holds(_) | Event::Orders(_));
+        let at_once = matches!(event, Event::Configure(..) | Event::HeldGroups(_) | Event::Overrides(_));
         let changed = match event {
-            Event::Facts(facts) => self.hear(now, &facts),
-            Event::Services(mesh, services) => {
-                actions.extend(self.serve(mesh, &services).into_iter().map(Action::Tell));
+            Event::Gossip(facts) => self.hear(now, &facts),
+            Event::Configure(mesh, services) => {
+                actions.extend(self.serve(mesh, &services).into_iter().map(Action::Notify));
                 true
             }
-            Event::Holds(holds) => std::mem::replace(&mut self.holds, holds.clone()) != holds,
-            Event::Answered(target, answer) => {
+            Event::HeldGroups(holds) => std::mem::replace(&mut self.holds, holds.clone()) != holds,
+            Event::CheckCompleted(target, answer) => {
                 let watch = self.targets.get_mut(&target).and_then(|watched| watched.watch.as_mut());
                 let changed = watch.map(|watch| (watch.answered(now, answer), watch.next()));
                 self.agenda.extend(changed.and_then(|(_, next)| Some((next?, target))));
                 changed.is_some_and(|(changed, _)| changed)
             }
-            Event::Session(name, result) => self.told(now, &name, result),
-            Event::Orders(orders) => std::mem::replace(&mut self.orders, orders.clone()) != orders,
+            Event::BfdSession(name, result) => self.told(now, &name, result),
+            Event::Overrides(orders) => std::mem::replace(&mut self.orders, orders.clone()) != orders,
             Event::Stop => false,
             Event::Tick => self.forget(now) | self.next_turn.is_some_and(|turn| now >= turn),
         };
@@ -245,7 +245,7 @@ impl Health {
     }
 
     /// When [`Event::Tick`] is due.
-    pub fn next_deadline(&self) -> Moment {
+    pub fn next_deadline(&self) -> LeaseInstant {
         let ask = self.agenda.first().map_or(self.next_beat, |(due, _)| *due);
         let settles = self.unsettled.then_some(self.concluded + PACE);
         // Time changes nothing sooner than answers do.
@@ -273,7 +273,7 @@ impl Health {
                 let check = &watched.target.check;
                 // What is held is looked at without delay.
                 let delay = if held { Duration::ZERO } else { check.warmup * step / SPREAD };
-                watched.watch = Some(Watch::new(check, now + delay));
+                watched.watch = Some(CheckState::new(check, now + delay));
                 self.agenda.insert((now + delay, *id));
             }
         }
@@ -281,14 +281,14 @@ impl Health {
     }
 
     fn conclude(&mut self, now: Duration, actions: &mut Vec<Action>) {
-        let mut wanted = Wanted::new();
+        let mut wanted = DesiredServices::new();
         let mut services = std::mem::take(&mut self.services);
         self.next_turn = None;
         for (name, Served { service, policy, targets }) in &mut services {
-            let looks: Vec<Look> =
+            let looks: Vec<ServerInput> =
                 service.servers.iter().zip(targets).map(|(server, ids)| self.look(name, server, ids)).collect();
             let Conclusion { table, told, next } = policy.conclude(now, name, service, &looks);
-            actions.extend(told.into_iter().map(Action::Tell));
+            actions.extend(told.into_iter().map(Action::Notify));
             self.next_turn = self.next_turn.into_iter().chain(next).min();
             let group = wanted.entry(service.vip.clone()).or_default();
             group.extend(table);
@@ -297,14 +297,14 @@ impl Health {
         if self.wanted.as_deref() != Some(&wanted) {
             let wanted = Arc::new(wanted);
             self.wanted = Some(wanted.clone());
-            actions.push(Action::Want(wanted));
+            actions.push(Action::SetServices(wanted));
         }
         for (group, is_short) in self.sees_much_less() {
             let was_short = if is_short { !self.short.insert(group.clone()) } else { self.short.remove(&group) };
             if is_short != was_short {
                 // What is looked at follows it.
                 self.unsettled = true;
-                actions.push(Action::Short(group, is_short));
+                actions.push(Action::PathDegraded(group, is_short));
             }
         }
     }
@@ -334,28 +334,28 @@ impl Health {
             self.next_beat = now + BEAT_EVERY;
         }
         let shared = self.targets.iter().filter(|(_, watched)| !watched.target.is_local());
-        let watches: Vec<(TargetId, &Watch)> =
+        let watches: Vec<(TargetId, &CheckState)> =
             shared.filter_map(|(id, watched)| Some((*id, watched.watch.as_ref()?))).collect();
         let found = watches
             .iter()
-            .filter_map(|(id, watch)| Some((*id, Observation { seen: watch.seen()?, weight: watch.weight() })));
+            .filter_map(|(id, watch)| Some((*id, Observation { state: watch.seen()?, weight: watch.weight() })));
         let mut facts = observation::encode(&found.collect());
         let reasons = watches.iter().filter_map(|(id, watch)| Some((*id, watch.reason()?)));
         facts.append(&mut observation::encode_reasons(reasons));
         facts.insert(BEAT.to_owned(), self.beat.to_string());
         for key in self.said.keys().filter(|key| !facts.contains_key(*key)) {
-            actions.push(Action::Say(key.clone(), None));
+            actions.push(Action::Publish(key.clone(), None));
         }
         for (key, value) in facts.iter().filter(|(key, value)| self.said.get(*key) != Some(*value)) {
-            actions.push(Action::Say(key.clone(), Some(value.clone())));
+            actions.push(Action::Publish(key.clone(), Some(value.clone())));
         }
         self.said = facts;
     }
 
     /// A session says what it sees, without being asked.
     fn told(&mut self, now: Duration, name: &str, result: Result<(), String>) -> bool {
-        let said = result.map_or_else(Said::Down, |()| Said::Up(Share::Configured));
-        let answer = Answer { said: said.clone(), took: Duration::ZERO };
+        let said = result.map_or_else(CheckResult::Down, |()| CheckResult::Up(WeightAdjustment::Configured));
+        let answer = CheckReport { result: said.clone(), elapsed: Duration::ZERO };
         if self.sessions.insert(name.to_owned(), said.clone()) == Some(said) {
             return false;
         }
@@ -382,24 +382,24 @@ impl Health {
             if let Some(watch) = watched.watch.as_mut().filter(|watch| watch.next() == Some(due)) {
                 watch.ask(now);
                 let Probe::Bfd(name) = &watched.target.check.probe else {
-                    actions.push(Action::Ask(id, watched.target.clone()));
+                    actions.push(Action::RunCheck(id, watched.target.clone()));
                     continue;
                 };
-                let unknown = || Said::Unasked("its BFD session has only begun".to_owned());
+                let unknown = || CheckResult::Skipped("its BFD session has only begun".to_owned());
                 let said = self.sessions.get(name).cloned().unwrap_or_else(unknown);
-                self.unsettled |= watch.answered(now, Answer { said, took: Duration::ZERO });
+                self.unsettled |= watch.answered(now, CheckReport { result: said, elapsed: Duration::ZERO });
                 self.agenda.extend(watch.next().map(|next| (next, id)));
             }
         }
     }
 
     /// What follows from all that is asked of a server.
-    fn look(&self, service: &str, server: &Server, ids: &[TargetId]) -> Look {
-        let weights: Vec<Weight> = ids.iter().map(|id| self.weigh(*id, server.weight)).collect();
+    fn look(&self, service: &str, server: &RealServerConfig, ids: &[TargetId]) -> ServerInput {
+        let weights: Vec<ObservedWeight> = ids.iter().map(|id| self.weigh(*id, server.weight)).collect();
         let order = self.orders.get(&(service.to_owned(), server.address)).copied();
         let weight = weighed(server.weight, &weights);
         let say = ids.iter().filter(|id| !self.says_nothing(**id));
-        Look { seen: together(say.map(|id| self.judge(*id).seen)), weight, order }
+        ServerInput { seen: together(say.map(|id| self.judge(*id).seen)), weight, order }
     }
 
     /// Whether a target is a script that nobody can run: the others of its server are not kept waiting for it. What this director
@@ -407,31 +407,31 @@ impl Health {
     fn says_nothing(&self, id: TargetId) -> bool {
         let is_mute = |watched: &Watched| {
             matches!(watched.target.check.probe, Probe::Script { .. })
-                && watched.watch.as_ref().is_some_and(Watch::is_mute)
+                && watched.watch.as_ref().is_some_and(CheckState::is_mute)
         };
         self.judge(id).seen.is_none() && self.targets.get(&id).is_some_and(is_mute)
     }
 
     fn judge(&self, id: TargetId) -> Verdict {
-        let Some(watched) = self.targets.get(&id) else { return verdict(None, &Opinions::default(), self.mesh.agree) };
-        verdict(watched.watch.as_ref().and_then(Watch::seen), &watched.others, self.mesh.agree)
+        let Some(watched) = self.targets.get(&id) else { return verdict(None, &Opinions::default(), self.mesh.min_agreement) };
+        verdict(watched.watch.as_ref().and_then(CheckState::seen), &watched.others, self.mesh.min_agreement)
     }
 
     /// What a server of this weight weighs by one of its targets: as this director finds it, or else as the others agree.
-    fn weigh(&self, id: TargetId, configured: u32) -> Weight {
-        let Some(watched) = self.targets.get(&id) else { return Weight::default() };
-        let own = watched.watch.as_ref().filter(|watch| watch.seen().is_some()).map(Watch::weight);
-        let makes = |weight: &Weight| weighed(configured, &[*weight]);
-        own.unwrap_or_else(|| watched.others.weight(self.mesh.agree, makes))
+    fn weigh(&self, id: TargetId, configured: u32) -> ObservedWeight {
+        let Some(watched) = self.targets.get(&id) else { return ObservedWeight::default() };
+        let own = watched.watch.as_ref().filter(|watch| watch.seen().is_some()).map(CheckState::weight);
+        let makes = |weight: &ObservedWeight| weighed(configured, &[*weight]);
+        own.unwrap_or_else(|| watched.others.weight(self.mesh.min_agreement, makes))
     }
 }
 
 /// What is left of a configured weight by all that is asked of a server: as with keepalived, each adds what it makes of it.
-fn weighed(configured: u32, weights: &[Weight]) -> u32 {
-    let more = weights.iter().map(|weight| match weight.share {
-        Share::More(more) => more,
-        Share::Exactly(weight) => i64::from(weight) - i64::from(configured),
-        Share::Configured => 0,
+fn weighed(configured: u32, weights: &[ObservedWeight]) -> u32 {
+    let more = weights.iter().map(|weight| match weight.adjustment {
+        WeightAdjustment::Relative(more) => more,
+        WeightAdjustment::Absolute(weight) => i64::from(weight) - i64::from(configured),
+        WeightAdjustment::Configured => 0,
     });
     // Others may say what they like.
     let weight = more.fold(i64::from(configured), i64::saturating_add);
@@ -446,12 +446,12 @@ fn slowed(weight: u32, percent: u8) -> u32 {
 }
 
 /// Down when one is, and up when all are.
-fn together(seen: impl IntoIterator<Item = Option<Seen>>) -> Option<Seen> {
+fn together(seen: impl IntoIterator<Item = Option<TargetState>>) -> Option<TargetState> {
     let mut all = Some(None);
     for seen in seen {
         match seen {
-            Some(Seen::Down) => return Some(Seen::Down),
-            Some(Seen::Up) => all = all.map(|_| Some(Seen::Up)),
+            Some(TargetState::Down) => return Some(TargetState::Down),
+            Some(TargetState::Up) => all = all.map(|_| Some(TargetState::Up)),
             None => all = None,
         }
     }

@@ -10,12 +10,12 @@ mod policy;
 mod verdict;
 mod watch;
 
-pub use hamesh_gossip::observation::Share;
-pub use machine::{Action, Event, Health, Holdings, Orders, Wanted};
+pub use hamesh_gossip::observation::WeightAdjustment;
+pub use machine::{Action, Event, HealthMonitor, HeldGroups, Overrides, DesiredServices};
 pub use watch::Target;
 
-use crate::ipvs::{Connections, Count, Traffic};
-use hamesh_gossip::observation::Seen;
+use crate::ipvs::{Connections, ServiceStats, Traffic};
+use hamesh_gossip::observation::TargetState;
 use hamesh_raft::command::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -24,22 +24,22 @@ use std::time::Duration;
 
 /// What came of a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct CheckReport {
     /// The answer itself.
-    pub said: Said,
+    pub result: CheckResult,
     /// How long it took.
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
 /// An answer, or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum CheckResult {
     /// As it should be.
-    Up(Share),
+    Up(WeightAdjustment),
     /// Not as it should be, or none in time, and why in words for people.
     Down(String),
     /// This machine could not ask, and why: it says nothing about the server.
-    Unasked(String),
+    Skipped(String),
 }
 
 /// A service, for people.
@@ -61,7 +61,7 @@ pub struct ServiceStatus {
     pub traffic: Option<Traffic>,
     /// The weight of its sorry server, while that is one to be balanced to.
     #[serde(default)]
-    pub sorry: Option<u32>,
+    pub sorry_server_weight: Option<u32>,
     /// Its servers.
     pub servers: Vec<ServerStatus>,
 }
@@ -77,14 +77,14 @@ pub struct ServerStatus {
     pub state: String,
     /// The weight that it has where the service is served; none: it is not among those that are balanced to.
     #[serde(default)]
-    pub balanced: Option<u32>,
+    pub effective_weight: Option<u32>,
     /// What people have ordered of it.
-    pub order: Option<String>,
+    pub admin_override: Option<String>,
     /// By whose word it is what it is.
     #[serde(default)]
-    pub verdict: String,
+    pub explanation: String,
     /// Why this director sees it down.
-    pub why: Option<String>,
+    pub reason: Option<String>,
     /// How long its last good answer took; of several checks the slowest.
     pub response_ms: Option<f64>,
     /// What it has now; none where it is not served.
@@ -95,25 +95,25 @@ pub struct ServerStatus {
     pub observers: BTreeMap<String, String>,
     /// The same with the weight that each finds, and why it sees it down.
     #[serde(default)]
-    pub observations: Vec<Observed>,
+    pub observations: Vec<ObservationStatus>,
 }
 
 /// What one director sees of a server, for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Observed {
+pub struct ObservationStatus {
     /// Who, by name.
     pub director: String,
     /// `up`, `down` or `unknown`.
-    pub seen: String,
+    pub state: String,
     /// What the server is to weigh by what it has answered; none while it is not up.
     pub weight: Option<u32>,
     /// What was wrong when it was seen to go down.
-    pub why: Option<String>,
+    pub reason: Option<String>,
 }
 
 impl ServiceStatus {
     /// Adds what the kernel has counted where the service is found, one of its addresses or marks.
-    pub fn add(&mut self, count: &Count) {
+    pub fn add_stats(&mut self, count: &ServiceStats) {
         *self.traffic.get_or_insert_default() += count.traffic;
         for server in &mut self.servers {
             if let Some((connections, traffic)) = count.servers.get(&server.address.into()) {
@@ -125,14 +125,14 @@ impl ServiceStatus {
 }
 
 /// What is seen, in a word.
-fn word(seen: Option<Seen>) -> String {
+fn word(seen: Option<TargetState>) -> String {
     match seen {
-        Some(Seen::Up) => "up",
-        Some(Seen::Down) => "down",
+        Some(TargetState::Up) => "up",
+        Some(TargetState::Down) => "down",
         None => "unknown",
     }
     .to_owned()
 }
 
 /// The names of nodes, for people.
-pub type Names = BTreeMap<NodeId, String>;
+pub type NodeNames = BTreeMap<NodeId, String>;

@@ -1,11 +1,11 @@
 //! What a service wants in IPVS, given which of its servers are up and what people have ordered.
 
-use crate::config::Service;
-use crate::config::service::{self, Server};
+use crate::config::ServiceConfig;
+use crate::config::service::{self, RealServerConfig};
 use crate::ipvs;
-use crate::notify::Change;
-use hamesh_gossip::observation::Seen;
-use hamesh_raft::command::{Family, ServerOrder};
+use crate::notify::ServiceChange;
+use hamesh_gossip::observation::TargetState;
+use hamesh_raft::command::{Family, RealServerOverride};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,18 +17,18 @@ const STEPS: u32 = 20;
 
 /// What is known of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Look {
+pub(super) struct ServerInput {
     /// `None` while nobody knows.
-    pub(super) seen: Option<Seen>,
+    pub(super) seen: Option<TargetState>,
     /// Its share, which a check may have changed.
     pub(super) weight: u32,
     /// What people want of it.
-    pub(super) order: Option<ServerOrder>,
+    pub(super) order: Option<RealServerOverride>,
 }
 
 /// A service's memory: whether it has its quorum, and since when its servers are what they are.
 #[derive(Clone, Debug)]
-pub(super) struct Policy {
+pub(super) struct ServicePolicy {
     /// `None` before the first look.
     quorum: Option<bool>,
     /// Of its servers.
@@ -53,18 +53,18 @@ pub(super) struct Conclusion {
     /// The service as IPVS is to have it, at each of its entrances.
     pub(super) table: ipvs::Table,
     /// What is to be told.
-    pub(super) told: Vec<Change>,
+    pub(super) told: Vec<ServiceChange>,
     /// When time alone changes the table.
     pub(super) next: Option<Duration>,
 }
 
-impl Policy {
+impl ServicePolicy {
     pub(super) fn new() -> Self {
         Self { quorum: None, courses: BTreeMap::new() }
     }
 
     /// What an earlier run has left in IPVS: until somebody sees a server it is what it was there.
-    pub(super) fn resume(&mut self, service: &Service, left: &ipvs::Service) {
+    pub(super) fn resume(&mut self, service: &ServiceConfig, left: &ipvs::Service) {
         for server in &service.servers {
             let there = left.servers.get(&server.address.into());
             let up = there.is_some_and(|there| there.weight > 0 || !server.inhibit_on_failure);
@@ -73,7 +73,7 @@ impl Policy {
     }
 
     /// Forgets the servers that the service does not have any more.
-    pub(super) fn keep(&mut self, service: &Service) {
+    pub(super) fn keep(&mut self, service: &ServiceConfig) {
         let has: BTreeSet<SocketAddr> = service.servers.iter().map(|server| server.address).collect();
         self.courses.retain(|address, _| has.contains(address));
     }
@@ -84,14 +84,14 @@ impl Policy {
     }
 
     /// Whether a server is not served, as of the last look.
-    pub(super) fn is_out(&self, server: &Server) -> bool {
+    pub(super) fn is_out(&self, server: &RealServerConfig) -> bool {
         self.courses.get(&server.address).is_some_and(|course| !course.up)
     }
 
     /// A server that nobody knows of is what it was; at first it is taken to be up, because it was not seen to fail, unless
     /// it is `alpha`.
     /// `looks` are at its servers, in their order; `now` is the time since the machine's start.
-    pub(super) fn conclude(&mut self, now: Duration, name: &str, service: &Service, looks: &[Look]) -> Conclusion {
+    pub(super) fn conclude(&mut self, now: Duration, name: &str, service: &ServiceConfig, looks: &[ServerInput]) -> Conclusion {
         let first = self.quorum.is_none();
         let mut told = self.follow(now, name, service, looks);
         let servers = || {
@@ -129,7 +129,7 @@ impl Policy {
         for ((server, look), course) in servers() {
             let mut at = |time: Duration| next = Some(next.map_or(time, |next| next.min(time)));
             let weight = match (look.order, course.drained, service.drain) {
-                (Some(ServerOrder::Disable), ..) => continue,
+                (Some(RealServerOverride::Disable), ..) => continue,
                 // New ones of its clients would still come.
                 (_, Some(_), _)
                     if !spared && !course.up && !server.inhibit_on_failure && service.persistence.is_some() =>
@@ -151,8 +151,8 @@ impl Policy {
                     None => full_weight(look),
                 },
             };
-            let Server { forwarding, upper, lower, .. } = *server;
-            wanted.insert(server.address.into(), ipvs::Server { forwarding, weight, upper, lower });
+            let RealServerConfig { forwarding, upper_threshold: upper, lower_threshold: lower, .. } = *server;
+            wanted.insert(server.address.into(), ipvs::Server { forwarding, weight, upper_threshold: upper, lower_threshold: lower });
         }
         if let Some((sorry, forwarding)) = sorry {
             let with = ipvs::Server::new(forwarding, u32::from(!has));
@@ -167,24 +167,24 @@ impl Policy {
     }
 
     /// What is told of a service that ends, as if all that is up went down.
-    pub(super) fn farewell(&self, name: &str, service: &Service) -> Vec<Change> {
+    pub(super) fn farewell(&self, name: &str, service: &ServiceConfig) -> Vec<ServiceChange> {
         let quorum = self.has_quorum().then(|| of_service(name, service, false, || SHUT.to_owned()));
         self.without(name, service, &[]).into_iter().chain(quorum).collect()
     }
 
     /// The same of those of its servers that are not among `left`.
-    pub(super) fn without(&self, name: &str, service: &Service, left: &[Server]) -> Vec<Change> {
-        let is_up = |server: &&Server| self.courses.get(&server.address).is_some_and(|course| course.up);
-        let goes = |server: &&Server| !left.iter().any(|other| other.address == server.address);
+    pub(super) fn without(&self, name: &str, service: &ServiceConfig, left: &[RealServerConfig]) -> Vec<ServiceChange> {
+        let is_up = |server: &&RealServerConfig| self.courses.get(&server.address).is_some_and(|course| course.up);
+        let goes = |server: &&RealServerConfig| !left.iter().any(|other| other.address == server.address);
         let gone = service.servers.iter().filter(goes).filter(is_up);
         gone.map(|server| of_server(name, service, server, false, SHUT)).collect()
     }
 
     /// Takes down what has changed for each server, and returns what is to be told of it.
-    fn follow(&mut self, now: Duration, name: &str, service: &Service, looks: &[Look]) -> Vec<Change> {
+    fn follow(&mut self, now: Duration, name: &str, service: &ServiceConfig, looks: &[ServerInput]) -> Vec<ServiceChange> {
         let mut told = Vec::new();
         for (server, look) in service.servers.iter().zip(looks) {
-            let seen = look.seen.map(|seen| seen == Seen::Up);
+            let seen = look.seen.map(|seen| seen == TargetState::Up);
             let new = || Course { up: seen.unwrap_or(!server.alpha), seen: false, back: None, drained: None };
             let course = self.courses.entry(server.address).or_insert_with(new);
             // Where nothing is asked any more nothing is known to be wrong.
@@ -201,7 +201,7 @@ impl Policy {
                 let text = if up { "CHECK succeed on service" } else { "CHECK failed on service" };
                 told.push(of_server(name, service, server, up, text));
             }
-            match (look.order == Some(ServerOrder::Drain), course.drained) {
+            match (look.order == Some(RealServerOverride::Drain), course.drained) {
                 (true, None) => course.drained = Some(now),
                 (false, Some(_)) => (course.drained, course.back) = (None, Some(now)),
                 (true, Some(_)) | (false, None) => {}
@@ -211,28 +211,28 @@ impl Policy {
     }
 }
 
-fn of_service(name: &str, service: &Service, up: bool, text: impl FnOnce() -> String) -> Change {
+fn of_service(name: &str, service: &ServiceConfig, up: bool, text: impl FnOnce() -> String) -> ServiceChange {
     let script = if up { &service.quorum_up } else { &service.quorum_down };
     let mail = service.mail.then(text);
-    Change { service: service.title(name), server: None, up, script: script.clone(), mail }
+    ServiceChange { service: service.keepalived_name(name), server: None, up, script: script.clone(), mail }
 }
 
-fn of_server(name: &str, service: &Service, server: &Server, up: bool, text: &str) -> Change {
+fn of_server(name: &str, service: &ServiceConfig, server: &RealServerConfig, up: bool, text: &str) -> ServiceChange {
     let script = if up { &server.notify_up } else { &server.notify_down };
-    let title = service::title(service.protocol, server.address.ip(), server.address.port());
+    let title = service::keepalived_endpoint(service.protocol, server.address.ip(), server.address.port());
     let mail = server.mail.then(|| text.to_owned());
-    Change { service: service.title(name), server: Some(title), up, script: script.clone(), mail }
+    ServiceChange { service: service.keepalived_name(name), server: Some(title), up, script: script.clone(), mail }
 }
 
 /// By somebody's order it is none that serves.
-fn is_out(look: &Look) -> bool {
-    matches!(look.order, Some(ServerOrder::Disable | ServerOrder::Drain))
+fn is_out(look: &ServerInput) -> bool {
+    matches!(look.order, Some(RealServerOverride::Disable | RealServerOverride::Drain))
 }
 
-fn full_weight(look: &Look) -> u32 {
+fn full_weight(look: &ServerInput) -> u32 {
     match look.order {
-        Some(ServerOrder::Weight(weight)) => weight.min(ipvs::MAX_WEIGHT),
-        Some(ServerOrder::Drain | ServerOrder::Disable) | None => look.weight,
+        Some(RealServerOverride::Weight(weight)) => weight.min(ipvs::MAX_WEIGHT),
+        Some(RealServerOverride::Drain | RealServerOverride::Disable) | None => look.weight,
     }
 }
 
@@ -242,7 +242,7 @@ fn grown(weight: u32, elapsed: Duration, whole: Duration) -> u32 {
     u32::try_from(part).unwrap_or(weight).max(1).min(weight)
 }
 
-fn table(service: &Service, servers: &BTreeMap<ipvs::Endpoint, ipvs::Server>) -> ipvs::Table {
+fn table(service: &ServiceConfig, servers: &BTreeMap<ipvs::Endpoint, ipvs::Server>) -> ipvs::Table {
     let entrance = |key: &ipvs::ServiceKey| {
         let settings = settings(service, key.family());
         (*key, ipvs::Service { settings, servers: servers.clone() })
@@ -251,8 +251,8 @@ fn table(service: &Service, servers: &BTreeMap<ipvs::Endpoint, ipvs::Server>) ->
 }
 
 /// What IPVS is to do at an entrance of this family.
-fn settings(service: &Service, family: Family) -> ipvs::Settings {
-    let finest = ipvs::Granularity::finest(family);
+fn settings(service: &ServiceConfig, family: Family) -> ipvs::Settings {
+    let finest = ipvs::Granularity::single_address(family);
     let granularity = service.granularity.unwrap_or(finest);
     let engine = service.engine.map(str::to_owned);
     let persistence = service.persistence.map(|timeout| ipvs::Persistence { timeout, granularity, engine });

@@ -5,7 +5,7 @@
 //! each other's view is for people, and for [`Verdict::only_here`]: a director that alone cannot reach a server has a bad path,
 //! not a bad server.
 
-use hamesh_gossip::observation::{Observation, Seen, Weight};
+use hamesh_gossip::observation::{Observation, TargetState, ObservedWeight};
 use hamesh_raft::command::NodeId;
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(super) struct Opinions {
     known: usize,
     down: usize,
     /// The weights that are not as configured: mostly none.
-    weights: BTreeMap<NodeId, Weight>,
+    weights: BTreeMap<NodeId, ObservedWeight>,
 }
 
 impl Opinions {
@@ -23,10 +23,10 @@ impl Opinions {
     pub(super) fn count(&mut self, node: NodeId, found: Observation, more: bool) {
         let step = |count: &mut usize| *count = if more { *count + 1 } else { count.saturating_sub(1) };
         step(&mut self.known);
-        if found.seen == Seen::Down {
+        if found.state == TargetState::Down {
             step(&mut self.down);
         }
-        if more && found.weight != Weight::default() {
+        if more && found.weight != ObservedWeight::default() {
             self.weights.insert(node, found.weight);
         } else {
             self.weights.remove(&node);
@@ -35,13 +35,13 @@ impl Opinions {
 
     /// The weight of which `agree` of them, or all if there are fewer, say that it is as little, or less. `makes` says what
     /// each makes of the configured weight.
-    pub(super) fn weight(&self, agree: usize, makes: impl Fn(&Weight) -> u32) -> Weight {
+    pub(super) fn weight(&self, agree: usize, makes: impl Fn(&ObservedWeight) -> u32) -> ObservedWeight {
         let as_configured = self.known.saturating_sub(self.down + self.weights.len());
-        let mut weights: Vec<Weight> = self.weights.values().copied().collect();
+        let mut weights: Vec<ObservedWeight> = self.weights.values().copied().collect();
         if weights.is_empty() {
-            return Weight::default();
+            return ObservedWeight::default();
         }
-        weights.extend(std::iter::repeat_n(Weight::default(), as_configured));
+        weights.extend(std::iter::repeat_n(ObservedWeight::default(), as_configured));
         weights.sort_by_key(makes);
         weights.get(agree.min(weights.len()).saturating_sub(1)).copied().unwrap_or_default()
     }
@@ -51,29 +51,29 @@ impl Opinions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Verdict {
     /// What to go by; `None` while nobody knows.
-    pub(super) seen: Option<Seen>,
+    pub(super) seen: Option<TargetState>,
     /// The others would call it up, and this director sees it down.
     pub(super) only_here: bool,
 }
 
 /// Of one target. `others` are the fresh observations; `agree` of them are needed to call it down, or all if there are fewer.
-pub(super) fn verdict(own: Option<Seen>, others: &Opinions, agree: usize) -> Verdict {
+pub(super) fn verdict(own: Option<TargetState>, others: &Opinions, agree: usize) -> Verdict {
     let theirs = match others.known {
         0 => None,
-        known if others.down >= agree.min(known) => Some(Seen::Down),
-        _ => Some(Seen::Up),
+        known if others.down >= agree.min(known) => Some(TargetState::Down),
+        _ => Some(TargetState::Up),
     };
-    Verdict { seen: own.or(theirs), only_here: own == Some(Seen::Down) && theirs == Some(Seen::Up) }
+    Verdict { seen: own.or(theirs), only_here: own == Some(TargetState::Down) && theirs == Some(TargetState::Up) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_gossip::observation::Share;
+    use hamesh_gossip::observation::WeightAdjustment;
 
     /// `u` and `d` are what others see; of the result `!` is "only here".
     fn of(own: &str, others: &str) -> String {
-        let seen = |c: char| if c == 'u' { Seen::Up } else { Seen::Down };
+        let seen = |c: char| if c == 'u' { TargetState::Up } else { TargetState::Down };
         let mut opinions = Opinions::default();
         for (node, other) in (1..).map(NodeId).zip(others.chars()) {
             // Whoever is counted, taken out and counted again is counted once.
@@ -82,8 +82,8 @@ mod tests {
         let Verdict { seen, only_here } = verdict(own.chars().next().map(seen), &opinions, 2);
         let seen = match seen {
             None => "?",
-            Some(Seen::Up) => "u",
-            Some(Seen::Down) => "d",
+            Some(TargetState::Up) => "u",
+            Some(TargetState::Down) => "d",
         };
         format!("{seen}{}", if only_here { "!" } else { "" })
     }
@@ -107,11 +107,11 @@ mod tests {
         let agreed = |weights: &[Option<u32>]| {
             let mut opinions = Opinions::default();
             for (node, weight) in (1..).map(NodeId).zip(weights) {
-                let share = weight.map_or(Share::Configured, Share::Exactly);
-                opinions.count(node, Observation { seen: Seen::Up, weight: Weight { share, percent: 100 } }, true);
+                let share = weight.map_or(WeightAdjustment::Configured, WeightAdjustment::Absolute);
+                opinions.count(node, Observation { state: TargetState::Up, weight: ObservedWeight { adjustment: share, percent: 100 } }, true);
             }
-            opinions.count(NodeId(9), Seen::Down.into(), true);
-            let makes = |weight: &Weight| if let Share::Exactly(weight) = weight.share { weight } else { 10 };
+            opinions.count(NodeId(9), TargetState::Down.into(), true);
+            let makes = |weight: &ObservedWeight| if let WeightAdjustment::Absolute(weight) = weight.adjustment { weight } else { 10 };
             makes(&opinions.weight(2, makes))
         };
         assert_eq!(agreed(&[]), 10);
@@ -121,9 +121,9 @@ mod tests {
         assert_eq!(agreed(&[Some(3), None, None]), 10);
         assert_eq!(agreed(&[Some(90), Some(80), None]), 80);
         let mut opinions = Opinions::default();
-        let weight = Weight { share: Share::Exactly(3), percent: 100 };
+        let weight = ObservedWeight { adjustment: WeightAdjustment::Absolute(3), percent: 100 };
         for more in [true, false] {
-            opinions.count(NodeId(1), Observation { seen: Seen::Up, weight }, more);
+            opinions.count(NodeId(1), Observation { state: TargetState::Up, weight }, more);
         }
         assert_eq!(opinions, Opinions::default(), "what was said is taken back");
     }

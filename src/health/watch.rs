@@ -1,9 +1,9 @@
 //! One target, as this director sees it: answers in, an observation out. Times are those since the machine's start.
 
-use super::{Answer, Said, Share};
-use crate::config::check::{Check, Loss, Probe, Slow};
-use crate::config::service::Server;
-use hamesh_gossip::observation::{Seen, TargetId, Weight};
+use super::{CheckReport, CheckResult, WeightAdjustment};
+use crate::config::check::{Check, LossPolicy, Probe, SlowPolicy};
+use crate::config::service::RealServerConfig;
+use hamesh_gossip::observation::{TargetState, TargetId, ObservedWeight};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -18,9 +18,9 @@ pub struct Target {
 
 impl Target {
     /// What is asked of a server.
-    pub(super) fn of(server: &Server) -> impl Iterator<Item = Self> {
+    pub(super) fn of(server: &RealServerConfig) -> impl Iterator<Item = Self> {
         let to = |check: &Check| {
-            let way = &check.way;
+            let way = &check.connect;
             let (ip, port) = (way.address.unwrap_or(server.address.ip()), way.port.unwrap_or(server.address.port()));
             SocketAddr::new(ip, port)
         };
@@ -30,12 +30,12 @@ impl Target {
     /// The same on every node that asks the same, wherefrom it may ask: directors have addresses of their own. Of the targets
     /// of one director that differ in nothing else each has its place, in the order of the configuration, which they share.
     pub(super) fn id(&self, place: usize) -> TargetId {
-        TargetId::of(&super::encoding::encode_target(self, place))
+        TargetId::from_description(&super::encoding::encode_target(self, place))
     }
 
     /// Wherefrom it is asked.
     pub(super) fn source(&self) -> (Option<IpAddr>, u16) {
-        (self.check.way.source, self.check.way.source_port)
+        (self.check.connect.source, self.check.connect.source_port)
     }
 
     /// Whether it is never left to others: what is asked of this machine costs nothing.
@@ -51,12 +51,12 @@ impl Target {
 
 /// A target that is asked every so often.
 #[derive(Clone, Debug)]
-pub(super) struct Watch {
+pub(super) struct CheckState {
     interval: Duration,
     again: Duration,
     fall: u8,
     rise: u8,
-    seen: Option<Seen>,
+    seen: Option<TargetState>,
     /// Answers in a row that contradict what is seen.
     against: u8,
     asked: Option<Duration>,
@@ -64,22 +64,22 @@ pub(super) struct Watch {
     why: Option<String>,
     /// What was wrong when it was seen to go down.
     reason: Option<String>,
-    share: Share,
+    share: WeightAdjustment,
     took: Option<Duration>,
-    slow: Option<Slow>,
+    slow: Option<SlowPolicy>,
     /// It answers slowly, and answers in a row that say otherwise.
     is_slow: bool,
     paces_against: u8,
-    loss: Option<Loss>,
+    loss: Option<LossPolicy>,
     /// The last answers, the latest in the lowest bit: 1 is a failure.
     failures: u128,
     answers: u8,
 }
 
-impl Watch {
+impl CheckState {
     /// Asked first at `first`.
     pub(super) fn new(check: &Check, first: Duration) -> Self {
-        let Check { interval, again, fall, rise, slow, loss, .. } = *check;
+        let Check { interval, retry_interval: again, fall, rise, slow, loss, .. } = *check;
         Self {
             interval,
             again,
@@ -91,7 +91,7 @@ impl Watch {
             next: first,
             why: None,
             reason: None,
-            share: Share::Configured,
+            share: WeightAdjustment::Configured,
             took: None,
             slow,
             is_slow: false,
@@ -103,13 +103,13 @@ impl Watch {
     }
 
     /// What is seen, once there were enough answers: one that is right, or `fall` that are not; or too many among the last.
-    pub(super) fn seen(&self) -> Option<Seen> {
-        if self.lost().is_some() { Some(Seen::Down) } else { self.seen }
+    pub(super) fn seen(&self) -> Option<TargetState> {
+        if self.lost().is_some() { Some(TargetState::Down) } else { self.seen }
     }
 
     /// How many of the last answers were failures, when they are too many.
     fn lost(&self) -> Option<(u32, u8)> {
-        let Loss { of, most } = self.loss?;
+        let LossPolicy { window: of, max_failures: most } = self.loss?;
         let lost = (self.failures & !(u128::MAX << of)).count_ones();
         (self.answers >= of && lost > u32::from(most)).then_some((lost, of))
     }
@@ -126,13 +126,13 @@ impl Watch {
 
     /// Why it is down: what was wrong when it went. What is told to others is to stay the same while nothing changes.
     pub(super) fn reason(&self) -> Option<&str> {
-        self.reason.as_deref().filter(|_| self.seen() == Some(Seen::Down))
+        self.reason.as_deref().filter(|_| self.seen() == Some(TargetState::Down))
     }
 
     /// What the last good answer made of its weight, and what is left of that while its answers are slow.
-    pub(super) fn weight(&self) -> Weight {
-        let percent = self.slow.filter(|_| self.is_slow).map_or(100, |slow| slow.percent);
-        Weight { share: self.share, percent }
+    pub(super) fn weight(&self) -> ObservedWeight {
+        let percent = self.slow.filter(|_| self.is_slow).map_or(100, |slow| slow.weight_percent);
+        ObservedWeight { adjustment: self.share, percent }
     }
 
     /// How long the last good answer took.
@@ -151,38 +151,38 @@ impl Watch {
     }
 
     /// It has answered, or not as it should. Whether what is seen has changed.
-    pub(super) fn answered(&mut self, now: Duration, answer: Answer) -> bool {
+    pub(super) fn answered(&mut self, now: Duration, answer: CheckReport) -> bool {
         let (seen, weight) = (self.seen(), self.weight());
-        let slow = self.slow.filter(|slow| answer.took > slow.after);
-        let said = match (answer.said, slow) {
-            (Said::Up(_), Some(Slow { after, percent: 0 })) => {
-                Said::Down(format!("answered after {:?}, more than {after:?}", answer.took))
+        let slow = self.slow.filter(|slow| answer.elapsed > slow.threshold);
+        let said = match (answer.result, slow) {
+            (CheckResult::Up(_), Some(SlowPolicy { threshold: after, weight_percent: 0 })) => {
+                CheckResult::Down(format!("answered after {:?}, more than {after:?}", answer.elapsed))
             }
-            (Said::Up(share), slow) => {
+            (CheckResult::Up(share), slow) => {
                 self.paced(slow.is_some());
-                Said::Up(share)
+                CheckResult::Up(share)
             }
             (said, _) => said,
         };
         let (says, enough) = match said {
-            Said::Up(share) => {
-                (self.why, self.share, self.took) = (None, share, Some(answer.took));
-                (Seen::Up, if self.seen.is_none() { 1 } else { self.rise })
+            CheckResult::Up(share) => {
+                (self.why, self.share, self.took) = (None, share, Some(answer.elapsed));
+                (TargetState::Up, if self.seen.is_none() { 1 } else { self.rise })
             }
-            Said::Down(why) => {
+            CheckResult::Down(why) => {
                 self.why = Some(why);
-                (Seen::Down, self.fall)
+                (TargetState::Down, self.fall)
             }
-            Said::Unasked(why) => {
+            CheckResult::Skipped(why) => {
                 let was = self.is_mute();
                 self.why = Some(why);
                 self.again_after(now, self.interval);
                 return self.is_mute() != was;
             }
         };
-        self.failures = self.failures << 1 | u128::from(says == Seen::Down);
+        self.failures = self.failures << 1 | u128::from(says == TargetState::Down);
         self.answers = self.answers.saturating_add(1);
-        if let Some((lost, of)) = self.lost().filter(|_| says == Seen::Up) {
+        if let Some((lost, of)) = self.lost().filter(|_| says == TargetState::Up) {
             self.why = Some(format!("{lost} of the last {of} answers were failures"));
         }
         self.against = if self.seen == Some(says) { 0 } else { self.against + 1 };
@@ -213,37 +213,37 @@ impl Watch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::check::Way;
+    use crate::config::check::ConnectOptions;
 
     fn at(millis: u64) -> Duration {
         Duration::from_millis(millis)
     }
 
-    fn watch() -> Watch {
+    fn watch() -> CheckState {
         let (interval, timeout) = (Duration::from_secs(2), Duration::from_secs(1));
         let again = Duration::from_millis(500);
-        let (probe, way, warmup) = (Probe::Tcp, Way::default(), interval);
-        let (slow, loss) = (Some(Slow { after: at(800), percent: 0 }), None);
-        Watch::new(&Check { probe, way, interval, again, timeout, warmup, fall: 3, rise: 2, slow, loss }, at(0))
+        let (probe, way, warmup) = (Probe::Tcp, ConnectOptions::default(), interval);
+        let (slow, loss) = (Some(SlowPolicy { threshold: at(800), weight_percent: 0 }), None);
+        CheckState::new(&Check { probe, connect: way, interval, retry_interval: again, timeout, warmup, fall: 3, rise: 2, slow, loss }, at(0))
     }
 
-    fn good() -> Answer {
-        Answer { said: Said::Up(Share::Configured), took: at(1) }
+    fn good() -> CheckReport {
+        CheckReport { result: CheckResult::Up(WeightAdjustment::Configured), elapsed: at(1) }
     }
 
-    fn bad() -> Answer {
-        Answer { said: Said::Down("refused".to_owned()), took: at(1) }
+    fn bad() -> CheckReport {
+        CheckReport { result: CheckResult::Down("refused".to_owned()), elapsed: at(1) }
     }
 
-    fn play(watch: &mut Watch, answers: &str) -> String {
+    fn play(watch: &mut CheckState, answers: &str) -> String {
         let mut seen = String::new();
         for answer in answers.chars() {
             watch.ask(at(0));
             watch.answered(at(0), if answer == '+' { good() } else { bad() });
             seen.push(match watch.seen() {
                 None => '?',
-                Some(Seen::Up) => 'u',
-                Some(Seen::Down) => 'd',
+                Some(TargetState::Up) => 'u',
+                Some(TargetState::Down) => 'd',
             });
         }
         seen
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn too_many_failures_among_the_last_are_down_though_never_three_in_a_row() {
-        let mut watch = Watch { loss: Some(Loss { of: 6, most: 2 }), ..watch() };
+        let mut watch = CheckState { loss: Some(LossPolicy { window: 6, max_failures: 2 }), ..watch() };
         assert_eq!(play(&mut watch, "+-+-+-"), "uuuuud", "three of six");
         assert_eq!(watch.why(), Some("refused"));
         assert_eq!(play(&mut watch, "+"), "d", "two of six, and still three of the last six");
@@ -286,24 +286,24 @@ mod tests {
     fn a_slow_answer_is_a_failure() {
         let mut watch = watch();
         for _ in 0..3 {
-            watch.answered(at(0), Answer { took: at(801), ..good() });
+            watch.answered(at(0), CheckReport { elapsed: at(801), ..good() });
         }
-        assert_eq!((watch.seen(), watch.why()), (Some(Seen::Down), Some("answered after 801ms, more than 800ms")));
-        watch.answered(at(0), Answer { took: at(800), ..good() });
+        assert_eq!((watch.seen(), watch.why()), (Some(TargetState::Down), Some("answered after 801ms, more than 800ms")));
+        watch.answered(at(0), CheckReport { elapsed: at(800), ..good() });
         assert_eq!(watch.why(), None);
     }
 
     #[test]
     fn slow_answers_in_a_row_leave_a_part_of_the_weight() {
-        let mut watch = Watch { slow: Some(Slow { after: at(800), percent: 40 }), ..watch() };
+        let mut watch = CheckState { slow: Some(SlowPolicy { threshold: at(800), weight_percent: 40 }), ..watch() };
         let mut took = |millis| {
-            let changed = watch.answered(at(0), Answer { took: at(millis), ..good() });
+            let changed = watch.answered(at(0), CheckReport { elapsed: at(millis), ..good() });
             (watch.weight().percent, changed)
         };
         assert_eq!([900, 900, 100].map(&mut took), [(100, true), (100, false), (100, false)], "seen, and not yet slow");
         assert_eq!([900, 900, 900].map(&mut took), [(100, false), (100, false), (40, true)]);
         assert_eq!([100, 900, 100, 100].map(&mut took), [(40, false), (40, false), (40, false), (100, true)]);
-        assert_eq!((watch.seen(), watch.why()), (Some(Seen::Up), None));
+        assert_eq!((watch.seen(), watch.why()), (Some(TargetState::Up), None));
     }
 
     #[test]
@@ -312,20 +312,20 @@ mod tests {
         assert_eq!(play(&mut watch, "+--"), "uuu");
         for _ in 0..5 {
             watch.ask(at(0));
-            let unasked = Answer { said: Said::Unasked("no socket".to_owned()), took: at(0) };
+            let unasked = CheckReport { result: CheckResult::Skipped("no socket".to_owned()), elapsed: at(0) };
             assert!(!watch.answered(at(0), unasked));
         }
-        assert_eq!((watch.seen(), watch.why()), (Some(Seen::Up), Some("no socket")));
+        assert_eq!((watch.seen(), watch.why()), (Some(TargetState::Up), Some("no socket")));
         assert_eq!(play(&mut watch, "-"), "d", "the third failure in a row of those that were asked");
     }
 
     #[test]
     fn a_weight_that_changes_is_a_change() {
         let mut watch = watch();
-        let weighs = |share| Answer { said: Said::Up(share), took: at(3) };
+        let weighs = |share| CheckReport { result: CheckResult::Up(share), elapsed: at(3) };
         let changes =
-            [Share::Exactly(7), Share::Exactly(7), Share::More(-1)].map(|share| watch.answered(at(0), weighs(share)));
+            [WeightAdjustment::Absolute(7), WeightAdjustment::Absolute(7), WeightAdjustment::Relative(-1)].map(|share| watch.answered(at(0), weighs(share)));
         assert_eq!(changes, [true, false, true]);
-        assert_eq!((watch.weight().share, watch.took()), (Share::More(-1), Some(at(3))));
+        assert_eq!((watch.weight().adjustment, watch.took()), (WeightAdjustment::Relative(-1), Some(at(3))));
     }
 }

@@ -9,7 +9,7 @@ mod plan;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use plan::{Change, Scope, plan};
+pub use plan::{Change, Scope, diff};
 
 use hamesh_raft::command::Family;
 use serde::{Deserialize, Serialize};
@@ -122,9 +122,9 @@ pub struct Server {
     /// Its share, at most [`MAX_WEIGHT`]. With 0 it gets no new connections and keeps those it has.
     pub weight: u32,
     /// From so many connections on it gets no new ones; 0 is without limit. At most [`MAX_WEIGHT`].
-    pub upper: u32,
+    pub upper_threshold: u32,
     /// Below so many it gets new ones again; 0 is three quarters of `upper`. Not above `upper`.
-    pub lower: u32,
+    pub lower_threshold: u32,
 }
 
 /// How packets get to a server.
@@ -198,11 +198,11 @@ pub struct Connections {
 }
 
 /// What the kernel has counted for every service of a table.
-pub type Counts = BTreeMap<ServiceKey, Count>;
+pub type TableStats = BTreeMap<ServiceKey, ServiceStats>;
 
 /// What the kernel has counted for a service and each of its servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Count {
+pub struct ServiceStats {
     /// Of all its servers, those that have left included.
     pub traffic: Traffic,
     /// Of each that is there now.
@@ -255,7 +255,7 @@ impl From<SocketAddr> for Endpoint {
 
 impl Granularity {
     /// Every client for itself.
-    pub fn finest(family: Family) -> Self {
+    pub fn single_address(family: Family) -> Self {
         match family {
             Family::V4 => Self::Netmask(Ipv4Addr::BROADCAST),
             Family::V6 => Self::Prefix(128),
@@ -274,7 +274,7 @@ impl Settings {
 impl Server {
     /// A server without limits.
     pub fn new(forwarding: Forwarding, weight: u32) -> Self {
-        Self { forwarding, weight, upper: 0, lower: 0 }
+        Self { forwarding, weight, upper_threshold: 0, lower_threshold: 0 }
     }
 }
 

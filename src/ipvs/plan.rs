@@ -39,7 +39,7 @@ impl Change {
     }
 
     /// Does to a table what the kernel does to its own; what it would refuse changes nothing.
-    pub fn make(&self, table: &mut Table) {
+    pub fn apply_to(&self, table: &mut Table) {
         match self {
             Self::AddService(key, settings) => {
                 let new = Service { settings: settings.clone(), servers: BTreeMap::new() };
@@ -83,7 +83,7 @@ impl Scope {
 
     /// What is in this one or in `other`.
     #[must_use]
-    pub fn with(&self, other: &Self) -> Self {
+    pub fn union(&self, other: &Self) -> Self {
         Self { addresses: &self.addresses | &other.addresses, marks: &self.marks | &other.marks }
     }
 }
@@ -93,7 +93,7 @@ impl Scope {
 /// In their order no moment is worse than both ends: what is not wanted goes first, so that it does not take packets of
 /// what comes; a service exists before its servers; of its servers the new come before the old go, and are changed in
 /// between, so that a service which has a server before and after always has one.
-pub fn plan(present: &Table, wanted: &Table) -> Vec<Change> {
+pub fn diff(present: &Table, wanted: &Table) -> Vec<Change> {
     let unwanted = present.keys().filter(|key| !wanted.contains_key(key));
     let mut changes: Vec<Change> = unwanted.map(|key| Change::RemoveService(*key)).collect();
     for (key, service) in wanted {

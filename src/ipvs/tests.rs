@@ -37,8 +37,8 @@ pub(crate) fn server() -> impl Strategy<Value = Server> {
     (forwarding(), 0..3u32, 0..2u32).prop_map(|(forwarding, weight, upper)| Server {
         forwarding,
         weight,
-        upper: upper * MAX_WEIGHT,
-        lower: upper * 7,
+        upper_threshold: upper * MAX_WEIGHT,
+        lower_threshold: upper * 7,
     })
 }
 
@@ -122,11 +122,11 @@ proptest! {
     fn a_plan_is_refused_nowhere_ends_at_what_is_wanted_and_has_no_command_too_many(
         present in table(), wanted in table(),
     ) {
-        let changes = plan(&present, &wanted);
+        let changes = diff(&present, &wanted);
         let (mut table, mut made) = (present.clone(), present.clone());
         for change in &changes {
             prop_assert_eq!(apply(&mut table, change), Ok(()), "{}", change);
-            change.make(&mut made);
+            change.apply_to(&mut made);
             prop_assert_eq!(&made, &table, "{}", change);
         }
         prop_assert_eq!(&table, &wanted);
@@ -136,7 +136,7 @@ proptest! {
     #[test]
     fn a_service_that_stays_is_never_away_and_never_without_a_server(present in table(), wanted in table()) {
         let mut table = present.clone();
-        for change in plan(&present, &wanted) {
+        for change in diff(&present, &wanted) {
             prop_assert_eq!(apply(&mut table, &change), Ok(()));
             for (key, service) in &wanted {
                 let Some(before) = present.get(key) else { continue };
@@ -151,7 +151,7 @@ proptest! {
 
     #[test]
     fn two_equal_tables_need_nothing(present in table()) {
-        prop_assert_eq!(plan(&present, &present), Vec::new());
+        prop_assert_eq!(diff(&present, &present), Vec::new());
     }
 }
 
@@ -160,7 +160,7 @@ fn what_is_not_wanted_goes_before_anything_comes() {
     let at = |last, port| Endpoint { ip: IpAddr::from([10, 0, 0, last]), port };
     let (old, new) = (ServiceKey::Address(Protocol::Tcp, at(9, 80)), ServiceKey::Address(Protocol::Tcp, at(1, 80)));
     let service = Service { settings: Settings::new("wrr"), servers: BTreeMap::new() };
-    let changes = plan(&Table::from([(old, service.clone())]), &Table::from([(new, service.clone())]));
+    let changes = diff(&Table::from([(old, service.clone())]), &Table::from([(new, service.clone())]));
     assert_eq!(changes, [Change::RemoveService(old), Change::AddService(new, service.settings)]);
 }
 

@@ -28,14 +28,14 @@ pub struct Vip {
     /// The address.
     pub address: IpAddr,
     /// Bits of the network, at most 32 or 128.
-    pub prefix: u8,
+    pub prefix_len: u8,
     /// What a new one is given beside; one that is there keeps what it has, and is the same address.
-    pub look: Look,
+    pub attributes: AddressAttributes,
 }
 
 /// What is said of an address beside itself. Whoever asks for what is there is told its peer only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Look {
+pub struct AddressAttributes {
     /// The other end of a point-to-point link, whose network the length is of.
     pub peer: Option<IpAddr>,
     /// Its name for `ip address`; without one, that of its interface.
@@ -84,7 +84,7 @@ impl fmt::Debug for Label {
 }
 
 /// In the words of `ip address`, each after a space.
-impl fmt::Display for Look {
+impl fmt::Display for AddressAttributes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { peer, label, scope, broadcast, flags, preferred } = self;
         peer.iter().try_for_each(|peer| write!(f, " peer {peer}"))?;
@@ -101,19 +101,19 @@ impl fmt::Display for Look {
 
 impl Vip {
     /// One with nothing beside.
-    pub fn plain(address: IpAddr, prefix: u8) -> Self {
-        Self { address, prefix, look: Look::default() }
+    pub fn new(address: IpAddr, prefix: u8) -> Self {
+        Self { address, prefix_len: prefix, attributes: AddressAttributes::default() }
     }
 
     /// Whether the two are the same address, whatever is said beside it.
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn is_same_address(&self, other: &Self) -> bool {
         self.identity() == other.identity()
     }
 
     /// What the kernel tells two of an interface apart by: address, bits of the network, peer; over IPv6 by the address alone.
     pub fn identity(&self) -> (IpAddr, u8, Option<IpAddr>) {
         match self.address {
-            IpAddr::V4(_) => (self.address, self.prefix, self.look.peer),
+            IpAddr::V4(_) => (self.address, self.prefix_len, self.attributes.peer),
             IpAddr::V6(_) => (self.address, 128, None),
         }
     }
@@ -121,17 +121,17 @@ impl Vip {
 
 impl fmt::Display for Vip {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix)
+        write!(f, "{}/{}", self.address, self.prefix_len)
     }
 }
 
 /// An address that is on an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Present {
+pub struct AssignedAddress {
     /// The address.
     pub vip: Vip,
     /// Whether hamesh put it there. Kernels before 5.18 do not tell: false.
-    pub ours: bool,
+    pub added_by_hamesh: bool,
     /// Whether another address of the same network precedes it.
     pub secondary: bool,
     /// Whether packets may come from it: no IPv6 address that may still be a duplicate.
@@ -188,7 +188,7 @@ impl Addresses {
         }
         match self.list(interface).await {
             Ok(there) => {
-                let others = there.iter().map(|there| there.vip).filter(|vip| away.iter().any(|away| away.is(vip)));
+                let others = there.iter().map(|there| there.vip).filter(|vip| away.iter().any(|away| away.is_same_address(vip)));
                 self.take_off(interface, &others.collect::<Vec<_>>()).await.map(drop)
             }
             Err(error) if is_gone(&error) => Ok(()),
@@ -215,8 +215,8 @@ impl Addresses {
     /// # Errors
     /// The kernel could not be asked, or its first refusal.
     pub async fn remove_everywhere(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
-        for (index, found) in self.everywhere(addresses).await? {
-            if found.ours || found.lifetime.is_some() {
+        for (index, found) in self.find_everywhere(addresses).await? {
+            if found.added_by_hamesh || found.lifetime.is_some() {
                 self.remove(&Interface { index, name: format!("interface {index}") }, &[found.vip]).await?;
             }
         }
@@ -227,7 +227,7 @@ impl Addresses {
     ///
     /// # Errors
     /// The kernel could not be asked.
-    pub async fn everywhere(&self, addresses: &[IpAddr]) -> Result<Vec<(u32, Present)>, KernelError> {
+    pub async fn find_everywhere(&self, addresses: &[IpAddr]) -> Result<Vec<(u32, AssignedAddress)>, KernelError> {
         let addresses = BTreeSet::from_iter(addresses);
         Ok(self.all().await?.filter(|(_, found)| addresses.contains(&found.vip.address)).collect())
     }
@@ -237,10 +237,10 @@ impl Addresses {
     /// # Errors
     /// The addresses cannot be listed.
     pub async fn added_by_hamesh(&self) -> Result<Vec<IpAddr>, KernelError> {
-        Ok(self.all().await?.filter(|(_, found)| found.ours).map(|(_, found)| found.vip.address).collect())
+        Ok(self.all().await?.filter(|(_, found)| found.added_by_hamesh).map(|(_, found)| found.vip.address).collect())
     }
 
-    async fn all(&self) -> Result<impl Iterator<Item = (u32, Present)>, KernelError> {
+    async fn all(&self) -> Result<impl Iterator<Item = (u32, AssignedAddress)>, KernelError> {
         let answers: Result<Vec<_>, _> = self.0.address().get().execute().try_collect().await;
         let messages = answers.map_err(|error| KernelError::new("list all addresses", answer(error)))?;
         Ok(messages.into_iter().filter_map(|message| Some((message.header.index, present(&message)?))))
@@ -250,16 +250,16 @@ impl Addresses {
     ///
     /// # Errors
     /// The first refusal, after all have been tried.
-    pub async fn keep(&self, interface: &Interface, addresses: &[Vip]) -> Result<(), KernelError> {
+    pub async fn add_static(&self, interface: &Interface, addresses: &[Vip]) -> Result<(), KernelError> {
         let present: Vec<Vip> = self.list(interface).await?.into_iter().map(|present| present.vip).collect();
         let mut result = Ok(());
-        for vip in addresses.iter().filter(|vip| !present.iter().any(|there| there.is(vip))) {
+        for vip in addresses.iter().filter(|vip| !present.iter().any(|there| there.is_same_address(vip))) {
             let mut message = message(interface.index, *vip);
             message.attributes.extend(looks(vip));
             message.attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(FIXED)));
-            let flags = AddressFlags::Nodad | AddressFlags::from_bits_retain(vip.look.flags);
+            let flags = AddressFlags::Nodad | AddressFlags::from_bits_retain(vip.attributes.flags);
             message.attributes.push(AddressAttribute::Flags(flags));
-            if vip.look.preferred == Some(false) {
+            if vip.attributes.preferred == Some(false) {
                 let mut life = CacheInfo::default();
                 (life.ifa_valid, life.ifa_preferred) = (u32::MAX, 0);
                 message.attributes.push(AddressAttribute::CacheInfo(life));
@@ -275,7 +275,7 @@ impl Addresses {
     ///
     /// # Errors
     /// The kernel could not be asked, or its first refusal.
-    pub async fn release(&self, interface: &Interface, addresses: &[Vip]) -> Result<(), KernelError> {
+    pub async fn remove_static(&self, interface: &Interface, addresses: &[Vip]) -> Result<(), KernelError> {
         let answers = self.0.address().get().set_link_index_filter(interface.index).execute();
         let messages: Vec<_> = answers.try_collect().await.map_err(|error| {
             KernelError::new(format_args!("list the addresses of {}", interface.name), answer(error))
@@ -284,7 +284,7 @@ impl Addresses {
             message.attributes.contains(&AddressAttribute::Protocol(AddressProtocol::Other(FIXED)))
         };
         let ours = messages.iter().filter(kept).filter_map(present).map(|present| present.vip);
-        let asked = ours.filter(|vip| addresses.iter().any(|asked| asked.is(vip)));
+        let asked = ours.filter(|vip| addresses.iter().any(|asked| asked.is_same_address(vip)));
         self.remove(interface, &asked.collect::<Vec<_>>()).await
     }
 
@@ -292,7 +292,7 @@ impl Addresses {
     ///
     /// # Errors
     /// The kernel could not be asked; it names the interface.
-    pub async fn list(&self, interface: &Interface) -> Result<Vec<Present>, KernelError> {
+    pub async fn list(&self, interface: &Interface) -> Result<Vec<AssignedAddress>, KernelError> {
         let answers = self.0.address().get().set_link_index_filter(interface.index).execute();
         let messages: Vec<_> = answers.try_collect().await.map_err(|error| {
             KernelError::new(format_args!("list the addresses of {}", interface.name), answer(error))
@@ -307,7 +307,7 @@ fn is_gone(error: &KernelError) -> bool {
 }
 
 /// Whether the kernel says that hamesh put it there.
-pub(super) fn is_ours(message: &AddressMessage) -> bool {
+pub(super) fn has_vip_protocol(message: &AddressMessage) -> bool {
     message.attributes.contains(&AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)))
 }
 
@@ -317,20 +317,20 @@ fn message(index: u32, vip: Vip) -> AddressMessage {
         IpAddr::V4(_) => AddressFamily::Inet,
         IpAddr::V6(_) => AddressFamily::Inet6,
     };
-    message.header.prefix_len = vip.prefix;
-    message.header.scope = AddressScope::from(vip.look.scope);
+    message.header.prefix_len = vip.prefix_len;
+    message.header.scope = AddressScope::from(vip.attributes.scope);
     message.header.index = index;
     // Behind a shut gate, duplicate address detection would wait a second and find nothing.
     message.header.flags = AddressHeaderFlags::Nodad;
-    let peer = vip.look.peer.unwrap_or(vip.address);
+    let peer = vip.attributes.peer.unwrap_or(vip.address);
     message.attributes = vec![AddressAttribute::Local(vip.address), AddressAttribute::Address(peer)];
     message
 }
 
 /// Only for one that is added: the kernel takes no address off whose name is another.
 fn looks(vip: &Vip) -> Vec<AddressAttribute> {
-    let label = vip.look.label.map(|label| AddressAttribute::Label(label.to_string()));
-    label.into_iter().chain(vip.look.broadcast.map(AddressAttribute::Broadcast)).collect()
+    let label = vip.attributes.label.map(|label| AddressAttribute::Label(label.to_string()));
+    label.into_iter().chain(vip.attributes.broadcast.map(AddressAttribute::Broadcast)).collect()
 }
 
 fn life(vip: &Vip, ttl: Duration) -> [AddressAttribute; 3] {
@@ -339,15 +339,15 @@ fn life(vip: &Vip, ttl: Duration) -> [AddressAttribute; 3] {
     let mut life = CacheInfo::default();
     life.ifa_valid = seconds;
     // A VIP that moves away is no address to start a conversation from. IPv4 takes the oldest address of a network anyway.
-    life.ifa_preferred = if vip.look.preferred.unwrap_or(vip.address.is_ipv4()) { seconds } else { 0 };
+    life.ifa_preferred = if vip.attributes.preferred.unwrap_or(vip.address.is_ipv4()) { seconds } else { 0 };
     [
         AddressAttribute::CacheInfo(life),
-        AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::from_bits_retain(vip.look.flags)),
+        AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::from_bits_retain(vip.attributes.flags)),
         AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)),
     ]
 }
 
-fn present(message: &AddressMessage) -> Option<Present> {
+fn present(message: &AddressMessage) -> Option<AssignedAddress> {
     let (mut local, mut address, mut lifetime) = (None, None, None);
     let unproven = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
     for attribute in &message.attributes {
@@ -361,10 +361,10 @@ fn present(message: &AddressMessage) -> Option<Present> {
     }
     // IPv6 has no local address beside the one; a point-to-point link has the peer's in the other.
     let own = local.or(address)?;
-    let look = Look { peer: address.filter(|address| *address != own), ..Look::default() };
-    Some(Present {
-        vip: Vip { look, ..Vip::plain(own, message.header.prefix_len) },
-        ours: is_ours(message),
+    let look = AddressAttributes { peer: address.filter(|address| *address != own), ..AddressAttributes::default() };
+    Some(AssignedAddress {
+        vip: Vip { attributes: look, ..Vip::new(own, message.header.prefix_len) },
+        added_by_hamesh: has_vip_protocol(message),
         secondary: message.header.flags.contains(AddressHeaderFlags::Secondary),
         usable: !message.header.flags.intersects(unproven),
         lifetime,

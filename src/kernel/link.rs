@@ -1,6 +1,6 @@
 //! Interfaces: what they are, and when they change.
 
-use super::address::{self, Addresses, Interface, Look, NO_PREFIX_ROUTE, Vip};
+use super::address::{self, Addresses, Interface, AddressAttributes, NO_PREFIX_ROUTE, Vip};
 use super::route::LocalRoutes;
 use super::{KernelError, answer, routing, sysctl};
 use futures_util::StreamExt;
@@ -27,15 +27,15 @@ pub struct Link {
     /// Whether it is up and has carrier.
     pub up: bool,
     /// The first of its IPv4 addresses that is not one of the VIPs.
-    pub v4: Option<Ipv4Addr>,
+    pub primary_v4: Option<Ipv4Addr>,
     /// The first of its link-local IPv6 addresses that is not one of the VIPs.
-    pub v6: Option<Ipv6Addr>,
+    pub link_local_v6: Option<Ipv6Addr>,
     /// All its addresses that are none of the VIPs.
-    pub own: Vec<IpAddr>,
+    pub own_addresses: Vec<IpAddr>,
     /// The IPv6 networks of these, with their lengths.
-    pub networks: Vec<(u128, u8)>,
+    pub ipv6_networks: Vec<(u128, u8)>,
     /// Whether it forwards IPv6, so that it announces a router's addresses.
-    pub router: bool,
+    pub forwards_ipv6: bool,
 }
 
 impl Link {
@@ -46,36 +46,36 @@ impl Link {
             interface,
             mac: None,
             up: false,
-            v4: None,
-            v6: None,
-            own: Vec::new(),
-            networks: Vec::new(),
-            router: false,
+            primary_v4: None,
+            link_local_v6: None,
+            own_addresses: Vec::new(),
+            ipv6_networks: Vec::new(),
+            forwards_ipv6: false,
         }
     }
 
     /// The source of adverts (RFC 9568 sections 5.1.1.1 and 5.1.2.1).
-    pub fn address(&self, family: Family) -> Option<IpAddr> {
+    pub fn primary_address(&self, family: Family) -> Option<IpAddr> {
         match family {
-            Family::V4 => self.v4.map(IpAddr::V4),
-            Family::V6 => self.v6.map(IpAddr::V6),
+            Family::V4 => self.primary_v4.map(IpAddr::V4),
+            Family::V6 => self.link_local_v6.map(IpAddr::V6),
         }
     }
 
     /// `vip` as it is to be on this interface: without a route of its own to an IPv6 network that an address here has, too. Both would
     /// have one, which ends with whichever ends first.
-    pub fn beside_own(&self, vip: Vip) -> Vip {
-        let shares = network(&vip).is_some_and(|network| self.networks.contains(&network));
-        let flags = if shares { vip.look.flags | NO_PREFIX_ROUTE } else { vip.look.flags };
-        Vip { look: Look { flags, ..vip.look }, ..vip }
+    pub fn without_duplicate_route(&self, vip: Vip) -> Vip {
+        let shares = network(&vip).is_some_and(|network| self.ipv6_networks.contains(&network));
+        let flags = if shares { vip.attributes.flags | NO_PREFIX_ROUTE } else { vip.attributes.flags };
+        Vip { attributes: AddressAttributes { flags, ..vip.attributes }, ..vip }
     }
 }
 
 /// The network of an IPv6 address, and its length.
 fn network(of: &Vip) -> Option<(u128, u8)> {
     let IpAddr::V6(address) = of.address else { return None };
-    let mask = u128::MAX.checked_shl(128 - u32::from(of.prefix)).unwrap_or(0);
-    Some((address.to_bits() & mask, of.prefix))
+    let mask = u128::MAX.checked_shl(128 - u32::from(of.prefix_len)).unwrap_or(0);
+    Some((address.to_bits() & mask, of.prefix_len))
 }
 
 /// Asks for interfaces.
@@ -139,10 +139,10 @@ impl Links {
             self.0.link().change(into).execute().await.map_err(|error| failed(answer(error)))?;
         }
         sysctl::prepare_virtual_mac(&parent.name, name)?;
-        sysctl::forward_like(&parent.name, name)?;
-        sysctl::answer_for_own_addresses(&parent.name)?;
+        sysctl::copy_forwarding(&parent.name, name)?;
+        sysctl::restrict_arp_replies(&parent.name)?;
         // What answers clients goes out there, and would teach them its MAC with the VIP.
-        sysctl::ask_for_own_addresses(&parent.name)?;
+        sysctl::restrict_arp_source(&parent.name)?;
         Ok(Interface { index: message.header.index, name: name.to_owned() })
     }
 
@@ -150,7 +150,7 @@ impl Links {
     ///
     /// # Errors
     /// The kernel's; it names the interface.
-    pub async fn raise(&self, interface: &Interface) -> Result<(), KernelError> {
+    pub async fn set_up(&self, interface: &Interface) -> Result<(), KernelError> {
         let up = LinkUnspec::new_with_index(interface.index).up().build();
         let failed = |error| KernelError::new(format_args!("bring {} up", interface.name), answer(error));
         self.0.link().change(up).execute().await.map_err(failed)
@@ -222,7 +222,7 @@ impl Links {
             Err(error) if error.errno() == Some(libc::ENODEV) => return Ok(None),
             present => present?,
         };
-        let own = present.iter().filter(|present| !present.ours && present.usable).map(|present| present.vip);
+        let own = present.iter().filter(|present| !present.added_by_hamesh && present.usable).map(|present| present.vip);
         let own = own.filter(|own| !vips.contains(&own.address));
         let networks = own.clone().filter_map(|own| network(&own)).collect();
         let own: Vec<IpAddr> = own.map(|own| own.address).collect();
@@ -231,7 +231,7 @@ impl Links {
             IpAddr::V6(own) if own.is_unicast_link_local() => Some(*own),
             IpAddr::V4(_) | IpAddr::V6(_) => None,
         });
-        Ok(Some(Link { interface, mac, up, v4, v6, own, networks, router: forwards_ipv6(name) }))
+        Ok(Some(Link { interface, mac, up, primary_v4: v4, link_local_v6: v6, own_addresses: own, ipv6_networks: networks, forwards_ipv6: forwards_ipv6(name) }))
     }
 }
 
@@ -259,26 +259,26 @@ fn forwards_ipv6(interface: &str) -> bool {
 
 /// What has changed. It says where to look again, not what is to be seen there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum LinkChange {
     /// The interface with this index came or changed.
     Link(u32),
     /// The interface with this index went. It may be back with the same one.
-    Gone(u32),
+    Removed(u32),
     /// An address of the interface with this index came or went. That hamesh added or refreshed one is not told, from Linux
     /// 5.18 on.
     Address(u32),
     /// A route or a rule of hamesh's went.
-    Routing,
+    RoutingRemoved,
     /// The kernel had more to tell than there was room for: look at everything again.
-    Everything,
+    Overrun,
 }
 
 /// Tells of changes to interfaces and addresses, and of routes and rules that are lost.
-pub struct Watch {
+pub struct LinkMonitor {
     messages: futures_util::stream::BoxStream<'static, NetlinkMessage<RouteNetlinkMessage>>,
 }
 
-impl Watch {
+impl LinkMonitor {
     /// Starts to watch, by a task of the current tokio runtime.
     ///
     /// # Errors
@@ -292,11 +292,11 @@ impl Watch {
     }
 
     /// The next change, or nothing when the connection has ended.
-    pub async fn next(&mut self) -> Option<Change> {
+    pub async fn next(&mut self) -> Option<LinkChange> {
         loop {
             let change = match self.messages.next().await?.payload {
                 NetlinkPayload::InnerMessage(message) => change(&message),
-                NetlinkPayload::Overrun(_) => Some(Change::Everything),
+                NetlinkPayload::Overrun(_) => Some(LinkChange::Overrun),
                 NetlinkPayload::Done(_) | NetlinkPayload::Error(_) | NetlinkPayload::Noop | _ => None,
             };
             if change.is_some() {
@@ -306,21 +306,21 @@ impl Watch {
     }
 }
 
-fn change(message: &RouteNetlinkMessage) -> Option<Change> {
+fn change(message: &RouteNetlinkMessage) -> Option<LinkChange> {
     if let RouteNetlinkMessage::NewLink(link) = message {
-        Some(Change::Link(link.header.index))
+        Some(LinkChange::Link(link.header.index))
     } else if let RouteNetlinkMessage::DelLink(link) = message {
         // One that leaves a bridge says so in the bridge's family, and stays.
         let gone = link.header.interface_family == AddressFamily::Unspec;
-        Some(if gone { Change::Gone(link.header.index) } else { Change::Link(link.header.index) })
+        Some(if gone { LinkChange::Removed(link.header.index) } else { LinkChange::Link(link.header.index) })
     } else if let RouteNetlinkMessage::NewAddress(address) = message {
-        (!address::is_ours(address)).then_some(Change::Address(address.header.index))
+        (!address::has_vip_protocol(address)).then_some(LinkChange::Address(address.header.index))
     } else if let RouteNetlinkMessage::DelAddress(address) = message {
-        Some(Change::Address(address.header.index))
+        Some(LinkChange::Address(address.header.index))
     } else if let RouteNetlinkMessage::DelRoute(route) = message {
-        (route.header.protocol == routing::PROTOCOL).then_some(Change::Routing)
+        (route.header.protocol == routing::PROTOCOL).then_some(LinkChange::RoutingRemoved)
     } else if let RouteNetlinkMessage::DelRule(rule) = message {
-        rule.attributes.contains(&RuleAttribute::Protocol(routing::PROTOCOL)).then_some(Change::Routing)
+        rule.attributes.contains(&RuleAttribute::Protocol(routing::PROTOCOL)).then_some(LinkChange::RoutingRemoved)
     } else {
         None
     }

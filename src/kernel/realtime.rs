@@ -5,12 +5,12 @@ use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, getrlimit};
 
 /// The lane's: above ordinary tasks, below the kernel's own threads.
-pub const LANE: i32 = 20;
+pub const LEASE_THREAD_PRIORITY: i32 = 20;
 /// Of what the lane gives orders to.
-pub const INTERFACES: i32 = 19;
+pub const NETLINK_THREAD_PRIORITY: i32 = 19;
 
 /// Raises the calling thread. What the machine does not allow is logged: a lease then depends on the ordinary scheduler.
-pub fn raise(priority: i32) {
+pub fn enable(priority: i32) {
     let parameters = libc::sched_param { sched_priority: priority };
     // SAFETY: the pointer is to a live, initialised struct; pid 0 is the calling thread.
     let refused =

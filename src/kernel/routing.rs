@@ -3,7 +3,7 @@
 mod route;
 mod rule;
 
-pub use route::{Hop, METRICS, PREFERENCES, Route};
+pub use route::{NextHop, METRICS, PREFERENCES, Route};
 pub use rule::Rule;
 
 use super::link::Links;
@@ -21,7 +21,7 @@ use std::net::IpAddr;
 /// `proto 112` of `ip route` and `ip rule`: VRRP's own number.
 pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(112);
 /// `main`.
-pub const MAIN: u32 = 254;
+pub const MAIN_TABLE: u32 = 254;
 
 /// A network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl From<Realms> for RouteRealm {
 
 /// What becomes of packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum RouteAction {
     /// They go their way: of a rule, by its table.
     Forward,
     /// They vanish.
@@ -84,7 +84,7 @@ impl Routing {
     }
 
     /// The interfaces that who has it needs for it.
-    pub fn interfaces(&self) -> impl Iterator<Item = &String> {
+    pub fn tracked_interfaces(&self) -> impl Iterator<Item = &String> {
         let routes = self.routes.iter().filter(|route| !route.untracked).filter_map(|route| route.device.as_ref());
         let rules = self.rules.iter().filter(|rule| !rule.untracked).flat_map(|rule| rule.iif.iter().chain(&rule.oif));
         routes.chain(rules)
@@ -164,7 +164,7 @@ impl Routes {
     ///
     /// # Errors
     /// The kernel could not be asked, or its first refusal.
-    pub async fn clean(&self, kept: &Routing) -> Result<(), KernelError> {
+    pub async fn remove_all_except(&self, kept: &Routing) -> Result<(), KernelError> {
         let handle = self.0.handle();
         for (version, family) in [(IpVersion::V4, Family::V4), (IpVersion::V6, Family::V6)] {
             let rules: Vec<_> = handle.rule().get(version).execute().try_collect().await.map_err(unread)?;
@@ -245,7 +245,7 @@ impl fmt::Display for Realms {
     }
 }
 
-impl fmt::Display for Fate {
+impl fmt::Display for RouteAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Forward => "unicast",

@@ -19,7 +19,7 @@ pub fn promote_secondaries(interface: &str) -> Result<(), KernelError> {
 ///
 /// # Errors
 /// As [`promote_secondaries`].
-pub fn answer_for_own_addresses(interface: &str) -> Result<(), KernelError> {
+pub fn restrict_arp_replies(interface: &str) -> Result<(), KernelError> {
     set(&format!("net/ipv4/conf/{interface}/arp_ignore"), "1")
 }
 
@@ -28,7 +28,7 @@ pub fn answer_for_own_addresses(interface: &str) -> Result<(), KernelError> {
 ///
 /// # Errors
 /// As [`promote_secondaries`].
-pub fn ask_for_own_addresses(interface: &str) -> Result<(), KernelError> {
+pub fn restrict_arp_source(interface: &str) -> Result<(), KernelError> {
     set(&format!("net/ipv4/conf/{interface}/arp_announce"), "2")
 }
 
@@ -40,7 +40,7 @@ pub fn ask_for_own_addresses(interface: &str) -> Result<(), KernelError> {
 pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelError> {
     // Loose: the greater of this and `all` counts, so 0 would not do where `all` is strict.
     set(&format!("net/ipv4/conf/{interface}/rp_filter"), "2")?;
-    answer_for_own_addresses(interface)?;
+    restrict_arp_replies(interface)?;
     promote_secondaries(interface)?;
     // A kernel without IPv6 gives itself none.
     if let Ok(disabled) = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{parent}/disable_ipv6")) {
@@ -59,7 +59,7 @@ pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelEr
 ///
 /// # Errors
 /// As [`promote_secondaries`].
-pub fn forward_like(parent: &str, interface: &str) -> Result<(), KernelError> {
+pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError> {
     for family in ["ipv4", "ipv6"] {
         // A kernel may be without one of the families.
         if let Ok(forwards) = fs::read_to_string(format!("/proc/sys/net/{family}/conf/{parent}/forwarding")) {
@@ -70,7 +70,7 @@ pub fn forward_like(parent: &str, interface: &str) -> Result<(), KernelError> {
 }
 
 /// Whether this machine forwards packets. A family that it does not have is none that is missed.
-pub fn forwards(family: Family) -> bool {
+pub fn is_forwarding_enabled(family: Family) -> bool {
     let name = match family {
         Family::V4 => "ipv4/ip_forward",
         Family::V6 => "ipv6/conf/all/forwarding",

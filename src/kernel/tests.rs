@@ -1,8 +1,8 @@
 //! Tests against the running kernel, each in its own network namespaces.
 
-use super::address::{Addresses, Interface, Label, Look, Present, Vip};
-use super::link::{Change, Links, Watch, connect};
-use super::routing::{Fate, Hop, MAIN, METRICS, Prefix, Realms, Route, Routes, Routing, Rule};
+use super::address::{Addresses, Interface, Label, AddressAttributes, AssignedAddress, Vip};
+use super::link::{LinkChange, Links, LinkMonitor, connect};
+use super::routing::{RouteAction, NextHop, MAIN_TABLE, METRICS, Prefix, Realms, Route, Routes, Routing, Rule};
 use super::sysctl::promote_secondaries;
 use crate::testing::{TIMEOUT, wait_until};
 use hamesh_raft::command::Family;
@@ -16,14 +16,14 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 /// Two hosts on one cable: `here`, with `eth0` at 10.9.0.1/24, and `there`, with `eth0` at 10.9.0.2/24.
-pub(crate) struct Cable {
+pub(crate) struct VethPair {
     here: File,
     there: File,
 }
 
-impl Cable {
+impl VethPair {
     /// What is opened or run in `action` is there, and stays there.
-    pub(crate) fn there<T>(&self, action: impl FnOnce() -> T) -> T {
+    pub(crate) fn on_peer<T>(&self, action: impl FnOnce() -> T) -> T {
         setns(&self.there, CloneFlags::CLONE_NEWNET).unwrap();
         let result = action();
         setns(&self.here, CloneFlags::CLONE_NEWNET).unwrap();
@@ -32,7 +32,7 @@ impl Cable {
 }
 
 /// Runs a test on a thread that is `here`, with a tokio runtime of its own. The namespaces have no names and end with it.
-pub(crate) fn on_a_cable(test: impl AsyncFnOnce(Cable) + Send + 'static) {
+pub(crate) fn with_veth_pair(test: impl AsyncFnOnce(VethPair) + Send + 'static) {
     let namespace = || {
         unshare(CloneFlags::CLONE_NEWNET)
             .expect("cannot create a network namespace: run as root or in `unshare -Urnm`");
@@ -41,7 +41,7 @@ pub(crate) fn on_a_cable(test: impl AsyncFnOnce(Cable) + Send + 'static) {
     };
     let run = move || {
         let (there, here) = (namespace(), namespace());
-        let cable = Cable { here, there };
+        let cable = VethPair { here, there };
         let (process, descriptor) = (std::process::id(), cable.there.as_raw_fd());
         ip(&format!("link add eth0 type veth peer name eth0 netns /proc/{process}/fd/{descriptor}"));
         let number = |last: u8| {
@@ -49,11 +49,11 @@ pub(crate) fn on_a_cable(test: impl AsyncFnOnce(Cable) + Send + 'static) {
             ip(&format!("addr add 10.9.0.{last}/24 dev eth0"));
         };
         number(1);
-        cable.there(|| number(2));
+        cable.on_peer(|| number(2));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let is_up = || listed("link show eth0").contains("state UP");
-            wait_until("both ends have carrier", async || is_up() && cable.there(is_up)).await;
+            wait_until("both ends have carrier", async || is_up() && cable.on_peer(is_up)).await;
             timeout(TIMEOUT * 2, test(cable)).await.unwrap();
         });
     };
@@ -72,7 +72,7 @@ pub(crate) const LONG_LIFETIME: Duration = Duration::from_secs(600);
 const OWN: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 
 fn vip(last: u8) -> Vip {
-    Vip::plain(Ipv4Addr::new(10, 9, 0, last).into(), 24)
+    Vip::new(Ipv4Addr::new(10, 9, 0, last).into(), 24)
 }
 
 async fn eth0() -> (Links, Addresses, Interface) {
@@ -88,11 +88,11 @@ async fn present(addresses: &Addresses, interface: &Interface) -> Vec<Vip> {
 #[test]
 #[ignore = "needs network namespaces"]
 fn what_hamesh_put_on_any_interface_is_found_by_its_address_and_nothing_else_goes() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (links, addresses) = connect().unwrap();
         let eth0 = links.get("eth0", &[]).await.unwrap().unwrap().interface;
         let lo = links.get("lo", &[]).await.unwrap().unwrap().interface;
-        let vip = |last| Vip::plain(IpAddr::V4(Ipv4Addr::new(10, 9, 0, last)), 24);
+        let vip = |last| Vip::new(IpAddr::V4(Ipv4Addr::new(10, 9, 0, last)), 24);
         addresses.set(&eth0, &[vip(10), vip(11)], LONG_LIFETIME).await.unwrap();
         addresses.set(&lo, &[vip(12)], LONG_LIFETIME).await.unwrap();
         addresses.remove_everywhere(&[vip(1).address, vip(11).address, vip(12).address]).await.unwrap();
@@ -106,14 +106,14 @@ fn what_hamesh_put_on_any_interface_is_found_by_its_address_and_nothing_else_goe
 #[test]
 #[ignore = "needs network namespaces"]
 fn address_without_refresh_is_removed_after_its_lifetime() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (_, addresses, eth0) = eth0().await;
-        let mut remaining = vec![vip(10), Vip::plain("fd00::10".parse().unwrap(), 64)];
+        let mut remaining = vec![vip(10), Vip::new("fd00::10".parse().unwrap(), 64)];
         let start = Instant::now();
         addresses.set(&eth0, &remaining, Duration::ZERO).await.unwrap();
         while !remaining.is_empty() {
             let present = addresses.list(&eth0).await.unwrap();
-            for vip in remaining.extract_if(.., |vip| !present.iter().any(|found| found.vip.is(vip))) {
+            for vip in remaining.extract_if(.., |vip| !present.iter().any(|found| found.vip.is_same_address(vip))) {
                 assert!(start.elapsed() > Duration::from_millis(900), "{vip} lived for {:?}", start.elapsed());
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -124,10 +124,10 @@ fn address_without_refresh_is_removed_after_its_lifetime() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn a_vip_lives_for_its_lease_in_whole_seconds_and_one_more() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (_, addresses, eth0) = eth0().await;
-        let six = Vip::plain("fd00::10".parse().unwrap(), 64);
-        let vips = [vip(10), Vip::plain("203.0.113.10".parse().unwrap(), 32), six];
+        let six = Vip::new("fd00::10".parse().unwrap(), 64);
+        let vips = [vip(10), Vip::new("203.0.113.10".parse().unwrap(), 32), six];
         for (ttl, seconds) in [
             (Duration::from_millis(600_300), 602),
             (Duration::from_secs(601), 602),
@@ -141,12 +141,12 @@ fn a_vip_lives_for_its_lease_in_whole_seconds_and_one_more() {
                 // The kernel reports the remaining lifetime, and counts it in jiffies.
                 let age = (start.elapsed() + Duration::from_millis(20)).as_secs();
                 assert!(
-                    is.ours && (seconds - age..=seconds).contains(&is.lifetime.unwrap().as_secs()),
+                    is.added_by_hamesh && (seconds - age..=seconds).contains(&is.lifetime.unwrap().as_secs()),
                     "{is:?} for {ttl:?}"
                 );
             }
             let own = all.iter().find(|is| is.vip == vip(1)).unwrap();
-            assert_eq!((own.ours, own.lifetime), (false, None));
+            assert_eq!((own.added_by_hamesh, own.lifetime), (false, None));
         }
         let shown = Command::new("ip").args(["-6", "addr", "show", "dev", "eth0", "to", "fd00::10"]).output().unwrap();
         let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
@@ -161,17 +161,17 @@ fn a_vip_lives_for_its_lease_in_whole_seconds_and_one_more() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn what_is_said_of_an_address_beside_is_there_and_goes_with_it() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (_, addresses, eth0) = eth0().await;
-        let look = Look {
+        let look = AddressAttributes {
             label: Label::new("eth0:vip"),
             scope: 253,
             broadcast: Some([10, 9, 7, 255].into()),
-            ..Look::default()
+            ..AddressAttributes::default()
         };
-        let four = Vip { look, ..Vip::plain("10.9.7.10".parse().unwrap(), 24) };
-        let look = Look { flags: 0x200, preferred: Some(true), ..Look::default() };
-        let six = Vip { look, ..Vip::plain("fd00::10".parse().unwrap(), 64) };
+        let four = Vip { attributes: look, ..Vip::new("10.9.7.10".parse().unwrap(), 24) };
+        let look = AddressAttributes { flags: 0x200, preferred: Some(true), ..AddressAttributes::default() };
+        let six = Vip { attributes: look, ..Vip::new("fd00::10".parse().unwrap(), 64) };
         let shown = || {
             String::from_utf8(Command::new("ip").args(["addr", "show", "dev", "eth0"]).output().unwrap().stdout)
                 .unwrap()
@@ -185,9 +185,9 @@ fn what_is_said_of_an_address_beside_is_there_and_goes_with_it() {
         assert!(line.contains("noprefixroute") && !line.contains("deprecated"), "{line}");
         addresses.remove(&eth0, &[four, six]).await.unwrap();
         assert!(!shown().contains("10.9.7.10") && !shown().contains("fd00::10"), "{}", shown());
-        addresses.keep(&eth0, &[four, six]).await.unwrap();
+        addresses.add_static(&eth0, &[four, six]).await.unwrap();
         assert!(shown().contains("eth0:vip\n") && shown().contains("fd00::10/64"), "{}", shown());
-        addresses.release(&eth0, &[Vip::plain(four.address, 24), six]).await.unwrap();
+        addresses.remove_static(&eth0, &[Vip::new(four.address, 24), six]).await.unwrap();
         assert!(!shown().contains("10.9.7.10") && !shown().contains("fd00::10"), "{}", shown());
     });
 }
@@ -195,11 +195,11 @@ fn what_is_said_of_an_address_beside_is_there_and_goes_with_it() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn an_address_at_one_end_of_a_link_is_known_by_its_peer() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (_, addresses, eth0) = eth0().await;
         let end = |own: &str, peer: &str| {
-            let look = Look { peer: Some(peer.parse().unwrap()), ..Look::default() };
-            Vip { look, ..Vip::plain(own.parse().unwrap(), if own.contains(':') { 128 } else { 32 }) }
+            let look = AddressAttributes { peer: Some(peer.parse().unwrap()), ..AddressAttributes::default() };
+            Vip { attributes: look, ..Vip::new(own.parse().unwrap(), if own.contains(':') { 128 } else { 32 }) }
         };
         let ends = [end("10.8.0.1", "10.8.0.2"), end("10.8.0.1", "10.8.0.3"), end("fd08::1", "fd08::2")];
         let there = async || addresses.list(&eth0).await.unwrap().into_iter().map(|is| is.vip).collect::<Vec<_>>();
@@ -208,28 +208,28 @@ fn an_address_at_one_end_of_a_link_is_known_by_its_peer() {
         }
         assert!(listed("route get 10.8.0.2").contains("dev eth0 src 10.8.0.1"), "a way to the other end");
         let now = there().await;
-        assert!(ends.iter().all(|end| now.iter().any(|there| there.is(end))), "{now:?}");
+        assert!(ends.iter().all(|end| now.iter().any(|there| there.is_same_address(end))), "{now:?}");
         addresses.remove(&eth0, &ends[..1]).await.unwrap();
         let now = there().await;
-        assert_eq!(ends.map(|end| now.iter().any(|there| there.is(&end))), [false, true, true], "{now:?}");
+        assert_eq!(ends.map(|end| now.iter().any(|there| there.is_same_address(&end))), [false, true, true], "{now:?}");
     });
 }
 
 #[test]
 #[ignore = "needs network namespaces"]
 fn the_source_of_ipv6_adverts_is_a_proven_link_local_address_that_is_no_vip() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (links, addresses, eth0) = eth0().await;
         ip("link set eth0 addrgenmode none");
         ip("addr flush dev eth0");
-        let own = |link: super::link::Link| link.v6.map(|own| own.to_string());
-        let router = Vip::plain("fe80::51".parse().unwrap(), 64);
+        let own = |link: super::link::Link| link.link_local_v6.map(|own| own.to_string());
+        let router = Vip::new("fe80::51".parse().unwrap(), 64);
         addresses.set(&eth0, &[router], LONG_LIFETIME).await.unwrap();
         ip("addr add fe80::52/64 dev eth0 nodad");
         ip("addr add 2001:db8::1/64 dev eth0 nodad");
         let vips = [router.address, "fe80::52".parse().unwrap()];
         assert_eq!(own(links.get("eth0", &vips).await.unwrap().unwrap()), None);
-        let mut watch = Watch::start().unwrap();
+        let mut watch = LinkMonitor::start().unwrap();
         let set_dad_probes = |count| std::fs::write("/proc/sys/net/ipv6/conf/eth0/dad_transmits", count).unwrap();
         set_dad_probes("200");
         ip("addr add fe80::1/64 dev eth0");
@@ -246,7 +246,7 @@ fn the_source_of_ipv6_adverts_is_a_proven_link_local_address_that_is_no_vip() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn refreshed_address_outlives_its_first_lifetime() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (_, addresses, eth0) = eth0().await;
         addresses.set(&eth0, &[vip(10), vip(11)], Duration::ZERO).await.unwrap();
         addresses.set(&eth0, &[vip(10)], LONG_LIFETIME).await.unwrap();
@@ -258,7 +258,7 @@ fn refreshed_address_outlives_its_first_lifetime() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn a_virtual_mac_is_made_once_silent_and_never_out_of_something_else() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (links, addresses, eth0) = eth0().await;
         let mac = [0, 0, 0x5e, 0, 1, 51];
         let setting = |name| std::fs::read_to_string(format!("/proc/sys/net/{name}")).unwrap().trim().to_owned();
@@ -267,12 +267,12 @@ fn a_virtual_mac_is_made_once_silent_and_never_out_of_something_else() {
         }
         let device = links.ensure_macvlan("vrrp.51", &eth0, mac).await.unwrap();
         assert_eq!(links.ensure_macvlan("vrrp.51", &eth0, mac).await.unwrap(), device);
-        links.raise(&device).await.unwrap();
+        links.set_up(&device).await.unwrap();
         let link = links.get("vrrp.51", &[]).await.unwrap().unwrap();
         assert_eq!((link.interface.index, link.mac, link.up), (device.index, Some(mac), true));
         tokio::time::sleep(Duration::from_millis(50)).await;
         let given = addresses.list(&device).await.unwrap();
-        let is_own = |given: &Present| given.vip.address.to_string().starts_with("fe80::") && given.vip.prefix == 64;
+        let is_own = |given: &AssignedAddress| given.vip.address.to_string().starts_with("fe80::") && given.vip.prefix_len == 64;
         assert!(given.len() == 1 && given.iter().all(is_own), "{given:?}");
         for (name, value) in [
             ("ipv4/conf/vrrp.51/arp_ignore", "1"),
@@ -314,17 +314,17 @@ fn a_virtual_mac_is_made_once_silent_and_never_out_of_something_else() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn a_vip_of_ipv6_with_a_virtual_mac_reaches_who_has_a_link_local_address_alone() {
-    on_a_cable(async |cable| {
+    with_veth_pair(async |cable| {
         let (links, addresses, eth0) = eth0().await;
         let device = links.ensure_macvlan("vrrp6.51", &eth0, [0, 0, 0x5e, 0, 2, 51]).await.unwrap();
-        links.raise(&device).await.unwrap();
+        links.set_up(&device).await.unwrap();
         let vip = IpAddr::from([0x2001, 0xdb8, 9, 0, 0, 0, 0, 0x100]);
-        addresses.set(&device, &[Vip::plain(vip, 64)], LONG_LIFETIME).await.unwrap();
+        addresses.set(&device, &[Vip::new(vip, 64)], LONG_LIFETIME).await.unwrap();
         // RFC 9568 section 7.4: every router would have the address that is made of that MAC.
         let own: Vec<IpAddr> = addresses.list(&device).await.unwrap().iter().map(|own| own.vip.address).collect();
         assert!(own.len() > 1 && !own.contains(&"fe80::200:5eff:fe00:233".parse().unwrap()), "{own:?}");
         let server = tokio::net::UdpSocket::bind((vip, 0)).await.unwrap();
-        let client = cable.there(|| {
+        let client = cable.on_peer(|| {
             ip("-6 route add 2001:db8:9::/64 dev eth0");
             let client = std::net::UdpSocket::bind("[::]:0").unwrap();
             client.set_nonblocking(true).unwrap();
@@ -347,10 +347,10 @@ fn a_vip_of_ipv6_with_a_virtual_mac_reaches_who_has_a_link_local_address_alone()
 #[test]
 #[ignore = "needs network namespaces"]
 fn an_address_of_ipv6_is_removed_whatever_its_prefix() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (_, addresses, eth0) = eth0().await;
         ip("addr add 2001:db8:9::9/64 dev eth0 nodad");
-        let vip = Vip::plain("2001:db8:9::9".parse().unwrap(), 128);
+        let vip = Vip::new("2001:db8:9::9".parse().unwrap(), 128);
         addresses.set(&eth0, &[vip], LONG_LIFETIME).await.unwrap();
         let there = async || addresses.list(&eth0).await.unwrap().iter().any(|there| there.vip.address == vip.address);
         assert!(there().await);
@@ -362,7 +362,7 @@ fn an_address_of_ipv6_is_removed_whatever_its_prefix() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn an_error_names_the_address_and_the_interface() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (_, addresses, _) = eth0().await;
         let gone = Interface { index: 99, name: "eth9".into() };
         let error = addresses.set(&gone, &[vip(10)], Duration::ZERO).await.unwrap_err().to_string();
@@ -376,9 +376,9 @@ fn an_error_names_the_address_and_the_interface() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn removing_one_vip_leaves_the_others_of_its_network() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (_, addresses, eth0) = eth0().await;
-        let vips = [20, 21].map(|last| Vip::plain(Ipv4Addr::new(203, 0, 113, last).into(), 24));
+        let vips = [20, 21].map(|last| Vip::new(Ipv4Addr::new(203, 0, 113, last).into(), 24));
         addresses.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
         addresses.remove(&eth0, &vips[..1]).await.unwrap();
         assert_eq!(present(&addresses, &eth0).await, [vip(1)], "both gone, or this test shows nothing");
@@ -393,22 +393,22 @@ fn removing_one_vip_leaves_the_others_of_its_network() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn a_link_is_up_while_it_has_carrier_and_its_address_is_no_vip() {
-    on_a_cable(async |cable| {
+    with_veth_pair(async |cable| {
         let (links, addresses, eth0) = eth0().await;
-        let mut watch = Watch::start().unwrap();
+        let mut watch = LinkMonitor::start().unwrap();
         ip("link set eth0 address 02:00:00:00:00:01");
         addresses.set(&eth0, &[vip(10)], LONG_LIFETIME).await.unwrap();
         ip("addr add 203.0.113.9/32 dev eth0");
         let vips = [IpAddr::from([203, 0, 113, 9])];
         let link = links.get("eth0", &vips).await.unwrap().unwrap();
-        assert_eq!((link.mac, link.up, link.v4), (Some([2, 0, 0, 0, 0, 1]), true, Some(OWN)));
+        assert_eq!((link.mac, link.up, link.primary_v4), (Some([2, 0, 0, 0, 0, 1]), true, Some(OWN)));
         ip("addr del 10.9.0.1/24 dev eth0");
-        assert_eq!(links.get("eth0", &vips).await.unwrap().unwrap().v4, None);
-        cable.there(|| ip("link set eth0 down"));
-        while watch.next().await.unwrap() != Change::Address(eth0.index) {}
+        assert_eq!(links.get("eth0", &vips).await.unwrap().unwrap().primary_v4, None);
+        cable.on_peer(|| ip("link set eth0 down"));
+        while watch.next().await.unwrap() != LinkChange::Address(eth0.index) {}
         // Carrier is told with the delay of the kernel's link watch.
         while links.get("eth0", &vips).await.unwrap().unwrap().up {
-            while watch.next().await.unwrap() != Change::Link(eth0.index) {}
+            while watch.next().await.unwrap() != LinkChange::Link(eth0.index) {}
         }
     });
 }
@@ -420,16 +420,16 @@ fn prefix(text: &str) -> Prefix {
 
 fn route(to: &str, via: Option<&str>, table: u32) -> Route {
     let via = via.map(|via| via.parse().unwrap());
-    Route { via, device: Some("eth0".to_owned()), table, ..Route::to(prefix(to)) }
+    Route { via, device: Some("eth0".to_owned()), table, ..Route::new(prefix(to)) }
 }
 
 fn metric(word: &str) -> usize {
     METRICS.iter().position(|(known, _)| *known == word).unwrap()
 }
 
-fn hop(via: &str, weight: u16) -> Hop {
+fn hop(via: &str, weight: u16) -> NextHop {
     let realms = (weight > 1).then_some(Realms { from: 0, to: 9 });
-    Hop { via: Some(via.parse().unwrap()), device: Some("eth0".to_owned()), weight, onlink: false, realms }
+    NextHop { via: Some(via.parse().unwrap()), device: Some("eth0".to_owned()), weight, onlink: false, realms }
 }
 
 fn listed(arguments: &str) -> String {
@@ -440,29 +440,29 @@ fn listed(arguments: &str) -> String {
 #[test]
 #[ignore = "needs root"] // A user namespace does not map the rule's range of user IDs.
 fn routes_and_rules_are_added_and_removed_without_touching_others_as_root() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (links, _, _) = eth0().await;
         ip("addr add fd09::1/64 dev eth0 nodad");
         let routes = Routes::new(links);
         let rule = |family, from: &str, priority| {
             let (iif, mark) = (Some("eth0".to_owned()), Some((5, 7)));
-            let (from, fate) = (Some(prefix(from)), Fate::Forward);
-            Rule { from, mark, iif, fate, table: 1000, priority, ..Rule::about_all(family) }
+            let (from, fate) = (Some(prefix(from)), RouteAction::Forward);
+            Rule { from, mark, iif, action: fate, table: 1000, priority, ..Rule::new(family) }
         };
         let routing = Routing {
             routes: vec![
-                route("10.20.0.0/16", None, MAIN),
+                route("10.20.0.0/16", None, MAIN_TABLE),
                 route("0.0.0.0/0", Some("10.9.0.2"), 1000),
-                route("fd20::/16", Some("fd09::2"), MAIN),
-                Route { fate: Fate::Blackhole, device: None, metric: Some(9), ..route("10.30.0.0/16", None, 7) },
-                Route { fate: Fate::Throw, device: None, ..route("10.31.0.0/16", None, 7) },
+                route("fd20::/16", Some("fd09::2"), MAIN_TABLE),
+                Route { action: RouteAction::Blackhole, device: None, metric: Some(9), ..route("10.30.0.0/16", None, 7) },
+                Route { action: RouteAction::Throw, device: None, ..route("10.31.0.0/16", None, 7) },
                 Route {
                     device: None,
                     hops: vec![hop("10.9.0.2", 1), hop("10.9.0.3", 3)],
                     metrics: [(0, 1400), (6, 9)].into(),
                     ..route("10.32.0.0/16", None, 8)
                 },
-                Route { preference: Some(1), tos: 0, ..route("fd21::/16", Some("fd09::2"), MAIN) },
+                Route { preference: Some(1), tos: 0, ..route("fd21::/16", Some("fd09::2"), MAIN_TABLE) },
                 Route {
                     metrics: [(metric("mtu"), 1300), (metric("rtt"), 800), (metric("features"), 1)].into(),
                     locked: [metric("mtu")].into(),
@@ -471,22 +471,22 @@ fn routes_and_rules_are_added_and_removed_without_touching_others_as_root() {
                     realms: Some(Realms { from: 0, to: 9 }),
                     ..route("10.33.0.0/16", None, 8)
                 },
-                Route { fate: Fate::Local, device: Some("lo".to_owned()), ..route("0.0.0.0/0", None, 9) },
+                Route { action: RouteAction::Local, device: Some("lo".to_owned()), ..route("0.0.0.0/0", None, 9) },
             ],
             rules: vec![
                 rule(Family::V4, "10.9.0.0/24", 500),
                 rule(Family::V6, "fd09::/64", 501),
                 Rule {
                     protocol: Some(6),
-                    dports: Some((80, 90)),
+                    destination_ports: Some((80, 90)),
                     users: Some((0, 9)),
                     suppress_length: Some(0),
                     realms: Some(Realms { from: 7, to: 9 }),
                     tos: 16,
                     ..rule(Family::V4, "10.9.1.0/24", 502)
                 },
-                Rule { fate: Fate::Goto(600), table: 0, priority: 503, ..Rule::about_all(Family::V4) },
-                Rule { l3mdev: true, priority: 600, ..Rule::about_all(Family::V4) },
+                Rule { action: RouteAction::Goto(600), table: 0, priority: 503, ..Rule::new(Family::V4) },
+                Rule { l3mdev: true, priority: 600, ..Rule::new(Family::V4) },
             ],
         };
         ip("route add 10.40.0.0/16 dev eth0");
@@ -527,7 +527,7 @@ fn routes_and_rules_are_added_and_removed_without_touching_others_as_root() {
         assert!(listed("-6 rule show priority 501").contains("from fd09::/64"));
 
         // Somebody else's route to the same network stays, behind ours; of IPv6 it is said.
-        let taken = |to| Routing { routes: vec![route(to, None, MAIN)], rules: Vec::new() };
+        let taken = |to| Routing { routes: vec![route(to, None, MAIN_TABLE)], rules: Vec::new() };
         for _ in 0..2 {
             routes.set(&taken("10.40.0.0/16")).await.unwrap();
         }
@@ -540,10 +540,10 @@ fn routes_and_rules_are_added_and_removed_without_touching_others_as_root() {
         routes.remove(&taken("fd40::/16")).await.unwrap();
 
         // By another router it is another route; by an interface that has another name now, the same.
-        let by = |via| Routing { routes: vec![route("fd22::/16", Some(via), MAIN)], rules: Vec::new() };
+        let by = |via| Routing { routes: vec![route("fd22::/16", Some(via), MAIN_TABLE)], rules: Vec::new() };
         routes.set(&by("fd09::2")).await.unwrap();
         routes
-            .clean(&Routing { routes: [routing.routes.clone(), by("fd09::3").routes].concat(), ..routing.clone() })
+            .remove_all_except(&Routing { routes: [routing.routes.clone(), by("fd09::3").routes].concat(), ..routing.clone() })
             .await
             .unwrap();
         routes.set(&by("fd09::3")).await.unwrap();
@@ -555,7 +555,7 @@ fn routes_and_rules_are_added_and_removed_without_touching_others_as_root() {
 
         // What an earlier run left goes, but for what is kept.
         let kept = Routing { routes: routing.routes[..1].to_vec(), rules: routing.rules[..1].to_vec() };
-        routes.clean(&kept).await.unwrap();
+        routes.remove_all_except(&kept).await.unwrap();
         assert_eq!(listed("route show table 1000") + &listed("-6 rule show priority 501"), "");
         assert!(listed("route").contains("10.20.0.0/16") && listed("rule").contains("lookup 1000"));
         for _ in 0..2 {
@@ -569,24 +569,24 @@ fn routes_and_rules_are_added_and_removed_without_touching_others_as_root() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn what_is_static_is_kept_and_of_it_only_our_own_is_taken_away() {
-    on_a_cable(async |_cable| {
+    with_veth_pair(async |_cable| {
         let (links, addresses, interface) = eth0().await;
         ip("addr add 10.9.0.8/24 dev eth0");
         let wanted = [vip(7), vip(8)];
         for _ in 0..2 {
-            addresses.keep(&interface, &wanted).await.unwrap();
+            addresses.add_static(&interface, &wanted).await.unwrap();
         }
         assert!(present(&addresses, &interface).await.contains(&vip(7)));
-        let six = Vip::plain("fd09::7".parse().unwrap(), 64);
-        addresses.keep(&interface, &[six]).await.unwrap();
+        let six = Vip::new("fd09::7".parse().unwrap(), 64);
+        addresses.add_static(&interface, &[six]).await.unwrap();
         let shown = listed("-6 addr show dev eth0 to fd09::7");
         assert!(shown.contains("nodad") && !shown.contains("tentative"), "{shown}");
-        let own = links.get("eth0", &[]).await.unwrap().unwrap().own;
+        let own = links.get("eth0", &[]).await.unwrap().unwrap().own_addresses;
         assert!(own.contains(&vip(7).address), "it may be the interface's own: {own:?}");
         ip("addr del 10.9.0.7/24 dev eth0");
-        addresses.keep(&interface, &wanted).await.unwrap();
+        addresses.add_static(&interface, &wanted).await.unwrap();
         assert!(present(&addresses, &interface).await.contains(&vip(7)), "put back");
-        addresses.release(&interface, &wanted).await.unwrap();
+        addresses.remove_static(&interface, &wanted).await.unwrap();
         let left = present(&addresses, &interface).await;
         assert!(left.contains(&vip(8)) && !left.contains(&vip(7)), "{left:?}");
     });
@@ -596,14 +596,14 @@ fn what_is_static_is_kept_and_of_it_only_our_own_is_taken_away() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn a_vip_that_goes_leaves_the_network_of_an_address_that_has_an_end() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         ip("address add 2001:db8::1/64 dev eth0 nodad valid_lft 3600 preferred_lft 3600");
         let (links, addresses) = connect().unwrap();
-        let vip = Vip::plain("2001:db8::10".parse().unwrap(), 64);
+        let vip = Vip::new("2001:db8::10".parse().unwrap(), 64);
         let link = links.get("eth0", &[vip.address]).await.unwrap().unwrap();
         let life = LONG_LIFETIME;
-        addresses.set(&link.interface, &[link.beside_own(vip)], life).await.unwrap();
-        addresses.set(&link.interface, &[link.beside_own(vip)], life).await.unwrap();
+        addresses.set(&link.interface, &[link.without_duplicate_route(vip)], life).await.unwrap();
+        addresses.set(&link.interface, &[link.without_duplicate_route(vip)], life).await.unwrap();
         addresses.remove(&link.interface, &[vip]).await.unwrap();
         let shown = Command::new("ip").args(["-6", "route", "show", "2001:db8::/64"]).output().unwrap().stdout;
         let shown = String::from_utf8(shown).unwrap();
@@ -613,6 +613,6 @@ fn a_vip_that_goes_leaves_the_network_of_an_address_that_has_an_end() {
         ip("address del 2001:db8::1/64 dev eth0");
         ip("address add 2001:db8::1/128 dev eth0 nodad");
         let link = links.get("eth0", &[vip.address]).await.unwrap().unwrap();
-        assert_eq!(link.beside_own(vip), vip);
+        assert_eq!(link.without_duplicate_route(vip), vip);
     });
 }

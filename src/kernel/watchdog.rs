@@ -3,7 +3,7 @@
 //!
 //! It is the last line behind the gate, against what neither the gate nor a process can end: a machine that half hangs.
 
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
@@ -18,7 +18,7 @@ const MAGIC: &[u8] = b"V";
 #[derive(Debug)]
 pub struct Watchdog {
     device: File,
-    fed: Option<Moment>,
+    fed: Option<LeaseInstant>,
     failing: bool,
 }
 
@@ -32,7 +32,7 @@ impl Watchdog {
     }
 
     /// Says that there is progress. Called as often as one likes.
-    pub fn feed(&mut self, now: Moment) {
+    pub fn feed(&mut self, now: LeaseInstant) {
         if self.fed.is_some_and(|at| now.since(at) < EVERY) {
             return;
         }
@@ -60,8 +60,8 @@ impl Watchdog {
 mod tests {
     use super::*;
 
-    fn at(millis: u64) -> Moment {
-        Moment::default() + Duration::from_millis(millis)
+    fn at(millis: u64) -> LeaseInstant {
+        LeaseInstant::default() + Duration::from_millis(millis)
     }
 
     #[test]

@@ -6,10 +6,10 @@
 
 use super::authority::{Authority, KeyHash, request_key_hash, sha256};
 use super::hello::Peer;
-use super::join::{Admitted, CLOCK_LIMIT, JOIN_REQUEST_LIMIT, JoinAnswer, JoinRequest, JoinStep, Refusal};
+use super::join::{Admitted, MAX_CLOCK_SKEW, JOIN_REQUEST_LIMIT, JoinResponse, JoinRequest, JoinStep, JoinRefusal};
 use futures_util::future::BoxFuture;
 use hamesh_raft::codec;
-use hamesh_raft::command::{Applicant, ClusterId, InvitationId, Lineage, NodeId, Role, WallTime};
+use hamesh_raft::command::{NewMember, ClusterId, InvitationId, ClusterEpoch, NodeId, Role, WallTime};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,12 +25,12 @@ pub struct Invitation {
     /// When it ends.
     pub expires_at: WallTime,
     /// Who has used it.
-    pub used: Option<Use>,
+    pub used_by: Option<InvitationUser>,
 }
 
 /// The one use of an invitation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Use {
+pub struct InvitationUser {
     /// The node's name.
     pub name: String,
     /// SHA-256 of its key.
@@ -41,22 +41,22 @@ pub struct Use {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leader {
     /// Here.
-    Here,
+    Local,
     /// The leader listens there.
-    At(SocketAddr),
+    Remote(SocketAddr),
     /// Nobody leads.
-    Nobody,
+    Unknown,
 }
 
 /// The cluster as a new member gets it.
 #[derive(Clone, Debug)]
-pub struct ClusterFacts {
+pub struct ClusterInfo {
     /// Its random id.
     pub id: ClusterId,
     /// Its name for people.
     pub name: String,
     /// Its line of history.
-    pub lineage: Lineage,
+    pub epoch: ClusterEpoch,
     /// Its members now.
     pub members: BTreeMap<NodeId, Peer>,
     /// cluster.toml.
@@ -76,7 +76,7 @@ pub trait Registrar: Send + Sync {
     /// The wall clock.
     fn now(&self) -> WallTime;
     /// Looks whether the joiner answers at its address with its key; [`super::mesh::Mesh::reach_back`].
-    fn reach_back(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), String>>;
+    fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), String>>;
     /// Proposes the join. The same invitation and key give the same id again.
     ///
     /// # Errors
@@ -84,99 +84,99 @@ pub trait Registrar: Send + Sync {
     fn propose(
         &self,
         invitation: InvitationId,
-        applicant: Applicant,
+        applicant: NewMember,
         at: WallTime,
     ) -> BoxFuture<'_, Result<NodeId, String>>;
     /// The CA, on a voter.
     fn authority(&self) -> Option<Arc<Authority>>;
     /// The cluster, after the join was applied.
-    fn cluster(&self) -> ClusterFacts;
+    fn cluster(&self) -> ClusterInfo;
 }
 
 /// Answers a join request as it came from the wire; the body of [`super::mesh::Service::join`].
-pub async fn answer(body: &[u8], registrar: &dyn Registrar) -> Vec<u8> {
+pub async fn handle_request(body: &[u8], registrar: &dyn Registrar) -> Vec<u8> {
     let answer = match codec::decode::<JoinRequest>(body, JOIN_REQUEST_LIMIT) {
         Ok(request) => admit(&request, registrar).await,
-        Err(error) => JoinAnswer::Refused(Refusal::BadRequest { why: error.to_string() }),
+        Err(error) => JoinResponse::Refused(JoinRefusal::BadRequest { why: error.to_string() }),
     };
     codec::encode(&answer)
 }
 
 /// The answer of a node that cannot look at a request yet.
 pub fn not_ready(why: &str) -> Vec<u8> {
-    codec::encode(&JoinAnswer::Refused(Refusal::NotReady { why: why.to_owned() }))
+    codec::encode(&JoinResponse::Refused(JoinRefusal::NotReady { why: why.to_owned() }))
 }
 
 /// Decides on a join request, and carries it out.
-pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinAnswer {
+pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResponse {
     if request.step == JoinStep::FetchConfig {
         return match check_invitation(request, registrar) {
-            Ok(_) => JoinAnswer::Config(registrar.cluster().cluster_toml),
-            Err(refusal) => JoinAnswer::Refused(refusal),
+            Ok(_) => JoinResponse::Config(registrar.cluster().cluster_toml),
+            Err(refusal) => JoinResponse::Refused(refusal),
         };
     }
     match registrar.leader() {
-        Leader::Here => {}
-        Leader::At(address) => return JoinAnswer::NotLeader(address),
-        Leader::Nobody => return JoinAnswer::Refused(Refusal::NotReady { why: "it has no leader (no quorum)".into() }),
+        Leader::Local => {}
+        Leader::Remote(address) => return JoinResponse::NotLeader(address),
+        Leader::Unknown => return JoinResponse::Refused(JoinRefusal::NotReady { why: "it has no leader (no quorum)".into() }),
     }
     match carry_out(request, registrar).await {
         Ok(admitted) => {
             tracing::info!(node = %admitted.node, name = request.name, role = %request.role, listen = %request.listen, "joined");
-            JoinAnswer::Admitted(Box::new(admitted))
+            JoinResponse::Admitted(Box::new(admitted))
         }
         // Anybody can have this written, as often and as long as he likes.
-        Err(refusal @ Refusal::UnknownInvitation) => {
+        Err(refusal @ JoinRefusal::UnknownInvitation) => {
             tracing::debug!(listen = %request.listen, "join refused: not invited");
-            JoinAnswer::Refused(refusal)
+            JoinResponse::Refused(refusal)
         }
         Err(refusal) => {
             tracing::warn!(name = request.name, listen = %request.listen, %refusal, "join refused");
-            JoinAnswer::Refused(refusal)
+            JoinResponse::Refused(refusal)
         }
     }
 }
 
 /// Checks that the invitation admits the requesting node, and returns the hash of that node's key.
-fn check_invitation(request: &JoinRequest, registrar: &dyn Registrar) -> Result<KeyHash, Refusal> {
+fn check_invitation(request: &JoinRequest, registrar: &dyn Registrar) -> Result<KeyHash, JoinRefusal> {
     // The invitation first: whoever was not invited learns nothing about the cluster.
     let invitation = registrar
         .invitation(request.invitation)
         // Comparing hashes: how long that takes says nothing about the secret.
         .filter(|invitation| invitation.secret_hash == sha256(&request.secret))
-        .ok_or(Refusal::UnknownInvitation)?;
-    let key = request_key_hash(&request.csr).map_err(|error| Refusal::BadRequest { why: error.to_string() })?;
+        .ok_or(JoinRefusal::UnknownInvitation)?;
+    let key = request_key_hash(&request.csr).map_err(|error| JoinRefusal::BadRequest { why: error.to_string() })?;
     let now = registrar.now();
-    match &invitation.used {
-        Some(used) if used.key != key => return Err(Refusal::Used { by: used.name.clone() }),
+    match &invitation.used_by {
+        Some(used) if used.key != key => return Err(JoinRefusal::Used { by: used.name.clone() }),
         Some(_) => {}
         None => {
             if now >= invitation.expires_at {
-                return Err(Refusal::Expired { ago: now - invitation.expires_at });
+                return Err(JoinRefusal::Expired { ago: now - invitation.expires_at });
             }
             check_place(request, registrar)?;
         }
     }
     if request.role != invitation.role {
-        return Err(Refusal::WrongRole { invited: invitation.role, asked: request.role });
+        return Err(JoinRefusal::WrongRole { invited: invitation.role, asked: request.role });
     }
     Ok(key)
 }
 
-async fn carry_out(request: &JoinRequest, registrar: &dyn Registrar) -> Result<Admitted, Refusal> {
-    let bad = |why: String| Refusal::BadRequest { why };
+async fn carry_out(request: &JoinRequest, registrar: &dyn Registrar) -> Result<Admitted, JoinRefusal> {
+    let bad = |why: String| JoinRefusal::BadRequest { why };
     let key = check_invitation(request, registrar)?;
     let now = registrar.now();
     let by = request.wall.abs_diff(now);
-    if by > CLOCK_LIMIT {
-        return Err(Refusal::ClockOff { by: Duration::from_secs(by.as_secs()), ahead: request.wall > now });
+    if by > MAX_CLOCK_SKEW {
+        return Err(JoinRefusal::ClockOff { by: Duration::from_secs(by.as_secs()), ahead: request.wall > now });
     }
-    let unready = |why: &str| Refusal::NotReady { why: why.into() };
+    let unready = |why: &str| JoinRefusal::NotReady { why: why.into() };
     let authority = registrar.authority().ok_or_else(|| unready("its leader does not have the CA key yet"))?;
-    if let Err(why) = registrar.reach_back(request.listen, key).await {
-        return Err(Refusal::NoWayBack { address: request.listen, why });
+    if let Err(why) = registrar.probe_joiner(request.listen, key).await {
+        return Err(JoinRefusal::NoWayBack { address: request.listen, why });
     }
-    let applicant = Applicant {
+    let applicant = NewMember {
         name: request.name.clone(),
         role: request.role,
         rack: request.rack.clone(),
@@ -192,27 +192,27 @@ async fn carry_out(request: &JoinRequest, registrar: &dyn Registrar) -> Result<A
         ca: authority.certificate().to_vec(),
         cluster: cluster.id,
         cluster_name: cluster.name,
-        lineage: cluster.lineage,
+        epoch: cluster.epoch,
         members: cluster.members,
     })
 }
 
 /// Name and address: sensible, and nobody else's.
-fn check_place(request: &JoinRequest, registrar: &dyn Registrar) -> Result<(), Refusal> {
+fn check_place(request: &JoinRequest, registrar: &dyn Registrar) -> Result<(), JoinRefusal> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if request.name.is_empty() || request.name.len() > 63 || !request.name.chars().all(fits) {
-        return Err(Refusal::BadRequest { why: "a node name has 1 to 63 letters, digits, `-`, `_` or `.`".into() });
+        return Err(JoinRefusal::BadRequest { why: "a node name has 1 to 63 letters, digits, `-`, `_` or `.`".into() });
     }
     if request.listen.ip().is_unspecified() || request.listen.port() == 0 || request.listen.port() == u16::MAX {
         let why =
             format!("`listen` is {}: others need an address and port to dial, and the port after it", request.listen);
-        return Err(Refusal::BadRequest { why });
+        return Err(JoinRefusal::BadRequest { why });
     }
     if let Some(node) = registrar.node_named(&request.name) {
-        return Err(Refusal::NameInUse { name: request.name.clone(), node });
+        return Err(JoinRefusal::NameInUse { name: request.name.clone(), node });
     }
     if let Some(name) = registrar.name_at(request.listen) {
-        return Err(Refusal::AddressInUse { address: request.listen, name });
+        return Err(JoinRefusal::AddressInUse { address: request.listen, name });
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! ARP over Ethernet (RFC 826): announcements of IPv4 VIPs, probes of neighbours, and what the LAN says.
 
-use super::neighbour::Heard;
+use super::neighbour::NeighbourMessage;
 use std::net::{IpAddr, Ipv4Addr};
 
 /// A hardware address.
@@ -55,7 +55,7 @@ fn request(mac: Mac, sender: Ipv4Addr, target_mac: Mac, target: Ipv4Addr) -> [u8
 }
 
 /// Reads the sender out of a frame, if it is ARP for IPv4 over Ethernet. Longer frames are padded.
-pub fn parse(frame: &[u8]) -> Option<Heard> {
+pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     let frame = frame.get(..FRAME)?;
     let is_arp = frame[12..14] == ETHERTYPE.to_be_bytes() && frame[14..20] == KIND;
     let ip = <[u8; 4]>::try_from(&frame[28..32]).ok()?;
@@ -63,5 +63,5 @@ pub fn parse(frame: &[u8]) -> Option<Heard> {
     // An announcement may be a reply to nobody, for the sender's own address.
     let answers = (frame[20..22] == REPLY && asked != ip).then(|| IpAddr::V4(asked.into()));
     let ip = IpAddr::V4(ip.into());
-    is_arp.then_some(Heard { ip, claimed: ip, mac: frame[22..28].try_into().ok()?, answers })
+    is_arp.then_some(NeighbourMessage { sender: ip, claimed: ip, mac: frame[22..28].try_into().ok()?, reply_to: answers })
 }

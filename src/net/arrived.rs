@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 
 /// What came, beside its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Arrived {
+pub struct PacketInfo {
     /// The sender.
     pub source: IpAddr,
     /// Where it was sent.
@@ -25,7 +25,7 @@ pub struct Arrived {
 ///
 /// # Errors
 /// `WouldBlock`: nothing more. The socket's.
-pub fn receive_v4(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Arrived>> {
+pub fn receive_v4(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<PacketInfo>> {
     let mut space = nix::cmsg_space!(libc::in_pktinfo, libc::c_int);
     let mut into = [IoSliceMut::new(buffer)];
     let message = recvmsg::<SockaddrIn>(socket.as_raw_fd(), &mut into, Some(&mut space), MsgFlags::empty())?;
@@ -45,7 +45,7 @@ pub fn receive_v4(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option
 ///
 /// # Errors
 /// As [`receive_v4`].
-pub fn receive_v6(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<Arrived>> {
+pub fn receive_v6(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option<PacketInfo>> {
     let mut space = nix::cmsg_space!(libc::in6_pktinfo, libc::c_int);
     let mut into = [IoSliceMut::new(buffer)];
     let message = recvmsg::<SockaddrIn6>(socket.as_raw_fd(), &mut into, Some(&mut space), MsgFlags::empty())?;
@@ -60,7 +60,7 @@ pub fn receive_v6(socket: &impl AsRawFd, buffer: &mut [u8]) -> io::Result<Option
     Ok(arrived(message.address.map(|source| IpAddr::V6(source.ip())), to, ttl, message.bytes))
 }
 
-fn arrived(source: Option<IpAddr>, to: Option<(IpAddr, u32)>, ttl: Option<u8>, length: usize) -> Option<Arrived> {
+fn arrived(source: Option<IpAddr>, to: Option<(IpAddr, u32)>, ttl: Option<u8>, length: usize) -> Option<PacketInfo> {
     let (destination, interface) = to?;
-    Some(Arrived { source: source?, destination, ttl: ttl?, interface, length })
+    Some(PacketInfo { source: source?, destination, ttl: ttl?, interface, length })
 }

@@ -46,9 +46,9 @@ pub enum AuthorityError {
 }
 
 /// A private key of this cluster, a node's or the CA's. Ed25519.
-pub struct Key(KeyPair);
+pub struct PrivateKey(KeyPair);
 
-impl Key {
+impl PrivateKey {
     /// Draws a new one.
     ///
     /// # Errors
@@ -90,7 +90,7 @@ impl Key {
     ///
     /// # Errors
     /// Signing failed.
-    pub fn request(&self) -> Result<Vec<u8>, AuthorityError> {
+    pub fn signing_request(&self) -> Result<Vec<u8>, AuthorityError> {
         Ok(plain("hamesh node")?.serialize_request(&self.0)?.der().to_vec())
     }
 
@@ -103,7 +103,7 @@ impl Key {
     }
 }
 
-impl fmt::Debug for Key {
+impl fmt::Debug for PrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Key(..)")
     }
@@ -114,7 +114,7 @@ impl fmt::Debug for Key {
 pub struct Authority {
     cluster: ClusterId,
     certificate: CertificateDer<'static>,
-    key: Key,
+    key: PrivateKey,
 }
 
 impl Authority {
@@ -123,7 +123,7 @@ impl Authority {
     /// # Errors
     /// The system gives no randomness.
     pub fn create(cluster: ClusterId, now: WallTime) -> Result<Self, AuthorityError> {
-        let key = Key::generate()?;
+        let key = PrivateKey::generate()?;
         let mut params = plain(&format!("hamesh CA {}", domain(cluster)))?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -144,7 +144,7 @@ impl Authority {
         certificate: CertificateDer<'static>,
         key_pem: &str,
     ) -> Result<Self, AuthorityError> {
-        let key = Key::from_pem(key_pem)?;
+        let key = PrivateKey::from_pem(key_pem)?;
         if key_hash(&certificate)? != key.hash() {
             return Err(AuthorityError::Certificate("the CA key is not the key of the CA certificate".into()));
         }
@@ -174,7 +174,7 @@ impl Authority {
     ///
     /// # Errors
     /// Signing failed.
-    pub fn sign_own(&self, key: &Key, node: NodeId, now: WallTime) -> Result<CertificateDer<'static>, AuthorityError> {
+    pub fn sign_own(&self, key: &PrivateKey, node: NodeId, now: WallTime) -> Result<CertificateDer<'static>, AuthorityError> {
         self.issue(&key.0, node, now)
     }
 
@@ -242,7 +242,7 @@ fn name_text(name: &GeneralName<'_>) -> String {
 ///
 /// # Errors
 /// Not a certificate.
-pub fn ends_at(certificate: &[u8]) -> Result<WallTime, AuthorityError> {
+pub fn expires_at(certificate: &[u8]) -> Result<WallTime, AuthorityError> {
     let seconds = parse(certificate)?.1.validity().not_after.timestamp();
     Ok(WallTime::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }

@@ -1,8 +1,8 @@
 //! BFD's sockets: ears for all that comes, and a voice for each session.
 
-use super::arrived::{Arrived, receive_v4, receive_v6};
+use super::arrived::{PacketInfo, receive_v4, receive_v6};
 use crate::bfd::{MULTIHOP_PORT, PORT};
-use crate::config::bfd::Settings;
+use crate::config::bfd::BfdConfig;
 use hamesh_raft::command::Family;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -72,7 +72,7 @@ impl Ear {
     ///
     /// # Errors
     /// `WouldBlock`: nothing more. The socket's.
-    pub fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Option<Arrived>> {
+    pub fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Option<PacketInfo>> {
         let six = self.socket.local_addr()?.is_ipv6();
         self.socket.try_io(Interest::READABLE, || {
             if six { receive_v6(&self.socket, buffer) } else { receive_v4(&self.socket, buffer) }
@@ -97,9 +97,9 @@ impl Voice {
     /// Of a session; it is opened when it is first needed, and again where that fails: an address or an interface may come
     /// later.
     #[must_use]
-    pub fn new(settings: &Settings) -> Self {
+    pub fn new(settings: &BfdConfig) -> Self {
         let port = if settings.multihop { MULTIHOP_PORT } else { PORT };
-        let Settings { neighbour, source, ttl, .. } = *settings;
+        let BfdConfig { neighbour, source, ttl, .. } = *settings;
         let (to, interface) = (SocketAddr::new(neighbour, port), settings.interface.clone());
         Self { to, interface, source, ttl, socket: None, failed: false }
     }
@@ -166,9 +166,9 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn settings(neighbour: IpAddr, source: IpAddr) -> Settings {
+    fn settings(neighbour: IpAddr, source: IpAddr) -> BfdConfig {
         let second = Duration::from_secs(1);
-        Settings {
+        BfdConfig {
             neighbour,
             interface: None,
             source: Some(source),
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     #[ignore = "needs network namespaces"]
     fn what_is_said_is_heard_with_its_ends_and_its_ttl() {
-        crate::kernel::tests::on_a_cable(async |_| {
+        crate::kernel::tests::with_veth_pair(async |_| {
             for (family, there, here) in [(Family::V4, "127.0.0.1", "127.0.0.7"), (Family::V6, "::1", "::1")] {
                 let (there, here): (IpAddr, IpAddr) = (there.parse().unwrap(), here.parse().unwrap());
                 let ear = Ear::listen(Ear::bind(family, true).unwrap(), true).unwrap();
@@ -203,7 +203,7 @@ mod tests {
                 };
                 assert_eq!(
                     heard,
-                    Some(Arrived { source: here, destination: there, ttl: 255, interface: 1, length: 12 })
+                    Some(PacketInfo { source: here, destination: there, ttl: 255, interface: 1, length: 12 })
                 );
                 let port = voice.socket.unwrap().local_addr().unwrap().port();
                 assert!(SOURCES.contains(&port), "{port}");

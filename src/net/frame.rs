@@ -7,7 +7,7 @@ use quinn::{RecvStream, SendStream, VarInt};
 
 /// What a message between members is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum MessageKind {
     /// Raft's messages.
     Raft,
     /// A command for the leader.
@@ -18,7 +18,7 @@ pub enum Kind {
     Gossip,
 }
 
-impl Kind {
+impl MessageKind {
     const ALL: [Self; 4] = [Self::Raft, Self::Request, Self::Ask, Self::Gossip];
 
     /// The byte on the wire.

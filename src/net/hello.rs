@@ -7,8 +7,8 @@
 use super::authority::{KeyHash, key_hash, node_of};
 use super::frame::{self, FrameError};
 use hamesh_raft::codec;
-use hamesh_raft::command::{ClusterId, Lineage, NodeId, WallTime};
-use hamesh_raft::store::are_of_copies;
+use hamesh_raft::command::{ClusterId, ClusterEpoch, NodeId, WallTime};
+use hamesh_raft::store::are_from_cloned_disks;
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -46,7 +46,7 @@ pub struct Hello {
     /// Its cluster.
     pub cluster: ClusterId,
     /// The line of history that its disk is on.
-    pub lineage: Lineage,
+    pub epoch: ClusterEpoch,
     /// Itself; must be the node that its certificate names.
     pub node: NodeId,
     /// One more for every start.
@@ -58,12 +58,12 @@ pub struct Hello {
 #[derive(Debug, Serialize, Deserialize)]
 enum Answer {
     Welcome(Hello),
-    Refused(HelloRefusal),
+    Refused(HandshakeRefusal),
 }
 
 /// Why one node does not talk to another. Both can show it: "refuser" is the one that says so.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum HelloRefusal {
+pub enum HandshakeRefusal {
     /// No protocol that both speak.
     #[error("no common protocol: the refusing node speaks {}-{}, the other {}-{}", refuser.0, refuser.1, refused.0, refused.1)]
     Protocol {
@@ -82,11 +82,11 @@ pub enum HelloRefusal {
     },
     /// On another line of history: forced recovery has left one of them behind.
     #[error("another lineage: the refusing node is on {}:{:016x}, the other on {}:{:016x}; after a forced recovery the nodes left behind must join anew", refuser.counter, refuser.id, refused.counter, refused.id)]
-    Lineage {
+    Epoch {
         /// Its lineage.
-        refuser: Lineage,
+        refuser: ClusterEpoch,
         /// The other's.
-        refused: Lineage,
+        refused: ClusterEpoch,
     },
     /// The certificate is another node's.
     #[error("the certificate names {certificate}, the hello {hello}")]
@@ -131,26 +131,26 @@ pub enum HelloRefusal {
 
 /// What a peer's certificate shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Presented {
+pub struct PeerCertificate {
     /// Whom it names.
     pub node: NodeId,
     /// SHA-256 of its public key.
     pub key: KeyHash,
 }
 
-impl Presented {
+impl PeerCertificate {
     /// Reads the certificate of the other end, which TLS has verified.
     ///
     /// # Errors
     /// It sent none, or it names no node of this cluster.
-    pub fn of(connection: &Connection, cluster: ClusterId) -> Result<Self, HelloRefusal> {
+    pub fn of(connection: &Connection, cluster: ClusterId) -> Result<Self, HandshakeRefusal> {
         let certificates = connection
             .peer_identity()
             .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok())
             .unwrap_or_default();
         let first =
-            certificates.first().ok_or_else(|| HelloRefusal::Certificate("the node showed no certificate".into()))?;
-        let wrong = |error: super::authority::AuthorityError| HelloRefusal::Certificate(error.to_string());
+            certificates.first().ok_or_else(|| HandshakeRefusal::Certificate("the node showed no certificate".into()))?;
+        let wrong = |error: super::authority::AuthorityError| HandshakeRefusal::Certificate(error.to_string());
         Ok(Self { node: node_of(first, cluster).map_err(wrong)?, key: key_hash(first).map_err(wrong)? })
     }
 }
@@ -160,7 +160,7 @@ impl Presented {
 pub struct Admission {
     me: NodeId,
     cluster: ClusterId,
-    lineage: Lineage,
+    lineage: ClusterEpoch,
     members: BTreeMap<NodeId, Peer>,
     /// The highest incarnation that each member has come with.
     seen: BTreeMap<NodeId, u64>,
@@ -168,7 +168,7 @@ pub struct Admission {
 
 impl Admission {
     /// Admits nobody yet.
-    pub fn new(me: NodeId, cluster: ClusterId, lineage: Lineage) -> Self {
+    pub fn new(me: NodeId, cluster: ClusterId, lineage: ClusterEpoch) -> Self {
         Self { me, cluster, lineage, members: BTreeMap::new(), seen: BTreeMap::new() }
     }
 
@@ -187,7 +187,7 @@ impl Admission {
     ///
     /// # Errors
     /// The reason why not.
-    pub fn judge(&mut self, presented: Presented, hello: &Hello) -> Result<(), HelloRefusal> {
+    pub fn admit(&mut self, presented: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
         self.check(presented, hello)?;
         self.seen.insert(hello.node, hello.incarnation);
         Ok(())
@@ -203,28 +203,28 @@ impl Admission {
     ///
     /// # Errors
     /// The reason for the refusal.
-    pub fn check(&self, presented: Presented, hello: &Hello) -> Result<(), HelloRefusal> {
+    pub fn check(&self, presented: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
         if hello.protocol_max < PROTOCOLS.0 || hello.protocol_min > PROTOCOLS.1 {
             let refused = (hello.protocol_min, hello.protocol_max);
-            return Err(HelloRefusal::Protocol { refuser: PROTOCOLS, refused });
+            return Err(HandshakeRefusal::Protocol { refuser: PROTOCOLS, refused });
         }
         if hello.cluster != self.cluster {
-            return Err(HelloRefusal::Cluster { refuser: self.cluster, refused: hello.cluster });
+            return Err(HandshakeRefusal::Cluster { refuser: self.cluster, refused: hello.cluster });
         }
-        if hello.lineage != self.lineage {
-            return Err(HelloRefusal::Lineage { refuser: self.lineage, refused: hello.lineage });
+        if hello.epoch != self.lineage {
+            return Err(HandshakeRefusal::Epoch { refuser: self.lineage, refused: hello.epoch });
         }
         if hello.node != presented.node {
-            return Err(HelloRefusal::Name { certificate: presented.node, hello: hello.node });
+            return Err(HandshakeRefusal::Name { certificate: presented.node, hello: hello.node });
         }
         let node = hello.node;
-        let member = self.members.get(&node).filter(|_| node != self.me).ok_or(HelloRefusal::Unknown(node))?;
+        let member = self.members.get(&node).filter(|_| node != self.me).ok_or(HandshakeRefusal::Unknown(node))?;
         if member.key != presented.key {
-            return Err(HelloRefusal::Key(node));
+            return Err(HandshakeRefusal::Key(node));
         }
         let known = member.incarnation.max(self.seen.get(&node).copied().unwrap_or(0));
-        if hello.incarnation < known || are_of_copies(hello.incarnation, known) {
-            return Err(HelloRefusal::Stale { node, came: hello.incarnation, known });
+        if hello.incarnation < known || are_from_cloned_disks(hello.incarnation, known) {
+            return Err(HandshakeRefusal::Stale { node, came: hello.incarnation, known });
         }
         Ok(())
     }
@@ -235,10 +235,10 @@ impl Admission {
 pub enum HelloError {
     /// The other end refuses us.
     #[error("it refuses us: {0}")]
-    RefusesUs(HelloRefusal),
+    RefusesUs(HandshakeRefusal),
     /// We refuse the other end.
     #[error("we refuse it: {0}")]
-    Refused(HelloRefusal),
+    Refused(HandshakeRefusal),
     /// The connection failed in the middle.
     #[error("{}", describe(.0))]
     Connection(#[from] quinn::ConnectionError),
@@ -260,7 +260,7 @@ pub const REFUSED: VarInt = VarInt::from_u32(1);
 pub async fn introduce(
     connection: &Connection,
     me: &Hello,
-    judge: impl Fn(&Hello) -> Result<(), HelloRefusal>,
+    judge: impl Fn(&Hello) -> Result<(), HandshakeRefusal>,
 ) -> Result<Hello, HelloError> {
     let (mut send, mut recv) = connection.open_bi().await?;
     frame::write(&mut send, HELLO, &codec::encode(me)).await?;
@@ -284,7 +284,7 @@ pub async fn introduce(
 ///
 /// # Errors
 /// Either end refuses the other, or the connection fails.
-pub async fn receive<F: Future<Output = Result<(), HelloRefusal>>>(
+pub async fn receive<F: Future<Output = Result<(), HandshakeRefusal>>>(
     connection: &Connection,
     me: &Hello,
     judge: impl FnOnce(Hello) -> F,
@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId(7);
-    const LINEAGE: Lineage = Lineage { counter: 2, id: 9 };
+    const LINEAGE: ClusterEpoch = ClusterEpoch { counter: 2, id: 9 };
 
     fn peer(incarnation: u64) -> Peer {
         Peer { address: "127.0.0.1:1".parse().unwrap(), key: [2; 32], incarnation }
@@ -360,59 +360,59 @@ mod tests {
             protocol_min: 1,
             protocol_max: 3,
             cluster: CLUSTER,
-            lineage: LINEAGE,
+            epoch: LINEAGE,
             node: NodeId(2),
             incarnation: 5,
             wall: Duration::ZERO,
         }
     }
 
-    const SHOWN: Presented = Presented { node: NodeId(2), key: [2; 32] };
+    const SHOWN: PeerCertificate = PeerCertificate { node: NodeId(2), key: [2; 32] };
 
     #[test]
     fn a_member_is_heard_and_its_restarts_too() {
         let mut admission = admission();
-        assert_eq!(admission.judge(SHOWN, &hello()), Ok(()));
-        assert_eq!(admission.judge(SHOWN, &Hello { incarnation: 8, ..hello() }), Ok(()));
+        assert_eq!(admission.admit(SHOWN, &hello()), Ok(()));
+        assert_eq!(admission.admit(SHOWN, &Hello { incarnation: 8, ..hello() }), Ok(()));
         assert_eq!(
-            admission.judge(SHOWN, &Hello { incarnation: 7, ..hello() }),
-            Err(HelloRefusal::Stale { node: NodeId(2), came: 7, known: 8 })
+            admission.admit(SHOWN, &Hello { incarnation: 7, ..hello() }),
+            Err(HandshakeRefusal::Stale { node: NodeId(2), came: 7, known: 8 })
         );
         // The same count of starts, and another life.
         let copies = Admission { seen: [(NodeId(2), 0x9_0007)].into(), ..self::admission() }
-            .judge(SHOWN, &Hello { incarnation: 0x9_0008, ..hello() });
-        assert_eq!(copies, Err(HelloRefusal::Stale { node: NodeId(2), came: 0x9_0008, known: 0x9_0007 }));
+            .admit(SHOWN, &Hello { incarnation: 0x9_0008, ..hello() });
+        assert_eq!(copies, Err(HandshakeRefusal::Stale { node: NodeId(2), came: 0x9_0008, known: 0x9_0007 }));
         admission.set_members([(NodeId(2), peer(9))].into());
-        let stale = Err(HelloRefusal::Stale { node: NodeId(2), came: 8, known: 9 });
-        assert_eq!(admission.judge(SHOWN, &Hello { incarnation: 8, ..hello() }), stale);
+        let stale = Err(HandshakeRefusal::Stale { node: NodeId(2), came: 8, known: 9 });
+        assert_eq!(admission.admit(SHOWN, &Hello { incarnation: 8, ..hello() }), stale);
     }
 
     #[test]
     fn every_stranger_hears_why() {
-        let refusal = |shown, hello| admission().judge(shown, &hello).unwrap_err();
-        let other = Lineage { counter: 2, id: 8 };
+        let refusal = |shown, hello| admission().admit(shown, &hello).unwrap_err();
+        let other = ClusterEpoch { counter: 2, id: 8 };
         assert_eq!(
             refusal(SHOWN, Hello { protocol_min: 2, ..hello() }),
-            HelloRefusal::Protocol { refuser: (1, 1), refused: (2, 3) }
+            HandshakeRefusal::Protocol { refuser: (1, 1), refused: (2, 3) }
         );
         assert_eq!(
             refusal(SHOWN, Hello { cluster: ClusterId(8), ..hello() }),
-            HelloRefusal::Cluster { refuser: CLUSTER, refused: ClusterId(8) }
+            HandshakeRefusal::Cluster { refuser: CLUSTER, refused: ClusterId(8) }
         );
         assert_eq!(
-            refusal(SHOWN, Hello { lineage: other, ..hello() }),
-            HelloRefusal::Lineage { refuser: LINEAGE, refused: other }
+            refusal(SHOWN, Hello { epoch: other, ..hello() }),
+            HandshakeRefusal::Epoch { refuser: LINEAGE, refused: other }
         );
         assert_eq!(
             refusal(SHOWN, Hello { node: NodeId(3), ..hello() }),
-            HelloRefusal::Name { certificate: NodeId(2), hello: NodeId(3) }
+            HandshakeRefusal::Name { certificate: NodeId(2), hello: NodeId(3) }
         );
-        let third = Presented { node: NodeId(3), key: [2; 32] };
-        assert_eq!(refusal(third, Hello { node: NodeId(3), ..hello() }), HelloRefusal::Unknown(NodeId(3)));
-        let first = Presented { node: NodeId(1), key: [2; 32] };
+        let third = PeerCertificate { node: NodeId(3), key: [2; 32] };
+        assert_eq!(refusal(third, Hello { node: NodeId(3), ..hello() }), HandshakeRefusal::Unknown(NodeId(3)));
+        let first = PeerCertificate { node: NodeId(1), key: [2; 32] };
         let mirror = Hello { node: NodeId(1), ..hello() };
-        assert_eq!(refusal(first, mirror), HelloRefusal::Unknown(NodeId(1)), "nobody else is this node");
-        let key = Presented { node: NodeId(2), key: [3; 32] };
-        assert_eq!(refusal(key, hello()), HelloRefusal::Key(NodeId(2)));
+        assert_eq!(refusal(first, mirror), HandshakeRefusal::Unknown(NodeId(1)), "nobody else is this node");
+        let key = PeerCertificate { node: NodeId(2), key: [3; 32] };
+        assert_eq!(refusal(key, hello()), HandshakeRefusal::Key(NodeId(2)));
     }
 }

@@ -10,10 +10,10 @@
 //! A file is written beside, flushed, renamed, and its directory flushed: it is there whole or not at all.
 
 use super::authority::{
-    Authority, AuthorityError, Key, KeyHash, certificate_from_pem, certificate_to_pem, key_hash, node_of, random,
+    Authority, AuthorityError, PrivateKey, KeyHash, certificate_from_pem, certificate_to_pem, key_hash, node_of, random,
 };
 use super::hello::Peer;
-use hamesh_raft::command::{ClusterId, Lineage, NodeId, Role, WallTime};
+use hamesh_raft::command::{ClusterId, ClusterEpoch, NodeId, Role, WallTime};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ pub struct NodeRecord {
     /// The cluster's name for people.
     pub cluster_name: String,
     /// The line of history that this node's disk is on.
-    pub lineage: Lineage,
+    pub epoch: ClusterEpoch,
 }
 
 /// A member's identity, complete and checked.
@@ -46,7 +46,7 @@ pub struct Identity {
     /// Id, name, cluster, lineage.
     pub record: NodeRecord,
     /// The node's private key.
-    pub key: Key,
+    pub key: PrivateKey,
     /// The node's certificate.
     pub certificate: Shown,
     /// The CA's certificate.
@@ -128,22 +128,22 @@ impl Identity {
     ///
     /// # Errors
     /// The directory holds an identity already, or cannot be written.
-    pub fn found(
+    pub fn bootstrap(
         data_dir: &Path,
         name: &str,
         cluster_name: &str,
         role: Role,
         now: WallTime,
     ) -> Result<Self, IdentityError> {
-        refuse_member(data_dir)?;
+        ensure_not_member(data_dir)?;
         let cluster = ClusterId(u128::from_be_bytes(random()?));
-        let lineage = Lineage { counter: 1, id: u64::from_be_bytes(random()?) };
+        let lineage = ClusterEpoch { counter: 1, id: u64::from_be_bytes(random()?) };
         let id = NodeId(1);
-        let record = NodeRecord { id, name: name.into(), role, cluster, cluster_name: cluster_name.into(), lineage };
+        let record = NodeRecord { id, name: name.into(), role, cluster, cluster_name: cluster_name.into(), epoch: lineage };
         let authority = Authority::create(cluster, now)?;
         let key = pending_key(data_dir)?;
         let certificate = authority.sign_own(&key, id, now)?;
-        write_file(&data_dir.join("ca.key"), authority.key_pem().as_bytes(), 0o600)?;
+        write_atomically(&data_dir.join("ca.key"), authority.key_pem().as_bytes(), 0o600)?;
         install(data_dir, &record, &certificate, authority.certificate(), &BTreeMap::new())?;
         let ca = authority.certificate().clone();
         Ok(Self { record, key, certificate: certificate.into(), ca, authority: Some(Arc::new(authority)) })
@@ -176,7 +176,7 @@ impl Identity {
     pub fn renew(&self, data_dir: &Path, certificate: CertificateDer<'static>) -> Result<(), IdentityError> {
         let path = data_dir.join("node.pem");
         check_own(&certificate, &self.record, &self.key, &path)?;
-        write_file(&path, certificate_to_pem(&certificate).as_bytes(), 0o644)?;
+        write_atomically(&path, certificate_to_pem(&certificate).as_bytes(), 0o644)?;
         self.certificate.set(certificate);
         Ok(())
     }
@@ -193,7 +193,7 @@ impl Identity {
 fn check_own(
     certificate: &CertificateDer<'_>,
     record: &NodeRecord,
-    key: &Key,
+    key: &PrivateKey,
     path: &Path,
 ) -> Result<(), IdentityError> {
     let named = node_of(certificate, record.cluster).map_err(damaged(path))?;
@@ -215,8 +215,8 @@ pub fn install(
     ca: &CertificateDer<'_>,
     members: &BTreeMap<NodeId, Peer>,
 ) -> Result<(), IdentityError> {
-    write_file(&data_dir.join("ca.pem"), certificate_to_pem(ca).as_bytes(), 0o644)?;
-    write_file(&data_dir.join("node.pem"), certificate_to_pem(certificate).as_bytes(), 0o644)?;
+    write_atomically(&data_dir.join("ca.pem"), certificate_to_pem(ca).as_bytes(), 0o644)?;
+    write_atomically(&data_dir.join("node.pem"), certificate_to_pem(certificate).as_bytes(), 0o644)?;
     let list = MembersFile { member: members.iter().map(|(id, peer)| MemberEntry::of(*id, peer)).collect() };
     write_toml(&data_dir.join("members.toml"), &list)?;
     write_record(data_dir, record)
@@ -236,7 +236,7 @@ pub fn write_record(data_dir: &Path, record: &NodeRecord) -> Result<(), Identity
 /// Not the CA's key, or the directory cannot be written.
 pub fn install_authority(data_dir: &Path, identity: &Identity, key_pem: &str) -> Result<Authority, IdentityError> {
     let authority = Authority::restore(identity.record.cluster, identity.ca.clone(), key_pem)?;
-    write_file(&data_dir.join("ca.key"), key_pem.as_bytes(), 0o600)?;
+    write_atomically(&data_dir.join("ca.key"), key_pem.as_bytes(), 0o600)?;
     Ok(authority)
 }
 
@@ -244,7 +244,7 @@ pub fn install_authority(data_dir: &Path, identity: &Identity, key_pem: &str) ->
 ///
 /// # Errors
 /// The file is missing or damaged.
-pub fn first_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, IdentityError> {
+pub fn initial_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, IdentityError> {
     let path = data_dir.join("members.toml");
     let file: MembersFile = toml::from_str(&read(&path)?).map_err(damaged(&path))?;
     file.member.iter().map(|entry| entry.parse().map_err(damaged(&path))).collect()
@@ -254,12 +254,12 @@ pub fn first_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, Identity
 ///
 /// # Errors
 /// It cannot be read or written.
-pub fn pending_key(data_dir: &Path) -> Result<Key, IdentityError> {
+pub fn pending_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
     match read_key(data_dir) {
         Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-            let key = Key::generate()?;
+            let key = PrivateKey::generate()?;
             fs::create_dir_all(data_dir).map_err(file("create", data_dir))?;
-            write_file(&data_dir.join("node.key"), key.to_pem().as_bytes(), 0o600)?;
+            write_atomically(&data_dir.join("node.key"), key.to_pem().as_bytes(), 0o600)?;
             Ok(key)
         }
         other => other,
@@ -270,7 +270,7 @@ pub fn pending_key(data_dir: &Path) -> Result<Key, IdentityError> {
 ///
 /// # Errors
 /// It is, or its record cannot be read.
-pub fn refuse_member(data_dir: &Path) -> Result<(), IdentityError> {
+pub fn ensure_not_member(data_dir: &Path) -> Result<(), IdentityError> {
     match read_record(data_dir)? {
         Some(record) => {
             Err(IdentityError::AlreadyAMember { path: data_dir.into(), node: record.id, cluster: record.cluster_name })
@@ -283,7 +283,7 @@ pub fn refuse_member(data_dir: &Path) -> Result<(), IdentityError> {
 ///
 /// # Errors
 /// Any of the steps.
-pub fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), IdentityError> {
+pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), IdentityError> {
     let beside = path.with_extension("new");
     let write = || -> io::Result<()> {
         // A file left by a crash would keep its own mode.
@@ -302,9 +302,9 @@ pub fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), IdentityEr
     write().map_err(file("write", path))
 }
 
-fn read_key(data_dir: &Path) -> Result<Key, IdentityError> {
+fn read_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
     let path = data_dir.join("node.key");
-    Key::from_pem(&secret(&path)?).map_err(damaged(&path))
+    PrivateKey::from_pem(&secret(&path)?).map_err(damaged(&path))
 }
 
 fn read_record(data_dir: &Path) -> Result<Option<NodeRecord>, IdentityError> {
@@ -333,7 +333,7 @@ fn read(path: &Path) -> Result<String, IdentityError> {
 
 fn write_toml<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError> {
     let text = toml::to_string(value).map_err(damaged(path))?;
-    write_file(path, text.as_bytes(), 0o644)
+    write_atomically(path, text.as_bytes(), 0o644)
 }
 
 fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
@@ -367,8 +367,8 @@ impl RecordFile {
             role: record.role,
             cluster: record.cluster.to_string(),
             cluster_name: record.cluster_name.clone(),
-            lineage: record.lineage.counter,
-            lineage_id: format!("{:016x}", record.lineage.id),
+            lineage: record.epoch.counter,
+            lineage_id: format!("{:016x}", record.epoch.id),
         }
     }
 
@@ -379,7 +379,7 @@ impl RecordFile {
             role: self.role,
             cluster: ClusterId(u128::from_str_radix(&self.cluster, 16)?),
             cluster_name: self.cluster_name,
-            lineage: Lineage { counter: self.lineage, id: u64::from_str_radix(&self.lineage_id, 16)? },
+            epoch: ClusterEpoch { counter: self.lineage, id: u64::from_str_radix(&self.lineage_id, 16)? },
         })
     }
 }
@@ -429,13 +429,13 @@ mod tests {
     #[test]
     fn what_init_wrote_loads_as_the_same_node() {
         let dir = tempfile::tempdir().unwrap();
-        let made = Identity::found(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
+        let made = Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
         let read = Identity::load(dir.path()).unwrap();
         assert_eq!(read.record, made.record);
         assert_eq!(read.key.hash(), made.key.hash());
         assert_eq!(read.pin().unwrap(), made.pin().unwrap());
         assert!(read.authority.is_some());
-        assert!(first_members(dir.path()).unwrap().is_empty());
+        assert!(initial_members(dir.path()).unwrap().is_empty());
         for (name, mode) in [("node.key", 0o600), ("ca.key", 0o600), ("node.toml", 0o644)] {
             assert_eq!(fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777, mode, "{name}");
         }
@@ -444,8 +444,8 @@ mod tests {
     #[test]
     fn a_second_init_changes_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let made = Identity::found(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
-        let error = Identity::found(dir.path(), "lb1", "other", Role::Director, NOW).unwrap_err();
+        let made = Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
+        let error = Identity::bootstrap(dir.path(), "lb1", "other", Role::Director, NOW).unwrap_err();
         assert!(error.to_string().contains("belongs to node n1 of the cluster edge"), "{error}");
         assert_eq!(Identity::load(dir.path()).unwrap().record, made.record);
     }
@@ -453,7 +453,7 @@ mod tests {
     #[test]
     fn a_key_that_others_can_read_is_refused_with_the_remedy() {
         let dir = tempfile::tempdir().unwrap();
-        Identity::found(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
+        Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
         fs::set_permissions(dir.path().join("node.key"), fs::Permissions::from_mode(0o640)).unwrap();
         let error = Identity::load(dir.path()).unwrap_err().to_string();
         assert!(error.contains("node.key") && error.contains("0640") && error.contains("chmod 600"), "{error}");
@@ -462,8 +462,8 @@ mod tests {
     #[test]
     fn the_certificate_of_another_key_is_refused() {
         let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        Identity::found(one.path(), "lb1", "edge", Role::Director, NOW).unwrap();
-        Identity::found(other.path(), "lb1", "edge", Role::Director, NOW).unwrap();
+        Identity::bootstrap(one.path(), "lb1", "edge", Role::Director, NOW).unwrap();
+        Identity::bootstrap(other.path(), "lb1", "edge", Role::Director, NOW).unwrap();
         fs::copy(other.path().join("node.key"), one.path().join("node.key")).unwrap();
         let error = Identity::load(one.path()).unwrap_err().to_string();
         assert!(error.contains("not the certificate of n1"), "{error}");
@@ -481,8 +481,8 @@ mod tests {
     fn a_certificate_names_one_node_of_one_cluster() {
         let cluster = ClusterId(0xabcd << 100);
         let authority = Authority::create(cluster, NOW).unwrap();
-        let key = Key::generate().unwrap();
-        let certificate = authority.sign(&key.request().unwrap(), NodeId(7), NOW).unwrap();
+        let key = PrivateKey::generate().unwrap();
+        let certificate = authority.sign(&key.signing_request().unwrap(), NodeId(7), NOW).unwrap();
         assert_eq!(node_of(&certificate, cluster).unwrap(), NodeId(7));
         assert_eq!(key_hash(&certificate).unwrap(), key.hash());
         assert!(node_of(&certificate, ClusterId(1)).is_err());

@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 
 /// A join string taken apart. It holds the invitation's secret: whoever has it may join, once, until it expires.
 #[derive(Clone, PartialEq, Eq)]
-pub struct JoinString {
+pub struct JoinToken {
     /// What it admits.
     pub role: Role,
     /// Members to ask, in this order.
@@ -32,7 +32,7 @@ pub struct JoinString {
 
 /// Why a word is not a join string.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum JoinStringError {
+pub enum JoinTokenError {
     /// Something else.
     #[error("not a join string: it begins with `hm1.`, as `hamesh token` prints it")]
     NotAJoinString,
@@ -85,12 +85,12 @@ const ENGINE: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-impl JoinString {
+impl JoinToken {
     /// A new invitation, with a random name and secret.
     ///
     /// # Errors
     /// The system gives no randomness.
-    pub fn invite(role: Role, addresses: Vec<SocketAddr>, pin: KeyHash) -> Result<Self, AuthorityError> {
+    pub fn generate(role: Role, addresses: Vec<SocketAddr>, pin: KeyHash) -> Result<Self, AuthorityError> {
         let invitation = InvitationId(u64::from_be_bytes(random()?));
         Ok(Self { role, addresses, pin, invitation, secret: random()?, config_hash: None })
     }
@@ -120,43 +120,43 @@ impl JoinString {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub fn parse(text: &str) -> Result<Self, JoinStringError> {
+    pub fn parse(text: &str) -> Result<Self, JoinTokenError> {
         let text = text.trim();
         let mut parts = text.splitn(3, '.');
         let prefix = parts.next().unwrap_or_default();
         if prefix != PREFIX {
             let newer =
                 prefix.strip_prefix("hm").is_some_and(|rest| rest.parse::<u32>().is_ok_and(|version| version > 1));
-            return Err(if newer { JoinStringError::Newer(prefix.into()) } else { JoinStringError::NotAJoinString });
+            return Err(if newer { JoinTokenError::Newer(prefix.into()) } else { JoinTokenError::NotAJoinString });
         }
         let role = match parts.next().unwrap_or_default() {
             "director" => Role::Director,
             "witness" => Role::Witness,
-            other => return Err(JoinStringError::Role(other.into())),
+            other => return Err(JoinTokenError::Role(other.into())),
         };
         let body = parts.next().unwrap_or_default();
         let known = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         if let Some((at, found)) = text.char_indices().skip(text.len() - body.len()).find(|(_, c)| !known(*c)) {
-            return Err(JoinStringError::Character { found, at: at + 1 });
+            return Err(JoinTokenError::Character { found, at: at + 1 });
         }
         // One character beyond whole bytes and groups says nothing; a cut can leave it.
         let whole = if body.len() % 4 == 1 { body.get(..body.len() - 1).unwrap_or_default() } else { body };
-        let bytes = ENGINE.decode(whole).map_err(|_| JoinStringError::Checksum)?;
+        let bytes = ENGINE.decode(whole).map_err(|_| JoinTokenError::Checksum)?;
         let Some((length, rest)) = bytes.split_first_chunk::<2>() else {
-            return Err(JoinStringError::Truncated { missing: 1 });
+            return Err(JoinTokenError::Truncated { missing: 1 });
         };
         let wanted = usize::from(u16::from_be_bytes(*length)) + CHECKSUM;
         if wanted <= LIMIT && rest.len() < wanted {
             let full = ((wanted + 2) * 4).div_ceil(3);
-            return Err(JoinStringError::Truncated { missing: full.saturating_sub(body.len()) });
+            return Err(JoinTokenError::Truncated { missing: full.saturating_sub(body.len()) });
         }
-        let (payload, check) = bytes.split_last_chunk::<CHECKSUM>().ok_or(JoinStringError::Checksum)?;
+        let (payload, check) = bytes.split_last_chunk::<CHECKSUM>().ok_or(JoinTokenError::Checksum)?;
         // Encoding again finds spare bits that the lenient decoder let pass.
         if rest.len() != wanted || checksum(role, payload) != *check || ENGINE.encode(&bytes) != body {
-            return Err(JoinStringError::Checksum);
+            return Err(JoinTokenError::Checksum);
         }
         let Payload { addresses, pin, invitation, secret, config_hash } =
-            codec::decode(payload.get(2..).unwrap_or_default(), LIMIT).map_err(|_| JoinStringError::Checksum)?;
+            codec::decode(payload.get(2..).unwrap_or_default(), LIMIT).map_err(|_| JoinTokenError::Checksum)?;
         Ok(Self { role, addresses, pin, invitation, secret, config_hash })
     }
 }
@@ -168,7 +168,7 @@ fn checksum(role: Role, bytes: &[u8]) -> [u8; CHECKSUM] {
     [a, b, c, d]
 }
 
-impl fmt::Debug for JoinString {
+impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JoinString")
             .field("role", &self.role)
@@ -182,9 +182,9 @@ impl fmt::Debug for JoinString {
 mod tests {
     use super::*;
 
-    fn sample() -> JoinString {
+    fn sample() -> JoinToken {
         let addresses = vec!["10.0.0.11:7112".parse().unwrap(), "[2001:db8::11]:7112".parse().unwrap()];
-        JoinString {
+        JoinToken {
             role: Role::Director,
             addresses,
             pin: [7; 32],
@@ -200,7 +200,7 @@ mod tests {
         println!("{} characters: {word}", word.len());
         assert!(word.starts_with("hm1.director."));
         assert!(word.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)));
-        assert_eq!(JoinString::parse(&format!(" {word}\n")).unwrap(), sample());
+        assert_eq!(JoinToken::parse(&format!(" {word}\n")).unwrap(), sample());
     }
 
     #[test]
@@ -212,7 +212,7 @@ mod tests {
                 if copy[at] != other {
                     copy[at] = other;
                     let copy: String = copy.into_iter().collect();
-                    assert!(JoinString::parse(&copy).is_err(), "{copy}");
+                    assert!(JoinToken::parse(&copy).is_err(), "{copy}");
                 }
             }
         }
@@ -222,8 +222,8 @@ mod tests {
     fn a_copy_that_lost_its_end_says_how_much() {
         let word = sample().encode();
         for kept in "hm1.director.".len() + 3..word.len() {
-            match JoinString::parse(&word[..kept]) {
-                Err(JoinStringError::Truncated { missing }) => assert_eq!(missing, word.len() - kept),
+            match JoinToken::parse(&word[..kept]) {
+                Err(JoinTokenError::Truncated { missing }) => assert_eq!(missing, word.len() - kept),
                 other => panic!("{kept}: {other:?}"),
             }
         }
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_said() {
-        let says = |text: &str| JoinString::parse(text).unwrap_err().to_string();
+        let says = |text: &str| JoinToken::parse(text).unwrap_err().to_string();
         assert!(says("K10abc::server:def").contains("begins with `hm1.`"));
         assert!(says("hm2.director.AAAA").contains("newer hamesh"));
         assert!(says("hm1.observer.AAAA").contains("neither `director` nor `witness`"));

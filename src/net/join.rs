@@ -4,15 +4,15 @@
 //! pinned CA. While it asks, it answers at its own `listen` address, so that the member can look whether the way back is
 //! open. A refused or failed join leaves nothing behind but the key, with which the next attempt is the same node.
 
-use super::authority::{AuthorityError, Key, certificate_to_pem, key_hash, node_of, sha256};
+use super::authority::{AuthorityError, PrivateKey, certificate_to_pem, key_hash, node_of, sha256};
 use super::frame::{self, FrameError};
 use super::hello::{Peer, describe, wall_now};
-use super::identity::{IdentityError, NodeRecord, install, pending_key, refuse_member, write_file};
-use super::invitation::JoinString;
-use super::reach::Timing;
+use super::identity::{IdentityError, NodeRecord, install, pending_key, ensure_not_member, write_atomically};
+use super::invitation::JoinToken;
+use super::reach::ConnectionTiming;
 use super::tls::{self, Pin, TlsError};
 use hamesh_raft::codec;
-use hamesh_raft::command::{ClusterId, InvitationId, Lineage, NodeId, Role, WallTime};
+use hamesh_raft::command::{ClusterId, InvitationId, ClusterEpoch, NodeId, Role, WallTime};
 use quinn::{ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ pub(super) const JOIN_REQUEST_LIMIT: usize = 16 << 10;
 /// The answer holds the members or cluster.toml.
 pub(super) const JOIN_ANSWER_LIMIT: usize = 4 << 20;
 /// How far the clocks may be apart: invitations expire by them.
-pub const CLOCK_LIMIT: Duration = Duration::from_secs(30);
+pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 /// One try to reach one address.
 const DIAL: Duration = Duration::from_secs(3);
 /// The member looks for the way back and commits.
@@ -77,11 +77,11 @@ pub struct JoinRequest {
 }
 
 impl JoinRequest {
-    fn new(step: JoinStep, invited: &JoinString, joiner: &Joiner, key: &Key) -> Result<Self, AuthorityError> {
+    fn new(step: JoinStep, invited: &JoinToken, joiner: &Joiner, key: &PrivateKey) -> Result<Self, AuthorityError> {
         Ok(Self {
             invitation: invited.invitation,
             secret: invited.secret,
-            csr: key.request()?,
+            csr: key.signing_request()?,
             name: joiner.name.clone(),
             role: joiner.role,
             rack: joiner.rack.clone(),
@@ -94,11 +94,11 @@ impl JoinRequest {
 
 /// What the cluster answers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum JoinAnswer {
+pub enum JoinResponse {
     /// Welcome.
     Admitted(Box<Admitted>),
     /// No, and nothing has changed.
-    Refused(Refusal),
+    Refused(JoinRefusal),
     /// Ask there; this member does not lead.
     NotLeader(SocketAddr),
     /// The member's cluster.toml. Untrusted unless it matches [`JoinString::config_hash`].
@@ -119,14 +119,14 @@ pub struct Admitted {
     /// Its name for people.
     pub cluster_name: String,
     /// Its line of history.
-    pub lineage: Lineage,
+    pub epoch: ClusterEpoch,
     /// Its members, the new one included.
     pub members: BTreeMap<NodeId, Peer>,
 }
 
 /// Why the cluster does not admit a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
+pub enum JoinRefusal {
     /// No invitation of this name with this secret.
     #[error("the cluster knows no such invitation: make one with `hamesh token` on a member")]
     UnknownInvitation,
@@ -171,7 +171,7 @@ pub enum Refusal {
         name: String,
     },
     /// The clocks differ too much.
-    #[error("this node's clock is {} {} the cluster's (limit {}): set it, best by NTP", Span(*by), if *ahead { "ahead of" } else { "behind" }, Span(CLOCK_LIMIT))]
+    #[error("this node's clock is {} {} the cluster's (limit {}): set it, best by NTP", Span(*by), if *ahead { "ahead of" } else { "behind" }, Span(MAX_CLOCK_SKEW))]
     ClockOff {
         /// How much.
         by: Duration,
@@ -251,7 +251,7 @@ pub struct Joined {
 pub enum JoinError {
     /// The cluster's answer.
     #[error("{0}")]
-    Refused(Refusal),
+    Refused(JoinRefusal),
     /// Whoever answers does not belong to the cluster that made the join string.
     #[error(
         "{address} belongs to another cluster than the join string, or somebody stands in between: its CA does not match the pin. Nothing was sent to it"
@@ -313,10 +313,10 @@ fn list(tried: &[(SocketAddr, String)]) -> String {
 ///
 /// # Errors
 /// Each wrong join has its own message; see [`JoinError`] and [`Refusal`].
-pub async fn join(invited: &JoinString, joiner: &Joiner) -> Result<Joined, JoinError> {
-    refuse_member(&joiner.data_dir)?;
+pub async fn join(invited: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinError> {
+    ensure_not_member(&joiner.data_dir)?;
     if invited.role != joiner.role {
-        return Err(JoinError::Refused(Refusal::WrongRole { invited: invited.role, asked: joiner.role }));
+        return Err(JoinError::Refused(JoinRefusal::WrongRole { invited: invited.role, asked: joiner.role }));
     }
     let key = pending_key(&joiner.data_dir)?;
     let missing_file = joiner.cluster_file.as_deref().filter(|file| !file.exists());
@@ -336,7 +336,7 @@ pub async fn join(invited: &JoinString, joiner: &Joiner) -> Result<Joined, JoinE
     let copied_cluster_file = config.is_some();
     // A witness can run with an empty file. A director would silently serve nothing.
     if let Some(file) = missing_file.filter(|_| copied_cluster_file || joiner.role == Role::Witness) {
-        write_file(file, config.unwrap_or_default().as_bytes(), 0o644)?;
+        write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644)?;
     }
     install(&joiner.data_dir, &record, &certificate, &ca, &admitted.members)?;
     Ok(Joined { record, members: admitted.members, copied_cluster_file })
@@ -344,9 +344,9 @@ pub async fn join(invited: &JoinString, joiner: &Joiner) -> Result<Joined, JoinE
 
 /// Fetches the configuration with the given hash. The members are not trusted: a witness can impersonate any of them.
 async fn fetch_config(
-    invited: &JoinString,
+    invited: &JoinToken,
     joiner: &Joiner,
-    key: &Key,
+    key: &PrivateKey,
     file: &Path,
     hash: [u8; 32],
 ) -> Result<String, JoinError> {
@@ -359,13 +359,13 @@ async fn fetch_config(
             sleep(REPEAT).await;
         }
         match ask_one(&client, address, &request).await {
-            Ok(JoinAnswer::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
-            Ok(JoinAnswer::Refused(Refusal::UnknownInvitation | Refusal::NotReady { .. }))
+            Ok(JoinResponse::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
+            Ok(JoinResponse::Refused(JoinRefusal::UnknownInvitation | JoinRefusal::NotReady { .. }))
                 if attempt < FETCH_ATTEMPTS =>
             {
                 queue.push_back((address, attempt + 1));
             }
-            Ok(JoinAnswer::Refused(refusal)) => failure = failure.or(Some(JoinError::Refused(refusal))),
+            Ok(JoinResponse::Refused(refusal)) => failure = failure.or(Some(JoinError::Refused(refusal))),
             Ok(_) => failure = Some(JoinError::ConfigUnavailable(file.to_owned())),
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
             Err(error) => return Err(error),
@@ -374,13 +374,13 @@ async fn fetch_config(
     Err(failure.unwrap_or(JoinError::Unreachable(unreachable)))
 }
 
-fn client_config(invited: &JoinString) -> Result<quinn::ClientConfig, TlsError> {
-    tls::pinned_client(Pin::Authority(invited.pin), tls::JOIN, Arc::new(tls::transport(&Timing::MESH)?))
+fn client_config(invited: &JoinToken) -> Result<quinn::ClientConfig, TlsError> {
+    tls::pinned_client(Pin::Authority(invited.pin), tls::JOIN, Arc::new(tls::transport(&ConnectionTiming::MESH)?))
 }
 
 /// Listens at the address that the node will have, with its key, for the member that looks for the way back.
-fn answer_at(listen: SocketAddr, key: &Key) -> Result<Endpoint, JoinError> {
-    let server = tls::joiner_server(key, tls::transport(&Timing::MESH)?)?;
+fn answer_at(listen: SocketAddr, key: &PrivateKey) -> Result<Endpoint, JoinError> {
+    let server = tls::joiner_server(key, tls::transport(&ConnectionTiming::MESH)?)?;
     let failed = |source| JoinError::Listen { address: listen, source };
     let socket = tls::socket(listen).map_err(failed)?;
     let endpoint =
@@ -412,7 +412,7 @@ async fn release(back: Endpoint, listen: SocketAddr) {
 }
 
 /// Asks one member after the other, and the leader that they name.
-async fn ask(invited: &JoinString, joiner: &Joiner, key: &Key) -> Result<(SocketAddr, Admitted), JoinError> {
+async fn ask(invited: &JoinToken, joiner: &Joiner, key: &PrivateKey) -> Result<(SocketAddr, Admitted), JoinError> {
     let client = client_config(invited)?;
     let mut ahead: VecDeque<SocketAddr> = invited.addresses.iter().copied().collect();
     let mut unreachable = Vec::new();
@@ -425,17 +425,17 @@ async fn ask(invited: &JoinString, joiner: &Joiner, key: &Key) -> Result<(Socket
         }
         let request = JoinRequest::new(JoinStep::Admit, invited, joiner, key)?;
         match ask_one(&client, address, &request).await {
-            Ok(JoinAnswer::Admitted(admitted)) => return Ok((address, *admitted)),
-            Ok(JoinAnswer::NotLeader(leader)) => ahead.push_front(leader),
-            Ok(JoinAnswer::Config(_)) => unreachable.push((address, "unexpected response".into())),
+            Ok(JoinResponse::Admitted(admitted)) => return Ok((address, *admitted)),
+            Ok(JoinResponse::NotLeader(leader)) => ahead.push_front(leader),
+            Ok(JoinResponse::Config(_)) => unreachable.push((address, "unexpected response".into())),
             // Another member may be ready; of the other refusals one is as good as another.
-            Ok(JoinAnswer::Refused(refusal @ Refusal::NotReady { .. })) => other = Some(JoinError::Refused(refusal)),
-            Ok(JoinAnswer::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
+            Ok(JoinResponse::Refused(refusal @ JoinRefusal::NotReady { .. })) => other = Some(JoinError::Refused(refusal)),
+            Ok(JoinResponse::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
             Err(error) => return Err(error),
         }
     }
-    let lost = || Refusal::NotReady { why: "its members name each other as the leader".into() };
+    let lost = || JoinRefusal::NotReady { why: "its members name each other as the leader".into() };
     Err(other.unwrap_or_else(|| {
         if unreachable.is_empty() { JoinError::Refused(lost()) } else { JoinError::Unreachable(unreachable) }
     }))
@@ -445,7 +445,7 @@ async fn ask_one(
     client: &quinn::ClientConfig,
     address: SocketAddr,
     request: &JoinRequest,
-) -> Result<JoinAnswer, JoinError> {
+) -> Result<JoinResponse, JoinError> {
     // From another port than `listen`: a firewall that knows this flow would let the member's look back through.
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let unreachable = |why: String| JoinError::Unreachable(vec![(address, why)]);
@@ -482,9 +482,9 @@ async fn ask_one(
 
 /// Whether the answer is about the cluster of the join string, and about our key.
 fn check(
-    invited: &JoinString,
+    invited: &JoinToken,
     joiner: &Joiner,
-    key: &Key,
+    key: &PrivateKey,
     admitted: &Admitted,
 ) -> Result<(NodeRecord, CertificateDer<'static>, CertificateDer<'static>), AuthorityError> {
     let ca = CertificateDer::from(admitted.ca.clone());
@@ -507,7 +507,7 @@ fn check(
         cluster: admitted.cluster,
         // The name is printed to the operator's terminal.
         cluster_name: admitted.cluster_name.replace(char::is_control, ""),
-        lineage: admitted.lineage,
+        epoch: admitted.epoch,
     };
     Ok((record, certificate, ca))
 }

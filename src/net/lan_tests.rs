@@ -2,15 +2,15 @@
 
 use super::arp::{self, Mac};
 use super::ndp;
-use super::neighbour::{Heard, NeighbourSocket};
-use super::vrrp::{Carries, Received, VrrpSocket};
+use super::neighbour::{NeighbourMessage, NeighbourSocket};
+use super::vrrp::{Encapsulation, ReceivedPacket, VrrpSocket};
 use crate::kernel::address::Interface;
 use crate::kernel::link::{Link, connect};
-use crate::kernel::tests::{Cable, ip, on_a_cable};
+use crate::kernel::tests::{VethPair, ip, with_veth_pair};
 use crate::testing::TIMEOUT;
-use crate::vrrp::advert::Header;
-use crate::vrrp::ah::Authentication;
-use crate::vrrp::{Password, group};
+use crate::vrrp::advert::IpHeader;
+use crate::vrrp::ah::AhAuthenticator;
+use crate::vrrp::{Password, multicast_group};
 use hamesh_raft::command::Family;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -50,14 +50,14 @@ fn an_announcement_is_that_of_keepalived() {
 #[test]
 fn only_whole_arp_frames_of_ipv4_over_ethernet_are_read() {
     let frame = arp::gratuitous(MAC, VIP);
-    let heard = Some(Heard { ip: IpAddr::V4(VIP), claimed: IpAddr::V4(VIP), mac: MAC, answers: None });
+    let heard = Some(NeighbourMessage { sender: IpAddr::V4(VIP), claimed: IpAddr::V4(VIP), mac: MAC, reply_to: None });
     assert_eq!(arp::parse(&frame), heard);
     assert_eq!(arp::parse(&[&frame[..], &[0; 18]].concat()), heard, "padded");
     let mut reply = frame;
     reply[21] = 2;
     assert_eq!(arp::parse(&reply), heard, "an announcement in the form of a reply answers nobody");
     reply[38..42].copy_from_slice(&HERE.octets());
-    assert_eq!(arp::parse(&reply).and_then(|heard| heard.answers), Some(HERE.into()));
+    assert_eq!(arp::parse(&reply).and_then(|heard| heard.reply_to), Some(HERE.into()));
     for length in 0..frame.len() {
         assert_eq!(arp::parse(&frame[..length]), None);
     }
@@ -72,7 +72,7 @@ fn only_whole_arp_frames_of_ipv4_over_ethernet_are_read() {
 fn only_whole_neighbour_discovery_that_nobody_forwarded_is_read() {
     let own: Ipv6Addr = "fe80::1".parse().unwrap();
     for (frame, ip) in [(ndp::announcement(MAC, VIP6, true), VIP6), (ndp::probe(MAC, own, VIP6), own)] {
-        assert_eq!(ndp::parse(&frame), Some(Heard { ip: ip.into(), claimed: ip.into(), mac: MAC, answers: None }));
+        assert_eq!(ndp::parse(&frame), Some(NeighbourMessage { sender: ip.into(), claimed: ip.into(), mac: MAC, reply_to: None }));
         for length in 0..78 {
             assert_eq!(ndp::parse(&frame[..length]), None);
         }
@@ -85,30 +85,30 @@ fn only_whole_neighbour_discovery_that_nobody_forwarded_is_read() {
     assert_eq!(ndp::parse(&ndp::probe(MAC, Ipv6Addr::UNSPECIFIED, VIP6)), None, "the sender has no address yet");
     let mut thief = ndp::announcement(MAC, VIP6, false);
     thief[22..38].copy_from_slice(&own.octets());
-    let heard = Heard { ip: own.into(), claimed: VIP6.into(), mac: MAC, answers: None };
+    let heard = NeighbourMessage { sender: own.into(), claimed: VIP6.into(), mac: MAC, reply_to: None };
     assert_eq!(ndp::parse(&thief), Some(heard), "what it advertises is not where it speaks from");
     thief[38..54].copy_from_slice(&own.octets());
-    assert_eq!(ndp::parse(&thief).and_then(|heard| heard.answers), Some(own.into()));
+    assert_eq!(ndp::parse(&thief).and_then(|heard| heard.reply_to), Some(own.into()));
 }
 
 #[test]
 #[ignore = "needs network namespaces"]
 fn what_is_announced_and_asked_is_heard_on_the_other_side_and_not_on_this() {
-    on_a_cable(async |cable| {
+    with_veth_pair(async |cable| {
         ip("link set eth0 address 02:00:00:00:00:01");
         let here = NeighbourSocket::open("eth0", Family::V4).unwrap();
-        let there = cable.there(|| NeighbourSocket::open("eth0", Family::V4)).unwrap();
+        let there = cable.on_peer(|| NeighbourSocket::open("eth0", Family::V4)).unwrap();
         here.announce(MAC, VIP.into(), false).unwrap();
         here.probe(MAC, HERE.into(), THERE.into()).unwrap();
         assert_eq!(
-            there.heard().await.unwrap(),
-            Heard { ip: VIP.into(), claimed: VIP.into(), mac: MAC, answers: None }
+            there.receive().await.unwrap(),
+            NeighbourMessage { sender: VIP.into(), claimed: VIP.into(), mac: MAC, reply_to: None }
         );
         assert_eq!(
-            there.heard().await.unwrap(),
-            Heard { ip: HERE.into(), claimed: HERE.into(), mac: MAC, answers: None }
+            there.receive().await.unwrap(),
+            NeighbourMessage { sender: HERE.into(), claimed: HERE.into(), mac: MAC, reply_to: None }
         );
-        assert_eq!(here.heard().await.unwrap().ip, THERE, "the neighbour's answer comes first: nothing own is heard");
+        assert_eq!(here.receive().await.unwrap().sender, THERE, "the neighbour's answer comes first: nothing own is heard");
         let error = NeighbourSocket::open("eth9", Family::V4).unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
     });
@@ -117,10 +117,10 @@ fn what_is_announced_and_asked_is_heard_on_the_other_side_and_not_on_this() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn over_ipv6_the_neighbour_is_heard_and_other_packets_are_not() {
-    on_a_cable(async |cable| {
+    with_veth_pair(async |cable| {
         let (own, neighbour) = link_local(&cable).await;
         let here = NeighbourSocket::open("eth0", Family::V6).unwrap();
-        let there = cable.there(|| NeighbourSocket::open("eth0", Family::V6)).unwrap();
+        let there = cable.on_peer(|| NeighbourSocket::open("eth0", Family::V6)).unwrap();
         // No neighbour discovery: to all nodes, so that nobody has to be asked for.
         let sender = socket2::Socket::new(socket2::Domain::IPV6, socket2::Type::DGRAM, None).unwrap();
         let everybody = std::net::SocketAddrV6::new("ff02::1".parse().unwrap(), 9, 0, eth0().await.interface.index);
@@ -128,10 +128,10 @@ fn over_ipv6_the_neighbour_is_heard_and_other_packets_are_not() {
         let mac = eth0().await.mac.unwrap();
         here.announce(mac, VIP6.into(), false).unwrap();
         here.probe(mac, own.into(), neighbour.into()).unwrap();
-        assert_eq!(there.heard().await.unwrap(), Heard { ip: VIP6.into(), claimed: VIP6.into(), mac, answers: None });
-        assert_eq!(there.heard().await.unwrap(), Heard { ip: own.into(), claimed: own.into(), mac, answers: None });
+        assert_eq!(there.receive().await.unwrap(), NeighbourMessage { sender: VIP6.into(), claimed: VIP6.into(), mac, reply_to: None });
+        assert_eq!(there.receive().await.unwrap(), NeighbourMessage { sender: own.into(), claimed: own.into(), mac, reply_to: None });
         assert_eq!(
-            here.heard().await.unwrap().ip,
+            here.receive().await.unwrap().sender,
             neighbour,
             "the neighbour's answer comes first: nothing own is heard"
         );
@@ -141,11 +141,11 @@ fn over_ipv6_the_neighbour_is_heard_and_other_packets_are_not() {
 }
 
 /// The link-local addresses of both hosts, when the kernel has found them to be no duplicates.
-async fn link_local(cable: &Cable) -> (Ipv6Addr, Ipv6Addr) {
-    let links = [connect().unwrap().0, cable.there(connect).unwrap().0];
+async fn link_local(cable: &VethPair) -> (Ipv6Addr, Ipv6Addr) {
+    let links = [connect().unwrap().0, cable.on_peer(connect).unwrap().0];
     loop {
         if let [Some(here), Some(there)] =
-            [links[0].get("eth0", &[]).await.unwrap().unwrap().v6, links[1].get("eth0", &[]).await.unwrap().unwrap().v6]
+            [links[0].get("eth0", &[]).await.unwrap().unwrap().link_local_v6, links[1].get("eth0", &[]).await.unwrap().unwrap().link_local_v6]
         {
             return (here, there);
         }
@@ -156,17 +156,17 @@ async fn link_local(cable: &Cable) -> (Ipv6Addr, Ipv6Addr) {
 #[test]
 #[ignore = "needs network namespaces"]
 fn an_advert_over_ipv6_goes_out_as_keepalived_sends_it() {
-    on_a_cable(async |cable| {
+    with_veth_pair(async |cable| {
         let (here, there) = link_local(&cable).await;
-        let (sender, receiver) = sockets(&cable, Family::V6, Carries::Vrrp).await;
-        let wire = cable.there(|| {
+        let (sender, receiver) = sockets(&cable, Family::V6, Encapsulation::Plain).await;
+        let wire = cable.on_peer(|| {
             let all = socket2::Protocol::from(i32::from(3u16.to_be()));
             socket2::Socket::new(socket2::Domain::PACKET, socket2::Type::RAW, Some(all)).unwrap()
         });
         wire.set_read_timeout(Some(TIMEOUT)).unwrap();
         let payload = [0x31, 0x33, 0x96, 1, 0, 100, 0x3c, 0xd0, 0xfd, 0x77, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0];
         let mut buffer = vec![0; 65_535];
-        for destination in [group(Family::V6), there.into()] {
+        for destination in [multicast_group(Family::V6), there.into()] {
             assert_eq!(sender.send(here.into(), destination, 255, &[payload.into()]).unwrap(), 1);
             let advert = receiver.receive(&mut buffer).await.unwrap();
             assert_eq!((advert.source, advert.destination, advert.ttl), (here.into(), destination, 255));
@@ -191,15 +191,15 @@ fn an_advert_over_ipv6_goes_out_as_keepalived_sends_it() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn an_advert_goes_out_as_keepalived_sends_it() {
-    on_a_cable(async |cable| {
+    with_veth_pair(async |cable| {
         // The VIP comes first on the interface, and is not the source all the same.
         ip("addr del 10.9.0.1/24 dev eth0");
         ip("addr add 10.9.0.10/24 dev eth0");
         ip("addr add 10.9.0.1/24 dev eth0");
-        let (here, there) = sockets(&cable, Family::V4, Carries::Vrrp).await;
+        let (here, there) = sockets(&cable, Family::V4, Encapsulation::Plain).await;
         let payload = [0x31, 0x33, 0x96, 1, 0, 100, 0x42, 0xcf, 10, 0x4d, 0, 100];
         let mut buffer = vec![0; 65_535];
-        for destination in [group(Family::V4), THERE.into()] {
+        for destination in [multicast_group(Family::V4), THERE.into()] {
             assert_eq!(here.send(HERE.into(), destination, 255, &[payload.into()]).unwrap(), 1);
             let advert = there.receive(&mut buffer).await.unwrap();
             assert_eq!((advert.source, advert.destination, advert.ttl), (HERE.into(), destination, 255));
@@ -216,10 +216,10 @@ fn an_advert_goes_out_as_keepalived_sends_it() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn many_go_out_in_their_order_and_one_that_is_refused_is_told() {
-    on_a_cable(async |cable| {
-        let (here, there) = sockets(&cable, Family::V4, Carries::Vrrp).await;
+    with_veth_pair(async |cable| {
+        let (here, there) = sockets(&cable, Family::V4, Encapsulation::Plain).await;
         let packets = [vec![1; 20], vec![2; 20], vec![3; 70_000], vec![4; 20]];
-        let send = |from: usize| here.send(HERE.into(), group(Family::V4), 255, &packets[from..]);
+        let send = |from: usize| here.send(HERE.into(), multicast_group(Family::V4), 255, &packets[from..]);
         assert_eq!(send(0).unwrap(), 2, "what is too long for IP stops the rest");
         assert_eq!(send(2).unwrap_err().raw_os_error(), Some(libc::EMSGSIZE));
         assert_eq!(send(3).unwrap(), 1);
@@ -233,27 +233,27 @@ fn many_go_out_in_their_order_and_one_that_is_refused_is_told() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn an_authenticated_advert_comes_by_a_socket_of_its_own() {
-    on_a_cable(async |cable| {
-        let (here, there) = sockets(&cable, Family::V4, Carries::Authenticated).await;
-        let (_plain, other) = sockets(&cable, Family::V4, Carries::Vrrp).await;
-        let mut ours = Authentication::new(Password::cut("key"), 6);
+    with_veth_pair(async |cable| {
+        let (here, there) = sockets(&cable, Family::V4, Encapsulation::Ah).await;
+        let (_plain, other) = sockets(&cable, Family::V4, Encapsulation::Plain).await;
+        let mut ours = AhAuthenticator::new(Password::truncated("key"), 6);
         let mut theirs = ours.clone();
         let mut buffer = [0; 128];
-        for to in [crate::vrrp::ROUTERS_V4, THERE] {
-            here.send_packet(to, &ours.seal(HERE, to, 255, b"an advert")).unwrap();
-            let Received { header, payload, source, destination, ttl, .. } = there.receive(&mut buffer).await.unwrap();
-            let told = Header { source, destination, ttl };
-            assert_eq!(told, Header { source: HERE.into(), destination: to.into(), ttl: 255 });
-            assert_eq!(theirs.open(header, payload, &told), Ok(&b"an advert"[..]), "as the kernel sent it");
+        for to in [crate::vrrp::MULTICAST_V4, THERE] {
+            here.send_packet(to, &ours.sign(HERE, to, 255, b"an advert")).unwrap();
+            let ReceivedPacket { header, payload, source, destination, ttl, .. } = there.receive(&mut buffer).await.unwrap();
+            let told = IpHeader { source, destination, ttl };
+            assert_eq!(told, IpHeader { source: HERE.into(), destination: to.into(), ttl: 255 });
+            assert_eq!(theirs.verify(header, payload, &told), Ok(&b"an advert"[..]), "as the kernel sent it");
         }
         assert!(tokio::time::timeout(Duration::from_millis(50), other.receive(&mut buffer)).await.is_err());
     });
 }
 
 /// One socket here and one there.
-async fn sockets(cable: &Cable, family: Family, carries: Carries) -> (VrrpSocket, VrrpSocket) {
+async fn sockets(cable: &VethPair, family: Family, carries: Encapsulation) -> (VrrpSocket, VrrpSocket) {
     let here = eth0().await.interface;
-    let there = cable.there(connect).unwrap().0.get("eth0", &[]).await.unwrap().unwrap().interface;
+    let there = cable.on_peer(connect).unwrap().0.get("eth0", &[]).await.unwrap().unwrap().interface;
     let open = |interface: &Interface| VrrpSocket::open(interface, family, carries).unwrap();
-    (open(&here), cable.there(|| open(&there)))
+    (open(&here), cable.on_peer(|| open(&there)))
 }

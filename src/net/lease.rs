@@ -7,7 +7,7 @@
 use super::hello::Peer;
 use super::identity::Identity;
 use super::plane::{BindError, Plane, Setup, Traffic, Way};
-use super::reach::{Reach, Timing};
+use super::reach::{PeerConnectivity, ConnectionTiming};
 use super::tls::{self, TlsError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -35,16 +35,16 @@ pub struct Datagram {
     /// Who, by certificate.
     pub from: NodeId,
     /// The connection it came on, to reply on.
-    pub via: Via,
+    pub via: ReplyPath,
     /// What.
     pub bytes: Bytes,
 }
 
 /// The connection that a datagram came on.
 #[derive(Clone)]
-pub struct Via(Connection);
+pub struct ReplyPath(Connection);
 
-impl fmt::Debug for Via {
+impl fmt::Debug for ReplyPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Via({})", self.0.stable_id())
     }
@@ -61,7 +61,7 @@ pub enum SendError {
     TooLong,
 }
 
-fn transport(timing: &Timing) -> Result<TransportConfig, TlsError> {
+fn transport(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
     let mut transport = tls::transport(timing)?;
     transport
         .datagram_receive_buffer_size(Some(1 << 16))
@@ -73,11 +73,11 @@ fn transport(timing: &Timing) -> Result<TransportConfig, TlsError> {
 
 /// A node's place in the lease plane. It lives as long as the runtime that it was opened in.
 #[derive(Clone)]
-pub struct LeasePlane {
+pub struct LeaseEndpoint {
     plane: Arc<Plane>,
 }
 
-impl LeasePlane {
+impl LeaseEndpoint {
     /// Opens the endpoint, one port above `listen`, on the runtime that this is called in: a `current_thread` one on the
     /// lease thread. Nobody is heard until [`LeasePlane::set_peers`].
     ///
@@ -87,7 +87,7 @@ impl LeasePlane {
         listen: SocketAddr,
         identity: Arc<Identity>,
         incarnation: u64,
-        timing: Timing,
+        timing: ConnectionTiming,
     ) -> Result<(Self, mpsc::Receiver<Datagram>), BindError> {
         let (deliver, datagrams) = mpsc::channel(QUEUE);
         let setup = Setup { label: "lease", alpn: &[tls::LEASE], timing, transport, address: lease_address };
@@ -105,14 +105,14 @@ impl LeasePlane {
     /// # Errors
     /// Not connected, or too long.
     pub fn send(&self, to: NodeId, bytes: Bytes) -> Result<(), SendError> {
-        self.reply(&Via(self.plane.outgoing(to).ok_or(SendError::NotConnected)?), bytes)
+        self.reply(&ReplyPath(self.plane.outgoing(to).ok_or(SendError::NotConnected)?), bytes)
     }
 
     /// Sends back on the connection that a datagram came on.
     ///
     /// # Errors
     /// The connection is gone, or too long.
-    pub fn reply(&self, via: &Via, bytes: Bytes) -> Result<(), SendError> {
+    pub fn reply(&self, via: &ReplyPath, bytes: Bytes) -> Result<(), SendError> {
         if bytes.len() > DATAGRAM_LIMIT {
             return Err(SendError::TooLong);
         }
@@ -125,7 +125,7 @@ impl LeasePlane {
     }
 
     /// Which connections there are: hints.
-    pub fn reachable(&self) -> watch::Receiver<BTreeMap<NodeId, Reach>> {
+    pub fn connectivity(&self) -> watch::Receiver<BTreeMap<NodeId, PeerConnectivity>> {
         self.plane.reach()
     }
 
@@ -156,7 +156,7 @@ impl Traffic for Datagrams {
         let deliver = self.deliver.clone();
         Box::pin(async move {
             while let Ok(bytes) = connection.read_datagram().await {
-                let datagram = Datagram { from: member, via: Via(connection.clone()), bytes };
+                let datagram = Datagram { from: member, via: ReplyPath(connection.clone()), bytes };
                 match deliver.try_send(datagram) {
                     Ok(()) => {}
                     Err(mpsc::error::TrySendError::Full(_)) => {

@@ -1,13 +1,13 @@
 //! The stream plane: questions with answers, and messages without.
 
 use super::authority::KeyHash;
-use super::frame::{self, FrameError, Kind};
-use super::hello::{HelloRefusal, Peer, describe};
+use super::frame::{self, FrameError, MessageKind};
+use super::hello::{HandshakeRefusal, Peer, describe};
 use super::identity::Identity;
 use super::join::{JOIN_ANSWER_LIMIT, JOIN_KIND, JOIN_REQUEST_LIMIT};
 pub use super::plane::BindError as MeshError;
 use super::plane::{Plane, Setup, Traffic, Way};
-use super::reach::{Reach, Timing};
+use super::reach::{PeerConnectivity, ConnectionTiming};
 use super::tls::{self, Pin};
 use futures_util::future::BoxFuture;
 use hamesh_raft::command::NodeId;
@@ -20,13 +20,13 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 /// What a node does with the messages of others. `from` is proven by certificate and admitted by the members.
-pub trait Service: Send + Sync + 'static {
+pub trait MeshHandler: Send + Sync + 'static {
     /// Answers a call. An error reaches the caller as [`CallError::Remote`].
-    fn serve(&self, from: NodeId, kind: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>>;
+    fn handle_call(&self, from: NodeId, kind: MessageKind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>>;
     /// Takes a message that nobody answers. Must not block.
-    fn told(&self, from: NodeId, kind: Kind, body: Vec<u8>);
+    fn handle_message(&self, from: NodeId, kind: MessageKind, body: Vec<u8>);
     /// Answers a join request: the one thing that somebody without a certificate is heard with.
-    fn join(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
+    fn handle_join(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
 }
 
 /// Why a call has no answer.
@@ -42,7 +42,7 @@ pub enum CallError {
     },
     /// No answer in time. The other side may have acted nevertheless.
     #[error("{node} did not answer within {deadline:?}")]
-    Deadline {
+    Timeout {
         /// Who.
         node: NodeId,
         /// The time it had.
@@ -58,7 +58,7 @@ pub enum CallError {
     },
     /// The connection was lost before the answer. The other side may have acted nevertheless.
     #[error("{node} was lost: {why}")]
-    Lost {
+    ConnectionLost {
         /// Who.
         node: NodeId,
         /// In words.
@@ -107,8 +107,8 @@ impl Mesh {
         listen: SocketAddr,
         identity: Arc<Identity>,
         incarnation: u64,
-        timing: Timing,
-        service: Arc<dyn Service>,
+        timing: ConnectionTiming,
+        service: Arc<dyn MeshHandler>,
     ) -> Result<Self, MeshError> {
         let setup = Setup {
             label: "mesh",
@@ -133,12 +133,12 @@ impl Mesh {
     ///
     /// # Errors
     /// See [`CallError`]. It fails at once when there is no connection.
-    pub async fn call(&self, to: NodeId, kind: Kind, body: Vec<u8>, deadline: Duration) -> Result<Vec<u8>, CallError> {
+    pub async fn call(&self, to: NodeId, kind: MessageKind, body: Vec<u8>, deadline: Duration) -> Result<Vec<u8>, CallError> {
         if body.len() > kind.limit() {
             return Err(CallError::TooLong { len: body.len(), limit: kind.limit() });
         }
         let Some(connection) = self.plane.outgoing(to) else {
-            let trouble = self.plane.reach().borrow().get(&to).and_then(|reach| reach.trouble.clone());
+            let trouble = self.plane.reach().borrow().get(&to).and_then(|reach| reach.last_error.clone());
             return Err(CallError::NotConnected { node: to, trouble });
         };
         match timeout(deadline, exchange(&connection, kind, &body)).await {
@@ -146,14 +146,14 @@ impl Mesh {
             Ok(Ok((_, reason))) => Err(CallError::Remote(String::from_utf8_lossy(&reason).into_owned())),
             Ok(Err(error)) => {
                 let why = connection.close_reason().map_or_else(|| error.to_string(), |reason| describe(&reason));
-                Err(CallError::Lost { node: to, why })
+                Err(CallError::ConnectionLost { node: to, why })
             }
-            Err(_) => Err(CallError::Deadline { node: to, deadline }),
+            Err(_) => Err(CallError::Timeout { node: to, deadline }),
         }
     }
 
     /// Sends a message and forgets it. Dropped when there is no connection, it is too long, or too many are under way.
-    pub fn tell(&self, to: NodeId, kind: Kind, body: Vec<u8>) {
+    pub fn send_message(&self, to: NodeId, kind: MessageKind, body: Vec<u8>) {
         let (Some(connection), Ok(permit)) = (self.plane.outgoing(to), self.tells.clone().try_acquire_owned()) else {
             return;
         };
@@ -171,7 +171,7 @@ impl Mesh {
     }
 
     /// The other members: which connections there are to each, and what is wrong with the missing ones.
-    pub fn reachable(&self) -> watch::Receiver<BTreeMap<NodeId, Reach>> {
+    pub fn connectivity(&self) -> watch::Receiver<BTreeMap<NodeId, PeerConnectivity>> {
         self.plane.reach()
     }
 
@@ -181,7 +181,7 @@ impl Mesh {
     }
 
     /// What a member said that knows a later start of this node, once one does: the disk is an old copy.
-    pub fn outlived(&self) -> watch::Receiver<Option<HelloRefusal>> {
+    pub fn superseded(&self) -> watch::Receiver<Option<HandshakeRefusal>> {
         self.plane.outlived()
     }
 
@@ -194,14 +194,14 @@ impl Mesh {
     ///
     /// # Errors
     /// This node is a clone of a running member, or its data is outdated.
-    pub async fn check_address_change(&self, previous: SocketAddr, duration: Duration) -> Result<(), HelloRefusal> {
+    pub async fn check_address_change(&self, previous: SocketAddr, duration: Duration) -> Result<(), HandshakeRefusal> {
         // Does not end at the first refusal, so that every member can report the clone.
         timeout(duration, self.plane.probe_own_identity(previous)).await.ok();
-        self.outlived().borrow().clone().map_or(Ok(()), Err)
+        self.superseded().borrow().clone().map_or(Ok(()), Err)
     }
 
     /// Whom this node refused last, and why, until it is admitted.
-    pub fn refused(&self) -> BTreeMap<NodeId, HelloRefusal> {
+    pub fn refused(&self) -> BTreeMap<NodeId, HandshakeRefusal> {
         self.plane.refused()
     }
 
@@ -210,8 +210,8 @@ impl Mesh {
     ///
     /// # Errors
     /// What went wrong, in words.
-    pub async fn reach_back(&self, address: SocketAddr, key: KeyHash) -> Result<(), String> {
-        let transport = tls::transport(&Timing::MESH).map_err(|error| error.to_string())?;
+    pub async fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> Result<(), String> {
+        let transport = tls::transport(&ConnectionTiming::MESH).map_err(|error| error.to_string())?;
         let client =
             tls::pinned_client(Pin::Key(key), tls::BACK, Arc::new(transport)).map_err(|error| error.to_string())?;
         let dial = self.plane.endpoint.connect_with(client, address, "joiner.hamesh.internal");
@@ -231,9 +231,9 @@ impl Mesh {
 }
 
 /// Gossip goes as tells; what is told with [`Kind::Gossip`] belongs into `Gossip::hear`.
-impl hamesh_gossip::Wire for Mesh {
+impl hamesh_gossip::GossipTransport for Mesh {
     fn send(&self, to: NodeId, bytes: Vec<u8>) {
-        self.tell(to, Kind::Gossip, bytes);
+        self.send_message(to, MessageKind::Gossip, bytes);
     }
 }
 
@@ -254,7 +254,7 @@ impl Drop for Question {
     }
 }
 
-pub(super) async fn exchange(connection: &Connection, kind: Kind, body: &[u8]) -> Result<(u8, Vec<u8>), FrameError> {
+pub(super) async fn exchange(connection: &Connection, kind: MessageKind, body: &[u8]) -> Result<(u8, Vec<u8>), FrameError> {
     let (send, mut recv) = connection.open_bi().await.map_err(quinn::WriteError::from)?;
     let mut question = Question { send, long: body.len() > ONE_PACKET };
     let send = &mut question.send;
@@ -273,7 +273,7 @@ pub(super) async fn exchange(connection: &Connection, kind: Kind, body: &[u8]) -
     Ok(answer)
 }
 
-pub(super) async fn post(connection: &Connection, kind: Kind, body: &[u8]) -> Result<(), FrameError> {
+pub(super) async fn post(connection: &Connection, kind: MessageKind, body: &[u8]) -> Result<(), FrameError> {
     let mut send = connection.open_uni().await.map_err(quinn::WriteError::from)?;
     send.set_priority(kind.priority()).ok();
     frame::write(&mut send, kind.byte(), body).await?;
@@ -283,7 +283,7 @@ pub(super) async fn post(connection: &Connection, kind: Kind, body: &[u8]) -> Re
 
 /// The mesh's traffic: members' calls and tells, strangers' join requests.
 struct Streams {
-    service: Arc<dyn Service>,
+    service: Arc<dyn MeshHandler>,
     strangers: Arc<Semaphore>,
     joins: Arc<Semaphore>,
 }
@@ -314,7 +314,7 @@ impl Traffic for Streams {
                 return connection.close(TURNED_AWAY, b"too many joins at once, try again");
             };
             let answering = async {
-                let answer = service.join(connection.remote_address(), body).await;
+                let answer = service.handle_join(connection.remote_address(), body).await;
                 // Another join need not wait until this answer is read.
                 drop(join);
                 answer_join(&mut send, &answer).await
@@ -328,7 +328,7 @@ impl Traffic for Streams {
     }
 }
 
-pub(super) async fn serve_member(member: NodeId, connection: &Connection, service: &Arc<dyn Service>) {
+pub(super) async fn serve_member(member: NodeId, connection: &Connection, service: &Arc<dyn MeshHandler>) {
     loop {
         let service = service.clone();
         tokio::select! {
@@ -339,11 +339,11 @@ pub(super) async fn serve_member(member: NodeId, connection: &Connection, servic
             stream = connection.accept_uni() => {
                 let Ok(mut recv) = stream else { return };
                 tokio::spawn(async move {
-                    let limit = |kind| Kind::of(kind).map(Kind::limit);
+                    let limit = |kind| MessageKind::of(kind).map(MessageKind::limit);
                     match timeout(TELL_PATIENCE, frame::read_last(&mut recv, limit)).await {
                         Ok(Ok((kind, body))) => {
-                            if let Ok(kind) = Kind::of(kind) {
-                                service.told(member, kind, body);
+                            if let Ok(kind) = MessageKind::of(kind) {
+                                service.handle_message(member, kind, body);
                             }
                         }
                         Ok(Err(error)) => tracing::debug!(%member, %error, "message refused"),
@@ -355,12 +355,12 @@ pub(super) async fn serve_member(member: NodeId, connection: &Connection, servic
     }
 }
 
-async fn serve_call(member: NodeId, service: Arc<dyn Service>, mut send: SendStream, mut recv: RecvStream) {
-    let read = frame::read_last(&mut recv, |kind| Kind::of(kind).map(Kind::limit)).await;
-    let (status, answer) = match read.and_then(|(kind, body)| Ok((Kind::of(kind)?, body))) {
+async fn serve_call(member: NodeId, service: Arc<dyn MeshHandler>, mut send: SendStream, mut recv: RecvStream) {
+    let read = frame::read_last(&mut recv, |kind| MessageKind::of(kind).map(MessageKind::limit)).await;
+    let (status, answer) = match read.and_then(|(kind, body)| Ok((MessageKind::of(kind)?, body))) {
         Ok((kind, body)) => {
             send.set_priority(kind.priority()).ok();
-            match service.serve(member, kind, body).await {
+            match service.handle_call(member, kind, body).await {
                 Ok(answer) if answer.len() <= kind.limit() => (DONE, answer),
                 Ok(answer) => (FAILED, format!("an answer of {} bytes is too long", answer.len()).into_bytes()),
                 Err(reason) => (FAILED, reason.into_bytes()),

@@ -35,7 +35,7 @@ pub(crate) mod sys;
 mod tls;
 pub mod vrrp;
 
-pub use reach::{Link, Reach, Timing};
+pub use reach::{ConnectionInfo, PeerConnectivity, ConnectionTiming};
 
 #[cfg(test)]
 mod tests;

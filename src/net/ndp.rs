@@ -1,7 +1,7 @@
 //! Neighbour discovery over Ethernet (RFC 4861): announcements of IPv6 VIPs, probes of neighbours, and what the LAN says.
 
 use super::arp::Mac;
-use super::neighbour::Heard;
+use super::neighbour::NeighbourMessage;
 use crate::vrrp::checksum;
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -75,7 +75,7 @@ fn frame(
 
 /// Reads the sender out of a frame, if it is a solicitation or an advertisement that no router has forwarded. What asks
 /// for a duplicate has no sender.
-pub fn parse(frame: &[u8]) -> Option<Heard> {
+pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
     let whole = frame.get(..MESSAGE + 24)?;
     let is_discovery = whole[12..14] == ETHERTYPE.to_be_bytes()
         && whole[14] >> 4 == 6
@@ -87,5 +87,5 @@ pub fn parse(frame: &[u8]) -> Option<Heard> {
     let mac = whole[6..12].try_into().ok()?;
     let to = Ipv6Addr::from(<[u8; 16]>::try_from(&whole[38..54]).ok()?);
     let answers = (whole[MESSAGE] == ADVERTISEMENT && !to.is_multicast()).then_some(IpAddr::V6(to));
-    (is_discovery && !source.is_unspecified()).then_some(Heard { ip: IpAddr::V6(source), claimed, mac, answers })
+    (is_discovery && !source.is_unspecified()).then_some(NeighbourMessage { sender: IpAddr::V6(source), claimed, mac, reply_to: answers })
 }

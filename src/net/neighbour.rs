@@ -12,15 +12,15 @@ use std::os::fd::AsRawFd;
 
 /// Who spoke.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Heard {
+pub struct NeighbourMessage {
     /// The sender's address, as it says. Zero in ARP that asks for a duplicate (RFC 5227).
-    pub ip: IpAddr,
+    pub sender: IpAddr,
     /// The address that it says is at `mac`: its own, or the one that it advertises.
     pub claimed: IpAddr,
     /// The sender's hardware address, as it says.
     pub mac: Mac,
     /// Whose question it answers, if it does.
-    pub answers: Option<IpAddr>,
+    pub reply_to: Option<IpAddr>,
 }
 
 /// Sends and hears the neighbour protocol of one family on one interface, except what this host sends.
@@ -98,9 +98,9 @@ impl NeighbourSocket {
     ///
     /// # Errors
     /// The socket's: the interface is down or gone.
-    pub async fn heard(&self) -> io::Result<Heard> {
+    pub async fn receive(&self) -> io::Result<NeighbourMessage> {
         loop {
-            match self.try_heard() {
+            match self.try_receive() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => sys::readable(&self.socket).await?,
                 heard => return heard,
             }
@@ -111,7 +111,7 @@ impl NeighbourSocket {
     ///
     /// # Errors
     /// `WouldBlock` where there is none; otherwise as [`NeighbourSocket::heard`].
-    pub fn try_heard(&self) -> io::Result<Heard> {
+    pub fn try_receive(&self) -> io::Result<NeighbourMessage> {
         let mut frame = [0; 128];
         loop {
             let length = rustix::io::read(&self.socket, &mut frame[..])?;
@@ -150,13 +150,13 @@ fn only_discovery() -> [SockFilter; 7] {
 ///
 /// # Errors
 /// The kernel does not list them.
-pub fn is_own(mac: Mac) -> io::Result<bool> {
+pub fn is_local_mac(mac: Mac) -> io::Result<bool> {
     let of = |address: Option<&LinkAddr>| address.and_then(LinkAddr::addr) == Some(mac);
     Ok(getifaddrs()?.any(|interface| of(interface.address.as_ref().and_then(SockaddrStorage::as_link_addr))))
 }
 
 /// As people write it.
-pub fn written(mac: Mac) -> String {
+pub fn format_mac(mac: Mac) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 

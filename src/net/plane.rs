@@ -6,9 +6,9 @@
 mod clones;
 
 use super::authority::{KeyHash, node_name};
-use super::hello::{self, Admission, Hello, HelloError, HelloRefusal, PROTOCOLS, Peer, Presented, describe, wall_now};
+use super::hello::{self, Admission, Hello, HelloError, HandshakeRefusal, PROTOCOLS, Peer, PeerCertificate, describe, wall_now};
 use super::identity::Identity;
-use super::reach::{LONGEST, Link, Reach, Timing};
+use super::reach::{LONGEST, ConnectionInfo, PeerConnectivity, ConnectionTiming};
 use super::tls::{self, Clients, TlsError};
 use futures_util::future::BoxFuture;
 use hamesh_raft::command::NodeId;
@@ -58,8 +58,8 @@ pub(super) struct Setup {
     pub label: &'static str,
     /// The members' protocol, then those of strangers.
     pub alpn: &'static [&'static [u8]],
-    pub timing: Timing,
-    pub transport: fn(&Timing) -> Result<TransportConfig, TlsError>,
+    pub timing: ConnectionTiming,
+    pub transport: fn(&ConnectionTiming) -> Result<TransportConfig, TlsError>,
     /// From the member's `listen` to this plane's address.
     pub address: fn(SocketAddr) -> SocketAddr,
 }
@@ -75,9 +75,9 @@ pub(super) struct Plane {
     /// The runtime that drives this plane: callers may be on another one, or on none.
     pub runtime: tokio::runtime::Handle,
     state: Mutex<State>,
-    reach: watch::Sender<BTreeMap<NodeId, Reach>>,
+    reach: watch::Sender<BTreeMap<NodeId, PeerConnectivity>>,
     /// What a member said that knows a later start of this node.
-    outlived: watch::Sender<Option<HelloRefusal>>,
+    outlived: watch::Sender<Option<HandshakeRefusal>>,
 }
 
 struct State {
@@ -86,7 +86,7 @@ struct State {
     outgoing: BTreeMap<NodeId, Connection>,
     incoming: BTreeMap<NodeId, Connection>,
     /// Whom we refused last and why, members or not. Only bearers of a certificate get in here.
-    refused: BTreeMap<NodeId, HelloRefusal>,
+    refused: BTreeMap<NodeId, HandshakeRefusal>,
     /// The address and time of the last refused clone of each member.
     clones: BTreeMap<NodeId, (SocketAddr, Instant)>,
 }
@@ -131,10 +131,10 @@ impl Plane {
         let alpn = setup.alpn.first().copied().unwrap_or_default();
         let mut tries = Vec::new();
         let mut timing = setup.timing;
-        while timing.attempt <= setup.timing.attempt * LONGEST {
+        while timing.connect_timeout <= setup.timing.connect_timeout * LONGEST {
             let transport = Arc::new((setup.transport)(&timing)?);
-            tries.push((timing.attempt, tls::client(&identity, alpn, transport)?));
-            timing.attempt *= 2;
+            tries.push((timing.connect_timeout, tls::client(&identity, alpn, transport)?));
+            timing.connect_timeout *= 2;
         }
         let address = (setup.address)(listen);
         let failed = |source| BindError::Socket { address, source };
@@ -143,7 +143,7 @@ impl Plane {
         let endpoint = Endpoint::new(config, Some(server), socket, Arc::new(TokioRuntime)).map_err(failed)?;
         let record = &identity.record;
         let state = State {
-            admission: Admission::new(record.id, record.cluster, record.lineage),
+            admission: Admission::new(record.id, record.cluster, record.epoch),
             dials: BTreeMap::new(),
             outgoing: BTreeMap::new(),
             incoming: BTreeMap::new(),
@@ -204,16 +204,16 @@ impl Plane {
         self.state().outgoing.get(&to).cloned()
     }
 
-    pub fn reach(&self) -> watch::Receiver<BTreeMap<NodeId, Reach>> {
+    pub fn reach(&self) -> watch::Receiver<BTreeMap<NodeId, PeerConnectivity>> {
         self.reach.subscribe()
     }
 
     /// What a member said that knows a later start of this node, once one does.
-    pub fn outlived(&self) -> watch::Receiver<Option<HelloRefusal>> {
+    pub fn outlived(&self) -> watch::Receiver<Option<HandshakeRefusal>> {
         self.outlived.subscribe()
     }
 
-    pub fn refused(&self) -> BTreeMap<NodeId, HelloRefusal> {
+    pub fn refused(&self) -> BTreeMap<NodeId, HandshakeRefusal> {
         self.state().refused.clone()
     }
 
@@ -240,7 +240,7 @@ impl Plane {
             protocol_min: PROTOCOLS.0,
             protocol_max: PROTOCOLS.1,
             cluster: record.cluster,
-            lineage: record.lineage,
+            epoch: record.epoch,
             node: record.id,
             incarnation: self.incarnation,
             wall: wall_now(),
@@ -251,13 +251,13 @@ impl Plane {
     async fn keep(self: Arc<Self>, node: NodeId, peer: Peer, heard: Arc<Notify>) {
         let address = (self.setup.address)(peer.address);
         let timing = self.setup.timing;
-        let anew = || (timing.pause_min, self.tries.iter());
+        let anew = || (timing.backoff_min, self.tries.iter());
         let (mut pause, mut tries) = anew();
         loop {
             let Some((patience, client)) = tries.next().or(self.tries.last()) else { return };
             let tried = tokio::select! {
                 tried = timeout(*patience, self.dial(node, address, client)) => tried,
-                () = heard.notified(), if *patience > timing.attempt => {
+                () = heard.notified(), if *patience > timing.connect_timeout => {
                     (pause, tries) = anew();
                     continue;
                 }
@@ -291,7 +291,7 @@ impl Plane {
             self.trouble(node, trouble);
             // Half of it random, so that two nodes that lost each other do not stay in step.
             let pausing = timeout(pause.mul_f64(0.5 + fastrand::f64() / 2.0), heard.notified());
-            pause = (pause * 2).min(timing.pause_max);
+            pause = (pause * 2).min(timing.backoff_max);
             if pausing.await.is_ok() {
                 (pause, tries) = anew();
             }
@@ -306,11 +306,11 @@ impl Plane {
     ) -> Result<(Connection, Hello), DialError> {
         let cluster = self.identity.record.cluster;
         let connection = self.endpoint.connect_with(client.clone(), address, &node_name(node, cluster))?.await?;
-        let shown = Presented::of(&connection, cluster).map_err(HelloError::Refused)?;
+        let shown = PeerCertificate::of(&connection, cluster).map_err(HelloError::Refused)?;
         let greeted = hello::introduce(&connection, &self.hello(), |hello| self.judge(shown, hello)).await;
         match greeted {
             Ok(hello) => Ok((connection, hello)),
-            Err(HelloError::RefusesUs(reason @ (HelloRefusal::Stale { .. } | HelloRefusal::Duplicate { .. }))) => {
+            Err(HelloError::RefusesUs(reason @ (HandshakeRefusal::Stale { .. } | HandshakeRefusal::Duplicate { .. }))) => {
                 self.outlived.send_replace(Some(reason.clone()));
                 Err(HelloError::RefusesUs(reason).into())
             }
@@ -347,7 +347,7 @@ impl Plane {
             tokio::spawn(async move {
                 let address = incoming.remote_address();
                 let received =
-                    timeout(HANDSHAKE_TIMEOUT.max(plane.setup.timing.attempt), plane.receive(incoming)).await;
+                    timeout(HANDSHAKE_TIMEOUT.max(plane.setup.timing.connect_timeout), plane.receive(incoming)).await;
                 drop(permit);
                 match received {
                     Ok(Ok(Received::Member(shown, connection, hello))) => plane.take(shown, connection, &hello).await,
@@ -372,7 +372,7 @@ impl Plane {
         if protocol.as_deref() != self.setup.alpn.first().copied() {
             return Ok(Received::Stranger(connection));
         }
-        let shown = match Presented::of(&connection, self.identity.record.cluster) {
+        let shown = match PeerCertificate::of(&connection, self.identity.record.cluster) {
             Ok(shown) => shown,
             Err(reason) => {
                 connection.close(hello::REFUSED, reason.to_string().as_bytes());
@@ -383,7 +383,7 @@ impl Plane {
         let judged =
             hello::receive(&connection, &self.hello(), |hello| self.check_incoming(shown, hello, source)).await;
         // The failure of a clone does not concern the connected original.
-        let connected = self.reach.borrow().get(&shown.node).is_some_and(Reach::is_up);
+        let connected = self.reach.borrow().get(&shown.node).is_some_and(PeerConnectivity::is_up);
         if let Err(error) = &judged
             && !connected
         {
@@ -393,7 +393,7 @@ impl Plane {
     }
 
     /// Carries a member's connection until it is over.
-    async fn take(&self, shown: Presented, connection: Connection, hello: &Hello) {
+    async fn take(&self, shown: PeerCertificate, connection: Connection, hello: &Hello) {
         let node = shown.node;
         {
             let mut state = self.state();
@@ -428,12 +428,12 @@ impl Plane {
         }
     }
 
-    fn judge(&self, shown: Presented, hello: &Hello) -> Result<(), HelloRefusal> {
-        let judged = self.state().admission.judge(shown, hello);
+    fn judge(&self, shown: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
+        let judged = self.state().admission.admit(shown, hello);
         self.record_result(shown, judged)
     }
 
-    fn record_result(&self, shown: Presented, judged: Result<(), HelloRefusal>) -> Result<(), HelloRefusal> {
+    fn record_result(&self, shown: PeerCertificate, judged: Result<(), HandshakeRefusal>) -> Result<(), HandshakeRefusal> {
         let mut state = self.state();
         match &judged {
             Ok(()) => {
@@ -448,7 +448,7 @@ impl Plane {
         judged
     }
 
-    fn linked(&self, node: NodeId, way: Way, link: Option<Link>) {
+    fn linked(&self, node: NodeId, way: Way, link: Option<ConnectionInfo>) {
         self.reach.send_if_modified(|reach| {
             let Some(entry) = reach.get_mut(&node) else { return false };
             match way {
@@ -456,7 +456,7 @@ impl Plane {
                 Way::Incoming => entry.incoming = link,
             }
             if entry.outgoing.is_some() && entry.incoming.is_some() {
-                entry.trouble = None;
+                entry.last_error = None;
             }
             true
         });
@@ -464,9 +464,9 @@ impl Plane {
 
     fn trouble(&self, node: NodeId, trouble: String) {
         self.reach.send_if_modified(|reach| match reach.get_mut(&node) {
-            Some(entry) if entry.trouble.as_ref() != Some(&trouble) => {
+            Some(entry) if entry.last_error.as_ref() != Some(&trouble) => {
                 tracing::debug!(%node, %trouble, plane = self.setup.label, "not connected");
-                entry.trouble = Some(trouble);
+                entry.last_error = Some(trouble);
                 true
             }
             Some(_) | None => false,
@@ -475,7 +475,7 @@ impl Plane {
 }
 
 enum Received {
-    Member(Presented, Connection, Hello),
+    Member(PeerCertificate, Connection, Hello),
     Stranger(Connection),
 }
 
@@ -489,11 +489,11 @@ enum DialError {
     Hello(#[from] HelloError),
 }
 
-fn link(connection: &Connection, hello: &Hello) -> Link {
-    Link {
+fn link(connection: &Connection, hello: &Hello) -> ConnectionInfo {
+    ConnectionInfo {
         since: Instant::now(),
         rtt: connection.rtt(),
-        clock_off: wall_now().abs_diff(hello.wall),
+        clock_skew: wall_now().abs_diff(hello.wall),
         incarnation: hello.incarnation,
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! Resumption would skip the check of a certificate that has been refused since; early data can be replayed.
 
-use super::authority::{AuthorityError, Key, KeyHash, key_hash, random};
+use super::authority::{AuthorityError, PrivateKey, KeyHash, key_hash, random};
 use super::identity::Identity;
-use super::reach::Timing;
+use super::reach::ConnectionTiming;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use quinn::{ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, TransportConfig, VarInt};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -92,7 +92,7 @@ pub(super) fn client(
 }
 
 /// The server side of a joiner, which has a key and no certificate yet.
-pub(super) fn joiner_server(key: &Key, transport: TransportConfig) -> Result<quinn::ServerConfig, TlsError> {
+pub(super) fn joiner_server(key: &PrivateKey, transport: TransportConfig) -> Result<quinn::ServerConfig, TlsError> {
     let config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()
@@ -119,10 +119,10 @@ const UNKNOWN_WINDOW: VarInt = VarInt::from_u32(64 << 10);
 pub(super) const MEMBER_WINDOW: VarInt = VarInt::from_u32(8 << 20);
 
 /// Spans and bounds of one connection.
-pub(super) fn transport(timing: &Timing) -> Result<TransportConfig, TlsError> {
+pub(super) fn transport(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
     let mut transport = TransportConfig::default();
     transport
-        .max_idle_timeout(Some(IdleTimeout::try_from(timing.idle)?))
+        .max_idle_timeout(Some(IdleTimeout::try_from(timing.idle_timeout)?))
         .keep_alive_interval(Some(timing.keepalive))
         .initial_rtt(timing.round_trip())
         // Every path takes packets of 1200 bytes. To look for longer ones fills a thin line when all members connect.
@@ -139,7 +139,7 @@ pub(super) fn transport(timing: &Timing) -> Result<TransportConfig, TlsError> {
 ///
 /// For that its reset tokens outlive the process, and its connection ids carry no mark of the process: quinn's own do, and
 /// a packet for another process's id is dropped without a reset.
-pub(super) fn endpoint(key: &Key, label: &str) -> Result<EndpointConfig, TlsError> {
+pub(super) fn endpoint(key: &PrivateKey, label: &str) -> Result<EndpointConfig, TlsError> {
     let run = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &random::<32>()?);
     let mut config = EndpointConfig::new(Arc::new(key.derive(label)));
     config.cid_generator(move || Box::new(PlainIds { run: run.clone(), next: 0 }));

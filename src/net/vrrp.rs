@@ -1,9 +1,9 @@
 //! VRRP: one raw socket for each interface, family and IP protocol.
 
-use super::arrived::{Arrived, receive_v6};
+use super::arrived::{PacketInfo, receive_v6};
 use super::sys;
 use crate::kernel::address::Interface;
-use crate::vrrp::{PROTOCOL, ROUTERS_V4, ROUTERS_V6, TTL};
+use crate::vrrp::{PROTOCOL, MULTICAST_V4, MULTICAST_V6, TTL};
 use hamesh_raft::command::Family;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover, set_socket_recv_buffer_size_force};
@@ -21,25 +21,25 @@ const ROOM: usize = 512 << 10;
 
 /// What the IP header says that our packets carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Carries {
+pub enum Encapsulation {
     /// VRRP itself.
-    Vrrp,
+    Plain,
     /// An authentication header, and behind it VRRP (RFC 2338 section 5.3.6.3).
-    Authenticated,
+    Ah,
 }
 
-impl Carries {
+impl Encapsulation {
     fn protocol(self) -> Protocol {
         match self {
-            Self::Vrrp => Protocol::from(i32::from(PROTOCOL)),
-            Self::Authenticated => Protocol::from(51),
+            Self::Plain => Protocol::from(i32::from(PROTOCOL)),
+            Self::Ah => Protocol::from(51),
         }
     }
 }
 
 /// A packet that came in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Received<'a> {
+pub struct ReceivedPacket<'a> {
     /// The whole IPv4 header: an authentication header covers it. Empty for IPv6, whose header the kernel keeps.
     pub header: &'a [u8],
     /// What is behind the IP header.
@@ -67,18 +67,18 @@ impl VrrpSocket {
     ///
     /// # Errors
     /// Without CAP_NET_RAW and CAP_NET_ADMIN; when the interface is gone; when the kernel has no such family.
-    pub fn open(interface: &Interface, family: Family, carries: Carries) -> io::Result<Self> {
+    pub fn open(interface: &Interface, family: Family, carries: Encapsulation) -> io::Result<Self> {
         let socket = raw(interface, family, carries)?;
         match family {
             Family::V4 => {
-                socket.join_multicast_v4_n(&ROUTERS_V4, &InterfaceIndexOrAddress::Index(interface.index))?;
+                socket.join_multicast_v4_n(&MULTICAST_V4, &InterfaceIndexOrAddress::Index(interface.index))?;
                 socket.set_multicast_all_v4(false)?;
                 sends_v4(&socket)?;
                 // An authentication header covers the IP header: who makes the one makes the other.
-                socket.set_header_included_v4(carries == Carries::Authenticated)?;
+                socket.set_header_included_v4(carries == Encapsulation::Ah)?;
             }
             Family::V6 => {
-                socket.join_multicast_v6(&ROUTERS_V6, interface.index)?;
+                socket.join_multicast_v6(&MULTICAST_V6, interface.index)?;
                 setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
                 setsockopt(&socket, sockopt::Ipv6RecvHopLimit, &true)?;
                 sends_v6(&socket)?;
@@ -112,12 +112,12 @@ impl VrrpSocket {
     ///
     /// # Errors
     /// As [`VrrpSocket::open`].
-    pub fn outward(device: &Interface, family: Family, carries: Carries) -> io::Result<Self> {
+    pub fn open_send_only(device: &Interface, family: Family, carries: Encapsulation) -> io::Result<Self> {
         let socket = raw(device, family, carries)?;
         match family {
             Family::V4 => {
                 sends_v4(&socket)?;
-                socket.set_header_included_v4(carries == Carries::Authenticated)?;
+                socket.set_header_included_v4(carries == Encapsulation::Ah)?;
             }
             Family::V6 => sends_v6(&socket)?,
         }
@@ -170,7 +170,7 @@ impl VrrpSocket {
     ///
     /// # Errors
     /// The socket's: the interface is down or gone. Outside a tokio runtime.
-    pub async fn receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<Received<'a>> {
+    pub async fn receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<ReceivedPacket<'a>> {
         let (header, arrived) = loop {
             match self.read(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => sys::readable(&self.socket).await?,
@@ -184,13 +184,13 @@ impl VrrpSocket {
     ///
     /// # Errors
     /// `WouldBlock` where there is none; otherwise as [`VrrpSocket::receive`].
-    pub fn try_receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<Received<'a>> {
+    pub fn try_receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<ReceivedPacket<'a>> {
         let (header, arrived) = self.read(buffer)?;
         Ok(received(buffer, header, arrived))
     }
 
     /// How long the IP header in the buffer is, and what came.
-    fn read(&self, buffer: &mut [u8]) -> io::Result<(usize, Arrived)> {
+    fn read(&self, buffer: &mut [u8]) -> io::Result<(usize, PacketInfo)> {
         let interface = self.interface;
         loop {
             match self.family {
@@ -202,7 +202,7 @@ impl VrrpSocket {
                         && usize::from(first & 0xf) * 4 <= length
                     {
                         let [source, destination] = [[s0, s1, s2, s3], [d0, d1, d2, d3]].map(IpAddr::from);
-                        let arrived = Arrived { source, destination, ttl, interface, length };
+                        let arrived = PacketInfo { source, destination, ttl, interface, length };
                         return Ok((usize::from(first & 0xf) * 4, arrived));
                     }
                 }
@@ -225,13 +225,13 @@ fn control(level: i32, (kind, data): (i32, &[u8])) -> Vec<u8> {
     message
 }
 
-fn received(buffer: &[u8], header: usize, arrived: Arrived) -> Received<'_> {
-    let Arrived { source, destination, ttl, interface, length } = arrived;
+fn received(buffer: &[u8], header: usize, arrived: PacketInfo) -> ReceivedPacket<'_> {
+    let PacketInfo { source, destination, ttl, interface, length } = arrived;
     let (header, payload) = buffer[..length].split_at(header);
-    Received { header, payload, source, destination, ttl, interface }
+    ReceivedPacket { header, payload, source, destination, ttl, interface }
 }
 
-fn raw(interface: &Interface, family: Family, carries: Carries) -> io::Result<Socket> {
+fn raw(interface: &Interface, family: Family, carries: Encapsulation) -> io::Result<Socket> {
     let domain = match family {
         Family::V4 => Domain::IPV4,
         Family::V6 => Domain::IPV6,

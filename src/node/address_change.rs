@@ -3,11 +3,11 @@
 use super::core::Core;
 use super::restart;
 use super::service::peers;
-use crate::net::hello::{HelloRefusal, Peer};
+use crate::net::hello::{HandshakeRefusal, Peer};
 use crate::net::mesh::Mesh;
 use hamesh_raft::Store;
 use hamesh_raft::command::{Command, NodeId};
-use hamesh_raft::entry::What;
+use hamesh_raft::entry::EntryPayload;
 use hamesh_raft::state::State;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,9 +25,9 @@ pub(super) async fn check_at_start(
     store: &Store,
     members_at_join: &BTreeMap<NodeId, Peer>,
     mesh: &Mesh,
-) -> Result<(), HelloRefusal> {
+) -> Result<(), HandshakeRefusal> {
     // A restart in place has replaced the process at the previous address.
-    if restart::is_one() {
+    if restart::is_restarted_in_place() {
         return Ok(());
     }
     let stored = stored_members(store);
@@ -41,15 +41,15 @@ pub(super) async fn check_at_start(
 }
 
 fn stored_members(store: &Store) -> BTreeMap<NodeId, Peer> {
-    use Command::{Found, Invite, Join, Register, Remove};
+    use Command::{Bootstrap, Invite, Join, Register, Remove};
     let (snapshot, entries) = store.history();
     let mut state = State::clone(&snapshot);
     for entry in entries {
         // Skips the lease entries, which would delay a daemon that resumes its lease.
-        if let What::Command(command) = &entry.what
-            && matches!(**command, Found { .. } | Invite { .. } | Join { .. } | Register { .. } | Remove { .. })
+        if let EntryPayload::Command(command) = &entry.payload
+            && matches!(**command, Bootstrap { .. } | Invite { .. } | Join { .. } | Register { .. } | Remove { .. })
         {
-            state.apply(entry.index, entry.by, command);
+            state.apply(entry.index, entry.leadership, command);
         }
     }
     peers(&state)
@@ -63,7 +63,7 @@ pub(super) fn evicts_connected_member(core: &Core, command: &Command) -> bool {
     let running = if *node == core.me {
         Some(core.incarnation)
     } else {
-        core.mesh.reachable().borrow().get(node).and_then(|reach| reach.outgoing).map(|link| link.incarnation)
+        core.mesh.connectivity().borrow().get(node).and_then(|reach| reach.outgoing).map(|link| link.incarnation)
     };
     running.is_some_and(|running| running != *incarnation)
         && core.state().members.get(node).is_some_and(|member| member.address != *address)

@@ -3,7 +3,7 @@
 use super::core::lock;
 use crate::net::arp::Mac;
 use crate::net::neighbour::NeighbourSocket;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::IpAddr;
@@ -14,17 +14,17 @@ use tokio::time::sleep;
 
 /// What may be announced, and until when, where the kernel does not keep the rest back. It is looked at before each packet.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Permit(Arc<Mutex<(BTreeSet<IpAddr>, Moment)>>);
+pub(crate) struct Permit(Arc<Mutex<(BTreeSet<IpAddr>, LeaseInstant)>>);
 
 impl Permit {
     /// These, until then, and nothing else.
-    pub(crate) fn give(&self, addresses: BTreeSet<IpAddr>, until: Moment) {
+    pub(crate) fn give(&self, addresses: BTreeSet<IpAddr>, until: LeaseInstant) {
         *lock(&self.0) = (addresses, until);
     }
 
     fn allows(&self, address: IpAddr) -> bool {
         let (addresses, until) = &*lock(&self.0);
-        addresses.contains(&address) && !Moment::now().reached(*until)
+        addresses.contains(&address) && !LeaseInstant::now().reached(*until)
     }
 }
 
@@ -155,7 +155,7 @@ impl Burst {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::tests::{ip, on_a_cable};
+    use crate::kernel::tests::{ip, with_veth_pair};
     use crate::testing::TIMEOUT;
     use hamesh_raft::command::Family;
     use tokio::time::timeout;
@@ -166,10 +166,10 @@ mod tests {
     #[test]
     #[ignore = "needs network namespaces"]
     fn every_group_is_announced_once_before_one_is_twice() {
-        on_a_cable(async |cable| {
+        with_veth_pair(async |cable| {
             ip("link set eth0 address 02:00:00:00:00:01");
             let socket = Arc::new(NeighbourSocket::open("eth0", Family::V4).unwrap());
-            let there = cable.there(|| NeighbourSocket::open("eth0", Family::V4)).unwrap();
+            let there = cable.on_peer(|| NeighbourSocket::open("eth0", Family::V4)).unwrap();
             let [a, b, c]: [IpAddr; 3] =
                 ["10.9.0.10", "10.9.0.11", "10.9.0.12"].map(|address| address.parse().unwrap());
             let mut announcer = Announcer::default();
@@ -180,9 +180,9 @@ mod tests {
                 }
                 while announcer.round() {}
                 for next in [a, b, c, a, b, c, a, b] {
-                    assert_eq!(there.heard().await.unwrap().ip, next);
+                    assert_eq!(there.receive().await.unwrap().sender, next);
                 }
-                assert!(timeout(PACE * 2, there.heard()).await.is_err());
+                assert!(timeout(PACE * 2, there.receive()).await.is_err());
             }
         });
     }
@@ -191,10 +191,10 @@ mod tests {
     #[test]
     #[ignore = "needs network namespaces"]
     fn a_burst_ends_with_the_lease_and_announces_nothing_else() {
-        on_a_cable(async |cable| {
+        with_veth_pair(async |cable| {
             ip("link set eth0 address 02:00:00:00:00:01");
             let socket = Arc::new(NeighbourSocket::open("eth0", Family::V4).unwrap());
-            let there = cable.there(|| NeighbourSocket::open("eth0", Family::V4)).unwrap();
+            let there = cable.on_peer(|| NeighbourSocket::open("eth0", Family::V4)).unwrap();
             let [held, given_up]: [IpAddr; 2] = ["10.9.0.10", "10.9.0.11"].map(|address| address.parse().unwrap());
             let permit = Permit::default();
             let burst = |address| Burst {
@@ -208,30 +208,30 @@ mod tests {
             };
             let mut announcer = Announcer::default();
             announcer.announce("eth0", burst(held));
-            assert!(timeout(PACE * 3, there.heard()).await.is_err(), "nothing is held yet");
+            assert!(timeout(PACE * 3, there.receive()).await.is_err(), "nothing is held yet");
 
-            permit.give([held].into(), Moment::now() + TIMEOUT);
+            permit.give([held].into(), LeaseInstant::now() + TIMEOUT);
             announcer.announce("eth0", burst(given_up));
             announcer.announce("eth0", burst(held));
             for _ in 0..3 {
-                assert_eq!(there.heard().await.unwrap().ip, held);
+                assert_eq!(there.receive().await.unwrap().sender, held);
             }
-            let end = Moment::now() + PACE * 3;
+            let end = LeaseInstant::now() + PACE * 3;
             permit.give([held].into(), end);
-            while !Moment::now().reached(end) {
-                sleep(Moment::now().until(end)).await;
+            while !LeaseInstant::now().reached(end) {
+                sleep(LeaseInstant::now().until(end)).await;
             }
             // The marker separates the announcements sent during the lease from any later ones.
             let marker = IpAddr::from([10, 9, 0, 99]);
             socket.announce(MAC, marker, false).unwrap();
             loop {
-                let address = there.heard().await.unwrap().ip;
+                let address = there.receive().await.unwrap().sender;
                 if address == marker {
                     break;
                 }
                 assert_eq!(address, held);
             }
-            assert!(timeout(PACE * 10, there.heard()).await.is_err(), "announced after the lease");
+            assert!(timeout(PACE * 10, there.receive()).await.is_err(), "announced after the lease");
         });
     }
 }

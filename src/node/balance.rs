@@ -10,9 +10,9 @@ mod owned;
 mod progress;
 
 use crate::config::{self, Config};
-use crate::health::Wanted;
-use crate::ipvs::{Counts, Scope, ServiceKey, Table, plan};
-use crate::kernel::ipvs::{BATCH, Ipvs};
+use crate::health::DesiredServices;
+use crate::ipvs::{TableStats, Scope, ServiceKey, Table, diff};
+use crate::kernel::ipvs::{BATCH_SIZE, Ipvs};
 use anyhow::Context;
 use beside::Beside;
 use claims::Claims;
@@ -64,9 +64,9 @@ pub(crate) enum Order {
     /// Nothing is held any more. Whoever waits is answered when nothing is left.
     WithdrawAll(Option<oneshot::Sender<()>>),
     /// What the services are to be from now on, where they are held.
-    Want(Arc<Wanted>),
+    Want(Arc<DesiredServices>),
     /// What is done beside services from now on.
-    Beside(config::Ipvs),
+    Beside(config::IpvsConfig),
     /// These schedulers are to be there when a VIP is taken.
     Load(BTreeSet<&'static str>, SyncSender<anyhow::Result<()>>),
     /// What is ours from now on: services outside of it are taken away, those of others inside of it are found.
@@ -75,20 +75,20 @@ pub(crate) enum Order {
 
 /// For people.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BalanceStatus {
+pub(crate) struct IpvsStatus {
     /// What the kernel has refused of services.
-    pub(crate) trouble: Option<String>,
+    pub(crate) service_error: Option<String>,
     /// What it has refused beside them: synchronization daemons, timeouts.
-    pub(crate) beside: Option<String>,
+    pub(crate) settings_error: Option<String>,
     /// Changes that somebody else had made and that were undone.
     pub(crate) repaired: u64,
     /// What is served here, and how much, as of the last look.
-    pub(crate) counts: Arc<Counts>,
+    pub(crate) stats: Arc<TableStats>,
 }
 
 /// The near end. Without a thread there is nobody to order: a witness, or a configuration without services.
 #[derive(Clone, Default)]
-pub(crate) struct Balance(Arc<Shared>);
+pub(crate) struct IpvsHandle(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
@@ -98,10 +98,10 @@ struct Shared {
     /// Once there is a thread.
     orders: OnceLock<Sender<Order>>,
     progress: Arc<Progress>,
-    status: Arc<Mutex<BalanceStatus>>,
+    status: Arc<Mutex<IpvsStatus>>,
 }
 
-impl Balance {
+impl IpvsHandle {
     pub(crate) fn new(mode: IpvsMode) -> Self {
         Self(Arc::new(Shared { mode, ..Shared::default() }))
     }
@@ -145,7 +145,7 @@ impl Balance {
     }
 
     /// Has the services of groups put in. The future waits for that, as long as the kernel takes it, but not for ever.
-    pub(crate) fn serve(&self, groups: Vec<GroupName>) -> impl Future<Output = ()> + Send + 'static {
+    pub(crate) fn activate(&self, groups: Vec<GroupName>) -> impl Future<Output = ()> + Send + 'static {
         let order = |group: &GroupName| {
             let (done, served) = oneshot::channel();
             self.order(Order::Serve(group.clone(), done));
@@ -187,7 +187,7 @@ impl Balance {
         }
     }
 
-    pub(crate) fn status(&self) -> BalanceStatus {
+    pub(crate) fn status(&self) -> IpvsStatus {
         lock(&self.0.status).clone()
     }
 }
@@ -195,7 +195,7 @@ impl Balance {
 /// Every service on the addresses of balanced groups is ours, and every service of a mark that a service has.
 pub(crate) fn scope(config: &Config) -> Scope {
     let balanced: BTreeSet<&GroupName> = config.services.values().map(|service| &service.vip).collect();
-    let groups = config.groups.iter().filter(|(name, _)| balanced.contains(name));
+    let groups = config.instances.iter().filter(|(name, _)| balanced.contains(name));
     let keys = config.services.values().flat_map(|service| &service.listen);
     let marks = keys.filter_map(|key| match key {
         ServiceKey::Mark(mark, family) => Some((*mark, *family)),
@@ -234,14 +234,14 @@ fn schedulers(config: &Config) -> BTreeSet<&'static str> {
 /// One that is not there is missed when the VIP is taken, and whoever comes then is refused.
 fn load(ipvs: &mut Ipvs, schedulers: &BTreeSet<&str>) -> anyhow::Result<()> {
     schedulers.iter().try_for_each(|scheduler| {
-        ipvs.load(scheduler).with_context(|| format!("is there a kernel module ip_vs_{scheduler}?"))
+        ipvs.load_scheduler(scheduler).with_context(|| format!("is there a kernel module ip_vs_{scheduler}?"))
     })
 }
 
 /// Starts the thread; what it has found of what is `held`, once it is ready.
 fn follow(
     orders: Receiver<Order>,
-    (status, progress): (Arc<Mutex<BalanceStatus>>, Arc<Progress>),
+    (status, progress): (Arc<Mutex<IpvsStatus>>, Arc<Progress>),
     mut owned: Owned,
     held: BTreeSet<GroupName>,
     config: &Config,
@@ -303,10 +303,10 @@ struct Balancer {
     /// Is answered when the table is what it is to be: nothing.
     ends: Vec<oneshot::Sender<()>>,
     /// `None` until health has said something: what a resumed claim serves is left as it is.
-    wanted: Option<Arc<Wanted>>,
+    wanted: Option<Arc<DesiredServices>>,
     held: BTreeSet<GroupName>,
     present: Table,
-    status: Arc<Mutex<BalanceStatus>>,
+    status: Arc<Mutex<IpvsStatus>>,
     progress: Arc<Progress>,
     beside: Beside,
 }
@@ -398,29 +398,29 @@ impl Balancer {
     /// which is false then: a withdrawal must not wait for thousands of servers of another group.
     fn settle(&mut self) -> bool {
         let target = self.target();
-        let changes = plan(&self.present, &target);
+        let changes = diff(&self.present, &target);
         let (changes, mut needs) = self.claims.sort(changes, self.wanted.as_deref(), &target);
         let (mut refused, mut made) = (None, 0);
         self.claims.answer(made, &mut needs);
-        for batch in changes.chunks(BATCH) {
+        for batch in changes.chunks(BATCH_SIZE) {
             let errors = self.progress.ask(|| self.ipvs.apply(batch));
             for error in &errors {
                 tracing::error!(%error, "IPVS is not as it should be; trying again");
                 refused = Some(error.to_string());
             }
             if errors.is_empty() {
-                batch.iter().for_each(|change| change.make(&mut self.present));
+                batch.iter().for_each(|change| change.apply_to(&mut self.present));
             } else {
                 self.read();
             }
             made += batch.len();
             self.claims.answer(made, &mut needs);
             self.pending.extend(self.orders.try_iter());
-            if !self.pending.is_empty() && batch.len() == BATCH {
+            if !self.pending.is_empty() && batch.len() == BATCH_SIZE {
                 return false;
             }
         }
-        lock(&self.status).trouble = refused;
+        lock(&self.status).service_error = refused;
         self.settle_beside();
         true
     }
@@ -439,10 +439,10 @@ impl Balancer {
             }
             Err(error) => Some(error.to_string()),
         };
-        if let Some(error) = refused.as_ref().filter(|_| refused != status.beside) {
+        if let Some(error) = refused.as_ref().filter(|_| refused != status.settings_error) {
             tracing::error!(%error, "IPVS's synchronization or timeouts are not as they should be; trying again");
         }
-        status.beside = refused;
+        status.settings_error = refused;
     }
 
     /// What the kernel really has.
@@ -458,14 +458,14 @@ impl Balancer {
             pending.extend(orders.try_iter());
             pending.iter().all(&can_wait)
         };
-        match progress.ask(|| ipvs.counted(scope, goes_on)) {
+        match progress.ask(|| ipvs.table_with_stats(scope, goes_on)) {
             Ok(Some((table, counts))) => {
                 self.present = table;
-                lock(&self.status).counts = Arc::new(counts);
+                lock(&self.status).stats = Arc::new(counts);
                 return true;
             }
             Ok(None) => {}
-            Err(error) => lock(&self.status).trouble = Some(error.to_string()),
+            Err(error) => lock(&self.status).service_error = Some(error.to_string()),
         }
         false
     }
@@ -476,7 +476,7 @@ impl Balancer {
         if !self.read_while(|order| matches!(order, Order::Want(_))) {
             return;
         }
-        let others = plan(&self.present, &believed);
+        let others = diff(&self.present, &believed);
         if !others.is_empty() {
             tracing::warn!(changes = others.len(), first = %others[0], "somebody else has changed IPVS; putting it right");
             lock(&self.status).repaired += u64::try_from(others.len()).unwrap_or(u64::MAX);
@@ -487,7 +487,7 @@ impl Balancer {
     }
 
     fn trouble(&self) -> Option<String> {
-        lock(&self.status).trouble.clone()
+        lock(&self.status).service_error.clone()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::lans;
 use crate::config::Config;
-use crate::kernel::address::Present;
+use crate::kernel::address::AssignedAddress;
 use crate::kernel::link;
 use anyhow::bail;
 use std::net::IpAddr;
@@ -17,8 +17,8 @@ pub(super) async fn refuse_another(config: &Config) -> anyhow::Result<()> {
     }
     let vips: Vec<IpAddr> = lans::vips(config).into_iter().collect();
     let (_, addresses) = link::connect()?;
-    let strange = |(_, found): &(u32, Present)| !found.ours && found.lifetime.is_none();
-    match addresses.everywhere(&vips).await?.into_iter().find(strange) {
+    let strange = |(_, found): &(u32, AssignedAddress)| !found.added_by_hamesh && found.lifetime.is_none();
+    match addresses.find_everywhere(&vips).await?.into_iter().find(strange) {
         Some((_, found)) => bail!(
             "{0} is on this host already, and something else here speaks VRRP. Stop the keepalived here first, or have this node guard it: \
              `guard = true` in [node]. If none runs, take the address off: ip address del {0} dev ...",

@@ -6,7 +6,7 @@ use crate::net::authority::random;
 use crate::net::bfd::{Ear, Voice};
 use anyhow::Context;
 use futures_util::future::select_all;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::Family;
 use nix::net::if_::if_indextoname;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ pub(crate) fn start(config: &Config) -> anyhow::Result<Board> {
         return Ok(board);
     }
     let ears = bind(ports(config))?;
-    let sessions = Sessions::new(Moment::now(), &config.bfd, u64::from_ne_bytes(random()?));
+    let sessions = Sessions::new(LeaseInstant::now(), &config.bfd, u64::from_ne_bytes(random()?));
     let voices = config.bfd.iter().map(|(name, settings)| (name.clone(), Voice::new(settings))).collect();
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let thread = std::thread::Builder::new().name("bfd".to_owned());
@@ -79,14 +79,14 @@ async fn run(
         for ear in &ears {
             hear(ear, &mut sessions, &mut out);
         }
-        out.extend(sessions.tick(Moment::now()));
+        out.extend(sessions.tick(LeaseInstant::now()));
         for (name, packet) in out {
             if let Some(voice) = voices.get_mut(&name) {
                 voice.send(&name, &packet);
             }
         }
         tell(sessions.status(), &show);
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         let pause = sessions.next_deadline().map_or(PAUSE, |deadline| now.until(deadline));
         tokio::select! {
             _ = select_all(ears.iter().map(|ear| Box::pin(ear.ready()))) => {}
@@ -118,7 +118,7 @@ fn hear(ear: &Ear, sessions: &mut Sessions, out: &mut Vec<crate::bfd::Send>) {
             ttl: heard.ttl,
             payload: &buffer[..heard.length],
         };
-        match sessions.receive(Moment::now(), &datagram) {
+        match sessions.receive(LeaseInstant::now(), &datagram) {
             Ok(packets) => out.extend(packets),
             Err(why) => tracing::debug!(source = %heard.source, ?why, "a BFD packet is discarded"),
         }
@@ -129,7 +129,7 @@ fn tell(fresh: Vec<SessionStatus>, show: &watch::Sender<Vec<SessionStatus>>) {
     show.send_if_modified(|shown| {
         for session in fresh.iter().filter(|session| session.up.is_some()) {
             if !shown.iter().any(|before| before.name == session.name && before.up == session.up) {
-                let why = session.why.as_deref().unwrap_or("-");
+                let why = session.reason.as_deref().unwrap_or("-");
                 tracing::info!(session = session.name, state = session.state, why, "BFD");
             }
         }

@@ -6,7 +6,7 @@
 
 use super::core::{Core, lock};
 use super::requests::{Reply, Request};
-use crate::net::authority::{Authority, AuthorityError, LIFETIME, ends_at, request_key_hash};
+use crate::net::authority::{Authority, AuthorityError, LIFETIME, expires_at, request_key_hash};
 use crate::net::hello::wall_now;
 use crate::net::identity::Identity;
 use hamesh_raft::command::{NodeId, WallTime};
@@ -51,7 +51,7 @@ pub(crate) async fn keep(core: Arc<Core>) {
 /// What to say of certificates that end.
 pub(crate) fn warnings(identity: &Identity, now: WallTime) -> Vec<String> {
     let left = |certificate: &CertificateDer<'_>, least: Duration| {
-        let ends = ends_at(certificate).unwrap_or_default();
+        let ends = expires_at(certificate).unwrap_or_default();
         (ends < now + least).then(|| match ends.checked_sub(now) {
             Some(left) => format!("ends in {} d {} h", left.as_secs() / DAY, left.as_secs() % DAY / 3600),
             None => format!("ended {} d ago", (now - ends).as_secs() / DAY),
@@ -70,11 +70,11 @@ pub(crate) fn warnings(identity: &Identity, now: WallTime) -> Vec<String> {
 }
 
 fn is_due(identity: &Identity, now: WallTime) -> bool {
-    ends_at(&identity.certificate.get()).is_ok_and(|ends| ends < now + RENEW)
+    expires_at(&identity.certificate.get()).is_ok_and(|ends| ends < now + RENEW)
 }
 
 fn is_longer(identity: &Identity, certificate: &[u8]) -> bool {
-    let ends = (ends_at(certificate), ends_at(&identity.certificate.get()));
+    let ends = (expires_at(certificate), expires_at(&identity.certificate.get()));
     matches!(ends, (Ok(new), Ok(old)) if new > old)
 }
 
@@ -90,7 +90,7 @@ async fn renew(core: &Core) -> Result<(), String> {
     if let Some(authority) = authority {
         return sign_own(&core.identity, &authority, &data_dir).map_err(|error| error.to_string());
     }
-    let request = core.identity.key.request().map(Request::Certificate).map_err(|error| error.to_string())?;
+    let request = core.identity.key.signing_request().map(Request::Certificate).map_err(|error| error.to_string())?;
     let mut trouble = "this node knows no voter".to_owned();
     let voters = core.raft.view().borrow().membership.voters();
     for voter in voters {
@@ -141,7 +141,7 @@ impl Core {
 
     /// When the certificates of this node and of the CA end.
     pub(crate) fn certificates(&self) -> [(&'static str, WallTime); 2] {
-        let ends = |certificate: &CertificateDer<'_>| ends_at(certificate).unwrap_or_default();
+        let ends = |certificate: &CertificateDer<'_>| expires_at(certificate).unwrap_or_default();
         [("node", ends(&self.identity.certificate.get())), ("ca", ends(&self.identity.ca))]
     }
 }

@@ -8,7 +8,7 @@ mod exchange;
 mod leftovers;
 
 use super::announce::{Announcer, Permit};
-use super::balance::{Balance, Order};
+use super::balance::{IpvsHandle, Order};
 use super::cleanup::GATE_LEFT;
 use super::fault_injection::kill_point;
 use super::interfaces::{Interfaces, Sight};
@@ -21,10 +21,10 @@ use crate::config::Config;
 use crate::kernel::address::{Interface, Vip};
 use crate::net::arp::Mac;
 use crate::notify::leases::LeaseEvent;
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::gate::{Gate, GateError, Said};
-use hamesh_fencing::record::{MayAct, RecordFile};
-use hamesh_raft::command::{Definition, GroupName, Token};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::gate::{Gate, GateError, ObservedAdvertisement};
+use hamesh_fencing::record::{LeaseRecord, RecordFile};
+use hamesh_raft::command::{GroupDefinition, GroupName, FencingToken};
 use leftovers::Leftovers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -49,8 +49,8 @@ const MOMENT: Duration = Duration::from_millis(1);
 /// A lease that this director was granted, with the groups that move with it.
 pub(crate) struct Grant<'a> {
     pub(crate) groups: Vec<&'a Served>,
-    pub(crate) token: Token,
-    pub(crate) definition: &'a Definition,
+    pub(crate) token: FencingToken,
+    pub(crate) definition: &'a GroupDefinition,
 }
 
 impl Grant<'_> {
@@ -68,18 +68,18 @@ pub(crate) struct Hands {
     gate: Option<Gate>,
     /// keepalived puts addresses and services there, and takes them away: only the gate is ours.
     guard: bool,
-    balance: Balance,
+    balance: IpvsHandle,
     interfaces: Interfaces,
     record: RecordFile,
     /// The length of a lease.
     ttl: Duration,
     /// When the addresses that are held are set anew, before one of them ends.
-    refresh: Moment,
+    refresh: LeaseInstant,
     /// The shortest that one was set for since they were last.
     shortest: Duration,
     /// What was last armed for.
-    deadline: Moment,
-    held: BTreeSet<Definition>,
+    deadline: LeaseInstant,
+    held: BTreeSet<GroupDefinition>,
     /// What passes though it is not held.
     local: Option<(BTreeSet<IpAddr>, BTreeSet<Mac>)>,
     /// What nothing is delivered to, held or not. `None`: as an earlier run had it.
@@ -93,9 +93,9 @@ pub(crate) struct Hands {
     /// Where the gate does not see announcements.
     pub(super) permit: Option<Permit>,
     /// When the gate was whole, or put back, for the last time.
-    whole: Moment,
+    whole: LeaseInstant,
     /// When it is looked at again, after a failure.
-    again: Moment,
+    again: LeaseInstant,
     trouble: Option<String>,
 }
 
@@ -103,14 +103,14 @@ impl Hands {
     pub(crate) fn new(
         gate: Option<Gate>,
         guard: bool,
-        balance: Balance,
+        balance: IpvsHandle,
         interfaces: Interfaces,
         devices: BTreeSet<String>,
         record: RecordFile,
         ttl: Duration,
     ) -> Self {
         let held = gate.iter().flat_map(Gate::held).cloned().collect();
-        let permit = gate.as_ref().is_some_and(|gate| !gate.sees_packet_sockets()).then(Permit::default);
+        let permit = gate.as_ref().is_some_and(|gate| !gate.fences_packet_sockets()).then(Permit::default);
         Self {
             gate,
             guard,
@@ -118,9 +118,9 @@ impl Hands {
             interfaces,
             record,
             ttl,
-            refresh: Moment::default(),
+            refresh: LeaseInstant::default(),
             shortest: Duration::MAX,
-            deadline: Moment::default(),
+            deadline: LeaseInstant::default(),
             held,
             local: None,
             deaf: None,
@@ -130,8 +130,8 @@ impl Hands {
             outbox: Outbox::default(),
             lease_tracker: LeaseTracker::default(),
             permit,
-            whole: Moment::now(),
-            again: Moment::default(),
+            whole: LeaseInstant::now(),
+            again: LeaseInstant::default(),
             trouble: None,
         }
     }
@@ -144,7 +144,7 @@ impl Hands {
             return None;
         }
         let open = groups.iter().all(|served| self.holds(&served.definition));
-        let programmed = self.balance.serve(balanced);
+        let programmed = self.balance.activate(balanced);
         (!open).then_some(programmed)
     }
 
@@ -174,7 +174,7 @@ impl Hands {
     /// kernel.
     pub(crate) fn open(&mut self, grants: &[Grant<'_>]) -> Result<(), String> {
         kill_point("claim", 2);
-        let definitions: Vec<Definition> = grants.iter().flat_map(|grant| definitions(&grant.groups)).collect();
+        let definitions: Vec<GroupDefinition> = grants.iter().flat_map(|grant| definitions(&grant.groups)).collect();
         self.update_gate(|gate| gate.hold(&definitions)).map_err(|error| error.to_string())?;
         self.held.extend(definitions);
         self.permit();
@@ -190,13 +190,13 @@ impl Hands {
 
     /// Unclaims the groups of a lease; their addresses go with the next [`Self::tidy`]. `Ok` means that the gate is shut for
     /// all of them.
-    pub(crate) fn unclaim(&mut self, groups: &[&Served], token: Token) -> Result<(), GateError> {
+    pub(crate) fn unclaim(&mut self, groups: &[&Served], token: FencingToken) -> Result<(), GateError> {
         tracing::trace!("unclaiming");
         self.lease_tracker.report_released(groups);
         kill_point("release", 1);
         let definitions = definitions(groups);
         self.held.retain(|held| !definitions.iter().any(|gone| gone.covers(held)));
-        let shut = self.update_gate(|gate| gate.drop_hold(&definitions));
+        let shut = self.update_gate(|gate| gate.release(&definitions));
         self.permit();
         kill_point("release", 2);
         for served in groups {
@@ -217,10 +217,10 @@ impl Hands {
 
     /// Keeps the gate and the addresses alive until `deadline`. Returns whether the gate was shut before, and has kept back
     /// what was said of VIPs that are held.
-    pub(crate) fn arm(&mut self, deadline: Moment, groups: &BTreeMap<GroupName, Served>) -> bool {
+    pub(crate) fn arm(&mut self, deadline: LeaseInstant, groups: &BTreeMap<GroupName, Served>) -> bool {
         // The lease is valid even if arming fails.
         self.lease_tracker.report(LeaseEvent::Renewed(deadline));
-        let was_shut = self.trouble.is_some() || Moment::now().reached(self.deadline);
+        let was_shut = self.trouble.is_some() || LeaseInstant::now().reached(self.deadline);
         let armed = self.update_gate(|gate| match gate.arm(deadline) {
             // A stall during the update has shut the gate, but the lease may still be valid. Waiting for the next
             // renewal would turn that stall into an outage.
@@ -236,7 +236,7 @@ impl Hands {
         self.deadline = deadline;
         self.interfaces.live_until(deadline);
         self.permit();
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         // What was due while the gate was shut has not been done.
         if !self.guard && (was_shut || now.reached(self.refresh)) {
             let life = self.life();
@@ -257,7 +257,7 @@ impl Hands {
 
     /// What addresses are to be set for now. They are refreshed in time.
     fn life(&mut self) -> Duration {
-        let life = if self.gate.as_ref().is_some_and(Gate::persistent) {
+        let life = if self.gate.as_ref().is_some_and(Gate::is_persistent) {
             let addresses: usize = self.held.iter().map(|held| held.addresses.len()).sum();
             let scaled = LIFETIME_PER_ADDRESS.saturating_mul(u32::try_from(addresses).unwrap_or(u32::MAX));
             self.ttl.max(scaled.min(MAX_ADDRESS_LIFETIME))
@@ -265,7 +265,7 @@ impl Hands {
             self.ttl
         };
         self.shortest = self.shortest.min(life);
-        self.refresh = self.refresh.earlier(Moment::now() + (life / 2).max(REFRESH));
+        self.refresh = self.refresh.earlier(LeaseInstant::now() + (life / 2).max(REFRESH));
         life
     }
 
@@ -292,7 +292,7 @@ impl Hands {
         let life = self.life();
         for (place, vips) in places {
             if !self.interfaces.restore(place, &vips, life) {
-                self.refresh = Moment::default();
+                self.refresh = LeaseInstant::default();
             }
         }
         self.interfaces.reroute(routing);
@@ -303,7 +303,7 @@ impl Hands {
         let is_so = self.local.as_ref() == Some(&(addresses.clone(), members.clone()));
         let Some(gate) = self.gate.as_mut().filter(|_| !is_so) else { return };
         let (to, from): (Vec<_>, Vec<_>) = (addresses.iter().copied().collect(), members.iter().copied().collect());
-        match gate.serve_locally(&to, &from) {
+        match gate.set_localnode(&to, &from) {
             Ok(()) => self.local = Some((addresses, members)),
             Err(error) => tracing::error!(%error, "this director is no real server of others; trying again"),
         }
@@ -314,7 +314,7 @@ impl Hands {
         // Beside a keepalived that is its own matter.
         let differs = !self.guard && self.deaf.as_ref() != Some(&addresses);
         let Some(gate) = self.gate.as_mut().filter(|_| differs) else { return };
-        match gate.refuse(&addresses.iter().copied().collect::<Vec<_>>()) {
+        match gate.set_no_accept(&addresses.iter().copied().collect::<Vec<_>>()) {
             Ok(()) => self.deaf = Some(addresses),
             Err(error) => tracing::error!(%error, "packets to VIPs with `accept = false` are taken; trying again"),
         }
@@ -329,7 +329,7 @@ impl Hands {
         }
         self.devices = made;
         let groups: Vec<_> = configs.iter().flat_map(|config| config.definitions()).collect();
-        self.update_gate(|gate| gate.guard(&groups, &lans::gate_devices(configs))).map_err(|error| error.to_string())
+        self.update_gate(|gate| gate.reconfigure(&groups, &lans::gate_devices(configs))).map_err(|error| error.to_string())
     }
 
     /// Interfaces have come or gone: what of them the gate looks at is to be looked at.
@@ -360,7 +360,7 @@ impl Hands {
     /// Shuts the whole gate.
     pub(crate) fn shut(&mut self) -> Result<(), GateError> {
         self.lease_tracker.report(LeaseEvent::ReleasedAll);
-        self.update_gate(Gate::shut)?;
+        self.update_gate(Gate::close)?;
         self.balance.order(Order::WithdrawAll(None));
         self.held.clear();
         self.permit();
@@ -368,7 +368,7 @@ impl Hands {
     }
 
     /// Replaces the may-act record. Where that fails, nothing may be claimed, released or opened that relies on it.
-    pub(crate) fn record(&mut self, record: Option<&MayAct>) -> std::io::Result<()> {
+    pub(crate) fn record(&mut self, record: Option<&LeaseRecord>) -> std::io::Result<()> {
         kill_point("record", 1);
         self.record.write(record)?;
         kill_point("record", 2);
@@ -377,16 +377,16 @@ impl Hands {
 
     /// Removes what was unclaimed, at first at once; puts a gate back that somebody else has changed (kernels before 6.9).
     pub(crate) fn tidy(&mut self) {
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         if let Some(gate) = self.gate.as_mut()
             && now.reached(self.again)
         {
-            match gate.check().and_then(|whole| if whole { Ok(true) } else { gate.put_back().map(|()| false) }) {
+            match gate.is_intact().and_then(|whole| if whole { Ok(true) } else { gate.repair().map(|()| false) }) {
                 Ok(whole) => {
                     let before = std::mem::replace(&mut self.whole, now);
                     if !whole {
                         tracing::warn!(
-                            at_most = ?Moment::now().since(before),
+                            at_most = ?LeaseInstant::now().since(before),
                             "others have changed the rule set: the gate may have been away, and is back"
                         );
                     }
@@ -402,8 +402,8 @@ impl Hands {
     }
 
     /// What a keepalived on this host has said; nothing where it cannot be asked for.
-    pub(crate) fn said(&mut self) -> Option<Vec<Said>> {
-        let said = self.gate.as_mut()?.said();
+    pub(crate) fn said(&mut self) -> Option<Vec<ObservedAdvertisement>> {
+        let said = self.gate.as_mut()?.observed_advertisements();
         said.inspect_err(|error| tracing::warn!(%error, "what keepalived says is not heard")).ok()
     }
 
@@ -442,7 +442,7 @@ impl Hands {
         self.gate.take()
     }
 
-    pub(crate) fn holds(&self, definition: &Definition) -> bool {
+    pub(crate) fn holds(&self, definition: &GroupDefinition) -> bool {
         self.held.contains(definition)
     }
 
@@ -466,8 +466,8 @@ impl Hands {
 
     pub(crate) fn gate(&self) -> GateStatus {
         self.gate.as_ref().map_or(GateStatus::Off, |gate| GateStatus::Rules {
-            persistent: gate.persistent(),
-            packet_sockets: gate.sees_packet_sockets(),
+            persistent: gate.is_persistent(),
+            packet_sockets: gate.fences_packet_sockets(),
         })
     }
 
@@ -475,11 +475,11 @@ impl Hands {
     pub(crate) fn warnings(&self) -> Vec<String> {
         let balance = self.balance.status();
         let refused =
-            balance.trouble.into_iter().chain(balance.beside).map(|why| format!("IPVS is not as it should be: {why}"));
+            balance.service_error.into_iter().chain(balance.settings_error).map(|why| format!("IPVS is not as it should be: {why}"));
         self.trouble.iter().cloned().chain(refused).collect()
     }
 }
 
-fn definitions(groups: &[&Served]) -> Vec<Definition> {
+fn definitions(groups: &[&Served]) -> Vec<GroupDefinition> {
     groups.iter().map(|served| served.definition.clone()).collect()
 }

@@ -4,7 +4,7 @@ use super::balance;
 use crate::config;
 use crate::kernel::link;
 use anyhow::Context;
-use hamesh_fencing::gate::{Devices, Gate, delete_nat_mappings};
+use hamesh_fencing::gate::{GateConfig, Gate, delete_nat_mappings};
 use std::collections::BTreeSet;
 use std::path::Path;
 use tokio::runtime::Builder;
@@ -27,9 +27,9 @@ pub(super) fn remove_own_gate(gate: Gate) -> anyhow::Result<()> {
 /// A daemon is running, or the kernel rejected a step. The gate then stays in place.
 pub fn remove_gate(file: &Path) -> anyhow::Result<()> {
     let mut ruleset = Gate::acquire()?;
-    let director = config::load_own(file).ok().map(|(node, _)| node).filter(|node| !node.guard);
-    let guarded = ruleset.strays(&[])?;
-    let devices = ruleset.stray_devices(&Devices::default())?;
+    let director = config::load_node_settings(file).ok().map(|(node, _)| node).filter(|node| !node.guard);
+    let guarded = ruleset.stale_addresses(&[])?;
+    let devices = ruleset.stale_devices(&GateConfig::default())?;
 
     let released = Builder::new_current_thread().enable_io().build()?.block_on(async {
         let (links, addresses) = link::connect()?;
@@ -45,7 +45,7 @@ pub fn remove_gate(file: &Path) -> anyhow::Result<()> {
             }
         } else {
             // keepalived is MASTER for the remaining addresses, and keeps their connections.
-            for (_, present) in addresses.everywhere(&vips).await? {
+            for (_, present) in addresses.find_everywhere(&vips).await? {
                 released.remove(&present.vip.address);
             }
         }

@@ -1,25 +1,25 @@
 //! What every task of a running node shares, and the way of a command into the log.
 
-use super::balance::Balance;
+use super::balance::IpvsHandle;
 use super::bfd::Board;
 use super::director::Silence;
 use super::host_check::Finding;
 use super::lane::{LaneInput, LaneStatus};
-use super::notify::Notices;
+use super::notify::NotifyHandle;
 use super::ports::OverMesh;
 use super::requests::{Reply, Request};
 use crate::config::Config;
-use crate::config::profile::LONGEST_TTL;
-use crate::health::Health;
+use crate::config::profile::MAX_LEASE_TTL;
+use crate::health::HealthMonitor;
 use crate::net::authority::Authority;
-use crate::net::frame::Kind;
+use crate::net::frame::MessageKind;
 use crate::net::identity::Identity;
 use crate::net::mesh::Mesh;
-use crate::track::Tracks;
+use crate::track::Tracker;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_gossip::Gossip;
 use hamesh_raft::codec;
-use hamesh_raft::command::{Command, NodeId, Outcome, Sid};
+use hamesh_raft::command::{Command, NodeId, Outcome, SessionId};
 use hamesh_raft::state::State;
 use hamesh_raft::{ProposeError, Raft};
 use std::collections::BTreeSet;
@@ -56,12 +56,12 @@ pub(crate) struct Core {
     pub(crate) lane: mpsc::Sender<LaneInput>,
     /// The lease thread takes this lock: clone the `Arc` and release it.
     pub(crate) lane_status: Arc<Mutex<Arc<LaneStatus>>>,
-    pub(crate) health: Mutex<Health>,
-    pub(crate) tracks: Mutex<Tracks>,
+    pub(crate) health: Mutex<HealthMonitor>,
+    pub(crate) tracks: Mutex<Tracker>,
     pub(crate) bfd: Board,
     pub(crate) host_findings: watch::Sender<BTreeSet<Finding>>,
-    pub(crate) notices: Notices,
-    pub(crate) balance: Balance,
+    pub(crate) notices: NotifyHandle,
+    pub(crate) balance: IpvsHandle,
     /// The CA, once this node has its key.
     pub(crate) authority: Mutex<Option<Arc<Authority>>>,
 }
@@ -92,7 +92,7 @@ impl Core {
         let mut hint = None;
         let mut turn = 0;
         loop {
-            let leader = hint.take().or_else(|| self.raft.standing().borrow().leader);
+            let leader = hint.take().or_else(|| self.raft.status().borrow().leader);
             match leader.or_else(|| self.other_voter(&mut turn)) {
                 Some(leader) => match self.ask_leader(leader, command.clone()).await {
                     Ok(Reply::Applied(_, outcome)) => return Ok(outcome),
@@ -137,7 +137,7 @@ impl Core {
     /// It was not reached, or did not answer in time; or this node is silent.
     pub(crate) async fn ask(&self, node: NodeId, request: &Request, deadline: Duration) -> Result<Reply, String> {
         let mesh = OverMesh(self.mesh.clone(), self.silence.clone());
-        let answer = mesh.ask(node, Kind::Request, codec::encode(request), deadline).await?;
+        let answer = mesh.ask(node, MessageKind::Request, codec::encode(request), deadline).await?;
         codec::decode(&answer, Request::LIMIT).map_err(|e| e.to_string())
     }
 
@@ -154,7 +154,7 @@ impl Core {
     /// The leader's part: completes the command with the names of the next holders and proposes it in its leadership.
     pub(crate) async fn lead(&self, from: NodeId, command: Command) -> Reply {
         tracing::trace!(%from, ?command, "to be led");
-        let standing = self.raft.standing().borrow().clone();
+        let standing = self.raft.status().borrow().clone();
         let Some(leadership) = standing.leading else {
             return Reply::NotLeader(standing.leader.filter(|leader| *leader != self.me));
         };
@@ -169,7 +169,7 @@ impl Core {
         {
             return Reply::Refused(why);
         }
-        let command = lock(&self.grantor).complete(command);
+        let command = lock(&self.grantor).assign_successors(command);
         match timeout(ATTEMPT, self.raft.propose_under(leadership, command)).await {
             Ok(Ok(applied)) => Reply::Applied(applied.index, applied.outcome),
             Ok(Err(ProposeError::NotLeader(leader))) => Reply::NotLeader(leader),
@@ -181,15 +181,15 @@ impl Core {
     /// A member speaks for itself only, through a voter where its own way is cut; what is the leader's alone never comes by this way.
     fn may_propose(&self, from: NodeId, command: &Command) -> Result<(), String> {
         let state = self.state();
-        let owns = |sid: &Sid| state.sessions.get(sid).is_none_or(|session| session.node == from);
+        let owns = |sid: &SessionId| state.sessions.get(sid).is_none_or(|session| session.node == from);
         let own = match command {
             Command::Register { node, .. } => *node == from,
             // Its groups are dark for so long when it is silent.
-            Command::Open { node, promise, .. } => *node == from && *promise < LONGEST_TTL * 2,
-            Command::Close { sid, .. } | Command::Candidate { sid, .. } | Command::Withdraw { sid, .. } => owns(sid),
-            Command::Bequeath { sid, .. } => owns(sid),
+            Command::OpenSession { node, promise, .. } => *node == from && *promise < MAX_LEASE_TTL * 2,
+            Command::CloseSession { sid, .. } | Command::DeclareCandidacy { sid, .. } | Command::WithdrawCandidacy { sid, .. } => owns(sid),
+            Command::PrepareTransfer { sid, .. } => owns(sid),
             Command::Release { group, token, .. } => {
-                let named = state.holder(group).into_iter().chain(state.heir(group));
+                let named = state.holder(group).into_iter().chain(state.successor(group));
                 named.into_iter().all(|holder| holder.token != *token || owns(&holder.sid))
             }
             Command::Amend { group, since, .. } => {
@@ -201,8 +201,8 @@ impl Core {
             | Command::Pin { .. }
             | Command::Drain { .. }
             | Command::Remove { .. }
-            | Command::Serve { .. } => true,
-            Command::Found { .. } => from == self.me,
+            | Command::OverrideRealServer { .. } => true,
+            Command::Bootstrap { .. } => from == self.me,
             Command::Fence { .. } | Command::Expire { .. } | Command::Grant { .. } => false,
         };
         own.then_some(()).ok_or_else(|| format!("{from} may not propose this"))
@@ -211,7 +211,7 @@ impl Core {
     /// Why `node` cannot be removed: it runs. One that is only cut off finds out when it is back.
     pub(crate) fn lives(&self, node: NodeId) -> Option<String> {
         let name = self.state().members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone());
-        let up = node == self.me || self.mesh.reachable().borrow().get(&node).is_some_and(crate::net::Reach::is_up);
+        let up = node == self.me || self.mesh.connectivity().borrow().get(&node).is_some_and(crate::net::PeerConnectivity::is_up);
         up.then(|| format!("{name} is running: drain it, and stop hamesh there first"))
     }
 }

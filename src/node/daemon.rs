@@ -4,18 +4,18 @@
 //! the may-act record and the gate belong together, or the gate is shut and the addresses are removed.
 
 use super::address_change;
-use super::balance::{Balance, IpvsMode};
+use super::balance::{IpvsHandle, IpvsMode};
 use super::beside;
 use super::certificate;
 use super::cleanup::{GATE_LEFT, remove_own_gate};
 use super::core::{Core, lock};
 use super::director::Silence;
 use super::errands;
-use super::flight::{Flight, Flights};
+use super::flight::{InFlightGuard, InFlightProposals};
 use super::lane::{Lane, LaneInput, LaneOutput, LaneStatus};
 use super::lease_tracker::LeaseTracker;
 use super::members;
-use super::notify::Notices;
+use super::notify::NotifyHandle;
 use super::once;
 use super::pace::Pace;
 use super::ports::{Notes, OverMesh};
@@ -27,21 +27,21 @@ use super::service::Ear;
 use super::signals::{Ends, Signals, ignore_dump_requests};
 use crate::admin;
 use crate::config::{self, Config};
-use crate::health::Health;
+use crate::health::HealthMonitor;
 use crate::kernel::watchdog::Watchdog;
 use crate::net::identity::{self, Identity};
-use crate::net::lease::LeasePlane;
+use crate::net::lease::LeaseEndpoint;
 use crate::net::mesh::Mesh;
-use crate::net::{Reach, Timing};
-use crate::track::Tracks;
+use crate::net::{PeerConnectivity, ConnectionTiming};
+use crate::track::Tracker;
 use anyhow::{Context, anyhow, bail};
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_fencing::voter::Voter;
 use hamesh_gossip::Gossip;
 use hamesh_raft::Store;
-use hamesh_raft::command::{Applicant, Command, NodeId, Role};
-use hamesh_raft::{ProposeError, Raft, Standing, View};
+use hamesh_raft::command::{NewMember, Command, NodeId, Role};
+use hamesh_raft::{ProposeError, Raft, RaftStatus, ClusterView};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -69,7 +69,7 @@ pub(crate) const RAFT_STOPPED: &str = "raft stopped";
 /// # Errors
 /// The directory cannot be written.
 pub fn mark_founding(data_dir: &Path) -> anyhow::Result<()> {
-    Ok(identity::write_file(&data_dir.join(FOUNDING), b"", 0o600)?)
+    Ok(identity::write_atomically(&data_dir.join(FOUNDING), b"", 0o600)?)
 }
 
 /// How a run ended.
@@ -111,19 +111,19 @@ struct LaneParts {
     identity: Arc<Identity>,
     voter: Arc<Mutex<Voter>>,
     grantor: Arc<Mutex<Grantor>>,
-    view: watch::Receiver<View>,
-    standing: watch::Receiver<Standing>,
+    view: watch::Receiver<ClusterView>,
+    standing: watch::Receiver<RaftStatus>,
     inputs: mpsc::Receiver<LaneInput>,
-    outputs: mpsc::UnboundedSender<(LaneOutput, Option<Flight>)>,
+    outputs: mpsc::UnboundedSender<(LaneOutput, Option<InFlightGuard>)>,
     status: Arc<Mutex<Arc<LaneStatus>>>,
     incarnation: u64,
-    mesh: watch::Receiver<BTreeMap<NodeId, Reach>>,
+    mesh: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
     silence: Silence,
 }
 
 /// Returns what may still end a run that is to be replaced, and nothing of one that has ended.
 async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signals) -> anyhow::Result<Option<Ends>> {
-    let started = Moment::now();
+    let started = LeaseInstant::now();
     let config = Arc::new(config);
     let data_dir = config.node.data_dir.clone();
     let identity = Arc::new(Identity::load(&data_dir)?);
@@ -153,7 +153,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     let (parts_in, parts) = oneshot::channel();
     let (prepared_in, prepared) = oneshot::channel();
     let lane_config = config.clone();
-    let balance = Balance::new(ipvs);
+    let balance = IpvsHandle::new(ipvs);
     if balance.is_disabled() {
         tracing::warn!("IPVS disabled by --no-ipvs");
     }
@@ -180,8 +180,8 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     let incarnation = store.next_incarnation(fastrand::u16(..))?;
     let silence = Silence::default();
     let ear = Arc::new(Ear::new(silence.clone()));
-    let mesh = Mesh::bind(config.node.listen, identity.clone(), incarnation, Timing::MESH, ear.clone())?;
-    let first = identity::first_members(&data_dir)?;
+    let mesh = Mesh::bind(config.node.listen, identity.clone(), incarnation, ConnectionTiming::MESH, ear.clone())?;
+    let first = identity::initial_members(&data_dir)?;
     mesh.set_members(first.clone());
     if let Err(refusal) = address_change::check_at_start(me, config.node.listen, &store, &first, &mesh).await {
         return Err(record_refusal(&data_dir, &refusal.to_string()));
@@ -208,19 +208,19 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         voter,
         grantor: grantor.clone(),
         view: raft.view(),
-        standing: raft.standing(),
+        standing: raft.status(),
         inputs,
         outputs,
         status: lane_status.clone(),
         incarnation,
-        mesh: mesh.reachable(),
+        mesh: mesh.connectivity(),
         silence: silence.clone(),
     };
     let authority = Mutex::new(identity.authority.clone());
-    let mut health = Health::new(started, me, config.health, &config.services);
+    let mut health = HealthMonitor::new(started, me, config.health, &config.services);
     health.resume(&balance.take_left());
-    let notices = Notices::start(&config, lease_tracker)?;
-    let tracks = Tracks::new(started, &config.groups, &config.scripts);
+    let notices = NotifyHandle::start(&config, lease_tracker)?;
+    let tracks = Tracker::new(started, &config.instances, &config.scripts);
     let bfd = super::bfd::start(&config)?;
     let core = Arc::new(Core {
         me,
@@ -268,7 +268,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         checks = Some(super::health::start(core.clone())?);
         super::track::start(core.clone())?;
         super::host_check::start(core.current.subscribe(), core.host_findings.clone())?;
-        still = Some(tokio::spawn(super::fixed::keep(core.config().fixed.clone())));
+        still = Some(tokio::spawn(super::fixed::keep(core.config().statics.clone())));
     }
     let admin = admin::serve(core.clone())?;
     admin.spawn(reload_when_told(core.clone(), signals.hup));
@@ -292,7 +292,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
             && let Ok(next) = config::load(&core.file)
         {
             still.abort();
-            super::fixed::hand_on(&core.config().fixed, &next.fixed).await;
+            super::fixed::hand_on(&core.config().statics, &next.statics).await;
             core.notices.tell_of_gone(&core.config(), &next);
         }
         core.notices.finish(false).await;
@@ -322,12 +322,12 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         Some(None) | None => {}
     }
     if let Some(checks) = &checks {
-        checks.finish().await;
+        checks.shutdown().await;
     }
     core.notices.finish(true).await;
     if let Some(still) = still {
         still.abort();
-        super::fixed::remove(&core.config().fixed).await;
+        super::fixed::remove(&core.config().statics).await;
     }
     // It would take the vote back.
     housekeeping.abort();
@@ -354,12 +354,12 @@ async fn reload_when_told(core: Arc<Core>, mut hup: Signal) {
 
 /// The first entries of a new cluster.
 async fn found(core: &Core) -> anyhow::Result<()> {
-    if let Err(hamesh_raft::FoundError::Stopped(why)) = core.raft.found().await {
+    if let Err(hamesh_raft::BootstrapError::Stopped(why)) = core.raft.bootstrap().await {
         bail!("the cluster was not founded: {why:?}");
     }
     let (record, config) = (&core.identity.record, core.config());
     let node = &config.node;
-    let founder = Applicant {
+    let founder = NewMember {
         name: record.name.clone(),
         role: record.role,
         rack: node.rack.clone(),
@@ -367,7 +367,7 @@ async fn found(core: &Core) -> anyhow::Result<()> {
         key: core.identity.key.hash(),
     };
     let found =
-        Command::Found { cluster: record.cluster, name: record.cluster_name.clone(), lineage: record.lineage, founder };
+        Command::Bootstrap { cluster: record.cluster, name: record.cluster_name.clone(), epoch: record.epoch, first_member: founder };
     while core.state().cluster.is_none() {
         match timeout(Duration::from_secs(5), core.raft.propose(found.clone())).await {
             Ok(Ok(_)) => {}
@@ -381,7 +381,7 @@ async fn found(core: &Core) -> anyhow::Result<()> {
 /// Waits until Raft has stopped here and no VIP is held any more: no lease rests on this node's disk, so what is held
 /// stays, and moving it for a disk would do more harm. Returns why Raft has stopped.
 async fn without_raft(core: &Core) -> String {
-    let mut standing = core.raft.standing();
+    let mut standing = core.raft.status();
     let stopped = standing.wait_for(|standing| standing.fatal.is_some()).await;
     let why = stopped.ok().and_then(|standing| standing.fatal.clone()).unwrap_or_else(|| "it has ended".to_owned());
     core.gossip.set_fact(RAFT_STOPPED, why.clone());
@@ -397,7 +397,7 @@ async fn without_raft(core: &Core) -> String {
 ///
 /// Otherwise a later start could reach an unused incarnation, or replace the original while that restarts.
 fn record_refusal(data_dir: &Path, reason: &str) -> anyhow::Error {
-    if let Err(error) = identity::write_file(&data_dir.join(OUTLIVED), reason.as_bytes(), 0o644) {
+    if let Err(error) = identity::write_atomically(&data_dir.join(OUTLIVED), reason.as_bytes(), 0o644) {
         tracing::error!(%error, "cannot record the refusal; do not start this node again");
     }
     anyhow!("the cluster does not take this node: {reason}. Remove {} and `hamesh join` anew", data_dir.display())
@@ -423,7 +423,7 @@ async fn until_stopped(core: &Core, ends: &mut Ends) -> anyhow::Result<Stop> {
             }
         }
     };
-    let mut outlived = core.mesh.outlived();
+    let mut outlived = core.mesh.superseded();
     let is_outlived = async {
         match outlived.wait_for(Option::is_some).await {
             Ok(refusal) => refusal.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -447,11 +447,11 @@ async fn until_stopped(core: &Core, ends: &mut Ends) -> anyhow::Result<Stop> {
 /// The lane's thread: first what was left, then the lane.
 fn lane_thread(
     config: Arc<Config>,
-    balance: Balance,
+    balance: IpvsHandle,
     prepared: oneshot::Sender<anyhow::Result<LeaseTracker>>,
     parts: oneshot::Receiver<LaneParts>,
 ) -> anyhow::Result<()> {
-    crate::kernel::realtime::raise(crate::kernel::realtime::LANE);
+    crate::kernel::realtime::enable(crate::kernel::realtime::LEASE_THREAD_PRIORITY);
     let runtime = Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let director = match config.node.role {
@@ -481,10 +481,10 @@ fn lane_thread(
             mesh,
             silence,
         } = parts;
-        let (plane, datagrams) = LeasePlane::bind(config.node.listen, identity, incarnation, Timing::LEASE)?;
+        let (plane, datagrams) = LeaseEndpoint::bind(config.node.listen, identity, incarnation, ConnectionTiming::LEASE)?;
         let director = director.map(|prepared| prepared.begin(me, incarnation, silence.clone())).transpose()?;
         let heartbeat = config.lease.raft.heartbeat;
-        let flights = Flights::default();
+        let flights = InFlightProposals::default();
         let lane = Lane {
             me,
             voter,
@@ -499,10 +499,10 @@ fn lane_thread(
             flights,
             status,
             heartbeat,
-            look: Moment::default(),
+            look: LeaseInstant::default(),
             due: None,
             pace: Pace::default(),
-            next_view: Moment::default(),
+            next_view: LeaseInstant::default(),
             mesh,
             silence,
             watchdog: None,

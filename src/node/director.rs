@@ -30,16 +30,16 @@ use super::served::Served;
 use crate::config::Config;
 use crate::kernel::link::Link;
 use crate::net::arp::Mac;
-use crate::notify::What;
-use crate::track::Effect;
-use crate::vrrp::advert::Header;
+use crate::notify::NotificationKind;
+use crate::track::TrackEffect;
+use crate::vrrp::advert::IpHeader;
 use crate::vrrp::{conflict, router};
 use alarms::Alarms;
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::grantor::Hearing;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::LanReachability;
 use hamesh_fencing::holder::{self, Holder};
 use hamesh_fencing::message::Message;
-use hamesh_raft::command::{GroupName, NodeId, Token};
+use hamesh_raft::command::{GroupName, NodeId, FencingToken};
 use hamesh_raft::state::State;
 use probing::LanProbes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -60,7 +60,7 @@ const TURN: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub(crate) enum Occurred {
     /// A VRRP packet; `ip` is the header of one that is authenticated, and empty otherwise.
-    Packet { interface: Arc<str>, header: Header, ip: Vec<u8>, payload: Vec<u8> },
+    Packet { interface: Arc<str>, header: IpHeader, ip: Vec<u8>, payload: Vec<u8> },
     /// ARP or neighbour discovery that maps `claimed` to `mac`.
     Neighbour { interface: String, claimed: IpAddr, mac: Mac, answers: Option<IpAddr> },
     /// An interface as it is now.
@@ -74,7 +74,7 @@ pub(crate) enum Occurred {
     /// A configuration to be served from now on, and the LANs of it that were not open.
     Reloaded(Fresh, Lans),
     /// The services of a lease that is being claimed are in IPVS.
-    Programmed(GroupName, Token),
+    Programmed(GroupName, FencingToken),
     /// The addresses of leases that are being claimed are there, or are refused.
     Placed(claiming::Placed),
 }
@@ -84,7 +84,7 @@ enum Happened {
     Router(GroupName, router::Event),
     Opened(Opened),
     Reloaded(Fresh, Lans),
-    Programmed(GroupName, Token),
+    Programmed(GroupName, FencingToken),
     Placed(claiming::Placed),
 }
 
@@ -108,7 +108,7 @@ pub(crate) struct Director {
     whose: Whose,
     probes: LanProbes,
     /// What follows for each group from what it tracks, as last told.
-    effects: BTreeMap<GroupName, Effect>,
+    effects: BTreeMap<GroupName, TrackEffect>,
     alarms: Alarms,
     /// Groups whose configuration changes as soon as this node does not use them any more.
     turning: BTreeSet<GroupName>,
@@ -117,7 +117,7 @@ pub(crate) struct Director {
     /// Leases that are being claimed, until their gate is opened.
     claiming: BTreeMap<GroupName, claiming::Claiming>,
     /// When and why the last claim of a lease has failed, until one does not.
-    failures: BTreeMap<GroupName, (Moment, String)>,
+    failures: BTreeMap<GroupName, (LeaseInstant, String)>,
     /// Whether more is guarded and open than the configuration has, for groups that turn.
     surplus: bool,
     lans: Lans,
@@ -139,14 +139,14 @@ pub(crate) struct Director {
     messages: VecDeque<(BTreeSet<NodeId>, Message)>,
     outputs: Vec<LaneOutput>,
     /// What was told of sync groups last.
-    told: BTreeMap<GroupName, What>,
+    told: BTreeMap<GroupName, NotificationKind>,
     places: BTreeMap<GroupName, Place>,
     /// The stop is told once it is done, and not what it consists of.
     stopping: bool,
     /// When a guard asked last what keepalived says.
-    asked: Option<Moment>,
+    asked: Option<LeaseInstant>,
     solitude: alone::Solitude,
-    conflicts: conflict::Watch,
+    conflicts: conflict::ConflictDetector,
     /// Who was last heard to answer for an address that this director is MASTER of.
     suspect: Option<(GroupName, IpAddr, Mac)>,
 }
@@ -192,7 +192,7 @@ impl Director {
             stopping: false,
             asked: None,
             solitude: alone::Solitude::new(silence),
-            conflicts: conflict::Watch::default(),
+            conflicts: conflict::ConflictDetector::default(),
             suspect: None,
         }
     }
@@ -200,7 +200,7 @@ impl Director {
     /// Returns when something has happened that [`Self::settle`] is to look at.
     pub(crate) async fn happens(director: &mut Option<Self>) {
         let Some(director) = director else { return std::future::pending().await };
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         let lease = director.holder.next_deadline(now).map(|deadline| now.until(deadline));
         let next = director.alarms.next(now).into_iter().chain(lease).chain(director.probes.next_timeout(now)).min();
         let pause = next.unwrap_or(Duration::from_secs(1));
@@ -210,7 +210,7 @@ impl Director {
             biased;
             occurred = director.occurrences.recv() => match occurred {
                 Some(occurred) => {
-                    let now = Moment::now();
+                    let now = LeaseInstant::now();
                     director.occurred(now, occurred);
                     // What has come together is handled together, and no more: timers have their turn.
                     for _ in 0..TOGETHER {
@@ -229,7 +229,7 @@ impl Director {
     /// Something about the lease.
     pub(crate) fn lease(&mut self, event: holder::Event) {
         // What the cluster says, and the end: a lease begins beside nothing.
-        self.rejoin(Moment::now());
+        self.rejoin(LeaseInstant::now());
         if let holder::Event::Applied(_, state, _) = &event {
             let before = std::mem::replace(&mut self.state, state.clone());
             if before.members.keys().any(|node| !state.members.contains_key(node)) {
@@ -244,7 +244,7 @@ impl Director {
     /// entry: the holder announces itself.
     pub(crate) fn neighbours(&mut self, neighbours: Arc<Neighbours>) {
         let heals = |old: Option<&Place>, new: &Place| {
-            new.hears == Hearing::Holder && new.up && old.is_some_and(|old| old.hears != Hearing::Holder || !old.up)
+            new.hears == LanReachability::Holder && new.up && old.is_some_and(|old| old.hears != LanReachability::Holder || !old.up)
         };
         for (group, places) in &neighbours.places {
             let old = self.neighbours.places.get(group);
@@ -290,19 +290,19 @@ impl Director {
     }
 
     /// What a group tracks has changed: its priority, or whether it may be claimed here.
-    pub(crate) fn weigh(&mut self, group: &GroupName, effect: Effect) {
+    pub(crate) fn weigh(&mut self, group: &GroupName, effect: TrackEffect) {
         // Of a group that has its turn later, too.
         self.effects.insert(group.clone(), effect);
         let Some(served) = self.groups.get_mut(group).filter(|served| !served.config.track.is_empty()) else { return };
-        if matches!(effect, Effect::Provisional(_)) && !served.unseen {
+        if matches!(effect, TrackEffect::Provisional(_)) && !served.unseen {
             return;
         }
         let (before, unseen) = (served.priority(), std::mem::take(&mut served.unseen));
         match effect {
-            Effect::Priority(priority) | Effect::Provisional(priority) => {
+            TrackEffect::Priority(priority) | TrackEffect::Provisional(priority) => {
                 (served.weighed, served.fault) = (priority, false);
             }
-            Effect::Fault => served.fault = true,
+            TrackEffect::Fault => served.fault = true,
         }
         served.router.set_priority(served.priority());
         telling::tell_priority(served, before, &mut self.outputs);
@@ -318,26 +318,26 @@ impl Director {
     }
 
     /// How long nothing is to be done about the lease, which is before whatever the LAN brings.
-    pub(crate) fn leisure(&self, now: Moment) -> Duration {
-        let next = self.holder.next_deadline(now).map_or(Duration::MAX, |deadline| now.wait(deadline));
+    pub(crate) fn leisure(&self, now: LeaseInstant) -> Duration {
+        let next = self.holder.next_deadline(now).map_or(Duration::MAX, |deadline| now.wait_time(deadline));
         if self.leases.is_empty() { next } else { Duration::ZERO }
     }
 
     /// Whether the kernel has not shut the gate of a session that is over.
     pub(crate) fn is_stuck(&self) -> bool {
-        self.holder.is_shutting()
+        self.holder.is_closing_gate()
     }
 
     /// Handles what waits, and what comes of it. After a [`TURN`] the rest goes on waiting.
     pub(crate) async fn settle(&mut self) {
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         self.send_probes(now);
         if self.holder.next_deadline(now).is_some_and(|deadline| now.reached(deadline)) {
             self.leases.push_back(holder::Event::Tick);
         }
         let due = self.alarms.due(now).into_iter();
         self.queue.extend(due.map(|group| Happened::Router(group, router::Event::Tick)));
-        while (self.happened().await || self.turn().await) && Moment::now().since(now) < TURN {}
+        while (self.happened().await || self.turn().await) && LeaseInstant::now().since(now) < TURN {}
     }
 
     /// What can wait until others have heard what was settled.
@@ -352,11 +352,11 @@ impl Director {
             let mut events = std::mem::take(&mut self.leases);
             self.leases = leases::wanted_again(&mut events);
             let given_up: Vec<GroupName> = events.iter().flat_map(|event| self.gives_up(event)).collect();
-            let actions = self.holder.handle_all(Moment::now(), events);
+            let actions = self.holder.handle_all(LeaseInstant::now(), events);
             self.perform(actions).await;
             given_up.into_iter().for_each(|lease| self.give_up_claim(lease));
         }
-        let begun = Moment::now();
+        let begun = LeaseInstant::now();
         let mut now = begun;
         while now.since(begun) < TURN
             && let Some(happened) = self.queue.pop_front()
@@ -374,11 +374,11 @@ impl Director {
                 Happened::Placed(placed) => self.placed(placed),
                 Happened::Router(group, event) => self.route(now, &group, event),
             }
-            now = Moment::now();
+            now = LeaseInstant::now();
         }
         self.hands.post();
         // What is given up is not announced once more before its gate is shut.
-        while self.leases.is_empty() && self.hands.announcer.round() && Moment::now().since(begun) < TURN {}
+        while self.leases.is_empty() && self.hands.announcer.round() && LeaseInstant::now().since(begun) < TURN {}
         any
     }
 
@@ -392,7 +392,7 @@ impl Director {
         outputs.append(&mut self.outputs);
     }
 
-    fn occurred(&mut self, now: Moment, occurred: Occurred) {
+    fn occurred(&mut self, now: LeaseInstant, occurred: Occurred) {
         match occurred {
             Occurred::Packet { interface, header, ip, payload } => {
                 self.packet(now, &interface, &header, &ip, &payload);
@@ -415,12 +415,12 @@ impl Director {
         self.queue.extend(names.into_iter().map(|name| Happened::Router(name, event.clone())));
     }
 
-    fn route(&mut self, now: Moment, group: &GroupName, event: router::Event) {
+    fn route(&mut self, now: LeaseInstant, group: &GroupName, event: router::Event) {
         let Some(served) = self.groups.get_mut(group) else { return };
         let before = served.router.state();
         // One that resumes was told before; one that starts without its link is in FAULT in a moment.
         let starts = matches!(event, router::Event::Start { resumed } if resumed || !served.up);
-        let rival = if let router::Event::Heard { advert, source, member: false } = &event {
+        let rival = if let router::Event::AdvertisementReceived { advert, source, member: false } = &event {
             (advert.priority > 0).then_some(*source)
         } else {
             None
@@ -428,9 +428,9 @@ impl Director {
         let actions = served.router.handle(now, event);
         let after = served.router.state();
         if let Some(source) = rival
-            && let Some(foreign) = served.router.status().foreign.filter(|foreign| foreign.source == source)
+            && let Some(foreign) = served.router.status().external_master.filter(|foreign| foreign.source == source)
         {
-            served.claimants.heard(now, source, foreign);
+            served.claimants.record(now, source, foreign);
         }
         self.alarms.set(group, served.router.next_deadline());
         telling::log(now, served, (before, after), rival);
@@ -452,10 +452,10 @@ impl Director {
         let (mut wants, mut yields) = (false, false);
         for action in actions {
             match action {
-                router::Action::Want => wants = true,
-                router::Action::Refuse | router::Action::Yield => {
-                    yields |= action == router::Action::Yield;
-                    self.leases.push_back(holder::Event::Refuse(lease.clone()));
+                router::Action::RequestLease => wants = true,
+                router::Action::WithdrawRequest | router::Action::ReleaseLease => {
+                    yields |= action == router::Action::ReleaseLease;
+                    self.leases.push_back(holder::Event::Resign(lease.clone()));
                 }
                 router::Action::SendAdvert => self.hands.advert(served, served.priority()),
                 // Of a link that is down nothing is heard.
@@ -476,7 +476,7 @@ impl Director {
 
 /// The addresses that nothing is delivered to.
 fn deaf(groups: &BTreeMap<GroupName, Served>) -> BTreeSet<IpAddr> {
-    let deaf = groups.values().filter(|served| !served.config.accepts());
+    let deaf = groups.values().filter(|served| !served.config.accepts_packets());
     deaf.flat_map(|served| served.definition.addresses.iter().copied()).collect()
 }
 

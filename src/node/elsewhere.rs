@@ -3,7 +3,7 @@
 
 use super::announce::{Burst, Permit};
 use super::lans::Lans;
-use crate::config::VipGroup;
+use crate::config::InstanceConfig;
 use crate::kernel::address::{Interface, Vip};
 use crate::kernel::link::Link;
 use crate::net::neighbour::NeighbourSocket;
@@ -30,17 +30,17 @@ pub(crate) struct Elsewhere {
 
 impl Elsewhere {
     /// All that a group has, on those of the LANs that are open.
-    pub(super) fn all(group: &VipGroup, lans: &Lans) -> Vec<Self> {
+    pub(super) fn all(group: &InstanceConfig, lans: &Lans) -> Vec<Self> {
         let made = group.macvlans();
         let one = |name: &str| {
-            let (vips, tracked): (Vec<Vip>, _) = (group.on(name).collect(), !group.does_without(name));
+            let (vips, tracked): (Vec<Vip>, _) = (group.addresses_on(name).collect(), !group.is_untracked_interface(name));
             let below = made.iter().find(|made| made.name == name).map(|made| (made.parent.to_owned(), true));
             let mut one =
                 Self { link: Link::absent(name), below, configured: vips.clone(), vips, tracked, sockets: Vec::new() };
             one.open(lans);
             one
         };
-        group.elsewhere().into_iter().map(one).collect()
+        group.secondary_interfaces().into_iter().map(one).collect()
     }
 
     /// It is there, as far as its LANs are open.
@@ -59,7 +59,7 @@ impl Elsewhere {
     /// Its VIPs are to be as the interface wants them.
     fn settle(&mut self) {
         if self.below.is_none() {
-            self.vips = self.configured.iter().map(|vip| self.link.beside_own(*vip)).collect();
+            self.vips = self.configured.iter().map(|vip| self.link.without_duplicate_route(*vip)).collect();
         }
     }
 
@@ -103,7 +103,7 @@ impl Elsewhere {
         let mac = self.link.mac.filter(|mac| *mac != [0; 6]);
         let of = move |(family, socket): &(Family, Arc<NeighbourSocket>)| {
             let addresses = self.vips.iter().map(|vip| vip.address).filter(|address| Family::of(*address) == *family);
-            let (socket, addresses, router) = (socket.clone(), addresses.collect(), self.link.router);
+            let (socket, addresses, router) = (socket.clone(), addresses.collect(), self.link.forwards_ipv6);
             Some(Burst { socket, permit: permit.cloned(), mac: mac?, addresses, router, rounds, pause })
         };
         self.sockets.iter().filter_map(of)

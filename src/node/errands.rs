@@ -1,11 +1,11 @@
 //! What the lane asks of the slower world, and what that tells it of its neighbours.
 
 use super::core::Core;
-use super::flight::Flight;
+use super::flight::InFlightGuard;
 use super::lan::Neighbours;
 use super::lane::{LaneInput, LaneOutput};
 use hamesh_fencing::gate::Gate;
-use hamesh_gossip::of_the_living;
+use hamesh_gossip::live_facts;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const FLIGHT: Duration = Duration::from_secs(5);
 /// Does what the lane asks of the slower world.
 pub(super) async fn run(
     core: Arc<Core>,
-    mut outputs: mpsc::UnboundedReceiver<(LaneOutput, Option<Flight>)>,
+    mut outputs: mpsc::UnboundedReceiver<(LaneOutput, Option<InFlightGuard>)>,
     stopped: oneshot::Sender<Option<Box<Gate>>>,
 ) {
     let mut stopped = Some(stopped);
@@ -52,7 +52,7 @@ pub(super) async fn run(
                 });
             }
             LaneOutput::Fact(key, value) => core.gossip.set_fact(key, value),
-            LaneOutput::Notice(notice) => core.notices.tell(notice),
+            LaneOutput::Notice(notice) => core.notices.send(notice),
             LaneOutput::Retract(key) => core.gossip.remove_fact(key),
             LaneOutput::ScanNeighbours => scan_requests.notify_one(),
             LaneOutput::Stopped(gate) => {
@@ -69,7 +69,7 @@ pub(super) async fn tell_neighbours(core: Arc<Core>) {
     let mut facts = core.gossip.facts();
     let (mut read, mut told) = (BTreeMap::new(), Neighbours::default());
     loop {
-        let living = of_the_living(&facts.borrow_and_update());
+        let living = live_facts(&facts.borrow_and_update());
         // Mostly somebody was heard again and has said nothing new.
         if living != read {
             let neighbours = Neighbours::from_facts(living.iter().map(|(node, values)| (*node, &**values)));

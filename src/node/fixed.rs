@@ -1,6 +1,6 @@
 //! What is static: put there before anything else, put back when somebody takes it away, and removed by a stop.
 
-use crate::config::fixed::{Fixed, Initial};
+use crate::config::fixed::{StaticConfig, FileInit};
 use crate::kernel::KernelError;
 use crate::kernel::address::Addresses;
 use crate::kernel::link::{self, Links};
@@ -15,8 +15,8 @@ use tokio::time::sleep;
 const EVERY: Duration = Duration::from_secs(1);
 
 /// Writes the numbers that files are to begin with. A group that tracks one goes by what is there then.
-pub(super) fn write(fixed: &Fixed) {
-    for (path, Initial { number, overwrite }) in &fixed.files {
+pub(super) fn write(fixed: &StaticConfig) {
+    for (path, FileInit { initial_value: number, overwrite }) in &fixed.files {
         let mut how = OpenOptions::new();
         how.write(true);
         // Never through what somebody else has put there in place of a file.
@@ -31,12 +31,12 @@ pub(super) fn write(fixed: &Fixed) {
 }
 
 /// Adds what is not there. Returns what could not be added, in words: an interface may come later.
-pub(super) async fn put(fixed: &Fixed, links: &Links, addresses: &Addresses) -> Vec<String> {
+pub(super) async fn put(fixed: &StaticConfig, links: &Links, addresses: &Addresses) -> Vec<String> {
     let (mut trouble, mut absent) = (Vec::new(), Vec::new());
     let mut note = |result: Result<(), KernelError>| trouble.extend(result.err().map(|error| error.to_string()));
     for (name, vips) in &fixed.addresses {
         match links.get(name, &[]).await {
-            Ok(Some(link)) => note(addresses.keep(&link.interface, vips).await),
+            Ok(Some(link)) => note(addresses.add_static(&link.interface, vips).await),
             Ok(None) => absent.push(format!("there is no interface {name}")),
             Err(error) => note(Err(error)),
         }
@@ -46,7 +46,7 @@ pub(super) async fn put(fixed: &Fixed, links: &Links, addresses: &Addresses) -> 
 }
 
 /// Keeps it there, until it is dropped.
-pub(super) async fn keep(fixed: Fixed) {
+pub(super) async fn keep(fixed: StaticConfig) {
     if fixed.is_empty() {
         return;
     }
@@ -69,17 +69,17 @@ pub(super) async fn keep(fixed: Fixed) {
 }
 
 /// Takes away what the next run does not have.
-pub(super) async fn hand_on(fixed: &Fixed, next: &Fixed) {
+pub(super) async fn hand_on(fixed: &StaticConfig, next: &StaticConfig) {
     let gone = fixed.addresses.iter().map(|(name, vips)| {
         let kept = next.addresses.get(name).map(Vec::as_slice).unwrap_or_default();
         (name.clone(), vips.iter().filter(|vip| !kept.contains(vip)).copied().collect())
     });
     let routing = fixed.routing.without(&next.routing);
-    remove(&Fixed { addresses: gone.collect(), routing, ..Fixed::default() }).await;
+    remove(&StaticConfig { addresses: gone.collect(), routing, ..StaticConfig::default() }).await;
 }
 
 /// Takes it away again; what was there before stays.
-pub(super) async fn remove(fixed: &Fixed) {
+pub(super) async fn remove(fixed: &StaticConfig) {
     if fixed.is_empty() {
         return;
     }
@@ -91,7 +91,7 @@ pub(super) async fn remove(fixed: &Fixed) {
     for (name, vips) in &fixed.addresses {
         // An interface that is gone has taken them along.
         if let Ok(Some(link)) = links.get(name, &[]).await {
-            results.push(addresses.release(&link.interface, vips).await);
+            results.push(addresses.remove_static(&link.interface, vips).await);
         }
     }
     for error in results.into_iter().filter_map(Result::err) {
@@ -112,9 +112,9 @@ mod tests {
         fs::write(path("kept"), "9\n").expect("written");
         fs::write(path("lost"), "-77777\n").expect("written");
         symlink(path("kept"), path("link")).expect("a link");
-        let file = |name: &str, number, overwrite| (path(name), Initial { number, overwrite });
+        let file = |name: &str, number, overwrite| (path(name), FileInit { initial_value: number, overwrite });
         let files = [file("new", 0, false), file("kept", 5, false), file("lost", -5, true), file("link", 1, true)];
-        write(&Fixed { files: files.into(), ..Fixed::default() });
+        write(&StaticConfig { files: files.into(), ..StaticConfig::default() });
         let read = |name: &str| fs::read_to_string(path(name)).expect("read");
         assert_eq!([read("new"), read("kept"), read("lost")], ["0\n", "9\n", "-5\n"]);
     }

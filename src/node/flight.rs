@@ -11,24 +11,24 @@ use std::sync::{Arc, Mutex};
 
 /// All that are under way.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Flights(Arc<Mutex<BTreeSet<Vec<u8>>>>);
+pub(crate) struct InFlightProposals(Arc<Mutex<BTreeSet<Vec<u8>>>>);
 
 /// One of them, until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Flight {
-    flights: Flights,
+pub(crate) struct InFlightGuard {
+    flights: InFlightProposals,
     what: Vec<u8>,
 }
 
-impl Flights {
+impl InFlightProposals {
     /// `None`: the same is under way, in the same leadership of this node, or with whoever leads.
-    pub(crate) fn begin(&self, under: Option<Leadership>, command: &Command) -> Option<Flight> {
+    pub(crate) fn begin(&self, under: Option<Leadership>, command: &Command) -> Option<InFlightGuard> {
         let what = codec::encode(&(under, command));
-        lock(&self.0).insert(what.clone()).then(|| Flight { flights: self.clone(), what })
+        lock(&self.0).insert(what.clone()).then(|| InFlightGuard { flights: self.clone(), what })
     }
 }
 
-impl Drop for Flight {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         lock(&self.flights.0).remove(&self.what);
     }
@@ -37,12 +37,12 @@ impl Drop for Flight {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_raft::command::{NodeId, Sid};
+    use hamesh_raft::command::{NodeId, SessionId};
 
     #[test]
     fn one_proposal_is_under_way_once_until_it_is_answered() {
-        let (flights, term) = (Flights::default(), |term| Some(Leadership { term, node: NodeId(1) }));
-        let fence = |sid| Command::Fence { sid: Sid(sid) };
+        let (flights, term) = (InFlightProposals::default(), |term| Some(Leadership { term, node: NodeId(1) }));
+        let fence = |sid| Command::Fence { sid: SessionId(sid) };
         let first = flights.begin(term(1), &fence(4));
         assert!(first.is_some() && flights.begin(term(1), &fence(4)).is_none());
         assert!(flights.begin(term(1), &fence(5)).is_some() && flights.begin(term(2), &fence(4)).is_some());

@@ -5,11 +5,11 @@ use super::core::{Core, lock};
 use super::lane::LaneInput;
 use crate::bfd::SessionStatus;
 use crate::config::Config;
-use crate::health::{Action, Event, Holdings};
+use crate::health::{Action, Event, HeldGroups};
 use crate::probe;
-use hamesh_fencing::clock::Moment;
-use hamesh_gossip::of_the_living;
-use hamesh_raft::View;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gossip::live_facts;
+use hamesh_raft::ClusterView;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Builder;
@@ -21,11 +21,11 @@ use tokio::time::{sleep, timeout};
 const FINISH: Duration = Duration::from_secs(1);
 
 /// The way to the thread.
-pub(crate) struct Checks(mpsc::Sender<oneshot::Sender<()>>);
+pub(crate) struct HealthChecker(mpsc::Sender<oneshot::Sender<()>>);
 
-impl Checks {
+impl HealthChecker {
     /// Has the notices' thread told of the services that are not served any more; waits for that, not for long.
-    pub(crate) async fn finish(&self) {
+    pub(crate) async fn shutdown(&self) {
         let (done, finished) = oneshot::channel();
         if self.0.try_send(done).is_err() || timeout(FINISH, finished).await.is_err() {
             tracing::warn!("nobody is told that servers are not served any more");
@@ -37,12 +37,12 @@ impl Checks {
 ///
 /// # Errors
 /// The system gives no thread.
-pub(crate) fn start(core: Arc<Core>) -> anyhow::Result<Checks> {
+pub(crate) fn start(core: Arc<Core>) -> anyhow::Result<HealthChecker> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let (finish, stops) = mpsc::channel(1);
     let config = core.current.subscribe();
     std::thread::Builder::new().name("checks".to_owned()).spawn(move || runtime.block_on(run(core, config, stops)))?;
-    Ok(Checks(finish))
+    Ok(HealthChecker(finish))
 }
 
 async fn run(
@@ -55,23 +55,23 @@ async fn run(
     let mut asked = JoinSet::new();
     // A borrow of `view` blocks Raft, so it must end before this thread waits for a lock.
     let initial = view.borrow_and_update().clone();
-    let mut pending = lock(&core.health).handle(Moment::now(), Event::Orders(initial.state.servers.clone()));
+    let mut pending = lock(&core.health).handle(LeaseInstant::now(), Event::Overrides(initial.state.server_overrides.clone()));
     let (mut board, mut deaf) = (core.bfd.clone(), false);
     board.mark_changed();
     let mut stopped: Option<oneshot::Sender<()>> = None;
-    let mut event = Event::Holds(holdings(&core, &initial));
+    let mut event = Event::HeldGroups(holdings(&core, &initial));
     loop {
-        pending.extend(lock(&core.health).handle(Moment::now(), event));
+        pending.extend(lock(&core.health).handle(LeaseInstant::now(), event));
         for action in pending.drain(..) {
             match action {
-                Action::Ask(id, target) => {
-                    drop(asked.spawn(async move { (id, probe::ask(target.address, &target.check).await) }));
+                Action::RunCheck(id, target) => {
+                    drop(asked.spawn(async move { (id, probe::run(target.address, &target.check).await) }));
                 }
-                Action::Say(key, Some(value)) => core.gossip.set_fact(key, value),
-                Action::Say(key, None) => core.gossip.remove_fact(key),
-                Action::Tell(change) => core.notices.tell_of_service(change).await,
-                Action::Want(wanted) => core.balance.order(Order::Want(wanted)),
-                Action::Short(group, short) => {
+                Action::Publish(key, Some(value)) => core.gossip.set_fact(key, value),
+                Action::Publish(key, None) => core.gossip.remove_fact(key),
+                Action::Notify(change) => core.notices.send_service_change(change).await,
+                Action::SetServices(wanted) => core.balance.order(Order::Want(wanted)),
+                Action::PathDegraded(group, short) => {
                     tracing::warn!(%group, short, "servers that others reach do not answer here");
                     if core.lane.send(LaneInput::Short(group, short)).await.is_err() {
                         return;
@@ -82,10 +82,10 @@ async fn run(
         if let Some(done) = stopped.take() {
             done.send(()).ok();
         }
-        let pause = Moment::now().wait(lock(&core.health).next_deadline());
+        let pause = LeaseInstant::now().wait_time(lock(&core.health).next_deadline());
         event = tokio::select! {
             Some(done) = asked.join_next(), if !asked.is_empty() => match done {
-                Ok((id, answer)) => Event::Answered(id, answer),
+                Ok((id, answer)) => Event::CheckCompleted(id, answer),
                 Err(error) => {
                     tracing::error!(%error, "a check has ended before its answer");
                     Event::Tick
@@ -95,26 +95,26 @@ async fn run(
                 if changed.is_err() {
                     return;
                 }
-                Event::Facts(of_the_living(&facts.borrow_and_update()))
+                Event::Gossip(live_facts(&facts.borrow_and_update()))
             }
             changed = view.changed() => {
                 if changed.is_err() {
                     return;
                 }
                 let view = view.borrow_and_update().clone();
-                let orders = lock(&core.health).handle(Moment::now(), Event::Orders(view.state.servers.clone()));
+                let orders = lock(&core.health).handle(LeaseInstant::now(), Event::Overrides(view.state.server_overrides.clone()));
                 pending.extend(orders);
-                Event::Holds(holdings(&core, &view))
+                Event::HeldGroups(holdings(&core, &view))
             }
             changed = config.changed() => {
                 if changed.is_err() {
                     return;
                 }
                 let config = config.borrow_and_update().clone();
-                let services = Event::Services(config.health, config.services.clone());
-                pending.extend(lock(&core.health).handle(Moment::now(), services));
+                let services = Event::Configure(config.health, config.services.clone());
+                pending.extend(lock(&core.health).handle(LeaseInstant::now(), services));
                 let view = view.borrow().clone();
-                Event::Holds(holdings(&core, &view))
+                Event::HeldGroups(holdings(&core, &view))
             }
             done = stops.recv(), if !stops.is_closed() => match done {
                 Some(done) => {
@@ -125,10 +125,10 @@ async fn run(
             },
             changed = board.changed(), if !deaf => {
                 deaf = changed.is_err();
-                let verdict = |session: &SessionStatus| Some(Event::Session(session.name.clone(), session.verdict()?));
+                let verdict = |session: &SessionStatus| Some(Event::BfdSession(session.name.clone(), session.verdict()?));
                 let verdicts: Vec<Event> = board.borrow_and_update().iter().filter_map(verdict).collect();
                 for event in verdicts {
-                    pending.extend(lock(&core.health).handle(Moment::now(), event));
+                    pending.extend(lock(&core.health).handle(LeaseInstant::now(), event));
                 }
                 Event::Tick
             }
@@ -138,8 +138,8 @@ async fn run(
 }
 
 /// The groups that this node's sessions hold.
-fn holdings(core: &Core, view: &View) -> Holdings {
+fn holdings(core: &Core, view: &ClusterView) -> HeldGroups {
     let leases = view.state.groups.keys().filter(|lease| view.state.holder_node(lease) == Some(core.me));
     let config = core.config();
-    leases.flat_map(|lease| config.members(lease)).collect()
+    leases.flat_map(|lease| config.instances_of(lease)).collect()
 }

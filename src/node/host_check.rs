@@ -108,14 +108,14 @@ async fn check(
     }
 
     let mut expected_devices = BTreeMap::new();
-    for group in config.groups.values() {
-        for (vip, _) in group.all() {
+    for group in config.instances.values() {
+        for (vip, _) in group.all_addresses() {
             let devices = group.macvlans().into_iter().map(|device| device.name).chain([group.interface_of(vip)]);
             expected_devices.insert(vip, devices.collect::<Vec<_>>());
         }
     }
     let vips = Vec::from_iter(expected_devices.keys().copied());
-    for (index, present) in addresses.everywhere(&vips).await?.into_iter().filter(|(_, present)| !present.ours) {
+    for (index, present) in addresses.find_everywhere(&vips).await?.into_iter().filter(|(_, present)| !present.added_by_hamesh) {
         let vip = present.vip.address;
         // An error means that the device has just been deleted.
         let Ok(device) = nix::net::if_::if_indextoname(index) else { continue };

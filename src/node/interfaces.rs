@@ -5,15 +5,15 @@
 //! their order, but that a refresh waits for whatever else comes; it leaves out what is removed meanwhile.
 
 use super::director::Occurred;
-use crate::config::track::Delays;
+use crate::config::track::UpDownDelays;
 use crate::kernel::address::{Addresses, Interface, Vip};
-use crate::kernel::link::{self, Change, Link, Links, Watch};
+use crate::kernel::link::{self, LinkChange, Link, Links, LinkMonitor};
 use crate::kernel::routing::{Routes, Routing};
 use crate::kernel::{KernelError, realtime};
 use crate::track::debounce::Debounce;
 use anyhow::Context;
 use futures_util::FutureExt;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub(crate) struct Sight {
     /// What is nobody's own address there.
     pub(crate) vips: Vec<IpAddr>,
     /// How long they must be otherwise to count so.
-    pub(crate) delays: BTreeMap<String, Delays>,
+    pub(crate) delays: BTreeMap<String, UpDownDelays>,
 }
 
 enum Order {
@@ -66,7 +66,7 @@ enum Order {
 pub(crate) struct Interfaces {
     orders: mpsc::Sender<Order>,
     /// The end of the lease, after which nothing is refreshed or put back.
-    deadline: watch::Sender<Moment>,
+    deadline: watch::Sender<LeaseInstant>,
 }
 
 impl Interfaces {
@@ -77,14 +77,14 @@ impl Interfaces {
     pub(crate) async fn start(sight: Sight, tell: mpsc::Sender<Occurred>) -> anyhow::Result<Self> {
         let (orders, queue) = mpsc::channel(QUEUE);
         let (begun, beginning) = oneshot::channel();
-        let (deadline, lease) = watch::channel(Moment::default());
+        let (deadline, lease) = watch::channel(LeaseInstant::default());
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let thread = std::thread::Builder::new().name("interfaces".to_owned());
         thread.spawn(move || {
-            realtime::raise(realtime::INTERFACES);
+            realtime::enable(realtime::NETLINK_THREAD_PRIORITY);
             runtime.block_on(async {
                 // One each: the kernel is busy when asked for two lists at once by one.
-                let opened = link::connect().and_then(|both| Ok((both, link::connect()?.0, Watch::start()?)));
+                let opened = link::connect().and_then(|both| Ok((both, link::connect()?.0, LinkMonitor::start()?)));
                 let ((links, addresses), watched, watch) = match opened {
                     Ok(opened) => opened,
                     // Whoever started this says it.
@@ -153,7 +153,7 @@ impl Interfaces {
 
     /// What is held is refreshed and put back until then. Of thousands of VIPs the last has its turn when the lease was renewed
     /// more than once.
-    pub(crate) fn live_until(&self, deadline: Moment) {
+    pub(crate) fn live_until(&self, deadline: LeaseInstant) {
         self.deadline.send_replace(deadline);
     }
 
@@ -211,9 +211,9 @@ async fn obey(
     addresses: Addresses,
     links: Links,
     looked_at: watch::Sender<Sight>,
-    lease: watch::Receiver<Moment>,
+    lease: watch::Receiver<LeaseInstant>,
 ) {
-    let is_over = || Moment::now().reached(*lease.borrow());
+    let is_over = || LeaseInstant::now().reached(*lease.borrow());
     let routes = Routes::new(links.clone());
     let mut refresh = Refresh::default();
     loop {
@@ -247,7 +247,7 @@ async fn obey(
             }
             Order::Route(routing, done) => drop(done.send(routes.set(&routing).await)),
             Order::Unroute(routing, done) => drop(done.send(routes.remove(&routing).await)),
-            Order::Raise(device, done) => drop(done.send(links.raise(&device).await)),
+            Order::Raise(device, done) => drop(done.send(links.set_up(&device).await)),
             Order::RemoveDevice(name, done) => drop(done.send(links.remove(&name).await)),
             Order::LookAt(sight) => drop(looked_at.send(sight)),
             Order::Restore(..) | Order::Reroute(_) if is_over() => {}
@@ -303,7 +303,7 @@ impl Refresh {
     /// What is removed is not to come back.
     fn leave_out(&mut self, interface: &Interface, removed: &[Vip]) {
         for (_, vips) in self.rest.iter_mut().filter(|(place, _)| place == interface) {
-            vips.retain(|vip| !removed.iter().any(|gone| gone.is(vip)));
+            vips.retain(|vip| !removed.iter().any(|gone| gone.is_same_address(vip)));
         }
     }
 }
@@ -319,7 +319,7 @@ async fn restore(addresses: &Addresses, interface: &Interface, vips: &[Vip], ttl
 }
 
 /// Says what has become of the interfaces after whatever changes.
-async fn watch_links(mut watch: Watch, links: Links, mut look: watch::Receiver<Sight>, tell: mpsc::Sender<Occurred>) {
+async fn watch_links(mut watch: LinkMonitor, links: Links, mut look: watch::Receiver<Sight>, tell: mpsc::Sender<Occurred>) {
     let mut debounce = Debounce::default();
     // What was told of each last: its index, or that it is not there.
     let mut indices: BTreeMap<String, Option<u32>> = BTreeMap::new();
@@ -328,7 +328,7 @@ async fn watch_links(mut watch: Watch, links: Links, mut look: watch::Receiver<S
     loop {
         only = only.filter(|_| matches!(look.has_changed(), Ok(false)));
         let Sight { names, vips, delays } = look.borrow_and_update().clone();
-        debounce = Debounce::new(&delays).after(debounce);
+        debounce = Debounce::new(&delays).with_state_of(debounce);
         let index = |name: &String| indices.get(name).copied().flatten();
         let known = |wanted: &u32| names.iter().any(|name| index(name) == Some(*wanted));
         // That of another interface may be the one of a virtual MAC.
@@ -342,14 +342,14 @@ async fn watch_links(mut watch: Watch, links: Links, mut look: watch::Receiver<S
             let occurred = match links.get(name, &vips).await {
                 Ok(Some(link)) => {
                     indices.insert(name.clone(), Some(link.interface.index));
-                    let up = debounce.see(Moment::now(), name, link.up);
+                    let up = debounce.update(LeaseInstant::now(), name, link.up);
                     Occurred::Link(Link { up, ..link })
                 }
                 Ok(None) => {
                     if indices.insert(name.clone(), None) != Some(None) {
                         tracing::warn!(interface = %name, "there is no such interface");
                     }
-                    debounce.gone(name);
+                    debounce.remove(name);
                     Occurred::LinkGone(name.clone())
                 }
                 // It is as it was, as far as anybody knows.
@@ -365,30 +365,30 @@ async fn watch_links(mut watch: Watch, links: Links, mut look: watch::Receiver<S
         }
         let told = tokio::select! {
             change = watch.next() => change,
-            changed = look.changed() => changed.ok().map(|()| Change::Everything),
-            () = turning(&debounce) => Some(Change::Everything),
-            () = sleep(AGAIN), if unanswered => Some(Change::Everything),
+            changed = look.changed() => changed.ok().map(|()| LinkChange::Overrun),
+            () = turning(&debounce) => Some(LinkChange::Overrun),
+            () = sleep(AGAIN), if unanswered => Some(LinkChange::Overrun),
         };
         let Some(change) = told else { return tracing::error!("interfaces are not watched any more") };
         let mut changes = vec![change];
         if unanswered {
-            changes.push(Change::Everything);
+            changes.push(LinkChange::Overrun);
         }
         sleep(TOGETHER).await;
         while let Some(Some(change)) = watch.next().now_or_never() {
             changes.push(change);
         }
         // Nothing of one that went is in the one of its name that may be there already.
-        let is_gone = |index: &u32| changes.contains(&Change::Gone(*index));
+        let is_gone = |index: &u32| changes.contains(&LinkChange::Removed(*index));
         for (name, _) in indices.extract_if(.., |_, index| index.as_ref().is_some_and(is_gone)) {
-            debounce.gone(&name);
+            debounce.remove(&name);
             if tell.send(Occurred::LinkGone(name)).await.is_err() {
                 return;
             }
         }
         let address = |change| match change {
-            Change::Address(index) => Some(index),
-            Change::Link(_) | Change::Gone(_) | Change::Routing | Change::Everything => None,
+            LinkChange::Address(index) => Some(index),
+            LinkChange::Link(_) | LinkChange::Removed(_) | LinkChange::RoutingRemoved | LinkChange::Overrun => None,
         };
         only = changes.into_iter().map(address).collect();
     }
@@ -397,7 +397,7 @@ async fn watch_links(mut watch: Watch, links: Links, mut look: watch::Receiver<S
 /// Waits until something counts that has only been seen yet.
 pub(super) async fn turning(debounce: &Debounce) {
     match debounce.next_deadline() {
-        Some(due) => sleep(Moment::now().until(due)).await,
+        Some(due) => sleep(LeaseInstant::now().until(due)).await,
         None => std::future::pending().await,
     }
 }

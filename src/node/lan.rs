@@ -1,7 +1,7 @@
 //! What directors tell each other, by gossip, of their places on the LANs.
 
 use crate::net::arp::Mac;
-use hamesh_fencing::grantor::Hearing;
+use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::{GroupName, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ pub(crate) struct Place {
     pub(crate) asked: Option<IpAddr>,
     #[serde(default)]
     pub(crate) mac: Option<Mac>,
-    pub(crate) hears: Hearing,
+    pub(crate) hears: LanReachability,
     /// The lease that the group moves with, where that is not its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) lease: Option<GroupName>,
@@ -70,7 +70,7 @@ impl Neighbours {
         for (group, old) in &before.places {
             let places = self.places.entry(group.clone()).or_default();
             for (node, place) in old {
-                let silent = || Place { up: false, hears: Hearing::Nobody, ..place.clone() };
+                let silent = || Place { up: false, hears: LanReachability::Isolated, ..place.clone() };
                 let known = places.entry(*node).or_insert_with(silent);
                 if known.address.is_none() {
                     (known.address, known.asked) = (place.address, place.asked);
@@ -89,11 +89,11 @@ impl Neighbours {
 
     /// In the grantor's words, by lease. A director whose link is down hears nobody, and one that hears less on one LAN of
     /// several hears so much.
-    pub(crate) fn hearing(&self) -> BTreeMap<GroupName, BTreeMap<NodeId, Hearing>> {
-        let mut leases: BTreeMap<GroupName, BTreeMap<NodeId, Hearing>> = BTreeMap::new();
+    pub(crate) fn hearing(&self) -> BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>> {
+        let mut leases: BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>> = BTreeMap::new();
         for (group, places) in &self.places {
             for (node, place) in places {
-                let hearing = if place.up { place.hears } else { Hearing::Nobody };
+                let hearing = if place.up { place.hears } else { LanReachability::Isolated };
                 let nodes = leases.entry(place.lease.as_ref().unwrap_or(group).clone()).or_default();
                 nodes.entry(*node).and_modify(|known| *known = hearing.min(*known)).or_insert(hearing);
             }
@@ -129,7 +129,7 @@ mod tests {
     }
 
     fn neighbours(address: Option<IpAddr>) -> Neighbours {
-        let (hears, mac) = (Hearing::Holder, None);
+        let (hears, mac) = (LanReachability::Holder, None);
         let place = Place { interface: "eth0".to_owned(), up: true, address, asked: None, mac, hears, lease: None };
         Neighbours { places: BTreeMap::from([("web".to_owned(), BTreeMap::from([(LB1, place)]))]) }
     }
@@ -140,7 +140,7 @@ mod tests {
         let known = neighbours(Some(address));
         let gone = Neighbours::default().remembering(&known);
         assert_eq!(of_lb1(&gone), Some(address));
-        assert_eq!(gone.hearing()["web"][&LB1], Hearing::Nobody);
+        assert_eq!(gone.hearing()["web"][&LB1], LanReachability::Isolated);
         let restarted = neighbours(None).remembering(&gone);
         assert_eq!(of_lb1(&restarted), Some(address));
         let moved = neighbours(Some(IpAddr::from([10, 0, 0, 9]))).remembering(&restarted);
@@ -163,9 +163,9 @@ mod tests {
                 [("in".to_owned(), BTreeMap::from([(LB1, one)])), ("out".to_owned(), BTreeMap::from([(LB1, two)]))];
             Neighbours { places: BTreeMap::from(places) }.hearing()["edge"][&LB1]
         };
-        assert_eq!(of(place(Hearing::Holder, true), place(Hearing::Holder, true)), Hearing::Holder);
-        assert_eq!(of(place(Hearing::OnlyOthers, true), place(Hearing::Holder, true)), Hearing::OnlyOthers);
-        assert_eq!(of(place(Hearing::Holder, true), place(Hearing::OnlyOthers, true)), Hearing::OnlyOthers);
-        assert_eq!(of(place(Hearing::OnlyOthers, true), place(Hearing::Holder, false)), Hearing::Nobody);
+        assert_eq!(of(place(LanReachability::Holder, true), place(LanReachability::Holder, true)), LanReachability::Holder);
+        assert_eq!(of(place(LanReachability::Majority, true), place(LanReachability::Holder, true)), LanReachability::Majority);
+        assert_eq!(of(place(LanReachability::Holder, true), place(LanReachability::Majority, true)), LanReachability::Majority);
+        assert_eq!(of(place(LanReachability::Majority, true), place(LanReachability::Holder, false)), LanReachability::Isolated);
     }
 }

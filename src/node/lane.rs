@@ -6,31 +6,31 @@
 
 use super::core::lock;
 use super::director::{Director, Silence};
-use super::flight::{Flight, Flights};
+use super::flight::{InFlightGuard, InFlightProposals};
 use super::lan::Neighbours;
 use super::lans::LanName;
 use super::pace::Pace;
 use super::reload::Fresh;
 use crate::kernel::watchdog::Watchdog;
-use crate::net::Reach;
-use crate::net::lease::{DATAGRAM_LIMIT, Datagram, LeasePlane, SendError, Via};
-use crate::notify::Notice;
-use crate::track::Effect;
+use crate::net::PeerConnectivity;
+use crate::net::lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, SendError, ReplyPath};
+use crate::notify::Notification;
+use crate::track::TrackEffect;
 use crate::vrrp::advert::Discard;
 use crate::vrrp::conflict::Conflict;
-use crate::vrrp::news::Latest;
+use crate::vrrp::news::RecentSenders;
 use crate::vrrp::reachability::ProbeTargets;
-use crate::vrrp::router::Foreign;
+use crate::vrrp::router::ExternalMaster;
 use bytes::Bytes;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::Gate;
 use hamesh_fencing::grantor::{self, Grantor, LogProgress};
 use hamesh_fencing::holder;
-use hamesh_fencing::message::{Known, Message};
+use hamesh_fencing::message::{SessionActivity, Message};
 use hamesh_fencing::voter::{self, Voter};
 use hamesh_raft::codec;
-use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, Sid};
-use hamesh_raft::{Standing, View};
+use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, SessionId};
+use hamesh_raft::{RaftStatus, ClusterView};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -59,7 +59,7 @@ pub(crate) enum LaneInput {
     /// This director sees much less of the servers behind a group than others do, or not any more.
     Short(GroupName, bool),
     /// What a group tracks says so.
-    Weigh(GroupName, Effect),
+    Weigh(GroupName, TrackEffect),
     /// Feed this as long as the lane turns.
     Watch(Watchdog),
     /// Hand over, close, end.
@@ -76,7 +76,7 @@ pub(crate) enum LaneOutput {
     /// Spread a fact.
     Fact(String, String),
     /// Tell whoever wants to know.
-    Notice(Notice),
+    Notice(Notification),
     /// Request fresh [`LaneInput::ProbeTargets`].
     ScanNeighbours,
     /// Take a fact back.
@@ -88,7 +88,7 @@ pub(crate) enum LaneOutput {
 /// What people see of the lane.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LaneStatus {
-    pub(crate) session: Option<Sid>,
+    pub(crate) session: Option<SessionId>,
     pub(crate) remaining: Option<Duration>,
     pub(crate) groups: BTreeMap<GroupName, GroupStatus>,
     pub(crate) gate: Option<GateStatus>,
@@ -110,8 +110,8 @@ pub(crate) struct GroupStatus {
     /// Others that it needs and are down, or not there.
     pub(crate) missing: Vec<String>,
     pub(crate) discarded: BTreeMap<&'static str, u64>,
-    pub(crate) unheard: Latest<Discard>,
-    pub(crate) claimants: Latest<Foreign>,
+    pub(crate) unheard: RecentSenders<Discard>,
+    pub(crate) claimants: RecentSenders<ExternalMaster>,
     /// A stranger that answers for one of its addresses.
     pub(crate) conflict: Option<Conflict>,
     /// Addresses that could not be removed yet.
@@ -143,26 +143,26 @@ pub(crate) struct Lane {
     pub(crate) me: NodeId,
     pub(crate) voter: Arc<Mutex<Voter>>,
     pub(crate) grantor: Arc<Mutex<Grantor>>,
-    pub(crate) plane: LeasePlane,
+    pub(crate) plane: LeaseEndpoint,
     pub(crate) datagrams: mpsc::Receiver<Datagram>,
     pub(crate) director: Option<Director>,
-    pub(crate) view: watch::Receiver<View>,
-    pub(crate) standing: watch::Receiver<Standing>,
+    pub(crate) view: watch::Receiver<ClusterView>,
+    pub(crate) standing: watch::Receiver<RaftStatus>,
     pub(crate) inputs: mpsc::Receiver<LaneInput>,
-    pub(crate) outputs: mpsc::UnboundedSender<(LaneOutput, Option<Flight>)>,
-    pub(crate) flights: Flights,
+    pub(crate) outputs: mpsc::UnboundedSender<(LaneOutput, Option<InFlightGuard>)>,
+    pub(crate) flights: InFlightProposals,
     pub(crate) status: Arc<Mutex<Arc<LaneStatus>>>,
     pub(crate) heartbeat: Duration,
     /// When the next look is due.
-    pub(crate) look: Moment,
+    pub(crate) look: LeaseInstant,
     /// When the grantor wants to know of the sessions, if that is before the next look.
-    pub(crate) due: Option<Moment>,
+    pub(crate) due: Option<LeaseInstant>,
     pub(crate) pace: Pace,
     /// When the next applied state is looked at. A thousand groups bring a thousand entries when a director starts, and what each
     /// of them changes is looked for in all: half of the time is for something else, and what is applied meanwhile comes together.
-    pub(crate) next_view: Moment,
+    pub(crate) next_view: LeaseInstant,
     /// The members that the rest of the node is connected to.
-    pub(crate) mesh: watch::Receiver<BTreeMap<NodeId, Reach>>,
+    pub(crate) mesh: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
     pub(crate) silence: Silence,
     pub(crate) watchdog: Option<Watchdog>,
 }
@@ -173,10 +173,10 @@ impl Lane {
         self.applied().await;
         loop {
             let (director, pause) = (self.director.is_some(), self.pause());
-            let now = Moment::now();
+            let now = LeaseInstant::now();
             let leisure = self.director.as_ref().map_or(Duration::ZERO, |director| director.leisure(now));
             let rest = self.pace.pause(now).min(leisure);
-            let later = now.wait(self.next_view);
+            let later = now.wait_time(self.next_view);
             tokio::select! {
                 biased;
                 heard = self.datagrams.recv() => match heard {
@@ -186,7 +186,7 @@ impl Lane {
                 changed = self.view.changed(), if later.is_zero() => match changed {
                     Ok(()) => {
                         self.applied().await;
-                        self.next_view = now + Moment::now().since(now) * 2;
+                        self.next_view = now + LeaseInstant::now().since(now) * 2;
                     }
                     Err(_) => return,
                 },
@@ -229,33 +229,33 @@ impl Lane {
     }
 
     /// Whether it was something for the director.
-    fn understand(&mut self, from: NodeId, via: &Via, body: &[u8]) -> bool {
+    fn understand(&mut self, from: NodeId, via: &ReplyPath, body: &[u8]) -> bool {
         let Ok(message) = codec::decode::<Message>(body, DATAGRAM_LIMIT) else {
             tracing::debug!(%from, "undecodable datagram on the lease plane");
             return false;
         };
         let told = match message {
-            Message::Renew(_) | Message::Ask(_) => {
+            Message::Renew(_) | Message::SessionQuery(_) => {
                 if let Some(answer) = answer(&self.voter, from, &message) {
                     self.sent(self.plane.reply(via, Bytes::from(codec::encode(&answer))));
                 }
                 return false;
             }
-            Message::Tell(response) if response.round == holder::STANDBY_ROUND => {
+            Message::SessionReport(response) if response.round == holder::STANDBY_ROUND => {
                 let Some(director) = &mut self.director else { return false };
                 director.confirm_holders(&response);
                 return true;
             }
-            Message::Tell(tell) => {
-                self.grantor(grantor::Event::Told(from, tell));
+            Message::SessionReport(tell) => {
+                self.grantor(grantor::Event::ReportReceived(from, tell));
                 return false;
             }
             Message::Relay(batch) => {
                 self.grantor(grantor::Event::Relayed(from, batch));
                 return false;
             }
-            Message::Ack(ack) => holder::Event::Heard(from, ack),
-            Message::Ceded(token) => holder::Event::Ceded(from, token),
+            Message::Ack(ack) => holder::Event::AckReceived(from, ack),
+            Message::TransferReady(token) => holder::Event::TransferReady(from, token),
         };
         let Some(director) = &mut self.director else { return false };
         director.lease(told);
@@ -263,7 +263,7 @@ impl Lane {
     }
 
     async fn applied(&mut self) {
-        let View { state, applied, membership, effective } = self.view.borrow_and_update().clone();
+        let ClusterView { state, applied, membership, effective } = self.view.borrow_and_update().clone();
         self.plane.set_peers(super::service::peers(&state));
         self.grantor(grantor::Event::Applied(state.clone(), membership));
         self.holder(holder::Event::Applied(applied, state, effective)).await;
@@ -275,20 +275,20 @@ impl Lane {
         if self.view.has_changed().unwrap_or(false) {
             self.applied().await;
         }
-        self.grantor(grantor::Event::Leads(standing.leading));
-        let heard = standing.followers.keys().filter(|node| standing.hears(node, self.heartbeat * 4));
+        self.grantor(grantor::Event::LeadershipChanged(standing.leading));
+        let heard = standing.followers.keys().filter(|node| standing.responded_within(node, self.heartbeat * 4));
         let mut replicating: BTreeSet<NodeId> = heard.copied().collect();
         replicating.insert(self.me);
-        self.grantor(grantor::Event::Replicating(replicating));
+        self.grantor(grantor::Event::ReachableNodes(replicating));
         let matched = standing.followers.iter().map(|(node, follower)| (*node, follower.matched)).collect();
         let applied = self.view.borrow().applied;
-        self.grantor(grantor::Event::Progress(LogProgress { appended: standing.last_log, applied, matched }));
+        self.grantor(grantor::Event::Progress(LogProgress { appended: standing.last_log_index, applied, matched }));
     }
 
     async fn told(&mut self, input: LaneInput) {
         match input {
             LaneInput::Neighbours(neighbours) => {
-                self.grantor(grantor::Event::Hears(neighbours.hearing()));
+                self.grantor(grantor::Event::LanReports(neighbours.hearing()));
                 if let Some(director) = &mut self.director {
                     director.neighbours(neighbours);
                     self.director_work().await;
@@ -332,21 +332,21 @@ impl Lane {
     }
 
     fn pause(&self) -> Duration {
-        let now = Moment::now();
-        let due = self.due.map(|due| now.wait(due));
-        due.into_iter().fold(now.wait(self.look), Duration::min)
+        let now = LeaseInstant::now();
+        let due = self.due.map(|due| now.wait_time(due));
+        due.into_iter().fold(now.wait_time(self.look), Duration::min)
     }
 
     async fn woken(&mut self) {
-        let now = Moment::now();
-        if now.wait(self.look).is_zero() {
+        let now = LeaseInstant::now();
+        if now.wait_time(self.look).is_zero() {
             self.look_around(now).await;
         } else {
             self.grantor(grantor::Event::Known(self.own(now)));
         }
     }
 
-    async fn look_around(&mut self, now: Moment) {
+    async fn look_around(&mut self, now: LeaseInstant) {
         // Metrics of followers change without a wake-up of their own.
         self.stands().await;
         self.grantor(grantor::Event::Tick(self.own(now)));
@@ -363,7 +363,7 @@ impl Lane {
             Some(director) => director.status(),
             None => LaneStatus::default(),
         };
-        fresh.leased = Reach::up(&self.plane.reachable().borrow());
+        fresh.leased = PeerConnectivity::connected_peers(&self.plane.connectivity().borrow());
         // A leader goes through those of all others, too.
         let groups = u32::try_from(self.view.borrow().state.groups.len().max(fresh.groups.len())).unwrap_or(u32::MAX);
         let exposed = matches!(fresh.gate, Some(GateStatus::Rules { persistent: false, .. }));
@@ -377,14 +377,14 @@ impl Lane {
         if !self.is_stuck()
             && let Some(watchdog) = &mut self.watchdog
         {
-            watchdog.feed(Moment::now());
+            watchdog.feed(LeaseInstant::now());
         }
     }
 
     /// What this node's voter knows of the sessions.
-    fn own(&self, now: Moment) -> BTreeMap<Sid, Known> {
+    fn own(&self, now: LeaseInstant) -> BTreeMap<SessionId, SessionActivity> {
         let voter = lock(&self.voter);
-        voter.sessions().filter_map(|sid| Some((sid, voter.known(now, sid)?))).collect()
+        voter.sessions().filter_map(|sid| Some((sid, voter.activity(now, sid)?))).collect()
     }
 
     /// Whether a lease is over and its gate could not be shut: what only a reset helps against.
@@ -394,11 +394,11 @@ impl Lane {
 
     /// Whether no member is connected in any way.
     fn is_alone(&self) -> bool {
-        let linked = |reach: &Reach| reach.outgoing.is_some() || reach.incoming.is_some();
-        let nobody = |members: &BTreeMap<NodeId, Reach>| !members.values().any(linked);
+        let linked = |reach: &PeerConnectivity| reach.outgoing.is_some() || reach.incoming.is_some();
+        let nobody = |members: &BTreeMap<NodeId, PeerConnectivity>| !members.values().any(linked);
         self.standing.borrow().leading.is_none()
             && nobody(&self.mesh.borrow())
-            && nobody(&self.plane.reachable().borrow())
+            && nobody(&self.plane.connectivity().borrow())
     }
 
     async fn holder(&mut self, event: holder::Event) {
@@ -411,7 +411,7 @@ impl Lane {
     /// Performs what the director's minds have ordered, and sends what came of it.
     async fn director_work(&mut self) {
         let Some(director) = &mut self.director else { return };
-        let begun = Moment::now();
+        let begun = LeaseInstant::now();
         director.settle().await;
         let mut messages = VecDeque::new();
         let mut outputs = Vec::new();
@@ -434,40 +434,40 @@ impl Lane {
             // Handled in the next turn: what others have answered meanwhile comes before it.
             for response in responses {
                 if let Message::Ack(ack) = response {
-                    director.lease(holder::Event::Heard(self.me, ack));
-                } else if let Message::Tell(response) = response {
+                    director.lease(holder::Event::AckReceived(self.me, ack));
+                } else if let Message::SessionReport(response) = response {
                     director.confirm_holders(&response);
                 }
             }
             director.tidy();
         }
-        self.pace.worked(begun, Moment::now());
+        self.pace.worked(begun, LeaseInstant::now());
     }
 
     fn grantor(&mut self, event: grantor::Event) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
-            let actions = lock(&self.grantor).handle(Moment::now(), event);
+            let actions = lock(&self.grantor).handle(LeaseInstant::now(), event);
             for action in actions {
                 match action {
                     grantor::Action::Propose(leadership, command) => {
                         self.say(LaneOutput::ProposeUnder(leadership, command));
                     }
-                    grantor::Action::Ask(voters, ask) => {
-                        let message = Message::Ask(ask);
+                    grantor::Action::SendQuery(voters, ask) => {
+                        let message = Message::SessionQuery(ask);
                         let body = Bytes::from(codec::encode(&message));
                         for node in voters {
                             if node != self.me {
                                 self.sent(self.plane.send(node, body.clone()));
-                            } else if let Some(Message::Tell(tell)) = answer(&self.voter, self.me, &message) {
-                                events.push_back(grantor::Event::Told(self.me, tell));
+                            } else if let Some(Message::SessionReport(tell)) = answer(&self.voter, self.me, &message) {
+                                events.push_back(grantor::Event::ReportReceived(self.me, tell));
                             }
                         }
                     }
                 }
             }
         }
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         let leads = self.standing.borrow().leading.is_some();
         let pause = leads.then(|| lock(&self.grantor).pause(now, &self.own(now))).flatten();
         self.due = pause.map(|pause| now + pause);
@@ -504,6 +504,6 @@ impl Lane {
 /// The voter's answer. The clock is read under the lock, after the message was received (H9).
 fn answer(voter: &Mutex<Voter>, from: NodeId, message: &Message) -> Option<Message> {
     let mut voter = lock(voter);
-    let actions = voter.handle(Moment::now(), voter::Event::Heard(from, message));
-    actions.into_iter().map(|voter::Action::Answer(answer)| answer).next()
+    let actions = voter.handle(LeaseInstant::now(), voter::Event::Received(from, message));
+    actions.into_iter().map(|voter::Action::Reply(answer)| answer).next()
 }

@@ -4,19 +4,19 @@ use super::balance;
 use super::director::Occurred;
 use super::interfaces::Sight;
 use super::voice::{self, Outlet, make_devices};
-use crate::config::{Config, VipGroup};
+use crate::config::{Config, InstanceConfig};
 use crate::kernel::KernelError;
 use crate::kernel::address::Interface;
 use crate::kernel::link::{self, Link};
-use crate::kernel::sysctl::{answer_for_own_addresses, ask_for_own_addresses, promote_secondaries};
+use crate::kernel::sysctl::{restrict_arp_replies, restrict_arp_source, promote_secondaries};
 use crate::net::lease::lease_address;
-use crate::net::neighbour::{Heard, NeighbourSocket};
-use crate::net::vrrp::{Carries, VrrpSocket};
+use crate::net::neighbour::{NeighbourMessage, NeighbourSocket};
+use crate::net::vrrp::{Encapsulation, VrrpSocket};
 use crate::vrrp::Auth;
-use crate::vrrp::advert::Header;
+use crate::vrrp::advert::IpHeader;
 use anyhow::Context;
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::gate::Devices;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::gate::GateConfig;
 use hamesh_raft::command::{Family, GroupName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -59,41 +59,41 @@ pub(super) type Lans = BTreeMap<LanName, Lan>;
 
 /// The LANs of `config`, of groups that are served here or not.
 pub(super) fn names(config: &Config) -> BTreeSet<LanName> {
-    let of = |group: &VipGroup| {
+    let of = |group: &InstanceConfig| {
         let of_address = |(address, _)| (group.interface_of(address).to_owned(), Family::of(address));
         let own = (group.interface.clone(), group.family);
-        group.all().map(of_address).chain([own]).collect::<BTreeSet<_>>()
+        group.all_addresses().map(of_address).chain([own]).collect::<BTreeSet<_>>()
     };
-    config.groups.values().flat_map(of).collect()
+    config.instances.values().flat_map(of).collect()
 }
 
 /// The interfaces below them.
 pub(super) fn interfaces(config: &Config) -> BTreeSet<String> {
-    config.groups.values().flat_map(VipGroup::interfaces).map(str::to_owned).collect()
+    config.instances.values().flat_map(InstanceConfig::required_interfaces).map(str::to_owned).collect()
 }
 
 /// The network devices that the gate filters.
-pub(super) fn gate_devices(configs: &[&Config]) -> Devices {
-    let of = |group: &VipGroup| {
+pub(super) fn gate_devices(configs: &[&Config]) -> GateConfig {
+    let of = |group: &InstanceConfig| {
         let devices = group.macvlans().into_iter().map(|device| (group.definition(), device.name.to_owned()));
         devices.collect::<Vec<_>>()
     };
-    let groups = configs.iter().flat_map(|config| config.groups.values());
+    let groups = configs.iter().flat_map(|config| config.instances.values());
     let interfaces: BTreeSet<String> = configs.iter().flat_map(|config| interfaces(config)).collect();
     let marks = configs.iter().filter(|config| !config.node.guard).flat_map(|config| balance::scope(config).marks);
-    Devices {
-        mesh: configs.iter().flat_map(|config| [config.node.listen, lease_address(config.node.listen)]).collect(),
+    GateConfig {
+        mesh_endpoints: configs.iter().flat_map(|config| [config.node.listen, lease_address(config.node.listen)]).collect(),
         service_marks: marks.map(|(mark, _)| mark.get()).collect(),
-        vrrp: interfaces.into_iter().collect(),
+        vrrp_interfaces: interfaces.into_iter().collect(),
         virtual_macs: groups.filter(|group| group.priority.is_some()).flat_map(of).collect(),
-        made_elsewhere: configs.iter().any(|config| config.node.guard),
+        guard_mode: configs.iter().any(|config| config.node.guard),
     }
 }
 
 /// The devices with virtual MACs that are made on them, now or when they come.
 pub(super) fn made(config: &Config) -> BTreeSet<String> {
-    let made = config.groups.values().filter(|group| group.priority.is_some() && !config.node.guard);
-    made.flat_map(VipGroup::macvlans).map(|device| device.name.to_owned()).collect()
+    let made = config.instances.values().filter(|group| group.priority.is_some() && !config.node.guard);
+    made.flat_map(InstanceConfig::macvlans).map(|device| device.name.to_owned()).collect()
 }
 
 /// Whatever is to be watched.
@@ -103,14 +103,14 @@ pub(super) fn watched(config: &Config) -> BTreeSet<String> {
 
 /// Every VIP of `config`: nobody's own address.
 pub(super) fn vips(config: &Config) -> BTreeSet<IpAddr> {
-    config.groups.values().flat_map(|group| group.all().map(|(address, _)| address)).collect()
+    config.instances.values().flat_map(|group| group.all_addresses().map(|(address, _)| address)).collect()
 }
 
 /// What is to be looked at for any of `configs`.
 pub(super) fn sight(configs: &[&Config]) -> Sight {
     let (names, vips): (BTreeSet<_>, BTreeSet<_>) =
         (configs.iter().flat_map(|one| watched(one)).collect(), configs.iter().flat_map(|one| vips(one)).collect());
-    let delays = configs.iter().flat_map(|one| one.all_delays()).filter(|(name, _)| names.contains(name)).collect();
+    let delays = configs.iter().flat_map(|one| one.link_delays()).filter(|(name, _)| names.contains(name)).collect();
     Sight { names: names.into_iter().collect(), vips: vips.into_iter().collect(), delays }
 }
 
@@ -131,15 +131,15 @@ pub(super) async fn open(
         if !config.node.guard {
             set_up(config, interface)?;
         }
-        let vrrp = VrrpSocket::open(&link.interface, *family, Carries::Vrrp);
+        let vrrp = VrrpSocket::open(&link.interface, *family, Encapsulation::Plain);
         let vrrp = Arc::new(vrrp.with_context(|| format!("cannot speak VRRP on {interface}"))?);
         let (neighbours, what) = (NeighbourSocket::open(interface, *family), announces(*family));
         let neighbours = Arc::new(neighbours.with_context(|| format!("cannot speak {what} on {interface}"))?);
         let mut ears = listen(interface, &vrrp, &neighbours, tell);
         let sealed = if authenticates(config, interface, *family) {
-            let sealed = VrrpSocket::open(&link.interface, *family, Carries::Authenticated);
+            let sealed = VrrpSocket::open(&link.interface, *family, Encapsulation::Ah);
             let sealed = Arc::new(sealed.with_context(|| format!("cannot speak authenticated VRRP on {interface}"))?);
-            hear(&mut ears, interface, &sealed, Carries::Authenticated, tell);
+            hear(&mut ears, interface, &sealed, Encapsulation::Ah, tell);
             Some(sealed)
         } else {
             None
@@ -155,7 +155,7 @@ pub(super) async fn open(
 /// # Errors
 /// The interface is gone.
 pub(super) fn join(config: &Config, lans: &Lans) -> anyhow::Result<()> {
-    for group in config.groups.values() {
+    for group in config.instances.values() {
         let (Some(multicast), Some(lan)) = (group.multicast, lans.get(&(group.interface.clone(), group.family))) else {
             continue;
         };
@@ -170,10 +170,10 @@ pub(super) fn join(config: &Config, lans: &Lans) -> anyhow::Result<()> {
 /// The settings that the groups of an interface need.
 fn set_up(config: &Config, interface: &str) -> Result<(), KernelError> {
     promote_secondaries(interface)?;
-    let mut served = config.groups.values().filter(|group| group.interface == interface && group.priority.is_some());
+    let mut served = config.instances.values().filter(|group| group.interface == interface && group.priority.is_some());
     if served.any(|group| group.localnode) {
-        answer_for_own_addresses(interface)?;
-        ask_for_own_addresses(interface)?;
+        restrict_arp_replies(interface)?;
+        restrict_arp_source(interface)?;
     }
     Ok(())
 }
@@ -204,7 +204,7 @@ pub(super) async fn open_on(
     let made = make_devices(&links, config, &found).await?;
     let mut outlets = BTreeMap::new();
     for (name, device) in &made {
-        let Some(group) = config.groups.get(name) else { continue };
+        let Some(group) = config.instances.get(name) else { continue };
         outlets.extend(voice::outlet(device, group)?.map(|outlet| (name.clone(), outlet)));
     }
     let devices = made.into_iter().map(|(_, device)| device).collect();
@@ -214,8 +214,8 @@ pub(super) async fn open_on(
 }
 
 fn authenticates(config: &Config, interface: &str, family: Family) -> bool {
-    let on_it = |group: &&VipGroup| (group.interface.as_str(), group.family) == (interface, family);
-    config.groups.values().filter(on_it).any(|group| matches!(group.auth, Auth::Ah(_)))
+    let on_it = |group: &&InstanceConfig| (group.interface.as_str(), group.family) == (interface, family);
+    config.instances.values().filter(on_it).any(|group| matches!(group.auth, Auth::Ah(_)))
 }
 
 fn announces(family: Family) -> &'static str {
@@ -233,22 +233,22 @@ fn listen(
     tell: &mpsc::Sender<Occurred>,
 ) -> JoinSet<()> {
     let mut ears = JoinSet::new();
-    hear(&mut ears, interface, vrrp, Carries::Vrrp, tell);
+    hear(&mut ears, interface, vrrp, Encapsulation::Plain, tell);
     let (neighbours, senders, name) = (neighbours.clone(), tell.clone(), interface.to_owned());
     ears.spawn(async move {
         let mut flood = Flood::new();
         loop {
             flood.pause().await;
-            let heard = match neighbours.try_heard() {
+            let heard = match neighbours.try_receive() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     sleep(GATHER_NEIGHBOURS).await;
-                    neighbours.heard().await
+                    neighbours.receive().await
                 }
                 heard => heard,
             };
             match heard {
                 Ok(heard) => {
-                    let Heard { claimed, mac, answers, .. } = heard;
+                    let NeighbourMessage { claimed, mac, reply_to: answers, .. } = heard;
                     let heard = Occurred::Neighbour { interface: name.clone(), claimed, mac, answers };
                     if senders.try_send(heard).is_err() && senders.is_closed() {
                         return;
@@ -266,20 +266,20 @@ fn listen(
 
 /// Keeps a socket that is never empty from having the thread for itself.
 struct Flood {
-    since: Moment,
+    since: LeaseInstant,
     read: u32,
 }
 
 impl Flood {
     fn new() -> Self {
-        Self { since: Moment::now(), read: 0 }
+        Self { since: LeaseInstant::now(), read: 0 }
     }
 
     /// Before each read.
     async fn pause(&mut self) {
         self.read += 1;
         if self.read == FLOOD {
-            if Moment::now().since(self.since) < FLOOD_PAUSE * 2 {
+            if LeaseInstant::now().since(self.since) < FLOOD_PAUSE * 2 {
                 sleep(FLOOD_PAUSE).await;
             }
             *self = Self::new();
@@ -291,7 +291,7 @@ fn hear(
     ears: &mut JoinSet<()>,
     interface: &str,
     vrrp: &Arc<VrrpSocket>,
-    carries: Carries,
+    carries: Encapsulation,
     tell: &mpsc::Sender<Occurred>,
 ) {
     let (vrrp, adverts, name) = (vrrp.clone(), tell.clone(), Arc::<str>::from(interface));
@@ -310,10 +310,10 @@ fn hear(
             match received {
                 Ok(received) => {
                     let header =
-                        Header { source: received.source, destination: received.destination, ttl: received.ttl };
+                        IpHeader { source: received.source, destination: received.destination, ttl: received.ttl };
                     let ip = match carries {
-                        Carries::Vrrp => Vec::new(),
-                        Carries::Authenticated => received.header.to_vec(),
+                        Encapsulation::Plain => Vec::new(),
+                        Encapsulation::Ah => received.header.to_vec(),
                     };
                     let payload = received.payload.to_vec();
                     let packet = Occurred::Packet { interface: name.clone(), header, ip, payload };

@@ -6,10 +6,10 @@
 use super::core::lock;
 use super::number;
 use super::served::Served;
-use crate::notify::Object;
+use crate::notify::Subject;
 use crate::notify::leases::{LeaseEvent, LeaseTable, RequiredLease, Validity};
-use hamesh_fencing::clock::Moment;
-use hamesh_raft::command::Token;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::FencingToken;
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -44,7 +44,7 @@ impl LeaseTracker {
         self.events.send(event).ok();
     }
 
-    pub(super) fn report_acquired(&self, groups: &[&Served], token: Token) {
+    pub(super) fn report_acquired(&self, groups: &[&Served], token: FencingToken) {
         objects(groups).for_each(|object| self.report(LeaseEvent::Acquired(object, number(token))));
     }
 
@@ -56,7 +56,7 @@ impl LeaseTracker {
     pub(super) async fn permits(&self, lease: Option<&RequiredLease>) -> bool {
         let Some(lease) = lease else { return true };
         loop {
-            let validity = self.drain().table.check(Moment::now(), lease);
+            let validity = self.drain().table.check(LeaseInstant::now(), lease);
             match validity {
                 Validity::Valid => return true,
                 Validity::Ended => return false,
@@ -82,7 +82,7 @@ impl LeaseTracker {
 }
 
 /// The VIP groups of one lease, and their sync group.
-fn objects(groups: &[&Served]) -> impl Iterator<Item = Object> {
-    let sync = groups.first().and_then(|group| group.config.sync.clone());
-    groups.iter().map(|group| Object::Instance(group.name.clone())).chain(sync.map(Object::Group))
+fn objects(groups: &[&Served]) -> impl Iterator<Item = Subject> {
+    let sync = groups.first().and_then(|group| group.config.sync_group.clone());
+    groups.iter().map(|group| Subject::Instance(group.name.clone())).chain(sync.map(Subject::SyncGroup))
 }

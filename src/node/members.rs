@@ -2,9 +2,9 @@
 
 use super::core::{Core, lock};
 use super::requests::{Reply, Request};
-use crate::net::{Reach, identity};
+use crate::net::{PeerConnectivity, identity};
 use hamesh_raft::command::{Command, NodeId, Outcome, Role};
-use hamesh_raft::{Progress, Standing, View, voters};
+use hamesh_raft::{FollowerProgress, RaftStatus, ClusterView, voters};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -62,12 +62,12 @@ pub(crate) async fn register(core: &Core) -> Result<(), String> {
 
 /// Wakes Raft when a node is back, so that nobody waits out a backoff.
 pub(crate) async fn welcome_back(core: Arc<Core>) {
-    let mut reach = core.mesh.reachable();
+    let mut reach = core.mesh.connectivity();
     let mut up = BTreeSet::new();
     while reach.changed().await.is_ok() {
-        let now = Reach::up(&reach.borrow_and_update());
+        let now = PeerConnectivity::connected_peers(&reach.borrow_and_update());
         for node in now.difference(&up) {
-            core.raft.peer_back(*node);
+            core.raft.reset_backoff(*node);
         }
         up = now;
     }
@@ -82,7 +82,7 @@ pub(crate) async fn keep(core: Arc<Core>) {
     loop {
         ticks.tick().await;
         fetch_authority(&core).await;
-        let standing = core.raft.standing().borrow().clone();
+        let standing = core.raft.status().borrow().clone();
         if standing.leading.is_none() {
             away.clear();
             transferred = Instant::now();
@@ -92,7 +92,7 @@ pub(crate) async fn keep(core: Arc<Core>) {
         // Whoever votes is needed for leases, and its port for them may be closed.
         let leased = lock(&core.lane_status).leased.clone();
         for node in view.state.members.keys().filter(|node| **node != core.me) {
-            if standing.hears(node, LOOK * 2) && leased.contains(node) {
+            if standing.responded_within(node, LOOK * 2) && leased.contains(node) {
                 away.remove(node);
             } else {
                 away.entry(*node).or_insert_with(Instant::now);
@@ -104,11 +104,11 @@ pub(crate) async fn keep(core: Arc<Core>) {
         if let Some(newcomer) = view.state.members.keys().find(|node| !members.contains(node)) {
             tracing::info!(node = %newcomer, "adding as learner");
             report("add a learner", timeout(CHANGE, core.raft.add_learner(*newcomer)).await);
-        } else if let [_, wanted] = view.effective.halves.as_slice() {
+        } else if let [_, wanted] = view.effective.voter_sets.as_slice() {
             // A leader that was lost half-way left this.
             tracing::info!(to = ?wanted, "finishing a change of voters");
             report("change voters", timeout(CHANGE, core.raft.change_voters(wanted.clone(), &view.effective)).await);
-        } else if let [half] = view.effective.halves.as_slice()
+        } else if let [half] = view.effective.voter_sets.as_slice()
             && let Some(next) = voters::next(&view.state, half, &(&ready & &leased), &gone, core.me)
             && view.state.may_change_voters()
         {
@@ -119,7 +119,7 @@ pub(crate) async fn keep(core: Arc<Core>) {
                 tracing::info!(to = %director, "transferring leadership to the only voting director");
                 report("transfer leadership", timeout(CHANGE, core.raft.transfer_leadership(director)).await);
             }
-        } else if let [_] = view.effective.halves.as_slice()
+        } else if let [_] = view.effective.voter_sets.as_slice()
             && let Some(removed) = view.effective.learners.iter().find(|node| !view.state.members.contains_key(node))
         {
             tracing::info!(node = %removed, "taking a removed node out of the group");
@@ -135,9 +135,9 @@ pub(crate) async fn keep(core: Arc<Core>) {
 }
 
 /// The members that are heard and have caught up, `me` among them.
-fn ready(me: NodeId, view: &View, standing: &Standing) -> BTreeSet<NodeId> {
-    let caught_up = |p: &Progress| p.matched + CAUGHT_UP >= standing.last_log;
-    let followers = standing.followers.iter().filter(|(node, p)| standing.hears(node, LOOK * 2) && caught_up(p));
+fn ready(me: NodeId, view: &ClusterView, standing: &RaftStatus) -> BTreeSet<NodeId> {
+    let caught_up = |p: &FollowerProgress| p.matched + CAUGHT_UP >= standing.last_log_index;
+    let followers = standing.followers.iter().filter(|(node, p)| standing.responded_within(node, LOOK * 2) && caught_up(p));
     let ready = followers.map(|(node, _)| *node).chain([me]);
     ready.filter(|node| view.state.members.contains_key(node)).collect()
 }
@@ -149,11 +149,11 @@ fn better_leader(
     core: &Core,
     ready: &BTreeSet<NodeId>,
     leased: &BTreeSet<NodeId>,
-    standing: &Standing,
+    standing: &RaftStatus,
 ) -> Option<NodeId> {
     let view = core.raft.view().borrow().clone();
     let just_now = core.config().lease.raft.heartbeat * 4;
-    let answers = |node: &NodeId| *node == core.me || standing.hears(node, just_now);
+    let answers = |node: &NodeId| *node == core.me || standing.responded_within(node, just_now);
     let burden = |node: &NodeId| {
         let member = view.state.members.get(node);
         let witness = member.is_some_and(|member| member.role == Role::Witness);
@@ -215,12 +215,12 @@ pub(crate) async fn wait_for_successor(core: &Core, stop_requested: Instant) -> 
         if view.effective.voters() != BTreeSet::from([core.me]) {
             return None;
         }
-        let ready = ready(core.me, &view, &core.raft.standing().borrow());
+        let ready = ready(core.me, &view, &core.raft.status().borrow());
         let ready = &ready & &lock(&core.lane_status).leased;
-        if let Some(successor) = voters::heir(&view.state, &ready, &BTreeSet::new(), core.me) {
+        if let Some(successor) = voters::sole_voter_successor(&view.state, &ready, &BTreeSet::new(), core.me) {
             return Some(successor);
         }
-        let links = core.mesh.reachable().borrow().clone();
+        let links = core.mesh.connectivity().borrow().clone();
         let limit = view
             .state
             .members
@@ -260,7 +260,7 @@ async fn transfer_vote(core: &Core, successor: Option<NodeId>) {
     if !voters.contains(&core.me) || voters.len() > 2 {
         return;
     }
-    let serves = |heir| voters::heir(&core.state(), &BTreeSet::from([heir]), &BTreeSet::new(), core.me).is_some();
+    let serves = |heir| voters::sole_voter_successor(&core.state(), &BTreeSet::from([heir]), &BTreeSet::new(), core.me).is_some();
     let heir = if let Some(heir) = voters.iter().copied().find(|node| *node != core.me) {
         heir
     } else {
@@ -289,7 +289,7 @@ async fn transfer_vote(core: &Core, successor: Option<NodeId>) {
             if voters.len() == 1 && next == voters {
                 return Ok::<_, Infallible>(());
             }
-            let leads = core.raft.standing().borrow().leading.is_some() && next == voters;
+            let leads = core.raft.status().borrow().leading.is_some() && next == voters;
             if serves(heir) {
                 served = Instant::now();
                 if leads {
@@ -308,14 +308,14 @@ async fn transfer_vote(core: &Core, successor: Option<NodeId>) {
 
 /// A leader that stops hands leadership over first, so that nobody waits for an election.
 pub(crate) async fn leave_leadership(core: &Core) {
-    let standing = core.raft.standing().borrow().clone();
+    let standing = core.raft.status().borrow().clone();
     if standing.leading.is_none() {
         return;
     }
     let voters = core.raft.view().borrow().membership.voters();
-    if let Some(next) = voters.iter().find(|node| **node != core.me && standing.hears(node, LOOK)) {
+    if let Some(next) = voters.iter().find(|node| **node != core.me && standing.responded_within(node, LOOK)) {
         report("hand leadership over", timeout(LOOK, core.raft.transfer_leadership(*next)).await);
-        let mut standing = core.raft.standing();
+        let mut standing = core.raft.status();
         let over = standing.wait_for(|standing| standing.leading.is_none());
         report("see the next leader", timeout(LOOK, async { over.await.map(|_| ()) }).await);
     }

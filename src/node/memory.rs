@@ -3,7 +3,7 @@
 //! It lies beside the may-act record, on a file system that does not outlive the kernel.
 
 use super::served::Served;
-use crate::vrrp::lists::Lists;
+use crate::vrrp::lists::AddressLists;
 use hamesh_raft::codec;
 use hamesh_raft::command::GroupName;
 use std::collections::BTreeMap;
@@ -23,12 +23,12 @@ impl Memory {
     }
 
     /// What was kept last. Nothing, if that is not whole: then whoever has another list has to claim once.
-    pub(super) fn recall(&self) -> BTreeMap<GroupName, Lists> {
+    pub(super) fn recall(&self) -> BTreeMap<GroupName, AddressLists> {
         fs::read(&self.0).ok().and_then(|bytes| codec::decode(&bytes, LIMIT).ok()).unwrap_or_default()
     }
 
     pub(super) fn keep(&self, groups: &BTreeMap<GroupName, Served>) {
-        let lists: BTreeMap<&GroupName, &Lists> = groups.iter().map(|(name, served)| (name, &served.lists)).collect();
+        let lists: BTreeMap<&GroupName, &AddressLists> = groups.iter().map(|(name, served)| (name, &served.lists)).collect();
         let fresh = self.0.with_extension("new");
         if let Err(error) = fs::write(&fresh, codec::encode(&lists)).and_then(|()| fs::rename(&fresh, &self.0)) {
             tracing::warn!(path = %self.0.display(), %error, "what other routers list is not kept for the next run");

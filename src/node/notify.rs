@@ -2,10 +2,10 @@
 
 use super::lease_tracker::LeaseTracker;
 use crate::config::Config;
-use crate::config::notify::{Command, Fifo, Mail, Notify, Topic};
+use crate::config::notify::{ScriptCommand, FifoConfig, MailConfig, InstanceNotify, FifoTopic};
 use crate::notify::mail::{self, Message};
-use crate::notify::{Action, Change, Event, Notice, Notifier, Object, Queue, Run, TOKEN, What, fifo};
-use crate::probe::script::{self, Running};
+use crate::notify::{Action, ServiceChange, Event, Notification, Notifier, Subject, Queue, Run, TOKEN_VARIABLE, NotificationKind, fifo};
+use crate::probe::script::{self, RunningCommand};
 use hamesh_raft::command::GroupName;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ enum Told {
 }
 
 /// What is written into, and what about.
-pub(crate) type Fifos = Vec<(Option<Topic>, fifo::Fifo)>;
+pub(crate) type Fifos = Vec<(Option<FifoTopic>, fifo::Fifo)>;
 
 /// Opens the FIFOs of a configuration.
 ///
@@ -42,17 +42,17 @@ pub(crate) fn open(config: &Config) -> std::io::Result<Fifos> {
     config.notify.fifos.iter().map(open_one).collect()
 }
 
-fn open_one(fifo: &Fifo) -> std::io::Result<(Option<Topic>, fifo::Fifo)> {
+fn open_one(fifo: &FifoConfig) -> std::io::Result<(Option<FifoTopic>, fifo::Fifo)> {
     let reader = fifo.script.as_ref().and_then(|script| script.user.as_deref());
     let owner = fifo.user.as_deref().or(reader).map(script::find_user).transpose().map_err(std::io::Error::other)?;
-    Ok((fifo.about, fifo::Fifo::open(&fifo.path, owner.map(|(user, _)| user.as_raw()))?))
+    Ok((fifo.topic, fifo::Fifo::open(&fifo.path, owner.map(|(user, _)| user.as_raw()))?))
 }
 
 /// The way to the thread.
 #[derive(Debug)]
-pub(crate) struct Notices(mpsc::Sender<Told>);
+pub(crate) struct NotifyHandle(mpsc::Sender<Told>);
 
-impl Notices {
+impl NotifyHandle {
     /// Starts the thread. A FIFO that cannot be made keeps no VIP from being served.
     ///
     /// # Errors
@@ -84,7 +84,7 @@ impl Notices {
     }
 
     /// Tells; what does not fit is said in the log.
-    pub(crate) fn tell(&self, notice: Notice) {
+    pub(crate) fn send(&self, notice: Notification) {
         if let Err(error) = self.0.try_send(Told::Event(Event::Notice(notice))) {
             tracing::error!(%error, "somebody is not told: too many notices wait");
         }
@@ -92,16 +92,16 @@ impl Notices {
 
     /// Tells of the groups that the next run knows nothing of.
     pub(crate) fn tell_of_gone(&self, config: &Config, next: &Config) {
-        for (name, group) in config.groups.iter().filter(|(name, _)| next.served(name).is_none()) {
+        for (name, group) in config.instances.iter().filter(|(name, _)| next.local_instance(name).is_none()) {
             if let Some(priority) = group.priority {
-                let object = Object::Instance(name.clone());
-                self.tell(Notice { object, what: What::Deleted, priority, token: None });
+                let object = Subject::Instance(name.clone());
+                self.send(Notification { subject: object, kind: NotificationKind::Deleted, priority, token: None });
             }
         }
     }
 
     /// Tells of a service, when there is room: any number of them may change at once.
-    pub(crate) async fn tell_of_service(&self, change: Change) {
+    pub(crate) async fn send_service_change(&self, change: ServiceChange) {
         if self.0.send(Told::Event(Event::Change(change))).await.is_err() {
             tracing::warn!("nobody is told of a service: hamesh stops");
         }
@@ -124,12 +124,12 @@ impl Notices {
 }
 
 /// What this node may tell of.
-fn objects(config: &Config) -> Vec<(Object, Notify)> {
-    let serves = |name: &GroupName| config.served(name).is_some();
-    let served = config.groups.iter().filter(|(name, _)| serves(name));
-    let instances = served.map(|(name, group)| (Object::Instance(name.clone()), group.notify.clone()));
-    let syncs = config.syncs.iter().filter(|(_, sync)| sync.vips.iter().any(serves));
-    instances.chain(syncs.map(|(name, sync)| (Object::Group(name.clone()), sync.notify.clone()))).collect()
+fn objects(config: &Config) -> Vec<(Subject, InstanceNotify)> {
+    let serves = |name: &GroupName| config.local_instance(name).is_some();
+    let served = config.instances.iter().filter(|(name, _)| serves(name));
+    let instances = served.map(|(name, group)| (Subject::Instance(name.clone()), group.notify.clone()));
+    let syncs = config.sync_groups.iter().filter(|(_, sync)| sync.instances.iter().any(serves));
+    instances.chain(syncs.map(|(name, sync)| (Subject::SyncGroup(name.clone()), sync.notify.clone()))).collect()
 }
 
 struct Hand {
@@ -137,7 +137,7 @@ struct Hand {
     notifier: Notifier,
     leases: LeaseTracker,
     /// Of FIFOs.
-    readers: Vec<Running>,
+    readers: Vec<RunningCommand>,
     fifos: Fifos,
     post: Option<mpsc::Sender<Message>>,
     patience: Duration,
@@ -219,7 +219,7 @@ impl Hand {
 
     /// They have a moment for what was written last.
     async fn stop_readers(&mut self) {
-        script::end(std::mem::take(&mut self.readers), HURRY).await;
+        script::terminate_all(std::mem::take(&mut self.readers), HURRY).await;
     }
 
     async fn perform(&mut self, actions: Vec<Action>) {
@@ -258,7 +258,7 @@ impl Hand {
                         tracing::warn!(line = line.trim_end(), "FIFO line skipped: its lease has ended");
                         continue;
                     }
-                    let hears = |about: &Option<Topic>| about.is_none_or(|about| about == topic);
+                    let hears = |about: &Option<FifoTopic>| about.is_none_or(|about| about == topic);
                     for (_, fifo) in self.fifos.iter_mut().filter(|(about, _)| hears(about)) {
                         // A reader that is away would be told of with every line.
                         if let Err(why) = fifo.write(&line)
@@ -275,7 +275,7 @@ impl Hand {
                     }
                 }
                 Action::GivenUp(queue, run) => {
-                    tracing::error!(?queue, command = ?run.command.words, "not run: too much waits behind a script");
+                    tracing::error!(?queue, command = ?run.command.argv, "not run: too much waits behind a script");
                 }
             }
         }
@@ -283,8 +283,8 @@ impl Hand {
 }
 
 async fn run_for(queue: Queue, run: Run, leases: LeaseTracker, mut hurry: watch::Receiver<bool>) {
-    let Run { command: Command { words, user }, token, lease } = &run;
-    let variables: Vec<(&str, String)> = token.iter().map(|token| (TOKEN, token.to_string())).collect();
+    let Run { command: ScriptCommand { argv: words, user }, token, lease } = &run;
+    let variables: Vec<(&str, String)> = token.iter().map(|token| (TOKEN_VARIABLE, token.to_string())).collect();
     let hurried = async {
         // Gone with the thread.
         hurry.wait_for(|hurry| *hurry).await.ok();
@@ -293,7 +293,7 @@ async fn run_for(queue: Queue, run: Run, leases: LeaseTracker, mut hurry: watch:
     let script = async {
         let permitted = || leases.permits(lease.as_ref());
         match script::start_if(words, user.as_deref(), &variables, Duration::MAX, permitted).await? {
-            Some(running) => running.status(Duration::MAX).await.map(Some),
+            Some(running) => running.wait(Duration::MAX).await.map(Some),
             None => Ok(None),
         }
     };
@@ -310,8 +310,8 @@ async fn run_for(queue: Queue, run: Run, leases: LeaseTracker, mut hurry: watch:
 }
 
 /// The program that reads a FIFO. As with keepalived, one that ends is not started again.
-async fn start_reader(fifo: &Fifo, patience: Duration) -> Option<Running> {
-    let Command { words, user } = fifo.script.as_ref()?;
+async fn start_reader(fifo: &FifoConfig, patience: Duration) -> Option<RunningCommand> {
+    let ScriptCommand { argv: words, user } = fifo.script.as_ref()?;
     let words: Vec<String> = words.iter().cloned().chain([fifo.path.display().to_string()]).collect();
     match script::start(&words, user.as_deref(), &[], patience).await {
         Ok(running) => Some(running),
@@ -324,7 +324,7 @@ async fn start_reader(fifo: &Fifo, patience: Duration) -> Option<Running> {
 
 /// One mail after the other, in a task of its own: a mail server that hangs holds up mail only.
 fn post(config: &Config) -> Option<mpsc::Sender<Message>> {
-    let (mail, node): (Mail, String) = (config.notify.mail.clone()?, config.node.name.clone());
+    let (mail, node): (MailConfig, String) = (config.notify.mail.clone()?, config.node.name.clone());
     let (post, mut letters) = mpsc::channel::<Message>(QUEUE);
     tokio::spawn(async move {
         while let Some(message) = letters.recv().await {
@@ -340,20 +340,20 @@ fn post(config: &Config) -> Option<mpsc::Sender<Message>> {
 mod tests {
     use super::*;
     use crate::node::configured;
-    use crate::notify::What;
+    use crate::notify::NotificationKind;
     use crate::notify::leases::LeaseEvent;
     use crate::testing::{TIMEOUT, wait_until};
-    use hamesh_fencing::clock::Moment;
+    use hamesh_fencing::clock::LeaseInstant;
     use std::fs;
     use std::io::{BufRead, BufReader};
 
-    fn notice(what: What) -> Notice {
-        Notice { object: Object::Instance("web".to_owned()), what, priority: 100, token: Some(7) }
+    fn notice(what: NotificationKind) -> Notification {
+        Notification { subject: Subject::Instance("web".to_owned()), kind: what, priority: 100, token: Some(7) }
     }
 
-    fn lease_until(deadline: Moment) -> LeaseTracker {
+    fn lease_until(deadline: LeaseInstant) -> LeaseTracker {
         let leases = LeaseTracker::default();
-        leases.report(LeaseEvent::Acquired(Object::Instance("web".to_owned()), 7));
+        leases.report(LeaseEvent::Acquired(Subject::Instance("web".to_owned()), 7));
         leases.report(LeaseEvent::Renewed(deadline));
         leases
     }
@@ -371,9 +371,9 @@ mod tests {
             run("echo demoted")
         );
         let config = Arc::new(configured(&cluster));
-        let notices = Notices::start(&config, lease_until(Moment::now() + TIMEOUT)).unwrap();
-        for what in [What::Master, What::Backup] {
-            notices.tell(notice(what));
+        let notices = NotifyHandle::start(&config, lease_until(LeaseInstant::now() + TIMEOUT)).unwrap();
+        for what in [NotificationKind::Master, NotificationKind::Backup] {
+            notices.send(notice(what));
         }
         wait_until("both scripts finish", async || fs::read_to_string(&said).unwrap() == "demoted\npromoted\n").await;
     }
@@ -396,15 +396,15 @@ notify.master_rx_lower_pri = {{ command = ["/bin/sh", "-c", "echo LOWER >>$0", {
             if with_fifo {
                 cluster += &format!("[notify]\nfifo = [{{ path = {fifo:?} }}]\n");
             }
-            let leases = lease_until(Moment::now());
-            let notices = Notices::start(&Arc::new(configured(&cluster)), leases.clone()).unwrap();
-            for what in [What::Master, What::MasterRxLowerPri, What::Backup] {
-                notices.tell(notice(what));
+            let leases = lease_until(LeaseInstant::now());
+            let notices = NotifyHandle::start(&Arc::new(configured(&cluster)), leases.clone()).unwrap();
+            for what in [NotificationKind::Master, NotificationKind::MasterRxLowerPri, NotificationKind::Backup] {
+                notices.send(notice(what));
             }
             sleep(Duration::from_millis(200)).await;
             assert!(!log.exists(), "a script ran after the deadline");
 
-            leases.report(if renewed { LeaseEvent::Renewed(Moment::now() + TIMEOUT) } else { LeaseEvent::ReleasedAll });
+            leases.report(if renewed { LeaseEvent::Renewed(LeaseInstant::now() + TIMEOUT) } else { LeaseEvent::ReleasedAll });
             let calls = || fs::read_to_string(&log).unwrap_or_default();
             wait_until("the BACKUP script runs", async || calls().ends_with("BACKUP\n")).await;
             assert_eq!(calls(), if renewed { "MASTER\nLOWER\nBACKUP\n" } else { "BACKUP\n" });

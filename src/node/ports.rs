@@ -3,15 +3,15 @@
 use super::core::lock;
 use super::director::Silence;
 use super::service::SILENT;
-use crate::net::frame::Kind;
+use crate::net::frame::MessageKind;
 use crate::net::mesh::Mesh;
 use futures_util::future::BoxFuture;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::voter::{self, Voter};
-use hamesh_gossip::Wire;
+use hamesh_gossip::GossipTransport;
 use hamesh_raft::command::NodeId;
-use hamesh_raft::entry::{Noted, What};
-use hamesh_raft::{Observer, Peers, Unreachable, View};
+use hamesh_raft::entry::{LogEntry, EntryPayload};
+use hamesh_raft::{LogObserver, RaftTransport, Unreachable, ClusterView};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ impl OverMesh {
     pub(super) async fn ask(
         &self,
         to: NodeId,
-        kind: Kind,
+        kind: MessageKind,
         request: Vec<u8>,
         deadline: Duration,
     ) -> Result<Vec<u8>, String> {
@@ -36,7 +36,7 @@ impl OverMesh {
     }
 }
 
-impl Peers for OverMesh {
+impl RaftTransport for OverMesh {
     fn call(
         &self,
         to: NodeId,
@@ -44,13 +44,13 @@ impl Peers for OverMesh {
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
         let mesh = self.clone();
-        Box::pin(async move { mesh.ask(to, Kind::Raft, request, deadline).await.map_err(Unreachable) })
+        Box::pin(async move { mesh.ask(to, MessageKind::Raft, request, deadline).await.map_err(Unreachable) })
     }
 }
 
-impl Wire for OverMesh {
+impl GossipTransport for OverMesh {
     fn send(&self, to: NodeId, bytes: Vec<u8>) {
-        self.0.tell(to, Kind::Gossip, bytes);
+        self.0.send_message(to, MessageKind::Gossip, bytes);
     }
 }
 
@@ -62,20 +62,20 @@ pub(super) struct Notes {
 impl Notes {
     fn note(&self, event: voter::Event<'_>) {
         let mut voter = lock(&self.voter);
-        voter.handle(Moment::now(), event);
+        voter.handle(LeaseInstant::now(), event);
     }
 }
 
-impl Observer for Notes {
-    fn appended(&self, entries: &[Noted]) {
+impl LogObserver for Notes {
+    fn appended(&self, entries: &[LogEntry]) {
         for entry in entries {
-            match &entry.what {
-                What::Command(command) => {
+            match &entry.payload {
+                EntryPayload::Command(command) => {
                     tracing::trace!(index = entry.index, ?command, "appended");
                     self.note(voter::Event::Appended(entry.index, command));
                 }
-                What::Membership(membership) => self.note(voter::Event::MembershipAppended(membership.clone())),
-                What::Blank => {}
+                EntryPayload::Membership(membership) => self.note(voter::Event::MembershipAppended(membership.clone())),
+                EntryPayload::Blank => {}
             }
         }
     }
@@ -89,7 +89,7 @@ impl Observer for Notes {
         self.note(voter::Event::Flushed(index));
     }
 
-    fn applied(&self, view: &View) {
+    fn applied(&self, view: &ClusterView) {
         tracing::trace!(index = view.applied, "applied");
         self.note(voter::Event::Applied(view.applied, &view.state, &view.membership));
     }

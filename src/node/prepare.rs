@@ -4,7 +4,7 @@
 //! recorded groups are still the configured ones. Otherwise the gate is shut first, then the addresses go, and the next `Open` supersedes
 //! its session at once, because it names the gate that was found and shut.
 
-use super::balance::Balance;
+use super::balance::IpvsHandle;
 use super::claim::Hands;
 use super::director::{Director, Occurred, Silence, Site};
 use super::fault_injection;
@@ -15,17 +15,17 @@ use super::memory::Memory;
 use super::restart;
 use super::served::Served;
 use super::voice::{make_devices, outlet};
-use crate::config::{Config, VipGroup};
+use crate::config::{Config, InstanceConfig};
 use crate::kernel::address::{Addresses, Interface, Vip};
 use crate::kernel::link::{self, Links};
 use crate::kernel::routing::Routes;
 use crate::net::authority::random;
 use anyhow::{Context, bail};
-use hamesh_fencing::clock::{LATENESS, Moment, promise_for};
-use hamesh_fencing::gate::{Devices, Gate, GateError, Keeper};
-use hamesh_fencing::holder::{Holder, Identity, Terms};
-use hamesh_fencing::record::{MayAct, RecordFile};
-use hamesh_raft::command::{Definition, GateId, GroupName, NodeId};
+use hamesh_fencing::clock::{MAX_CLOSE_DELAY, LeaseInstant, promise_duration};
+use hamesh_fencing::gate::{GateConfig, Gate, GateError, LockedRuleset};
+use hamesh_fencing::holder::{Holder, Identity, LeaseTiming};
+use hamesh_fencing::record::{LeaseRecord, RecordFile};
+use hamesh_raft::command::{GroupDefinition, GateId, GroupName, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -43,14 +43,14 @@ const NO_EGRESS: &str = "a guard needs Linux 5.16 or newer, with nftables' egres
 pub(super) struct Prepared {
     site: Site,
     gate: GateId,
-    terms: Terms,
-    resumed: Option<MayAct>,
+    terms: LeaseTiming,
+    resumed: Option<LeaseRecord>,
 }
 
 impl Prepared {
     /// # Errors
     /// What is wrong with the gate, an interface, or the record.
-    pub(super) async fn new(config: Arc<Config>, balance: Balance) -> anyhow::Result<Self> {
+    pub(super) async fn new(config: Arc<Config>, balance: IpvsHandle) -> anyhow::Result<Self> {
         let definitions = config.definitions();
         let all: Vec<IpAddr> = lans::vips(&config).into_iter().collect();
         let directory = config.admin.socket.parent().context("the admin socket is in no directory")?;
@@ -60,8 +60,8 @@ impl Prepared {
         let memory = Memory::in_directory(directory);
         let (links, addresses) = link::connect()?;
         // First: an interface may have no other address of its own. What is missing yet is said by who keeps it up.
-        super::fixed::put(&config.fixed, &links, &addresses).await;
-        super::fixed::write(&config.fixed);
+        super::fixed::put(&config.statics, &links, &addresses).await;
+        super::fixed::write(&config.statics);
         let mut found = BTreeMap::new();
         for interface in lans::interfaces(&config) {
             // One that is not there may come.
@@ -72,36 +72,36 @@ impl Prepared {
         let made = make_devices(&links, &config, &found).await?;
         let devices = lans::gate_devices(&[&config]);
         let (mut gate, resumed) = take_gate(&config, record, &definitions, &devices, &addresses, &links).await?;
-        if let Some(gate) = gate.take_if(|gate| guard && !gate.sees_packet_sockets()) {
+        if let Some(gate) = gate.take_if(|gate| guard && !gate.fences_packet_sockets()) {
             gate.remove()?;
             bail!(NO_EGRESS);
         }
-        let local = config.groups.values().filter(|group| group.localnode && group.priority.is_some());
+        let local = config.instances.values().filter(|group| group.localnode && group.priority.is_some());
         let local: Vec<IpAddr> = local.flat_map(|group| group.definition().addresses).collect();
         links.local_routes().set(&local).await.context("cannot serve as a real server of other directors")?;
         // Not before the gate guards them: what they said first would teach switches the virtual MAC.
         for (_, device) in &made {
-            links.raise(device).await?;
+            links.set_up(device).await?;
         }
         let id = match &gate {
             Some(gate) => gate.id(),
             None => GateId(u128::from_be_bytes(random()?)),
         };
         let ttl = config.lease.ttl;
-        let terms = Terms { ttl, promise: promise_for(ttl, LATENESS), renew: config.lease.renew };
+        let terms = LeaseTiming { ttl, promise: promise_duration(ttl, MAX_CLOSE_DELAY), renew_interval: config.lease.renew };
         if resumed.is_none() {
             record_file.write(None).context("cannot remove the may-act record")?;
         }
-        let pairs = resumed.iter().flat_map(|record| &record.pairs);
-        balance.begin(&config, pairs.flat_map(|(lease, _)| config.members(lease)).collect())?;
+        let pairs = resumed.iter().flat_map(|record| &record.grants);
+        balance.begin(&config, pairs.flat_map(|(lease, _)| config.instances_of(lease)).collect())?;
         let keeps = |name: &str| {
-            let lease = config.lease(name);
-            resumed.iter().flat_map(|record| &record.pairs).any(|(kept, _)| kept == lease)
+            let lease = config.group_of(name);
+            resumed.iter().flat_map(|record| &record.grants).any(|(kept, _)| kept == lease)
         };
         // By place: of a thousand groups in one it is asked once what is there.
         let mut left: BTreeMap<&str, (&Interface, BTreeSet<IpAddr>)> = BTreeMap::new();
-        for (name, group) in config.groups.iter().filter(|(name, _)| !guard && !keeps(name)) {
-            let places = group.interfaces().into_iter().filter_map(|name| found.get(name)).map(|link| &link.interface);
+        for (name, group) in config.instances.iter().filter(|(name, _)| !guard && !keeps(name)) {
+            let places = group.required_interfaces().into_iter().filter_map(|name| found.get(name)).map(|link| &link.interface);
             let devices = made.iter().filter(|(of, _)| of == name).map(|(_, device)| device);
             for place in places.chain(devices) {
                 left.entry(&place.name).or_insert((place, BTreeSet::new())).1.extend(group.definition().addresses);
@@ -110,25 +110,25 @@ impl Prepared {
         for (place, ours) in left.values() {
             remove_leftovers(&addresses, ours, place).await?;
         }
-        let mut kept = config.fixed.routing.clone();
-        for (_, group) in config.groups.iter().filter(|(name, _)| keeps(name)) {
+        let mut kept = config.statics.routing.clone();
+        for (_, group) in config.instances.iter().filter(|(name, _)| keeps(name)) {
             kept.routes.extend(group.routing.routes.iter().cloned());
             kept.rules.extend(group.routing.rules.iter().cloned());
         }
-        Routes::new(links.clone()).clean(&kept).await?;
+        Routes::new(links.clone()).remove_all_except(&kept).await?;
         let (tell, occurrences) = mpsc::channel(QUEUE);
         if let Some(gate) = &gate {
             watch_wall_clock(gate, tell.clone())?;
         }
         let lans = lans::open(&config, &lans::names(&config), &tell).await?;
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         let (mut groups, mut known) = (BTreeMap::new(), memory.recall());
-        for (name, group) in &config.groups {
+        for (name, group) in &config.instances {
             let devices = made.iter().filter(|(of, _)| of == name);
             let outlets: Vec<_> = devices.map(|(_, device)| outlet(device, group)).collect::<Result<_, _>>()?;
             let outlet = outlets.into_iter().flatten().next();
             let Some(mut served) = Served::new(name, &config, &lans, outlet) else { continue };
-            if restart::is_one() {
+            if restart::is_restarted_in_place() {
                 served.router.join_in();
             }
             // What goes on is not interrupted.
@@ -136,7 +136,7 @@ impl Prepared {
             served.unseen = served.fault;
             if let Some(lists) = known.remove(name) {
                 served.lists = lists;
-                served.lists.edited(now, &served.format.addresses);
+                served.lists.set_local(now, &served.format.addresses);
             }
             groups.insert(name.clone(), served);
         }
@@ -154,11 +154,11 @@ impl Prepared {
         let process = u64::from_be_bytes(random()?);
         let me = Identity { node, incarnation, process, gate: self.gate };
         let resumed: BTreeSet<GroupName> =
-            self.resumed.iter().flat_map(|record| &record.pairs).map(|(group, _)| group.clone()).collect();
+            self.resumed.iter().flat_map(|record| &record.grants).map(|(group, _)| group.clone()).collect();
         let holder = match self.resumed {
             Some(record) => {
                 tracing::info!(sid = %record.sid, groups = ?resumed, "resuming the session of a killed predecessor");
-                Holder::resume(Moment::now(), me, self.terms.renew, record)
+                Holder::resume(LeaseInstant::now(), me, self.terms.renew_interval, record)
             }
             None => Holder::new(me, self.terms),
         };
@@ -173,25 +173,25 @@ impl Prepared {
 /// Adopts the gate that was found if its session can go on, else makes one that is shut.
 async fn take_gate(
     config: &Config,
-    record: Option<MayAct>,
-    definitions: &[Definition],
-    devices: &Devices,
+    record: Option<LeaseRecord>,
+    definitions: &[GroupDefinition],
+    devices: &GateConfig,
     addresses: &Addresses,
     links: &Links,
-) -> anyhow::Result<(Option<Gate>, Option<MayAct>)> {
+) -> anyhow::Result<(Option<Gate>, Option<LeaseRecord>)> {
     if fault_injection::gate_disabled() {
         tracing::error!("gate disabled by fault injection");
         return Ok((None, None));
     }
     let mut keeper = acquire().await?;
-    let found = keeper.found();
+    let found = keeper.existing_gate();
     // What has left the configuration goes while the predecessor's gate still guards it.
-    let strays = keeper.strays(definitions)?;
+    let strays = keeper.stale_addresses(definitions)?;
     if !strays.is_empty() && !config.node.guard {
         tracing::info!(?strays, "removing addresses that are not configured any more");
         addresses.remove_everywhere(&strays).await.context("cannot remove addresses of an earlier configuration")?;
     }
-    for device in keeper.stray_devices(devices)?.into_iter().filter(|_| !config.node.guard) {
+    for device in keeper.stale_devices(devices)?.into_iter().filter(|_| !config.node.guard) {
         tracing::info!(device, "removing a virtual MAC that is not configured any more");
         links.remove(&device).await?;
     }
@@ -228,12 +228,12 @@ pub fn shut_gate(config: &Config) -> anyhow::Result<bool> {
         Err(GateError::Locked | GateError::Owned(_)) => return Ok(false),
         keeper => keeper?,
     };
-    let id = match keeper.found() {
+    let id = match keeper.existing_gate() {
         Some(id) => id,
         None => GateId(u128::from_be_bytes(random()?)),
     };
     let gate = keeper.install(id, &config.definitions(), &lans::gate_devices(&[config]))?;
-    if !gate.sees_packet_sockets() {
+    if !gate.fences_packet_sockets() {
         gate.remove()?;
         bail!(NO_EGRESS);
     }
@@ -241,14 +241,14 @@ pub fn shut_gate(config: &Config) -> anyhow::Result<bool> {
 }
 
 /// The groups of the recorded leases as they are configured now, if this node still serves them all.
-fn served_now(config: &Config, record: &MayAct) -> Option<Vec<Definition>> {
-    let leases = record.pairs.iter().map(|(lease, _)| config.members(lease)).collect::<Vec<_>>();
+fn served_now(config: &Config, record: &LeaseRecord) -> Option<Vec<GroupDefinition>> {
+    let leases = record.grants.iter().map(|(lease, _)| config.instances_of(lease)).collect::<Vec<_>>();
     let groups = leases.iter().all(|groups| !groups.is_empty()).then(|| leases.concat())?;
-    groups.iter().map(|group| config.served(group).map(VipGroup::definition)).collect()
+    groups.iter().map(|group| config.local_instance(group).map(InstanceConfig::definition)).collect()
 }
 
 /// A child of a killed predecessor may keep its lock for a moment, between fork and exec.
-async fn acquire() -> Result<Keeper, GateError> {
+async fn acquire() -> Result<LockedRuleset, GateError> {
     let mut tries = 0;
     loop {
         match Gate::acquire() {
@@ -288,7 +288,7 @@ fn watch_wall_clock(gate: &Gate, tell: mpsc::Sender<Occurred>) -> anyhow::Result
 mod tests {
     use super::*;
     use crate::node::configured;
-    use hamesh_raft::command::{Sid, Token};
+    use hamesh_raft::command::{SessionId, FencingToken};
 
     /// What was resumed under a lease of its own was later given up with nothing shut, and another node could be granted it.
     #[test]
@@ -301,9 +301,9 @@ mod tests {
         let alone = group("a", 1) + &group("b", 2);
         let together = alone.clone() + "[sync.both]\nvips = [\"a\", \"b\"]\n";
         let resumed = |cluster: &str, leases: &[&str]| {
-            let pairs = leases.iter().map(|lease| ((*lease).to_owned(), Token { lineage: 1, index: 7 })).collect();
+            let pairs = leases.iter().map(|lease| ((*lease).to_owned(), FencingToken { epoch: 1, index: 7 })).collect();
             let ttl = Duration::from_secs(1);
-            let record = MayAct { sid: Sid(1), ttl, promise: ttl, gate: GateId(1), pairs, applied: 7 };
+            let record = LeaseRecord { sid: SessionId(1), ttl, promise: ttl, gate: GateId(1), grants: pairs, applied: 7 };
             served_now(&configured(cluster), &record).map(|groups| groups.len())
         };
         assert_eq!((resumed(&alone, &["a"]), resumed(&alone, &["a", "b"])), (Some(1), Some(2)));

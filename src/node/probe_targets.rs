@@ -68,7 +68,7 @@ async fn scan(core: &Core, uplinks: &mut BTreeSet<u32>) -> anyhow::Result<()> {
     let peer_addresses: Vec<Vec<IpAddr>> = values(ADDRESSES_KEY).into_iter().filter_map(|json| parse(json)).collect();
 
     let mut groups_by_lan: BTreeMap<LanName, Vec<&GroupName>> = BTreeMap::new();
-    for (name, group) in config.groups.iter().filter(|(_, group)| group.priority.is_some()) {
+    for (name, group) in config.instances.iter().filter(|(_, group)| group.priority.is_some()) {
         groups_by_lan.entry((group.interface.clone(), group.family)).or_default().push(name);
     }
     let (mut shared, mut targets) = (SharedHosts::new(), BTreeMap::new());
@@ -89,7 +89,7 @@ async fn scan(core: &Core, uplinks: &mut BTreeSet<u32>) -> anyhow::Result<()> {
         shared.extend(groups.first().map(|&group| (group.clone(), known.clone())));
 
         let same_lan = |name: &GroupName| {
-            config.groups.get(name).is_some_and(|group| group.interface == interface && group.family == family)
+            config.instances.get(name).is_some_and(|group| group.interface == interface && group.family == family)
         };
         let on_link = |host: &IpAddr| own.iter().any(|own| own.interface == interface && own.subnet_contains(*host));
         let mut lists = vec![known];

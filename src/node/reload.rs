@@ -11,10 +11,10 @@ use super::lans::{self, LanName};
 use super::notify;
 use super::served::{Served, configured};
 use super::voice::other_family;
-use crate::config::{self, Config, Macvlan, VipGroup};
+use crate::config::{self, Config, Macvlan, InstanceConfig};
 use crate::net::authority::sha256;
 use crate::vrrp::Auth;
-use hamesh_raft::command::{Definition, Family, GroupName, Role};
+use hamesh_raft::command::{GroupDefinition, Family, GroupName, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ async fn changed(core: &Core) -> Result<String, String> {
         let what = [other, terms].concat().join(", ");
         return Err(format!("{what} cannot change while hamesh runs. Restart it for that{how}"));
     }
-    if fresh.groups.is_empty() && !running.groups.is_empty() {
+    if fresh.instances.is_empty() && !running.instances.is_empty() {
         // An empty file is rather half a write than a wish.
         return Err("no VIP group is configured any more: drain this node, or stop hamesh, if that is meant".to_owned());
     }
@@ -108,8 +108,8 @@ async fn changed(core: &Core) -> Result<String, String> {
     if running.ipvs != fresh.ipvs {
         core.balance.order(Order::Beside(fresh.ipvs.clone()));
     }
-    let mut done = differences("vip", &running.groups, &fresh.groups);
-    done.extend(differences("sync", &running.syncs, &fresh.syncs));
+    let mut done = differences("vip", &running.instances, &fresh.instances);
+    done.extend(differences("sync", &running.sync_groups, &fresh.sync_groups));
     done.extend(differences("service", &running.services, &fresh.services));
     done.extend(differences("track_script", &running.scripts, &fresh.scripts));
     let sections = [("[ipvs]", running.ipvs != fresh.ipvs), ("[notify]", running.notify != fresh.notify)];
@@ -141,7 +141,7 @@ pub(crate) fn say_wishes(core: &Core, before: Option<&Config>) {
 /// One fact for each section of the file: gossip goes through every fact of every node at each turn.
 fn wishes(config: &Config) -> BTreeMap<String, String> {
     let lease = BTreeMap::from([("ttl", encode_duration(config.lease.ttl))]);
-    let groups = config.groups.iter().map(|(name, group)| {
+    let groups = config.instances.iter().map(|(name, group)| {
         let addresses: Vec<String> = group.addresses.iter().map(|(ip, prefix)| format!("{ip}/{prefix}")).collect();
         let mut wishes = BTreeMap::from([
             ("vrid", group.vrid.to_string()),
@@ -149,7 +149,7 @@ fn wishes(config: &Config) -> BTreeMap<String, String> {
             ("advertisement_interval", encode_duration(group.interval)),
             ("addresses", addresses.join(" ")),
         ]);
-        wishes.extend(group.sync.iter().map(|sync| ("sync", sync.clone())));
+        wishes.extend(group.sync_group.iter().map(|sync| ("sync", sync.clone())));
         if !group.excluded.is_empty() {
             let excluded: Vec<String> = group.excluded.iter().map(|(ip, prefix)| format!("{ip}/{prefix}")).collect();
             wishes.insert("excluded_addresses", brief(excluded));
@@ -183,7 +183,7 @@ fn brief(list: Vec<String>) -> String {
 /// A file that said something and is empty or away now: rather half a write than a wish.
 fn gone(running: &Config, fresh: &Config) -> Option<String> {
     let is_empty = |config: &Config| {
-        let text = config.cluster.as_ref().and_then(|cluster| cluster.text.as_deref());
+        let text = config.cluster_file.as_ref().and_then(|cluster| cluster.text.as_deref());
         text.map(|text| text.trim().is_empty())
     };
     if is_empty(running) == Some(false) && is_empty(fresh) == Some(true) {
@@ -198,21 +198,21 @@ fn gone(running: &Config, fresh: &Config) -> Option<String> {
 pub(super) fn changed_while_held(core: &Core, fresh: &Config) -> Option<String> {
     let (running, state) = (&*core.config(), core.state());
     // What goes on from the run before is ours before its gate is open.
-    let is_ours = |name: &str| state.holder_node(running.lease(name)) == Some(core.identity.record.id);
+    let is_ours = |name: &str| state.holder_node(running.group_of(name)) == Some(core.identity.record.id);
     let is_open = |name: &str| lock(&core.lane_status).groups.get(name).is_some_and(|group| group.open);
-    let held: Vec<GroupName> = running.groups.keys().filter(|name| is_open(name) || is_ours(name)).cloned().collect();
+    let held: Vec<GroupName> = running.instances.keys().filter(|name| is_open(name) || is_ours(name)).cloned().collect();
     fn terms<'a>(config: &'a Config, name: &str) -> Option<impl PartialEq + use<'a>> {
-        let (group, lease) = (config.groups.get(name)?, config.lease(name).to_owned());
-        let places: BTreeMap<_, _> = group.all().map(|(address, _)| (address, group.interface_of(address))).collect();
-        Some((router(group), group.definition(), places, group.priority.is_some(), config.members(&lease), lease))
+        let (group, lease) = (config.instances.get(name)?, config.group_of(name).to_owned());
+        let places: BTreeMap<_, _> = group.all_addresses().map(|(address, _)| (address, group.interface_of(address))).collect();
+        Some((router(group), group.definition(), places, group.priority.is_some(), config.instances_of(&lease), lease))
     }
     if !held.is_empty() && running.lease.ttl != fresh.lease.ttl {
         return Some("`lease.ttl`, by which VIPs are held here".to_owned());
     }
     // An address may be another's yet: the next hamesh would have to give the rest up.
     let is_whole = |name: &str| {
-        let lease = fresh.lease(name);
-        let configured = configured(fresh, &fresh.members(lease));
+        let lease = fresh.group_of(name);
+        let configured = configured(fresh, &fresh.instances_of(lease));
         state.holder(lease).is_none_or(|holder| Some(&holder.definition) == configured.as_ref())
     };
     if let Some(name) = held.iter().find(|name| !is_whole(name)) {
@@ -251,8 +251,8 @@ fn other_terms(running: &Config, fresh: &Config) -> Vec<&'static str> {
 fn made_at_start(running: &Config, fresh: &Config) -> Vec<&'static str> {
     named([
         ("[bfd]", running.bfd != fresh.bfd),
-        ("[interface]", running.delays != fresh.delays),
-        ("[static]", running.fixed != fresh.fixed),
+        ("[interface]", running.interface_delays != fresh.interface_delays),
+        ("[static]", running.statics != fresh.statics),
         ("what is in a sync group", synced(running) != synced(fresh)),
         ("a group with `localnode`", with_localnode(running) != with_localnode(fresh)),
         ("a group with an authentication header", authenticated(running) != authenticated(fresh)),
@@ -265,18 +265,18 @@ fn named<const N: usize>(all: [(&'static str, bool); N]) -> Vec<&'static str> {
 
 /// Who shares a lease with whom.
 fn synced(config: &Config) -> BTreeMap<&GroupName, &Vec<GroupName>> {
-    config.syncs.iter().map(|(name, sync)| (name, &sync.vips)).collect()
+    config.sync_groups.iter().map(|(name, sync)| (name, &sync.instances)).collect()
 }
 
 /// What comes to it is made local at the start.
-fn with_localnode(config: &Config) -> Vec<(&str, Definition)> {
-    let groups = config.groups.values().filter(|group| group.localnode && group.priority.is_some());
+fn with_localnode(config: &Config) -> Vec<(&str, GroupDefinition)> {
+    let groups = config.instances.values().filter(|group| group.localnode && group.priority.is_some());
     groups.map(|group| (&*group.interface, group.definition())).collect()
 }
 
 /// Its socket is opened with its LAN, and its sequence numbers go on.
 fn authenticated(config: &Config) -> Vec<(&GroupName, Auth)> {
-    let groups = config.groups.iter().map(|(name, group)| (name, group.auth));
+    let groups = config.instances.iter().map(|(name, group)| (name, group.auth));
     groups.filter(|(_, auth)| matches!(auth, Auth::Ah(_))).collect()
 }
 
@@ -329,11 +329,11 @@ pub(super) enum Turn {
 
 impl Turn {
     /// `new` is `None` where this node does not serve the group any more.
-    pub(super) fn of(old: &Served, new: Option<&VipGroup>) -> Self {
+    pub(super) fn of(old: &Served, new: Option<&InstanceConfig>) -> Self {
         let Some(new) = new else { return Self::Ends };
-        let is_elsewhere = |new: &VipGroup| {
-            let had = |address| old.config.all().any(|(had, _)| had == address);
-            new.all().any(|(at, _)| had(at) && new.interface_of(at) != old.config.interface_of(at))
+        let is_elsewhere = |new: &InstanceConfig| {
+            let had = |address| old.config.all_addresses().any(|(had, _)| had == address);
+            new.all_addresses().any(|(at, _)| had(at) && new.interface_of(at) != old.config.interface_of(at))
         };
         if *new == old.config {
             Self::Stays
@@ -343,7 +343,7 @@ impl Turn {
             Self::Moves
         } else if new.definition() == old.definition {
             Self::Adapts
-        } else if new.all().any(|(address, _)| old.definition.addresses.contains(&address)) {
+        } else if new.all_addresses().any(|(address, _)| old.definition.addresses.contains(&address)) {
             Self::Amends
         } else {
             Self::Moves
@@ -352,7 +352,7 @@ impl Turn {
 }
 
 /// What makes a group another one: its virtual router, and what is made and opened for its virtual MAC.
-fn router(group: &VipGroup) -> (&str, Family, u8, BTreeSet<Macvlan<'_>>, Option<Family>) {
+fn router(group: &InstanceConfig) -> (&str, Family, u8, BTreeSet<Macvlan<'_>>, Option<Family>) {
     let beside = group.virtual_mac().and_then(|_| other_family(group));
     (&group.interface, group.family, group.vrid, group.macvlans(), beside)
 }

@@ -119,7 +119,7 @@ impl Running {
 /// time or take their exit status. To be called before anything else is started.
 pub(super) fn end_children() {
     // A container's first process has everybody's children.
-    if !is_one() || process::id() == 1 {
+    if !is_restarted_in_place() || process::id() == 1 {
         return;
     }
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
@@ -137,6 +137,6 @@ pub(super) fn end_children() {
 }
 
 /// Whether this process was another run before.
-pub(super) fn is_one() -> bool {
+pub(super) fn is_restarted_in_place() -> bool {
     std::env::var_os(IN_PLACE).is_some()
 }

@@ -7,8 +7,8 @@
 use super::core::Core;
 use super::requests::{Reply, Request};
 use super::service::peers;
-use crate::net::hello::{HelloRefusal, Peer};
-use hamesh_raft::View;
+use crate::net::hello::{HandshakeRefusal, Peer};
+use hamesh_raft::ClusterView;
 use hamesh_raft::command::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ struct Roster {
 }
 
 impl Roster {
-    fn of(view: &View) -> Self {
+    fn of(view: &ClusterView) -> Self {
         Self { applied: view.applied, members: peers(&view.state) }
     }
 
@@ -56,7 +56,7 @@ pub(crate) async fn introduce(core: Arc<Core>, first: BTreeMap<NodeId, Peer>) {
             changed = view.changed() => if changed.is_err() { return },
             _ = looks.tick() => {
                 let state = core.state();
-                let unknown = |refusal: &HelloRefusal| matches!(refusal, HelloRefusal::Unknown(node) if !introduced.contains_key(node) && !state.was_removed(*node));
+                let unknown = |refusal: &HandshakeRefusal| matches!(refusal, HandshakeRefusal::Unknown(node) if !introduced.contains_key(node) && !state.was_removed(*node));
                 if core.mesh.refused().values().any(unknown)
                     && let Some(later) = ask(&core, own.applied.max(told.applied)).await
                 {
@@ -72,7 +72,7 @@ pub(crate) async fn introduce(core: Arc<Core>, first: BTreeMap<NodeId, Peer>) {
 async fn ask(core: &Core, applied: u64) -> Option<Roster> {
     let reached: Vec<NodeId> = core
         .mesh
-        .reachable()
+        .connectivity()
         .borrow()
         .iter()
         .filter(|(_, reach)| reach.outgoing.is_some())

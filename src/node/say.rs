@@ -19,11 +19,11 @@ impl Hands {
             self.post();
         }
         match served.format.unicast.clone() {
-            None => self.advert_to(served, priority, Way { source, to: served.config.routers(), ttl: TTL }),
+            None => self.advert_to(served, priority, Way { source, to: served.config.multicast_group(), ttl: TTL }),
             Some(unicast) => {
                 // Each peer hears its own, and they have the same sequence numbers.
                 let before = served.authentication.clone();
-                for to in unicast.others(source) {
+                for to in unicast.destinations(source) {
                     served.authentication.clone_from(&before);
                     self.advert_to(served, priority, Way { source, to, ttl: unicast.ttl });
                 }
@@ -53,11 +53,11 @@ impl Hands {
         }
         // What says that we stop goes out by the parent: the device is shut by then. What goes to one host does too: the device
         // knows no neighbours.
-        let by_device = priority > 0 && to.is_multicast() && !served.config.plain_adverts;
+        let by_device = priority > 0 && to.is_multicast() && !served.config.vmac_xmit_base;
         let device = voice.outlet.as_ref().filter(|_| by_device).map(|outlet| &outlet.vrrp);
         let authenticated = (&mut served.authentication, &voice.sealed, source, to);
         if let (Some(authentication), Some(parent), IpAddr::V4(source), IpAddr::V4(to)) = authenticated {
-            let packet = authentication.seal(source, to, ttl, &message);
+            let packet = authentication.sign(source, to, ttl, &message);
             if let Err(error) = device.unwrap_or(parent).send_packet(to, &packet) {
                 complain(&served.name, served.link.up, to.into(), &error);
             }
@@ -82,13 +82,13 @@ impl Hands {
             served.vips.iter().map(|vip| vip.address).partition(|address| Family::of(*address) == served.config.family);
         for (socket, addresses) in [(Some(own), here), (beyond.as_ref(), there)] {
             let Some(socket) = socket.filter(|_| !addresses.is_empty()) else { continue };
-            let (socket, permit, router) = (socket.clone(), self.permit.clone(), served.link.router);
-            let pace = served.config.pace.as_ref().unwrap_or(&served.config.interface);
+            let (socket, permit, router) = (socket.clone(), self.permit.clone(), served.link.forwards_ipv6);
+            let pace = served.config.garp_group.as_ref().unwrap_or(&served.config.interface);
             self.announcer.announce(pace, Burst { socket, permit, mac, addresses, router, rounds, pause });
         }
         for other in &served.elsewhere {
             for burst in other.bursts(rounds, pause, self.permit.as_ref()) {
-                self.announcer.announce(served.config.pace.as_ref().unwrap_or(&other.link.interface.name), burst);
+                self.announcer.announce(served.config.garp_group.as_ref().unwrap_or(&other.link.interface.name), burst);
             }
         }
     }

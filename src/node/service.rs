@@ -3,14 +3,14 @@
 use super::core::{Core, lock};
 use super::director::Silence;
 use super::requests::{Reply, Request};
-use crate::net::admit::{self, ClusterFacts, Invitation, Leader, Registrar, Use};
+use crate::net::admit::{self, ClusterInfo, Invitation, Leader, Registrar, InvitationUser};
 use crate::net::authority::{Authority, KeyHash, sha256};
-use crate::net::frame::Kind;
+use crate::net::frame::MessageKind;
 use crate::net::hello::{Peer, wall_now};
-use crate::net::mesh::Service;
+use crate::net::mesh::MeshHandler;
 use futures_util::future::BoxFuture;
 use hamesh_raft::codec;
-use hamesh_raft::command::{Applicant, Command, InvitationId, NodeId, Outcome, Role, WallTime};
+use hamesh_raft::command::{NewMember, Command, InvitationId, NodeId, Outcome, Role, WallTime};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -40,8 +40,8 @@ impl Ear {
     }
 }
 
-impl Service for Ear {
-    fn serve(&self, from: NodeId, kind: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+impl MeshHandler for Ear {
+    fn handle_call(&self, from: NodeId, kind: MessageKind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         let Some(core) = self.core.get().cloned() else {
             return Box::pin(async { Err("this node is starting".to_owned()) });
         };
@@ -50,37 +50,37 @@ impl Service for Ear {
             return Box::pin(async { Err(SILENT.to_owned()) });
         }
         match kind {
-            Kind::Raft => {
+            MessageKind::Raft => {
                 Box::pin(async move {
                     let answer = core.raft.serve(from, body).await.map_err(|error| error.to_string());
                     // A vote that was long on its way to the disk is not given any more.
                     if silence.is_kept() { Err(SILENT.to_owned()) } else { answer }
                 })
             }
-            Kind::Request => Box::pin(async move {
+            MessageKind::Request => Box::pin(async move {
                 let request = codec::decode::<Request>(&body, Request::LIMIT).map_err(|error| error.to_string())?;
                 Ok(codec::encode(&core.serve(from, request).await))
             }),
-            Kind::Ask | Kind::Gossip => Box::pin(async move { Err(format!("nobody answers {kind:?}")) }),
+            MessageKind::Ask | MessageKind::Gossip => Box::pin(async move { Err(format!("nobody answers {kind:?}")) }),
         }
     }
 
-    fn told(&self, from: NodeId, kind: Kind, body: Vec<u8>) {
+    fn handle_message(&self, from: NodeId, kind: MessageKind, body: Vec<u8>) {
         match kind {
-            Kind::Gossip => {
+            MessageKind::Gossip => {
                 if let Some(core) = self.core.get() {
-                    core.gossip.hear(from, body);
+                    core.gossip.receive(from, body);
                 }
             }
-            Kind::Raft | Kind::Request | Kind::Ask => {}
+            MessageKind::Raft | MessageKind::Request | MessageKind::Ask => {}
         }
     }
 
-    fn join(&self, _from: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+    fn handle_join(&self, _from: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
         let core = self.core.get().cloned();
         Box::pin(async move {
             match core {
-                Some(core) => admit::answer(&body, core.as_ref()).await,
+                Some(core) => admit::handle_request(&body, core.as_ref()).await,
                 None => admit::not_ready("this node is starting"),
             }
         })
@@ -126,14 +126,14 @@ impl Core {
 
 impl Registrar for Core {
     fn leader(&self) -> Leader {
-        let standing = self.raft.standing().borrow().clone();
+        let standing = self.raft.status().borrow().clone();
         match standing.leader {
-            _ if standing.leading.is_some() => Leader::Here,
+            _ if standing.leading.is_some() => Leader::Local,
             Some(leader) if leader != self.me => match self.state().members.get(&leader) {
-                Some(member) => Leader::At(member.address),
-                None => Leader::Nobody,
+                Some(member) => Leader::Remote(member.address),
+                None => Leader::Unknown,
             },
-            Some(_) | None => Leader::Nobody,
+            Some(_) | None => Leader::Unknown,
         }
     }
 
@@ -141,14 +141,14 @@ impl Registrar for Core {
         let state = self.state();
         let invitation = state.invitations.get(&id)?;
         let by = |node| match state.members.get(&node) {
-            Some(member) => Use { name: member.name.clone(), key: member.key },
-            None => Use { name: "a node that was removed".to_owned(), key: [0; 32] },
+            Some(member) => InvitationUser { name: member.name.clone(), key: member.key },
+            None => InvitationUser { name: "a node that was removed".to_owned(), key: [0; 32] },
         };
         Some(Invitation {
             secret_hash: invitation.secret_hash,
             role: invitation.role,
             expires_at: invitation.expires_at,
-            used: invitation.used_by.map(by),
+            used_by: invitation.used_by.map(by),
         })
     }
 
@@ -164,18 +164,18 @@ impl Registrar for Core {
         wall_now()
     }
 
-    fn reach_back(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(self.mesh.reach_back(address, key))
+    fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(self.mesh.probe_joiner(address, key))
     }
 
     fn propose(
         &self,
         invitation: InvitationId,
-        applicant: Applicant,
+        applicant: NewMember,
         at: WallTime,
     ) -> BoxFuture<'_, Result<NodeId, String>> {
         Box::pin(async move {
-            match self.propose(Command::Join { invitation, applicant, at }, JOIN_PATIENCE).await? {
+            match self.propose(Command::Join { invitation, member: applicant, at }, JOIN_PATIENCE).await? {
                 Outcome::Joined(node) => Ok(node),
                 Outcome::Refused(why) => Err(why),
                 Outcome::Done | Outcome::Opened(_) => Err("the state answered something else".to_owned()),
@@ -187,15 +187,15 @@ impl Registrar for Core {
         lock(&self.authority).clone()
     }
 
-    fn cluster(&self) -> ClusterFacts {
+    fn cluster(&self) -> ClusterInfo {
         let state = self.state();
         let record = &self.identity.record;
-        ClusterFacts {
+        ClusterInfo {
             id: record.cluster,
             name: record.cluster_name.clone(),
-            lineage: record.lineage,
+            epoch: record.epoch,
             members: peers(&state),
-            cluster_toml: self.config().cluster.as_ref().and_then(|file| file.text.clone()).unwrap_or_default(),
+            cluster_toml: self.config().cluster_file.as_ref().and_then(|file| file.text.clone()).unwrap_or_default(),
         }
     }
 }

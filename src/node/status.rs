@@ -8,7 +8,7 @@ use super::lane::{GateStatus, LaneStatus};
 use crate::bfd::SessionStatus;
 use crate::health::ServiceStatus;
 use crate::track::TrackStatus;
-use hamesh_raft::command::{NodeId, Sid, Token};
+use hamesh_raft::command::{NodeId, SessionId, FencingToken};
 use hamesh_raft::state::{Group, State};
 use hamesh_raft::voters;
 use serde::{Deserialize, Serialize};
@@ -144,19 +144,19 @@ pub struct CandidatePicture {
 }
 
 /// A token as one number: the log index, with the lineage above it from the second lineage on.
-pub(crate) fn number(token: Token) -> u64 {
-    u64::from(token.lineage.saturating_sub(1)) * 1_000_000_000_000 + token.index
+pub(crate) fn number(token: FencingToken) -> u64 {
+    u64::from(token.epoch.saturating_sub(1)) * 1_000_000_000_000 + token.index
 }
 
 impl Core {
     /// Draws the picture.
     pub(crate) fn picture(&self) -> Picture {
         let view = self.raft.view().borrow().clone();
-        let standing = self.raft.standing().borrow().clone();
-        let reach = self.mesh.reachable().borrow().clone();
+        let standing = self.raft.status().borrow().clone();
+        let reach = self.mesh.connectivity().borrow().clone();
         let lane = lock(&self.lane_status).clone();
         let state = &view.state;
-        let here = |node: NodeId| node == self.me || reach.get(&node).is_some_and(crate::net::Reach::is_up);
+        let here = |node: NodeId| node == self.me || reach.get(&node).is_some_and(crate::net::PeerConnectivity::is_up);
         let name = |node: NodeId| state.members.get(&node).map_or_else(|| node.to_string(), |m| m.name.clone());
         let reachable: BTreeSet<NodeId> = state.members.keys().copied().filter(|node| here(*node)).collect();
         let leader = standing.leader.filter(|leader| here(*leader));
@@ -167,7 +167,7 @@ impl Core {
         let facts = self.gossip.facts().borrow().clone();
         let nodes = state.members.iter().map(|(id, member)| {
             let voter = voting.contains(id);
-            let trouble = reach.get(id).and_then(|reach| reach.trouble.clone()).filter(|_| !here(*id));
+            let trouble = reach.get(id).and_then(|reach| reach.last_error.clone()).filter(|_| !here(*id));
             let values = facts.get(id).map(|facts| &*facts.values);
             let places = values.into_iter().flatten().filter_map(|(key, value)| {
                 let group = key.strip_prefix(super::lan::FACT)?;
@@ -185,7 +185,7 @@ impl Core {
                 reachable: here(*id),
                 voter,
                 drained: member.drained,
-                why: trouble.or_else(|| (!voter).then(|| voters::why_learner(state, &voting))),
+                why: trouble.or_else(|| (!voter).then(|| voters::learner_reason(state, &voting))),
                 version: values.and_then(|values| values.get("version")).cloned(),
                 interfaces: places.collect(),
                 incarnation: member.incarnation,
@@ -193,10 +193,10 @@ impl Core {
         });
         let config = self.config();
         // The lease of a sync group is shown with each of its groups.
-        let leases = state.groups.keys().filter(|lease| !config.syncs.contains_key(*lease));
-        let names: BTreeSet<&String> = leases.chain(config.groups.keys()).collect();
-        let taken = state.taken();
-        let obstacle = |lease: &str, sid| state.obstacle_among(lease, sid, |address| taken.get(&address).copied());
+        let leases = state.groups.keys().filter(|lease| !config.sync_groups.contains_key(*lease));
+        let names: BTreeSet<&String> = leases.chain(config.instances.keys()).collect();
+        let taken = state.held_addresses();
+        let obstacle = |lease: &str, sid| state.ineligible_reason_with(lease, sid, |address| taken.get(&address).copied());
         let vips = names.into_iter().map(|group| self.vip(group, state, &lane, &name, &obstacle));
         let cluster = state.cluster.as_ref();
         Picture {
@@ -206,7 +206,7 @@ impl Core {
             cluster: ClusterPicture {
                 name: cluster.map_or_else(|| self.identity.record.cluster_name.clone(), |c| c.name.clone()),
                 id: self.identity.record.cluster.to_string(),
-                lineage: self.identity.record.lineage.counter,
+                lineage: self.identity.record.epoch.counter,
                 quorum,
                 leader: leader.map(name),
                 term: standing.term,
@@ -223,10 +223,10 @@ impl Core {
     fn services(&self, state: &State) -> Vec<ServiceStatus> {
         let names = state.members.iter().map(|(node, member)| (*node, member.name.clone())).collect();
         let mut services = lock(&self.health).status(&names);
-        let (counts, config) = (self.balance.status().counts, self.config());
+        let (counts, config) = (self.balance.status().stats, self.config());
         for service in &mut services {
             let found = config.services.get(&service.name).into_iter().flat_map(|service| &service.listen);
-            found.filter_map(|key| counts.get(key)).for_each(|count| service.add(count));
+            found.filter_map(|key| counts.get(key)).for_each(|count| service.add_stats(count));
         }
         services
     }
@@ -237,17 +237,17 @@ impl Core {
         state: &State,
         lane: &LaneStatus,
         name: &dyn Fn(NodeId) -> String,
-        obstacle: &dyn Fn(&str, Sid) -> Option<String>,
+        obstacle: &dyn Fn(&str, SessionId) -> Option<String>,
     ) -> VipPicture {
         let (empty, config) = (Arc::<Group>::default(), self.config());
-        let lease = config.lease(group);
+        let lease = config.group_of(group);
         let known = state.groups.get(lease).unwrap_or(&empty);
-        let node_of = |sid: Sid| state.sessions.get(&sid).map_or_else(|| sid.to_string(), |session| name(session.node));
+        let node_of = |sid: SessionId| state.sessions.get(&sid).map_or_else(|| sid.to_string(), |session| name(session.node));
         let local = lane.groups.get(group);
         let holder = known.holder.as_ref();
         let ours = holder.filter(|holder| Some(holder.sid) == lane.session);
-        let wish = config.groups.get(group).map(crate::config::VipGroup::definition);
-        let sync = config.groups.get(group).and_then(|group| group.sync.clone());
+        let wish = config.instances.get(group).map(crate::config::InstanceConfig::definition);
+        let sync = config.instances.get(group).and_then(|group| group.sync_group.clone());
         // That of a sync group is not this group's.
         let granted = holder.filter(|_| sync.is_none()).map(|holder| &holder.definition);
         let described = granted.or(wish.as_ref());

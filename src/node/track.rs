@@ -5,11 +5,11 @@ use super::core::{Core, lock};
 use super::interfaces::turning;
 use super::lane::LaneInput;
 use crate::bfd::SessionStatus;
-use crate::kernel::link::{self, Watch};
+use crate::kernel::link::{self, LinkMonitor};
 use crate::probe::{local, script};
 use crate::track::debounce::Debounce;
 use crate::track::{self, Action, Event};
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -44,7 +44,7 @@ async fn run(core: Arc<Core>) {
     let mut watching = begin(&interfaces, &core, &seen_in);
     let mut following = tokio::spawn(follow(core.bfd.clone(), seen_in.clone()));
     let (mut looks, mut runs) = (JoinSet::new(), BTreeMap::new());
-    let mut actions = lock(&core.tracks).handle(Moment::now(), Event::Tick);
+    let mut actions = lock(&core.tracks).handle(LeaseInstant::now(), Event::Tick);
     loop {
         for action in actions {
             match action {
@@ -74,8 +74,8 @@ async fn run(core: Arc<Core>) {
                 }
             }
         }
-        let now = Moment::now();
-        let pause = lock(&core.tracks).next_deadline().map_or(PAUSE, |deadline| now.wait(deadline));
+        let now = LeaseInstant::now();
+        let pause = lock(&core.tracks).next_deadline().map_or(PAUSE, |deadline| now.wait_time(deadline));
         let event = tokio::select! {
             Some(done) = looks.join_next_with_id(), if !looks.is_empty() => match done {
                 Ok((id, Event::Ran(name, _))) if runs.get(&name).is_some_and(|run| run.id() != id) => Event::Tick,
@@ -92,7 +92,7 @@ async fn run(core: Arc<Core>) {
                     return;
                 }
                 let fresh = config.borrow_and_update().clone();
-                actions = lock(&core.tracks).adopt(Moment::now(), &fresh.groups, &fresh.scripts);
+                actions = lock(&core.tracks).adopt(LeaseInstant::now(), &fresh.instances, &fresh.scripts);
                 let wanted = lock(&core.tracks).interfaces();
                 if wanted != interfaces {
                     watching.abort();
@@ -106,14 +106,14 @@ async fn run(core: Arc<Core>) {
             }
             () = sleep(pause) => Event::Tick,
         };
-        actions = lock(&core.tracks).handle(Moment::now(), event);
+        actions = lock(&core.tracks).handle(LeaseInstant::now(), event);
     }
 }
 
 /// Begins to watch these interfaces.
 fn begin(interfaces: &BTreeSet<String>, core: &Core, seen: &mpsc::Sender<Event>) -> JoinHandle<()> {
     let (names, seen) = (interfaces.iter().cloned().collect::<Vec<_>>(), seen.clone());
-    let debounce = Debounce::new(&core.config().delays);
+    let debounce = Debounce::new(&core.config().interface_delays);
     tokio::spawn(async move {
         if !names.is_empty() {
             watch(names, debounce, seen).await;
@@ -177,16 +177,16 @@ async fn watch(names: Vec<String>, mut debounce: Debounce, tell: mpsc::Sender<Ev
 }
 
 async fn watch_on(names: &[String], debounce: &mut Debounce, tell: &mpsc::Sender<Event>) -> std::io::Result<()> {
-    let mut watch = Watch::start()?;
+    let mut watch = LinkMonitor::start()?;
     let (links, _) = link::connect()?;
     loop {
         for name in names {
             // What could not be asked for is asked for again; until then it is as it was.
             let up = match links.get(name, &[]).await.map_err(std::io::Error::other)? {
-                Some(link) => debounce.see(Moment::now(), name, link.up),
+                Some(link) => debounce.update(LeaseInstant::now(), name, link.up),
                 // One that is not there is down.
                 None => {
-                    debounce.gone(name);
+                    debounce.remove(name);
                     false
                 }
             };

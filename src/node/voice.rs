@@ -2,12 +2,12 @@
 //! virtual MAC, where it has one.
 
 use super::lans::Lans;
-use crate::config::{Config, Macvlan, VipGroup};
+use crate::config::{Config, Macvlan, InstanceConfig};
 use crate::kernel::address::Interface;
 use crate::kernel::link::{Link, Links};
 use crate::net::arp::Mac;
 use crate::net::neighbour::NeighbourSocket;
-use crate::net::vrrp::{Carries, VrrpSocket};
+use crate::net::vrrp::{Encapsulation, VrrpSocket};
 use crate::vrrp::Auth;
 use anyhow::Context;
 use hamesh_raft::command::{Family, GroupName};
@@ -41,7 +41,7 @@ pub(crate) struct Outlet {
 
 impl Voice {
     /// On the LANs that are open; none where that of the group is not.
-    pub(super) fn on(lans: &Lans, group: &VipGroup, outlet: Option<Outlet>) -> Option<Self> {
+    pub(super) fn on(lans: &Lans, group: &InstanceConfig, outlet: Option<Outlet>) -> Option<Self> {
         let lan = lans.get(&(group.interface.clone(), group.family))?;
         Some(Self {
             vrrp: lan.vrrp.clone(),
@@ -54,13 +54,13 @@ impl Voice {
 }
 
 /// What announces the addresses of the group that are not of its own family, where it has some.
-pub(super) fn beyond_family(lans: &Lans, group: &VipGroup) -> Option<Arc<NeighbourSocket>> {
+pub(super) fn beyond_family(lans: &Lans, group: &InstanceConfig) -> Option<Arc<NeighbourSocket>> {
     lans.get(&(group.interface.clone(), other_family(group)?)).map(|lan| lan.neighbours.clone())
 }
 
 /// Of addresses on the group's interface, where it is not that of the group.
-pub(super) fn other_family(group: &VipGroup) -> Option<Family> {
-    group.on(&group.interface).map(|vip| Family::of(vip.address)).find(|family| *family != group.family)
+pub(super) fn other_family(group: &InstanceConfig) -> Option<Family> {
+    group.addresses_on(&group.interface).map(|vip| Family::of(vip.address)).find(|family| *family != group.family)
 }
 
 /// The devices with virtual MACs of this node's groups on the interfaces `found`, each with its group. New ones are down.
@@ -71,7 +71,7 @@ pub(super) async fn make_devices(
 ) -> anyhow::Result<Vec<(GroupName, Interface)>> {
     let mut made = Vec::new();
     // Beside a keepalived they are its own.
-    for (name, group) in config.groups.iter().filter(|(_, group)| group.priority.is_some() && !config.node.guard) {
+    for (name, group) in config.instances.iter().filter(|(_, group)| group.priority.is_some() && !config.node.guard) {
         for Macvlan { name: device, parent, mac } in group.macvlans() {
             let Some(parent) = found.get(parent) else { continue };
             made.push((name.clone(), links.ensure_macvlan(device, &parent.interface, mac).await?));
@@ -81,11 +81,11 @@ pub(super) async fn make_devices(
 }
 
 /// Opens the device of a group, if this is it: others are for addresses that are elsewhere. It is to be raised before it is of use.
-pub(super) fn outlet(device: &Interface, group: &VipGroup) -> anyhow::Result<Option<Outlet>> {
+pub(super) fn outlet(device: &Interface, group: &InstanceConfig) -> anyhow::Result<Option<Outlet>> {
     let Some((_, mac)) = group.virtual_mac().filter(|(name, _)| *name == device.name) else { return Ok(None) };
     let what = || format!("cannot speak on {}", device.name);
-    let carries = if matches!(group.auth, Auth::Ah(_)) { Carries::Authenticated } else { Carries::Vrrp };
-    let vrrp = VrrpSocket::outward(device, group.family, carries).map(Arc::new).with_context(what)?;
+    let carries = if matches!(group.auth, Auth::Ah(_)) { Encapsulation::Ah } else { Encapsulation::Plain };
+    let vrrp = VrrpSocket::open_send_only(device, group.family, carries).map(Arc::new).with_context(what)?;
     let open = |family| NeighbourSocket::open(&device.name, family).map(Arc::new).with_context(what);
     let (neighbours, beyond_family) = (open(group.family)?, other_family(group).map(open).transpose()?);
     Ok(Some(Outlet { device: device.clone(), mac, up: true, vrrp, neighbours, beyond_family }))

@@ -7,13 +7,13 @@ use super::lan::Neighbours;
 use super::lane::{GateStatus, InterfaceStatus, LaneStatus};
 use super::reload::WISH;
 use crate::config::Config;
-use crate::config::service::Server;
+use crate::config::service::RealServerConfig;
 use crate::ipvs::Forwarding;
 use crate::kernel::sysctl;
 use crate::net::hello::wall_now;
-use crate::net::neighbour::written;
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::grantor::Hearing;
+use crate::net::neighbour::format_mac;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::{Family, NodeId, Role};
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,7 +112,7 @@ impl Core {
     ) {
         let config = self.config();
         for (lease, known) in &state.groups {
-            let group = if config.syncs.contains_key(lease) { format!("sync.{lease}") } else { format!("vip.{lease}") };
+            let group = if config.sync_groups.contains_key(lease) { format!("sync.{lease}") } else { format!("vip.{lease}") };
             if known.holder.is_none() {
                 warnings.push(format!("{group} has no holder: see its candidates' obstacles"));
             }
@@ -128,7 +128,7 @@ impl Core {
                 }
             }
         }
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         for (group, local) in &lane.groups {
             if local.unfenced {
                 warnings.push(format!(
@@ -139,12 +139,12 @@ impl Core {
             match local.interface {
                 InterfaceStatus::Up => {}
                 InterfaceStatus::Down => {
-                    let six = config.groups.get(group).is_some_and(|config| config.family == Family::V6);
+                    let six = config.instances.get(group).is_some_and(|config| config.family == Family::V6);
                     let own = if six { "link-local IPv6 address" } else { "IPv4 address" };
                     warnings.push(format!("vip.{group}: its interface is down here, or has no {own} of its own"));
                 }
                 InterfaceStatus::Absent => {
-                    let name = config.groups.get(group).map_or("-", |config| &config.interface);
+                    let name = config.instances.get(group).map_or("-", |config| &config.interface);
                     warnings.push(format!(
                         "vip.{group}: its interface {name} is not there: FAULT here until it is. See `ip link`"
                     ));
@@ -155,10 +155,10 @@ impl Core {
                     "vip.{group}: the interface {name} of some of its addresses is down or not there: FAULT here until it is up"
                 ));
             }
-            for track in lock(&self.tracks).status(group).into_iter().filter(|track| track.fault || track.adds < 0) {
-                let why = track.why.map(|why| format!(" ({why})")).unwrap_or_default();
-                let effect = if track.fault { "FAULT".to_owned() } else { track.adds.to_string() };
-                warnings.push(format!("vip.{group}: {} is {}{why}: {effect} here", track.what, track.state));
+            for track in lock(&self.tracks).status(group).into_iter().filter(|track| track.fault || track.priority_delta < 0) {
+                let why = track.reason.map(|why| format!(" ({why})")).unwrap_or_default();
+                let effect = if track.fault { "FAULT".to_owned() } else { track.priority_delta.to_string() };
+                warnings.push(format!("vip.{group}: {} is {}{why}: {effect} here", track.object, track.state));
             }
             if local.leftovers > 0 {
                 warnings.push(format!(
@@ -173,17 +173,17 @@ impl Core {
                 ));
             }
             if let Some(conflict) = local.conflict
-                && now.since(conflict.heard_at) < RECENT
+                && now.since(conflict.last_seen) < RECENT
             {
                 warnings.push(format!(
                     "vip.{group}: CONFLICT: the host with the MAC {} answers for {} too, and takes clients away. No lease moves for \
                      that; hamesh announces itself again. Find it by its MAC and take the address from it",
-                    written(conflict.mac),
+                    format_mac(conflict.mac),
                     conflict.address
                 ));
             }
             for (source, foreign) in local.claimants.within(now, RECENT) {
-                let held = state.holder(config.lease(group)).is_some();
+                let held = state.holder(config.group_of(group)).is_some();
                 let what = if held {
                     "FOREIGN: it claims the VIP beside our holder"
                 } else {
@@ -192,7 +192,7 @@ impl Core {
                 warnings.push(format!(
                     "vip.{group}: {source} outside the mesh sends adverts with priority {}, not fenced. {what}{}",
                     foreign.priority,
-                    if foreign.obeyed { "" } else { " (not in legacy_peers, so it changes nothing)" }
+                    if foreign.accepted { "" } else { " (not in legacy_peers, so it changes nothing)" }
                 ));
             }
         }
@@ -201,15 +201,15 @@ impl Core {
 
     /// One warning per holder, standby and interface, however many groups are affected.
     fn unreachable_holders(&self, state: &State, name: &dyn Fn(&NodeId) -> String) -> Vec<String> {
-        let facts = hamesh_gossip::of_the_living(&self.gossip.facts().borrow());
+        let facts = hamesh_gossip::live_facts(&self.gossip.facts().borrow());
         let lans = Neighbours::from_facts(facts.iter().map(|(node, values)| (*node, &**values)));
         let mut affected = BTreeMap::new();
         for (group, places) in &lans.places {
             for (node, place) in places.iter().filter(|(_, place)| place.up) {
                 let reached = match place.hears {
-                    Hearing::Nobody => "no other host either",
-                    Hearing::SomeHosts | Hearing::OnlyOthers => "other hosts",
-                    Hearing::Unknown | Hearing::AdvertsOnly | Hearing::Holder => continue,
+                    LanReachability::Isolated => "no other host either",
+                    LanReachability::SomeHosts | LanReachability::Majority => "other hosts",
+                    LanReachability::Unknown | LanReachability::AdvertsOnly | LanReachability::Holder => continue,
                 };
                 let holder = state.holder_node(place.lease.as_ref().unwrap_or(group));
                 if let Some(holder) = holder.filter(|holder| holder != node) {
@@ -247,8 +247,8 @@ impl Core {
                 values.iter().map(|(value, nodes)| format!("{} on {}", value, nodes.join(", "))).collect();
             warnings.push(format!("configuration files differ: {subject} is {}", said.join("; ")));
         }
-        let lead = self.identity.record.lineage;
-        if state.cluster.as_ref().is_some_and(|cluster| cluster.lineage != lead) {
+        let lead = self.identity.record.epoch;
+        if state.cluster.as_ref().is_some_and(|cluster| cluster.epoch != lead) {
             warnings.push("this node's disk is on another lineage than its state".to_owned());
         }
     }
@@ -257,7 +257,7 @@ impl Core {
 /// Services whose servers' answers end here: the checks are this machine's own traffic, and see nothing of it.
 pub fn unforwarded(config: &Config) -> Vec<String> {
     let stuck =
-        |server: &Server| server.forwarding == Forwarding::Nat && !sysctl::forwards(Family::of(server.address.ip()));
+        |server: &RealServerConfig| server.forwarding == Forwarding::Nat && !sysctl::is_forwarding_enabled(Family::of(server.address.ip()));
     let all = config.services.iter().filter(|(_, service)| service.servers.iter().any(stuck));
     let warning = |(name, _)| {
         format!(

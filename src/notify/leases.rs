@@ -1,14 +1,14 @@
 //! Decides whether the lease behind a MASTER notification is still valid. No I/O.
 
-use super::Object;
-use hamesh_fencing::clock::Moment;
+use super::Subject;
+use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
 
 /// The lease that this node must hold when a notification is delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequiredLease {
     /// The VIP group or sync group.
-    pub object: Object,
+    pub object: Subject,
     /// The fencing token at the time of the event. `None` matches no lease.
     pub token: Option<u64>,
 }
@@ -17,11 +17,11 @@ pub struct RequiredLease {
 #[derive(Clone, Debug)]
 pub enum LeaseEvent {
     /// The object is held under this token.
-    Acquired(Object, u64),
+    Acquired(Subject, u64),
     /// All leases are valid until this deadline.
-    Renewed(Moment),
+    Renewed(LeaseInstant),
     /// The object is no longer held.
-    Released(Object),
+    Released(Subject),
     /// No object is held any longer.
     ReleasedAll,
 }
@@ -41,8 +41,8 @@ pub enum Validity {
 /// The leases of this node, according to the events applied so far.
 #[derive(Debug, Default)]
 pub struct LeaseTable {
-    tokens: BTreeMap<Object, u64>,
-    deadline: Moment,
+    tokens: BTreeMap<Subject, u64>,
+    deadline: LeaseInstant,
 }
 
 impl LeaseTable {
@@ -57,7 +57,7 @@ impl LeaseTable {
     }
 
     /// Checks the token and the deadline of `lease`.
-    pub fn check(&self, now: Moment, lease: &RequiredLease) -> Validity {
+    pub fn check(&self, now: LeaseInstant, lease: &RequiredLease) -> Validity {
         if self.tokens.get(&lease.object).is_none_or(|token| Some(*token) != lease.token) {
             Validity::Ended
         } else if now.reached(self.deadline) {
@@ -77,16 +77,16 @@ mod tests {
 
     #[test]
     fn lease_is_valid_only_with_its_token_and_before_its_deadline() {
-        let at = |millis| Moment::default() + Duration::from_millis(millis);
-        let web = || Object::Instance("web".to_owned());
-        let suspended = Moment::at(Duration::from_secs(60), Duration::ZERO);
+        let at = |millis| LeaseInstant::default() + Duration::from_millis(millis);
+        let web = || Subject::Instance("web".to_owned());
+        let suspended = LeaseInstant::from_parts(Duration::from_secs(60), Duration::ZERO);
         for (events, now, expected) in [
             (vec![], at(999), Valid),
             (vec![], at(1000), Overdue),
             (vec![], suspended, Overdue),
             (vec![Renewed(at(2000))], at(1000), Valid),
             (vec![Released(web())], at(0), Ended),
-            (vec![Released(Object::Instance("db".to_owned()))], at(0), Valid),
+            (vec![Released(Subject::Instance("db".to_owned()))], at(0), Valid),
             (vec![Released(web()), Acquired(web(), 37)], at(0), Ended),
             (vec![ReleasedAll, Renewed(at(2000))], at(1000), Ended),
         ] {

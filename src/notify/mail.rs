@@ -1,6 +1,6 @@
 //! A short mail by SMTP (RFC 5321), as keepalived writes it: no encryption, no login, for the mail server of the house.
 
-use crate::config::notify::Mail;
+use crate::config::notify::MailConfig;
 use crate::probe::smtp::expect;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::io::AsyncWriteExt;
@@ -20,12 +20,12 @@ pub struct Message {
 ///
 /// # Errors
 /// In words for people: who refused what, or that the time was over.
-pub async fn send(mail: &Mail, node: &str, message: &Message) -> Result<(), String> {
+pub async fn send(mail: &MailConfig, node: &str, message: &Message) -> Result<(), String> {
     let dialogue = timeout(mail.timeout, converse(mail, node, message)).await;
     dialogue.unwrap_or_else(|_| Err(format!("{} took longer than {:?}", mail.server, mail.timeout)))
 }
 
-async fn converse(mail: &Mail, node: &str, message: &Message) -> Result<(), String> {
+async fn converse(mail: &MailConfig, node: &str, message: &Message) -> Result<(), String> {
     let words = |error: std::io::Error| format!("{}: {error}", mail.server);
     // Each address that it has.
     let mut stream = TcpStream::connect(&mail.server).await.map_err(words)?;
@@ -142,7 +142,7 @@ mod tests {
 
     async fn mailed(refuse: &'static str) -> (Result<(), String>, Vec<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let mut mail = Mail {
+        let mut mail = MailConfig {
             name: None,
             server: listener.local_addr().expect("bound").to_string(),
             helo: None,

@@ -8,7 +8,7 @@ pub mod fifo;
 pub mod leases;
 pub mod mail;
 
-use crate::config::notify::{Command, Fifo, Mail, Notifications, Notify, Occasion, Topic};
+use crate::config::notify::{ScriptCommand, FifoConfig, MailConfig, NotifyConfig, InstanceNotify, NotifyTrigger, FifoTopic};
 use leases::RequiredLease;
 use mail::Message;
 use std::collections::{BTreeMap, VecDeque};
@@ -19,20 +19,20 @@ const LONGEST: usize = 32;
 
 /// The fencing token of the last lease that this node had for the group, as one number that only grows. A script that acts
 /// on something shared hands it on, so that what comes late can be refused there.
-pub const TOKEN: &str = "HAMESH_TOKEN";
+pub const TOKEN_VARIABLE: &str = "HAMESH_TOKEN";
 
 /// What a notice is about.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Object {
+pub enum Subject {
     /// One virtual router: `vrrp_instance`.
     Instance(String),
     /// What moves together: `vrrp_sync_group`.
-    Group(String),
+    SyncGroup(String),
 }
 
 /// What has happened to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum NotificationKind {
     /// It is MASTER here.
     Master,
     /// It is BACKUP here; whether it waits or claims is ours to know.
@@ -53,11 +53,11 @@ pub enum What {
 
 /// Something to tell.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
+pub struct Notification {
     /// Whom it is about.
-    pub object: Object,
+    pub subject: Subject,
     /// What has happened.
-    pub what: What,
+    pub kind: NotificationKind,
     /// The priority that counts now, 1 to 255; a group has none: 0.
     pub priority: u8,
     /// See [`TOKEN`]; nothing before the first lease.
@@ -66,7 +66,7 @@ pub struct Notice {
 
 /// A service, or one of its servers, is up or down from now on as this director sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct ServiceChange {
     /// As keepalived names it: `[203.0.113.10]:tcp:80`.
     pub service: String,
     /// The server, named like that; `None`: it is about the service.
@@ -74,7 +74,7 @@ pub struct Change {
     /// Which of them.
     pub up: bool,
     /// What is run for it.
-    pub script: Option<Command>,
+    pub script: Option<ScriptCommand>,
     /// What is mailed about it.
     pub mail: Option<String>,
 }
@@ -83,9 +83,9 @@ pub struct Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Something to tell of a VIP group.
-    Notice(Notice),
+    Notice(Notification),
     /// Something to tell of a service.
-    Change(Change),
+    Change(ServiceChange),
     /// What [`Action::Run`] has started there has ended, however it did.
     Ended(Queue),
     /// hamesh stops, and has given everything back that it could.
@@ -98,7 +98,7 @@ pub enum Action {
     /// Run this; answer with [`Event::Ended`].
     Run(Queue, Run),
     /// Write this line to every FIFO that is about it, unless the lease has ended.
-    Write(Topic, String, Option<RequiredLease>),
+    Write(FifoTopic, String, Option<RequiredLease>),
     /// Mail this.
     Mail(Message),
     /// These runs were given up: what is run there takes too long.
@@ -109,7 +109,7 @@ pub enum Action {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Queue {
     /// For this one.
-    Vip(Object),
+    Vip(Subject),
     /// For a service, or one of its servers.
     Service(String, Option<String>),
 }
@@ -118,7 +118,7 @@ pub enum Queue {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
     /// The program, and its arguments.
-    pub command: Command,
+    pub command: ScriptCommand,
     /// See [`TOKEN`].
     pub token: Option<u64>,
     /// The script must not start after this lease has ended.
@@ -128,28 +128,28 @@ pub struct Run {
 /// What one object wants told.
 #[derive(Debug, Default)]
 struct Line {
-    notify: Notify,
-    last: Option<Notice>,
+    notify: InstanceNotify,
+    last: Option<Notification>,
     /// What the last mail said.
-    mailed: Option<What>,
+    mailed: Option<NotificationKind>,
     leaves: bool,
 }
 
 /// The mind.
 #[derive(Debug)]
 pub struct Notifier {
-    lines: BTreeMap<Object, Line>,
+    lines: BTreeMap<Subject, Line>,
     /// Where something runs: what waits for its end.
     queues: BTreeMap<Queue, VecDeque<Run>>,
-    fifos: Vec<Fifo>,
+    fifos: Vec<FifoConfig>,
     again: bool,
-    mail: Option<Mail>,
+    mail: Option<MailConfig>,
     node: String,
 }
 
 impl Notifier {
     /// For the node of this name, and what each object wants told.
-    pub fn new(node: &str, general: &Notifications, objects: impl IntoIterator<Item = (Object, Notify)>) -> Self {
+    pub fn new(node: &str, general: &NotifyConfig, objects: impl IntoIterator<Item = (Subject, InstanceNotify)>) -> Self {
         let (lines, queues, node) = (BTreeMap::new(), BTreeMap::new(), node.to_owned());
         let mut notifier = Self { lines, queues, fifos: Vec::new(), again: false, mail: None, node };
         notifier.adopt(general, objects);
@@ -157,8 +157,8 @@ impl Notifier {
     }
 
     /// From now on these are told of, and as they want it. One that is not among them is still told of until it is given up.
-    pub fn adopt(&mut self, general: &Notifications, objects: impl IntoIterator<Item = (Object, Notify)>) {
-        (self.fifos, self.again, self.mail) = (general.fifos.clone(), general.again, general.mail.clone());
+    pub fn adopt(&mut self, general: &NotifyConfig, objects: impl IntoIterator<Item = (Subject, InstanceNotify)>) {
+        (self.fifos, self.again, self.mail) = (general.fifos.clone(), general.fifo_on_reload, general.mail.clone());
         for line in self.lines.values_mut() {
             // Of one that was away nobody knows what it is.
             line.mailed = line.mailed.filter(|_| !line.leaves);
@@ -174,7 +174,7 @@ impl Notifier {
     pub fn again(&self) -> Vec<Action> {
         let last = self.lines.values().filter(|line| self.again && !line.leaves).filter_map(|line| line.last.as_ref());
         let mut actions = Vec::new();
-        last.for_each(|notice| self.write(Topic::Vips, notice.to_string(), notice.required_lease(), &mut actions));
+        last.for_each(|notice| self.write(FifoTopic::Vips, notice.to_string(), notice.required_lease(), &mut actions));
         actions
     }
 
@@ -193,9 +193,9 @@ impl Notifier {
             Event::Stopped => {
                 // What was never anything does not stop.
                 let stays = self.lines.values().filter(|line| !line.leaves);
-                let last: Vec<Notice> = stays.filter_map(|line| line.last.clone()).collect();
+                let last: Vec<Notification> = stays.filter_map(|line| line.last.clone()).collect();
                 for notice in last {
-                    self.told(&Notice { what: What::Stop, ..notice }, &mut actions);
+                    self.told(&Notification { kind: NotificationKind::Stop, ..notice }, &mut actions);
                 }
             }
             Event::Ended(queue) => match self.queues.get_mut(&queue).and_then(VecDeque::pop_front) {
@@ -206,16 +206,16 @@ impl Notifier {
         actions
     }
 
-    fn told(&mut self, notice: &Notice, actions: &mut Vec<Action>) {
-        let Some(line) = self.lines.get_mut(&notice.object) else { return };
-        let (mut notice, occasion) = (notice.clone(), notice.what.occasion());
+    fn told(&mut self, notice: &Notification, actions: &mut Vec<Action>) {
+        let Some(line) = self.lines.get_mut(&notice.subject) else { return };
+        let (mut notice, occasion) = (notice.clone(), notice.kind.occasion());
         // What keepalived told before it had a word for it, and does unless it is asked for the word: once, and without
         // `notify_fault`.
-        if notice.what == What::Deleted && !line.notify.scripts.contains_key(&Occasion::Deleted) {
-            if line.last.as_ref().is_some_and(|last| last.what == What::Fault) {
+        if notice.kind == NotificationKind::Deleted && !line.notify.scripts.contains_key(&NotifyTrigger::Deleted) {
+            if line.last.as_ref().is_some_and(|last| last.kind == NotificationKind::Fault) {
                 return;
             }
-            notice.what = What::Fault;
+            notice.kind = NotificationKind::Fault;
         }
         match &mut line.last {
             // The state is what it was.
@@ -226,23 +226,23 @@ impl Notifier {
         }
         let notify = line.notify.clone();
         if notify.priority_changes || occasion.is_some() {
-            self.write(Topic::Vips, notice.to_string(), notice.required_lease(), actions);
+            self.write(FifoTopic::Vips, notice.to_string(), notice.required_lease(), actions);
         }
         let Some((occasion, is_state)) = occasion else { return };
         if is_state
             && notify.mail
-            && let Some(mail) = self.mail.as_ref().filter(|mail| mail.faults || notice.what != What::Fault)
-            && let Some(line) = self.lines.get_mut(&notice.object)
-            && line.mailed.replace(notice.what) != Some(notice.what)
+            && let Some(mail) = self.mail.as_ref().filter(|mail| mail.faults || notice.kind != NotificationKind::Fault)
+            && let Some(line) = self.lines.get_mut(&notice.subject)
+            && line.mailed.replace(notice.kind) != Some(notice.kind)
         {
             actions.push(Action::Mail(notice.mail(mail.name.as_deref().unwrap_or(&self.node))));
         }
-        let mut wanted: Vec<Command> = notify.scripts.get(&occasion).cloned().into_iter().collect();
-        if let Some(mut any) = notify.scripts.get(&Occasion::Any).cloned().filter(|_| is_state) {
-            any.words.extend(notice.arguments());
+        let mut wanted: Vec<ScriptCommand> = notify.scripts.get(&occasion).cloned().into_iter().collect();
+        if let Some(mut any) = notify.scripts.get(&NotifyTrigger::Any).cloned().filter(|_| is_state) {
+            any.argv.extend(notice.arguments());
             wanted.push(any);
         }
-        let queue = Queue::Vip(notice.object.clone());
+        let queue = Queue::Vip(notice.subject.clone());
         // An advert is no state: one run that waits speaks for all of them.
         let is_told = |run: &Run| !is_state && run.token == notice.token && wanted.contains(&run.command);
         if self.queues.get(&queue).is_some_and(|waiting| waiting.iter().any(is_told)) {
@@ -253,7 +253,7 @@ impl Notifier {
         }
     }
 
-    fn changed(&mut self, Change { service, server, up, script, mail }: Change, actions: &mut Vec<Action>) {
+    fn changed(&mut self, ServiceChange { service, server, up, script, mail }: ServiceChange, actions: &mut Vec<Action>) {
         let word = if up { "UP" } else { "DOWN" };
         let (line, subject) = match &server {
             Some(server) => (
@@ -262,7 +262,7 @@ impl Notifier {
             ),
             None => (format!("VS {service} {word}\n"), format!("Virtualserver {service} - {word}")),
         };
-        self.write(Topic::Services, line, None, actions);
+        self.write(FifoTopic::Services, line, None, actions);
         if let (Some(to), Some(text)) = (&self.mail, mail) {
             let subject = format!("[{}] {subject}", to.name.as_deref().unwrap_or(&self.node));
             actions.push(Action::Mail(Message { subject, body: format!("=> {text} <=") }));
@@ -272,8 +272,8 @@ impl Notifier {
         }
     }
 
-    fn write(&self, topic: Topic, line: String, lease: Option<RequiredLease>, actions: &mut Vec<Action>) {
-        if self.fifos.iter().any(|fifo| fifo.about.is_none_or(|about| about == topic)) {
+    fn write(&self, topic: FifoTopic, line: String, lease: Option<RequiredLease>, actions: &mut Vec<Action>) {
+        if self.fifos.iter().any(|fifo| fifo.topic.is_none_or(|about| about == topic)) {
             actions.push(Action::Write(topic, line, lease));
         }
     }
@@ -292,22 +292,22 @@ impl Notifier {
     }
 }
 
-impl What {
+impl NotificationKind {
     /// When a script is run for it, and whether it is a state. A changed priority is told to the FIFOs only.
-    fn occasion(self) -> Option<(Occasion, bool)> {
+    fn occasion(self) -> Option<(NotifyTrigger, bool)> {
         match self {
-            Self::Master => Some((Occasion::Master, true)),
-            Self::Backup => Some((Occasion::Backup, true)),
-            Self::Fault => Some((Occasion::Fault, true)),
-            Self::Stop => Some((Occasion::Stop, true)),
-            Self::Deleted => Some((Occasion::Deleted, true)),
-            Self::MasterRxLowerPri => Some((Occasion::MasterRxLowerPri, false)),
+            Self::Master => Some((NotifyTrigger::Master, true)),
+            Self::Backup => Some((NotifyTrigger::Backup, true)),
+            Self::Fault => Some((NotifyTrigger::Fault, true)),
+            Self::Stop => Some((NotifyTrigger::Stop, true)),
+            Self::Deleted => Some((NotifyTrigger::Deleted, true)),
+            Self::MasterRxLowerPri => Some((NotifyTrigger::MasterRxLowerPri, false)),
             Self::MasterPriority | Self::BackupPriority => None,
         }
     }
 }
 
-impl fmt::Display for What {
+impl fmt::Display for NotificationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Master => "MASTER",
@@ -323,57 +323,57 @@ impl fmt::Display for What {
 }
 
 /// The line in a FIFO.
-impl fmt::Display for Notice {
+impl fmt::Display for Notification {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [kind, name, what, priority] = self.arguments();
         writeln!(f, "{kind} \"{name}\" {what} {priority}")
     }
 }
 
-impl Notice {
+impl Notification {
     fn required_lease(&self) -> Option<RequiredLease> {
-        match self.what {
-            What::Master | What::MasterRxLowerPri | What::MasterPriority => {
-                Some(RequiredLease { object: self.object.clone(), token: self.token })
+        match self.kind {
+            NotificationKind::Master | NotificationKind::MasterRxLowerPri | NotificationKind::MasterPriority => {
+                Some(RequiredLease { object: self.subject.clone(), token: self.token })
             }
-            What::Backup | What::BackupPriority | What::Fault | What::Stop | What::Deleted => None,
+            NotificationKind::Backup | NotificationKind::BackupPriority | NotificationKind::Fault | NotificationKind::Stop | NotificationKind::Deleted => None,
         }
     }
 
     /// What keepalived appends to the command of `notify`.
     fn arguments(&self) -> [String; 4] {
-        let (kind, name) = match &self.object {
-            Object::Instance(name) => ("INSTANCE", name),
-            Object::Group(name) => ("GROUP", name),
+        let (kind, name) = match &self.subject {
+            Subject::Instance(name) => ("INSTANCE", name),
+            Subject::SyncGroup(name) => ("GROUP", name),
         };
-        [kind.to_owned(), name.clone(), self.what.to_string(), self.priority.to_string()]
+        [kind.to_owned(), name.clone(), self.kind.to_string(), self.priority.to_string()]
     }
 
     fn mail(&self, router: &str) -> Message {
-        let (state, owns) = match self.what {
-            What::Master => ("MASTER", "now owning"),
-            What::Backup => ("BACKUP", "no longer owning"),
-            What::Fault => ("FAULT", "no longer owning"),
-            What::Deleted => ("DELETED", "no longer owning"),
-            What::Stop | What::MasterRxLowerPri | What::MasterPriority | What::BackupPriority => ("", ""),
+        let (state, owns) = match self.kind {
+            NotificationKind::Master => ("MASTER", "now owning"),
+            NotificationKind::Backup => ("BACKUP", "no longer owning"),
+            NotificationKind::Fault => ("FAULT", "no longer owning"),
+            NotificationKind::Deleted => ("DELETED", "no longer owning"),
+            NotificationKind::Stop | NotificationKind::MasterRxLowerPri | NotificationKind::MasterPriority | NotificationKind::BackupPriority => ("", ""),
         };
-        let subject = if self.what == What::Deleted {
+        let subject = if self.kind == NotificationKind::Deleted {
             "Deleted".to_owned()
         } else if state.is_empty() {
             "Stopping".to_owned()
         } else {
             format!("Entering {state} state")
         };
-        let (kind, name, body) = match &self.object {
-            Object::Instance(name) if self.what == What::Deleted => {
+        let (kind, name, body) = match &self.subject {
+            Subject::Instance(name) if self.kind == NotificationKind::Deleted => {
                 ("Instance", name, "VRRP Deleted at reload".to_owned())
             }
-            Object::Instance(name) if state.is_empty() => ("Instance", name, "VRRP Instance stopping".to_owned()),
-            Object::Instance(name) => ("Instance", name, format!("VRRP Instance is {owns} VRRP VIPs")),
-            Object::Group(name) if state.is_empty() => {
+            Subject::Instance(name) if state.is_empty() => ("Instance", name, "VRRP Instance stopping".to_owned()),
+            Subject::Instance(name) => ("Instance", name, format!("VRRP Instance is {owns} VRRP VIPs")),
+            Subject::SyncGroup(name) if state.is_empty() => {
                 ("Group", name, "All VRRP group instances are now stopping".to_owned())
             }
-            Object::Group(name) => ("Group", name, format!("All VRRP group instances are now in {state} state")),
+            Subject::SyncGroup(name) => ("Group", name, format!("All VRRP group instances are now in {state} state")),
         };
         Message { subject: format!("[{router}] VRRP {kind} {name} - {subject}"), body: format!("=> {body} <=") }
     }

@@ -1,42 +1,42 @@
 use super::*;
 use proptest::prelude::*;
 
-fn web() -> Object {
-    Object::Instance("web".to_owned())
+fn web() -> Subject {
+    Subject::Instance("web".to_owned())
 }
 
-fn command(words: &[&str]) -> Command {
-    Command { words: words.iter().map(|word| (*word).to_owned()).collect(), user: None }
+fn command(words: &[&str]) -> ScriptCommand {
+    ScriptCommand { argv: words.iter().map(|word| (*word).to_owned()).collect(), user: None }
 }
 
-fn general() -> Notifications {
-    let fifo = Fifo { path: "/run/fifo".into(), user: None, about: None, script: None };
-    Notifications { fifos: vec![fifo], ..Notifications::default() }
+fn general() -> NotifyConfig {
+    let fifo = FifoConfig { path: "/run/fifo".into(), user: None, topic: None, script: None };
+    NotifyConfig { fifos: vec![fifo], ..NotifyConfig::default() }
 }
 
-fn notifier(notify: Notify) -> Notifier {
+fn notifier(notify: InstanceNotify) -> Notifier {
     Notifier::new("lb1", &general(), [(web(), notify)])
 }
 
-fn all() -> Notify {
+fn all() -> InstanceNotify {
     let scripts = [
-        (Occasion::Master, command(&["/m", "a b"])),
-        (Occasion::Backup, command(&["/b"])),
-        (Occasion::Stop, command(&["/s"])),
-        (Occasion::MasterRxLowerPri, command(&["/l"])),
-        (Occasion::Any, command(&["/any", "x"])),
+        (NotifyTrigger::Master, command(&["/m", "a b"])),
+        (NotifyTrigger::Backup, command(&["/b"])),
+        (NotifyTrigger::Stop, command(&["/s"])),
+        (NotifyTrigger::MasterRxLowerPri, command(&["/l"])),
+        (NotifyTrigger::Any, command(&["/any", "x"])),
     ];
-    Notify { scripts: scripts.into(), ..Notify::default() }
+    InstanceNotify { scripts: scripts.into(), ..InstanceNotify::default() }
 }
 
-fn notice(what: What, token: Option<u64>) -> Event {
-    Event::Notice(Notice { object: web(), what, priority: 150, token })
+fn notice(what: NotificationKind, token: Option<u64>) -> Event {
+    Event::Notice(Notification { subject: web(), kind: what, priority: 150, token })
 }
 
 /// The words of what is run.
 fn runs(actions: &[Action]) -> Vec<String> {
     let run = |action: &Action| match action {
-        Action::Run(_, run) => Some(run.command.words.join(" ")),
+        Action::Run(_, run) => Some(run.command.argv.join(" ")),
         Action::Write(..) | Action::Mail(_) | Action::GivenUp(..) => None,
     };
     actions.iter().filter_map(run).collect()
@@ -53,14 +53,14 @@ fn lines(actions: &[Action]) -> String {
 #[test]
 fn scripts_get_keepaliveds_arguments_one_after_the_other_with_the_token() {
     let mut notifier = notifier(all());
-    let begun = notifier.handle(notice(What::Master, Some(7)));
+    let begun = notifier.handle(notice(NotificationKind::Master, Some(7)));
     assert_eq!(runs(&begun), ["/m a b"]);
     assert_eq!(lines(&begun), "INSTANCE \"web\" MASTER 150\n");
     let lease = Some(RequiredLease { object: web(), token: Some(7) });
     let run = Run { command: command(&["/m", "a b"]), token: Some(7), lease };
     assert!(begun.contains(&Action::Run(Queue::Vip(web()), run)));
     // What follows waits.
-    let more = notifier.handle(notice(What::Backup, Some(7)));
+    let more = notifier.handle(notice(NotificationKind::Backup, Some(7)));
     assert_eq!(runs(&more), [""; 0]);
     assert_eq!(lines(&more), "INSTANCE \"web\" BACKUP 150\n");
     for next in ["/any x INSTANCE web MASTER 150", "/b", "/any x INSTANCE web BACKUP 150"] {
@@ -74,19 +74,19 @@ fn scripts_get_keepaliveds_arguments_one_after_the_other_with_the_token() {
 #[test]
 fn what_is_no_state_is_told_to_whom_it_concerns() {
     let mut quiet = notifier(all());
-    let lower = quiet.handle(notice(What::MasterRxLowerPri, None));
+    let lower = quiet.handle(notice(NotificationKind::MasterRxLowerPri, None));
     assert_eq!(lines(&lower), "INSTANCE \"web\" MASTER_RX_LOWER_PRI 150\n");
     assert_eq!(runs(&lower), ["/l"]);
-    assert_eq!(quiet.handle(notice(What::BackupPriority, None)), []);
-    let mut curious = notifier(Notify { priority_changes: true, ..all() });
-    assert_eq!(lines(&curious.handle(notice(What::MasterPriority, None))), "INSTANCE \"web\" MASTER_PRIORITY 150\n");
+    assert_eq!(quiet.handle(notice(NotificationKind::BackupPriority, None)), []);
+    let mut curious = notifier(InstanceNotify { priority_changes: true, ..all() });
+    assert_eq!(lines(&curious.handle(notice(NotificationKind::MasterPriority, None))), "INSTANCE \"web\" MASTER_PRIORITY 150\n");
 }
 
 #[test]
 fn a_stop_is_told_of_what_was_ever_told() {
-    let other = Object::Instance("other".to_owned());
+    let other = Subject::Instance("other".to_owned());
     let mut notifier = Notifier::new("lb1", &general(), [(web(), all()), (other, all())]);
-    notifier.handle(notice(What::Master, Some(7)));
+    notifier.handle(notice(NotificationKind::Master, Some(7)));
     let stop = notifier.handle(Event::Stopped);
     assert_eq!(lines(&stop), "INSTANCE \"web\" STOP 150\n");
     for next in ["/any x INSTANCE web MASTER 150", "/s", "/any x INSTANCE web STOP 150"] {
@@ -98,22 +98,22 @@ fn a_stop_is_told_of_what_was_ever_told() {
 #[test]
 fn a_reload_changes_what_is_told_from_then_on() {
     let mut notifier = notifier(all());
-    notifier.handle(notice(What::Master, None));
-    let scripts = [(Occasion::Fault, command(&["/new"]))];
-    let other = Object::Instance("other".to_owned());
-    notifier.adopt(&general(), [(other.clone(), Notify { scripts: scripts.into(), ..Notify::default() })]);
-    let theirs = Notice { object: other, what: What::Fault, priority: 1, token: None };
+    notifier.handle(notice(NotificationKind::Master, None));
+    let scripts = [(NotifyTrigger::Fault, command(&["/new"]))];
+    let other = Subject::Instance("other".to_owned());
+    notifier.adopt(&general(), [(other.clone(), InstanceNotify { scripts: scripts.into(), ..InstanceNotify::default() })]);
+    let theirs = Notification { subject: other, kind: NotificationKind::Fault, priority: 1, token: None };
     assert_eq!(runs(&notifier.handle(Event::Notice(theirs))), ["/new"]);
     // The one that leaves is told of until it has left, and that once.
-    assert_eq!(lines(&notifier.handle(notice(What::Fault, None))), "INSTANCE \"web\" FAULT 150\n");
+    assert_eq!(lines(&notifier.handle(notice(NotificationKind::Fault, None))), "INSTANCE \"web\" FAULT 150\n");
     assert_eq!(lines(&notifier.handle(Event::Stopped)), "INSTANCE \"other\" STOP 1\n");
 }
 
 #[test]
 fn mails_have_keepaliveds_subjects() {
-    let mail = Mail { faults: false, ..Mail::to(vec!["root@localhost".to_owned()]) };
-    let general = Notifications { mail: Some(mail), ..Notifications::default() };
-    let mut notifier = Notifier::new("lb1", &general, [(web(), Notify { mail: true, ..Notify::default() })]);
+    let mail = MailConfig { faults: false, ..MailConfig::new(vec!["root@localhost".to_owned()]) };
+    let general = NotifyConfig { mail: Some(mail), ..NotifyConfig::default() };
+    let mut notifier = Notifier::new("lb1", &general, [(web(), InstanceNotify { mail: true, ..InstanceNotify::default() })]);
     let subjects = |actions: Vec<Action>| {
         let subject = |action: Action| match action {
             Action::Mail(message) => Some(message.subject),
@@ -122,27 +122,27 @@ fn mails_have_keepaliveds_subjects() {
         actions.into_iter().filter_map(subject).collect::<Vec<_>>()
     };
     assert_eq!(
-        subjects(notifier.handle(notice(What::Master, None))),
+        subjects(notifier.handle(notice(NotificationKind::Master, None))),
         ["[lb1] VRRP Instance web - Entering MASTER state"]
     );
-    assert_eq!(subjects(notifier.handle(notice(What::Fault, None))), [""; 0]);
-    assert_eq!(subjects(notifier.handle(notice(What::Master, None))), [""; 0], "the last mail said so");
+    assert_eq!(subjects(notifier.handle(notice(NotificationKind::Fault, None))), [""; 0]);
+    assert_eq!(subjects(notifier.handle(notice(NotificationKind::Master, None))), [""; 0], "the last mail said so");
     assert_eq!(subjects(notifier.handle(Event::Stopped)), ["[lb1] VRRP Instance web - Stopping"]);
 }
 
 #[test]
 fn behind_a_script_that_hangs_the_latest_wait_and_others_do_not() {
-    let other = Object::Instance("other".to_owned());
+    let other = Subject::Instance("other".to_owned());
     let mut notifier = Notifier::new("lb1", &general(), [(web(), all()), (other.clone(), all())]);
     let mut given_up = 0;
     for _ in 0..100 {
-        for what in [What::Master, What::Backup] {
+        for what in [NotificationKind::Master, NotificationKind::Backup] {
             let actions = notifier.handle(notice(what, None));
             given_up += actions.iter().filter(|action| matches!(action, Action::GivenUp(..))).count();
         }
     }
     assert_eq!(given_up, 400 - 1 - LONGEST);
-    let theirs = Notice { object: other, what: What::Master, priority: 1, token: None };
+    let theirs = Notification { subject: other, kind: NotificationKind::Master, priority: 1, token: None };
     assert_eq!(runs(&notifier.handle(Event::Notice(theirs))), ["/m a b"]);
     let mut last = Vec::new();
     while notifier.queues.get(&Queue::Vip(web())).is_some_and(|waiting| !waiting.is_empty()) {
@@ -163,7 +163,7 @@ proptest! {
             let actions = match event {
                 Some(_) => {
                     told += 1;
-                    notifier.handle(notice(What::Master, Some(told)))
+                    notifier.handle(notice(NotificationKind::Master, Some(told)))
                 }
                 None if running == 0 => continue,
                 None => {
@@ -184,14 +184,14 @@ proptest! {
 
 #[test]
 fn what_is_told_of_services_is_in_keepaliveds_words() {
-    let fifo = |path: &str, about| Fifo { path: path.into(), user: None, about, script: None };
-    let fifos = vec![fifo("/run/vips", Some(Topic::Vips)), fifo("/run/services", Some(Topic::Services))];
-    let mail = Some(Mail { name: Some("LVS_1".to_owned()), ..Mail::to(vec!["noc".to_owned()]) });
-    let mut notifier = Notifier::new("lb1", &Notifications { fifos, mail, ..Notifications::default() }, []);
+    let fifo = |path: &str, about| FifoConfig { path: path.into(), user: None, topic: about, script: None };
+    let fifos = vec![fifo("/run/vips", Some(FifoTopic::Vips)), fifo("/run/services", Some(FifoTopic::Services))];
+    let mail = Some(MailConfig { name: Some("LVS_1".to_owned()), ..MailConfig::new(vec!["noc".to_owned()]) });
+    let mut notifier = Notifier::new("lb1", &NotifyConfig { fifos, mail, ..NotifyConfig::default() }, []);
     let change = |server: Option<&str>, up, words: &[&str]| {
         let script = (!words.is_empty()).then(|| command(words));
         let (service, server) = ("[10.0.0.1]:tcp:80".to_owned(), server.map(str::to_owned));
-        Event::Change(Change { service, server, up, script, mail: Some("why".to_owned()) })
+        Event::Change(ServiceChange { service, server, up, script, mail: Some("why".to_owned()) })
     };
     let mailed = |actions: &[Action]| {
         let mail = |action: &Action| match action {
@@ -202,7 +202,7 @@ fn what_is_told_of_services_is_in_keepaliveds_words() {
     };
     let server = notifier.handle(change(Some("[10.0.1.1]:tcp:8080"), false, &["/down"]));
     assert!(server.contains(&Action::Write(
-        Topic::Services,
+        FifoTopic::Services,
         "RS [10.0.1.1]:tcp:8080 [10.0.0.1]:tcp:80 DOWN\n".to_owned(),
         None
     )));
@@ -228,17 +228,17 @@ fn what_is_told_of_services_is_in_keepaliveds_words() {
 #[test]
 fn one_that_is_removed_is_deleted_where_a_script_waits_for_it_and_in_fault_elsewhere() {
     let mut notify = all();
-    notify.scripts.insert(Occasion::Fault, command(&["/fault"]));
+    notify.scripts.insert(NotifyTrigger::Fault, command(&["/fault"]));
     let mut plain = notifier(notify);
-    let actions = plain.handle(notice(What::Deleted, None));
+    let actions = plain.handle(notice(NotificationKind::Deleted, None));
     assert_eq!(
         (lines(&actions).as_str(), runs(&actions)),
         ("INSTANCE \"web\" FAULT 150\n", vec!["/any x INSTANCE web FAULT 150".to_owned()])
     );
-    assert_eq!(plain.handle(notice(What::Deleted, None)), [], "it was in FAULT already");
+    assert_eq!(plain.handle(notice(NotificationKind::Deleted, None)), [], "it was in FAULT already");
     let mut notify = all();
-    notify.scripts.insert(Occasion::Deleted, command(&["/gone"]));
-    let actions = notifier(notify).handle(notice(What::Deleted, None));
+    notify.scripts.insert(NotifyTrigger::Deleted, command(&["/gone"]));
+    let actions = notifier(notify).handle(notice(NotificationKind::Deleted, None));
     assert_eq!(lines(&actions), "INSTANCE \"web\" DELETED 150\n");
     assert_eq!(runs(&actions), ["/gone"]);
 }
@@ -246,13 +246,13 @@ fn one_that_is_removed_is_deleted_where_a_script_waits_for_it_and_in_fault_elsew
 #[test]
 fn a_reload_writes_the_states_again_where_it_is_to() {
     for (again, written) in [(false, ""), (true, "INSTANCE \"web\" MASTER 140\n")] {
-        let general = Notifications { again, ..general() };
+        let general = NotifyConfig { fifo_on_reload: again, ..general() };
         let mut notifier = Notifier::new("lb1", &general, [(web(), all())]);
-        notifier.handle(notice(What::Master, None));
+        notifier.handle(notice(NotificationKind::Master, None));
         // No state, but the priority counts.
-        let Event::Notice(told) = notice(What::MasterPriority, None) else { unreachable!("it is one") };
-        notifier.handle(Event::Notice(Notice { priority: 140, ..told }));
-        notifier.adopt(&general, [(web(), all()), (Object::Instance("new".to_owned()), all())]);
+        let Event::Notice(told) = notice(NotificationKind::MasterPriority, None) else { unreachable!("it is one") };
+        notifier.handle(Event::Notice(Notification { priority: 140, ..told }));
+        notifier.adopt(&general, [(web(), all()), (Subject::Instance("new".to_owned()), all())]);
         assert_eq!(lines(&notifier.again()), written);
     }
 }

@@ -1,8 +1,8 @@
 //! HTTP: one GET, and its answer's status and body.
 
 use super::socket::connect;
-use super::{Trouble, words};
-use crate::config::check::{Http, HttpVersion, Way};
+use super::{ProbeError, words};
+use crate::config::check::{HttpProbe, HttpVersion, ConnectOptions};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
@@ -23,12 +23,12 @@ const LOOKED_AT: usize = 64 << 10;
 /// The longest body that a digest is made of. It is not kept.
 const LONGEST: usize = 16 << 20;
 
-pub(super) async fn get(address: SocketAddr, way: &Way, http: &Http) -> Result<(), Trouble> {
+pub(super) async fn get(address: SocketAddr, way: &ConnectOptions, http: &HttpProbe) -> Result<(), ProbeError> {
     let stream = connect(address, way).await?;
     let Some(tls) = &http.tls else { return ask(Lenient(stream), address, http).await };
     // Without a name none is asked for: an address is not sent.
-    let name = tls.name.clone().map_or(Ok(ServerName::from(address.ip())), ServerName::try_from);
-    let name = name.map_err(|error| Trouble::Here(format!("not asked: {error}")))?;
+    let name = tls.server_name.clone().map_or(Ok(ServerName::from(address.ip())), ServerName::try_from);
+    let name = name.map_err(|error| ProbeError::Skipped(format!("not asked: {error}")))?;
     // What TLS keeps is large, and most questions go without.
     let secure = Box::pin(TlsConnector::from(tls.client()).connect(name, stream)).await;
     Box::pin(ask(Lenient(secure.map_err(|error| format!("TLS: {}", words(error)))?), address, http)).await
@@ -62,19 +62,19 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Lenient<S> {
     }
 }
 
-async fn ask(stream: impl AsyncRead + AsyncWrite + Unpin, address: SocketAddr, http: &Http) -> Result<(), Trouble> {
+async fn ask(stream: impl AsyncRead + AsyncWrite + Unpin, address: SocketAddr, http: &HttpProbe) -> Result<(), ProbeError> {
     let mut builder = hyper::client::conn::http1::Builder::new();
     builder.max_buf_size(HEAD);
     let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(said)?;
     let host = http.host.clone().unwrap_or_else(|| address.to_string());
     let request = Request::get(&http.path).header(HOST, host).header(USER_AGENT, "hamesh");
     let request = match http.version {
-        HttpVersion::Old => request.version(Version::HTTP_10),
-        HttpVersion::OldClosing => request.version(Version::HTTP_10).header(CONNECTION, "close"),
-        HttpVersion::New => request.header(CONNECTION, "close"),
+        HttpVersion::Http10 => request.version(Version::HTTP_10),
+        HttpVersion::Http10Close => request.version(Version::HTTP_10).header(CONNECTION, "close"),
+        HttpVersion::Http11 => request.header(CONNECTION, "close"),
     };
     let request = request.body(Empty::<Bytes>::new());
-    let request = request.map_err(|error| Trouble::Here(format!("no request for {}: {error}", http.path)))?;
+    let request = request.map_err(|error| ProbeError::Skipped(format!("no request for {}: {error}", http.path)))?;
     let answer = async { judge(sender.send_request(request).await.map_err(said)?, http).await };
     // The connection is driven here, not in a task of its own: it ends with the question.
     tokio::pin!(answer, connection);
@@ -85,10 +85,10 @@ async fn ask(stream: impl AsyncRead + AsyncWrite + Unpin, address: SocketAddr, h
             Err(error) => Err(said(error)),
         },
     }
-    .map_err(Trouble::There)
+    .map_err(ProbeError::Failed)
 }
 
-async fn judge(answer: Response<Incoming>, http: &Http) -> Result<(), String> {
+async fn judge(answer: Response<Incoming>, http: &HttpProbe) -> Result<(), String> {
     let code = answer.status().as_u16();
     if !http.status.iter().any(|range| range.contains(&code)) {
         return Err(format!("HTTP status {code}"));

@@ -1,9 +1,9 @@
 //! What is asked of this machine about a server: a program, a file, a process.
 
-use super::Trouble;
+use super::ProbeError;
 use super::script;
-use crate::config::track::{Arguments, Process};
-use crate::health::Share;
+use crate::config::track::{ArgumentMatch, TrackProcess};
+use crate::health::WeightAdjustment;
 use crate::track;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -33,18 +33,18 @@ pub(super) async fn script(
     user: Option<&str>,
     patience: Duration,
     dynamic: bool,
-) -> Result<Share, Trouble> {
-    let running = script::start(command, user, &[], patience).await.map_err(Trouble::Here)?;
-    let status = running.status(patience).await?;
+) -> Result<WeightAdjustment, ProbeError> {
+    let running = script::start(command, user, &[], patience).await.map_err(ProbeError::Skipped)?;
+    let status = running.wait(patience).await?;
     match status.code() {
-        Some(0) => Ok(Share::Configured),
-        Some(code @ 2..) if dynamic => Ok(Share::Exactly(u32::try_from(code - 2).unwrap_or(0))),
+        Some(0) => Ok(WeightAdjustment::Configured),
+        Some(code @ 2..) if dynamic => Ok(WeightAdjustment::Absolute(u32::try_from(code - 2).unwrap_or(0))),
         Some(_) | None => Err(status.to_string().into()),
     }
 }
 
 /// The number in it, times `weight`, is added to the server's; without a weight it must be 0, or with `reverse` it must not.
-pub(super) async fn file(path: &Path, weight: i32, reverse: bool) -> Result<Share, Trouble> {
+pub(super) async fn file(path: &Path, weight: i32, reverse: bool) -> Result<WeightAdjustment, ProbeError> {
     let path = path.to_owned();
     // Nothing ends a read of a file system that is gone: the next one waits for it, and not on a thread.
     let turn = turn(&path).lock_owned().await;
@@ -53,11 +53,11 @@ pub(super) async fn file(path: &Path, weight: i32, reverse: bool) -> Result<Shar
         number(&path)
     });
     let number = read.await.map_err(io::Error::other).flatten();
-    let number = number.map_err(|error| Trouble::Here(format!("not read: {error}")))?;
+    let number = number.map_err(|error| ProbeError::Skipped(format!("not read: {error}")))?;
     match (weight, number) {
-        (0, number) if (number == 0) != reverse => Ok(Share::Configured),
+        (0, number) if (number == 0) != reverse => Ok(WeightAdjustment::Configured),
         (0, number) => Err(format!("the file says {number}").into()),
-        (weight, number) => Ok(Share::More(number.saturating_mul(weight.into()))),
+        (weight, number) => Ok(WeightAdjustment::Relative(number.saturating_mul(weight.into()))),
     }
 }
 
@@ -84,7 +84,7 @@ fn number(path: &Path) -> io::Result<i64> {
 }
 
 /// A process of this name, as [`commands`] has it.
-pub(super) async fn process(name: &str) -> Result<(), Trouble> {
+pub(super) async fn process(name: &str) -> Result<(), ProbeError> {
     let wanted = name.to_owned();
     // A process that hangs in the kernel may hold up whoever reads its files: the next look waits, and not on a thread.
     let turn = turn(format!("/proc/{name}").as_ref()).lock_owned().await;
@@ -95,8 +95,8 @@ pub(super) async fn process(name: &str) -> Result<(), Trouble> {
     match found.await {
         Ok(Ok(true)) => Ok(()),
         Ok(Ok(false)) => Err(format!("no process {name} runs").into()),
-        Ok(Err(error)) => Err(Trouble::Here(format!("processes cannot be listed: {error}"))),
-        Err(error) => Err(Trouble::Here(format!("processes were not listed: {error}"))),
+        Ok(Err(error)) => Err(ProbeError::Skipped(format!("processes cannot be listed: {error}"))),
+        Err(error) => Err(ProbeError::Skipped(format!("processes were not listed: {error}"))),
     }
 }
 
@@ -104,7 +104,7 @@ pub(super) async fn process(name: &str) -> Result<(), Trouble> {
 ///
 /// # Errors
 /// In words: they cannot be listed.
-pub(crate) async fn count(process: &Process) -> Result<u32, String> {
+pub(crate) async fn count(process: &TrackProcess) -> Result<u32, String> {
     let process = process.clone();
     let turn = turn(format!("/proc/{}", process.command[0]).as_ref()).lock_owned().await;
     let counted = spawn_blocking(move || -> io::Result<u32> {
@@ -120,15 +120,15 @@ pub(crate) async fn count(process: &Process) -> Result<u32, String> {
 }
 
 /// Whether a command line, program and all, has the arguments that are asked for.
-fn has_arguments(process: &Process, command: &[u8]) -> bool {
+fn has_arguments(process: &TrackProcess, command: &[u8]) -> bool {
     let wanted = process.command[1..].iter().map(String::as_bytes);
     let given: Vec<&[u8]> = command.strip_suffix(&[0]).unwrap_or(command).split(|byte| *byte == 0).skip(1).collect();
     let wanted: Vec<&[u8]> = wanted.collect();
     match (process.arguments, wanted.split_last()) {
-        (Arguments::Any, _) => true,
-        (Arguments::Exact, _) => given == wanted,
-        (Arguments::Partial, _) | (Arguments::Initial, None) => given.starts_with(&wanted),
-        (Arguments::Initial, Some((last, first))) => {
+        (ArgumentMatch::Any, _) => true,
+        (ArgumentMatch::Exact, _) => given == wanted,
+        (ArgumentMatch::Partial, _) | (ArgumentMatch::Initial, None) => given.starts_with(&wanted),
+        (ArgumentMatch::Initial, Some((last, first))) => {
             given.starts_with(first) && given.get(first.len()).is_some_and(|longer| longer.starts_with(last))
         }
     }
@@ -174,7 +174,7 @@ fn command_of(process: &Path, name: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::track::Delays;
+    use crate::config::track::UpDownDelays;
     use crate::testing::{TIMEOUT, wait_until};
 
     fn command(words: &[&str]) -> Vec<String> {
@@ -187,31 +187,31 @@ mod tests {
             let command = command(&["/bin/sh", "-c", &format!("exit {code}")]);
             script(&command, None, TIMEOUT, dynamic).await.ok()
         };
-        assert_eq!(run("0", true).await, Some(Share::Configured));
+        assert_eq!(run("0", true).await, Some(WeightAdjustment::Configured));
         assert_eq!(run("1", true).await, None);
-        assert_eq!(run("2", true).await, Some(Share::Exactly(0)));
-        assert_eq!(run("255", true).await, Some(Share::Exactly(253)));
+        assert_eq!(run("2", true).await, Some(WeightAdjustment::Absolute(0)));
+        assert_eq!(run("255", true).await, Some(WeightAdjustment::Absolute(253)));
         assert_eq!(run("2", false).await, None);
         let gone = script(&command(&["/no/such/script"]), None, TIMEOUT, false).await;
-        assert!(matches!(gone, Err(Trouble::Here(_))), "it says nothing of the server: {gone:?}");
+        assert!(matches!(gone, Err(ProbeError::Skipped(_))), "it says nothing of the server: {gone:?}");
     }
 
     #[tokio::test]
     async fn a_file_adds_to_the_weight_or_takes_the_server_out() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("weight");
-        assert_eq!(file(&path, 0, false).await, Ok(Share::Configured), "no file");
-        assert_eq!(file(&path, 2, false).await, Ok(Share::More(0)));
+        assert_eq!(file(&path, 0, false).await, Ok(WeightAdjustment::Configured), "no file");
+        assert_eq!(file(&path, 2, false).await, Ok(WeightAdjustment::Relative(0)));
         fs::write(&path, "-3\n").unwrap();
-        assert_eq!(file(&path, 2, false).await, Ok(Share::More(-6)));
-        assert_eq!(file(&path, 0, false).await, Err(Trouble::There("the file says -3".to_owned())));
-        assert_eq!(file(&path, 0, true).await, Ok(Share::Configured));
+        assert_eq!(file(&path, 2, false).await, Ok(WeightAdjustment::Relative(-6)));
+        assert_eq!(file(&path, 0, false).await, Err(ProbeError::Failed("the file says -3".to_owned())));
+        assert_eq!(file(&path, 0, true).await, Ok(WeightAdjustment::Configured));
         fs::write(&path, "0").unwrap();
-        assert_eq!(file(&path, 0, true).await, Err(Trouble::There("the file says 0".to_owned())));
+        assert_eq!(file(&path, 0, true).await, Err(ProbeError::Failed("the file says 0".to_owned())));
         fs::write(&path, b"4 f\xfcr Wartung").unwrap();
-        assert_eq!(file(&path, 1, false).await, Ok(Share::More(4)), "whatever follows, in whatever encoding");
+        assert_eq!(file(&path, 1, false).await, Ok(WeightAdjustment::Relative(4)), "whatever follows, in whatever encoding");
         fs::write(&path, [b'9'; 1000]).unwrap();
-        assert_eq!(file(&path, 1, false).await, Ok(Share::More(0)), "no number");
+        assert_eq!(file(&path, 1, false).await, Ok(WeightAdjustment::Relative(0)), "no number");
     }
 
     #[tokio::test]
@@ -220,7 +220,7 @@ mod tests {
         let fifo = dir.path().join("fifo");
         nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
         for path in [&*fifo, Path::new("/dev/zero")] {
-            assert_eq!(file(path, 0, false).await, Err(Trouble::Here("not read: no regular file".to_owned())));
+            assert_eq!(file(path, 0, false).await, Err(ProbeError::Skipped("not read: no regular file".to_owned())));
         }
         // As long as the last read has not ended, a check begins none.
         let path = dir.path().join("weight");
@@ -228,7 +228,7 @@ mod tests {
         let patience = Duration::from_millis(50);
         assert!(tokio::time::timeout(patience, file(&path, 0, false)).await.is_err());
         drop(last);
-        assert_eq!(file(&path, 0, false).await, Ok(Share::Configured));
+        assert_eq!(file(&path, 0, false).await, Ok(WeightAdjustment::Configured));
     }
 
     #[tokio::test]
@@ -239,18 +239,18 @@ mod tests {
         let [prefix, first, second] = durations.each_ref().map(String::as_str);
         let mut children = [first, first, second].map(start);
         for (words, arguments, found) in [
-            (&["sleep", first, "0"][..], Arguments::Exact, 2),
-            (&["/bin/sleep", first, "0"], Arguments::Exact, 2),
-            (&["sleep", first], Arguments::Exact, 0),
-            (&["sleep", first], Arguments::Partial, 2),
-            (&["sleep", prefix], Arguments::Partial, 0),
-            (&["sleep", second, ""], Arguments::Initial, 1),
-            (&["sleep", prefix], Arguments::Initial, 3),
-            (&["sleep", second, "0", "1"], Arguments::Initial, 0),
-            (&["bin/sleep", first, "0"], Arguments::Exact, 0),
+            (&["sleep", first, "0"][..], ArgumentMatch::Exact, 2),
+            (&["/bin/sleep", first, "0"], ArgumentMatch::Exact, 2),
+            (&["sleep", first], ArgumentMatch::Exact, 0),
+            (&["sleep", first], ArgumentMatch::Partial, 2),
+            (&["sleep", prefix], ArgumentMatch::Partial, 0),
+            (&["sleep", second, ""], ArgumentMatch::Initial, 1),
+            (&["sleep", prefix], ArgumentMatch::Initial, 3),
+            (&["sleep", second, "0", "1"], ArgumentMatch::Initial, 0),
+            (&["bin/sleep", first, "0"], ArgumentMatch::Exact, 0),
         ] {
             let process =
-                Process { command: command(words), arguments, least: 1, most: None, delays: Delays::default() };
+                TrackProcess { command: command(words), arguments, min_count: 1, max_count: None, delays: UpDownDelays::default() };
             // A process has no command line during execve(2).
             wait_until(&format!("{found} processes match {words:?} {arguments:?}"), async || {
                 count(&process).await == Ok(found)

@@ -11,7 +11,7 @@ mod socket;
 mod udp;
 
 use crate::config::check::{Check, Probe};
-use crate::health::{Answer, Said, Share};
+use crate::health::{CheckReport, CheckResult, WeightAdjustment};
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -20,23 +20,23 @@ use tokio::time::timeout;
 
 /// Why there is no good answer.
 #[derive(Debug, PartialEq, Eq)]
-enum Trouble {
+enum ProbeError {
     /// The server's, or that of the path to it.
-    There(String),
+    Failed(String),
     /// This machine's: nothing was asked.
-    Here(String),
+    Skipped(String),
 }
 
-impl From<String> for Trouble {
+impl From<String> for ProbeError {
     fn from(why: String) -> Self {
-        Self::There(why)
+        Self::Failed(why)
     }
 }
 
 /// Asks `address`, in the way of the check.
-pub async fn ask(address: SocketAddr, check: &Check) -> Answer {
+pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
     let began = Instant::now();
-    let Check { probe, way, timeout: patience, .. } = check;
+    let Check { probe, connect: way, timeout: patience, .. } = check;
     let asked = async {
         match probe {
             Probe::Tcp => socket::connect(address, way).await.map(drop)?,
@@ -50,25 +50,25 @@ pub async fn ask(address: SocketAddr, check: &Check) -> Answer {
             }
             Probe::File { path, weight, reverse } => return local::file(path, *weight, *reverse).await,
             Probe::Process(name) => local::process(name).await?,
-            Probe::Bfd(_) => return Err(Trouble::Here("a session is not asked, it tells".to_owned())),
+            Probe::Bfd(_) => return Err(ProbeError::Skipped("a session is not asked, it tells".to_owned())),
         }
-        Ok(Share::Configured)
+        Ok(WeightAdjustment::Configured)
     };
     // A script ends itself with all that it has started.
     let grace = if matches!(probe, Probe::Script { .. }) { 3 * *patience } else { *patience };
     // Where it lies: a future that is moved into another one has its place twice, and there are thousands of questions.
     let asked = pin!(asked);
     let said = match (timeout(grace, asked).await, probe) {
-        (Ok(Ok(share)), _) => Said::Up(share),
-        (Ok(Err(Trouble::There(why))), _) => Said::Down(why),
-        (Ok(Err(Trouble::Here(why))), _) => Said::Unasked(why),
+        (Ok(Ok(share)), _) => CheckResult::Up(share),
+        (Ok(Err(ProbeError::Failed(why))), _) => CheckResult::Down(why),
+        (Ok(Err(ProbeError::Skipped(why))), _) => CheckResult::Skipped(why),
         // Nobody said that nobody listens, and no more was asked for: this silence is no slow answer.
         (Err(_), Probe::Udp { reply: None, .. }) => {
-            return Answer { said: Said::Up(Share::Configured), took: Duration::ZERO };
+            return CheckReport { result: CheckResult::Up(WeightAdjustment::Configured), elapsed: Duration::ZERO };
         }
-        (Err(_), _) => Said::Down(format!("no answer within {patience:?}")),
+        (Err(_), _) => CheckResult::Down(format!("no answer within {patience:?}")),
     };
-    Answer { said, took: began.elapsed() }
+    CheckReport { result: said, elapsed: began.elapsed() }
 }
 
 /// The words that operators know, without the number.

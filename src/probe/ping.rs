@@ -1,8 +1,8 @@
 //! An echo request, and the reply to it: ICMP (RFC 792) and ICMPv6 (RFC 4443).
 
 use super::socket::{go, here, source};
-use super::{Trouble, words};
-use crate::config::check::Way;
+use super::{ProbeError, words};
+use crate::config::check::ConnectOptions;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::io::Error;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ const PAYLOAD: usize = 16;
 
 /// A raw socket, because the kernel's own kind for pings is shut by default (`net.ipv4.ping_group_range`). Connected, it hears
 /// `address` only.
-pub(super) async fn echo(address: IpAddr, way: &Way) -> Result<(), Trouble> {
+pub(super) async fn echo(address: IpAddr, way: &ConnectOptions) -> Result<(), ProbeError> {
     // What can be connected, sent and received is the same for every kind of datagram.
     let socket = open(address, way).and_then(|socket| UdpSocket::from_std(socket.into())).map_err(here)?;
     socket.connect(SocketAddr::new(address, 0)).await.map_err(words)?;
@@ -48,7 +48,7 @@ pub fn is_reply(six: bool, request: &[u8], packet: &[u8]) -> bool {
     answer.first() == Some(&reply) && answer.get(4..).is_some_and(|answer| request.get(4..) == Some(answer))
 }
 
-fn open(address: IpAddr, way: &Way) -> Result<Socket, Error> {
+fn open(address: IpAddr, way: &ConnectOptions) -> Result<Socket, Error> {
     let (domain, protocol) = match address {
         IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),
         IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
@@ -74,7 +74,7 @@ fn checksum(bytes: &[u8]) -> u16 {
 mod tests {
     use super::*;
     use crate::config::check::{Check, Probe};
-    use crate::health::Said;
+    use crate::health::CheckResult;
     use crate::testing::TIMEOUT;
     use std::time::Duration;
 
@@ -82,14 +82,14 @@ mod tests {
     #[test]
     #[ignore = "needs network namespaces"]
     fn this_machine_answers_itself_and_an_address_of_nobody_does_not() {
-        crate::kernel::tests::on_a_cable(async |_| {
+        crate::kernel::tests::with_veth_pair(async |_| {
             let interval = Duration::from_secs(1);
-            let (way, timeout) = (Way::default(), TIMEOUT);
+            let (way, timeout) = (ConnectOptions::default(), TIMEOUT);
             let check = Check {
                 probe: Probe::Ping,
-                way,
+                connect: way,
                 interval,
-                again: interval,
+                retry_interval: interval,
                 timeout,
                 warmup: interval,
                 fall: 1,
@@ -97,22 +97,22 @@ mod tests {
                 slow: None,
                 loss: None,
             };
-            let ask = async |ip: &str| super::super::ask(SocketAddr::new(ip.parse().unwrap(), 0), &check).await.said;
+            let ask = async |ip: &str| super::super::run(SocketAddr::new(ip.parse().unwrap(), 0), &check).await.result;
             for own in ["127.0.0.1", "127.9.9.9", "::1"] {
-                assert!(matches!(ask(own).await, Said::Up(_)), "{own}");
+                assert!(matches!(ask(own).await, CheckResult::Up(_)), "{own}");
             }
             let elsewhere =
-                Check { way: Way { interface: Some("no-such-if".to_owned()), ..check.way.clone() }, ..check.clone() };
-            let asked = super::super::ask(SocketAddr::new("127.0.0.1".parse().unwrap(), 0), &elsewhere).await.said;
-            assert!(matches!(asked, Said::Unasked(_)), "{asked:?}");
+                Check { connect: ConnectOptions { interface: Some("no-such-if".to_owned()), ..check.connect.clone() }, ..check.clone() };
+            let asked = super::super::run(SocketAddr::new("127.0.0.1".parse().unwrap(), 0), &elsewhere).await.result;
+            assert!(matches!(asked, CheckResult::Skipped(_)), "{asked:?}");
             // It never leaves loopback, where nobody has the address.
             let nobody = Check {
                 timeout: Duration::from_millis(500),
-                way: Way { interface: Some("lo".to_owned()), ..check.way.clone() },
+                connect: ConnectOptions { interface: Some("lo".to_owned()), ..check.connect.clone() },
                 ..check.clone()
             };
-            let asked = super::super::ask(SocketAddr::new("192.0.2.1".parse().unwrap(), 0), &nobody).await.said;
-            assert_eq!(asked, Said::Down("no answer within 500ms".to_owned()));
+            let asked = super::super::run(SocketAddr::new("192.0.2.1".parse().unwrap(), 0), &nobody).await.result;
+            assert_eq!(asked, CheckResult::Down("no answer within 500ms".to_owned()));
         });
     }
 }

@@ -1,7 +1,7 @@
 //! A program that says by its exit status whether something is well. All that it has started is killed with it when its
 //! time is over; and what another user could replace is not run as root.
 
-use crate::config::track::Script;
+use crate::config::track::TrackScript;
 use futures_util::future::join_all;
 use nix::unistd::{AccessFlags, Gid, Group, Uid, User, access};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
@@ -25,7 +25,7 @@ const LOOK: Duration = Duration::from_millis(10);
 ///
 /// # Errors
 /// In words for people: it could not be run, took too long, or did not end with 0.
-pub async fn run(script: &Script) -> Result<(), String> {
+pub async fn run(script: &TrackScript) -> Result<(), String> {
     let status = status(&script.command, script.user.as_deref(), script.timeout).await?;
     if status.success() { Ok(()) } else { Err(status.to_string()) }
 }
@@ -35,19 +35,19 @@ pub async fn run(script: &Script) -> Result<(), String> {
 /// # Errors
 /// In words for people: it could not be run, or took too long.
 pub async fn status(command: &[String], user: Option<&str>, patience: Duration) -> Result<ExitStatus, String> {
-    start(command, user, &[], patience).await?.status(patience).await
+    start(command, user, &[], patience).await?.wait(patience).await
 }
 
 /// A command that runs. Dropped before its end, it is killed with all that it has started.
 #[derive(Debug)]
-pub struct Running(Child);
+pub struct RunningCommand(Child);
 
-impl Running {
+impl RunningCommand {
     /// Waits for its end.
     ///
     /// # Errors
     /// In words for people: it took too long.
-    pub async fn status(mut self, patience: Duration) -> Result<ExitStatus, String> {
+    pub async fn wait(mut self, patience: Duration) -> Result<ExitStatus, String> {
         let Ok(ended) = timeout(patience, self.0.wait()).await else {
             self.signal(Signal::TERM);
             let tidied = async {
@@ -80,14 +80,14 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
     }
 }
 
 /// Ends commands by SIGTERM. They have so long for what they still want to do.
-pub async fn end(all: Vec<Running>, patience: Duration) {
+pub async fn terminate_all(all: Vec<RunningCommand>, patience: Duration) {
     all.iter().for_each(|running| running.signal(Signal::TERM));
     join_all(all.into_iter().map(async |mut running| timeout(patience, running.0.wait()).await.is_ok())).await;
 }
@@ -101,7 +101,7 @@ pub async fn start(
     user: Option<&str>,
     variables: &[(&str, String)],
     patience: Duration,
-) -> Result<Running, String> {
+) -> Result<RunningCommand, String> {
     let running = start_if(command, user, variables, patience, || ready(true)).await?;
     running.ok_or_else(|| "not started".to_owned())
 }
@@ -119,7 +119,7 @@ pub async fn start_if<F: Future<Output = bool>>(
     variables: &[(&str, String)],
     patience: Duration,
     condition: impl Fn() -> F,
-) -> Result<Option<Running>, String> {
+) -> Result<Option<RunningCommand>, String> {
     let (command, user) = (command.to_vec(), user.map(str::to_owned));
     // Names and paths may be looked up on a network.
     let prepared = spawn_blocking(move || prepare(&command, user.as_deref()));
@@ -129,7 +129,7 @@ pub async fn start_if<F: Future<Output = bool>>(
         Ok(Err(error)) => return Err(format!("cannot be prepared: {error}")),
         Err(_) => return Err(format!("its user and path were not found out within {patience:?}")),
     };
-    let spawn = |command: &mut Command| command.envs(variables.iter().cloned()).spawn().map(Running);
+    let spawn = |command: &mut Command| command.envs(variables.iter().cloned()).spawn().map(RunningCommand);
     let mut result = condition().await.then(|| spawn(&mut direct));
     if matches!(&result, Some(Err(error)) if error.raw_os_error() == Some(libc::ENOEXEC))
         && is_text_file(direct.as_std().get_program().as_ref())
@@ -149,7 +149,7 @@ fn is_text_file(path: &Path) -> bool {
 ///
 /// # Errors
 /// Why not, in words for people.
-pub fn examine(command: &[String], user: Option<&str>) -> Result<(), String> {
+pub fn check_runnable(command: &[String], user: Option<&str>) -> Result<(), String> {
     let command = prepare(command, user)?.direct;
     let program = Path::new(command.as_std().get_program());
     access(program, AccessFlags::X_OK).map_err(|error| format!("{} cannot be run: {error}", program.display()))
@@ -240,8 +240,8 @@ mod tests {
     use super::*;
     use crate::testing::{TIMEOUT, wait_until};
 
-    fn script(command: &[&str]) -> Script {
-        Script {
+    fn script(command: &[&str]) -> TrackScript {
+        TrackScript {
             command: command.iter().map(|word| (*word).to_owned()).collect(),
             user: None,
             interval: Duration::from_secs(1),
@@ -264,7 +264,7 @@ mod tests {
         for command in [&["/nowhere/at/all"][..], &["/etc"], &["/etc/passwd"]] {
             run(&script(command)).await.expect_err(command[0]);
         }
-        let stranger = Script { user: Some("nobody-of-this-name".to_owned()), ..script(&["/bin/true"]) };
+        let stranger = TrackScript { user: Some("nobody-of-this-name".to_owned()), ..script(&["/bin/true"]) };
         let why = run(&stranger).await.expect_err("there is no such user");
         assert_eq!(why, "there is no user nobody-of-this-name");
     }
@@ -284,7 +284,7 @@ mod tests {
         for user in [None, Uid::effective().is_root().then_some("nobody")] {
             let uid = user.map_or_else(Uid::effective, |name| find_user(name).unwrap().0);
             let running = start(&[path.clone(), "a; b".into()], user, &[("USER_ID", uid.to_string())], TIMEOUT).await;
-            assert_eq!(running.unwrap().status(TIMEOUT).await.unwrap().code(), Some(7), "{user:?}");
+            assert_eq!(running.unwrap().wait(TIMEOUT).await.unwrap().code(), Some(7), "{user:?}");
         }
     }
 
@@ -298,7 +298,7 @@ mod tests {
     }
 
     /// Starts a shell that handles SIGTERM with `trap` and waits for a child. Returns once the child runs, with its pid.
-    async fn start_hung_script(trap: &str) -> (Running, u32) {
+    async fn start_hung_script(trap: &str) -> (RunningCommand, u32) {
         let file = tempfile::NamedTempFile::new().unwrap();
         let line = format!("trap '{trap}' TERM; sleep 600 & echo $! > {}; wait", file.path().display());
         let running = start(&script(&["/bin/sh", "-c", &line]).command, None, &[], TIMEOUT).await.unwrap();
@@ -318,7 +318,7 @@ mod tests {
     #[tokio::test]
     async fn a_hung_script_is_killed_with_its_children() {
         let (running, child) = start_hung_script("").await;
-        let error = running.status(Duration::from_millis(100)).await.unwrap_err();
+        let error = running.wait(Duration::from_millis(100)).await.unwrap_err();
         assert!(error.starts_with("killed"), "{error}");
         wait_for_exit(child).await;
     }
@@ -326,7 +326,7 @@ mod tests {
     #[tokio::test]
     async fn a_cancelled_script_is_killed_with_its_children() {
         let (running, child) = start_hung_script("").await;
-        timeout(Duration::from_millis(10), running.status(TIMEOUT * 10)).await.unwrap_err();
+        timeout(Duration::from_millis(10), running.wait(TIMEOUT * 10)).await.unwrap_err();
         wait_for_exit(child).await;
     }
 
@@ -335,7 +335,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let marker = dir.path().join("marker");
         let (running, _) = start_hung_script(&format!("mkdir {}; exit 1", marker.display())).await;
-        running.status(TIDYING).await.unwrap_err();
+        running.wait(TIDYING).await.unwrap_err();
         assert!(marker.exists());
     }
 
@@ -346,14 +346,14 @@ mod tests {
         let daemon = Group::from_name("daemon").expect("looked up").expect("there");
         for (user, group) in [("nobody", nobody.gid), ("nobody:daemon", daemon.gid)] {
             let line = format!("test $(id -u):$(id -G) = {}:{group}", nobody.uid);
-            let theirs = Script { user: Some(user.to_owned()), ..script(&["/bin/sh", "-c", &line]) };
+            let theirs = TrackScript { user: Some(user.to_owned()), ..script(&["/bin/sh", "-c", &line]) };
             assert_eq!(run(&theirs).await, Ok(()), "{line}");
         }
-        let unknown = Script { user: Some("nobody:no-such-group".to_owned()), ..script(&["/bin/true"]) };
+        let unknown = TrackScript { user: Some("nobody:no-such-group".to_owned()), ..script(&["/bin/true"]) };
         assert_eq!(run(&unknown).await, Err("there is no group no-such-group".to_owned()));
         let hung = start(&script(&["/bin/sleep", "600"]).command, Some("nobody"), &[], TIMEOUT).await.unwrap();
         let pid = hung.0.id().unwrap();
-        let error = hung.status(Duration::from_millis(100)).await.unwrap_err();
+        let error = hung.wait(Duration::from_millis(100)).await.unwrap_err();
         assert!(error.starts_with("killed"), "{error}");
         wait_for_exit(pid).await;
     }
@@ -388,7 +388,7 @@ mod tests {
         let path = program.to_str().expect("a name");
         let why = run(&script(&[path])).await.expect_err("others can write it");
         assert!(why.contains("can be changed by others"), "{why}");
-        let nobody = Script { user: Some("nobody".to_owned()), ..script(&[path]) };
+        let nobody = TrackScript { user: Some("nobody".to_owned()), ..script(&[path]) };
         assert_eq!(run(&nobody).await, Ok(()), "as nobody it may run, and is nobody");
         std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("root's");
         let why = run(&script(&[path])).await.expect_err("root is not nobody");

@@ -1,8 +1,8 @@
 //! SMTP (RFC 5321): the greeting, HELO and QUIT.
 
 use super::socket::connect;
-use super::{Trouble, words};
-use crate::config::check::Way;
+use super::{ProbeError, words};
+use crate::config::check::ConnectOptions;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 /// The longest reply, all its lines together.
 const REPLY: usize = 4096;
 
-pub(super) async fn greet(address: SocketAddr, way: &Way, helo: &str) -> Result<(), Trouble> {
+pub(super) async fn greet(address: SocketAddr, way: &ConnectOptions, helo: &str) -> Result<(), ProbeError> {
     let mut stream = connect(address, way).await?;
     expect(&mut stream, "the greeting", 220).await?;
     stream.write_all(format!("HELO {helo}\r\n").as_bytes()).await.map_err(words)?;
@@ -29,7 +29,7 @@ pub(crate) async fn expect(stream: &mut TcpStream, after: &str, code: u16) -> Re
             return Err(format!("connection closed at {after}"));
         }
         reply.extend_from_slice(&more[..length]);
-        match end(&reply) {
+        match parse_reply_code(&reply) {
             Some(Some(said)) if said == code => return Ok(()),
             Some(Some(said)) => return Err(format!("SMTP code {said} at {after}")),
             Some(None) => return Err("no SMTP".to_owned()),
@@ -40,7 +40,7 @@ pub(crate) async fn expect(stream: &mut TcpStream, after: &str, code: u16) -> Re
 }
 
 /// The code of the last line, where no hyphen follows it; an inner `None` when a line has no code (RFC 5321 4.2.1).
-pub fn end(reply: &[u8]) -> Option<Option<u16>> {
+pub fn parse_reply_code(reply: &[u8]) -> Option<Option<u16>> {
     for line in reply.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n")) {
         let code = line.get(..3).filter(|code| code.iter().all(u8::is_ascii_digit));
         let code = code.and_then(|code| str::from_utf8(code).ok()?.parse().ok());
@@ -67,7 +67,7 @@ mod tests {
             (b"\xff\xfe\n220 a\n", Some(None)),
         ];
         for (reply, expected) in replies {
-            assert_eq!(end(reply), expected, "{}", reply.escape_ascii());
+            assert_eq!(parse_reply_code(reply), expected, "{}", reply.escape_ascii());
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Sockets that go the way of a check.
 
-use super::{Trouble, words};
-use crate::config::check::Way;
+use super::{ProbeError, words};
+use crate::config::check::ConnectOptions;
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Error, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,7 +9,7 @@ use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 /// A connection that is closed by a reset: a check leaves no TIME_WAIT behind, here or at the server.
-pub(super) async fn connect(address: SocketAddr, way: &Way) -> Result<TcpStream, Trouble> {
+pub(super) async fn connect(address: SocketAddr, way: &ConnectOptions) -> Result<TcpStream, ProbeError> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     let socket = socket.map_err(here)?;
     let prepare = || {
@@ -23,17 +23,17 @@ pub(super) async fn connect(address: SocketAddr, way: &Way) -> Result<TcpStream,
     };
     prepare().map_err(here)?;
     let connected = socket.connect(address);
-    match way.connect {
+    match way.timeout {
         None => connected.await.map_err(failed),
         Some(patience) => match timeout(patience, connected).await {
             Ok(connected) => connected.map_err(failed),
-            Err(_) => Err(Trouble::There(format!("no connection within {patience:?}"))),
+            Err(_) => Err(ProbeError::Failed(format!("no connection within {patience:?}"))),
         },
     }
 }
 
 /// A socket that hears `address` only.
-pub(super) async fn datagrams(address: SocketAddr, way: &Way) -> Result<UdpSocket, Trouble> {
+pub(super) async fn datagrams(address: SocketAddr, way: &ConnectOptions) -> Result<UdpSocket, ProbeError> {
     let open = || {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking().cloexec(), None)?;
         // First: an address that is of a link alone is bound on its interface only.
@@ -47,7 +47,7 @@ pub(super) async fn datagrams(address: SocketAddr, way: &Way) -> Result<UdpSocke
 }
 
 /// The interface and the mark.
-pub(super) fn go(socket: SockRef<'_>, way: &Way) -> Result<(), Error> {
+pub(super) fn go(socket: SockRef<'_>, way: &ConnectOptions) -> Result<(), Error> {
     if let Some(interface) = &way.interface {
         socket.bind_device(Some(interface.as_bytes()))?;
     }
@@ -55,7 +55,7 @@ pub(super) fn go(socket: SockRef<'_>, way: &Way) -> Result<(), Error> {
 }
 
 /// Wherefrom an address is asked.
-pub(super) fn source(asked: IpAddr, way: &Way) -> SocketAddr {
+pub(super) fn source(asked: IpAddr, way: &ConnectOptions) -> SocketAddr {
     let any = match asked {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
@@ -64,15 +64,15 @@ pub(super) fn source(asked: IpAddr, way: &Way) -> SocketAddr {
 }
 
 /// This machine has no socket for it.
-pub(super) fn here(error: Error) -> Trouble {
-    Trouble::Here(format!("not asked: {error}"))
+pub(super) fn here(error: Error) -> ProbeError {
+    ProbeError::Skipped(format!("not asked: {error}"))
 }
 
 /// A connection that did not come about; the source address that is missing or in use is not the server's fault.
-fn failed(error: Error) -> Trouble {
+fn failed(error: Error) -> ProbeError {
     if matches!(error.kind(), ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse) {
         here(error)
     } else {
-        Trouble::There(words(error))
+        ProbeError::Failed(words(error))
     }
 }

@@ -1,7 +1,7 @@
 //! Against servers on loopback, well-meaning and not.
 
 use super::*;
-use crate::config::check::{Files, Http, HttpVersion, Pattern, Record, Reply, Tls, Way};
+use crate::config::check::{TlsFiles, HttpProbe, HttpVersion, BodyPattern, DnsRecordType, UdpReply, TlsConfig, ConnectOptions};
 use crate::testing::TIMEOUT;
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use tokio::net::{TcpListener, UdpSocket};
 /// For checks that are expected to time out.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-fn get() -> Http {
-    let (path, status, version) = ("/healthz".to_owned(), vec![200..=299], HttpVersion::New);
-    Http { path, host: None, version, status, digest: None, regex: None, no_regex: None, tls: None }
+fn get() -> HttpProbe {
+    let (path, status, version) = ("/healthz".to_owned(), vec![200..=299], HttpVersion::Http11);
+    HttpProbe { path, host: None, version, status, digest: None, regex: None, no_regex: None, tls: None }
 }
 
 fn http() -> Probe {
@@ -22,18 +22,18 @@ fn http() -> Probe {
 
 /// What comes of it, in the words for people.
 async fn ask(address: SocketAddr, probe: &Probe, timeout: Duration) -> Result<(), String> {
-    ask_by(address, probe, &Way::default(), timeout).await
+    ask_by(address, probe, &ConnectOptions::default(), timeout).await
 }
 
-async fn ask_by(address: SocketAddr, probe: &Probe, way: &Way, timeout: Duration) -> Result<(), String> {
+async fn ask_by(address: SocketAddr, probe: &Probe, way: &ConnectOptions, timeout: Duration) -> Result<(), String> {
     let interval = Duration::from_secs(10);
     let (probe, way, again, warmup) = (probe.clone(), way.clone(), interval, interval);
-    let check = Check { probe, way, interval, again, timeout, warmup, fall: 1, rise: 1, slow: None, loss: None };
-    let result = tokio::time::timeout(timeout + TIMEOUT, super::ask(address, &check)).await;
-    match result.expect("the check ignored its timeout").said {
-        Said::Up(_) => Ok(()),
-        Said::Down(why) => Err(why),
-        Said::Unasked(why) => Err(format!("unasked: {why}")),
+    let check = Check { probe, connect: way, interval, retry_interval: again, timeout, warmup, fall: 1, rise: 1, slow: None, loss: None };
+    let result = tokio::time::timeout(timeout + TIMEOUT, run(address, &check)).await;
+    match result.expect("the check ignored its timeout").result {
+        CheckResult::Up(_) => Ok(()),
+        CheckResult::Down(why) => Err(why),
+        CheckResult::Skipped(why) => Err(format!("unasked: {why}")),
     }
 }
 
@@ -48,7 +48,7 @@ async fn a_connection_may_have_less_time_than_the_answer() {
     while let Ok(Ok(stream)) = timeout(SHORT_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
         full.push(stream);
     }
-    let way = Way { connect: Some(Duration::from_millis(100)), ..Way::default() };
+    let way = ConnectOptions { timeout: Some(Duration::from_millis(100)), ..ConnectOptions::default() };
     assert_eq!(ask_by(address, &http(), &way, TIMEOUT).await, Err("no connection within 100ms".to_owned()));
     // One that is there takes its time to answer.
     let slow = server(b"", b"x").await;
@@ -101,9 +101,9 @@ async fn a_status_in_the_range_is_up_and_another_is_said() {
 #[test]
 fn a_question_is_small() {
     let (interval, timeout) = (Duration::from_secs(1), TIMEOUT);
-    let (probe, way, again, warmup) = (http(), Way::default(), interval, interval);
-    let check = Check { probe, way, interval, again, timeout, warmup, fall: 1, rise: 1, slow: None, loss: None };
-    let size = size_of_val(&super::ask((Ipv4Addr::LOCALHOST, 80).into(), &check));
+    let (probe, way, again, warmup) = (http(), ConnectOptions::default(), interval, interval);
+    let check = Check { probe, connect: way, interval, retry_interval: again, timeout, warmup, fall: 1, rise: 1, slow: None, loss: None };
+    let size = size_of_val(&run((Ipv4Addr::LOCALHOST, 80).into(), &check));
     assert!(size <= 4096, "{size} bytes");
 }
 
@@ -152,7 +152,7 @@ async fn datagrams(answers: impl Fn(&[u8]) -> Vec<Vec<u8>> + Send + 'static) -> 
 
 #[tokio::test]
 async fn a_datagram_is_answered_or_not_refused() {
-    let any = Reply { begins: String::new(), length: 0..=65_507 };
+    let any = UdpReply { prefix: String::new(), length: 0..=65_507 };
     let udp = |reply: bool| Probe::Udp { payload: Some(b"ping".to_vec()), reply: reply.then(|| any.clone()) };
     let echo = datagrams(|asked| vec![asked.to_vec()]).await;
     assert_eq!(ask(echo, &udp(true), TIMEOUT).await, Ok(()));
@@ -167,7 +167,7 @@ async fn a_datagram_is_answered_or_not_refused() {
     let nobody = reserved.local_addr().unwrap();
     assert_eq!(ask(nobody, &udp(false), TIMEOUT).await, Err("port unreachable".to_owned()));
     let pong =
-        |begins: &str| Probe::Udp { payload: None, reply: Some(Reply { begins: begins.to_owned(), length: 0..=255 }) };
+        |begins: &str| Probe::Udp { payload: None, reply: Some(UdpReply { prefix: begins.to_owned(), length: 0..=255 }) };
     let ours = datagrams(|asked| vec![[b"pong", asked].concat()]).await;
     assert_eq!(ask(ours, &pong("706F6EXX"), TIMEOUT).await, Ok(()));
     assert_eq!(ask(ours, &pong("706F6F"), TIMEOUT).await, Err("another answer, of 36 bytes".to_owned()));
@@ -175,7 +175,7 @@ async fn a_datagram_is_answered_or_not_refused() {
 
 #[tokio::test]
 async fn a_name_server_answers_its_own_question_without_an_error() {
-    let dns = Probe::Dns { name: "example.org".to_owned(), record: Record::A };
+    let dns = Probe::Dns { name: "example.org".to_owned(), record: DnsRecordType::A };
     let reply = |asked: &[u8], flags: [u8; 2]| [&asked[..2], &flags, &asked[4..]].concat();
     let good = datagrams(move |asked| vec![reply(asked, [0x81, 0x80])]).await;
     assert_eq!(ask(good, &dns, TIMEOUT).await, Ok(()));
@@ -229,30 +229,30 @@ async fn a_mail_server_says_hello_and_goodbye() {
 async fn a_body_has_its_digest_and_its_pattern() {
     let page = server(b"HTTP/1.0 200 OK\r\n\r\nall is well\n", b"").await;
     let digest = md5::compute(b"all is well\n").0;
-    let with = async |http: Http| ask(page, &Probe::Http(http), TIMEOUT).await;
-    assert_eq!(with(Http { digest: Some(digest), ..get() }).await, Ok(()));
-    let why = with(Http { digest: Some([0; 16]), ..get() }).await.unwrap_err();
+    let with = async |http: HttpProbe| ask(page, &Probe::Http(http), TIMEOUT).await;
+    assert_eq!(with(HttpProbe { digest: Some(digest), ..get() }).await, Ok(()));
+    let why = with(HttpProbe { digest: Some([0; 16]), ..get() }).await.unwrap_err();
     assert_eq!(why, format!("the digest is {:032x}", u128::from_be_bytes(digest)));
-    let pattern = |text: &str| Some(Pattern::new(text).unwrap());
-    assert_eq!(with(Http { regex: pattern("is +well"), ..get() }).await, Ok(()));
-    assert_eq!(with(Http { regex: pattern("^is"), ..get() }).await, Err("the body does not match".to_owned()));
-    assert_eq!(with(Http { no_regex: pattern("ill"), ..get() }).await, Ok(()));
-    let not = with(Http { no_regex: pattern("well"), digest: Some(digest), ..get() }).await;
+    let pattern = |text: &str| Some(BodyPattern::new(text).unwrap());
+    assert_eq!(with(HttpProbe { regex: pattern("is +well"), ..get() }).await, Ok(()));
+    assert_eq!(with(HttpProbe { regex: pattern("^is"), ..get() }).await, Err("the body does not match".to_owned()));
+    assert_eq!(with(HttpProbe { no_regex: pattern("ill"), ..get() }).await, Ok(()));
+    let not = with(HttpProbe { no_regex: pattern("well"), digest: Some(digest), ..get() }).await;
     assert_eq!(not, Err("the body matches what it must not".to_owned()));
 }
 
 #[tokio::test]
 async fn an_endless_body_is_read_to_its_bound() {
     let endless = server(b"HTTP/1.1 200 OK\r\n\r\nwell", &[b'b'; 4096]).await;
-    let pattern = |text: &str| Some(Pattern::new(text).unwrap());
-    let (yes, no) = (Http { regex: pattern("well"), ..get() }, Http { regex: pattern("ill"), ..get() });
+    let pattern = |text: &str| Some(BodyPattern::new(text).unwrap());
+    let (yes, no) = (HttpProbe { regex: pattern("well"), ..get() }, HttpProbe { regex: pattern("ill"), ..get() });
     assert_eq!(ask(endless, &Probe::Http(yes), TIMEOUT).await, Ok(()));
     assert_eq!(ask(endless, &Probe::Http(no), TIMEOUT).await, Err("the body does not match".to_owned()));
-    let digest = Http { digest: Some([0; 16]), ..get() };
+    let digest = HttpProbe { digest: Some([0; 16]), ..get() };
     assert_eq!(ask(endless, &Probe::Http(digest), SHORT_TIMEOUT).await, Err("no answer within 500ms".to_owned()));
     // It ends before the length that it has promised.
     let short = server(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nwell", b"").await;
-    let yes = Http { regex: pattern("well"), ..get() };
+    let yes = HttpProbe { regex: pattern("well"), ..get() };
     assert!(ask(short, &Probe::Http(yes), TIMEOUT).await.is_err());
 }
 
@@ -269,7 +269,7 @@ async fn a_reset_is_said() {
             stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nwe").await.ok();
         }
     });
-    let well = Http { regex: Some(Pattern::new("well").unwrap()), ..get() };
+    let well = HttpProbe { regex: Some(BodyPattern::new("well").unwrap()), ..get() };
     for probe in [Probe::Http(well), Probe::Smtp { helo: "lb".to_owned() }] {
         assert!(ask(address, &probe, SHORT_TIMEOUT).await.is_err(), "{probe:?}");
     }
@@ -278,17 +278,17 @@ async fn a_reset_is_said() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn a_check_goes_the_way_that_it_is_told() {
-    crate::kernel::tests::on_a_cable(async |_| {
+    crate::kernel::tests::with_veth_pair(async |_| {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let address: SocketAddr = ([127, 0, 0, 1], port).into();
         let by =
-            |source: [u8; 4]| Way { source: Some(source.into()), mark: std::num::NonZeroU32::new(7), ..Way::default() };
+            |source: [u8; 4]| ConnectOptions { source: Some(source.into()), mark: std::num::NonZeroU32::new(7), ..ConnectOptions::default() };
         assert_eq!(ask_by(address, &Probe::Tcp, &by([127, 0, 0, 9]), TIMEOUT).await, Ok(()));
         assert_eq!(listener.accept().await.unwrap().1.ip(), Ipv4Addr::new(127, 0, 0, 9));
         let stranger = ask_by(address, &Probe::Tcp, &by([203, 0, 113, 77]), TIMEOUT).await;
         assert!(stranger.unwrap_err().starts_with("unasked: "), "an address of somebody else");
-        let out = Way { interface: Some("no-such-if".to_owned()), ..Way::default() };
+        let out = ConnectOptions { interface: Some("no-such-if".to_owned()), ..ConnectOptions::default() };
         assert!(ask_by(address, &Probe::Tcp, &out, TIMEOUT).await.unwrap_err().starts_with("unasked: "));
     });
 }
@@ -296,13 +296,13 @@ fn a_check_goes_the_way_that_it_is_told() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn a_datagram_leaves_from_an_address_of_its_link_alone() {
-    crate::kernel::tests::on_a_cable(async |_| {
+    crate::kernel::tests::with_veth_pair(async |_| {
         crate::kernel::tests::ip("-6 addr add fe80::9/64 dev eth0 nodad");
         let link: std::net::IpAddr = "fe80::9".parse().unwrap();
-        let way = Way { source: Some(link), interface: Some("eth0".to_owned()), ..Way::default() };
+        let way = ConnectOptions { source: Some(link), interface: Some("eth0".to_owned()), ..ConnectOptions::default() };
         for probe in [
             Probe::Udp { payload: None, reply: None },
-            Probe::Dns { name: "example.org".to_owned(), record: Record::A },
+            Probe::Dns { name: "example.org".to_owned(), record: DnsRecordType::A },
         ] {
             let asked = ask_by(SocketAddr::new(link, 9), &probe, &way, TIMEOUT).await;
             assert_eq!(asked, Err("port unreachable".to_owned()));
@@ -346,10 +346,10 @@ async fn tls_takes_anybody_unless_it_is_to_verify() {
         std::fs::write(&ca, pem).unwrap();
         std::fs::write(&other, secure(&[version]).await.1).unwrap();
         let with = async |name: Option<&str>, ca: Option<&std::path::Path>, answers: &str| {
-            let files = Files { ca: ca.map(Into::into), own: None };
-            let tls = Some(Tls::new(name.map(str::to_owned), files).unwrap());
-            let regex = Some(Pattern::new(&format!("^for {answers}$")).unwrap());
-            ask(address, &Probe::Http(Http { tls, regex, ..get() }), TIMEOUT).await
+            let files = TlsFiles { ca: ca.map(Into::into), own: None };
+            let tls = Some(TlsConfig::new(name.map(str::to_owned), files).unwrap());
+            let regex = Some(BodyPattern::new(&format!("^for {answers}$")).unwrap());
+            ask(address, &Probe::Http(HttpProbe { tls, regex, ..get() }), TIMEOUT).await
         };
         assert_eq!(with(None, None, "nobody").await, Ok(()));
         assert_eq!(with(Some("www.example.org"), None, "www.example.org").await, Ok(()), "another's certificate");
@@ -360,6 +360,6 @@ async fn tls_takes_anybody_unless_it_is_to_verify() {
         }
     }
     let plain = server(b"HTTP/1.1 200 OK\r\n\r\n", b"").await;
-    let tls = Some(Tls::new(None, Files::default()).unwrap());
-    assert!(ask(plain, &Probe::Http(Http { tls, ..get() }), TIMEOUT).await.unwrap_err().starts_with("TLS: "));
+    let tls = Some(TlsConfig::new(None, TlsFiles::default()).unwrap());
+    assert!(ask(plain, &Probe::Http(HttpProbe { tls, ..get() }), TIMEOUT).await.unwrap_err().starts_with("TLS: "));
 }

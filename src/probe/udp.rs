@@ -1,18 +1,18 @@
 //! A datagram, and what comes of it.
 
 use super::socket::datagrams;
-use super::{Trouble, words};
-use crate::config::check::{Reply, Way};
+use super::{ProbeError, words};
+use crate::config::check::{UdpReply, ConnectOptions};
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 
 /// Sends `payload` and waits for an answer, or for word that nobody listens. Without either it never ends.
 pub(super) async fn exchange(
     address: SocketAddr,
-    way: &Way,
+    way: &ConnectOptions,
     payload: Option<&[u8]>,
-    reply: Option<&Reply>,
-) -> Result<(), Trouble> {
+    reply: Option<&UdpReply>,
+) -> Result<(), ProbeError> {
     let socket = datagrams(address, way).await?;
     let random: [u8; 32] = std::array::from_fn(|_| fastrand::u8(..));
     socket.send(payload.unwrap_or(&random)).await.map_err(refused)?;
@@ -24,18 +24,18 @@ pub(super) async fn exchange(
     }
 }
 
-fn is(reply: &Reply, answer: &[u8]) -> bool {
+fn is(reply: &UdpReply, answer: &[u8]) -> bool {
     let digits = answer.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]);
-    let expected = reply.begins.chars().map(|digit| digit.to_digit(16));
+    let expected = reply.prefix.chars().map(|digit| digit.to_digit(16));
     let fits = u16::try_from(answer.len()).is_ok_and(|length| reply.length.contains(&length));
-    fits && answer.len() * 2 >= reply.begins.len()
+    fits && answer.len() * 2 >= reply.prefix.len()
         && expected.zip(digits).all(|(digit, is)| digit.is_none_or(|digit| digit == u32::from(is)))
 }
 
 /// In words for people.
-pub(super) fn refused(error: Error) -> Trouble {
+pub(super) fn refused(error: Error) -> ProbeError {
     let refused = error.kind() == ErrorKind::ConnectionRefused;
-    Trouble::There(if refused { "port unreachable".to_owned() } else { words(error) })
+    ProbeError::Failed(if refused { "port unreachable".to_owned() } else { words(error) })
 }
 
 #[cfg(test)]
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn an_answer_begins_as_it_must_and_has_its_length() {
-        let reply = |begins: &str, length| Reply { begins: begins.to_owned(), length };
+        let reply = |begins: &str, length| UdpReply { prefix: begins.to_owned(), length };
         assert!(is(&reply("", 0..=255), b""));
         assert!(is(&reply("706FX7", 0..=255), b"poggle"));
         assert!(!is(&reply("706FX8", 0..=255), b"poggle"));

@@ -6,11 +6,11 @@
 
 pub mod debounce;
 
-use crate::config::VipGroup;
-use crate::config::track::{Process, Script, Track, Tracked};
-use crate::vrrp::OWNER;
+use crate::config::InstanceConfig;
+use crate::config::track::{TrackProcess, TrackScript, Track, TrackTarget};
+use crate::vrrp::OWNER_PRIORITY;
 use debounce::Debounce;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::GroupName;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +44,7 @@ pub fn number(text: &str) -> Option<i64> {
 
 /// What follows for a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum TrackEffect {
     /// It may be claimed, with this priority.
     Priority(u8),
     /// As long as nothing better is known: a BFD session with a weight that has not come up yet is down, as in keepalived.
@@ -66,7 +66,7 @@ pub enum Event {
     /// A BFD session is up, or not and why.
     Bfd(String, Result<(), String>),
     /// How many of its processes run, or why they could not be counted.
-    Counted(Process, Result<u32, String>),
+    Counted(TrackProcess, Result<u32, String>),
     /// [`Tracks::next_deadline`] has come.
     Tick,
 }
@@ -75,36 +75,36 @@ pub enum Event {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Run a script and answer with [`Event::Ran`].
-    Run(String, Script),
+    Run(String, TrackScript),
     /// Read a file and answer with [`Event::Read`].
     Read(PathBuf),
     /// Count processes and answer with [`Event::Counted`].
-    Count(Process),
+    Count(TrackProcess),
     /// This is so from now on.
-    Tell(GroupName, Effect),
+    Tell(GroupName, TrackEffect),
 }
 
 /// What is tracked, for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrackStatus {
     /// `script web`, `interface eth1`, `file /run/maintenance`.
-    pub what: String,
+    pub object: String,
     /// `up`, `down`, or `unknown` before it was looked at.
     pub state: String,
     /// What it adds to the priority now.
-    pub adds: i64,
+    pub priority_delta: i64,
     /// It puts the group into FAULT.
     pub fault: bool,
     /// What was wrong with it when it was last looked at.
-    pub why: Option<String>,
+    pub reason: Option<String>,
 }
 
 /// Everything that the groups of this director track.
 #[derive(Debug)]
-pub struct Tracks {
-    started: Moment,
+pub struct Tracker {
+    started: LeaseInstant,
     groups: BTreeMap<GroupName, Group>,
-    states: BTreeMap<Tracked, State>,
+    states: BTreeMap<TrackTarget, State>,
     scripts: BTreeMap<String, Watch>,
     /// What processes say must last.
     lasting: Debounce,
@@ -115,7 +115,7 @@ pub struct Tracks {
 struct Group {
     priority: u8,
     tracks: Vec<Track>,
-    told: Option<Effect>,
+    told: Option<TrackEffect>,
 }
 
 /// What is known of one thing. A file has a number; 1 and 0 stand for up and down of the others.
@@ -126,13 +126,13 @@ struct State {
     assumed: bool,
     why: Option<String>,
     /// Since when it is a file with nothing in it.
-    empty: Option<Moment>,
+    empty: Option<LeaseInstant>,
 }
 
 /// A script's runs.
 #[derive(Debug)]
 struct Watch {
-    script: Script,
+    script: TrackScript,
     /// Runs in a row that contradict what is known.
     against: u32,
     /// When it is to run next.
@@ -140,15 +140,15 @@ struct Watch {
     running: bool,
 }
 
-impl Tracks {
+impl Tracker {
     /// Of a director's groups; those that track nothing, or never are claimed here, are left out.
-    pub fn new(now: Moment, groups: &BTreeMap<GroupName, VipGroup>, scripts: &BTreeMap<String, Script>) -> Self {
-        let tracking = |(name, group): (&GroupName, &VipGroup)| {
+    pub fn new(now: LeaseInstant, groups: &BTreeMap<GroupName, InstanceConfig>, scripts: &BTreeMap<String, TrackScript>) -> Self {
+        let tracking = |(name, group): (&GroupName, &InstanceConfig)| {
             let priority = group.priority.filter(|_| !group.track.is_empty())?;
             Some((name.clone(), Group { priority, tracks: group.track.clone(), told: None }))
         };
         let groups: BTreeMap<GroupName, Group> = groups.iter().filter_map(tracking).collect();
-        let tracked: BTreeSet<&Tracked> = groups.values().flat_map(|g| &g.tracks).map(|track| &track.what).collect();
+        let tracked: BTreeSet<&TrackTarget> = groups.values().flat_map(|g| &g.tracks).map(|track| &track.target).collect();
         let mut states = BTreeMap::new();
         let mut watches = BTreeMap::new();
         let mut delays = BTreeMap::new();
@@ -156,13 +156,13 @@ impl Tracks {
         for what in tracked {
             let mut state = State::default();
             match what {
-                Tracked::Interface(_) | Tracked::Bfd(_) => {}
-                Tracked::File(_) => next_look = Some(Duration::ZERO),
-                Tracked::Process(process) => {
+                TrackTarget::Interface(_) | TrackTarget::Bfd(_) => {}
+                TrackTarget::File(_) => next_look = Some(Duration::ZERO),
+                TrackTarget::Process(process) => {
                     next_look = Some(Duration::ZERO);
                     delays.insert(key(process), process.delays);
                 }
-                Tracked::Script(name) => {
+                TrackTarget::Script(name) => {
                     let Some(script) = scripts.get(name) else { continue };
                     if script.init_fail {
                         (state.number, state.assumed) = (Some(0), true);
@@ -182,12 +182,12 @@ impl Tracks {
     /// again.
     pub fn adopt(
         &mut self,
-        now: Moment,
-        groups: &BTreeMap<GroupName, VipGroup>,
-        scripts: &BTreeMap<String, Script>,
+        now: LeaseInstant,
+        groups: &BTreeMap<GroupName, InstanceConfig>,
+        scripts: &BTreeMap<String, TrackScript>,
     ) -> Vec<Action> {
         let before = std::mem::replace(self, Self::new(self.started, groups, scripts));
-        self.lasting = std::mem::take(&mut self.lasting).after(before.lasting);
+        self.lasting = std::mem::take(&mut self.lasting).with_state_of(before.lasting);
         for (what, state) in before.states {
             if let Some(same) = self.states.get_mut(&what) {
                 *same = state;
@@ -203,20 +203,20 @@ impl Tracks {
 
     /// The interfaces that are to be watched.
     pub fn interfaces(&self) -> BTreeSet<String> {
-        let name = |what: &Tracked| match what {
-            Tracked::Interface(name) => Some(name.clone()),
-            Tracked::Script(_) | Tracked::File(_) | Tracked::Bfd(_) | Tracked::Process(_) => None,
+        let name = |what: &TrackTarget| match what {
+            TrackTarget::Interface(name) => Some(name.clone()),
+            TrackTarget::Script(_) | TrackTarget::File(_) | TrackTarget::Bfd(_) | TrackTarget::Process(_) => None,
         };
         self.states.keys().filter_map(name).collect()
     }
 
     /// Decides; touches nothing.
-    pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Action> {
+    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         let (moment, now) = (now, now.since(self.started));
         match event {
             Event::Ran(name, result) => self.ran(name, result),
             Event::Read(path, result) => {
-                let what = Tracked::File(path);
+                let what = TrackTarget::File(path);
                 let (number, why) = match result {
                     Ok(None) if self.is_being_written(moment, &what) => (None, None),
                     Ok(number) => (Some(number.unwrap_or(0)), None),
@@ -228,15 +228,15 @@ impl Tracks {
             }
             Event::Interface(name, up) => {
                 let why = (!up).then(|| "it is down or has no carrier".to_owned());
-                self.saw(&Tracked::Interface(name), i64::from(up), why);
+                self.saw(&TrackTarget::Interface(name), i64::from(up), why);
             }
             Event::Bfd(name, result) => {
-                self.saw(&Tracked::Bfd(name), i64::from(result.is_ok()), result.err());
+                self.saw(&TrackTarget::Bfd(name), i64::from(result.is_ok()), result.err());
             }
             Event::Counted(process, Ok(count)) => self.counted(moment, process, count),
             // It is as it was.
             Event::Counted(process, Err(why)) => {
-                if let Some(state) = self.states.get_mut(&Tracked::Process(process)) {
+                if let Some(state) = self.states.get_mut(&TrackTarget::Process(process)) {
                     state.why = Some(why);
                 }
             }
@@ -248,7 +248,7 @@ impl Tracks {
     }
 
     /// When [`Event::Tick`] is due.
-    pub fn next_deadline(&self) -> Option<Moment> {
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
         let runs = self.scripts.values().filter(|watch| !watch.running).map(|watch| watch.due);
         runs.chain(self.next_look).min().map(|due| self.started + due)
     }
@@ -256,49 +256,49 @@ impl Tracks {
     /// What a group tracks.
     pub fn status(&self, group: &str) -> Vec<TrackStatus> {
         let status = |track: &Track| {
-            let state = self.states.get(&track.what);
+            let state = self.states.get(&track.target);
             let number = state.and_then(|state| state.number);
             let weighed = number.map(|number| track.weigh(number));
             TrackStatus {
-                what: match &track.what {
-                    Tracked::Interface(name) => format!("interface {name}"),
-                    Tracked::Script(name) => format!("script {name}"),
-                    Tracked::File(path) => format!("file {}", path.display()),
-                    Tracked::Bfd(name) => format!("bfd {name}"),
-                    Tracked::Process(process) => format!("process {process}"),
+                object: match &track.target {
+                    TrackTarget::Interface(name) => format!("interface {name}"),
+                    TrackTarget::Script(name) => format!("script {name}"),
+                    TrackTarget::File(path) => format!("file {}", path.display()),
+                    TrackTarget::Bfd(name) => format!("bfd {name}"),
+                    TrackTarget::Process(process) => format!("process {process}"),
                 },
-                state: match (&track.what, number) {
+                state: match (&track.target, number) {
                     (_, None) => "unknown".to_owned(),
-                    (Tracked::File(_), Some(number)) => number.to_string(),
+                    (TrackTarget::File(_), Some(number)) => number.to_string(),
                     (
-                        Tracked::Interface(_) | Tracked::Script(_) | Tracked::Bfd(_) | Tracked::Process(_),
+                        TrackTarget::Interface(_) | TrackTarget::Script(_) | TrackTarget::Bfd(_) | TrackTarget::Process(_),
                         Some(number),
                     ) => if number == 0 { "down" } else { "up" }.to_owned(),
                 },
-                adds: weighed.flatten().unwrap_or(0),
+                priority_delta: weighed.flatten().unwrap_or(0),
                 fault: weighed == Some(None),
-                why: state.and_then(|state| state.why.clone()),
+                reason: state.and_then(|state| state.why.clone()),
             }
         };
         self.groups.get(group).map(|group| group.tracks.iter().map(status).collect()).unwrap_or_default()
     }
 
-    fn counted(&mut self, now: Moment, process: Process, count: u32) {
-        let runs = count >= process.least && process.most.is_none_or(|most| count <= most);
-        let up = self.lasting.see(now, &key(&process), runs);
-        let most = process.most.map(|most| format!(", {most} at most")).unwrap_or_default();
-        let why = (!up).then(|| format!("{count} run: {} at least{most}", process.least));
-        self.saw(&Tracked::Process(process), i64::from(up), why);
+    fn counted(&mut self, now: LeaseInstant, process: TrackProcess, count: u32) {
+        let runs = count >= process.min_count && process.max_count.is_none_or(|most| count <= most);
+        let up = self.lasting.update(now, &key(&process), runs);
+        let most = process.max_count.map(|most| format!(", {most} at most")).unwrap_or_default();
+        let why = (!up).then(|| format!("{count} run: {} at least{most}", process.min_count));
+        self.saw(&TrackTarget::Process(process), i64::from(up), why);
     }
 
     /// Whoever writes a file anew has emptied it first, and may take a while for the rest: what it said counts that long.
-    fn is_being_written(&mut self, now: Moment, file: &Tracked) -> bool {
+    fn is_being_written(&mut self, now: LeaseInstant, file: &TrackTarget) -> bool {
         let state = self.states.get_mut(file).filter(|state| state.number.is_some_and(|number| number != 0));
         state.is_some_and(|state| now.since(*state.empty.get_or_insert(now)) < WRITTEN)
     }
 
     /// What is not tracked, or no more, is nobody's.
-    fn saw(&mut self, what: &Tracked, number: i64, why: Option<String>) {
+    fn saw(&mut self, what: &TrackTarget, number: i64, why: Option<String>) {
         if let Some(state) = self.states.get_mut(what) {
             *state = State { number: Some(number), why, ..State::default() };
         }
@@ -308,7 +308,7 @@ impl Tracks {
     fn ran(&mut self, name: String, result: Result<(), String>) {
         let Some(watch) = self.scripts.get_mut(&name) else { return };
         watch.running = false;
-        let state = self.states.entry(Tracked::Script(name)).or_default();
+        let state = self.states.entry(TrackTarget::Script(name)).or_default();
         let succeeded = result.is_ok();
         let needed = if succeeded { watch.script.rise } else { watch.script.fall };
         state.assumed = false;
@@ -334,28 +334,28 @@ impl Tracks {
         let mut actions = Vec::new();
         for (name, group) in &mut self.groups {
             let mut provisional = false;
-            let added = |track: &Track| match self.states.get(&track.what).and_then(|state| state.number) {
+            let added = |track: &Track| match self.states.get(&track.target).and_then(|state| state.number) {
                 Some(number) => Some(track.weigh(number)),
                 None if track.weight == 0 => None,
                 None => {
-                    let added = match track.what {
-                        Tracked::Bfd(_) => track.weigh(0),
-                        Tracked::Script(_) => Some(0),
-                        Tracked::Interface(_) | Tracked::File(_) | Tracked::Process(_) => return None,
+                    let added = match track.target {
+                        TrackTarget::Bfd(_) => track.weigh(0),
+                        TrackTarget::Script(_) => Some(0),
+                        TrackTarget::Interface(_) | TrackTarget::File(_) | TrackTarget::Process(_) => return None,
                     };
                     provisional = true;
                     Some(added)
                 }
             };
             let known: Vec<Option<Option<i64>>> = group.tracks.iter().map(added).collect();
-            let with = if provisional { Effect::Provisional } else { Effect::Priority };
-            let is_seen = |track: &Track| self.states.get(&track.what).is_some_and(|state| !state.assumed);
+            let with = if provisional { TrackEffect::Provisional } else { TrackEffect::Priority };
+            let is_seen = |track: &Track| self.states.get(&track.target).is_some_and(|state| !state.assumed);
             let fails = group.tracks.iter().zip(&known).any(|(track, adds)| *adds == Some(None) && is_seen(track));
             let effect = match known.iter().copied().map(Option::flatten).sum::<Option<i64>>() {
-                None if fails || !known.contains(&None) => Effect::Fault,
+                None if fails || !known.contains(&None) => TrackEffect::Fault,
                 None => continue,
                 // Nothing changes an owner's.
-                Some(_) if group.priority == OWNER => with(OWNER),
+                Some(_) if group.priority == OWNER_PRIORITY => with(OWNER_PRIORITY),
                 Some(added) => {
                     let sum = i64::from(group.priority) + added;
                     with(u8::try_from(sum.clamp(1, 254)).unwrap_or(1))
@@ -381,9 +381,9 @@ impl Tracks {
             self.next_look = Some(now + LOOK_EVERY);
             for what in self.states.keys() {
                 match what {
-                    Tracked::File(path) => actions.push(Action::Read(path.clone())),
-                    Tracked::Process(process) => actions.push(Action::Count(process.clone())),
-                    Tracked::Interface(_) | Tracked::Script(_) | Tracked::Bfd(_) => {}
+                    TrackTarget::File(path) => actions.push(Action::Read(path.clone())),
+                    TrackTarget::Process(process) => actions.push(Action::Count(process.clone())),
+                    TrackTarget::Interface(_) | TrackTarget::Script(_) | TrackTarget::Bfd(_) => {}
                 }
             }
         }
@@ -391,7 +391,7 @@ impl Tracks {
 }
 
 /// By what a process is known to what must last.
-fn key(process: &Process) -> String {
+fn key(process: &TrackProcess) -> String {
     format!("{process:?}")
 }
 
@@ -400,14 +400,14 @@ impl Track {
     fn weigh(&self, number: i64) -> Option<i64> {
         let sign = if self.reverse { -1 } else { 1 };
         let weight = i64::from(self.weight);
-        match self.what {
+        match self.target {
             // Whatever is not 0 asks for it.
-            Tracked::File(_) if weight == 0 => ((number != 0) == self.reverse).then_some(0),
-            Tracked::File(_) => {
+            TrackTarget::File(_) if weight == 0 => ((number != 0) == self.reverse).then_some(0),
+            TrackTarget::File(_) => {
                 let added = number.saturating_mul(weight).saturating_mul(sign);
                 (added >= -MOST).then_some(added.min(MOST))
             }
-            Tracked::Interface(_) | Tracked::Script(_) | Tracked::Bfd(_) | Tracked::Process(_) => {
+            TrackTarget::Interface(_) | TrackTarget::Script(_) | TrackTarget::Bfd(_) | TrackTarget::Process(_) => {
                 let up = number != 0;
                 match weight {
                     0 => (up != self.reverse).then_some(0),

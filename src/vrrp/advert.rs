@@ -7,7 +7,7 @@
 //!
 //! A discarded advert ends here: it never reaches the [router](super::router), so it can move no state and no timer.
 
-use super::checksum::{self, Form};
+use super::checksum::{self, ChecksumMode};
 use super::lists;
 use super::unicast::Unicast;
 use super::{Auth, TTL, Version};
@@ -26,7 +26,7 @@ pub const MAX_ADDRESSES: usize = 255;
 
 /// What all routers of one virtual router must agree on. It encodes our adverts and judges theirs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Format {
+pub struct AdvertCodec {
     /// Of the adverts and of what they list. IPv6 goes with version 3 only.
     pub family: Family,
     /// The protocol's version.
@@ -38,7 +38,7 @@ pub struct Format {
     /// Version 2 only.
     pub auth: Auth,
     /// What we send; both forms are accepted. Version 3 over IPv4 only.
-    pub checksum: Form,
+    pub checksum: ChecksumMode,
     /// The VIPs in the order of the configuration; at most [`MAX_ADDRESSES`] are sent. Older keepalived drops an
     /// advert whose list is not its own, so nothing is ever added to it.
     pub addresses: Vec<IpAddr>,
@@ -48,7 +48,7 @@ pub struct Format {
 
 /// What the IP header says of a received advert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct IpHeader {
     /// Who sent it.
     pub source: IpAddr,
     /// To whom, [`super::group`] as a rule.
@@ -67,7 +67,7 @@ pub struct Advert {
     /// The sender's VIPs. A list other than ours is worth a log line (RFC 9568 section 7.1); one without any of ours is another cluster's.
     pub addresses: Vec<IpAddr>,
     /// The form its checksum is right in; version 2 is always plain.
-    pub checksum: Form,
+    pub checksum: ChecksumMode,
 }
 
 /// Why a received packet is no advert of our virtual router.
@@ -131,7 +131,7 @@ pub enum Discard {
     Clock(i32),
     /// Another cluster on the LAN has our VRID, and both can have their addresses.
     #[error("it lists none of our addresses")]
-    Strange,
+    DisjointAddresses,
     /// Version 2: most likely another cluster on the LAN with our VRID.
     #[error("password is wrong")]
     Password,
@@ -153,7 +153,7 @@ impl Discard {
             Self::Unsigned => "unsigned",
             Self::Key(_) => "key",
             Self::Clock(_) => "clock",
-            Self::Strange => "strange",
+            Self::DisjointAddresses => "strange",
             Self::Short(_) => "short",
             Self::Length { .. } => "length",
             Self::Empty => "empty",
@@ -173,7 +173,7 @@ pub fn vrid(message: &[u8]) -> Option<u8> {
     message.get(1).copied()
 }
 
-impl Format {
+impl AdvertCodec {
     /// Our advert with `priority`, sent from `source` to `destination` (the pseudo-header holds both).
     pub fn encode(&self, priority: u8, source: IpAddr, destination: IpAddr) -> Vec<u8> {
         let addresses = &self.addresses[..self.addresses.len().min(MAX_ADDRESSES)];
@@ -193,12 +193,12 @@ impl Format {
         let form = match (self.version, self.family) {
             (Version::V2, _) => {
                 message.extend(auth_data(&self.auth));
-                Form::Plain
+                ChecksumMode::Plain
             }
             (Version::V3, Family::V4) => self.checksum,
-            (Version::V3, Family::V6) => Form::Pseudo,
+            (Version::V3, Family::V6) => ChecksumMode::Pseudo,
         };
-        let sum = checksum::of(form, &message, source, destination);
+        let sum = checksum::compute(form, &message, source, destination);
         message[6..8].copy_from_slice(&sum.to_be_bytes());
         message
     }
@@ -207,9 +207,9 @@ impl Format {
     ///
     /// # Errors
     /// Why none does.
-    pub fn hears(&self, header: &Header) -> Result<(), Discard> {
+    pub fn validate_header(&self, header: &IpHeader) -> Result<(), Discard> {
         match &self.unicast {
-            Some(unicast) => unicast.judge(header),
+            Some(unicast) => unicast.validate_header(header),
             None if header.ttl != TTL => Err(Discard::Ttl(header.ttl)),
             None if !header.destination.is_multicast() => Err(Discard::Destination),
             None => Ok(()),
@@ -218,8 +218,8 @@ impl Format {
 
     /// Judges an IP payload. The checks of RFC 9568 section 7.1 and RFC 3768 section 7.1; those that need a sound
     /// message come after the checksum, so that damage is not reported as a wrong password.
-    pub fn decode(&self, message: &[u8], header: &Header) -> Result<Advert, Discard> {
-        self.hears(header)?;
+    pub fn decode(&self, message: &[u8], header: &IpHeader) -> Result<Advert, Discard> {
+        self.validate_header(header)?;
         let Some((fixed, rest)) = message.split_first_chunk::<FIXED>() else {
             return Err(Discard::Short(message.len()));
         };
@@ -250,7 +250,7 @@ impl Format {
         }
         let (list, tail) = rest.split_at(list);
         let (interval, checksum) = match self.version {
-            Version::V2 => (self.check_v2(message, high, low, tail)?, Form::Plain),
+            Version::V2 => (self.check_v2(message, high, low, tail)?, ChecksumMode::Plain),
             Version::V3 => check_v3(message, header, u16::from_be_bytes([high & 0x0f, low]))?,
         };
         let addresses = match self.family {
@@ -261,8 +261,8 @@ impl Format {
     }
 
     /// Whether the sender has our VIPs, in whatever order.
-    pub fn lists_the_same(&self, advert: &Advert) -> bool {
-        lists::same(&self.addresses, &advert.addresses)
+    pub fn has_same_addresses(&self, advert: &Advert) -> bool {
+        lists::same_addresses(&self.addresses, &advert.addresses)
     }
 
     fn check_v2(&self, message: &[u8], auth: u8, interval: u8, data: &[u8]) -> Result<Duration, Discard> {
@@ -284,7 +284,7 @@ impl Format {
     }
 }
 
-fn check_v3(message: &[u8], header: &Header, centiseconds: u16) -> Result<(Duration, Form), Discard> {
+fn check_v3(message: &[u8], header: &IpHeader, centiseconds: u16) -> Result<(Duration, ChecksumMode), Discard> {
     let Some(form) = checksum::verify(message, header.source, header.destination) else {
         return Err(Discard::Checksum);
     };

@@ -8,7 +8,7 @@
 //! the last one ended. keepalived starts at 1, and is heard by whoever starts beside it. What we say ourselves begins at the wall
 //! clock's time: a router that was started again is not taken for a replay of itself.
 
-use super::advert::{Discard, Header};
+use super::advert::{Discard, IpHeader};
 use super::{PROTOCOL, Password};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -26,7 +26,7 @@ const CLASS: u8 = 0xc0;
 
 /// Seals what is sent and opens what is heard of one virtual router.
 #[derive(Clone, Debug)]
-pub struct Authentication {
+pub struct AhAuthenticator {
     key: Password,
     /// The last sequence number, sent or heard.
     last: u32,
@@ -35,7 +35,7 @@ pub struct Authentication {
 }
 
 /// Above what a router has said that was started earlier: it grows by four a second from 2026 to 2060, and adverts are fewer.
-pub fn floor(since_the_epoch: Duration) -> u32 {
+pub fn initial_sequence(since_the_epoch: Duration) -> u32 {
     const FIRST: u64 = 1_767_225_600;
     u32::try_from(since_the_epoch.as_secs().saturating_sub(FIRST).saturating_mul(4)).unwrap_or(u32::MAX)
 }
@@ -45,14 +45,14 @@ pub fn vrid(payload: &[u8]) -> Option<u8> {
     super::advert::vrid(payload.get(LENGTH..)?)
 }
 
-impl Authentication {
+impl AhAuthenticator {
     /// With the key of all routers; the first packet that is sent has a sequence number above `floor`.
     pub fn new(key: Password, floor: u32) -> Self {
         Self { key, last: 0, floor }
     }
 
     /// The whole IPv4 packet that holds `message`, but for its header's checksum, which the kernel fills in.
-    pub fn seal(&mut self, source: Ipv4Addr, destination: Ipv4Addr, ttl: u8, message: &[u8]) -> Vec<u8> {
+    pub fn sign(&mut self, source: Ipv4Addr, destination: Ipv4Addr, ttl: u8, message: &[u8]) -> Vec<u8> {
         // The numbers end; one that does not grow is not listened to, as RFC 2402 section 3.3.2 wants.
         self.last = self.last.max(self.floor).saturating_add(1);
         let sequence = self.last.to_be_bytes();
@@ -81,7 +81,7 @@ impl Authentication {
     ///
     /// # Errors
     /// Why it is to be thrown away.
-    pub fn open<'a>(&mut self, ip: &[u8], payload: &'a [u8], header: &Header) -> Result<&'a [u8], Discard> {
+    pub fn verify<'a>(&mut self, ip: &[u8], payload: &'a [u8], header: &IpHeader) -> Result<&'a [u8], Discard> {
         let Some((ah, message)) = payload.split_first_chunk::<LENGTH>() else {
             return Err(Discard::Short(payload.len()));
         };
@@ -143,8 +143,8 @@ mod tests {
     use super::*;
 
     const SOURCE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
-    const GROUP: Ipv4Addr = super::super::ROUTERS_V4;
-    const HEADER: Header = Header { source: IpAddr::V4(SOURCE), destination: IpAddr::V4(GROUP), ttl: 255 };
+    const GROUP: Ipv4Addr = super::super::MULTICAST_V4;
+    const HEADER: IpHeader = IpHeader { source: IpAddr::V4(SOURCE), destination: IpAddr::V4(GROUP), ttl: 255 };
     const MESSAGE: &str = "213364020201f3fec0000264c00002650000000000000000";
 
     /// Captured from keepalived 2.2.7 with the password "s3cr": the IP header, and what is behind it.
@@ -157,8 +157,8 @@ mod tests {
         (0..hex.len()).step_by(2).map(|i| u8::from_str_radix(&hex[i..i + 2], 16).unwrap()).collect()
     }
 
-    fn key() -> Authentication {
-        Authentication::new(Password::cut("s3cr"), 0)
+    fn key() -> AhAuthenticator {
+        AhAuthenticator::new(Password::truncated("s3cr"), 0)
     }
 
     #[test]
@@ -166,10 +166,10 @@ mod tests {
         let (mut ours, mut theirs, message) = (key(), key(), bytes(MESSAGE));
         for (ip, ah) in CAPTURED {
             let (mut ip, payload) = (bytes(ip), [bytes(ah), message.clone()].concat());
-            assert_eq!(theirs.open(&ip, &payload, &HEADER), Ok(&message[..]));
+            assert_eq!(theirs.verify(&ip, &payload, &HEADER), Ok(&message[..]));
             assert_eq!(vrid(&payload), Some(51));
             ip[10..12].fill(0); // the kernel's
-            assert_eq!(ours.seal(SOURCE, GROUP, 255, &message), [ip, payload].concat());
+            assert_eq!(ours.sign(SOURCE, GROUP, 255, &message), [ip, payload].concat());
         }
     }
 
@@ -178,29 +178,29 @@ mod tests {
         let (mut router, message) = (key(), bytes(MESSAGE));
         let packets = CAPTURED.map(|(ip, ah)| (bytes(ip), [bytes(ah), message.clone()].concat()));
         for (ip, payload) in [&packets[1], &packets[1], &packets[0]] {
-            let heard = router.open(ip, payload, &HEADER);
+            let heard = router.verify(ip, payload, &HEADER);
             assert_eq!(heard.is_ok(), payload == &packets[1].1 && router.last == 2 && heard.is_ok());
         }
-        assert_eq!(router.open(&packets[0].0, &packets[0].1, &HEADER), Err(Discard::Replay(1)));
-        assert_eq!(router.open(&packets[1].0, &packets[1].1, &HEADER), Err(Discard::Replay(2)));
-        let next = router.seal(SOURCE, GROUP, 255, &message);
+        assert_eq!(router.verify(&packets[0].0, &packets[0].1, &HEADER), Err(Discard::Replay(1)));
+        assert_eq!(router.verify(&packets[1].0, &packets[1].1, &HEADER), Err(Discard::Replay(2)));
+        let next = router.sign(SOURCE, GROUP, 255, &message);
         assert_eq!(next[28..32], [0, 0, 0, 3]);
     }
 
     #[test]
     fn a_router_that_starts_hears_whoever_counts_from_one_and_is_heard_itself() {
-        let (mut router, message) = (Authentication::new(Password::cut("s3cr"), 1_800_000_000), bytes(MESSAGE));
+        let (mut router, message) = (AhAuthenticator::new(Password::truncated("s3cr"), 1_800_000_000), bytes(MESSAGE));
         for (ip, ah) in CAPTURED {
-            assert_eq!(router.open(&bytes(ip), &[bytes(ah), message.clone()].concat(), &HEADER), Ok(&message[..]));
+            assert_eq!(router.verify(&bytes(ip), &[bytes(ah), message.clone()].concat(), &HEADER), Ok(&message[..]));
         }
-        let next = router.seal(SOURCE, GROUP, 255, &message);
+        let next = router.sign(SOURCE, GROUP, 255, &message);
         assert_eq!(next[28..32], 1_800_000_001u32.to_be_bytes());
     }
 
     #[test]
     fn whatever_was_changed_is_found() {
         let (ip, payload) = (bytes(CAPTURED[0].0), [bytes(CAPTURED[0].1), bytes(MESSAGE)].concat());
-        let judge = |ip: &[u8], payload: &[u8]| key().open(ip, payload, &HEADER).map(<[u8]>::len);
+        let judge = |ip: &[u8], payload: &[u8]| key().verify(ip, payload, &HEADER).map(<[u8]>::len);
         assert_eq!(judge(&ip, &payload), Ok(24));
         for at in 0..payload.len() {
             let mut changed = payload.clone();
@@ -221,22 +221,22 @@ mod tests {
         for length in 0..LENGTH {
             assert_eq!(judge(&ip, &payload[..length]), Err(Discard::Short(length)));
         }
-        assert_eq!(Authentication::new(Password::cut("other"), 0).open(&ip, &payload, &HEADER), Err(Discard::Digest));
+        assert_eq!(AhAuthenticator::new(Password::truncated("other"), 0).verify(&ip, &payload, &HEADER), Err(Discard::Digest));
     }
 
     #[test]
     fn by_unicast_the_ttl_may_change_on_the_way() {
         let peer = Ipv4Addr::new(192, 0, 2, 7);
-        let header = Header { destination: IpAddr::V4(peer), ..HEADER };
-        let mut packet = key().seal(SOURCE, peer, 255, &bytes(MESSAGE));
+        let header = IpHeader { destination: IpAddr::V4(peer), ..HEADER };
+        let mut packet = key().sign(SOURCE, peer, 255, &bytes(MESSAGE));
         packet[8] = 60;
-        assert_eq!(key().open(&packet[..20], &packet[20..], &header), Ok(&bytes(MESSAGE)[..]));
+        assert_eq!(key().verify(&packet[..20], &packet[20..], &header), Ok(&bytes(MESSAGE)[..]));
     }
 
     #[test]
     fn the_identification_is_never_the_zero_that_the_kernel_replaces() {
-        let mut router = Authentication::new(Password::cut("s3cr"), 0x0001_fffe);
-        let ids: Vec<_> = (0..3).map(|_| router.seal(SOURCE, GROUP, 255, &[])[4..6].to_vec()).collect();
+        let mut router = AhAuthenticator::new(Password::truncated("s3cr"), 0x0001_fffe);
+        let ids: Vec<_> = (0..3).map(|_| router.sign(SOURCE, GROUP, 255, &[])[4..6].to_vec()).collect();
         assert_eq!(ids, [[0xff, 0xff], [0xff, 0xff], [0, 1]]);
     }
 }

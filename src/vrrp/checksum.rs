@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 /// What the checksum of a version 3 advert over IPv4 covers. Version 2 is always plain (RFC 3768 section 5.3.8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Form {
+pub enum ChecksumMode {
     /// The message behind a pseudo-header of addresses, protocol and length: keepalived's default, FRR's too.
     #[default]
     Pseudo,
@@ -15,7 +15,7 @@ pub enum Form {
 }
 
 /// The checksum to put into `message`, whose own checksum field is zero.
-pub fn of(form: Form, message: &[u8], source: IpAddr, destination: IpAddr) -> u16 {
+pub fn compute(form: ChecksumMode, message: &[u8], source: IpAddr, destination: IpAddr) -> u16 {
     !sum(form, message, source, destination)
 }
 
@@ -25,8 +25,8 @@ pub fn with_pseudo_header(protocol: u8, message: &[u8], source: IpAddr, destinat
 }
 
 /// The form in which the checksum inside `message` is right, `None` if in neither.
-pub fn verify(message: &[u8], source: IpAddr, destination: IpAddr) -> Option<Form> {
-    let forms: &[Form] = if source.is_ipv4() { &[Form::Pseudo, Form::Plain] } else { &[Form::Pseudo] };
+pub fn verify(message: &[u8], source: IpAddr, destination: IpAddr) -> Option<ChecksumMode> {
+    let forms: &[ChecksumMode] = if source.is_ipv4() { &[ChecksumMode::Pseudo, ChecksumMode::Plain] } else { &[ChecksumMode::Pseudo] };
     forms.iter().copied().find(|&form| sum(form, message, source, destination) == u16::MAX)
 }
 
@@ -35,10 +35,10 @@ pub fn is_plain(message: &[u8]) -> bool {
     words(message).fold(0, add) == u16::MAX
 }
 
-fn sum(form: Form, message: &[u8], source: IpAddr, destination: IpAddr) -> u16 {
+fn sum(form: ChecksumMode, message: &[u8], source: IpAddr, destination: IpAddr) -> u16 {
     match form {
-        Form::Plain => words(message).fold(0, add),
-        Form::Pseudo => pseudo(PROTOCOL, message, source, destination),
+        ChecksumMode::Plain => words(message).fold(0, add),
+        ChecksumMode::Pseudo => pseudo(PROTOCOL, message, source, destination),
     }
 }
 
@@ -80,11 +80,11 @@ mod tests {
 
     #[test]
     fn each_form_is_recognised_and_nothing_else() {
-        let (a, b) = (IpAddr::from([192, 0, 2, 1]), super::super::group(Family::V4));
+        let (a, b) = (IpAddr::from([192, 0, 2, 1]), super::super::multicast_group(Family::V4));
         let mut message = vec![0x31, 0x33, 100, 1, 0, 100, 0, 0, 192, 0, 2, 100];
-        for form in [Form::Pseudo, Form::Plain] {
+        for form in [ChecksumMode::Pseudo, ChecksumMode::Plain] {
             message[6..8].fill(0);
-            let right = of(form, &message, a, b).to_be_bytes();
+            let right = compute(form, &message, a, b).to_be_bytes();
             message[6..8].copy_from_slice(&right);
             assert_eq!(verify(&message, a, b), Some(form));
             message[7] ^= 1;

@@ -3,9 +3,9 @@
 //! A switch does not show a MASTER what a stranger answers to others. So the MASTER asks for its own addresses, one after the
 //! other, and whoever else answers is seen. All it can do then is say so, and announce itself again.
 
-use super::news::News;
-use super::schedule::LONGEST_GAP;
-use hamesh_fencing::clock::Moment;
+use super::news::LogLimiter;
+use super::schedule::MAX_BURST_GAP;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::GroupName;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,25 +25,25 @@ pub struct Conflict {
     /// Its hardware address.
     pub mac: [u8; 6],
     /// When it was heard last.
-    pub heard_at: Moment,
+    pub last_seen: LeaseInstant,
     /// How often one was heard, in looks.
-    pub times: u64,
-    announced_at: Moment,
+    pub count: u64,
+    announced_at: LeaseInstant,
     gap: Duration,
 }
 
 /// The watch over all that a director is MASTER of.
 #[derive(Clone, Debug, Default)]
-pub struct Watch {
-    asked: Option<Moment>,
+pub struct ConflictDetector {
+    asked: Option<LeaseInstant>,
     turn: usize,
     conflicts: BTreeMap<GroupName, Conflict>,
-    told: News<(IpAddr, [u8; 6])>,
+    told: LogLimiter<(IpAddr, [u8; 6])>,
 }
 
-impl Watch {
+impl ConflictDetector {
     /// Which of so many addresses to ask for now, counted from 0.
-    pub fn ask(&mut self, now: Moment, held: usize) -> Option<usize> {
+    pub fn next_probe(&mut self, now: LeaseInstant, held: usize) -> Option<usize> {
         let pause = ASK_EVERY / u32::try_from(held).ok().filter(|count| *count > 0)?;
         if self.asked.is_some_and(|at| now.since(at) < pause) {
             return None;
@@ -54,30 +54,30 @@ impl Watch {
     }
 
     /// A stranger answers for an address of `group`. Returns whether to announce that it is here.
-    pub fn heard(&mut self, now: Moment, group: &GroupName, address: IpAddr, mac: [u8; 6]) -> bool {
+    pub fn record(&mut self, now: LeaseInstant, group: &GroupName, address: IpAddr, mac: [u8; 6]) -> bool {
         let Some(conflict) = self.conflicts.get_mut(group) else {
-            let first = Conflict { address, mac, heard_at: now, times: 1, announced_at: now, gap: FIRST_GAP };
+            let first = Conflict { address, mac, last_seen: now, count: 1, announced_at: now, gap: FIRST_GAP };
             self.conflicts.insert(group.clone(), first);
             return true;
         };
-        let anew = now.since(conflict.heard_at) > LONGEST_GAP;
-        (conflict.address, conflict.mac, conflict.heard_at) = (address, mac, now);
-        conflict.times += 1;
+        let anew = now.since(conflict.last_seen) > MAX_BURST_GAP;
+        (conflict.address, conflict.mac, conflict.last_seen) = (address, mac, now);
+        conflict.count += 1;
         let announces = anew || now.since(conflict.announced_at) >= conflict.gap;
         if announces {
             conflict.announced_at = now;
-            conflict.gap = if anew { FIRST_GAP } else { LONGEST_GAP.min(conflict.gap * 2) };
+            conflict.gap = if anew { FIRST_GAP } else { MAX_BURST_GAP.min(conflict.gap * 2) };
         }
         announces
     }
 
     /// Whether that somebody with this MAC answers for `address` is to be told now.
-    pub fn is_news(&mut self, now: Moment, address: IpAddr, mac: [u8; 6]) -> bool {
-        self.told.has(now, (address, mac))
+    pub fn should_log(&mut self, now: LeaseInstant, address: IpAddr, mac: [u8; 6]) -> bool {
+        self.told.allow(now, (address, mac))
     }
 
     /// The last stranger that answered for an address of `group`.
-    pub fn of(&self, group: &str) -> Option<Conflict> {
+    pub fn last_conflict(&self, group: &str) -> Option<Conflict> {
         self.conflicts.get(group).copied()
     }
 }
@@ -89,13 +89,13 @@ mod tests {
     const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 77, 0, 100));
     const LOOK: u64 = 50;
 
-    fn at(ms: u64) -> Moment {
-        Moment::default() + Duration::from_millis(ms)
+    fn at(ms: u64) -> LeaseInstant {
+        LeaseInstant::default() + Duration::from_millis(ms)
     }
 
     fn asked(count: usize) -> Vec<(u64, usize)> {
-        let mut watch = Watch::default();
-        (0..3000).step_by(50).filter_map(|ms| watch.ask(at(ms), count).map(|one| (ms, one))).collect()
+        let mut watch = ConflictDetector::default();
+        (0..3000).step_by(50).filter_map(|ms| watch.next_probe(at(ms), count).map(|one| (ms, one))).collect()
     }
 
     #[test]
@@ -116,14 +116,14 @@ mod tests {
 
     #[test]
     fn a_stranger_that_goes_on_is_answered_less_and_less_and_a_new_one_at_once() {
-        let (mut watch, web) = (Watch::default(), "web".to_owned());
-        let mut heard = |ms| watch.heard(at(ms), &web, VIP, [2; 6]);
+        let (mut watch, web) = (ConflictDetector::default(), "web".to_owned());
+        let mut heard = |ms| watch.record(at(ms), &web, VIP, [2; 6]);
         let answered: Vec<u64> = (0..40_000).step_by(500).filter(|ms| heard(*ms)).collect();
         assert_eq!(answered, [0, 1_000, 3_000, 7_000, 15_000, 23_000, 31_000, 39_000]);
         assert!(heard(60_000));
         assert!(!heard(60_500));
         assert!(heard(61_000));
-        assert_eq!(watch.of("web").unwrap().times, 83);
-        assert_eq!(watch.of("api"), None);
+        assert_eq!(watch.last_conflict("web").unwrap().count, 83);
+        assert_eq!(watch.last_conflict("api"), None);
     }
 }

@@ -8,8 +8,8 @@
 //! Over IPv4 the advert's checksum ends before it, over IPv6 it covers it. A sequence number is the wall clock, or one more than
 //! the last: what is not younger than the last of its sender is a replay, and what is too old or too new is not listened to.
 
-use super::advert::{Discard, Header};
-use super::checksum::{self, Form};
+use super::advert::{Discard, IpHeader};
+use super::checksum::{self, ChecksumMode};
 use ring::hmac::{self, Context, HMAC_SHA256};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// How long keys are.
-pub const KEY: RangeInclusive<usize> = 32..=64;
+pub const KEY_LEN: RangeInclusive<usize> = 32..=64;
 const KIND: u8 = 1;
 const PREFIX: usize = 12;
 const DIGEST: usize = 16;
@@ -68,9 +68,9 @@ pub struct Settings {
 
 /// The wall clock as a sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Clock(u64);
+pub struct Timestamp(u64);
 
-impl Clock {
+impl Timestamp {
     /// At this time since 1970.
     pub fn at(time: Duration) -> Self {
         let fraction = u64::from(time.subsec_nanos()) * 0x1_0000 / 1_000_000_000;
@@ -80,7 +80,7 @@ impl Clock {
 
 /// Signs what is sent and checks what is heard of one virtual router.
 #[derive(Clone, Debug)]
-pub struct Trailers {
+pub struct HmacAuthenticator {
     settings: Settings,
     sent: Option<u64>,
     /// The last number of each sender, and when it was heard, by our count.
@@ -88,7 +88,7 @@ pub struct Trailers {
     count: u64,
 }
 
-impl Trailers {
+impl HmacAuthenticator {
     /// That has heard and said nothing yet.
     pub fn new(settings: Settings) -> Self {
         Self { settings, sent: None, heard: BTreeMap::new(), count: 0 }
@@ -100,7 +100,7 @@ impl Trailers {
     }
 
     /// The advert with its trailer, where one is sent.
-    pub fn sign(&mut self, clock: Clock, advert: Vec<u8>, source: IpAddr, destination: IpAddr) -> Vec<u8> {
+    pub fn sign(&mut self, clock: Timestamp, advert: Vec<u8>, source: IpAddr, destination: IpAddr) -> Vec<u8> {
         let key = self.settings.keys.get(&self.settings.active);
         let (Mode::Permissive | Mode::Enforce, Some(key)) = (self.settings.mode, key.cloned()) else { return advert };
         let sequence = self.next(clock);
@@ -111,7 +111,7 @@ impl Trailers {
         message.extend(digest);
         if source.is_ipv6() {
             message[CHECKSUM].fill(0);
-            let sum = checksum::of(Form::Pseudo, &message, source, destination);
+            let sum = checksum::compute(ChecksumMode::Pseudo, &message, source, destination);
             message[CHECKSUM].copy_from_slice(&sum.to_be_bytes());
         }
         message
@@ -121,7 +121,7 @@ impl Trailers {
     ///
     /// # Errors
     /// Why it is to be thrown away.
-    pub fn open<'a>(&mut self, clock: Clock, message: &'a [u8], header: &Header) -> Result<Cow<'a, [u8]>, Discard> {
+    pub fn verify<'a>(&mut self, clock: Timestamp, message: &'a [u8], header: &IpHeader) -> Result<Cow<'a, [u8]>, Discard> {
         let Some((advert, trailer)) = split(message, header.source.is_ipv6()) else {
             return match self.settings.mode {
                 Mode::Enforce => Err(Discard::Unsigned),
@@ -150,7 +150,7 @@ impl Trailers {
         Ok(if header.source.is_ipv6() { Cow::Owned(alone(advert, header)) } else { Cow::Borrowed(advert) })
     }
 
-    fn note(&mut self, clock: Clock, source: IpAddr, sequence: u64) -> Result<(), Discard> {
+    fn note(&mut self, clock: Timestamp, source: IpAddr, sequence: u64) -> Result<(), Discard> {
         // A number that is out of the window says nothing any more: its sender's clock was put right.
         let last = self.heard.get(&source).map(|(last, _)| *last).filter(|last| !self.is_beyond(clock.0, *last));
         if last.is_some_and(|last| !is_after(sequence, last)) {
@@ -166,7 +166,7 @@ impl Trailers {
         Ok(())
     }
 
-    fn next(&mut self, Clock(clock): Clock) -> u64 {
+    fn next(&mut self, Timestamp(clock): Timestamp) -> u64 {
         let next = match self.sent {
             // Our own clock was put back: whoever has a window does not hear us otherwise.
             Some(sent) if is_after(clock, sent) || self.is_beyond(clock, sent) => clock,
@@ -193,10 +193,10 @@ fn split(message: &[u8], six: bool) -> Option<(&[u8], &[u8; LENGTH])> {
 }
 
 /// As it would be without a trailer: over IPv6 its checksum covers that, and was right.
-fn alone(advert: &[u8], header: &Header) -> Vec<u8> {
+fn alone(advert: &[u8], header: &IpHeader) -> Vec<u8> {
     let mut advert = advert.to_vec();
     advert[CHECKSUM].fill(0);
-    let sum = checksum::of(Form::Pseudo, &advert, header.source, header.destination);
+    let sum = checksum::compute(ChecksumMode::Pseudo, &advert, header.source, header.destination);
     advert[CHECKSUM].copy_from_slice(&sum.to_be_bytes());
     advert
 }
@@ -241,7 +241,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     const SOURCE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-    const FOUR: Header = Header { source: SOURCE, destination: IpAddr::V4(super::super::ROUTERS_V4), ttl: TTL };
+    const FOUR: IpHeader = IpHeader { source: SOURCE, destination: IpAddr::V4(super::super::MULTICAST_V4), ttl: TTL };
     /// Captured from keepalived 2.4.3, versions 3 and 2, with the key 00 01 .. 1f and the id 1.
     const CAPTURED: [&str; 2] = [
         "31336401003205a4c0000264010100006b01f66c836800002a5bb445ec41a4932196df5ab1044dbc",
@@ -262,13 +262,13 @@ mod tests {
         Settings { keys, active, mode, window: window.map(Duration::from_secs) }
     }
 
-    fn trailers(active: u8) -> Trailers {
-        Trailers::new(settings(active, Mode::Enforce, None))
+    fn trailers(active: u8) -> HmacAuthenticator {
+        HmacAuthenticator::new(settings(active, Mode::Enforce, None))
     }
 
-    fn six() -> Header {
+    fn six() -> IpHeader {
         let [source, destination] = ["fe80::1", "ff02::12"].map(|address| address.parse().unwrap());
-        Header { source, destination, ttl: TTL }
+        IpHeader { source, destination, ttl: TTL }
     }
 
     fn sequence(message: &[u8]) -> u64 {
@@ -282,13 +282,13 @@ mod tests {
             [(CAPTURED[0], 1, FOUR, 12), (CAPTURED[1], 1, FOUR, 20), (MADE_4, 2, FOUR, 12), (MADE_6, 2, six(), 24)]
         {
             let message = bytes(hex);
-            let opened = trailers(active).open(Clock(0), &message, &header).map(Cow::into_owned).unwrap();
+            let opened = trailers(active).verify(Timestamp(0), &message, &header).map(Cow::into_owned).unwrap();
             assert_eq!((opened.len(), &opened[..6], &opened[8..]), (length, &message[..6], &message[8..length]));
             if header.source.is_ipv6() {
                 let form = checksum::verify(&opened, header.source, header.destination);
-                assert_eq!(form, Some(Form::Pseudo), "its own, without the trailer");
+                assert_eq!(form, Some(ChecksumMode::Pseudo), "its own, without the trailer");
             }
-            let clock = Clock(sequence(&message));
+            let clock = Timestamp(sequence(&message));
             let signed = trailers(active).sign(clock, opened, header.source, header.destination);
             assert_eq!(signed, message);
         }
@@ -302,7 +302,7 @@ mod tests {
             for at in 0..message.len() {
                 let mut changed = message.clone();
                 changed[at] ^= 0x11;
-                let judged = trailers(1).open(Clock(0), &changed, &header).map(Cow::into_owned);
+                let judged = trailers(1).verify(Timestamp(0), &changed, &header).map(Cow::into_owned);
                 let expected = match at {
                     // Of version 2 there is no trailer at this place, nor with another count of addresses.
                     0 | 3 => Discard::Unsigned,
@@ -318,10 +318,10 @@ mod tests {
                 };
                 assert_eq!(judged, Err(expected), "byte {at}");
             }
-            let elsewhere = Header { source: "192.0.2.2".parse().unwrap(), ..FOUR };
-            assert_eq!(trailers(1).open(Clock(0), &bytes(CAPTURED[0]), &elsewhere), Err(Discard::Digest));
+            let elsewhere = IpHeader { source: "192.0.2.2".parse().unwrap(), ..FOUR };
+            assert_eq!(trailers(1).verify(Timestamp(0), &bytes(CAPTURED[0]), &elsewhere), Err(Discard::Digest));
             for length in 0..message.len() {
-                let judged = trailers(1).open(Clock(0), &message[..length], &header);
+                let judged = trailers(1).verify(Timestamp(0), &message[..length], &header);
                 assert_eq!(judged, Err(Discard::Unsigned), "{length} bytes");
             }
         }
@@ -333,13 +333,13 @@ mod tests {
         for (mode, sends, hears) in
             [(Mode::ReceiveOnly, false, true), (Mode::Permissive, true, true), (Mode::Enforce, true, false)]
         {
-            let mut trailers = Trailers::new(settings(1, mode, None));
-            let sent = trailers.sign(Clock(7), advert.clone(), FOUR.source, FOUR.destination);
+            let mut trailers = HmacAuthenticator::new(settings(1, mode, None));
+            let sent = trailers.sign(Timestamp(7), advert.clone(), FOUR.source, FOUR.destination);
             assert_eq!(sent.len() > advert.len(), sends, "{mode:?}");
-            assert_eq!(trailers.open(Clock(7), &advert, &FOUR).is_ok(), hears, "{mode:?}");
+            assert_eq!(trailers.verify(Timestamp(7), &advert, &FOUR).is_ok(), hears, "{mode:?}");
             let mut forged = bytes(CAPTURED[0]);
             forged[2] = 255;
-            assert_eq!(trailers.open(Clock(7), &forged, &FOUR), Err(Discard::Digest), "{mode:?}");
+            assert_eq!(trailers.verify(Timestamp(7), &forged, &FOUR), Err(Discard::Digest), "{mode:?}");
         }
     }
 
@@ -347,31 +347,31 @@ mod tests {
     fn numbers_grow_with_the_clock_and_are_taken_once() {
         let advert = bytes(&CAPTURED[0][..24]);
         let (mut sender, mut receiver) = (trailers(1), trailers(1));
-        let time = Clock::at(Duration::new(1_700_000_000, 500_000_000));
+        let time = Timestamp::at(Duration::new(1_700_000_000, 500_000_000));
         assert_eq!(time.0, 1_700_000_000 << 32 | 0x8000_0000);
         let mut sign = |clock| sender.sign(clock, advert.clone(), FOUR.source, FOUR.destination);
-        let (first, second, third) = (sign(time), sign(time), sign(Clock(time.0 - 9)));
+        let (first, second, third) = (sign(time), sign(time), sign(Timestamp(time.0 - 9)));
         assert_eq!([&first, &second, &third].map(|sent| sequence(sent)), [time.0, time.0 + 1, time.0 + 2]);
         for (message, fresh) in [(&second, true), (&second, false), (&first, false), (&third, true)] {
-            assert_eq!(receiver.open(time, message, &FOUR).is_ok(), fresh);
+            assert_eq!(receiver.verify(time, message, &FOUR).is_ok(), fresh);
         }
-        assert_eq!(receiver.open(time, &third, &FOUR), Err(Discard::Replay(1_700_000_000)));
+        assert_eq!(receiver.verify(time, &third, &FOUR), Err(Discard::Replay(1_700_000_000)));
     }
 
     #[test]
     fn what_is_out_of_the_window_is_not_listened_to() {
         let advert = bytes(&CAPTURED[0][..24]);
-        let at = |second: u64| Clock::at(Duration::from_secs(second));
-        let with = || Trailers::new(settings(1, Mode::Enforce, Some(5)));
+        let at = |second: u64| Timestamp::at(Duration::from_secs(second));
+        let with = || HmacAuthenticator::new(settings(1, Mode::Enforce, Some(5)));
         let (mut sender, mut receiver) = (with(), with());
         let said = sender.sign(at(1000), advert.clone(), FOUR.source, FOUR.destination);
-        assert_eq!(receiver.open(at(1006), &said, &FOUR), Err(Discard::Clock(6)));
-        assert_eq!(receiver.open(at(994), &said, &FOUR), Err(Discard::Clock(-6)));
-        assert!(receiver.open(at(1005), &said, &FOUR).is_ok());
+        assert_eq!(receiver.verify(at(1006), &said, &FOUR), Err(Discard::Clock(6)));
+        assert_eq!(receiver.verify(at(994), &said, &FOUR), Err(Discard::Clock(-6)));
+        assert!(receiver.verify(at(1005), &said, &FOUR).is_ok());
         // The sender's clock is put back by more than the window: it is heard again at once.
         let said = sender.sign(at(900), advert, FOUR.source, FOUR.destination);
         assert_eq!(sequence(&said), at(900).0);
-        assert!(receiver.open(at(901), &said, &FOUR).is_ok());
+        assert!(receiver.verify(at(901), &said, &FOUR).is_ok());
     }
 
     #[test]
@@ -380,8 +380,8 @@ mod tests {
         let (mut sender, mut receiver) = (trailers(1), trailers(1));
         for last in 1..=u8::try_from(SENDERS).unwrap() + 4 {
             let source = IpAddr::from([192, 0, 2, last]);
-            let said = sender.sign(Clock(9), advert.clone(), source, FOUR.destination);
-            assert!(receiver.open(Clock(9), &said, &Header { source, ..FOUR }).is_ok());
+            let said = sender.sign(Timestamp(9), advert.clone(), source, FOUR.destination);
+            assert!(receiver.verify(Timestamp(9), &said, &IpHeader { source, ..FOUR }).is_ok());
         }
         assert_eq!(receiver.heard.len(), SENDERS);
         assert!(!receiver.heard.contains_key(&SOURCE), "the one that was silent for longest is forgotten");

@@ -31,16 +31,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub const PROTOCOL: u8 = 112;
 
 /// All VRRP routers of a LAN, over IPv4 (RFC 9568 section 5.1.1.2).
-pub const ROUTERS_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 18);
+pub const MULTICAST_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 18);
 
 /// All VRRP routers of a LAN, over IPv6 (RFC 9568 section 5.1.2.2).
-pub const ROUTERS_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x12);
+pub const MULTICAST_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x12);
 
 /// Where adverts go.
-pub const fn group(family: Family) -> IpAddr {
+pub const fn multicast_group(family: Family) -> IpAddr {
     match family {
-        Family::V4 => IpAddr::V4(ROUTERS_V4),
-        Family::V6 => IpAddr::V6(ROUTERS_V6),
+        Family::V4 => IpAddr::V4(MULTICAST_V4),
+        Family::V6 => IpAddr::V6(MULTICAST_V6),
     }
 }
 
@@ -48,7 +48,7 @@ pub const fn group(family: Family) -> IpAddr {
 pub const TTL: u8 = 255;
 
 /// The priority of the router that owns the addresses (RFC 9568 section 5.2.4).
-pub const OWNER: u8 = 255;
+pub const OWNER_PRIORITY: u8 = 255;
 
 /// The protocol's version. One virtual router speaks one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -87,11 +87,11 @@ pub struct Password([u8; 8]);
 
 impl Password {
     /// The most bytes that fit.
-    pub const MAX: usize = 8;
+    pub const MAX_LEN: usize = 8;
 
     /// The first eight bytes of `text`; keepalived cuts a longer one the same way.
-    pub fn cut(text: &str) -> Self {
-        let mut padded = [0; Self::MAX];
+    pub fn truncated(text: &str) -> Self {
+        let mut padded = [0; Self::MAX_LEN];
         for (slot, byte) in padded.iter_mut().zip(text.bytes()) {
             *slot = byte;
         }
@@ -122,7 +122,7 @@ pub enum LegacyPeers {
 
 impl LegacyPeers {
     /// Whether an advert of `source` counts.
-    pub fn obeys(&self, source: IpAddr) -> bool {
+    pub fn accepts(&self, source: IpAddr) -> bool {
         match self {
             Self::Any => true,
             Self::Only(peers) => peers.contains(&source),

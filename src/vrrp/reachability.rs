@@ -6,8 +6,8 @@
 //!
 //! Timeouts are counted in rounds of probes, so a stalled process does not mistake its own delay for packet loss.
 
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::grantor::Hearing;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -102,7 +102,7 @@ pub struct ReachabilityMonitor {
     local_macs: BTreeSet<Mac>,
     /// A host that has replied. No other host is probed while it keeps replying.
     responder: Option<Probe>,
-    deadline: Moment,
+    deadline: LeaseInstant,
     round_open: bool,
     replied_in_round: bool,
     ever_replied: bool,
@@ -162,12 +162,12 @@ impl ReachabilityMonitor {
     }
 
     /// When [`Self::poll`] is due. A director without peers sends no probes.
-    pub fn next_deadline(&self) -> Option<Moment> {
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
         (!self.peers.is_empty()).then_some(self.deadline)
     }
 
     /// Advances the timer and returns the probes to send.
-    pub fn poll(&mut self, now: Moment) -> Vec<Probe> {
+    pub fn poll(&mut self, now: LeaseInstant) -> Vec<Probe> {
         if !self.next_deadline().is_some_and(|deadline| now.reached(deadline)) {
             return Vec::new();
         }
@@ -188,31 +188,31 @@ impl ReachabilityMonitor {
     }
 
     /// The report for a group that this director holds, or that has no holder.
-    pub fn own_report(&self) -> Hearing {
-        if self.is_silent() && self.expects_replies() { Hearing::Nobody } else { Hearing::Unknown }
+    pub fn own_report(&self) -> LanReachability {
+        if self.is_silent() && self.expects_replies() { LanReachability::Isolated } else { LanReachability::Unknown }
     }
 
     /// The report for a group that another director holds.
-    pub fn standby_report(&self, group: StandbyView<'_>) -> Hearing {
-        let Some(holder) = self.peers.get(&group.holder) else { return Hearing::Unknown };
+    pub fn standby_report(&self, group: StandbyView<'_>) -> LanReachability {
+        let Some(holder) = self.peers.get(&group.holder) else { return LanReachability::Unknown };
         let advert_within = |limit| group.advert_age.is_some_and(|age| age < limit);
         // A holder behind a router never replies to probes.
         let adverts_only = !holder.ever_replied && advert_within(group.advert_interval * 3);
         if self.is_silent() {
-            return if adverts_only && !self.expects_replies() { Hearing::AdvertsOnly } else { Hearing::Nobody };
+            return if adverts_only && !self.expects_replies() { LanReachability::AdvertsOnly } else { LanReachability::Isolated };
         }
         if !holder.is_unreachable() {
-            return if holder.is_reachable() { Hearing::Holder } else { Hearing::Unknown };
+            return if holder.is_reachable() { LanReachability::Holder } else { LanReachability::Unknown };
         }
         if adverts_only {
-            return Hearing::AdvertsOnly;
+            return LanReachability::AdvertsOnly;
         }
         let reached = group.standbys.iter().filter(|port| self.peers.get(port).is_some_and(PeerState::is_reachable));
         let (this_side, directors) = (reached.count() + 1, group.standbys.len() + 2);
         if this_side * 2 > directors && !advert_within(RECENT_ADVERT) {
-            Hearing::OnlyOthers
+            LanReachability::Majority
         } else {
-            Hearing::SomeHosts
+            LanReachability::SomeHosts
         }
     }
 

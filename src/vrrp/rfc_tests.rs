@@ -3,12 +3,12 @@
 
 mod table;
 
-use super::advert::{Advert, Discard, Format, Header};
-use super::checksum::{self, Form};
+use super::advert::{Advert, Discard, AdvertCodec, IpHeader};
+use super::checksum::{self, ChecksumMode};
 use super::router::{Action, Event, Parameters, Router, State};
 use super::timing::Timing;
-use super::{Auth, LegacyPeers, Password, Version, group};
-use hamesh_fencing::clock::Moment;
+use super::{Auth, LegacyPeers, Password, Version, multicast_group};
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::Family;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,42 +19,42 @@ fn ip(last: u8) -> IpAddr {
     IpAddr::from([192, 0, 2, last])
 }
 
-fn at(ms: u64) -> Moment {
-    Moment::default() + Duration::from_millis(ms)
+fn at(ms: u64) -> LeaseInstant {
+    LeaseInstant::default() + Duration::from_millis(ms)
 }
 
-fn format(version: Version) -> Format {
-    let (auth, checksum, addresses) = (Auth::None, Form::Plain, vec![ip(100)]);
-    Format { family: Family::V4, version, vrid: 51, interval: S, auth, checksum, addresses, unicast: None }
+fn format(version: Version) -> AdvertCodec {
+    let (auth, checksum, addresses) = (Auth::None, ChecksumMode::Plain, vec![ip(100)]);
+    AdvertCodec { family: Family::V4, version, vrid: 51, interval: S, auth, checksum, addresses, unicast: None }
 }
 
-fn six() -> Format {
+fn six() -> AdvertCodec {
     let addresses = vec!["fe80::100".parse().unwrap()];
-    Format { family: Family::V6, addresses, ..format(Version::V3) }
+    AdvertCodec { family: Family::V6, addresses, ..format(Version::V3) }
 }
 
-fn ends(format: &Format) -> (IpAddr, IpAddr) {
+fn ends(format: &AdvertCodec) -> (IpAddr, IpAddr) {
     match format.family {
-        Family::V4 => (ip(1), group(Family::V4)),
-        Family::V6 => ("fe80::1".parse().unwrap(), group(Family::V6)),
+        Family::V4 => (ip(1), multicast_group(Family::V4)),
+        Family::V6 => ("fe80::1".parse().unwrap(), multicast_group(Family::V6)),
     }
 }
 
 /// An advert of priority 150 with some bytes changed and a checksum that is right again, and how it is judged.
-fn judged(format: &Format, change: impl FnOnce(&mut Vec<u8>)) -> Result<Advert, Discard> {
+fn judged(format: &AdvertCodec, change: impl FnOnce(&mut Vec<u8>)) -> Result<Advert, Discard> {
     let (source, destination) = ends(format);
     let mut message = format.encode(150, source, destination);
     change(&mut message);
     message[6..8].fill(0);
-    let form = if format.family == Family::V6 { Form::Pseudo } else { Form::Plain };
-    let sum = checksum::of(form, &message, source, destination);
+    let form = if format.family == Family::V6 { ChecksumMode::Pseudo } else { ChecksumMode::Plain };
+    let sum = checksum::compute(form, &message, source, destination);
     message[6..8].copy_from_slice(&sum.to_be_bytes());
-    format.decode(&message, &Header { source, destination, ttl: 255 })
+    format.decode(&message, &IpHeader { source, destination, ttl: 255 })
 }
 
-fn with_ttl(format: &Format, ttl: u8) -> Result<Advert, Discard> {
+fn with_ttl(format: &AdvertCodec, ttl: u8) -> Result<Advert, Discard> {
     let (source, destination) = ends(format);
-    format.decode(&format.encode(150, source, destination), &Header { source, destination, ttl })
+    format.decode(&format.encode(150, source, destination), &IpHeader { source, destination, ttl })
 }
 
 fn router(priority: u8, version: Version) -> Router {
@@ -75,8 +75,8 @@ fn master() -> Router {
 }
 
 fn heard(priority: u8, from: u8, interval: Duration) -> Event {
-    let advert = Advert { priority, interval, addresses: vec![ip(100)], checksum: Form::Plain };
-    Event::Heard { advert, source: ip(from), member: false }
+    let advert = Advert { priority, interval, addresses: vec![ip(100)], checksum: ChecksumMode::Plain };
+    Event::AdvertisementReceived { advert, source: ip(from), member: false }
 }
 
 /// RFC 9568 5.1.1.3, 7.1; RFC 3768 5.2.3, 7.1.
@@ -138,7 +138,7 @@ fn an_incomplete_advert_is_discarded() {
         let (source, destination) = ends(&format);
         let whole = format.encode(150, source, destination);
         for length in 0..whole.len() {
-            let judged = format.decode(&whole[..length], &Header { source, destination, ttl: 255 });
+            let judged = format.decode(&whole[..length], &IpHeader { source, destination, ttl: 255 });
             assert!(matches!(judged, Err(Discard::Short(_) | Discard::Length { .. })), "{length} bytes: {judged:?}");
         }
     }
@@ -155,7 +155,7 @@ fn a_wrong_checksum_is_discarded() {
             if at != 3 {
                 let mut wrong = right.clone();
                 wrong[at] ^= 0x10;
-                let judged = format.decode(&wrong, &Header { source, destination, ttl: 255 });
+                let judged = format.decode(&wrong, &IpHeader { source, destination, ttl: 255 });
                 assert_eq!(judged, Err(Discard::Checksum), "byte {at}");
             }
         }
@@ -166,7 +166,7 @@ fn a_wrong_checksum_is_discarded() {
 #[test]
 fn the_reserved_bits_are_sent_as_zero_and_ignored() {
     let (source, destination) = ends(&format(Version::V3));
-    let longest = Format { interval: Duration::from_millis(40_950), ..format(Version::V3) };
+    let longest = AdvertCodec { interval: Duration::from_millis(40_950), ..format(Version::V3) };
     assert_eq!(longest.encode(150, source, destination)[4..6], [0x0f, 0xff]);
     let reserved = judged(&format(Version::V3), |message| message[4] |= 0xf0).unwrap();
     assert_eq!(reserved.interval, S);
@@ -185,7 +185,7 @@ fn the_checksum_of_ipv6_covers_a_pseudo_header() {
     let (source, destination) = ends(&six());
     let message = six().encode(150, source, destination);
     assert!(!checksum::is_plain(&message));
-    assert_eq!(checksum::verify(&message, source, destination), Some(Form::Pseudo));
+    assert_eq!(checksum::verify(&message, source, destination), Some(ChecksumMode::Pseudo));
 }
 
 /// RFC 3768 5.3.6, 7.1.
@@ -194,7 +194,7 @@ fn another_authentication_type_is_discarded() {
     for kind in [1, 2, 255] {
         assert_eq!(judged(&format(Version::V2), |message| message[4] = kind), Err(Discard::AuthType(kind)));
     }
-    let pass = Format { auth: Auth::Pass(Password::cut("x")), ..format(Version::V2) };
+    let pass = AdvertCodec { auth: Auth::Pass(Password::truncated("x")), ..format(Version::V2) };
     assert_eq!(judged(&pass, |message| message[4] = 0), Err(Discard::AuthType(0)));
 }
 
@@ -212,11 +212,11 @@ fn authentication_data_is_sent_as_zero_and_ignored() {
 fn what_is_sent_has_every_field() {
     let (source, destination) = ends(&format(Version::V3));
     let addresses = vec![ip(100), ip(7)];
-    let three = Format { interval: S * 5 / 2, addresses: addresses.clone(), ..format(Version::V3) };
+    let three = AdvertCodec { interval: S * 5 / 2, addresses: addresses.clone(), ..format(Version::V3) };
     let message = three.encode(150, source, destination);
     assert_eq!(message[..6], [0x31, 51, 150, 2, 0, 250], "version and type, router, priority, count, centiseconds");
     assert_eq!(message[8..], [192, 0, 2, 100, 192, 0, 2, 7], "in the order of the configuration");
-    let two = Format { interval: S * 3, addresses, ..format(Version::V2) };
+    let two = AdvertCodec { interval: S * 3, addresses, ..format(Version::V2) };
     let message = two.encode(255, source, destination);
     assert_eq!(
         message[..6],
@@ -246,9 +246,9 @@ fn another_interval_of_version_3_is_adopted() {
 /// RFC 9568 7.1.
 #[test]
 fn another_list_of_addresses_is_no_reason_to_discard() {
-    let ours = Format { addresses: vec![ip(100), ip(7)], ..format(Version::V3) };
+    let ours = AdvertCodec { addresses: vec![ip(100), ip(7)], ..format(Version::V3) };
     let other = judged(&ours, |message| message[11] = 101).unwrap();
-    assert!(!ours.lists_the_same(&other));
+    assert!(!ours.has_same_addresses(&other));
 }
 
 /// A router with priority 255, at ip(50).
@@ -269,7 +269,7 @@ fn owner() -> Router {
 #[test]
 fn the_owner_is_master_from_the_start() {
     let mut owner = owner();
-    assert_eq!(owner.handle(at(0), Event::Start { resumed: false }), [Action::Want]);
+    assert_eq!(owner.handle(at(0), Event::Start { resumed: false }), [Action::RequestLease]);
     assert_eq!(owner.handle(at(0), Event::Granted), [Action::SendAdvert, Action::Announce(5)]);
 }
 
@@ -286,7 +286,7 @@ fn others_start_as_backup_and_wait() {
 fn a_backup_takes_over_after_its_timer() {
     let mut router = router(100, Version::V3);
     assert_eq!(router.handle(at(3_609), Event::Tick), []);
-    assert_eq!(router.handle(at(3_610), Event::Tick), [Action::Want]);
+    assert_eq!(router.handle(at(3_610), Event::Tick), [Action::RequestLease]);
     assert_eq!(router.handle(at(3_610), Event::Granted), [Action::SendAdvert, Action::Announce(5)]);
 }
 
@@ -372,7 +372,7 @@ fn a_master_answers_priority_zero_at_once() {
 #[test]
 fn a_master_yields_to_a_higher_priority() {
     let mut master = master();
-    assert_eq!(master.handle(at(4_500), heard(101, 1, S)), [Action::Refuse, Action::Yield]);
+    assert_eq!(master.handle(at(4_500), heard(101, 1, S)), [Action::WithdrawRequest, Action::ReleaseLease]);
     assert!(matches!(master.status().state, State::Backup { .. }));
 }
 
@@ -394,13 +394,13 @@ fn an_owner_stays_master_beside_every_other_priority() {
         owner.handle(at(9_000), heard(priority, from, S));
         assert!(matches!(owner.status().state, State::Master(_)), "{priority} from {from}");
     }
-    assert_eq!(owner.handle(at(20_000), heard(255, 51, S)), [Action::Refuse, Action::Yield]);
+    assert_eq!(owner.handle(at(20_000), heard(255, 51, S)), [Action::WithdrawRequest, Action::ReleaseLease]);
 }
 
 /// RFC 9568 6.4.3; RFC 3768 6.4.3.
 #[test]
 fn a_master_yields_to_its_own_priority_from_a_higher_address() {
-    assert_eq!(master().handle(at(4_500), heard(100, 51, S)), [Action::Refuse, Action::Yield]);
+    assert_eq!(master().handle(at(4_500), heard(100, 51, S)), [Action::WithdrawRequest, Action::ReleaseLease]);
 }
 
 /// RFC 9568 6.4.3.

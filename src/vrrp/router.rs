@@ -11,8 +11,8 @@ mod weighing;
 use super::advert::Advert;
 use super::schedule::{Due, Schedule};
 use super::timing::Timing;
-use super::{LegacyPeers, OWNER, Version};
-use hamesh_fencing::clock::Moment;
+use super::{LegacyPeers, OWNER_PRIORITY, Version};
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::ConfirmedHolder;
 use std::fmt;
 use std::net::IpAddr;
@@ -52,9 +52,9 @@ pub enum State {
     /// Another is MASTER, or may be.
     Backup {
         /// When silence proves that nobody is.
-        down_at: Moment,
+        master_down_deadline: LeaseInstant,
         /// What that means for the lease.
-        stance: Stance,
+        substate: BackupState,
     },
     /// It is our turn by VRRP; the lease is not granted yet.
     Claiming,
@@ -63,22 +63,22 @@ pub enum State {
     /// The link is down, or something else forbids it here.
     Fault {
         /// It was MASTER, and says that it is none any more as soon as nothing answers here: peers may be heard yet.
-        resigns: bool,
+        resign_pending: bool,
     },
 }
 
 impl State {
     /// Whether [`Event::MemberHolds`] could make this router a candidate.
     pub fn awaits_member(self) -> bool {
-        matches!(self, Self::Backup { stance: Stance::Listening | Stance::Following(_), .. })
+        matches!(self, Self::Backup { substate: BackupState::Listening | BackupState::Following(_), .. })
     }
 }
 
 /// What a BACKUP waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stance {
+pub enum BackupState {
     /// Its startup delay runs: whatever it hears, and whatever it does not.
-    Waiting,
+    StartupDelay,
     /// It has just started: a router outside the mesh would be heard first. A member that is heard instead shows that
     /// there is none to wait for.
     Listening,
@@ -100,7 +100,7 @@ pub enum Event {
     /// [`Router::next_deadline`] has come.
     Tick,
     /// A valid advert for our VRID, not our own.
-    Heard {
+    AdvertisementReceived {
         /// What it says.
         advert: Advert,
         /// Who says it.
@@ -109,7 +109,7 @@ pub enum Event {
         member: bool,
     },
     /// A voter has confirmed that a member holds the lease. This replaces the member's next advertisement.
-    MemberHolds {
+    HolderConfirmed {
         /// The member.
         holder: ConfirmedHolder,
         /// The source address of its advertisements, if known.
@@ -129,18 +129,18 @@ pub enum Event {
     /// Hosts may hold an outdated entry: the LAN healed, a silent member is heard again.
     Announce,
     /// The keepalived on this host is MASTER, or is not. It says nothing to a router that elects for itself.
-    Elected(bool),
+    KeepalivedMaster(bool),
 }
 
 /// What to do, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Be a candidate for the lease from now on. Again, when told again.
-    Want,
+    RequestLease,
     /// Be none from now on.
-    Refuse,
+    WithdrawRequest,
     /// Unclaim and release the lease, if it is held; answer with [`Event::Revoked`].
-    Yield,
+    ReleaseLease,
     /// Send an advert with our priority.
     SendAdvert,
     /// Send an advert with priority 0: the addresses are free, do not wait for silence.
@@ -151,15 +151,15 @@ pub enum Action {
 
 /// A claim from outside the mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Foreign {
+pub struct ExternalMaster {
     /// Who.
     pub source: IpAddr,
     /// Its priority.
     pub priority: u8,
     /// False: the configuration does not name it, so it changes nothing.
-    pub obeyed: bool,
+    pub accepted: bool,
     /// Its last advert.
-    pub heard_at: Moment,
+    pub received_at: LeaseInstant,
 }
 
 /// What to tell a person.
@@ -172,15 +172,15 @@ pub struct Status {
     /// Whether a living MASTER of lower priority is to make room for us now.
     pub preempts: bool,
     /// It does not, only because it has met none yet that its `preempt_delay` would begin with.
-    pub unasked: bool,
+    pub preempt_delay_pending: bool,
     /// Adverts sent, priority 0 included.
     pub sent: u64,
     /// Valid adverts heard.
-    pub heard: u64,
+    pub received: u64,
     /// Those of them that came from a router nobody told us to obey.
-    pub strangers: u64,
+    pub ignored: u64,
     /// The last claim of a router outside the mesh.
-    pub foreign: Option<Foreign>,
+    pub external_master: Option<ExternalMaster>,
 }
 
 /// A virtual router.
@@ -191,14 +191,14 @@ pub struct Router {
     /// Nothing but VRRP says who may be MASTER here.
     alone: bool,
     /// The end of the startup delay.
-    begins_at: Moment,
+    begins_at: LeaseInstant,
     /// Since when no advertisement has been missed or ignored.
-    listening_since: Moment,
+    listening_since: LeaseInstant,
     patience: Patience,
     sent: u64,
     heard: u64,
     strangers: u64,
-    foreign: Option<Foreign>,
+    foreign: Option<ExternalMaster>,
 }
 
 /// How long a BACKUP still leaves a MASTER of lower priority alone.
@@ -207,7 +207,7 @@ enum Patience {
     /// There was none yet.
     Unasked,
     /// Its `preempt_delay`, from the first advert on.
-    Until(Moment),
+    Until(LeaseInstant),
     /// No longer.
     Over,
 }
@@ -215,7 +215,7 @@ enum Patience {
 impl Router {
     /// A router that has not started.
     pub fn new(parameters: Parameters) -> Self {
-        let begins_at = Moment::default();
+        let begins_at = LeaseInstant::default();
         let (state, patience) = (State::Init, Patience::Unasked);
         Self {
             parameters,
@@ -232,7 +232,7 @@ impl Router {
     }
 
     /// The address our adverts come from has changed.
-    pub fn speak_from(&mut self, source: IpAddr) {
+    pub fn set_source(&mut self, source: IpAddr) {
         self.parameters.source = source;
     }
 
@@ -247,25 +247,25 @@ impl Router {
     }
 
     /// Goes on counting adverts where one before it has stopped.
-    pub fn count_on(&mut self, before: &Status) {
-        (self.sent, self.heard) = (before.sent, before.heard);
+    pub fn inherit_counters(&mut self, before: &Status) {
+        (self.sent, self.heard) = (before.sent, before.received);
     }
 
     /// It begins in a daemon that has run before: `startup_delay` is one of that one's start.
-    pub fn join_in(&mut self) {
+    pub fn skip_startup_delay(&mut self) {
         self.parameters.timing.startup_delay = Duration::ZERO;
     }
 
     /// From now on nothing but VRRP says who may be MASTER here, or a lease does again. Whoever else is MASTER keeps the
     /// addresses then, whatever its priority and whoever it is: it may have a lease. So it listens first, for as long as it takes
     /// to miss one.
-    pub fn stand_alone(&mut self, now: Moment, alone: bool) {
-        use Stance::{Candidate, Following, Listening};
+    pub fn set_unfenced(&mut self, now: LeaseInstant, alone: bool) {
+        use BackupState::{Candidate, Following, Listening};
         self.alone = alone;
         if alone
             && matches!(
                 self.state,
-                State::Claiming | State::Backup { stance: Listening | Following(_) | Candidate, .. }
+                State::Claiming | State::Backup { substate: Listening | Following(_) | Candidate, .. }
             )
         {
             self.state = self.behind(now, self.parameters.interval, Candidate);
@@ -273,13 +273,13 @@ impl Router {
     }
 
     /// Decides; touches nothing.
-    pub fn handle(&mut self, now: Moment, event: Event) -> Vec<Action> {
+    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         let before = self.wish();
         let input = self.weigh(now, event);
         if input == Input::Start {
             let Timing { startup_delay, delay_after_boot, .. } = self.parameters.timing;
             // The clock that counts suspend counts from the boot on.
-            self.begins_at = now + startup_delay.max(delay_after_boot.saturating_sub(now.both().0));
+            self.begins_at = now + startup_delay.max(delay_after_boot.saturating_sub(now.to_parts().0));
         }
         let (next, mut actions) = self.step(now, input);
         if next.awaits_member() && !self.state.awaits_member() {
@@ -293,8 +293,8 @@ impl Router {
         }
         // A wish that was told before is told with this.
         let after = self.wish();
-        if before.is_some() && after.is_some() && before != after && !actions.contains(&Action::Want) {
-            actions.push(Action::Want);
+        if before.is_some() && after.is_some() && before != after && !actions.contains(&Action::RequestLease) {
+            actions.push(Action::RequestLease);
         }
         let adverts = actions.iter().filter(|action| matches!(action, Action::SendAdvert | Action::Resign)).count();
         self.sent += u64::try_from(adverts).unwrap_or(0);
@@ -302,13 +302,13 @@ impl Router {
     }
 
     /// When [`Event::Tick`] is due.
-    pub fn next_deadline(&self) -> Option<Moment> {
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
         match self.state {
-            State::Backup { down_at, .. } => match self.patience {
+            State::Backup { master_down_deadline: down_at, .. } => match self.patience {
                 Patience::Until(over) => Some(over.earlier(down_at)),
                 Patience::Unasked | Patience::Over => Some(down_at),
             },
-            State::Master(schedule) => Some(schedule.next()),
+            State::Master(schedule) => Some(schedule.next_deadline()),
             State::Init | State::Claiming | State::Fault { .. } => None,
         }
     }
@@ -323,12 +323,12 @@ impl Router {
         let Self { state, sent, heard, strangers, foreign, .. } = *self;
         let (candidate, preempts) = (self.is_candidate(), self.preempts());
         let unasked = !preempts && self.parameters.preempt && self.patience == Patience::Unasked;
-        Status { state, candidate, preempts, unasked, sent, heard, strangers, foreign }
+        Status { state, candidate, preempts, preempt_delay_pending: unasked, sent, received: heard, ignored: strangers, external_master: foreign }
     }
 
     fn is_candidate(&self) -> bool {
         match self.state {
-            State::Backup { stance, .. } => stance == Stance::Candidate,
+            State::Backup { substate: stance, .. } => stance == BackupState::Candidate,
             State::Claiming | State::Master(_) => true,
             State::Init | State::Fault { .. } => false,
         }
@@ -340,7 +340,7 @@ impl Router {
     }
 
     fn preempts(&self) -> bool {
-        if self.parameters.priority == OWNER {
+        if self.parameters.priority == OWNER_PRIORITY {
             // Whatever it is told (RFC 9568 section 6.1).
             return true;
         }
@@ -350,7 +350,7 @@ impl Router {
     }
 
     /// What an advert of a MASTER makes of our patience with lower ones.
-    fn meet(&mut self, now: Moment, lower: bool) {
+    fn meet(&mut self, now: LeaseInstant, lower: bool) {
         let delay = self.parameters.timing.preempt_delay;
         self.patience = match (lower, self.patience) {
             (false, _) => Patience::Unasked,
@@ -360,69 +360,69 @@ impl Router {
     }
 
     #[rustfmt::skip] // a table: the columns are the point
-    fn step(&self, now: Moment, input: Input) -> (State, Vec<Action>) {
-        use {Action::*, Input as I, Stance::*, State::*};
+    fn step(&self, now: LeaseInstant, input: Input) -> (State, Vec<Action>) {
+        use {Action::*, Input as I, BackupState::*, State::*};
         match (self.state, input) {
             (Init, I::Start) | (Fault { .. }, I::LinkUp)       => self.begin(now),
             // Claiming, not BACKUP: the lease is known to be ours, only the grant has to be heard.
-            (Init, I::Resume)                                  => (Claiming, vec![Want]),
+            (Init, I::Resume)                                  => (Claiming, vec![RequestLease]),
 
-            (Backup { down_at, stance: Waiting }, I::Tick) if now.reached(down_at)
+            (Backup { master_down_deadline: down_at, substate: StartupDelay }, I::Tick) if now.reached(down_at)
                                                                => self.begin(now),
-            (Backup { down_at, .. }, I::Tick) if now.reached(down_at)
-                                                               => (Claiming, vec![Want]),
-            (Backup { down_at, stance: Listening | Following(_) }, I::MemberHolds)
-                                                               => (Backup { down_at, stance: Candidate }, vec![Want]),
-            (Backup { stance: Listening, .. }, I::Member(every, _)) => (self.behind(now, every, Candidate), vec![Want]),
-            (Backup { stance: Following(whom), .. }, I::Member(every, from)) if whom == from
-                                                               => (self.behind(now, every, Candidate), vec![Want]),
-            (Backup { stance: Candidate, .. }, I::Member(every, _)) => (self.behind(now, every, Candidate), vec![]),
-            (Backup { stance: Listening, .. }, I::MemberResigned(every, _))
-                                                               => (self.soon(now, every, Candidate), vec![Want]),
-            (Backup { stance: Following(whom), .. }, I::MemberResigned(every, from)) if whom == from
-                                                               => (self.soon(now, every, Candidate), vec![Want]),
-            (Backup { stance: Candidate, .. }, I::MemberResigned(every, _))
+            (Backup { master_down_deadline: down_at, .. }, I::Tick) if now.reached(down_at)
+                                                               => (Claiming, vec![RequestLease]),
+            (Backup { master_down_deadline: down_at, substate: Listening | Following(_) }, I::MemberHolds)
+                                                               => (Backup { master_down_deadline: down_at, substate: Candidate }, vec![RequestLease]),
+            (Backup { substate: Listening, .. }, I::Member(every, _)) => (self.behind(now, every, Candidate), vec![RequestLease]),
+            (Backup { substate: Following(whom), .. }, I::Member(every, from)) if whom == from
+                                                               => (self.behind(now, every, Candidate), vec![RequestLease]),
+            (Backup { substate: Candidate, .. }, I::Member(every, _)) => (self.behind(now, every, Candidate), vec![]),
+            (Backup { substate: Listening, .. }, I::MemberResigned(every, _))
+                                                               => (self.soon(now, every, Candidate), vec![RequestLease]),
+            (Backup { substate: Following(whom), .. }, I::MemberResigned(every, from)) if whom == from
+                                                               => (self.soon(now, every, Candidate), vec![RequestLease]),
+            (Backup { substate: Candidate, .. }, I::MemberResigned(every, _))
                                                                => (self.soon(now, every, Candidate), vec![]),
-            (Backup { stance: Candidate, .. }, I::Higher(every, from))
-                                                               => (self.behind(now, every, Following(from)), vec![Refuse]),
-            (Backup { stance: Candidate, .. }, I::Lower(every, from)) if !self.preempts()
-                                                               => (self.behind(now, every, Following(from)), vec![Refuse]),
-            (Backup { stance: Listening | Following(_), .. }, I::Higher(every, from))
+            (Backup { substate: Candidate, .. }, I::Higher(every, from))
+                                                               => (self.behind(now, every, Following(from)), vec![WithdrawRequest]),
+            (Backup { substate: Candidate, .. }, I::Lower(every, from)) if !self.preempts()
+                                                               => (self.behind(now, every, Following(from)), vec![WithdrawRequest]),
+            (Backup { substate: Listening | Following(_), .. }, I::Higher(every, from))
                                                                => (self.behind(now, every, Following(from)), vec![]),
-            (Backup { stance: Listening | Following(_), .. }, I::Lower(every, from)) if !self.preempts()
+            (Backup { substate: Listening | Following(_), .. }, I::Lower(every, from)) if !self.preempts()
                                                                => (self.behind(now, every, Following(from)), vec![]),
-            (Backup { stance: stance @ (Listening | Following(_) | Candidate), .. }, I::Resigned(every))
+            (Backup { substate: stance @ (Listening | Following(_) | Candidate), .. }, I::Resigned(every))
                                                                => (self.soon(now, every, stance), vec![]),
 
             (Claiming, I::Member(every, _))                    => (self.behind(now, every, Candidate), vec![]),
-            (Claiming, I::Higher(every, from))                 => (self.behind(now, every, Following(from)), vec![Refuse]),
+            (Claiming, I::Higher(every, from))                 => (self.behind(now, every, Following(from)), vec![WithdrawRequest]),
             (Claiming, I::Lower(every, from)) if !self.preempts()
-                                                               => (self.behind(now, every, Following(from)), vec![Refuse]),
-            (Backup { stance: Candidate, .. } | Claiming, I::Granted)
-                                                               => self.advance(now, Schedule::begin(now, &self.parameters.timing.garp)),
+                                                               => (self.behind(now, every, Following(from)), vec![WithdrawRequest]),
+            (Backup { substate: Candidate, .. } | Claiming, I::Granted)
+                                                               => self.advance(now, Schedule::start(now, &self.parameters.timing.garp)),
             // The grant and our refusal have crossed.
-            (Init | Fault { .. } | Backup { stance: Waiting | Listening | Following(_), .. }, I::Granted)
-                                                               => (self.state, vec![Yield]),
+            (Init | Fault { .. } | Backup { substate: StartupDelay | Listening | Following(_), .. }, I::Granted)
+                                                               => (self.state, vec![ReleaseLease]),
 
             (Master(schedule), I::Tick)                        => self.advance(now, schedule),
             (Master(schedule), I::Lower(..) | I::Announce | I::Resigned(_) | I::MemberResigned(..))
                                                                => self.answer(now, schedule, input),
             // No priority 0: the one we yield to would have to answer it (keepalived sends none either).
             (Master(_), I::Higher(every, from)) if self.parameters.timing.higher_prio_send_advert
-                                                               => (self.behind(now, every, Following(from)), vec![SendAdvert, Refuse, Yield]),
-            (Master(_), I::Higher(every, from))                => (self.behind(now, every, Following(from)), vec![Refuse, Yield]),
+                                                               => (self.behind(now, every, Following(from)), vec![SendAdvert, WithdrawRequest, ReleaseLease]),
+            (Master(_), I::Higher(every, from))                => (self.behind(now, every, Following(from)), vec![WithdrawRequest, ReleaseLease]),
             (Master(_), I::Revoked)                            => (self.behind(now, self.parameters.interval, Candidate), vec![Resign]),
-            (Master(_), I::LinkDown)                           => (Fault { resigns: true }, vec![Refuse, Yield]),
-            (Fault { resigns: true }, I::Revoked)              => (Fault { resigns: false }, vec![Resign]),
+            (Master(_), I::LinkDown)                           => (Fault { resign_pending: true }, vec![WithdrawRequest, ReleaseLease]),
+            (Fault { resign_pending: true }, I::Revoked)              => (Fault { resign_pending: false }, vec![Resign]),
             // Let go before you tell: a peer may answer for the addresses as soon as it hears the Resign.
-            (Master(_), I::Stop)                               => (Init, vec![Refuse, Yield, Resign]),
+            (Master(_), I::Stop)                               => (Init, vec![WithdrawRequest, ReleaseLease, Resign]),
 
-            (Backup { stance: Candidate, .. } | Claiming, I::LinkDown) => (Fault { resigns: false }, vec![Refuse]),
-            (Backup { stance: Candidate, .. } | Claiming, I::Stop)
-                                                               => (Init, vec![Refuse]),
-            (Backup { stance: Waiting | Listening | Following(_), .. }, I::LinkDown)
-                                                               => (Fault { resigns: false }, vec![]),
-            (Backup { stance: Waiting | Listening | Following(_), .. } | Fault { .. }, I::Stop)
+            (Backup { substate: Candidate, .. } | Claiming, I::LinkDown) => (Fault { resign_pending: false }, vec![WithdrawRequest]),
+            (Backup { substate: Candidate, .. } | Claiming, I::Stop)
+                                                               => (Init, vec![WithdrawRequest]),
+            (Backup { substate: StartupDelay | Listening | Following(_), .. }, I::LinkDown)
+                                                               => (Fault { resign_pending: false }, vec![]),
+            (Backup { substate: StartupDelay | Listening | Following(_), .. } | Fault { .. }, I::Stop)
                                                                => (Init, vec![]),
 
             // Nothing to do.
@@ -430,42 +430,42 @@ impl Router {
             | (Init, I::Tick | I::Revoked | I::LinkDown | I::LinkUp | I::Stop | I::Announce | I::Member(..)
                 | I::MemberResigned(..) | I::Higher(..) | I::Lower(..) | I::Resigned(_) | I::Stranger)
             | (Backup { .. }, I::Start | I::Resume | I::Tick | I::Revoked | I::LinkUp | I::Announce | I::Lower(..) | I::Stranger)
-            | (Backup { stance: Waiting | Following(_), .. }, I::Member(..) | I::MemberResigned(..))
-            | (Backup { stance: Waiting, .. }, I::Higher(..) | I::Resigned(_))
+            | (Backup { substate: StartupDelay | Following(_), .. }, I::Member(..) | I::MemberResigned(..))
+            | (Backup { substate: StartupDelay, .. }, I::Higher(..) | I::Resigned(_))
             | (Claiming, I::Start | I::Resume | I::Tick | I::Revoked | I::LinkUp | I::Announce | I::MemberResigned(..)
                 | I::Lower(..) | I::Resigned(_) | I::Stranger)
             | (Master(_), I::Start | I::Resume | I::Granted | I::LinkUp | I::Member(..) | I::Stranger)
-            | (Fault { resigns: false }, I::Revoked) | (Fault { .. }, I::Start | I::Resume | I::Tick | I::LinkDown | I::Announce | I::Member(..)
+            | (Fault { resign_pending: false }, I::Revoked) | (Fault { .. }, I::Start | I::Resume | I::Tick | I::LinkDown | I::Announce | I::Member(..)
                 | I::MemberResigned(..) | I::Higher(..) | I::Lower(..) | I::Resigned(_) | I::Stranger)
                                                                => (self.state, vec![]),
         }
     }
 
     /// Listens for a router outside the mesh first, unless nobody there could keep us from being MASTER.
-    fn begin(&self, now: Moment) -> (State, Vec<Action>) {
+    fn begin(&self, now: LeaseInstant) -> (State, Vec<Action>) {
         if !now.reached(self.begins_at) {
-            return (State::Backup { down_at: self.begins_at, stance: Stance::Waiting }, vec![]);
+            return (State::Backup { master_down_deadline: self.begins_at, substate: BackupState::StartupDelay }, vec![]);
         }
-        if self.parameters.priority == OWNER || self.parameters.legacy_peers.is_empty() {
-            let waits = self.parameters.priority != OWNER && !self.parameters.timing.preempt_delay.is_zero();
+        if self.parameters.priority == OWNER_PRIORITY || self.parameters.legacy_peers.is_empty() {
+            let waits = self.parameters.priority != OWNER_PRIORITY && !self.parameters.timing.preempt_delay.is_zero();
             // It takes what is free, and a lower member is to be heard first, as the delay begins with it.
-            let candidate = self.behind(now, self.parameters.interval, Stance::Candidate);
-            return (if waits { candidate } else { State::Claiming }, vec![Action::Want]);
+            let candidate = self.behind(now, self.parameters.interval, BackupState::Candidate);
+            return (if waits { candidate } else { State::Claiming }, vec![Action::RequestLease]);
         }
-        (self.behind(now, self.parameters.interval, Stance::Listening), vec![])
+        (self.behind(now, self.parameters.interval, BackupState::Listening), vec![])
     }
 
     /// BACKUP of a MASTER that advertises `every` so often.
-    fn behind(&self, now: Moment, every: Duration, stance: Stance) -> State {
+    fn behind(&self, now: LeaseInstant, every: Duration, stance: BackupState) -> State {
         let every = self.followed(every);
         let silence = every * u32::from(self.parameters.timing.down_timer_adverts);
-        State::Backup { down_at: now + silence + self.skew(every), stance }
+        State::Backup { master_down_deadline: now + silence + self.skew(every), substate: stance }
     }
 
     /// BACKUP of nobody, after a MASTER that advertised `every` so often: routers of higher priority come first.
-    fn soon(&self, now: Moment, every: Duration, stance: Stance) -> State {
+    fn soon(&self, now: LeaseInstant, every: Duration, stance: BackupState) -> State {
         let every = self.followed(every);
-        State::Backup { down_at: now + self.skew(every), stance }
+        State::Backup { master_down_deadline: now + self.skew(every), substate: stance }
     }
 
     /// What we adopt of a MASTER's interval.
@@ -483,7 +483,7 @@ impl Router {
     }
 
     /// A claim beside ours gets an advert and a burst, one that ends an advert, a LAN that healed both.
-    fn answer(&self, now: Moment, mut schedule: Schedule, to: Input) -> (State, Vec<Action>) {
+    fn answer(&self, now: LeaseInstant, mut schedule: Schedule, to: Input) -> (State, Vec<Action>) {
         let Timing { garp, lower_prio_no_advert, .. } = self.parameters.timing;
         let lower = matches!(to, Input::Lower(..));
         if !(lower && lower_prio_no_advert) {
@@ -497,8 +497,8 @@ impl Router {
         self.advance(now, schedule)
     }
 
-    fn advance(&self, now: Moment, mut schedule: Schedule) -> (State, Vec<Action>) {
-        let Due { advert, burst } = schedule.take(now, self.parameters.interval, &self.parameters.timing.garp);
+    fn advance(&self, now: LeaseInstant, mut schedule: Schedule) -> (State, Vec<Action>) {
+        let Due { advert, burst } = schedule.take_due(now, self.parameters.interval, &self.parameters.timing.garp);
         let actions = advert.then_some(Action::SendAdvert).into_iter().chain(burst.map(Action::Announce));
         (State::Master(schedule), actions.collect())
     }

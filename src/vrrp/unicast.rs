@@ -4,7 +4,7 @@
 //! any more that a packet comes from the LAN: the list of peers is what there is.
 
 use super::TTL;
-use super::advert::{Discard, Header};
+use super::advert::{Discard, IpHeader};
 use std::net::IpAddr;
 
 /// Whom a virtual router speaks to and hears.
@@ -38,12 +38,12 @@ impl From<IpAddr> for Peer {
 
 impl Unicast {
     /// To these.
-    pub fn to(peers: impl IntoIterator<Item = Peer>) -> Self {
+    pub fn new(peers: impl IntoIterator<Item = Peer>) -> Self {
         Self { peers: peers.into_iter().collect(), check_source: true, ttl: TTL }
     }
 
     /// Whom a router with the address `own` speaks to.
-    pub fn others(&self, own: IpAddr) -> impl Iterator<Item = IpAddr> {
+    pub fn destinations(&self, own: IpAddr) -> impl Iterator<Item = IpAddr> {
         self.peers.iter().map(|peer| peer.address).filter(move |peer| *peer != own)
     }
 
@@ -51,7 +51,7 @@ impl Unicast {
     ///
     /// # Errors
     /// Why it is not.
-    pub fn judge(&self, header: &Header) -> Result<(), Discard> {
+    pub fn validate_header(&self, header: &IpHeader) -> Result<(), Discard> {
         if header.destination.is_multicast() {
             return Err(Discard::Destination);
         }
@@ -67,15 +67,15 @@ impl Unicast {
 mod tests {
     use super::*;
 
-    fn header(last: u8, ttl: u8) -> Header {
-        Header { source: [10, 0, 0, last].into(), destination: [10, 0, 0, 1].into(), ttl }
+    fn header(last: u8, ttl: u8) -> IpHeader {
+        IpHeader { source: [10, 0, 0, last].into(), destination: [10, 0, 0, 1].into(), ttl }
     }
 
     #[test]
     fn only_peers_are_heard_and_only_at_their_distance() {
         let near = Peer { min_ttl: 255, ..Peer::from(IpAddr::from([10, 0, 0, 2])) };
         let far = Peer { min_ttl: 250, max_ttl: 253, ..Peer::from(IpAddr::from([10, 0, 0, 3])) };
-        let mut unicast = Unicast::to([near, far, Peer::from(IpAddr::from([10, 0, 0, 4]))]);
+        let mut unicast = Unicast::new([near, far, Peer::from(IpAddr::from([10, 0, 0, 4]))]);
         for (host, ttl, expected) in [
             (2, 255, Ok(())),
             (2, 254, Err(Discard::Ttl(254))),
@@ -85,18 +85,18 @@ mod tests {
             (4, 1, Ok(())),
             (5, 255, Err(Discard::Source)),
         ] {
-            assert_eq!(unicast.judge(&header(host, ttl)), expected, "10.0.0.{host} with TTL {ttl}");
+            assert_eq!(unicast.validate_header(&header(host, ttl)), expected, "10.0.0.{host} with TTL {ttl}");
         }
-        let group = Header { destination: [224, 0, 0, 18].into(), ..header(2, 255) };
-        assert_eq!(unicast.judge(&group), Err(Discard::Destination));
+        let group = IpHeader { destination: [224, 0, 0, 18].into(), ..header(2, 255) };
+        assert_eq!(unicast.validate_header(&group), Err(Discard::Destination));
         unicast.check_source = false;
-        assert_eq!(unicast.judge(&header(5, 1)), Ok(()), "as keepalived without check_unicast_src");
-        assert_eq!(unicast.judge(&header(2, 1)), Err(Discard::Ttl(1)));
+        assert_eq!(unicast.validate_header(&header(5, 1)), Ok(()), "as keepalived without check_unicast_src");
+        assert_eq!(unicast.validate_header(&header(2, 1)), Err(Discard::Ttl(1)));
     }
 
     #[test]
     fn all_routers_may_have_the_same_list() {
-        let unicast = Unicast::to([2, 3].map(|last| Peer::from(IpAddr::from([10, 0, 0, last]))));
-        assert_eq!(unicast.others([10, 0, 0, 2].into()).collect::<Vec<_>>(), [IpAddr::from([10, 0, 0, 3])]);
+        let unicast = Unicast::new([2, 3].map(|last| Peer::from(IpAddr::from([10, 0, 0, last]))));
+        assert_eq!(unicast.destinations([10, 0, 0, 2].into()).collect::<Vec<_>>(), [IpAddr::from([10, 0, 0, 3])]);
     }
 }

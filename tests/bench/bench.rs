@@ -49,7 +49,7 @@ enum Benchmark {
     #[command(hide = true)]
     CheckServers,
     /// Internal: the process that `gate` freezes
-    #[command(hide = true, name = gated::ARGUMENT)]
+    #[command(hide = true, name = gated::CHILD_ARGUMENT)]
     GateProcess { vip: std::net::IpAddr },
 }
 
@@ -63,7 +63,7 @@ fn main() -> Result<ExitCode> {
         Some(Benchmark::IpvsTable) => run_in_vm("ipvs-table", ipvs_table::run)?,
         Some(Benchmark::CheckRate) => run_in_vm("check-rate", check_rate::run)?,
         Some(Benchmark::CheckServers) => checks::serve()?,
-        Some(Benchmark::GateProcess { .. }) => gated::be_stopped()?,
+        Some(Benchmark::GateProcess { .. }) => gated::run_child()?,
         None => Options::command().print_help()?,
     }
     Ok(ExitCode::SUCCESS)

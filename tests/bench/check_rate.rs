@@ -125,9 +125,9 @@ impl Network {
 
     /// Measures keepalived and then hamesh.
     fn compare(&self, kind: CheckKind, servers: u32) -> Result<Comparison> {
-        let program = legacy::keepalived().context("keepalived is not installed")?;
-        fs::write(legacy::configuration_of(&self.director), keepalived_conf(kind, servers)?)?;
-        let keepalived = self.measure(legacy::run_whole(&self.director, &program)?).context("keepalived")?;
+        let program = legacy::find_program_path().context("keepalived is not installed")?;
+        fs::write(legacy::config_path(&self.director), keepalived_conf(kind, servers)?)?;
+        let keepalived = self.measure(legacy::run_with_lvs(&self.director, &program)?).context("keepalived")?;
         let hamesh = self.measure(single_node::start(&self.director)?).context("hamesh")?;
         let describe = |result: Measurement| format!("{:.0}/s with {:.1} % of a core", result.rate, result.cpu * 100.0);
         println!("check {kind:?}, {servers} servers: hamesh {}, keepalived {}", describe(hamesh), describe(keepalived));
@@ -162,11 +162,11 @@ impl Network {
 
     fn measure(&self, mut program: Process) -> Result<Measurement> {
         sleep(WARM_UP);
-        let (started, checks, cpu) = (Instant::now(), self.checks.load(Ordering::Relaxed), program.cpu());
+        let (started, checks, cpu) = (Instant::now(), self.checks.load(Ordering::Relaxed), program.cpu_time());
         sleep(MEASUREMENT_TIME);
         let elapsed = started.elapsed().as_secs_f64();
         let checks = self.checks.load(Ordering::Relaxed) - checks;
-        let cpu = program.cpu().saturating_sub(cpu);
+        let cpu = program.cpu_time().saturating_sub(cpu);
         ensure!(matches!(program.state(), Some('S' | 'R' | 'D')), "the daemon has exited");
         program.signal(Signal::SIGTERM)?;
         program.wait(EXIT_TIMEOUT)?.context("the daemon did not exit after SIGTERM")?;
@@ -176,7 +176,7 @@ impl Network {
 
 pub fn run(dir: &Path) -> Result<()> {
     let network = Network::new(dir)?;
-    fs::write(legacy::configuration_of(&network.director), keepalived_conf(CheckKind::None, 1)?)?;
+    fs::write(legacy::config_path(&network.director), keepalived_conf(CheckKind::None, 1)?)?;
     single_node::init(&network.director)?;
     // The cost of leases and gossip does not depend on the checks, and is subtracted below.
     let idle = network.compare(CheckKind::None, INITIAL_RATE)?;

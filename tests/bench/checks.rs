@@ -4,11 +4,11 @@
 //! address, and one listener accepts for all of them.
 
 use anyhow::{Context, Result};
-use hamesh::config::check::{Check, Http, HttpVersion, Probe, Way};
-use hamesh::config::service::{HealthMesh, Server, Service};
-use hamesh::health::{Action, Event, Health, Said};
+use hamesh::config::check::{Check, HttpProbe, HttpVersion, Probe, ConnectOptions};
+use hamesh::config::service::{HealthConfig, RealServerConfig, ServiceConfig};
+use hamesh::health::{Action, Event, HealthMonitor, CheckResult};
 use hamesh::ipvs::{Forwarding, Protocol, SchedulerFlags, ServiceKey};
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::NodeId;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
@@ -101,16 +101,16 @@ struct Measurement {
 
 async fn measure(rate: u32, probe: Probe, seconds: u64) -> Measurement {
     let services = [("bench".to_owned(), service(rate, &probe))].into();
-    let mut health = Health::new(Moment::now(), NodeId(1), HealthMesh::default(), &services);
+    let mut health = HealthMonitor::new(LeaseInstant::now(), NodeId(1), HealthConfig::default(), &services);
     let mut probes = JoinSet::new();
     // The first results build the service table, and are not measured.
     let warm_up_end = Instant::now() + Duration::from_secs(3);
     let (mut started, mut completed, mut failed) = (None, 0, 0);
     let mut event = Event::Tick;
     loop {
-        for action in health.handle(Moment::now(), event) {
-            if let Action::Ask(id, target) = action {
-                probes.spawn(async move { (id, hamesh::probe::ask(target.address, &target.check).await) });
+        for action in health.handle(LeaseInstant::now(), event) {
+            if let Action::RunCheck(id, target) = action {
+                probes.spawn(async move { (id, hamesh::probe::run(target.address, &target.check).await) });
             }
         }
         let now = Instant::now();
@@ -121,12 +121,12 @@ async fn measure(rate: u32, probe: Probe, seconds: u64) -> Measurement {
             }
             None | Some(_) => {}
         }
-        let pause = Moment::now().until(health.next_deadline());
+        let pause = LeaseInstant::now().until(health.next_deadline());
         event = tokio::select! {
             Some(Ok((id, answer))) = probes.join_next(), if !probes.is_empty() => {
                 completed += 1;
-                failed += u64::from(!matches!(answer.said, Said::Up(_)));
-                Event::Answered(id, answer)
+                failed += u64::from(!matches!(answer.result, CheckResult::Up(_)));
+                Event::CheckCompleted(id, answer)
             }
             () = tokio::time::sleep(pause) => Event::Tick,
         };
@@ -145,18 +145,18 @@ fn resident_kib() -> Result<u64> {
 }
 
 fn http_probe() -> Probe {
-    let (path, status, version) = ("/".to_owned(), vec![200..=200], HttpVersion::New);
-    Probe::Http(Http { path, host: None, version, status, digest: None, regex: None, no_regex: None, tls: None })
+    let (path, status, version) = ("/".to_owned(), vec![200..=200], HttpVersion::Http11);
+    Probe::Http(HttpProbe { path, host: None, version, status, digest: None, regex: None, no_regex: None, tls: None })
 }
 
 /// A service whose servers are each checked once per second.
-pub fn service(servers: u32, probe: &Probe) -> Service {
+pub fn service(servers: u32, probe: &Probe) -> ServiceConfig {
     let second = Duration::from_secs(1);
     let check = Check {
         probe: probe.clone(),
-        way: Way::default(),
+        connect: ConnectOptions::default(),
         interval: second,
-        again: second,
+        retry_interval: second,
         timeout: second,
         warmup: second,
         fall: 2,
@@ -164,20 +164,20 @@ pub fn service(servers: u32, probe: &Probe) -> Service {
         slow: None,
         loss: None,
     };
-    let server = |n: u32| Server {
+    let server = |n: u32| RealServerConfig {
         address: (Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 0).to_bits() + n), PORT).into(),
         weight: 1,
         forwarding: Forwarding::Nat,
         checks: vec![check.clone()],
         inhibit_on_failure: false,
-        upper: 0,
-        lower: 0,
+        upper_threshold: 0,
+        lower_threshold: 0,
         alpha: false,
         notify_up: None,
         notify_down: None,
         mail: false,
     };
-    Service {
+    ServiceConfig {
         vip: "web".to_owned(),
         listen: vec![ServiceKey::Address(Protocol::Tcp, SocketAddr::from(([203, 0, 113, 10], PORT)).into())],
         protocol: Protocol::Tcp,
@@ -204,6 +204,6 @@ pub fn service(servers: u32, probe: &Probe) -> Service {
 }
 
 /// A configuration of one service with TCP checks.
-pub fn services(servers: u32) -> BTreeMap<String, Service> {
+pub fn services(servers: u32) -> BTreeMap<String, ServiceConfig> {
     [("bench".to_owned(), service(servers, &Probe::Tcp))].into()
 }

@@ -3,8 +3,8 @@
 use anyhow::{Context, Result};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Process;
-use hamesh_lab::legacy::{self, Dialect};
-use hamesh_lab::scene::Scene;
+use hamesh_lab::legacy::{self, VrrpVariant};
+use hamesh_lab::scene::Topology;
 use hamesh_lab::workdir::fresh_dir;
 use nix::sys::signal::Signal;
 use std::fs;
@@ -65,12 +65,12 @@ impl Pair for Cluster {
 
     fn restart_master(&mut self) -> Result<()> {
         self.start(0, &[])?;
-        self.wait_whole(0)
+        self.wait_connected(0)
     }
 }
 
 struct KeepalivedPair<'a> {
-    scene: &'a Scene,
+    scene: &'a Topology,
     program: &'a Path,
     setting: &'a Setting,
     processes: [Option<Process>; 2],
@@ -79,7 +79,7 @@ struct KeepalivedPair<'a> {
 impl KeepalivedPair<'_> {
     fn start(&mut self, number: usize) -> Result<()> {
         let (host, priority) = (&self.scene.directors[number].host, self.setting.priorities[number]);
-        let process = legacy::start_every(host, self.program, Dialect::V3, priority, None, self.setting.interval)?;
+        let process = legacy::start_with_interval(host, self.program, VrrpVariant::V3, priority, None, self.setting.interval)?;
         self.processes[number] = Some(process);
         Ok(())
     }
@@ -107,12 +107,12 @@ impl Pair for KeepalivedPair<'_> {
 }
 
 /// Returns the longest outage of each run, sorted.
-fn outages(scene: &Scene, pair: &mut dyn Pair, shutdown: Shutdown, runs: u32) -> Result<Vec<Duration>> {
+fn outages(scene: &Topology, pair: &mut dyn Pair, shutdown: Shutdown, runs: u32) -> Result<Vec<Duration>> {
     let mut outages = Vec::new();
     for _ in 0..runs {
         let first = scene.directors[0].host.name();
         let deadline = Instant::now() + SETTLE_TIMEOUT;
-        while scene.settled(STABLE_TIME, SETTLE_TIMEOUT)? != first {
+        while scene.wait_stable_service(STABLE_TIME, SETTLE_TIMEOUT)? != first {
             anyhow::ensure!(Instant::now() < deadline, "{first} did not take the VIP");
         }
         let from = Instant::now();
@@ -129,17 +129,17 @@ fn outages(scene: &Scene, pair: &mut dyn Pair, shutdown: Shutdown, runs: u32) ->
     Ok(outages)
 }
 
-fn plug(scene: &Scene, plugged: bool) {
-    scene.lan.plug(scene.directors[0].lan, plugged);
-    scene.mesh.plug(scene.directors[0].mesh, plugged);
+fn plug(scene: &Topology, plugged: bool) {
+    scene.lan.set_plugged(scene.directors[0].lan, plugged);
+    scene.mesh.set_plugged(scene.directors[0].mesh, plugged);
 }
 
-fn measure(scene: &Scene, pair: &mut dyn Pair, runs: u32) -> Result<[Vec<Duration>; 2]> {
+fn measure(scene: &Topology, pair: &mut dyn Pair, runs: u32) -> Result<[Vec<Duration>; 2]> {
     Ok([outages(scene, pair, Shutdown::Planned, runs)?, outages(scene, pair, Shutdown::Crash, runs)?])
 }
 
 pub fn run(options: &Options) -> Result<()> {
-    let keepalived_path = legacy::keepalived().context("keepalived is not installed")?;
+    let keepalived_path = legacy::find_program_path().context("keepalived is not installed")?;
     let hamesh_path = Path::new(env!("CARGO_BIN_EXE_hamesh"));
     let dir = fresh_dir("failover")?;
     println!("Median and maximum outage in {} runs", options.runs);
@@ -153,11 +153,11 @@ pub fn run(options: &Options) -> Result<()> {
             number += 1;
             let dir = dir.join(format!("{number}-{name}"));
             fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
-            Scene::set(&dir, 1)
+            Topology::new(&dir, 1)
         };
         let hamesh = {
             let scene = new_scene("hamesh")?;
-            let toml = cluster_toml(Dialect::V3, &setting.priorities)
+            let toml = cluster_toml(VrrpVariant::V3, &setting.priorities)
                 .replace("profile = \"default\"", &format!("profile = \"{}\"", setting.profile))
                 .replace("interval = \"1s\"", &format!("interval = \"{}ms\"", millis(setting.interval)?));
             let mut cluster = Cluster::form(&scene, hamesh_path, &toml, |_| {})?;

@@ -7,12 +7,12 @@
 
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::realtime;
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::gate::{Devices, Gate};
-use hamesh_lab::gated::Cable;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::gate::{GateConfig, Gate};
+use hamesh_lab::gated::GateFixture;
 use hamesh_lab::host::Netns;
 use hamesh_lab::{VIP, VIP6};
-use hamesh_raft::command::{Definition, Family, GateId};
+use hamesh_raft::command::{GroupDefinition, Family, GateId};
 use rtnetlink::LinkVeth;
 use rustix::time::{ClockId, clock_gettime};
 use std::net::{IpAddr, Ipv6Addr};
@@ -57,15 +57,15 @@ struct Trial {
 }
 
 /// Returns `None` if the gate stayed closed because opening it took too long.
-fn run_trial(cable: &mut Cable, lease: Duration, flush: bool) -> Result<Option<Trial>> {
-    let end = Moment::now() + lease;
+fn run_trial(cable: &mut GateFixture, lease: Duration, flush: bool) -> Result<Option<Trial>> {
+    let end = LeaseInstant::now() + lease;
     let started = wall_clock();
     let (deadline, nominal) = (started + lease, started + (lease * ARMED_PERCENT / 100).saturating_sub(ARMED_MARGIN));
     if !cable.arm(end)? {
         return Ok(None);
     }
-    cable.stop()?;
-    cable.answered()?;
+    cable.freeze()?;
+    cable.take_last_reply_time()?;
     if flush {
         let flushed = cable.director().run(|| Ok(Command::new("nft").args(["flush", "ruleset"]).status()?))?;
         ensure!(flushed.success(), "nft flush ruleset: {flushed}");
@@ -73,7 +73,7 @@ fn run_trial(cable: &mut Cable, lease: Duration, flush: bool) -> Result<Option<T
     let (mut last, mut probed, mut longest_gap) = (None, wall_clock(), Duration::ZERO);
     let mut next = Instant::now();
     while probed < deadline + PROBE_TAIL {
-        cable.ask()?;
+        cable.send_probe()?;
         let now = wall_clock();
         // A gap matters only after the gate should have closed.
         if now > nominal {
@@ -82,9 +82,9 @@ fn run_trial(cable: &mut Cable, lease: Duration, flush: bool) -> Result<Option<T
         probed = now;
         next = (next + PROBE_INTERVAL).max(Instant::now());
         thread::sleep(next.saturating_duration_since(Instant::now()));
-        last = cable.answered()?.or(last);
+        last = cable.take_last_reply_time()?.or(last);
     }
-    cable.go_on()?;
+    cable.thaw()?;
     let last = last.context("no reply: the gate was never open")?;
     let relative = |at: Duration| {
         let (at, deadline) = (at.as_micros().cast_signed(), deadline.as_micros().cast_signed());
@@ -115,9 +115,9 @@ pub fn run(options: &Options) -> Result<()> {
 fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usize> {
     let trials_per_worker = options.trials.div_ceil(options.lanes);
     let worker = move || -> Result<(Vec<Trial>, usize)> {
-        let mut cable = Cable::lay(vip)?;
+        let mut cable = GateFixture::start(vip)?;
         // Keeps the client's scheduling delays out of the results.
-        realtime::raise(realtime::INTERFACES);
+        realtime::enable(realtime::NETLINK_THREAD_PRIORITY);
         let (mut trials, mut flushed) = (Vec::new(), 0);
         for number in 0..trials_per_worker {
             let flush = cable.is_persistent() && number % 10 == 5;
@@ -184,21 +184,21 @@ fn measure_updates() -> Result<()> {
             let v6 =
                 (0..vips / 2).map(|number| Ipv6Addr::new(0xfd09, 0, 0, 0, 0, 0, 1, u16::try_from(number).unwrap_or(0)));
             let groups = [
-                Definition { family: Family::V4, vrid: 51, addresses: v4.collect() },
-                Definition { family: Family::V6, vrid: 51, addresses: v6.map(IpAddr::V6).collect() },
+                GroupDefinition { family: Family::V4, vrid: 51, addresses: v4.collect() },
+                GroupDefinition { family: Family::V6, vrid: 51, addresses: v6.map(IpAddr::V6).collect() },
             ];
             let mut gate =
-                Gate::acquire()?.install(GateId(1), &groups, &Devices { vrrp: names, ..Devices::default() })?;
+                Gate::acquire()?.install(GateId(1), &groups, &GateConfig { vrrp_interfaces: names, ..GateConfig::default() })?;
             gate.hold(&groups)?;
             let mut times = Vec::new();
             for _ in 0..RENEWALS {
                 let start = Instant::now();
                 // A renewal that was reverted for being too slow is still a valid sample.
-                gate.arm(Moment::now() + Duration::from_secs(1)).ok();
+                gate.arm(LeaseInstant::now() + Duration::from_secs(1)).ok();
                 times.push(start.elapsed());
             }
             let start = Instant::now();
-            gate.put_back()?;
+            gate.repair()?;
             Ok((times, start.elapsed()))
         })?;
         times.sort_unstable();

@@ -114,7 +114,7 @@ impl Director {
     }
 
     fn config_path(&self) -> PathBuf {
-        legacy::configuration_of(&self.host)
+        legacy::config_path(&self.host)
     }
 
     /// Polls one service, because reading the whole table is slow. Returns when it first matched.
@@ -159,7 +159,7 @@ impl Director {
         let mut program = start(&self.host)?;
         let from = self.wait_service(&table, &first, &program)?;
         let done = self.wait_table(&table, &program)?;
-        let mut cpu = vec![program.cpu()];
+        let mut cpu = vec![program.cpu_time()];
 
         let mut small_reloads = Vec::new();
         for one in 2..2 + SMALL_RELOADS {
@@ -172,7 +172,7 @@ impl Director {
             self.wait_table(&table, &program)?;
         }
         small_reloads.sort_unstable();
-        cpu.push(program.cpu());
+        cpu.push(program.cpu_time());
 
         weights = Weights { all: 7, one: 7 };
         let table = expected_table(weights);
@@ -180,8 +180,8 @@ impl Director {
         let signalled = Instant::now();
         program.signal(Signal::SIGHUP)?;
         let full_reload = self.wait_table(&table, &program)? - signalled;
-        cpu.push(program.cpu());
-        let resident = program.resident();
+        cpu.push(program.cpu_time());
+        let resident = program.resident_bytes();
 
         let signalled = Instant::now();
         program.signal(Signal::SIGTERM)?;
@@ -211,10 +211,10 @@ impl Director {
 }
 
 pub fn run(dir: &Path) -> Result<()> {
-    let program = legacy::keepalived().context("keepalived is not installed")?;
+    let program = legacy::find_program_path().context("keepalived is not installed")?;
     println!("{SERVICES} services with {SERVERS} servers");
     let mut director = Director::new("keepalived", dir)?;
-    let keepalived = director.measure(|host| legacy::run_whole(host, &program)).context("measuring keepalived")?;
+    let keepalived = director.measure(|host| legacy::run_with_lvs(host, &program)).context("measuring keepalived")?;
     let mut director = Director::new("hamesh", dir)?;
     fs::write(director.config_path(), keepalived_conf(Weights { all: 1, one: 1 })?)?;
     single_node::init(&director.host)?;

@@ -4,10 +4,10 @@
 
 use super::checks::process_cpu_time;
 use anyhow::{Context, Result, ensure};
-use hamesh::config::service::HealthMesh;
-use hamesh::health::{Action, Answer, Event, Health, Said, Share};
-use hamesh_fencing::clock::Moment;
-use hamesh_gossip::{Gossip, INTERVAL, Wire, of_the_living};
+use hamesh::config::service::HealthConfig;
+use hamesh::health::{Action, CheckReport, Event, HealthMonitor, CheckResult, WeightAdjustment};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gossip::{Gossip, INTERVAL, GossipTransport, live_facts};
 use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -58,12 +58,12 @@ struct MemoryWire {
     shared: Arc<Shared>,
 }
 
-impl Wire for MemoryWire {
+impl GossipTransport for MemoryWire {
     fn send(&self, to: NodeId, bytes: Vec<u8>) {
         self.shared.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         let peer = lock(&self.shared.peers).get(&to).cloned();
         if let Some(peer) = peer {
-            peer.hear(self.me, bytes);
+            peer.receive(self.me, bytes);
         }
     }
 }
@@ -75,7 +75,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Mirrors the daemon's health thread. Publishes the number of servers in the director's table to `table`.
 async fn run_director(
     me: NodeId,
-    mut health: Health,
+    mut health: HealthMonitor,
     gossip: Arc<Gossip>,
     shared: Arc<Shared>,
     table: watch::Sender<usize>,
@@ -83,21 +83,21 @@ async fn run_director(
     let mut facts = gossip.facts();
     let mut events = vec![Event::Tick];
     if me == NodeId(1) {
-        events.push(Event::Holds(["web".to_owned()].into()));
+        events.push(Event::HeldGroups(["web".to_owned()].into()));
     }
     loop {
         while let Some(event) = events.pop() {
-            for action in health.handle(Moment::now(), event) {
+            for action in health.handle(LeaseInstant::now(), event) {
                 match action {
-                    Action::Ask(id, target) => {
+                    Action::RunCheck(id, target) => {
                         let fails = server_index(target.address) == shared.failing.load(Ordering::Relaxed);
                         let own =
-                            u32::try_from(server_index(target.address) % 253).map_or(Share::Configured, Share::Exactly);
-                        let share = if shared.weights { own } else { Share::Configured };
-                        let result = if fails { Said::Down("no".to_owned()) } else { Said::Up(share) };
-                        events.push(Event::Answered(id, Answer { said: result, took: Duration::ZERO }));
+                            u32::try_from(server_index(target.address) % 253).map_or(WeightAdjustment::Configured, WeightAdjustment::Absolute);
+                        let share = if shared.weights { own } else { WeightAdjustment::Configured };
+                        let result = if fails { CheckResult::Down("no".to_owned()) } else { CheckResult::Up(share) };
+                        events.push(Event::CheckCompleted(id, CheckReport { result, elapsed: Duration::ZERO }));
                     }
-                    Action::Say(key, value) => {
+                    Action::Publish(key, value) => {
                         if key.starts_with("seen") {
                             lock(&shared.reports).push(Instant::now());
                         }
@@ -106,21 +106,21 @@ async fn run_director(
                             None => gossip.remove_fact(key),
                         }
                     }
-                    Action::Want(wanted) => {
+                    Action::SetServices(wanted) => {
                         let size = wanted["web"].values().map(|service| service.servers.len()).sum();
                         table.send_replace(size);
                     }
-                    Action::Tell(_) | Action::Short(..) => {}
+                    Action::Notify(_) | Action::PathDegraded(..) => {}
                 }
             }
         }
-        let pause = Moment::now().wait(health.next_deadline());
+        let pause = LeaseInstant::now().wait_time(health.next_deadline());
         events.push(tokio::select! {
             changed = facts.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                Event::Facts(of_the_living(&facts.borrow_and_update()))
+                Event::Gossip(live_facts(&facts.borrow_and_update()))
             }
             () = sleep(pause) => Event::Tick,
         });
@@ -156,7 +156,7 @@ async fn measure(options: &Options) -> Result<()> {
         let wire = Arc::new(MemoryWire { me, shared: shared.clone() });
         let gossip = Arc::new(Gossip::start(me, 1, "bench", nodes.clone(), wire, INTERVAL).await?);
         lock(&shared.peers).insert(me, gossip.clone());
-        let health = Health::new(Moment::now(), me, HealthMesh::default(), &services);
+        let health = HealthMonitor::new(LeaseInstant::now(), me, HealthConfig::default(), &services);
         let (sender, table) = watch::channel(0);
         tokio::spawn(run_director(me, health, gossip, shared.clone(), sender));
         tables.push(table);

@@ -48,7 +48,7 @@ trait Pair {
 
 impl Pair for Cluster {
     fn processes(&self) -> Result<[&Process; 2]> {
-        Ok([self.running(0)?, self.running(1)?])
+        Ok([self.process(0)?, self.process(1)?])
     }
 
     fn kill_master(&mut self) -> Result<()> {
@@ -124,10 +124,10 @@ fn measure(network: &Network, size: Size, seconds: u64, pair: &mut dyn Pair) -> 
     }
     sleep(PHASE_PAUSE);
     let window = Duration::from_secs(seconds);
-    let before = pair.processes()?.map(Process::cpu);
+    let before = pair.processes()?.map(Process::cpu_time);
     let adverts = network.capture_adverts(window, size)?;
-    let after = pair.processes()?.map(Process::cpu);
-    let memory = pair.processes()?.map(|process| process.resident() >> 20);
+    let after = pair.processes()?.map(Process::cpu_time);
+    let memory = pair.processes()?.map(|process| process.resident_bytes() >> 20);
     let cpu = [0, 1].map(|one| (after[one].saturating_sub(before[one])).as_secs_f64() / window.as_secs_f64());
     let owners = network.watch_owners()?;
     pair.kill_master()?;

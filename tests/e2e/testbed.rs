@@ -7,8 +7,8 @@ use hamesh::health::ServiceStatus;
 use hamesh_lab::VIP;
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::Dialect;
-use hamesh_lab::scene::{PRIORITIES, Scene};
+use hamesh_lab::legacy::VrrpVariant;
+use hamesh_lab::scene::{PRIORITIES, Topology};
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -34,13 +34,13 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct Testbed {
     pub cluster: Cluster,
-    pub scene: Scene,
+    pub scene: Topology,
     started: Instant,
 }
 
 impl Testbed {
     /// Starts a cluster with `start`, and waits until `owner` has the VIP.
-    pub fn new(scene: Scene, owner: &str, start: impl FnOnce(&Scene) -> Result<Cluster>) -> Result<Self> {
+    pub fn new(scene: Topology, owner: &str, start: impl FnOnce(&Topology) -> Result<Cluster>) -> Result<Self> {
         let started = Instant::now();
         let cluster = start(&scene)?;
         scene.wait_owner(owner)?;
@@ -48,12 +48,12 @@ impl Testbed {
     }
 
     /// Three directors and a witness, with the VIP on lb1.
-    pub fn form(scene: Scene, config: &str) -> Result<Self> {
+    pub fn form(scene: Topology, config: &str) -> Result<Self> {
         Self::new(scene, "lb1", |scene| Cluster::form(scene, hamesh(), config, |_| {}))
     }
 
     /// As [`Self::form`], for a configuration with services.
-    pub fn form_without_ipvs(scene: Scene, config: &str) -> Result<Self> {
+    pub fn form_without_ipvs(scene: Topology, config: &str) -> Result<Self> {
         Self::new(scene, "lb1", |scene| Cluster::form_without_ipvs(scene, hamesh(), config))
     }
 
@@ -107,7 +107,7 @@ impl Testbed {
     pub fn wait_failover(&self, owner: &str, label: &str) -> Result<()> {
         let start = Instant::now();
         self.scene.wait_owner(owner)?;
-        let first_reply = self.scene.observer.first_answer(start, |host| host == owner).unwrap_or(start);
+        let first_reply = self.scene.observer.first_reply(start, |host| host == owner).unwrap_or(start);
         report_latency(label, first_reply - start);
         Ok(())
     }
@@ -118,18 +118,18 @@ impl Testbed {
     }
 
     pub fn ensure_never_two_owners(&self) -> Result<()> {
-        let overlap = self.scene.observer.two_owners(self.started, Instant::now(), |_| true);
+        let overlap = self.scene.observer.overlap(self.started, Instant::now(), |_| true);
         ensure!(overlap.is_zero(), "the VIP had two owners for {overlap:?}");
         Ok(())
     }
 }
 
-pub fn network(dir: &Path) -> Result<Scene> {
-    Scene::set_for(dir, 1, VIP.into(), PROBE_INTERVAL)
+pub fn network(dir: &Path) -> Result<Topology> {
+    Topology::with_vip(dir, 1, VIP.into(), PROBE_INTERVAL)
 }
 
 /// A `cluster.toml` that ends inside the VIP group's table. Its 3 s lease outlasts the stalls of an overloaded machine.
-pub fn base_config(dialect: Dialect) -> String {
+pub fn base_config(dialect: VrrpVariant) -> String {
     cluster_toml(dialect, &PRIORITIES).replace(r#"profile = "default""#, r#"profile = "wan""#)
 }
 
@@ -142,8 +142,8 @@ pub fn ip(host: &Host, arguments: &str) -> Result<String> {
 /// Creates an interface that carries no traffic.
 pub fn add_uplink(host: &Host) -> Result<()> {
     ip(host, &format!("link add {UPLINK} type veth peer name {UPLINK_PEER}"))?;
-    host.set_up(UPLINK, true)?;
-    host.set_up(UPLINK_PEER, true)?;
+    host.set_link_up(UPLINK, true)?;
+    host.set_link_up(UPLINK_PEER, true)?;
     wait_until("carrier", || ip(host, &format!("link show {UPLINK}")).is_ok_and(|link| link.contains("state UP")))
 }
 

@@ -2,23 +2,23 @@
 
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::{Host, Process, find_program};
-use hamesh_lab::legacy::{self, Auth, Dialect};
+use hamesh_lab::legacy::{self, Auth, VrrpVariant};
 use hamesh_lab::observer::Observer;
-use hamesh_lab::scene::routers;
+use hamesh_lab::scene::router_addresses;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::fs;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-pub const V3: Dialect = Dialect::V3;
-pub const V3_IPV6: Dialect = Dialect { ipv6: true, ..V3 };
-pub const V3_VMAC: Dialect = Dialect { mac: true, ..V3 };
-pub const V3_IPV6_VMAC: Dialect = Dialect { mac: true, ..V3_IPV6 };
-pub const V3_UNICAST: Dialect = Dialect { unicast: true, ..V3 };
-pub const V2: Dialect = Dialect::V2;
-pub const V2_PASSWORD: Dialect = Dialect { auth: Auth::Pass, ..V2 };
-pub const V2_AH: Dialect = Dialect { auth: Auth::Ah, ..V2 };
+pub const V3: VrrpVariant = VrrpVariant::V3;
+pub const V3_IPV6: VrrpVariant = VrrpVariant { ipv6: true, ..V3 };
+pub const V3_VMAC: VrrpVariant = VrrpVariant { vmac: true, ..V3 };
+pub const V3_IPV6_VMAC: VrrpVariant = VrrpVariant { vmac: true, ..V3_IPV6 };
+pub const V3_UNICAST: VrrpVariant = VrrpVariant { unicast: true, ..V3 };
+pub const V2: VrrpVariant = VrrpVariant::V2;
+pub const V2_PASSWORD: VrrpVariant = VrrpVariant { auth: Auth::Pass, ..V2 };
+pub const V2_AH: VrrpVariant = VrrpVariant { auth: Auth::Ah, ..V2 };
 
 /// The advertisement interval of `cluster_toml` and FRR, and the shortest that VRRPv2 allows.
 pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(hamesh_lab::ADVERT_SECONDS as u64);
@@ -30,17 +30,17 @@ pub const SHORT_INTERVAL: Duration = Duration::from_millis(400);
 pub const TAKEOVER_ADVERTS: usize = 5;
 
 /// The shortest advertisement interval that tests use with `dialect`.
-pub fn shortest_interval(dialect: Dialect) -> Duration {
+pub fn shortest_interval(dialect: VrrpVariant) -> Duration {
     if dialect.version == 2 { DEFAULT_INTERVAL } else { SHORT_INTERVAL }
 }
 
 /// The dialect as part of a test name, for example `v3_ipv6_vmac_unicast`.
-pub fn dialect_name(dialect: Dialect) -> String {
+pub fn dialect_name(dialect: VrrpVariant) -> String {
     let suffixes = [
         (dialect.ipv6, "_ipv6"),
         (dialect.auth == Auth::Pass, "_password"),
         (dialect.auth == Auth::Ah, "_ah"),
-        (dialect.mac, "_vmac"),
+        (dialect.vmac, "_vmac"),
         (dialect.unicast, "_unicast"),
     ];
     let suffixes: String = suffixes.into_iter().filter_map(|(applies, suffix)| applies.then_some(suffix)).collect();
@@ -86,7 +86,7 @@ pub fn is_director(host: &str) -> bool {
 
 /// Fails if two directors have owned the VIP at the same time since `from`.
 pub fn ensure_no_director_overlap(observer: &Observer, from: Instant) -> Result<()> {
-    let overlap = observer.two_owners(from, Instant::now(), is_director);
+    let overlap = observer.overlap(from, Instant::now(), is_director);
     ensure!(overlap.is_zero(), "two directors owned the VIP for {overlap:?}");
     Ok(())
 }
@@ -108,8 +108,8 @@ pub fn wait_logged<T>(host: &Host, daemon: &str, phrase: &str, action: impl FnOn
 
 /// Starts keepalived with the host's `keepalived.conf`, and waits until it enters its first VRRP state.
 pub fn start_keepalived(host: &Host) -> Result<Process> {
-    let program = legacy::keepalived().context("keepalived is not installed")?;
-    wait_logged(host, "keepalived", "Entering ", || legacy::run(host, &program))
+    let program = legacy::find_program_path().context("keepalived is not installed")?;
+    wait_logged(host, "keepalived", "Entering ", || legacy::run_vrrp_only(host, &program))
 }
 
 /// Sends SIGTERM and waits for the exit.
@@ -121,7 +121,7 @@ pub fn stop_keepalived(mut keepalived: Process) -> Result<()> {
 
 /// The options of a keepalived instance that advertises from `source` to every other director by unicast.
 pub fn unicast_options(source: IpAddr) -> String {
-    let (_, directors) = routers(source.is_ipv6());
+    let (_, directors) = router_addresses(source.is_ipv6());
     let peers: String = directors.iter().filter(|peer| **peer != source).map(|peer| format!("{peer}\n")).collect();
     format!("unicast_src_ip {source}\nunicast_peer {{\n{peers}}}\n")
 }

@@ -8,21 +8,21 @@ use super::said::Heard;
 use super::sets::{self, Contents, Elements, Pair};
 use super::survey::Found;
 use super::wall::WallClock;
-use super::{Devices, Gate, GateError, after, refusal, unread};
-use hamesh_raft::command::{Definition, GateId};
+use super::{GateConfig, Gate, GateError, after, refusal, unread};
+use hamesh_raft::command::{GroupDefinition, GateId};
 use netlink_packet_netfilter::nftables::NfTablesMessageType;
 use rustix::io::Errno;
 use std::fmt;
 use std::net::IpAddr;
 
 /// The right to the gate of this network namespace, before it is decided what becomes of the one that may be there.
-pub struct Keeper {
+pub struct LockedRuleset {
     kernel: Kernel,
     lock: Lock,
     found: Option<(GateId, Found)>,
 }
 
-impl Keeper {
+impl LockedRuleset {
     pub(super) fn acquire() -> Result<Self, GateError> {
         let found = Kernel::find();
         let found = found.map_err(|source| GateError::Io { what: "open a netlink socket for nftables", source })?;
@@ -47,7 +47,7 @@ impl Keeper {
     }
 
     /// The gate that an earlier run left here, if it is whole. What it holds is open until its session ends.
-    pub fn found(&self) -> Option<GateId> {
+    pub fn existing_gate(&self) -> Option<GateId> {
         self.found.map(|(id, _)| id)
     }
 
@@ -56,12 +56,12 @@ impl Keeper {
     ///
     /// # Errors
     /// The kernel could not be asked.
-    pub fn strays(&mut self, groups: &[Definition]) -> Result<Vec<IpAddr>, GateError> {
+    pub fn stale_addresses(&mut self, groups: &[GroupDefinition]) -> Result<Vec<IpAddr>, GateError> {
         if self.found.is_none() {
             return Ok(Vec::new());
         }
         let strays =
-            self.kernel.contents(Pair::Guarded).map_err(unread)?.without(&Contents::of(groups, &Devices::default()));
+            self.kernel.contents(Pair::Guarded).map_err(unread)?.without(&Contents::of(groups, &GateConfig::default()));
         Ok(strays.addresses.into_iter().collect())
     }
 
@@ -69,7 +69,7 @@ impl Keeper {
     ///
     /// # Errors
     /// The kernel could not be asked.
-    pub fn stray_devices(&mut self, devices: &Devices) -> Result<Vec<String>, GateError> {
+    pub fn stale_devices(&mut self, devices: &GateConfig) -> Result<Vec<String>, GateError> {
         if self.found.is_none() {
             return Ok(Vec::new());
         }
@@ -82,7 +82,7 @@ impl Keeper {
     ///
     /// # Errors
     /// As [`Keeper::strays`].
-    pub fn holds_only(&mut self, groups: &[Definition], devices: &Devices) -> Result<bool, GateError> {
+    pub fn holds_only(&mut self, groups: &[GroupDefinition], devices: &GateConfig) -> Result<bool, GateError> {
         Ok(self.found.is_some()
             && Contents::of(groups, devices).contains(&self.kernel.contents(Pair::Held).map_err(unread)?))
     }
@@ -92,11 +92,11 @@ impl Keeper {
     ///
     /// # Errors
     /// [`GateError::NotFound`]; the kernel's own. Then acquire again and [`Keeper::install`].
-    pub fn adopt(mut self, groups: &[Definition], devices: &Devices) -> Result<Gate, GateError> {
+    pub fn adopt(mut self, groups: &[GroupDefinition], devices: &GateConfig) -> Result<Gate, GateError> {
         let (id, found) = self.found.ok_or(GateError::NotFound)?;
         let guarded = Contents::of(groups, devices);
         let there = self.kernel.contents(Pair::Held).map_err(unread)?;
-        let is_held = |group: &&Definition| there.contains(&Contents::of(std::slice::from_ref(*group), devices));
+        let is_held = |group: &&GroupDefinition| there.contains(&Contents::of(std::slice::from_ref(*group), devices));
         let held: Vec<_> = groups.iter().filter(is_held).cloned().collect();
         let kept = Contents::of(&held, devices);
         let first = self.kernel.clearing_egress().map_err(unread)?;
@@ -116,7 +116,7 @@ impl Keeper {
     ///
     /// # Errors
     /// The kernel's own, which names what it refused.
-    pub fn install(mut self, id: GateId, groups: &[Definition], devices: &Devices) -> Result<Gate, GateError> {
+    pub fn install(mut self, id: GateId, groups: &[GroupDefinition], devices: &GateConfig) -> Result<Gate, GateError> {
         let guarded = Contents::of(groups, devices);
         let first = self.kernel.clearing().map_err(unread)?;
         self.write(id, true, groups, devices, Vec::new(), |abilities, names| {
@@ -139,9 +139,9 @@ impl Keeper {
         mut self,
         id: GateId,
         persistent: bool,
-        groups: &[Definition],
-        devices: &Devices,
-        held: Vec<Definition>,
+        groups: &[GroupDefinition],
+        devices: &GateConfig,
+        held: Vec<GroupDefinition>,
         requests: impl Fn(Abilities, &[String]) -> Vec<Request>,
     ) -> Result<Gate, GateError> {
         let wall = WallClock::watch()?;
@@ -204,8 +204,8 @@ pub(super) fn weaker(abilities: Abilities, requests: &[Request], failure: &Failu
     None
 }
 
-impl fmt::Debug for Keeper {
+impl fmt::Debug for LockedRuleset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Keeper").field("found", &self.found()).finish_non_exhaustive()
+        f.debug_struct("Keeper").field("found", &self.existing_gate()).finish_non_exhaustive()
     }
 }

@@ -23,11 +23,11 @@ impl Lock {
     pub(super) fn take() -> Result<Self, GateError> {
         let bind = ULogMessage::Config(vec![ConfigCmd::Bind.into()]);
         let bind = encode(NetfilterProtoFamily::Unspec, GROUP, bind, NLM_F_ACK);
-        let socket = Socket::new(NETLINK_NETFILTER).map_err(GateError::NoLock)?;
+        let socket = Socket::new(NETLINK_NETFILTER).map_err(GateError::LockUnavailable)?;
         match request(&socket, &bind) {
             Ok(()) => Ok(Self(socket)),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(GateError::Locked),
-            Err(error) => Err(GateError::NoLock(error)),
+            Err(error) => Err(GateError::LockUnavailable(error)),
         }
     }
 }

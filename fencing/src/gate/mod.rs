@@ -35,14 +35,14 @@ mod tests;
 mod wall;
 
 pub use conntrack::delete_nat_mappings;
-pub use keeper::Keeper;
+pub use keeper::LockedRuleset;
 pub use rules::NAME as TABLE_NAME;
-pub use said::Said;
+pub use said::ObservedAdvertisement;
 pub use survey::{flowtables, is_mesh_untracked};
 
-use crate::clock::Moment;
+use crate::clock::LeaseInstant;
 use batch::{Failure, Kernel, Request};
-use hamesh_raft::command::{Definition, GateId};
+use hamesh_raft::command::{GroupDefinition, GateId};
 use lock::Lock;
 use repair::spare;
 use rules::{Abilities, Table};
@@ -71,7 +71,7 @@ pub enum GateError {
     Locked,
     /// The kernel does not provide the lock.
     #[error("cannot lock this network namespace: {0}. Run `modprobe nfnetlink_log`")]
-    NoLock(io::Error),
+    LockUnavailable(io::Error),
     /// The kernel has no nf_tables, and could not load it as a module.
     #[error(
         "cannot fence VIPs: this kernel has no nf_tables, which every director needs. Run `modprobe nf_tables`, or boot \
@@ -92,7 +92,7 @@ pub enum GateError {
     Unguarded(IpAddr),
     /// The kernel refused.
     #[error("the kernel refused to {step}: {source}")]
-    Refused {
+    Rejected {
         /// What was asked of it.
         step: String,
         /// Its answer.
@@ -111,37 +111,37 @@ pub enum GateError {
 /// The network devices that a gate looks at beside the host as a whole. One that is not there is gated when it comes, before
 /// Linux 6.16 from the next [`Gate::interfaces_changed`] on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Devices {
+pub struct GateConfig {
     /// Where adverts go out: what packet sockets send there is gated too.
-    pub vrrp: Vec<String>,
+    pub vrrp_interfaces: Vec<String>,
     /// The device with the virtual MAC of a group: nothing enters or leaves it while the group is shut.
-    pub virtual_macs: Vec<(Definition, String)>,
+    pub virtual_macs: Vec<(GroupDefinition, String)>,
     /// Somebody else makes the devices with virtual MACs, whenever it likes. What its packet sockets send on one is
     /// gated on the interface below, as far as it is of a VIP, and its adverts are noted for [`Gate::said`].
-    pub made_elsewhere: bool,
+    pub guard_mode: bool,
     /// The local UDP endpoints of the mesh, which are exempted from source NAT to a VIP.
-    pub mesh: Vec<SocketAddr>,
+    pub mesh_endpoints: Vec<SocketAddr>,
     /// The firewall marks of IPVS services. Marked packets are only delivered while the session lives.
     pub service_marks: BTreeSet<u32>,
 }
 
-impl Devices {
+impl GateConfig {
     /// Each once: the kernel refuses one that is named twice.
     fn names(&self) -> Vec<String> {
-        let with_mac = self.virtual_macs.iter().filter(|_| !self.made_elsewhere).map(|(_, device)| device.clone());
-        let names: BTreeSet<String> = self.vrrp.iter().cloned().chain(with_mac).collect();
+        let with_mac = self.virtual_macs.iter().filter(|_| !self.guard_mode).map(|(_, device)| device.clone());
+        let names: BTreeSet<String> = self.vrrp_interfaces.iter().cloned().chain(with_mac).collect();
         names.into_iter().collect()
     }
 
     /// The additional rules of guard mode.
     fn guard_rules(&self) -> Vec<Request> {
-        let rules = chains::record_adverts().into_iter().filter(|_| self.made_elsewhere);
+        let rules = chains::record_adverts().into_iter().filter(|_| self.guard_mode);
         rules.map(|rule| rules::rule(Table::Inet, chains::RECORD_ADVERTS, rule)).collect()
     }
 
     fn elements(&self) -> Elements {
         let padded = |[high, low]: [u8; 2]| [high, low, 0, 0];
-        let mesh = self.mesh.iter().map(|endpoint| (endpoint.ip(), padded(endpoint.port().to_be_bytes())));
+        let mesh = self.mesh_endpoints.iter().map(|endpoint| (endpoint.ip(), padded(endpoint.port().to_be_bytes())));
         let mut elements = sets::per_family(Set::Mesh, mesh);
         elements.insert(Set::ServiceMarks, self.service_marks.iter().map(|mark| mark.to_ne_bytes().into()).collect());
         elements
@@ -155,13 +155,13 @@ pub struct Gate {
     wall: WallClock,
     id: GateId,
     abilities: Abilities,
-    groups: Vec<Definition>,
-    devices: Devices,
-    held: Vec<Definition>,
+    groups: Vec<GroupDefinition>,
+    devices: GateConfig,
+    held: Vec<GroupDefinition>,
     /// The sets written by [`Gate::serve_locally`] and [`Gate::refuse`].
     options: Elements,
     /// What the session was last armed for.
-    deadline: Option<Moment>,
+    deadline: Option<LeaseInstant>,
     /// The generation of the rule set that our own last commit made, as long as it surely made one.
     generation: Option<u32>,
     /// What routers on this host have said.
@@ -176,15 +176,15 @@ impl Gate {
     /// # Errors
     /// [`GateError::Locked`] if another director runs here; [`GateError::Owned`]. Either passes by itself when a process
     /// before this one is still ending, or had just started a child: ask again. [`GateError::NoNfTables`]. No privilege for netlink.
-    pub fn acquire() -> Result<Keeper, GateError> {
-        Keeper::acquire()
+    pub fn acquire() -> Result<LockedRuleset, GateError> {
+        LockedRuleset::acquire()
     }
 
     /// Whether this kernel has what a gate is made of.
     ///
     /// # Errors
     /// It does not say so to everybody: no privilege for netlink.
-    pub fn is_possible() -> Result<bool, GateError> {
+    pub fn is_supported() -> Result<bool, GateError> {
         Ok(Kernel::find().map_err(unread)?.is_some())
     }
 
@@ -194,12 +194,12 @@ impl Gate {
     }
 
     /// Whether no other process can change the gate, and it outlives this one (Linux 6.9).
-    pub fn persistent(&self) -> bool {
+    pub fn is_persistent(&self) -> bool {
         self.abilities.persistent
     }
 
     /// Whether what packet sockets send on the VRRP interfaces is gated too (Linux 5.16).
-    pub fn sees_packet_sockets(&self) -> bool {
+    pub fn fences_packet_sockets(&self) -> bool {
         self.abilities.egress
     }
 
@@ -209,7 +209,7 @@ impl Gate {
     }
 
     /// The groups that are held, whether or not the session lives.
-    pub fn held(&self) -> &[Definition] {
+    pub fn held(&self) -> &[GroupDefinition] {
         &self.held
     }
 
@@ -218,23 +218,23 @@ impl Gate {
     /// # Errors
     /// [`GateError::Late`]: the deadline is nearer than 23 ms, and nothing was changed; or this took longer than 10 ms and 1 % of
     /// what was left, and the session was ended at once. Otherwise what was armed before stays armed.
-    pub fn arm(&mut self, deadline: Moment) -> Result<(), GateError> {
+    pub fn arm(&mut self, deadline: LeaseInstant) -> Result<(), GateError> {
         // The tables may have been replaced by a saved copy, which holds other VIPs.
-        if self.check()? {
+        if self.is_intact()? {
             match self.timed(deadline, Vec::new()) {
-                Err(GateError::Refused { .. }) if !self.persistent() => {}
+                Err(GateError::Rejected { .. }) if !self.is_persistent() => {}
                 result => return result,
             }
         }
         self.deadline = Some(deadline);
-        self.put_back()
+        self.repair()
     }
 
     /// Lets `groups` answer while the session lives. They stay held until dropped, however many sessions pass.
     ///
     /// # Errors
     /// [`GateError::Unguarded`] for an address that is in no group of [`Gate::guard`]; the kernel's own.
-    pub fn hold(&mut self, groups: &[Definition]) -> Result<(), GateError> {
+    pub fn hold(&mut self, groups: &[GroupDefinition]) -> Result<(), GateError> {
         let contents = Contents::of(groups, &self.devices);
         let guarded = Contents::of(&self.groups, &self.devices);
         if let Some(address) = contents.addresses.difference(&guarded.addresses).next() {
@@ -247,7 +247,7 @@ impl Gate {
         let result = if is_there { self.commit(&add) } else { self.change(&add) };
         self.settle(result).inspect_err(|error| {
             // Otherwise they may be open, and are to be dropped.
-            if matches!(error, GateError::Refused { .. }) {
+            if matches!(error, GateError::Rejected { .. }) {
                 self.held = before;
             }
         })
@@ -258,7 +258,7 @@ impl Gate {
     ///
     /// # Errors
     /// As [`Gate::hold`]. Where it is not known what the kernel has done, the whole gate is shut.
-    pub fn amend(&mut self, before: &[Definition], after: &[Definition]) -> Result<(), GateError> {
+    pub fn amend(&mut self, before: &[GroupDefinition], after: &[GroupDefinition]) -> Result<(), GateError> {
         let kept = self.held.iter().filter(|group| !before.contains(group));
         let held: Vec<_> = kept.chain(after).cloned().collect();
         let [there, wanted, guarded] =
@@ -276,11 +276,11 @@ impl Gate {
         match self.settle(result) {
             // Written anew, and shut until it is armed.
             Ok(()) | Err(GateError::Late) => Ok(()),
-            Err(error @ GateError::Refused { .. }) => {
+            Err(error @ GateError::Rejected { .. }) => {
                 self.held = before;
                 Err(error)
             }
-            Err(error) => self.shut().and(Err(error)),
+            Err(error) => self.close().and(Err(error)),
         }
     }
 
@@ -288,7 +288,7 @@ impl Gate {
     ///
     /// # Errors
     /// The kernel's own; then the groups are open until the deadline at most.
-    pub fn drop_hold(&mut self, groups: &[Definition]) -> Result<(), GateError> {
+    pub fn release(&mut self, groups: &[GroupDefinition]) -> Result<(), GateError> {
         let (gone, kept): (Vec<_>, Vec<_>) =
             self.held.iter().cloned().partition(|held| groups.iter().any(|group| group.covers(held)));
         // Two groups on two interfaces can have the same VRID.
@@ -310,7 +310,7 @@ impl Gate {
     ///
     /// # Errors
     /// The kernel's own; then what is held is open until the deadline at most.
-    pub fn shut(&mut self) -> Result<(), GateError> {
+    pub fn close(&mut self) -> Result<(), GateError> {
         let before = (std::mem::take(&mut self.held), self.deadline.take());
         let requests = [everywhere(rules::shut), sets::replace(&Contents::default().elements(Pair::Held))].concat();
         let result = self.change(&requests);
@@ -322,7 +322,7 @@ impl Gate {
     ///
     /// # Errors
     /// The kernel's own.
-    pub fn guard(&mut self, groups: &[Definition], devices: &Devices) -> Result<(), GateError> {
+    pub fn reconfigure(&mut self, groups: &[GroupDefinition], devices: &GateConfig) -> Result<(), GateError> {
         self.look_at(devices)?;
         let guarded = Contents::of(groups, &self.devices);
         let held: Vec<_> =
@@ -338,7 +338,7 @@ impl Gate {
     ///
     /// # Errors
     /// The kernel's own.
-    pub fn serve_locally(&mut self, addresses: &[IpAddr], members: &[[u8; 6]]) -> Result<(), GateError> {
+    pub fn set_localnode(&mut self, addresses: &[IpAddr], members: &[[u8; 6]]) -> Result<(), GateError> {
         let mut elements = sets::addresses(Set::Localnode, addresses);
         elements.insert(Set::DirectorMacs, members.iter().map(Vec::from).collect());
         self.set_options(elements)
@@ -348,7 +348,7 @@ impl Gate {
     ///
     /// # Errors
     /// The kernel's own.
-    pub fn refuse(&mut self, addresses: &[IpAddr]) -> Result<(), GateError> {
+    pub fn set_no_accept(&mut self, addresses: &[IpAddr]) -> Result<(), GateError> {
         self.set_options(sets::addresses(Set::NoAccept, addresses))
     }
 
@@ -360,7 +360,7 @@ impl Gate {
     }
 
     /// Gates what packet sockets send on `devices`.
-    fn look_at(&mut self, devices: &Devices) -> Result<(), GateError> {
+    fn look_at(&mut self, devices: &GateConfig) -> Result<(), GateError> {
         let mut requests = self.kernel.clearing_egress().map_err(unread)?;
         let names = self.kernel.egress(devices, self.abilities);
         requests.extend(rules::egress(self.abilities, &names));
@@ -393,7 +393,7 @@ impl Gate {
     pub fn rearm_wall_clock(&mut self) -> Result<(), GateError> {
         if self.wall.stepped()?
             && let Some(deadline) = self.deadline
-            && !Moment::now().reached(deadline)
+            && !LeaseInstant::now().reached(deadline)
         {
             return self.arm(deadline);
         }
@@ -410,16 +410,16 @@ impl Gate {
     }
 
     /// Commits `first` and the session's renewal for `deadline`, in time or not at all.
-    fn timed(&mut self, deadline: Moment, first: Vec<Request>) -> Result<(), GateError> {
+    fn timed(&mut self, deadline: LeaseInstant, first: Vec<Request>) -> Result<(), GateError> {
         let mut requests = first;
-        let start = Moment::now();
+        let start = LeaseInstant::now();
         // The wall clock is read first: being stopped between the two readings only makes both ends earlier.
         let wall = WallClock::now();
-        let span = arming(Moment::now(), deadline).ok_or(GateError::Late)?;
+        let span = arming(LeaseInstant::now(), deadline).ok_or(GateError::Late)?;
         requests
             .extend(everywhere(|table| rules::arm(table, span, wall.saturating_sub(MAX_BACKWARD_STEP)..wall + span)));
         let result = self.change(&requests);
-        if Moment::now().reached(start + slowest(start.until(deadline))) {
+        if LeaseInstant::now().reached(start + slowest(start.until(deadline))) {
             self.deadline = None;
             self.change(&everywhere(rules::shut))?;
             return Err(GateError::Late);
@@ -433,7 +433,7 @@ impl Gate {
     /// only where the gate is not persistent.
     fn settle(&mut self, result: Result<(), GateError>) -> Result<(), GateError> {
         match result {
-            Err(GateError::Refused { .. }) if !self.persistent() => self.put_back(),
+            Err(GateError::Rejected { .. }) if !self.is_persistent() => self.repair(),
             result => result,
         }
     }
@@ -462,7 +462,7 @@ fn after(generation: u32) -> u32 {
 }
 
 /// How long a session may be armed that ends at `deadline`; nothing when it is too near.
-fn arming(now: Moment, deadline: Moment) -> Option<Duration> {
+fn arming(now: LeaseInstant, deadline: LeaseInstant) -> Option<Duration> {
     let span = (now.until(deadline) * SLEW_PERCENT / 100).checked_sub(MARGIN)?;
     // Zero would be an element without end.
     (span.as_millis() > 0).then_some(span)
@@ -489,7 +489,7 @@ fn refusal(requests: &[Request], failure: Failure) -> GateError {
             let first = refused.into_iter().min_by_key(|(place, _)| *place);
             let (place, errno) = first.unwrap_or((requests.len(), rustix::io::Errno::INVAL));
             let step = requests.get(place).map_or_else(|| "commit the nftables rule set".into(), Request::to_string);
-            GateError::Refused { step, source: errno.into() }
+            GateError::Rejected { step, source: errno.into() }
         }
     }
 }

@@ -4,7 +4,7 @@ use super::batch::Request;
 use super::rules;
 use super::sets::{self, Contents, Elements, Pair};
 use super::{Gate, GateError, after, arming, everywhere, refusal, unread};
-use crate::clock::Moment;
+use crate::clock::LeaseInstant;
 use hamesh_raft::command::GateId;
 use std::io;
 
@@ -14,7 +14,7 @@ impl Gate {
     ///
     /// # Errors
     /// The kernel could not be asked.
-    pub fn check(&mut self) -> Result<bool, GateError> {
+    pub fn is_intact(&mut self) -> Result<bool, GateError> {
         let Some((_, frame)) = &self.spare else { return Ok(true) };
         let generation = self.kernel.generation().map_err(unread)?;
         if self.generation == Some(generation) {
@@ -45,7 +45,7 @@ impl Gate {
     ///
     /// # Errors
     /// As [`Gate::arm`].
-    pub fn put_back(&mut self) -> Result<(), GateError> {
+    pub fn repair(&mut self) -> Result<(), GateError> {
         let names = self.kernel.egress(&self.devices, self.abilities);
         if self.spare.as_ref().is_none_or(|(interfaces, _)| *interfaces != names) {
             self.spare = spare(self.id, self.abilities, names.clone());
@@ -60,7 +60,7 @@ impl Gate {
         self.kernel.commit(&requests).map_err(|failure| refusal(&requests, failure))?;
         self.generation = Some(after(before));
         match self.deadline {
-            Some(deadline) if arming(Moment::now(), deadline).is_some() => self.timed(deadline, Vec::new()),
+            Some(deadline) if arming(LeaseInstant::now(), deadline).is_some() => self.timed(deadline, Vec::new()),
             Some(_) | None => Ok(()),
         }
     }

@@ -9,7 +9,7 @@ use super::batch::Kernel;
 use super::rules::Table;
 use super::sets::{Set, device_name};
 use super::{Gate, GateError, unread};
-use crate::clock::Moment;
+use crate::clock::LeaseInstant;
 use hamesh_raft::command::Family;
 use netlink_packet_netfilter::nftables::SetElementAttribute;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const DEVICE: usize = 16;
 
 /// The last time that a virtual router was advertised with a priority.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct ObservedAdvertisement {
     /// Out of which device.
     pub device: String,
     /// Over which family.
@@ -43,15 +43,15 @@ impl Gate {
     ///
     /// # Errors
     /// The kernel could not be asked.
-    pub fn said(&mut self) -> Result<Vec<Said>, GateError> {
-        let now = Moment::now();
+    pub fn observed_advertisements(&mut self) -> Result<Vec<ObservedAdvertisement>, GateError> {
+        let now = LeaseInstant::now();
         for family in Family::ALL {
             for (word, left) in self.kernel.said(family).map_err(unread)? {
                 self.said.insert(word, now + left);
             }
         }
         self.said.retain(|_, until| !now.reached(*until));
-        let said = self.said.iter().map(|((device, family, vrid, priority), until)| Said {
+        let said = self.said.iter().map(|((device, family, vrid, priority), until)| ObservedAdvertisement {
             device: device.clone(),
             family: *family,
             vrid: *vrid,
@@ -66,7 +66,7 @@ impl Gate {
 type Word = (String, Family, u8, u8);
 /// What was heard, and until when it is known. The kernel forgets all of it with a gate that somebody has flushed, and a keepalived
 /// that has not been heard since is no less MASTER.
-pub(super) type Heard = BTreeMap<Word, Moment>;
+pub(super) type Heard = BTreeMap<Word, LeaseInstant>;
 
 impl Kernel {
     /// With how long each is known yet.

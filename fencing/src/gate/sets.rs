@@ -1,11 +1,11 @@
 //! The sets of the gate, and the requests that change them.
 
-use super::Devices;
+use super::GateConfig;
 use super::batch::Request;
 use super::chains::DESTINATION_TAG;
 use super::datatype::{Datatype, key_layout, set_user_data};
 use super::rules::{NAME, Table};
-use hamesh_raft::command::{Definition, Family};
+use hamesh_raft::command::{GroupDefinition, Family};
 use netlink_packet_core::NLM_F_CREATE;
 use netlink_packet_netfilter::nftables::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -164,8 +164,8 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    pub(super) fn of(groups: &[Definition], devices: &Devices) -> Self {
-        let is_of = |(group, _): &&(Definition, String)| groups.iter().any(|one| group.covers(one));
+    pub(super) fn of(groups: &[GroupDefinition], devices: &GateConfig) -> Self {
+        let is_of = |(group, _): &&(GroupDefinition, String)| groups.iter().any(|one| group.covers(one));
         let with_mac = devices.virtual_macs.iter().filter(is_of);
         Self {
             devices: with_mac.map(|(_, device)| device.clone()).collect(),

@@ -1,6 +1,6 @@
 //! What of ours is in the kernel.
 
-use super::Devices;
+use super::GateConfig;
 use super::batch::{self, Kernel, Request};
 use super::chains::{ACCEPT_IF_LEASED, EGRESS, LEASE};
 use super::expression::drop_packet;
@@ -69,7 +69,7 @@ impl Kernel {
     }
 
     /// The devices that egress is to look at, as far as this kernel takes them.
-    pub(super) fn egress(&self, devices: &Devices, abilities: Abilities) -> Vec<String> {
+    pub(super) fn egress(&self, devices: &GateConfig, abilities: Abilities) -> Vec<String> {
         let mut names = devices.names();
         names.retain(|name| abilities.absent || self.has_interface(name));
         names

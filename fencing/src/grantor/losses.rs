@@ -3,8 +3,8 @@
 //! Every node keeps this account from the applied state, so the next leader has it too. A free group is granted to the best
 //! candidate whatever it has lost: only taking a group from somebody who serves it is held back.
 
-use crate::clock::Moment;
-use hamesh_raft::command::{GroupName, NodeId, Token};
+use crate::clock::LeaseInstant;
+use hamesh_raft::command::{GroupName, NodeId, FencingToken};
 use hamesh_raft::state::State;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,16 +26,16 @@ pub(super) struct Losses {
 /// A grant as it was when it was seen first.
 #[derive(Clone, Debug, Hash)]
 struct Granted {
-    token: Token,
+    token: FencingToken,
     node: NodeId,
     priority: u8,
-    at: Moment,
+    at: LeaseInstant,
 }
 
 #[derive(Clone, Debug, Hash)]
 struct Count {
     losses: u32,
-    last: Moment,
+    last: LeaseInstant,
 }
 
 impl Losses {
@@ -45,7 +45,7 @@ impl Losses {
 
     /// Compares the state with the last one. A loss is what nobody ordered and no better candidate asked for: the priority
     /// that counts is the one that the group was granted with, so one that falls and rises again is a cause of losses.
-    pub(super) fn applied(&mut self, now: Moment, state: &State) {
+    pub(super) fn applied(&mut self, now: LeaseInstant, state: &State) {
         let memory = self.longest * 2;
         self.counts.retain(|_, count| now.since(count.last) < memory);
         let Self { grants, counts, .. } = self;
@@ -74,16 +74,16 @@ impl Losses {
     }
 
     /// When this node applied the current grant of `group`, whether or not it was the leader then.
-    pub(super) fn granted_at(&self, group: &str) -> Option<Moment> {
+    pub(super) fn granted_at(&self, group: &str) -> Option<LeaseInstant> {
         self.grants.get(group).map(|grant| grant.at)
     }
 
-    pub(super) fn all(&self, now: Moment) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
+    pub(super) fn all(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
         self.counts.keys().map(|(group, node)| ((group.clone(), *node), self.of(now, group, *node))).collect()
     }
 
     /// How often the node has lost the group of late, and how long it may not ask for it yet.
-    pub(super) fn of(&self, now: Moment, group: &str, node: NodeId) -> (u32, Duration) {
+    pub(super) fn of(&self, now: LeaseInstant, group: &str, node: NodeId) -> (u32, Duration) {
         let Some(count) = self.counts.get(&(group.to_owned(), node)) else { return (0, Duration::ZERO) };
         let past = now.since(count.last);
         if past >= self.longest * 2 {
@@ -93,7 +93,7 @@ impl Losses {
     }
 }
 
-fn seen(now: Moment, state: &State, group: &str) -> Option<Granted> {
+fn seen(now: LeaseInstant, state: &State, group: &str) -> Option<Granted> {
     let (holder, node) = (state.holder(group)?, state.holder_node(group)?);
     let priority = state.groups.get(group)?.candidates.get(&holder.sid).map_or(0, |candidate| candidate.priority);
     Some(Granted { token: holder.token, node, priority, at: now })

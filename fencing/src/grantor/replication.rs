@@ -2,7 +2,7 @@
 //!
 //! Heartbeats alone do not show this: a follower whose disk hangs may still respond to them.
 
-use crate::clock::Moment;
+use crate::clock::LeaseInstant;
 use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -27,15 +27,15 @@ pub(super) struct Replication {
     pub(super) reachable: BTreeSet<NodeId>,
     progress: LogProgress,
     /// Since when each follower has been unreachable, or has lacked committed entries without writing any.
-    waiting_since: BTreeMap<NodeId, Moment>,
+    waiting_since: BTreeMap<NodeId, LeaseInstant>,
     /// The indexes of pending entries, and when they were appended.
-    uncommitted: VecDeque<(u64, Moment)>,
+    uncommitted: VecDeque<(u64, LeaseInstant)>,
     /// How long the last commit took.
     commit_latency: Duration,
 }
 
 impl Replication {
-    pub(super) fn update(&mut self, now: Moment, progress: LogProgress) {
+    pub(super) fn update(&mut self, now: LeaseInstant, progress: LogProgress) {
         if progress.appended > self.progress.appended {
             self.uncommitted.push_back((progress.appended, now));
         }
@@ -53,17 +53,17 @@ impl Replication {
 
     /// Extends timeouts while commits are slow. A follower that is as slow as the quorum has not failed, and it may have
     /// to finish one flush before it starts the next.
-    pub(super) fn allowance(&self, now: Moment) -> Duration {
+    pub(super) fn allowance(&self, now: LeaseInstant) -> Duration {
         let pending = self.uncommitted.front().map_or(Duration::ZERO, |(_, appended)| now.since(*appended));
         self.commit_latency.max(pending) * 2
     }
 
-    pub(super) fn is_stalled(&self, now: Moment, node: NodeId) -> bool {
+    pub(super) fn is_stalled(&self, now: LeaseInstant, node: NodeId) -> bool {
         self.waiting_since.get(&node).is_some_and(|since| now.since(*since) >= STALL_TIMEOUT + self.allowance(now))
     }
 
     /// The nodes that would apply a new entry promptly.
-    pub(super) fn replicating(&self, now: Moment) -> BTreeSet<NodeId> {
+    pub(super) fn replicating(&self, now: LeaseInstant) -> BTreeSet<NodeId> {
         self.reachable.iter().copied().filter(|node| !self.is_stalled(now, *node)).collect()
     }
 }

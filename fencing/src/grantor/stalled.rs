@@ -1,34 +1,34 @@
 //! Moves groups away from a holder that renews its lease but is cut off from the log (V14).
 
 use super::{Action, Grantor, KNOWN_WITHIN};
-use crate::clock::Moment;
-use crate::message::{Change, Relayed};
-use hamesh_raft::command::{Command, NodeId, Sid};
+use crate::clock::LeaseInstant;
+use crate::message::{GrantChange, RelayedProposal};
+use hamesh_raft::command::{Command, NodeId, SessionId};
 use hamesh_raft::state::Session;
 use std::cell::OnceCell;
 
 impl Grantor {
     /// Proposes a change on behalf of `from`, unless it has taken effect or concerns another node's grant.
-    pub(super) fn propose_relayed(&self, from: NodeId, Relayed { group, token, change }: Relayed) -> Option<Action> {
+    pub(super) fn propose_relayed(&self, from: NodeId, RelayedProposal { group, token, change }: RelayedProposal) -> Option<Action> {
         let leadership = self.leadership?;
-        let mut grants = self.state.holder(&group).into_iter().chain(self.state.heir(&group));
+        let mut grants = self.state.holder(&group).into_iter().chain(self.state.successor(&group));
         let sid = grants.find(|grant| grant.token == token)?.sid;
         self.state.sessions.get(&sid).filter(|session| session.node == from)?;
         let command = match change {
             // No successor is named here. One Grant then covers all the groups that became free.
-            Change::Release { to } => {
+            GrantChange::Release { to } => {
                 Command::Release { group, token, to: to.filter(|to| *to == sid && self.replicating.contains(&from)) }
             }
-            Change::Priority(priority) => {
+            GrantChange::Priority(priority) => {
                 let old = self.state.groups.get(&group)?.candidates.get(&sid).filter(|old| old.priority != priority)?;
-                Command::Candidate { sid, group, definition: old.definition.clone(), priority, preempt: old.preempt }
+                Command::DeclareCandidacy { sid, group, definition: old.definition.clone(), priority, preempt: old.preempt }
             }
         };
         Some(Action::Propose(leadership, command))
     }
 
     /// The index of an entry that moves a group to or from `sid`, if the session is to be fenced for not applying it.
-    pub(super) fn overdue_handover(&self, now: Moment, sid: Sid, session: &Session) -> Option<u64> {
+    pub(super) fn overdue_handover(&self, now: LeaseInstant, sid: SessionId, session: &Session) -> Option<u64> {
         let index = if self.replication.is_stalled(now, session.node) {
             *self.latest.get(&sid)?
         } else {
@@ -40,7 +40,7 @@ impl Grantor {
     }
 
     /// A Fence ends all grants of a session. A planned move must not take down a VIP that no other node can serve.
-    fn is_worth_fencing(&self, sid: Sid) -> bool {
+    fn is_worth_fencing(&self, sid: SessionId) -> bool {
         let taken = OnceCell::new();
         let candidates = |group| self.candidates(group, &self.state, &taken);
         self.state.held_by(sid).all(|(group, holder)| candidates(group).others(holder).next().is_some())

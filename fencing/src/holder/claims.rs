@@ -3,12 +3,12 @@
 mod amendment;
 
 use super::{Action, Wish};
-use crate::clock::Moment;
-use crate::message::{Change, Relayed};
-use crate::record::MayAct;
+use crate::clock::LeaseInstant;
+use crate::message::{GrantChange, RelayedProposal};
+use crate::record::LeaseRecord;
 use amendment::Amendment;
-use hamesh_raft::command::{Command, Definition, GroupName, NodeId, Sid, Token};
-use hamesh_raft::state::{Holder, State};
+use hamesh_raft::command::{Command, GroupDefinition, GroupName, NodeId, SessionId, FencingToken};
+use hamesh_raft::state::{Grant, State};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,28 +20,28 @@ const AT_ONCE: usize = 32;
 pub(super) struct Claims {
     groups: BTreeMap<GroupName, Claim>,
     /// The may-act record's pairs: written before a claim, removed before its Release is sent.
-    pairs: BTreeSet<(GroupName, Token)>,
+    pairs: BTreeSet<(GroupName, FencingToken)>,
     /// Tokens that were put into a Release: never claimed again, whatever became of the Release (H1).
-    released: BTreeSet<Token>,
+    released: BTreeSet<FencingToken>,
     /// Who has said that its gate is shut for what this session is the heir of, by token.
-    ceded: BTreeSet<(NodeId, Token)>,
+    ceded: BTreeSet<(NodeId, FencingToken)>,
     /// Grants up to this index may have been released by a killed predecessor. `None`: not known yet.
     predecessor_until: Option<u64>,
     /// The entry whose state what is resumed was recorded by.
     recorded_by: u64,
     /// What is resumed goes on until then though nobody has said yet whether it is wanted: a thousand virtual routers take their time.
-    unasked_until: Option<Moment>,
+    unasked_until: Option<LeaseInstant>,
 }
 
 #[derive(Clone, Debug, Hash)]
 struct Claim {
-    token: Token,
+    token: FencingToken,
     step: Step,
     /// Of one that is held.
     amendment: Option<Amendment>,
     /// This session itself, where it needs a newer token.
-    to: Option<Sid>,
-    proposed: Option<Moment>,
+    to: Option<SessionId>,
+    proposed: Option<LeaseInstant>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -55,25 +55,25 @@ enum Step {
 }
 
 impl Claim {
-    fn is_ours(&self, group: &str, sid: Sid, state: &State) -> bool {
-        let given = state.holder(group).into_iter().chain(state.heir(group));
+    fn is_ours(&self, group: &str, sid: SessionId, state: &State) -> bool {
+        let given = state.holder(group).into_iter().chain(state.successor(group));
         given.into_iter().any(|holder| holder.sid == sid && holder.token == self.token)
     }
 }
 
 impl Claims {
     /// Of a session that this process has opened: every grant to it is newer.
-    pub(super) fn new(sid: Sid) -> Self {
+    pub(super) fn new(sid: SessionId) -> Self {
         Self { predecessor_until: Some(sid.0), ..Self::default() }
     }
 
     /// Of a session that a killed predecessor has opened. Until `unasked_until` it may not be known what is wanted of it.
-    pub(super) fn resumed(record: MayAct, unasked_until: Moment) -> Self {
+    pub(super) fn resumed(record: LeaseRecord, unasked_until: LeaseInstant) -> Self {
         let resumed = |token| Claim { token, step: Step::Resumed, amendment: None, to: None, proposed: None };
-        let groups = record.pairs.iter().map(|(group, token)| (group.clone(), resumed(*token))).collect();
+        let groups = record.grants.iter().map(|(group, token)| (group.clone(), resumed(*token))).collect();
         Self {
             groups,
-            pairs: record.pairs,
+            pairs: record.grants,
             recorded_by: record.applied,
             unasked_until: Some(unasked_until),
             ..Self::default()
@@ -82,7 +82,7 @@ impl Claims {
 
     /// Whether the gate may be armed: everything it holds open is ours by the applied state. Before our registration is
     /// applied, a resumed pair that is missing there may just not have been replayed yet.
-    pub(super) fn may_arm(&self, sid: Sid, state: &State) -> bool {
+    pub(super) fn may_arm(&self, sid: SessionId, state: &State) -> bool {
         self.predecessor_until.is_some() || self.groups.iter().all(|(group, claim)| claim.is_ours(group, sid, state))
     }
 
@@ -96,7 +96,7 @@ impl Claims {
         self.predecessor_until.get_or_insert(index);
     }
 
-    pub(super) fn claimed(&mut self, group: &str, token: Token) -> bool {
+    pub(super) fn claimed(&mut self, group: &str, token: FencingToken) -> bool {
         match self.groups.get_mut(group) {
             Some(claim) if claim.token == token && claim.step == Step::Claiming => {
                 claim.step = Step::Held;
@@ -106,7 +106,7 @@ impl Claims {
         }
     }
 
-    pub(super) fn unclaimed(&mut self, group: &str, token: Token) {
+    pub(super) fn unclaimed(&mut self, group: &str, token: FencingToken) {
         if let Some(claim) = self.groups.get_mut(group).filter(|claim| claim.token == token) {
             (claim.step, claim.proposed) = (Step::Releasing, None);
         }
@@ -116,17 +116,17 @@ impl Claims {
         *self = Self::default();
     }
 
-    pub(super) fn ceded(&mut self, by: NodeId, token: Token) {
+    pub(super) fn ceded(&mut self, by: NodeId, token: FencingToken) {
         self.ceded.insert((by, token));
     }
 
     /// What was ceded is settled by the state of this index, if it is not still to come.
     pub(super) fn forget_ceded(&mut self, index: u64, state: &State) {
-        let is_heir = |token| state.groups.values().any(|group| group.heir.as_ref().is_some_and(|h| h.token == token));
+        let is_heir = |token| state.groups.values().any(|group| group.successor.as_ref().is_some_and(|h| h.token == token));
         self.ceded.retain(|(_, token)| token.index > index || is_heir(*token));
     }
 
-    pub(super) fn held(&self) -> BTreeMap<GroupName, Token> {
+    pub(super) fn held(&self) -> BTreeMap<GroupName, FencingToken> {
         self.groups.iter().filter(|(_, c)| c.step == Step::Held).map(|(group, c)| (group.clone(), c.token)).collect()
     }
 
@@ -163,7 +163,7 @@ impl Claims {
     }
 
     /// Unclaims what the applied state no longer gives this session.
-    pub(super) fn forget_lost(&mut self, sid: Sid, state: &State, actions: &mut Vec<Action>) {
+    pub(super) fn forget_lost(&mut self, sid: SessionId, state: &State, actions: &mut Vec<Action>) {
         self.groups.retain(|group, claim| {
             let ours = claim.is_ours(group, sid, state);
             match claim.step {
@@ -182,13 +182,13 @@ impl Claims {
     #[expect(clippy::too_many_arguments, reason = "the whole of what a claim depends on")]
     pub(super) fn settle(
         &mut self,
-        now: Moment,
-        sid: Sid,
+        now: LeaseInstant,
+        sid: SessionId,
         state: &State,
-        stopping: Option<Moment>,
+        stopping: Option<LeaseInstant>,
         wishes: &BTreeMap<GroupName, Wish>,
         actions: &mut Vec<Action>,
-        record: MayAct,
+        record: LeaseRecord,
     ) {
         self.forget_lost(sid, state, actions);
         let mut room = AT_ONCE.saturating_sub(self.groups.values().filter(|c| c.step == Step::Claiming).count());
@@ -196,12 +196,12 @@ impl Claims {
         let may_be_unasked = stopping.is_none() && self.unasked_until.is_some_and(|until| !now.reached(until));
         for (group, holder) in self.given(sid, state) {
             let (token, definition) = (holder.token, &holder.definition);
-            let has_heir = state.heir(group).is_some_and(|heir| heir.sid != sid);
+            let has_heir = state.successor(group).is_some_and(|heir| heir.sid != sid);
             let wish = wishes.get(group).filter(|wish| wish.wanted && stopping.is_none() && !has_heir);
             if let Some(wish) = wish
                 && let Some(claim) = self.groups.get_mut(group).filter(|claim| claim.token == token)
                 && let Some(target) =
-                    claim.target(group, holder, &wish.candidate.definition, || taken.get_or_init(|| state.taken()))
+                    claim.target(group, holder, &wish.candidate.definition, || taken.get_or_init(|| state.held_addresses()))
             {
                 // An heir is to be the holder first.
                 if state.holder(group) == Some(holder) {
@@ -267,9 +267,9 @@ impl Claims {
     }
 
     /// What this session may act for: what it holds, and what it is the heir of and was ceded.
-    fn given<'a>(&self, sid: Sid, state: &'a State) -> Vec<(&'a GroupName, &'a Holder)> {
+    fn given<'a>(&self, sid: SessionId, state: &'a State) -> Vec<(&'a GroupName, &'a Grant)> {
         let given = state.groups.iter().filter_map(|(name, group)| {
-            let heir = group.heir.as_ref().filter(|heir| {
+            let heir = group.successor.as_ref().filter(|heir| {
                 let claimed = self.groups.get(name).is_some_and(|claim| claim.token == heir.token);
                 let ceded = |by| self.ceded.contains(&(by, heir.token));
                 claimed || state.holder_node(name).is_some_and(ceded)
@@ -281,42 +281,42 @@ impl Claims {
     }
 
     /// Tells the heirs of this session's groups, if all that comes to them under one token is shut for good.
-    pub(super) fn cessions(&self, sid: Sid, state: &State) -> Vec<Action> {
-        let mut shut: BTreeMap<(NodeId, Token), bool> = BTreeMap::new();
+    pub(super) fn cessions(&self, sid: SessionId, state: &State) -> Vec<Action> {
+        let mut shut: BTreeMap<(NodeId, FencingToken), bool> = BTreeMap::new();
         for (group, holder) in state.held_by(sid) {
-            let Some(heir) = state.heir(group) else { continue };
+            let Some(heir) = state.successor(group) else { continue };
             let Some(session) = state.sessions.get(&heir.sid) else { continue };
             let is_shut = |claim: &Claim| claim.token == holder.token && claim.step == Step::Releasing;
             *shut.entry((session.node, heir.token)).or_insert(true) &= self.groups.get(group).is_some_and(is_shut);
         }
-        shut.into_iter().filter(|(_, shut)| *shut).map(|((node, token), _)| Action::Cede(node, token)).collect()
+        shut.into_iter().filter(|(_, shut)| *shut).map(|((node, token), _)| Action::SendTransferReady(node, token)).collect()
     }
 
     /// The releases and priority changes of this session's groups that the applied state does not show yet.
-    pub(super) fn unapplied(&self, sid: Sid, state: &State, wishes: &BTreeMap<GroupName, Wish>) -> Vec<Relayed> {
+    pub(super) fn unapplied(&self, sid: SessionId, state: &State, wishes: &BTreeMap<GroupName, Wish>) -> Vec<RelayedProposal> {
         let unapplied = self.groups.iter().filter_map(|(group, claim)| {
             let change = match claim.step {
-                Step::Releasing => claim.proposed.map(|_| Change::Release { to: claim.to })?,
+                Step::Releasing => claim.proposed.map(|_| GrantChange::Release { to: claim.to })?,
                 Step::Held => {
                     let priority = wishes.get(group)?.candidate.priority;
                     let applied = state.groups.get(group)?.candidates.get(&sid)?.priority;
-                    (priority != applied).then_some(Change::Priority(priority))?
+                    (priority != applied).then_some(GrantChange::Priority(priority))?
                 }
                 Step::Resumed | Step::Claiming | Step::Unclaiming => return None,
             };
-            Some(Relayed { group: group.clone(), token: claim.token, change })
+            Some(RelayedProposal { group: group.clone(), token: claim.token, change })
         });
         unapplied.collect()
     }
 
     /// The record with the pairs of now, once for whatever follows it.
-    pub(super) fn recorded(&self, record: &MayAct) -> Action {
-        Action::Record(Some(MayAct { pairs: self.pairs.clone(), ..record.clone() }))
+    pub(super) fn recorded(&self, record: &LeaseRecord) -> Action {
+        Action::WriteRecord(Some(LeaseRecord { grants: self.pairs.clone(), ..record.clone() }))
     }
 
     /// The pairs leave the record before their heirs are told and their Releases are sent, each time: an earlier write may have
     /// failed. A Release is repeated until it is applied.
-    fn release(&mut self, now: Moment, state: &State, actions: &mut Vec<Action>, record: &MayAct) {
+    fn release(&mut self, now: LeaseInstant, state: &State, actions: &mut Vec<Action>, record: &LeaseRecord) {
         let mut releases = Vec::new();
         for (group, claim) in &mut self.groups {
             let due = claim.proposed.is_none_or(|at| now.since(at) >= super::PATIENCE);
@@ -338,7 +338,7 @@ impl Claims {
 }
 
 /// Whether another session stands for the group as it is.
-fn may_have_heir(group: &str, sid: Sid, definition: &Definition, state: &State) -> bool {
+fn may_have_heir(group: &str, sid: SessionId, definition: &GroupDefinition, state: &State) -> bool {
     let mut candidates = state.groups.get(group).into_iter().flat_map(|group| &group.candidates);
     candidates.any(|(other, candidate)| *other != sid && candidate.definition == *definition)
 }

@@ -1,7 +1,7 @@
 //! Collecting promises: which transmission a quorum has acked, and until when that lets the holder act.
 
-use super::Terms;
-use crate::clock::Moment;
+use super::LeaseTiming;
+use crate::clock::LeaseInstant;
 use crate::message::Ack;
 use hamesh_raft::command::NodeId;
 use hamesh_raft::membership::Membership;
@@ -12,10 +12,10 @@ use std::time::Duration;
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Promises {
     /// `t0 + L` of the best transmission that a quorum acked.
-    deadline: Option<Moment>,
+    deadline: Option<LeaseInstant>,
     /// When a session that no quorum ever acked is given up.
-    newborn_until: Option<Moment>,
-    next_send: Option<Moment>,
+    newborn_until: Option<LeaseInstant>,
+    next_send: Option<LeaseInstant>,
     seq: u64,
     in_flight: BTreeMap<u64, Transmission>,
     last_heard: Membership,
@@ -24,22 +24,22 @@ pub(super) struct Promises {
 
 #[derive(Clone, Debug, Hash)]
 struct Transmission {
-    t0: Moment,
+    t0: LeaseInstant,
     /// Acks count together only under one and the same membership (V5).
     acks: Vec<(Membership, BTreeSet<NodeId>)>,
 }
 
 impl Promises {
-    pub(super) fn begin(now: Moment, newborn_until: Moment) -> Self {
+    pub(super) fn begin(now: LeaseInstant, newborn_until: LeaseInstant) -> Self {
         Self { newborn_until: Some(newborn_until), next_send: Some(now), ..Self::default() }
     }
 
     /// Until when the holder may act.
-    pub(super) fn deadline(&self) -> Option<Moment> {
+    pub(super) fn deadline(&self) -> Option<LeaseInstant> {
         self.deadline
     }
 
-    pub(super) fn is_dead(&self, now: Moment) -> bool {
+    pub(super) fn is_dead(&self, now: LeaseInstant) -> bool {
         self.deadline.or(self.newborn_until).is_none_or(|end| now.reached(end))
     }
 
@@ -48,13 +48,13 @@ impl Promises {
         self.given_up = true;
     }
 
-    pub(super) fn next_deadline(&self, at_latest: Moment) -> Moment {
+    pub(super) fn next_deadline(&self, at_latest: LeaseInstant) -> LeaseInstant {
         let ends = [self.deadline.or(self.newborn_until), self.next_send.filter(|_| !self.given_up)];
-        ends.into_iter().flatten().fold(at_latest, Moment::earlier)
+        ends.into_iter().flatten().fold(at_latest, LeaseInstant::earlier)
     }
 
     /// The number of the transmission that is due now. `now` was read before it is sent.
-    pub(super) fn renew(&mut self, now: Moment, every: Duration) -> Option<u64> {
+    pub(super) fn renew(&mut self, now: LeaseInstant, every: Duration) -> Option<u64> {
         if self.given_up || !now.reached(self.next_send?) {
             return None;
         }
@@ -71,7 +71,7 @@ impl Promises {
     }
 
     /// The new deadline, if this ack completes a quorum that extends it.
-    pub(super) fn heard(&mut self, now: Moment, from: NodeId, ack: &Ack, terms: Terms) -> Option<Moment> {
+    pub(super) fn heard(&mut self, now: LeaseInstant, from: NodeId, ack: &Ack, terms: LeaseTiming) -> Option<LeaseInstant> {
         self.in_flight.retain(|_, sent| !now.reached(sent.t0 + terms.ttl));
         if ack.membership.index >= self.last_heard.index {
             self.last_heard = ack.membership.clone();
@@ -100,7 +100,7 @@ impl Promises {
         }
         // From now on the session may act, and says so at once: voters wait for that before they take it for one that cannot
         // know of its grants (V3), and it may be restarted again before the next renewal.
-        self.next_send = Some(if self.deadline.is_none() { now } else { t0 + terms.renew });
+        self.next_send = Some(if self.deadline.is_none() { now } else { t0 + terms.renew_interval });
         self.deadline = Some(renewed);
         Some(renewed)
     }

@@ -1,7 +1,7 @@
 //! Paces the proposals that a holder repeats over the lease port (V14).
 
-use crate::clock::Moment;
-use crate::message::Relayed;
+use crate::clock::LeaseInstant;
+use crate::message::RelayedProposal;
 use hamesh_raft::codec;
 use std::time::Duration;
 
@@ -15,18 +15,18 @@ const BATCH_BYTES: usize = 256;
 /// Cycles through the unapplied proposals, because a holder without the log cannot see which ones took effect.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct RelayTimer {
-    due: Option<Moment>,
+    due: Option<LeaseInstant>,
     /// How many proposals the current pass has sent.
     sent: usize,
 }
 
 impl RelayTimer {
-    pub(super) fn deadline(&self) -> Option<Moment> {
+    pub(super) fn deadline(&self) -> Option<LeaseInstant> {
         self.due
     }
 
     /// The part of `unapplied` to send now, if any.
-    pub(super) fn next_batch(&mut self, now: Moment, unapplied: &[Relayed]) -> Option<Vec<Relayed>> {
+    pub(super) fn next_batch(&mut self, now: LeaseInstant, unapplied: &[RelayedProposal]) -> Option<Vec<RelayedProposal>> {
         if unapplied.is_empty() {
             *self = Self::default();
             return None;
@@ -54,14 +54,14 @@ impl RelayTimer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::Change;
-    use hamesh_raft::command::Token;
+    use crate::message::GrantChange;
+    use hamesh_raft::command::FencingToken;
 
     #[test]
     fn thousand_releases_are_relayed_within_three_seconds() {
-        let (token, change) = (Token { lineage: 1, index: 5000 }, Change::Release { to: None });
-        let unapplied: Vec<_> = (0..1000).map(|n| Relayed { group: format!("VI_{n}"), token, change }).collect();
-        let (mut timer, mut now, mut sent) = (RelayTimer::default(), Moment::default(), Vec::new());
+        let (token, change) = (FencingToken { epoch: 1, index: 5000 }, GrantChange::Release { to: None });
+        let unapplied: Vec<_> = (0..1000).map(|n| RelayedProposal { group: format!("VI_{n}"), token, change }).collect();
+        let (mut timer, mut now, mut sent) = (RelayTimer::default(), LeaseInstant::default(), Vec::new());
         while sent.len() < unapplied.len() {
             now = timer.deadline().unwrap_or(now);
             let batch = timer.next_batch(now, &unapplied).unwrap_or_default();
@@ -69,6 +69,6 @@ mod tests {
             sent.extend(batch);
         }
         assert_eq!(sent, unapplied);
-        assert!(now.since(Moment::default()) < Duration::from_secs(3), "{now:?}");
+        assert!(now.since(LeaseInstant::default()) < Duration::from_secs(3), "{now:?}");
     }
 }

@@ -5,8 +5,8 @@
 //! queries the voters for the holder's last renewal.
 
 use super::Holder;
-use crate::message::{Ask, Tell};
-use hamesh_raft::command::{NodeId, Sid};
+use crate::message::{SessionQuery, SessionReport};
+use hamesh_raft::command::{NodeId, SessionId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -27,22 +27,22 @@ pub struct ConfirmedHolder {
 
 impl Holder {
     /// One query for each session of another node that holds any of `groups`, with the voters to send it to.
-    pub fn holder_queries<'a>(&self, groups: impl Iterator<Item = &'a str>) -> Vec<(BTreeSet<NodeId>, Ask)> {
+    pub fn holder_queries<'a>(&self, groups: impl Iterator<Item = &'a str>) -> Vec<(BTreeSet<NodeId>, SessionQuery)> {
         let elsewhere = groups.filter(|group| self.state.holder_node(group) != Some(self.me.node));
-        let sessions: BTreeSet<Sid> = elsewhere.filter_map(|group| Some(self.state.holder(group)?.sid)).collect();
-        sessions.into_iter().map(|sid| (self.membership.voters(), Ask { sid, round: STANDBY_ROUND })).collect()
+        let sessions: BTreeSet<SessionId> = elsewhere.filter_map(|group| Some(self.state.holder(group)?.sid)).collect();
+        sessions.into_iter().map(|sid| (self.membership.voters(), SessionQuery { sid, round: STANDBY_ROUND })).collect()
     }
 
     /// The holder of `group`, if a voter's `response` confirms it.
-    pub fn confirm_holder(&self, group: &str, response: &Tell) -> Option<ConfirmedHolder> {
-        let Tell { sid, known, .. } = response;
+    pub fn confirm_holder(&self, group: &str, response: &SessionReport) -> Option<ConfirmedHolder> {
+        let SessionReport { sid, activity: known, .. } = response;
         // Zero means that the session has no quorum. A larger index may include a Release that is missing here.
-        let is_current = (1..=self.applied).contains(&known.acted);
+        let is_current = (1..=self.applied).contains(&known.acted_index);
         if !is_current || self.state.holder(group)?.sid != *sid {
             return None;
         }
         let session = self.state.sessions.get(sid)?;
         let priority = self.state.groups.get(group)?.candidates.get(sid).map(|candidate| candidate.priority);
-        Some(ConfirmedHolder { node: session.node, priority, age: known.renewed?.saturating_sub(session.ttl / 2) })
+        Some(ConfirmedHolder { node: session.node, priority, age: known.renewal_age?.saturating_sub(session.ttl / 2) })
     }
 }

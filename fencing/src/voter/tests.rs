@@ -1,5 +1,5 @@
 use super::*;
-use hamesh_raft::command::{Applicant, ClusterId, Leadership, Lineage, Role};
+use hamesh_raft::command::{NewMember, ClusterId, Leadership, ClusterEpoch, Role};
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -7,21 +7,21 @@ use std::time::Duration;
 const L: Duration = Duration::from_secs(1);
 const GATE: GateId = GateId(7);
 const ME: NodeId = NodeId(1);
-const SID: Sid = Sid(3);
+const SID: SessionId = SessionId(3);
 
-fn at(millis: u64) -> Moment {
+fn at(millis: u64) -> LeaseInstant {
     let t = Duration::from_millis(10_000 + millis);
-    Moment::at(t, t)
+    LeaseInstant::from_parts(t, t)
 }
 
 fn voters(index: u64, ids: &[u64]) -> Membership {
     let halves = vec![ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>()];
-    Membership { by: Leadership { term: 1, node: ME }, index, halves, learners: BTreeSet::new() }
+    Membership { leadership: Leadership { term: 1, node: ME }, index, voter_sets: halves, learners: BTreeSet::new() }
 }
 
 fn open(shut: Option<GateId>, attempt: u64) -> Command {
     let (ttl, promise) = (L, L + Duration::from_millis(13));
-    Command::Open { node: ME, incarnation: 1, attempt, ttl, promise, gate: GATE, shut }
+    Command::OpenSession { node: ME, incarnation: 1, attempt, ttl, promise, gate: GATE, closed_gate: shut }
 }
 
 /// A cluster of one director, registered, with session s3.
@@ -29,10 +29,10 @@ fn state() -> State {
     let by = Leadership { term: 1, node: ME };
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
     let founder =
-        Applicant { name: "lb1".to_owned(), role: Role::Director, rack: String::new(), address, key: [0; 32] };
-    let lineage = Lineage { counter: 1, id: 1 };
+        NewMember { name: "lb1".to_owned(), role: Role::Director, rack: String::new(), address, key: [0; 32] };
+    let lineage = ClusterEpoch { counter: 1, id: 1 };
     let mut state = State::default();
-    state.apply(1, by, &Command::Found { cluster: ClusterId(1), name: "c".to_owned(), lineage, founder });
+    state.apply(1, by, &Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch: lineage, first_member: founder });
     state.apply(2, by, &Command::Register { node: ME, incarnation: 1, rack: String::new(), address });
     state.apply(3, by, &open(None, 1));
     state
@@ -45,12 +45,12 @@ fn voter(state: &State) -> Voter {
     voter
 }
 
-fn renew(voter: &mut Voter, now: Moment) -> Option<Ack> {
-    let message = Message::Renew(Renew { sid: SID, seq: 9, process: 5, acted: 3 });
-    match voter.handle(now, Event::Heard(ME, &message)).pop() {
-        Some(Action::Answer(Message::Ack(ack))) => Some(ack),
-        Some(Action::Answer(
-            Message::Renew(_) | Message::Ask(_) | Message::Ceded(_) | Message::Tell(_) | Message::Relay(_),
+fn renew(voter: &mut Voter, now: LeaseInstant) -> Option<Ack> {
+    let message = Message::Renew(Renew { sid: SID, seq: 9, process: 5, acted_index: 3 });
+    match voter.handle(now, Event::Received(ME, &message)).pop() {
+        Some(Action::Reply(Message::Ack(ack))) => Some(ack),
+        Some(Action::Reply(
+            Message::Renew(_) | Message::SessionQuery(_) | Message::TransferReady(_) | Message::SessionReport(_) | Message::Relay(_),
         ))
         | None => None,
     }
@@ -77,8 +77,8 @@ fn an_ack_echoes_the_renew_and_names_the_voters_in_force() {
 fn what_ends_a_session_stops_its_acks_from_the_append_until_it_is_truncated() {
     let endings = [
         Command::Fence { sid: SID },
-        Command::Expire { sid: SID, by: Leadership::default(), grants: Vec::new() },
-        Command::Close { sid: SID, grants: Vec::new() },
+        Command::Expire { sid: SID, measured_by: Leadership::default(), grants: Vec::new() },
+        Command::CloseSession { sid: SID, grants: Vec::new() },
         open(Some(GATE), 2),
     ];
     for ending in endings {
@@ -111,9 +111,9 @@ fn an_age_is_bound_only_when_the_fence_is_on_this_disk() {
     voter.handle(at(1), Event::Appended(4, &fence));
     fenced.apply(4, Leadership { term: 1, node: ME }, &fence);
     voter.handle(at(2), Event::Applied(4, &fenced, &voters(1, &[1, 2, 3])));
-    assert!(!voter.known(at(3), SID).unwrap().bound, "applied before the flush (H6)");
+    assert!(!voter.activity(at(3), SID).unwrap().durably_fenced, "applied before the flush (H6)");
     voter.handle(at(4), Event::Flushed(4));
-    assert!(voter.known(at(5), SID).unwrap().bound);
+    assert!(voter.activity(at(5), SID).unwrap().durably_fenced);
 }
 
 #[test]
@@ -121,9 +121,9 @@ fn silence_counts_from_the_latest_of_start_voting_opening_and_promise() {
     let state = state();
     let mut fresh = Voter::new(ME, at(0));
     fresh.handle(at(100), Event::Applied(3, &state, &voters(1, &[2, 3, 4])));
-    assert_eq!(fresh.known(at(200), SID), None, "it does not vote");
+    assert_eq!(fresh.activity(at(200), SID), None, "it does not vote");
     fresh.handle(at(500), Event::Applied(4, &state, &voters(4, &[1, 2, 3])));
-    let silent = |voter: &Voter, now| voter.known(at(now), SID).map(|known| known.silent.as_millis());
+    let silent = |voter: &Voter, now| voter.activity(at(now), SID).map(|known| known.idle_time.as_millis());
     assert_eq!(silent(&fresh, 600), Some(100), "a voter since 500 ms (H8)");
     assert!(renew(&mut fresh, at(700)).is_some());
     assert_eq!(silent(&fresh, 750), Some(50));
@@ -139,6 +139,6 @@ fn silence_counts_from_the_latest_of_start_voting_opening_and_promise() {
 #[test]
 fn another_nodes_renew_is_no_renew() {
     let mut voter = voter(&state());
-    let message = Message::Renew(Renew { sid: SID, seq: 1, process: 1, acted: 0 });
-    assert!(voter.handle(at(1), Event::Heard(NodeId(2), &message)).is_empty());
+    let message = Message::Renew(Renew { sid: SID, seq: 1, process: 1, acted_index: 0 });
+    assert!(voter.handle(at(1), Event::Received(NodeId(2), &message)).is_empty());
 }

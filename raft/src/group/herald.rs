@@ -1,8 +1,8 @@
 //! Tells the observer and the watchers what happens to the log and the state, in one order.
 
-use crate::entry::{Noted, What};
+use crate::entry::{LogEntry, EntryPayload};
 use crate::membership::Membership;
-use crate::raft::{Observer, View};
+use crate::raft::{LogObserver, ClusterView};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
@@ -10,8 +10,8 @@ use tokio::sync::watch;
 /// Every call of the observer is made under one lock: it hears one story, though the log, the disk and the state
 /// machine each run in their own thread.
 pub(crate) struct Herald {
-    observer: Arc<dyn Observer>,
-    views: watch::Sender<View>,
+    observer: Arc<dyn LogObserver>,
+    views: watch::Sender<ClusterView>,
     told: Mutex<Told>,
 }
 
@@ -21,7 +21,7 @@ struct Told {
     cuts: u64,
     /// The memberships in the log behind the applied one, in order.
     ahead: Vec<Membership>,
-    view: View,
+    view: ClusterView,
 }
 
 /// The state of the log at the time of an append.
@@ -29,19 +29,19 @@ struct Told {
 pub(crate) struct Cuts(u64);
 
 impl Herald {
-    pub(crate) fn new(observer: Arc<dyn Observer>) -> Self {
-        Self { observer, views: watch::Sender::new(View::default()), told: Mutex::default() }
+    pub(crate) fn new(observer: Arc<dyn LogObserver>) -> Self {
+        Self { observer, views: watch::Sender::new(ClusterView::default()), told: Mutex::default() }
     }
 
-    pub(crate) fn views(&self) -> watch::Receiver<View> {
+    pub(crate) fn views(&self) -> watch::Receiver<ClusterView> {
         self.views.subscribe()
     }
 
-    pub(crate) fn appended(&self, entries: &[Noted]) -> Cuts {
+    pub(crate) fn appended(&self, entries: &[LogEntry]) -> Cuts {
         let mut told = self.told();
-        let memberships = entries.iter().filter_map(|entry| match &entry.what {
-            What::Membership(membership) => Some(membership.clone()),
-            What::Blank | What::Command(_) => None,
+        let memberships = entries.iter().filter_map(|entry| match &entry.payload {
+            EntryPayload::Membership(membership) => Some(membership.clone()),
+            EntryPayload::Blank | EntryPayload::Command(_) => None,
         });
         told.ahead.extend(memberships);
         if !entries.is_empty() {
@@ -75,7 +75,7 @@ impl Herald {
         self.observer.flushed(index);
     }
 
-    pub(crate) fn applied(&self, applied: View) {
+    pub(crate) fn applied(&self, applied: ClusterView) {
         let mut told = self.told();
         // A snapshot may have gone past one that was never committed.
         told.ahead.retain(|membership| membership.index > applied.applied);
@@ -113,17 +113,17 @@ mod tests {
     #[derive(Default)]
     struct Flushes(Mutex<Vec<u64>>);
 
-    impl Observer for Flushes {
-        fn appended(&self, _: &[Noted]) {}
+    impl LogObserver for Flushes {
+        fn appended(&self, _: &[LogEntry]) {}
         fn truncated(&self, _: u64) {}
         fn flushed(&self, index: u64) {
             self.0.lock().unwrap().push(index);
         }
-        fn applied(&self, _: &View) {}
+        fn applied(&self, _: &ClusterView) {}
     }
 
-    fn blank(index: u64) -> Noted {
-        Noted { index, by: Leadership { term: 1, node: NodeId(1) }, what: What::Blank }
+    fn blank(index: u64) -> LogEntry {
+        LogEntry { index, leadership: Leadership { term: 1, node: NodeId(1) }, payload: EntryPayload::Blank }
     }
 
     #[test]
@@ -144,11 +144,11 @@ mod tests {
     fn the_effective_membership_goes_back_with_the_log() {
         let herald = Herald::new(Arc::new(Flushes::default()));
         let views = herald.views();
-        let voters = |index, node| Membership { index, halves: vec![[NodeId(node)].into()], ..Membership::default() };
-        let applied = View { applied: 1, membership: voters(1, 1), ..View::default() };
+        let voters = |index, node| Membership { index, voter_sets: vec![[NodeId(node)].into()], ..Membership::default() };
+        let applied = ClusterView { applied: 1, membership: voters(1, 1), ..ClusterView::default() };
         herald.applied(applied.clone());
         for index in [2, 3] {
-            herald.appended(&[Noted { what: What::Membership(voters(index, index)), ..blank(index) }]);
+            herald.appended(&[LogEntry { payload: EntryPayload::Membership(voters(index, index)), ..blank(index) }]);
             assert_eq!(views.borrow().effective, voters(index, index));
         }
         herald.truncated(3);
@@ -156,8 +156,8 @@ mod tests {
         herald.truncated(2);
         assert_eq!(views.borrow().effective, applied.membership);
         // Never committed, and past it comes a snapshot: openraft takes nothing back of a log that is shorter.
-        herald.appended(&[Noted { what: What::Membership(voters(2, 2)), ..blank(2) }]);
-        herald.applied(View { applied: 9, ..applied.clone() });
+        herald.appended(&[LogEntry { payload: EntryPayload::Membership(voters(2, 2)), ..blank(2) }]);
+        herald.applied(ClusterView { applied: 9, ..applied.clone() });
         assert_eq!(views.borrow().effective, applied.membership);
     }
 }

@@ -3,8 +3,8 @@
 use super::log::durable;
 use super::{Group, Herald, Reply, log_id, membership, noted, position, stored};
 use crate::command::Outcome;
-use crate::entry::{Noted, Position, Snapshot, What};
-use crate::raft::View;
+use crate::entry::{LogEntry, LogId, Snapshot, EntryPayload};
+use crate::raft::ClusterView;
 use crate::state::State;
 use crate::store::{Store, awaited};
 use futures_util::{Stream, TryStreamExt};
@@ -41,7 +41,7 @@ impl Machine {
             }
         }
         let rest = machine.store.entries(machine.next()..);
-        let last = rest.last().map(Noted::position).or(machine.now.last);
+        let last = rest.last().map(LogEntry::log_id).or(machine.now.last);
         let cuts = machine.herald.appended(&rest);
         if let Some(last) = last {
             machine.herald.flushed(cuts, last.index);
@@ -54,12 +54,12 @@ impl Machine {
         self.now.last.map_or(0, |last| last.index + 1)
     }
 
-    fn apply_one(&mut self, entry: &Noted) -> Outcome {
-        self.now.last = Some(entry.position());
-        match &entry.what {
-            What::Blank => Outcome::Done,
-            What::Command(command) => Arc::make_mut(&mut self.now.state).apply(entry.index, entry.by, command),
-            What::Membership(membership) => {
+    fn apply_one(&mut self, entry: &LogEntry) -> Outcome {
+        self.now.last = Some(entry.log_id());
+        match &entry.payload {
+            EntryPayload::Blank => Outcome::Done,
+            EntryPayload::Command(command) => Arc::make_mut(&mut self.now.state).apply(entry.index, entry.leadership, command),
+            EntryPayload::Membership(membership) => {
                 self.now.membership = membership.clone();
                 Outcome::Done
             }
@@ -67,7 +67,7 @@ impl Machine {
     }
 
     fn tell(&self) {
-        self.herald.applied(View {
+        self.herald.applied(ClusterView {
             state: self.now.state.clone(),
             applied: self.now.last.map_or(0, |last| last.index),
             membership: self.now.membership.clone(),
@@ -137,7 +137,7 @@ impl RaftSnapshotBuilder<Group> for Builder {
 }
 
 fn to_openraft(snapshot: &Snapshot) -> SnapshotOf<Group, Arc<State>> {
-    let last_log_id = snapshot.last.map(|last: Position| log_id(last));
+    let last_log_id = snapshot.last.map(|last: LogId| log_id(last));
     let meta = SnapshotMetaOf::<Group> { last_log_id, last_membership: stored(&snapshot.membership) };
     SnapshotOf::<Group, _> { meta, snapshot: snapshot.state.clone() }
 }

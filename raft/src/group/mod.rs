@@ -9,11 +9,11 @@ pub(crate) use log::LogStore;
 pub(crate) use machine::Machine;
 
 use crate::command::{Command, Leadership, NodeId, Outcome};
-use crate::entry::{Ballot, Noted, Position, What};
+use crate::entry::{Vote, LogEntry, LogId, EntryPayload};
 use crate::membership::Membership;
 use crate::raft::Timing;
 use openraft::alias::{EntryOf, LogIdOf, StoredMembershipOf, VoteOf};
-use openraft::{Config, ConfigError, EmptyNode, EntryPayload, SnapshotPolicy};
+use openraft::{Config, ConfigError, EmptyNode, SnapshotPolicy};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,39 +95,39 @@ pub(crate) fn leadership(id: &LeaderId) -> Leadership {
     Leadership { term: id.term, node: NodeId(id.node_id) }
 }
 
-pub(crate) fn log_id(position: Position) -> LogIdOf<Group> {
-    LogIdOf::<Group>::new(leader_id(position.by), position.index)
+pub(crate) fn log_id(position: LogId) -> LogIdOf<Group> {
+    LogIdOf::<Group>::new(leader_id(position.leadership), position.index)
 }
 
-pub(crate) fn position(id: &LogIdOf<Group>) -> Position {
-    Position { by: leadership(id.committed_leader_id()), index: id.index }
+pub(crate) fn position(id: &LogIdOf<Group>) -> LogId {
+    LogId { leadership: leadership(id.committed_leader_id()), index: id.index }
 }
 
-pub(crate) fn vote(ballot: Ballot) -> VoteOf<Group> {
-    VoteOf::<Group> { leader_id: leader_id(ballot.by), committed: ballot.won }
+pub(crate) fn vote(ballot: Vote) -> VoteOf<Group> {
+    VoteOf::<Group> { leader_id: leader_id(ballot.leadership), committed: ballot.committed }
 }
 
-pub(crate) fn ballot(vote: &VoteOf<Group>) -> Ballot {
-    Ballot { by: leadership(&vote.leader_id), won: vote.committed }
+pub(crate) fn ballot(vote: &VoteOf<Group>) -> Vote {
+    Vote { leadership: leadership(&vote.leader_id), committed: vote.committed }
 }
 
-pub(crate) fn entry(noted: Noted) -> EntryOf<Group> {
-    let payload = match noted.what {
-        What::Blank => EntryPayload::Blank,
-        What::Command(command) => EntryPayload::Normal(Proposal(command)),
-        What::Membership(membership) => EntryPayload::Membership(to_openraft(&membership)),
+pub(crate) fn entry(noted: LogEntry) -> EntryOf<Group> {
+    let payload = match noted.payload {
+        EntryPayload::Blank => openraft::EntryPayload::Blank,
+        EntryPayload::Command(command) => openraft::EntryPayload::Normal(Proposal(command)),
+        EntryPayload::Membership(membership) => openraft::EntryPayload::Membership(to_openraft(&membership)),
     };
-    EntryOf::<Group> { log_id: log_id(Position { by: noted.by, index: noted.index }), payload }
+    EntryOf::<Group> { log_id: log_id(LogId { leadership: noted.leadership, index: noted.index }), payload }
 }
 
-pub(crate) fn noted(entry: EntryOf<Group>) -> Noted {
+pub(crate) fn noted(entry: EntryOf<Group>) -> LogEntry {
     let at = position(&entry.log_id);
     let what = match entry.payload {
-        EntryPayload::Blank => What::Blank,
-        EntryPayload::Normal(proposal) => What::Command(proposal.0),
-        EntryPayload::Membership(membership) => What::Membership(from_openraft(Some(at), &membership)),
+        openraft::EntryPayload::Blank => EntryPayload::Blank,
+        openraft::EntryPayload::Normal(proposal) => EntryPayload::Command(proposal.0),
+        openraft::EntryPayload::Membership(membership) => EntryPayload::Membership(from_openraft(Some(at), &membership)),
     };
-    Noted { index: at.index, by: at.by, what }
+    LogEntry { index: at.index, leadership: at.leadership, payload: what }
 }
 
 /// `None` is the membership before the first: nobody's, written by nobody.
@@ -136,22 +136,22 @@ pub(crate) fn membership(stored: &StoredMembershipOf<Group>) -> Membership {
 }
 
 pub(crate) fn stored(membership: &Membership) -> StoredMembershipOf<Group> {
-    let at = Position { by: membership.by, index: membership.index };
+    let at = LogId { leadership: membership.leadership, index: membership.index };
     let log_id = (*membership != Membership::default()).then(|| log_id(at));
     StoredMembershipOf::<Group>::new(log_id, to_openraft(membership))
 }
 
-fn from_openraft(at: Option<Position>, members: &openraft::Membership<u64, EmptyNode>) -> Membership {
-    let (by, index) = at.map_or((Leadership::default(), 0), |at| (at.by, at.index));
+fn from_openraft(at: Option<LogId>, members: &openraft::Membership<u64, EmptyNode>) -> Membership {
+    let (by, index) = at.map_or((Leadership::default(), 0), |at| (at.leadership, at.index));
     Membership {
-        by,
+        leadership: by,
         index,
-        halves: members.get_joint_config().iter().map(|half| half.iter().copied().map(NodeId).collect()).collect(),
+        voter_sets: members.get_joint_config().iter().map(|half| half.iter().copied().map(NodeId).collect()).collect(),
         learners: members.learner_ids().map(NodeId).collect(),
     }
 }
 
 fn to_openraft(membership: &Membership) -> openraft::Membership<u64, EmptyNode> {
-    let halves = membership.halves.iter().map(|half| half.iter().map(|node| node.0).collect()).collect();
+    let halves = membership.voter_sets.iter().map(|half| half.iter().map(|node| node.0).collect()).collect();
     openraft::Membership::new_with_defaults(halves, membership.learners.iter().map(|node| node.0))
 }

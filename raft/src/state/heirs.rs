@@ -1,28 +1,28 @@
 //! How a group goes from one session to the next while both live.
 
 use super::orders::leave;
-use super::{Group, Holder, State};
-use crate::command::{GroupName, Outcome, Sid, Token};
+use super::{Group, Grant, State};
+use crate::command::{GroupName, Outcome, SessionId, FencingToken};
 use std::sync::Arc;
 
 /// The holder has it no more: its heir does, if there is one.
 pub(super) fn pass_on(group: &mut Group, index: u64) {
-    group.holder = group.heir.take().map(|heir| Holder { since: index, ..heir });
+    group.holder = group.successor.take().map(|heir| Grant { since: index, ..heir });
 }
 
 impl State {
     /// An heir that is named stays one until it gives the group up itself or its session is over: the holder may have ceded
     /// the group to it already.
-    pub(super) fn bequeath(&mut self, sid: Sid, heirs: &[(GroupName, Sid)], index: u64) -> Result<Outcome, String> {
+    pub(super) fn bequeath(&mut self, sid: SessionId, heirs: &[(GroupName, SessionId)], index: u64) -> Result<Outcome, String> {
         let (token, mut named) = (self.token(index), false);
         for (name, to) in heirs {
             // It will have the addresses that the holder has: no other group holds them.
-            let able = *to != sid && self.obstacle_among(name, *to, |_| None).is_none();
-            let Some(group) = self.groups.get_mut(name).filter(|group| able && group.heir.is_none()) else { continue };
+            let able = *to != sid && self.ineligible_reason_with(name, *to, |_| None).is_none();
+            let Some(group) = self.groups.get_mut(name).filter(|group| able && group.successor.is_none()) else { continue };
             let held = group.holder.as_ref().filter(|holder| holder.sid == sid).map(|holder| &holder.definition);
             let definition = group.candidates.get(to).map(|candidate| &candidate.definition);
             if let Some(definition) = definition.filter(|definition| held == Some(definition)).cloned() {
-                Arc::make_mut(group).heir = Some(Holder { sid: *to, token, since: index, definition });
+                Arc::make_mut(group).successor = Some(Grant { sid: *to, token, since: index, definition });
                 named = true;
             }
         }
@@ -32,19 +32,19 @@ impl State {
     pub(super) fn release(
         &mut self,
         name: &GroupName,
-        token: Token,
-        to: Option<Sid>,
+        token: FencingToken,
+        to: Option<SessionId>,
         index: u64,
     ) -> Result<Outcome, String> {
         let group = self.groups.get_mut(name).ok_or("no such group")?;
-        let has = |holder: &Option<Holder>| holder.as_ref().filter(|holder| holder.token == token).map(|h| h.sid);
-        let (holder, heir) = (has(&group.holder), has(&group.heir));
+        let has = |holder: &Option<Grant>| holder.as_ref().filter(|holder| holder.token == token).map(|h| h.sid);
+        let (holder, heir) = (has(&group.holder), has(&group.successor));
         let sid = holder.or(heir).ok_or_else(|| format!("token {token} is not in force"))?;
-        let to = to.filter(|_| holder.is_some() && group.heir.is_none());
+        let to = to.filter(|_| holder.is_some() && group.successor.is_none());
         if holder.is_some() {
             pass_on(Arc::make_mut(group), index);
         } else {
-            Arc::make_mut(group).heir = None;
+            Arc::make_mut(group).successor = None;
         }
         if to != Some(sid)
             && let Some(session) = self.sessions.get(&sid)

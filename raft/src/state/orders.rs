@@ -1,12 +1,12 @@
 //! What people order: a group to a node, a node out of service, a node out of the cluster.
 
 use super::{Candidate, Group, State};
-use crate::command::{GroupName, NodeId, Outcome, ServerOrder, Sid};
+use crate::command::{GroupName, NodeId, Outcome, RealServerOverride, SessionId};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// A session is no candidate of a group any more; a pin to its node ends with that.
-pub(super) fn leave(group: &mut Arc<Group>, sid: Sid, node: NodeId) -> Option<Candidate> {
+pub(super) fn leave(group: &mut Arc<Group>, sid: SessionId, node: NodeId) -> Option<Candidate> {
     if !group.candidates.contains_key(&sid) {
         return None;
     }
@@ -17,8 +17,8 @@ pub(super) fn leave(group: &mut Arc<Group>, sid: Sid, node: NodeId) -> Option<Ca
 
 impl State {
     /// The session of `node` that is a candidate for `group`.
-    pub fn candidate_on(&self, group: &str, node: NodeId) -> Option<Sid> {
-        let on_node = |sid: &&Sid| self.sessions.get(sid).is_some_and(|session| session.node == node);
+    pub fn candidate_on(&self, group: &str, node: NodeId) -> Option<SessionId> {
+        let on_node = |sid: &&SessionId| self.sessions.get(sid).is_some_and(|session| session.node == node);
         self.groups.get(group)?.candidates.keys().rfind(on_node).copied()
     }
 
@@ -34,7 +34,7 @@ impl State {
             let sid = self.candidate_on(name, node).ok_or_else(|| format!("{member} is no candidate for {name}"))?;
             let holder = self.holder(name).filter(|holder| holder.sid != sid);
             // A free group needs no move, and the obstacle of an address that another group holds passes.
-            if let Some(why) = self.obstacle(name, sid) {
+            if let Some(why) = self.ineligible_reason(name, sid) {
                 return Err(why);
             }
             let described = self.groups.get(name).and_then(|group| group.candidates.get(&sid)).map(|c| &c.definition);
@@ -62,12 +62,12 @@ impl State {
         &mut self,
         service: &str,
         server: SocketAddr,
-        order: Option<ServerOrder>,
+        order: Option<RealServerOverride>,
     ) -> Result<Outcome, String> {
         let key = (service.to_owned(), server);
         match order {
-            Some(order) => drop(self.servers.insert(key, order)),
-            None => drop(self.servers.remove(&key)),
+            Some(order) => drop(self.server_overrides.insert(key, order)),
+            None => drop(self.server_overrides.remove(&key)),
         }
         Ok(Outcome::Done)
     }

@@ -14,18 +14,18 @@ struct Log {
 impl Log {
     fn new() -> Self {
         let mut log = Self { state: State::default(), index: 0 };
-        let applicant = |name: &str| Applicant {
+        let applicant = |name: &str| NewMember {
             name: name.to_owned(),
             role: Role::Director,
             rack: String::new(),
             address: SocketAddr::from((Ipv4Addr::LOCALHOST, 1)),
             key: [0; 32],
         };
-        let lineage = Lineage { counter: 1, id: 1 };
-        log.add(&Command::Found { cluster: ClusterId(1), name: "c".to_owned(), lineage, founder: applicant("lb1") });
+        let lineage = ClusterEpoch { counter: 1, id: 1 };
+        log.add(&Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch: lineage, first_member: applicant("lb1") });
         let (id, role, expires_at) = (InvitationId(1), Role::Director, Duration::from_secs(9));
         log.add(&Command::Invite { id, secret_hash: [0; 32], role, expires_at });
-        let joined = log.add(&Command::Join { invitation: id, applicant: applicant("lb2"), at: Duration::ZERO });
+        let joined = log.add(&Command::Join { invitation: id, member: applicant("lb2"), at: Duration::ZERO });
         assert_eq!(joined, Outcome::Joined(NodeId(2)));
         log.register(1, 1);
         log.register(2, 1);
@@ -42,31 +42,31 @@ impl Log {
         self.add(&Command::Register { node: NodeId(node), incarnation, rack: String::new(), address })
     }
 
-    fn open(&mut self, node: u64, incarnation: u64, attempt: u64, shut: bool) -> Option<Sid> {
+    fn open(&mut self, node: u64, incarnation: u64, attempt: u64, shut: bool) -> Option<SessionId> {
         let gate = GateId(u128::from(node));
         let (ttl, promise, shut) = (L, L + L, shut.then_some(gate));
-        match self.add(&Command::Open { node: NodeId(node), incarnation, attempt, ttl, promise, gate, shut }) {
+        match self.add(&Command::OpenSession { node: NodeId(node), incarnation, attempt, ttl, promise, gate, closed_gate: shut }) {
             Outcome::Opened(sid) => Some(sid),
             Outcome::Done | Outcome::Joined(_) | Outcome::Refused(_) => None,
         }
     }
 
-    fn stand(&mut self, sid: Sid, group: &str, address: u8) -> Outcome {
+    fn stand(&mut self, sid: SessionId, group: &str, address: u8) -> Outcome {
         let addresses = vec![Ipv4Addr::new(203, 0, 113, address).into()];
-        let definition = Definition { family: Family::V4, vrid: 1, addresses };
-        self.add(&Command::Candidate { sid, group: group.to_owned(), definition, priority: 100, preempt: false })
+        let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses };
+        self.add(&Command::DeclareCandidacy { sid, group: group.to_owned(), definition, priority: 100, preempt: false })
     }
 
-    fn grant(&mut self, group: &str, to: Sid) -> bool {
+    fn grant(&mut self, group: &str, to: SessionId) -> bool {
         self.add(&Command::Grant { grants: vec![(group.to_owned(), to)] }) == Outcome::Done
     }
 
-    fn holder(&self, group: &str) -> Option<(Sid, u64)> {
+    fn holder(&self, group: &str) -> Option<(SessionId, u64)> {
         self.state.holder(group).map(|holder| (holder.sid, holder.token.index))
     }
 
-    fn expire(&mut self, sid: Sid, by: Leadership, to: Sid) -> bool {
-        self.add(&Command::Expire { sid, by, grants: vec![("web".to_owned(), to)] }) == Outcome::Done
+    fn expire(&mut self, sid: SessionId, by: Leadership, to: SessionId) -> bool {
+        self.add(&Command::Expire { sid, measured_by: by, grants: vec![("web".to_owned(), to)] }) == Outcome::Done
     }
 }
 
@@ -146,8 +146,8 @@ fn an_address_belongs_to_one_group() {
     log.stand(two, "VI_WEB", 10);
     assert!(log.grant("VI_1", one));
     assert!(!log.grant("VI_WEB", two), "H11");
-    assert_eq!(log.state.obstacle("VI_WEB", two), Some("203.0.113.10 belongs to vip.VI_1, which is held".to_owned()));
-    log.add(&Command::Close { sid: one, grants: vec![("VI_1".to_owned(), two)] });
+    assert_eq!(log.state.ineligible_reason("VI_WEB", two), Some("203.0.113.10 belongs to vip.VI_1, which is held".to_owned()));
+    log.add(&Command::CloseSession { sid: one, grants: vec![("VI_1".to_owned(), two)] });
     assert_eq!(log.holder("VI_1"), None, "named, but no candidate of it (H12)");
     assert!(log.grant("VI_WEB", two));
 }
@@ -155,11 +155,11 @@ fn an_address_belongs_to_one_group() {
 #[test]
 fn of_many_that_are_granted_together_those_that_can_be_are() {
     let mut log = Log::new();
-    let (sid, gone) = (log.open(1, 1, 1, false).unwrap(), Sid(9999));
+    let (sid, gone) = (log.open(1, 1, 1, false).unwrap(), SessionId(9999));
     for (group, address) in [("web", 1), ("same", 1), ("mail", 2)] {
         log.stand(sid, group, address);
     }
-    let mut grant = |grants: &[(&str, Sid)]| {
+    let mut grant = |grants: &[(&str, SessionId)]| {
         let grants = grants.iter().map(|(group, to)| ((*group).to_owned(), *to)).collect();
         log.add(&Command::Grant { grants })
     };
@@ -194,7 +194,7 @@ fn pin(node: Option<u64>) -> Command {
 }
 
 /// lb1 holds web, lb2 is a candidate.
-fn held() -> (Log, Sid, Sid) {
+fn held() -> (Log, SessionId, SessionId) {
     let mut log = Log::new();
     let (one, two) = (log.open(1, 1, 1, false).unwrap(), log.open(2, 1, 1, false).unwrap());
     log.stand(one, "web", 1);
@@ -205,10 +205,10 @@ fn held() -> (Log, Sid, Sid) {
 
 #[test]
 fn a_pin_lasts_until_its_node_loses_the_group() {
-    let endings: [fn(&mut Log, Sid); 4] = [
-        |log, sid| drop(log.add(&Command::Close { sid, grants: vec![] })),
+    let endings: [fn(&mut Log, SessionId); 4] = [
+        |log, sid| drop(log.add(&Command::CloseSession { sid, grants: vec![] })),
         |log, sid| drop(log.add(&Command::Fence { sid })),
-        |log, sid| drop(log.add(&Command::Withdraw { sid, group: "web".to_owned() })),
+        |log, sid| drop(log.add(&Command::WithdrawCandidacy { sid, group: "web".to_owned() })),
         |log, _| drop(log.add(&Command::Drain { node: NodeId(2), drained: true })),
     ];
     for ending in endings {
@@ -249,11 +249,11 @@ fn a_pin_that_cannot_be_kept_is_refused() {
     log.add(&Command::Drain { node: NodeId(2), drained: false });
     log.stand(two, "web", 2);
     assert!(refused(&mut log, 2).contains("otherwise than the holder's"));
-    log.add(&Command::Withdraw { sid: two, group: "web".to_owned() });
+    log.add(&Command::WithdrawCandidacy { sid: two, group: "web".to_owned() });
     assert!(refused(&mut log, 2).contains("no candidate"));
     assert_eq!(log.add(&pin(Some(1))), Outcome::Done, "where it is already");
     assert_eq!(log.add(&pin(None)), Outcome::Done);
-    log.add(&Command::Close { sid: one, grants: vec![] });
+    log.add(&Command::CloseSession { sid: one, grants: vec![] });
     assert!(matches!(log.add(&pin(None)), Outcome::Refused(_)), "no such group any more");
 }
 
@@ -264,7 +264,7 @@ fn a_drained_node_keeps_what_it_holds_and_is_granted_nothing() {
         log.add(&Command::Drain { node: NodeId(node), drained: true });
     }
     assert_eq!(log.holder("web").map(|(sid, _)| sid), Some(one), "the leader asks it to move");
-    log.add(&Command::Close { sid: one, grants: vec![("web".to_owned(), two)] });
+    log.add(&Command::CloseSession { sid: one, grants: vec![("web".to_owned(), two)] });
     assert_eq!(log.holder("web"), None);
     log.add(&Command::Drain { node: NodeId(2), drained: false });
     assert!(log.grant("web", two));
@@ -274,7 +274,7 @@ fn a_drained_node_keeps_what_it_holds_and_is_granted_nothing() {
 fn a_removed_node_leaves_its_name_and_never_its_id() {
     let (mut log, one, two) = held();
     assert!(matches!(log.add(&Command::Remove { node: NodeId(2) }), Outcome::Refused(_)), "it has a session");
-    log.add(&Command::Close { sid: two, grants: vec![] });
+    log.add(&Command::CloseSession { sid: two, grants: vec![] });
     assert!(!log.state.was_removed(NodeId(2)));
     assert_eq!(log.add(&Command::Remove { node: NodeId(2) }), Outcome::Done);
     assert!(log.state.was_removed(NodeId(2)) && !log.state.was_removed(NodeId(3)), "3 is to come yet");
@@ -282,10 +282,10 @@ fn a_removed_node_leaves_its_name_and_never_its_id() {
     let (id, role, expires_at) = (InvitationId(2), Role::Director, Duration::from_secs(9));
     log.add(&Command::Invite { id, secret_hash: [0; 32], role, expires_at });
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-    let applicant = Applicant { name: "lb2".to_owned(), role, rack: String::new(), address, key: [1; 32] };
-    assert_eq!(log.add(&Command::Join { invitation: id, applicant, at: Duration::ZERO }), Outcome::Joined(NodeId(3)));
+    let applicant = NewMember { name: "lb2".to_owned(), role, rack: String::new(), address, key: [1; 32] };
+    assert_eq!(log.add(&Command::Join { invitation: id, member: applicant, at: Duration::ZERO }), Outcome::Joined(NodeId(3)));
     log.add(&Command::Remove { node: NodeId(3) });
-    log.add(&Command::Close { sid: one, grants: vec![] });
+    log.add(&Command::CloseSession { sid: one, grants: vec![] });
     assert!(matches!(log.add(&Command::Remove { node: NodeId(1) }), Outcome::Refused(_)), "the last one");
 }
 
@@ -297,7 +297,7 @@ fn a_holder_keeps_its_group_with_other_addresses_and_frees_those_that_go() {
     let before = log.state.holder("web").unwrap().clone();
     let amend = |since, addresses: &[u8]| {
         let addresses = addresses.iter().map(|address| Ipv4Addr::new(203, 0, 113, *address).into()).collect();
-        let definition = Definition { addresses, ..before.definition.clone() };
+        let definition = GroupDefinition { addresses, ..before.definition.clone() };
         Command::Amend { group: "web".to_owned(), since, definition }
     };
     assert!(matches!(log.add(&amend(before.since, &[1, 3])), Outcome::Refused(why) if why.contains("vip.mail")), "H11");
@@ -313,7 +313,7 @@ fn a_holder_keeps_its_group_with_other_addresses_and_frees_those_that_go() {
     assert_eq!(log.add(&amend(after.since, &[1])), Outcome::Done);
     assert!(log.grant("new", two));
     let since = log.index - 1;
-    log.add(&Command::Bequeath { sid: one, heirs: vec![("web".to_owned(), two)] });
-    assert!(log.state.heir("web").is_some());
+    log.add(&Command::PrepareTransfer { sid: one, successors: vec![("web".to_owned(), two)] });
+    assert!(log.state.successor("web").is_some());
     assert!(matches!(log.add(&amend(since, &[1, 4])), Outcome::Refused(_)), "the heir takes it as it is");
 }

@@ -7,7 +7,7 @@
 
 mod writer;
 
-use crate::entry::{Ballot, Noted, Position, Snapshot};
+use crate::entry::{Vote, LogEntry, LogId, Snapshot};
 use crate::state::State;
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
@@ -87,11 +87,11 @@ pub enum StoreError {
 /// What is kept on disk, as it stands in memory.
 #[derive(Debug, Default)]
 struct Memory {
-    log: BTreeMap<u64, Noted>,
+    log: BTreeMap<u64, LogEntry>,
     /// The last position that left the log for a snapshot.
-    purged: Option<Position>,
-    vote: Option<Ballot>,
-    committed: Option<Position>,
+    purged: Option<LogId>,
+    vote: Option<Vote>,
+    committed: Option<LogId>,
     snapshot: Option<Arc<Snapshot>>,
     incarnation: u64,
     marks: BTreeMap<String, Vec<u8>>,
@@ -101,7 +101,7 @@ struct Memory {
 pub const LIFE_BITS: u32 = 16;
 
 /// Whether these are the starts of two copies of one disk: one count, two lives. A count without a life is of an older version.
-pub fn are_of_copies(one: u64, other: u64) -> bool {
+pub fn are_from_cloned_disks(one: u64, other: u64) -> bool {
     one != other && one >> LIFE_BITS == other >> LIFE_BITS && one >> LIFE_BITS > 0
 }
 
@@ -151,7 +151,7 @@ impl Store {
     }
 
     /// What was kept under `key` by [`set_mark`](Self::set_mark).
-    pub fn mark(&self, key: &str) -> Option<Vec<u8>> {
+    pub fn metadata(&self, key: &str) -> Option<Vec<u8>> {
         self.memory().marks.get(key).cloned()
     }
 
@@ -160,7 +160,7 @@ impl Store {
     ///
     /// # Errors
     /// When it cannot be written.
-    pub fn set_mark(&self, key: &str, value: &[u8]) -> Result<(), StoreError> {
+    pub fn set_metadata(&self, key: &str, value: &[u8]) -> Result<(), StoreError> {
         let flushed = {
             let mut memory = self.memory();
             memory.marks.insert(key.to_owned(), value.to_owned());
@@ -188,7 +188,7 @@ impl Store {
 
     /// What this disk knows to be committed: the state of its last snapshot, and the entries after it. For looking at
     /// the disk of a stopped node.
-    pub fn history(&self) -> (Arc<State>, Vec<Noted>) {
+    pub fn history(&self) -> (Arc<State>, Vec<LogEntry>) {
         let (state, first) = match self.snapshot() {
             Some(snapshot) => (snapshot.state.clone(), snapshot.last.map_or(0, |last| last.index + 1)),
             None => (Arc::default(), 0),
@@ -198,14 +198,14 @@ impl Store {
     }
 
     /// The last position that left the log, and the last one that is in it or left it.
-    pub(crate) fn ends(&self) -> (Option<Position>, Option<Position>) {
+    pub(crate) fn ends(&self) -> (Option<LogId>, Option<LogId>) {
         let memory = self.memory();
-        let last = memory.log.last_key_value().map(|(_, entry)| entry.position());
+        let last = memory.log.last_key_value().map(|(_, entry)| entry.log_id());
         (memory.purged, last.or(memory.purged))
     }
 
     /// The entries that are in the log, of those in `range`.
-    pub(crate) fn entries(&self, range: impl RangeBounds<u64>) -> Vec<Noted> {
+    pub(crate) fn entries(&self, range: impl RangeBounds<u64>) -> Vec<LogEntry> {
         let start = match range.start_bound() {
             Bound::Included(first) => *first,
             Bound::Excluded(before) => before.saturating_add(1),
@@ -220,7 +220,7 @@ impl Store {
     ///
     /// # Errors
     /// When they would leave a hole in the log; `done` is not called then.
-    pub(crate) fn append(&self, entries: Vec<Noted>, done: Done) -> Result<(), std::io::Error> {
+    pub(crate) fn append(&self, entries: Vec<LogEntry>, done: Done) -> Result<(), std::io::Error> {
         let mut memory = self.memory();
         let mut next = memory.log.last_key_value().map(|(index, _)| index + 1);
         for entry in &entries {
@@ -242,7 +242,7 @@ impl Store {
     }
 
     /// Drops the entries up to `upto`, which a snapshot holds.
-    pub(crate) fn purge(&self, upto: Position, done: Done) {
+    pub(crate) fn purge(&self, upto: LogId, done: Done) {
         let mut memory = self.memory();
         memory.log = memory.log.split_off(&(upto.index + 1));
         if memory.purged.is_none_or(|purged| purged.index < upto.index) {
@@ -251,23 +251,23 @@ impl Store {
         self.queue(Write::Purge(upto, done));
     }
 
-    pub(crate) fn vote(&self) -> Option<Ballot> {
+    pub(crate) fn vote(&self) -> Option<Vote> {
         self.memory().vote
     }
 
-    pub(crate) fn save_vote(&self, vote: Ballot, done: Done) {
+    pub(crate) fn save_vote(&self, vote: Vote, done: Done) {
         let mut memory = self.memory();
         memory.vote = Some(vote);
         self.queue(Write::Vote(vote, done));
     }
 
-    pub(crate) fn committed(&self) -> Option<Position> {
+    pub(crate) fn committed(&self) -> Option<LogId> {
         self.memory().committed
     }
 
     /// Notes how far the log is known to be committed. It costs no flush of its own: it rides on the next write, and
     /// if there is none, a restarted node hears it from the leader again.
-    pub(crate) fn save_committed(&self, committed: Option<Position>) {
+    pub(crate) fn save_committed(&self, committed: Option<LogId>) {
         let mut memory = self.memory();
         memory.committed = committed;
         self.queue(Write::Committed(committed));

@@ -6,7 +6,7 @@
 
 use super::{Done, Memory, StoreError};
 use crate::codec::{DecodeError, decode, encode};
-use crate::entry::{Ballot, Noted, Position, Snapshot};
+use crate::entry::{Vote, LogEntry, LogId, Snapshot};
 use redb::{Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageError, TableDefinition};
 use serde::de::DeserializeOwned;
 use std::fs::File;
@@ -34,11 +34,11 @@ const BATCH: usize = 256;
 const RECORD_LIMIT: usize = 256 << 20;
 
 pub(super) enum Write {
-    Append(Vec<Noted>, Done),
+    Append(Vec<LogEntry>, Done),
     Truncate(u64, Done),
-    Purge(Position, Done),
-    Vote(Ballot, Done),
-    Committed(Option<Position>),
+    Purge(LogId, Done),
+    Vote(Vote, Done),
+    Committed(Option<LogId>),
     Snapshot(Arc<Snapshot>, Done),
     Incarnation(u64, Done),
     Mark(String, Vec<u8>, Done),
@@ -161,7 +161,7 @@ fn work(database: Database, path: &Path, writes: &Receiver<Write>) {
 pub(super) fn commit(
     database: &Database,
     batch: &[Write],
-    committed: &mut Option<Option<Position>>,
+    committed: &mut Option<Option<LogId>>,
 ) -> Result<(), redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_durability(Durability::Immediate).map_err(|error| redb::Error::Corrupted(error.to_string()))?;
@@ -247,7 +247,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Memory, StoreErro
     let mut memory = Memory {
         vote: record(path, VOTE, get(VOTE)?)?,
         purged: record(path, PURGED, get(PURGED)?)?,
-        committed: record::<Option<Position>>(path, COMMITTED, get(COMMITTED)?)?.flatten(),
+        committed: record::<Option<LogId>>(path, COMMITTED, get(COMMITTED)?)?.flatten(),
         incarnation: record(path, INCARNATION, get(INCARNATION)?)?.unwrap_or(0),
         snapshot: record::<Snapshot>(path, SNAPSHOT, get(SNAPSHOT)?)?.map(Arc::new),
         ..Memory::default()
@@ -256,7 +256,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Memory, StoreErro
     for item in log.iter().map_err(|error| unread(&error))? {
         let (index, value) = item.map_err(|error| unread(&error))?;
         let key = format!("log/{}", index.value());
-        let entry: Noted = decode(value.value(), RECORD_LIMIT).map_err(|e| unreadable(path, &key, e))?;
+        let entry: LogEntry = decode(value.value(), RECORD_LIMIT).map_err(|e| unreadable(path, &key, e))?;
         if entry.index != index.value() {
             return Err(StoreError::damaged(path, key, format!("it holds entry {}", entry.index)));
         }
@@ -265,7 +265,7 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Memory, StoreErro
         }
         memory.log.insert(entry.index, entry);
     }
-    let index = |position: Option<Position>| position.map(|position| position.index);
+    let index = |position: Option<LogId>| position.map(|position| position.index);
     if index(memory.purged) > index(memory.snapshot.as_ref().and_then(|snapshot| snapshot.last)) {
         return Err(StoreError::damaged(path, SNAPSHOT, "the log begins behind it"));
     }

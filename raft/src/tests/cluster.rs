@@ -4,7 +4,7 @@ use super::*;
 use crate::MAX_COMMAND;
 use crate::codec;
 use crate::command::{Leadership, Outcome};
-use crate::raft::{ChangeError, FoundError, ProposeError, ServeError};
+use crate::raft::{MembershipChangeError, BootstrapError, ProposeError, ServeError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_one_proposes_all_apply_in_the_order_that_the_observer_is_promised() {
@@ -15,7 +15,7 @@ async fn what_one_proposes_all_apply_in_the_order_that_the_observer_is_promised(
     assert_eq!(applied.outcome, Outcome::Done);
     for member in &members {
         let view = member.sees(|view| view.applied >= applied.index).await;
-        assert_eq!(view.membership.halves, vec![ids(&[1, 2, 3])]);
+        assert_eq!(view.membership.voter_sets, vec![ids(&[1, 2, 3])]);
         assert_eq!(view.membership, view.effective);
         assert_eq!(view.state, leader.raft.view().borrow().state);
         let heard = member.recorder.heard();
@@ -30,12 +30,12 @@ async fn what_one_proposes_all_apply_in_the_order_that_the_observer_is_promised(
             Heard::Appended(entries) => entries.iter().find(|entry| entry.index == applied.index),
             Heard::Truncated(_) | Heard::Flushed(_) | Heard::Applied(_) => None,
         });
-        assert_eq!(entry.unwrap().what, What::Command(Arc::new(invite(1))));
+        assert_eq!(entry.unwrap().payload, EntryPayload::Command(Arc::new(invite(1))));
     }
     let standing = leader.stands(|standing| standing.followers.values().all(|f| f.matched >= applied.index)).await;
     assert_eq!(standing.followers.keys().copied().collect::<BTreeSet<_>>(), ids(&[2, 3]));
     leader.stands(|standing| standing.quorum_heard.is_some_and(|heard| heard.elapsed() < TIMEOUT)).await;
-    assert!(matches!(leader.raft.found().await, Err(FoundError::Founded)));
+    assert!(matches!(leader.raft.bootstrap().await, Err(BootstrapError::AlreadyBootstrapped)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,29 +50,29 @@ async fn two_learners_are_promoted_in_one_joint_change_and_a_stale_expectation_i
             Heard::Appended(entries) => entries,
             Heard::Truncated(_) | Heard::Flushed(_) | Heard::Applied(_) => vec![],
         })
-        .filter_map(|entry| match entry.what {
-            What::Membership(membership) => Some(membership),
-            What::Blank | What::Command(_) => None,
+        .filter_map(|entry| match entry.payload {
+            EntryPayload::Membership(membership) => Some(membership),
+            EntryPayload::Blank | EntryPayload::Command(_) => None,
         })
         .collect();
-    let halves: Vec<_> = memberships.iter().map(|membership| membership.halves.clone()).collect();
+    let halves: Vec<_> = memberships.iter().map(|membership| membership.voter_sets.clone()).collect();
     let (one, three) = (ids(&[1]), ids(&[1, 2, 3]));
     let joint = vec![one.clone(), three.clone()];
     assert_eq!(halves, [vec![one.clone()], vec![one.clone()], vec![one], joint, vec![three]]);
     assert_eq!(memberships[2].learners, ids(&[2, 3]));
 
     let stale = members[0].raft.change_voters(ids(&[1]), &memberships[2]).await;
-    assert!(matches!(stale, Err(ChangeError::Changed(_))), "{stale:?}");
+    assert!(matches!(stale, Err(MembershipChangeError::Changed(_))), "{stale:?}");
     let now = members[0].raft.view().borrow().effective.clone();
     let unknown = members[0].raft.change_voters(ids(&[1, 2, 9]), &now).await;
-    assert!(matches!(unknown, Err(ChangeError::Impossible(_))), "{unknown:?}");
+    assert!(matches!(unknown, Err(MembershipChangeError::Impossible(_))), "{unknown:?}");
     let nobody = members[0].raft.change_voters(ids(&[]), &now).await;
-    assert!(matches!(nobody, Err(ChangeError::Impossible(_))), "{nobody:?}");
+    assert!(matches!(nobody, Err(MembershipChangeError::Impossible(_))), "{nobody:?}");
     members[0].raft.change_voters(ids(&[1]), &now).await.unwrap();
     let now = members[0].raft.view().borrow().effective.clone();
-    assert_eq!((now.halves.clone(), now.learners.clone()), (vec![ids(&[1])], ids(&[2, 3])), "who votes no more learns");
+    assert_eq!((now.voter_sets.clone(), now.learners.clone()), (vec![ids(&[1])], ids(&[2, 3])), "who votes no more learns");
     let voter = members[0].raft.remove_learner(NodeId(1), &now).await;
-    assert!(matches!(voter, Err(ChangeError::Impossible(_))), "{voter:?}");
+    assert!(matches!(voter, Err(MembershipChangeError::Impossible(_))), "{voter:?}");
     members[0].raft.remove_learner(NodeId(3), &now).await.unwrap();
     assert_eq!(members[0].raft.view().borrow().membership.learners, ids(&[2]));
 }
@@ -89,7 +89,7 @@ async fn a_change_of_voters_left_half_way_is_finished_by_the_next_leader() {
     let joint = vec![[1, 2, 3].into(), [1, 2, 3, 4, 5].into()];
     let joint = openraft::Membership::new_with_defaults(joint, []);
     members[0].raft.openraft().append_membership(joint, openraft::EntryPayload::Blank, []).await.unwrap();
-    members[1].sees(|view| view.membership.halves.len() == 2).await;
+    members[1].sees(|view| view.membership.voter_sets.len() == 2).await;
     members.remove(0).stop(&lines).await;
     let new = tokio::select! {
         new = members[0].leads() => new, new = members[1].leads() => new,
@@ -97,9 +97,9 @@ async fn a_change_of_voters_left_half_way_is_finished_by_the_next_leader() {
     };
     let leader = &members[usize::try_from(new.node.0 - 2).unwrap()].raft;
     let now = leader.view().borrow().effective.clone();
-    assert_eq!(now.halves, [ids(&[1, 2, 3]), ids(&[1, 2, 3, 4, 5])]);
-    leader.change_voters(now.halves[1].clone(), &now).await.unwrap();
-    assert_eq!(leader.view().borrow().membership.halves, [ids(&[1, 2, 3, 4, 5])]);
+    assert_eq!(now.voter_sets, [ids(&[1, 2, 3]), ids(&[1, 2, 3, 4, 5])]);
+    leader.change_voters(now.voter_sets[1].clone(), &now).await.unwrap();
+    assert_eq!(leader.view().borrow().membership.voter_sets, [ids(&[1, 2, 3, 4, 5])]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -137,11 +137,11 @@ async fn after_the_loss_of_the_leader_the_others_go_on_and_the_old_one_takes_bac
     let applied = leader.raft.propose_under(new, invite(2)).await.unwrap();
     // The old one has long heard no quorum: it knows that it cannot, though it does not know who can.
     let refused = members[0].raft.propose(invite(3)).await;
-    assert!(matches!(refused, Err(ProposeError::Unavailable)), "{refused:?}");
+    assert!(matches!(refused, Err(ProposeError::NoQuorum)), "{refused:?}");
     lines.heal();
     members[0].sees(|view| view.applied >= applied.index).await;
     let undecided = tokio::time::timeout(TIMEOUT, lost).await.unwrap().unwrap();
-    assert!(matches!(undecided, Err(ProposeError::Undecided)), "{undecided:?}");
+    assert!(matches!(undecided, Err(ProposeError::LeadershipLost)), "{undecided:?}");
     assert!(members[0].recorder.heard().iter().any(|heard| matches!(heard, Heard::Truncated(_))));
     let state = leader.raft.view().borrow().state.clone();
     assert_eq!(members[0].raft.view().borrow().state, state);
@@ -158,7 +158,7 @@ async fn a_proposal_under_a_leadership_that_is_over_is_refused_though_the_node_l
     for (from, to) in [(0, 1), (1, 0)] {
         let node = members[to].raft.me();
         members[from]
-            .stands(|standing| standing.followers.get(&node).is_some_and(|f| f.matched == standing.last_log))
+            .stands(|standing| standing.followers.get(&node).is_some_and(|f| f.matched == standing.last_log_index))
             .await;
         members[from].raft.transfer_leadership(node).await.unwrap();
         members[to].leads().await;
@@ -170,7 +170,7 @@ async fn a_proposal_under_a_leadership_that_is_over_is_refused_though_the_node_l
     let applied = members[0].raft.propose_under(second, invite(3)).await.unwrap();
     let heard = members[0].recorder.heard();
     let by = heard.iter().find_map(|heard| match heard {
-        Heard::Appended(entries) => entries.iter().find(|entry| entry.index == applied.index).map(|entry| entry.by),
+        Heard::Appended(entries) => entries.iter().find(|entry| entry.index == applied.index).map(|entry| entry.leadership),
         Heard::Truncated(_) | Heard::Flushed(_) | Heard::Applied(_) => None,
     });
     assert_eq!(by, Some(second), "the entry bears the leadership it was proposed under");
@@ -248,7 +248,7 @@ async fn at_the_start_the_observer_hears_the_log_that_is_not_applied_then_that_i
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     members.remove(0).stop(&lines).await;
-    assert!(matches!(hung.await.unwrap(), Err(ProposeError::Stopped(_) | ProposeError::Undecided)));
+    assert!(matches!(hung.await.unwrap(), Err(ProposeError::Stopped(_) | ProposeError::LeadershipLost)));
 
     lines.isolate(NodeId(1)); // still: nobody may tell it more
     let again = start(&lines, 1, dir.path()).await;
@@ -256,12 +256,12 @@ async fn at_the_start_the_observer_hears_the_log_that_is_not_applied_then_that_i
     let [Heard::Appended(rest), Heard::Flushed(flushed), Heard::Applied(view), ..] = &heard[..] else {
         panic!("{heard:?}");
     };
-    assert_eq!(rest.last().unwrap().what, What::Command(Arc::new(invite(2))));
+    assert_eq!(rest.last().unwrap().payload, EntryPayload::Command(Arc::new(invite(2))));
     assert_eq!(rest.first().unwrap().index, view.applied + 1);
     assert_eq!((*flushed, rest.last().unwrap().index), (done.index + 1, done.index + 1));
     assert!(view.applied >= done.index, "the committed mark rode on the write after it");
-    assert_eq!(view.effective.halves, vec![ids(&[1, 2, 3])]);
-    assert_eq!(again.raft.standing().borrow().leading, None, "a restarted leader is no leader");
+    assert_eq!(view.effective.voter_sets, vec![ids(&[1, 2, 3])]);
+    assert_eq!(again.raft.status().borrow().leading, None, "a restarted leader is no leader");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -269,7 +269,7 @@ async fn a_request_that_no_honest_node_sends_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (lines, members) = cluster(3, dir.path()).await;
     let victim = &members[2];
-    victim.sees(|view| view.membership.halves == vec![ids(&[1, 2, 3])]).await;
+    victim.sees(|view| view.membership.voter_sets == vec![ids(&[1, 2, 3])]).await;
     lines.isolate(NodeId(3)); // it must learn nothing from its leader meanwhile
     let before = victim.raft.view().borrow().clone();
     let vote = |term: u64, node: u64| {
@@ -308,7 +308,7 @@ async fn a_node_of_another_layout_is_not_understood_and_spoils_no_log() {
     assert!(members[2].raft.view().borrow().applied < members[0].raft.view().borrow().applied);
     // Now two of three speak the other layout: they lead among themselves, and the first is alone.
     lines.other_version.lock().unwrap().insert(NodeId(2));
-    let leads = |member: &&Member| member.raft.standing().borrow().leading.is_some();
+    let leads = |member: &&Member| member.raft.status().borrow().leading.is_some();
     let elected = async {
         loop {
             match members[1..].iter().find(leads) {
@@ -323,7 +323,7 @@ async fn a_node_of_another_layout_is_not_understood_and_spoils_no_log() {
 
     lines.other_version.lock().unwrap().insert(NodeId(1));
     for member in &members {
-        member.raft.peer_back(NodeId(1));
+        member.raft.reset_backoff(NodeId(1));
         let view = member.sees(|view| view.applied >= applied.index).await;
         assert_eq!(view.state.invitations.len(), 11, "all that was proposed, once");
     }
@@ -333,11 +333,11 @@ async fn a_node_of_another_layout_is_not_understood_and_spoils_no_log() {
 async fn a_command_that_is_too_long_is_not_proposed() {
     let dir = tempfile::tempdir().unwrap();
     let (_lines, members) = cluster(1, dir.path()).await;
-    let last = members[0].raft.standing().borrow().last_log;
+    let last = members[0].raft.status().borrow().last_log_index;
     let long =
-        Command::Close { sid: crate::command::Sid(1), grants: vec![("x".repeat(MAX_COMMAND), crate::command::Sid(1))] };
+        Command::CloseSession { sid: crate::command::SessionId(1), grants: vec![("x".repeat(MAX_COMMAND), crate::command::SessionId(1))] };
     assert!(matches!(members[0].raft.propose(long).await, Err(ProposeError::TooLong(length)) if length > MAX_COMMAND));
-    assert_eq!(members[0].raft.standing().borrow().last_log, last);
+    assert_eq!(members[0].raft.status().borrow().last_log_index, last);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -351,6 +351,6 @@ async fn a_node_that_was_cut_off_comes_back_without_an_election() {
     lines.heal();
     let applied = members[0].raft.propose_under(leadership, invite(1)).await.unwrap();
     members[2].sees(|view| view.applied >= applied.index).await;
-    assert_eq!(members[2].raft.standing().borrow().term, leadership.term, "without pre-vote it would have raised it");
+    assert_eq!(members[2].raft.status().borrow().term, leadership.term, "without pre-vote it would have raised it");
     members[0].raft.propose_under(leadership, invite(2)).await.unwrap();
 }

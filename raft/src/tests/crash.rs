@@ -2,7 +2,7 @@
 
 use super::{Deaf, Line, Lines, SINGLE_NODE_TIMING, invite};
 use crate::command::NodeId;
-use crate::entry::{Ballot, What};
+use crate::entry::{Vote, EntryPayload};
 use crate::raft::Raft;
 use crate::store::Store;
 use std::collections::BTreeMap;
@@ -26,9 +26,9 @@ async fn child() {
     let line = Arc::new(Line { me, lines: Arc::new(Lines::default()) });
     let raft = Raft::start(me, store, SINGLE_NODE_TIMING, line, Arc::new(Deaf)).await.unwrap();
     if first {
-        raft.found().await.unwrap();
+        raft.bootstrap().await.unwrap();
     }
-    let mut standing = raft.standing();
+    let mut standing = raft.status();
     let term = standing.wait_for(|standing| standing.leading.is_some()).await.unwrap().term;
     println!("term {term} 0");
     let next = Arc::new(AtomicU64::new(term << 32));
@@ -101,14 +101,14 @@ fn after_kill_nine_everything_acknowledged_is_there_and_the_vote_never_goes_back
         assert!(store.incarnation() >= incarnation, "run {run}: the incarnation went back");
         let kept = store.vote();
         assert!(kept >= vote || vote.is_none(), "run {run}: {kept:?} after {vote:?}");
-        assert!(kept.map_or(0, |kept: Ballot| kept.by.term) >= terms, "run {run}: it led in term {terms}");
+        assert!(kept.map_or(0, |kept: Vote| kept.leadership.term) >= terms, "run {run}: it led in term {terms}");
         vote = kept;
         let begin = store.ends().0.map_or(0, |purged| purged.index + 1);
         let log = store.entries(..);
         for (index, id) in entries.range(begin..) {
             let entry = log.iter().find(|entry| entry.index == *index);
-            let wanted = What::Command(Arc::new(invite(*id)));
-            assert_eq!(entry.map(|entry| &entry.what), Some(&wanted), "run {run}: entry {index} after {life:?}");
+            let wanted = EntryPayload::Command(Arc::new(invite(*id)));
+            assert_eq!(entry.map(|entry| &entry.payload), Some(&wanted), "run {run}: entry {index} after {life:?}");
         }
         let snapshot = store.snapshot().and_then(|snapshot| snapshot.last).map_or(0, |last| last.index);
         assert!(begin <= snapshot + 1, "run {run}: the log begins at {begin}, the snapshot ends at {snapshot}");

@@ -5,10 +5,10 @@ mod crash;
 mod suite;
 
 use crate::command::{Command, InvitationId, NodeId, Role};
-use crate::entry::{Noted, What};
+use crate::entry::{LogEntry, EntryPayload};
 use crate::membership::Membership;
-use crate::raft::{Observer, Peers, Raft, Timing, Unreachable, View};
-use crate::standing::Standing;
+use crate::raft::{LogObserver, RaftTransport, Raft, Timing, Unreachable, ClusterView};
+use crate::standing::RaftStatus;
 use crate::store::Store;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -74,13 +74,13 @@ impl Lines {
         let nodes = self.nodes.lock().unwrap();
         for raft in nodes.values() {
             for node in nodes.keys() {
-                raft.peer_back(*node);
+                raft.reset_backoff(*node);
             }
         }
     }
 }
 
-impl Peers for Line {
+impl RaftTransport for Line {
     fn call(&self, to: NodeId, mut request: Vec<u8>, _: Duration) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
         let (me, lines) = (self.me, self.lines.clone());
         let differ = {
@@ -109,21 +109,21 @@ impl Peers for Line {
 
 #[derive(Clone, Debug, PartialEq)]
 enum Heard {
-    Appended(Vec<Noted>),
+    Appended(Vec<LogEntry>),
     Truncated(u64),
     Flushed(u64),
-    Applied(View),
+    Applied(ClusterView),
 }
 
 /// Writes down what it hears, and checks that it can be true.
 #[derive(Default)]
 struct Recorder {
     heard: Mutex<Vec<Heard>>,
-    log: Mutex<BTreeMap<u64, Noted>>,
+    log: Mutex<BTreeMap<u64, LogEntry>>,
     applied: Mutex<u64>,
 }
 
-impl PartialEq for View {
+impl PartialEq for ClusterView {
     fn eq(&self, other: &Self) -> bool {
         (&self.state, self.applied, &self.membership, &self.effective)
             == (&other.state, other.applied, &other.membership, &other.effective)
@@ -140,8 +140,8 @@ impl Recorder {
     }
 }
 
-impl Observer for Recorder {
-    fn appended(&self, entries: &[Noted]) {
+impl LogObserver for Recorder {
+    fn appended(&self, entries: &[LogEntry]) {
         let mut log = self.log.lock().unwrap();
         for entry in entries {
             if let Some((last, _)) = log.last_key_value() {
@@ -162,7 +162,7 @@ impl Observer for Recorder {
         self.push(Heard::Flushed(index));
     }
 
-    fn applied(&self, view: &View) {
+    fn applied(&self, view: &ClusterView) {
         let mut applied = self.applied.lock().unwrap();
         assert!(view.applied >= *applied, "the state went back");
         *applied = view.applied;
@@ -170,9 +170,9 @@ impl Observer for Recorder {
         if log.last_key_value().is_some_and(|(last, _)| *last < view.applied) {
             log.clear(); // a snapshot went past it
         }
-        let mut memberships = log.values().filter_map(|entry| match &entry.what {
-            What::Membership(membership) => Some(membership),
-            What::Blank | What::Command(_) => None,
+        let mut memberships = log.values().filter_map(|entry| match &entry.payload {
+            EntryPayload::Membership(membership) => Some(membership),
+            EntryPayload::Blank | EntryPayload::Command(_) => None,
         });
         let effective = memberships.next_back().filter(|last| last.index > view.applied).unwrap_or(&view.membership);
         assert_eq!(&view.effective, effective);
@@ -183,11 +183,11 @@ impl Observer for Recorder {
 /// Hears nothing.
 struct Deaf;
 
-impl Observer for Deaf {
-    fn appended(&self, _: &[Noted]) {}
+impl LogObserver for Deaf {
+    fn appended(&self, _: &[LogEntry]) {}
     fn truncated(&self, _: u64) {}
     fn flushed(&self, _: u64) {}
-    fn applied(&self, _: &View) {}
+    fn applied(&self, _: &ClusterView) {}
 }
 
 /// A node of a test, with its disk.
@@ -212,14 +212,14 @@ impl Member {
     }
 
     /// Waits for a standing.
-    async fn stands(&self, what: impl FnMut(&Standing) -> bool) -> Standing {
-        let mut standing = self.raft.standing();
+    async fn stands(&self, what: impl FnMut(&RaftStatus) -> bool) -> RaftStatus {
+        let mut standing = self.raft.status();
         let found = tokio::time::timeout(TIMEOUT, standing.wait_for(what)).await;
-        found.unwrap_or_else(|_| panic!("stands at {:?}", self.raft.standing().borrow())).unwrap().clone()
+        found.unwrap_or_else(|_| panic!("stands at {:?}", self.raft.status().borrow())).unwrap().clone()
     }
 
     /// Waits for a view.
-    async fn sees(&self, what: impl FnMut(&View) -> bool) -> View {
+    async fn sees(&self, what: impl FnMut(&ClusterView) -> bool) -> ClusterView {
         let mut view = self.raft.view();
         let found = tokio::time::timeout(TIMEOUT, view.wait_for(what)).await;
         found.unwrap_or_else(|_| panic!("sees {:?}", self.raft.view().borrow())).unwrap().clone()
@@ -238,8 +238,8 @@ fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
 pub(crate) async fn alone(store: Store) -> Raft {
     let line = Arc::new(Line { me: NodeId(1), lines: Arc::default() });
     let raft = Raft::start(NodeId(1), store, SINGLE_NODE_TIMING, line, Arc::new(Deaf)).await.unwrap();
-    raft.found().await.unwrap();
-    raft.standing().wait_for(|standing| standing.leading.is_some()).await.unwrap();
+    raft.bootstrap().await.unwrap();
+    raft.status().wait_for(|standing| standing.leading.is_some()).await.unwrap();
     raft
 }
 
@@ -251,7 +251,7 @@ async fn cluster(n: u64, dir: &Path) -> (Arc<Lines>, Vec<Member>) {
         members.push(start(&lines, id, dir).await);
     }
     let first = &members[0];
-    first.raft.found().await.unwrap();
+    first.raft.bootstrap().await.unwrap();
     first.leads().await;
     for id in 2..=n {
         first.raft.add_learner(NodeId(id)).await.unwrap();

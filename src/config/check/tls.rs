@@ -1,6 +1,6 @@
 //! How a check speaks TLS: 1.2 or 1.3, and by default with whomever it meets, because a check asks whether a server serves.
 
-use crate::config::diagnostic::{Diagnostic, Located, Log};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext};
 use crate::config::reader::{Section, Value};
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -14,30 +14,30 @@ use std::sync::Arc;
 
 /// The TLS of a check.
 #[derive(Clone)]
-pub struct Tls {
+pub struct TlsConfig {
     /// The name that is asked for (SNI) and that a certificate must bear where it is verified; without one none is asked for, and
     /// the certificate must bear the address.
-    pub name: Option<String>,
+    pub server_name: Option<String>,
     /// From where it is made.
-    pub files: Files,
+    pub files: TlsFiles,
     client: Arc<ClientConfig>,
 }
 
 /// PEM files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Files {
+pub struct TlsFiles {
     /// Who must have signed the server's certificate; without it nothing is verified.
     pub ca: Option<PathBuf>,
     /// Our own certificate, with the chain behind it, and its key, for servers that ask for one.
     pub own: Option<(PathBuf, PathBuf)>,
 }
 
-impl Tls {
+impl TlsConfig {
     /// Reads the files.
     ///
     /// # Errors
     /// Which one cannot be used, and why.
-    pub fn new(name: Option<String>, files: Files) -> Result<Self, String> {
+    pub fn new(name: Option<String>, files: TlsFiles) -> Result<Self, String> {
         if let Some(name) = &name {
             ServerName::try_from(name.as_str()).map_err(|_| format!("`{name}` is no name of a server"))?;
         }
@@ -66,7 +66,7 @@ impl Tls {
         };
         // A check is to see the whole handshake.
         client.resumption = Resumption::disabled();
-        Ok(Self { name, files, client: Arc::new(client) })
+        Ok(Self { server_name: name, files, client: Arc::new(client) })
     }
 
     /// For the handshake.
@@ -82,37 +82,37 @@ fn certificates(path: &PathBuf) -> Result<Vec<CertificateDer<'static>>, String> 
 }
 
 /// The part of `https` that is TLS's. By default the site's name is asked for, and with `sni = ""` none is.
-pub(super) fn read(section: &Section<'_>, host: Option<&str>, log: &Log) -> Option<Tls> {
+pub(super) fn read(section: &Section<'_>, host: Option<&str>, log: &ParseContext) -> Option<TlsConfig> {
     let text = |key| section.get(key).and_then(Value::string);
     let name = match text("sni") {
         Some(name) => Some(name.value).filter(|name| !name.is_empty()),
         None => host.map(|host| host.split(':').next().unwrap_or_default().to_owned()),
     };
-    let path = |file: Located<String>| file.place.source.resolve(&file.value);
+    let path = |file: Spanned<String>| file.span.file.resolve(&file.value);
     let (certificate, key) = (text("certificate"), text("key"));
     if certificate.is_some() != key.is_some() {
-        log.add(Diagnostic::error(section.place(), "`certificate` and `key` of a check go together"));
+        log.report(Diagnostic::error(section.place(), "`certificate` and `key` of a check go together"));
     }
-    let files = Files { ca: text("ca").map(path), own: certificate.zip(key).map(|(one, two)| (path(one), path(two))) };
-    let tls = Tls::new(name, files);
+    let files = TlsFiles { ca: text("ca").map(path), own: certificate.zip(key).map(|(one, two)| (path(one), path(two))) };
+    let tls = TlsConfig::new(name, files);
     if let Err(why) = &tls {
-        log.add(Diagnostic::error(section.place(), why.clone()));
+        log.report(Diagnostic::error(section.place(), why.clone()));
     }
     tls.ok()
 }
 
 /// Two are equal that were made of the same files.
-impl PartialEq for Tls {
+impl PartialEq for TlsConfig {
     fn eq(&self, other: &Self) -> bool {
-        (&self.name, &self.files) == (&other.name, &other.files)
+        (&self.server_name, &self.files) == (&other.server_name, &other.files)
     }
 }
 
-impl Eq for Tls {}
+impl Eq for TlsConfig {}
 
-impl fmt::Debug for Tls {
+impl fmt::Debug for TlsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tls").field("name", &self.name).field("files", &self.files).finish_non_exhaustive()
+        f.debug_struct("Tls").field("name", &self.server_name).field("files", &self.files).finish_non_exhaustive()
     }
 }
 

@@ -1,18 +1,18 @@
 //! VIP groups, and those that move together.
 
 use super::{key, quoted, seconds};
-use crate::config::track::{ARGUMENTS, Delays, Process, Track, Tracked};
-use crate::config::{SyncGroup, VipGroup};
+use crate::config::track::{ARGUMENTS, UpDownDelays, TrackProcess, Track, TrackTarget};
+use crate::config::{SyncGroup, InstanceConfig};
 use crate::config::{address, notify};
-use crate::vrrp::checksum::Form;
+use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::unicast::{Peer, Unicast};
 use crate::vrrp::{Auth, LegacyPeers, Version};
 use hamesh_raft::command::Family;
 use std::net::IpAddr;
 
-pub(super) fn show_group(name: &str, group: &VipGroup, node: &str) -> String {
+pub(super) fn show_group(name: &str, group: &InstanceConfig, node: &str) -> String {
     // Every field, so that a new one is not forgotten here.
-    let VipGroup {
+    let InstanceConfig {
         interface,
         family,
         vrid,
@@ -20,7 +20,7 @@ pub(super) fn show_group(name: &str, group: &VipGroup, node: &str) -> String {
         interval,
         addresses,
         excluded,
-        placings,
+        address_options: placings,
         priority,
         accept,
         nopreempt,
@@ -31,24 +31,24 @@ pub(super) fn show_group(name: &str, group: &VipGroup, node: &str) -> String {
         // keepalived does not know it.
         localnode: _,
         source,
-        needs_source,
+        track_src_ip: needs_source,
         unicast,
         multicast,
         timing,
-        pace,
+        garp_group: pace,
         track,
         notify: told,
         virtual_mac,
-        plain_adverts,
-        needs_interface,
+        vmac_xmit_base: plain_adverts,
+        track_primary: needs_interface,
         routing,
-        sync: _,
-        quorum_loss: _,
+        sync_group: _,
+        unfenced_after: _,
     } = group;
     let list = |addresses: &[(IpAddr, u8)]| {
         let text = |(ip, length): &(IpAddr, u8)| {
             let placing = placings.get(ip).cloned().unwrap_or_default();
-            quoted(address::show(*ip, *length, placing.look.peer, &placing.to_string()))
+            quoted(address::show(*ip, *length, placing.attributes.peer, &placing.to_string()))
         };
         let texts: Vec<_> = addresses.iter().map(text).collect();
         texts.join(", ")
@@ -70,7 +70,7 @@ pub(super) fn show_group(name: &str, group: &VipGroup, node: &str) -> String {
     if *nopreempt {
         line("nopreempt = true".to_owned());
     }
-    if (*checksum, *version, *family) == (Form::Plain, Version::V3, Family::V4) {
+    if (*checksum, *version, *family) == (ChecksumMode::Plain, Version::V3, Family::V4) {
         line("checksum = \"plain\"".to_owned());
     }
     if let Some(device) = virtual_mac {
@@ -121,7 +121,7 @@ pub(super) fn show_group(name: &str, group: &VipGroup, node: &str) -> String {
 }
 
 /// What it tracks is written with each of its groups.
-pub(super) fn show_sync(name: &str, SyncGroup { vips, notify: told }: &SyncGroup) -> String {
+pub(super) fn show_sync(name: &str, SyncGroup { instances: vips, notify: told }: &SyncGroup) -> String {
     let vips: Vec<_> = vips.iter().map(quoted).collect();
     let mut text = format!("\n[sync.{}]\nvips = [{}]\n", key(name), vips.join(", "));
     text.extend(notify::show_group(told, |text| quoted(text)).map(|line| line + "\n"));
@@ -135,19 +135,19 @@ fn show_unicast(Unicast { peers, check_source, ttl }: &Unicast) -> String {
     format!("{{ peers = [{}], check_source = {check_source}, ttl = {ttl} }}", peers.collect::<Vec<_>>().join(", "))
 }
 
-fn show_track(Track { what, weight, reverse }: &Track) -> String {
+fn show_track(Track { target: what, weight, reverse }: &Track) -> String {
     let what = match what {
-        Tracked::Interface(name) => format!("interface = {}", quoted(name)),
-        Tracked::Script(name) => format!("script = {}", quoted(name)),
-        Tracked::File(path) => format!("file = {}", quoted(path.display())),
-        Tracked::Bfd(name) => format!("bfd = {}", quoted(name)),
-        Tracked::Process(process) => show_process(process),
+        TrackTarget::Interface(name) => format!("interface = {}", quoted(name)),
+        TrackTarget::Script(name) => format!("script = {}", quoted(name)),
+        TrackTarget::File(path) => format!("file = {}", quoted(path.display())),
+        TrackTarget::Bfd(name) => format!("bfd = {}", quoted(name)),
+        TrackTarget::Process(process) => show_process(process),
     };
     format!("{{ {what}, weight = {weight}, reverse = {reverse} }}")
 }
 
-fn show_process(process: &Process) -> String {
-    let Process { command, arguments, least, most, delays: Delays { down, up } } = process;
+fn show_process(process: &TrackProcess) -> String {
+    let TrackProcess { command, arguments, min_count: least, max_count: most, delays: UpDownDelays { down, up } } = process;
     let command: Vec<_> = command.iter().map(quoted).collect();
     let arguments = ARGUMENTS.iter().find(|(_, these)| these == arguments).map_or("any", |(word, _)| word);
     let most = most.map(|most| format!(", most = {most}")).unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use super::syntax::Statement;
 use super::{argument, block, check_leaf, number, unknown};
-use crate::config::diagnostic::{Diagnostic, Located, Log, Place, nearest};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext, Span, closest_match};
 use crate::config::hmac::{self, MODES, WINDOW};
 use crate::vrrp::hmac::{Key, Mode, Settings};
 use crate::vrrp::{Auth, Password};
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// `{ auth_type PASS|AH, auth_pass X }`.
-pub(super) fn read(statement: &Statement, log: &Log) -> Option<Located<Auth>> {
+pub(super) fn read(statement: &Statement, log: &ParseContext) -> Option<Spanned<Auth>> {
     const KNOWN: [&str; 2] = ["auth_type", "auth_pass"];
     let (mut kind, mut pass) = (None, None);
     for line in block(statement, log) {
@@ -23,7 +23,7 @@ pub(super) fn read(statement: &Statement, log: &Log) -> Option<Located<Auth>> {
     }
     let place = statement.keyword.place.clone();
     let (Some(kind), Some(pass)) = (kind, pass) else {
-        log.add(Diagnostic::error(&place, "`authentication` needs `auth_type` and `auth_pass`"));
+        log.report(Diagnostic::error(&place, "`authentication` needs `auth_type` and `auth_pass`"));
         return None;
     };
     let mut authenticated = false;
@@ -31,23 +31,23 @@ pub(super) fn read(statement: &Statement, log: &Log) -> Option<Located<Auth>> {
         "PASS" => {}
         "AH" => authenticated = true,
         _ => {
-            let error = Diagnostic::error(&kind.place, "`auth_type` is PASS or AH");
-            log.add(error.did_you_mean(nearest(&kind.value, ["PASS", "AH"])));
+            let error = Diagnostic::error(&kind.span, "`auth_type` is PASS or AH");
+            log.report(error.did_you_mean(closest_match(&kind.value, ["PASS", "AH"])));
             return None;
         }
     }
-    if pass.value.len() > Password::MAX {
-        let message = format!("only the first {} bytes of `auth_pass` are used, as by keepalived", Password::MAX);
-        log.add(Diagnostic::warning(&pass.place, message));
+    if pass.value.len() > Password::MAX_LEN {
+        let message = format!("only the first {} bytes of `auth_pass` are used, as by keepalived", Password::MAX_LEN);
+        log.report(Diagnostic::warning(&pass.span, message));
     }
-    let password = Password::cut(&pass.value);
-    Some(Located { value: if authenticated { Auth::Ah(password) } else { Auth::Pass(password) }, place })
+    let password = Password::truncated(&pass.value);
+    Some(Spanned { value: if authenticated { Auth::Ah(password) } else { Auth::Pass(password) }, span: place })
 }
 
 /// `auth_hmac`, before the interval is known.
 pub(super) struct Hmac {
     keys: BTreeMap<u8, Key>,
-    active: Option<Located<u8>>,
+    active: Option<Spanned<u8>>,
     mode: Mode,
     window: Option<Duration>,
     monotonic: bool,
@@ -55,16 +55,16 @@ pub(super) struct Hmac {
 
 impl Hmac {
     /// Strict mode hears nothing unsigned.
-    pub(super) fn enforce(&mut self, place: &Place, log: &Log) {
+    pub(super) fn enforce(&mut self, place: &Span, log: &ParseContext) {
         if std::mem::replace(&mut self.mode, Mode::Enforce) != Mode::Enforce {
-            log.add(Diagnostic::warning(place, "strict mode has `mode enforce`, as in keepalived"));
+            log.report(Diagnostic::warning(place, "strict mode has `mode enforce`, as in keepalived"));
         }
     }
 
-    pub(super) fn build(self, place: Place, interval: Duration, log: &Log) -> Option<Settings> {
+    pub(super) fn build(self, place: Span, interval: Duration, log: &ParseContext) -> Option<Settings> {
         let Self { keys, active, mode, window, monotonic } = self;
         let Some(active) = active else {
-            log.add(Diagnostic::error(&place, "`auth_hmac` needs `active_key`"));
+            log.report(Diagnostic::error(&place, "`auth_hmac` needs `active_key`"));
             return None;
         };
         let window = window.unwrap_or_else(|| hmac::window(interval));
@@ -73,17 +73,17 @@ impl Hmac {
 }
 
 /// `{ key ID VALUE|hex:...|file:..., active_key, anti_replay, time_window, mode }`.
-pub(super) fn hmac(statement: &Statement, log: &Log) -> Option<Located<Hmac>> {
+pub(super) fn hmac(statement: &Statement, log: &ParseContext) -> Option<Spanned<Hmac>> {
     const KNOWN: [&str; 5] = ["key", "active_key", "anti_replay", "time_window", "mode"];
     let place = statement.keyword.place.clone();
     let mut read = Hmac { keys: BTreeMap::new(), active: None, mode: Mode::Enforce, window: None, monotonic: false };
     for line in block(statement, log) {
-        let fault = |place: &Place, message: String| log.add(Diagnostic::error(place, message));
+        let fault = |place: &Span, message: String| log.report(Diagnostic::error(place, message));
         match line.keyword.text.as_str() {
             "key" => match line.arguments.as_slice() {
                 [id, value] => {
                     let key = match value.text.strip_prefix("file:") {
-                        Some(file) => hmac::from_file(&value.place.source.resolve(file), &value.place, log),
+                        Some(file) => hmac::from_file(&value.place.file.resolve(file), &value.place, log),
                         None => hmac::key(&value.text, &value.place, log),
                     };
                     match id.text.parse().ok().filter(|id| *id >= 1) {
@@ -102,7 +102,7 @@ pub(super) fn hmac(statement: &Statement, log: &Log) -> Option<Located<Hmac>> {
             "anti_replay" => match argument(line, log) {
                 Some(word) if word.value == "time" => read.monotonic = false,
                 Some(word) if word.value == "monotonic" => read.monotonic = true,
-                Some(word) => fault(&word.place, "`anti_replay` is time or monotonic".to_owned()),
+                Some(word) => fault(&word.span, "`anti_replay` is time or monotonic".to_owned()),
                 None => {}
             },
             "time_window" => {
@@ -110,7 +110,7 @@ pub(super) fn hmac(statement: &Statement, log: &Log) -> Option<Located<Hmac>> {
                 let seconds = word.as_ref().and_then(|word| word.value.parse().ok()).filter(|it| WINDOW.contains(it));
                 if let (Some(word), None) = (&word, seconds) {
                     fault(
-                        &word.place,
+                        &word.span,
                         format!("`time_window` must be between {} and {}", WINDOW.start(), WINDOW.end()),
                     );
                 }
@@ -120,12 +120,12 @@ pub(super) fn hmac(statement: &Statement, log: &Log) -> Option<Located<Hmac>> {
                 let Some(word) = argument(line, log) else { continue };
                 match MODES.iter().find(|(name, _)| *name == word.value) {
                     Some((_, mode)) => read.mode = *mode,
-                    None => fault(&word.place, "`mode` is enforce, permissive or receive-only".to_owned()),
+                    None => fault(&word.span, "`mode` is enforce, permissive or receive-only".to_owned()),
                 }
             }
             _ => unknown(&line.keyword, &KNOWN, log),
         }
         check_leaf(line, &KNOWN, log);
     }
-    Some(Located { value: read, place })
+    Some(Spanned { value: read, span: place })
 }

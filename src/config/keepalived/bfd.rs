@@ -1,10 +1,10 @@
 //! `bfd_instance`, with keepalived's defaults.
 
-use super::super::bfd::{self, IDLE, Neighbour, Settings, TTL};
+use super::super::bfd::{self, IDLE, Neighbour, BfdConfig, TTL};
 use super::lvs::number;
 use super::syntax::Statement;
 use super::{argument, block, check_leaf, duration, flag, track, unknown};
-use crate::config::diagnostic::{Diagnostic, Located, Log, nearest};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext, closest_match};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const HOP_LIMIT: u8 = 64;
 
 /// A session, with what tracks of it inherit and who may go by it.
 pub(super) struct Known {
-    pub settings: Settings,
+    pub settings: BfdConfig,
     pub weight: (i16, bool),
     /// `track_bfd` may.
     pub vrrp: bool,
@@ -25,7 +25,7 @@ pub(super) struct Known {
 }
 
 /// Reads `bfd_instance NAME { ... }`.
-pub(super) fn read(statement: &Statement, log: &Log) -> Option<(Located<String>, Known)> {
+pub(super) fn read(statement: &Statement, log: &ParseContext) -> Option<(Spanned<String>, Known)> {
     const KNOWN: [&str; 15] = [
         "neighbor_ip",
         "neighbour_ip",
@@ -45,7 +45,7 @@ pub(super) fn read(statement: &Statement, log: &Log) -> Option<(Located<String>,
     ];
     let name = argument(statement, log)?;
     let (mut neighbour, mut ttl) = (None, None);
-    let mut settings = Settings {
+    let mut settings = BfdConfig {
         neighbour: IpAddr::from([0; 4]),
         interface: None,
         source: None,
@@ -79,7 +79,7 @@ pub(super) fn read(statement: &Statement, log: &Log) -> Option<(Located<String>,
         check_leaf(line, &KNOWN, log);
     }
     let Some(neighbour) = neighbour else {
-        log.add(Diagnostic::error(&name.place, format!("`bfd_instance {}` needs `neighbor_ip`", name.value)));
+        log.report(Diagnostic::error(&name.span, format!("`bfd_instance {}` needs `neighbor_ip`", name.value)));
         return None;
     };
     let Neighbour { address: neighbour, interface } = neighbour;
@@ -91,7 +91,7 @@ pub(super) fn read(statement: &Statement, log: &Log) -> Option<(Located<String>,
 }
 
 /// Reads `BFD_CHECK { ... }`: the session that a server goes by.
-pub(super) fn check(statement: &Statement, sessions: &BTreeMap<String, Known>, log: &Log) -> Option<String> {
+pub(super) fn check(statement: &Statement, sessions: &BTreeMap<String, Known>, log: &ParseContext) -> Option<String> {
     const KNOWN: [&str; 2] = ["name", "alpha"];
     let mut name = None;
     for line in block(statement, log) {
@@ -103,43 +103,43 @@ pub(super) fn check(statement: &Statement, sessions: &BTreeMap<String, Known>, l
         }
         check_leaf(line, &KNOWN, log);
     }
-    let Some(Located { value: name, place }) = name else {
-        log.add(Diagnostic::error(&statement.keyword.place, "`BFD_CHECK` needs `name`"));
+    let Some(Spanned { value: name, span: place }) = name else {
+        log.report(Diagnostic::error(&statement.keyword.place, "`BFD_CHECK` needs `name`"));
         return None;
     };
     match sessions.get(&name) {
         Some(known) if known.checker => return Some(name),
         Some(_) => {
             let error = Diagnostic::error(&place, format!("`bfd_instance {name}` is for VRRP only"));
-            log.add(error.help("add `checker` to it, or take `vrrp` out"));
+            log.report(error.help("add `checker` to it, or take `vrrp` out"));
         }
         None => {
             let error = Diagnostic::error(&place, format!("there is no `bfd_instance {name}`"));
-            log.add(error.did_you_mean(nearest(&name, sessions.keys().map(String::as_str))));
+            log.report(error.did_you_mean(closest_match(&name, sessions.keys().map(String::as_str))));
         }
     }
     None
 }
 
 /// Milliseconds, to the microsecond.
-fn millis(line: &Statement, log: &Log) -> Option<Duration> {
-    let Located { value, place } = argument(line, log)?;
+fn millis(line: &Statement, log: &ParseContext) -> Option<Duration> {
+    let Spanned { value, span: place } = argument(line, log)?;
     let keyword = &line.keyword.text;
     match duration::seconds(&value) {
-        Ok(thousandfold) => bfd::interval(Located { value: thousandfold / 1000, place }, keyword, log),
+        Ok(thousandfold) => bfd::interval(Spanned { value: thousandfold / 1000, span: place }, keyword, log),
         Err(reason) => {
-            log.add(Diagnostic::error(&place, format!("`{keyword}` is not a number of milliseconds: {reason}")));
+            log.report(Diagnostic::error(&place, format!("`{keyword}` is not a number of milliseconds: {reason}")));
             None
         }
     }
 }
 
 /// keepalived has -1 for 255: whatever comes is heard.
-fn hops(line: &Statement, log: &Log) -> Option<u8> {
+fn hops(line: &Statement, log: &ParseContext) -> Option<u8> {
     let word = argument(line, log)?;
     let hops = if word.value == "-1" { Some(u8::MAX) } else { word.value.parse().ok() };
     if hops.is_none() {
-        log.add(Diagnostic::error(&word.place, "`max_hops` must be between -1 and 255"));
+        log.report(Diagnostic::error(&word.span, "`max_hops` must be between -1 and 255"));
     }
     hops
 }

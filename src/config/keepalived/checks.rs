@@ -8,13 +8,13 @@
 
 mod http;
 
-use super::super::check::{self, Check, Probe, Record, Reply, Way};
+use super::super::check::{self, Check, Probe, DnsRecordType, UdpReply, ConnectOptions};
 use super::entrances::Entrances;
 use super::lvs::{choice, count, counts, number, positive, seconds};
 use super::notify::Mails;
 use super::syntax::{Statement, Word};
 use super::{argument, bfd, block, check_leaf, flag, track, unknown};
-use crate::config::diagnostic::{Diagnostic, Located, Log};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext};
 use http::http_get;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -59,7 +59,7 @@ pub(super) struct Asking {
     before_retry: Option<Duration>,
     connect: Duration,
     warmup: Option<Duration>,
-    way: Way,
+    way: ConnectOptions,
 }
 
 /// Of a service, a server and a check.
@@ -85,12 +85,12 @@ impl Asking {
             before_retry: None,
             connect: Duration::from_secs(5),
             warmup: None,
-            way: Way::default(),
+            way: ConnectOptions::default(),
         }
     }
 
     /// Takes a line, if it is about times.
-    pub(super) fn read(&mut self, line: &Statement, log: &Log) -> bool {
+    pub(super) fn read(&mut self, line: &Statement, log: &ParseContext) -> bool {
         match line.keyword.text.as_str() {
             "delay_loop" => self.delay_loop = positive(line, log).unwrap_or(self.delay_loop),
             "retry" => {
@@ -106,7 +106,7 @@ impl Asking {
     }
 
     /// Takes a line of a check, if it is about times or the way.
-    fn read_own(&mut self, line: &Statement, log: &Log) -> bool {
+    fn read_own(&mut self, line: &Statement, log: &ParseContext) -> bool {
         check_leaf(line, &WAYS, log);
         let way = &mut self.way;
         match line.keyword.text.as_str() {
@@ -142,9 +142,9 @@ impl Asking {
         let again = self.before_retry.unwrap_or(before_retry).min(self.delay_loop);
         Check {
             probe,
-            way: Way { connect, ..self.way.clone() },
+            connect: ConnectOptions { timeout: connect, ..self.way.clone() },
             interval: self.delay_loop,
-            again: if again.is_zero() { Duration::from_millis(10).min(self.delay_loop) } else { again },
+            retry_interval: if again.is_zero() { Duration::from_millis(10).min(self.delay_loop) } else { again },
             timeout: self.connect * (1 + steps),
             warmup: self.warmup.unwrap_or(self.delay_loop),
             fall: self.retry.unwrap_or(1) + 1,
@@ -161,7 +161,7 @@ pub(super) fn read(
     asking: Asking,
     host: Option<&str>,
     elsewhere: &Elsewhere<'_>,
-    log: &Log,
+    log: &ParseContext,
 ) -> Vec<Check> {
     let one = |check: Option<Check>| check.into_iter().collect();
     match statement.keyword.text.as_str() {
@@ -173,7 +173,7 @@ pub(super) fn read(
         "MISC_CHECK" => one(misc_check(statement, asking, elsewhere.user, log)),
         "BFD_CHECK" => {
             // The session says at once what it sees: nothing is repeated.
-            let asking = Asking { retry: Some(0), connect: asking.delay_loop, way: Way::default(), ..asking };
+            let asking = Asking { retry: Some(0), connect: asking.delay_loop, way: ConnectOptions::default(), ..asking };
             let name = bfd::check(statement, &elsewhere.bfd, log);
             one(name.map(|name| asking.check(Probe::Bfd(name), Duration::from_secs(1))))
         }
@@ -187,7 +187,7 @@ fn lines<'a>(
     statement: &'a Statement,
     known: &[&'static str],
     asking: &mut Asking,
-    log: &Log,
+    log: &ParseContext,
     mut own: impl FnMut(&'a Statement) -> bool,
 ) {
     for line in block(statement, log) {
@@ -197,13 +197,13 @@ fn lines<'a>(
     }
 }
 
-fn plain(statement: &Statement, probe: Probe, mut asking: Asking, log: &Log) -> Option<Check> {
+fn plain(statement: &Statement, probe: Probe, mut asking: Asking, log: &ParseContext) -> Option<Check> {
     lines(statement, &[], &mut asking, log, |_| false);
     Some(asking.check(probe, Duration::from_secs(1)))
 }
 
 /// The old `host` blocks are a check each.
-fn smtp_check(statement: &Statement, mut asking: Asking, log: &Log) -> Vec<Check> {
+fn smtp_check(statement: &Statement, mut asking: Asking, log: &ParseContext) -> Vec<Check> {
     let mut helo = Some("smtpchecker.keepalived.org".to_owned());
     let mut hosts = Vec::new();
     lines(statement, &["helo_name", "host"], &mut asking, log, |line| {
@@ -229,8 +229,8 @@ fn smtp_check(statement: &Statement, mut asking: Asking, log: &Log) -> Vec<Check
 }
 
 /// Three retries, and none sooner than the next check would be.
-fn dns_check(statement: &Statement, mut asking: Asking, log: &Log) -> Option<Check> {
-    let (mut name, mut record) = (Some(".".to_owned()), Record::Soa);
+fn dns_check(statement: &Statement, mut asking: Asking, log: &ParseContext) -> Option<Check> {
+    let (mut name, mut record) = (Some(".".to_owned()), DnsRecordType::Soa);
     lines(statement, &["type", "name"], &mut asking, log, |line| {
         match line.keyword.text.as_str() {
             "type" => record = choice(line, &check::RECORDS, log).unwrap_or(record),
@@ -243,7 +243,7 @@ fn dns_check(statement: &Statement, mut asking: Asking, log: &Log) -> Option<Che
     Some(asking.check(Probe::Dns { name: name?, record }, asking.delay_loop))
 }
 
-fn udp_check(statement: &Statement, mut asking: Asking, log: &Log) -> Option<Check> {
+fn udp_check(statement: &Statement, mut asking: Asking, log: &ParseContext) -> Option<Check> {
     const KNOWN: [&str; 4] = ["payload", "require_reply", "min_reply_length", "max_reply_length"];
     let (mut payload, mut begins, mut least, mut most) = (Some(None), Some(None), 0, 255);
     let length = |line, default| count(line, 65_507, log).and_then(|n| u16::try_from(n).ok()).unwrap_or(default);
@@ -260,24 +260,24 @@ fn udp_check(statement: &Statement, mut asking: Asking, log: &Log) -> Option<Che
     });
     // Lengths are asked for with what the reply begins with, whatever the manual says.
     let length = |begins: &str| if begins.is_empty() { 0..=check::LONGEST_REPLY } else { least..=most };
-    let reply = begins?.map(|begins| Reply { length: length(&begins), begins });
+    let reply = begins?.map(|begins| UdpReply { length: length(&begins), prefix: begins });
     let probe = Probe::Udp { payload: payload?, reply };
     Some(asking.check(probe, Duration::from_secs(1)))
 }
 
 /// Hexadecimal digits in words; the last byte of each may have one.
-fn digits(line: &Statement, log: &Log) -> Option<Located<String>> {
+fn digits(line: &Statement, log: &ParseContext) -> Option<Spanned<String>> {
     let Some(first) = line.arguments.first() else { return argument(line, log) };
     let words = line.arguments.iter().flat_map(|word| word.text.split_whitespace());
     let whole = |word: &str| match word.char_indices().next_back() {
         Some((last, digit)) if !word.len().is_multiple_of(2) => format!("{}0{digit}", &word[..last]),
         Some(_) | None => word.to_owned(),
     };
-    Some(Located { value: words.map(whole).collect(), place: first.place.clone() })
+    Some(Spanned { value: words.map(whole).collect(), span: first.place.clone() })
 }
 
 /// No retries, and the time that keepalived gives it.
-fn misc_check(statement: &Statement, mut asking: Asking, user: Option<&str>, log: &Log) -> Option<Check> {
+fn misc_check(statement: &Statement, mut asking: Asking, user: Option<&str>, log: &ParseContext) -> Option<Check> {
     const KNOWN: [&str; 4] = ["misc_path", "misc_timeout", "misc_dynamic", "user"];
     let (mut command, mut patience, mut dynamic, mut user) = (None, None, false, user.map(str::to_owned));
     lines(statement, &KNOWN, &mut asking, log, |line| {
@@ -291,7 +291,7 @@ fn misc_check(statement: &Statement, mut asking: Asking, user: Option<&str>, log
         true
     });
     let Some(command) = command else {
-        log.add(Diagnostic::error(&statement.keyword.place, "`MISC_CHECK` needs `misc_path`"));
+        log.report(Diagnostic::error(&statement.keyword.place, "`MISC_CHECK` needs `misc_path`"));
         return None;
     };
     asking.retry = asking.retry.or(Some(0));
@@ -301,7 +301,7 @@ fn misc_check(statement: &Statement, mut asking: Asking, user: Option<&str>, log
 }
 
 /// keepalived hears of a change of the file; here it is read as often as servers are asked.
-fn file_check(statement: &Statement, mut asking: Asking, elsewhere: &Elsewhere<'_>, log: &Log) -> Option<Check> {
+fn file_check(statement: &Statement, mut asking: Asking, elsewhere: &Elsewhere<'_>, log: &ParseContext) -> Option<Check> {
     let (mut file, mut weight) = (None, None);
     lines(statement, &["track_file", "weight", "dynamic"], &mut asking, log, |line| {
         match line.keyword.text.as_str() {
@@ -313,11 +313,11 @@ fn file_check(statement: &Statement, mut asking: Asking, elsewhere: &Elsewhere<'
         true
     });
     let Some(file) = file else {
-        log.add(Diagnostic::error(&statement.keyword.place, "`FILE_CHECK` needs `track_file`"));
+        log.report(Diagnostic::error(&statement.keyword.place, "`FILE_CHECK` needs `track_file`"));
         return None;
     };
     let Some((path, own)) = elsewhere.files.get(&file.value) else {
-        log.add(Diagnostic::error(&file.place, format!("there is no `track_file {}`", file.value)));
+        log.report(Diagnostic::error(&file.span, format!("there is no `track_file {}`", file.value)));
         return None;
     };
     asking.retry = asking.retry.or(Some(0));
@@ -329,7 +329,7 @@ fn file_check(statement: &Statement, mut asking: Asking, elsewhere: &Elsewhere<'
 pub(super) type FileWeight = (i32, bool);
 
 /// `N [reverse|noreverse]`.
-pub(super) fn file_weight(keyword: &Word, words: &[Word], log: &Log) -> Option<FileWeight> {
+pub(super) fn file_weight(keyword: &Word, words: &[Word], log: &ParseContext) -> Option<FileWeight> {
     let number = |word: &Word| word.text.parse::<i32>().ok().filter(|weight| *weight > i32::MIN);
     let weight = match words {
         [weight] => number(weight).map(|weight| (weight, false)),
@@ -338,7 +338,7 @@ pub(super) fn file_weight(keyword: &Word, words: &[Word], log: &Log) -> Option<F
         _ => None,
     };
     if weight.is_none() {
-        log.add(Diagnostic::error(
+        log.report(Diagnostic::error(
             &keyword.place,
             "`weight` is a number from -2147483647 to 2147483647, and `reverse` or not",
         ));
@@ -347,7 +347,7 @@ pub(super) fn file_weight(keyword: &Word, words: &[Word], log: &Log) -> Option<F
 }
 
 /// Reads `SSL`: what we show a server that asks who we are. keepalived verifies nobody with its `ca`.
-pub(super) fn ssl(statement: &Statement, log: &Log) -> Option<(PathBuf, PathBuf)> {
+pub(super) fn ssl(statement: &Statement, log: &ParseContext) -> Option<(PathBuf, PathBuf)> {
     const KNOWN: [&str; 3] = ["ca", "certificate", "key"];
     let (mut certificate, mut key) = (None, None);
     for line in block(statement, log) {
@@ -355,7 +355,7 @@ pub(super) fn ssl(statement: &Statement, log: &Log) -> Option<(PathBuf, PathBuf)
             "ca" => {
                 let message = "`ca` verifies nobody, as in keepalived";
                 let help = "cluster.toml has `ca` for checks that verify the server's certificate";
-                log.add(Diagnostic::warning(&line.keyword.place, message).help(help));
+                log.report(Diagnostic::warning(&line.keyword.place, message).help(help));
             }
             "certificate" => certificate = argument(line, log).map(|file| file.value.into()),
             "key" => key = argument(line, log).map(|file| file.value.into()),
@@ -364,7 +364,7 @@ pub(super) fn ssl(statement: &Statement, log: &Log) -> Option<(PathBuf, PathBuf)
     }
     if let (Some(_), None) | (None, Some(_)) = (&certificate, &key) {
         let message = "`certificate` and `key` are shown together, or neither: give the other one too";
-        log.add(Diagnostic::warning(&statement.keyword.place, message));
+        log.report(Diagnostic::warning(&statement.keyword.place, message));
     }
     certificate.zip(key)
 }

@@ -5,7 +5,7 @@ use super::checks::Elsewhere;
 use super::lvs::endpoint;
 use super::syntax::{Statement, Word};
 use super::{argument, block, check_leaf};
-use crate::config::diagnostic::{Diagnostic, Located, Log, Place, nearest};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext, Span, closest_match};
 use crate::config::group;
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
@@ -15,24 +15,24 @@ use std::num::NonZeroU32;
 /// What a `virtual_server` takes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Entrances {
-    pub listen: Vec<Located<SocketAddr>>,
-    pub mark: Vec<Located<service::Mark>>,
+    pub listen: Vec<Spanned<SocketAddr>>,
+    pub mark: Vec<Spanned<service::Mark>>,
 }
 
 /// The VIP group with the addresses: hamesh balances only what it holds. Marked packets go with the one group there is, or with one
 /// of those that move together.
 pub(super) fn behind(
     entrances: &Entrances,
-    place: &Place,
-    groups: &[group::Draft],
-    syncs: &[sync::Draft],
-    log: &Log,
-) -> Option<Located<String>> {
-    let with = |ip: IpAddr| groups.iter().find(|group| group.all().any(|address| address.value.0 == ip));
+    place: &Span,
+    groups: &[group::RawInstance],
+    syncs: &[sync::RawSyncGroup],
+    log: &ParseContext,
+) -> Option<Spanned<String>> {
+    let with = |ip: IpAddr| groups.iter().find(|group| group.all_addresses().any(|address| address.value.0 == ip));
     let Some(first) = entrances.listen.first() else {
         let named =
-            |sync: &sync::Draft, group: &group::Draft| sync.vips.iter().any(|vip| vip.value == group.name.value);
-        let together = |sync: &sync::Draft| groups.iter().all(|group| named(sync, group));
+            |sync: &sync::RawSyncGroup, group: &group::RawInstance| sync.instances.iter().any(|vip| vip.value == group.name.value);
+        let together = |sync: &sync::RawSyncGroup| groups.iter().all(|group| named(sync, group));
         let Some(one) = groups.first().filter(|_| groups.len() == 1 || syncs.iter().any(together)) else {
             let names: Vec<_> = groups.iter().map(|group| format!("`{}`", group.name.value)).collect();
             let message = match names.as_slice() {
@@ -41,7 +41,7 @@ pub(super) fn behind(
             };
             let help = "say it in cluster.toml, with `mark` and `vip` of a service; instances that are all in one \
                         vrrp_sync_group move together, and then it does not matter";
-            log.add(Diagnostic::error(place, message).help(help));
+            log.report(Diagnostic::error(place, message).help(help));
             return None;
         };
         return Some(one.name.clone());
@@ -51,12 +51,12 @@ pub(super) fn behind(
         match with(at.value.ip()) {
             None => {
                 let message = format!("`{}` is no virtual_ipaddress of a vrrp_instance", at.value.ip());
-                log.add(Diagnostic::error(&at.place, message).help(home_for(at.value.ip(), groups)));
+                log.report(Diagnostic::error(&at.span, message).help(home_for(at.value.ip(), groups)));
             }
             Some(other) if group.is_some_and(|group| group.name.value != other.name.value) => {
                 let message = format!("`{}` and `{}` move apart", first.value.ip(), at.value.ip());
                 let help = "give the addresses of one virtual server to one vrrp_instance";
-                log.add(Diagnostic::error(&at.place, message).help(help));
+                log.report(Diagnostic::error(&at.span, message).help(help));
             }
             Some(_) => {}
         }
@@ -65,8 +65,8 @@ pub(super) fn behind(
 }
 
 /// keepalived serves such an address on every director, whoever has it.
-fn home_for(ip: IpAddr, groups: &[group::Draft]) -> String {
-    let alike = |group: &&group::Draft| group.all().any(|address| address.value.0.is_ipv4() == ip.is_ipv4());
+fn home_for(ip: IpAddr, groups: &[group::RawInstance]) -> String {
+    let alike = |group: &&group::RawInstance| group.all_addresses().any(|address| address.value.0.is_ipv4() == ip.is_ipv4());
     let help = "hamesh balances only behind an address that it holds";
     match groups.iter().find(alike).or(groups.first()) {
         Some(group) => format!(
@@ -81,14 +81,14 @@ fn home_for(ip: IpAddr, groups: &[group::Draft]) -> String {
 pub(super) fn entrances(
     statement: &Statement,
     elsewhere: &Elsewhere<'_>,
-    log: &Log,
-) -> Option<(Located<String>, Entrances)> {
-    let named = |value: String, place: &Place| Located { value, place: place.clone() };
+    log: &ParseContext,
+) -> Option<(Spanned<String>, Entrances)> {
+    let named = |value: String, place: &Span| Spanned { value, span: place.clone() };
     match statement.arguments.as_slice() {
         [kind, name] if kind.text == "group" => {
             let Some(found) = elsewhere.ranges.get(&name.text) else {
                 let error = Diagnostic::error(&name.place, format!("there is no `virtual_server_group {}`", name.text));
-                log.add(error.did_you_mean(nearest(&name.text, elsewhere.ranges.keys().map(String::as_str))));
+                log.report(error.did_you_mean(closest_match(&name.text, elsewhere.ranges.keys().map(String::as_str))));
                 return None;
             };
             Some((named(name.text.clone(), &name.place), found.clone()))
@@ -100,18 +100,18 @@ pub(super) fn entrances(
         }
         _ => {
             let at = endpoint(statement, log)?;
-            let name = named(at.value.to_string(), &at.place);
+            let name = named(at.value.to_string(), &at.span);
             Some((name, Entrances { listen: vec![at], mark: Vec::new() }))
         }
     }
 }
 
-fn mark(word: &Word, family: Option<Family>, log: &Log) -> Option<Located<service::Mark>> {
+fn mark(word: &Word, family: Option<Family>, log: &ParseContext) -> Option<Spanned<service::Mark>> {
     let number = word.text.parse::<NonZeroU32>().ok();
     if number.is_none() {
-        log.add(Diagnostic::error(&word.place, format!("`{}` is not a mark", word.text)));
+        log.report(Diagnostic::error(&word.place, format!("`{}` is not a mark", word.text)));
     }
-    Some(Located { value: (number?, family), place: word.place.clone() })
+    Some(Spanned { value: (number?, family), span: word.place.clone() })
 }
 
 /// The most addresses of one range.
@@ -120,14 +120,14 @@ const LONGEST_RANGE: u128 = 4096;
 /// All groups by their names. Of two with one name keepalived would take the first.
 pub(super) fn server_groups<'a>(
     statements: impl Iterator<Item = &'a Statement>,
-    log: &Log,
+    log: &ParseContext,
 ) -> BTreeMap<String, Entrances> {
     let mut groups = BTreeMap::new();
-    let mut places: BTreeMap<String, Place> = BTreeMap::new();
-    for (Located { value: name, place }, entrances) in statements.filter_map(|statement| server_group(statement, log)) {
+    let mut places: BTreeMap<String, Span> = BTreeMap::new();
+    for (Spanned { value: name, span: place }, entrances) in statements.filter_map(|statement| server_group(statement, log)) {
         if let Some(first) = places.get(&name) {
             let error = Diagnostic::error(&place, format!("there are two `virtual_server_group {name}`"));
-            log.add(error.see(first, "the other one"));
+            log.report(error.related(first, "the other one"));
         }
         places.insert(name.clone(), place);
         groups.insert(name, entrances);
@@ -136,12 +136,12 @@ pub(super) fn server_groups<'a>(
 }
 
 /// Reads `virtual_server_group NAME { ... }`: addresses, ranges of them, marks.
-fn server_group(statement: &Statement, log: &Log) -> Option<(Located<String>, Entrances)> {
+fn server_group(statement: &Statement, log: &ParseContext) -> Option<(Spanned<String>, Entrances)> {
     let name = argument(statement, log)?;
     let mut all = Entrances::default();
     let lines = block(statement, log);
     if lines.is_empty() {
-        log.add(Diagnostic::error(&name.place, format!("`virtual_server_group {}` is empty", name.value)));
+        log.report(Diagnostic::error(&name.span, format!("`virtual_server_group {}` is empty", name.value)));
     }
     for line in lines {
         let port = |word: Option<&Word>| word.map_or(Some(0), |word| word.text.parse::<u16>().ok());
@@ -150,7 +150,7 @@ fn server_group(statement: &Statement, log: &Log) -> Option<(Located<String>, En
             ("fwmark", [number, family]) => {
                 let known = service::FAMILIES.iter().find(|(name, _)| *name == family.text).map(|(_, family)| *family);
                 if known.is_none() {
-                    log.add(Diagnostic::error(&family.place, "the family is inet or inet6"));
+                    log.report(Diagnostic::error(&family.place, "the family is inet or inet6"));
                 }
                 all.mark.extend(mark(number, known, log));
             }
@@ -158,18 +158,18 @@ fn server_group(statement: &Statement, log: &Log) -> Option<(Located<String>, En
                 let port = port(arguments.first()).unwrap_or_default();
                 match addresses(range) {
                     Some(found) => {
-                        let at = |ip| Located { value: SocketAddr::new(ip, port), place: line.keyword.place.clone() };
+                        let at = |ip| Spanned { value: SocketAddr::new(ip, port), span: line.keyword.place.clone() };
                         all.listen.extend(found.into_iter().map(at));
                     }
                     None => {
                         let message =
                             format!("`{range}` is no address, and no range or network of up to {LONGEST_RANGE}");
                         let help = "for example 10.0.0.3-10, or 10.0.0.8/29, the network's own address";
-                        log.add(Diagnostic::error(&line.keyword.place, message).help(help));
+                        log.report(Diagnostic::error(&line.keyword.place, message).help(help));
                     }
                 }
             }
-            _ => log.add(Diagnostic::error(
+            _ => log.report(Diagnostic::error(
                 &line.keyword.place,
                 "a line is `IP[-LAST] [PORT]`, `NETWORK/LENGTH [PORT]` or `fwmark N [inet|inet6]`",
             )),

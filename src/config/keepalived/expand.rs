@@ -5,7 +5,7 @@
 //!
 //! As in keepalived everything here is text: a definition is replaced where it is used, with what it means there.
 
-use super::super::diagnostic::{Diagnostic, Log, Place, Source};
+use super::super::diagnostic::{Diagnostic, ParseContext, Span, SourceFile};
 use super::include::{self, Check};
 use super::rounds::{Rounds, is_name};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,19 +24,19 @@ const DEEPEST: usize = 32;
 
 /// What a configuration is read with.
 #[derive(Clone, Debug)]
-pub(in crate::config) struct Setting {
+pub(in crate::config) struct ParseOptions {
     /// What `@id` lines are compared with; keepalived's `-i`.
-    pub id: String,
+    pub config_id: String,
     /// Whether keepalived itself serves what is in the file.
     pub guard: bool,
 }
 
-impl Setting {
+impl ParseOptions {
     /// With this id; without one it is keepalived's default, the first part of the machine's name.
     pub fn new(id: Option<&str>, guard: bool) -> Self {
         let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         let first = || host().split('.').next().unwrap_or_default().to_owned();
-        Self { id: id.map_or_else(first, str::to_owned), guard }
+        Self { config_id: id.map_or_else(first, str::to_owned), guard }
     }
 }
 
@@ -52,17 +52,17 @@ pub(super) struct Glyph {
 #[derive(Clone, Debug)]
 pub(super) struct Line {
     pub text: Vec<Glyph>,
-    pub source: Arc<Source>,
+    pub source: Arc<SourceFile>,
     /// Definitions of several lines, or files, around it.
     depth: usize,
 }
 
 impl Line {
     /// Where these characters were written.
-    pub fn place(&self, glyphs: &[Glyph]) -> Place {
+    pub fn place(&self, glyphs: &[Glyph]) -> Span {
         let from = glyphs.iter().map(|glyph| glyph.from).min().unwrap_or(0);
         let to = glyphs.iter().map(|glyph| glyph.to).max().unwrap_or(0);
-        Place::at(&self.source, from as usize..to as usize)
+        Span::at(&self.source, from as usize..to as usize)
     }
 }
 
@@ -70,7 +70,7 @@ impl Line {
 enum Work {
     /// The rest of a file, from a byte on.
     File {
-        source: Arc<Source>,
+        source: Arc<SourceFile>,
         at: usize,
         depth: usize,
     },
@@ -84,8 +84,8 @@ enum Work {
 
 /// The lines of a file and of all that it includes.
 pub(super) struct Lines<'a> {
-    setting: &'a Setting,
-    log: &'a Log,
+    setting: &'a ParseOptions,
+    log: &'a ParseContext,
     work: Vec<Work>,
     definitions: BTreeMap<String, String>,
     check: Check,
@@ -96,18 +96,18 @@ pub(super) struct Lines<'a> {
 }
 
 impl<'a> Lines<'a> {
-    pub fn new(source: &Arc<Source>, setting: &'a Setting, log: &'a Log) -> Self {
+    pub fn new(source: &Arc<SourceFile>, setting: &'a ParseOptions, log: &'a ParseContext) -> Self {
         let work = vec![Work::File { source: source.clone(), at: 0, depth: 0 }];
         let (definitions, told) = (BTreeMap::new(), BTreeSet::new());
         Self { setting, log, work, definitions, check: Check::default(), made: 0, files: 0, told }
     }
 
-    fn error(&self, place: &Place, message: impl Into<String>) {
-        self.log.add(Diagnostic::error(place, message));
+    fn error(&self, place: &Span, message: impl Into<String>) {
+        self.log.report(Diagnostic::error(place, message));
     }
 
     /// Counts a line that was made, and gives up on everything at the bound.
-    fn made(&mut self, place: &Place) -> bool {
+    fn made(&mut self, place: &Span) -> bool {
         self.made += 1;
         if self.made > MOST_LINES {
             self.error(place, format!("the configuration becomes more than {MOST_LINES} lines here"));
@@ -151,8 +151,8 @@ impl<'a> Lines<'a> {
         let end = line.text.iter().position(|glyph| glyph.c.is_whitespace()).unwrap_or(line.text.len());
         let word: String = line.text.drain(..end).skip(1).map(|glyph| glyph.c).collect();
         let matches = match word.strip_prefix('^') {
-            Some(others) => others != self.setting.id,
-            None => word == self.setting.id,
+            Some(others) => others != self.setting.config_id,
+            None => word == self.setting.config_id,
         };
         matches.then_some(())
     }
@@ -198,7 +198,7 @@ impl<'a> Lines<'a> {
     }
 
     /// What a name stands for here.
-    fn value(&mut self, name: &str, source: &Source, place: &Place) -> Option<String> {
+    fn value(&mut self, name: &str, source: &SourceFile, place: &Span) -> Option<String> {
         let mut words = name.split_whitespace();
         let (head, argument) = (words.next()?, words.next());
         let value = match (head, argument) {
@@ -206,7 +206,7 @@ impl<'a> Lines<'a> {
                 let directory = source.path.parent().unwrap_or(Path::new(""));
                 Some(std::path::absolute(directory).unwrap_or(directory.into()).to_string_lossy().into_owned())
             }
-            ("_INSTANCE", None) => Some(self.setting.id.clone()),
+            ("_INSTANCE", None) => Some(self.setting.config_id.clone()),
             ("_HASH", None) => Some("#".to_owned()),
             ("_BANG", None) => Some("!".to_owned()),
             ("_ENV", Some(variable)) => std::env::var(variable).ok(),
@@ -214,7 +214,7 @@ impl<'a> Lines<'a> {
                 if self.told.insert(head.to_owned()) {
                     let error =
                         Diagnostic::error(place, "`_RANDOM` is refused: each reading would be another configuration");
-                    self.log.add(error.help("write the number that you want"));
+                    self.log.report(error.help("write the number that you want"));
                 }
                 None
             }
@@ -223,7 +223,7 @@ impl<'a> Lines<'a> {
         };
         if value.is_none() && head != "_RANDOM" && self.told.insert(name.to_owned()) {
             let message = format!("`{name}` is not defined: it stays as it is written, as in keepalived");
-            self.log.add(Diagnostic::warning(place, message));
+            self.log.report(Diagnostic::warning(place, message));
         }
         value
     }
@@ -248,7 +248,7 @@ impl<'a> Lines<'a> {
             None => {
                 let help =
                     "~SEQ(NAME, START, STEP, END), ~LST(NAME, VALUE, ...) or ~LST({NAME, ...}, {VALUE, ...}, ...)";
-                self.log.add(Diagnostic::error(&place, "this is no sequence that comes to an end").help(help));
+                self.log.report(Diagnostic::error(&place, "this is no sequence that comes to an end").help(help));
             }
         }
     }
@@ -271,7 +271,7 @@ impl<'a> Lines<'a> {
         if keyword == "include_check" {
             if let Err(word) = self.check.set(pattern) {
                 let error = Diagnostic::error(&line.place(&line.text), format!("`{word}` is no check of includes"));
-                self.log.add(error.help("readable, match, wildcard_match or brace_match, with + or - before it"));
+                self.log.report(error.help("readable, match, wildcard_match or brace_match, with + or - before it"));
             }
             return true;
         }
@@ -348,7 +348,7 @@ impl Iterator for Lines<'_> {
 }
 
 /// One line of the file without its comment; a definition with all its lines. `None` at the end.
-fn read(source: &Source, at: &mut usize) -> Option<Vec<Glyph>> {
+fn read(source: &SourceFile, at: &mut usize) -> Option<Vec<Glyph>> {
     let mut text = physical(source, at)?;
     let continued = |text: &mut Vec<Glyph>| {
         let more = text.pop_if(|glyph| glyph.c == '\\').is_some();
@@ -386,7 +386,7 @@ fn read(source: &Source, at: &mut usize) -> Option<Vec<Glyph>> {
 
 /// A line as it is written, without its comment and the white space around it. Only double quotes keep a comment from
 /// beginning, and outside of them a backslash.
-fn physical(source: &Source, at: &mut usize) -> Option<Vec<Glyph>> {
+fn physical(source: &SourceFile, at: &mut usize) -> Option<Vec<Glyph>> {
     let rest = source.text.get(*at..).filter(|rest| !rest.is_empty())?;
     let line = rest.split_inclusive('\n').next()?;
     let begin = *at;

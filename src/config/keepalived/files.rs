@@ -3,16 +3,16 @@
 use super::checks::{FileWeight, file_weight};
 use super::syntax::Statement;
 use super::{argument, block, unknown};
-use crate::config::diagnostic::{Diagnostic, Log};
-use crate::config::fixed::Initial;
+use crate::config::diagnostic::{Diagnostic, ParseContext};
+use crate::config::fixed::FileInit;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// Reads `track_file NAME { ... }`, as far as it is a check's.
 pub(super) fn track_file(
     statement: &Statement,
-    files: &mut BTreeMap<PathBuf, Initial>,
-    log: &Log,
+    files: &mut BTreeMap<PathBuf, FileInit>,
+    log: &ParseContext,
 ) -> Option<(String, (PathBuf, FileWeight))> {
     let name = argument(statement, log)?;
     let (mut path, mut weight, mut initial) = (None, (1, false), None);
@@ -25,7 +25,7 @@ pub(super) fn track_file(
         }
     }
     if path.is_none() {
-        log.add(Diagnostic::error(&name.place, format!("`track_file {}` needs `file`", name.value)));
+        log.report(Diagnostic::error(&name.span, format!("`track_file {}` needs `file`", name.value)));
     }
     let path = path?;
     files.extend(initial.map(|initial| (path.clone(), initial)));
@@ -33,13 +33,13 @@ pub(super) fn track_file(
 }
 
 /// `init_file [NUMBER] [overwrite]`.
-fn init_file(line: &Statement, log: &Log) -> Initial {
-    let mut initial = Initial { number: 0, overwrite: false };
+fn init_file(line: &Statement, log: &ParseContext) -> FileInit {
+    let mut initial = FileInit { initial_value: 0, overwrite: false };
     for word in &line.arguments {
         match word.text.parse() {
-            Ok(number) => initial.number = number,
+            Ok(number) => initial.initial_value = number,
             Err(_) if word.text == "overwrite" => initial.overwrite = true,
-            Err(_) => log.add(Diagnostic::error(&word.place, "`init_file` takes a number, and `overwrite`")),
+            Err(_) => log.report(Diagnostic::error(&word.place, "`init_file` takes a number, and `overwrite`")),
         }
     }
     initial

@@ -5,9 +5,9 @@ use super::syntax::Statement;
 use super::{
     argument, block, check_leaf, checksum, flag, ipvs, notify, timing, track, unicast, unknown, version, vmac,
 };
-use crate::config::diagnostic::{Diagnostic, Located, Log};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext};
 use crate::vrrp::Version;
-use crate::vrrp::checksum::Form;
+use crate::vrrp::checksum::ChecksumMode;
 use hamesh_raft::command::Family;
 use nix::unistd::User;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use std::net::IpAddr;
 /// What it says, and the defaults.
 pub(super) struct Globals {
     pub version: Version,
-    pub checksum: Form,
+    pub checksum: ChecksumMode,
     pub script_user: Option<String>,
     /// Of static addresses without one.
     pub default_interface: String,
@@ -28,7 +28,7 @@ pub(super) struct Globals {
     /// With priority 255 an instance obeys nobody.
     pub owner_ignores: bool,
     /// Of those that speak by multicast, by family.
-    pub multicast: BTreeMap<Family, Located<IpAddr>>,
+    pub multicast: BTreeMap<Family, Spanned<IpAddr>>,
     pub ipvs: ipvs::Globals,
     pub priorities: Priorities,
 }
@@ -38,7 +38,7 @@ impl Default for Globals {
         let (timing, notify, ipvs) = (timing::Given::default(), notify::Globals::default(), ipvs::Globals::default());
         Self {
             version: Version::V2,
-            checksum: Form::Pseudo,
+            checksum: ChecksumMode::Pseudo,
             // keepalived's, where there is one.
             script_user: Some("keepalived_script".to_owned())
                 .filter(|name| matches!(User::from_name(name), Ok(Some(_)))),
@@ -57,7 +57,7 @@ impl Default for Globals {
 }
 
 impl Globals {
-    pub fn read(&mut self, statement: &Statement, log: &Log) {
+    pub fn read(&mut self, statement: &Statement, log: &ParseContext) {
         const KNOWN: [&str; 14] = [
             "vrrp_strict",
             "vrrp_owner_ignore_adverts",
@@ -107,11 +107,11 @@ impl Globals {
         }
     }
 
-    fn read_multicast(&mut self, line: &Statement, family: Family, log: &Log) {
+    fn read_multicast(&mut self, line: &Statement, family: Family, log: &ParseContext) {
         let Some(group) = unicast::address(line, log) else { return };
         if Family::of(group.value) != family {
             let message = format!("`{}` is of the other family", group.value);
-            log.add(Diagnostic::error(&group.place, message));
+            log.report(Diagnostic::error(&group.span, message));
         }
         self.multicast.insert(family, group);
     }

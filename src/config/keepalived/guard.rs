@@ -1,10 +1,10 @@
 //! The part of the file that a guard reads: keepalived serves it, all of it, so what a lease and an announcement do not
 //! depend on is keepalived's alone.
 
-use super::group::Draft;
+use super::group::RawInstance;
 use super::syntax::{Statement, Word};
 use super::{timing, unicast};
-use crate::config::diagnostic::{Diagnostic, Located, Log};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext};
 
 /// Of `global_defs`, beside its defaults for announcements.
 const GLOBAL: [&str; 8] = [
@@ -82,13 +82,13 @@ fn place(arguments: Vec<Word>) -> Vec<Word> {
 }
 
 /// Refuses what keepalived would have elsewhere than we look: a device of its own for addresses on other interfaces.
-pub(super) fn check(groups: &[Draft], log: &Log) {
+pub(super) fn check(groups: &[RawInstance], log: &ParseContext) {
     for group in groups {
-        let by_itself = |ip| group.placings.get(ip).is_some_and(|placing| placing.parent.is_some());
-        for Located { value: (ip, _), place } in group.all().filter(|address| by_itself(&address.value.0)) {
+        let by_itself = |ip| group.address_options.get(ip).is_some_and(|placing| placing.parent.is_some());
+        for Spanned { value: (ip, _), span: place } in group.all_addresses().filter(|address| by_itself(&address.value.0)) {
             let error =
                 Diagnostic::error(place, format!("a guard does not look at the virtual MAC that `{ip}` has by itself"));
-            log.add(error.help("take `use_vmac` from the address, or `use_vmac_addr` from its instance"));
+            log.report(error.help("take `use_vmac` from the address, or `use_vmac_addr` from its instance"));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `include`: which files a pattern names, and what is asked of them.
 
-use super::super::diagnostic::{Diagnostic, Log, Place, Source, decoded};
+use super::super::diagnostic::{Diagnostic, ParseContext, Span, SourceFile, decoded};
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ impl Check {
 }
 
 /// The files that `pattern` names beside `from`, in the order of their names.
-pub(super) fn find(from: &Source, pattern: &str, check: Check, place: &Place, log: &Log) -> Vec<Arc<Source>> {
+pub(super) fn find(from: &SourceFile, pattern: &str, check: Check, place: &Span, log: &ParseContext) -> Vec<Arc<SourceFile>> {
     let mut files = Vec::new();
     let reads =
         |path: &PathBuf| path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 == 0);
@@ -80,32 +80,32 @@ pub(super) fn find(from: &Source, pattern: &str, check: Check, place: &Place, lo
             let what = if other.is_file() { "is executable" } else { "is no file" };
             let message = format!("{} is not read: it {what}, and keepalived leaves it out too", other.display());
             let say = if check.readable { Diagnostic::error } else { Diagnostic::warning };
-            log.add(say(place, message));
+            log.report(say(place, message));
             // One that was read before is missed by a reload.
-            log.include(&other, false);
+            log.record_include(&other, false);
         }
-        log.include(&named, !found.is_empty());
+        log.record_include(&named, !found.is_empty());
         if is_missing && check.brace && alternatives.len() > 1 {
-            log.add(Diagnostic::error(place, format!("`{alternative}` names no file")));
+            log.report(Diagnostic::error(place, format!("`{alternative}` names no file")));
         }
         files.extend(found);
     }
     if files.is_empty() {
         let message = format!("`{pattern}` names no file");
         if if missing { check.matches && alternatives.len() == 1 } else { check.wildcard && wild(pattern) } {
-            log.add(Diagnostic::error(place, message));
+            log.report(Diagnostic::error(place, message));
         } else if missing {
-            log.add(Diagnostic::warning(place, message + ": nothing is included, as by keepalived"));
+            log.report(Diagnostic::warning(place, message + ": nothing is included, as by keepalived"));
         }
     }
     let read = |path: PathBuf| match open(&path) {
         Ok(text) => {
-            log.include(&path, !text.trim().is_empty());
-            Some(Arc::new(Source { path, text }))
+            log.record_include(&path, !text.trim().is_empty());
+            Some(Arc::new(SourceFile { path, text }))
         }
         Err(error) => {
             // keepalived goes on without it. Half a configuration looks healthy and is not.
-            log.add(Diagnostic::error(place, format!("cannot read {}: {error}", path.display())));
+            log.report(Diagnostic::error(place, format!("cannot read {}: {error}", path.display())));
             None
         }
     };

@@ -1,6 +1,6 @@
 //! keepalived's keywords that are not served, each with the reason, and with what to do instead.
 
-use super::super::diagnostic::{Diagnostic, Log};
+use super::super::diagnostic::{Diagnostic, ParseContext};
 use super::syntax::Word;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -61,7 +61,7 @@ static BY_WORD: LazyLock<BTreeMap<&str, (Outcome, &str)>> = LazyLock::new(|| {
 });
 
 /// Warns of a word that may stand here and changes nothing. Whether it is one.
-pub(super) fn changes_nothing(word: &Word, log: &Log) -> bool {
+pub(super) fn changes_nothing(word: &Word, log: &ParseContext) -> bool {
     let own = BY_WORD.get(word.text.as_str()).is_some_and(|(outcome, _)| *outcome == OwnWay);
     if own {
         report(word, &[], log);
@@ -70,9 +70,9 @@ pub(super) fn changes_nothing(word: &Word, log: &Log) -> bool {
 }
 
 /// Reports a keyword that is not `known` where it stands.
-pub(super) fn report(word: &Word, known: &[&'static str], log: &Log) {
+pub(super) fn report(word: &Word, known: &[&'static str], log: &ParseContext) {
     let text = word.text.as_str();
-    log.add(match BY_WORD.get(text) {
+    log.report(match BY_WORD.get(text) {
         Some((OwnWay, reason)) => Diagnostic::warning(&word.place, format!("`{text}` changes nothing")).help(*reason),
         Some((Missing, reason)) => {
             Diagnostic::error(&word.place, format!("`{text}` is not supported by this version")).help(*reason)
@@ -80,8 +80,8 @@ pub(super) fn report(word: &Word, known: &[&'static str], log: &Log) {
         None => {
             let all = BY_WORD.keys().copied();
             let error = Diagnostic::error(&word.place, format!("unknown keyword `{text}`"));
-            let search = || super::nearest(text, known.iter().copied().chain(all));
-            error.did_you_mean(if log.is_long() { None } else { search() })
+            let search = || super::closest_match(text, known.iter().copied().chain(all));
+            error.did_you_mean(if log.has_too_many_diagnostics() { None } else { search() })
         }
     });
 }
@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn what_is_done_in_another_way_is_a_warning() {
         let text = "global_defs {\n enable_dbus\n process_names\n}\n";
-        let mut said = said(text).into_iter().map(|said| format!("{}: {}", said.place.line_column().0, said.message));
+        let mut said = said(text).into_iter().map(|said| format!("{}: {}", said.span.line_column().0, said.message));
         assert_eq!(said.next().as_deref(), Some("3: `enable_dbus` changes nothing"));
         assert_eq!(said.next().as_deref(), Some("4: `process_names` changes nothing"));
         assert_eq!(said.next(), None);

@@ -1,13 +1,13 @@
 //! `virtual_server` and `real_server`, with keepalived's defaults: each is a service behind the VIP group that has its address.
 
 use super::super::check::{Check, Probe};
-use super::super::service::{self, Server};
+use super::super::service::{self, RealServerConfig};
 use super::checks::{self, Asking, CHECKERS, Elsewhere, TIMES};
 use super::entrances::{behind, entrances};
 use super::notify::command;
 use super::syntax::Statement;
 use super::{argument, block, check_leaf, flag, unknown};
-use crate::config::diagnostic::{Diagnostic, Located, Log, Place, nearest};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext, Span, closest_match};
 use crate::config::duration;
 use crate::config::{group, sync};
 use crate::ipvs::{Checksum, Forwarding, MAX_WEIGHT, Protocol, SCHEDULERS, SchedulerFlags, Tunnel};
@@ -22,10 +22,10 @@ const PERSISTENCE: Duration = Duration::from_secs(360);
 /// Reads `virtual_server IP PORT { ... }`; `None` when it has no name.
 pub(super) fn virtual_server(
     statement: &Statement,
-    (groups, syncs): (&[group::Draft], &[sync::Draft]),
+    (groups, syncs): (&[group::RawInstance], &[sync::RawSyncGroup]),
     elsewhere: &Elsewhere<'_>,
-    log: &Log,
-) -> Option<service::Draft> {
+    log: &ParseContext,
+) -> Option<service::RawService> {
     const KNOWN: [&str; 25] = [
         "weight",
         "smtp_alert",
@@ -57,7 +57,7 @@ pub(super) fn virtual_server(
     // The historic default; UDP services are few, so it is said.
     let (mut protocol, mut scheduler, mut forwarding) = (None, "wlc", Forwarding::Nat);
     let (mut persistence, mut sorry) = (None, None);
-    let unsaid = |value| Located { value, place: statement.keyword.place.clone() };
+    let unsaid = |value| Spanned { value, span: statement.keyword.place.clone() };
     let (mut quorum, mut hysteresis) = (unsaid(1), unsaid(0));
     let (mut inhibit, mut host, mut asking) = (false, None, Asking::new());
     let (mut flags, mut one_packet, mut granularity, mut engine) = (SchedulerFlags::default(), None, None, None);
@@ -76,7 +76,7 @@ pub(super) fn virtual_server(
             "persistence_timeout" if line.arguments.is_empty() => persistence = Some(PERSISTENCE),
             "persistence_timeout" if line.arguments.iter().any(|word| word.text == "0") => {
                 let warning = Diagnostic::warning(&line.keyword.place, "`persistence_timeout 0` changes nothing");
-                log.add(warning.help("no client stays with its server, as with keepalived"));
+                log.report(warning.help("no client stays with its server, as with keepalived"));
             }
             "persistence_timeout" => persistence = whole(line, log),
             "weight" => weight = count(line, MAX_WEIGHT, log).filter(|it| counts(line, *it, log)).unwrap_or(weight),
@@ -113,7 +113,7 @@ pub(super) fn virtual_server(
         None if entrances.listen.is_empty() => Protocol::Tcp,
         None => {
             let message = "without `protocol` this is a UDP service, as in keepalived";
-            log.add(Diagnostic::warning(&statement.keyword.place, message));
+            log.report(Diagnostic::warning(&statement.keyword.place, message));
             Protocol::Udp
         }
         Some(protocol) => protocol,
@@ -128,23 +128,23 @@ pub(super) fn virtual_server(
     if let (Some(six), true) = (six, entrances.listen.is_empty()) {
         entrances.mark.iter_mut().for_each(|mark| mark.value.1 = Some(six));
     }
-    let twice = |place: &Place, it: String| Diagnostic::warning(place, it + ": the first counts, as with keepalived");
+    let twice = |place: &Span, it: String| Diagnostic::warning(place, it + ": the first counts, as with keepalived");
     let servers = service::distinct(servers.into_iter(), twice, log);
     let (quorum, hysteresis) = within_reach(&quorum, &hysteresis, &servers, log);
     if let Some(place) = one_packet.filter(|_| protocol != Protocol::Udp) {
-        log.add(Diagnostic::warning(place, "`ops` is for UDP: it is ignored, as by keepalived"));
+        log.report(Diagnostic::warning(place, "`ops` is for UDP: it is ignored, as by keepalived"));
         one_packet = None;
     }
-    let vip = behind(&entrances, &name.place, groups, syncs, log);
-    Some(service::Draft {
-        name: Located {
+    let vip = behind(&entrances, &name.span, groups, syncs, log);
+    Some(service::RawService {
+        name: Spanned {
             value: match entrances.mark.is_empty() {
                 true => format!("{}/{}", name.value, protocol.to_string().to_lowercase()),
                 // Over each family it is a service of its own.
                 false if six == Some(Family::V6) => format!("{} inet6", name.value),
                 false => name.value,
             },
-            place: name.place,
+            span: name.span,
         },
         vip,
         listen: entrances.listen,
@@ -175,23 +175,23 @@ pub(super) fn virtual_server(
     })
 }
 
-fn weights(line: &Statement, log: &Log) -> Option<Located<u32>> {
-    Some(Located { value: count(line, 1_000_000_000, log)?, place: line.keyword.place.clone() })
+fn weights(line: &Statement, log: &ParseContext) -> Option<Spanned<u32>> {
+    Some(Spanned { value: count(line, 1_000_000_000, log)?, span: line.keyword.place.clone() })
 }
 
 /// A quorum that the servers can reach, and a hysteresis that lets it be lost.
 fn within_reach(
-    quorum: &Located<u32>,
-    hysteresis: &Located<u32>,
-    servers: &[Located<Server>],
-    log: &Log,
+    quorum: &Spanned<u32>,
+    hysteresis: &Spanned<u32>,
+    servers: &[Spanned<RealServerConfig>],
+    log: &ParseContext,
 ) -> (u32, u32) {
     let all: u32 = servers.iter().map(|server| server.value.weight).fold(0, u32::saturating_add);
     let reached = quorum.value.clamp(1, all.max(1));
     if reached != quorum.value {
         let message = format!("a quorum of {} cannot be: it is {reached}, as with keepalived", quorum.value);
         let help = format!("the weights of the servers are {all} together");
-        log.add(Diagnostic::warning(&quorum.place, message).help(help));
+        log.report(Diagnostic::warning(&quorum.span, message).help(help));
     }
     let lost = hysteresis.value.min(reached - 1);
     if lost != hysteresis.value {
@@ -199,7 +199,7 @@ fn within_reach(
             "a hysteresis of {} does not let a quorum of {reached} be lost: it is {lost}, as with keepalived",
             hysteresis.value
         );
-        log.add(Diagnostic::warning(&hysteresis.place, message));
+        log.report(Diagnostic::warning(&hysteresis.span, message));
     }
     (reached, lost)
 }
@@ -219,8 +219,8 @@ fn real_server(
     statement: &Statement,
     inherited: &Inherited,
     elsewhere: &Elsewhere<'_>,
-    log: &Log,
-) -> Option<Located<Server>> {
+    log: &ParseContext,
+) -> Option<Spanned<RealServerConfig>> {
     const KNOWN: [&str; 11] = [
         "smtp_alert",
         "alpha",
@@ -281,15 +281,15 @@ fn real_server(
                 Probe::Tcp | Probe::Http(_) | Probe::Smtp { .. } | Probe::Dns { .. } | Probe::Udp { .. }
             )
         };
-        checks.iter_mut().filter(connect).for_each(|check| _ = check.way.port.get_or_insert(written));
+        checks.iter_mut().filter(connect).for_each(|check| _ = check.connect.port.get_or_insert(written));
     }
-    let server = Server {
+    let server = RealServerConfig {
         address: address.value,
         weight,
         forwarding,
         inhibit_on_failure: inhibit,
-        upper,
-        lower: lower.min(upper),
+        upper_threshold: upper,
+        lower_threshold: lower.min(upper),
         // It is about checks.
         alpha: alpha && !checks.is_empty(),
         checks,
@@ -297,16 +297,16 @@ fn real_server(
         notify_down,
         mail,
     };
-    Some(Located { value: server, place: address.place })
+    Some(Spanned { value: server, span: address.span })
 }
 
 /// Without a port a server has its service's; and only NAT leads to another.
-fn with_port(at: Located<SocketAddr>, forwarding: Forwarding, port: Option<u16>, log: &Log) -> Located<SocketAddr> {
+fn with_port(at: Spanned<SocketAddr>, forwarding: Forwarding, port: Option<u16>, log: &ParseContext) -> Spanned<SocketAddr> {
     let own = at.value.port();
     let Some(port) = port.filter(|port| own != *port && (own == 0 || forwarding != Forwarding::Nat)) else { return at };
     if own > 0 {
         let message = format!("only NAT changes a port: that of `{}` is {port}, as with keepalived", at.value);
-        log.add(Diagnostic::warning(&at.place, message).help("a check may have another: `connect_port`"));
+        log.report(Diagnostic::warning(&at.span, message).help("a check may have another: `connect_port`"));
     }
     at.map(|at| SocketAddr::new(at.ip(), port))
 }
@@ -314,12 +314,12 @@ fn with_port(at: Located<SocketAddr>, forwarding: Forwarding, port: Option<u16>,
 const PROTOCOLS: [(&str, Protocol); 3] = [("TCP", Protocol::Tcp), ("UDP", Protocol::Udp), ("SCTP", Protocol::Sctp)];
 
 /// `NAT`, `DR`, or `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`.
-fn method(statement: &Statement, log: &Log) -> Option<Forwarding> {
+fn method(statement: &Statement, log: &ParseContext) -> Option<Forwarding> {
     let mut words = statement.arguments.iter();
     let kind = words.next();
     let fault = |message: &str| {
         let place = kind.map_or(&statement.keyword.place, |word| &word.place);
-        log.add(Diagnostic::error(place, message));
+        log.report(Diagnostic::error(place, message));
         None
     };
     let forwarding = match kind.map(|word| word.text.as_str()) {
@@ -347,106 +347,106 @@ fn method(statement: &Statement, log: &Log) -> Option<Forwarding> {
         Some(_) | None => return fault("the method is NAT, DR or TUN"),
     };
     if let Some(more) = words.next() {
-        log.add(Diagnostic::error(&more.place, format!("`{}` takes no `{}` here", statement.keyword.text, more.text)));
+        log.report(Diagnostic::error(&more.place, format!("`{}` takes no `{}` here", statement.keyword.text, more.text)));
     }
     Some(forwarding)
 }
 
 /// `IP [PORT]`.
-pub(super) fn endpoint(statement: &Statement, log: &Log) -> Option<Located<SocketAddr>> {
+pub(super) fn endpoint(statement: &Statement, log: &ParseContext) -> Option<Spanned<SocketAddr>> {
     let keyword = &statement.keyword;
     match statement.arguments.as_slice() {
         // Every port of a persistent service, or that of the packet.
         [ip] => match ip.text.parse::<IpAddr>() {
-            Ok(address) => Some(Located { value: (address, 0).into(), place: ip.place.clone() }),
+            Ok(address) => Some(Spanned { value: (address, 0).into(), span: ip.place.clone() }),
             Err(_) => {
-                log.add(Diagnostic::error(&ip.place, format!("`{}` is not an IP address", ip.text)));
+                log.report(Diagnostic::error(&ip.place, format!("`{}` is not an IP address", ip.text)));
                 None
             }
         },
         [ip, port] => match (ip.text.parse::<IpAddr>(), port.text.parse::<u16>()) {
-            (Ok(address), Ok(port)) => Some(Located { value: (address, port).into(), place: ip.place.clone() }),
+            (Ok(address), Ok(port)) => Some(Spanned { value: (address, port).into(), span: ip.place.clone() }),
             (Err(_), _) => {
-                log.add(Diagnostic::error(&ip.place, format!("`{}` is not an IP address", ip.text)));
+                log.report(Diagnostic::error(&ip.place, format!("`{}` is not an IP address", ip.text)));
                 None
             }
             (Ok(_), Err(_)) => {
-                log.add(Diagnostic::error(&port.place, format!("`{}` is not a port", port.text)));
+                log.report(Diagnostic::error(&port.place, format!("`{}` is not a port", port.text)));
                 None
             }
         },
         _ => {
-            log.add(Diagnostic::error(&keyword.place, format!("`{}` needs an address and a port", keyword.text)));
+            log.report(Diagnostic::error(&keyword.place, format!("`{}` needs an address and a port", keyword.text)));
             None
         }
     }
 }
 
-pub(super) fn choice<T: Copy>(statement: &Statement, among: &[(&'static str, T)], log: &Log) -> Option<T> {
+pub(super) fn choice<T: Copy>(statement: &Statement, among: &[(&'static str, T)], log: &ParseContext) -> Option<T> {
     let word = argument(statement, log)?;
     let found = among.iter().find(|(name, _)| name.eq_ignore_ascii_case(&word.value));
     if found.is_none() {
         let names: Vec<&str> = among.iter().map(|(name, _)| *name).collect();
         let message = format!("`{}` is one of {}", statement.keyword.text, names.join(", "));
-        let meant = nearest(&word.value, among.iter().map(|(name, _)| *name));
-        log.add(Diagnostic::error(&word.place, message).did_you_mean(meant));
+        let meant = closest_match(&word.value, among.iter().map(|(name, _)| *name));
+        log.report(Diagnostic::error(&word.span, message).did_you_mean(meant));
     }
     found.map(|(_, value)| *value)
 }
 
-pub(super) fn count(statement: &Statement, most: u32, log: &Log) -> Option<u32> {
+pub(super) fn count(statement: &Statement, most: u32, log: &ParseContext) -> Option<u32> {
     let word = argument(statement, log)?;
     let number = word.value.parse().ok().filter(|number| *number <= most);
     if number.is_none() {
-        log.add(Diagnostic::error(&word.place, format!("`{}` must be between 0 and {most}", statement.keyword.text)));
+        log.report(Diagnostic::error(&word.span, format!("`{}` must be between 0 and {most}", statement.keyword.text)));
     }
     number
 }
 
 /// Whether a number counts where keepalived takes no 0.
-pub(super) fn counts(line: &Statement, number: u32, log: &Log) -> bool {
+pub(super) fn counts(line: &Statement, number: u32, log: &ParseContext) -> bool {
     if number == 0 {
         let message = format!("`{} 0` does not count here, as with keepalived", line.keyword.text);
-        log.add(Diagnostic::warning(&line.keyword.place, message));
+        log.report(Diagnostic::warning(&line.keyword.place, message));
     }
     number > 0
 }
 
 /// An address, a port, or another thing that a word says.
-pub(super) fn number<T: FromStr>(statement: &Statement, what: &str, log: &Log) -> Option<T> {
+pub(super) fn number<T: FromStr>(statement: &Statement, what: &str, log: &ParseContext) -> Option<T> {
     let word = argument(statement, log)?;
     let value = word.value.parse().ok();
     if value.is_none() {
-        log.add(Diagnostic::error(&word.place, format!("`{}` is not {what}", word.value)));
+        log.report(Diagnostic::error(&word.span, format!("`{}` is not {what}", word.value)));
     }
     value
 }
 
-pub(super) fn seconds(statement: &Statement, log: &Log) -> Option<Duration> {
+pub(super) fn seconds(statement: &Statement, log: &ParseContext) -> Option<Duration> {
     let word = argument(statement, log)?;
     let seconds = duration::seconds(&word.value);
     if let Err(reason) = &seconds {
         let message = format!("`{}` is not a number of seconds: {reason}", statement.keyword.text);
-        log.add(Diagnostic::error(&word.place, message));
+        log.report(Diagnostic::error(&word.span, message));
     }
     seconds.ok()
 }
 
 /// IPVS keeps clients for whole seconds.
-fn whole(statement: &Statement, log: &Log) -> Option<Duration> {
+fn whole(statement: &Statement, log: &ParseContext) -> Option<Duration> {
     let duration = positive(statement, log);
     if duration.is_some_and(|duration| duration.subsec_nanos() != 0) {
         let message = format!("`{}` must be whole seconds", statement.keyword.text);
-        log.add(Diagnostic::error(&statement.keyword.place, message));
+        log.report(Diagnostic::error(&statement.keyword.place, message));
     }
     duration
 }
 
-pub(super) fn positive(statement: &Statement, log: &Log) -> Option<Duration> {
+pub(super) fn positive(statement: &Statement, log: &ParseContext) -> Option<Duration> {
     let seconds = seconds(statement, log);
     if seconds.is_some_and(|seconds| seconds.is_zero()) {
         let message = format!("`{}` must be above 0", statement.keyword.text);
-        log.add(Diagnostic::error(&statement.keyword.place, message));
+        log.report(Diagnostic::error(&statement.keyword.place, message));
     }
     seconds.filter(|seconds| !seconds.is_zero())
 }

@@ -33,18 +33,18 @@ mod track_group;
 mod unicast;
 mod vmac;
 
-use super::Ipvs;
+use super::IpvsConfig;
 use super::bfd::{Sessions, collect};
-use super::diagnostic::{Diagnostic, Located, Log, Place, Source, nearest};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext, Span, SourceFile, closest_match};
 use super::duration;
-use super::fixed::Fixed;
+use super::fixed::StaticConfig;
 use super::group;
-use super::notify::Notifications;
+use super::notify::NotifyConfig;
 use super::service;
-use super::track::{Delays, Script};
+use super::track::{UpDownDelays, TrackScript};
 use crate::vrrp::Version;
-use crate::vrrp::checksum::Form;
-pub(super) use expand::Setting;
+use crate::vrrp::checksum::ChecksumMode;
+pub(super) use expand::ParseOptions;
 use globals::Globals;
 use instance::Instance;
 use std::collections::BTreeMap;
@@ -53,12 +53,12 @@ use std::sync::Arc;
 use syntax::{Statement, Word};
 
 /// Groups, services, the scripts that groups track, and [`More`].
-pub(super) type Parts = (Vec<group::Draft>, Vec<service::Draft>, BTreeMap<String, Script>, More);
+pub(super) type Parts = (Vec<group::RawInstance>, Vec<service::RawService>, BTreeMap<String, TrackScript>, More);
 /// Who is told of states, what IPVS does beside, what moves together, the sessions with neighbours, what does not move, and interfaces that flap.
-pub(super) type More = (Notifications, Ipvs, Vec<super::sync::Draft>, (Sessions, Fixed, BTreeMap<String, Delays>));
+pub(super) type More = (NotifyConfig, IpvsConfig, Vec<super::sync::RawSyncGroup>, (Sessions, StaticConfig, BTreeMap<String, UpDownDelays>));
 
 /// What is in the file, perhaps with holes where something was wrong.
-pub(super) fn read(source: &Arc<Source>, setting: &Setting, log: &Log) -> Parts {
+pub(super) fn read(source: &Arc<SourceFile>, setting: &ParseOptions, log: &ParseContext) -> Parts {
     const KNOWN: [&str; 17] = [
         "garp_group",
         "track_group",
@@ -80,8 +80,8 @@ pub(super) fn read(source: &Arc<Source>, setting: &Setting, log: &Log) -> Parts 
     ];
     if source.text.trim().is_empty() {
         // Beside another file with groups nobody would miss its own.
-        let error = Diagnostic::error(&Place::at(source, 0..0), "the file is empty");
-        log.add(error.help("has it been cut short? A file that is to say nothing says so in a comment"));
+        let error = Diagnostic::error(&Span::at(source, 0..0), "the file is empty");
+        log.report(error.help("has it been cut short? A file that is to say nothing says so in a comment"));
     }
     let file = syntax::parse(source, setting, log);
     let file = if setting.guard { guard::part(file) } else { file };
@@ -92,7 +92,7 @@ pub(super) fn read(source: &Arc<Source>, setting: &Setting, log: &Log) -> Parts 
     }
     let named = |word: &'static str| file.iter().filter(move |statement| statement.keyword.text == word);
     let user = globals.script_user.as_deref();
-    let mut fixed = Fixed::default();
+    let mut fixed = StaticConfig::default();
     let files = named("track_file").chain(named("vrrp_track_file"));
     let read: Vec<_> = named("bfd_instance").filter_map(|statement| bfd::read(statement, log)).collect();
     let sessions = collect(read.iter().map(|(name, known)| (name.clone(), known.settings.clone())), log);
@@ -153,39 +153,39 @@ pub(super) fn read(source: &Arc<Source>, setting: &Setting, log: &Log) -> Parts 
 }
 
 /// All words of a line.
-fn located(line: &Statement) -> Vec<Located<String>> {
+fn located(line: &Statement) -> Vec<Spanned<String>> {
     let words = std::iter::once(&line.keyword).chain(&line.arguments);
-    words.map(|word| Located { value: word.text.clone(), place: word.place.clone() }).collect()
+    words.map(|word| Spanned { value: word.text.clone(), span: word.place.clone() }).collect()
 }
 
-fn block<'a>(statement: &'a Statement, log: &Log) -> &'a [Statement] {
+fn block<'a>(statement: &'a Statement, log: &ParseContext) -> &'a [Statement] {
     if let Some(block) = &statement.block {
         return block;
     }
     let keyword = &statement.keyword;
-    log.add(Diagnostic::error(&keyword.place, format!("`{}` needs a block in braces", keyword.text)));
+    log.report(Diagnostic::error(&keyword.place, format!("`{}` needs a block in braces", keyword.text)));
     &[]
 }
 
 /// A block behind a known word that has none would be skipped.
-fn check_leaf(statement: &Statement, known: &[&str], log: &Log) {
+fn check_leaf(statement: &Statement, known: &[&str], log: &ParseContext) {
     let keyword = &statement.keyword;
     if statement.block.is_some() && known.contains(&keyword.text.as_str()) {
-        log.add(Diagnostic::error(&keyword.place, format!("`{}` has no block", keyword.text)));
+        log.report(Diagnostic::error(&keyword.place, format!("`{}` has no block", keyword.text)));
     }
 }
 
 /// A line that says anew what was said.
-fn first_counts(line: &Statement, log: &Log) {
+fn first_counts(line: &Statement, log: &ParseContext) {
     let message = format!("`{}` is given twice, the first one counts, as with keepalived", line.keyword.text);
-    log.add(Diagnostic::warning(&line.keyword.place, message));
+    log.report(Diagnostic::warning(&line.keyword.place, message));
 }
 
 /// What has a name, and is read by `read`. Of two with one name the first counts, as with keepalived.
 fn distinct<'a, T>(
     statements: impl Iterator<Item = &'a Statement>,
     mut read: impl FnMut(&Statement) -> Option<(String, T)>,
-    log: &Log,
+    log: &ParseContext,
 ) -> BTreeMap<String, T> {
     let mut all = BTreeMap::new();
     for statement in statements {
@@ -194,7 +194,7 @@ fn distinct<'a, T>(
             Entry::Vacant(free) => drop(free.insert(known)),
             Entry::Occupied(first) => {
                 let message = format!("there are two `{} {}`: the first counts", statement.keyword.text, first.key());
-                log.add(Diagnostic::warning(&statement.keyword.place, message + ", as with keepalived"));
+                log.report(Diagnostic::warning(&statement.keyword.place, message + ", as with keepalived"));
             }
         }
     }
@@ -202,62 +202,62 @@ fn distinct<'a, T>(
 }
 
 /// The one argument of a statement.
-fn argument(statement: &Statement, log: &Log) -> Option<Located<String>> {
+fn argument(statement: &Statement, log: &ParseContext) -> Option<Spanned<String>> {
     let Statement { keyword, arguments, .. } = statement;
     match arguments.as_slice() {
-        [word] => Some(Located { value: word.text.clone(), place: word.place.clone() }),
+        [word] => Some(Spanned { value: word.text.clone(), span: word.place.clone() }),
         [] => {
-            log.add(Diagnostic::error(&keyword.place, format!("`{}` needs a value", keyword.text)));
+            log.report(Diagnostic::error(&keyword.place, format!("`{}` needs a value", keyword.text)));
             None
         }
         [_, more, ..] => {
-            log.add(Diagnostic::error(&more.place, format!("`{}` takes one value", keyword.text)));
+            log.report(Diagnostic::error(&more.place, format!("`{}` takes one value", keyword.text)));
             None
         }
     }
 }
 
-fn number(statement: &Statement, log: &Log) -> Option<Located<u8>> {
+fn number(statement: &Statement, log: &ParseContext) -> Option<Spanned<u8>> {
     let word = argument(statement, log)?;
     let number = word.value.parse().ok().filter(|number| *number >= 1);
     if number.is_none() {
-        log.add(Diagnostic::error(&word.place, format!("`{}` must be between 1 and 255", statement.keyword.text)));
+        log.report(Diagnostic::error(&word.span, format!("`{}` must be between 1 and 255", statement.keyword.text)));
     }
-    Some(Located { value: number?, place: word.place })
+    Some(Spanned { value: number?, span: word.span })
 }
 
-fn version(statement: &Statement, log: &Log) -> Option<Version> {
+fn version(statement: &Statement, log: &ParseContext) -> Option<Version> {
     let word = argument(statement, log)?;
     match word.value.as_str() {
         "2" => Some(Version::V2),
         "3" => Some(Version::V3),
         _ => {
-            log.add(Diagnostic::error(&word.place, format!("`{}` is 2 or 3", statement.keyword.text)));
+            log.report(Diagnostic::error(&word.span, format!("`{}` is 2 or 3", statement.keyword.text)));
             None
         }
     }
 }
 
-fn checksum(statement: &Statement, log: &Log) -> Form {
-    if flag(statement, log) { Form::Plain } else { Form::Pseudo }
+fn checksum(statement: &Statement, log: &ParseContext) -> ChecksumMode {
+    if flag(statement, log) { ChecksumMode::Plain } else { ChecksumMode::Pseudo }
 }
 
 /// A flag, or a flag with a truth value.
-fn flag(statement: &Statement, log: &Log) -> bool {
+fn flag(statement: &Statement, log: &ParseContext) -> bool {
     let word = statement.arguments.first();
     match word.map_or("true", |word| word.text.as_str()) {
         "true" | "on" | "yes" => true,
         "false" | "off" | "no" => false,
         _ => {
             let place = word.map_or(&statement.keyword.place, |word| &word.place);
-            log.add(Diagnostic::error(place, format!("`{}` is true or false", statement.keyword.text)));
+            log.report(Diagnostic::error(place, format!("`{}` is true or false", statement.keyword.text)));
             false
         }
     }
 }
 
 /// A word that is not `known` where it stands.
-fn unknown(word: &Word, known: &[&'static str], log: &Log) {
+fn unknown(word: &Word, known: &[&'static str], log: &ParseContext) {
     keywords::report(word, known, log);
 }
 

@@ -2,11 +2,11 @@
 //! an instance, where keepalived starts them all at once.
 
 use super::super::notify::{
-    Command, Fifo, Mail, Notifications, Notify, ONCE_TIMEOUT, Occasion, Once, Topic, is_word, server,
+    ScriptCommand, FifoConfig, MailConfig, NotifyConfig, InstanceNotify, ONCE_TIMEOUT, NotifyTrigger, LifecycleScript, FifoTopic, is_word, server,
 };
 use super::syntax::{Statement, Word};
 use super::{argument, block, duration, first_counts, flag, track};
-use crate::config::diagnostic::{Diagnostic, Located, Log, Place};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext, Span};
 use std::collections::btree_map::Entry;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub(super) const GLOBAL: [&str; 23] = [
 ];
 
 /// What is written into `notify_fifo`, `vrrp_notify_fifo` and `lvs_notify_fifo`.
-const FIFOS: [Option<Topic>; 3] = [None, Some(Topic::Vips), Some(Topic::Services)];
+const FIFOS: [Option<FifoTopic>; 3] = [None, Some(FifoTopic::Vips), Some(FifoTopic::Services)];
 
 /// What `global_defs` say.
 #[derive(Default)]
@@ -60,13 +60,13 @@ pub(super) struct Globals {
     router_id: Option<String>,
     /// In the order of [`FIFOS`], each with its owner.
     fifos: [Option<(PathBuf, Option<String>)>; 3],
-    scripts: [Option<(Command, Place)>; 3],
+    scripts: [Option<(ScriptCommand, Span)>; 3],
     priority_changes: bool,
     again: bool,
     /// At the start, and at the stop.
-    once: [Option<Command>; 2],
-    once_timeouts: [Option<(Duration, Place)>; 2],
-    mail: Option<Located<Mail>>,
+    once: [Option<ScriptCommand>; 2],
+    once_timeouts: [Option<(Duration, Span)>; 2],
+    mail: Option<Spanned<MailConfig>>,
     from: Option<String>,
     server: Option<String>,
     helo: Option<String>,
@@ -79,7 +79,7 @@ pub(super) struct Globals {
 
 impl Globals {
     /// `user` is the `script_user` so far; keepalived takes it as it stands at that line, too.
-    pub(super) fn read(&mut self, line: &Statement, user: Option<&str>, log: &Log) {
+    pub(super) fn read(&mut self, line: &Statement, user: Option<&str>, log: &ParseContext) {
         let place = line.keyword.place.clone();
         let one = || argument(line, log).map(|word| word.value);
         match line.keyword.text.as_str() {
@@ -98,8 +98,8 @@ impl Globals {
             "vrrp_notify_priority_changes" => self.priority_changes = flag(line, log),
             "notification_email" => {
                 let to = block(line, log).iter().map(|line| &line.keyword);
-                let mail = Mail::to(to.filter_map(|to| address(to, log)).collect());
-                self.mail = Some(Located { value: mail, place }).filter(|mail| !mail.value.to.is_empty());
+                let mail = MailConfig::new(to.filter_map(|to| address(to, log)).collect());
+                self.mail = Some(Spanned { value: mail, span: place }).filter(|mail| !mail.value.to.is_empty());
             }
             "notification_email_from" => {
                 self.from = line.arguments.first().and_then(|from| address(from, log));
@@ -108,15 +108,15 @@ impl Globals {
                 [host] => self.server = address(host, log).map(|host| server(&host, None)),
                 [host, port] => match port.text.parse() {
                     Ok(port) => self.server = address(host, log).map(|host| server(&host, Some(port))),
-                    Err(_) => log.add(Diagnostic::error(&port.place, "`smtp_server` has a port from 1 to 65535")),
+                    Err(_) => log.report(Diagnostic::error(&port.place, "`smtp_server` has a port from 1 to 65535")),
                 },
-                _ => log.add(Diagnostic::error(&place, "`smtp_server` needs an address, and may have a port")),
+                _ => log.report(Diagnostic::error(&place, "`smtp_server` needs an address, and may have a port")),
             },
             "smtp_helo_name" => self.helo = line.arguments.first().and_then(|name| address(name, log)),
             "smtp_connect_timeout" => match one().map(|text| duration::seconds(&text)) {
                 Some(Ok(timeout)) => self.timeout = Some(timeout),
                 Some(Err(reason)) => {
-                    log.add(Diagnostic::error(
+                    log.report(Diagnostic::error(
                         &place,
                         format!("`smtp_connect_timeout` is no number of seconds: {reason}"),
                     ));
@@ -131,20 +131,20 @@ impl Globals {
             _ => {}
         }
         if line.block.is_some() && line.keyword.text != "notification_email" {
-            log.add(Diagnostic::error(&line.keyword.place, format!("`{}` has no block", line.keyword.text)));
+            log.report(Diagnostic::error(&line.keyword.place, format!("`{}` has no block", line.keyword.text)));
         }
     }
 
-    pub(super) fn build(&self, log: &Log) -> Notifications {
-        let mut notifications = Notifications { again: self.again, ..Notifications::default() };
+    pub(super) fn build(&self, log: &ParseContext) -> NotifyConfig {
+        let mut notifications = NotifyConfig { fifo_on_reload: self.again, ..NotifyConfig::default() };
         for ((fifo, script), about) in self.fifos.iter().zip(&self.scripts).zip(FIFOS) {
             match (fifo, script) {
                 (Some((path, user)), script) => {
                     let script = script.as_ref().map(|(script, _)| script.clone());
-                    notifications.fifos.push(Fifo { path: path.clone(), user: user.clone(), about, script });
+                    notifications.fifos.push(FifoConfig { path: path.clone(), user: user.clone(), topic: about, script });
                 }
                 (None, Some((_, place))) => {
-                    log.add(Diagnostic::error(place, "there is no FIFO for this script to read"));
+                    log.report(Diagnostic::error(place, "there is no FIFO for this script to read"));
                 }
                 (None, None) => {}
             }
@@ -152,18 +152,18 @@ impl Globals {
         let [startup, shutdown] = [("startup_script", 0), ("shutdown_script", 1)].map(|(name, which)| {
             let (command, timeout) = (self.once[which].clone(), &self.once_timeouts[which]);
             if let (None, Some((_, place))) = (&command, timeout) {
-                log.add(Diagnostic::error(place, format!("there is no `{name}` for this timeout")));
+                log.report(Diagnostic::error(place, format!("there is no `{name}` for this timeout")));
             }
             let timeout = timeout.as_ref().map_or(ONCE_TIMEOUT, |(timeout, _)| *timeout);
-            command.map(|command| Once { command, timeout })
+            command.map(|command| LifecycleScript { command, timeout })
         });
         (notifications.startup, notifications.shutdown) = (startup, shutdown);
         if let (Some(mail), None) = (&self.mail, &self.server) {
             let message = "no mail is sent without `smtp_server`, as with keepalived";
-            log.add(Diagnostic::warning(&mail.place, message));
+            log.report(Diagnostic::warning(&mail.span, message));
         }
         notifications.mail = self.mail().map(|(mail, server)| {
-            let mut mail = Mail { server: server.clone(), ..mail.clone() };
+            let mut mail = MailConfig { server: server.clone(), ..mail.clone() };
             (mail.name, mail.helo, mail.from) = (self.router_id.clone(), self.helo.clone(), self.from.clone());
             mail.timeout = self.timeout.unwrap_or(mail.timeout);
             mail.faults = !self.no_faults;
@@ -173,14 +173,14 @@ impl Globals {
     }
 
     /// There is no usual server.
-    fn mail(&self) -> Option<(&Mail, &String)> {
+    fn mail(&self) -> Option<(&MailConfig, &String)> {
         Some((&self.mail.as_ref()?.value, self.server.as_ref()?))
     }
 
     /// What an instance does that says nothing itself.
-    pub(super) fn instance(&self) -> Notify {
+    pub(super) fn instance(&self) -> InstanceNotify {
         let mail = self.alert_vrrp.or(self.alert).unwrap_or(false) && self.mail().is_some();
-        Notify { priority_changes: self.priority_changes, mail, ..Notify::default() }
+        InstanceNotify { priority_changes: self.priority_changes, mail, ..InstanceNotify::default() }
     }
 
     /// The same of services and servers. Servers are mailed about unless it is forbidden.
@@ -199,21 +199,21 @@ pub(super) struct Mails {
 }
 
 /// A line of an instance or a sync group.
-pub(super) fn read(line: &Statement, notify: &mut Notify, user: Option<&str>, log: &Log) {
+pub(super) fn read(line: &Statement, notify: &mut InstanceNotify, user: Option<&str>, log: &ParseContext) {
     let occasion = match line.keyword.text.as_str() {
         "notify_priority_changes" => return notify.priority_changes = flag(line, log),
         "smtp_alert" => return notify.mail = flag(line, log),
         "notify_deleted" if line.arguments.is_empty() => {
             let warning = Diagnostic::warning(&line.keyword.place, "`notify_deleted` without a script changes nothing");
-            return log.add(warning.help("an instance that a reload removes is told as FAULT"));
+            return log.report(warning.help("an instance that a reload removes is told as FAULT"));
         }
-        "notify_deleted" => Occasion::Deleted,
-        "notify_master" => Occasion::Master,
-        "notify_backup" => Occasion::Backup,
-        "notify_fault" => Occasion::Fault,
-        "notify_stop" => Occasion::Stop,
-        "notify_master_rx_lower_pri" => Occasion::MasterRxLowerPri,
-        _ => Occasion::Any,
+        "notify_deleted" => NotifyTrigger::Deleted,
+        "notify_master" => NotifyTrigger::Master,
+        "notify_backup" => NotifyTrigger::Backup,
+        "notify_fault" => NotifyTrigger::Fault,
+        "notify_stop" => NotifyTrigger::Stop,
+        "notify_master_rx_lower_pri" => NotifyTrigger::MasterRxLowerPri,
+        _ => NotifyTrigger::Any,
     };
     let Some(command) = command(line, user, log) else { return };
     if let Entry::Vacant(first) = notify.scripts.entry(occasion) {
@@ -224,47 +224,47 @@ pub(super) fn read(line: &Statement, notify: &mut Notify, user: Option<&str>, lo
 }
 
 /// `PATH [USER [GROUP]]`.
-fn fifo(line: &Statement, user: Option<&str>, log: &Log) -> Option<(PathBuf, Option<String>)> {
+fn fifo(line: &Statement, user: Option<&str>, log: &ParseContext) -> Option<(PathBuf, Option<String>)> {
     let [path, rest @ ..] = &line.arguments[..] else {
-        log.add(Diagnostic::error(&line.keyword.place, format!("`{}` needs a path", line.keyword.text)));
+        log.report(Diagnostic::error(&line.keyword.place, format!("`{}` needs a path", line.keyword.text)));
         return None;
     };
     Some((PathBuf::from(&path.text), track::user_of(rest).or_else(|| user.map(str::to_owned))))
 }
 
-fn once_timeout(line: &Statement, log: &Log) -> Option<Duration> {
+fn once_timeout(line: &Statement, log: &ParseContext) -> Option<Duration> {
     let word = argument(line, log)?;
     let seconds = word.value.parse().ok().filter(|seconds| (1..=1000).contains(seconds));
     if seconds.is_none() {
         let message = format!("`{}` is between 1 and 1000 seconds", line.keyword.text);
-        log.add(Diagnostic::error(&word.place, message));
+        log.report(Diagnostic::error(&word.span, message));
     }
     seconds.map(Duration::from_secs)
 }
 
 /// `"COMMAND ARGUMENTS" [USER [GROUP]]`.
-pub(super) fn command(line: &Statement, user: Option<&str>, log: &Log) -> Option<Command> {
+pub(super) fn command(line: &Statement, user: Option<&str>, log: &ParseContext) -> Option<ScriptCommand> {
     let [command, rest @ ..] = &line.arguments[..] else {
-        log.add(Diagnostic::error(&line.keyword.place, format!("`{}` needs a command", line.keyword.text)));
+        log.report(Diagnostic::error(&line.keyword.place, format!("`{}` needs a command", line.keyword.text)));
         return None;
     };
     let words = track::split(&command.text, &command.place, log)?;
     if words.is_empty() {
-        log.add(Diagnostic::error(&command.place, format!("`{}` needs a command", line.keyword.text)));
+        log.report(Diagnostic::error(&command.place, format!("`{}` needs a command", line.keyword.text)));
         return None;
     }
     let user = track::user_of(rest).or_else(|| user.map(str::to_owned));
     if user.is_none() {
         let keyword = &line.keyword;
         let warning = Diagnostic::warning(&keyword.place, format!("`{}` runs as hamesh does", keyword.text));
-        log.add(warning.help("there is no user keepalived_script: set `script_user`"));
+        log.report(warning.help("there is no user keepalived_script: set `script_user`"));
     }
-    Some(Command { words, user })
+    Some(ScriptCommand { argv: words, user })
 }
 
-fn address(word: &Word, log: &Log) -> Option<String> {
+fn address(word: &Word, log: &ParseContext) -> Option<String> {
     if !is_word(&word.text) {
-        log.add(Diagnostic::error(&word.place, format!("`{}` cannot stand in a mail", word.text)));
+        log.report(Diagnostic::error(&word.place, format!("`{}` cannot stand in a mail", word.text)));
         return None;
     }
     Some(word.text.clone())

@@ -1,11 +1,11 @@
 //! `virtual_routes` and `virtual_rules` of an instance, and their static kin.
 
-use super::super::fixed::{self, Fixed};
+use super::super::fixed::{self, StaticConfig};
 use super::super::route;
 use super::syntax::Statement;
 use super::track_group::{self, Member};
 use super::{Globals, block, located};
-use crate::config::diagnostic::{Diagnostic, Located, Log};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext};
 use crate::kernel::routing::{Routing, Rule};
 use std::cell::Cell;
 
@@ -20,21 +20,21 @@ impl Default for Priorities {
 
 impl Priorities {
     /// Reads a rule.
-    fn rule(&self, words: &[Located<String>], log: &Log) -> Option<Rule> {
-        let says = |word: &Located<String>| ["priority", "preference", "order"].contains(&word.value.as_str());
+    fn rule(&self, words: &[Spanned<String>], log: &ParseContext) -> Option<Rule> {
+        let says = |word: &Spanned<String>| ["priority", "preference", "order"].contains(&word.value.as_str());
         if words.iter().any(says) {
             return route::numbered_rule(words, log);
         }
         let next = &self.0[usize::from(route::is_about_ipv6(words))];
         let next = next.replace(next.get() - 1);
         let message = format!("a rule without a `priority` gets {next}, as by keepalived");
-        log.add(Diagnostic::warning(&words.first()?.place, message).help("say which, so that it stays where it is"));
+        log.report(Diagnostic::warning(&words.first()?.span, message).help("say which, so that it stays where it is"));
         route::rule(words, Some(next), log)
     }
 }
 
 /// Reads `static_ipaddress`, `static_routes` or `static_rules`. Returns what of it a `track_group` is told of.
-pub(super) fn fixed(statement: &Statement, globals: &Globals, fixed: &mut Fixed, log: &Log) -> Vec<Member> {
+pub(super) fn fixed(statement: &Statement, globals: &Globals, fixed: &mut StaticConfig, log: &ParseContext) -> Vec<Member> {
     let mut members = Vec::new();
     for line in block(statement, log) {
         let mut words = located(line);
@@ -63,14 +63,14 @@ pub(super) fn fixed(statement: &Statement, globals: &Globals, fixed: &mut Fixed,
         };
         members.extend(group.map(|group| Member::on(group, on)));
         if line.block.is_some() {
-            log.add(Diagnostic::error(&line.keyword.place, "what is static has no block"));
+            log.report(Diagnostic::error(&line.keyword.place, "what is static has no block"));
         }
     }
     members
 }
 
 /// Reads `virtual_routes` or `virtual_rules`.
-pub(super) fn read(statement: &Statement, priorities: &Priorities, routing: &mut Routing, log: &Log) {
+pub(super) fn read(statement: &Statement, priorities: &Priorities, routing: &mut Routing, log: &ParseContext) {
     for line in block(statement, log) {
         let words = located(line);
         if statement.keyword.text.ends_with("_routes") {
@@ -79,7 +79,7 @@ pub(super) fn read(statement: &Statement, priorities: &Priorities, routing: &mut
             routing.rules.extend(priorities.rule(&words, log));
         }
         if line.block.is_some() {
-            log.add(Diagnostic::error(&line.keyword.place, "a route or a rule has no block"));
+            log.report(Diagnostic::error(&line.keyword.place, "a route or a rule has no block"));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The syntax of keepalived.conf: lines of words, some with a block in braces.
 
-use super::super::diagnostic::{Diagnostic, Log, Place, Source};
-use super::expand::{Line, Lines, Setting};
+use super::super::diagnostic::{Diagnostic, ParseContext, Span, SourceFile};
+use super::expand::{Line, Lines, ParseOptions};
 use std::sync::Arc;
 
 /// Keywords whose words may have escapes, as C has them, and single quotes. Elsewhere both are what they are.
@@ -34,7 +34,7 @@ const DEEPEST: usize = 8;
 #[derive(Clone, Debug)]
 pub(super) struct Word {
     pub text: String,
-    pub place: Place,
+    pub place: Span,
 }
 
 /// A line, and the block that belongs to it.
@@ -47,15 +47,15 @@ pub(super) struct Statement {
 
 enum Token {
     Word(Word),
-    Open(Place),
-    Close(Place),
+    Open(Span),
+    Close(Span),
     EndOfLine,
 }
 
 /// The statements of the file; what is wrong with their form is noted.
-pub(super) fn parse(source: &Arc<Source>, setting: &Setting, log: &Log) -> Vec<Statement> {
+pub(super) fn parse(source: &Arc<SourceFile>, setting: &ParseOptions, log: &ParseContext) -> Vec<Statement> {
     // One level per open block; the last statement of a level may still get arguments or its block.
-    let mut levels: Vec<(Option<Place>, Vec<Statement>)> = vec![(None, Vec::new())];
+    let mut levels: Vec<(Option<Span>, Vec<Statement>)> = vec![(None, Vec::new())];
     let mut continues = false;
     for token in tokens(source, setting, log) {
         let depth = levels.len();
@@ -72,11 +72,11 @@ pub(super) fn parse(source: &Arc<Source>, setting: &Setting, log: &Log) -> Vec<S
             Token::Open(place) => {
                 continues = false;
                 if level.last().is_none_or(|statement| statement.block.is_some()) {
-                    log.add(Diagnostic::error(&place, "a block without a keyword"));
+                    log.report(Diagnostic::error(&place, "a block without a keyword"));
                     return Vec::new();
                 }
                 if depth > DEEPEST {
-                    log.add(Diagnostic::error(&place, "blocks are nested too deeply"));
+                    log.report(Diagnostic::error(&place, "blocks are nested too deeply"));
                     return Vec::new();
                 }
                 levels.push((Some(place), Vec::new()));
@@ -84,7 +84,7 @@ pub(super) fn parse(source: &Arc<Source>, setting: &Setting, log: &Log) -> Vec<S
             Token::Close(place) => {
                 continues = false;
                 if depth == 1 {
-                    log.add(Diagnostic::error(&place, "nothing is open here to be closed"));
+                    log.report(Diagnostic::error(&place, "nothing is open here to be closed"));
                     return Vec::new();
                 }
                 close(&mut levels);
@@ -93,21 +93,21 @@ pub(super) fn parse(source: &Arc<Source>, setting: &Setting, log: &Log) -> Vec<S
     }
     while levels.len() > 1 {
         if let Some((Some(open), _)) = levels.last() {
-            log.add(Diagnostic::error(open, "this block is never closed"));
+            log.report(Diagnostic::error(open, "this block is never closed"));
         }
         close(&mut levels);
     }
     levels.pop().map(|(_, statements)| statements).unwrap_or_default()
 }
 
-fn close(levels: &mut Vec<(Option<Place>, Vec<Statement>)>) {
+fn close(levels: &mut Vec<(Option<Span>, Vec<Statement>)>) {
     let block = levels.pop().map(|(_, block)| block);
     if let Some(owner) = levels.last_mut().and_then(|(_, level)| level.last_mut()) {
         owner.block = block;
     }
 }
 
-fn tokens(source: &Arc<Source>, setting: &Setting, log: &Log) -> Vec<Token> {
+fn tokens(source: &Arc<SourceFile>, setting: &ParseOptions, log: &ParseContext) -> Vec<Token> {
     let mut tokens = Vec::new();
     for line in Lines::new(source, setting, log) {
         scan(&line, log, &mut tokens);
@@ -118,7 +118,7 @@ fn tokens(source: &Arc<Source>, setting: &Setting, log: &Log) -> Vec<Token> {
 
 /// Words of a line. Behind a keyword of [`ESCAPED`] parts in quotes and parts without make up one word; behind others what is
 /// in double quotes is a word of its own.
-fn scan(line: &Line, log: &Log, tokens: &mut Vec<Token>) {
+fn scan(line: &Line, log: &ParseContext, tokens: &mut Vec<Token>) {
     let text = &line.text;
     let (mut at, mut escapes) = (0, false);
     let mut begins = true;
@@ -162,7 +162,7 @@ fn scan(line: &Line, log: &Log, tokens: &mut Vec<Token>) {
                 }
                 let place = line.place(&text[start..at.min(text.len())]);
                 if quote.is_some() {
-                    log.add(Diagnostic::error(&place, "this quote is never closed"));
+                    log.report(Diagnostic::error(&place, "this quote is never closed"));
                 }
                 if begins {
                     escapes = ESCAPED.contains(&word.as_str());

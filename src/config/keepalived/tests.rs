@@ -7,16 +7,16 @@ use std::path::Path;
 
 /// The statements as `keyword argument argument { ... }`, one a line, and what was noted, with file, line and column.
 fn parsed_in(directory: &Path, text: &str) -> (String, Vec<String>) {
-    let (log, setting) = (Log::default(), Setting { id: "lb1".to_owned(), guard: false });
-    let source = Arc::new(Source { path: directory.join("k.conf"), text: text.to_owned() });
+    let (log, setting) = (ParseContext::default(), ParseOptions { config_id: "lb1".to_owned(), guard: false });
+    let source = Arc::new(SourceFile { path: directory.join("k.conf"), text: text.to_owned() });
     let shown = show(&syntax::parse(&source, &setting, &log));
     let notes = match log.finish(Some) {
         Ok(warnings) => warnings,
         Err(errors) => errors.iter().cloned().collect(),
     };
     let note = |note: &Diagnostic| {
-        let (line, column) = note.place.line_column();
-        let file = note.place.source.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let (line, column) = note.span.line_column();
+        let file = note.span.file.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         format!("{file}:{line}:{column}: {}", note.message)
     };
     (shown, notes.iter().map(note).collect())

@@ -4,7 +4,7 @@ use super::super::timing::{LONGEST, RAREST, within};
 use super::lvs::number;
 use super::syntax::Statement;
 use super::{argument, duration, flag};
-use crate::config::diagnostic::{Diagnostic, Located, Log, Place};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext, Span};
 use crate::vrrp::timing::{Garp, Timing};
 use hamesh_raft::command::Family;
 use std::time::Duration;
@@ -63,12 +63,12 @@ pub(super) struct Given {
     higher_prio_send_advert: Option<bool>,
     startup_delay: Option<Duration>,
     delay_after_boot: Option<Duration>,
-    preempt_delay: Option<(Duration, Place)>,
+    preempt_delay: Option<(Duration, Span)>,
 }
 
 impl Given {
     /// Reads a line whose keyword is one of these.
-    pub fn read(&mut self, line: &Statement, log: &Log) {
+    pub fn read(&mut self, line: &Statement, log: &ParseContext) {
         let keyword = line.keyword.text.as_str();
         match keyword.strip_prefix("vrrp_").unwrap_or(keyword) {
             "garp_master_delay" => self.garp_master_delay = time(line, log),
@@ -91,9 +91,9 @@ impl Given {
     }
 
     /// What strict mode leaves of an instance's, whatever the file's defaults are.
-    pub fn strict(&mut self, log: &Log) {
+    pub fn strict(&mut self, log: &ParseContext) {
         if let Some((_, place)) = self.preempt_delay.take() {
-            log.add(Diagnostic::warning(&place, "`preempt_delay` has no effect in strict mode, as in keepalived"));
+            log.report(Diagnostic::warning(&place, "`preempt_delay` has no effect in strict mode, as in keepalived"));
         }
         self.garp_lower_prio_repeat = Some(0);
         self.garp_lower_prio_delay = Some(Duration::ZERO);
@@ -103,7 +103,7 @@ impl Given {
     }
 
     /// An instance's, which has addresses on other interfaces if `elsewhere`. `never` says why a `preempt_delay` has no effect in it.
-    pub fn build(self, globals: &Self, family: Family, elsewhere: bool, never: Option<&str>, log: &Log) -> Timing {
+    pub fn build(self, globals: &Self, family: Family, elsewhere: bool, never: Option<&str>, log: &ParseContext) -> Timing {
         let default = Timing::default();
         // `vrrp_min_garp`: one announcement, no second burst, and none later.
         let Garp { repeat, delay, refresh, .. } = if globals.min_garp {
@@ -125,7 +125,7 @@ impl Given {
         let preempt_delay = self.preempt_delay.filter(|(_, place)| {
             if let Some(why) = never {
                 let message = format!("`preempt_delay` has no effect with {why}, as in keepalived");
-                log.add(Diagnostic::warning(place, message));
+                log.report(Diagnostic::warning(place, message));
             }
             never.is_none()
         });
@@ -158,44 +158,44 @@ impl Given {
     }
 }
 
-pub(super) fn time(line: &Statement, log: &Log) -> Option<Duration> {
+pub(super) fn time(line: &Statement, log: &ParseContext) -> Option<Duration> {
     time_within(LONGEST, line, log)
 }
 
 /// `[all] SECONDS`: `all` is for addresses without a virtual MAC, which are announced here anyway.
-fn extra(line: &Statement, log: &Log) -> Option<Duration> {
+fn extra(line: &Statement, log: &ParseContext) -> Option<Duration> {
     let mut line = line.clone();
     line.arguments.retain(|word| word.text != "all");
     time_within(RAREST, &line, log)
 }
 
-fn time_within(most: Duration, line: &Statement, log: &Log) -> Option<Duration> {
-    let Located { value, place } = argument(line, log)?;
+fn time_within(most: Duration, line: &Statement, log: &ParseContext) -> Option<Duration> {
+    let Spanned { value, span: place } = argument(line, log)?;
     let keyword = &line.keyword.text;
     match duration::seconds(&value) {
-        Ok(value) => within(most, Located { value, place }, keyword, log),
+        Ok(value) => within(most, Spanned { value, span: place }, keyword, log),
         Err(reason) => {
-            log.add(Diagnostic::error(&place, format!("`{keyword}` is not a number of seconds: {reason}")));
+            log.report(Diagnostic::error(&place, format!("`{keyword}` is not a number of seconds: {reason}")));
             None
         }
     }
 }
 
 /// How many there are in a burst: `least` at least, as with keepalived, and at most 255.
-fn repeats(line: &Statement, least: u8, log: &Log) -> Option<u8> {
+fn repeats(line: &Statement, least: u8, log: &ParseContext) -> Option<u8> {
     let number: u32 = number(line, "a number of announcements", log)?;
     if number > u8::MAX.into() {
         let message = format!("`{}` becomes 255: a burst has no more", line.keyword.text);
-        log.add(Diagnostic::warning(&line.keyword.place, message));
+        log.report(Diagnostic::warning(&line.keyword.place, message));
     }
     Some(u8::try_from(number).unwrap_or(u8::MAX).max(least))
 }
 
-fn adverts(line: &Statement, log: &Log) -> Option<u8> {
-    let Located { value, place } = argument(line, log)?;
+fn adverts(line: &Statement, log: &ParseContext) -> Option<u8> {
+    let Spanned { value, span: place } = argument(line, log)?;
     let number = value.parse().ok().filter(|number: &u8| *number <= 100);
     if number.is_none() {
-        log.add(Diagnostic::error(&place, format!("`{}` must be between 1 and 100", line.keyword.text)));
+        log.report(Diagnostic::error(&place, format!("`{}` must be between 1 and 100", line.keyword.text)));
     }
     // keepalived's.
     number.map(|number| number.max(1))

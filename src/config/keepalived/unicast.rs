@@ -2,7 +2,7 @@
 
 use super::syntax::Statement;
 use super::{argument, block, flag, unknown};
-use crate::config::diagnostic::{Diagnostic, Located, Log, Place};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext, Span};
 use crate::vrrp::TTL;
 use crate::vrrp::unicast::{Peer, Unicast};
 use std::net::IpAddr;
@@ -22,17 +22,17 @@ pub(super) const KNOWN: [&str; 8] = [
 /// What was given.
 #[derive(Default)]
 pub(super) struct Given {
-    pub source: Option<Located<IpAddr>>,
+    pub source: Option<Spanned<IpAddr>>,
     /// `track_src_ip`.
     tracked: bool,
-    pub multicast: Option<Located<IpAddr>>,
+    pub multicast: Option<Spanned<IpAddr>>,
     peers: Vec<Peer>,
     /// Where the peers are, or what needs some.
-    place: Option<Place>,
+    place: Option<Span>,
     /// Of `unicast_src_ip`, where there were no peers yet.
-    alone: Option<Place>,
+    alone: Option<Span>,
     /// `unicast_fault_no_peer`.
-    fault_without: Option<Place>,
+    fault_without: Option<Span>,
     bounded: bool,
     check: Option<bool>,
     ttl: Option<u8>,
@@ -40,7 +40,7 @@ pub(super) struct Given {
 
 impl Given {
     /// Reads a line whose keyword is one of these.
-    pub fn read(&mut self, line: &Statement, log: &Log) {
+    pub fn read(&mut self, line: &Statement, log: &ParseContext) {
         match line.keyword.text.as_str() {
             "unicast_peer" => {
                 self.place = Some(line.keyword.place.clone());
@@ -61,15 +61,15 @@ impl Given {
             _ => self.tracked = true,
         }
         if line.block.is_some() {
-            log.add(Diagnostic::error(&line.keyword.place, format!("`{}` has no block", line.keyword.text)));
+            log.report(Diagnostic::error(&line.keyword.place, format!("`{}` has no block", line.keyword.text)));
         }
     }
 
     /// `IP [min_ttl N] [max_ttl N]`.
-    fn read_peer(&mut self, line: &Statement, log: &Log) {
+    fn read_peer(&mut self, line: &Statement, log: &ParseContext) {
         let Ok(address) = line.keyword.text.parse::<IpAddr>() else {
             let message = format!("`{}` is not an address", line.keyword.text);
-            log.add(Diagnostic::error(&line.keyword.place, message));
+            log.report(Diagnostic::error(&line.keyword.place, message));
             return;
         };
         let mut peer = Peer::from(address);
@@ -85,7 +85,7 @@ impl Given {
                 Some(Ok(ttl)) => *bound = ttl,
                 Some(Err(_)) | None => {
                     let message = format!("`{}` needs a number from 0 to 255", option.text);
-                    log.add(Diagnostic::error(&option.place, message));
+                    log.report(Diagnostic::error(&option.place, message));
                 }
             }
         }
@@ -109,29 +109,29 @@ impl Given {
     }
 
     /// An instance's. `check` is the file's `vrrp_check_unicast_src`.
-    pub fn build(self, check: bool, log: &Log) -> Option<Located<Unicast>> {
+    pub fn build(self, check: bool, log: &ParseContext) -> Option<Spanned<Unicast>> {
         let Some(place) = self.place.filter(|_| !self.peers.is_empty()) else {
             if let Some(place) = self.fault_without {
                 let message = "`unicast_fault_no_peer` forbids an instance without `unicast_peer`";
-                log.add(Diagnostic::error(&place, message));
+                log.report(Diagnostic::error(&place, message));
             } else if let Some(place) = self.alone {
                 let message = "without `unicast_peer` adverts go to the multicast group, as by keepalived";
-                log.add(Diagnostic::warning(&place, message));
+                log.report(Diagnostic::warning(&place, message));
             }
             return None;
         };
         let check_source = self.bounded || self.check.unwrap_or(check);
         let unicast = Unicast { peers: self.peers, check_source, ttl: self.ttl.unwrap_or(TTL) };
-        Some(Located { value: unicast, place })
+        Some(Spanned { value: unicast, span: place })
     }
 }
 
-pub(super) fn address(line: &Statement, log: &Log) -> Option<Located<IpAddr>> {
+pub(super) fn address(line: &Statement, log: &ParseContext) -> Option<Spanned<IpAddr>> {
     let word = argument(line, log)?;
     match word.value.parse() {
-        Ok(value) => Some(Located { value, place: word.place }),
+        Ok(value) => Some(Spanned { value, span: word.span }),
         Err(_) => {
-            log.add(Diagnostic::error(&word.place, format!("`{}` is not an address", word.value)));
+            log.report(Diagnostic::error(&word.span, format!("`{}` is not an address", word.value)));
             None
         }
     }

@@ -1,7 +1,7 @@
 //! Names of the devices with virtual MACs, as keepalived gives them: the first that is free of `vrrp.VRID`, for IPv6 `vrrp6.VRID`, then
 //! `vrrp1.VRID` and on.
 
-use super::group::Draft;
+use super::group::RawInstance;
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ pub(super) struct Prefixes {
 
 impl Prefixes {
     /// Names those that have no name yet.
-    pub fn name_devices(&self, groups: &mut [Draft]) {
+    pub fn name_devices(&self, groups: &mut [RawInstance]) {
         let own = self.own.as_deref().unwrap_or("vrrp");
         let elsewhere = self.elsewhere.as_deref().unwrap_or(own);
         let given = groups.iter().filter_map(|group| Some(group.virtual_mac.as_ref()?.value.clone()));
@@ -28,10 +28,10 @@ impl Prefixes {
             if let Some(device) = group.virtual_mac.as_mut().filter(|device| device.value.is_empty()) {
                 device.value = free(own, vrid, family, &mut taken);
             }
-            let addresses: Vec<IpAddr> = group.all().map(|address| address.value.0).collect();
+            let addresses: Vec<IpAddr> = group.all_addresses().map(|address| address.value.0).collect();
             let mut made: BTreeMap<(String, Family), String> = BTreeMap::new();
             for address in addresses {
-                let Some(placing) = group.placings.get_mut(&address) else { continue };
+                let Some(placing) = group.address_options.get_mut(&address) else { continue };
                 if let (None, Some(parent)) = (&placing.device, &placing.parent) {
                     let place = (parent.clone(), Family::of(address));
                     let name = made.entry(place).or_insert_with_key(|(_, of)| free(elsewhere, vrid, *of, &mut taken));

@@ -1,9 +1,9 @@
 //! `[bfd.NAME]`, and `bfd_instance`.
 
 use super::*;
-use crate::config::bfd::Settings;
+use crate::config::bfd::BfdConfig;
 use crate::config::check::Probe;
-use crate::config::track::{Track, Tracked};
+use crate::config::track::{Track, TrackTarget};
 
 const SERVICE: &str = "[service.web]\nvip = \"web\"\nlisten = \"203.0.113.10:80\"\nforwarding = \"nat\"\nserver = [{ address = \"10.0.5.11:80\" }]\n";
 
@@ -15,7 +15,7 @@ fn a_session_has_what_routers_have() {
     );
     let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
     let interval = Duration::from_millis(300);
-    let up = Settings {
+    let up = BfdConfig {
         neighbour: [10, 0, 0, 254].into(),
         interface: None,
         source: Some([10, 0, 0, 11].into()),
@@ -29,7 +29,7 @@ fn a_session_has_what_routers_have() {
         multihop: false,
     };
     assert_eq!(config.bfd["up"], up);
-    let far = Settings {
+    let far = BfdConfig {
         neighbour: "2001:db8::1".parse().unwrap(),
         source: None,
         min_tx: Duration::from_millis(50),
@@ -40,8 +40,8 @@ fn a_session_has_what_routers_have() {
     };
     assert_eq!(config.bfd["far"], far);
     assert_eq!(
-        config.groups["web"].track,
-        [Track { what: Tracked::Bfd("up".to_owned()), weight: -20, reverse: false }]
+        config.instances["web"].track,
+        [Track { target: TrackTarget::Bfd("up".to_owned()), weight: -20, reverse: false }]
     );
     let check = &config.services["web"].servers[0].checks[0];
     assert_eq!((&check.probe, check.fall, check.rise), (&Probe::Bfd("far".to_owned()), 1, 1));
@@ -97,7 +97,7 @@ fn an_instance_has_keepaliveds_defaults() {
     let node = "[node]\nname = \"lb1\"\nlisten = \"10.9.9.9:7112\"\nkeepalived_config = \"k.conf\"\n";
     let config = loaded(&[("hamesh.toml", node), ("k.conf", &text)]);
     let interval = Duration::from_millis(10);
-    let four = Settings {
+    let four = BfdConfig {
         neighbour: [10, 0, 0, 254].into(),
         interface: None,
         source: None,
@@ -111,10 +111,10 @@ fn an_instance_has_keepaliveds_defaults() {
         multihop: false,
     };
     assert_eq!(config.bfd["four"], four);
-    let six = Settings { neighbour: "2001:db8::1".parse().unwrap(), min_rx: interval, ttl: 64, ..four };
+    let six = BfdConfig { neighbour: "2001:db8::1".parse().unwrap(), min_rx: interval, ttl: 64, ..four };
     assert_eq!(config.bfd["six"], six);
-    let track = |name: &str, weight, reverse| Track { what: Tracked::Bfd(name.to_owned()), weight, reverse };
-    assert_eq!(config.groups["v"].track, [track("four", 7, true), track("six", 0, false)]);
+    let track = |name: &str, weight, reverse| Track { target: TrackTarget::Bfd(name.to_owned()), weight, reverse };
+    assert_eq!(config.instances["v"].track, [track("four", 7, true), track("six", 0, false)]);
     let check = &config.services["10.0.0.1:80/tcp"].servers[0].checks[0];
     assert_eq!((&check.probe, check.fall, check.rise), (&Probe::Bfd("six".to_owned()), 1, 1));
 }

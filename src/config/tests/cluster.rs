@@ -120,7 +120,7 @@ fn delays_and_bursts_of_a_group() {
         lower_prio_no_advert: true,
         garp: Garp { lower_prio_repeat: 2, interval: Duration::from_millis(5), ..garp },
     };
-    assert_eq!(config.groups["web"].timing, expected);
+    assert_eq!(config.instances["web"].timing, expected);
     assert_eq!(
         group_faults(
             "nopreempt = true\npreempt_delay = \"1s\"\nstartup_delay = \"1001s\"\ngarp = { repeat = 0, dely = \"1s\" }"
@@ -138,8 +138,8 @@ fn a_service_may_stand_behind_an_excluded_address() {
     let service = "[service.dns]\nvip = \"web\"\nlisten = \"[2001:db8::11]:53\"\nprotocol = \"udp\"\nforwarding = \"nat\"\n\
          server = [{ address = \"[2001:db8::5]:53\" }]\n";
     let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}{service}"))]);
-    let web = &config.groups["web"];
-    assert_eq!((web.excluded.len(), web.format().addresses.len(), web.definition().addresses.len()), (2, 1, 3));
+    let web = &config.instances["web"];
+    assert_eq!((web.excluded.len(), web.advert_format().addresses.len(), web.definition().addresses.len()), (2, 1, 3));
     assert!(group_faults("excluded_addresses = [\"203.0.113.10/24\"]").contains("`203.0.113.10` is listed twice"));
 }
 
@@ -152,11 +152,11 @@ fn unicast_and_the_source_of_a_group() {
     let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}"))]);
     let peers = [Peer::from(ip(1)), Peer { min_ttl: 254, ..Peer::from(ip(2)) }];
     let expected = Unicast { peers: peers.to_vec(), check_source: true, ttl: 255 };
-    assert_eq!((config.groups["web"].source, &config.groups["web"].unicast), (Some(ip(1)), &Some(expected)));
+    assert_eq!((config.instances["web"].source, &config.instances["web"].unicast), (Some(ip(1)), &Some(expected)));
     let lines = lines.replace("lb1", "lb3").replace("] }", "], check_source = false, ttl = 9 }");
     let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}"))]);
-    let unicast = config.groups["web"].unicast.clone().unwrap();
-    assert_eq!((config.groups["web"].source, unicast.check_source, unicast.ttl), (None, false, 9));
+    let unicast = config.instances["web"].unicast.clone().unwrap();
+    assert_eq!((config.instances["web"].source, unicast.check_source, unicast.ttl), (None, false, 9));
     assert_eq!(
         group_faults(
             "source = \"fe80::1\"\nunicast = { peers = [\"203.0.113.10\", { adress = \"10.0.0.2\" }], tll = 1 }"
@@ -215,7 +215,7 @@ fn the_keys_of_a_trailer_come_out_of_files_too() {
         let (plain, hex) = ("k".repeat(64), format!("hex:{}\n", "0f".repeat(32)));
         let files = [("hamesh.toml", NODE), ("cluster.toml", &group), ("a.key", &plain), ("b.key", &hex)];
         let (result, _) = within(&files, |dir| load(&dir.join("hamesh.toml")));
-        let hmac = result.map(|config| config.groups["web"].hmac.clone().unwrap());
+        let hmac = result.map(|config| config.instances["web"].hmac.clone().unwrap());
         hmac.map_err(|errors| errors.iter().map(|error| error.message.clone()).collect::<Vec<_>>().join("; "))
     };
     let plain = with("active = 2").unwrap();
@@ -256,7 +256,7 @@ fn two_groups_share_neither_a_virtual_router_nor_an_address() {
     assert_eq!(faults(&files), "keepalived.conf:1:15: there are two VIP groups `web`\n");
     let renamed = instance.replace("web", "VI_1");
     let config = loaded(&[files[0], files[1], ("keepalived.conf", &renamed)]);
-    assert_eq!(config.groups.keys().collect::<Vec<_>>(), ["VI_1", "web"]);
+    assert_eq!(config.instances.keys().collect::<Vec<_>>(), ["VI_1", "web"]);
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn a_rack_adds_to_the_priorities_of_the_directors_in_it() {
         let cluster = format!("{WEB}{lines}\n");
         let (loaded, dir) =
             within(&[("hamesh.toml", &node), ("cluster.toml", &cluster)], |dir| load(&dir.join("hamesh.toml")));
-        loaded.map(|config| config.groups["web"].priority).map_err(|errors| errors.to_string().replace(&dir, ""))
+        loaded.map(|config| config.instances["web"].priority).map_err(|errors| errors.to_string().replace(&dir, ""))
     };
     for (weights, sum) in [("r1 = 50, r2 = -20", 150), ("r1 = -99", 1), ("r1 = 154", 254), ("r2 = 20", 100), ("", 100)]
     {
@@ -286,7 +286,7 @@ fn a_rack_adds_to_the_priorities_of_the_directors_in_it() {
 fn without_a_quorum_a_group_is_dark_unless_it_says_otherwise() {
     let after = |lines: &str| {
         let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}\n"))]);
-        config.groups["web"].quorum_loss
+        config.instances["web"].unfenced_after
     };
     assert_eq!(after(""), None);
     assert_eq!(after("quorum_loss = \"release\""), None);
@@ -313,7 +313,7 @@ fn without_a_quorum_a_group_is_dark_unless_it_says_otherwise() {
 fn absent_and_empty_legacy_peers_differ() {
     let load = |peers: &str| {
         let cluster = format!("{WEB}{peers}\n");
-        loaded(&[("hamesh.toml", NODE), ("cluster.toml", &cluster)]).groups["web"].legacy_peers.clone()
+        loaded(&[("hamesh.toml", NODE), ("cluster.toml", &cluster)]).instances["web"].legacy_peers.clone()
     };
     assert_eq!(load(""), LegacyPeers::Any);
     assert_eq!(load("legacy_peers = []"), LegacyPeers::Only(vec![]));
@@ -323,12 +323,12 @@ fn absent_and_empty_legacy_peers_differ() {
 fn a_group_becomes_what_raft_and_vrrp_need() {
     let cluster = WEB.replace("[\"203.0.113.10/24\"]", "[\"203.0.113.12/24\", \"203.0.113.10\"]");
     let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{cluster}nopreempt = true\n"))]);
-    let web = &config.groups["web"];
+    let web = &config.instances["web"];
     let [low, high] = [IpAddr::from([203, 0, 113, 10]), IpAddr::from([203, 0, 113, 12])];
     assert_eq!(web.addresses, [(high, 24), (low, 32)]);
     assert_eq!(web.definition().addresses, [low, high], "sorted");
-    assert_eq!(web.format().addresses, [high, low], "as configured");
-    let parameters = web.parameters(IpAddr::from([10, 0, 0, 11])).unwrap();
+    assert_eq!(web.advert_format().addresses, [high, low], "as configured");
+    let parameters = web.router_parameters(IpAddr::from([10, 0, 0, 11])).unwrap();
     assert_eq!((parameters.priority, parameters.preempt), (100, false));
 }
 
@@ -337,20 +337,20 @@ fn a_group_of_ipv6_is_a_virtual_router_beside_that_of_ipv4() {
     let six = "[vip.web6]\ninterface = \"eth0\"\nvrid = 51\naddresses = [\"fe80::51/64\", \"2001:db8::10\"]\n\
                legacy_peers = [\"fe80::1\"]\n";
     let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{six}"))]);
-    let web = &config.groups["web6"];
+    let web = &config.instances["web6"];
     assert_eq!((web.family, web.version), (Family::V6, Version::V3));
     let [link, global] = ["fe80::51", "2001:db8::10"].map(|address| address.parse::<IpAddr>().unwrap());
     assert_eq!(web.addresses, [(link, 64), (global, 128)]);
-    assert_eq!(web.definition(), Definition { family: Family::V6, vrid: 51, addresses: vec![global, link] });
-    assert_eq!((web.format().family, web.format().addresses), (Family::V6, vec![link, global]));
-    assert_eq!(config.groups["web"].family, Family::V4);
+    assert_eq!(web.definition(), GroupDefinition { family: Family::V6, vrid: 51, addresses: vec![global, link] });
+    assert_eq!((web.advert_format().family, web.advert_format().addresses), (Family::V6, vec![link, global]));
+    assert_eq!(config.instances["web"].family, Family::V4);
 }
 
 #[test]
 fn a_group_with_a_virtual_mac_has_a_device_for_it() {
     let device = |lines: &str| {
         let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}"))]);
-        config.groups["web"].virtual_mac().map(|(device, mac)| (device.to_owned(), mac))
+        config.instances["web"].virtual_mac().map(|(device, mac)| (device.to_owned(), mac))
     };
     assert_eq!(device(""), None);
     assert_eq!(device("virtual_mac = false\n"), None);

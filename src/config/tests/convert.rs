@@ -136,16 +136,16 @@ fn what_is_converted_means_the_same() {
         write("c.toml", &converted);
         let load = |name: &str| load(&dir.path().join(name)).unwrap_or_else(|e| panic!("{e}\n{converted}"));
         let (old, new) = (load("old.toml"), load("new.toml"));
-        assert_eq!(old.groups, new.groups, "{converted}");
-        assert_eq!(old.syncs, new.syncs, "{converted}");
+        assert_eq!(old.instances, new.instances, "{converted}");
+        assert_eq!(old.sync_groups, new.sync_groups, "{converted}");
         assert_eq!(old.services, new.services, "{converted}");
         assert_eq!(old.scripts, new.scripts, "{converted}");
         assert_eq!(old.bfd, new.bfd, "{converted}");
-        assert_eq!(old.delays, new.delays, "{converted}");
-        assert_eq!(old.fixed, new.fixed, "{converted}");
+        assert_eq!(old.interface_delays, new.interface_delays, "{converted}");
+        assert_eq!(old.statics, new.statics, "{converted}");
         assert_eq!(old.notify, new.notify, "{converted}");
         assert_eq!(old.ipvs, new.ipvs, "{converted}");
-        assert!(!old.groups.is_empty());
+        assert!(!old.instances.is_empty());
     }
 }
 

@@ -9,9 +9,9 @@ fn a_node_takes_what_is_its_own() {
          routes = [\"10.6.0.0/16 via 10.5.0.254\"]\nrules = [\"from 10.5.0.0/24 lookup 100 priority 500\"]\n"
     );
     let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
-    let shown: Vec<String> = config.fixed.addresses["eth1"].iter().map(ToString::to_string).collect();
+    let shown: Vec<String> = config.statics.addresses["eth1"].iter().map(ToString::to_string).collect();
     assert_eq!(shown, ["10.5.0.1/24", "10.5.1.1/32"]);
-    assert_eq!((config.fixed.routing.routes.len(), config.fixed.routing.rules.len()), (1, 1));
+    assert_eq!((config.statics.routing.routes.len(), config.statics.routing.rules.len()), (1, 1));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! A guard reads of keepalived.conf what a lease depends on, and leaves the rest to keepalived.
 
 use super::*;
-use crate::config::address::Placing;
+use crate::config::address::AddressOptions;
 
 const GUARD: &str = r#"[node]
 name = "lb1"
@@ -67,14 +67,14 @@ virtual_server 198.51.100.1 80 {
 fn what_is_keepaliveds_own_business_is_not_read() {
     let config = loaded(&[("hamesh.toml", GUARD), ("keepalived.conf", KEEPALIVED)]);
     assert!(config.node.guard && config.services.is_empty() && config.scripts.is_empty());
-    let web = &config.groups["web"];
+    let web = &config.instances["web"];
     assert_eq!((web.vrid, web.priority, web.nopreempt, web.version), (51, Some(150), true, Version::V3));
     assert_eq!(web.addresses, [10, 11].map(|last| (IpAddr::from([203, 0, 113, last]), 24)));
-    let placing = Placing { device: Some("eth2".to_owned()), untracked: true, ..Placing::default() };
-    assert_eq!(web.placings, BTreeMap::from([([203, 0, 113, 11].into(), placing)]));
+    let placing = AddressOptions { device: Some("eth2".to_owned()), untracked: true, ..AddressOptions::default() };
+    assert_eq!(web.address_options, BTreeMap::from([([203, 0, 113, 11].into(), placing)]));
     assert_eq!(web.virtual_mac(), Some(("vrrp.51", [0, 0, 0x5e, 0, 1, 51])));
     assert!(web.track.is_empty());
-    assert_eq!((config.lease("web"), config.lease("api")), ("all", "all"));
+    assert_eq!((config.group_of("web"), config.group_of("api")), ("all", "all"));
     assert_eq!(config.warnings, []);
 }
 
@@ -124,7 +124,7 @@ fn devices_have_the_names_that_keepalived_gives_them() {
     };
     let named = |instances: &[String]| {
         let config = loaded(&[("hamesh.toml", GUARD), ("keepalived.conf", &instances.concat())]);
-        let devices = config.groups.values().filter_map(|group| group.virtual_mac.clone());
+        let devices = config.instances.values().filter_map(|group| group.virtual_mac.clone());
         devices.collect::<Vec<_>>()
     };
     let six = |name| instance(name, "eth0", "", "2001:db8::10");

@@ -5,8 +5,8 @@ mod speaking;
 mod tracking;
 
 use super::*;
-use crate::config::address::Placing;
-use crate::kernel::address::{Label, Look};
+use crate::config::address::AddressOptions;
+use crate::kernel::address::{Label, AddressAttributes};
 
 const NODE: &str = "[node]\nname = \"lb1\"\nlisten = \"10.0.0.11:7112\"\nkeepalived_config = \"k.conf\"\n";
 
@@ -23,9 +23,9 @@ fn read(text: &str) -> Config {
 }
 
 /// One group, and the warnings.
-fn group(lines: &str) -> (VipGroup, Vec<String>) {
+fn group(lines: &str) -> (InstanceConfig, Vec<String>) {
     let config = read(&format!("{INSTANCE}{lines}\n}}\n"));
-    (config.groups["VI_1"].clone(), config.warnings.iter().map(|w| w.message.clone()).collect())
+    (config.instances["VI_1"].clone(), config.warnings.iter().map(|w| w.message.clone()).collect())
 }
 
 /// Without the reasons why keywords are not served.
@@ -74,53 +74,53 @@ vrrp_instance VI_2 {
     virtual_ipaddress { 192.168.201.1/24 }
 }"#,
     );
-    let look = Look { label: Label::new("eth0:1"), ..Look::default() };
-    let first = VipGroup {
+    let look = AddressAttributes { label: Label::new("eth0:1"), ..AddressAttributes::default() };
+    let first = InstanceConfig {
         localnode: false,
         interface: "eth0".into(),
         family: Family::V4,
         vrid: 51,
         virtual_mac: None,
-        plain_adverts: false,
-        needs_interface: true,
+        vmac_xmit_base: false,
+        track_primary: true,
         version: Version::V2,
         interval: Duration::from_secs(2),
         addresses: vec![(IpAddr::from([192, 168, 200, 17]), 24), (IpAddr::from([192, 168, 200, 16]), 32)],
         excluded: Vec::new(),
-        placings: BTreeMap::from([([192, 168, 200, 17].into(), Placing { look, ..Placing::default() })]),
+        address_options: BTreeMap::from([([192, 168, 200, 17].into(), AddressOptions { attributes: look, ..AddressOptions::default() })]),
         priority: Some(150),
         accept: true,
         nopreempt: true,
-        auth: Auth::Pass(Password::cut("1111")),
+        auth: Auth::Pass(Password::truncated("1111")),
         hmac: None,
-        checksum: Form::Pseudo,
+        checksum: ChecksumMode::Pseudo,
         legacy_peers: LegacyPeers::Any,
         source: None,
-        needs_source: true,
+        track_src_ip: true,
         unicast: None,
         multicast: None,
         timing: crate::vrrp::timing::Timing::default(),
-        pace: None,
+        garp_group: None,
         track: Vec::new(),
-        notify: crate::config::notify::Notify::default(),
+        notify: crate::config::notify::InstanceNotify::default(),
         routing: crate::kernel::routing::Routing::default(),
-        sync: None,
-        quorum_loss: None,
+        sync_group: None,
+        unfenced_after: None,
     };
-    let second = VipGroup {
+    let second = InstanceConfig {
         interface: "eth1".into(),
         version: Version::V3,
         interval: Duration::from_millis(500),
         addresses: vec![(IpAddr::from([192, 168, 201, 1]), 24)],
-        placings: BTreeMap::new(),
+        address_options: BTreeMap::new(),
         priority: Some(100),
         nopreempt: false,
         auth: Auth::None,
         hmac: None,
-        checksum: Form::Plain,
+        checksum: ChecksumMode::Plain,
         ..first.clone()
     };
-    assert_eq!(config.groups, BTreeMap::from([("VI_1".to_owned(), first), ("VI_2".to_owned(), second)]));
+    assert_eq!(config.instances, BTreeMap::from([("VI_1".to_owned(), first), ("VI_2".to_owned(), second)]));
     assert_eq!(config.warnings, []);
 }
 
@@ -136,10 +136,10 @@ fn without_a_priority_the_state_decides_it() {
 fn globals_hold_for_every_instance_wherever_they_stand() {
     let globals = "global_defs {\nvrrp_version 3\nv3_checksum_as_v2\n}\n";
     let config = read(&format!("{INSTANCE}}}\n{globals}"));
-    let group = &config.groups["VI_1"];
-    assert_eq!((group.version, group.checksum), (Version::V3, Form::Plain));
+    let group = &config.instances["VI_1"];
+    assert_eq!((group.version, group.checksum), (Version::V3, ChecksumMode::Plain));
     let config = read(&format!("{INSTANCE}version 2\n}}\n{globals}"));
-    assert_eq!(config.groups["VI_1"].version, Version::V2);
+    assert_eq!(config.instances["VI_1"].version, Version::V2);
 }
 
 #[test]
@@ -163,10 +163,10 @@ fn what_keepalived_bends_is_bent_with_a_warning() {
     let six =
         format!("vrrp_instance six {{\ninterface eth0\nvirtual_router_id 6\nvirtual_ipaddress {{\n{many}}}\n}}\n");
     let config = read(&six);
-    let group_six = &config.groups["six"];
+    let group_six = &config.instances["six"];
     assert_eq!((group_six.addresses.len(), group_six.excluded.len()), (89, 1));
     let (cut, warnings) = group("authentication {\nauth_type PASS\nauth_pass averylongpassword\n}");
-    assert_eq!(cut.auth, Auth::Pass(Password::cut("averylon")));
+    assert_eq!(cut.auth, Auth::Pass(Password::truncated("averylon")));
     assert_eq!(warnings, ["only the first 8 bytes of `auth_pass` are used, as by keepalived"]);
     let (new, warnings) = group("version 3\nauthentication {\nauth_type PASS\nauth_pass x\n}");
     assert_eq!(new.auth, Auth::None);
@@ -192,7 +192,7 @@ fn what_keepalived_bends_is_bent_with_a_warning() {
 fn of_two_trackers_with_one_name_the_first_counts() {
     let script = |weight| format!("vrrp_script s {{\nscript /bin/true\nweight {weight}\n}}\n");
     let config = read(&(script(10) + &script(-20) + INSTANCE + "track_script {\ns\n}\n}"));
-    assert_eq!(config.groups["VI_1"].track[0].weight, 10);
+    assert_eq!(config.instances["VI_1"].track[0].weight, 10);
     assert!(config.warnings.iter().any(|warning| warning.message.contains("there are two `vrrp_script s`")));
 }
 
@@ -255,13 +255,13 @@ fn an_address_may_be_on_another_interface() {
          fd01::1/64 dev eth2 label x noprefixroute home preferred_lft forever no_track\n10.0.0.7/24 dev eth0\n}",
     );
     assert_eq!(warnings, ["an IPv6 address has no `label`: it is ignored, as by keepalived"]);
-    assert_eq!(given.elsewhere().into_iter().collect::<Vec<_>>(), ["eth1", "eth2"]);
-    let on = |name| given.on(name).map(|vip| format!("{vip}{}", vip.look)).collect::<Vec<_>>();
+    assert_eq!(given.secondary_interfaces().into_iter().collect::<Vec<_>>(), ["eth1", "eth2"]);
+    let on = |name| given.addresses_on(name).map(|vip| format!("{vip}{}", vip.attributes)).collect::<Vec<_>>();
     assert_eq!(on("eth0"), ["10.0.0.100/32", "10.0.0.7/24"], "its own, said or not");
     assert_eq!(on("eth1"), ["10.1.0.1/24 brd 10.1.0.255 scope 253 label eth1:9", "10.1.0.2/32 brd 10.1.0.255"]);
     assert_eq!(on("eth2"), ["fd01::1/64 home noprefixroute preferred_lft forever"]);
     let untracked =
-        given.placings.iter().filter(|(_, placing)| placing.untracked).map(|(address, _)| address.to_string());
+        given.address_options.iter().filter(|(_, placing)| placing.untracked).map(|(address, _)| address.to_string());
     assert_eq!(untracked.collect::<Vec<_>>(), ["10.1.0.2", "fd01::1"]);
     for (line, fault) in [
         ("10.1.0.1/31 brd +", "`+` is no broadcast address of `10.1.0.1/31`"),
@@ -283,7 +283,7 @@ fn an_address_may_be_one_end_of_a_link() {
     let (given, warnings) =
         group("virtual_ipaddress_excluded {\n10.1.0.1 peer 10.1.0.2 dev ppp0\nfd01::1 peer fd01::2/64 dev ppp0\n}");
     assert_eq!(warnings, [""; 0]);
-    let on: Vec<_> = given.on("ppp0").map(|vip| format!("{vip}{}", vip.look)).collect();
+    let on: Vec<_> = given.addresses_on("ppp0").map(|vip| format!("{vip}{}", vip.attributes)).collect();
     assert_eq!(on, ["10.1.0.1/32 peer 10.1.0.2", "fd01::1/64 peer fd01::2 preferred_lft forever"]);
     let other = refused(&format!("{INSTANCE}virtual_ipaddress_excluded {{\n10.1.0.1 peer fd01::2\n}}\n}}\n"));
     assert!(other.contains("`fd01::2` cannot be at the other end of `10.1.0.1`"), "{other}");
@@ -293,7 +293,7 @@ fn an_address_may_be_one_end_of_a_link() {
 fn addresses_elsewhere_have_virtual_macs_too_where_that_is_said() {
     let excluded = "virtual_ipaddress_excluded {\n10.1.0.1/24 dev eth1\n10.1.0.2/24 dev eth1\nfd01::1/64 dev eth1\n10.2.0.1/24 dev eth2\n\
                     fd00::1/64\n}\n";
-    let devices = |given: &VipGroup| {
+    let devices = |given: &InstanceConfig| {
         let shown = given.macvlans().into_iter().map(|made| format!("{}@{} {:x}", made.name, made.parent, made.mac[4]));
         shown.collect::<Vec<_>>()
     };
@@ -303,8 +303,8 @@ fn addresses_elsewhere_have_virtual_macs_too_where_that_is_said() {
         devices(&given),
         ["vrrp.51@eth0 1", "vrrp1.51@eth1 1", "vrrp2.51@eth2 1", "vrrp3.51@eth0 2", "vrrp6.51@eth1 2"]
     );
-    assert_eq!(given.on("vrrp1.51").count(), 2);
-    assert_eq!(given.interfaces().into_iter().collect::<Vec<_>>(), ["eth0", "eth1", "eth2"]);
+    assert_eq!(given.addresses_on("vrrp1.51").count(), 2);
+    assert_eq!(given.required_interfaces().into_iter().collect::<Vec<_>>(), ["eth0", "eth1", "eth2"]);
     // One by itself, whether the instance has one or not.
     let one = excluded.replace("eth2", "eth2 use_vmac").replace("fd00::1/64", "10.0.0.7/24 dev eth0 use_vmac");
     assert_eq!(devices(&group(&one).0), ["vrrp.51@eth2 1", "vrrp1.51@eth0 1"]);
@@ -318,7 +318,7 @@ fn addresses_elsewhere_have_virtual_macs_too_where_that_is_said() {
 fn the_device_of_a_virtual_mac_is_no_other_interface() {
     let (given, warnings) =
         group("use_vmac\nvirtual_ipaddress_excluded {\n10.0.0.7/24 dev vrrp.51\n10.0.0.8/24 dev eth0\n}");
-    assert!(given.placings.is_empty() && warnings.is_empty(), "{given:?}");
+    assert!(given.address_options.is_empty() && warnings.is_empty(), "{given:?}");
     let other =
         "vrrp_instance VI_2 {\ninterface eth1\nvirtual_router_id 1\nvirtual_ipaddress {\n10.0.0.8 dev vrrp.51\n}\n}\n";
     let found = refused(&format!("{INSTANCE}use_vmac\n}}\n{other}"));
@@ -335,7 +335,7 @@ fn the_devices_of_virtual_macs_have_the_prefix_of_the_file() {
     let all = instance("a", "", "10.0.0.1/24") + &instance("b", "", "2001:db8::1/64");
     let named = |text: &str| {
         let config = read(text);
-        config.groups.values().filter_map(|group| group.virtual_mac.clone()).collect::<Vec<_>>()
+        config.instances.values().filter_map(|group| group.virtual_mac.clone()).collect::<Vec<_>>()
     };
     assert_eq!(named(&all), ["vrrp.51", "vrrp6.51"]);
     let globals = "global_defs {\nvmac_prefix vip\n}\n";
@@ -438,8 +438,8 @@ fn definitions_and_conditions_make_up_instances_and_errors_point_through_them() 
         ~SEQ(N, 51, 52) $VI
 ";
     let config = read(text);
-    assert_eq!(config.groups.keys().collect::<Vec<_>>(), ["VI_51", "VI_52"]);
-    assert_eq!(config.groups["VI_52"].addresses, [(IpAddr::from([10, 0, 0, 52]), 32)]);
+    assert_eq!(config.instances.keys().collect::<Vec<_>>(), ["VI_51", "VI_52"]);
+    assert_eq!(config.instances["VI_52"].addresses, [(IpAddr::from([10, 0, 0, 52]), 32)]);
     let wrong = refused(
         "$PRIO=300\nvrrp_instance VI_1 {\n  interface eth0\n  virtual_router_id 1\n  priority ${PRIO}\n  virtual_ipaddress { 10.0.0.1 }\n}\n",
     );
@@ -451,11 +451,11 @@ proptest::proptest! {
 
     #[test]
     fn no_text_makes_either_parser_panic(text in "([a-z_ ]|[{}\\[\\]=\"'#!$@~.,0-9\n]|vrrp_instance |virtual_ipaddress |\\[vip.a\\]\n|é){0,80}") {
-        let log = Log::default();
-        let source = Arc::new(Source { path: "x".into(), text });
+        let log = ParseContext::default();
+        let source = Arc::new(SourceFile { path: "x".into(), text });
         super::super::keepalived::read(
             &source,
-            &super::super::keepalived::Setting { id: "lb1".to_owned(), guard: false },
+            &super::super::keepalived::ParseOptions { config_id: "lb1".to_owned(), guard: false },
             &log,
         );
         super::super::cluster::read(&source, Some(super::super::cluster::Director { name: "lb1", rack: "r1" }), &log);
@@ -470,7 +470,7 @@ proptest::proptest! {
 fn excluded_addresses_move_along_and_are_not_advertised() {
     let (given, warnings) = group("virtual_ipaddress_excluded {\n10.0.0.101/24\n2001:db8::1/64 dev eth0\n}");
     assert_eq!((given.addresses.len(), given.excluded.len(), warnings), (1, 2, vec![]));
-    assert_eq!(given.format().addresses, [IpAddr::from([10, 0, 0, 100])]);
+    assert_eq!(given.advert_format().addresses, [IpAddr::from([10, 0, 0, 100])]);
     assert_eq!(given.definition().addresses.len(), 3, "all of them are guarded, and the cluster compares all");
     let twice = refused(&format!("{INSTANCE}virtual_ipaddress_excluded {{\n10.0.0.100\n}}\n}}\n"));
     assert!(twice.contains("`10.0.0.100` is listed twice"), "{twice}");
@@ -479,7 +479,7 @@ fn excluded_addresses_move_along_and_are_not_advertised() {
 #[test]
 fn an_instance_may_have_no_address() {
     let text = |line: &str| format!("vrrp_instance v {{\ninterface eth0\nvirtual_router_id 1\n{line}\n}}\n");
-    let read = |line: &str| read(&text(line)).groups["v"].clone();
+    let read = |line: &str| read(&text(line)).instances["v"].clone();
     let four = read("no_virtual_ipaddress");
     assert_eq!((four.family, four.version, four.addresses.len()), (Family::V4, Version::V2, 0));
     let six = read("no_virtual_ipaddress\nunicast_peer {\n2001:db8::2\n}");
@@ -495,7 +495,7 @@ fn conditional_lines_go_by_the_id_that_keepalived_is_given() {
     let text = format!("{INSTANCE}@high priority 200\n@low priority 50\n}}\n");
     let node = format!("{NODE}keepalived_id = \"low\"\n");
     let files = [("hamesh.toml", node.as_str()), ("k.conf", &text)];
-    assert_eq!(loaded(&files).groups["VI_1"].priority, Some(50));
+    assert_eq!(loaded(&files).instances["VI_1"].priority, Some(50));
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! `[notify]` and `vip.NAME.notify`, and what keepalived.conf says of it.
 
 use super::*;
-use crate::config::notify::{Command, Fifo, Mail, Notifications, Notify, Occasion, Once, Topic};
+use crate::config::notify::{ScriptCommand, FifoConfig, MailConfig, NotifyConfig, InstanceNotify, NotifyTrigger, LifecycleScript, FifoTopic};
 
-fn command(words: &[&str], user: Option<&str>) -> Command {
-    Command { words: words.iter().map(|word| (*word).to_owned()).collect(), user: user.map(str::to_owned) }
+fn command(words: &[&str], user: Option<&str>) -> ScriptCommand {
+    ScriptCommand { argv: words.iter().map(|word| (*word).to_owned()).collect(), user: user.map(str::to_owned) }
 }
 
 #[test]
@@ -16,16 +16,16 @@ fn who_is_told() {
     let (config, dir) = within(&[("hamesh.toml", NODE), ("cluster.toml", &text)], |dir| load(&dir.join("hamesh.toml")));
     let config = config.unwrap();
     let scripts =
-        [(Occasion::Master, command(&["/up", "a b"], Some("nobody"))), (Occasion::Any, command(&["/any"], None))];
-    assert_eq!(config.groups["web"].notify, Notify { scripts: scripts.into(), priority_changes: false, mail: true });
-    let mail = Mail { server: "mx:25".to_owned(), ..Mail::to(vec!["root".to_owned()]) };
-    let fifos = vec![Fifo { path: PathBuf::from(dir).join("pipe"), user: None, about: None, script: None }];
+        [(NotifyTrigger::Master, command(&["/up", "a b"], Some("nobody"))), (NotifyTrigger::Any, command(&["/any"], None))];
+    assert_eq!(config.instances["web"].notify, InstanceNotify { scripts: scripts.into(), priority_changes: false, mail: true });
+    let mail = MailConfig { server: "mx:25".to_owned(), ..MailConfig::new(vec!["root".to_owned()]) };
+    let fifos = vec![FifoConfig { path: PathBuf::from(dir).join("pipe"), user: None, topic: None, script: None }];
     let once =
-        |words: &[&str], seconds| Some(Once { command: command(words, None), timeout: Duration::from_secs(seconds) });
+        |words: &[&str], seconds| Some(LifecycleScript { command: command(words, None), timeout: Duration::from_secs(seconds) });
     let (startup, shutdown) = (once(&["/prepare"], 10), once(&["/tidy", "up"], 3));
     assert_eq!(
         config.notify,
-        Notifications { fifos, again: false, mail: Some(mail), timeout: Duration::from_secs(5), startup, shutdown }
+        NotifyConfig { fifos, fifo_on_reload: false, mail: Some(mail), timeout: Duration::from_secs(5), startup, shutdown }
     );
     assert!(config.warnings.is_empty());
 }
@@ -84,7 +84,7 @@ fn of_two_scripts_keepalived_runs_the_first_and_a_fifo_has_an_owner() {
          notify_master /first\n notify_master /second\n}\n";
     let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
     let config = loaded(&[("hamesh.toml", &node), ("k.conf", text)]);
-    assert_eq!(config.groups["v"].notify.scripts[&Occasion::Master].words, ["/first"]);
+    assert_eq!(config.instances["v"].notify.scripts[&NotifyTrigger::Master].argv, ["/first"]);
     let said: Vec<&str> = config.warnings.iter().map(|said| said.message.as_str()).collect();
     assert_eq!(said, ["`notify_master` is given twice, the first one counts, as with keepalived"]);
     let owners: Vec<_> = config.notify.fifos.iter().map(|fifo| fifo.user.as_deref()).collect();
@@ -111,8 +111,8 @@ fn servers_are_mailed_about_unless_it_is_forbidden_and_services_when_it_is_said(
         let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
         let files = [("hamesh.toml", node.as_str()), ("k.conf", &text(global, service))];
         let config = within(&files, |dir| load(&dir.join("hamesh.toml"))).0.unwrap();
-        let about: Vec<_> = config.notify.fifos.iter().map(|fifo| fifo.about).collect();
-        assert_eq!(about, [None, Some(Topic::Vips), Some(Topic::Services)]);
+        let about: Vec<_> = config.notify.fifos.iter().map(|fifo| fifo.topic).collect();
+        assert_eq!(about, [None, Some(FifoTopic::Vips), Some(FifoTopic::Services)]);
         let service = config.services.values().next().unwrap();
         let servers: Vec<_> = service.servers.iter().map(|server| server.mail).collect();
         assert_eq!(
@@ -140,7 +140,7 @@ fn scripts_run_with_the_group_that_is_named() {
     ] {
         let config = loaded(&[("hamesh.toml", &node), ("k.conf", &text(globals, line))]);
         assert_eq!(
-            config.groups["v"].notify.scripts[&Occasion::Master].user.as_deref(),
+            config.instances["v"].notify.scripts[&NotifyTrigger::Master].user.as_deref(),
             Some(user),
             "{globals} {line}"
         );

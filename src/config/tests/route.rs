@@ -1,15 +1,15 @@
 //! Routes and rules, line by line.
 
 use super::*;
-use crate::config::diagnostic::Located;
+use crate::config::diagnostic::Spanned;
 use crate::config::route::{named, numbered_rule as rule, route};
 
-fn words(text: &str) -> Vec<Located<String>> {
-    let source = Arc::new(Source { path: "x".into(), text: String::new() });
-    text.split_whitespace().map(|word| Located { value: word.to_owned(), place: Place::file(&source) }).collect()
+fn words(text: &str) -> Vec<Spanned<String>> {
+    let source = Arc::new(SourceFile { path: "x".into(), text: String::new() });
+    text.split_whitespace().map(|word| Spanned { value: word.to_owned(), span: Span::whole_file(&source) }).collect()
 }
 
-fn said(log: Log) -> Vec<String> {
+fn said(log: ParseContext) -> Vec<String> {
     match log.finish(Some) {
         Ok(warnings) => warnings.into_iter().map(|said| said.message).collect(),
         Err(errors) => errors.iter().map(|said| said.message.clone()).collect(),
@@ -48,7 +48,7 @@ fn what_is_read_is_shown_in_the_words_of_ip() {
             "unicast 0.0.0.0/0 metric 7 nexthop via 10.0.0.1 weight 1 nexthop via 10.0.0.2 dev eth1 realms 0/7 weight 2 onlink",
         ),
     ] {
-        let log = Log::default();
+        let log = ParseContext::default();
         let read = route(&words(text), &log).unwrap();
         assert_eq!(read.to_string(), shown);
         assert_eq!(route(&words(shown), &log), Some(read));
@@ -68,7 +68,7 @@ fn what_is_read_is_shown_in_the_words_of_ip() {
         ("inet6 nop priority 9", "from ::/0 nop priority 9"),
         ("not fwmark 16 blackhole priority 9", "not from 0.0.0.0/0 fwmark 0x10/0xffffffff blackhole priority 9"),
     ] {
-        let log = Log::default();
+        let log = ParseContext::default();
         let read = rule(&words(text), &log).unwrap();
         assert_eq!(read.to_string(), shown);
         assert_eq!(rule(&words(shown), &log), Some(read));
@@ -92,7 +92,7 @@ fn what_is_wrong_is_said() {
         ("10.0.0.0/8 via 10.0.0.1 nexthop dev eth0", "a route with `nexthop` has no other way"),
         ("10.0.0.0/8 nexthop via 10.0.0.1 weight 257", "`257` is not a weight from 1 to 256"),
     ] {
-        let log = Log::default();
+        let log = ParseContext::default();
         assert_eq!(route(&words(text), &log), None, "{text}");
         assert_eq!(said(log), [wanted]);
     }
@@ -105,7 +105,7 @@ fn what_is_wrong_is_said() {
         ),
         ("from 10.0.0.0/8 lookup 5 priority 5 expires 7", "`expires` of a rule is not supported by this version"),
     ] {
-        let log = Log::default();
+        let log = ParseContext::default();
         assert_eq!(rule(&words(text), &log), None, "{text}");
         assert_eq!(said(log), [wanted]);
     }
@@ -125,8 +125,8 @@ fn rules_of_keepalived_without_a_priority_get_one_after_the_other() {
                     to 10.2.0.0/16 table 7 priority 5\n from 10.3.0.0/16 table 7\n }\n virtual_ipaddress {\n 10.0.0.1/24\n }\n}\n";
     let fixed = "static_rules {\n from 10.0.0.0/8 table 5\n}\n";
     let config = loaded(&[("hamesh.toml", &node), ("k.conf", &format!("{fixed}{instance}"))]);
-    let priorities: Vec<_> = config.groups["v"].routing.rules.iter().map(|rule| rule.priority).collect();
-    assert_eq!((config.fixed.routing.rules[0].priority, &priorities[..]), (16_384, &[16_383, 5, 16_382][..]));
+    let priorities: Vec<_> = config.instances["v"].routing.rules.iter().map(|rule| rule.priority).collect();
+    assert_eq!((config.statics.routing.rules[0].priority, &priorities[..]), (16_384, &[16_383, 5, 16_382][..]));
     assert!(
         config.warnings.iter().any(|said| said.message == "a rule without a `priority` gets 16383, as by keepalived")
     );

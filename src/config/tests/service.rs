@@ -6,7 +6,7 @@ const INSTANCE: &str = "vrrp_instance v { interface eth0\n virtual_router_id 1\n
                         virtual_ipaddress_excluded { 2001:db8::1/64 } }\n";
 
 /// The services of a keepalived.conf, and the warnings.
-fn mended(text: &str) -> (BTreeMap<String, Service>, Vec<String>) {
+fn mended(text: &str) -> (BTreeMap<String, ServiceConfig>, Vec<String>) {
     let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
     let config = loaded(&[("hamesh.toml", &node), ("k.conf", &format!("{INSTANCE}{text}"))]);
     (config.services, config.warnings.iter().map(|warning| warning.message.clone()).collect())
@@ -28,7 +28,7 @@ fn a_server_without_a_port_has_its_services_and_only_nat_leads_to_another() {
                    real_server 10.1.0.3 8080 { lvs_method NAT\n }\n";
     let (services, warnings) = mended(&format!("virtual_server 10.0.0.1 80 {{\n {servers} }}\n"));
     let service = &services["10.0.0.1:80/tcp"];
-    let at = |service: &Service| service.servers.iter().map(|s| s.address.to_string()).collect::<Vec<_>>();
+    let at = |service: &ServiceConfig| service.servers.iter().map(|s| s.address.to_string()).collect::<Vec<_>>();
     assert_eq!(at(service), ["10.1.0.1:80", "10.1.0.2:80", "10.1.0.3:8080"]);
     assert_eq!(service.sorry_server.map(|sorry| sorry.0.to_string()).as_deref(), Some("10.1.0.9:80"));
     assert_eq!(warnings, ["only NAT changes a port: that of `10.1.0.2:8080` is 80, as with keepalived"]);
@@ -251,15 +251,15 @@ fn marks_of_cluster_toml_may_be_several_and_of_a_family() {
 
 #[test]
 fn signatures_and_keys_of_dns_may_be_asked_for() {
-    use crate::config::check::{Probe, Record};
+    use crate::config::check::{Probe, DnsRecordType};
     let asked = |record: &str| {
         let server = format!("real_server 10.1.0.1 {{ DNS_CHECK {{\n type {record}\n }}\n }}\n");
         let (services, _) = mended(&format!("virtual_server 10.0.0.1 53 {{\n protocol UDP\n {server} }}\n"));
         services["10.0.0.1:53/udp"].servers[0].checks[0].probe.clone()
     };
     let question = |record| Probe::Dns { name: ".".to_owned(), record };
-    assert_eq!((asked("RRSIG"), asked("DNSKEY")), (question(Record::Rrsig), question(Record::Dnskey)));
-    assert_eq!((Record::Rrsig as u16, Record::Dnskey as u16), (46, 48));
+    assert_eq!((asked("RRSIG"), asked("DNSKEY")), (question(DnsRecordType::Rrsig), question(DnsRecordType::Dnskey)));
+    assert_eq!((DnsRecordType::Rrsig as u16, DnsRecordType::Dnskey as u16), (46, 48));
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn what_is_said_in_keepaliveds_free_ways() {
         panic!("another check")
     };
     assert_eq!(payload, Some(vec![0xab, 0x12, 0x0f, 0x03, 0x45, 0x06, 0x54, 0x64, 0x43, 0x12, 0x03]));
-    assert_eq!(reply.unwrap().begins, "0X0F0X");
+    assert_eq!(reply.unwrap().prefix, "0X0F0X");
 }
 
 #[test]

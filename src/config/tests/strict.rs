@@ -12,10 +12,10 @@ fn instance(lines: &str, address: &str) -> String {
 }
 
 /// The group, and the warnings.
-fn read(globals: &str, lines: &str, address: &str) -> (VipGroup, Vec<String>) {
+fn read(globals: &str, lines: &str, address: &str) -> (InstanceConfig, Vec<String>) {
     let text = format!("global_defs {{\n{globals}\n}}\n{}", instance(lines, address));
     let config = loaded(&[("hamesh.toml", NODE), ("k.conf", &text)]);
-    (config.groups["v"].clone(), config.warnings.iter().map(|warning| warning.message.clone()).collect())
+    (config.instances["v"].clone(), config.warnings.iter().map(|warning| warning.message.clone()).collect())
 }
 
 #[test]
@@ -24,7 +24,7 @@ fn a_strict_instance_does_what_the_rfc_says_whatever_the_file_has() {
     let lines = "state MASTER\npriority 200\nnopreempt\npreempt_delay 9\nauthentication {\nauth_type PASS\nauth_pass x\n}\n\
                  use_vmac\nvmac_xmit_base";
     let (strict, warnings) = read(globals, lines, "10.0.0.1");
-    assert!(!strict.accept && strict.nopreempt && !strict.plain_adverts, "{strict:?}");
+    assert!(!strict.accept && strict.nopreempt && !strict.vmac_xmit_base, "{strict:?}");
     assert_eq!((strict.auth, strict.legacy_peers), (Auth::None, LegacyPeers::Any));
     let mut timing = Timing { lower_prio_no_advert: true, ..Timing::default() };
     (timing.garp.lower_prio_repeat, timing.garp.lower_prio_delay) = (0, Duration::ZERO);
@@ -54,11 +54,11 @@ fn who_takes_what_is_sent_to_the_addresses() {
         ("", "no_accept\npriority 255", true),
         ("", "strict_mode", false),
     ] {
-        assert_eq!(read(globals, lines, "10.0.0.1").0.accepts(), takes, "{globals}, {lines}");
+        assert_eq!(read(globals, lines, "10.0.0.1").0.accepts_packets(), takes, "{globals}, {lines}");
     }
     let toml = |lines: &str| {
         let text = format!("{WEB}{lines}");
-        loaded(&[("hamesh.toml", super::NODE), ("cluster.toml", &text)]).groups["web"].accepts()
+        loaded(&[("hamesh.toml", super::NODE), ("cluster.toml", &text)]).instances["web"].accepts_packets()
     };
     assert!(toml("") && !toml("accept = false\n") && toml("accept = false\npriority = 255\n"));
 }

@@ -1,8 +1,8 @@
 //! What moves together.
 
 use super::*;
-use crate::config::keepalived::{Setting, read};
-use crate::config::track::{Track, Tracked};
+use crate::config::keepalived::{ParseOptions, read};
+use crate::config::track::{Track, TrackTarget};
 
 const TOML: &str = "[vip.b]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"10.0.0.1/24\"]\n\
     [vip.a]\ninterface = \"eth1\"\nvrid = 2\naddresses = [\"10.1.0.1/24\"]\n\
@@ -21,15 +21,15 @@ fn native(sync: &str) -> Result<Config, String> {
     load(&dir.path().join("h.toml")).map_err(|errors| errors.iter().map(|e| e.message.clone()).collect())
 }
 
-fn keepalived(sync: &str) -> (Vec<group::Draft>, Vec<String>) {
+fn keepalived(sync: &str) -> (Vec<group::RawInstance>, Vec<String>) {
     with_instances(INSTANCES, sync)
 }
 
-fn with_instances(instances: &str, sync: &str) -> (Vec<group::Draft>, Vec<String>) {
-    let log = Log::default();
+fn with_instances(instances: &str, sync: &str) -> (Vec<group::RawInstance>, Vec<String>) {
+    let log = ParseContext::default();
     let text = format!("{instances}{sync}");
-    let source = Arc::new(Source { path: "k.conf".into(), text });
-    let (mut groups, _, _, (_, _, syncs, _)) = read(&source, &Setting::new(None, false), &log);
+    let source = Arc::new(SourceFile { path: "k.conf".into(), text });
+    let (mut groups, _, _, (_, _, syncs, _)) = read(&source, &ParseOptions::new(None, false), &log);
     crate::config::sync::apply(syncs, &mut groups, &log);
     let said = match log.finish(Some) {
         Ok(warnings) => warnings,
@@ -44,13 +44,13 @@ fn groups_share_a_lease_and_what_it_tracks() {
         "[sync.edge]\nvips = [\"b\", \"a\"]\ntrack = [{ interface = \"eth9\" }]\nnotify = { priority_changes = true }\n",
     );
     let config = config.unwrap();
-    assert_eq!(config.members("edge"), ["a", "b"]);
-    assert!(config.members("a").is_empty(), "it moves with another lease");
-    assert_eq!((config.lease("a"), config.lease("b"), config.lease("alone")), ("edge", "edge", "alone"));
-    assert_eq!(config.members("alone"), ["alone"]);
-    assert!(config.members("nobody").is_empty());
-    let tracked = Track { what: Tracked::Interface("eth9".to_owned()), weight: 0, reverse: false };
-    for (name, group) in &config.groups {
+    assert_eq!(config.instances_of("edge"), ["a", "b"]);
+    assert!(config.instances_of("a").is_empty(), "it moves with another lease");
+    assert_eq!((config.group_of("a"), config.group_of("b"), config.group_of("alone")), ("edge", "edge", "alone"));
+    assert_eq!(config.instances_of("alone"), ["alone"]);
+    assert!(config.instances_of("nobody").is_empty());
+    let tracked = Track { target: TrackTarget::Interface("eth9".to_owned()), weight: 0, reverse: false };
+    for (name, group) in &config.instances {
         let is_in = name != "alone";
         assert_eq!(group.track.contains(&tracked), is_in);
         assert_eq!(group.notify.priority_changes, is_in);
@@ -80,9 +80,9 @@ fn a_node_that_may_not_hold_one_holds_none() {
     let node = "[node]\nname = \"lb1\"\nlisten = \"127.0.0.1:7112\"\ncluster = \"c.toml\"\n";
     std::fs::write(dir.path().join("h.toml"), node).unwrap();
     let config = load(&dir.path().join("h.toml")).unwrap();
-    assert_eq!(config.groups["a"].priority, None);
-    assert_eq!(config.groups["b"].priority, None);
-    assert!(config.groups["alone"].priority.is_some());
+    assert_eq!(config.instances["a"].priority, None);
+    assert_eq!(config.instances["b"].priority, None);
+    assert!(config.instances["alone"].priority.is_some());
     assert!(config.warnings.iter().any(|said| said.message.contains("never holds `b`")));
 }
 
@@ -90,7 +90,7 @@ fn a_node_that_may_not_hold_one_holds_none() {
 fn keepalived_counts_the_weights_of_instances_only_when_told() {
     let block = "vrrp_sync_group edge {\n group {\n a b\n }\n track_interface {\n eth9 weight 5\n }\n";
     let (groups, said) = keepalived(&format!("{block}}}\n"));
-    let weights = |groups: &[group::Draft]| {
+    let weights = |groups: &[group::RawInstance]| {
         groups.iter().map(|group| group.track.iter().map(|track| track.weight).collect()).collect::<Vec<Vec<i16>>>()
     };
     // That of an interface counts all the same, whatever its log says; one of a script takes the script away.
@@ -101,7 +101,7 @@ fn keepalived_counts_the_weights_of_instances_only_when_told() {
         assert_eq!(weights(&groups), [vec![-20, 0, -10, 5], vec![2, 5]]);
         assert!(said.is_empty(), "{said:?}");
     }
-    assert!(groups.iter().all(|group| group.sync.as_deref() == Some("edge")));
+    assert!(groups.iter().all(|group| group.sync_group.as_deref() == Some("edge")));
     let owner = INSTANCES.replace("virtual_router_id 2", "virtual_router_id 2\n priority 255");
     let (groups, said) = with_instances(&owner, &format!("{block}}}\n"));
     assert_eq!(weights(&groups), [vec![0, -10, 0], vec![0]]);

@@ -1,7 +1,7 @@
 //! `[track_script.NAME]` and `vip.NAME.track`.
 
 use super::*;
-use crate::config::track::{Arguments, Delays, Process, Script, Track, Tracked};
+use crate::config::track::{ArgumentMatch, UpDownDelays, TrackProcess, TrackScript, Track, TrackTarget};
 
 const SCRIPT: &str = "[track_script.check]\ncommand = [\"/bin/true\", \"a b\"]\n";
 
@@ -15,7 +15,7 @@ fn what_is_tracked() {
     let text = format!("{WEB}track = [{list}]\n{SCRIPT}timeout = \"500ms\"\nrise = 2\nfall = 3\nuser = \"nobody\"\n");
     let (config, dir) = within(&[("hamesh.toml", NODE), ("cluster.toml", &text)], |dir| load(&dir.join("hamesh.toml")));
     let config = config.unwrap();
-    let script = Script {
+    let script = TrackScript {
         command: vec!["/bin/true".to_owned(), "a b".to_owned()],
         user: Some("nobody".to_owned()),
         interval: Duration::from_secs(1),
@@ -25,13 +25,13 @@ fn what_is_tracked() {
         init_fail: false,
     };
     assert_eq!(config.scripts, BTreeMap::from([("check".to_owned(), script)]));
-    let track = |what, weight, reverse| Track { what, weight, reverse };
+    let track = |what, weight, reverse| Track { target: what, weight, reverse };
     assert_eq!(
-        config.groups["web"].track,
+        config.instances["web"].track,
         [
-            track(Tracked::Script("check".to_owned()), -20, false),
-            track(Tracked::Interface("eth1".to_owned()), 0, false),
-            track(Tracked::File(PathBuf::from(dir).join("busy")), 1, true),
+            track(TrackTarget::Script("check".to_owned()), -20, false),
+            track(TrackTarget::Interface("eth1".to_owned()), 0, false),
+            track(TrackTarget::File(PathBuf::from(dir).join("busy")), 1, true),
         ]
     );
 }
@@ -66,17 +66,17 @@ fn so_many_processes_are_to_run() {
     let second = Duration::from_secs(1);
     let process = |words: &[&str], arguments, least, most, delays| {
         let command = words.iter().map(|word| (*word).to_owned()).collect();
-        Tracked::Process(Process { command, arguments, least, most, delays })
+        TrackTarget::Process(TrackProcess { command, arguments, min_count: least, max_count: most, delays })
     };
     let list = "{ process = \"haproxy\", weight = -20 }, { process = [\"nginx\", \"-g\"], least = 2, most = 3, up_delay = \"1s\" }, \
                 { process = [\"x\", \"y\"], arguments = \"partial\", most = 0 }";
     let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}track = [{list}]\n"))]);
-    let what: Vec<_> = config.groups["web"].track.iter().map(|track| track.what.clone()).collect();
-    let up = Delays { down: Duration::ZERO, up: second };
+    let what: Vec<_> = config.instances["web"].track.iter().map(|track| track.target.clone()).collect();
+    let up = UpDownDelays { down: Duration::ZERO, up: second };
     let expected = [
-        process(&["haproxy"], Arguments::Any, 1, None, Delays::default()),
-        process(&["nginx", "-g"], Arguments::Exact, 2, Some(3), up),
-        process(&["x", "y"], Arguments::Partial, 0, Some(0), Delays::default()),
+        process(&["haproxy"], ArgumentMatch::Any, 1, None, UpDownDelays::default()),
+        process(&["nginx", "-g"], ArgumentMatch::Exact, 2, Some(3), up),
+        process(&["x", "y"], ArgumentMatch::Partial, 0, Some(0), UpDownDelays::default()),
     ];
     assert_eq!(what, expected);
     let found = track_faults("", "{ process = [], weight = 1 }, { process = \"x\", least = 3, most = 2 }");
@@ -87,20 +87,20 @@ fn so_many_processes_are_to_run() {
     let of = |lines: &str| {
         let text = format!("vrrp_track_process p {{\n{lines}\n}}\n{instance}");
         let config = loaded(&[("hamesh.toml", &node), ("k.conf", &text)]);
-        let [Track { what, weight, reverse }] = &config.groups["v"].track[..] else { panic!("{text}") };
+        let [Track { target: what, weight, reverse }] = &config.instances["v"].track[..] else { panic!("{text}") };
         (what.clone(), *weight, *reverse)
     };
-    let any = process(&["haproxy"], Arguments::Any, 1, None, Delays::default());
+    let any = process(&["haproxy"], ArgumentMatch::Any, 1, None, UpDownDelays::default());
     assert_eq!(of("process haproxy"), (any, 0, false));
-    let both = Delays { down: second * 2, up: second / 2 };
-    let all = process(&["a b", "-c", "d"], Arguments::Initial, 2, Some(4), both);
+    let both = UpDownDelays { down: second * 2, up: second / 2 };
+    let all = process(&["a b", "-c", "d"], ArgumentMatch::Initial, 2, Some(4), both);
     let lines = "process \"a b\" -c d\nparam_match initial\nquorum 2\nquorum_max 4\nweight -9 reverse\nfork_delay 0.5\nterminate_delay 2";
     assert_eq!(of(lines), (all, -9, true));
     assert_eq!(
         of("process x\nparam_match\nweight 254"),
-        (process(&["x"], Arguments::Exact, 1, None, Delays::default()), 253, false)
+        (process(&["x"], ArgumentMatch::Exact, 1, None, UpDownDelays::default()), 253, false)
     );
-    let none = process(&["x"], Arguments::Any, 0, Some(0), Delays { down: second, up: second });
+    let none = process(&["x"], ArgumentMatch::Any, 0, Some(0), UpDownDelays { down: second, up: second });
     assert_eq!(of("process x\nfull_command\nquorum_max 0\ndelay 1"), (none, 0, false));
     for (lines, fault) in [
         ("quorum 1", "`vrrp_track_process p` needs `process`"),
@@ -116,8 +116,8 @@ fn so_many_processes_are_to_run() {
     for (said, weight, reverse) in [("0 reverse", 0, true), ("-254", -254, false)] {
         let text = format!("track_file f {{\nfile /run/x\nweight {said}\n}}\n{file}");
         let config = loaded(&[("hamesh.toml", &node), ("k.conf", &text)]);
-        let expected = Track { what: Tracked::File("/run/x".into()), weight, reverse };
-        assert_eq!(config.groups["v"].track, [expected]);
+        let expected = Track { target: TrackTarget::File("/run/x".into()), weight, reverse };
+        assert_eq!(config.instances["v"].track, [expected]);
     }
     let found = faults(&[("k.conf", &format!("vrrp_track_process q {{\nprocess x\n}}\n{instance}"))]);
     assert!(found.contains("there is no `vrrp_track_process p` / did you mean `q`?"), "{found}");
@@ -130,11 +130,11 @@ fn an_interface_may_flap() {
     );
     let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
     let half = Duration::from_millis(500);
-    assert_eq!(config.delays["eth0"], Delays { down: half, up: half });
-    assert_eq!(config.delays["eth1"], Delays { down: Duration::ZERO, up: Duration::from_secs(3) });
+    assert_eq!(config.interface_delays["eth0"], UpDownDelays { down: half, up: half });
+    assert_eq!(config.interface_delays["eth1"], UpDownDelays { down: Duration::ZERO, up: Duration::from_secs(3) });
     let text = format!("{WEB}virtual_mac = true\n[interface.eth0]\ndown_delay = \"500ms\"\n");
-    let all = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &text)]).all_delays();
-    let device = Delays { down: half, up: Duration::ZERO };
+    let all = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &text)]).link_delays();
+    let device = UpDownDelays { down: half, up: Duration::ZERO };
     assert_eq!((all.len(), all["vrrp.51"]), (2, device), "its device goes down with it");
     let found = faults(&[("cluster.toml", &format!("{WEB}[interface.eth0]\ndown_delay = \"256s\"\n"))]);
     assert!(found.contains("a delay of an interface is at most 255s"), "{found}");

@@ -1,7 +1,7 @@
 //! `track_group` and `garp_group` of keepalived.conf.
 
 use super::*;
-use crate::config::track::Tracked;
+use crate::config::track::TrackTarget;
 
 const NODE: &str = "[node]\nname = \"lb1\"\nlisten = \"10.0.0.11:7112\"\nkeepalived_config = \"k.conf\"\n";
 const GROUPS: &str = "track_group near {\ngroup {\na\nb\n}\n}\ntrack_group far {\ngroup {\nb\n}\n}\n\
@@ -17,14 +17,14 @@ fn instances_need_the_interfaces_of_what_is_static() {
     let config = loaded(&[("hamesh.toml", NODE), ("k.conf", &text)]);
     let tracked = |name: &str| {
         let interface = |track: &crate::config::track::Track| {
-            let Tracked::Interface(name) = &track.what else { return format!("{:?}", track.what) };
+            let TrackTarget::Interface(name) = &track.target else { return format!("{:?}", track.target) };
             format!("{name} {}", track.weight)
         };
-        config.groups[name].track.iter().map(interface).collect::<Vec<_>>()
+        config.instances[name].track.iter().map(interface).collect::<Vec<_>>()
     };
     assert_eq!(tracked("a"), ["eth2 0", "eth1 0"], "what had a weight goes by the interface alone");
     assert_eq!(tracked("b"), ["eth2 0", "eth3 0", "eth4 0"], "its own it needs anyway");
-    assert_eq!((config.fixed.addresses.len(), config.fixed.routing.routes.len()), (2, 1));
+    assert_eq!((config.statics.addresses.len(), config.statics.routing.routes.len()), (2, 1));
     assert!(config.warnings.is_empty(), "{:?}", config.warnings);
 }
 
@@ -37,9 +37,9 @@ fn an_instance_needs_the_interfaces_of_its_routes_and_rules() {
         );
         let config = loaded(&[("hamesh.toml", NODE), ("k.conf", &text)]);
         assert!(config.warnings.iter().all(|said| said.message.contains("`priority`")), "{:?}", config.warnings);
-        config.groups["a"].track.iter().map(|track| (track.what.clone(), track.weight)).collect::<Vec<_>>()
+        config.instances["a"].track.iter().map(|track| (track.target.clone(), track.weight)).collect::<Vec<_>>()
     };
-    let on = |name: &str, weight| (Tracked::Interface(name.to_owned()), weight);
+    let on = |name: &str, weight| (TrackTarget::Interface(name.to_owned()), weight);
     let own = "virtual_routes {\n10.5.0.0/16 dev eth0\n10.6.0.0/16 dev vrrp.1\n10.7.0.0/16 dev eth4 no_track\n}";
     assert_eq!(tracked(own), [on("eth3", 5)], "its own it needs anyway");
     let others = "virtual_routes {\n10.5.0.0/16 dev eth3\n}\nvirtual_rules {\niif eth4 oif eth5 lookup 5\niif eth6 lookup 5 no_track\n}";
@@ -71,15 +71,15 @@ fn interfaces_of_one_garp_group_share_a_pace() {
     );
     let config = loaded(&[("hamesh.toml", NODE), ("k.conf", &text)]);
     for name in ["a", "b"] {
-        let group = &config.groups[name];
+        let group = &config.instances[name];
         assert_eq!(
-            (group.timing.garp.interval, group.pace.as_deref()),
+            (group.timing.garp.interval, group.garp_group.as_deref()),
             (Duration::from_millis(100), Some("eth0+eth1"))
         );
     }
     let text = text.replace("garp_interval 0.1\ninterfaces {\neth0\neth1\n}", "gna_interval 0.1\ninterface eth0");
     let config = loaded(&[("hamesh.toml", NODE), ("k.conf", &text)]);
-    let pace = |name: &str| (config.groups[name].timing.garp.interval, config.groups[name].pace.clone());
+    let pace = |name: &str| (config.instances[name].timing.garp.interval, config.instances[name].garp_group.clone());
     assert_eq!(pace("a"), (Duration::ZERO, None), "its group has none for IPv4");
     assert_eq!(pace("b"), (Duration::from_millis(500), None), "that of `global_defs`");
     for (block, fault) in [

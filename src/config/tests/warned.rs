@@ -7,7 +7,7 @@ fn priorities_are_looked_up_by_node() {
     let load = |node: &str, priority: &str| {
         let cluster = format!("{WEB}{priority}\n");
         let config = loaded(&[("hamesh.toml", node), ("cluster.toml", &cluster)]);
-        (config.groups["web"].priority, config.warnings.iter().map(|w| w.message.clone()).collect::<Vec<_>>())
+        (config.instances["web"].priority, config.warnings.iter().map(|w| w.message.clone()).collect::<Vec<_>>())
     };
     assert_eq!(load(NODE, "priority = { lb1 = 200, lb2 = 150 }"), (Some(200), vec![]));
     assert_eq!(load(NODE, "priority = 150"), (Some(150), vec![]));

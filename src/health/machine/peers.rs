@@ -1,6 +1,6 @@
 //! What the other directors find, as gossip brings it.
 
-use super::{BEAT, Health};
+use super::{BEAT, HealthMonitor};
 use crate::health::verdict::Opinions;
 use hamesh_gossip::observation::{self, Observation, TargetId};
 use hamesh_raft::command::NodeId;
@@ -27,7 +27,7 @@ impl Peer {
     }
 }
 
-impl Health {
+impl HealthMonitor {
     /// The facts of every living node. Whether that changes what is thought of a target.
     pub(super) fn hear(&mut self, now: Duration, facts: &BTreeMap<NodeId, Arc<BTreeMap<String, String>>>) -> bool {
         let gone = |node: &NodeId| !facts.get(node).is_some_and(|facts| facts.contains_key(BEAT));

@@ -1,31 +1,31 @@
 //! Several directors' minds with a gossip between them that loses nothing, and servers that do as they are told.
 
 use super::*;
-use crate::config::check::{Check, Slow, Way};
-use crate::health::{Names, Observed, ServerStatus};
+use crate::config::check::{Check, SlowPolicy, ConnectOptions};
+use crate::health::{NodeNames, ObservationStatus, ServerStatus};
 use crate::ipvs::{Forwarding, Protocol, SchedulerFlags, ServiceKey};
 
 const STEP: Duration = Duration::from_millis(50);
 
 /// One service of `servers` servers behind web, asked every second; three failures in a row make one down.
-fn services(servers: u8, min_up: usize) -> BTreeMap<String, Service> {
+fn services(servers: u8, min_up: usize) -> BTreeMap<String, ServiceConfig> {
     let (interval, timeout) = (Duration::from_secs(1), Duration::from_secs(1));
-    let (probe, way, again, warmup) = (Probe::Tcp, Way::default(), interval, interval);
-    let check = Check { probe, way, interval, again, timeout, warmup, fall: 3, rise: 2, slow: None, loss: None };
-    let server = |n| Server {
+    let (probe, way, again, warmup) = (Probe::Tcp, ConnectOptions::default(), interval, interval);
+    let check = Check { probe, connect: way, interval, retry_interval: again, timeout, warmup, fall: 3, rise: 2, slow: None, loss: None };
+    let server = |n| RealServerConfig {
         address: ([10, 0, 5, n], 80).into(),
         weight: 1,
         forwarding: Forwarding::Nat,
         checks: vec![check.clone()],
         inhibit_on_failure: false,
-        upper: 0,
-        lower: 0,
+        upper_threshold: 0,
+        lower_threshold: 0,
         alpha: false,
         notify_up: None,
         notify_down: None,
         mail: false,
     };
-    let service = Service {
+    let service = ServiceConfig {
         vip: "web".to_owned(),
         listen: vec![ServiceKey::Address(Protocol::Tcp, SocketAddr::from(([203, 0, 113, 10], 80)).into())],
         protocol: Protocol::Tcp,
@@ -58,16 +58,16 @@ fn shared(facts: &BTreeMap<NodeId, BTreeMap<String, String>>) -> BTreeMap<NodeId
 }
 
 struct Mesh {
-    now: Moment,
-    minds: BTreeMap<NodeId, Health>,
+    now: LeaseInstant,
+    minds: BTreeMap<NodeId, HealthMonitor>,
     facts: BTreeMap<NodeId, BTreeMap<String, String>>,
-    wanted: BTreeMap<NodeId, Arc<Wanted>>,
+    wanted: BTreeMap<NodeId, Arc<DesiredServices>>,
     short: BTreeSet<NodeId>,
     asked: BTreeMap<NodeId, usize>,
     /// How long each answer takes.
     took: Duration,
     /// What a director finds that a server weighs.
-    weighs: fn(NodeId, u8) -> Share,
+    weighs: fn(NodeId, u8) -> WeightAdjustment,
 }
 
 impl Mesh {
@@ -76,9 +76,9 @@ impl Mesh {
         Self::of(count, &services(servers, min_up))
     }
 
-    fn of(count: u64, services: &BTreeMap<String, Service>) -> Self {
-        let now = Moment::default();
-        let mind = |id| (NodeId(id), Health::new(now, NodeId(id), HealthMesh::default(), services));
+    fn of(count: u64, services: &BTreeMap<String, ServiceConfig>) -> Self {
+        let now = LeaseInstant::default();
+        let mind = |id| (NodeId(id), HealthMonitor::new(now, NodeId(id), HealthConfig::default(), services));
         let mut mesh = Self {
             now,
             minds: (1..=count).map(mind).collect(),
@@ -87,9 +87,9 @@ impl Mesh {
             short: BTreeSet::new(),
             asked: BTreeMap::new(),
             took: Duration::from_millis(1),
-            weighs: |_, _| Share::Configured,
+            weighs: |_, _| WeightAdjustment::Configured,
         };
-        mesh.event(NodeId(1), Event::Holds(["web".to_owned()].into()), &|_, _| true);
+        mesh.event(NodeId(1), Event::HeldGroups(["web".to_owned()].into()), &|_, _| true);
         mesh
     }
 
@@ -98,23 +98,23 @@ impl Mesh {
         while let Some(event) = events.pop() {
             for action in self.minds.get_mut(&node).unwrap().handle(self.now, event) {
                 match action {
-                    Action::Ask(id, target) => {
+                    Action::RunCheck(id, target) => {
                         *self.asked.entry(node).or_default() += 1;
                         let IpAddr::V4(ip) = target.address.ip() else { panic!() };
                         let server = ip.octets()[3];
                         let said = match (&target.check.probe, answers(node, server)) {
-                            (Probe::Script { .. }, _) => Said::Unasked("no such file".to_owned()),
-                            (_, true) => Said::Up((self.weighs)(node, server)),
-                            (_, false) => Said::Down("refused".to_owned()),
+                            (Probe::Script { .. }, _) => CheckResult::Skipped("no such file".to_owned()),
+                            (_, true) => CheckResult::Up((self.weighs)(node, server)),
+                            (_, false) => CheckResult::Down("refused".to_owned()),
                         };
-                        events.push(Event::Answered(id, Answer { said, took: self.took }));
+                        events.push(Event::CheckCompleted(id, CheckReport { result: said, elapsed: self.took }));
                     }
-                    Action::Say(key, Some(value)) => drop(self.facts.entry(node).or_default().insert(key, value)),
-                    Action::Say(key, None) => drop(self.facts.entry(node).or_default().remove(&key)),
-                    Action::Want(wanted) => drop(self.wanted.insert(node, wanted)),
-                    Action::Tell(Change { script, mail, .. }) => assert_eq!((script, mail), (None, None)),
-                    Action::Short(_, true) => assert!(self.short.insert(node)),
-                    Action::Short(_, false) => assert!(self.short.remove(&node)),
+                    Action::Publish(key, Some(value)) => drop(self.facts.entry(node).or_default().insert(key, value)),
+                    Action::Publish(key, None) => drop(self.facts.entry(node).or_default().remove(&key)),
+                    Action::SetServices(wanted) => drop(self.wanted.insert(node, wanted)),
+                    Action::Notify(ServiceChange { script, mail, .. }) => assert_eq!((script, mail), (None, None)),
+                    Action::PathDegraded(_, true) => assert!(self.short.insert(node)),
+                    Action::PathDegraded(_, false) => assert!(self.short.remove(&node)),
                 }
             }
         }
@@ -126,7 +126,7 @@ impl Mesh {
         while !self.now.reached(end) {
             self.now = self.now + STEP;
             for node in self.minds.keys().copied().collect::<Vec<_>>() {
-                self.event(node, Event::Facts(shared(&self.facts)), &answers);
+                self.event(node, Event::Gossip(shared(&self.facts)), &answers);
                 if self.now.reached(self.minds[&node].next_deadline()) {
                     self.event(node, Event::Tick, &answers);
                 }
@@ -201,8 +201,8 @@ fn what_is_suspended_is_asked_by_the_holder_alone() {
     let mut mesh = Mesh::of(3, &services);
     mesh.pass(5 * SECOND, |_, _| true);
     assert_eq!(mesh.asked.keys().collect::<Vec<_>>(), [&NodeId(1)]);
-    mesh.event(NodeId(1), Event::Holds(Holdings::new()), &|_, _| true);
-    mesh.event(NodeId(2), Event::Holds(["web".to_owned()].into()), &|_, _| true);
+    mesh.event(NodeId(1), Event::HeldGroups(HeldGroups::new()), &|_, _| true);
+    mesh.event(NodeId(2), Event::HeldGroups(["web".to_owned()].into()), &|_, _| true);
     mesh.asked.clear();
     mesh.pass(6 * SECOND, |_, server| server != 2);
     assert_eq!(mesh.asked.keys().collect::<Vec<_>>(), [&NodeId(2)]);
@@ -213,7 +213,7 @@ fn what_is_suspended_is_asked_by_the_holder_alone() {
 fn slow_answers_lower_the_weight_and_quick_ones_raise_it() {
     let mut services = services(1, 0);
     let server = &mut services.get_mut("web").expect("it is there").servers[0];
-    (server.weight, server.checks[0].slow) = (10, Some(Slow { after: Duration::from_millis(200), percent: 35 }));
+    (server.weight, server.checks[0].slow) = (10, Some(SlowPolicy { threshold: Duration::from_millis(200), weight_percent: 35 }));
     let mut mesh = Mesh::of(1, &services);
     let weight = |mesh: &Mesh| {
         let mut servers = mesh.wanted[&NodeId(1)]["web"].values().flat_map(|service| service.servers.values());
@@ -250,13 +250,13 @@ fn what_is_asked_from_two_addresses_is_two_targets_and_the_same_two_everywhere()
         let mut services = services(1, 0);
         services.insert("web2".to_owned(), services["web"].clone());
         for (service, source) in services.values_mut().zip(sources) {
-            service.servers[0].checks[0].way.source = Some([10, 0, 0, source].into());
+            service.servers[0].checks[0].connect.source = Some([10, 0, 0, source].into());
         }
-        let mut health = Health::new(Moment::default(), NodeId(1), HealthMesh::default(), &services);
-        let actions = health.handle(Moment::default(), Event::Holds(["web".to_owned()].into()));
+        let mut health = HealthMonitor::new(LeaseInstant::default(), NodeId(1), HealthConfig::default(), &services);
+        let actions = health.handle(LeaseInstant::default(), Event::HeldGroups(["web".to_owned()].into()));
         let asks = actions.into_iter().filter_map(|action| match action {
-            Action::Ask(id, target) => Some((target.check.way.source, id)),
-            Action::Say(..) | Action::Want(_) | Action::Tell(_) | Action::Short(..) => None,
+            Action::RunCheck(id, target) => Some((target.check.connect.source, id)),
+            Action::Publish(..) | Action::SetServices(_) | Action::Notify(_) | Action::PathDegraded(..) => None,
         });
         asks.collect::<BTreeMap<_, _>>()
     };
@@ -318,15 +318,15 @@ fn what_a_check_makes_of_a_weight_is_known_to_directors_that_do_not_ask() {
     let mut weighted = services(16, 0);
     let service = weighted.get_mut("web").unwrap();
     service.servers.iter_mut().for_each(|server| server.weight = 40);
-    service.servers[2].checks[0].slow = Some(Slow { after: Duration::ZERO, percent: 25 });
+    service.servers[2].checks[0].slow = Some(SlowPolicy { threshold: Duration::ZERO, weight_percent: 25 });
     let mut mesh = Mesh::of(8, &weighted);
     mesh.weighs = |node, server| match (server, node.0) {
-        (1, _) => Share::Exactly(7),
-        (2, _) => Share::More(-30),
+        (1, _) => WeightAdjustment::Absolute(7),
+        (2, _) => WeightAdjustment::Relative(-30),
         // The only one that is asked for all says less than the rest.
-        (4, 1) => Share::Exactly(0),
-        (4, _) => Share::Exactly(9),
-        _ => Share::Configured,
+        (4, 1) => WeightAdjustment::Absolute(0),
+        (4, _) => WeightAdjustment::Absolute(9),
+        _ => WeightAdjustment::Configured,
     };
     mesh.pass(12 * SECOND, |_, _| true);
     let tables = |server| [1, 2, 3, 4, 5, 6, 7, 8].map(|node| mesh.weight(node, server).unwrap());
@@ -336,10 +336,10 @@ fn what_a_check_makes_of_a_weight_is_known_to_directors_that_do_not_ask() {
     assert!((2..=8).filter(|node| !asks(*node)).count() >= 4, "most of them have not asked");
     assert!(mesh.shows(8, 4).observations.iter().any(|one| one.director == "lb1" && one.weight == Some(0)));
     // Another weight, and none: each is another observation.
-    mesh.weighs = |_, _| Share::Exactly(3);
+    mesh.weighs = |_, _| WeightAdjustment::Absolute(3);
     mesh.pass(2 * SECOND, |_, _| true);
     assert_eq!([2, 3, 4, 5, 6, 7, 8].map(|node| mesh.weight(node, 1)), [Some(3); 7]);
-    mesh.weighs = |_, _| Share::Configured;
+    mesh.weighs = |_, _| WeightAdjustment::Configured;
     mesh.pass(2 * SECOND, |_, _| true);
     assert_eq!([2, 3, 4, 5, 6, 7, 8].map(|node| mesh.weight(node, 1)), [Some(40); 7]);
 }
@@ -351,19 +351,19 @@ fn a_verdict_says_whose_word_it_is_and_everybody_knows_why() {
     let far = (2..=8).find(|node| !mesh.shows(*node, 1).observers.contains_key(&format!("lb{node}"))).unwrap();
     let shown = mesh.shows(far, 1);
     let lb1 =
-        Observed { director: "lb1".to_owned(), seen: "down".to_owned(), weight: None, why: Some("refused".to_owned()) };
-    assert_eq!((shown.state.as_str(), &shown.why, shown.balanced), ("down", &None, None));
+        ObservationStatus { director: "lb1".to_owned(), state: "down".to_owned(), weight: None, reason: Some("refused".to_owned()) };
+    assert_eq!((shown.state.as_str(), &shown.reason, shown.effective_weight), ("down", &None, None));
     assert!(shown.observations.contains(&lb1), "{shown:?}");
     let known = shown.observations.len();
     let words = format!("this director has not looked; {known} of {known} others see it down, and 2 must");
-    assert_eq!(shown.verdict, words);
+    assert_eq!(shown.explanation, words);
     let alone = mesh.shows(1, 2);
-    assert!(alone.verdict.ends_with("see it up: the path is bad, not the server"), "{}", alone.verdict);
-    assert_eq!(mesh.shows(1, 1).verdict, "this director sees so itself");
-    assert_eq!(mesh.shows(1, 3).balanced, Some(1));
+    assert!(alone.explanation.ends_with("see it up: the path is bad, not the server"), "{}", alone.explanation);
+    assert_eq!(mesh.shows(1, 1).explanation, "this director sees so itself");
+    assert_eq!(mesh.shows(1, 3).effective_weight, Some(1));
     let looks = |node: &u64| mesh.shows(*node, 2).observers.contains_key(&format!("lb{node}"));
     let other = (2..=8).find(looks).unwrap();
-    let words = mesh.shows(other, 2).verdict;
+    let words = mesh.shows(other, 2).explanation;
     assert!(words.starts_with("this director sees it up, though 1 of "), "{words}");
     let fresh = Mesh::new(1, 1, 0);
     assert_eq!(fresh.shows(1, 1).state, "up", "the holder asks at once");
@@ -377,12 +377,12 @@ fn observations_of_a_director_that_is_gone_or_hung_count_no_more() {
     mesh.pass(10 * SECOND, |_, server| server > 4);
     // All but the last are gone: it watches everything itself, and what they saw is nothing any more.
     let last = mesh.facts.remove(&NodeId(4)).unwrap();
-    mesh.event(NodeId(4), Event::Facts([(NodeId(4), last.clone().into())].into()), &|_, _| true);
+    mesh.event(NodeId(4), Event::Gossip([(NodeId(4), last.clone().into())].into()), &|_, _| true);
     assert!(mesh.minds[&NodeId(4)].peers.is_empty());
     // One that is alive by gossip and says nothing new is believed for sixteen seconds.
     let mut hung = mesh.facts.clone();
     hung.insert(NodeId(4), last);
-    mesh.event(NodeId(4), Event::Facts(shared(&hung)), &|_, _| true);
+    mesh.event(NodeId(4), Event::Gossip(shared(&hung)), &|_, _| true);
     let known = |mesh: &Mesh| mesh.minds[&NodeId(4)].peers.values().filter(|peer| !peer.is_silent()).count();
     assert_eq!(known(&mesh), 3);
     mesh.now = mesh.now + 17 * SECOND;
@@ -394,41 +394,41 @@ fn observations_of_a_director_that_is_gone_or_hung_count_no_more() {
 fn an_order_holds_everywhere_and_its_time_runs_out_by_itself() {
     let mut mesh = Mesh::new(3, 4, 0);
     mesh.pass(5 * SECOND, |_, _| true);
-    let drain = Orders::from([(("web".to_owned(), ([10, 0, 5, 2], 80).into()), ServerOrder::Drain)]);
-    mesh.event(NodeId(1), Event::Orders(drain), &|_, _| true);
+    let drain = Overrides::from([(("web".to_owned(), ([10, 0, 5, 2], 80).into()), RealServerOverride::Drain)]);
+    mesh.event(NodeId(1), Event::Overrides(drain), &|_, _| true);
     assert_eq!(mesh.weight(1, 2), Some(0));
     mesh.pass(9 * SECOND, |_, _| true);
     assert_eq!(mesh.weight(1, 2), Some(0));
     mesh.pass(2 * SECOND, |_, _| true);
     assert_eq!(mesh.weight(1, 2), None, "its connections had their time");
-    let status = mesh.minds[&NodeId(1)].status(&Names::new());
-    assert_eq!(status[0].servers[1].order.as_deref(), Some("drained by order"));
-    mesh.event(NodeId(1), Event::Orders(Orders::new()), &|_, _| true);
+    let status = mesh.minds[&NodeId(1)].status(&NodeNames::new());
+    assert_eq!(status[0].servers[1].admin_override.as_deref(), Some("drained by order"));
+    mesh.event(NodeId(1), Event::Overrides(Overrides::new()), &|_, _| true);
     assert_eq!(mesh.weight(1, 2), Some(1));
 }
 
 /// What a director serves after other words came, before and after `answers` could be heard.
-fn reloaded(change: impl Fn(&mut Service), answers: impl Fn(NodeId, u8) -> bool + Copy) -> [usize; 2] {
+fn reloaded(change: impl Fn(&mut ServiceConfig), answers: impl Fn(NodeId, u8) -> bool + Copy) -> [usize; 2] {
     let mut mesh = Mesh::new(3, 4, 0);
     mesh.pass(8 * SECOND, |_, server| server != 2);
     assert_eq!(mesh.serves(1), 3);
     let mut other = services(4, 0);
     change(other.get_mut("web").expect("it is there"));
-    let event = Event::Services(HealthMesh::default(), other);
+    let event = Event::Configure(HealthConfig::default(), other);
     let mind = mesh.minds.get_mut(&NodeId(1)).expect("it is there");
     let mut asked = Vec::new();
     for action in mind.handle(mesh.now, event) {
         match action {
-            Action::Want(wanted) => drop(mesh.wanted.insert(NodeId(1), wanted)),
-            Action::Ask(id, target) => asked.push((id, target.address)),
-            Action::Say(..) | Action::Tell(_) | Action::Short(..) => {}
+            Action::SetServices(wanted) => drop(mesh.wanted.insert(NodeId(1), wanted)),
+            Action::RunCheck(id, target) => asked.push((id, target.address)),
+            Action::Publish(..) | Action::Notify(_) | Action::PathDegraded(..) => {}
         }
     }
     let at_once = mesh.serves(1);
     for (id, address) in asked {
         let up = (1..=4).any(|n| address.ip() == IpAddr::from([10, 0, 5, n]) && answers(NodeId(1), n));
-        let said = if up { Said::Up(Share::Configured) } else { Said::Down("refused".to_owned()) };
-        mesh.event(NodeId(1), Event::Answered(id, Answer { said, took: mesh.took }), &answers);
+        let said = if up { CheckResult::Up(WeightAdjustment::Configured) } else { CheckResult::Down("refused".to_owned()) };
+        mesh.event(NodeId(1), Event::CheckCompleted(id, CheckReport { result: said, elapsed: mesh.took }), &answers);
     }
     mesh.pass(8 * SECOND, answers);
     [at_once, mesh.serves(1)]
@@ -437,7 +437,7 @@ fn reloaded(change: impl Fn(&mut Service), answers: impl Fn(NodeId, u8) -> bool 
 #[test]
 fn other_services_keep_what_is_known_of_their_servers() {
     let still = |_: NodeId, server: u8| server != 2;
-    let asks = |service: &mut Service, server: usize, interval| service.servers[server].checks[0].interval = interval;
+    let asks = |service: &mut ServiceConfig, server: usize, interval| service.servers[server].checks[0].interval = interval;
     assert_eq!(reloaded(|service| service.quorum = 2, still), [3, 3]);
     assert_eq!(reloaded(|service| asks(service, 1, SECOND / 2), still), [3, 3], "down, whatever it is asked now");
     assert_eq!(reloaded(|service| asks(service, 1, SECOND / 2), |_, _| true), [3, 4]);
@@ -452,13 +452,13 @@ fn a_target_that_stays_is_not_asked_anew_and_one_that_went_is_asked_no_more() {
     let mut mesh = Mesh::new(1, 4, 0);
     mesh.pass(5 * SECOND, |_, _| true);
     mesh.asked.clear();
-    mesh.event(NodeId(1), Event::Services(HealthMesh::default(), services(5, 0)), &|_, _| true);
+    mesh.event(NodeId(1), Event::Configure(HealthConfig::default(), services(5, 0)), &|_, _| true);
     assert_eq!(mesh.asked[&NodeId(1)], 1, "the new one");
-    mesh.event(NodeId(1), Event::Services(HealthMesh::default(), services(2, 0)), &|_, _| true);
+    mesh.event(NodeId(1), Event::Configure(HealthConfig::default(), services(2, 0)), &|_, _| true);
     mesh.asked.clear();
     mesh.pass(10 * SECOND, |_, _| true);
     assert_eq!((mesh.asked[&NodeId(1)], mesh.serves(1)), (20, 2));
-    mesh.event(NodeId(1), Event::Services(HealthMesh::default(), BTreeMap::new()), &|_, _| true);
+    mesh.event(NodeId(1), Event::Configure(HealthConfig::default(), BTreeMap::new()), &|_, _| true);
     assert_eq!(mesh.wanted[&NodeId(1)].len(), 0);
 }
 
@@ -468,7 +468,7 @@ fn a_director_without_services_any_more_has_no_bad_path() {
     mesh.pass(5 * SECOND, |_, _| true);
     mesh.pass(6 * SECOND, |node, _| node != NodeId(1));
     assert_eq!(mesh.short, [NodeId(1)].into());
-    mesh.event(NodeId(1), Event::Services(HealthMesh::default(), BTreeMap::new()), &|_, _| true);
+    mesh.event(NodeId(1), Event::Configure(HealthConfig::default(), BTreeMap::new()), &|_, _| true);
     assert!(mesh.short.is_empty());
 }
 
@@ -479,7 +479,7 @@ fn status_says_who_sees_what_and_why() {
     let names = [(NodeId(1), "lb1".to_owned()), (NodeId(2), "lb2".to_owned())].into();
     let status = mesh.minds[&NodeId(1)].status(&names);
     let server = &status[0].servers[1];
-    assert_eq!((server.state.as_str(), server.why.as_deref()), ("down", Some("refused")));
+    assert_eq!((server.state.as_str(), server.reason.as_deref()), ("down", Some("refused")));
     let seen = [("lb1", "down"), ("lb2", "up"), ("n3", "up")].map(|(node, seen)| (node.to_owned(), seen.to_owned()));
     assert_eq!(server.observers, seen.into());
 }
@@ -492,26 +492,26 @@ fn a_session_tells_without_being_asked() {
         server.checks[0].probe = Probe::Bfd(name.to_owned());
         (server.checks[0].fall, server.checks[0].rise) = (1, 1);
     }
-    let mut health = Health::new(Moment::default(), NodeId(9), HealthMesh::default(), &services);
-    let at = |millis| Moment::default() + Duration::from_millis(millis);
+    let mut health = HealthMonitor::new(LeaseInstant::default(), NodeId(9), HealthConfig::default(), &services);
+    let at = |millis| LeaseInstant::default() + Duration::from_millis(millis);
     let mut served = 0;
-    let mut hear = |health: &mut Health, millis, event| {
+    let mut hear = |health: &mut HealthMonitor, millis, event| {
         for action in health.handle(at(millis), event) {
             match action {
-                Action::Want(wanted) => served = wanted["web"].values().map(|table| table.servers.len()).sum(),
-                Action::Ask(..) => panic!("a session was asked"),
-                Action::Say(..) | Action::Tell(_) | Action::Short(..) => {}
+                Action::SetServices(wanted) => served = wanted["web"].values().map(|table| table.servers.len()).sum(),
+                Action::RunCheck(..) => panic!("a session was asked"),
+                Action::Publish(..) | Action::Notify(_) | Action::PathDegraded(..) => {}
             }
         }
         served
     };
-    let session = |name: &str, up| Event::Session(name.to_owned(), if up { Ok(()) } else { Err("expired".to_owned()) });
-    assert_eq!(hear(&mut health, 0, Event::Holds(BTreeSet::new())), 2, "nothing is known");
+    let session = |name: &str, up| Event::BfdSession(name.to_owned(), if up { Ok(()) } else { Err("expired".to_owned()) });
+    assert_eq!(hear(&mut health, 0, Event::HeldGroups(BTreeSet::new())), 2, "nothing is known");
     hear(&mut health, 10, session("one", true));
     assert_eq!(hear(&mut health, 500, session("two", false)), 1);
-    let status = &health.status(&Names::new())[0].servers;
+    let status = &health.status(&NodeNames::new())[0].servers;
     assert_eq!((status[0].state.as_str(), status[1].state.as_str()), ("up", "down"));
-    assert_eq!(status[1].why.as_deref(), Some("expired"));
+    assert_eq!(status[1].reason.as_deref(), Some("expired"));
     for step in 1..20 {
         assert_eq!(hear(&mut health, 500 + step * 400, Event::Tick), 1, "it stays so");
     }
@@ -526,7 +526,7 @@ fn a_director_that_was_relieved_for_its_path_looks_on_until_that_is_well() {
     mesh.pass(10 * SECOND, cut);
     assert_eq!(mesh.short, [NodeId(1)].into());
     for (node, holds) in [(1, BTreeSet::new()), (2, ["web".to_owned()].into())] {
-        mesh.event(NodeId(node), Event::Holds(holds), &cut);
+        mesh.event(NodeId(node), Event::HeldGroups(holds), &cut);
     }
     mesh.pass(10 * SECOND, cut);
     assert_eq!(mesh.short, [NodeId(1)].into(), "its path is as it was");

@@ -210,8 +210,8 @@ pub(super) fn server(bytes: &[u8], family: Family) -> io::Result<(Endpoint, Serv
     let server = Server {
         forwarding: get_forwarding(&attributes)?,
         weight: attributes.u32(dest::WEIGHT)?,
-        upper: attributes.u32(dest::U_THRESH)?,
-        lower: attributes.u32(dest::L_THRESH)?,
+        upper_threshold: attributes.u32(dest::U_THRESH)?,
+        lower_threshold: attributes.u32(dest::L_THRESH)?,
     };
     let connections = Connections {
         active: attributes.u32(dest::ACTIVE_CONNS)?,
@@ -229,7 +229,7 @@ pub(super) fn put_sync_daemon(wanted: &SyncDaemon) -> Writer {
         inner.text(daemon::MCAST_IFN, &wanted.interface);
         inner.u32(daemon::SYNC_ID, wanted.id.into());
         // These are for Linux 4.3 and later; without them every kernel has its own.
-        wanted.longest.into_iter().for_each(|longest| inner.u16(daemon::SYNC_MAXLEN, longest));
+        wanted.maxlen.into_iter().for_each(|longest| inner.u16(daemon::SYNC_MAXLEN, longest));
         match wanted.group {
             Some(IpAddr::V4(group)) => inner.put(daemon::MCAST_GROUP, &group.octets()),
             Some(IpAddr::V6(group)) => inner.put(daemon::MCAST_GROUP6, &group.octets()),
@@ -268,7 +268,7 @@ pub(super) fn sync_daemon(bytes: &[u8]) -> io::Result<SyncDaemon> {
         role,
         interface: attributes.text(daemon::MCAST_IFN)?,
         id,
-        longest: has(daemon::SYNC_MAXLEN).map(|kind| attributes.u16(kind)).transpose()?,
+        maxlen: has(daemon::SYNC_MAXLEN).map(|kind| attributes.u16(kind)).transpose()?,
         group,
         port: has(daemon::MCAST_PORT).map(|kind| attributes.u16(kind)).transpose()?,
         ttl: has(daemon::MCAST_TTL).map(|kind| attributes.u8(kind)).transpose()?,
@@ -314,7 +314,7 @@ fn put_settings(writer: &mut Writer, family: Family, settings: &Settings) {
     writer.put(service::FLAGS, &[bits.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat());
     let seconds = persistence.as_ref().map_or(0, |p| u32::try_from(p.timeout.as_secs()).unwrap_or(u32::MAX));
     writer.u32(service::TIMEOUT, seconds);
-    match persistence.as_ref().map_or_else(|| Granularity::finest(family), |p| p.granularity) {
+    match persistence.as_ref().map_or_else(|| Granularity::single_address(family), |p| p.granularity) {
         Granularity::Netmask(mask) => writer.put(service::NETMASK, &mask.octets()),
         Granularity::Prefix(bits) => writer.u32(service::NETMASK, u32::from(bits)),
     }
@@ -363,8 +363,8 @@ fn put_server(writer: &mut Writer, server: &Server) {
     };
     writer.u32(dest::FWD_METHOD, method);
     writer.u32(dest::WEIGHT, server.weight);
-    writer.u32(dest::U_THRESH, server.upper);
-    writer.u32(dest::L_THRESH, server.lower);
+    writer.u32(dest::U_THRESH, server.upper_threshold);
+    writer.u32(dest::L_THRESH, server.lower_threshold);
     let flags = |checksum| match checksum {
         Checksum::None => 0,
         Checksum::Full => CHECKSUM,

@@ -11,7 +11,7 @@ mod told;
 
 use super::KernelError;
 use crate::ipvs::{
-    Change, Connections, Count, Counts, Endpoint, Scope, Server, Service, ServiceKey, Settings, Table, Traffic,
+    Change, Connections, ServiceStats, TableStats, Endpoint, Scope, Server, Service, ServiceKey, Settings, Table, Traffic,
 };
 use attribute::{Attributes, Writer};
 use codec::{attribute as attributes, command};
@@ -20,10 +20,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::time::Duration;
-pub use told::tell_again;
+pub use told::resync_connections;
 
 /// Changes that [`Ipvs::apply`] is best given at once: enough that the calls do not count, and done within milliseconds.
-pub const BATCH: usize = 256;
+pub const BATCH_SIZE: usize = 256;
 
 /// The table of one network namespace: that in which it was opened.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub struct SyncDaemon {
     /// A backup takes what has its number; with 0 it takes all. At most 255.
     pub id: u8,
     /// The longest message in bytes; `None`: what the interface takes.
-    pub longest: Option<u16>,
+    pub maxlen: Option<u16>,
     /// The multicast group; `None`: 224.0.0.81.
     pub group: Option<IpAddr>,
     /// The UDP port; `None`: 8848.
@@ -101,25 +101,25 @@ impl Ipvs {
     /// # Errors
     /// The kernel's refusal, or an answer that was not understood.
     pub fn table(&mut self, scope: &Scope) -> Result<Table, KernelError> {
-        Ok(self.counted(scope, || true)?.map(|(table, _)| table).unwrap_or_default())
+        Ok(self.table_with_stats(scope, || true)?.map(|(table, _)| table).unwrap_or_default())
     }
 
     /// The same, and what it has done; `None` once `goes_on` does not hold any more: a large table takes long.
     ///
     /// # Errors
     /// Those of [`Self::table`].
-    pub fn counted(
+    pub fn table_with_stats(
         &mut self,
         scope: &Scope,
         mut goes_on: impl FnMut() -> bool,
-    ) -> Result<Option<(Table, Counts)>, KernelError> {
-        let (mut table, mut counts) = (Table::new(), Counts::new());
+    ) -> Result<Option<(Table, TableStats)>, KernelError> {
+        let (mut table, mut counts) = (Table::new(), TableStats::new());
         for (key, settings, traffic) in self.services()?.into_iter().filter(|(key, ..)| scope.contains(key)) {
             if !goes_on() {
                 return Ok(None);
             }
             let mut service = Service { settings, servers: BTreeMap::new() };
-            let mut count = Count { traffic, servers: BTreeMap::new() };
+            let mut count = ServiceStats { traffic, servers: BTreeMap::new() };
             for (at, server, connections, traffic) in self.servers(&key)? {
                 service.servers.insert(at, server);
                 count.servers.insert(at, (connections, traffic));
@@ -134,7 +134,7 @@ impl Ipvs {
     /// the same.
     pub fn apply(&mut self, changes: &[Change]) -> Vec<KernelError> {
         let mut refused = Vec::new();
-        for batch in changes.chunks(BATCH) {
+        for batch in changes.chunks(BATCH_SIZE) {
             match self.0.all(batch.iter().map(codec::change).collect()) {
                 Ok(errors) => refused.extend(errors.into_iter().map(|(place, error)| match batch.get(place) {
                     Some(change) => KernelError::new(change, error),
@@ -150,7 +150,7 @@ impl Ipvs {
     ///
     /// # Errors
     /// It has none of this name.
-    pub fn load(&mut self, scheduler: &str) -> Result<(), KernelError> {
+    pub fn load_scheduler(&mut self, scheduler: &str) -> Result<(), KernelError> {
         let nothing = ServiceKey::Mark(NonZeroU32::MAX, hamesh_raft::command::Family::V4);
         for change in [Change::AddService(nothing, Settings::new(scheduler)), Change::RemoveService(nothing)] {
             if let Some(refused) = self.apply(&[change]).into_iter().next() {

@@ -32,7 +32,7 @@ const INACTIVE: u32 = 0x100;
 ///
 /// # Errors
 /// The kernel does not name them, or takes no message.
-pub fn tell_again(listener: &SyncDaemon, stays: &BTreeMap<Endpoint, Duration>) -> Result<usize, KernelError> {
+pub fn resync_connections(listener: &SyncDaemon, stays: &BTreeMap<Endpoint, Duration>) -> Result<usize, KernelError> {
     let told = || -> io::Result<usize> {
         let known = BufReader::new(File::open("/proc/thread-self/net/ip_vs_conn_sync")?);
         let group = listener.group.unwrap_or(Ipv4Addr::new(224, 0, 0, 81).into());

@@ -1,6 +1,6 @@
 //! One route, and the kernel's words for it.
 
-use super::{Fate, MAIN, PROTOCOL, Prefix, Realms, of};
+use super::{RouteAction, MAIN_TABLE, PROTOCOL, Prefix, Realms, of};
 use crate::kernel::KernelError;
 use crate::kernel::link::Links;
 use hamesh_raft::command::Family;
@@ -18,7 +18,7 @@ use std::net::IpAddr;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     /// What becomes of packets.
-    pub fate: Fate,
+    pub action: RouteAction,
     /// Where to; of length 0, the default route.
     pub to: Prefix,
     /// Packets with this type of service; 0 is any.
@@ -28,7 +28,7 @@ pub struct Route {
     /// By this interface.
     pub device: Option<String>,
     /// By several ways, in place of one; each has its share.
-    pub hops: Vec<Hop>,
+    pub hops: Vec<NextHop>,
     /// The address that packets of our own come from.
     pub source: Option<IpAddr>,
     /// Of the kernel's tables; 254 is `main`.
@@ -57,7 +57,7 @@ pub struct Route {
 
 /// One of several ways.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hop {
+pub struct NextHop {
     /// By this router.
     pub via: Option<IpAddr>,
     /// By this interface.
@@ -98,16 +98,16 @@ pub const PREFERENCES: [(&str, u8); 3] = [("low", 3), ("medium", 0), ("high", 1)
 impl Route {
     /// To there, with nothing said of the way yet.
     #[must_use]
-    pub fn to(to: Prefix) -> Self {
+    pub fn new(to: Prefix) -> Self {
         Self {
-            fate: Fate::Forward,
+            action: RouteAction::Forward,
             to,
             tos: 0,
             via: None,
             device: None,
             hops: Vec::new(),
             source: None,
-            table: MAIN,
+            table: MAIN_TABLE,
             metric: None,
             scope: None,
             onlink: false,
@@ -133,16 +133,16 @@ impl Route {
         message.header.table = u8::try_from(self.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
         message.header.protocol = PROTOCOL;
         message.header.tos = self.tos;
-        message.header.kind = match self.fate {
-            Fate::Forward | Fate::Goto(_) | Fate::Nop => RouteType::Unicast,
-            Fate::Blackhole => RouteType::BlackHole,
-            Fate::Unreachable => RouteType::Unreachable,
-            Fate::Prohibit => RouteType::Prohibit,
-            Fate::Throw => RouteType::Throw,
-            Fate::Local => RouteType::Local,
+        message.header.kind = match self.action {
+            RouteAction::Forward | RouteAction::Goto(_) | RouteAction::Nop => RouteType::Unicast,
+            RouteAction::Blackhole => RouteType::BlackHole,
+            RouteAction::Unreachable => RouteType::Unreachable,
+            RouteAction::Prohibit => RouteType::Prohibit,
+            RouteAction::Throw => RouteType::Throw,
+            RouteAction::Local => RouteType::Local,
         };
-        let direct = self.fate == Fate::Forward && self.via.is_none() && self.hops.is_empty() && family == Family::V4;
-        let usual = if self.fate == Fate::Local {
+        let direct = self.action == RouteAction::Forward && self.via.is_none() && self.hops.is_empty() && family == Family::V4;
+        let usual = if self.action == RouteAction::Local {
             RouteScope::Host
         } else if direct {
             RouteScope::Link
@@ -229,7 +229,7 @@ async fn index(links: &Links, device: &str, what: &str) -> Result<u32, KernelErr
 /// In the words of `ip route`.
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { fate, to, tos, via, device, hops, source, table, metric, scope, onlink, preference, .. } = self;
+        let Self { action: fate, to, tos, via, device, hops, source, table, metric, scope, onlink, preference, .. } = self;
         let Self { metrics, locked, congestion, congestion_locked, realms, untracked, .. } = self;
         write!(f, "{fate} {to}")?;
         if *tos > 0 {
@@ -238,7 +238,7 @@ impl fmt::Display for Route {
         via.iter().try_for_each(|via| write!(f, " via {via}"))?;
         device.iter().try_for_each(|device| write!(f, " dev {device}"))?;
         source.iter().try_for_each(|source| write!(f, " src {source}"))?;
-        if *table != MAIN {
+        if *table != MAIN_TABLE {
             write!(f, " table {table}")?;
         }
         metric.iter().try_for_each(|metric| write!(f, " metric {metric}"))?;
@@ -258,7 +258,7 @@ impl fmt::Display for Route {
     }
 }
 
-impl fmt::Display for Hop {
+impl fmt::Display for NextHop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { via, device, weight, onlink, realms } = self;
         via.iter().try_for_each(|via| write!(f, " via {via}"))?;

@@ -1,6 +1,6 @@
 //! One policy rule, and the kernel's words for it.
 
-use super::{Fate, PROTOCOL, Prefix, Realms, of};
+use super::{RouteAction, PROTOCOL, Prefix, Realms, of};
 use hamesh_raft::command::Family;
 use netlink_packet_route::IpProtocol;
 use netlink_packet_route::route::RouteHeader;
@@ -13,7 +13,7 @@ pub struct Rule {
     /// Of the packets it is about.
     pub family: Family,
     /// Packets that all the rest does not fit.
-    pub not: bool,
+    pub invert: bool,
     /// Packets from there.
     pub from: Option<Prefix>,
     /// Packets to there.
@@ -29,9 +29,9 @@ pub struct Rule {
     /// Packets of this protocol, by its number.
     pub protocol: Option<u8>,
     /// Packets from these ports, both included.
-    pub sports: Option<(u16, u16)>,
+    pub source_ports: Option<(u16, u16)>,
     /// Packets to these ports.
-    pub dports: Option<(u16, u16)>,
+    pub destination_ports: Option<(u16, u16)>,
     /// Packets of these users' sockets, both included.
     pub users: Option<(u32, u32)>,
     /// Packets out of this tunnel.
@@ -45,7 +45,7 @@ pub struct Rule {
     /// What they are counted as; of IPv4.
     pub realms: Option<Realms>,
     /// What becomes of them.
-    pub fate: Fate,
+    pub action: RouteAction,
     /// The table to look into, of [`Fate::Forward`].
     pub table: u32,
     /// Its place among the rules; the kernel has 0, 32766 and 32767.
@@ -57,10 +57,10 @@ pub struct Rule {
 impl Rule {
     /// About every packet of the family, with nothing to come of it yet.
     #[must_use]
-    pub fn about_all(family: Family) -> Self {
+    pub fn new(family: Family) -> Self {
         Self {
             family,
-            not: false,
+            invert: false,
             from: None,
             to: None,
             tos: 0,
@@ -68,15 +68,15 @@ impl Rule {
             iif: None,
             oif: None,
             protocol: None,
-            sports: None,
-            dports: None,
+            source_ports: None,
+            destination_ports: None,
             users: None,
             tunnel: None,
             l3mdev: false,
             suppress_length: None,
             suppress_group: None,
             realms: None,
-            fate: Fate::Forward,
+            action: RouteAction::Forward,
             table: 0,
             priority: 0,
             untracked: false,
@@ -89,22 +89,22 @@ impl Rule {
         message.header.src_len = self.from.map_or(0, |from| from.length);
         message.header.dst_len = self.to.map_or(0, |to| to.length);
         message.header.tos = self.tos;
-        message.header.action = match self.fate {
-            Fate::Forward | Fate::Throw | Fate::Local => RuleAction::ToTable,
-            Fate::Blackhole => RuleAction::Blackhole,
-            Fate::Unreachable => RuleAction::Unreachable,
-            Fate::Prohibit => RuleAction::Prohibit,
-            Fate::Goto(_) => RuleAction::Goto,
-            Fate::Nop => RuleAction::Nop,
+        message.header.action = match self.action {
+            RouteAction::Forward | RouteAction::Throw | RouteAction::Local => RuleAction::ToTable,
+            RouteAction::Blackhole => RuleAction::Blackhole,
+            RouteAction::Unreachable => RuleAction::Unreachable,
+            RouteAction::Prohibit => RuleAction::Prohibit,
+            RouteAction::Goto(_) => RuleAction::Goto,
+            RouteAction::Nop => RuleAction::Nop,
         };
-        if self.not {
+        if self.invert {
             message.header.flags = RuleFlags::Invert;
         }
         let mut attributes = vec![RuleAttribute::Priority(self.priority), RuleAttribute::Protocol(PROTOCOL)];
-        if let Fate::Goto(target) = self.fate {
+        if let RouteAction::Goto(target) = self.action {
             attributes.push(RuleAttribute::Goto(target));
         }
-        if self.fate == Fate::Forward && !self.l3mdev {
+        if self.action == RouteAction::Forward && !self.l3mdev {
             message.header.table = u8::try_from(self.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
             attributes.push(RuleAttribute::Table(self.table));
         }
@@ -117,8 +117,8 @@ impl Rule {
         attributes.extend(self.oif.clone().map(RuleAttribute::Oifname));
         attributes.extend(self.protocol.map(|number| RuleAttribute::IpProtocol(IpProtocol::from(number))));
         let ports = |(start, end)| RulePortRange { start, end };
-        attributes.extend(self.sports.map(|range| RuleAttribute::SourcePortRange(ports(range))));
-        attributes.extend(self.dports.map(|range| RuleAttribute::DestinationPortRange(ports(range))));
+        attributes.extend(self.source_ports.map(|range| RuleAttribute::SourcePortRange(ports(range))));
+        attributes.extend(self.destination_ports.map(|range| RuleAttribute::DestinationPortRange(ports(range))));
         attributes.extend(self.users.map(|(start, end)| RuleAttribute::UidRange(RuleUidRange { start, end })));
         attributes.extend(self.tunnel.map(RuleAttribute::TunId));
         attributes.extend(self.l3mdev.then_some(RuleAttribute::L3MDev(true)));
@@ -141,8 +141,8 @@ impl Rule {
 /// In the words of `ip rule`.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { family, not, from, to, tos, mark, iif, oif, protocol, sports, dports, users, .. } = self;
-        let Self { tunnel, l3mdev, suppress_length, suppress_group, realms, fate, table, priority, untracked, .. } =
+        let Self { family, invert: not, from, to, tos, mark, iif, oif, protocol, source_ports: sports, destination_ports: dports, users, .. } = self;
+        let Self { tunnel, l3mdev, suppress_length, suppress_group, realms, action: fate, table, priority, untracked, .. } =
             self;
         let all = if *family == Family::V4 { "0.0.0.0/0" } else { "::/0" };
         let from = from.map_or_else(|| all.to_owned(), |from| from.to_string());
@@ -160,15 +160,15 @@ impl fmt::Display for Rule {
         users.iter().try_for_each(|(first, last)| write!(f, " uidrange {first}-{last}"))?;
         tunnel.iter().try_for_each(|id| write!(f, " tunnel-id {id}"))?;
         match fate {
-            Fate::Forward if *l3mdev => write!(f, " l3mdev")?,
-            Fate::Forward => write!(f, " lookup {table}")?,
-            Fate::Blackhole
-            | Fate::Unreachable
-            | Fate::Prohibit
-            | Fate::Throw
-            | Fate::Local
-            | Fate::Goto(_)
-            | Fate::Nop => {
+            RouteAction::Forward if *l3mdev => write!(f, " l3mdev")?,
+            RouteAction::Forward => write!(f, " lookup {table}")?,
+            RouteAction::Blackhole
+            | RouteAction::Unreachable
+            | RouteAction::Prohibit
+            | RouteAction::Throw
+            | RouteAction::Local
+            | RouteAction::Goto(_)
+            | RouteAction::Nop => {
                 write!(f, " {fate}")?;
             }
         }

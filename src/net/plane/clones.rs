@@ -5,7 +5,7 @@
 //! a fresh response from the original. An open connection is not enough: it outlives a killed process.
 
 use super::Plane;
-use crate::net::hello::{Hello, HelloRefusal, Presented};
+use crate::net::hello::{Hello, HandshakeRefusal, PeerCertificate};
 use hamesh_raft::command::NodeId;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -40,30 +40,30 @@ impl Plane {
     pub async fn probe_own_identity(&self, address: SocketAddr) {
         for (limit, client) in self.tries.iter().cycle() {
             drop(timeout(*limit, self.dial(self.identity.record.id, address, client)).await);
-            sleep(self.setup.timing.pause_min).await;
+            sleep(self.setup.timing.backoff_min).await;
         }
     }
 
     /// Decides on an incoming connection. The caller limits the time.
     pub(super) async fn check_incoming(
         &self,
-        shown: Presented,
+        shown: PeerCertificate,
         hello: Hello,
         source: SocketAddr,
-    ) -> Result<(), HelloRefusal> {
+    ) -> Result<(), HandshakeRefusal> {
         let result = match self.find_origin(shown, &hello, source).await {
-            Origin::Registered => self.state().admission.judge(shown, &hello),
+            Origin::Registered => self.state().admission.admit(shown, &hello),
             // The original may only be unreachable from here. Recording this incarnation would lock it out.
             Origin::Moved => self.state().admission.check(shown, &hello),
             Origin::Clone { original } => {
                 self.state().clones.insert(shown.node, (source, Instant::now()));
-                Err(HelloRefusal::Duplicate { node: shown.node, original, clone: source })
+                Err(HandshakeRefusal::Duplicate { node: shown.node, original, clone: source })
             }
         };
         self.record_result(shown, result)
     }
 
-    async fn find_origin(&self, shown: Presented, hello: &Hello, source: SocketAddr) -> Origin {
+    async fn find_origin(&self, shown: PeerCertificate, hello: &Hello, source: SocketAddr) -> Origin {
         if shown.node == self.identity.record.id
             && shown.key == self.identity.key.hash()
             && hello.incarnation != self.incarnation

@@ -1,18 +1,18 @@
 use super::*;
-use crate::net::admit::{self, ClusterFacts, Invitation, Leader, Registrar, Use};
+use crate::net::admit::{self, ClusterInfo, Invitation, Leader, Registrar, InvitationUser};
 use crate::net::authority::{KeyHash, key_hash, sha256};
-use crate::net::identity::{IdentityError, first_members};
-use crate::net::invitation::JoinString;
-use crate::net::join::{JoinError, JoinStep, Joiner, Refusal, join};
+use crate::net::identity::{IdentityError, initial_members};
+use crate::net::invitation::JoinToken;
+use crate::net::join::{JoinError, JoinStep, Joiner, JoinRefusal, join};
 use crate::net::mesh::Mesh;
-use hamesh_raft::command::{Applicant, InvitationId, WallTime};
+use hamesh_raft::command::{NewMember, InvitationId, WallTime};
 use std::path::Path;
 use std::sync::OnceLock;
 
 /// A one-node cluster whose "replicated state" is a table.
 struct Office {
     authority: Arc<Authority>,
-    facts: ClusterFacts,
+    facts: ClusterInfo,
     mesh: OnceLock<Mesh>,
     table: Mutex<Table>,
 }
@@ -20,7 +20,7 @@ struct Office {
 struct Table {
     leader: Leader,
     invitations: BTreeMap<InvitationId, Invitation>,
-    joined: BTreeMap<NodeId, (InvitationId, Applicant)>,
+    joined: BTreeMap<NodeId, (InvitationId, NewMember)>,
     clock_ahead: Duration,
     /// Forgets to answer: the join is applied and the connection is cut.
     lose_answers: bool,
@@ -38,7 +38,7 @@ impl Registrar for Office {
     fn node_named(&self, name: &str) -> Option<NodeId> {
         let table = self.table.lock().unwrap();
         let of =
-            |(node, (_, applicant)): (&NodeId, &(InvitationId, Applicant))| (applicant.name == name).then_some(*node);
+            |(node, (_, applicant)): (&NodeId, &(InvitationId, NewMember))| (applicant.name == name).then_some(*node);
         if name == "lb1" { Some(NodeId(1)) } else { table.joined.iter().find_map(of) }
     }
 
@@ -50,16 +50,16 @@ impl Registrar for Office {
         wall_now() + self.table.lock().unwrap().clock_ahead
     }
 
-    fn reach_back(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move { self.mesh.get().unwrap().reach_back(address, key).await })
+    fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move { self.mesh.get().unwrap().probe_joiner(address, key).await })
     }
 
-    fn propose(&self, id: InvitationId, applicant: Applicant, _: WallTime) -> BoxFuture<'_, Result<NodeId, String>> {
+    fn propose(&self, id: InvitationId, applicant: NewMember, _: WallTime) -> BoxFuture<'_, Result<NodeId, String>> {
         let mut table = self.table.lock().unwrap();
         let again = table.joined.iter().find(|(_, (used, _))| *used == id).map(|(node, _)| *node);
         let node = again.unwrap_or(NodeId(u64::try_from(table.joined.len()).unwrap() + 2));
-        let used = Use { name: applicant.name.clone(), key: applicant.key };
-        table.invitations.get_mut(&id).unwrap().used = Some(used);
+        let used = InvitationUser { name: applicant.name.clone(), key: applicant.key };
+        table.invitations.get_mut(&id).unwrap().used_by = Some(used);
         table.joined.insert(node, (id, applicant));
         Box::pin(std::future::ready(Ok(node)))
     }
@@ -68,7 +68,7 @@ impl Registrar for Office {
         Some(self.authority.clone())
     }
 
-    fn cluster(&self) -> ClusterFacts {
+    fn cluster(&self) -> ClusterInfo {
         let mut facts = self.facts.clone();
         for (node, (_, applicant)) in &self.table.lock().unwrap().joined {
             facts.members.insert(*node, Peer { address: applicant.address, key: applicant.key, incarnation: 0 });
@@ -79,17 +79,17 @@ impl Registrar for Office {
 
 struct Desk(Arc<Office>);
 
-impl Service for Desk {
-    fn serve(&self, _: NodeId, _: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+impl MeshHandler for Desk {
+    fn handle_call(&self, _: NodeId, _: MessageKind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         Box::pin(std::future::ready(Ok(body)))
     }
 
-    fn told(&self, _: NodeId, _: Kind, _: Vec<u8>) {}
+    fn handle_message(&self, _: NodeId, _: MessageKind, _: Vec<u8>) {}
 
-    fn join(&self, _: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+    fn handle_join(&self, _: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
         let office = self.0.clone();
         Box::pin(async move {
-            let answer = admit::answer(&body, &*office).await;
+            let answer = admit::handle_request(&body, &*office).await;
             let table = office.table.lock().unwrap();
             if table.lose_answers && !table.joined.is_empty() { b"?".to_vec() } else { answer }
         })
@@ -114,15 +114,15 @@ impl Scene {
     fn answering_for(cluster: u128, other: Option<ClusterId>) -> Self {
         let paper = Paper::new(cluster, 1);
         let pin = key_hash(paper.authority.certificate()).unwrap();
-        let facts = ClusterFacts {
+        let facts = ClusterInfo {
             id: other.unwrap_or(paper.cluster),
             name: "edge".into(),
-            lineage: paper.lineage,
+            epoch: paper.lineage,
             members: paper.members.clone(),
             cluster_toml: "[lease]\nprofile = \"default\"\n".into(),
         };
         let table = Table {
-            leader: Leader::Here,
+            leader: Leader::Local,
             invitations: BTreeMap::new(),
             joined: BTreeMap::new(),
             clock_ahead: Duration::ZERO,
@@ -142,12 +142,12 @@ impl Scene {
         Self { office, mesh, listen, pin, dir: tempfile::tempdir().unwrap() }
     }
 
-    fn invite(&self, role: Role) -> JoinString {
-        let invited = JoinString::invite(role, vec![self.listen], self.pin).unwrap();
+    fn invite(&self, role: Role) -> JoinToken {
+        let invited = JoinToken::generate(role, vec![self.listen], self.pin).unwrap();
         let expires_at = wall_now() + Duration::from_secs(3600);
-        let entry = Invitation { secret_hash: invited.secret_hash(), role, expires_at, used: None };
+        let entry = Invitation { secret_hash: invited.secret_hash(), role, expires_at, used_by: None };
         self.office.table.lock().unwrap().invitations.insert(invited.invitation, entry);
-        JoinString { config_hash: Some(sha256(self.office.facts.cluster_toml.as_bytes())), ..invited }
+        JoinToken { config_hash: Some(sha256(self.office.facts.cluster_toml.as_bytes())), ..invited }
     }
 
     fn joiner(&self, name: &str) -> Joiner {
@@ -162,7 +162,7 @@ impl Scene {
     }
 
     /// The words of a refused join, after which nothing has changed on either side.
-    async fn refused(&self, invited: &JoinString, joiner: &Joiner) -> String {
+    async fn refused(&self, invited: &JoinToken, joiner: &Joiner) -> String {
         let joined = self.office.table.lock().unwrap().joined.len();
         let words = join(invited, joiner).await.unwrap_err().to_string();
         assert_eq!(self.office.table.lock().unwrap().joined.len(), joined, "{words}");
@@ -189,7 +189,7 @@ async fn a_joined_node_is_a_member_that_the_mesh_hears() {
     let scene = Scene::new(30);
     let joiner = scene.joiner("lb2");
     let invited = scene.invite(Role::Director);
-    let joined = join(&JoinString::parse(&invited.encode()).unwrap(), &joiner).await.unwrap();
+    let joined = join(&JoinToken::parse(&invited.encode()).unwrap(), &joiner).await.unwrap();
     assert_eq!(joined.record.id, NodeId(2));
     assert!(joined.copied_cluster_file);
     assert_eq!(
@@ -199,13 +199,13 @@ async fn a_joined_node_is_a_member_that_the_mesh_hears() {
     let identity = Identity::load(&joiner.data_dir).unwrap();
     assert_eq!(identity.record, joined.record);
     assert!(identity.authority.is_none(), "the CA key stays on voters");
-    assert_eq!(first_members(&joiner.data_dir).unwrap(), joined.members);
+    assert_eq!(initial_members(&joiner.data_dir).unwrap(), joined.members);
     assert_eq!(joined.members.len(), 2);
     let echo = Arc::new(Echo::default());
     let mesh = Mesh::bind(joiner.listen, Arc::new(identity), 1, SLOW, echo).unwrap();
     mesh.set_members(joined.members);
     scene.mesh.set_members(scene.office.cluster().members);
-    until(mesh.reachable(), "linked", all_linked).await;
+    until(mesh.connectivity(), "linked", all_linked).await;
     let again = join(&invited, &joiner).await.unwrap_err().to_string();
     assert!(again.contains("belongs to node n2 of the cluster edge already"), "{again}");
     mesh.close().await;
@@ -228,9 +228,9 @@ async fn every_wrong_join_has_its_own_words_and_changes_nothing() {
     let table = |change: &dyn Fn(&mut Table)| change(&mut scene.office.table.lock().unwrap());
     let joiner = scene.joiner("lb2");
 
-    let unknown = JoinString::invite(Role::Director, vec![scene.listen], scene.pin).unwrap();
+    let unknown = JoinToken::generate(Role::Director, vec![scene.listen], scene.pin).unwrap();
     assert!(scene.refused(&unknown, &joiner).await.contains("knows no such invitation"));
-    let stolen = JoinString { secret: [0; 16], ..scene.invite(Role::Director) };
+    let stolen = JoinToken { secret: [0; 16], ..scene.invite(Role::Director) };
     assert!(scene.refused(&stolen, &joiner).await.contains("knows no such invitation"), "the name without the secret");
 
     let expired = scene.invite(Role::Director);
@@ -239,13 +239,13 @@ async fn every_wrong_join_has_its_own_words_and_changes_nothing() {
     assert!(scene.refused(&expired, &joiner).await.contains("expired 12 min 3"));
 
     let used = scene.invite(Role::Director);
-    let by_other = Some(Use { name: "lb7".into(), key: [1; 32] });
-    table(&|table| table.invitations.get_mut(&used.invitation).unwrap().used.clone_from(&by_other));
+    let by_other = Some(InvitationUser { name: "lb7".into(), key: [1; 32] });
+    table(&|table| table.invitations.get_mut(&used.invitation).unwrap().used_by.clone_from(&by_other));
     assert!(scene.refused(&used, &joiner).await.contains("already used by lb7"));
 
     let witness = scene.invite(Role::Witness);
     assert!(scene.refused(&witness, &joiner).await.contains("for a witness, this node's role is director"));
-    let relabeled = JoinString { role: Role::Director, ..witness };
+    let relabeled = JoinToken { role: Role::Director, ..witness };
     assert!(scene.refused(&relabeled, &joiner).await.contains("for a witness"), "the cluster decides, not the string");
 
     let good = scene.invite(Role::Director);
@@ -260,13 +260,13 @@ async fn every_wrong_join_has_its_own_words_and_changes_nothing() {
     assert!(scene.refused(&good, &joiner).await.contains("9 min 12 s behind the cluster's (limit 30 s)"));
     table(&|table| table.clock_ahead = Duration::ZERO);
 
-    table(&|table| table.leader = Leader::Nobody);
+    table(&|table| table.leader = Leader::Unknown);
     assert!(scene.refused(&good, &joiner).await.contains("no leader"));
-    table(&|table| table.leader = Leader::At(scene.listen));
+    table(&|table| table.leader = Leader::Remote(scene.listen));
     assert!(scene.refused(&good, &joiner).await.contains("name each other as the leader"));
-    table(&|table| table.leader = Leader::Here);
+    table(&|table| table.leader = Leader::Local);
 
-    let nobody = JoinString { addresses: vec![address()], ..good.clone() };
+    let nobody = JoinToken { addresses: vec![address()], ..good.clone() };
     assert!(scene.refused(&nobody, &joiner).await.contains(&format!("cannot reach {} (", nobody.addresses[0])));
 
     join(&good, &joiner).await.expect("after all of that the same invitation still works");
@@ -278,7 +278,7 @@ async fn an_impostor_hears_nothing() {
     let (scene, impostor) = (Scene::new(33), Scene::new(33));
     let joiner = scene.joiner("lb2");
     let invited = scene.invite(Role::Director);
-    let misled = JoinString { addresses: vec![impostor.listen, scene.listen], ..invited };
+    let misled = JoinToken { addresses: vec![impostor.listen, scene.listen], ..invited };
     let words = scene.refused(&misled, &joiner).await;
     assert!(words.contains("does not match the pin") && words.contains("Nothing was sent"), "{words}");
     assert!(impostor.office.table.lock().unwrap().joined.is_empty());
@@ -302,11 +302,11 @@ async fn a_joiner_that_cannot_be_reached_is_not_admitted() {
     let invited = scene.invite(Role::Director);
     let joiner = scene.joiner("lb2");
     // The joiner claims an address where somebody else answers: a relay, or a wrong `listen` behind a NAT.
-    let other = Key::generate().unwrap();
+    let other = PrivateKey::generate().unwrap();
     let request = |listen| crate::net::join::JoinRequest {
         invitation: invited.invitation,
         secret: invited.secret,
-        csr: Key::generate().unwrap().request().unwrap(),
+        csr: PrivateKey::generate().unwrap().signing_request().unwrap(),
         name: joiner.name.clone(),
         role: Role::Director,
         rack: "r1".into(),
@@ -326,7 +326,7 @@ async fn a_joiner_that_cannot_be_reached_is_not_admitted() {
     });
     for (listen, expected) in [(silent, "no answer"), (wrong.local_addr().unwrap(), "UnknownIssuer")] {
         let answer = admit::admit(&request(listen), &*scene.office).await;
-        let crate::net::join::JoinAnswer::Refused(Refusal::NoWayBack { address, why }) = answer else {
+        let crate::net::join::JoinResponse::Refused(JoinRefusal::NoWayBack { address, why }) = answer else {
             panic!("{answer:?}")
         };
         assert_eq!(address, listen);
@@ -359,7 +359,7 @@ async fn a_join_whose_answer_was_lost_continues_as_the_same_node() {
 async fn a_follower_sends_the_joiner_to_the_leader() {
     let scene = Scene::new(36);
     // A second member of the same cluster that does not lead.
-    let key = Key::generate().unwrap();
+    let key = PrivateKey::generate().unwrap();
     let certificate = scene.office.authority.sign_own(&key, NodeId(9), wall_now()).unwrap();
     let record = NodeRecord {
         id: NodeId(9),
@@ -367,7 +367,7 @@ async fn a_follower_sends_the_joiner_to_the_leader() {
         role: Role::Director,
         cluster: scene.office.facts.id,
         cluster_name: "edge".into(),
-        lineage: scene.office.facts.lineage,
+        epoch: scene.office.facts.epoch,
     };
     let ca = scene.office.authority.certificate().clone();
     let identity = Arc::new(Identity { record, key, certificate: certificate.into(), ca, authority: None });
@@ -376,7 +376,7 @@ async fn a_follower_sends_the_joiner_to_the_leader() {
         facts: scene.office.facts.clone(),
         mesh: OnceLock::new(),
         table: Mutex::new(Table {
-            leader: Leader::At(scene.listen),
+            leader: Leader::Remote(scene.listen),
             invitations: BTreeMap::new(),
             joined: BTreeMap::new(),
             clock_ahead: Duration::ZERO,
@@ -385,7 +385,7 @@ async fn a_follower_sends_the_joiner_to_the_leader() {
     });
     let listen = address();
     let follower = Mesh::bind(listen, identity, 1, SLOW, Arc::new(Desk(office))).unwrap();
-    let invited = JoinString { addresses: vec![listen], config_hash: None, ..scene.invite(Role::Director) };
+    let invited = JoinToken { addresses: vec![listen], config_hash: None, ..scene.invite(Role::Director) };
     assert_eq!(join(&invited, &scene.joiner("lb2")).await.unwrap().record.id, NodeId(2));
     follower.close().await;
     scene.close().await;
@@ -395,7 +395,7 @@ async fn a_follower_sends_the_joiner_to_the_leader() {
 async fn config_that_differs_from_the_token_fails_the_join() {
     let scene = Scene::new(38);
     let joiner = scene.joiner("lb2");
-    let token = JoinString { config_hash: Some(sha256(b"# original")), ..scene.invite(Role::Director) };
+    let token = JoinToken { config_hash: Some(sha256(b"# original")), ..scene.invite(Role::Director) };
     assert!(scene.refused(&token, &joiner).await.contains("copy the file from a director"));
     std::fs::write(joiner.cluster_file.as_ref().unwrap(), "# original").unwrap();
     join(&token, &joiner).await.expect("the token is still unused");
@@ -406,7 +406,7 @@ async fn config_that_differs_from_the_token_fails_the_join() {
 async fn token_without_hash_copies_no_config() {
     let scene = Scene::new(39);
     let joiner = scene.joiner("lb2");
-    let token = JoinString { config_hash: None, ..scene.invite(Role::Director) };
+    let token = JoinToken { config_hash: None, ..scene.invite(Role::Director) };
     assert!(!join(&token, &joiner).await.unwrap().copied_cluster_file);
     assert!(!joiner.cluster_file.unwrap().exists());
     scene.close().await;

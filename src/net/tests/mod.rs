@@ -7,15 +7,15 @@ mod line;
 mod mesh;
 mod thin;
 
-use super::authority::{Authority, Key};
-use super::frame::Kind;
+use super::authority::{Authority, PrivateKey};
+use super::frame::MessageKind;
 use super::hello::{Peer, wall_now};
 use super::identity::{Identity, NodeRecord};
-use super::mesh::Service;
-use super::{Reach, Timing};
+use super::mesh::MeshHandler;
+use super::{PeerConnectivity, ConnectionTiming};
 use crate::testing::{TIMEOUT, wait_until};
 use futures_util::future::BoxFuture;
-use hamesh_raft::command::{ClusterId, Lineage, NodeId, Role};
+use hamesh_raft::command::{ClusterId, ClusterEpoch, NodeId, Role};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -35,7 +35,7 @@ pub(super) fn address() -> SocketAddr {
 /// A cluster on paper: its CA, and members with keys and addresses.
 pub(super) struct Paper {
     pub cluster: ClusterId,
-    pub lineage: Lineage,
+    pub lineage: ClusterEpoch,
     pub authority: Authority,
     pub identities: BTreeMap<NodeId, Arc<Identity>>,
     pub members: BTreeMap<NodeId, Peer>,
@@ -45,7 +45,7 @@ impl Paper {
     pub fn new(cluster: u128, nodes: u64) -> Self {
         let cluster = ClusterId(cluster << 64 | 5);
         let authority = Authority::create(cluster, wall_now()).unwrap();
-        let lineage = Lineage { counter: 1, id: 77 };
+        let lineage = ClusterEpoch { counter: 1, id: 77 };
         let mut paper = Self { cluster, lineage, authority, identities: BTreeMap::new(), members: BTreeMap::new() };
         for id in 1..=nodes {
             paper.add(NodeId(id), address());
@@ -61,7 +61,7 @@ impl Paper {
 
     /// A certificate for a node, with a new key.
     pub fn identity(&self, id: NodeId) -> Arc<Identity> {
-        let key = Key::generate().unwrap();
+        let key = PrivateKey::generate().unwrap();
         let certificate = self.authority.sign_own(&key, id, wall_now()).unwrap();
         let record = NodeRecord {
             id,
@@ -69,7 +69,7 @@ impl Paper {
             role: Role::Director,
             cluster: self.cluster,
             cluster_name: "edge".into(),
-            lineage: self.lineage,
+            epoch: self.lineage,
         };
         let ca = self.authority.certificate().clone();
         Arc::new(Identity { record, key, certificate: certificate.into(), ca, authority: None })
@@ -84,8 +84,8 @@ impl Paper {
 #[derive(Default)]
 pub(super) struct Echo {
     /// From whom, what, how long.
-    pub calls: Mutex<Vec<(NodeId, Kind, usize)>>,
-    pub tells: Mutex<Vec<(NodeId, Kind, usize)>>,
+    pub calls: Mutex<Vec<(NodeId, MessageKind, usize)>>,
+    pub tells: Mutex<Vec<(NodeId, MessageKind, usize)>>,
     pub joins: Mutex<Vec<Vec<u8>>>,
 }
 
@@ -97,8 +97,8 @@ impl Echo {
     }
 }
 
-impl Service for Echo {
-    fn serve(&self, from: NodeId, kind: Kind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+impl MeshHandler for Echo {
+    fn handle_call(&self, from: NodeId, kind: MessageKind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         self.calls.lock().unwrap().push((from, kind, body.len()));
         Box::pin(async move {
             match body.as_slice() {
@@ -109,11 +109,11 @@ impl Service for Echo {
         })
     }
 
-    fn told(&self, from: NodeId, kind: Kind, body: Vec<u8>) {
+    fn handle_message(&self, from: NodeId, kind: MessageKind, body: Vec<u8>) {
         self.tells.lock().unwrap().push((from, kind, body.len()));
     }
 
-    fn join(&self, _from: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+    fn handle_join(&self, _from: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
         self.joins.lock().unwrap().push(body);
         Box::pin(std::future::ready(b"answer".to_vec()))
     }
@@ -121,18 +121,18 @@ impl Service for Echo {
 
 /// Waits until the links are as wanted; says what they are when they do not come to be.
 pub(super) async fn until(
-    mut reach: watch::Receiver<BTreeMap<NodeId, Reach>>,
+    mut reach: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
     what: &str,
-    mut holds: impl FnMut(&BTreeMap<NodeId, Reach>) -> bool,
-) -> BTreeMap<NodeId, Reach> {
+    mut holds: impl FnMut(&BTreeMap<NodeId, PeerConnectivity>) -> bool,
+) -> BTreeMap<NodeId, PeerConnectivity> {
     let met = timeout(TIMEOUT, reach.wait_for(|reach| holds(reach))).await.map(|met| met.unwrap().clone());
     met.unwrap_or_else(|_| panic!("{what}: {:#?}", *reach.borrow()))
 }
 
-pub(super) fn all_linked(reach: &BTreeMap<NodeId, Reach>) -> bool {
+pub(super) fn all_linked(reach: &BTreeMap<NodeId, PeerConnectivity>) -> bool {
     reach.values().all(|reach| reach.outgoing.is_some() && reach.incoming.is_some())
 }
 
 /// The idle timeout is far longer than [`TIMEOUT`], so it never ends a connection during a test.
-pub(super) const SLOW: Timing =
-    Timing { attempt: Duration::from_secs(2), idle: Duration::from_secs(600), ..Timing::MESH };
+pub(super) const SLOW: ConnectionTiming =
+    ConnectionTiming { connect_timeout: Duration::from_secs(2), idle_timeout: Duration::from_secs(600), ..ConnectionTiming::MESH };

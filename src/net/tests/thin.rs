@@ -2,7 +2,7 @@
 
 use super::line::{Line, lead};
 use super::*;
-use crate::net::lease::LeasePlane;
+use crate::net::lease::LeaseEndpoint;
 use crate::net::mesh::Mesh;
 
 /// 1 Mbit/s.
@@ -21,14 +21,14 @@ async fn four_members_are_connected_over_thin_lines() {
             peer.address = lead(peer.address, &lines[node], &lines[other]).await;
         }
         let listen = paper.members[node].address;
-        let mesh = Mesh::bind(listen, identity.clone(), 1, Timing::MESH, Arc::new(Echo::default())).unwrap();
-        let (leases, datagrams) = LeasePlane::bind(listen, identity.clone(), 1, Timing::LEASE).unwrap();
+        let mesh = Mesh::bind(listen, identity.clone(), 1, ConnectionTiming::MESH, Arc::new(Echo::default())).unwrap();
+        let (leases, datagrams) = LeaseEndpoint::bind(listen, identity.clone(), 1, ConnectionTiming::LEASE).unwrap();
         mesh.set_members(members.clone());
         leases.set_peers(members);
         nodes.push((mesh, leases, datagrams));
     }
     for (mesh, leases, _) in &nodes {
-        until(mesh.reachable(), "the mesh", all_linked).await;
-        until(leases.reachable(), "the lease plane", all_linked).await;
+        until(mesh.connectivity(), "the mesh", all_linked).await;
+        until(leases.connectivity(), "the lease plane", all_linked).await;
     }
 }

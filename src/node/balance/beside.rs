@@ -1,9 +1,9 @@
 //! What IPVS does beside its services: it tells other directors of connections, and forgets silent ones.
 
-use crate::config::{self, ipvs::Sync};
+use crate::config::{self, ipvs::IpvsSyncConfig};
 use crate::ipvs::{Endpoint, ServiceKey, Table};
 use crate::kernel::KernelError;
-use crate::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts, tell_again};
+use crate::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts, resync_connections};
 use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::{Builder, JoinHandle};
@@ -11,8 +11,8 @@ use std::time::Duration;
 
 /// What is configured, and what of it runs.
 pub(super) struct Beside {
-    sync: Option<Sync>,
-    timeouts: config::ipvs::Timeouts,
+    sync: Option<IpvsSyncConfig>,
+    timeouts: config::ipvs::IpvsTimeouts,
     /// The synchronization daemons as they were left. The kernel tells nobody when somebody stops one.
     syncing: Vec<SyncDaemon>,
     /// Services have come, and what others have told of their connections is not tied to them yet.
@@ -23,10 +23,10 @@ pub(super) struct Beside {
 
 impl Beside {
     /// Sets the timeouts, and ends what an earlier run has left, perhaps with other settings.
-    pub(super) fn begin(ipvs: &mut Ipvs, config: &config::Ipvs) -> Result<Self, KernelError> {
+    pub(super) fn begin(ipvs: &mut Ipvs, config: &config::IpvsConfig) -> Result<Self, KernelError> {
         let (sync, timeouts) = (config.sync.clone(), config.timeouts);
         let beside = Self { sync, timeouts, syncing: Vec::new(), loose: false, tying: None };
-        if beside.timeouts != config::ipvs::Timeouts::default() {
+        if beside.timeouts != config::ipvs::IpvsTimeouts::default() {
             ipvs.set_timeouts(beside.wanted_timeouts())?;
         }
         if beside.sync.is_some() {
@@ -45,7 +45,7 @@ impl Beside {
         present: &Table,
     ) -> Result<u64, KernelError> {
         let mut changed = 0;
-        if self.timeouts != config::ipvs::Timeouts::default() {
+        if self.timeouts != config::ipvs::IpvsTimeouts::default() {
             let wanted = self.wanted_timeouts();
             if differ(ipvs.timeouts()?, wanted) {
                 ipvs.set_timeouts(wanted)?;
@@ -91,7 +91,7 @@ impl Beside {
     }
 
     /// Has this done from now on: what is told otherwise, or no more, ends here.
-    pub(super) fn adopt(&mut self, ipvs: &mut Ipvs, config: &config::Ipvs) {
+    pub(super) fn adopt(&mut self, ipvs: &mut Ipvs, config: &config::IpvsConfig) {
         if self.sync != config.sync {
             self.end(ipvs);
         }
@@ -107,7 +107,7 @@ impl Beside {
     }
 
     fn wanted_timeouts(&self) -> Timeouts {
-        let config::ipvs::Timeouts { tcp, tcp_fin, udp } = self.timeouts;
+        let config::ipvs::IpvsTimeouts { tcp, tcp_fin, udp } = self.timeouts;
         Timeouts { tcp, tcp_fin, udp }
     }
 }
@@ -129,22 +129,22 @@ fn persistent(table: &Table) -> BTreeMap<Endpoint, Duration> {
 
 /// A large list takes long, and services that are not held any more must not wait for that.
 fn tie(listener: &SyncDaemon, stays: &BTreeMap<Endpoint, Duration>) {
-    match tell_again(listener, stays) {
+    match resync_connections(listener, stays) {
         Ok(connections) => tracing::info!(connections, "what other directors have told of goes on"),
         Err(error) => tracing::warn!(%error, "connections may break, and clients change their servers"),
     }
 }
 
 /// The daemons that are to run where these groups are held.
-fn wanted(sync: &Sync, held: &BTreeSet<GroupName>) -> Vec<SyncDaemon> {
+fn wanted(sync: &IpvsSyncConfig, held: &BTreeSet<GroupName>) -> Vec<SyncDaemon> {
     let roles: &[SyncRole] = match &sync.vip {
         None => &[SyncRole::Master, SyncRole::Backup],
         Some(vip) if held.contains(vip) => &[SyncRole::Master],
         Some(_) => &[SyncRole::Backup],
     };
     let daemon = |role: &SyncRole| {
-        let Sync { interface, vip: _, id, longest, group, port, ttl } = sync.clone();
-        SyncDaemon { role: *role, interface, id, longest, group, port, ttl }
+        let IpvsSyncConfig { interface, vip: _, id, maxlen: longest, group, port, ttl } = sync.clone();
+        SyncDaemon { role: *role, interface, id, maxlen: longest, group, port, ttl }
     };
     roles.iter().map(daemon).collect()
 }
@@ -166,9 +166,9 @@ fn plan(running: &[SyncDaemon], wanted: &[SyncDaemon]) -> (Vec<SyncRole>, Vec<Sy
 mod tests {
     use super::*;
 
-    fn sync() -> Sync {
+    fn sync() -> IpvsSyncConfig {
         let (interface, vip) = ("bond1".to_owned(), Some("web".to_owned()));
-        Sync { interface, vip, id: 7, longest: None, group: None, port: None, ttl: None }
+        IpvsSyncConfig { interface, vip, id: 7, maxlen: None, group: None, port: None, ttl: None }
     }
 
     #[test]
@@ -179,13 +179,13 @@ mod tests {
         assert_eq!(plan(&backup, &master), (vec![SyncRole::Backup], master.clone()));
         assert_eq!(plan(&[], &master), (Vec::new(), master.clone()), "somebody has stopped the backup");
         assert_eq!(plan(&[], &backup), (Vec::new(), backup.clone()), "and is put right");
-        assert_eq!(wanted(&Sync { vip: None, ..sync() }, &BTreeSet::new()), [master, backup].concat());
+        assert_eq!(wanted(&IpvsSyncConfig { vip: None, ..sync() }, &BTreeSet::new()), [master, backup].concat());
     }
 
     #[test]
     fn a_daemon_is_the_same_whatever_the_kernel_fills_in_and_another_on_another_lan() {
         let wanted = wanted(&sync(), &BTreeSet::new());
-        let filled = SyncDaemon { longest: Some(1472), port: Some(8848), ttl: Some(1), ..wanted[0].clone() };
+        let filled = SyncDaemon { maxlen: Some(1472), port: Some(8848), ttl: Some(1), ..wanted[0].clone() };
         assert_eq!(plan(&[filled], &wanted), (Vec::new(), Vec::new()));
         let elsewhere = SyncDaemon { interface: "eth0".to_owned(), ..wanted[0].clone() };
         assert_eq!(plan(&[elsewhere], &wanted), (vec![SyncRole::Backup], wanted.clone()));

@@ -1,6 +1,6 @@
 //! Claims that wait until their services are in IPVS. What they wait for is put in first, in the order in which they came.
 
-use crate::health::Wanted;
+use crate::health::DesiredServices;
 use crate::ipvs::{Change, ServiceKey, Table};
 use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, VecDeque};
@@ -20,7 +20,7 @@ impl Claims {
     pub(super) fn sort(
         &self,
         changes: Vec<Change>,
-        wanted: Option<&Wanted>,
+        wanted: Option<&DesiredServices>,
         target: &Table,
     ) -> (Vec<Change>, VecDeque<usize>) {
         if self.0.is_empty() {
@@ -56,7 +56,7 @@ impl Claims {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ipvs::{Endpoint, Forwarding, Protocol, Server, Service, Settings, plan};
+    use crate::ipvs::{Endpoint, Forwarding, Protocol, Server, Service, Settings, diff};
 
     fn key(last: u8, port: u16) -> ServiceKey {
         ServiceKey::Address(Protocol::Tcp, Endpoint { ip: [203, 0, 113, last].into(), port })
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn what_a_claim_waits_for_comes_first_and_what_goes_before_that() {
-        let wanted = Wanted::from([
+        let wanted = DesiredServices::from([
             ("held".to_owned(), table(1, 9)),
             ("second".to_owned(), table(2, 3)),
             ("first".to_owned(), table(3, 5)),
@@ -87,12 +87,12 @@ mod tests {
                 served
             })
             .into();
-        let (changes, mut needs) = claims.sort(plan(&present, &target), Some(&wanted), &target);
+        let (changes, mut needs) = claims.sort(diff(&present, &target), Some(&wanted), &target);
         assert_eq!(changes[0], Change::RemoveService(key(9, 80)));
         assert_eq!(needs, [7, 11, 11], "a service and its servers each; one without services waits for its turn");
         let mut present = present;
         for change in &changes[..needs[0]] {
-            change.make(&mut present);
+            change.apply_to(&mut present);
         }
         assert_eq!(present, table(3, 5), "the first has all it waits for");
         claims.answer(6, &mut needs);

@@ -39,7 +39,7 @@ impl Owned {
     /// Has `scope` be ours and nothing else: what was, and is not any more, is taken away. Until it is gone it is remembered.
     pub(super) fn own(&mut self, scope: &Scope, ipvs: &mut Ipvs) -> Result<(), KernelError> {
         let before = self.scope.clone();
-        self.remember(before.with(scope));
+        self.remember(before.union(scope));
         let present = ipvs.services()?.into_iter().map(|(key, ..)| key);
         let left = present.filter(|key| before.contains(key) && !scope.contains(key));
         let refused = ipvs.apply(&left.map(Change::RemoveService).collect::<Vec<_>>());

@@ -6,10 +6,10 @@ use tokio::runtime::Builder;
 use tokio::time::sleep;
 
 /// Starts a claim. The test replaces the IPVS thread, and completes the claim through the sender.
-fn start_claim(balance: &Balance) -> (BoxFuture<'static, ()>, oneshot::Sender<()>) {
+fn start_claim(balance: &IpvsHandle) -> (BoxFuture<'static, ()>, oneshot::Sender<()>) {
     let (sender, orders) = channel();
     balance.0.orders.set(sender).unwrap();
-    let mut claim = balance.serve(vec!["web".to_owned()]).boxed();
+    let mut claim = balance.activate(vec!["web".to_owned()]).boxed();
     let Ok(Order::Serve(_, done)) = orders.try_recv() else { panic!("expected Order::Serve") };
     assert!((&mut claim).now_or_never().is_none());
     (claim, done)
@@ -21,14 +21,14 @@ async fn ends_at_next_check(claim: &mut BoxFuture<'static, ()>) -> bool {
     claim.now_or_never().is_some()
 }
 
-fn during_kernel_call(test: impl AsyncFnOnce(&Balance)) {
-    let (balance, runtime) = (Balance::default(), Builder::new_current_thread().enable_time().build().unwrap());
+fn during_kernel_call(test: impl AsyncFnOnce(&IpvsHandle)) {
+    let (balance, runtime) = (IpvsHandle::default(), Builder::new_current_thread().enable_time().build().unwrap());
     balance.0.progress.ask(|| runtime.block_on(test(&balance)));
 }
 
 #[tokio::test]
 async fn claim_waits_while_the_thread_computes() {
-    let (mut claim, done) = start_claim(&Balance::default());
+    let (mut claim, done) = start_claim(&IpvsHandle::default());
     assert!(!ends_at_next_check(&mut claim).await);
     done.send(()).unwrap();
     assert!(claim.now_or_never().is_some());
@@ -72,8 +72,8 @@ async fn disabled_ipvs_starts_no_thread_and_delays_no_claim() {
         server = [{ address = "10.0.5.11:80" }]
         "#,
     );
-    let balance = Balance::new(IpvsMode::Disabled);
+    let balance = IpvsHandle::new(IpvsMode::Disabled);
     balance.begin(&config, BTreeSet::new()).unwrap();
     assert!(balance.0.orders.get().is_none());
-    assert!(balance.serve(vec!["web".to_owned()]).now_or_never().is_some());
+    assert!(balance.activate(vec!["web".to_owned()]).now_or_never().is_some());
 }

@@ -5,12 +5,12 @@ use crate::kernel::address::{Interface, Vip};
 use crate::kernel::routing::Routing;
 use crate::node::served::Served;
 use hamesh_fencing::gate::GateError;
-use hamesh_raft::command::Definition;
+use hamesh_raft::command::GroupDefinition;
 
 impl Hands {
     /// Holds groups of a lease as the second definition of each says, not as the first. `Ok` means that the gate is shut for every
     /// address that is gone.
-    pub(crate) fn amend(&mut self, groups: &[(Definition, Definition)]) -> Result<(), GateError> {
+    pub(crate) fn amend(&mut self, groups: &[(GroupDefinition, GroupDefinition)]) -> Result<(), GateError> {
         let held = groups.iter().filter(|(before, _)| self.held.contains(before));
         let (before, after): (Vec<_>, Vec<_>) = held.cloned().unzip();
         if !before.is_empty() {
@@ -42,9 +42,9 @@ impl Hands {
                 continue;
             }
             // Over IPv6 an address has one prefix, and another one only when it comes anew.
-            let kind = |vip: &Vip| (vip.prefix, vip.look.peer);
+            let kind = |vip: &Vip| (vip.prefix_len, vip.attributes.peer);
             let turns =
-                |old: &&Vip| old.address.is_ipv6() && vips.iter().any(|new| new.is(old) && kind(new) != kind(old));
+                |old: &&Vip| old.address.is_ipv6() && vips.iter().any(|new| new.is_same_address(old) && kind(new) != kind(old));
             let old = before.iter().filter(|(place, _)| place == interface).flat_map(|(_, before)| before);
             let turned: Vec<Vip> = old.filter(turns).copied().collect();
             if !turned.is_empty() {
@@ -67,7 +67,7 @@ impl Hands {
         }
         for (interface, vips) in before {
             let here =
-                |vip: &Vip| served.placed().any(|(place, now)| place == interface && now.iter().any(|now| now.is(vip)));
+                |vip: &Vip| served.placed().any(|(place, now)| place == interface && now.iter().any(|now| now.is_same_address(vip)));
             let gone: Vec<Vip> = vips.iter().filter(|vip| !here(vip)).copied().collect();
             self.leftovers.leave_at(&served.name, interface, &gone);
         }

@@ -5,7 +5,7 @@ use crate::kernel::routing::Routing;
 use crate::node::elsewhere::Elsewhere;
 use crate::node::interfaces::{Answer, Interfaces, UNANSWERED};
 use crate::node::served::Served;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::GroupName;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,14 +36,14 @@ struct Leftover {
 #[derive(Debug, Default)]
 struct Tries {
     /// When the last one was over; what is new is tried at once.
-    last: Option<Moment>,
+    last: Option<LeaseInstant>,
     /// The one that is on its way.
     removal: Option<Answer>,
 }
 
 impl Tries {
     /// Whether it is gone, if the last one is over; why not is said after the first.
-    fn are_over(&mut self, now: Moment, group: &GroupName) -> bool {
+    fn are_over(&mut self, now: LeaseInstant, group: &GroupName) -> bool {
         let Some(removal) = &mut self.removal else { return false };
         let error = match removal.try_recv() {
             Ok(Ok(())) => return true,
@@ -58,7 +58,7 @@ impl Tries {
         false
     }
 
-    fn is_due(&self, now: Moment) -> bool {
+    fn is_due(&self, now: LeaseInstant) -> bool {
         self.removal.is_none() && self.last.is_none_or(|at| now.since(at) >= RETRY)
     }
 
@@ -92,7 +92,7 @@ impl Leftovers {
             return;
         }
         if let Some(left) = self.addresses.iter_mut().find(|left| left.is_of(group, interface)) {
-            let more = vips.iter().filter(|vip| !left.vips.iter().any(|known| known.is(vip))).copied();
+            let more = vips.iter().filter(|vip| !left.vips.iter().any(|known| known.is_same_address(vip))).copied();
             left.vips.extend(more.collect::<Vec<_>>());
             left.tries = Tries::default();
         } else {
@@ -112,7 +112,7 @@ impl Leftovers {
 
     /// These are to stay where they are.
     fn keep(&mut self, interface: &Interface, vips: &[Vip]) {
-        let is_kept = |vip: &Vip| vips.iter().any(|kept| kept.is(vip));
+        let is_kept = |vip: &Vip| vips.iter().any(|kept| kept.is_same_address(vip));
         let left = self.addresses.iter_mut().filter(|left| left.interface == *interface);
         left.for_each(|left| left.vips.retain(|vip| !is_kept(vip)));
         self.addresses.retain(|left| !left.vips.is_empty());
@@ -144,7 +144,7 @@ impl Leftovers {
     }
 
     /// Tries to remove some of it, but nothing that was tried just now.
-    pub(super) fn remove(&mut self, now: Moment, interfaces: &Interfaces) {
+    pub(super) fn remove(&mut self, now: LeaseInstant, interfaces: &Interfaces) {
         self.routing.retain(|group, (_, tries)| !tries.are_over(now, group));
         self.addresses.retain_mut(|left| !left.tries.are_over(now, &left.group));
         let room = self.room();
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn what_another_group_claims_is_not_removed_from_under_it() {
-        let vips = [1, 2].map(|last| Vip::plain(Ipv4Addr::new(10, 0, 0, last).into(), 24));
+        let vips = [1, 2].map(|last| Vip::new(Ipv4Addr::new(10, 0, 0, last).into(), 24));
         let mut leftovers = left(vips.to_vec());
         let (here, there) = (leftovers.addresses[0].interface.clone(), Interface { name: "eth1".to_owned(), index: 3 });
         leftovers.keep(&there, &vips);
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn a_try_that_nobody_takes_is_over_and_made_again_later() {
         let mut leftovers = left(Vec::new());
-        let (now, nobody) = (Moment::now(), Interfaces::of_nobody());
+        let (now, nobody) = (LeaseInstant::now(), Interfaces::of_nobody());
         assert!(leftovers.is_waiting() && leftovers.is_fresh());
         leftovers.remove(now, &nobody);
         leftovers.remove(now, &nobody);

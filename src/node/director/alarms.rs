@@ -1,6 +1,6 @@
 //! When each virtual router is to be asked again.
 
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -19,14 +19,14 @@ pub(super) struct Alarms {
 
 #[derive(Debug, Default)]
 struct Alarm {
-    at: Option<Moment>,
+    at: Option<LeaseInstant>,
     /// Where it is listed; any other place is an old one.
     listed: Option<Duration>,
 }
 
 impl Alarms {
     /// A group's next deadline; `None`: it waits for nothing.
-    pub(super) fn set(&mut self, group: &GroupName, at: Option<Moment>) {
+    pub(super) fn set(&mut self, group: &GroupName, at: Option<LeaseInstant>) {
         let Some(alarm) = self.by_group.get_mut(group) else {
             if at.is_some() {
                 self.by_group.insert(group.clone(), Alarm::default());
@@ -35,7 +35,7 @@ impl Alarms {
             return;
         };
         alarm.at = at;
-        if let Some(time) = at.map(|at| at.both().0)
+        if let Some(time) = at.map(|at| at.to_parts().0)
             && alarm.listed.is_none_or(|listed| time < listed)
         {
             alarm.listed = Some(time);
@@ -44,14 +44,14 @@ impl Alarms {
     }
 
     /// What is left until there may be one.
-    pub(super) fn next(&self, now: Moment) -> Option<Duration> {
-        self.by_time.first_key_value().map(|(time, _)| time.saturating_sub(now.both().0))
+    pub(super) fn next(&self, now: LeaseInstant) -> Option<Duration> {
+        self.by_time.first_key_value().map(|(time, _)| time.saturating_sub(now.to_parts().0))
     }
 
     /// Takes those whose deadline has come.
-    pub(super) fn due(&mut self, now: Moment) -> Vec<GroupName> {
+    pub(super) fn due(&mut self, now: LeaseInstant) -> Vec<GroupName> {
         let mut due = Vec::new();
-        while let Some(first) = self.by_time.first_entry().filter(|first| *first.key() <= now.both().0) {
+        while let Some(first) = self.by_time.first_entry().filter(|first| *first.key() <= now.to_parts().0) {
             let (time, groups) = first.remove_entry();
             for group in groups {
                 let Some(alarm) = self.by_group.get_mut(&group).filter(|alarm| alarm.listed == Some(time)) else {
@@ -73,8 +73,8 @@ impl Alarms {
 mod tests {
     use super::*;
 
-    fn at(sleep: u64, ms: u64) -> Moment {
-        Moment::at(Duration::from_millis(ms + sleep), Duration::from_millis(ms))
+    fn at(sleep: u64, ms: u64) -> LeaseInstant {
+        LeaseInstant::from_parts(Duration::from_millis(ms + sleep), Duration::from_millis(ms))
     }
 
     #[test]

@@ -15,8 +15,8 @@ use crate::config::Config;
 use crate::node::claim::Grant;
 use crate::node::reload::Turn;
 use crate::vrrp::router::{self, State};
-use hamesh_fencing::clock::Moment;
-use hamesh_raft::command::{GroupName, Token};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::{GroupName, FencingToken};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -52,16 +52,16 @@ impl Silence {
 pub(super) struct Solitude {
     silence: Silence,
     /// Since when no member is heard, and no session lives.
-    since: Option<Moment>,
+    since: Option<LeaseInstant>,
     /// The groups that go by VRRP alone.
     unfenced: BTreeSet<GroupName>,
     /// Those of them that are claimed.
     held: BTreeSet<GroupName>,
     /// The kernel has not shut the gate for one that yielded: to arm it for the others would be to arm it for that one.
     stuck: bool,
-    armed: Option<Moment>,
-    retry_at: Option<Moment>,
-    reminded: Option<Moment>,
+    armed: Option<LeaseInstant>,
+    retry_at: Option<LeaseInstant>,
+    reminded: Option<LeaseInstant>,
 }
 
 impl Solitude {
@@ -82,14 +82,14 @@ impl Solitude {
 impl Director {
     /// Whether this node hears no member at all now.
     pub(crate) async fn alone(&mut self, alone: bool) {
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         let drained = self.state.members.get(&self.me).is_none_or(|member| member.drained);
         if !alone || !self.holder.is_between_sessions() || self.stopping || drained {
             return self.rejoin(now);
         }
         let since = *self.solitude.since.get_or_insert(now);
         for (name, served) in &mut self.groups {
-            let over = served.config.quorum_loss.is_some_and(|after| now.since(since) >= after);
+            let over = served.config.unfenced_after.is_some_and(|after| now.since(since) >= after);
             if over && self.solitude.unfenced.insert(name.clone()) {
                 tracing::error!(group = %name, "no member is heard: from now on by VRRP alone (quorum_loss = \"vrrp\"). \
                     Another director that does not hear this one may be MASTER too");
@@ -104,7 +104,7 @@ impl Director {
     }
 
     /// Ends what was served without a lease, before anything else; says nothing in the mesh until the gate is shut.
-    pub(super) fn rejoin(&mut self, now: Moment) {
+    pub(super) fn rejoin(&mut self, now: LeaseInstant) {
         self.solitude.since = None;
         if self.solitude.unfenced.is_empty() {
             return;
@@ -138,11 +138,11 @@ impl Director {
     /// silence, where any of it is not as it was.
     pub(super) fn go_on_alone(&mut self, fresh: &Config) {
         let stays = |name: &GroupName| {
-            self.groups.get(name).is_some_and(|served| Turn::of(served, fresh.served(name)) == Turn::Stays)
+            self.groups.get(name).is_some_and(|served| Turn::of(served, fresh.local_instance(name)) == Turn::Stays)
         };
         if !self.solitude.unfenced.iter().all(stays) {
             let since = self.solitude.since;
-            self.rejoin(Moment::now());
+            self.rejoin(LeaseInstant::now());
             self.solitude.since = since;
         }
     }
@@ -161,7 +161,7 @@ impl Director {
         self.queue.push_back(Happened::Router(group.clone(), router::Event::Revoked));
     }
 
-    async fn serve_unfenced(&mut self, now: Moment) {
+    async fn serve_unfenced(&mut self, now: LeaseInstant) {
         self.solitude.stuck = self.solitude.stuck && self.hands.shut().is_err();
         let claims = |served: &&super::Served| {
             self.solitude.is_unfenced(&served.name)
@@ -199,7 +199,7 @@ impl Director {
         self.solitude.held.insert(name.clone());
         if let Err(error) = claimed {
             tracing::error!(group = %name, %error, "claim without a lease failed");
-            self.solitude.retry_at = Some(Moment::now() + RETRY);
+            self.solitude.retry_at = Some(LeaseInstant::now() + RETRY);
             return self.give_up(name);
         }
         self.solitude.armed = None;
@@ -214,7 +214,7 @@ impl Director {
             held.map(|served| served.config.interval * u32::from(served.config.timing.down_timer_adverts)).min();
         let Some(silence) = silence.map(|silence| silence.max(SHORTEST)) else { return };
         // The clock is read as late as can be: a claim may have taken its time.
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         // Addresses live for little longer than a lease.
         let step = silence.min(self.config.lease.ttl) / 4;
         if self.solitude.armed.is_none_or(|until| now.until(until) + step < silence) {
@@ -226,4 +226,4 @@ impl Director {
 }
 
 /// The token of what no lease stands behind: less than any that was granted.
-const UNFENCED: Token = Token { lineage: 0, index: 0 };
+const UNFENCED: FencingToken = FencingToken { epoch: 0, index: 0 };

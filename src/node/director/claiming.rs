@@ -5,27 +5,27 @@ use super::{Director, Occurred, leases};
 use crate::node::claim::Grant;
 use crate::vrrp::router;
 use futures_util::future::join_all;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
-use hamesh_raft::command::{Definition, GroupName, Token};
+use hamesh_raft::command::{GroupDefinition, GroupName, FencingToken};
 
 /// A lease that the holder claims.
 pub(super) struct Claim {
     pub(super) lease: GroupName,
-    pub(super) token: Token,
-    pub(super) definition: Definition,
+    pub(super) token: FencingToken,
+    pub(super) definition: GroupDefinition,
 }
 
 /// A claim whose gate is not open yet.
 pub(super) struct Claiming {
-    token: Token,
-    definition: Definition,
+    token: FencingToken,
+    definition: GroupDefinition,
     /// The groups whose services were put in.
     services: Vec<GroupName>,
 }
 
 /// Leases with their tokens, and whether their addresses are there.
-pub(crate) type Placed = Vec<(GroupName, Token, Result<(), String>)>;
+pub(crate) type Placed = Vec<(GroupName, FencingToken, Result<(), String>)>;
 
 impl Director {
     /// Begins to claim leases.
@@ -35,7 +35,7 @@ impl Director {
     }
 
     /// Has the services of a lease put into IPVS; gives it back where there is nothing to wait for.
-    fn program(&mut self, claim: Claim) -> Option<(GroupName, Token)> {
+    fn program(&mut self, claim: Claim) -> Option<(GroupName, FencingToken)> {
         let Claim { lease, token, definition } = claim;
         let names = self.members(&lease);
         for name in &names {
@@ -57,7 +57,7 @@ impl Director {
     }
 
     /// Has the addresses put on their interfaces of leases whose services are in.
-    pub(super) fn place(&mut self, programmed: Vec<(GroupName, Token)>) {
+    pub(super) fn place(&mut self, programmed: Vec<(GroupName, FencingToken)>) {
         let mut placing = Vec::new();
         for (lease, token) in programmed {
             let claim = self.claiming.get(&lease).filter(|claim| claim.token == token);
@@ -110,11 +110,11 @@ impl Director {
         }
     }
 
-    fn fail(&mut self, lease: GroupName, token: Token, error: &str) {
+    fn fail(&mut self, lease: GroupName, token: FencingToken, error: &str) {
         tracing::error!(%lease, %token, %error, "claim failed");
-        self.failures.insert(lease.clone(), (Moment::now(), error.to_owned()));
+        self.failures.insert(lease.clone(), (LeaseInstant::now(), error.to_owned()));
         let shut = self.shut(&lease, token);
-        self.leases.push_back(if shut { holder::Event::ClaimFailed(lease, token) } else { holder::Event::Stuck });
+        self.leases.push_back(if shut { holder::Event::ClaimFailed(lease, token) } else { holder::Event::FencingFailed });
     }
 
     /// What comes of this event for claims whose gate is not open yet: those leases are given up.
@@ -122,17 +122,17 @@ impl Director {
         let claiming = |lease: &&GroupName| self.claiming.contains_key(*lease);
         match event {
             holder::Event::Stop => self.claiming.keys().cloned().collect(),
-            holder::Event::Refuse(lease) => Some(lease).filter(claiming).cloned().into_iter().collect(),
+            holder::Event::Resign(lease) => Some(lease).filter(claiming).cloned().into_iter().collect(),
             holder::Event::Applied(..)
-            | holder::Event::Heard(..)
-            | holder::Event::Ceded(..)
+            | holder::Event::AckReceived(..)
+            | holder::Event::TransferReady(..)
             | holder::Event::Tick
-            | holder::Event::Want(..)
+            | holder::Event::Campaign(..)
             | holder::Event::Claimed(..)
             | holder::Event::ClaimFailed(..)
             | holder::Event::Unclaimed(..)
-            | holder::Event::Stuck
-            | holder::Event::Shut => Vec::new(),
+            | holder::Event::FencingFailed
+            | holder::Event::GateClosed => Vec::new(),
         }
     }
 

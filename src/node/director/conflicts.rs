@@ -5,7 +5,7 @@ use crate::net::arp::Mac;
 use crate::net::neighbour;
 use crate::node::served::Served;
 use crate::vrrp::router::{self, State};
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::{Family, GroupName};
 use std::net::IpAddr;
 
@@ -23,12 +23,12 @@ impl Director {
     }
 
     /// Asks for an address of its own, and looks at who else answered for one.
-    pub(super) fn look_for_conflicts(&mut self, now: Moment) {
+    pub(super) fn look_for_conflicts(&mut self, now: LeaseInstant) {
         let masters = self.groups.values().filter(|served| is_master(served));
         let held = masters
             .flat_map(|served| served.vips.iter().map(move |vip| (served, vip.address)))
             .filter(|(served, address)| Family::of(*address) == served.config.family);
-        let turn = self.conflicts.ask(now, held.clone().count());
+        let turn = self.conflicts.next_probe(now, held.clone().count());
         if let Some((served, address)) = turn.and_then(|turn| held.clone().nth(turn)) {
             self.hands.probe(served, &[address]);
         }
@@ -38,12 +38,12 @@ impl Director {
         }
     }
 
-    fn conflict(&mut self, now: Moment, group: GroupName, address: IpAddr, mac: Mac) {
-        if neighbour::is_own(mac).unwrap_or(false) || !self.conflicts.heard(now, &group, address, mac) {
+    fn conflict(&mut self, now: LeaseInstant, group: GroupName, address: IpAddr, mac: Mac) {
+        if neighbour::is_local_mac(mac).unwrap_or(false) || !self.conflicts.record(now, &group, address, mac) {
             return;
         }
-        if self.conflicts.is_news(now, address, mac) {
-            tracing::warn!(%group, %address, mac = %neighbour::written(mac), "another host answers for a VIP; announcing that it is here");
+        if self.conflicts.should_log(now, address, mac) {
+            tracing::warn!(%group, %address, mac = %neighbour::format_mac(mac), "another host answers for a VIP; announcing that it is here");
         }
         self.queue.push_back(Happened::Router(group, router::Event::Announce));
     }

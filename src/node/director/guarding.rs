@@ -3,8 +3,8 @@
 use super::{Director, Happened};
 use crate::node::served::Served;
 use crate::vrrp::router;
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::gate::Said;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::gate::ObservedAdvertisement;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const EVERY: Duration = Duration::from_millis(50);
 
 impl Director {
     /// Asks the gate which keepalived is MASTER here, and with which priority.
-    pub(super) fn hear_keepalived(&mut self, now: Moment) {
+    pub(super) fn hear_keepalived(&mut self, now: LeaseInstant) {
         if !self.config.node.guard || self.asked.is_some_and(|at| now.since(at) < EVERY) {
             return;
         }
@@ -23,7 +23,7 @@ impl Director {
             let elected = elected(served, &said);
             served.weighed = elected.or(served.config.priority).unwrap_or(served.weighed);
             served.router.set_priority(served.priority());
-            self.queue.push_back(Happened::Router(served.name.clone(), router::Event::Elected(elected.is_some())));
+            self.queue.push_back(Happened::Router(served.name.clone(), router::Event::KeepalivedMaster(elected.is_some())));
         }
         // Perhaps with another priority than before; what is wished already is wished once.
         let leases: BTreeSet<_> = self.groups.values().map(|served| served.lease.clone()).collect();
@@ -33,10 +33,10 @@ impl Director {
 
 /// The priority with which keepalived is MASTER here: its latest word is younger than the silence after which other
 /// routers take a MASTER for dead. They are to be MASTER first: until then this host's kernel answers.
-fn elected(served: &Served, said: &[Said]) -> Option<u8> {
+fn elected(served: &Served, said: &[ObservedAdvertisement]) -> Option<u8> {
     let config = &served.config;
     let device = config.virtual_mac().map(|(device, _)| device);
-    let of_it = |said: &&Said| {
+    let of_it = |said: &&ObservedAdvertisement| {
         (said.family, said.vrid) == (config.family, config.vrid)
             && (said.device == config.interface || Some(said.device.as_str()) == device)
     };

@@ -15,7 +15,7 @@ impl Director {
     /// The groups that move with a lease, as far as they are served here.
     pub(super) fn members(&self, lease: &str) -> Vec<GroupName> {
         let alone = || vec![lease.to_owned()];
-        let mut names = self.config.syncs.get(lease).map_or_else(alone, |sync| sync.vips.clone());
+        let mut names = self.config.sync_groups.get(lease).map_or_else(alone, |sync| sync.instances.clone());
         names.retain(|name| self.groups.get(name).is_some_and(|served| served.lease == lease));
         names
     }
@@ -31,7 +31,7 @@ impl Director {
             && let Some(definition) = configured(&self.config, &names)
             && let Some(candidate) = candidate(&groups, definition)
         {
-            self.leases.push_back(holder::Event::Want(lease.clone(), candidate));
+            self.leases.push_back(holder::Event::Campaign(lease.clone(), candidate));
         }
     }
 
@@ -65,10 +65,10 @@ impl Director {
 pub(super) fn wanted_again(events: &mut VecDeque<holder::Event>) -> VecDeque<holder::Event> {
     let mut refused = BTreeSet::new();
     let again = events.iter().position(|event| {
-        if let holder::Event::Refuse(lease) = event {
+        if let holder::Event::Resign(lease) = event {
             refused.insert(lease);
         }
-        matches!(event, holder::Event::Want(lease, _) if refused.contains(lease))
+        matches!(event, holder::Event::Campaign(lease, _) if refused.contains(lease))
     });
     again.map(|at| events.split_off(at)).unwrap_or_default()
 }
@@ -81,26 +81,26 @@ pub(super) fn of<'a>(groups: &'a BTreeMap<GroupName, Served>, names: &[GroupName
 /// Before there is anybody to tell.
 pub(super) fn level_all(groups: &mut BTreeMap<GroupName, Served>, config: &Config) {
     groups.values_mut().for_each(|served| served.up = served.is_well());
-    for sync in config.syncs.values() {
-        let up = of(groups, &sync.vips).into_iter().all(Served::is_well);
-        groups.values_mut().filter(|served| sync.vips.contains(&served.name)).for_each(|served| served.up = up);
+    for sync in config.sync_groups.values() {
+        let up = of(groups, &sync.instances).into_iter().all(Served::is_well);
+        groups.values_mut().filter(|served| sync.instances.contains(&served.name)).for_each(|served| served.up = up);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_raft::command::{Definition, Family};
+    use hamesh_raft::command::{GroupDefinition, Family};
     use hamesh_raft::state::Candidate;
 
     #[test]
     fn a_lease_that_is_refused_is_given_up_before_it_is_wanted_again() {
-        use holder::Event::{Refuse, Tick, Want};
+        use holder::Event::{Resign, Tick, Campaign};
         let want = |lease: &str| {
-            let definition = Definition { family: Family::V4, vrid: 1, addresses: Vec::new() };
-            Want(lease.to_owned(), Candidate { definition, priority: 100, preempt: true })
+            let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses: Vec::new() };
+            Campaign(lease.to_owned(), Candidate { definition, priority: 100, preempt: true })
         };
-        let refuse = |lease: &str| Refuse(lease.to_owned());
+        let refuse = |lease: &str| Resign(lease.to_owned());
         let mut events = VecDeque::from([want("a"), refuse("a"), want("b"), Tick, want("a"), refuse("b"), want("b")]);
         let mut later = wanted_again(&mut events);
         assert_eq!((events.len(), later.len()), (4, 3), "{events:?}, then {later:?}");

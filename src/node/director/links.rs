@@ -10,7 +10,7 @@ use crate::node::elsewhere::Elsewhere;
 use crate::node::lans::{self, LanName, Opened};
 use crate::node::served::Served;
 use crate::vrrp::router;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) struct Interfaces {
     /// Those that are there, as they are.
     there: BTreeMap<String, Link>,
     /// When it was last tried to open what was not.
-    tried: BTreeMap<String, Moment>,
+    tried: BTreeMap<String, LeaseInstant>,
 }
 
 impl Director {
@@ -94,7 +94,7 @@ impl Director {
 
     /// Has what is there and not open opened, and tries again what could not be.
     pub(super) fn open_interfaces(&mut self) {
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         let waits = |name: &String| self.interfaces.tried.get(name).is_some_and(|at| now.since(*at) < RETRY);
         let there = |name: &String| self.interfaces.there.contains_key(name) && !waits(name);
         let silent = self.groups.values().flat_map(Served::silent);

@@ -2,11 +2,11 @@
 //! people see.
 
 use super::Director;
-use crate::config::VipGroup;
+use crate::config::InstanceConfig;
 use crate::node::elsewhere::Elsewhere;
 use crate::node::lan::{FACT, Place};
 use crate::node::lane::{GroupStatus, InterfaceStatus, LaneOutput, LaneStatus};
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
 use hamesh_raft::command::GroupName;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 impl Director {
     /// Runs periodic work, and publishes each group's LAN state if it has changed.
     pub(crate) fn look_around(&mut self) {
-        let now = Moment::now();
+        let now = LeaseInstant::now();
         if std::mem::take(&mut self.unkept) {
             self.memory.keep(&self.groups);
         }
@@ -48,7 +48,7 @@ impl Director {
 
     /// For people.
     pub(crate) fn status(&self) -> LaneStatus {
-        let lease = self.holder.status(Moment::now());
+        let lease = self.holder.status(LeaseInstant::now());
         let live = lease.remaining.is_some_and(|left| !left.is_zero());
         let groups = self.groups.iter().map(|(name, served)| {
             let status = GroupStatus {
@@ -64,7 +64,7 @@ impl Director {
                 discarded: served.discarded.clone(),
                 unheard: served.unheard.clone(),
                 claimants: served.claimants.clone(),
-                conflict: self.conflicts.of(name),
+                conflict: self.conflicts.last_conflict(name),
                 leftovers: self.hands.leftovers(name),
             };
             (name.clone(), status)
@@ -81,12 +81,12 @@ impl Director {
 
     /// Addresses that this node is to hold, and another group has.
     fn waits(&self) -> Vec<String> {
-        let taken = if self.amending.is_empty() { BTreeMap::new() } else { self.state.taken() };
+        let taken = if self.amending.is_empty() { BTreeMap::new() } else { self.state.held_addresses() };
         let missing = |name: &GroupName| {
-            let wanted = self.config.groups.get(name).map(VipGroup::definition).into_iter();
+            let wanted = self.config.instances.get(name).map(InstanceConfig::definition).into_iter();
             let others =
                 wanted.flat_map(|wanted| wanted.addresses).filter_map(|address| Some((address, *taken.get(&address)?)));
-            let others = others.filter(|(_, other)| *other != self.config.lease(name));
+            let others = others.filter(|(_, other)| *other != self.config.group_of(name));
             let waits = |(address, other)| {
                 format!(
                     "{address} of vip.{name} is held as vip.{other}: it is served when that is over, and nobody can take the group over until then"
@@ -99,8 +99,8 @@ impl Director {
 
     /// What failed longer ago than a try may be put off says nothing of the next one.
     fn failed_claims(&self) -> impl Iterator<Item = String> {
-        let now = Moment::now();
-        let recent = move |at: Moment| now.since(at) < holder::PAUSE_OF_PREEMPTION;
+        let now = LeaseInstant::now();
+        let recent = move |at: LeaseInstant| now.since(at) < holder::MAX_PREEMPTION_BACKOFF;
         let failed =
             self.failures.iter().filter(move |(lease, (at, _))| recent(*at) && !self.members(lease).is_empty());
         failed.map(|(lease, (_, error))| format!("{lease} could not be claimed here: {error}. It will be tried again"))

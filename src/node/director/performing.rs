@@ -4,10 +4,10 @@ use super::claiming::Claim;
 use super::{Director, leases};
 use crate::node::lane::LaneOutput;
 use crate::vrrp::router;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
 use hamesh_fencing::message::Message;
-use hamesh_raft::command::{GroupName, Token};
+use hamesh_raft::command::{GroupName, FencingToken};
 use std::collections::BTreeSet;
 
 impl Director {
@@ -21,17 +21,17 @@ impl Director {
                 holder::Action::Arm(_)
                 | holder::Action::Claim(..)
                 | holder::Action::Amend(..)
-                | holder::Action::Cede(..)
+                | holder::Action::SendTransferReady(..)
                 | holder::Action::Propose(_)
                 | holder::Action::Relay(..)
                     if stuck => {}
-                holder::Action::Send(voters, renew) => self.messages.push_back((voters, Message::Renew(renew))),
+                holder::Action::SendRenew(voters, renew) => self.messages.push_back((voters, Message::Renew(renew))),
                 holder::Action::Relay(voters, batch) => self.messages.push_back((voters, Message::Relay(batch))),
-                holder::Action::Cede(heir, token) => {
-                    self.messages.push_back((BTreeSet::from([heir]), Message::Ceded(token)));
+                holder::Action::SendTransferReady(heir, token) => {
+                    self.messages.push_back((BTreeSet::from([heir]), Message::TransferReady(token)));
                 }
                 holder::Action::Arm(deadline) => self.arm(deadline),
-                holder::Action::Shut => {
+                holder::Action::CloseGate => {
                     let held = self.hands.holds_any();
                     let shut = self.hands.shut();
                     if let Err(error) = &shut {
@@ -41,14 +41,14 @@ impl Director {
                     }
                     // Otherwise it is asked for again, together with the record.
                     if shut.is_ok() && recorded {
-                        self.leases.push_back(holder::Event::Shut);
+                        self.leases.push_back(holder::Event::GateClosed);
                     }
                 }
-                holder::Action::Record(record) => {
+                holder::Action::WriteRecord(record) => {
                     if let Err(error) = self.hands.record(record.as_ref()) {
                         tracing::error!(%error, "the may-act record was not replaced; the lease is left to its deadline");
                         (recorded, stuck) = (false, true);
-                        self.leases.push_back(holder::Event::Stuck);
+                        self.leases.push_back(holder::Event::FencingFailed);
                     }
                 }
                 holder::Action::Claim(lease, token, definition) => {
@@ -64,12 +64,12 @@ impl Director {
                     amended = true;
                     if !self.amend(&lease, &definition).await {
                         stuck = true;
-                        self.leases.push_back(holder::Event::Stuck);
+                        self.leases.push_back(holder::Event::FencingFailed);
                     }
                 }
                 holder::Action::Unclaim(lease, token) => {
                     let done = self.unclaim(lease, token);
-                    stuck |= matches!(done, holder::Event::Stuck);
+                    stuck |= matches!(done, holder::Event::FencingFailed);
                     self.leases.push_back(done);
                 }
                 holder::Action::Propose(command) => self.outputs.push(LaneOutput::Propose(command)),
@@ -86,7 +86,7 @@ impl Director {
 
     /// Keeps the gate open until `deadline`. What was said while it was shut is said again: switches and hosts may still send
     /// to the last holder.
-    pub(super) fn arm(&mut self, deadline: Moment) {
+    pub(super) fn arm(&mut self, deadline: LeaseInstant) {
         if self.hands.arm(deadline, &self.groups) {
             let held = self.groups.values().filter(|served| self.hands.holds(&served.definition));
             let names = held.map(|served| served.name.clone()).collect();
@@ -94,13 +94,13 @@ impl Director {
         }
     }
 
-    pub(super) fn unclaim(&mut self, lease: GroupName, token: Token) -> holder::Event {
+    pub(super) fn unclaim(&mut self, lease: GroupName, token: FencingToken) -> holder::Event {
         self.claiming.remove(&lease);
-        if self.shut(&lease, token) { holder::Event::Unclaimed(lease, token) } else { holder::Event::Stuck }
+        if self.shut(&lease, token) { holder::Event::Unclaimed(lease, token) } else { holder::Event::FencingFailed }
     }
 
     /// Shuts the gate for a lease, and has its routers know. Whether the kernel has done it.
-    pub(super) fn shut(&mut self, lease: &GroupName, token: Token) -> bool {
+    pub(super) fn shut(&mut self, lease: &GroupName, token: FencingToken) -> bool {
         let names = self.members(lease);
         if names.is_empty() {
             // Nothing would be shut, and another node may be granted what is open here.

@@ -7,8 +7,8 @@ use crate::node::lane::LaneOutput;
 use crate::node::lans::LanName;
 use crate::node::served::Served;
 use crate::vrrp::reachability::{PeerPort, Probe, ProbeTargets, ReachabilityMonitor, StandbyView};
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::grantor::Hearing;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::{Family, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ impl LanProbes {
         Self { vips, ..Self::default() }
     }
 
-    pub(super) fn next_timeout(&self, now: Moment) -> Option<Duration> {
+    pub(super) fn next_timeout(&self, now: LeaseInstant) -> Option<Duration> {
         self.lans.values().filter_map(|lan| lan.monitor.next_deadline()).map(|deadline| now.until(deadline)).min()
     }
 
@@ -47,9 +47,9 @@ impl LanProbes {
     }
 
     /// The report of director `me` for one group.
-    pub(super) fn report(&self, now: Moment, me: NodeId, holder: Option<NodeId>, group: &Served) -> Hearing {
+    pub(super) fn report(&self, now: LeaseInstant, me: NodeId, holder: Option<NodeId>, group: &Served) -> LanReachability {
         let Some(lan) = self.lans.get(&(group.config.interface.clone(), group.config.family)) else {
-            return Hearing::Unknown;
+            return LanReachability::Unknown;
         };
         let Some(holder) = holder.filter(|holder| *holder != me) else { return lan.monitor.own_report() };
         let standbys = group.members.iter().filter(|member| member.up && ![me, holder].contains(&member.node));
@@ -95,7 +95,7 @@ impl Director {
         }
     }
 
-    pub(super) fn send_probes(&mut self, now: Moment) {
+    pub(super) fn send_probes(&mut self, now: LeaseInstant) {
         for (name, ProbedLan { monitor, source }) in &mut self.probes.lans {
             let probes = monitor.poll(now);
             if monitor.take_scan_request() {

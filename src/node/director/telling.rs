@@ -3,26 +3,26 @@
 use super::Director;
 use crate::node::lane::LaneOutput;
 use crate::node::served::Served;
-use crate::notify::{Notice, Object, What};
+use crate::notify::{Notification, Subject, NotificationKind};
 use crate::vrrp::router::State;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::GroupName;
 use std::net::IpAddr;
 
 impl Director {
     /// Tells what a group is now. `rival`: a claim of a router outside the mesh was heard.
-    pub(super) fn tell_state(&mut self, now: Moment, group: &GroupName, before: State, rival: bool) {
+    pub(super) fn tell_state(&mut self, now: LeaseInstant, group: &GroupName, before: State, rival: bool) {
         let Some(served) = self.groups.get_mut(group) else { return };
         let status = served.router.status();
         let is_master = |state| matches!(state, State::Master(_));
         if rival
             && is_master(before)
             && is_master(status.state)
-            && status.foreign.is_some_and(|foreign| foreign.obeyed)
+            && status.external_master.is_some_and(|foreign| foreign.accepted)
             && served.lower.is_none_or(|told| now.since(told) >= served.config.interval * 9 / 10)
         {
             served.lower = Some(now);
-            say(served, What::MasterRxLowerPri, &mut self.outputs);
+            say(served, NotificationKind::MasterRxLowerPri, &mut self.outputs);
         }
         let lease = served.lease.clone();
         if let Some(what) = state_to_tell(status.state) {
@@ -35,7 +35,7 @@ impl Director {
     pub(super) fn tell_fault(&mut self, lease: &GroupName) {
         for name in self.members(lease) {
             if let Some(served) = self.groups.get_mut(&name) {
-                tell(served, What::Fault, &mut self.outputs);
+                tell(served, NotificationKind::Fault, &mut self.outputs);
             }
         }
         self.tell_sync(lease);
@@ -43,7 +43,7 @@ impl Director {
 
     /// A sync group is what all of its groups are; while they differ it is on its way.
     fn tell_sync(&mut self, lease: &GroupName) {
-        if !self.config.syncs.contains_key(lease) {
+        if !self.config.sync_groups.contains_key(lease) {
             return;
         }
         let names = self.members(lease);
@@ -51,18 +51,18 @@ impl Director {
         let Some((Some(what), token)) = told.next() else { return };
         if told.all(|(other, _)| other == Some(what)) && self.told.get(lease) != Some(&what) {
             self.told.insert(lease.clone(), what);
-            let (object, token) = (Object::Group(lease.clone()), token.map(crate::node::number));
-            self.outputs.push(LaneOutput::Notice(Notice { object, what, priority: 0, token }));
+            let (object, token) = (Subject::SyncGroup(lease.clone()), token.map(crate::node::number));
+            self.outputs.push(LaneOutput::Notice(Notification { subject: object, kind: what, priority: 0, token }));
         }
     }
 }
 
 /// What has become of a router, and a claim of one outside the mesh beside a MASTER, for the log.
-pub(super) fn log(now: Moment, served: &mut Served, (before, after): (State, State), rival: Option<IpAddr>) {
+pub(super) fn log(now: LeaseInstant, served: &mut Served, (before, after): (State, State), rival: Option<IpAddr>) {
     let group = &served.name;
     if let Some(source) = rival
         && matches!(before, State::Master(_))
-        && served.rivals.has(now, source)
+        && served.rivals.allow(now, source)
     {
         tracing::warn!(%group, %source, "a router outside the mesh claims beside this MASTER");
     }
@@ -80,17 +80,17 @@ pub(super) fn is_news(served: &Served, state: State) -> bool {
 }
 
 /// What keepalived calls it. One that claims has no lease yet: it is BACKUP.
-pub(super) fn state_to_tell(state: State) -> Option<What> {
+pub(super) fn state_to_tell(state: State) -> Option<NotificationKind> {
     match state {
         State::Init => None,
-        State::Backup { .. } | State::Claiming => Some(What::Backup),
-        State::Master(_) => Some(What::Master),
-        State::Fault { .. } => Some(What::Fault),
+        State::Backup { .. } | State::Claiming => Some(NotificationKind::Backup),
+        State::Master(_) => Some(NotificationKind::Master),
+        State::Fault { .. } => Some(NotificationKind::Fault),
     }
 }
 
 /// Tells a state, once.
-pub(super) fn tell(served: &mut Served, what: What, outputs: &mut Vec<LaneOutput>) {
+pub(super) fn tell(served: &mut Served, what: NotificationKind, outputs: &mut Vec<LaneOutput>) {
     if served.told != Some(what) {
         served.told = Some(what);
         say(served, what, outputs);
@@ -100,13 +100,13 @@ pub(super) fn tell(served: &mut Served, what: What, outputs: &mut Vec<LaneOutput
 pub(super) fn tell_priority(served: &Served, before: u8, outputs: &mut Vec<LaneOutput>) {
     match served.router.state() {
         _ if served.priority() == before => {}
-        State::Master(_) => say(served, What::MasterPriority, outputs),
-        State::Backup { .. } | State::Claiming | State::Fault { .. } => say(served, What::BackupPriority, outputs),
+        State::Master(_) => say(served, NotificationKind::MasterPriority, outputs),
+        State::Backup { .. } | State::Claiming | State::Fault { .. } => say(served, NotificationKind::BackupPriority, outputs),
         State::Init => {}
     }
 }
 
-fn say(served: &Served, what: What, outputs: &mut Vec<LaneOutput>) {
-    let (object, token) = (Object::Instance(served.name.clone()), served.token.map(crate::node::number));
-    outputs.push(LaneOutput::Notice(Notice { object, what, priority: served.priority(), token }));
+fn say(served: &Served, what: NotificationKind, outputs: &mut Vec<LaneOutput>) {
+    let (object, token) = (Subject::Instance(served.name.clone()), served.token.map(crate::node::number));
+    outputs.push(LaneOutput::Notice(Notification { subject: object, kind: what, priority: served.priority(), token }));
 }

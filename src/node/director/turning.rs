@@ -3,7 +3,7 @@
 use super::telling::tell;
 use super::whose::Whose;
 use super::{Director, Happened, deaf, leases, started};
-use crate::config::VipGroup;
+use crate::config::InstanceConfig;
 use crate::kernel::address::{Interface, Vip};
 use crate::node::lan::FACT;
 use crate::node::lane::LaneOutput;
@@ -11,12 +11,12 @@ use crate::node::lans::{self, Lans};
 use crate::node::reload::{self, Fresh, Turn};
 use crate::node::served::{Served, common};
 use crate::node::voice::beyond_family;
-use crate::notify::What;
-use crate::track::Effect;
+use crate::notify::NotificationKind;
+use crate::track::TrackEffect;
 use crate::vrrp::router;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
-use hamesh_raft::command::{Definition, GroupName};
+use hamesh_raft::command::{GroupDefinition, GroupName};
 use std::collections::BTreeSet;
 
 impl Director {
@@ -48,20 +48,20 @@ impl Director {
             tracing::error!("{error:#}");
         }
         (self.spoken, self.config, self.surplus) = (lans::names(&config), config, true);
-        let names: BTreeSet<GroupName> = self.groups.keys().chain(self.config.groups.keys()).cloned().collect();
-        let (mut amends, held) = (BTreeSet::new(), self.holder.status(Moment::now()).held);
+        let names: BTreeSet<GroupName> = self.groups.keys().chain(self.config.instances.keys()).cloned().collect();
+        let (mut amends, held) = (BTreeSet::new(), self.holder.status(LeaseInstant::now()).held);
         for name in names {
             let lease = self.lease_of(&name).to_owned();
             match self.groups.get(&name).map(|served| Turn::of(served, self.wanted(&name))) {
                 Some(Turn::Stays) => self.balance(&name),
                 Some(Turn::Adapts) | None => self.begin(&name).await,
-                Some(Turn::Amends | Turn::Moves) if !self.holder.uses(&lease) => self.begin(&name).await,
+                Some(Turn::Amends | Turn::Moves) if !self.holder.has_claim(&lease) => self.begin(&name).await,
                 Some(Turn::Amends) if held.contains_key(&lease) => {
                     self.balance(&name);
                     amends.insert(lease);
                 }
                 Some(Turn::Amends | Turn::Moves | Turn::Ends) => {
-                    self.leases.push_back(holder::Event::Refuse(lease));
+                    self.leases.push_back(holder::Event::Resign(lease));
                     self.turning.insert(name);
                 }
             }
@@ -79,7 +79,7 @@ impl Director {
                 self.want(&lease);
             } else {
                 self.turning.extend(members);
-                self.leases.push_back(holder::Event::Stuck);
+                self.leases.push_back(holder::Event::FencingFailed);
             }
         }
         self.know_addresses();
@@ -88,8 +88,8 @@ impl Director {
     }
 
     /// What the configuration says of a group that this node serves.
-    fn wanted(&self, name: &str) -> Option<&VipGroup> {
-        self.config.served(name)
+    fn wanted(&self, name: &str) -> Option<&InstanceConfig> {
+        self.config.local_instance(name)
     }
 
     /// What a group moves with; of one that is gone nothing is held.
@@ -99,7 +99,7 @@ impl Director {
 
     /// The turn of groups that are given up. Returns whether something has come of it.
     pub(super) async fn turn(&mut self) -> bool {
-        let is_free = |name: &&GroupName| !self.holder.uses(self.lease_of(name));
+        let is_free = |name: &&GroupName| !self.holder.has_claim(self.lease_of(name));
         let free: Vec<GroupName> = self.turning.union(&self.amending).filter(is_free).cloned().collect();
         for turning in [&mut self.turning, &mut self.amending] {
             turning.retain(|name| !free.contains(name));
@@ -123,7 +123,7 @@ impl Director {
 
     /// A group that stays may have services now, or none any more.
     fn balance(&mut self, name: &GroupName) {
-        let has = self.config.is_balanced(name);
+        let has = self.config.uses_ipvs(name);
         if let Some(served) = self.groups.get_mut(name)
             && std::mem::replace(&mut served.balanced, has) != has
         {
@@ -140,11 +140,11 @@ impl Director {
 
     /// Serves the groups of a lease that is held as they are configured, but for addresses that `held` does not have: they are not
     /// this node's yet. Returns whether the gate is shut for those that are gone.
-    pub(super) async fn amend(&mut self, lease: &GroupName, held: &Definition) -> bool {
+    pub(super) async fn amend(&mut self, lease: &GroupName, held: &GroupDefinition) -> bool {
         let mut groups = Vec::new();
         for name in self.members(lease) {
             let (Some(served), Some(wanted)) = (self.groups.get(&name), self.wanted(&name)) else { continue };
-            let mut group = wanted.within(held);
+            let mut group = wanted.restricted_to(held);
             if group != *wanted {
                 // A new route may come from an address that is still to come.
                 group.routing = served.config.routing.clone();
@@ -155,7 +155,7 @@ impl Director {
             groups.push((served.definition.clone(), group, name));
         }
         let changes = groups.iter().map(|(before, group, _)| (before.clone(), group.definition()));
-        let changes: Vec<(Definition, Definition)> = changes.collect();
+        let changes: Vec<(GroupDefinition, GroupDefinition)> = changes.collect();
         if changes.iter().any(|(before, after)| before != after) {
             if let Err(error) = self.hands.amend(&changes) {
                 tracing::error!(%lease, %error, "the gate was not changed for other addresses");
@@ -180,7 +180,7 @@ impl Director {
             return self.serve_as(name, &wanted).await;
         }
         if let Some(mut gone) = self.groups.remove(name) {
-            tell(&mut gone, What::Deleted, &mut self.outputs);
+            tell(&mut gone, NotificationKind::Deleted, &mut self.outputs);
         }
         self.effects.remove(name);
         self.alarms.set(name, None);
@@ -189,10 +189,10 @@ impl Director {
         }
     }
 
-    async fn serve_as(&mut self, name: &GroupName, wanted: &VipGroup) {
+    async fn serve_as(&mut self, name: &GroupName, wanted: &InstanceConfig) {
         match self.groups.get_mut(name) {
             // What is held is never begun anew.
-            Some(served) if self.holder.uses(&served.lease) || Turn::of(served, Some(wanted)) != Turn::Ends => {
+            Some(served) if self.holder.has_claim(&served.lease) || Turn::of(served, Some(wanted)) != Turn::Ends => {
                 let before: Vec<(Interface, Vec<Vip>)> =
                     served.placed().map(|(interface, vips)| (interface.clone(), vips.to_vec())).collect();
                 let routing = served.config.routing.clone();
@@ -229,10 +229,10 @@ impl Director {
         }
         match self.effects.get(name).copied() {
             // What is held may go on from an earlier run, and waits until all was seen.
-            Some(Effect::Provisional(priority))
-                if !wanted.track.is_empty() && !self.holder.uses(self.config.lease(name)) =>
+            Some(TrackEffect::Provisional(priority))
+                if !wanted.track.is_empty() && !self.holder.has_claim(self.config.group_of(name)) =>
             {
-                self.weigh(name, Effect::Priority(priority));
+                self.weigh(name, TrackEffect::Priority(priority));
             }
             Some(effect) if !wanted.track.is_empty() => self.weigh(name, effect),
             Some(_) | None => drop(self.effects.remove(name)),

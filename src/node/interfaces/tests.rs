@@ -1,7 +1,7 @@
 //! Tests against the running kernel, each in its own network namespaces.
 
 use super::*;
-use crate::kernel::tests::{LONG_LIFETIME, ip, on_a_cable};
+use crate::kernel::tests::{LONG_LIFETIME, ip, with_veth_pair};
 use crate::testing::wait_until;
 use std::thread;
 
@@ -9,7 +9,7 @@ const S: Duration = Duration::from_secs(1);
 
 fn vips(count: u32) -> Vec<Vip> {
     let address = |number: u32| IpAddr::from((0x0a09_0100 + number).to_be_bytes());
-    (0..count).map(|number| Vip::plain(address(number), 32)).collect()
+    (0..count).map(|number| Vip::new(address(number), 32)).collect()
 }
 
 async fn eth0() -> (Interfaces, Interface, Addresses, mpsc::Receiver<Occurred>) {
@@ -26,14 +26,14 @@ async fn present(addresses: &Addresses, interface: &Interface) -> Vec<Vip> {
 #[test]
 #[ignore = "needs network namespaces"]
 fn externally_removed_address_is_reported_and_restored() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         // The end of duplicate address detection would be another event.
         std::fs::write("/proc/sys/net/ipv6/conf/eth0/disable_ipv6", "1").unwrap();
         let (links, addresses) = link::connect().unwrap();
         let vips = vips(3);
         addresses.set(&links.get("eth0", &[]).await.unwrap().unwrap().interface, &vips, LONG_LIFETIME).await.unwrap();
         let (interfaces, eth0, addresses, mut told) = eth0().await;
-        interfaces.live_until(Moment::now() + LONG_LIFETIME);
+        interfaces.live_until(LeaseInstant::now() + LONG_LIFETIME);
         told.recv().await.expect("the initial state");
         // A refresh causes no event.
         assert!(interfaces.refresh(vec![(eth0.clone(), vips.clone())], LONG_LIFETIME));
@@ -49,14 +49,14 @@ fn externally_removed_address_is_reported_and_restored() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn what_comes_too_late_is_not_done_and_a_removal_is_the_last() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (interfaces, eth0, addresses, _told) = eth0().await;
         let vips = vips(200);
         assert!(interfaces.refresh(vec![(eth0.clone(), vips[..1].to_vec())], LONG_LIFETIME));
         interfaces.restore(&eth0, &vips[..1], LONG_LIFETIME);
         interfaces.clear(&eth0, &[]).await.unwrap().unwrap();
         assert!(!present(&addresses, &eth0).await.contains(&vips[0]), "it was over before its turn");
-        interfaces.live_until(Moment::now() + LONG_LIFETIME);
+        interfaces.live_until(LeaseInstant::now() + LONG_LIFETIME);
         for _ in 0..5 {
             assert!(interfaces.refresh(vec![(eth0.clone(), vips.clone())], LONG_LIFETIME));
         }
@@ -67,10 +67,10 @@ fn what_comes_too_late_is_not_done_and_a_removal_is_the_last() {
 
 /// Obeys beside `check`, in one thread: the one of its own has a higher priority, and can be done before anybody looks.
 fn beside(check: impl AsyncFnOnce(Interfaces, Interface) + Send + 'static) {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (links, addresses) = link::connect().unwrap();
         let eth0 = links.get("eth0", &[]).await.unwrap().unwrap().interface;
-        let ((orders, queue), (deadline, lease)) = (mpsc::channel(QUEUE), watch::channel(Moment::default()));
+        let ((orders, queue), (deadline, lease)) = (mpsc::channel(QUEUE), watch::channel(LeaseInstant::default()));
         let (looked_at, _look) = watch::channel(Sight::default());
         tokio::select! {
             () = obey(queue, addresses, links, looked_at, lease) => panic!("nobody obeys any more"),
@@ -96,14 +96,14 @@ fn thousands_of_groups_are_refreshed_at_once_however_often_the_lease_is_renewed_
     beside(async |interfaces, eth0| {
         let vips = vips(4000);
         interfaces.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
-        let first = Moment::now() + S;
+        let first = LeaseInstant::now() + S;
         interfaces.live_until(first);
         assert!(interfaces.refresh(vips.iter().map(|vip| (eth0.clone(), vec![*vip])).collect(), 2 * LONG_LIFETIME));
         // Commands run in order, so the refresh has begun when this one completes.
         interfaces.clear(&eth0, &[]).await.unwrap().unwrap();
-        interfaces.live_until(Moment::now() + LONG_LIFETIME);
+        interfaces.live_until(LeaseInstant::now() + LONG_LIFETIME);
         // In which nobody obeys.
-        thread::sleep(Moment::now().until(first) + S / 100);
+        thread::sleep(LeaseInstant::now().until(first) + S / 100);
         wait_until("all addresses are refreshed", async || refreshed(&eth0) == 4000).await;
     });
 }
@@ -114,7 +114,7 @@ fn thousands_of_groups_are_refreshed_at_once_however_often_the_lease_is_renewed_
 fn a_removal_waits_for_no_refresh_and_is_not_undone_by_one() {
     beside(async |interfaces, eth0| {
         let vips = vips(1000);
-        interfaces.live_until(Moment::now() + LONG_LIFETIME);
+        interfaces.live_until(LeaseInstant::now() + LONG_LIFETIME);
         interfaces.set(&eth0, &vips, LONG_LIFETIME).await.unwrap();
         assert!(interfaces.refresh(vips.iter().map(|vip| (eth0.clone(), vec![*vip])).collect(), 2 * LONG_LIFETIME));
         interfaces.clear(&eth0, &vips[..1]).await.unwrap().unwrap();
@@ -139,10 +139,10 @@ fn sight(name: &str) -> Sight {
 fn an_interface_that_cannot_be_asked_for_is_not_taken_for_lost() {
     // Its runtime ends with the thread, and so the connection.
     let links = thread::spawn(deaf).join().unwrap();
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         let (tell, mut told) = mpsc::channel(8);
         let (_look, looked_at) = watch::channel(sight("eth0"));
-        let watching = watch_links(Watch::start().unwrap(), links, looked_at, tell);
+        let watching = watch_links(LinkMonitor::start().unwrap(), links, looked_at, tell);
         tokio::spawn(watching);
         ip("link set eth0 mtu 1400");
         let nothing = tokio::time::timeout(AGAIN * 3, told.recv()).await;
@@ -153,7 +153,7 @@ fn an_interface_that_cannot_be_asked_for_is_not_taken_for_lost() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn an_interface_that_is_made_anew_is_told_to_be_gone_first() {
-    on_a_cable(async |_| {
+    with_veth_pair(async |_| {
         ip("link add cable0 index 77 type veth peer name cable1");
         let (tell, mut told) = mpsc::channel(8);
         let _interfaces = Interfaces::start(sight("cable0"), tell).await.unwrap();

@@ -1,39 +1,39 @@
 //! Adverts captured from keepalived 2.2.7 on the wire, both ways, and each reason to discard.
 
 use super::super::unicast::Peer;
-use super::super::{Password, group};
+use super::super::{Password, multicast_group};
 use super::*;
 use proptest::prelude::*;
 
 const HERE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 11));
-const ROUTERS: IpAddr = group(Family::V4);
-const HEADER: Header = Header { source: HERE, destination: ROUTERS, ttl: 255 };
+const ROUTERS: IpAddr = multicast_group(Family::V4);
+const HEADER: IpHeader = IpHeader { source: HERE, destination: ROUTERS, ttl: 255 };
 
 fn vips(count: u8) -> Vec<IpAddr> {
     (100..100 + count).map(|host| IpAddr::from([10, 77, 0, host])).collect()
 }
 
-fn v2(auth: Auth) -> Format {
+fn v2(auth: Auth) -> AdvertCodec {
     let interval = Duration::from_secs(1);
     let family = Family::V4;
-    Format {
+    AdvertCodec {
         family,
         version: Version::V2,
         vrid: 51,
         interval,
         auth,
-        checksum: Form::Pseudo,
+        checksum: ChecksumMode::Pseudo,
         addresses: vips(1),
         unicast: None,
     }
 }
 
-fn v3(interval_ms: u64) -> Format {
-    Format { version: Version::V3, interval: Duration::from_millis(interval_ms), ..v2(Auth::None) }
+fn v3(interval_ms: u64) -> AdvertCodec {
+    AdvertCodec { version: Version::V3, interval: Duration::from_millis(interval_ms), ..v2(Auth::None) }
 }
 
 fn pass(text: &str) -> Auth {
-    Auth::Pass(Password::cut(text))
+    Auth::Pass(Password::truncated(text))
 }
 
 fn bytes(hex: &str) -> Vec<u8> {
@@ -41,12 +41,12 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 /// (what, format, priority, VRRP message): sent to the group from 10.77.0.11.
-fn golden() -> Vec<(&'static str, Format, u8, String)> {
+fn golden() -> Vec<(&'static str, AdvertCodec, u8, String)> {
     let zeros = "0000000000000000";
     let ten = "0a4d00640a4d00650a4d00660a4d00670a4d00680a4d00690a4d006a0a4d006b0a4d006c0a4d006d";
     let (v2_ten, v2_ten_stop) = (format!("2133960a0001dda9{ten}{zeros}"), format!("2133000a000173aa{ten}{zeros}"));
     let (v3_ten, v3_ten_stop) = (format!("3133960a0064e23b{ten}"), format!("3133000a0064783c{ten}"));
-    let many = |format: Format| Format { addresses: vips(10), ..format };
+    let many = |format: AdvertCodec| AdvertCodec { addresses: vips(10), ..format };
     vec![
         ("v2 none", v2(Auth::None), 150, "2133960100013e190a4d00640000000000000000".into()),
         ("v2 none, stop", v2(Auth::None), 0, "213300010001d4190a4d00640000000000000000".into()),
@@ -77,20 +77,20 @@ fn we_send_what_keepalived_sends_and_read_what_it_sends() {
         let advert = format.decode(&captured, &HEADER).unwrap();
         assert_eq!((advert.priority, advert.interval), (priority, format.interval), "{what}");
         assert_eq!(advert.addresses, format.addresses, "{what}");
-        assert!(format.lists_the_same(&advert), "{what}");
+        assert!(format.has_same_addresses(&advert), "{what}");
     }
 }
 
-fn v6(addresses: &[&str]) -> Format {
+fn v6(addresses: &[&str]) -> AdvertCodec {
     let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-    Format { family: Family::V6, addresses, ..v3(1000) }
+    AdvertCodec { family: Family::V6, addresses, ..v3(1000) }
 }
 
 /// As [`golden`], sent to the group from fe80::ff:fe00:1.
 #[test]
 fn over_ipv6_we_send_what_keepalived_sends_and_read_what_it_sends() {
     let source: IpAddr = "fe80::ff:fe00:1".parse().unwrap();
-    let header = Header { source, destination: group(Family::V6), ttl: 255 };
+    let header = IpHeader { source, destination: multicast_group(Family::V6), ttl: 255 };
     let (one, two) = (v6(&["fd77::100"]), v6(&["fe80::100", "fd77::100"]));
     let link = "fe800000000000000000000000000100";
     let global = "fd770000000000000000000000000100";
@@ -102,20 +102,20 @@ fn over_ipv6_we_send_what_keepalived_sends_and_read_what_it_sends() {
     ];
     for (format, priority, hex) in captures {
         let captured = bytes(&hex);
-        assert_eq!(format.encode(priority, source, group(Family::V6)), captured);
+        assert_eq!(format.encode(priority, source, multicast_group(Family::V6)), captured);
         let advert = format.decode(&captured, &header).unwrap();
         assert_eq!((advert.priority, &advert.addresses), (priority, &format.addresses));
-        let plain = Format { checksum: Form::Plain, ..format.clone() };
-        assert_eq!(plain.encode(priority, source, group(Family::V6)), captured, "there is one form");
-        assert_eq!(format.decode(&captured, &Header { ttl: 64, ..header }), Err(Discard::Ttl(64)));
+        let plain = AdvertCodec { checksum: ChecksumMode::Plain, ..format.clone() };
+        assert_eq!(plain.encode(priority, source, multicast_group(Family::V6)), captured, "there is one form");
+        assert_eq!(format.decode(&captured, &IpHeader { ttl: 64, ..header }), Err(Discard::Ttl(64)));
         assert_eq!(
             format.decode(&captured[..captured.len() - 4], &header),
             Err(Discard::Length { expected: captured.len(), actual: captured.len() - 4 })
         );
     }
-    let mut plain = one.encode(150, source, group(Family::V6));
+    let mut plain = one.encode(150, source, multicast_group(Family::V6));
     plain[6..8].fill(0);
-    let sum = checksum::of(Form::Plain, &plain, source, group(Family::V6));
+    let sum = checksum::compute(ChecksumMode::Plain, &plain, source, multicast_group(Family::V6));
     plain[6..8].copy_from_slice(&sum.to_be_bytes());
     assert_eq!(one.decode(&plain, &header), Err(Discard::Checksum), "without the pseudo-header");
 }
@@ -124,11 +124,11 @@ fn over_ipv6_we_send_what_keepalived_sends_and_read_what_it_sends() {
 fn the_plain_form_of_version_3_is_sent_when_configured_and_always_accepted() {
     // keepalived 2.4 with v3_checksum_as_v2: VRID 51, priority 100, 500 ms, 192.0.2.100.
     let addresses = vec![IpAddr::from([192, 0, 2, 100])];
-    let format = Format { checksum: Form::Plain, addresses, ..v3(500) };
+    let format = AdvertCodec { checksum: ChecksumMode::Plain, addresses, ..v3(500) };
     let captured = bytes("313364010032a834c0000264");
     assert_eq!(format.encode(100, HERE, ROUTERS), captured);
-    let by_default = Format { checksum: Form::Pseudo, ..format };
-    assert_eq!(by_default.decode(&captured, &HEADER).unwrap().checksum, Form::Plain);
+    let by_default = AdvertCodec { checksum: ChecksumMode::Pseudo, ..format };
+    assert_eq!(by_default.decode(&captured, &HEADER).unwrap().checksum, ChecksumMode::Plain);
 }
 
 #[test]
@@ -137,17 +137,17 @@ fn a_unicast_advert_has_its_real_destination_in_the_pseudo_header() {
     let captured = bytes("31339601006418890a4d0064");
     assert_eq!(v3(1000).encode(150, HERE, peer), captured);
     assert_eq!(v3(1000).decode(&captured, &HEADER), Err(Discard::Checksum), "not to the group");
-    let to_us = Header { destination: peer, ttl: 64, ..HEADER };
-    let unicast = Format { unicast: Some(Unicast::to([Peer::from(HERE)])), ..v3(1000) };
+    let to_us = IpHeader { destination: peer, ttl: 64, ..HEADER };
+    let unicast = AdvertCodec { unicast: Some(Unicast::new([Peer::from(HERE)])), ..v3(1000) };
     assert_eq!(unicast.decode(&captured, &to_us).unwrap().priority, 150);
     assert_eq!(unicast.decode(&captured, &HEADER), Err(Discard::Destination));
-    assert_eq!(unicast.decode(&captured, &Header { source: peer, ..to_us }), Err(Discard::Source));
-    assert_eq!(v3(1000).decode(&captured, &Header { ttl: 255, ..to_us }), Err(Discard::Destination));
+    assert_eq!(unicast.decode(&captured, &IpHeader { source: peer, ..to_us }), Err(Discard::Source));
+    assert_eq!(v3(1000).decode(&captured, &IpHeader { ttl: 255, ..to_us }), Err(Discard::Destination));
 }
 
 #[test]
 fn a_router_without_addresses_hears_one_without() {
-    let none = Format { addresses: Vec::new(), ..v3(1000) };
+    let none = AdvertCodec { addresses: Vec::new(), ..v3(1000) };
     let advert = none.encode(150, HERE, ROUTERS);
     assert_eq!(none.decode(&advert, &HEADER).unwrap().addresses, [] as [IpAddr; 0]);
     assert_eq!(v3(1000).decode(&advert, &HEADER), Err(Discard::Empty), "RFC 9568 section 5.2.5");
@@ -156,12 +156,12 @@ fn a_router_without_addresses_hears_one_without() {
 /// The right sum over a changed message, so that later checks are reached.
 fn resealed(mut message: Vec<u8>) -> Vec<u8> {
     message[6..8].fill(0);
-    let sum = checksum::of(Form::Plain, &message, HERE, ROUTERS);
+    let sum = checksum::compute(ChecksumMode::Plain, &message, HERE, ROUTERS);
     message[6..8].copy_from_slice(&sum.to_be_bytes());
     message
 }
 
-fn changed(format: &Format, at: usize, to: u8) -> Vec<u8> {
+fn changed(format: &AdvertCodec, at: usize, to: u8) -> Vec<u8> {
     let mut message = format.encode(150, HERE, ROUTERS);
     message[at] = to;
     resealed(message)
@@ -170,7 +170,7 @@ fn changed(format: &Format, at: usize, to: u8) -> Vec<u8> {
 #[test]
 fn every_reason_to_discard_is_told_apart() {
     let (two, three, secret) = (v2(Auth::None), v3(1000), v2(pass("hunter22")));
-    let far = Header { ttl: 254, ..HEADER };
+    let far = IpHeader { ttl: 254, ..HEADER };
     assert_eq!(three.decode(&three.encode(150, HERE, ROUTERS), &far), Err(Discard::Ttl(254)));
     assert_eq!(three.decode(&[0x31; 7], &HEADER), Err(Discard::Short(7)));
     assert_eq!(three.decode(&changed(&three, 0, 0x21), &HEADER), Err(Discard::Version(2)));
@@ -208,12 +208,12 @@ fn what_the_rfcs_ignore_on_receipt_is_ignored() {
 
 #[test]
 fn another_list_in_another_order_is_told_apart() {
-    let format = Format { addresses: vips(3), ..v3(1000) };
+    let format = AdvertCodec { addresses: vips(3), ..v3(1000) };
     let mut turned = format.clone();
     turned.addresses.reverse();
     let advert = format.decode(&turned.encode(1, HERE, ROUTERS), &HEADER).unwrap();
-    assert!(format.lists_the_same(&advert));
-    assert!(!Format { addresses: vips(2), ..format }.lists_the_same(&advert));
+    assert!(format.has_same_addresses(&advert));
+    assert!(!AdvertCodec { addresses: vips(2), ..format }.has_same_addresses(&advert));
 }
 
 #[test]
@@ -221,9 +221,9 @@ fn a_password_is_not_printed() {
     assert_eq!(format!("{:?}", pass("hunter22")), "Pass(Password(..))");
 }
 
-fn any_format() -> impl Strategy<Value = Format> {
+fn any_format() -> impl Strategy<Value = AdvertCodec> {
     let auth = prop_oneof![Just(Auth::None), "[a-z]{1,12}".prop_map(|text| pass(&text))];
-    let form = prop_oneof![Just(Form::Pseudo), Just(Form::Plain)];
+    let form = prop_oneof![Just(ChecksumMode::Pseudo), Just(ChecksumMode::Plain)];
     let addresses = prop::collection::vec(any::<[u8; 16]>(), 1..=MAX_ADDRESSES);
     (any::<bool>(), any::<bool>(), any::<u8>(), 1..=4095u64, auth, form, addresses).prop_map(
         |(new, six, vrid, step, auth, checksum, addresses)| {
@@ -238,18 +238,18 @@ fn any_format() -> impl Strategy<Value = Format> {
             } else {
                 (Version::V2, Duration::from_secs(step % 255 + 1), auth)
             };
-            Format { family, version, vrid, interval, auth, checksum, addresses, unicast: None }
+            AdvertCodec { family, version, vrid, interval, auth, checksum, addresses, unicast: None }
         },
     )
 }
 
 /// An advert and the header it comes with.
-fn sent(format: &Format, priority: u8) -> (Header, Vec<u8>) {
+fn sent(format: &AdvertCodec, priority: u8) -> (IpHeader, Vec<u8>) {
     let source = match format.family {
         Family::V4 => HERE,
         Family::V6 => "fe80::1".parse().unwrap(),
     };
-    let header = Header { source, destination: group(format.family), ttl: 255 };
+    let header = IpHeader { source, destination: multicast_group(format.family), ttl: 255 };
     (header, format.encode(priority, source, header.destination))
 }
 

@@ -20,7 +20,7 @@ fn port(host: u8) -> PeerPort {
 #[derive(Default)]
 struct Director {
     monitor: ReachabilityMonitor,
-    now: Moment,
+    now: LeaseInstant,
     standbys: Vec<PeerPort>,
     advert_age: Option<Duration>,
     sent: Vec<Probe>,
@@ -40,7 +40,7 @@ impl Director {
         self.monitor.set_targets(ProbeTargets { hosts, local_macs: [[GUEST; 6]].into() });
     }
 
-    fn report(&self) -> Hearing {
+    fn report(&self) -> LanReachability {
         self.monitor.standby_report(StandbyView {
             holder: port(HOLDER),
             standbys: &self.standbys,
@@ -50,7 +50,7 @@ impl Director {
     }
 
     /// Runs while `reachable` reply to probes, and returns the sequence of distinct reports.
-    fn run(&mut self, millis: u64, reachable: &[u8]) -> Vec<Hearing> {
+    fn run(&mut self, millis: u64, reachable: &[u8]) -> Vec<LanReachability> {
         self.sent.clear();
         let mut reports = vec![self.report()];
         for _ in 0..millis / STEP_MS {
@@ -78,10 +78,10 @@ fn dead_port_is_detected_in_time_at_both_ends() {
                 director.run(fault_at, &[HOLDER, CLIENT, GUEST]);
                 director
             });
-            assert_eq!(working.run(DETECTION_MS, &[CLIENT]), [Hearing::Holder, Hearing::SomeHosts]);
-            assert_eq!(working.monitor.own_report(), Hearing::Unknown);
-            assert_eq!(dead.run(DETECTION_MS, &[GUEST]), [Hearing::Holder, Hearing::Nobody]);
-            assert_eq!(dead.monitor.own_report(), Hearing::Nobody);
+            assert_eq!(working.run(DETECTION_MS, &[CLIENT]), [LanReachability::Holder, LanReachability::SomeHosts]);
+            assert_eq!(working.monitor.own_report(), LanReachability::Unknown);
+            assert_eq!(dead.run(DETECTION_MS, &[GUEST]), [LanReachability::Holder, LanReachability::Isolated]);
+            assert_eq!(dead.monitor.own_report(), LanReachability::Isolated);
         }
     }
 }
@@ -89,34 +89,34 @@ fn dead_port_is_detected_in_time_at_both_ends() {
 #[test]
 fn director_that_cannot_send_reports_nobody_until_repaired() {
     let mut director = Director { advert_age: Some(Duration::ZERO), ..Director::new(&[], &[CLIENT]) };
-    assert_eq!(director.run(60_000, &[]), [Hearing::Unknown, Hearing::Nobody]);
+    assert_eq!(director.run(60_000, &[]), [LanReachability::Unknown, LanReachability::Isolated]);
     [HOLDER, CLIENT].into_iter().for_each(|host| director.monitor.receive(address(host), [host; 6], false));
-    assert_eq!(director.run(500, &[HOLDER, CLIENT]), [Hearing::Nobody, Hearing::Holder]);
+    assert_eq!(director.run(500, &[HOLDER, CLIENT]), [LanReachability::Isolated, LanReachability::Holder]);
 }
 
 #[test]
 fn own_outage_is_never_attributed_to_holder() {
     let mut director = Director::new(&[STANDBY], &[]);
     director.run(2000, &[HOLDER, STANDBY]);
-    assert_eq!(director.run(10_000, &[]), [Hearing::Holder, Hearing::Nobody]);
+    assert_eq!(director.run(10_000, &[]), [LanReachability::Holder, LanReachability::Isolated]);
     director.monitor.receive(address(STANDBY), [STANDBY; 6], true);
-    assert_eq!(director.run(1000, &[HOLDER, STANDBY]), [Hearing::Unknown, Hearing::Holder]);
+    assert_eq!(director.run(1000, &[HOLDER, STANDBY]), [LanReachability::Unknown, LanReachability::Holder]);
 }
 
 #[test]
 fn short_outage_changes_no_report() {
     let mut director = Director::new(&[], &[CLIENT]);
     director.run(2000, &[HOLDER]);
-    assert_eq!(director.run(450, &[CLIENT]), [Hearing::Holder]);
-    assert_eq!(director.run(2000, &[HOLDER]), [Hearing::Holder]);
+    assert_eq!(director.run(450, &[CLIENT]), [LanReachability::Holder]);
+    assert_eq!(director.run(2000, &[HOLDER]), [LanReachability::Holder]);
 }
 
 #[test]
 fn majority_requires_replies_from_other_directors() {
-    for (reachable, expected) in [(STANDBY, Hearing::OnlyOthers), (CLIENT, Hearing::SomeHosts)] {
+    for (reachable, expected) in [(STANDBY, LanReachability::Majority), (CLIENT, LanReachability::SomeHosts)] {
         let mut director = Director::new(&[STANDBY], &[CLIENT]);
         director.run(2000, &[HOLDER, STANDBY]);
-        assert_eq!(director.run(DETECTION_MS, &[reachable]), [Hearing::Holder, expected]);
+        assert_eq!(director.run(DETECTION_MS, &[reachable]), [LanReachability::Holder, expected]);
     }
 }
 
@@ -124,8 +124,8 @@ fn majority_requires_replies_from_other_directors() {
 fn holder_behind_router_or_tunnel_is_judged_by_adverts() {
     for hosts in [&[CLIENT][..], &[]] {
         let mut director = Director { advert_age: Some(Duration::ZERO), ..Director::new(&[], hosts) };
-        assert_eq!(director.run(10_000, hosts), [Hearing::Unknown, Hearing::AdvertsOnly]);
-        assert_eq!(director.monitor.own_report(), Hearing::Unknown);
+        assert_eq!(director.run(10_000, hosts), [LanReachability::Unknown, LanReachability::AdvertsOnly]);
+        assert_eq!(director.monitor.own_report(), LanReachability::Unknown);
     }
 }
 
@@ -134,7 +134,7 @@ fn observed_sender_is_probed() {
     let mut director = Director::new(&[], &[]);
     director.monitor.receive(address(CLIENT), [CLIENT; 6], false);
     director.run(600_000, &[HOLDER]);
-    assert_eq!(director.run(DETECTION_MS, &[CLIENT]), [Hearing::Holder, Hearing::SomeHosts]);
+    assert_eq!(director.run(DETECTION_MS, &[CLIENT]), [LanReachability::Holder, LanReachability::SomeHosts]);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn refreshed_targets_do_not_restart_search() {
         director.run(100, &[CLIENT]);
         director.set_hosts(&hosts);
     }
-    assert_eq!(director.report(), Hearing::SomeHosts);
+    assert_eq!(director.report(), LanReachability::SomeHosts);
 }
 
 #[test]

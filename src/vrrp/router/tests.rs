@@ -3,8 +3,8 @@
 mod standby;
 mod waiting;
 
-use super::super::checksum::Form;
-use super::Action::{Announce, Refuse, Resign, SendAdvert, Want, Yield};
+use super::super::checksum::ChecksumMode;
+use super::Action::{Announce, WithdrawRequest, Resign, SendAdvert, RequestLease, ReleaseLease};
 use super::*;
 use proptest::prelude::*;
 use std::net::Ipv4Addr;
@@ -15,8 +15,8 @@ const LEGACY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 201));
 const BELOW: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 1));
 const SECOND: Duration = Duration::from_secs(1);
 
-fn at(millis: u64) -> Moment {
-    Moment::default() + Duration::from_millis(millis)
+fn at(millis: u64) -> LeaseInstant {
+    LeaseInstant::default() + Duration::from_millis(millis)
 }
 
 fn parameters() -> Parameters {
@@ -34,13 +34,13 @@ fn parameters() -> Parameters {
 
 fn heard(priority: u8, source: IpAddr, member: bool) -> Event {
     let addresses = vec![IpAddr::from([10, 77, 0, 100])];
-    let advert = Advert { priority, interval: SECOND, addresses, checksum: Form::Pseudo };
-    Event::Heard { advert, source, member }
+    let advert = Advert { priority, interval: SECOND, addresses, checksum: ChecksumMode::Pseudo };
+    Event::AdvertisementReceived { advert, source, member }
 }
 
 fn heard_every(interval: Duration) -> Event {
-    let advert = Advert { priority: 200, interval, addresses: vec![], checksum: Form::Pseudo };
-    Event::Heard { advert, source: PEER, member: false }
+    let advert = Advert { priority: 200, interval, addresses: vec![], checksum: ChecksumMode::Pseudo };
+    Event::AdvertisementReceived { advert, source: PEER, member: false }
 }
 
 /// A router brought into a state by events only, at 10 s; its next deadline is at 13.609 s, or 11 s for a MASTER.
@@ -74,14 +74,14 @@ fn router(state: &str, parameters: Parameters) -> Router {
 fn name(router: &Router) -> &'static str {
     match router.state {
         State::Init => "init",
-        State::Backup { stance: Stance::Waiting, .. } => "waiting",
-        State::Backup { stance: Stance::Listening, .. } => "listening",
-        State::Backup { stance: Stance::Following(_), .. } => "following",
-        State::Backup { stance: Stance::Candidate, .. } => "standby",
+        State::Backup { substate: BackupState::StartupDelay, .. } => "waiting",
+        State::Backup { substate: BackupState::Listening, .. } => "listening",
+        State::Backup { substate: BackupState::Following(_), .. } => "following",
+        State::Backup { substate: BackupState::Candidate, .. } => "standby",
         State::Claiming => "claiming",
         State::Master(_) => "master",
-        State::Fault { resigns: true } => "falling",
-        State::Fault { resigns: false } => "fault",
+        State::Fault { resign_pending: true } => "falling",
+        State::Fault { resign_pending: false } => "fault",
     }
 }
 
@@ -171,13 +171,13 @@ fn with_members_only_a_foreign_claim_is_counted_and_moves_nothing() {
     let only = Parameters { legacy_peers: LegacyPeers::Only(vec![]), ..parameters() };
     for state in ["init", "standby", "claiming", "master", "fault"] {
         let mut router = router(state, only.clone());
-        let (before, strangers) = (router.state, router.status().strangers);
+        let (before, strangers) = (router.state, router.status().ignored);
         assert_eq!(router.handle(at(10_500), heard(255, PEER, false)), []);
         assert_eq!(router.handle(at(10_500), heard(0, PEER, false)), []);
         let status = router.status();
-        assert_eq!((status.state, status.strangers), (before, strangers + 2));
-        let foreign = Foreign { source: PEER, priority: 255, obeyed: false, heard_at: at(10_500) };
-        assert_eq!(status.foreign, Some(foreign));
+        assert_eq!((status.state, status.ignored), (before, strangers + 2));
+        let foreign = ExternalMaster { source: PEER, priority: 255, accepted: false, received_at: at(10_500) };
+        assert_eq!(status.external_master, Some(foreign));
     }
 }
 
@@ -186,16 +186,16 @@ fn a_listed_peer_is_obeyed_and_another_is_not() {
     let listed = Parameters { legacy_peers: LegacyPeers::Only(vec![PEER]), ..parameters() };
     let mut router = router("master", listed);
     assert_eq!(router.handle(at(10_500), heard(255, BELOW, false)), []);
-    assert_eq!(router.handle(at(10_500), heard(101, PEER, false)), [Refuse, Yield]);
+    assert_eq!(router.handle(at(10_500), heard(101, PEER, false)), [WithdrawRequest, ReleaseLease]);
 }
 
 #[test]
 fn who_need_not_listen_wants_the_lease_at_once() {
     let start = Event::Start { resumed: false };
     let owner = Parameters { priority: 255, ..parameters() };
-    assert_eq!(Router::new(owner).handle(at(0), start.clone()), [Want]);
+    assert_eq!(Router::new(owner).handle(at(0), start.clone()), [RequestLease]);
     let only = Parameters { legacy_peers: LegacyPeers::Only(vec![]), ..parameters() };
-    assert_eq!(Router::new(only).handle(at(0), start.clone()), [Want]);
+    assert_eq!(Router::new(only).handle(at(0), start.clone()), [RequestLease]);
     assert_eq!(Router::new(parameters()).handle(at(0), start), []);
 }
 
@@ -226,9 +226,9 @@ fn rfc_section_6_4_2_priority_zero_sets_the_skew_time() {
         router.handle(at(11_000), resigned.clone());
         assert_eq!(at(11_000).until(router.next_deadline().unwrap()), Duration::from_micros(609_375));
         // Of the interval that was the MASTER's.
-        let Event::Heard { mut advert, source, member } = resigned else { panic!("{resigned:?}") };
+        let Event::AdvertisementReceived { mut advert, source, member } = resigned else { panic!("{resigned:?}") };
         advert.interval = Duration::from_millis(100);
-        router.handle(at(11_001), Event::Heard { advert, source, member });
+        router.handle(at(11_001), Event::AdvertisementReceived { advert, source, member });
         assert_eq!(at(11_001).until(router.next_deadline().unwrap()), Duration::from_nanos(60_937_500));
     }
 }
@@ -237,7 +237,7 @@ fn rfc_section_6_4_2_priority_zero_sets_the_skew_time() {
 fn the_interval_of_the_master_is_adopted_up_to_three_of_our_own() {
     for (theirs, waited_ms) in [(100, 360), (2_000, 7_218), (3_000, 10_828), (40_950, 10_828)] {
         let mut router = router("standby", parameters());
-        assert_eq!(router.handle(at(0), heard_every(Duration::from_millis(theirs))), [Refuse]);
+        assert_eq!(router.handle(at(0), heard_every(Duration::from_millis(theirs))), [WithdrawRequest]);
         assert_eq!(at(0).until(router.next_deadline().unwrap()).as_millis(), waited_ms, "every {theirs} ms");
     }
 }
@@ -255,7 +255,7 @@ fn beside_a_master_that_is_far_slower_nobody_claims_between_its_adverts() {
 #[test]
 fn an_owner_preempts_whatever_it_is_told() {
     for delay in [0, 60] {
-        let mut owner = Parameters { priority: OWNER, preempt: false, ..parameters() };
+        let mut owner = Parameters { priority: OWNER_PRIORITY, preempt: false, ..parameters() };
         owner.timing.preempt_delay = delay * SECOND;
         let mut router = router("claiming", owner);
         assert_eq!(router.handle(at(11_000), heard(100, LEGACY, false)), []);
@@ -271,19 +271,19 @@ fn a_discarded_lower_advert_does_not_put_off_the_takeover() {
         assert_eq!(router.handle(at(ms), heard(99, PEER, false)), []);
     }
     assert_eq!(router.next_deadline(), before);
-    assert_eq!(router.handle(at(13_610), Event::Tick), [Want]);
+    assert_eq!(router.handle(at(13_610), Event::Tick), [RequestLease]);
 }
 
 #[test]
 fn a_foreign_master_is_left_alone_until_its_silence_whatever_members_say() {
     let mut router = router("standby", parameters());
-    assert_eq!(router.handle(at(11_000), heard(200, PEER, false)), [Refuse]);
+    assert_eq!(router.handle(at(11_000), heard(200, PEER, false)), [WithdrawRequest]);
     assert_eq!(router.handle(at(12_000), heard(200, PEER, false)), [], "refused once");
     for ms in [12_500, 13_500, 14_500, 15_500] {
         assert_eq!(router.handle(at(ms), heard(50, BELOW, true)), []);
     }
     assert_eq!(router.handle(at(15_609), Event::Tick), []);
-    assert_eq!(router.handle(at(15_610), Event::Tick), [Want]);
+    assert_eq!(router.handle(at(15_610), Event::Tick), [RequestLease]);
     assert_eq!(router.handle(at(15_700), heard(50, BELOW, true)), []);
     assert_eq!(name(&router), "standby", "behind a member, and a candidate");
 }
@@ -292,7 +292,7 @@ fn a_foreign_master_is_left_alone_until_its_silence_whatever_members_say() {
 fn a_member_that_starts_beside_a_master_of_the_mesh_wants_the_lease_at_once() {
     for priority in [50, 0] {
         let mut router = router("listening", parameters());
-        assert_eq!(router.handle(at(10_100), heard(priority, BELOW, true)), [Want]);
+        assert_eq!(router.handle(at(10_100), heard(priority, BELOW, true)), [RequestLease]);
         assert_eq!(router.handle(at(10_200), Event::Granted), [SendAdvert, Announce(5)]);
     }
 }
@@ -302,7 +302,7 @@ fn what_was_followed_and_turns_out_to_be_a_member_is_one() {
     for priority in [50, 0] {
         let mut router = router("following", parameters());
         assert_eq!(router.handle(at(10_100), heard(50, PEER, true)), [], "another member");
-        assert_eq!(router.handle(at(10_200), heard(priority, LEGACY, true)), [Want]);
+        assert_eq!(router.handle(at(10_200), heard(priority, LEGACY, true)), [RequestLease]);
     }
 }
 
@@ -315,7 +315,7 @@ fn timed(change: impl FnOnce(&mut Timing)) -> Parameters {
 #[test]
 fn a_master_yields_without_priority_zero_and_speaks_no_more() {
     let mut router = router("master", parameters());
-    assert_eq!(router.handle(at(10_100), heard(101, PEER, false)), [Refuse, Yield]);
+    assert_eq!(router.handle(at(10_100), heard(101, PEER, false)), [WithdrawRequest, ReleaseLease]);
     assert_eq!(router.handle(at(10_101), Event::Revoked), []);
     assert_eq!(router.handle(at(11_100), Event::Tick), []);
 }
@@ -341,7 +341,7 @@ fn a_flood_of_lower_adverts_gets_four_answers_a_second() {
     }
     assert!((36..=44).contains(&sent), "{sent} adverts in 10 s");
     assert!((3..=7).contains(&bursts), "{bursts} bursts in 10 s");
-    assert_eq!(router.status().heard, 10_000);
+    assert_eq!(router.status().received, 10_000);
 }
 
 #[test]
@@ -369,7 +369,7 @@ fn any_event() -> impl Strategy<Value = Event> {
     let source = prop_oneof![Just(US), Just(PEER), Just(BELOW)];
     let heard = (any::<u8>(), 1..=4095u64, source, any::<bool>()).prop_map(|(priority, step, source, member)| {
         let interval = Duration::from_millis(10 * step);
-        Event::Heard { advert: Advert { priority, interval, addresses: vec![], checksum: Form::Plain }, source, member }
+        Event::AdvertisementReceived { advert: Advert { priority, interval, addresses: vec![], checksum: ChecksumMode::Plain }, source, member }
     });
     prop_oneof![
         4 => heard,
@@ -425,14 +425,14 @@ proptest! {
             let is_master = matches!(after.state, State::Master(_));
             for action in &actions {
                 match action {
-                    Want => wanted = true,
-                    Refuse => wanted = false,
-                    Yield => held = false,
+                    RequestLease => wanted = true,
+                    WithdrawRequest => wanted = false,
+                    ReleaseLease => held = false,
                     // A last word is one before it lets go.
                     SendAdvert => prop_assert!((is_master || was_master) && held),
                     Announce(_) => prop_assert!(is_master && held),
                     Resign => {
-                        let falls = before.state == State::Fault { resigns: true };
+                        let falls = before.state == State::Fault { resign_pending: true };
                         prop_assert!((was_master || falls) && !is_master && !held);
                     }
                 }
@@ -470,20 +470,20 @@ fn without_a_lease_whoever_is_master_keeps_the_addresses() {
     for state in ["listening", "following", "standby", "claiming"] {
         let legacy_peers = if state == "listening" || state == "following" { LegacyPeers::Any } else { nobody.clone() };
         let mut router = router(state, Parameters { legacy_peers, ..parameters() });
-        router.stand_alone(at(10_000), true);
+        router.set_unfenced(at(10_000), true);
         assert_eq!(router.next_deadline(), Some(at(13_000) + SECOND * 156 / 256), "{state}: it listens first");
         assert_eq!(router.handle(at(13_609), Event::Tick), []);
-        assert_eq!(router.handle(at(13_610), Event::Tick), [Want]);
+        assert_eq!(router.handle(at(13_610), Event::Tick), [RequestLease]);
         assert_eq!(name(&router), "claiming");
     }
     let parameters = Parameters { legacy_peers: nobody, ..parameters() };
     let mut router = router("master", parameters.clone());
-    router.stand_alone(at(10_000), true);
+    router.set_unfenced(at(10_000), true);
     assert_eq!(name(&router), "master");
     assert_eq!(router.handle(at(10_050), heard(255, US, false)), [], "an echo");
-    assert_eq!(router.handle(at(10_100), heard(1, PEER, true)), [Refuse, Yield], "it may have a lease");
+    assert_eq!(router.handle(at(10_100), heard(1, PEER, true)), [WithdrawRequest, ReleaseLease], "it may have a lease");
     assert_eq!(name(&router), "following");
-    assert_eq!(router.status().foreign, None, "a member is nobody's stranger");
+    assert_eq!(router.status().external_master, None, "a member is nobody's stranger");
     for tick in 1..20 {
         router.handle(at(10_100 + tick * 1000), heard(1, if tick < 10 { PEER } else { LEGACY }, false));
         assert_eq!(
@@ -492,16 +492,16 @@ fn without_a_lease_whoever_is_master_keeps_the_addresses() {
             "whoever it is, and for as long as it says so"
         );
     }
-    assert_eq!(router.status().foreign.map(|foreign| foreign.source), Some(LEGACY));
+    assert_eq!(router.status().external_master.map(|foreign| foreign.source), Some(LEGACY));
     let mut router = self::router("following", Parameters { legacy_peers: LegacyPeers::Any, ..parameters.clone() });
-    router.stand_alone(at(10_000), true);
+    router.set_unfenced(at(10_000), true);
     router.handle(at(10_100), heard(1, PEER, true));
-    router.stand_alone(at(11_000), false);
-    assert_eq!(router.handle(at(11_100), heard(1, PEER, true)), [Want], "one of the mesh again");
+    router.set_unfenced(at(11_000), false);
+    assert_eq!(router.handle(at(11_100), heard(1, PEER, true)), [RequestLease], "one of the mesh again");
     assert_eq!(name(&router), "standby");
     for state in ["init", "waiting", "falling", "fault"] {
         let mut router = self::router(state, parameters.clone());
-        router.stand_alone(at(10_000), true);
+        router.set_unfenced(at(10_000), true);
         assert_eq!(name(&router), state);
     }
 }

@@ -1,8 +1,8 @@
 //! What an event means to a router: whose advert it is, and whether its sender may be MASTER beside us.
 
 use super::super::advert::Advert;
-use super::{Event, Foreign, Parameters, Router, Stance, State};
-use hamesh_fencing::clock::Moment;
+use super::{Event, ExternalMaster, Parameters, Router, BackupState, State};
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::ConfirmedHolder;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub(super) enum Input {
 }
 
 impl Router {
-    pub(super) fn weigh(&mut self, now: Moment, event: Event) -> Input {
+    pub(super) fn weigh(&mut self, now: LeaseInstant, event: Event) -> Input {
         match event {
             Event::Start { resumed: false } => Input::Start,
             Event::Start { resumed: true } => Input::Resume,
@@ -47,9 +47,9 @@ impl Router {
             Event::LinkUp => Input::LinkUp,
             Event::Stop => Input::Stop,
             Event::Announce => Input::Announce,
-            Event::MemberHolds { holder, source } if self.is_last_master(now, holder, source) => Input::MemberHolds,
-            Event::MemberHolds { .. } | Event::Elected(_) => Input::Stranger,
-            Event::Heard { advert, source, member } => {
+            Event::HolderConfirmed { holder, source } if self.is_last_master(now, holder, source) => Input::MemberHolds,
+            Event::HolderConfirmed { .. } | Event::KeepalivedMaster(_) => Input::Stranger,
+            Event::AdvertisementReceived { advert, source, member } => {
                 self.heard += 1;
                 let lower = self.is_lower(&advert, source);
                 match (member, advert.priority) {
@@ -66,18 +66,18 @@ impl Router {
     }
 
     /// Whether no other router can have become MASTER after `holder`.
-    fn is_last_master(&self, now: Moment, holder: ConfirmedHolder, source: Option<IpAddr>) -> bool {
+    fn is_last_master(&self, now: LeaseInstant, holder: ConfirmedHolder, source: Option<IpAddr>) -> bool {
         if self.alone || holder.age > now.since(self.listening_since) {
             return false;
         }
-        let State::Backup { stance: Stance::Following(master), .. } = self.state else { return true };
+        let State::Backup { substate: BackupState::Following(master), .. } = self.state else { return true };
         match source {
             Some(source) => source == master,
             // The advertisement arrived before gossip delivered the holder's address.
             None => self.foreign.is_some_and(|last| {
                 last.source == master
                     && Some(last.priority) == holder.priority
-                    && holder.age <= now.since(last.heard_at)
+                    && holder.age <= now.since(last.received_at)
             }),
         }
     }
@@ -90,23 +90,23 @@ impl Router {
             || advert.priority == priority && source < own && matches!(self.state, State::Master(_))
     }
 
-    fn weigh_alone(&mut self, now: Moment, advert: &Advert, source: IpAddr, member: bool) -> Input {
+    fn weigh_alone(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr, member: bool) -> Input {
         match advert.priority {
             _ if source == self.parameters.source => Input::Stranger,
             0 => Input::Resigned(advert.interval),
             priority => {
                 if !member {
-                    self.foreign = Some(Foreign { source, priority, obeyed: true, heard_at: now });
+                    self.foreign = Some(ExternalMaster { source, priority, accepted: true, received_at: now });
                 }
                 Input::Higher(advert.interval, source)
             }
         }
     }
 
-    fn weigh_foreign(&mut self, now: Moment, advert: &Advert, source: IpAddr) -> Input {
-        let obeyed = self.parameters.legacy_peers.obeys(source);
+    fn weigh_foreign(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr) -> Input {
+        let obeyed = self.parameters.legacy_peers.accepts(source);
         if advert.priority > 0 {
-            self.foreign = Some(Foreign { source, priority: advert.priority, obeyed, heard_at: now });
+            self.foreign = Some(ExternalMaster { source, priority: advert.priority, accepted: obeyed, received_at: now });
         }
         // Our own address: an echo or a thief, and nothing to weigh.
         if !obeyed || source == self.parameters.source {

@@ -77,7 +77,7 @@ fn advert_socket(host: &Host, number: u16, vrids: Option<u8>) -> Result<Socket> 
 
 fn measure_gaps(mut socket: Socket, end: Instant) -> Result<Vec<Duration>> {
     // Keeps this thread's scheduling delays out of the results.
-    sys::run_in_real_time(sys::PRIORITY).ok();
+    sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY).ok();
     let (mut last, mut gaps) = (BTreeMap::new(), Vec::new());
     let mut packet = [0; 2048];
     loop {

@@ -6,7 +6,7 @@ use futures_util::TryStreamExt;
 use hamesh_lab::cluster::Cluster;
 use hamesh_lab::host::{Host, Process, link_index};
 use hamesh_lab::legacy;
-use hamesh_lab::scene::Scene;
+use hamesh_lab::scene::Topology;
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth};
 use std::fmt::Write;
@@ -61,12 +61,12 @@ async fn list_vips(handle: &Handle) -> Result<Vec<AddressMessage>> {
 }
 
 pub struct Network {
-    scene: Scene,
+    scene: Topology,
 }
 
 impl Network {
     pub fn new(dir: &Path) -> Result<Self> {
-        let network = Self { scene: Scene::set(dir, 1)? };
+        let network = Self { scene: Topology::new(dir, 1)? };
         for number in 0..LANS {
             network.connect(0, 1, number)?;
             // lb3 is not a candidate, but shares the configuration and therefore needs the interfaces.
@@ -90,8 +90,8 @@ impl Network {
             handle.link().change(moved).execute().await.context("moving the veth peer")
         })?;
         for (host, fourth) in [(one, 1), (other, 2)] {
-            host.set_up(&lan(number), true)?;
-            host.address(&lan(number), address(number, 0, fourth), 16)?;
+            host.set_link_up(&lan(number), true)?;
+            host.add_address(&lan(number), address(number, 0, fourth), 16)?;
         }
         Ok(())
     }
@@ -137,7 +137,7 @@ impl Network {
     }
 
     pub fn keepalived(&self, number: usize, size: Size) -> Result<Process> {
-        let program = legacy::keepalived().context("keepalived is not installed")?;
+        let program = legacy::find_program_path().context("keepalived is not installed")?;
         let mut text = "global_defs {\n vrrp_version 3\n}\n".to_owned();
         for (on, vrid) in size.all() {
             let addresses: String = vips(on, vrid).map(|vip| format!("  {vip}/32\n")).collect();
@@ -151,9 +151,9 @@ impl Network {
             )?;
         }
         let host = self.host(number);
-        let file = legacy::configuration_of(host);
+        let file = legacy::config_path(host);
         fs::write(&file, text).with_context(|| file.display().to_string())?;
-        legacy::run(host, &program)
+        legacy::run_vrrp_only(host, &program)
     }
 
     pub fn capture_adverts(&self, window: Duration, size: Size) -> Result<AdvertStats> {

@@ -133,7 +133,7 @@ fn slow_disks(fixture: &mut Fixture, nodes: &[usize]) -> Result<()> {
         for (&node, disk) in nodes.iter().zip(&disks) {
             let device = run(&["findmnt", "-n", "-o", "MAJ:MIN"], &[&disk.mount_point])?;
             group.set("blkio.throttle.write_iops_device", &format!("{} {SLOW_WRITES_PER_SECOND}", device.trim()))?;
-            group.add(fixture.cluster.running(node)?)?;
+            group.add(fixture.cluster.process(node)?)?;
         }
         let start = Instant::now();
         group.write_synchronously(&disks[0].mount_point.join("probe"), 2 * SLOW_WRITES_PER_SECOND)?;
@@ -189,7 +189,7 @@ fn failed_holder_disk(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
 
 fn failed_leader_disk(fixture: &mut Fixture) -> Result<()> {
     fail_disk(fixture, WITNESS, Trigger::Move, |fixture| {
-        let is_director = |name: &str| fixture.scene.director(name).is_some();
+        let is_director = |name: &str| fixture.scene.director_index(name).is_some();
         fixture
             .cluster
             .wait(LB1, "a new leader", |status| status.cluster.leader.as_deref().is_some_and(is_director))?;
@@ -227,7 +227,7 @@ fn power_loss(fixture: &mut Fixture) -> Result<()> {
     fixture.expect_silence_after(DEFAULT_LEASE)?;
     disks.iter().try_for_each(|disk| disk.remount("rw"))?;
     NODES.into_iter().try_for_each(|node| fixture.cluster.start(node, &[]))?;
-    fixture.cluster.whole()?;
+    fixture.cluster.wait_all_connected()?;
     fixture.unpin_vip()?;
     fixture.wait_healthy()?;
     let after = fixture.grant(LB1)?;
@@ -270,7 +270,7 @@ fn damaged_store(fixture: &mut Fixture) -> Result<()> {
 fn expect_start_fails(fixture: &mut Fixture, message: &str) -> Result<()> {
     let offset = fixture.log(LB3).len();
     fixture.cluster.start(LB3, &[])?;
-    let exit = fixture.cluster.process(LB3)?.wait(TIMEOUT)?.context("the daemon did not refuse to start")?;
+    let exit = fixture.cluster.process_mut(LB3)?.wait(TIMEOUT)?.context("the daemon did not refuse to start")?;
     let log = fixture.log(LB3).split_off(offset);
     ensure!(!exit.success() && log.contains(message), "expected a failure with `{message}`, got {exit}: {log}");
     Ok(())

@@ -6,10 +6,10 @@ pub use crate::testbed::{LB1, LB2, LB3};
 use crate::vrrp::{ensure_no_director_overlap, ensure_owned_since};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, GROUP, WITNESS, cluster_toml};
-use hamesh_lab::frame::Kind;
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::Dialect;
-use hamesh_lab::scene::{PRIORITIES, Scene};
+use hamesh_lab::legacy::VrrpVariant;
+use hamesh_lab::scene::{PRIORITIES, Topology};
 use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
@@ -32,7 +32,7 @@ pub const TRACK_FAULT: i16 = -254;
 
 /// A `cluster.toml` with one VIP group and the default lease.
 pub fn default_config() -> String {
-    cluster_toml(Dialect::V3, &PRIORITIES)
+    cluster_toml(VrrpVariant::V3, &PRIORITIES)
 }
 
 /// A `cluster.toml` whose lease outlasts a restart of the daemon, even on an overloaded machine.
@@ -97,7 +97,7 @@ pub struct Grant {
 /// A cluster on its test network. Initially [`LB1`] holds the VIP and the witness is the Raft leader.
 pub struct Fixture {
     pub cluster: Cluster,
-    pub scene: Scene,
+    pub scene: Topology,
     created: Instant,
     expiry_expected: Option<bool>,
 }
@@ -105,7 +105,7 @@ pub struct Fixture {
 impl Fixture {
     pub fn start(dir: &Path, config: &str) -> Result<Self> {
         let created = Instant::now();
-        let scene = Scene::set(dir, seed()?)?;
+        let scene = Topology::new(dir, seed()?)?;
         let cluster = Cluster::form(&scene, hamesh(), config, |_| {}).context("forming the cluster")?;
         let fixture = Self { cluster, scene, created, expiry_expected: None };
         fixture.wait_leader(WITNESS)?;
@@ -118,7 +118,7 @@ impl Fixture {
         let start = Instant::now();
         let result = scenario(&mut self).and_then(|()| {
             let end = Instant::now();
-            let outage = self.scene.observer.longest_gap(start, end).max(self.scene.clients[1].0.outage(start, end));
+            let outage = self.scene.observer.longest_gap(start, end).max(self.scene.clients[1].0.longest_outage(start, end));
             report_latency("longest outage", outage);
             self.recover().context("recovering after the fault")
         });
@@ -157,7 +157,7 @@ impl Fixture {
     /// Starts stopped daemons, resumes frozen ones, and waits until the VIP is back on [`LB1`].
     pub fn recover(&mut self) -> Result<()> {
         for node in NODES {
-            if self.cluster.runs(node) {
+            if self.cluster.is_running(node) {
                 self.cluster.thaw(node)?;
             } else {
                 self.cluster.start(node, &[])?;
@@ -168,7 +168,7 @@ impl Fixture {
 
     /// Waits until all nodes are connected, every director could take the VIP, and [`LB1`] serves it.
     pub fn wait_healthy(&self) -> Result<()> {
-        self.cluster.whole()?;
+        self.cluster.wait_all_connected()?;
         self.cluster.wait(LB1, "every director to be a candidate", |status| {
             status.vip().is_some_and(|vip| vip.candidates.len() == PRIORITIES.len())
         })?;
@@ -187,7 +187,7 @@ impl Fixture {
     pub fn expect_silence_after(&self, gate_timeout: Duration) -> Result<()> {
         let deadline = Instant::now() + gate_timeout;
         holds_for(gate_timeout * 2, || {
-            let answer = self.scene.observer.first_answer(deadline, |_| true);
+            let answer = self.scene.observer.first_reply(deadline, |_| true);
             ensure!(answer.is_none(), "the VIP was answered after the gate's deadline");
             Ok(())
         })
@@ -270,17 +270,17 @@ impl Fixture {
 
     /// Cuts `node` off the mesh network until the returned fault is dropped.
     pub fn isolate(&self, node: usize) -> Fault {
-        self.scene.mesh.cut(&[self.scene.mesh_port(node)], &self.scene.mesh_without(node), Kind::Any)
+        self.scene.mesh.cut(&[self.scene.mesh_port(node)], &self.scene.mesh_ports_except(node), FrameFilter::Any)
     }
 
     /// Blocks one UDP port of `node` on the mesh network, in both directions.
     pub fn block_port(&self, node: usize, port: u16) -> Fault {
-        self.scene.mesh.cut(&[self.scene.mesh_port(node)], &self.scene.mesh_without(node), Kind::Udp(port))
+        self.scene.mesh.cut(&[self.scene.mesh_port(node)], &self.scene.mesh_ports_except(node), FrameFilter::Udp(port))
     }
 
     /// Drops all LAN frames to and from `director`. Its carrier stays up.
     pub fn cut_lan(&self, director: usize) -> Fault {
-        self.scene.lan.cut(&[self.scene.directors[director].lan], &self.scene.lan_without(director, &[]), Kind::Any)
+        self.scene.lan.cut(&[self.scene.directors[director].lan], &self.scene.lan_ports_except(director, &[]), FrameFilter::Any)
     }
 
     /// Reloads each director with [`default_config`] plus a tracked file of its own.
@@ -343,5 +343,5 @@ impl Drop for Fixture {
 
 /// Ends a network fault, once it has affected at least one frame.
 pub fn heal(fault: Fault) -> Result<()> {
-    wait_until("the fault to affect a frame", || fault.harmed() > 0)
+    wait_until("the fault to affect a frame", || fault.affected_frames() > 0)
 }

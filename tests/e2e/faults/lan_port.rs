@@ -6,10 +6,10 @@ use crate::testbed::{LB1, LB2, Testbed, base_config, ip};
 use crate::vrrp::{V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, dialect_name};
 use anyhow::Result;
 use hamesh_lab::cluster::{Cluster, WITNESS};
-use hamesh_lab::frame::Kind;
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::Dialect;
-use hamesh_lab::scene::{Scene, routers};
+use hamesh_lab::legacy::VrrpVariant;
+use hamesh_lab::scene::{Topology, router_addresses};
 use hamesh_lab::switch::{Fault, Switch};
 use hamesh_lab::wait::wait_until;
 use hamesh_lab::{LAN_NIC, PREFIX};
@@ -39,8 +39,8 @@ fn case(name: &str, body: impl FnOnce(&Path) -> Result<()> + 'static) -> TestCas
 }
 
 /// A network whose clients resolve the VIP once, like a router with a long ARP timeout.
-fn network(dir: &Path, dialect: Dialect) -> Result<Scene> {
-    let scene = Scene::set_for(dir, 1, dialect.vip().0, Duration::from_millis(10))?;
+fn network(dir: &Path, dialect: VrrpVariant) -> Result<Topology> {
+    let scene = Topology::with_vip(dir, 1, dialect.vip().0, Duration::from_millis(10))?;
     for (client, _) in &scene.clients {
         for table in ["arp_cache", "ndisc_cache"] {
             ip(client.host(), &format!("ntable change name {table} dev {LAN_NIC} delay_probe 3600000"))?;
@@ -49,17 +49,17 @@ fn network(dir: &Path, dialect: Dialect) -> Result<Scene> {
     Ok(scene)
 }
 
-fn start(dir: &Path, dialect: Dialect) -> Result<Testbed> {
+fn start(dir: &Path, dialect: VrrpVariant) -> Result<Testbed> {
     form(network(dir, dialect)?, &base_config(dialect))
 }
 
 /// The other nodes join after the clients have resolved the VIP, so only lb1 knows the clients.
-fn form(scene: Scene, config: &str) -> Result<Testbed> {
+fn form(scene: Topology, config: &str) -> Result<Testbed> {
     let config = format!("{config}legacy_peers = []\n");
     Testbed::new(scene, "lb1", |scene| {
-        let mut cluster = Cluster::found(scene, hamesh(), &config, &mut |_| {})?;
+        let mut cluster = Cluster::bootstrap(scene, hamesh(), &config, &mut |_| {})?;
         scene.wait_owner("lb1")?;
-        [LB2, WITNESS].into_iter().try_for_each(|node| cluster.admit(node, &mut |_| {}))?;
+        [LB2, WITNESS].into_iter().try_for_each(|node| cluster.join(node, &mut |_| {}))?;
         cluster.wait(LB2, "three voters and two candidates", |status| {
             status.nodes.iter().filter(|node| node.voter).count() == 3
                 && status.vip().is_some_and(|vip| vip.candidates.len() == 2)
@@ -68,20 +68,20 @@ fn form(scene: Scene, config: &str) -> Result<Testbed> {
     })
 }
 
-fn cut_holder(scene: &Scene) -> Fault {
-    scene.lan.cut(&[scene.directors[LB1].lan], &scene.lan_without(LB1, &[]), Kind::Any)
+fn cut_holder(scene: &Topology) -> Fault {
+    scene.lan.cut(&[scene.directors[LB1].lan], &scene.lan_ports_except(LB1, &[]), FrameFilter::Any)
 }
 
-fn cut_sending(scene: &Scene) -> Fault {
-    scene.lan.cut_one_way(&[scene.directors[LB1].lan], &scene.lan_without(LB1, &[]), Kind::Any)
+fn cut_sending(scene: &Topology) -> Fault {
+    scene.lan.cut_one_way(&[scene.directors[LB1].lan], &scene.lan_ports_except(LB1, &[]), FrameFilter::Any)
 }
 
-fn cut_receiving(scene: &Scene) -> Fault {
-    scene.lan.cut_one_way(&scene.lan_without(LB1, &[]), &[scene.directors[LB1].lan], Kind::Any)
+fn cut_receiving(scene: &Topology) -> Fault {
+    scene.lan.cut_one_way(&scene.lan_ports_except(LB1, &[]), &[scene.directors[LB1].lan], FrameFilter::Any)
 }
 
 /// After the takeover lb1 is a standby with a dead port and the higher priority. It must wait for the repair.
-fn expect_takeover(bed: &Testbed, inject: fn(&Scene) -> Fault) -> Result<()> {
+fn expect_takeover(bed: &Testbed, inject: fn(&Topology) -> Fault) -> Result<()> {
     bed.ensure_keeps_vip("lb1", Instant::now())?;
     let fault = inject(&bed.scene);
     bed.wait_failover("lb2", "takeover")?;
@@ -114,19 +114,19 @@ fn bridged_guests(dir: &Path) -> Result<()> {
 }
 
 /// Moves the director's address to a bridge. The guest is its default gateway, and so the first host to be probed.
-fn add_bridge_with_guest(scene: &Scene, director: usize, number: u8) -> Result<(Host, Switch)> {
-    let (host, address) = (&scene.directors[director].host, routers(false).1[director]);
+fn add_bridge_with_guest(scene: &Topology, director: usize, number: u8) -> Result<(Host, Switch)> {
+    let (host, address) = (&scene.directors[director].host, router_addresses(false).1[director]);
     let guest = Host::new(&format!("guest{number}"), &scene.dir)?;
     let (cable, guest_address) = (Switch::new(guest.name(), 1, None)?, Ipv4Addr::new(10, 77, 0, number));
     cable.attach(host, "guest", [2, 0, 10, 77, 2, number])?;
     cable.attach(&guest, LAN_NIC, [2, 0, 10, 77, 0, number])?;
-    guest.address(LAN_NIC, guest_address, PREFIX)?;
+    guest.add_address(LAN_NIC, guest_address, PREFIX)?;
     host.remove_address(LAN_NIC, address)?;
     ip(host, "link add br0 up type bridge")?;
     for port in [LAN_NIC, "guest"] {
         ip(host, &format!("link set {port} master br0 up"))?;
     }
-    host.address("br0", address, PREFIX)?;
+    host.add_address("br0", address, PREFIX)?;
     ip(host, &format!("route add default via {guest_address}"))?;
     wait_until("the guest to reply", || {
         let entry = host.bash(&format!("echo > /dev/udp/{guest_address}/9; ip neighbour show {guest_address}"));
@@ -138,7 +138,7 @@ fn add_bridge_with_guest(scene: &Scene, director: usize, number: u8) -> Result<(
 fn even_split(dir: &Path) -> Result<()> {
     let bed = start(dir, V3)?;
     let side = [bed.scene.directors[LB1].lan, bed.scene.clients[0].1];
-    let split = bed.scene.lan.cut(&side, &bed.scene.lan_without(LB1, &side), Kind::Any);
+    let split = bed.scene.lan.cut(&side, &bed.scene.lan_ports_except(LB1, &side), FrameFilter::Any);
     expect_warning_without_move(&bed, "lb1", "lb2")?;
     heal(split)?;
     bed.cluster.wait(LB2, "no warning", |status| !status.warnings.iter().any(|text| text.contains("on the LAN")))?;

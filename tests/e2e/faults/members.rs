@@ -59,7 +59,7 @@ fn remove_and_rejoin(fixture: &mut Fixture) -> Result<()> {
     })?;
     heal(partition)?;
     let status = fixture.cluster.wait(LB2, "a refused connection", |status| {
-        status.nodes.iter().any(|node| node.why.as_ref().is_some_and(|reason| reason.contains("is not a member")))
+        status.nodes.iter().any(|node| node.reason.as_ref().is_some_and(|reason| reason.contains("is not a member")))
     })?;
     let fenced = !status.cluster.quorum && status.vip().is_none_or(|vip| vip.gate != "open");
     ensure!(fenced, "the removed node reports a quorum or an open gate: {status:?}");
@@ -68,7 +68,7 @@ fn remove_and_rejoin(fixture: &mut Fixture) -> Result<()> {
 
     let partition = fixture.isolate(LB3);
     wait_unreachable(fixture, "lb3")?;
-    fixture.cluster.admit(LB2, &mut |_| {})?;
+    fixture.cluster.join(LB2, &mut |_| {})?;
     heal(partition)?;
     fixture.wait_healthy()
 }

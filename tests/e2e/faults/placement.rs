@@ -61,9 +61,9 @@ fn wait_failback(fixture: &Fixture, start: Instant) -> Result<Duration> {
 /// Takes the holder's link down until the VIP has moved, and returns the time from link down to failback.
 fn flap_link(fixture: &Fixture) -> Result<Duration> {
     let start = Instant::now();
-    fixture.host(LB1).set_up(LAN_NIC, false)?;
+    fixture.host(LB1).set_link_up(LAN_NIC, false)?;
     fixture.wait_owner(LB2)?;
-    fixture.host(LB1).set_up(LAN_NIC, true)?;
+    fixture.host(LB1).set_link_up(LAN_NIC, true)?;
     wait_failback(fixture, start)
 }
 
@@ -92,7 +92,7 @@ fn failed_claim(fixture: &mut Fixture) -> Result<()> {
     ensure!(start.elapsed() >= backoff, "five claims in {:?}: the director does not back off", start.elapsed());
     fixture.wait_warning(LB1, &["could not be claimed here"])?;
     fixture.wait_owner(LB2)?;
-    let answered = fixture.scene.observer.first_answer(start, |host| host == "lb1");
+    let answered = fixture.scene.observer.first_reply(start, |host| host == "lb1");
     ensure!(answered.is_none(), "lb1 answered although its claim failed");
     stop_and_set_ipv6(fixture, true)
 }

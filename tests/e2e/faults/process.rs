@@ -7,7 +7,7 @@ use super::fixture::{
 use crate::harness::TestCase;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::WITNESS;
-use hamesh_lab::frame::Kind;
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::wait::{TIMEOUT, wait_until};
 use hamesh_lab::{LAN_NIC, VIP};
 use nix::sys::signal::Signal;
@@ -66,7 +66,7 @@ fn new_standby(fixture: &mut Fixture) -> Result<()> {
     let _no_advertisements = fixture.scene.lan.cut_one_way(
         &[fixture.scene.directors[LB1].lan],
         &[fixture.scene.directors[LB2].lan],
-        Kind::Vrrp,
+        FrameFilter::Vrrp,
     );
     fixture.cluster.stop(LB2)?;
     fixture.write_config(LB2, &edit(&rare_advertisements(), "legacy_peers = []\n", ""))?;
@@ -90,13 +90,13 @@ fn kill_holder(fixture: &mut Fixture) -> Result<()> {
 
 fn freeze_holder(fixture: &mut Fixture) -> Result<()> {
     fixture.expect_failover(|fixture| fixture.cluster.freeze(LB1))?;
-    let state = fixture.cluster.running(LB1)?.state();
+    let state = fixture.cluster.process(LB1)?.state();
     ensure!(state == Some('T'), "the daemon did not stay frozen: its state is {state:?}");
     Ok(())
 }
 
 fn freeze_with_second_interface(fixture: &mut Fixture) -> Result<()> {
-    fixture.scene.lan.plug(fixture.scene.directors[LB1].second, true);
+    fixture.scene.lan.set_plugged(fixture.scene.directors[LB1].second_lan, true);
     freeze_holder(fixture)
 }
 
@@ -115,7 +115,7 @@ fn freeze_after_flush(fixture: &mut Fixture) -> Result<()> {
 /// Depending on the delay, SIGTERM reaches the daemon before or after its exec.
 fn stop_during_restart(fixture: &mut Fixture) -> Result<()> {
     for delay in [0, 40, 80, 120, 160, 300].map(Duration::from_millis) {
-        fixture.cluster.running(LB1)?.signal(Signal::SIGUSR2)?;
+        fixture.cluster.process(LB1)?.signal(Signal::SIGUSR2)?;
         sleep(delay);
         fixture.cluster.stop(LB1).with_context(|| format!("stopping {delay:?} after SIGUSR2"))?;
         fixture.wait_owner(LB2)?;
@@ -128,7 +128,7 @@ fn restart_in_place(fixture: &mut Fixture, times: u32) -> Result<()> {
     fixture.expect_undisturbed(|fixture| {
         for _ in 0..times {
             fixture.cluster.restart(LB1)?;
-            fixture.cluster.wait_whole(LB1)?;
+            fixture.cluster.wait_connected(LB1)?;
         }
         outlast_long_lease(fixture)
     })
@@ -220,12 +220,12 @@ fn kill_during_claim(fixture: &mut Fixture, point: &str) -> Result<()> {
 fn kill_during_release(fixture: &mut Fixture, point: &str) -> Result<()> {
     restart_with_variable(fixture, "HAMESH_KILL_POINT", point)?;
     fixture.wait_healthy()?;
-    fixture.cluster.running(LB1)?.signal(Signal::SIGTERM)?;
+    fixture.cluster.process(LB1)?.signal(Signal::SIGTERM)?;
     expect_crash_and_takeover(fixture)
 }
 
 fn expect_crash_and_takeover(fixture: &mut Fixture) -> Result<()> {
-    let exit = fixture.cluster.process(LB1)?.wait(TIMEOUT)?.context("the kill point was not reached")?;
+    let exit = fixture.cluster.process_mut(LB1)?.wait(TIMEOUT)?.context("the kill point was not reached")?;
     ensure!(exit.signal() == Some(libc::SIGKILL), "the daemon ended with {exit}, not at the kill point");
     fixture.cluster.wait(LB2, "the session of lb1 to end", |status| {
         status.vip().is_some_and(|vip| vip.candidates.iter().all(|candidate| candidate.node != "lb1"))

@@ -6,7 +6,7 @@ use FaultKind::*;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::{MESH_PORT, WITNESS};
-use hamesh_lab::frame::Kind;
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::wait_for;
 use nix::sys::signal::Signal;
@@ -57,7 +57,7 @@ fn random_faults(fixture: &mut Fixture) -> Result<()> {
     for round in 0..ROUNDS {
         // A round starts before the cluster has recovered from the previous one.
         let status = fixture.cluster.wait(WITNESS, "the admin socket", |_| true)?;
-        let holder = status.vip().and_then(|vip| fixture.cluster.number(vip.holder.as_deref()?)).unwrap_or(LB1);
+        let holder = status.vip().and_then(|vip| fixture.cluster.index_of(vip.holder.as_deref()?)).unwrap_or(LB1);
         let faults = [(&MESH_FAULTS[..], WITNESS), (&DIRECTOR_FAULTS[..], LB3)].map(|(kinds, last_node)| {
             let (kind, any_node) = (kinds[random.usize(..kinds.len())], random.usize(LB1..=last_node));
             (kind, if random.bool() { holder } else { any_node })
@@ -90,7 +90,7 @@ fn has_quorum(fixture: &Fixture, faults: &[(FaultKind, usize)]) -> Result<bool> 
 
 fn wait_served(fixture: &Fixture, faults: &[(FaultKind, usize)]) -> Result<()> {
     wait_for("a usable director to serve the clients", || {
-        let owner = fixture.scene.settled(STEADY_WINDOW, Duration::ZERO)?;
+        let owner = fixture.scene.wait_stable_service(STEADY_WINDOW, Duration::ZERO)?;
         let unusable =
             faults.iter().any(|(kind, node)| kind.prevents_serving() && fixture.cluster.name(*node) == owner);
         ensure!(!unusable, "the VIP is still on {owner}");
@@ -104,7 +104,7 @@ fn inject(fixture: &mut Fixture, kind: FaultKind, node: usize) -> Result<Option<
     match kind {
         Isolated => return Ok(Some(fixture.isolate(node))),
         CannotSend => {
-            return Ok(Some(scene.mesh.cut_one_way(&[scene.mesh_port(node)], &scene.mesh_without(node), Kind::Any)));
+            return Ok(Some(scene.mesh.cut_one_way(&[scene.mesh_port(node)], &scene.mesh_ports_except(node), FrameFilter::Any)));
         }
         LossyMesh => return Ok(Some(scene.mesh.lossy(&scene.mesh_ports(), 300))),
         RaftPortBlocked => return Ok(Some(fixture.block_port(node, MESH_PORT))),
@@ -115,9 +115,9 @@ fn inject(fixture: &mut Fixture, kind: FaultKind, node: usize) -> Result<Option<
         Restarted => {
             // SIGUSR2 would end a process that has not installed its signal handlers yet.
             fixture.cluster.wait(node, "the admin socket", |_| true)?;
-            fixture.cluster.running(node)?.signal(Signal::SIGUSR2)?;
+            fixture.cluster.process(node)?.signal(Signal::SIGUSR2)?;
         }
-        LinkDown => fixture.host(node).set_up(LAN_NIC, false)?,
+        LinkDown => fixture.host(node).set_link_up(LAN_NIC, false)?,
         TrackerFault => fixture.set_tracker(node, TRACK_FAULT)?,
     }
     Ok(None)
@@ -127,7 +127,7 @@ fn repair(fixture: &mut Fixture, kind: FaultKind, node: usize) -> Result<()> {
     match kind {
         Frozen => fixture.cluster.thaw(node),
         Killed => fixture.cluster.start(node, &[]),
-        LinkDown => fixture.host(node).set_up(LAN_NIC, true),
+        LinkDown => fixture.host(node).set_link_up(LAN_NIC, true),
         TrackerFault => fixture.set_tracker(node, 0),
         Isolated | CannotSend | LossyMesh | RaftPortBlocked | LeasePortBlocked | LanFailure | Restarted => Ok(()),
     }

@@ -83,7 +83,7 @@ fn changed_settings(fixture: &mut Fixture) -> Result<()> {
     for (config, priority) in [(&changed, 210), (&original, 200)] {
         let start = Instant::now();
         fixture.write_config(LB1, config)?;
-        fixture.cluster.running(LB1)?.signal(Signal::SIGHUP)?;
+        fixture.cluster.process(LB1)?.signal(Signal::SIGHUP)?;
         wait_until("advertisements with the reloaded priority", || {
             let adverts = fixture.scene.observer.adverts(start, Instant::now());
             adverts.iter().filter(|advert| advert.header.priority == priority).count() >= 2
@@ -97,7 +97,7 @@ fn changed_settings(fixture: &mut Fixture) -> Result<()> {
     );
     for (config, present) in [(&with_static, true), (&original, false)] {
         fixture.write_config(LB1, config)?;
-        fixture.cluster.begins_anew(LB1, |cluster| cluster.command(LB1, &["reload"]).map(drop))?;
+        fixture.cluster.restart_with(LB1, |cluster| cluster.command(LB1, &["reload"]).map(drop))?;
         fixture.wait_address(LB1, STATIC, present)?;
     }
     Ok(())
@@ -143,7 +143,7 @@ fn rolling_restart(fixture: &mut Fixture) -> Result<()> {
         fixture.write_config(node, &one_group(&[FIRST, SECOND]))?;
         fixture.cluster.stop(node)?;
         fixture.cluster.start(node, &[])?;
-        fixture.cluster.whole()?;
+        fixture.cluster.wait_all_connected()?;
     }
     fixture.wait_address(LB1, SECOND, true)
 }

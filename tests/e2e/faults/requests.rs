@@ -4,7 +4,7 @@ use super::admin::AdminConnection;
 use super::fixture::{Fixture, LB1, harmless_scenario};
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
-use hamesh_lab::metrics::{METRICS, metrics};
+use hamesh_lab::metrics::{METRICS_ADDRESS, metrics};
 use hamesh_lab::wait::wait_until;
 use nix::sys::signal::Signal;
 use std::fs;
@@ -21,9 +21,9 @@ pub fn cases() -> Vec<TestCase> {
 }
 
 fn idle_metrics_clients(fixture: &mut Fixture) -> Result<()> {
-    let descriptors = format!("/proc/{}/fd", fixture.cluster.running(LB1)?.id());
+    let descriptors = format!("/proc/{}/fd", fixture.cluster.process(LB1)?.id());
     let before = fs::read_dir(&descriptors)?.count();
-    let connect = || (0..IDLE_CONNECTIONS).map(|_| Ok(TcpStream::connect(METRICS)?)).collect();
+    let connect = || (0..IDLE_CONNECTIONS).map(|_| Ok(TcpStream::connect(METRICS_ADDRESS)?)).collect();
     let _idle: Vec<TcpStream> = fixture.host(LB1).netns().run(connect)?;
     fixture.cluster.command(LB1, &["token"])?;
     // This scrape is accepted after all idle connections.
@@ -56,7 +56,7 @@ fn invalid_requests(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn send_sigusr1(fixture: &mut Fixture) -> Result<()> {
-    fixture.cluster.running(LB1)?.signal(Signal::SIGUSR1)?;
+    fixture.cluster.process(LB1)?.signal(Signal::SIGUSR1)?;
     wait_until("the log line", || fixture.log(LB1).contains("SIGUSR1 ignored"))?;
     fixture.wait_healthy()
 }

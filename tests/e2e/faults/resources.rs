@@ -41,7 +41,7 @@ fn cpu_quota(fixture: &mut Fixture) -> Result<()> {
     // Only kernels with real-time group scheduling have this file. They refuse real-time threads without a budget.
     group.set("cpu.rt_runtime_us", "50000").ok();
     let busy_loop = start_busy_loop(fixture)?;
-    group.add(fixture.cluster.running(LB1)?)?;
+    group.add(fixture.cluster.process(LB1)?)?;
     group.add(&busy_loop)?;
     sleep(SOAK_DURATION);
     let stat = group.get("cpu.stat")?;
@@ -57,7 +57,7 @@ fn busy_machine(fixture: &mut Fixture) -> Result<()> {
 
 fn frozen_cgroup(fixture: &mut Fixture) -> Result<()> {
     let group = Cgroup::new(cgroup::FREEZER)?;
-    group.add(fixture.cluster.running(LB1)?)?;
+    group.add(fixture.cluster.process(LB1)?)?;
     fixture.expect_failover(|_| group.set("freezer.state", "FROZEN"))?;
     ensure!(group.get("freezer.state")? == "FROZEN", "the cgroup did not stay frozen");
     group.set("freezer.state", "THAWED")
@@ -68,7 +68,7 @@ fn memory_pressure(fixture: &mut Fixture) -> Result<()> {
     let group = Cgroup::new(cgroup::MEMORY)?;
     fixture.cluster.stop(LB1)?;
     fixture.cluster.start(LB1, &[])?;
-    group.add(fixture.cluster.running(LB1)?)?;
+    group.add(fixture.cluster.process(LB1)?)?;
     fixture.wait_healthy()?;
     fixture.expect_undisturbed(|fixture| {
         let used: u64 = group.get("memory.usage_in_bytes")?.parse()?;

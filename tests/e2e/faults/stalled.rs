@@ -5,7 +5,7 @@ use crate::harness::{TestCase, report_latency};
 use anyhow::Result;
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::{GROUP, MESH_PORT, WITNESS};
-use hamesh_lab::frame::Kind;
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::{holds_for, wait_until};
 use std::time::Instant;
@@ -59,11 +59,11 @@ pub fn expect_handover(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
     let start = Instant::now();
     let _lan_fault = apply(fixture, trigger)?;
     fixture.wait_owner(LB2)?;
-    if let Some(answer) = fixture.scene.observer.first_answer(start, |host| host == "lb2") {
+    if let Some(answer) = fixture.scene.observer.first_reply(start, |host| host == "lb2") {
         report_latency("handover", answer - start);
     }
     match trigger {
-        Trigger::LinkDown => fixture.host(LB1).set_up(LAN_NIC, true),
+        Trigger::LinkDown => fixture.host(LB1).set_link_up(LAN_NIC, true),
         Trigger::TrackerFault | Trigger::LowerPriority => fixture.set_tracker(LB1, 0),
         Trigger::BetterCandidate => fixture.set_tracker(LB2, 0),
         Trigger::Move => fixture.cluster.command(LB2, &["vip", "unpin", GROUP]).map(drop),
@@ -74,7 +74,7 @@ pub fn expect_handover(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
 
 fn apply(fixture: &mut Fixture, trigger: Trigger) -> Result<Option<Fault>> {
     match trigger {
-        Trigger::LinkDown => fixture.host(LB1).set_up(LAN_NIC, false)?,
+        Trigger::LinkDown => fixture.host(LB1).set_link_up(LAN_NIC, false)?,
         Trigger::LanFailure => return Ok(Some(fixture.cut_lan(LB1))),
         Trigger::TrackerFault => fixture.set_tracker(LB1, TRACK_FAULT)?,
         Trigger::LowerPriority => fixture.set_tracker(LB1, -150)?,
@@ -99,9 +99,9 @@ pub fn make_holder_lead(fixture: &Fixture) -> Result<()> {
 
 fn block_leading_holder(fixture: &mut Fixture, inbound: bool) -> Result<()> {
     make_holder_lead(fixture)?;
-    let (holder, peers) = (vec![fixture.scene.mesh_port(LB1)], fixture.scene.mesh_without(LB1));
+    let (holder, peers) = (vec![fixture.scene.mesh_port(LB1)], fixture.scene.mesh_ports_except(LB1));
     let (from, to) = if inbound { (peers, holder) } else { (holder, peers) };
-    let blocked = fixture.scene.mesh.cut_one_way(&from, &to, Kind::Udp(MESH_PORT));
+    let blocked = fixture.scene.mesh.cut_one_way(&from, &to, FrameFilter::Udp(MESH_PORT));
     expect_handover(fixture, Trigger::LinkDown)?;
     heal(blocked)
 }

@@ -12,11 +12,11 @@ use crate::vrrp::{
 use anyhow::{Context, Result, bail, ensure};
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::{Cluster, GROUP};
-use hamesh_lab::frame::Kind;
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process};
-use hamesh_lab::legacy::{self, Dialect};
-use hamesh_lab::observer::TICK;
-use hamesh_lab::scene::{Director, PRIORITIES, Scene, routers};
+use hamesh_lab::legacy::{self, VrrpVariant};
+use hamesh_lab::observer::PROBE_INTERVAL;
+use hamesh_lab::scene::{Director, PRIORITIES, Topology, router_addresses};
 use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use std::fs::{self, Permissions};
@@ -38,7 +38,7 @@ const NO_GARP_REPEATS: &str = "garp_master_delay 0\ngarp_master_refresh 0\n";
 const VIRTUAL_ROUTES: &str = "virtual_routes {\n198.51.100.0/24 via 10.77.0.31 dev eth0\n}\n";
 
 pub fn cases() -> Vec<TestCase> {
-    let partition = |dialect: Dialect| {
+    let partition = |dialect: VrrpVariant| {
         let name = format!("guard::{}_partition_and_crash_leave_one_owner", dialect_name(dialect));
         TestCase::new(name, move |dir| partition_and_crash_leave_one_owner(dir, dialect))
     };
@@ -72,11 +72,11 @@ fn unguarded_partition_has_several_owners(dir: &Path) -> Result<()> {
     let from = Instant::now();
     let _partition = fixture.partition_vrrp()?;
     wait_until("the observer to record a second of overlap", || {
-        fixture.scene.observer.two_owners(from, Instant::now(), vrrp::is_director) > Duration::from_secs(1)
+        fixture.scene.observer.overlap(from, Instant::now(), vrrp::is_director) > Duration::from_secs(1)
     })
 }
 
-fn partition_and_crash_leave_one_owner(dir: &Path, dialect: Dialect) -> Result<()> {
+fn partition_and_crash_leave_one_owner(dir: &Path, dialect: VrrpVariant) -> Result<()> {
     let mut fixture = Fixture::configure(dir, dialect, if dialect == V3 { VIRTUAL_ROUTES } else { "" })?;
     fixture.boot()?;
     let status = fixture.cluster.command(0, &["status"])?;
@@ -146,7 +146,7 @@ fn run_beside_keepalived_is_refused(dir: &Path) -> Result<()> {
     fixture.cluster.command(0, &["guard", "--off"])?;
     let from = Instant::now();
     wait_until("lb1 to answer without its gate", || {
-        fixture.scene.observer.first_answer(from, |host| host == "lb1").is_some()
+        fixture.scene.observer.first_reply(from, |host| host == "lb1").is_some()
     })
 }
 
@@ -187,7 +187,7 @@ fn preempt_delay_postpones_takeover(dir: &Path) -> Result<()> {
 fn boot_unit_reads_file_of_other_user(dir: &Path) -> Result<()> {
     const NOBODY: u32 = 65534;
     let fixture = Fixture::configure(dir, V3, "")?;
-    let file = legacy::configuration_of(fixture.host(0));
+    let file = legacy::config_path(fixture.host(0));
     chown(&file, Some(NOBODY), None)?;
     fs::set_permissions(&file, Permissions::from_mode(0o600))?;
     run_boot_unit(fixture.host(0))
@@ -265,9 +265,9 @@ fn check_script_demotes_isolated_master(dir: &Path) -> Result<()> {
     fixture.start_all_keepalived()?;
     fixture.wait_sole_master(0)?;
     let scene = &fixture.scene;
-    let partition = scene.mesh.cut(&[scene.mesh_port(0)], &scene.mesh_without(0), Kind::Any);
+    let partition = scene.mesh.cut(&[scene.mesh_port(0)], &scene.mesh_ports_except(0), FrameFilter::Any);
     fixture.wait_sole_master(1)?;
-    ensure!(partition.harmed() > 0, "the partition dropped no packets");
+    ensure!(partition.affected_frames() > 0, "the partition dropped no packets");
     drop(partition);
     fixture.wait_sole_master(0)?;
     fixture.finish()
@@ -317,29 +317,29 @@ struct Fixture {
     // Declared first, so that the daemons stop before their network is removed.
     keepalived: [Option<Process>; PRIORITIES.len()],
     cluster: Cluster,
-    scene: Scene,
-    dialect: Dialect,
+    scene: Topology,
+    dialect: VrrpVariant,
     started: Instant,
 }
 
 impl Fixture {
     /// Creates the hosts and their configuration, with extra instance `options`. Starts no daemon.
-    fn configure(dir: &Path, dialect: Dialect, options: &str) -> Result<Self> {
+    fn configure(dir: &Path, dialect: VrrpVariant, options: &str) -> Result<Self> {
         Self::configure_with_blocks(dir, dialect, options, |_| String::new())
     }
 
     /// As [`Self::configure`], with extra top-level `blocks` in each `keepalived.conf`.
     fn configure_with_blocks(
         dir: &Path,
-        dialect: Dialect,
+        dialect: VrrpVariant,
         options: &str,
         blocks: impl Fn(&Director) -> String,
     ) -> Result<Self> {
-        let scene = Scene::set_for(dir, 1, dialect.vip().0, TICK)?;
+        let scene = Topology::with_vip(dir, 1, dialect.vip().0, PROBE_INTERVAL)?;
         let interval = advert_int(shortest_interval(dialect));
-        for (director, address) in scene.directors.iter().zip(routers(dialect.ipv6).1) {
+        for (director, address) in scene.directors.iter().zip(router_addresses(dialect.ipv6).1) {
             let unicast = if dialect.unicast { unicast_options(address) } else { String::new() };
-            legacy::write(
+            legacy::write_config(
                 &director.host,
                 dialect,
                 director.priority,
@@ -347,7 +347,7 @@ impl Fixture {
                 (&blocks(director), &(unicast + NO_GARP_REPEATS + options)),
             )?;
         }
-        let cluster = Cluster::of_guards(&scene, hamesh())?;
+        let cluster = Cluster::configure_guards(&scene, hamesh())?;
         Ok(Self { keepalived: Default::default(), cluster, scene, dialect, started: Instant::now() })
     }
 
@@ -385,7 +385,7 @@ impl Fixture {
     }
 
     fn start_guards(&mut self) -> Result<()> {
-        self.cluster.gather(&mut |_| {})
+        self.cluster.init_and_join(&mut |_| {})
     }
 
     fn start_keepalived(&mut self, director: usize) -> Result<()> {
@@ -440,7 +440,7 @@ impl Fixture {
     fn ensure_fenced_from(&self, from: Instant, among: impl Fn(&str) -> bool) -> Result<()> {
         let observer = &self.scene.observer;
         holds_for(from.saturating_duration_since(Instant::now()) + CLOSED_GATE_WINDOW, || {
-            let answered = observer.first_answer(from, &among).is_some();
+            let answered = observer.first_reply(from, &among).is_some();
             ensure!(!answered, "a host answered without a lease; the owners are {:?}", observer.owners());
             Ok(())
         })
@@ -449,9 +449,9 @@ impl Fixture {
     /// Drops VRRP between the directors until the result is dropped, and waits until every keepalived is MASTER.
     fn partition_vrrp(&self) -> Result<Fault> {
         let ports: Vec<_> = self.scene.directors.iter().map(|director| director.lan).collect();
-        let partition = self.scene.lan.cut(&ports, &ports, Kind::Vrrp);
+        let partition = self.scene.lan.cut(&ports, &ports, FrameFilter::Vrrp);
         self.wait_masters(&[0, 1, 2])?;
-        ensure!(partition.harmed() > 0, "the partition dropped no packets");
+        ensure!(partition.affected_frames() > 0, "the partition dropped no packets");
         Ok(partition)
     }
 

@@ -4,7 +4,7 @@ use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh::config::{self, check::Check};
-use hamesh::health::Said;
+use hamesh::health::CheckResult;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use std::ffi::OsString;
@@ -174,12 +174,12 @@ fn checks_classify_real_servers(dir: &Path) -> Result<()> {
         let address: SocketAddr = address.parse()?;
         let result = host.netns().run(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            Ok(runtime.block_on(hamesh::probe::ask(address, &check)))
+            Ok(runtime.block_on(hamesh::probe::run(address, &check)))
         })?;
-        let matches = match &result.said {
-            Said::Up(_) => expected.is_empty(),
-            Said::Down(reason) => !expected.is_empty() && reason.starts_with(&expand(expected)),
-            Said::Unasked(_) => false,
+        let matches = match &result.result {
+            CheckResult::Up(_) => expected.is_empty(),
+            CheckResult::Down(reason) => !expected.is_empty() && reason.starts_with(&expand(expected)),
+            CheckResult::Skipped(_) => false,
         };
         ensure!(matches, "{address} {options}: {result:?}, expected {expected:?}");
     }

@@ -12,10 +12,10 @@ use crate::testbed::{
     DIRECTORS, FAILOVER_WINDOW, FifoReader, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network,
 };
 use anyhow::{Context, Result, ensure};
-use hamesh::health::{Observed, ServiceStatus};
-use hamesh_lab::frame::Kind;
+use hamesh::health::{ObservationStatus, ServiceStatus};
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::Dialect;
+use hamesh_lab::legacy::VrrpVariant;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::{holds_for, wait_for};
 use socket2::{Domain, Socket, Type};
@@ -80,11 +80,11 @@ fn failed_server_is_removed_and_reported(dir: &Path) -> Result<()> {
     let refused = Some("connection refused");
     bed.wait_service(&DIRECTORS, "web", "the check results of all directors", |service| {
         let server = &service.servers[0];
-        let is_refused = |result: &&Observed| result.seen == "down" && result.why.as_deref() == refused;
+        let is_refused = |result: &&ObservationStatus| result.state == "down" && result.reason.as_deref() == refused;
         server.observations.iter().filter(is_refused).count() == DIRECTORS.len()
-            && server.why.as_deref() == refused
-            && server.verdict == "this director sees so itself"
-            && server.balanced.is_none()
+            && server.reason.as_deref() == refused
+            && server.explanation == "this director sees so itself"
+            && server.effective_weight.is_none()
     })?;
     ensure_contains(&bed.cluster.command(LB2, &["service", "list"])?, &["web", "10.77.0.100:80"])?;
     let details = bed.cluster.command(LB2, &["service", "show", "web"])?;
@@ -100,7 +100,7 @@ fn owner_cut_from_servers_gives_up_vip(dir: &Path) -> Result<()> {
     let (bed, _pool) = start(dir)?;
     let cut = cut_from_servers(&bed, LB1);
     bed.wait_failover("lb2", "failover after the owner loses its path to the servers")?;
-    ensure!(cut.harmed() > 0, "the cut dropped no frames");
+    ensure!(cut.affected_frames() > 0, "the cut dropped no frames");
     wait_states(&bed, &[LB1], ALL_DOWN)?;
     wait_states(&bed, &[LB2, LB3], ALL_UP)?;
     drop(cut);
@@ -136,7 +136,7 @@ fn backup_cut_from_servers_affects_only_itself(dir: &Path) -> Result<()> {
         }
         Ok(())
     })?;
-    ensure!(cut.harmed() > 0, "the cut dropped no frames");
+    ensure!(cut.affected_frames() > 0, "the cut dropped no frames");
     drop(cut);
     wait_states(&bed, &[LB3], ALL_UP)?;
     bed.ensure_keeps_vip("lb1", since)
@@ -146,7 +146,7 @@ fn drain_applies_on_every_director(dir: &Path) -> Result<()> {
     let (bed, _pool) = start(dir)?;
     for (command, order) in [("drain", Some("drained by order")), ("enable", None)] {
         bed.cluster.command(LB2, &["service", command, "web", "10.77.0.15:8002"])?;
-        bed.wait_service(&DIRECTORS, "web", command, |service| service.servers[1].order.as_deref() == order)?;
+        bed.wait_service(&DIRECTORS, "web", command, |service| service.servers[1].admin_override.as_deref() == order)?;
     }
     Ok(())
 }
@@ -221,13 +221,13 @@ impl ServerPool {
 }
 
 fn config() -> String {
-    base_config(Dialect::V3) + SERVICE
+    base_config(VrrpVariant::V3) + SERVICE
 }
 
 /// Starts the servers and the cluster, and waits until every director reports every server as up.
 fn start(dir: &Path) -> Result<(Testbed, ServerPool)> {
     let scene = network(dir)?;
-    let mut pool = ServerPool { host: scene.legacy.clone(), listeners: BTreeMap::new() };
+    let mut pool = ServerPool { host: scene.peer.clone(), listeners: BTreeMap::new() };
     pool.start(&PORTS)?;
     let bed = Testbed::form_without_ipvs(scene, &config())?;
     wait_states(&bed, &DIRECTORS, ALL_UP)?;
@@ -235,7 +235,7 @@ fn start(dir: &Path) -> Result<(Testbed, ServerPool)> {
 }
 
 fn cut_from_servers(bed: &Testbed, director: usize) -> Fault {
-    bed.scene.lan.cut(&[bed.scene.directors[director].lan], &[bed.scene.legacy_lan], Kind::Any)
+    bed.scene.lan.cut(&[bed.scene.directors[director].lan], &[bed.scene.peer_lan], FrameFilter::Any)
 }
 
 fn states(service: &ServiceStatus) -> Vec<&str> {
@@ -244,7 +244,7 @@ fn states(service: &ServiceStatus) -> Vec<&str> {
 
 /// The IPVS weight of each server, or `None` if it is not in the pool.
 fn weights(service: &ServiceStatus) -> Vec<Option<u32>> {
-    service.servers.iter().map(|server| server.balanced).collect()
+    service.servers.iter().map(|server| server.effective_weight).collect()
 }
 
 fn wait_states(bed: &Testbed, directors: &[usize], expected: [&str; 4]) -> Result<()> {

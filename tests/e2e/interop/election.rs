@@ -8,17 +8,17 @@ use crate::vrrp::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
-use hamesh_lab::frame::Kind;
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::frr::Frr;
 use hamesh_lab::host::Process;
-use hamesh_lab::legacy::{Auth, Dialect};
+use hamesh_lab::legacy::{Auth, VrrpVariant};
 use hamesh_lab::scene::PRIORITIES;
 use hamesh_lab::wait::{wait_for, wait_until};
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Instant;
 
-const DEFAULT_TIER: [Dialect; 4] = [V3, V3_IPV6_VMAC, Dialect { unicast: true, ..V2_PASSWORD }, V2_AH];
+const DEFAULT_TIER: [VrrpVariant; 4] = [V3, V3_IPV6_VMAC, VrrpVariant { unicast: true, ..V2_PASSWORD }, V2_AH];
 /// Configured in hamesh only. If hamesh advertised them, keepalived would discard its advertisements.
 const EXCLUDED_ADDRESSES: [&str; 2] = ["10.77.0.101/24", "fd77::101/64"];
 /// Matches VRRP packets that are malformed, raise a tshark warning or have a bad checksum.
@@ -29,7 +29,7 @@ pub fn cases() -> Vec<TestCase> {
     let mut cases = Vec::new();
     for (mac, unicast) in [(false, false), (true, false), (false, true), (true, true)] {
         for base in [V3, V3_IPV6, V2, V2_PASSWORD, V2_AH] {
-            let dialect = Dialect { mac, unicast, ..base };
+            let dialect = VrrpVariant { vmac: mac, unicast, ..base };
             let name = format!("interop::keepalived_{}_elects_one_master", dialect_name(dialect));
             let case =
                 TestCase::new(name, move |dir| elects_one_master(dir, PeerKind::Keepalived, Protocol::fast(dialect)))
@@ -40,7 +40,7 @@ pub fn cases() -> Vec<TestCase> {
     // FRR always uses the virtual MAC, so `mac` only affects hamesh.
     for mac in [false, true] {
         for base in [V3, V3_IPV6, V2] {
-            let protocol = Protocol::with_default_interval(Dialect { mac, ..base });
+            let protocol = Protocol::with_default_interval(VrrpVariant { vmac: mac, ..base });
             let name = format!("interop::frr_{}_elects_one_master", dialect_name(protocol.dialect));
             let case = TestCase::new(name, move |dir| elects_one_master(dir, PeerKind::Frr, protocol));
             cases.push(case.needs(&["vrrpd", "zebra", "tshark", "ip"]).needs_root().full());
@@ -65,7 +65,7 @@ enum Peer {
 
 impl Peer {
     fn start(fixture: &Fixture, kind: PeerKind, priority: u8) -> Result<Self> {
-        let (host, dialect) = (&fixture.scene.legacy, fixture.protocol.dialect);
+        let (host, dialect) = (&fixture.scene.peer, fixture.protocol.dialect);
         match kind {
             PeerKind::Keepalived => fixture.start_keepalived(priority, "").map(Self::Keepalived),
             PeerKind::Frr => {
@@ -87,14 +87,14 @@ fn elects_one_master(dir: &Path, kind: PeerKind, protocol: Protocol) -> Result<(
     let options = if excludes { format!("excluded_addresses = {EXCLUDED_ADDRESSES:?}\n") } else { String::new() };
     let mut fixture = Fixture::start(dir, protocol, &options)?;
     let capture = dir.join("lan.pcap");
-    fixture.scene.lan.capture(&capture, &[Kind::Vrrp, Kind::Icmpv6])?;
+    fixture.scene.lan.start_capture(&capture, &[FrameFilter::Vrrp, FrameFilter::Icmpv6])?;
     wait_for("the excluded addresses", || check_excluded_addresses(&fixture, excludes))?;
 
     lower_priority_peer_is_backup(&mut fixture, kind).context("with a lower-priority peer")?;
     higher_priority_peer_is_master(&mut fixture, kind).context("with a higher-priority peer")?;
     higher_address_wins_tie(&fixture, kind).context("with an equal-priority peer")?;
 
-    fixture.scene.lan.captured()?;
+    fixture.scene.lan.finish_capture()?;
     check_capture(&capture, "vrrp", 4 * TAKEOVER_ADVERTS, INVALID_VRRP)?;
     check_advert_source_mac(&fixture)?;
     check_neighbour_advertisements(&capture, protocol.dialect)?;
@@ -156,7 +156,7 @@ fn ensure_takeover_after_skew_time(fixture: &Fixture, from: Instant) -> Result<(
     let adverts = observer.adverts(from, Instant::now());
     let resignation = adverts.iter().find(|advert| advert.host == PEER && advert.header.priority == 0);
     let resigned = resignation.context("the peer did not send priority 0")?.at;
-    let delay = observer.first_answer(from, is_director).context("no director took over")? - resigned;
+    let delay = observer.first_reply(from, is_director).context("no director took over")? - resigned;
     let skew_time = fixture.protocol.interval * (256 - u32::from(PRIORITIES[0])) / 256;
     ensure!(delay >= skew_time, "hamesh took over {delay:?} after priority 0, but Skew_Time is {skew_time:?}");
     Ok(())
@@ -177,7 +177,7 @@ fn higher_address_wins_tie(fixture: &Fixture, kind: PeerKind) -> Result<()> {
 
     if kind == PeerKind::Keepalived && [V3, V3_IPV6, V2].contains(&dialect) {
         let (lower_address, prefix) = if dialect.ipv6 { ("fe80::5", 64) } else { ("10.77.0.5", 32) };
-        scene.legacy.address(LAN_NIC, lower_address.parse::<IpAddr>()?, prefix)?;
+        scene.peer.add_address(LAN_NIC, lower_address.parse::<IpAddr>()?, prefix)?;
         let keepalived = fixture.start_keepalived(PRIORITIES[0], &format!("mcast_src_ip {lower_address}\n"))?;
         provoke_two_masters(fixture)?;
         scene.wait_owner("lb1").context("the peer has the lower address")?;
@@ -193,7 +193,7 @@ fn provoke_two_masters(fixture: &Fixture) -> Result<()> {
     fixture.ensure_stable_master("lb1", PRIORITIES[0])?;
     let directors = scene.directors.iter().map(|director| director.lan);
     let others: Vec<_> = directors.chain(scene.clients.iter().map(|(_, port)| *port)).collect();
-    let _partition = scene.lan.cut(&[scene.legacy_lan], &others, Kind::Any);
+    let _partition = scene.lan.cut(&[scene.peer_lan], &others, FrameFilter::Any);
     wait_until("the isolated peer to own the VIP too", || scene.observer.owners() == ["lb1", PEER])?;
     // Keep the initial announcements of the peer from the clients: they precede its next advertisement. An isolated
     // unicast peer sends no advertisements, because it cannot resolve their destinations.
@@ -220,7 +220,7 @@ fn check_advert_source_mac(fixture: &Fixture) -> Result<()> {
 }
 
 /// Neighbour advertisements for the VIP carry the virtual MAC (RFC 9568 section 8.2.2).
-fn check_neighbour_advertisements(capture: &Path, dialect: Dialect) -> Result<()> {
+fn check_neighbour_advertisements(capture: &Path, dialect: VrrpVariant) -> Result<()> {
     let (Some(mac), IpAddr::V6(vip)) = (dialect.virtual_mac(), dialect.vip().0) else { return Ok(()) };
     let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
     let for_vip = format!("icmpv6.type == 136 && icmpv6.nd.na.target_address == {vip}");

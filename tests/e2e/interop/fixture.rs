@@ -8,9 +8,9 @@ use crate::vrrp::{
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::{Process, local_output};
-use hamesh_lab::legacy::{self, Dialect};
+use hamesh_lab::legacy::{self, VrrpVariant};
 use hamesh_lab::observer::Observer;
-use hamesh_lab::scene::{PRIORITIES, Scene, routers};
+use hamesh_lab::scene::{PRIORITIES, Topology, router_addresses};
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use hamesh_lab::{ADVERT_SECONDS, VRID};
 use std::fs;
@@ -34,16 +34,16 @@ const MAX_ADVERTS_AFTER_PREEMPTION: usize = 2;
 /// The settings that hamesh and the peer must agree on.
 #[derive(Clone, Copy)]
 pub struct Protocol {
-    pub dialect: Dialect,
+    pub dialect: VrrpVariant,
     pub interval: Duration,
 }
 
 impl Protocol {
-    pub fn fast(dialect: Dialect) -> Self {
+    pub fn fast(dialect: VrrpVariant) -> Self {
         Self { dialect, interval: vrrp::shortest_interval(dialect) }
     }
 
-    pub fn with_default_interval(dialect: Dialect) -> Self {
+    pub fn with_default_interval(dialect: VrrpVariant) -> Self {
         Self { dialect, interval: vrrp::DEFAULT_INTERVAL }
     }
 
@@ -58,7 +58,7 @@ impl Protocol {
 pub struct Fixture {
     // Declared first, so that the daemons stop before their network is removed.
     pub cluster: Cluster,
-    pub scene: Scene,
+    pub scene: Topology,
     pub protocol: Protocol,
     pub started: Instant,
 }
@@ -70,7 +70,7 @@ impl Fixture {
     }
 
     /// As [`Self::start`], with a prepared network and a complete `cluster.toml`.
-    pub fn start_on(scene: Scene, protocol: Protocol, toml: &str) -> Result<Self> {
+    pub fn start_on(scene: Topology, protocol: Protocol, toml: &str) -> Result<Self> {
         let started = Instant::now();
         let cluster = Cluster::form(&scene, hamesh(), toml, |_| {})?;
         scene.wait_owner("lb1")?;
@@ -88,7 +88,7 @@ impl Fixture {
 
     pub fn start_directors(&mut self) -> Result<()> {
         (0..PRIORITIES.len()).try_for_each(|node| self.cluster.start(node, &[]))?;
-        self.cluster.whole()
+        self.cluster.wait_all_connected()
     }
 
     pub fn reload_director(&self, node: usize, toml: &str) -> Result<()> {
@@ -103,13 +103,13 @@ impl Fixture {
     /// Writes the peer's `keepalived.conf`, with extra instance `options`.
     pub fn configure_keepalived(&self, priority: u8, options: &str) -> Result<()> {
         let Protocol { dialect, interval } = self.protocol;
-        let unicast = if dialect.unicast { unicast_options(routers(dialect.ipv6).0) } else { String::new() };
-        legacy::write(&self.scene.legacy, dialect, priority, &advert_int(interval), ("", &(unicast + options)))
+        let unicast = if dialect.unicast { unicast_options(router_addresses(dialect.ipv6).0) } else { String::new() };
+        legacy::write_config(&self.scene.peer, dialect, priority, &advert_int(interval), ("", &(unicast + options)))
     }
 
     pub fn start_keepalived(&self, priority: u8, options: &str) -> Result<Process> {
         self.configure_keepalived(priority, options)?;
-        vrrp::start_keepalived(&self.scene.legacy)
+        vrrp::start_keepalived(&self.scene.peer)
     }
 
     /// Waits until the status of lb1 has a warning that contains `phrase`.
@@ -152,20 +152,20 @@ impl Fixture {
         let late = count_adverts(observer, loser, first.at);
         ensure!(late <= MAX_ADVERTS_AFTER_PREEMPTION, "{loser} sent {late} advertisements after {winner} preempted it");
         let label = if is_director(winner) { "overlap when hamesh preempts" } else { "overlap when the peer preempts" };
-        report_latency(label, observer.two_owners(from, Instant::now(), |_| true));
+        report_latency(label, observer.overlap(from, Instant::now(), |_| true));
         Ok(())
     }
 }
 
-pub fn new_scene(dir: &Path, protocol: Protocol) -> Result<Scene> {
-    Scene::set_for(dir, 1, protocol.dialect.vip().0, PROBE_INTERVAL)
+pub fn new_scene(dir: &Path, protocol: Protocol) -> Result<Topology> {
+    Topology::with_vip(dir, 1, protocol.dialect.vip().0, PROBE_INTERVAL)
 }
 
 /// Waits until exactly one host answers ARP or neighbour discovery for the VIP, and that host is `expected`. Unlike
 /// [`Scene::wait_owner`], it does not require that clients are served.
 pub fn wait_sole_responder(observer: &Observer, expected: impl Fn(&str) -> bool) -> Result<()> {
     wait_for("the expected owner of the VIP", || {
-        let owner = observer.only_owner(STABLE_WINDOW);
+        let owner = observer.stable_owner(STABLE_WINDOW);
         ensure!(owner.is_some_and(|owner| expected(&owner)), "the owners are {:?}", observer.owners());
         Ok(())
     })

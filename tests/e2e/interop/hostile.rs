@@ -7,14 +7,14 @@ use crate::vrrp::{
     dialect_name, is_director,
 };
 use anyhow::{Context, Result, bail, ensure};
-use hamesh::vrrp::advert::Format;
-use hamesh::vrrp::ah::Authentication;
-use hamesh::vrrp::checksum::{self, Form};
+use hamesh::vrrp::advert::AdvertCodec;
+use hamesh::vrrp::ah::AhAuthenticator;
+use hamesh::vrrp::checksum::{self, ChecksumMode};
 use hamesh::vrrp::{self, Password, Version};
 use hamesh_lab::cluster::GROUP;
-use hamesh_lab::legacy::{Auth, Dialect};
+use hamesh_lab::legacy::{Auth, VrrpVariant};
 use hamesh_lab::metrics::metrics;
-use hamesh_lab::scene::{PRIORITIES, Scene, routers};
+use hamesh_lab::scene::{PRIORITIES, Topology, router_addresses};
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
 use hamesh_raft::command::Family;
@@ -40,7 +40,7 @@ const BURST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_BURSTS: usize = 1200;
 
 pub fn cases() -> Vec<TestCase> {
-    let untrusted = |dialect: Dialect, options: &'static str| {
+    let untrusted = |dialect: VrrpVariant, options: &'static str| {
         let name = format!("interop::hostile_{}_flood_changes_nothing", dialect_name(dialect));
         TestCase::new(name, move |dir| {
             flood_changes_nothing(dir, dialect, options, &Forger::new(dialect).catalogue(dialect))
@@ -59,7 +59,7 @@ pub fn cases() -> Vec<TestCase> {
     cases
 }
 
-fn flood_changes_nothing(dir: &Path, dialect: Dialect, options: &str, forgeries: &[Forgery]) -> Result<()> {
+fn flood_changes_nothing(dir: &Path, dialect: VrrpVariant, options: &str, forgeries: &[Forgery]) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::with_default_interval(dialect), options)?;
     let before = Counters::read(&fixture, 0)?;
     let states = wait_steady_states(&fixture)?;
@@ -143,7 +143,7 @@ fn longest_interval_is_capped(dir: &Path) -> Result<()> {
 }
 
 /// Sends one valid VRRPv3 advertisement with priority 1 from the peer's host.
-pub fn send_low_priority_advert(scene: &Scene) -> Result<()> {
+pub fn send_low_priority_advert(scene: &Topology) -> Result<()> {
     RawSender::open(scene, V3)?.send(&Forger::new(V3).advert(1, VALID))
 }
 
@@ -227,12 +227,12 @@ struct RawSender {
 }
 
 impl RawSender {
-    fn open(scene: &Scene, dialect: Dialect) -> Result<Self> {
-        scene.legacy.netns().run(|| {
+    fn open(scene: &Topology, dialect: VrrpVariant) -> Result<Self> {
+        scene.peer.netns().run(|| {
             let domain = if dialect.ipv6 { Domain::IPV6 } else { Domain::IPV4 };
             let socket = Socket::new(domain, Type::RAW, Some(libc::IPPROTO_RAW.into()))?;
             let interface = nix::net::if_::if_nametoindex(LAN_NIC)?;
-            if let (IpAddr::V4(peer), _) = routers(dialect.ipv6) {
+            if let (IpAddr::V4(peer), _) = router_addresses(dialect.ipv6) {
                 socket.set_multicast_ttl_v4(255)?;
                 socket.set_multicast_if_v4(&peer)?;
             } else {
@@ -265,17 +265,17 @@ impl RawSender {
     }
 }
 
-fn advert_format(dialect: Dialect) -> Format {
+fn advert_format(dialect: VrrpVariant) -> AdvertCodec {
     let version = if dialect.version == 2 { Version::V2 } else { Version::V3 };
-    let password = Password::cut(Dialect::PASSWORD);
+    let password = Password::truncated(VrrpVariant::PASSWORD);
     let auth = match dialect.auth {
         Auth::None => vrrp::Auth::None,
         Auth::Pass => vrrp::Auth::Pass(password),
         Auth::Ah => vrrp::Auth::Ah(password),
     };
-    let (checksum, addresses) = (Form::Pseudo, vec![dialect.vip().0]);
+    let (checksum, addresses) = (ChecksumMode::Pseudo, vec![dialect.vip().0]);
     let family = Family::of(dialect.vip().0);
-    Format { family, version, vrid: VRID, interval: DEFAULT_INTERVAL, auth, checksum, addresses, unicast: None }
+    AdvertCodec { family, version, vrid: VRID, interval: DEFAULT_INTERVAL, auth, checksum, addresses, unicast: None }
 }
 
 /// Prepends an IP header. For IPv4 the kernel fills in the length, the identification and the checksum.
@@ -295,11 +295,11 @@ fn ip_packet(source: IpAddr, to: IpAddr, ttl: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Applies `change` to a copy of a VRRP message and corrects its checksum.
-fn mutate(message: &[u8], source: IpAddr, to: IpAddr, form: Form, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn mutate(message: &[u8], source: IpAddr, to: IpAddr, form: ChecksumMode, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut message = message.to_vec();
     change(&mut message);
     message[6..8].fill(0);
-    let sum = checksum::of(form, &message, source, to);
+    let sum = checksum::compute(form, &message, source, to);
     message[6..8].copy_from_slice(&sum.to_be_bytes());
     message
 }
@@ -321,19 +321,19 @@ struct Forger {
 }
 
 impl Forger {
-    fn new(dialect: Dialect) -> Self {
-        let (peer, [master, member, _]) = routers(dialect.ipv6);
-        let multicast = if dialect.ipv6 { vrrp::ROUTERS_V6.into() } else { vrrp::ROUTERS_V4.into() };
+    fn new(dialect: VrrpVariant) -> Self {
+        let (peer, [master, member, _]) = router_addresses(dialect.ipv6);
+        let multicast = if dialect.ipv6 { vrrp::MULTICAST_V6.into() } else { vrrp::MULTICAST_V4.into() };
         Self { peer, master, member, multicast }
     }
 
     /// Packets for every discard reason, and valid packets from untrusted senders. Most have priority 255, so that
     /// accepting one would move the VIP.
-    fn catalogue(&self, dialect: Dialect) -> Vec<Forgery> {
+    fn catalogue(&self, dialect: VrrpVariant) -> Vec<Forgery> {
         let (from, format) = (self.peer, advert_format(dialect));
         let multicast = self.multicast;
         let to = if dialect.unicast { self.master } else { multicast };
-        let form = if dialect.version == 2 { Form::Plain } else { Form::Pseudo };
+        let form = if dialect.version == 2 { ChecksumMode::Plain } else { ChecksumMode::Pseudo };
         let valid = format.encode(255, from, to);
         let forge = |counter, source, to, ttl, message: &[u8]| Forgery {
             counter,
@@ -360,7 +360,7 @@ impl Forger {
             forgeries.push(mutated("interval", &|message| message[4..6].fill(0)));
         }
         if dialect.auth == Auth::Pass {
-            let another = Format { auth: vrrp::Auth::Pass(Password::cut("another")), ..format.clone() };
+            let another = AdvertCodec { auth: vrrp::Auth::Pass(Password::truncated("another")), ..format.clone() };
             forgeries.push(forge("password", from, to, 255, &another.encode(255, from, to)));
             forgeries.push(mutated("auth_type", &|message| message[4] = 0));
         }
@@ -378,7 +378,7 @@ impl Forger {
         forgeries.push(forge(VALID, self.member, to, 255, &format.encode(255, self.member, to)));
         if !dialect.ipv6 {
             let version = if dialect.version == 2 { Version::V3 } else { Version::V2 };
-            let other = Format { version, auth: vrrp::Auth::None, ..format.clone() };
+            let other = AdvertCodec { version, auth: vrrp::Auth::None, ..format.clone() };
             forgeries.push(forge("version", from, to, 255, &other.encode(255, from, to)));
             for addresses in [vec![dialect.vip().0, HIGH_UNUSED_ADDRESS], vec![HIGH_UNUSED_ADDRESS, dialect.vip().0]] {
                 forgeries.push(forge(
@@ -386,7 +386,7 @@ impl Forger {
                     from,
                     to,
                     255,
-                    &Format { addresses, ..format.clone() }.encode(255, from, to),
+                    &AdvertCodec { addresses, ..format.clone() }.encode(255, from, to),
                 ));
             }
             for source in [LOW_UNUSED_ADDRESS, HIGH_UNUSED_ADDRESS] {
@@ -406,24 +406,24 @@ impl Forger {
     }
 
     /// Priority 255 with an interval of 40.95 s. A BACKUP that adopts the interval waits for more than two minutes.
-    fn longest_interval(&self, dialect: Dialect) -> Forgery {
+    fn longest_interval(&self, dialect: VrrpVariant) -> Forgery {
         let valid = advert_format(dialect).encode(255, self.peer, self.multicast);
         let longest = |message: &mut Vec<u8>| message[4..6].copy_from_slice(&[0x0f, 0xff]);
-        let message = mutate(&valid, self.peer, self.multicast, Form::Pseudo, longest);
+        let message = mutate(&valid, self.peer, self.multicast, ChecksumMode::Pseudo, longest);
         Forgery { counter: VALID, packet: ip_packet(self.peer, self.multicast, 255, &message), to: self.multicast }
     }
 
     fn ah_catalogue(&self, message: &[u8]) -> Vec<Forgery> {
         let (from, multicast) = (self.peer, self.multicast);
         let (IpAddr::V4(source), IpAddr::V4(to)) = (from, multicast) else { return Vec::new() };
-        let seal = |key: &str| Authentication::new(Password::cut(key), 0).seal(source, to, 255, message);
-        let mut header = seal(Dialect::PASSWORD);
+        let seal = |key: &str| AhAuthenticator::new(Password::truncated(key), 0).sign(source, to, 255, message);
+        let mut header = seal(VrrpVariant::PASSWORD);
         header[24] ^= 1;
         let plain = ip_packet(from, multicast, 255, message);
         [
             ("auth_type", plain),
             ("digest", seal("another")),
-            ("replay", seal(Dialect::PASSWORD)),
+            ("replay", seal(VrrpVariant::PASSWORD)),
             ("auth_header", header),
         ]
         .map(|(counter, packet)| Forgery { counter, packet, to: multicast })

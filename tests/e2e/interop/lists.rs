@@ -10,7 +10,7 @@ use crate::vrrp::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Process;
-use hamesh_lab::legacy::{self, Dialect};
+use hamesh_lab::legacy::{self, VrrpVariant};
 use hamesh_lab::scene::PRIORITIES;
 use hamesh_lab::wait::wait_until;
 use nix::sys::signal::Signal;
@@ -37,7 +37,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.map(|case| case.needs(&["keepalived"]).full()).collect()
 }
 
-fn hamesh_edited_first(dir: &Path, dialect: Dialect) -> Result<()> {
+fn hamesh_edited_first(dir: &Path, dialect: VrrpVariant) -> Result<()> {
     // The restart interrupts advertisements, so keepalived needs the longer interval.
     let mut fixture = Fixture::start(dir, Protocol::with_default_interval(dialect), "")?;
     let from = Instant::now();
@@ -53,19 +53,19 @@ fn hamesh_edited_first(dir: &Path, dialect: Dialect) -> Result<()> {
 }
 
 /// hamesh learns the new list only when keepalived advertises it, so keepalived becomes MASTER once.
-fn keepalived_edited_first(dir: &Path, dialect: Dialect) -> Result<()> {
+fn keepalived_edited_first(dir: &Path, dialect: VrrpVariant) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::fast(dialect), "")?;
     let scene = &fixture.scene;
     let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
     let from = Instant::now();
-    wait_logged(&scene.legacy, "keepalived", "Entering BACKUP STATE\n", || {
+    wait_logged(&scene.peer, "keepalived", "Entering BACKUP STATE\n", || {
         edit_keepalived(&fixture, &keepalived, LOW_PRIORITY, &ADDRESSES)?;
         wait_until("keepalived to claim the VIP", || count_adverts(&scene.observer, PEER, from) > 0)?;
         fixture.wait_warning("FOREIGN")
     })?;
     wait_adverts(&scene.observer, "lb1", 1)?;
     scene.wait_owner("lb1")?;
-    report_latency("overlap after editing keepalived first", scene.observer.two_owners(from, Instant::now(), |_| true));
+    report_latency("overlap after editing keepalived first", scene.observer.overlap(from, Instant::now(), |_| true));
 
     let from = Instant::now();
     ensure_peer_stays_backup(&fixture, from).context("after hamesh learned the list")?;
@@ -75,7 +75,7 @@ fn keepalived_edited_first(dir: &Path, dialect: Dialect) -> Result<()> {
 }
 
 /// Another cluster uses the same VRID by accident. Each MASTER keeps its own addresses.
-fn disjoint_list(dir: &Path, dialect: Dialect) -> Result<()> {
+fn disjoint_list(dir: &Path, dialect: VrrpVariant) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::fast(dialect), "")?;
     let (observer, from) = (&fixture.scene.observer, Instant::now());
     let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
@@ -94,7 +94,7 @@ fn ensure_peer_stays_backup(fixture: &Fixture, from: Instant) -> Result<()> {
     fixture.scene.wait_owner("lb1")?;
     let claims = count_adverts(observer, PEER, from);
     ensure!(claims == 0, "keepalived sent {claims} advertisements");
-    let overlap = observer.two_owners(from, Instant::now(), |_| true);
+    let overlap = observer.overlap(from, Instant::now(), |_| true);
     ensure!(overlap.is_zero(), "two hosts owned the VIP for {overlap:?}");
     Ok(())
 }
@@ -109,9 +109,9 @@ fn edit_hamesh(fixture: &Fixture, addresses: &[&str]) -> Result<()> {
 }
 
 fn edit_keepalived(fixture: &Fixture, keepalived: &Process, priority: u8, addresses: &[&str]) -> Result<()> {
-    let host = &fixture.scene.legacy;
+    let host = &fixture.scene.peer;
     fixture.configure_keepalived(priority, "")?;
-    let file = legacy::configuration_of(host);
+    let file = legacy::config_path(host);
     fs::write(&file, fs::read_to_string(&file)?.replace(ADDRESSES[0], &addresses.join("\n")))?;
     wait_logged(host, "keepalived", "Reloading", || keepalived.signal(Signal::SIGHUP))
 }

@@ -8,9 +8,9 @@ use crate::vrrp::{
     TAKEOVER_ADVERTS, V3, V3_IPV6, V3_VMAC, ensure_owned_since, is_director, stop_keepalived, wait_adverts,
 };
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::frame::Kind;
-use hamesh_lab::legacy::Dialect;
-use hamesh_lab::scene::{PRIORITIES, Scene};
+use hamesh_lab::frame::FrameFilter;
+use hamesh_lab::legacy::VrrpVariant;
+use hamesh_lab::scene::{PRIORITIES, Topology};
 use hamesh_lab::wait::{TIMEOUT, wait_until};
 use std::path::Path;
 use std::time::Instant;
@@ -22,7 +22,7 @@ const UNASSIGNED_SOURCES: &str =
 /// An option that changes the headers of advertisements.
 struct HeaderOption {
     test_name: &'static str,
-    dialect: Dialect,
+    dialect: VrrpVariant,
     hamesh: &'static str,
     keepalived: &'static str,
     /// A tshark display filter for advertisements that disregard the option.
@@ -78,7 +78,7 @@ pub fn cases() -> Vec<TestCase> {
 fn header_option_interoperates(dir: &Path, option: &HeaderOption) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::fast(option.dialect), option.hamesh)?;
     let capture = dir.join("lan.pcap");
-    fixture.scene.lan.capture(&capture, &[Kind::Vrrp])?;
+    fixture.scene.lan.start_capture(&capture, &[FrameFilter::Vrrp])?;
 
     let keepalived = fixture.start_keepalived(LOW_PRIORITY, option.keepalived)?;
     fixture.ensure_stable_master("lb1", PRIORITIES[0])?;
@@ -90,7 +90,7 @@ fn header_option_interoperates(dir: &Path, option: &HeaderOption) -> Result<()> 
     stop_keepalived(keepalived)?;
     fixture.scene.wait_owner("lb1")?;
 
-    fixture.scene.lan.captured()?;
+    fixture.scene.lan.finish_capture()?;
     check_capture(&capture, "vrrp", 2 * TAKEOVER_ADVERTS, option.forbidden)?;
     fixture.finish()
 }
@@ -99,9 +99,9 @@ fn header_option_interoperates(dir: &Path, option: &HeaderOption) -> Result<()> 
 fn unassigned_source_allows_failback(dir: &Path) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::fast(V3), UNASSIGNED_SOURCES)?;
     let scene = &fixture.scene;
-    scene.lan.plug(scene.directors[0].lan, false);
+    scene.lan.set_plugged(scene.directors[0].lan, false);
     scene.wait_owner("lb2")?;
-    scene.lan.plug(scene.directors[0].lan, true);
+    scene.lan.set_plugged(scene.directors[0].lan, true);
     scene.wait_owner("lb1")?;
     fixture.finish()
 }
@@ -119,7 +119,7 @@ fn nopreempt_keeps_lower_priority_master(dir: &Path) -> Result<()> {
     fixture.ensure_stable_master_for(PEER, LOW_PRIORITY, 2 * TAKEOVER_ADVERTS)?;
     stop_keepalived(keepalived)?;
     // The first director to claim keeps the VIP. That is lb1 only if it is scheduled within its lead in Skew_Time.
-    let owner = fixture.scene.settled(fixture.protocol.interval, TIMEOUT)?;
+    let owner = fixture.scene.wait_stable_service(fixture.protocol.interval, TIMEOUT)?;
     ensure!(is_director(&owner), "{owner} owns the VIP after keepalived stopped");
     fixture.finish()
 }
@@ -180,15 +180,15 @@ fn no_accept_drops_traffic_to_vip(dir: &Path) -> Result<()> {
     fixture.finish()
 }
 
-fn ensure_answers_only_arp(scene: &Scene, owner: &str) -> Result<()> {
+fn ensure_answers_only_arp(scene: &Topology, owner: &str) -> Result<()> {
     const LOST_REQUESTS: usize = 50;
     let clients = || scene.clients.iter().map(|(client, _)| client);
     wait_sole_responder(&scene.observer, |host| host == owner)?;
     wait_until("client requests to be dropped", || {
-        clients().all(|client| client.unanswered(client.last_answer().0, Instant::now()).len() >= LOST_REQUESTS)
+        clients().all(|client| client.unanswered(client.last_reply().0, Instant::now()).len() >= LOST_REQUESTS)
     })?;
     let from = Instant::now();
     wait_adverts(&scene.observer, owner, TAKEOVER_ADVERTS)?;
-    ensure!(clients().all(|client| client.last_answer().0 < from), "{owner} accepted traffic to the VIP");
+    ensure!(clients().all(|client| client.last_reply().0 < from), "{owner} accepted traffic to the VIP");
     ensure_owned_since(&scene.observer, owner, from)
 }

@@ -38,7 +38,7 @@ pub fn cases() -> Vec<TestCase> {
 
 fn moves_to_and_from_keepalived(dir: &Path) -> Result<()> {
     let mut group = SyncGroup::start(dir)?;
-    let mut peer_fifo = NotifyFifo::create(&group.fixture.scene.legacy, LOW_PRIORITY)?;
+    let mut peer_fifo = NotifyFifo::create(&group.fixture.scene.peer, LOW_PRIORITY)?;
     let keepalived = group.start_keepalived(LOW_PRIORITY)?;
     group.fixture.ensure_stable_master("lb1", PRIORITIES[0])?;
     group.wait_routes_only_on("lb1")?;
@@ -65,13 +65,13 @@ fn fails_over_when_one_link_fails(dir: &Path) -> Result<()> {
     group.fifos[0].wait_state("MASTER")?;
     group.fifos[1].wait_state("BACKUP")?;
 
-    group.fixture.scene.directors[0].host.set_up(INSIDE_NIC, false)?;
+    group.fixture.scene.directors[0].host.set_link_up(INSIDE_NIC, false)?;
     group.wait_owner("lb2")?;
     group.fifos[0].expect_transitions(&["FAULT"])?;
     group.fifos[1].expect_transitions(&["MASTER"])?;
     group.fixture.cluster.wait(0, "both VIPs in FAULT", |status| status.vips.iter().all(|vip| vip.state == "FAULT"))?;
 
-    group.fixture.scene.directors[0].host.set_up(INSIDE_NIC, true)?;
+    group.fixture.scene.directors[0].host.set_link_up(INSIDE_NIC, true)?;
     group.wait_owner("lb1")?;
     group.fifos[0].expect_transitions(&["BACKUP", "MASTER"])?;
     group.fifos[1].expect_transitions(&["BACKUP"])?;
@@ -168,7 +168,7 @@ fifo = [{{ path = "/run/pipe" }}]
     }
 
     fn start_keepalived(&self, priority: u8) -> Result<Process> {
-        let (host, interval) = (&self.fixture.scene.legacy, advert_int(self.fixture.protocol.interval));
+        let (host, interval) = (&self.fixture.scene.peer, advert_int(self.fixture.protocol.interval));
         let blocks = format!(
             "global_defs {{
     vrrp_notify_fifo /run/pipe
@@ -191,7 +191,7 @@ vrrp_instance inside {{
 }}
 "
         );
-        legacy::write(host, V3, priority, &interval, (&blocks, ""))?;
+        legacy::write_config(host, V3, priority, &interval, (&blocks, ""))?;
         vrrp::start_keepalived(host)
     }
 

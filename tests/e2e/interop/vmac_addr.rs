@@ -6,8 +6,8 @@ use super::inside_lan::{INSIDE_NIC, INSIDE_VIP, InsideLan};
 use crate::harness::TestCase;
 use crate::vrrp::{V3, V3_VMAC, ensure_no_director_overlap, run_on, stop_keepalived};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::frame::Kind;
-use hamesh_lab::legacy::Dialect;
+use hamesh_lab::frame::FrameFilter;
+use hamesh_lab::legacy::VrrpVariant;
 use hamesh_lab::scene::PRIORITIES;
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{PREFIX, VRID};
@@ -33,14 +33,14 @@ fn arp_uses_virtual_mac(dir: &Path, scenario: Scenario) -> Result<()> {
     let scene = new_scene(dir, protocol)?;
     let inside = InsideLan::attach(&scene)?;
     let capture = dir.join("inside.pcap");
-    inside.switch.capture(&capture, &[Kind::Arp])?;
+    inside.switch.start_capture(&capture, &[FrameFilter::Arp])?;
     let mut fixture = Fixture::start_on(scene, protocol, &cluster_toml(V3_VMAC, &PRIORITIES, None))?;
     inside.wait_owner_of_both(&fixture.scene, "lb1")?;
     wait_announcement(&fixture, &inside, "lb1")?;
 
     scenario(&mut fixture, &inside)?;
 
-    inside.switch.captured()?;
+    inside.switch.finish_capture()?;
     let from_vip = format!("arp.src.proto_ipv4 == {INSIDE_VIP}");
     check_capture(&capture, &from_vip, 1, &format!("{from_vip} && arp.src.hw_mac != 00:00:5e:00:01:{VRID:02x}"))?;
     ensure_no_director_overlap(&inside.observer, fixture.started).context("on the inside LAN")?;
@@ -59,7 +59,7 @@ fn follows_reloads(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
         wait_for("the reloaded addresses and devices", || {
             let addresses = run_on(host, "ip", &["address"])?;
             let actual = (addresses.contains(EXTRA_ADDRESS), addresses.contains(&format!("vrrp.{VRID}@")));
-            ensure!(actual == (extra.is_some(), dialect.mac), "{} has:\n{addresses}", host.name());
+            ensure!(actual == (extra.is_some(), dialect.vmac), "{} has:\n{addresses}", host.name());
             Ok(())
         })?;
         inside.wait_owner_of_both(&fixture.scene, host.name())?;
@@ -79,9 +79,9 @@ fn follows_failovers(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
     inside.wait_owner_of_both(scene, "lb1").context("after starting lb1")?;
 
     let host = &scene.directors[0].host;
-    host.set_up(INSIDE_NIC, false)?;
+    host.set_link_up(INSIDE_NIC, false)?;
     inside.wait_owner_of_both(scene, "lb2").context("with the parent interface down")?;
-    host.set_up(INSIDE_NIC, true)?;
+    host.set_link_up(INSIDE_NIC, true)?;
     inside.wait_owner_of_both(scene, "lb1").context("with the parent interface up")?;
 
     let device = format!("vrrp1.{VRID}");
@@ -101,7 +101,7 @@ fn matches_keepalived(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
     inside.wait_owner_of_both(&fixture.scene, "lb1")
 }
 
-fn cluster_toml(dialect: Dialect, priorities: &[u8], extra_address: Option<&str>) -> String {
+fn cluster_toml(dialect: VrrpVariant, priorities: &[u8], extra_address: Option<&str>) -> String {
     let inside = format!("{INSIDE_VIP}/{PREFIX} dev vrrp1.{VRID}@{INSIDE_NIC}");
     let excluded: Vec<&str> = [inside.as_str()].into_iter().chain(extra_address).collect();
     Protocol::fast(dialect).cluster_toml(priorities, &format!("excluded_addresses = {excluded:?}\n"))

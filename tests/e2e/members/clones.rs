@@ -5,7 +5,7 @@ use crate::harness::{TestCase, hamesh};
 use crate::testbed::{LB1, LB2, Testbed};
 use anyhow::{Result, ensure};
 use hamesh_lab::cluster::{MESH_PORT, WITNESS};
-use hamesh_lab::frame::Kind;
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::wait::TIMEOUT;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -55,7 +55,7 @@ fn clone_of_only_voter_is_refused_by_peer(dir: &Path) -> Result<()> {
     let mut bed = start_pair(dir)?;
     let machine = ExtraNode::attach(&bed.scene)?;
     copy_node(&mut bed, LB1, &machine)?;
-    let _partition = bed.scene.mesh.cut(&[machine.port], &[bed.scene.mesh_port(LB1)], Kind::Any);
+    let _partition = bed.scene.mesh.cut(&[machine.port], &[bed.scene.mesh_port(LB1)], FrameFilter::Any);
     ensure_refused(&machine)?;
     wait_clone_warning(&bed, LB2, LB1)?;
     bed.ensure_never_two_owners()
@@ -74,7 +74,7 @@ fn restart_changes_listen_address(dir: &Path) -> Result<()> {
 
     for (port, clean) in [(7300, true), (7400, false)] {
         set_port(port)?;
-        bed.cluster.begins_anew(LB1, |cluster| {
+        bed.cluster.restart_with(LB1, |cluster| {
             if clean { cluster.stop(LB1) } else { cluster.kill(LB1) }?;
             cluster.start(LB1, &[])
         })?;

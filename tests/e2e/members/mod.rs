@@ -5,14 +5,14 @@ mod clones;
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, bail, ensure};
-use hamesh::net::authority::{LIFETIME, ends_at};
+use hamesh::net::authority::{LIFETIME, expires_at};
 use hamesh::net::hello::wall_now;
 use hamesh::net::identity::Identity;
 use hamesh_lab::cluster::{Cluster, GROUP, MESH_PORT, WITNESS};
-use hamesh_lab::frame::Kind;
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process};
-use hamesh_lab::legacy::{self, Dialect};
-use hamesh_lab::scene::Scene;
+use hamesh_lab::legacy::{self, VrrpVariant};
+use hamesh_lab::scene::Topology;
 use hamesh_lab::status::Status;
 use hamesh_lab::switch::Port;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
@@ -77,7 +77,7 @@ fn invalid_joins_are_refused(dir: &Path) -> Result<()> {
     let valid = join_token(cluster, LB2, &[])?;
     node.ensure_join_fails("lb4", &valid[..valid.len() - 3], "cut off")?;
     node.ensure_join_fails("lb2", &valid, "lb2")?;
-    let _cut = scene.mesh.cut(&[node.port], &scene.mesh_ports(), Kind::Any);
+    let _cut = scene.mesh.cut(&[node.port], &scene.mesh_ports(), FrameFilter::Any);
     node.ensure_join_fails("lb4", &valid, "cannot reach")?;
     ensure!(cluster.status(LB1)?.nodes.len() == 2, "a refused join added a member");
     Ok(())
@@ -125,24 +125,24 @@ fn returning_node_finds_unknown_leader(dir: &Path) -> Result<()> {
     let mut bed = start_pair(dir)?;
     let cluster = &mut bed.cluster;
     cluster.kill(LB2)?;
-    cluster.admit(LB3, &mut |_| {})?;
-    cluster.admit(WITNESS, &mut |_| {})?;
+    cluster.join(LB3, &mut |_| {})?;
+    cluster.join(WITNESS, &mut |_| {})?;
     cluster.wait(LB1, "a leader that joined after lb2 was killed", |status| {
         matches!(status.cluster.leader.as_deref(), Some("lb3" | "witness"))
     })?;
     cluster.start(LB2, &[])?;
-    cluster.whole()
+    cluster.wait_all_connected()
 }
 
 /// A firewall allows the mesh port but not the lease port. If the new nodes became voters, the lease would expire.
 fn blocked_lease_port_prevents_voting(dir: &Path) -> Result<()> {
     let mut bed = start_founder(dir)?;
     let (cluster, scene) = (&mut bed.cluster, &bed.scene);
-    let firewall = scene.mesh.cut(&[scene.mesh_port(LB1)], &scene.mesh_ports(), Kind::Udp(MESH_PORT + 1));
+    let firewall = scene.mesh.cut(&[scene.mesh_port(LB1)], &scene.mesh_ports(), FrameFilter::Udp(MESH_PORT + 1));
     let token = |status: &Status| status.vip().and_then(|vip| vip.token);
     let before = token(&cluster.wait(LB1, "a lease", |status| token(status).is_some())?);
     for node in [LB2, LB3, WITNESS] {
-        cluster.admit(node, &mut |_| {})?;
+        cluster.join(node, &mut |_| {})?;
     }
     cluster.wait(LB1, "a warning about the lease port", warns_about_lease_port)?;
     holds_for(FAILOVER_WINDOW, || {
@@ -155,7 +155,7 @@ fn blocked_lease_port_prevents_voting(dir: &Path) -> Result<()> {
         Ok(())
     })?;
     drop(firewall);
-    cluster.whole()?;
+    cluster.wait_all_connected()?;
     wait_voters_have_ca_key(cluster)
 }
 
@@ -199,8 +199,8 @@ fn stopped_sole_voter_hands_over(dir: &Path) -> Result<()> {
     // After the removal, lb1 must treat advertisements from that machine like those of any other VRRP router.
     bed.cluster.wait(LB1, "lb2 to be unreachable", |status| !is_reachable(status, "lb2"))?;
     bed.cluster.command(LB1, &["node", "remove", "lb2"])?;
-    let program = legacy::keepalived().context("keepalived is not installed")?;
-    let _keepalived = legacy::start(bed.host(LB2), &program, Dialect::V3, 250, None)?;
+    let program = legacy::find_program_path().context("keepalived is not installed")?;
+    let _keepalived = legacy::start(bed.host(LB2), &program, VrrpVariant::V3, 250, None)?;
     bed.scene.wait_owner("lb2")
 }
 
@@ -213,7 +213,7 @@ fn pair_stopped_together_keeps_one_voter(dir: &Path) -> Result<()> {
     for _ in 0..ROUNDS {
         let cluster = &mut bed.cluster;
         let successor = if voter == LB1 { LB2 } else { LB1 };
-        cluster.running(voter)?.signal(Signal::SIGTERM)?;
+        cluster.process(voter)?.signal(Signal::SIGTERM)?;
         // Both nodes vote only briefly, and the backoff of `wait_for` would often miss that phase.
         let deadline = Instant::now() + TIMEOUT;
         while !voters(&cluster.status(successor)?).contains(&cluster.name(successor)) {
@@ -222,7 +222,7 @@ fn pair_stopped_together_keeps_one_voter(dir: &Path) -> Result<()> {
         cluster.stop(successor)?;
         cluster.stop(voter)?;
 
-        let partition = bed.scene.mesh.cut(&[bed.scene.mesh_port(LB1)], &[bed.scene.mesh_port(LB2)], Kind::Any);
+        let partition = bed.scene.mesh.cut(&[bed.scene.mesh_port(LB1)], &[bed.scene.mesh_port(LB2)], FrameFilter::Any);
         cluster.start(LB1, &[])?;
         cluster.start(LB2, &[])?;
         voter = wait_for("one node to reach a quorum alone", || {
@@ -246,7 +246,7 @@ fn removal_leaves_director_as_only_voter(dir: &Path) -> Result<()> {
 
 fn founding_witness_transfers_vote(dir: &Path) -> Result<()> {
     let mut bed = Testbed::new(network(dir)?, "lb1", |scene| {
-        let mut cluster = Cluster::configure(scene, hamesh(), &base_config(Dialect::V3))?;
+        let mut cluster = Cluster::configure(scene, hamesh(), &base_config(VrrpVariant::V3))?;
         fs::copy(cluster.cluster_file(LB1), cluster.cluster_file(WITNESS))?;
         cluster.command(WITNESS, &["init"])?;
         cluster.start(WITNESS, &[])?;
@@ -266,10 +266,10 @@ fn stopping_voter_waits_for_starting_successor(dir: &Path) -> Result<()> {
     let (cluster, scene) = (&mut bed.cluster, &bed.scene);
     cluster.stop(LB2)?;
     // Keeps lb2 from finishing its start until lb1 is stopping.
-    let firewall = scene.mesh.cut(&[scene.mesh_port(LB1)], &[scene.mesh_port(LB2)], Kind::Udp(MESH_PORT + 1));
+    let firewall = scene.mesh.cut(&[scene.mesh_port(LB1)], &[scene.mesh_port(LB2)], FrameFilter::Udp(MESH_PORT + 1));
     cluster.start(LB2, &[])?;
     cluster.wait(LB1, "lb2 to connect to the mesh port only", warns_about_lease_port)?;
-    cluster.running(LB1)?.signal(Signal::SIGTERM)?;
+    cluster.process(LB1)?.signal(Signal::SIGTERM)?;
     wait_for("lb1 to begin its stop", || ensure_contains(&fs::read_to_string(cluster.log(LB1))?, &["stopping"]))?;
     sleep(Duration::from_millis(500));
     drop(firewall);
@@ -296,20 +296,20 @@ fn readiness_is_reported_with_and_without_quorum(dir: &Path) -> Result<()> {
     };
     let script = format!(r#"startup = {{ command = ["/bin/sh", "-c", "env > {}"] }}"#, script_output.display());
     cluster.stop(LB2)?;
-    fs::write(cluster.cluster_file(LB2), format!("{}\n[notify]\n{script}\n", base_config(Dialect::V3)))?;
+    fs::write(cluster.cluster_file(LB2), format!("{}\n[notify]\n{script}\n", base_config(VrrpVariant::V3)))?;
     cluster.start(LB2, &[("NOTIFY_SOCKET", socket_path.display().to_string())])?;
     wait_ready()?;
     ensure!(!fs::read_to_string(cluster.log(LB2))?.contains("started without a quorum"), "lb2 reached no quorum");
     ensure!(!fs::read_to_string(script_output)?.contains("NOTIFY_SOCKET"), "the script inherited NOTIFY_SOCKET");
 
     cluster.kill(LB1)?;
-    cluster.running(LB2)?.signal(Signal::SIGUSR2)?;
+    cluster.process(LB2)?.signal(Signal::SIGUSR2)?;
     wait_ready()
 }
 
 fn witness_cannot_choose_config_of_joiner(dir: &Path) -> Result<()> {
     let bed = start_trio(dir)?;
-    let (cluster, config) = (&bed.cluster, base_config(Dialect::V3));
+    let (cluster, config) = (&bed.cluster, base_config(VrrpVariant::V3));
     fs::write(
         cluster.cluster_file(WITNESS),
         format!("{config}\n[notify]\nstartup = {{ command = [\"/bin/true\"] }}\n"),
@@ -334,7 +334,7 @@ fn expiring_certificates_are_renewed(dir: &Path) -> Result<()> {
         restart_with_certificate(cluster, node, expiry)?;
         wait_for(&format!("{} to renew its certificate", cluster.name(node)), || {
             let certificate = Identity::load(&cluster.data_dir(node))?.certificate.get();
-            ensure!(ends_at(&certificate)? >= expiry + LIFETIME / 2, "the old certificate is still installed");
+            ensure!(expires_at(&certificate)? >= expiry + LIFETIME / 2, "the old certificate is still installed");
             Ok(())
         })?;
     }
@@ -342,7 +342,7 @@ fn expiring_certificates_are_renewed(dir: &Path) -> Result<()> {
     // New TLS handshakes show that the running nodes present the renewed certificates.
     cluster.stop(LB1)?;
     cluster.start(LB1, &[])?;
-    cluster.whole()
+    cluster.wait_all_connected()
 }
 
 fn expired_certificate_is_renewed_only_on_voter(dir: &Path) -> Result<()> {
@@ -356,10 +356,10 @@ fn expired_certificate_is_renewed_only_on_voter(dir: &Path) -> Result<()> {
             && status.nodes.iter().filter(|node| node.reachable).count() <= 1
     })?;
     restart_with_certificate(cluster, learner, wall_now() + LIFETIME)?;
-    cluster.whole()?;
+    cluster.wait_all_connected()?;
 
     restart_with_certificate(cluster, voter, expired)?;
-    cluster.whole().context("after a voter started with an expired certificate")
+    cluster.wait_all_connected().context("after a voter started with an expired certificate")
 }
 
 /// A machine on the mesh network that [`Cluster`] does not manage.
@@ -371,10 +371,10 @@ struct ExtraNode {
 impl ExtraNode {
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 15);
 
-    fn attach(scene: &Scene) -> Result<Self> {
-        let host = scene.legacy.clone();
+    fn attach(scene: &Topology) -> Result<Self> {
+        let host = scene.peer.clone();
         let port = scene.mesh.attach(&host, MESH_NIC, [2, 0, 10, 78, 0, 15])?;
-        host.address(MESH_NIC, Self::ADDRESS, PREFIX)?;
+        host.add_address(MESH_NIC, Self::ADDRESS, PREFIX)?;
         Ok(Self { host, port })
     }
 
@@ -414,13 +414,13 @@ socket = "{dir}/hamesh.sock"
 }
 
 fn start_founder(dir: &Path) -> Result<Testbed> {
-    Testbed::new(network(dir)?, "lb1", |scene| Cluster::found(scene, hamesh(), &base_config(Dialect::V3), &mut |_| {}))
+    Testbed::new(network(dir)?, "lb1", |scene| Cluster::bootstrap(scene, hamesh(), &base_config(VrrpVariant::V3), &mut |_| {}))
 }
 
 /// lb1 and lb2, with lb1 as the only voter.
 fn start_pair(dir: &Path) -> Result<Testbed> {
     let mut bed = start_founder(dir)?;
-    bed.cluster.admit(LB2, &mut |_| {})?;
+    bed.cluster.join(LB2, &mut |_| {})?;
     wait_pair_ready(&bed, LB1)?;
     Ok(bed)
 }
@@ -428,7 +428,7 @@ fn start_pair(dir: &Path) -> Result<Testbed> {
 /// lb1, lb2 and the witness, which leads.
 fn start_trio(dir: &Path) -> Result<Testbed> {
     let mut bed = start_pair(dir)?;
-    bed.cluster.admit(WITNESS, &mut |_| {})?;
+    bed.cluster.join(WITNESS, &mut |_| {})?;
     bed.cluster.wait(LB1, "the witness to lead", |status| status.cluster.leader.as_deref() == Some("witness"))?;
     wait_voters_have_ca_key(&bed.cluster)?;
     Ok(bed)
@@ -437,11 +437,11 @@ fn start_trio(dir: &Path) -> Result<Testbed> {
 /// All four nodes. lb3 joins after the others have become voters, so it is a learner and never had the CA key.
 fn start_cluster(dir: &Path) -> Result<Testbed> {
     let mut bed = start_founder(dir)?;
-    bed.cluster.admit(LB2, &mut |_| {})?;
-    bed.cluster.admit(WITNESS, &mut |_| {})?;
+    bed.cluster.join(LB2, &mut |_| {})?;
+    bed.cluster.join(WITNESS, &mut |_| {})?;
     bed.cluster.wait(LB1, "three voters", |status| voters(status).len() == 3)?;
-    bed.cluster.admit(LB3, &mut |_| {})?;
-    bed.cluster.whole()?;
+    bed.cluster.join(LB3, &mut |_| {})?;
+    bed.cluster.wait_all_connected()?;
     wait_voters_have_ca_key(&bed.cluster)?;
     wait_candidates(&bed, LB2, &["lb1", "lb2", "lb3"])?;
     Ok(bed)
@@ -469,7 +469,7 @@ fn wait_candidates(bed: &Testbed, node: usize, names: &[&str]) -> Result<()> {
 }
 
 fn wait_voters_have_ca_key(cluster: &Cluster) -> Result<()> {
-    let has_key = |name: &str| cluster.number(name).is_some_and(|node| ca_key(cluster, node).exists());
+    let has_key = |name: &str| cluster.index_of(name).is_some_and(|node| ca_key(cluster, node).exists());
     wait_until("every voter to have the CA key", || {
         cluster.status(LB1).is_ok_and(|status| voters(&status).into_iter().all(has_key))
     })

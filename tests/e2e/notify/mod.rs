@@ -8,8 +8,8 @@ use crate::testbed::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::{self, Dialect};
-use hamesh_lab::scene::Scene;
+use hamesh_lab::legacy::{self, VrrpVariant};
+use hamesh_lab::scene::Topology;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX, VIP, VRID};
 use nix::sys::signal::Signal;
@@ -181,13 +181,13 @@ impl Recorder {
     fn run_transitions(&mut self, during_fault: impl FnOnce() -> Result<()>) -> Result<()> {
         self.wait_calls("<MASTER>", 1)?;
         for (carrier, line) in [(false, "MASTER_PRIORITY 180\n"), (true, "MASTER_PRIORITY 200\n")] {
-            self.host.set_up(UPLINK_PEER, carrier)?;
+            self.host.set_link_up(UPLINK_PEER, carrier)?;
             wait_for("the priority change", || ensure_contains(self.fifo.read()?, &[line]))?;
         }
-        self.host.set_up(LAN_NIC, false)?;
+        self.host.set_link_up(LAN_NIC, false)?;
         self.wait_calls("<FAULT>", 1)?;
         during_fault()?;
-        self.host.set_up(LAN_NIC, true)?;
+        self.host.set_link_up(LAN_NIC, true)?;
         self.wait_calls("<MASTER>", 2)
     }
 }
@@ -200,7 +200,7 @@ fn write_script(dir: &Path) -> Result<PathBuf> {
 }
 
 /// Starts the cluster with a recorder on each director.
-fn start(scene: Scene) -> Result<(Testbed, [Recorder; 3])> {
+fn start(scene: Topology) -> Result<(Testbed, [Recorder; 3])> {
     let config = format!(
         r#"{base}track = [{{ interface = "{UPLINK}", weight = -20 }}]
 [vip.web.notify]
@@ -218,7 +218,7 @@ fifo = [{{ path = "/run/events.fifo" }}]
 startup = {{ command = ["{script}", "startup"] }}
 shutdown = {{ command = ["{script}", "shutdown", "x y"] }}
 "#,
-        base = base_config(Dialect::V3),
+        base = base_config(VrrpVariant::V3),
         script = write_script(&scene.dir)?.display(),
         smtp = smtp::ADDRESS,
     );
@@ -228,8 +228,8 @@ shutdown = {{ command = ["{script}", "shutdown", "x y"] }}
 }
 
 /// Takes keepalived through [`STATES`], alone on the LAN.
-fn record_keepalived(scene: &Scene) -> Result<Recorder> {
-    let host = &scene.legacy;
+fn record_keepalived(scene: &Topology) -> Result<Recorder> {
+    let host = &scene.peer;
     let config = format!(
         r#"global_defs {{
     router_id lb
@@ -270,9 +270,9 @@ vrrp_instance web {{
         smtp_host = smtp::ADDRESS.ip(),
         smtp_port = smtp::ADDRESS.port(),
     );
-    fs::write(legacy::configuration_of(host), config)?;
+    fs::write(legacy::config_path(host), config)?;
     let mut recorder = Recorder::install(host)?;
-    let mut keepalived = legacy::run(host, &legacy::keepalived().context("keepalived is not installed")?)?;
+    let mut keepalived = legacy::run_vrrp_only(host, &legacy::find_program_path().context("keepalived is not installed")?)?;
     recorder.run_transitions(|| Ok(()))?;
     // A stop discards undelivered mail and terminates running scripts.
     wait_until("keepalived's mail", || recorder.state_mail().len() >= STATES.len() - 1)?;

@@ -4,8 +4,8 @@ use super::{has_address, wait_address, wait_address_removed};
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{DIRECTORS, FAILOVER_WINDOW, LB1, LB2, Testbed, base_config, ensure_contains, ip, network};
 use anyhow::{Result, ensure};
-use hamesh_lab::legacy::Dialect;
-use hamesh_lab::scene::Scene;
+use hamesh_lab::legacy::VrrpVariant;
+use hamesh_lab::scene::Topology;
 use hamesh_lab::wait::{holds_for, wait_for};
 use hamesh_lab::{LAN_NIC, PREFIX, SECOND_NIC, VIP};
 use std::path::Path;
@@ -29,14 +29,14 @@ pub fn cases() -> Vec<TestCase> {
 
 fn address_device_is_fenced_and_announced(dir: &Path) -> Result<()> {
     // A frozen owner could overlap with its successor, so this test probes at the full rate.
-    let mut bed = start(Scene::set(dir, 1)?)?;
+    let mut bed = start(Topology::new(dir, 1)?)?;
     let labelled = ip(bed.host(LB1), &format!("-4 address show dev {SECOND_NIC} label {SECOND_NIC}:1"))?;
     ensure_contains(&labelled, &[&format!("{VIP}/{PREFIX}")])?;
     wait_address(bed.host(LB1), LAN_NIC, PLAIN_ADDRESS)?;
     ensure!(!has_address(bed.host(LB1), LAN_NIC, VIP)?, "the VIP is also on {LAN_NIC}");
 
     // This host sends nothing to the VIP, so only a gratuitous ARP can correct the entry.
-    let neighbour = &bed.scene.legacy;
+    let neighbour = &bed.scene.peer;
     ip(neighbour, &format!("neigh replace {VIP} lladdr 02:00:00:00:00:09 dev {LAN_NIC} nud stale"))?;
     bed.cluster.freeze(LB1)?;
     bed.scene.wait_owner("lb2")?;
@@ -67,10 +67,10 @@ fn reload_adds_and_moves_device_addresses(dir: &Path) -> Result<()> {
 fn lost_address_device_causes_fault(dir: &Path) -> Result<()> {
     let bed = start(network(dir)?)?;
     let host = bed.host(LB1);
-    host.set_up(SECOND_NIC, false)?;
+    host.set_link_up(SECOND_NIC, false)?;
     bed.wait_failover("lb2", "failover after the device of an address goes down")?;
     bed.wait_state(LB1, "FAULT", &[&format!("the interface {SECOND_NIC} of some of its addresses is down")])?;
-    host.set_up(SECOND_NIC, true)?;
+    host.set_link_up(SECOND_NIC, true)?;
     bed.scene.wait_owner("lb1")?;
 
     ip(host, &format!("link del {SECOND_NIC}"))?;
@@ -101,7 +101,7 @@ fn no_track_ignores_lost_address_device(dir: &Path) -> Result<()> {
 fn optional_advert_interface_down_keeps_vip(dir: &Path) -> Result<()> {
     let mut bed = start(network(dir)?)?;
     bed.reload_all(&(config(&[vip_entry()]) + "needs_interface = false\n"))?;
-    let set_all = |bed: &Testbed, up| DIRECTORS.into_iter().try_for_each(|node| bed.host(node).set_up(LAN_NIC, up));
+    let set_all = |bed: &Testbed, up| DIRECTORS.into_iter().try_for_each(|node| bed.host(node).set_link_up(LAN_NIC, up));
     let since = Instant::now();
     set_all(&bed, false)?;
     bed.ensure_keeps_vip("lb1", since)?;
@@ -117,9 +117,9 @@ fn optional_advert_interface_down_keeps_vip(dir: &Path) -> Result<()> {
     bed.ensure_never_two_owners()
 }
 
-fn start(scene: Scene) -> Result<Testbed> {
+fn start(scene: Topology) -> Result<Testbed> {
     for director in &scene.directors {
-        scene.lan.plug(director.second, true);
+        scene.lan.set_plugged(director.second_lan, true);
     }
     Testbed::form(scene, &config(&[vip_entry()]))
 }
@@ -131,10 +131,10 @@ fn vip_entry() -> String {
 /// A configuration whose group has the addresses `entries` and [`PLAIN_ADDRESS`].
 fn config(entries: &[String]) -> String {
     let addresses = [entries, &[format!("{PLAIN_ADDRESS}/{PREFIX}")]].concat();
-    base_config(Dialect::V3).replace(&format!("[\"{VIP}/{PREFIX}\"]"), &format!("{addresses:?}"))
+    base_config(VrrpVariant::V3).replace(&format!("[\"{VIP}/{PREFIX}\"]"), &format!("{addresses:?}"))
 }
 
 fn recreate_device(bed: &Testbed) -> Result<()> {
     bed.scene.lan.attach(bed.host(LB1), SECOND_NIC, [2, 0, 10, 77, 1, 11])?;
-    bed.host(LB1).address(SECOND_NIC, [10, 77, 0, 111], 32)
+    bed.host(LB1).add_address(SECOND_NIC, [10, 77, 0, 111], 32)
 }

@@ -4,10 +4,10 @@ use crate::harness::{TestCase, report_latency};
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, ensure};
 use hamesh::bfd::SessionStatus;
-use hamesh_lab::frame::Kind;
+use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process, find_program};
-use hamesh_lab::legacy::{self, Dialect};
-use hamesh_lab::scene::routers;
+use hamesh_lab::legacy::{self, VrrpVariant};
+use hamesh_lab::scene::router_addresses;
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX6};
 use nix::unistd::User;
@@ -37,7 +37,7 @@ fn bfd_timeout_moves_vip_and_removes_server(dir: &Path) -> Result<()> {
     wait_session(&bed, &DIRECTORS, "ipv6", true)?;
     for name in ["lb1", "lb2", "lb3", "lb1-6"] {
         wait_for("keepalived's side of the session", || {
-            let log = fs::read_to_string(bed.scene.legacy.dir().join("keepalived.log"))?;
+            let log = fs::read_to_string(bed.scene.peer.dir().join("keepalived.log"))?;
             ensure_contains(&log, &[&format!("({name}) Entering Up state")])
         })?;
     }
@@ -51,10 +51,10 @@ fn bfd_timeout_moves_vip_and_removes_server(dir: &Path) -> Result<()> {
         Ok(())
     })?;
 
-    let cut = bed.scene.lan.cut(&[bed.scene.directors[LB1].lan], &[bed.scene.legacy_lan], Kind::Any);
+    let cut = bed.scene.lan.cut(&[bed.scene.directors[LB1].lan], &[bed.scene.peer_lan], FrameFilter::Any);
     wait_router_down(&bed, &[LB1], "a cut")?;
     bed.scene.wait_owner("lb2")?;
-    ensure!(cut.harmed() > 0, "the cut dropped no frames");
+    ensure!(cut.affected_frames() > 0, "the cut dropped no frames");
     bed.wait_state(LB1, "FAULT", &["bfd router is down (control detection time expired): FAULT here"])?;
     wait_server(&bed, &[LB2], "up")?;
     drop(cut);
@@ -69,7 +69,7 @@ fn bfd_recovers_when_frr_replaces_keepalived(dir: &Path) -> Result<()> {
     wait_router_down(&bed, &DIRECTORS, "a crash of the peer")?;
     wait_until("every director to release the VIP", || bed.scene.observer.owners().is_empty())?;
 
-    let _frr = start_frr(&bed.scene.legacy)?;
+    let _frr = start_frr(&bed.scene.peer)?;
     wait_session(&bed, &DIRECTORS, "router", true)?;
     wait_session(&bed, &DIRECTORS, "multihop", true)?;
     bed.scene.wait_owner("lb1")?;
@@ -79,12 +79,12 @@ fn bfd_recovers_when_frr_replaces_keepalived(dir: &Path) -> Result<()> {
 /// Starts the cluster with keepalived as its router, and waits until the tracked session is up.
 fn start(dir: &Path) -> Result<(Testbed, Process)> {
     let scene = network(dir)?;
-    let (router, directors) = routers(true);
+    let (router, directors) = router_addresses(true);
     for (director, address) in scene.directors.iter().zip(directors) {
-        director.host.address(LAN_NIC, address, PREFIX6)?;
+        director.host.add_address(LAN_NIC, address, PREFIX6)?;
     }
-    scene.legacy.address(LAN_NIC, router, PREFIX6)?;
-    let keepalived = start_keepalived(&scene.legacy)?;
+    scene.peer.add_address(LAN_NIC, router, PREFIX6)?;
+    let keepalived = start_keepalived(&scene.peer)?;
     let bed = Testbed::form_without_ipvs(scene, &config())?;
     wait_session(&bed, &DIRECTORS, "router", true)?;
     wait_server(&bed, &DIRECTORS, "up")?;
@@ -92,9 +92,9 @@ fn start(dir: &Path) -> Result<(Testbed, Process)> {
 }
 
 fn config() -> String {
-    let base = base_config(Dialect::V3);
-    let (router, [lb1, lb2, lb3]) = routers(false);
-    let (router6, _) = routers(true);
+    let base = base_config(VrrpVariant::V3);
+    let (router, [lb1, lb2, lb3]) = router_addresses(false);
+    let (router6, _) = router_addresses(true);
     let timers = format!("min_tx = \"{INTERVAL_MS}ms\"\nmin_rx = \"{INTERVAL_MS}ms\"\nmultiplier = {MULTIPLIER}");
     format!(
         r#"{base}track = [{{ bfd = "router" }}]
@@ -156,7 +156,7 @@ fn wait_router_down(bed: &Testbed, directors: &[usize], cause: &str) -> Result<(
 fn start_keepalived(host: &Host) -> Result<Process> {
     let mut config = String::new();
     for (ipv6, suffix) in [(false, ""), (true, "-6")] {
-        let (source, directors) = routers(ipv6);
+        let (source, directors) = router_addresses(ipv6);
         for (number, neighbour) in (1..).zip(directors) {
             config += &format!(
                 "bfd_instance lb{number}{suffix} {{
@@ -170,12 +170,12 @@ fn start_keepalived(host: &Host) -> Result<Process> {
             );
         }
     }
-    fs::write(legacy::configuration_of(host), config)?;
-    legacy::run_whole(host, &legacy::keepalived().context("keepalived is not installed")?)
+    fs::write(legacy::config_path(host), config)?;
+    legacy::run_with_lvs(host, &legacy::find_program_path().context("keepalived is not installed")?)
 }
 
 fn start_frr(host: &Host) -> Result<Process> {
-    let (source, directors) = routers(false);
+    let (source, directors) = router_addresses(false);
     let mut config = "bfd\n".to_owned();
     for peer in directors {
         for mode in ["", " multihop"] {

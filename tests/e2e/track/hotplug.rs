@@ -5,14 +5,14 @@ use crate::harness::{TestCase, hamesh, report_latency};
 use crate::testbed::{LB1, Testbed, UPLINK, add_uplink, base_config, ensure_contains, ip, network};
 use anyhow::Result;
 use hamesh_lab::cluster::Cluster;
-use hamesh_lab::legacy::Dialect;
-use hamesh_lab::scene::routers;
+use hamesh_lab::legacy::VrrpVariant;
+use hamesh_lab::scene::router_addresses;
 use hamesh_lab::wait::wait_for;
 use hamesh_lab::{LAN_NIC, PREFIX, VIP, VRID};
 use std::path::Path;
 use std::time::Instant;
 
-const VIRTUAL_MAC: Dialect = Dialect { mac: true, ..Dialect::V3 };
+const VIRTUAL_MAC: VrrpVariant = VrrpVariant { vmac: true, ..VrrpVariant::V3 };
 const RENAMED_NIC: &str = "renamed0";
 
 pub fn cases() -> Vec<TestCase> {
@@ -20,7 +20,7 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new("track::deleted_vmac_device_is_recreated", deleted_vmac_device_is_recreated),
         TestCase::new("track::group_added_by_reload_waits_for_interface", group_added_by_reload_waits_for_interface),
     ];
-    for (suffix, dialect) in [("", Dialect::V3), ("_with_vmac", VIRTUAL_MAC)] {
+    for (suffix, dialect) in [("", VrrpVariant::V3), ("_with_vmac", VIRTUAL_MAC)] {
         cases.push(TestCase::new(format!("track::missing_interface_causes_fault{suffix}"), move |dir| {
             missing_interface_causes_fault(dir, dialect)
         }));
@@ -31,7 +31,7 @@ pub fn cases() -> Vec<TestCase> {
     cases.into_iter().map(|case| case.full().needs(&["ip"])).collect()
 }
 
-fn missing_interface_causes_fault(dir: &Path, dialect: Dialect) -> Result<()> {
+fn missing_interface_causes_fault(dir: &Path, dialect: VrrpVariant) -> Result<()> {
     let scene = network(dir)?;
     let delete = format!("link del {LAN_NIC}");
     ip(&scene.directors[LB1].host, &delete)?;
@@ -47,7 +47,7 @@ fn missing_interface_causes_fault(dir: &Path, dialect: Dialect) -> Result<()> {
     bed.ensure_never_two_owners()
 }
 
-fn renamed_interface_loses_vip(dir: &Path, dialect: Dialect) -> Result<()> {
+fn renamed_interface_loses_vip(dir: &Path, dialect: VrrpVariant) -> Result<()> {
     let bed = Testbed::form(network(dir)?, &base_config(dialect))?;
     let host = bed.host(LB1);
     let rename = |from: &str, to: &str| ip(host, &format!("link set {from} name {to}"));
@@ -63,7 +63,7 @@ fn renamed_interface_loses_vip(dir: &Path, dialect: Dialect) -> Result<()> {
     create_interface(&bed)?;
     wait_recovery(&bed, "another interface takes the name")?;
     wait_address_removed(host, RENAMED_NIC, VIP)?;
-    if dialect.mac {
+    if dialect.vmac {
         wait_vmac_device(&bed)?;
     }
     bed.ensure_never_two_owners()
@@ -79,15 +79,15 @@ fn deleted_vmac_device_is_recreated(dir: &Path) -> Result<()> {
     wait_address(host, &device, VIP)?;
     bed.scene.wait_owner("lb1")?;
 
-    host.set_up(&device, false)?;
+    host.set_link_up(&device, false)?;
     bed.scene.wait_owner("lb2")?;
-    host.set_up(&device, true)?;
+    host.set_link_up(&device, true)?;
     wait_recovery(&bed, "the virtual MAC device is set up")?;
     bed.ensure_never_two_owners()
 }
 
 fn group_added_by_reload_waits_for_interface(dir: &Path) -> Result<()> {
-    let config = base_config(Dialect::V3);
+    let config = base_config(VrrpVariant::V3);
     let bed = Testbed::form(network(dir)?, &config)?;
     let wait_states = |states: &[&str]| {
         bed.cluster.wait(LB1, &states.join(" or "), |status| {
@@ -102,7 +102,7 @@ fn group_added_by_reload_waits_for_interface(dir: &Path) -> Result<()> {
     report_latency("new group without its interface enters FAULT", reloaded.elapsed());
 
     add_uplink(bed.host(LB1))?;
-    bed.host(LB1).address(UPLINK, [10, 99, 0, 11], PREFIX)?;
+    bed.host(LB1).add_address(UPLINK, [10, 99, 0, 11], PREFIX)?;
     let created = Instant::now();
     wait_states(&["BACKUP", "MASTER"])?;
     report_latency("FAULT ends after the interface of a new group appears", created.elapsed());
@@ -113,9 +113,9 @@ fn group_added_by_reload_waits_for_interface(dir: &Path) -> Result<()> {
 
 /// Gives lb1 a new LAN interface with its original MAC and address.
 fn create_interface(bed: &Testbed) -> Result<()> {
-    let (_, addresses) = routers(false);
+    let (_, addresses) = router_addresses(false);
     bed.scene.lan.attach(bed.host(LB1), LAN_NIC, [2, 0, 10, 77, 0, 11])?;
-    bed.host(LB1).address(LAN_NIC, addresses[LB1], PREFIX)
+    bed.host(LB1).add_address(LAN_NIC, addresses[LB1], PREFIX)
 }
 
 /// Waits until lb1 leaves FAULT and takes the VIP back.

@@ -8,7 +8,7 @@ use crate::harness::{TestCase, report_latency};
 use crate::testbed::{LB1, Testbed, UPLINK, UPLINK_PEER, add_uplink, base_config, ip, network};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::Dialect;
+use hamesh_lab::legacy::VrrpVariant;
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use std::fmt::Display;
 use std::fs;
@@ -69,14 +69,14 @@ fn script_without_interpreter_line_runs(dir: &Path) -> Result<()> {
     fs::write(&script, "test ! -e /run/fail\n")?;
     fs::set_permissions(&script, PermissionsExt::from_mode(0o755))?;
     let track = format!("track = [{{ script = \"check\" }}]\n[track_script.check]\ncommand = [{script:?}]\n");
-    let bed = Testbed::form(network(dir)?, &(base_config(Dialect::V3) + &track))?;
+    let bed = Testbed::form(network(dir)?, &(base_config(VrrpVariant::V3) + &track))?;
     fs::write(bed.host(LB1).dir().join("run/fail"), "")?;
     bed.wait_state(LB1, "FAULT", &["script check is down (exit status: 1)"])?;
     bed.ensure_never_two_owners()
 }
 
 fn file_value_lowers_priority(dir: &Path) -> Result<()> {
-    let bed = Testbed::form(network(dir)?, &(base_config(Dialect::V3) + "track = [{ file = \"penalty\" }]\n"))?;
+    let bed = Testbed::form(network(dir)?, &(base_config(VrrpVariant::V3) + "track = [{ file = \"penalty\" }]\n"))?;
     let file = bed.host(LB1).dir().join("penalty");
     fs::write(&file, format!("{PENALTY}\n"))?;
     bed.wait_failover("lb2", "failover after a tracked file lowers the priority")?;
@@ -140,7 +140,7 @@ up_delay = "0s"
         DOWN_DELAY.as_secs()
     );
     let bed = start_with_uplinks(dir, &options)?;
-    let set_carrier = |up| bed.host(LB1).set_up(UPLINK_PEER, up);
+    let set_carrier = |up| bed.host(LB1).set_link_up(UPLINK_PEER, up);
 
     let flapped = Instant::now();
     set_carrier(false)?;
@@ -164,7 +164,7 @@ up_delay = "0s"
 
 fn process_exit_lowers_priority(dir: &Path) -> Result<()> {
     const NAME: &str = "hamesh-agent";
-    let config = base_config(Dialect::V3);
+    let config = base_config(VrrpVariant::V3);
     let bed = Testbed::form(network(dir)?, &config)?;
     let program = dir.join(NAME);
     fs::copy("/bin/sleep", &program)?;
@@ -211,7 +211,7 @@ routes = ["{ROUTE} via 10.88.0.2 dev {UPLINK}"]
 
 /// Tracks a script that hangs if its host has `/run/hang`, and fails if it has `/run/fail`. Weight 0 means FAULT.
 fn script_config(weight: i32, timeout: &str) -> String {
-    let base = base_config(Dialect::V3);
+    let base = base_config(VrrpVariant::V3);
     format!(
         r#"{base}track = [{{ script = "check", weight = {weight} }}]
 [track_script.check]
@@ -227,7 +227,7 @@ rise = 2
 fn start_with_uplinks(dir: &Path, options: &str) -> Result<Testbed> {
     let scene = network(dir)?;
     scene.directors.iter().try_for_each(|director| add_uplink(&director.host))?;
-    Testbed::form(scene, &(base_config(Dialect::V3) + options))
+    Testbed::form(scene, &(base_config(VrrpVariant::V3) + options))
 }
 
 fn has_address(host: &Host, interface: &str, address: impl Display) -> Result<bool> {

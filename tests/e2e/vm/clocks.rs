@@ -1,9 +1,9 @@
 //! The gate of a frozen process closes by its deadline, whatever happens to the machine's clocks.
 
 use anyhow::{Context, Result, ensure};
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_lab::VIP;
-use hamesh_lab::gated::Cable;
+use hamesh_lab::gated::GateFixture;
 use hamesh_lab::wait::wait_for;
 use rustix::time::{ClockId, clock_gettime, clock_settime};
 use std::fs;
@@ -29,20 +29,20 @@ pub fn step_clock(seconds: i64) -> Result<()> {
 }
 
 /// Sends an ARP request for the VIP, and returns whether it was answered.
-fn probe(cable: &Cable) -> Result<bool> {
-    cable.ask()?;
+fn probe(cable: &GateFixture) -> Result<bool> {
+    cable.send_probe()?;
     sleep(PROBE_INTERVAL);
-    Ok(cable.answered()?.is_some())
+    Ok(cable.take_last_reply_time()?.is_some())
 }
 
 /// Opens the gate for one lease and freezes its process. Returns the deadline.
-fn open_gate_and_freeze(cable: &mut Cable) -> Result<Moment> {
+fn open_gate_and_freeze(cable: &mut GateFixture) -> Result<LeaseInstant> {
     // The gate discards an update that was delayed. Like the daemon, renew until one takes effect.
     wait_for("the gate to open", || {
-        let deadline = Moment::now() + LEASE;
-        cable.go_on()?;
+        let deadline = LeaseInstant::now() + LEASE;
+        cable.thaw()?;
         ensure!(cable.arm(deadline)?, "the update of the gate was too slow");
-        cable.stop()?;
+        cable.freeze()?;
         ensure!(probe(cable)?, "no reply during the lease");
         Ok(deadline)
     })
@@ -51,11 +51,11 @@ fn open_gate_and_freeze(cable: &mut Cable) -> Result<Moment> {
 /// Injects `fault` at the start of a lease, and checks that no probe sent after the deadline is answered. Returns the
 /// number of replies between the fault and the deadline.
 fn check_gate_closes(fault: impl FnOnce() -> Result<()>) -> Result<u32> {
-    let mut cable = Cable::lay(VIP.into())?;
+    let mut cable = GateFixture::start(VIP.into())?;
     let deadline = open_gate_and_freeze(&mut cable)?;
     fault()?;
     let mut replies = 0;
-    while !Moment::now().reached(deadline) {
+    while !LeaseInstant::now().reached(deadline) {
         replies += u32::from(probe(&cable)?);
     }
     for _ in 0..PROBES_AFTER_DEADLINE {
@@ -81,7 +81,7 @@ pub fn stepped_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
 pub fn slewed_clock_does_not_extend_a_lease(_: &Path) -> Result<()> {
     for (tick_micros, ppm) in [(9_000, -500), (11_000, 500)] {
         slew_clock(tick_micros, ppm)?;
-        let (start, slewed_start) = (Moment::now(), Instant::now());
+        let (start, slewed_start) = (LeaseInstant::now(), Instant::now());
         let result = check_gate_closes(|| Ok(()));
         let (slewed, raw) = (slewed_start.elapsed(), elapsed_since(start).1);
         slew_clock(10_000, 0)?;
@@ -97,7 +97,7 @@ pub fn suspend_does_not_extend_a_lease(_: &Path) -> Result<()> {
     const ALARM_DELAY: Duration = Duration::from_secs(15);
 
     let suspend = || {
-        let start = Moment::now();
+        let start = LeaseInstant::now();
         let alarm = format!("+{}", ALARM_DELAY.as_secs());
         fs::write("/sys/class/rtc/rtc0/wakealarm", alarm).context("setting the wake alarm")?;
         fs::write("/sys/power/state", "mem").context("suspending")?;
@@ -117,7 +117,7 @@ fn slew_clock(tick_micros: u32, ppm: i32) -> Result<()> {
 }
 
 /// The elapsed time on the lease clock, which ignores slewing: with and without the time spent suspended.
-fn elapsed_since(start: Moment) -> (Duration, Duration) {
-    let (start, now) = (start.both(), Moment::now().both());
+fn elapsed_since(start: LeaseInstant) -> (Duration, Duration) {
+    let (start, now) = (start.to_parts(), LeaseInstant::now().to_parts());
     (now.0 - start.0, now.1 - start.1)
 }

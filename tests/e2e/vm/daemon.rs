@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use hamesh::ipvs::Scope;
 use hamesh_lab::cluster::MESH_PORT;
 use hamesh_lab::host::{Host, Process};
-use hamesh_lab::metrics::{METRICS, get};
+use hamesh_lab::metrics::{METRICS_ADDRESS, http_get};
 use hamesh_lab::status::Status;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use hamesh_raft::command::Family;
@@ -80,7 +80,7 @@ impl Daemon {
         let config = format!(
             "[node]\nname = \"{name}\"\nlisten = \"{address}:{MESH_PORT}\"\ndata_dir = \"{dir}/data\"\n\
              cluster = \"{dir}/cluster.toml\"\n{node_options}\n\
-             [admin]\nsocket = \"{dir}/run/hamesh.sock\"\nmetrics = \"{METRICS}\"\n"
+             [admin]\nsocket = \"{dir}/run/hamesh.sock\"\nmetrics = \"{METRICS_ADDRESS}\"\n"
         );
         fs::write(host.dir().join("hamesh.toml"), config)?;
         Ok(Self { host: host.clone(), process: None })
@@ -187,7 +187,7 @@ impl Daemon {
     pub fn status<T: DeserializeOwned>(&self) -> Result<T> {
         let mut stream = UnixStream::connect(self.host.dir().join("run/hamesh.sock"))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        Ok(serde_json::from_str(&get(&mut stream, "/v1/status")?)?)
+        Ok(serde_json::from_str(&http_get(&mut stream, "/v1/status")?)?)
     }
 
     pub fn wait_status(&self, expected: &str, condition: impl Fn(&Status) -> bool) -> Result<()> {

@@ -153,8 +153,8 @@ pub fn cases() -> Vec<TestCase> {
 /// The entry point inside the guest. The arguments are the names of the checks to run.
 pub fn guest_main() -> Result<()> {
     let names: Vec<String> = std::env::args().skip(1).collect();
-    if names.first().context("expected the names of checks")? == gated::ARGUMENT {
-        return gated::be_stopped();
+    if names.first().context("expected the names of checks")? == gated::CHILD_ARGUMENT {
+        return gated::run_child();
     }
     let mut failed = Vec::new();
     for name in names {

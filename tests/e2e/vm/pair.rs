@@ -121,7 +121,7 @@ fn configure_server_group(host: &Host, priority: u8) -> Result<String> {
             }}
         }}\n"
     );
-    let file = legacy::configuration_of(host);
+    let file = legacy::config_path(host);
     fs::write(&file, config)?;
     mark_packets(host, "ip daddr 10.5.0.103", FWMARK)?;
     Ok(format!("keepalived_config = \"{}\"", file.display()))

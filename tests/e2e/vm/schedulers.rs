@@ -236,7 +236,7 @@ pub fn thresholds_limit_connections(dir: &Path) -> Result<()> {
     become_director(&network.director)?;
     let mut limited = nat_service("rr", [1, 1]);
     let first = limited.servers.values_mut().next().context("the service has no server")?;
-    (first.upper, first.lower) = (3, 2);
+    (first.upper_threshold, first.lower_threshold) = (3, 2);
     let mut service = TestService::on_vip(&network, limited)?;
     let chosen = service.open(10)?;
     ensure!(service.open_counts() == [3, 7], "with an upper threshold of 3, rr chose {chosen:?}");
@@ -250,7 +250,7 @@ pub fn thresholds_limit_connections(dir: &Path) -> Result<()> {
 pub fn persistence_binds_a_client_to_a_server(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
     let mut ipvs = become_director(&network.director)?;
-    write_table(&mut ipvs, &persistent_table(Forwarding::Nat, Granularity::finest))?;
+    write_table(&mut ipvs, &persistent_table(Forwarding::Nat, Granularity::single_address))?;
     for target in [V4, V6].map(service_addr) {
         let counts = network.distribution(target, 8)?;
         ensure!(counts.contains(&8), "{target} distributed one client as {counts:?}");

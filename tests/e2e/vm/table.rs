@@ -4,7 +4,7 @@ use super::network::{VIP, ip, parse_ip};
 use anyhow::{Context, Result, ensure};
 use hamesh::ipvs::{
     Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, Scope, Server, Service, ServiceKey,
-    Settings, Table, Tunnel, plan,
+    Settings, Table, Tunnel, diff,
 };
 use hamesh::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts};
 use hamesh_lab::host::Host;
@@ -36,7 +36,7 @@ pub fn service(scheduler: &str, servers: impl IntoIterator<Item = (Endpoint, Ser
 
 /// A sync daemon on `eth0` that leaves all optional settings to the kernel.
 pub fn sync_daemon(role: SyncRole, id: u8) -> SyncDaemon {
-    SyncDaemon { role, interface: "eth0".to_owned(), id, longest: None, group: None, port: None, ttl: None }
+    SyncDaemon { role, interface: "eth0".to_owned(), id, maxlen: None, group: None, port: None, ttl: None }
 }
 
 pub fn open_ipvs(host: &Host) -> Result<Ipvs> {
@@ -55,7 +55,7 @@ pub fn write_table(ipvs: &mut Ipvs, desired: &Table) -> Result<()> {
 /// Replaces the services in `scope` with `desired`, and verifies the result by reading it back.
 pub fn write_table_in(ipvs: &mut Ipvs, scope: &Scope, desired: &Table) -> Result<()> {
     let current = ipvs.table(scope)?;
-    let errors = ipvs.apply(&plan(&current, desired));
+    let errors = ipvs.apply(&diff(&current, desired));
     ensure!(errors.is_empty(), "the kernel rejected changes: {errors:?}");
     let written = ipvs.table(scope)?;
     ensure!(written == *desired, "the kernel has {written:?}, expected {desired:?}");
@@ -93,7 +93,7 @@ fn sample_table() -> Table {
         let (timeout, engine) = (Duration::from_secs(seconds), engine.map(str::to_owned));
         Some(Persistence { timeout, granularity, engine })
     };
-    sip.settings.persistence = persistence(30, Granularity::finest(Family::V4), Some("sip"));
+    sip.settings.persistence = persistence(30, Granularity::single_address(Family::V4), Some("sip"));
     let mut all_ports = service("wlc", [(endpoint("10.5.0.12:0"), nat(1))]);
     all_ports.settings.persistence = persistence(360, Granularity::Netmask(Ipv4Addr::new(255, 255, 255, 0)), None);
     let mut marked = service("sh", [(endpoint("[fd05::12]:0"), direct(2))]);
@@ -107,7 +107,7 @@ fn sample_table() -> Table {
                 [
                     (
                         endpoint("10.5.0.12:8080"),
-                        Server { forwarding: Forwarding::Nat, weight: 3, upper: 100, lower: 10 },
+                        Server { forwarding: Forwarding::Nat, weight: 3, upper_threshold: 100, lower_threshold: 10 },
                     ),
                     (endpoint("10.5.0.13:8080"), nat(0)),
                     (endpoint("10.5.0.14:80"), tunnel(Tunnel::Ipip)),
@@ -213,7 +213,7 @@ pub fn table_restored_by_ipvsadm_reads_back_equal(dir: &Path) -> Result<()> {
     host.bash("ipvsadm -R </run/saved")?;
     // ipvsadm saves no thresholds.
     let servers = expected.values_mut().flat_map(|service| service.servers.values_mut());
-    servers.for_each(|server| (server.upper, server.lower) = (0, 0));
+    servers.for_each(|server| (server.upper_threshold, server.lower_threshold) = (0, 0));
     ensure!(ipvs.table(&default_scope())? == expected, "ipvsadm restored a different table");
     Ok(())
 }
@@ -283,7 +283,7 @@ pub fn timeouts_and_sync_daemons_read_back_equal(dir: &Path) -> Result<()> {
     ensure!(output.contains("800 60 200"), "ipvsadm printed {output}");
     let with_defaults = |role, id| SyncDaemon {
         // The kernel's defaults: the UDP payload of one Ethernet frame, and the values in ipvsadm(8).
-        longest: Some(1472),
+        maxlen: Some(1472),
         group: Some([224, 0, 0, 81].into()),
         port: Some(8848),
         ttl: Some(1),

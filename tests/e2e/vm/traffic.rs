@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use hamesh::ipvs::{
     Checksum, Forwarding, Granularity, Persistence, Protocol, Server, Service, ServiceKey, Table, Tunnel,
 };
-use hamesh::kernel::ipvs::{Ipvs, SyncRole, tell_again};
+use hamesh::kernel::ipvs::{Ipvs, SyncRole, resync_connections};
 use hamesh_lab::host::Host;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use hamesh_raft::command::Family;
@@ -184,7 +184,7 @@ pub fn synchronized_connections_survive_failover(dir: &Path) -> Result<()> {
     open_ipvs(&backup)?.start_sync(&receiver)?;
     let mut master_ipvs = become_director(&network.director)?;
     master_ipvs.start_sync(&sync_daemon(SyncRole::Master, SYNC_ID))?;
-    let table = persistent_table(Forwarding::Tunnel(Tunnel::Ipip), Granularity::finest);
+    let table = persistent_table(Forwarding::Tunnel(Tunnel::Ipip), Granularity::single_address);
     write_table(&mut master_ipvs, &table)?;
 
     let connect = |client| network.connect_from(socket_addr(client, 0), service_addr(V4));
@@ -202,7 +202,7 @@ pub fn synchronized_connections_survive_failover(dir: &Path) -> Result<()> {
     ip(&network.director, &format!("addr del {}/32 dev eth0; addr del {}/128 dev eth0", VIP[V4], VIP[V6]))?;
     master_ipvs.flush()?;
     write_table(&mut become_director(&backup)?, &table)?;
-    let replayed = backup.netns().run(|| Ok(tell_again(&receiver, &BTreeMap::new())?))?;
+    let replayed = backup.netns().run(|| Ok(resync_connections(&receiver, &BTreeMap::new())?))?;
     ensure!(replayed == entries, "{replayed} of {entries} entries were replayed");
     ip(&network.router, "neigh flush dev lan")?;
 

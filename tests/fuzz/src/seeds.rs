@@ -4,17 +4,17 @@ use crate::targets::{CLUSTER, ECHO_REQUEST};
 use crate::vrrp;
 use hamesh::bfd::packet as bfd;
 use hamesh::ipvs::Scope;
-use hamesh::net::authority::{self, Authority, Key};
-use hamesh::net::invitation::JoinString;
+use hamesh::net::authority::{self, Authority, PrivateKey};
+use hamesh::net::invitation::JoinToken;
 use hamesh::net::{arp, ndp};
-use hamesh::vrrp::lists::Lists;
-use hamesh::vrrp::{TTL, group, hmac};
-use hamesh_fencing::message::{Ask, Message, Renew};
-use hamesh_fencing::record::MayAct;
-use hamesh_raft::command::{Command, Family, GateId, Leadership, NodeId, Role, Sid, Token};
+use hamesh::vrrp::lists::AddressLists;
+use hamesh::vrrp::{TTL, multicast_group, hmac};
+use hamesh_fencing::message::{SessionQuery, Message, Renew};
+use hamesh_fencing::record::LeaseRecord;
+use hamesh_raft::command::{Command, Family, GateId, Leadership, NodeId, Role, SessionId, FencingToken};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
-use hamesh_raft::{Noted, What, codec};
+use hamesh_raft::{LogEntry, EntryPayload, codec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub fn bfd() -> Vec<Vec<u8>> {
         let interval = Duration::from_millis(300);
         let (diagnostic, poll, is_final, demand) = (bfd::Diagnostic::NONE, yours != 0, false, false);
         let (min_tx, min_rx) = (interval, interval);
-        bfd::Packet { diagnostic, state, poll, is_final, demand, multiplier: 3, mine: 9, yours, min_tx, min_rx }
+        bfd::Packet { diagnostic, state, poll, is_final, demand, multiplier: 3, my_discriminator: 9, your_discriminator: yours, min_tx, min_rx }
             .to_bytes()
             .to_vec()
     };
@@ -97,22 +97,22 @@ pub fn health_observations() -> Vec<Vec<u8>> {
 pub fn join_token() -> Vec<Vec<u8>> {
     let pin = std::array::from_fn(|index| u8::try_from(index).unwrap_or(0));
     let addresses = vec![([10, 0, 0, 1], 7112).into()];
-    vec![JoinString::invite(Role::Director, addresses, pin).expect("create a token").encode().into_bytes()]
+    vec![JoinToken::generate(Role::Director, addresses, pin).expect("create a token").encode().into_bytes()]
 }
 
 /// Three valid messages, and filler bytes after each enum tag.
 pub fn mesh_message() -> Vec<Vec<u8>> {
-    let record = MayAct {
-        sid: Sid(7),
+    let record = LeaseRecord {
+        sid: SessionId(7),
         ttl: Duration::from_secs(1),
         promise: Duration::from_millis(1100),
         gate: GateId(9),
-        pairs: BTreeSet::from([("web".to_owned(), Token { lineage: 1, index: 70_000 })]),
+        grants: BTreeSet::from([("web".to_owned(), FencingToken { epoch: 1, index: 70_000 })]),
         applied: 70_001,
     };
     let valid = [
-        codec::encode(&Message::Ask(Ask { sid: Sid(3), round: 1 })),
-        codec::encode(&Message::Renew(Renew { sid: Sid(3), seq: 900, process: u64::MAX, acted: 3 })),
+        codec::encode(&Message::SessionQuery(SessionQuery { sid: SessionId(3), round: 1 })),
+        codec::encode(&Message::Renew(Renew { sid: SessionId(3), seq: 900, process: u64::MAX, acted_index: 3 })),
         codec::encode(&record),
     ];
     let filled = (0..24).flat_map(|kind| [0, 1, 4].map(|fill| [vec![codec::VERSION, kind], vec![fill; 60]].concat()));
@@ -121,9 +121,9 @@ pub fn mesh_message() -> Vec<Vec<u8>> {
 
 /// One log entry of each kind, and a snapshot.
 pub fn raft_log() -> Vec<Vec<u8>> {
-    let entry = |what| codec::encode(&Noted { index: 70_000, by: Leadership::default(), what });
+    let entry = |what| codec::encode(&LogEntry { index: 70_000, leadership: Leadership::default(), payload: what });
     let drain = Command::Drain { node: NodeId(2), drained: true };
-    let payloads = [What::Blank, What::Command(drain.into()), What::Membership(Membership::default())];
+    let payloads = [EntryPayload::Blank, EntryPayload::Command(drain.into()), EntryPayload::Membership(Membership::default())];
     payloads.map(entry).into_iter().chain([codec::encode(&State::default())]).collect()
 }
 
@@ -139,10 +139,10 @@ pub fn smtp_reply() -> Vec<Vec<u8>> {
 
 /// VRRP address lists, an IPVS scope, and a certificate as PEM and DER.
 pub fn state_files() -> Vec<Vec<u8>> {
-    let lists = BTreeMap::from([("web".to_owned(), Lists::new(&[vrrp::source(Family::V4)]))]);
+    let lists = BTreeMap::from([("web".to_owned(), AddressLists::new(&[vrrp::source(Family::V4)]))]);
     let scope = Scope { addresses: Family::ALL.map(vrrp::source).into(), marks: BTreeSet::new() };
     let certificate = Authority::create(CLUSTER, Duration::ZERO)
-        .and_then(|authority| authority.sign_own(&Key::generate()?, NodeId(1), Duration::ZERO))
+        .and_then(|authority| authority.sign_own(&PrivateKey::generate()?, NodeId(1), Duration::ZERO))
         .expect("create a certificate");
     vec![
         codec::encode(&lists),
@@ -164,9 +164,9 @@ pub fn vrrp_advert() -> Vec<Vec<u8>> {
 
 /// Authenticated packets, since the fuzzer cannot forge the digest.
 pub fn vrrp_ah() -> Vec<Vec<u8>> {
-    let (IpAddr::V4(from), IpAddr::V4(to)) = (vrrp::source(Family::V4), group(Family::V4)) else { unreachable!() };
+    let (IpAddr::V4(from), IpAddr::V4(to)) = (vrrp::source(Family::V4), multicast_group(Family::V4)) else { unreachable!() };
     let formats = vrrp::formats().into_iter().filter(|format| format.family == Family::V4);
-    formats.map(|format| vrrp::authentication().seal(from, to, TTL, &vrrp::advert(&format))).collect()
+    formats.map(|format| vrrp::authentication().sign(from, to, TTL, &vrrp::advert(&format))).collect()
 }
 
 /// Each advertisement with and without a valid trailer.

@@ -3,19 +3,19 @@
 use crate::{sandbox, vrrp};
 use hamesh::ipvs::Scope;
 use hamesh::net::hello::Hello;
-use hamesh::net::invitation::JoinString;
-use hamesh::net::join::{JoinAnswer, JoinRequest};
+use hamesh::net::invitation::JoinToken;
+use hamesh::net::join::{JoinResponse, JoinRequest};
 use hamesh::net::{arp, authority, ndp};
 use hamesh::probe::{dns, ping, smtp};
-use hamesh::vrrp::lists::Lists;
+use hamesh::vrrp::lists::AddressLists;
 use hamesh::vrrp::{ah, hmac};
 use hamesh::{bfd, config, track};
 use hamesh_fencing::message::Message;
-use hamesh_fencing::record::MayAct;
+use hamesh_fencing::record::LeaseRecord;
 use hamesh_gossip::observation;
 use hamesh_raft::command::{ClusterId, Command, Family};
 use hamesh_raft::state::State;
-use hamesh_raft::{Noted, codec};
+use hamesh_raft::{LogEntry, codec};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use tempfile::TempDir;
@@ -52,7 +52,7 @@ pub fn config(input: &[u8]) {
 
 /// Replies to DNS and ping health checks.
 pub fn dns_icmp(input: &[u8]) {
-    consume(dns::read(DNS_QUERY_ID, input));
+    consume(dns::parse_response(DNS_QUERY_ID, input));
     for ipv6 in [false, true] {
         consume(ping::is_reply(ipv6, &ECHO_REQUEST, input));
     }
@@ -60,7 +60,7 @@ pub fn dns_icmp(input: &[u8]) {
 
 /// Gossip datagrams.
 pub fn gossip(input: &[u8]) {
-    consume(hamesh_gossip::heard(input));
+    consume(hamesh_gossip::validate_message(input));
 }
 
 /// Health check results shared through gossip. Decoded results must survive a round trip.
@@ -76,43 +76,43 @@ pub fn health_observations(input: &[u8]) {
 
 /// The argument of `hamesh join`.
 pub fn join_token(input: &[u8]) {
-    consume(JoinString::parse(&String::from_utf8_lossy(input)));
+    consume(JoinToken::parse(&String::from_utf8_lossy(input)));
 }
 
 /// Lease, handshake and join messages, Raft commands, and the lease record.
 pub fn mesh_message(input: &[u8]) {
     decode::<Message>(input);
-    decode::<MayAct>(input);
+    decode::<LeaseRecord>(input);
     decode::<Command>(input);
     decode::<Hello>(input);
     decode::<JoinRequest>(input);
-    decode::<JoinAnswer>(input);
+    decode::<JoinResponse>(input);
 }
 
 /// Raft log entries and snapshots.
 pub fn raft_log(input: &[u8]) {
-    decode::<Noted>(input);
+    decode::<LogEntry>(input);
     decode::<State>(input);
 }
 
 /// Raft requests and responses.
 pub fn raft_rpc(input: &[u8]) {
-    consume(hamesh_raft::heard(input));
+    consume(hamesh_raft::validate_message(input));
 }
 
 /// Replies to SMTP health checks.
 pub fn smtp_reply(input: &[u8]) {
-    consume(smtp::end(input));
+    consume(smtp::parse_reply_code(input));
 }
 
 /// State outside the Raft log: VRRP address lists, the IPVS scope, and certificates.
 pub fn state_files(input: &[u8]) {
-    decode::<BTreeMap<String, Lists>>(input);
+    decode::<BTreeMap<String, AddressLists>>(input);
     consume(serde_json::from_slice::<Scope>(input));
     let from_pem = authority::certificate_from_pem(&String::from_utf8_lossy(input)).ok();
     let certificate = from_pem.as_deref().unwrap_or(input);
     consume(authority::node_of(certificate, CLUSTER));
-    consume(authority::ends_at(certificate));
+    consume(authority::expires_at(certificate));
 }
 
 /// The contents of a tracked file.
@@ -134,7 +134,7 @@ pub fn vrrp_advert(input: &[u8]) {
 /// IPv4 packets with a VRRPv2 authentication header.
 pub fn vrrp_ah(input: &[u8]) {
     let (ip, payload) = input.split_at(input.len().min(IPV4_HEADER_LEN));
-    consume(vrrp::authentication().open(ip, payload, &vrrp::ip_header(Family::V4)));
+    consume(vrrp::authentication().verify(ip, payload, &vrrp::ip_header(Family::V4)));
     consume(ah::vrid(payload));
 }
 
@@ -142,7 +142,7 @@ pub fn vrrp_ah(input: &[u8]) {
 pub fn vrrp_hmac(input: &[u8]) {
     for family in Family::ALL {
         for mode in [hmac::Mode::Enforce, hmac::Mode::Permissive] {
-            consume(vrrp::hmac_trailers(mode).open(vrrp::hmac_clock(), input, &vrrp::ip_header(family)));
+            consume(vrrp::hmac_trailers(mode).verify(vrrp::hmac_clock(), input, &vrrp::ip_header(family)));
         }
     }
 }

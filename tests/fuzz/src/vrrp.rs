@@ -1,9 +1,9 @@
 //! Router settings shared by the VRRP targets and their seeds.
 
-use hamesh::vrrp::advert::{Format, Header};
-use hamesh::vrrp::ah::Authentication;
-use hamesh::vrrp::checksum::{self, Form};
-use hamesh::vrrp::{Auth, Password, TTL, Version, group, hmac};
+use hamesh::vrrp::advert::{AdvertCodec, IpHeader};
+use hamesh::vrrp::ah::AhAuthenticator;
+use hamesh::vrrp::checksum::{self, ChecksumMode};
+use hamesh::vrrp::{Auth, Password, TTL, Version, multicast_group, hmac};
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,43 +16,43 @@ pub fn source(family: Family) -> IpAddr {
     }
 }
 
-pub fn ip_header(family: Family) -> Header {
-    Header { source: source(family), destination: group(family), ttl: TTL }
+pub fn ip_header(family: Family) -> IpHeader {
+    IpHeader { source: source(family), destination: multicast_group(family), ttl: TTL }
 }
 
-pub fn formats() -> [Format; 4] {
+pub fn formats() -> [AdvertCodec; 4] {
     [
         format(Version::V2, Family::V4, Auth::None),
-        format(Version::V2, Family::V4, Auth::Pass(Password::cut("secret"))),
+        format(Version::V2, Family::V4, Auth::Pass(Password::truncated("secret"))),
         format(Version::V3, Family::V4, Auth::None),
         format(Version::V3, Family::V6, Auth::None),
     ]
 }
 
-fn format(version: Version, family: Family, auth: Auth) -> Format {
+fn format(version: Version, family: Family, auth: Auth) -> AdvertCodec {
     let addresses = match family {
         Family::V4 => vec![Ipv4Addr::new(10, 0, 0, 1).into(), Ipv4Addr::new(10, 0, 0, 9).into()],
         Family::V6 => vec![Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1).into()],
     };
-    let (interval, checksum) = (Duration::from_secs(1), Form::Pseudo);
-    Format { family, version, vrid: 51, interval, auth, checksum, addresses, unicast: None }
+    let (interval, checksum) = (Duration::from_secs(1), ChecksumMode::Pseudo);
+    AdvertCodec { family, version, vrid: 51, interval, auth, checksum, addresses, unicast: None }
 }
 
-pub fn advert(format: &Format) -> Vec<u8> {
-    format.encode(100, source(format.family), group(format.family))
+pub fn advert(format: &AdvertCodec) -> Vec<u8> {
+    format.encode(100, source(format.family), multicast_group(format.family))
 }
 
-pub fn authentication() -> Authentication {
-    Authentication::new(Password::cut("secret"), 0)
+pub fn authentication() -> AhAuthenticator {
+    AhAuthenticator::new(Password::truncated("secret"), 0)
 }
 
-pub fn hmac_trailers(mode: hmac::Mode) -> hmac::Trailers {
+pub fn hmac_trailers(mode: hmac::Mode) -> hmac::HmacAuthenticator {
     let keys = BTreeMap::from([(1, hmac::Key(vec![7; 32]))]);
-    hmac::Trailers::new(hmac::Settings { keys, active: 1, mode, window: None })
+    hmac::HmacAuthenticator::new(hmac::Settings { keys, active: 1, mode, window: None })
 }
 
-pub fn hmac_clock() -> hmac::Clock {
-    hmac::Clock::at(Duration::from_secs(9))
+pub fn hmac_clock() -> hmac::Timestamp {
+    hmac::Timestamp::at(Duration::from_secs(9))
 }
 
 pub fn repair_checksum(message: &mut [u8], family: Family) {
@@ -62,8 +62,8 @@ pub fn repair_checksum(message: &mut [u8], family: Family) {
     message[6..8].fill(0);
     // Version 2 has no pseudo-header.
     let v2 = message[0] >> 4 == 2;
-    let form = if v2 { Form::Plain } else { Form::Pseudo };
-    let sum = checksum::of(form, message, source(family), group(family));
+    let form = if v2 { ChecksumMode::Plain } else { ChecksumMode::Pseudo };
+    let sum = checksum::compute(form, message, source(family), multicast_group(family));
     message[6..8].copy_from_slice(&sum.to_be_bytes());
 }
 

@@ -55,7 +55,7 @@ impl Worker {
         // A socket stays in the namespace it was made in, whatever thread uses it.
         let thread = thread::Builder::new().name(format!("udp {}", host.name())).spawn(move || {
             // On a busy machine the figures must be the system's under test, not ours.
-            drop(sys::run_in_real_time(sys::PRIORITY));
+            drop(sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY));
             while !seen.load(Ordering::Relaxed) {
                 turn(&socket);
             }
@@ -77,9 +77,9 @@ impl Drop for Worker {
 
 /// Answers every datagram with its content and the host's name, from the address that was asked.
 #[derive(Debug)]
-pub struct Service(#[expect(dead_code, reason = "held for its drop")] Worker);
+pub struct EchoServer(#[expect(dead_code, reason = "held for its drop")] Worker);
 
-impl Service {
+impl EchoServer {
     /// Starts one on a host, for every address of the VIP's family.
     ///
     /// # Errors
@@ -202,7 +202,7 @@ impl Client {
 
     /// The longest of the [`Client::outages`].
     #[must_use]
-    pub fn outage(&self, from: Instant, to: Instant) -> Duration {
+    pub fn longest_outage(&self, from: Instant, to: Instant) -> Duration {
         self.outages(from, to).into_iter().map(|(start, end)| end - start).max().unwrap_or_default()
     }
 
@@ -214,7 +214,7 @@ impl Client {
 
     /// When it was answered last, and by whom.
     #[must_use]
-    pub fn last_answer(&self) -> (Instant, String) {
+    pub fn last_reply(&self) -> (Instant, String) {
         let heard = lock(&self.heard);
         (heard.last, heard.from.clone())
     }
@@ -228,7 +228,7 @@ impl Client {
 
     /// Answers so far, by host.
     #[must_use]
-    pub fn answers(&self) -> BTreeMap<String, u64> {
+    pub fn reply_counts(&self) -> BTreeMap<String, u64> {
         lock(&self.heard).answers.clone()
     }
 }

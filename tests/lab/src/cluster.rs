@@ -1,9 +1,9 @@
 //! A hamesh cluster on the stage, made and used as a person would: `init`, `token`, `join`, `run`, `status --json`.
 
 use super::host::{Host, Process, local_output};
-use super::legacy::{Auth, Dialect};
-use super::metrics::METRICS;
-use super::scene::{Scene, routers};
+use super::legacy::{Auth, VrrpVariant};
+use super::metrics::METRICS_ADDRESS;
+use super::scene::{Topology, router_addresses};
 use super::status::Status;
 use super::wait::{TIMEOUT, wait_for, wait_until};
 use super::{ADVERT_SECONDS, LAN_NIC, VRID};
@@ -48,7 +48,7 @@ pub const WITNESS: usize = 3;
 
 /// The `cluster.toml` of the laboratory. `priorities` as in `PRIORITIES`.
 #[must_use]
-pub fn cluster_toml(dialect: Dialect, priorities: &[u8]) -> String {
+pub fn cluster_toml(dialect: VrrpVariant, priorities: &[u8]) -> String {
     let priority: Vec<String> =
         (1..).zip(priorities).map(|(number, priority)| format!("lb{number} = {priority}")).collect();
     let mut lines = match dialect.auth {
@@ -56,11 +56,11 @@ pub fn cluster_toml(dialect: Dialect, priorities: &[u8]) -> String {
         Auth::Pass => format!("authentication = {{ pass_file = \"{PASS_FILE}\" }}\n"),
         Auth::Ah => format!("authentication = {{ ah_file = \"{PASS_FILE}\" }}\n"),
     };
-    if dialect.mac {
+    if dialect.vmac {
         lines += "virtual_mac = true\n";
     }
     if dialect.unicast {
-        let (legacy, directors) = routers(dialect.ipv6);
+        let (legacy, directors) = router_addresses(dialect.ipv6);
         let peers: Vec<String> = directors.iter().chain([&legacy]).map(|peer| format!("\"{peer}\"")).collect();
         lines += &format!("unicast = {{ peers = [{}] }}\n", peers.join(", "));
     }
@@ -88,8 +88,8 @@ impl Cluster {
     ///
     /// # Errors
     /// A command failed or took too long, with what it said.
-    pub fn form(scene: &Scene, program: &Path, cluster_toml: &str, mut said: impl FnMut(&str)) -> Result<Self> {
-        let mut cluster = Self::found(scene, program, cluster_toml, &mut said)?;
+    pub fn form(scene: &Topology, program: &Path, cluster_toml: &str, mut said: impl FnMut(&str)) -> Result<Self> {
+        let mut cluster = Self::bootstrap(scene, program, cluster_toml, &mut said)?;
         cluster.admit_all(&mut said)?;
         Ok(cluster)
     }
@@ -98,7 +98,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::form`].
-    pub fn found(scene: &Scene, program: &Path, cluster_toml: &str, said: &mut impl FnMut(&str)) -> Result<Self> {
+    pub fn bootstrap(scene: &Topology, program: &Path, cluster_toml: &str, said: &mut impl FnMut(&str)) -> Result<Self> {
         let mut cluster = Self::configure(scene, program, cluster_toml)?;
         cluster.begin(said)?;
         Ok(cluster)
@@ -108,9 +108,9 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::form`].
-    pub fn form_without_ipvs(scene: &Scene, program: &Path, cluster_toml: &str) -> Result<Self> {
+    pub fn form_without_ipvs(scene: &Topology, program: &Path, cluster_toml: &str) -> Result<Self> {
         let mut cluster = Self { run_options: &["--no-ipvs"], ..Self::configure(scene, program, cluster_toml)? };
-        cluster.gather(&mut |_| {})?;
+        cluster.init_and_join(&mut |_| {})?;
         Ok(cluster)
     }
 
@@ -118,7 +118,7 @@ impl Cluster {
     ///
     /// # Errors
     /// A file cannot be written.
-    pub fn configure(scene: &Scene, program: &Path, cluster_toml: &str) -> Result<Self> {
+    pub fn configure(scene: &Topology, program: &Path, cluster_toml: &str) -> Result<Self> {
         let cluster = Self::of(scene, program, false)?;
         // Only the first has a cluster.toml; the others get theirs by joining.
         let file = cluster.cluster_file(0);
@@ -130,11 +130,11 @@ impl Cluster {
     ///
     /// # Errors
     /// A file cannot be written.
-    pub fn of_guards(scene: &Scene, program: &Path) -> Result<Self> {
+    pub fn configure_guards(scene: &Topology, program: &Path) -> Result<Self> {
         Self::of(scene, program, true)
     }
 
-    fn of(scene: &Scene, program: &Path, guards: bool) -> Result<Self> {
+    fn of(scene: &Topology, program: &Path, guards: bool) -> Result<Self> {
         let hosts = scene.directors.iter().map(|director| &director.host).chain([&scene.witness]);
         let nodes = hosts.map(|host| Node { host: host.clone(), process: None }).collect();
         let cluster = Self { program: program.to_owned(), nodes, guards, run_options: &[] };
@@ -143,7 +143,7 @@ impl Cluster {
             let text = node_toml(node, guards, &format!("{}:{MESH_PORT}", scene.mesh_address(number)), number);
             fs::write(&file, text).with_context(|| file.display().to_string())?;
             let file = node.host.dir().join(PASS_FILE);
-            fs::write(&file, Dialect::PASSWORD).with_context(|| file.display().to_string())?;
+            fs::write(&file, VrrpVariant::PASSWORD).with_context(|| file.display().to_string())?;
         }
         Ok(cluster)
     }
@@ -152,7 +152,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::form`].
-    pub fn gather(&mut self, said: &mut impl FnMut(&str)) -> Result<()> {
+    pub fn init_and_join(&mut self, said: &mut impl FnMut(&str)) -> Result<()> {
         self.begin(said)?;
         self.admit_all(said)
     }
@@ -166,15 +166,15 @@ impl Cluster {
     }
 
     fn admit_all(&mut self, said: &mut impl FnMut(&str)) -> Result<()> {
-        (1..self.nodes.len()).try_for_each(|number| self.admit(number, said))?;
-        self.whole()
+        (1..self.nodes.len()).try_for_each(|number| self.join(number, said))?;
+        self.wait_all_connected()
     }
 
     /// Lets a node join by the first one's invitation, and starts it.
     ///
     /// # Errors
     /// As [`Cluster::form`].
-    pub fn admit(&mut self, number: usize, said: &mut impl FnMut(&str)) -> Result<()> {
+    pub fn join(&mut self, number: usize, said: &mut impl FnMut(&str)) -> Result<()> {
         let role = if number == WITNESS { "witness" } else { "director" };
         let name = self.nodes[number].host.name().to_owned();
         said(&format!("lb1: hamesh token --role {role}    {name}: hamesh join ..."));
@@ -191,8 +191,8 @@ impl Cluster {
     ///
     /// # Errors
     /// It does not come about.
-    pub fn whole(&self) -> Result<()> {
-        (0..self.nodes.len()).try_for_each(|number| self.wait_whole(number))
+    pub fn wait_all_connected(&self) -> Result<()> {
+        (0..self.nodes.len()).try_for_each(|number| self.wait_connected(number))
     }
 
     /// Runs a command of the CLI on a node's host, with the node's configuration.
@@ -223,7 +223,7 @@ impl Cluster {
     ///
     /// # Errors
     /// It was not started.
-    pub fn process(&mut self, node: usize) -> Result<&mut Process> {
+    pub fn process_mut(&mut self, node: usize) -> Result<&mut Process> {
         let node = &mut self.nodes[node];
         node.process.as_mut().with_context(|| format!("hamesh does not run on {}", node.host.name()))
     }
@@ -232,7 +232,7 @@ impl Cluster {
     ///
     /// # Errors
     /// It was not started.
-    pub fn running(&self, node: usize) -> Result<&Process> {
+    pub fn process(&self, node: usize) -> Result<&Process> {
         let node = &self.nodes[node];
         node.process.as_ref().with_context(|| format!("hamesh does not run on {}", node.host.name()))
     }
@@ -242,7 +242,7 @@ impl Cluster {
     /// # Errors
     /// It does not end, or not with exit code 0.
     pub fn stop(&mut self, node: usize) -> Result<()> {
-        let process = self.process(node)?;
+        let process = self.process_mut(node)?;
         process.signal(Signal::SIGTERM)?;
         let status = process.wait(TIMEOUT)?;
         self.nodes[node].process = None;
@@ -258,14 +258,14 @@ impl Cluster {
     /// # Errors
     /// It does not come back, or as another process.
     pub fn restart(&mut self, node: usize) -> Result<Duration> {
-        self.begins_anew(node, |cluster| cluster.process(node)?.signal(Signal::SIGUSR2))
+        self.restart_with(node, |cluster| cluster.process_mut(node)?.signal(Signal::SIGUSR2))
     }
 
     /// Another cause of such a restart, and the next start awaited. Returns how long that took.
     ///
     /// # Errors
     /// The cause's own; it does not come back, or as another process.
-    pub fn begins_anew(&mut self, node: usize, cause: impl FnOnce(&mut Self) -> Result<()>) -> Result<Duration> {
+    pub fn restart_with(&mut self, node: usize, cause: impl FnOnce(&mut Self) -> Result<()>) -> Result<Duration> {
         let name = self.name(node).to_owned();
         let starts = move |status: &Status| status.nodes.iter().find(|n| n.name == name).map(|n| n.incarnation);
         let before = starts(&self.status(node)?).context("the node is no member")?;
@@ -280,7 +280,7 @@ impl Cluster {
     /// # Errors
     /// It was not running.
     pub fn kill(&mut self, node: usize) -> Result<()> {
-        self.process(node)?.kill()?;
+        self.process_mut(node)?.kill()?;
         self.nodes[node].process = None;
         Ok(())
     }
@@ -290,7 +290,7 @@ impl Cluster {
     /// # Errors
     /// It was not running, or does not stop.
     pub fn freeze(&mut self, node: usize) -> Result<()> {
-        let process = self.process(node)?;
+        let process = self.process_mut(node)?;
         process.signal(Signal::SIGSTOP)?;
         wait_until("the daemon to stop after SIGSTOP", || process.state() == Some('T'))
     }
@@ -300,7 +300,7 @@ impl Cluster {
     /// # Errors
     /// It was not running.
     pub fn thaw(&mut self, node: usize) -> Result<()> {
-        self.process(node)?.signal(Signal::SIGCONT)
+        self.process_mut(node)?.signal(Signal::SIGCONT)
     }
 
     /// A node's name.
@@ -311,7 +311,7 @@ impl Cluster {
 
     /// The number of the node with this name.
     #[must_use]
-    pub fn number(&self, name: &str) -> Option<usize> {
+    pub fn index_of(&self, name: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.host.name() == name)
     }
 
@@ -323,7 +323,7 @@ impl Cluster {
 
     /// Whether a node's daemon was started and has not ended.
     #[must_use]
-    pub fn runs(&self, node: usize) -> bool {
+    pub fn is_running(&self, node: usize) -> bool {
         let state = self.nodes[node].process.as_ref().and_then(Process::state);
         state.is_some_and(|state| state != 'Z')
     }
@@ -366,8 +366,8 @@ impl Cluster {
     /// The Raft leader, by the word of any running node that sees one.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
-        let running = (0..self.size()).filter(|node| self.runs(*node));
-        running.filter_map(|node| self.status(node).ok()).find_map(|status| self.number(&status.cluster.leader?))
+        let running = (0..self.size()).filter(|node| self.is_running(*node));
+        running.filter_map(|node| self.status(node).ok()).find_map(|status| self.index_of(&status.cluster.leader?))
     }
 
     /// Waits until the status of a node satisfies `condition`, and returns that status.
@@ -389,7 +389,7 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::wait`].
-    pub fn wait_whole(&self, node: usize) -> Result<()> {
+    pub fn wait_connected(&self, node: usize) -> Result<()> {
         let size = self.size();
         // The largest odd number of nodes votes.
         let voters = size - 1 + size % 2;
@@ -432,7 +432,7 @@ data_dir = \"{dir}/data\"
 {serves}
 [admin]
 socket = \"{socket}\"
-metrics = \"{METRICS}\"
+metrics = \"{METRICS_ADDRESS}\"
 ",
         name = node.host.name(),
         rack = number + 1,

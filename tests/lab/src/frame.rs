@@ -22,7 +22,7 @@ const IPV6_PAYLOAD: usize = 54;
 
 /// What a rule of the switch applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FrameFilter {
     /// Every frame.
     Any,
     /// VRRP over IPv4 and IPv6 (protocol 112).
@@ -37,7 +37,7 @@ pub enum Kind {
     EverySecondFlow,
 }
 
-impl Kind {
+impl FrameFilter {
     /// Whether a frame is of this kind.
     #[must_use]
     pub fn matches(self, frame: &[u8]) -> bool {
@@ -234,7 +234,7 @@ mod tests {
         };
         let frame = arp.frame(BROADCAST);
         assert_eq!(Arp::parse(&frame), Some(arp));
-        assert!(Kind::Arp.matches(&frame) && !Kind::Vrrp.matches(&frame));
+        assert!(FrameFilter::Arp.matches(&frame) && !FrameFilter::Vrrp.matches(&frame));
         assert_eq!((destination(&frame), source(&frame)), (Some(BROADCAST), Some(arp.sender.0)));
     }
 
@@ -257,7 +257,7 @@ mod tests {
             assert!(
                 Arp::parse(short).is_none() && VrrpHeader::parse(short).is_none() && Discovery::parse(short).is_none()
             );
-            assert!(!Kind::Udp(53).matches(short));
+            assert!(!FrameFilter::Udp(53).matches(short));
         }
     }
 }

@@ -4,7 +4,7 @@
 //! while it is BACKUP.
 
 use super::host::{Host, Process};
-use super::legacy::Dialect;
+use super::legacy::VrrpVariant;
 use super::wait::TIMEOUT;
 use super::{ADVERT_SECONDS, LAN_NIC, VRID};
 use anyhow::{Context, Result, ensure};
@@ -36,7 +36,7 @@ impl Frr {
     ///
     /// # Errors
     /// It is not installed, or cannot be started; the kernel has no macvlan that can lose its carrier.
-    pub fn start(host: &Host, dialect: Dialect, priority: u8) -> Result<Self> {
+    pub fn start(host: &Host, dialect: VrrpVariant, priority: u8) -> Result<Self> {
         device(host, dialect)?;
         let user = User::from_name(USER)?.with_context(|| format!("there is no user {USER}"))?;
         let run = host.dir().join("run/frr");
@@ -89,7 +89,7 @@ impl Frr {
 }
 
 /// The macvlan with the VIP, without carrier until FRR wants it.
-fn device(host: &Host, dialect: Dialect) -> Result<()> {
+fn device(host: &Host, dialect: VrrpVariant) -> Result<()> {
     let ip = |words: &[&str]| host.output(&PathBuf::from("/sbin/ip"), words, TIMEOUT);
     let (name, family) = if dialect.ipv6 { ("vrrp6", 2) } else { ("vrrp4", 1) };
     if ip(&["link", "show", name]).is_ok() {

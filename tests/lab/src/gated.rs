@@ -4,9 +4,9 @@ use super::LAN_NIC;
 use super::frame::{Arp, BROADCAST, Discovery, Mac};
 use super::host::{Netns, link_index};
 use anyhow::{Context, Result, bail, ensure};
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::gate::{Devices, Gate, GateError};
-use hamesh_raft::command::{Definition, Family, GateId};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::gate::{GateConfig, Gate, GateError};
+use hamesh_raft::command::{GroupDefinition, Family, GateId};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{
@@ -23,7 +23,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 /// The first argument of a program that is to call [`be_stopped`].
-pub const ARGUMENT: &str = "be-stopped";
+pub const CHILD_ARGUMENT: &str = "be-stopped";
 
 /// The SCHED_FIFO priority of the daemon's lease thread.
 const LEASE_THREAD_PRIORITY: i32 = 20;
@@ -35,21 +35,21 @@ const CLIENT: (Ipv4Addr, Ipv6Addr) = (Ipv4Addr::new(10, 77, 0, 200), Ipv6Addr::n
 ///
 /// # Errors
 /// No address, no gate, no deadline.
-pub fn be_stopped() -> Result<()> {
+pub fn run_child() -> Result<()> {
     let vip: IpAddr = args().nth(2).context("a VIP")?.parse()?;
     // Like the daemon, continue at normal priority if real-time scheduling is not permitted.
-    drop(super::sys::run_in_real_time(LEASE_THREAD_PRIORITY));
+    drop(super::sys::set_realtime_priority(LEASE_THREAD_PRIORITY));
     let family = if vip.is_ipv4() { Family::V4 } else { Family::V6 };
-    let group = [Definition { family, vrid: super::VRID, addresses: vec![vip] }];
-    let devices = Devices { vrrp: vec![LAN_NIC.to_owned()], ..Devices::default() };
+    let group = [GroupDefinition { family, vrid: super::VRID, addresses: vec![vip] }];
+    let devices = GateConfig { vrrp_interfaces: vec![LAN_NIC.to_owned()], ..GateConfig::default() };
     let mut gate = Gate::acquire()?.install(GateId(1), &group, &devices)?;
     gate.hold(&group)?;
-    println!("{}", if gate.persistent() { "persistent" } else { "not persistent" });
+    println!("{}", if gate.is_persistent() { "persistent" } else { "not persistent" });
     for line in stdin().lock().lines() {
         let line = line?;
         let (with_sleep, raw) = line.split_once(' ').context("two times")?;
         let at = |text: &str| anyhow::Ok(Duration::from_nanos(text.parse()?));
-        match gate.arm(Moment::at(at(with_sleep)?, at(raw)?)) {
+        match gate.arm(LeaseInstant::from_parts(at(with_sleep)?, at(raw)?)) {
             Ok(()) => println!("armed"),
             // The machine was away, and the gate did not open.
             Err(GateError::Late) => println!("late"),
@@ -61,7 +61,7 @@ pub fn be_stopped() -> Result<()> {
 
 /// The cable, with the process at one end and the client at the other. The process ends when it is dropped.
 #[derive(Debug)]
-pub struct Cable {
+pub struct GateFixture {
     director: Netns,
     vip: IpAddr,
     wire: Socket,
@@ -72,12 +72,12 @@ pub struct Cable {
     persistent: bool,
 }
 
-impl Cable {
+impl GateFixture {
     /// Starts this very program once more, with [`ARGUMENT`], in a network namespace of its own.
     ///
     /// # Errors
     /// No privilege, or the process ends.
-    pub fn lay(vip: IpAddr) -> Result<Self> {
+    pub fn start(vip: IpAddr) -> Result<Self> {
         let (director, client) = (Netns::new()?, Netns::new()?);
         let target = director.as_raw_fd();
         client.netlink(|handle| async move {
@@ -105,7 +105,7 @@ impl Cable {
         };
         let mut process = director.run(|| {
             let mut command = Command::new(current_exe()?);
-            command.args([ARGUMENT, &vip.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
+            command.args([CHILD_ARGUMENT, &vip.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
             command.spawn().context("starting the process that is stopped")
         })?;
         let orders = process.stdin.take().context("its input")?;
@@ -137,8 +137,8 @@ impl Cable {
     ///
     /// # Errors
     /// The process has ended.
-    pub fn arm(&mut self, deadline: Moment) -> Result<bool> {
-        let (with_sleep, raw) = deadline.both();
+    pub fn arm(&mut self, deadline: LeaseInstant) -> Result<bool> {
+        let (with_sleep, raw) = deadline.to_parts();
         writeln!(self.orders, "{} {}", with_sleep.as_nanos(), raw.as_nanos())?;
         match self.said()?.as_str() {
             "armed" => Ok(true),
@@ -151,7 +151,7 @@ impl Cable {
     ///
     /// # Errors
     /// It has ended.
-    pub fn stop(&self) -> Result<()> {
+    pub fn freeze(&self) -> Result<()> {
         self.signal(Signal::SIGSTOP)
     }
 
@@ -159,7 +159,7 @@ impl Cable {
     ///
     /// # Errors
     /// It has ended.
-    pub fn go_on(&self) -> Result<()> {
+    pub fn thaw(&self) -> Result<()> {
         self.signal(Signal::SIGCONT)
     }
 
@@ -171,7 +171,7 @@ impl Cable {
     ///
     /// # Errors
     /// The cable is gone.
-    pub fn ask(&self) -> Result<()> {
+    pub fn send_probe(&self) -> Result<()> {
         self.wire.send(&self.question).map(drop).context("a question")
     }
 
@@ -179,7 +179,7 @@ impl Cable {
     ///
     /// # Errors
     /// The cable is gone.
-    pub fn answered(&self) -> Result<Option<Duration>> {
+    pub fn take_last_reply_time(&self) -> Result<Option<Duration>> {
         let mut control = nix::cmsg_space!(nix::sys::time::TimeSpec);
         let (mut bytes, mut last) = ([0; 128], None);
         loop {
@@ -209,7 +209,7 @@ impl Cable {
     }
 }
 
-impl Drop for Cable {
+impl Drop for GateFixture {
     fn drop(&mut self) {
         // It may have ended already.
         self.process.kill().ok();

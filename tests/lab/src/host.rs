@@ -159,7 +159,7 @@ impl Host {
     ///
     /// # Errors
     /// What the kernel answered.
-    pub fn address(&self, interface: &str, address: impl Into<IpAddr>, prefix: u8) -> Result<()> {
+    pub fn add_address(&self, interface: &str, address: impl Into<IpAddr>, prefix: u8) -> Result<()> {
         let address = address.into();
         self.netns.netlink(|handle| async move {
             let index = link_index(&handle, interface).await?;
@@ -192,7 +192,7 @@ impl Host {
     ///
     /// # Errors
     /// What the kernel answered.
-    pub fn set_up(&self, interface: &str, up: bool) -> Result<()> {
+    pub fn set_link_up(&self, interface: &str, up: bool) -> Result<()> {
         self.netns.netlink(|handle| async move {
             let link = LinkUnspec::new_with_index(link_index(&handle, interface).await?);
             handle.link().change(if up { link.up() } else { link.down() }.build()).execute().await?;
@@ -379,7 +379,7 @@ impl Process {
 
     /// The processor time of the process and its living descendants, all threads of each, in the kernel too.
     #[must_use]
-    pub fn cpu(&self) -> Duration {
+    pub fn cpu_time(&self) -> Duration {
         let ticks = |id: u32| -> Option<u64> {
             let text = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
             let mut fields = text.rsplit_once(')')?.1.split_whitespace().skip(11);
@@ -391,7 +391,7 @@ impl Process {
 
     /// The resident memory of the process and its living descendants, in bytes.
     #[must_use]
-    pub fn resident(&self) -> u64 {
+    pub fn resident_bytes(&self) -> u64 {
         let kibibytes = |id: u32| -> Option<u64> {
             let text = fs::read_to_string(format!("/proc/{id}/status")).ok()?;
             let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;

@@ -11,19 +11,19 @@ use std::path::{Path, PathBuf};
 
 /// The installed keepalived, if any.
 #[must_use]
-pub fn keepalived() -> Option<PathBuf> {
+pub fn find_program_path() -> Option<PathBuf> {
     find_program("keepalived")
 }
 
 /// How a keepalived speaks, over IPv4 by multicast unless it says otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Dialect {
+pub struct VrrpVariant {
     /// 2 or 3, of VRRP.
     pub version: u8,
     /// Over IPv6.
     pub ipv6: bool,
     /// With the virtual MAC.
-    pub mac: bool,
+    pub vmac: bool,
     /// From router to router.
     pub unicast: bool,
     /// Version 2's.
@@ -41,9 +41,9 @@ pub enum Auth {
     Ah,
 }
 
-impl Dialect {
+impl VrrpVariant {
     /// VRRPv3.
-    pub const V3: Self = Self { version: 3, ipv6: false, mac: false, unicast: false, auth: Auth::None };
+    pub const V3: Self = Self { version: 3, ipv6: false, vmac: false, unicast: false, auth: Auth::None };
     /// VRRPv2.
     pub const V2: Self = Self { version: 2, ..Self::V3 };
 
@@ -59,7 +59,7 @@ impl Dialect {
     /// The MAC of the virtual router, where it has one of its own (RFC 9568 section 7.3).
     #[must_use]
     pub fn virtual_mac(self) -> Option<Mac> {
-        self.mac.then_some([0, 0, 0x5e, 0, if self.ipv6 { 2 } else { 1 }, VRID])
+        self.vmac.then_some([0, 0, 0x5e, 0, if self.ipv6 { 2 } else { 1 }, VRID])
     }
 }
 
@@ -67,39 +67,39 @@ impl Dialect {
 ///
 /// # Errors
 /// Its file cannot be written, or it cannot be started.
-pub fn start(host: &Host, program: &Path, dialect: Dialect, priority: u8, source: Option<IpAddr>) -> Result<Process> {
-    start_every(host, program, dialect, priority, source, &ADVERT_SECONDS.to_string())
+pub fn start(host: &Host, program: &Path, dialect: VrrpVariant, priority: u8, source: Option<IpAddr>) -> Result<Process> {
+    start_with_interval(host, program, dialect, priority, source, &ADVERT_SECONDS.to_string())
 }
 
 /// As [`start`], with another interval between two adverts, in seconds as its file has them.
 ///
 /// # Errors
 /// As [`start`].
-pub fn start_every(
+pub fn start_with_interval(
     host: &Host,
     program: &Path,
-    dialect: Dialect,
+    dialect: VrrpVariant,
     priority: u8,
     source: Option<IpAddr>,
     interval: &str,
 ) -> Result<Process> {
     let mut lines = String::new();
     if dialect.unicast {
-        let (own, directors) = scene::routers(dialect.ipv6);
+        let (own, directors) = scene::router_addresses(dialect.ipv6);
         let peers: String = directors.iter().map(|peer| format!("        {peer}\n")).collect();
         lines += &format!("    unicast_src_ip {own}\n    unicast_peer {{\n{peers}    }}\n");
     } else if let Some(source) = source {
         lines += &format!("    mcast_src_ip {source}\n");
     }
-    write(host, dialect, priority, interval, ("", &lines))?;
-    run(host, program)
+    write_config(host, dialect, priority, interval, ("", &lines))?;
+    run_vrrp_only(host, program)
 }
 
 /// Writes a host's `keepalived.conf`; `more` stands before its instance, and in it.
 ///
 /// # Errors
 /// It cannot be written.
-pub fn write(host: &Host, dialect: Dialect, priority: u8, interval: &str, more: (&str, &str)) -> Result<()> {
+pub fn write_config(host: &Host, dialect: VrrpVariant, priority: u8, interval: &str, more: (&str, &str)) -> Result<()> {
     let (version, (vip, prefix)) = (dialect.version, dialect.vip());
     let (before, mut lines) = (more.0, more.1.to_owned());
     let kind = match dialect.auth {
@@ -110,10 +110,10 @@ pub fn write(host: &Host, dialect: Dialect, priority: u8, interval: &str, more: 
     if let Some(kind) = kind {
         lines += &format!(
             "    authentication {{\n        auth_type {kind}\n        auth_pass {}\n    }}\n",
-            Dialect::PASSWORD
+            VrrpVariant::PASSWORD
         );
     }
-    if dialect.mac {
+    if dialect.vmac {
         lines += "    use_vmac\n";
     }
     let configuration = format!(
@@ -134,13 +134,13 @@ pub fn write(host: &Host, dialect: Dialect, priority: u8, interval: &str, more: 
 ",
         name = host.name(),
     );
-    let file = configuration_of(host);
+    let file = config_path(host);
     fs::write(&file, configuration).with_context(|| file.display().to_string())
 }
 
 /// Where that file is.
 #[must_use]
-pub fn configuration_of(host: &Host) -> PathBuf {
+pub fn config_path(host: &Host) -> PathBuf {
     host.dir().join("keepalived.conf")
 }
 
@@ -148,7 +148,7 @@ pub fn configuration_of(host: &Host) -> PathBuf {
 ///
 /// # Errors
 /// It cannot be started.
-pub fn run(host: &Host, program: &Path) -> Result<Process> {
+pub fn run_vrrp_only(host: &Host, program: &Path) -> Result<Process> {
     run_parts(host, program, &["-P"])
 }
 
@@ -156,7 +156,7 @@ pub fn run(host: &Host, program: &Path) -> Result<Process> {
 ///
 /// # Errors
 /// It cannot be started.
-pub fn run_whole(host: &Host, program: &Path) -> Result<Process> {
+pub fn run_with_lvs(host: &Host, program: &Path) -> Result<Process> {
     run_parts(host, program, &[])
 }
 
@@ -168,7 +168,7 @@ fn run_parts(host: &Host, program: &Path, parts: &[&str]) -> Result<Process> {
         "-n".into(),
         "-l".into(),
         "-f".into(),
-        configuration_of(host).into_os_string(),
+        config_path(host).into_os_string(),
         "-p".into(),
         run("keepalived.pid"),
         "-r".into(),

@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 
 /// Where each node has its metrics, on a host of its own.
-pub const METRICS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9746);
+pub const METRICS_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9746);
 
 /// The metrics of the node on a host, each with its labels as the page has them.
 ///
@@ -16,9 +16,9 @@ pub const METRICS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST),
 /// No page, or a line that is no metric.
 pub fn metrics(host: &Host) -> Result<BTreeMap<String, f64>> {
     let page = host.netns().run(|| {
-        let mut stream = TcpStream::connect_timeout(&METRICS, TIMEOUT)?;
+        let mut stream = TcpStream::connect_timeout(&METRICS_ADDRESS, TIMEOUT)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        get(&mut stream, "/metrics")
+        http_get(&mut stream, "/metrics")
     })?;
     let read = |line: &str| {
         let (name, value) = line.rsplit_once(' ')?;
@@ -32,7 +32,7 @@ pub fn metrics(host: &Host) -> Result<BTreeMap<String, f64>> {
 ///
 /// # Errors
 /// Any answer but the page.
-pub fn get(stream: &mut (impl Read + Write), path: &str) -> Result<String> {
+pub fn http_get(stream: &mut (impl Read + Write), path: &str) -> Result<String> {
     write!(stream, "GET {path} HTTP/1.1\r\nhost: hamesh\r\nconnection: close\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;

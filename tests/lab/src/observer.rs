@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How often every port is asked, where milliseconds count.
-pub const TICK: Duration = Duration::from_millis(2);
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Replies of one host to probes at most this many probes apart form one span of ownership, so that a few lost frames do
 /// not split it. Probes are counted instead of milliseconds because a paused machine sends none.
@@ -43,7 +43,7 @@ const MARK: [u8; 2] = [0x02, 0x6f];
 /// owners are counted only where definite spans of two hosts overlap. A clean handover never overlaps, however slow
 /// the machine; a real overlap is found from one tick on.
 #[derive(Clone, Copy, Debug)]
-pub struct Owned {
+pub struct OwnershipSpan {
     /// Which host, an index into [`Observer::hosts`].
     pub host: usize,
     /// Arrival of the first answer.
@@ -77,7 +77,7 @@ struct Record {
     hosts: Vec<String>,
     host_of: HashMap<Port, usize>,
     sent: Vec<Instant>,
-    owned: Vec<Owned>,
+    owned: Vec<OwnershipSpan>,
     /// For each host, the index of its latest span in `owned`.
     latest: HashMap<usize, usize>,
     /// The number of the latest probe.
@@ -136,7 +136,7 @@ fn slot(number: u32) -> usize {
 }
 
 impl Tap for Probe {
-    fn attached(&mut self, port: Port, host: &str) {
+    fn port_added(&mut self, port: Port, host: &str) {
         let mut record = lock(&self.record);
         let known = record.hosts.iter().position(|name| name == host);
         let index = known.unwrap_or_else(|| {
@@ -146,7 +146,7 @@ impl Tap for Probe {
         record.host_of.insert(port, index);
     }
 
-    fn heard(&mut self, now: Instant, from: Port, frame: &[u8]) -> bool {
+    fn handle_frame(&mut self, now: Instant, from: Port, frame: &[u8]) -> bool {
         let mut record = lock(&self.record);
         let Some(&host) = record.host_of.get(&from) else { return false };
         if let Some(header) = VrrpHeader::parse(frame) {
@@ -227,19 +227,19 @@ impl Record {
             }
             Some(_) | None => {
                 self.latest.insert(host, self.owned.len());
-                self.owned.push(Owned { host, from: now, to: sent, first_probe: probe, last_probe: probe });
+                self.owned.push(OwnershipSpan { host, from: now, to: sent, first_probe: probe, last_probe: probe });
             }
         }
     }
 
     /// Whether a reply to `probe` extends `span`. It does not if another host answered only probes in between: that is a
     /// move and a move back, not an overlap.
-    fn continues_span(&self, span: &Owned, probe: u32) -> bool {
+    fn continues_span(&self, span: &OwnershipSpan, probe: u32) -> bool {
         let replaced = self.latest_spans().any(|other| span.last_probe < other.first_probe && other.last_probe < probe);
         probe.saturating_sub(span.last_probe) <= MERGE && !replaced
     }
 
-    fn latest_spans(&self) -> impl Iterator<Item = &Owned> {
+    fn latest_spans(&self) -> impl Iterator<Item = &OwnershipSpan> {
         self.latest.values().map(|&index| &self.owned[index])
     }
 }
@@ -263,7 +263,7 @@ impl Observer {
 
     /// The one host that has answered without a gap for `steady`, and nobody else has.
     #[must_use]
-    pub fn only_owner(&self, steady: Duration) -> Option<String> {
+    pub fn stable_owner(&self, steady: Duration) -> Option<String> {
         let from = Instant::now().checked_sub(steady)?;
         self.owners().into_iter().find(|host| self.owned_since(host, from))
     }
@@ -282,14 +282,14 @@ impl Observer {
 
     /// The spans that touch `[from, to]`.
     #[must_use]
-    pub fn spans(&self, from: Instant, to: Instant) -> Vec<Owned> {
+    pub fn spans(&self, from: Instant, to: Instant) -> Vec<OwnershipSpan> {
         let record = lock(&self.0);
         record.owned.iter().filter(|span| span.to >= from && span.from <= to).copied().collect()
     }
 
     /// How long in `[from, to]` two of `among` owned the VIP at once.
     #[must_use]
-    pub fn two_owners(&self, from: Instant, to: Instant, among: impl Fn(&str) -> bool) -> Duration {
+    pub fn overlap(&self, from: Instant, to: Instant, among: impl Fn(&str) -> bool) -> Duration {
         let hosts = self.hosts();
         let mut spans = self.spans(from, to);
         spans.retain(|span| among(&hosts[span.host]));
@@ -314,7 +314,7 @@ impl Observer {
 
     /// When the VIP was first answered at or after `from`, by whom.
     #[must_use]
-    pub fn first_answer(&self, from: Instant, by: impl Fn(&str) -> bool) -> Option<Instant> {
+    pub fn first_reply(&self, from: Instant, by: impl Fn(&str) -> bool) -> Option<Instant> {
         let record = lock(&self.0);
         let spans = record.owned.iter().filter(|span| span.to >= from && by(&record.hosts[span.host]));
         spans.map(|span| span.from.max(from)).min()
@@ -331,7 +331,7 @@ impl Observer {
     pub fn false_claims(&self, from: Instant, to: Instant) -> Vec<Advert> {
         let record = lock(&self.0);
         let answered = |advert: &Advert| {
-            let near = |span: &&Owned| {
+            let near = |span: &&OwnershipSpan| {
                 span.first_probe <= advert.probe + CLAIM_WINDOW && advert.probe <= span.last_probe + CLAIM_WINDOW
             };
             record.owned.iter().filter(near).any(|span| record.hosts[span.host] == advert.host)
@@ -356,7 +356,7 @@ impl Observer {
 }
 
 /// Total time that two hosts' spans overlap within `[from, to]`; three at once count once.
-fn overlap(spans: &[Owned], from: Instant, to: Instant) -> Duration {
+fn overlap(spans: &[OwnershipSpan], from: Instant, to: Instant) -> Duration {
     let mut shared: Vec<(Instant, Instant)> = Vec::new();
     for (index, a) in spans.iter().enumerate() {
         for b in spans.iter().skip(index + 1).filter(|b| b.host != a.host) {
@@ -379,8 +379,8 @@ fn overlap(spans: &[Owned], from: Instant, to: Instant) -> Duration {
 mod tests {
     use super::*;
 
-    fn span(base: Instant, host: usize, from: u64, to: u64) -> Owned {
-        Owned {
+    fn span(base: Instant, host: usize, from: u64, to: u64) -> OwnershipSpan {
+        OwnershipSpan {
             host,
             from: base + Duration::from_millis(from),
             to: base + Duration::from_millis(to),
@@ -400,7 +400,7 @@ mod tests {
 
     /// Replays probes that are a second apart, as on a machine that pauses. Each lists the hosts that answer it.
     fn replay(start: Instant, probes: &[&[usize]]) -> Observer {
-        let (observer, mut tap) = observer(crate::VIP.into(), TICK);
+        let (observer, mut tap) = observer(crate::VIP.into(), PROBE_INTERVAL);
         lock(&observer.0).hosts = vec!["lb1".to_owned(), "lb2".to_owned()];
         for (probe, hosts) in (1..).zip(probes) {
             let now = start + Duration::from_secs(1) * (probe - 1);
@@ -422,7 +422,7 @@ mod tests {
     #[test]
     fn quick_move_and_return_is_not_an_overlap() {
         let start = Instant::now();
-        let overlap = |probes| replay(start, probes).two_owners(start, start + Duration::from_secs(9), |_| true);
+        let overlap = |probes| replay(start, probes).overlap(start, start + Duration::from_secs(9), |_| true);
         assert_eq!(overlap(&[&[0], &[1], &[1], &[0]]), Duration::ZERO);
         assert_eq!(overlap(&[&[0], &[0, 1], &[0, 1], &[0]]), Duration::from_secs(1));
     }

@@ -1,6 +1,6 @@
 //! Frames in a file that tshark and its kin read: pcap in its oldest form, of Ethernet.
 
-use super::frame::Kind;
+use super::frame::FrameFilter;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -13,7 +13,7 @@ const ETHERNET: u32 = 1;
 /// A capture.
 #[derive(Debug)]
 pub struct Capture {
-    kinds: Vec<Kind>,
+    kinds: Vec<FrameFilter>,
     file: BufWriter<File>,
 }
 
@@ -22,7 +22,7 @@ impl Capture {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn create(path: &Path, kinds: &[Kind]) -> io::Result<Self> {
+    pub fn create(path: &Path, kinds: &[FrameFilter]) -> io::Result<Self> {
         let mut file = BufWriter::new(File::create(path)?);
         // Magic, version 2.4, no time zone, no accuracy.
         for word in [0xa1b2_c3d4, 0x0004_0002, 0, 0, LONGEST, ETHERNET] {

@@ -1,8 +1,8 @@
 //! The stage: who stands on the LAN 10.77.0.0/24, which is fd77::/64 too, and on the mesh network 10.78.0.0/24.
 
-use super::client::{Client, Service};
+use super::client::{Client, EchoServer};
 use super::host::Host;
-use super::observer::{Observer, TICK, observer};
+use super::observer::{Observer, PROBE_INTERVAL, observer};
 use super::switch::{Port, Switch};
 use super::wait::wait_for;
 use super::{LAN_NIC, MESH_NIC, PREFIX, PREFIX6, SECOND_NIC, VIP};
@@ -29,18 +29,18 @@ pub struct Director {
     /// Its port in the LAN's switch.
     pub lan: Port,
     /// The port of its second NIC in the LAN's switch, unplugged at first.
-    pub second: Port,
+    pub second_lan: Port,
     /// Its port in the mesh network's switch.
     pub mesh: Port,
     /// VRRP priority.
     pub priority: u8,
     #[expect(dead_code, reason = "held for its drop")]
-    service: Service,
+    service: EchoServer,
 }
 
 /// A LAN with three directors, two clients, an observer and a place for a legacy peer; a mesh network with a witness.
 #[derive(Debug)]
-pub struct Scene {
+pub struct Topology {
     /// Where every host keeps its files.
     pub dir: PathBuf,
     /// The LAN's switch.
@@ -54,9 +54,9 @@ pub struct Scene {
     /// Its port in the mesh network's switch.
     pub witness_mesh: Port,
     /// The machine of a legacy peer.
-    pub legacy: Host,
+    pub peer: Host,
     /// Its port in the LAN's switch.
-    pub legacy_lan: Port,
+    pub peer_lan: Port,
     /// Two machines that use the VIP, with their ports in the LAN's switch. A LAN partition puts one on each side.
     pub clients: Vec<(Client, Port)>,
     /// The address it is about.
@@ -64,7 +64,7 @@ pub struct Scene {
     /// The judge.
     pub observer: Observer,
     #[expect(dead_code, reason = "held for its drop")]
-    legacy_service: Service,
+    legacy_service: EchoServer,
 }
 
 /// The number of a machine: the last byte of its addresses and MACs.
@@ -85,7 +85,7 @@ fn on_lan6(number: u8) -> Ipv6Addr {
 
 /// The routers' addresses on the LAN: the legacy peer's, and those of the directors.
 #[must_use]
-pub fn routers(ipv6: bool) -> (IpAddr, [IpAddr; 3]) {
+pub fn router_addresses(ipv6: bool) -> (IpAddr, [IpAddr; 3]) {
     let on = |number| if ipv6 { IpAddr::V6(on_lan6(number)) } else { IpAddr::V4(on_lan(number)) };
     (on(LEGACY), [DIRECTORS, DIRECTORS + 1, DIRECTORS + 2].map(on))
 }
@@ -95,34 +95,34 @@ fn on_mesh(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 78, 0, number)
 }
 
-impl Scene {
+impl Topology {
     /// Sets the stage below `dir`. `seed` decides what lossy cables lose.
     ///
     /// # Errors
     /// What the kernel refused.
-    pub fn set(dir: &Path, seed: u64) -> Result<Self> {
-        Self::set_for(dir, seed, IpAddr::V4(VIP), TICK)
+    pub fn new(dir: &Path, seed: u64) -> Result<Self> {
+        Self::with_vip(dir, seed, IpAddr::V4(VIP), PROBE_INTERVAL)
     }
 
     /// As [`Scene::set`], about another VIP, which is asked for every `tick`: it is half of what a laboratory costs.
     ///
     /// # Errors
     /// What the kernel refused.
-    pub fn set_for(dir: &Path, seed: u64, vip: IpAddr, tick: Duration) -> Result<Self> {
+    pub fn with_vip(dir: &Path, seed: u64, vip: IpAddr, tick: Duration) -> Result<Self> {
         let (observer, tap) = observer(vip, tick);
         let lan = Switch::new("lan", seed, Some(tap)).context("the LAN")?;
         let mesh = Switch::new("mesh", seed.wrapping_add(1), None).context("the mesh network")?;
         let join_lan = |host: &Host, number: u8| -> Result<Port> {
             let port = lan.attach(host, LAN_NIC, [2, 0, 10, 77, 0, number])?;
-            host.address(LAN_NIC, on_lan(number), PREFIX)?;
+            host.add_address(LAN_NIC, on_lan(number), PREFIX)?;
             if vip.is_ipv6() {
-                host.address(LAN_NIC, on_lan6(number), PREFIX6)?;
+                host.add_address(LAN_NIC, on_lan6(number), PREFIX6)?;
             }
             Ok(port)
         };
         let join_mesh = |host: &Host, number: u8| -> Result<Port> {
             let port = mesh.attach(host, MESH_NIC, [2, 0, 10, 78, 0, number])?;
-            host.address(MESH_NIC, on_mesh(number), PREFIX)?;
+            host.add_address(MESH_NIC, on_mesh(number), PREFIX)?;
             Ok(port)
         };
         let mut directors = Vec::new();
@@ -131,17 +131,17 @@ impl Scene {
             let port = join_lan(&host, number)?;
             let second = lan.attach(&host, SECOND_NIC, [2, 0, 10, 77, 1, number])?;
             // A /32 brings no second route to the LAN, which would make the way out ambiguous.
-            host.address(SECOND_NIC, on_lan(number + SECOND), 32)?;
-            lan.plug(second, false);
+            host.add_address(SECOND_NIC, on_lan(number + SECOND), 32)?;
+            lan.set_plugged(second, false);
             let mesh = join_mesh(&host, number)?;
-            let service = Service::start(&host, vip)?;
-            directors.push(Director { host, lan: port, second, mesh, priority, service });
+            let service = EchoServer::start(&host, vip)?;
+            directors.push(Director { host, lan: port, second_lan: second, mesh, priority, service });
         }
         let witness = Host::new("witness", dir)?;
         let witness_mesh = join_mesh(&witness, WITNESS)?;
         let legacy = Host::new("legacy", dir)?;
         let legacy_lan = join_lan(&legacy, LEGACY)?;
-        let legacy_service = Service::start(&legacy, vip)?;
+        let legacy_service = EchoServer::start(&legacy, vip)?;
         let mut clients = Vec::new();
         for number in CLIENTS..CLIENTS + 2 {
             let host = Host::new(&format!("client{}", number - CLIENTS + 1), dir)?;
@@ -155,8 +155,8 @@ impl Scene {
             directors,
             witness,
             witness_mesh,
-            legacy,
-            legacy_lan,
+            peer: legacy,
+            peer_lan: legacy_lan,
             clients,
             vip,
             observer,
@@ -179,22 +179,22 @@ impl Scene {
 
     /// The director with this name.
     #[must_use]
-    pub fn director(&self, name: &str) -> Option<usize> {
+    pub fn director_index(&self, name: &str) -> Option<usize> {
         self.directors.iter().position(|director| director.host.name() == name)
     }
 
     /// Every port of the LAN but those of `director` and of `with`.
     #[must_use]
-    pub fn lan_without(&self, director: usize, with: &[Port]) -> Vec<Port> {
+    pub fn lan_ports_except(&self, director: usize, with: &[Port]) -> Vec<Port> {
         let others = self.directors.iter().enumerate().filter(|(index, _)| *index != director);
-        let others = others.flat_map(|(_, other)| [other.lan, other.second]);
-        let all = others.chain([self.legacy_lan]).chain(self.clients.iter().map(|(_, port)| *port));
+        let others = others.flat_map(|(_, other)| [other.lan, other.second_lan]);
+        let all = others.chain([self.peer_lan]).chain(self.clients.iter().map(|(_, port)| *port));
         all.filter(|port| !with.contains(port)).collect()
     }
 
     /// Every port of the mesh network but that of `node`, counted as in [`Scene::mesh_address`].
     #[must_use]
-    pub fn mesh_without(&self, node: usize) -> Vec<Port> {
+    pub fn mesh_ports_except(&self, node: usize) -> Vec<Port> {
         let all = (0..=self.directors.len()).filter(|other| *other != node);
         all.map(|other| self.mesh_port(other)).collect()
     }
@@ -219,7 +219,7 @@ impl Scene {
     /// That does not happen within [`super::wait::TIMEOUT`].
     pub fn wait_owner(&self, name: &str) -> Result<()> {
         wait_for(&format!("{name} to own the VIP"), || {
-            let owner = self.settled(STABLE_WINDOW, Duration::ZERO)?;
+            let owner = self.wait_stable_service(STABLE_WINDOW, Duration::ZERO)?;
             ensure!(owner == name, "the owner is {owner}");
             Ok(())
         })
@@ -229,9 +229,9 @@ impl Scene {
     ///
     /// # Errors
     /// That does not come about within `timeout`.
-    pub fn settled(&self, steady: Duration, timeout: Duration) -> Result<String> {
+    pub fn wait_stable_service(&self, steady: Duration, timeout: Duration) -> Result<String> {
         let hears = |client: &Client| {
-            let (at, by) = client.last_answer();
+            let (at, by) = client.last_reply();
             at.elapsed() < Duration::from_millis(50) && self.observer.owners().contains(&by)
         };
         self.owned(steady, timeout, || self.clients.iter().all(|(client, _)| hears(client)))
@@ -242,14 +242,14 @@ impl Scene {
     ///
     /// # Errors
     /// As [`Self::settled`].
-    pub fn answering(&self, steady: Duration, timeout: Duration) -> Result<String> {
+    pub fn wait_stable_owner(&self, steady: Duration, timeout: Duration) -> Result<String> {
         self.owned(steady, timeout, || true)
     }
 
     fn owned(&self, steady: Duration, timeout: Duration, holds: impl Fn() -> bool) -> Result<String> {
         let deadline = Instant::now() + timeout;
         loop {
-            if let Some(owner) = self.observer.only_owner(steady)
+            if let Some(owner) = self.observer.stable_owner(steady)
                 && holds()
             {
                 return Ok(owner);
@@ -269,20 +269,20 @@ impl Scene {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frame::Kind;
+    use crate::frame::FrameFilter;
     use crate::wait::wait_until;
 
     /// A network in which lb1 has the VIP as a static address.
-    fn network() -> (tempfile::TempDir, Scene) {
+    fn network() -> (tempfile::TempDir, Topology) {
         let dir = tempfile::tempdir().unwrap();
-        let scene = Scene::set(dir.path(), 7).unwrap();
-        scene.directors[0].host.address(LAN_NIC, VIP, 32).unwrap();
+        let scene = Topology::new(dir.path(), 7).unwrap();
+        scene.directors[0].host.add_address(LAN_NIC, VIP, 32).unwrap();
         scene.wait_owner("lb1").unwrap();
         (dir, scene)
     }
 
-    fn replies(scene: &Scene, client: usize) -> u64 {
-        scene.clients[client].0.answers().values().sum()
+    fn replies(scene: &Topology, client: usize) -> u64 {
+        scene.clients[client].0.reply_counts().values().sum()
     }
 
     #[test]
@@ -290,10 +290,10 @@ mod tests {
     fn observer_detects_two_owners_across_a_partition() {
         let start = Instant::now();
         let (_dir, scene) = network();
-        let overlap = |from| scene.observer.two_owners(from, Instant::now(), |_| true);
+        let overlap = |from| scene.observer.overlap(from, Instant::now(), |_| true);
         assert_eq!(overlap(start), Duration::ZERO);
-        let _cut = scene.lan.cut(&[scene.directors[0].lan], &scene.lan_without(0, &[]), Kind::Any);
-        scene.directors[1].host.address(LAN_NIC, VIP, 32).unwrap();
+        let _cut = scene.lan.cut(&[scene.directors[0].lan], &scene.lan_ports_except(0, &[]), FrameFilter::Any);
+        scene.directors[1].host.add_address(LAN_NIC, VIP, 32).unwrap();
         wait_until("an overlap", || overlap(start) > Duration::from_millis(200)).unwrap();
         scene.directors[0].host.remove_address(LAN_NIC, VIP).unwrap();
         let removed = Instant::now();
@@ -305,9 +305,9 @@ mod tests {
     #[ignore = "needs network namespaces"]
     fn one_way_cut_affects_only_the_client_behind_it() {
         let (_dir, scene) = network();
-        let cut = scene.lan.cut_one_way(&[scene.directors[0].lan], &[scene.clients[1].1], Kind::Any);
+        let cut = scene.lan.cut_one_way(&[scene.directors[0].lan], &[scene.clients[1].1], FrameFilter::Any);
         let (start, before) = (Instant::now(), replies(&scene, 0));
-        wait_until("lost replies", || cut.harmed() > 200 && replies(&scene, 0) > before + 200).unwrap();
+        wait_until("lost replies", || cut.affected_frames() > 200 && replies(&scene, 0) > before + 200).unwrap();
         assert!(scene.clients[1].0.unanswered(start, Instant::now()).len() > 100);
         drop(cut);
         scene.wait_owner("lb1").unwrap();
@@ -330,9 +330,9 @@ mod tests {
     #[ignore = "needs network namespaces"]
     fn second_interface_answers_for_its_host_only_when_plugged() {
         let (_dir, scene) = network();
-        scene.lan.plug(scene.directors[0].lan, false);
+        scene.lan.set_plugged(scene.directors[0].lan, false);
         wait_until("no owner", || scene.observer.owners().is_empty()).unwrap();
-        scene.lan.plug(scene.directors[0].second, true);
+        scene.lan.set_plugged(scene.directors[0].second_lan, true);
         wait_until("lb1 to answer", || scene.observer.owners() == ["lb1"]).unwrap();
     }
 }

@@ -36,7 +36,7 @@ pub struct NodeStatus {
     pub reachable: bool,
     /// What keeps it away, or from voting.
     #[serde(default)]
-    pub why: Option<String>,
+    pub reason: Option<String>,
     /// Whether it counts for quorum.
     pub voter: bool,
     /// How often it was started.

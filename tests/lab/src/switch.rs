@@ -3,7 +3,7 @@
 //! Every port is a veth pair: one end in a host, the other here under a packet socket. (TAP would need `/dev/net/tun`,
 //! which an unprivileged user often may not open.) One thread learns addresses, applies the rules and forwards.
 
-use super::frame::{self, Kind, Mac};
+use super::frame::{self, FrameFilter, Mac};
 use super::host::{Host, Netns, link_index};
 use super::pcap::Capture;
 use super::{lock, sys};
@@ -32,9 +32,9 @@ pub struct Port(usize);
 /// Somebody who sits in the switch itself: sees every frame before any rule, and speaks to ports past every rule.
 pub trait Tap: Send {
     /// A port has come into being, of this host.
-    fn attached(&mut self, port: Port, host: &str);
+    fn port_added(&mut self, port: Port, host: &str);
     /// A frame came out of a host. True: it was for the tap, do not forward it.
-    fn heard(&mut self, now: Instant, from: Port, frame: &[u8]) -> bool;
+    fn handle_frame(&mut self, now: Instant, from: Port, frame: &[u8]) -> bool;
     /// When the tap wants to speak next.
     fn next_tick(&self) -> Instant;
     /// The frame it sends to every port now, if any.
@@ -51,22 +51,22 @@ pub struct Fault {
 impl Fault {
     /// How many frames it has harmed: proof that the fault bit.
     #[must_use]
-    pub fn harmed(&self) -> u64 {
+    pub fn affected_frames(&self) -> u64 {
         self.rule.harmed.load(Ordering::Relaxed)
     }
 }
 
 /// What becomes of frames. Chances are of 1000 frames.
 #[derive(Clone, Copy, Debug)]
-pub enum Harm {
+pub enum Impairment {
     /// So many are lost.
-    Lose(u16),
+    Loss(u16),
     /// All that are longer than so many bytes, with their Ethernet header, are lost, and nobody is told.
-    LoseLonger(usize),
+    MaxFrameSize(usize),
     /// So many arrive twice.
-    Repeat(u16),
+    Duplicate(u16),
     /// So many arrive with one bit turned, behind the addresses.
-    Flip(u16),
+    Corrupt(u16),
     /// All arrive later, by a time between these two, so that they overtake each other.
     Delay(Duration, Duration),
     /// So many bytes a second pass; what would wait longer than [`QUEUE`] is lost.
@@ -74,7 +74,7 @@ pub enum Harm {
 }
 
 /// How long a frame waits on a throttled way at most.
-pub const QUEUE: Duration = Duration::from_millis(500);
+pub const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 
 impl Drop for Fault {
     fn drop(&mut self) {
@@ -85,8 +85,8 @@ impl Drop for Fault {
 #[derive(Debug)]
 struct Rule {
     ways: Vec<(Port, Port)>,
-    kind: Kind,
-    harm: Harm,
+    kind: FrameFilter,
+    harm: Impairment,
     harmed: AtomicU64,
     /// When a throttled way is free again.
     free: Mutex<Instant>,
@@ -161,7 +161,7 @@ impl Switch {
                 link_index(&handle, near).await
             }
         })?;
-        host.netns().run(|| sys::finish_frames(interface).context("switching offloads off"))?;
+        host.netns().run(|| sys::disable_offloads(interface).context("switching offloads off"))?;
         let socket = self.netns.run(|| {
             // The switch itself must say nothing on the wire. No such file: no IPv6, nothing to silence.
             let silent = fs::write(format!("/proc/sys/net/ipv6/conf/{near}/disable_ipv6"), "1");
@@ -185,7 +185,7 @@ impl Switch {
     }
 
     /// Pulls or plugs the cable of a port; also the tap's words do not pass a pulled one.
-    pub fn plug(&self, port: Port, plugged: bool) {
+    pub fn set_plugged(&self, port: Port, plugged: bool) {
         if let Some(state) = lock(&self.shared.state).ports.get_mut(port.0) {
             state.plugged = plugged;
         }
@@ -193,30 +193,30 @@ impl Switch {
 
     /// Loses all frames of a kind that go from one of `from` to one of `to`; not the way back.
     #[must_use]
-    pub fn cut_one_way(&self, from: &[Port], to: &[Port], kind: Kind) -> Fault {
-        self.harm(from, to, kind, Harm::Lose(1000))
+    pub fn cut_one_way(&self, from: &[Port], to: &[Port], kind: FrameFilter) -> Fault {
+        self.impair(from, to, kind, Impairment::Loss(1000))
     }
 
     /// Loses all frames of a kind between one of `these` and one of `those`, both ways.
     #[must_use]
-    pub fn cut(&self, these: &[Port], those: &[Port], kind: Kind) -> Fault {
-        self.rule(ways(these, those).chain(ways(those, these)).collect(), kind, Harm::Lose(1000))
+    pub fn cut(&self, these: &[Port], those: &[Port], kind: FrameFilter) -> Fault {
+        self.rule(ways(these, those).chain(ways(those, these)).collect(), kind, Impairment::Loss(1000))
     }
 
     /// Loses so many of 1000 frames between any two of `ports`, at random.
     #[must_use]
     pub fn lossy(&self, ports: &[Port], permille: u16) -> Fault {
-        self.harm(ports, ports, Kind::Any, Harm::Lose(permille))
+        self.impair(ports, ports, FrameFilter::Any, Impairment::Loss(permille))
     }
 
     /// Harms frames of a kind that go from one of `from` to one of `to`; not the way back.
     #[must_use]
-    pub fn harm(&self, from: &[Port], to: &[Port], kind: Kind, harm: Harm) -> Fault {
+    pub fn impair(&self, from: &[Port], to: &[Port], kind: FrameFilter, harm: Impairment) -> Fault {
         self.rule(ways(from, to).collect(), kind, harm)
     }
 
     /// Forgets which host is behind which port, as after a change of the spanning tree.
-    pub fn forget(&self) {
+    pub fn flush_mac_table(&self) {
         lock(&self.shared.state).learned.clear();
     }
 
@@ -224,7 +224,7 @@ impl Switch {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn capture(&self, path: &Path, kinds: &[Kind]) -> Result<()> {
+    pub fn start_capture(&self, path: &Path, kinds: &[FrameFilter]) -> Result<()> {
         let capture = Capture::create(path, kinds).with_context(|| path.display().to_string())?;
         lock(&self.shared.state).capture = Some(capture);
         Ok(())
@@ -234,12 +234,12 @@ impl Switch {
     ///
     /// # Errors
     /// It is not, or there was none.
-    pub fn captured(&self) -> Result<()> {
+    pub fn finish_capture(&self) -> Result<()> {
         let capture = lock(&self.shared.state).capture.take().context("no frames are captured, or not all")?;
         Ok(capture.finish()?)
     }
 
-    fn rule(&self, ways: Vec<(Port, Port)>, kind: Kind, harm: Harm) -> Fault {
+    fn rule(&self, ways: Vec<(Port, Port)>, kind: FrameFilter, harm: Impairment) -> Fault {
         let rule = Rule { ways, kind, harm, harmed: AtomicU64::new(0), free: Mutex::new(Instant::now()) };
         let rule = Arc::new(rule);
         lock(&self.shared.state).rules.push(Arc::clone(&rule));
@@ -276,7 +276,7 @@ impl Forwarder {
 
     fn run(mut self) {
         // Without the privilege the tap's lateness tells how good the measurement was.
-        drop(sys::run_in_real_time(sys::PRIORITY));
+        drop(sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY));
         let mut buffer = vec![0; 65_536];
         while !self.shared.ends.load(Ordering::Relaxed) {
             self.notice_ports();
@@ -304,7 +304,7 @@ impl Forwarder {
         for (number, port) in state.ports.iter().enumerate().skip(self.sockets.len()) {
             self.sockets.push(Arc::clone(&port.socket));
             if let Some(tap) = &mut self.tap {
-                tap.attached(Port(number), &port.host);
+                tap.port_added(Port(number), &port.host);
             }
         }
     }
@@ -344,7 +344,7 @@ impl Forwarder {
         if !state.ports.get(from.0).is_some_and(|port| port.plugged) {
             return;
         }
-        if self.tap.as_mut().is_some_and(|tap| tap.heard(now, from, frame)) {
+        if self.tap.as_mut().is_some_and(|tap| tap.handle_frame(now, from, frame)) {
             return;
         }
         // One that lacks a frame is none: whoever wants it finds it missing.
@@ -391,22 +391,22 @@ impl State {
         for rule in rules {
             let mut chance = |permille: u16| self.random.u16(0..1000) < permille;
             let harmed = match rule.harm {
-                Harm::Lose(permille) if chance(permille) => {
+                Impairment::Loss(permille) if chance(permille) => {
                     copies.clear();
                     true
                 }
-                Harm::LoseLonger(longest) => {
+                Impairment::MaxFrameSize(longest) => {
                     let long = frame.len() > longest;
                     if long {
                         copies.clear();
                     }
                     long
                 }
-                Harm::Repeat(permille) if chance(permille) => {
+                Impairment::Duplicate(permille) if chance(permille) => {
                     copies.extend(copies.clone());
                     true
                 }
-                Harm::Flip(permille) if chance(permille) && frame.len() > ADDRESSES => {
+                Impairment::Corrupt(permille) if chance(permille) && frame.len() > ADDRESSES => {
                     let (at, bit) = (self.random.usize(ADDRESSES..frame.len()), self.random.u8(0..8));
                     for (_, copy) in &mut copies {
                         if let Some(byte) = copy.to_mut().get_mut(at) {
@@ -415,18 +415,18 @@ impl State {
                     }
                     true
                 }
-                Harm::Lose(_) | Harm::Repeat(_) | Harm::Flip(_) => false,
-                Harm::Delay(least, most) => {
+                Impairment::Loss(_) | Impairment::Duplicate(_) | Impairment::Corrupt(_) => false,
+                Impairment::Delay(least, most) => {
                     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
                     for (at, _) in &mut copies {
                         *at += Duration::from_micros(self.random.u64(micros(least)..=micros(most)));
                     }
                     true
                 }
-                Harm::Throttle(rate) => {
+                Impairment::Throttle(rate) => {
                     let mut free = lock(&rule.free);
                     let start = (*free).max(now);
-                    let waits = start.saturating_duration_since(now) > QUEUE;
+                    let waits = start.saturating_duration_since(now) > MAX_QUEUE_DELAY;
                     if waits {
                         copies.clear();
                     } else {

@@ -67,7 +67,7 @@ struct EthtoolValue {
 ///
 /// # Errors
 /// Those of SIOCETHTOOL, ENODEV for an unknown name.
-pub fn finish_frames(interface: &str) -> io::Result<()> {
+pub fn disable_offloads(interface: &str) -> io::Result<()> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     for cmd in [ETHTOOL_STXCSUM, ETHTOOL_STSO, ETHTOOL_SGSO] {
         let mut value = EthtoolValue { cmd, data: 0 };
@@ -90,14 +90,14 @@ pub fn finish_frames(interface: &str) -> io::Result<()> {
 }
 
 /// The laboratory's real-time priority: below that of hamesh's own threads.
-pub const PRIORITY: i32 = 10;
+pub const LAB_THREAD_PRIORITY: i32 = 10;
 
 /// Asks for SCHED_FIFO for the calling thread, with this priority. Without the privilege it keeps its priority, and its measured
 /// lateness says what that costs.
 ///
 /// # Errors
 /// EPERM without CAP_SYS_NICE in the first user namespace.
-pub fn run_in_real_time(priority: i32) -> io::Result<()> {
+pub fn set_realtime_priority(priority: i32) -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: priority };
     // SAFETY: thread 0 is the caller, the parameters live through the call.
     if unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, &raw const parameters) } != 0

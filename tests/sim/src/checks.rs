@@ -7,8 +7,8 @@ use crate::clocks::Time;
 use crate::kernel::Gate;
 use crate::net::Net;
 use crate::node::{Node, UNFENCED};
-use hamesh::config::profile::PROFILES;
-use hamesh_raft::command::{GroupName, NodeId, Sid, Token};
+use hamesh::config::profile::LEASE_PROFILES;
+use hamesh_raft::command::{GroupName, NodeId, SessionId, FencingToken};
 use hamesh_raft::state::State;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,11 +24,11 @@ pub struct Checks {
     pub truth: Arc<State>,
     newest: u64,
     /// When each session was first seen.
-    born: BTreeMap<Sid, Time>,
+    born: BTreeMap<SessionId, Time>,
     /// The state after each entry: every node must come to the same.
     states: BTreeMap<u64, Arc<State>>,
-    tokens: BTreeMap<(GroupName, Token), Sid>,
-    latest: BTreeMap<GroupName, (u64, Token)>,
+    tokens: BTreeMap<(GroupName, FencingToken), SessionId>,
+    latest: BTreeMap<GroupName, (u64, FencingToken)>,
 }
 
 impl Checks {
@@ -84,7 +84,7 @@ impl Checks {
             let misses_grant = || state.held_by(*sid).next().is_some() && is_cut();
             if fresh
                 && !misses_grant()
-                && net.healed.is_some_and(|healed| born > healed)
+                && net.healed_at.is_some_and(|healed| born > healed)
                 && net.now < born + session.ttl
             {
                 let age = net.now - born;
@@ -131,7 +131,7 @@ impl Checks {
             for gate in &node.gates {
                 for (group, (token, addresses)) in fenced(gate.open(&node.clocks, now)) {
                     // Or by its heir: what was ceded is not looked at here, but S1 is.
-                    let given = self.truth.holder(group).into_iter().chain(self.truth.heir(group));
+                    let given = self.truth.holder(group).into_iter().chain(self.truth.successor(group));
                     let holder = given.into_iter().find(|holder| holder.token == *token);
                     let session = holder.and_then(|holder| self.truth.sessions.get(&holder.sid));
                     if session.is_none_or(|session| session.node != node.id) {
@@ -162,8 +162,8 @@ impl Checks {
             {
                 let Some(holder) = self.truth.holder(group) else { continue };
                 let Some(session) = self.truth.sessions.get(&holder.sid) else { continue };
-                let known = process.voter.known(now, holder.sid);
-                if known.and_then(|known| known.renewed).is_some_and(|age| age < session.promise) {
+                let known = process.voter.activity(now, holder.sid);
+                if known.and_then(|known| known.renewal_age).is_some_and(|age| age < session.promise) {
                     let (id, sid) = (node.id, holder.sid);
                     let what =
                         format!("S1: vip.{group} is open on {id} without a lease, which has promised it to {sid}");
@@ -174,7 +174,7 @@ impl Checks {
     }
 
     /// S3: a session that was expired has no time left on its holder's clocks.
-    fn really_expired(&mut self, now: Time, sid: Sid, node: Option<&Node>) {
+    fn really_expired(&mut self, now: Time, sid: SessionId, node: Option<&Node>) {
         let Some((node, holder)) = node.and_then(|node| Some((node, node.process.as_ref()?.holder.as_ref()?))) else {
             return;
         };
@@ -234,7 +234,7 @@ fn preempted(net: &mut Net, state: &State) {
 
 /// A session by its profile.
 fn named(ttl: Duration) -> &'static str {
-    match PROFILES.into_iter().find(|(_, profile)| profile.ttl == ttl) {
+    match LEASE_PROFILES.into_iter().find(|(_, profile)| profile.ttl == ttl) {
         Some(("fast", _)) => "session of fast",
         Some(("default", _)) => "session of default",
         Some(("vm", _)) => "session of vm",
@@ -245,7 +245,7 @@ fn named(ttl: Duration) -> &'static str {
 
 /// What a lease stands behind.
 fn fenced<'a, T: 'a>(
-    open: impl Iterator<Item = (&'a GroupName, &'a (Token, T))>,
-) -> impl Iterator<Item = (&'a GroupName, &'a (Token, T))> {
+    open: impl Iterator<Item = (&'a GroupName, &'a (FencingToken, T))>,
+) -> impl Iterator<Item = (&'a GroupName, &'a (FencingToken, T))> {
     open.filter(|(_, (token, _))| *token != UNFENCED)
 }

@@ -1,6 +1,6 @@
 //! A machine's clocks, as functions of true time.
 
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
 /// True time since the beginning of the schedule; no node can read it.
@@ -52,9 +52,9 @@ impl Clocks {
         }
     }
 
-    pub fn read(&self, t: Time) -> Moment {
+    pub fn read(&self, t: Time) -> LeaseInstant {
         let raw = scaled(self.awake(t), self.crystal);
-        Moment::at(self.boot0 + raw + self.asleep(t), self.raw0 + raw)
+        LeaseInstant::from_parts(self.boot0 + raw + self.asleep(t), self.raw0 + raw)
     }
 
     /// What the kernel's own timers count: slewed, and still in suspend.

@@ -10,15 +10,15 @@ use crate::clocks::Clocks;
 use crate::hands::Failing;
 use crate::kernel::Gate;
 use crate::lan;
-use crate::log::What;
-use crate::net::Due;
+use crate::log::Payload;
+use crate::net;
 use crate::node::Node;
 use crate::program;
 use crate::voters;
 use crate::world::{World, definition};
-use hamesh_fencing::grantor::Hearing;
+use hamesh_fencing::grantor::LanReachability;
 use hamesh_fencing::holder::Event;
-use hamesh_raft::command::{Command, GateId, GroupName, NodeId, Role, Sid};
+use hamesh_raft::command::{Command, GateId, GroupName, NodeId, Role, SessionId};
 use links::{cuts_one_link, cuts_one_way, leaves_alone, splits, splits_the_lan};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -112,14 +112,14 @@ pub fn any_family(rng: &mut fastrand::Rng) -> usize {
 
 /// One fault, and the time of the next.
 pub fn strike(world: &mut World) {
-    if !world.net.hostile {
+    if !world.net.faults_enabled {
         return;
     }
     if world.net.now < world.net.staged {
-        return world.net.at(world.net.staged, Due::Fault);
+        return world.net.schedule(world.net.staged, net::Event::Fault);
     }
     let pause = world.net.leases(1..world.net.calm);
-    world.net.at(world.net.now + pause, Due::Fault);
+    world.net.schedule(world.net.now + pause, net::Event::Fault);
     let victim = victim(world);
     let family = if world.net.rng.u8(0..5) == 0 { ALL } else { FAMILIES[world.net.family] };
     match family[world.net.rng.usize(0..family.len())] {
@@ -136,7 +136,7 @@ pub fn strike(world: &mut World) {
         CutOffTheLeader => cuts_one_link(world, victim),
         Weather => {
             world.net.loss = [0, 10, 50, 300][world.net.rng.usize(0..4)];
-            world.net.late = [0, 15, 100, 400][world.net.rng.usize(0..4)];
+            world.net.delay_rate = [0, 15, 100, 400][world.net.rng.usize(0..4)];
         }
         SlowDisk => {
             let until = world.net.now + world.net.leases(10..400);
@@ -159,9 +159,9 @@ pub fn strike(world: &mut World) {
         Ambush => ambushes(world),
         Isolated => {
             // What was promised last comes back when nobody hears the holder any more.
-            world.net.late = 700;
+            world.net.delay_rate = 700;
             let then = world.net.now + world.net.leases(2..40);
-            world.net.at(then, Due::Isolate(victim));
+            world.net.schedule(then, net::Event::Isolate(victim));
         }
         MovedByOrder => moves_by_order(world),
         Drains => drains(world, victim),
@@ -193,7 +193,7 @@ fn record_is_stuck(world: &mut World, victim: NodeId) {
     }
     gives_up_a_group(world, victim);
     let dies = world.net.now + world.net.leases(1..30);
-    world.net.at(dies, Due::Kill(victim));
+    world.net.schedule(dies, net::Event::Kill(victim));
     let leads = |node: &&Node| node.process.as_ref().is_some_and(|process| process.raft.is_leader());
     if let Some(leader) = world.nodes.iter().find(leads).map(|node| node.id) {
         cut(world, BTreeSet::from([(leader, victim)]));
@@ -247,10 +247,10 @@ fn fences_the_living(world: &mut World) {
     let World { net, nodes, .. } = world;
     let leads = nodes.iter_mut().filter_map(|node| node.process.as_mut()).find_map(|p| Some((p.raft.leading()?, p)));
     let Some((leadership, process)) = leads else { return };
-    let holders: Vec<Sid> = process.raft.state.groups.values().filter_map(|g| Some(g.holder.as_ref()?.sid)).collect();
+    let holders: Vec<SessionId> = process.raft.state.groups.values().filter_map(|g| Some(g.holder.as_ref()?.sid)).collect();
     if let Some(sid) = net.rng.choice(holders) {
         net.count("the living fenced");
-        process.raft.propose(net.now, leadership, What::Command(Command::Fence { sid }));
+        process.raft.propose(net.now, leadership, Payload::Command(Command::Fence { sid }));
     }
 }
 
@@ -268,7 +268,7 @@ fn ambushes(world: &mut World) {
     for other in others {
         let dies = world.net.now + world.net.leases(1..150);
         if world.net.rng.u8(0..3) > 0 {
-            world.net.at(dies, Due::Kill(other));
+            world.net.schedule(dies, net::Event::Kill(other));
         }
         let slow = world.net.rng.u8(0..3) == 0;
         if let Some(node) = world.node(other).filter(|_| slow) {
@@ -310,7 +310,7 @@ fn short_or_long(world: &mut World) -> Duration {
 
 fn dies_between_steps(world: &mut World, victim: NodeId) {
     let (steps, pause) = (world.net.rng.u32(0..8), short_or_long(world) + world.net.leases(30..31));
-    world.net.at(world.net.now + pause, Due::Start(victim));
+    world.net.schedule(world.net.now + pause, net::Event::Start(victim));
     if let Some(node) = world.node(victim) {
         node.dies_in = Some(steps);
     }
@@ -328,10 +328,10 @@ fn loses_power(world: &mut World, victim: NodeId) {
     let World { net, nodes, .. } = world;
     if let Some(node) = nodes.iter_mut().find(|node| node.id == victim) {
         node.clocks = Clocks::any(&mut net.rng, net.drift);
-        node.run = None;
+        node.record = None;
         node.gates = vec![Gate::new(GateId(net.rng.u128(..)), node.kind)];
         net.unfenced.remove(&victim);
-        node.frozen = Duration::ZERO;
+        node.frozen_until = Duration::ZERO;
     }
 }
 
@@ -350,7 +350,7 @@ fn campaigns(world: &mut World) {
 fn gives_up_a_group(world: &mut World, victim: NodeId) {
     let group = group(world);
     let back = world.net.now + world.net.leases(1..300);
-    world.net.at(back, Due::Want(victim, group.clone()));
+    world.net.schedule(back, net::Event::Want(victim, group.clone()));
     world.net.count("group refused");
     world.wish(victim, &group, false);
 }
@@ -365,7 +365,7 @@ fn operator_moves(world: &mut World) {
         return;
     };
     if let Some(to) = world.net.rng.choice(candidates.iter()) {
-        order(world, &Command::Bequeath { sid: holder.sid, heirs: vec![(group, *to)] });
+        order(world, &Command::PrepareTransfer { sid: holder.sid, successors: vec![(group, *to)] });
     }
 }
 
@@ -391,13 +391,13 @@ fn definition_changes(world: &mut World, victim: NodeId) {
     edit(world, victim, chosen);
     for _ in 0..world.net.rng.u8(0..3) {
         let again = world.net.now + world.net.leases(1..60);
-        world.net.at(again, Due::Edit(victim, chosen));
+        world.net.schedule(again, net::Event::Edit(victim, chosen));
     }
 }
 
 /// The addresses of a group are others by a node's files.
 pub fn edit(world: &mut World, id: NodeId, chosen: usize) {
-    if !world.net.hostile {
+    if !world.net.faults_enabled {
         return;
     }
     let group = world.groups[chosen].clone();
@@ -415,11 +415,11 @@ fn stops(world: &mut World, victim: NodeId) {
     let World { net, nodes, .. } = world;
     let Some(node) = nodes.iter_mut().find(|node| node.id == victim && node.role == Role::Director) else { return };
     let now = node.clocks.read(net.now);
-    net.note(victim, || "gets SIGTERM".to_owned());
+    net.trace(victim, || "gets SIGTERM".to_owned());
     node.hold(net, now, Event::Stop);
     node.process.iter_mut().for_each(|process| process.stopping = true);
     let back = net.now + net.leases(50..400);
-    net.at(back, Due::Start(victim));
+    net.schedule(back, net::Event::Start(victim));
 }
 
 /// A container starts again on the same host: its old namespace lives on, its /run perhaps too.
@@ -433,7 +433,7 @@ fn new_namespace(world: &mut World, victim: NodeId) {
     let World { net, nodes, .. } = world;
     if let Some(node) = nodes.iter_mut().find(|node| node.id == victim) {
         if net.rng.bool() {
-            node.run = None;
+            node.record = None;
         }
         node.gates.push(Gate::new(GateId(net.rng.u128(..)), node.kind));
     }
@@ -445,7 +445,7 @@ fn deaf_lan(world: &mut World) {
     world.net.count("holder unheard on the LAN");
     let World { net, nodes, .. } = world;
     let ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
-    let what = [Hearing::Holder, Hearing::Holder, Hearing::OnlyOthers, Hearing::Nobody][net.rng.usize(0..4)];
+    let what = [LanReachability::Holder, LanReachability::Holder, LanReachability::Majority, LanReachability::Isolated][net.rng.usize(0..4)];
     for node in nodes {
         node.hears.insert(group.clone(), ids.iter().map(|id| (*id, what)).collect());
     }

@@ -2,13 +2,13 @@
 
 use crate::clocks::Time;
 use crate::kernel::{Arming, Gate};
-use crate::net::{Due, Msg, Net};
+use crate::net::{self, Msg, Net};
 use crate::node::Node;
 use hamesh::vrrp::router;
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::{Action, Event};
 use hamesh_fencing::message::Message;
-use hamesh_raft::command::{GroupName, Token};
+use hamesh_raft::command::{GroupName, FencingToken};
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub enum Step {
     Arm(Arming),
     /// Look whether the arming took too long.
     Check(Arming),
-    Hold(GroupName, Token, Vec<IpAddr>),
+    Hold(GroupName, FencingToken, Vec<IpAddr>),
     Tell(Event),
 }
 
@@ -79,7 +79,7 @@ impl Hands {
 
 impl Node {
     /// The absolute end is wrong since the wall clock was set.
-    pub fn arm_again(&mut self, net: &mut Net, now: Moment) {
+    pub fn arm_again(&mut self, net: &mut Net, now: LeaseInstant) {
         let Some(process) = &mut self.process else { return };
         if let Some(deadline) = self.gates[process.gate].deadline().filter(|deadline| !now.reached(*deadline)) {
             process.hands.take_first(Action::Arm(deadline));
@@ -95,7 +95,7 @@ impl Node {
     }
 
     /// The next step of the hands.
-    pub fn step(&mut self, net: &mut Net, now: Moment) {
+    pub fn step(&mut self, net: &mut Net, now: LeaseInstant) {
         if let Some(left) = self.dies_in {
             if left == 0 {
                 return self.kill(net, "killed between steps");
@@ -116,7 +116,7 @@ impl Node {
                 Action::Arm(_)
                 | Action::Claim(..)
                 | Action::Amend(..)
-                | Action::Cede(..)
+                | Action::SendTransferReady(..)
                 | Action::Propose(_)
                 | Action::Relay(..),
             ) if stuck.is_some() => {}
@@ -141,16 +141,16 @@ impl Node {
                     gate.disarm();
                 }
             }
-            Step::Ordered(Action::Shut) => {
+            Step::Ordered(Action::CloseGate) => {
                 gate.shut();
-                told = (stuck != Some(Failing::Record)).then_some(Event::Shut);
+                told = (stuck != Some(Failing::Record)).then_some(Event::GateClosed);
             }
-            Step::Ordered(Action::Record(record)) => {
+            Step::Ordered(Action::WriteRecord(record)) => {
                 if fails(&mut self.failing, Failing::Record, net, "record not written") {
                     failed = Some(Failing::Record);
-                    told = Some(Event::Stuck);
+                    told = Some(Event::FencingFailed);
                 } else {
-                    self.run = record;
+                    self.record = record;
                 }
             }
             Step::Ordered(Action::Claim(group, token, definition)) => {
@@ -175,7 +175,7 @@ impl Node {
                 routed = Some((group.clone(), router::Event::Revoked));
                 if fails(&mut self.failing, Failing::Unclaim, net, "gate stuck") {
                     failed = Some(Failing::Unclaim);
-                    told = Some(Event::Stuck);
+                    told = Some(Event::FencingFailed);
                 } else {
                     gate.unhold(&group);
                     next = Some(Step::Tell(Event::Unclaimed(group, token)));
@@ -184,7 +184,7 @@ impl Node {
             Step::Ordered(Action::Amend(group, token, definition)) => {
                 if fails(&mut self.failing, Failing::Unclaim, net, "gate stuck") {
                     failed = Some(Failing::Unclaim);
-                    told = Some(Event::Stuck);
+                    told = Some(Event::FencingFailed);
                 } else {
                     net.count("amended while held");
                     gate.hold(group, token, definition.addresses);
@@ -193,7 +193,7 @@ impl Node {
             }
             Step::Tell(event) => told = Some(event),
             Step::Ordered(Action::Propose(command)) => self.propose(net, command),
-            Step::Ordered(Action::Cede(heir, token)) => self.say(net, heir, Msg::Lease(Message::Ceded(token))),
+            Step::Ordered(Action::SendTransferReady(heir, token)) => self.say(net, heir, Msg::Lease(Message::TransferReady(token))),
             Step::Ordered(Action::Relay(voters, batch)) => {
                 net.count("proposal relayed");
                 for voter in voters {
@@ -202,11 +202,11 @@ impl Node {
             }
             Step::Ordered(Action::Stopped) => {
                 net.count("stopped by SIGTERM");
-                net.note(self.id, || "has stopped".to_owned());
+                net.trace(self.id, || "has stopped".to_owned());
                 self.process = None;
-                return net.at(net.now + Duration::from_millis(300), Due::Start(self.id));
+                return net.schedule(net.now + Duration::from_millis(300), net::Event::Start(self.id));
             }
-            Step::Ordered(Action::Send(..)) => {}
+            Step::Ordered(Action::SendRenew(..)) => {}
         }
         let Some(process) = &mut self.process else { return };
         if let Some(what) = failed {
@@ -219,7 +219,7 @@ impl Node {
             self.route(net, now, &group, event);
         }
         if let Some(event) = told {
-            net.note(self.id, || format!("hands say {event:?}"));
+            net.trace(self.id, || format!("hands say {event:?}"));
             self.hold(net, now, event);
         }
         self.hurry(net);

@@ -1,9 +1,9 @@
 //! A model of the gate in one network namespace: what the kernel keeps when the process is gone.
 
 use crate::clocks::{Clocks, MILLION, Time};
-use hamesh_fencing::clock::{LATENESS, Moment};
-use hamesh_fencing::record::MayAct;
-use hamesh_raft::command::{GateId, GroupName, Token};
+use hamesh_fencing::clock::{MAX_CLOSE_DELAY, LeaseInstant};
+use hamesh_fencing::record::LeaseRecord;
+use hamesh_raft::command::{GateId, GroupName, FencingToken};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub struct Gate {
     pub id: GateId,
     kind: Kind,
     /// The token is for the checks: a kernel knows none.
-    held: BTreeMap<GroupName, (Token, Vec<IpAddr>)>,
+    held: BTreeMap<GroupName, (FencingToken, Vec<IpAddr>)>,
     until: Option<Until>,
     /// S4: when it must be shut if its process does nothing any more.
     at_latest: Time,
@@ -33,7 +33,7 @@ pub struct Gate {
 /// The ends of the session's element.
 #[derive(Clone, Copy, Debug)]
 struct Until {
-    deadline: Moment,
+    deadline: LeaseInstant,
     jiffies: Duration,
     wall: Duration,
     /// How long the machine had slept until then.
@@ -46,7 +46,7 @@ struct Until {
 #[derive(Clone, Copy, Debug)]
 pub struct Arming {
     pub computed: Time,
-    deadline: Moment,
+    deadline: LeaseInstant,
     remainder: Duration,
     wall: Duration,
 }
@@ -67,7 +67,7 @@ impl Gate {
     }
 
     /// Computes how long the element may live; `None` when nothing is left.
-    pub fn compute(clocks: &Clocks, t: Time, deadline: Moment) -> Option<Arming> {
+    pub fn compute(clocks: &Clocks, t: Time, deadline: LeaseInstant) -> Option<Arming> {
         let left = clocks.read(t).until(deadline) * 89 / 100;
         let remainder = left.checked_sub(MARGIN).filter(|left| !left.is_zero())?;
         Some(Arming { computed: t, deadline, remainder, wall: clocks.wall(t) + remainder })
@@ -81,7 +81,7 @@ impl Gate {
     }
 
     /// For when it was armed last, if it is: what a process arms again once the wall clock was set.
-    pub fn deadline(&self) -> Option<Moment> {
+    pub fn deadline(&self) -> Option<LeaseInstant> {
         self.until.map(|until| until.deadline)
     }
 
@@ -99,13 +99,13 @@ impl Gate {
         self.until = None;
     }
 
-    pub fn hold(&mut self, group: GroupName, token: Token, addresses: Vec<IpAddr>) {
+    pub fn hold(&mut self, group: GroupName, token: FencingToken, addresses: Vec<IpAddr>) {
         self.held.insert(group, (token, addresses));
     }
 
     /// Whether all that is held was recorded.
-    pub fn holds_only(&self, record: &MayAct) -> bool {
-        self.held.iter().all(|(group, (token, _))| record.pairs.contains(&(group.clone(), *token)))
+    pub fn holds_only(&self, record: &LeaseRecord) -> bool {
+        self.held.iter().all(|(group, (token, _))| record.grants.contains(&(group.clone(), *token)))
     }
 
     /// How many groups are held.
@@ -125,7 +125,7 @@ impl Gate {
     /// Its process, whose session has this L, runs.
     pub fn served(&mut self, t: Time, ttl: Duration, drift: u32) {
         let late = match self.kind {
-            Kind::Nftables => LATENESS,
+            Kind::Nftables => MAX_CLOSE_DELAY,
             Kind::Latest(late) => late,
         };
         self.at_latest = t + (ttl + late) * (MILLION + 2 * drift) / MILLION;
@@ -151,7 +151,7 @@ impl Gate {
     }
 
     /// What answers now, with the token it was claimed for.
-    pub fn open(&self, clocks: &Clocks, t: Time) -> impl Iterator<Item = (&GroupName, &(Token, Vec<IpAddr>))> {
+    pub fn open(&self, clocks: &Clocks, t: Time) -> impl Iterator<Item = (&GroupName, &(FencingToken, Vec<IpAddr>))> {
         let open = self.is_alive(clocks, t);
         self.held.iter().filter(move |_| open)
     }

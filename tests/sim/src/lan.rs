@@ -3,17 +3,17 @@
 use crate::clocks::Time;
 use crate::net::{Msg, Net};
 use crate::node::{Node, Process};
-use hamesh::vrrp::advert::{Format, Header};
-use hamesh::vrrp::checksum::Form;
+use hamesh::vrrp::advert::{AdvertCodec, IpHeader};
+use hamesh::vrrp::checksum::ChecksumMode;
 use hamesh::vrrp::router::{Action, Event, Parameters, Router, State};
 use hamesh::vrrp::timing::Timing;
-use hamesh::vrrp::{Auth, LegacyPeers, TTL, Version, group as everybody};
-use hamesh_fencing::clock::Moment;
+use hamesh::vrrp::{Auth, LegacyPeers, TTL, Version, multicast_group as everybody};
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
-use hamesh_fencing::message::{Ack, Message, Renew, Tell};
+use hamesh_fencing::message::{Ack, Message, Renew, SessionReport};
 use hamesh_raft::command::{Family, GroupName, NodeId};
 use hamesh_raft::membership::Membership;
-use hamesh_raft::state::Holder;
+use hamesh_raft::state::Grant;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -63,15 +63,15 @@ impl Lan {
         if self.legacy.is_empty() { Duration::ZERO } else { self.interval * 4 }
     }
 
-    fn format(&self, group: &str) -> Format {
+    fn format(&self, group: &str) -> AdvertCodec {
         let vrid = group.bytes().fold(1, |vrid, byte| vrid ^ byte).max(1);
-        Format {
+        AdvertCodec {
             family: Family::V4,
             version: Version::V3,
             vrid,
             interval: self.interval,
             auth: Auth::None,
-            checksum: Form::Pseudo,
+            checksum: ChecksumMode::Pseudo,
             addresses: vec![IpAddr::V4(Ipv4Addr::new(203, 0, 113, vrid))],
             unicast: None,
         }
@@ -100,8 +100,8 @@ impl Node {
         wishes.map(|(group, (_, c))| (group.clone(), router(c.priority, c.preempt))).collect()
     }
 
-    pub fn start_routers(&mut self, net: &mut Net, now: Moment) {
-        let resumed = self.run.as_ref().map(|record| record.pairs.clone()).unwrap_or_default();
+    pub fn start_routers(&mut self, net: &mut Net, now: LeaseInstant) {
+        let resumed = self.record.as_ref().map(|record| record.grants.clone()).unwrap_or_default();
         for (group, (up, _)) in self.wishes.clone() {
             let resumed = resumed.iter().any(|(other, _)| *other == group);
             self.route(net, now, &group, Event::Start { resumed });
@@ -111,7 +111,7 @@ impl Node {
         }
     }
 
-    pub fn tick_routers(&mut self, net: &mut Net, now: Moment) {
+    pub fn tick_routers(&mut self, net: &mut Net, now: LeaseInstant) {
         let Some(process) = &self.process else { return };
         let is_due = |router: &Router| router.next_deadline().is_some_and(|deadline| now.reached(deadline));
         let due: Vec<_> = process.routers.iter().filter(|(_, router)| is_due(router)).map(|(g, _)| g.clone()).collect();
@@ -125,34 +125,34 @@ impl Node {
         let waiting = routers.iter().filter(|(_, router)| router.state().awaits_member());
         for (voters, query) in holder.holder_queries(waiting.map(|(group, _)| group.as_str())) {
             for voter in voters {
-                self.say(net, voter, Msg::Lease(Message::Ask(query.clone())));
+                self.say(net, voter, Msg::Lease(Message::SessionQuery(query.clone())));
             }
         }
     }
 
-    pub fn confirm_holders(&mut self, net: &mut Net, now: Moment, response: &Tell) {
+    pub fn confirm_holders(&mut self, net: &mut Net, now: LeaseInstant, response: &SessionReport) {
         let Some(Process { holder: Some(holder), routers, .. }) = &self.process else { return };
         let confirm = |group: &GroupName| Some((group.clone(), holder.confirm_holder(group, response)?));
         for (group, holder) in routers.keys().filter_map(confirm).collect::<Vec<_>>() {
-            self.route(net, now, &group, Event::MemberHolds { holder, source: Some(address(holder.node)) });
+            self.route(net, now, &group, Event::HolderConfirmed { holder, source: Some(address(holder.node)) });
         }
     }
 
     /// Tells a virtual router, and does what it orders.
-    pub fn route(&mut self, net: &mut Net, now: Moment, group: &str, event: Event) {
+    pub fn route(&mut self, net: &mut Net, now: LeaseInstant, group: &str, event: Event) {
         let Some(router) = self.process.as_mut().and_then(|process| process.routers.get_mut(group)) else { return };
         let (heard, was_master) =
-            (matches!(event, Event::Heard { .. }), matches!(router.status().state, State::Master(_)));
+            (matches!(event, Event::AdvertisementReceived { .. }), matches!(router.status().state, State::Master(_)));
         for action in router.handle(now, event) {
-            if heard && was_master && action == Action::Yield {
+            if heard && was_master && action == Action::ReleaseLease {
                 net.count("preempted by VRRP");
             }
-            net.note(self.id, || format!("VRRP of {group}: {action:?}"));
+            net.trace(self.id, || format!("VRRP of {group}: {action:?}"));
             match action {
-                Action::Want => self.want(net, now, group),
-                Action::Refuse => self.hold(net, now, holder::Event::Refuse(group.to_owned())),
-                Action::Yield => {
-                    self.hold(net, now, holder::Event::Refuse(group.to_owned()));
+                Action::RequestLease => self.want(net, now, group),
+                Action::WithdrawRequest => self.hold(net, now, holder::Event::Resign(group.to_owned())),
+                Action::ReleaseLease => {
+                    self.hold(net, now, holder::Event::Resign(group.to_owned()));
                     self.give_up(net, now, group);
                 }
                 Action::SendAdvert => self.advert(net, group, self.wishes.get(group).map_or(1, |(_, c)| c.priority)),
@@ -163,14 +163,14 @@ impl Node {
     }
 
     /// The link of a group goes down, or comes back.
-    pub fn wish(&mut self, net: &mut Net, now: Moment, group: &str) {
+    pub fn wish(&mut self, net: &mut Net, now: LeaseInstant, group: &str) {
         let Some((up, _)) = self.wishes.get(group) else { return };
         let event = if *up { Event::LinkUp } else { Event::LinkDown };
         self.route(net, now, group, event);
     }
 
     /// Its configuration has changed: a new priority or definition, which a candidate tells the mesh.
-    pub fn reweigh(&mut self, net: &mut Net, now: Moment, group: &str) {
+    pub fn reweigh(&mut self, net: &mut Net, now: LeaseInstant, group: &str) {
         let Some((_, candidate)) = self.wishes.get(group) else { return };
         let Some(router) = self.process.as_mut().and_then(|process| process.routers.get_mut(group)) else { return };
         router.set_priority(candidate.priority);
@@ -179,9 +179,9 @@ impl Node {
         }
     }
 
-    pub fn want(&mut self, net: &mut Net, now: Moment, group: &str) {
+    pub fn want(&mut self, net: &mut Net, now: LeaseInstant, group: &str) {
         if let Some((_, candidate)) = self.wishes.get(group).cloned() {
-            self.hold(net, now, holder::Event::Want(group.to_owned(), candidate));
+            self.hold(net, now, holder::Event::Campaign(group.to_owned(), candidate));
         }
     }
 
@@ -199,17 +199,17 @@ impl Node {
     }
 
     /// A packet for one of our virtual routers.
-    pub fn packet(&mut self, net: &mut Net, now: Moment, packet: &Packet) {
+    pub fn packet(&mut self, net: &mut Net, now: LeaseInstant, packet: &Packet) {
         let Some(router) = self.process.as_ref().and_then(|process| process.routers.get(&packet.group)) else { return };
         let before = (router.status().state, router.next_deadline());
-        let header = Header { source: packet.source, destination: everybody(Family::V4), ttl: packet.ttl };
+        let header = IpHeader { source: packet.source, destination: everybody(Family::V4), ttl: packet.ttl };
         // One that serves without a lease leaves the addresses to strangers too.
         let mut weighed = false;
         match net.lan.format(&packet.group).decode(&packet.payload, &header) {
             Ok(advert) => {
                 weighed = self.process.as_ref().is_some_and(|process| process.solitude.is_silent());
                 let member = ![LEGACY, STRANGER].contains(&packet.source);
-                let event = Event::Heard { advert, source: packet.source, member };
+                let event = Event::AdvertisementReceived { advert, source: packet.source, member };
                 self.route(net, now, &packet.group, event);
             }
             Err(_) => net.count("packet discarded"),
@@ -222,7 +222,7 @@ impl Node {
     }
 
     /// A message of the lease plane that somebody made up: it must prolong nothing.
-    pub fn forged(&mut self, net: &mut Net, now: Moment, from: NodeId, message: &Message) {
+    pub fn forged(&mut self, net: &mut Net, now: LeaseInstant, from: NodeId, message: &Message) {
         let Some(process) = &self.process else { return };
         net.count("forged on the lease plane");
         let left = |process: &Process| process.holder.as_ref().and_then(|holder| holder.status(now).remaining);
@@ -230,7 +230,7 @@ impl Node {
             process
                 .voter
                 .sessions()
-                .map(|sid| process.voter.known(now, sid).and_then(|k| k.renewed))
+                .map(|sid| process.voter.activity(now, sid).and_then(|k| k.renewal_age))
                 .collect::<Vec<_>>()
         };
         let before = (left(process), promised(process));
@@ -258,7 +258,7 @@ fn broadcast(net: &mut Net, from: NodeId, group: &str, source: IpAddr, priority:
 /// A keepalived outside the mesh speaks. It is obeyed if the configuration names it.
 pub fn legacy_speaks(net: &mut Net, group: &str, priority: u8) {
     net.count("legacy peer heard");
-    match net.lan.legacy.obeys(LEGACY) {
+    match net.lan.legacy.accepts(LEGACY) {
         true => broadcast(net, NodeId(0), group, LEGACY, priority),
         false => forge(net, group, LEGACY, priority, false),
     }
@@ -301,18 +301,18 @@ pub fn forge_leases(net: &mut Net, nodes: &[Node]) {
             let ack = Ack { sid, seq, process: random, membership: membership.clone() };
             net.send(voter, session.node, Msg::Forged(Message::Ack(ack)));
             if voter != session.node {
-                let renew = Renew { sid, seq, process: random, acted: 0 };
+                let renew = Renew { sid, seq, process: random, acted_index: 0 };
                 net.send(voter, voter, Msg::Forged(Message::Renew(renew)));
             }
         }
     }
     // An heir may be told by nobody but its holder.
     for group in process.raft.state.groups.values() {
-        let node = |holder: &Holder| process.raft.state.sessions.get(&holder.sid).map(|session| session.node);
-        let (Some(holder), Some(heir)) = (&group.holder, &group.heir) else { continue };
+        let node = |holder: &Grant| process.raft.state.sessions.get(&holder.sid).map(|session| session.node);
+        let (Some(holder), Some(heir)) = (&group.holder, &group.successor) else { continue };
         for from in net.directors.clone().into_iter().filter(|from| Some(*from) != node(holder)) {
             if let Some(to) = node(heir) {
-                net.send(from, to, Msg::Forged(Message::Ceded(heir.token)));
+                net.send(from, to, Msg::Forged(Message::TransferReady(heir.token)));
             }
         }
     }

@@ -8,8 +8,8 @@ use crate::kernel::Gate;
 use crate::node::Node;
 use crate::program;
 use crate::world::World;
-use hamesh_fencing::clock::LATENESS;
-use hamesh_raft::command::{Command, GateId, GroupName, NodeId, Sid};
+use hamesh_fencing::clock::MAX_CLOSE_DELAY;
+use hamesh_raft::command::{Command, GateId, GroupName, NodeId, SessionId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -46,9 +46,9 @@ impl World {
     pub fn recover(&mut self) {
         self.heal();
         // Who is frozen or asleep wakes by itself: what it has in its hand is as old as it is.
-        let awake = self.nodes.iter().map(|node| node.frozen).max().unwrap_or_default();
+        let awake = self.nodes.iter().map(|node| node.frozen_until).max().unwrap_or_default();
         self.run_until(awake);
-        self.net.healed = Some(self.net.now);
+        self.net.healed_at = Some(self.net.now);
         let patience = RECOVERY + self.net.lan.patience();
         if !self.becomes_well(patience) {
             let dark = self.groups.iter().find(|group| self.owner(group).is_none());
@@ -102,7 +102,7 @@ impl World {
     /// is open where the truth says.
     fn is_well(&self) -> bool {
         let leader = self.nodes.iter().find(|node| node.leads()).and_then(|node| node.process.as_ref());
-        let settled = leader.is_some_and(|leader| leader.raft.effective().halves.len() == 1);
+        let settled = leader.is_some_and(|leader| leader.raft.effective().voter_sets.len() == 1);
         let truth = &self.checks.truth;
         settled
             && self.nodes.iter().all(|node| node.process.as_ref().is_some_and(|process| !process.stopping))
@@ -115,7 +115,7 @@ impl World {
     }
 
     /// Whether the node's process goes on in this session.
-    fn works_in(&self, node: NodeId, sid: Sid) -> bool {
+    fn works_in(&self, node: NodeId, sid: SessionId) -> bool {
         let node = self.nodes.iter().find(|other| other.id == node);
         let Some((node, process)) = node.and_then(|node| Some((node, node.process.as_ref()?))) else { return false };
         let status = process.holder.as_ref().map(|holder| holder.status(node.clocks.read(self.net.now)));
@@ -188,7 +188,7 @@ impl World {
         let Some(leader) = self.nodes.iter().find(|node| node.leads()).map(|node| node.id) else { return };
         let voters = self.node(leader).and_then(|node| Some(node.process.as_ref()?.raft.effective().voters()));
         let Some(voters) = voters.filter(|voters| voters.len() >= 3) else { return };
-        self.net.note(leader, || "TRIAL: the leader is lost".to_owned());
+        self.net.trace(leader, || "TRIAL: the leader is lost".to_owned());
         self.net.count("trial: leader lost");
         if self.owners().values().any(|owner| *owner == Some(leader)) {
             // It holds a group and lives on: another takes the leadership.
@@ -218,7 +218,7 @@ impl World {
         let standbys: Vec<NodeId> =
             followers.filter(|id| !owners.contains(id) && self.has_quorum_without(*id)).collect();
         let Some(standby) = self.net.rng.choice(standbys) else { return };
-        self.net.note(standby, || "TRIAL: a standby is lost".to_owned());
+        self.net.trace(standby, || "TRIAL: a standby is lost".to_owned());
         self.net.count("trial: standby lost");
         let downtime = failover_bound(self.longest_ttl());
         self.kill(standby, "killed", downtime);
@@ -250,11 +250,11 @@ impl World {
                 "trial: holder cannot send"
             }
             _ => {
-                self.node(holder).expect("the holder is a node").frozen = deadline;
+                self.node(holder).expect("the holder is a node").frozen_until = deadline;
                 "trial: holder paused"
             }
         };
-        self.net.note(holder, || trial.to_owned());
+        self.net.trace(holder, || trial.to_owned());
         self.net.count(trial);
         // With `quorum_loss = "vrrp"`, the old holder's gate may be open as well.
         let failed_over = |world: &Self| {
@@ -289,7 +289,7 @@ impl World {
         let holders = holders.filter(|node| owners.values().any(|owner| *owner == Some(node.id)));
         let terms = holders.filter_map(|node| Some((node.id, node.process.as_ref()?.ttl)));
         let Some((id, ttl)) = terms.into_iter().find(|(_, ttl)| every * 4 <= *ttl) else { return };
-        self.net.note(id, || "TRIAL: a restart within L".to_owned());
+        self.net.trace(id, || "TRIAL: a restart within L".to_owned());
         self.net.count("trial: restart");
         // The gate was armed for 0.89 L - 20 ms, up to R ago, on timers that may be slewed; and the new process waits for a heartbeat.
         let armed = (ttl * 89 / 100).saturating_sub(Duration::from_millis(20)) * 92 / 100;
@@ -305,7 +305,7 @@ impl World {
     /// L3: a planned move costs milliseconds, and says on the LAN that the old MASTER is none.
     fn moves(&mut self) {
         let Some((group, from, to)) = self.any_move() else { return };
-        self.net.note(to, || format!("TRIAL: vip.{group} is moved here"));
+        self.net.trace(to, || format!("TRIAL: vip.{group} is moved here"));
         self.net.count("trial: move");
         let begun = self.net.now;
         faults::order(self, &Command::Pin { group: group.clone(), node: Some(to) });
@@ -313,7 +313,7 @@ impl World {
         if self.owner(&group) != Some(to) {
             return self.fails(format!("L3: vip.{group} was not moved to {to} by order"));
         }
-        if let Some(gap) = seen.dark.get(&group).filter(|gap| **gap > MOVE + self.net.base * 12) {
+        if let Some(gap) = seen.dark.get(&group).filter(|gap| **gap > MOVE + self.net.latency * 12) {
             return self.fails(format!("L3: the move of vip.{group} kept it dark for {gap:?}"));
         }
         let heard = self.net.lan.heard.get(&group).copied().unwrap_or_default();
@@ -337,7 +337,7 @@ impl World {
     /// L1: a director whose claims fail lets others have the group (V4).
     fn fails_to_claim(&mut self) {
         let Some((group, _, to)) = self.any_move() else { return };
-        self.net.note(to, || format!("TRIAL: vip.{group} is moved here, and claims fail"));
+        self.net.trace(to, || format!("TRIAL: vip.{group} is moved here, and claims fail"));
         self.net.count("trial: claims fail");
         if let Some(node) = self.node(to) {
             node.broken = true;
@@ -357,7 +357,7 @@ impl World {
     fn hears_nothing(&mut self) {
         let Some((group, from, _)) = self.any_move() else { return };
         let Some(ttl) = self.session_ttl(from).filter(|_| !self.votes(from)) else { return };
-        self.net.note(from, || "TRIAL: hears nothing any more".to_owned());
+        self.net.trace(from, || "TRIAL: hears nothing any more".to_owned());
         self.net.count("trial: hears nothing");
         let others = self.nodes.iter().map(|node| node.id).filter(|id| *id != from);
         self.net.cuts.insert(0, others.map(|other| (other, from)).collect());
@@ -374,13 +374,13 @@ impl World {
         let Some((group, _, to)) = self.any_move() else { return };
         let Some(leader) = self.nodes.iter().find(|node| node.leads()).map(|node| node.id) else { return };
         let Some(ttl) = self.session_ttl(to).filter(|_| !self.votes(to) && to != leader) else { return };
-        self.net.note(to, || format!("TRIAL: vip.{group} is moved here, and the leader is not heard"));
+        self.net.trace(to, || format!("TRIAL: vip.{group} is moved here, and the leader is not heard"));
         self.net.count("trial: grantee cut off");
         self.net.cuts.insert(0, [(to, leader), (leader, to)].into());
         let chosen = self.nodes.iter().position(|node| node.id == leader).unwrap_or(0);
         let Self { net, nodes, .. } = self;
         nodes[chosen].propose(net, Command::Pin { group: group.clone(), node: Some(to) });
-        let (span, handover) = (failover_bound(ttl), Duration::from_millis(200) + self.net.base * 8);
+        let (span, handover) = (failover_bound(ttl), Duration::from_millis(200) + self.net.latency * 8);
         self.watch(handover, |_| false);
         self.watch(span - handover, |world| world.owner(&group).is_some());
         if self.owner(&group).is_none() {
@@ -392,7 +392,7 @@ impl World {
     /// L2: the wall clock of a holder is set, and it arms again at once.
     fn sets_the_wall_clock(&mut self) {
         let Some((_, holder, _)) = self.any_move() else { return };
-        self.net.note(holder, || "TRIAL: the wall clock is set".to_owned());
+        self.net.trace(holder, || "TRIAL: the wall clock is set".to_owned());
         self.net.count("trial: wall clock set");
         let forward = self.net.rng.bool();
         faults::set_wall_clock(self, holder, forward, Duration::from_secs(365 * 86_400));
@@ -432,8 +432,8 @@ impl World {
         let truth = self.checks.truth.clone();
         let ttl = truth.sessions.values().filter(|session| session.node == victim).map(|session| session.ttl);
         // Additional gate lateness lengthens the promise, and so the failover.
-        let lease = ttl.max().unwrap_or_default() + self.net.lateness.saturating_sub(LATENESS);
-        self.net.note(victim, || "TRIAL: the machine is gone".to_owned());
+        let lease = ttl.max().unwrap_or_default() + self.net.lateness.saturating_sub(MAX_CLOSE_DELAY);
+        self.net.trace(victim, || "TRIAL: the machine is gone".to_owned());
         self.net.count("trial: crash");
         let crashed = self.net.now;
         self.kill(victim, "lost power", RECOVERY);
@@ -456,7 +456,7 @@ impl World {
     fn eligible(&self, group: &str, from: NodeId) -> Vec<NodeId> {
         let truth = &self.checks.truth;
         let candidates = truth.groups.get(group).into_iter().flat_map(|group| group.candidates.keys());
-        let free = candidates.filter(|sid| truth.obstacle(group, **sid).is_none());
+        let free = candidates.filter(|sid| truth.ineligible_reason(group, **sid).is_none());
         let free = free.filter_map(|sid| truth.sessions.get(sid)).map(|session| session.node);
         // One that has just started may still listen for a router outside the mesh.
         let wants = |id: &NodeId| {
@@ -470,7 +470,7 @@ impl World {
         self.net.cuts.clear();
         self.net.lan_cuts.clear();
         self.net.heals();
-        self.net.note(NodeId(0), || "HEALED".to_owned());
+        self.net.trace(NodeId(0), || "HEALED".to_owned());
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         for id in &ids {
             if let Some(node) = self.node(*id) {

@@ -10,12 +10,12 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct Entry {
     pub by: Leadership,
-    pub what: What,
+    pub payload: Payload,
 }
 
 /// What an entry says.
 #[derive(Clone, Debug)]
-pub enum What {
+pub enum Payload {
     Blank,
     Command(Command),
     /// The halves and the learners.
@@ -42,10 +42,10 @@ pub struct Disk {
 
 /// The membership that an entry brings into force.
 pub fn membership_of(index: u64, entry: &Entry) -> Option<Membership> {
-    match &entry.what {
-        What::Membership(halves, learners) => {
-            Some(Membership { by: entry.by, index, halves: halves.clone(), learners: learners.clone() })
+    match &entry.payload {
+        Payload::Membership(halves, learners) => {
+            Some(Membership { leadership: entry.by, index, voter_sets: halves.clone(), learners: learners.clone() })
         }
-        What::Blank | What::Command(_) => None,
+        Payload::Blank | Payload::Command(_) => None,
     }
 }

@@ -1,7 +1,7 @@
 //! The command line behind `tests/run sim` and `tests/run model`.
 
 use clap::{Args, Parser, value_parser};
-use hamesh_fencing::clock::DRIFT_PPM;
+use hamesh_fencing::clock::MAX_DRIFT_PPM;
 use hamesh_sim::{model, simulator};
 use std::process::ExitCode;
 use std::time::Instant;
@@ -37,7 +37,7 @@ struct SimOptions {
     #[arg(long, value_name = "SEED", conflicts_with = "seed", default_value_t = 1)]
     from: u64,
     /// The maximum clock drift
-    #[arg(long, value_name = "PPM", default_value_t = DRIFT_PPM, value_parser = value_parser!(u32).range(..1_000_000))]
+    #[arg(long, value_name = "PPM", default_value_t = MAX_DRIFT_PPM, value_parser = value_parser!(u32).range(..1_000_000))]
     drift: u32,
     /// Stop at the first violation
     #[arg(long)]

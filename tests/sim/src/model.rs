@@ -12,8 +12,8 @@ mod story;
 mod voters;
 
 use cluster::Cluster;
-use faults::Faults;
-use hamesh_fencing::clock::Moment;
+use faults::FaultBudget;
+use hamesh_fencing::clock::LeaseInstant;
 use search::{Found, search};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -31,44 +31,44 @@ const LEASE: Duration = Duration::from_millis(200);
 const VOTERS: usize = 3;
 
 /// The moment of a tick.
-fn moment(tick: u32) -> Moment {
+fn moment(tick: u32) -> LeaseInstant {
     let t = Duration::from_secs(1000) + TICK * tick;
-    Moment::at(t, t)
+    LeaseInstant::from_parts(t, t)
 }
 
 /// So many ticks, with so many faults.
-type Space = (u32, Faults);
+type Space = (u32, FaultBudget);
 
 /// The largest first, so that no core is left alone with one.
 fn spaces(long: bool) -> Vec<Space> {
-    let none = Faults::default();
-    let calm = Faults { fences: 1, ..none };
+    let none = FaultBudget::default();
+    let calm = FaultBudget { fences: 1, ..none };
     if long {
         return vec![
-            (4, Faults { kills: 1, ..calm }),
-            (3, Faults { kills: 1, learns: 2, moves: 1, ..none }),
-            (3, Faults { kills: 1, learns: 1, ..calm }),
-            (3, Faults { crashes: 1, elections: 1, ..calm }),
-            (3, Faults { crashes: 1, late: 1, ..calm }),
-            (4, Faults { crashes: 1, ..calm }),
-            (4, Faults { elections: 1, ..calm }),
-            (4, Faults { learns: 1, ..calm }),
-            (3, Faults { learns: 2, ..calm }),
-            (4, Faults { learns: 1, moves: 1, ..none }),
-            (4, Faults { late: 2, ..calm }),
-            (4, Faults { installs: 1, late: 1, ..calm }),
-            (5, Faults { late: 1, ..calm }),
+            (4, FaultBudget { kills: 1, ..calm }),
+            (3, FaultBudget { kills: 1, learns: 2, moves: 1, ..none }),
+            (3, FaultBudget { kills: 1, learns: 1, ..calm }),
+            (3, FaultBudget { crashes: 1, elections: 1, ..calm }),
+            (3, FaultBudget { crashes: 1, late: 1, ..calm }),
+            (4, FaultBudget { crashes: 1, ..calm }),
+            (4, FaultBudget { elections: 1, ..calm }),
+            (4, FaultBudget { learns: 1, ..calm }),
+            (3, FaultBudget { learns: 2, ..calm }),
+            (4, FaultBudget { learns: 1, moves: 1, ..none }),
+            (4, FaultBudget { late: 2, ..calm }),
+            (4, FaultBudget { installs: 1, late: 1, ..calm }),
+            (5, FaultBudget { late: 1, ..calm }),
         ];
     }
     vec![
-        (3, Faults { kills: 1, ..calm }),
-        (2, Faults { kills: 1, learns: 1, moves: 1, ..none }),
-        (3, Faults { elections: 1, ..calm }),
-        (3, Faults { crashes: 1, ..calm }),
-        (4, Faults { late: 1, ..calm }),
-        (3, Faults { learns: 1, ..calm }),
-        (3, Faults { installs: 1, late: 1, ..calm }),
-        (3, Faults { learns: 1, moves: 1, ..none }),
+        (3, FaultBudget { kills: 1, ..calm }),
+        (2, FaultBudget { kills: 1, learns: 1, moves: 1, ..none }),
+        (3, FaultBudget { elections: 1, ..calm }),
+        (3, FaultBudget { crashes: 1, ..calm }),
+        (4, FaultBudget { late: 1, ..calm }),
+        (3, FaultBudget { learns: 1, ..calm }),
+        (3, FaultBudget { installs: 1, late: 1, ..calm }),
+        (3, FaultBudget { learns: 1, moves: 1, ..none }),
     ]
 }
 

@@ -6,11 +6,11 @@ use crate::lan::{Lan, Packet};
 use crate::liveness::persistent::PersistentFaults;
 use crate::queue::{Counts, Queue};
 use crate::raft::Rpc;
-use hamesh::config::profile::{LeaseProfile, PROFILES};
-use hamesh_fencing::clock::{LATENESS, Moment, promise_for};
-use hamesh_fencing::holder::Terms;
+use hamesh::config::profile::{LeaseProfile, LEASE_PROFILES};
+use hamesh_fencing::clock::{MAX_CLOSE_DELAY, LeaseInstant, promise_duration};
+use hamesh_fencing::holder::LeaseTiming;
 use hamesh_fencing::message::Message;
-use hamesh_raft::command::{Command, GroupName, NodeId, Sid, Token};
+use hamesh_raft::command::{Command, GroupName, NodeId, SessionId, FencingToken};
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,26 +40,26 @@ pub enum Msg {
 
 /// What happens to a process.
 #[derive(Clone, Debug)]
-pub enum What {
+pub enum ProcessEvent {
     Tick,
     /// The disk has written up to an index; of which generation of the log.
     Flush(u64, u64),
     Hands,
     /// Somebody has set the wall clock.
     ClockSet,
-    Heard(NodeId, Box<Msg>),
+    Received(NodeId, Box<Msg>),
 }
 
 /// What is due.
 #[derive(Clone, Debug)]
-pub enum Due {
+pub enum Event {
     /// For a process; `None` for whichever runs then.
     Process {
         node: NodeId,
         epoch: Option<u64>,
-        what: What,
+        what: ProcessEvent,
         /// The clock as it was read before the process was frozen. Boxed, as it is rare: the queue moves what is in it.
-        now: Option<Box<Moment>>,
+        now: Option<Box<LeaseInstant>>,
     },
     Start(NodeId),
     Resume(NodeId),
@@ -82,9 +82,9 @@ pub struct Net {
     pub now: Time,
     pub rng: fastrand::Rng,
     /// Whether faults happen.
-    pub hostile: bool,
+    pub faults_enabled: bool,
     /// When they had ended, and everybody was awake.
-    pub healed: Option<Time>,
+    pub healed_at: Option<Time>,
     /// Directed links that pass nothing, by the cut that made them.
     pub cuts: BTreeMap<u64, BTreeSet<(NodeId, NodeId)>>,
     /// The same on the LAN, which is another network.
@@ -104,7 +104,7 @@ pub struct Net {
     /// Lost messages per thousand.
     pub loss: u32,
     /// Messages of the lease plane per thousand that come late: in bad times it is most of them.
-    pub late: u32,
+    pub delay_rate: u32,
     /// Whether a gate was open after the latest event.
     pub live: bool,
     /// Whether a gate may have opened since the last check; by themselves they only close.
@@ -112,26 +112,26 @@ pub struct Net {
     /// What was seen on the spot, for the checks.
     pub violations: Vec<String>,
     /// Sessions expired since the last check, with their nodes.
-    pub expired: Vec<(Sid, NodeId)>,
+    pub expired: Vec<(SessionId, NodeId)>,
     /// When a change of voters was last applied anywhere.
     pub voters_changed: Time,
     /// Groups that a holder was asked to give up for a better candidate.
-    pub preempting: Vec<(GroupName, Token)>,
+    pub preempting: Vec<(GroupName, FencingToken)>,
     /// States applied since the last check.
     pub applied: Vec<(NodeId, u64, Arc<State>)>,
     /// How often each fault happened while a lease was live.
     pub counts: Counts,
     /// A compact trace, when it is wanted.
-    pub story: Option<Vec<String>>,
+    pub trace: Option<Vec<String>>,
     pub events: u64,
     pub hash: u64,
-    queue: Queue<Due>,
+    queue: Queue<Event>,
     /// When the latest of what each node has sent to each arrives, in nanoseconds.
     arrives: [[u64; PLACES]; PLACES],
     epochs: u64,
     profiles: [LeaseProfile; 2],
     /// What the mesh adds to every message: nothing, or what a wide area does.
-    pub base: Duration,
+    pub latency: Duration,
     /// How late this schedule's gates may be; it goes into Lg.
     pub lateness: Duration,
     /// How far clocks drift, in ppm.
@@ -149,7 +149,7 @@ impl Net {
         let base = if wide { Duration::from_millis(20) } else { Duration::ZERO };
         let calm = [15, 40, 100, 250][rng.usize(0..4)];
         // The larger value exposes a promise that omits the lateness; message delays can hide the real 12 ms.
-        let lateness = [LATENESS, LATENESS * 20][rng.usize(0..2)];
+        let lateness = [MAX_CLOSE_DELAY, MAX_CLOSE_DELAY * 20][rng.usize(0..2)];
         let late = [15, 15, 100, 400][rng.usize(0..4)];
         let lan = Lan::any(&mut rng);
         let quorum_loss = (rng.u8(0..16) == 0).then(|| profiles[0].ttl.max(profiles[1].ttl) * 3);
@@ -157,8 +157,8 @@ impl Net {
         Self {
             now: Time::ZERO,
             rng,
-            hostile: true,
-            healed: None,
+            faults_enabled: true,
+            healed_at: None,
             cuts: BTreeMap::new(),
             lan_cuts: BTreeMap::new(),
             persistent: PersistentFaults::default(),
@@ -169,7 +169,7 @@ impl Net {
             calm,
             family,
             loss: 10,
-            late,
+            delay_rate: late,
             live: false,
             opened: false,
             violations: Vec::new(),
@@ -178,14 +178,14 @@ impl Net {
             preempting: Vec::new(),
             applied: Vec::new(),
             counts: Counts::default(),
-            story: told.then(Vec::new),
+            trace: told.then(Vec::new),
             events: 0,
             hash: 0xcbf2_9ce4_8422_2325,
             queue: Queue::new(),
             arrives: [[0; PLACES]; PLACES],
             epochs: 0,
             profiles,
-            base,
+            latency: base,
             lateness,
             drift,
             staged: Time::ZERO,
@@ -198,9 +198,9 @@ impl Net {
     }
 
     /// A session's terms under a profile.
-    pub fn terms(&self, profile: LeaseProfile) -> Terms {
+    pub fn terms(&self, profile: LeaseProfile) -> LeaseTiming {
         let LeaseProfile { ttl, renew, .. } = profile;
-        Terms { ttl, promise: promise_for(ttl, self.lateness), renew }
+        LeaseTiming { ttl, promise: promise_duration(ttl, self.lateness), renew_interval: renew }
     }
 
     pub fn next_epoch(&mut self) -> u64 {
@@ -210,7 +210,7 @@ impl Net {
 
     /// Whether something of this many per thousand happens, while faults do.
     pub fn chance(&mut self, per_mille: u32) -> bool {
-        self.hostile && self.rng.u32(0..1000) < per_mille
+        self.faults_enabled && self.rng.u32(0..1000) < per_mille
     }
 
     /// So many hundredths of the schedule's longer L.
@@ -235,9 +235,9 @@ impl Net {
             ("fence", matches!(command, Command::Fence { .. })),
             ("expire", matches!(command, Command::Expire { .. })),
             ("release", matches!(command, Command::Release { .. })),
-            ("bequeathed", matches!(command, Command::Bequeath { .. })),
-            ("close", matches!(command, Command::Close { .. })),
-            ("open", matches!(command, Command::Open { .. })),
+            ("bequeathed", matches!(command, Command::PrepareTransfer { .. })),
+            ("close", matches!(command, Command::CloseSession { .. })),
+            ("open", matches!(command, Command::OpenSession { .. })),
             ("moved by order", matches!(command, Command::Pin { node: Some(_), .. })),
             ("drained", matches!(command, Command::Drain { drained: true, .. })),
         ];
@@ -246,22 +246,22 @@ impl Net {
         }
     }
 
-    pub fn note(&mut self, node: NodeId, what: impl FnOnce() -> String) {
-        if let Some(story) = &mut self.story {
+    pub fn trace(&mut self, node: NodeId, what: impl FnOnce() -> String) {
+        if let Some(story) = &mut self.trace {
             story.push(format!("{:>10.4} {node} {}", self.now.as_secs_f64(), what()));
         }
     }
 
-    pub fn at(&mut self, at: Time, due: Due) {
+    pub fn schedule(&mut self, at: Time, due: Event) {
         self.queue.push(nanos(at), due);
     }
 
-    pub fn after(&mut self, span: Duration, node: NodeId, epoch: u64, what: What) {
-        self.at(self.now + span, Due::Process { node, epoch: Some(epoch), what, now: None });
+    pub fn schedule_after(&mut self, span: Duration, node: NodeId, epoch: u64, what: ProcessEvent) {
+        self.schedule(self.now + span, Event::Process { node, epoch: Some(epoch), what, now: None });
     }
 
     /// The next thing that is due before `end`.
-    pub fn next(&mut self, end: Time) -> Option<Due> {
+    pub fn next_event(&mut self, end: Time) -> Option<Event> {
         let (at, seq, due) = self.queue.pop(nanos(end))?;
         self.now = self.now.max(Time::from_nanos(at));
         self.events += 1;
@@ -274,28 +274,28 @@ impl Net {
     /// The faults end. What people and the leader have asked for and what is very late would fall into a calm time: there a
     /// Renew of somebody who is dead by then would have the voters wait for Lg from its arrival.
     pub fn heals(&mut self) {
-        self.hostile = false;
+        self.faults_enabled = false;
         let late = nanos(self.now + LATE);
         self.queue.retain(|at, due| match due {
-            Due::Process { what: What::Heard(_, msg), .. } => {
+            Event::Process { what: ProcessEvent::Received(_, msg), .. } => {
                 let order = matches!(
                     **msg,
-                    Msg::Propose(Command::Pin { .. } | Command::Drain { .. } | Command::Bequeath { .. }, _)
+                    Msg::Propose(Command::Pin { .. } | Command::Drain { .. } | Command::PrepareTransfer { .. }, _)
                 );
                 !order && at < late
             }
-            Due::Process { .. }
-            | Due::Start(_)
-            | Due::Resume(_)
-            | Due::Kill(_)
-            | Due::Isolate(_)
-            | Due::Cut(_)
-            | Due::Voters(_)
-            | Due::Campaign(_)
-            | Due::Want(..)
-            | Due::Edit(..)
-            | Due::Uncut(_)
-            | Due::Fault => true,
+            Event::Process { .. }
+            | Event::Start(_)
+            | Event::Resume(_)
+            | Event::Kill(_)
+            | Event::Isolate(_)
+            | Event::Cut(_)
+            | Event::Voters(_)
+            | Event::Campaign(_)
+            | Event::Want(..)
+            | Event::Edit(..)
+            | Event::Uncut(_)
+            | Event::Fault => true,
         });
     }
 
@@ -331,11 +331,11 @@ impl Net {
         if self.chance(self.loss) {
             return self.count("message lost");
         }
-        let mut span = Duration::from_micros(self.rng.u64(100..1500)) + self.base * self.rng.u32(50..150) / 100;
+        let mut span = Duration::from_micros(self.rng.u64(100..1500)) + self.latency * self.rng.u32(50..150) / 100;
         let late = match msg {
             // A proposal may wait out an election or sit in a retry anywhere.
             Msg::Propose(..) => 60,
-            Msg::Lease(_) => self.late,
+            Msg::Lease(_) => self.delay_rate,
             Msg::Raft(_) | Msg::Hello { .. } | Msg::Packet(_) | Msg::Forged(_) => 15,
         };
         if self.chance(late) {
@@ -361,14 +361,14 @@ impl Net {
         } else {
             *latest = nanos(at);
         }
-        let what = What::Heard(from, Box::new(msg));
-        self.at(at, Due::Process { node: to, epoch: None, what, now: None });
+        let what = ProcessEvent::Received(from, Box::new(msg));
+        self.schedule(at, Event::Process { node: to, epoch: None, what, now: None });
     }
 }
 
 /// Mostly a short one: what goes wrong in terms of L goes wrong sooner.
 fn any_profile(rng: &mut fastrand::Rng) -> LeaseProfile {
-    PROFILES
+    LEASE_PROFILES
         .get(rng.usize(0..10))
         .map_or_else(|| LeaseProfile::with_ttl(Duration::from_millis(300)).unwrap_or_default(), |(_, profile)| *profile)
 }

@@ -10,19 +10,19 @@ use crate::hands::{Failing, Hands, Step};
 use crate::kernel::{Gate, Kind};
 use crate::liveness::persistent::Fault;
 use crate::log::{self, Disk};
-use crate::net::{Msg, Net, What};
+use crate::net::{Msg, Net, ProcessEvent};
 use crate::program::Program;
 use crate::raft::{Raft, Rpc};
 use alone::Solitude;
 use hamesh::config::profile::{LeaseProfile, RaftTiming};
 use hamesh::vrrp::router::Router;
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::grantor::{self, Grantor, Hearing};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::{self, Grantor, LanReachability};
 use hamesh_fencing::holder::{self, Holder, Identity};
 use hamesh_fencing::message::Message;
-use hamesh_fencing::record::MayAct;
+use hamesh_fencing::record::LeaseRecord;
 use hamesh_fencing::voter::{self, Voter};
-use hamesh_raft::command::{Command, GateId, GroupName, Leadership, NodeId, Role, Sid};
+use hamesh_raft::command::{Command, GateId, GroupName, Leadership, NodeId, Role, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{Candidate, Session};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,7 @@ const LOOK: Duration = Duration::from_millis(10);
 const DAMPING: Duration = Duration::from_secs(4);
 
 /// What directors hear on the LAN of each group.
-pub type Hears = BTreeMap<GroupName, BTreeMap<NodeId, Hearing>>;
+pub type Hears = BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>>;
 
 /// A machine.
 pub struct Node {
@@ -52,12 +52,12 @@ pub struct Node {
     pub disk: Disk,
     pub incarnation: u64,
     /// What lies in /run.
-    pub run: Option<MayAct>,
+    pub record: Option<LeaseRecord>,
     /// One per network namespace; the last is the one that processes start in.
     pub gates: Vec<Gate>,
     pub process: Option<Process>,
     /// Frozen until then.
-    pub frozen: Time,
+    pub frozen_until: Time,
     pub slow_disk: Time,
     /// The process ends after this many steps of its hands.
     pub dies_in: Option<u32>,
@@ -102,10 +102,10 @@ pub struct Process {
 
 impl Process {
     /// Whether a leader has nothing to judge and nothing to grant.
-    fn is_quiet(&self, now: Moment) -> bool {
+    fn is_quiet(&self, now: LeaseInstant) -> bool {
         let state = &self.raft.state;
-        let renews = |(sid, session): (&Sid, &Session)| {
-            session.fenced.is_none() && self.voter.known(now, *sid).is_some_and(|known| known.silent * 2 < session.ttl)
+        let renews = |(sid, session): (&SessionId, &Session)| {
+            session.fenced.is_none() && self.voter.activity(now, *sid).is_some_and(|known| known.idle_time * 2 < session.ttl)
         };
         state.groups.values().all(|group| group.holder.is_some()) && state.sessions.iter().all(renews)
     }
@@ -135,7 +135,7 @@ impl Node {
             self.profile.raft.heartbeat,
             t + election_timeout(&mut net.rng, self.profile.raft),
         );
-        let (routers, ttl) = (self.routers(net), self.run.as_ref().map_or(self.profile.ttl, |record| record.ttl));
+        let (routers, ttl) = (self.routers(net), self.record.as_ref().map_or(self.profile.ttl, |record| record.ttl));
         self.process = Some(Process {
             epoch,
             gate,
@@ -158,21 +158,21 @@ impl Node {
         self.began = t;
         self.start_routers(net, now);
         self.perform_raft(net, now);
-        net.after(Duration::ZERO, self.id, epoch, What::Tick);
+        net.schedule_after(Duration::ZERO, self.id, epoch, ProcessEvent::Tick);
     }
 
     /// Resumes the recorded session if the gate is the same one, else begins anew behind a shut gate (H1, H7).
-    fn begin(&mut self, net: &mut Net, now: Moment, mut me: Identity) -> Holder {
+    fn begin(&mut self, net: &mut Net, now: LeaseInstant, mut me: Identity) -> Holder {
         let gate = self.gates.len() - 1;
-        if let Some(record) = self.run.clone().filter(|record| record.gate == me.gate)
+        if let Some(record) = self.record.clone().filter(|record| record.gate == me.gate)
             && self.gates[gate].holds_only(&record)
             && !net.chance(100)
         {
             net.count("resumed");
-            net.note(self.id, || format!("resumes {record:?}"));
+            net.trace(self.id, || format!("resumes {record:?}"));
             return Holder::resume(now, me, record.ttl / 5, record);
         }
-        self.run = None;
+        self.record = None;
         self.gates[gate].shut();
         net.unfenced.remove(&self.id);
         if net.chance(200) {
@@ -184,7 +184,7 @@ impl Node {
             self.profile = net.any_profile();
             net.count("profile changed");
         }
-        net.note(self.id, || format!("begins anew, gate {}", me.gate));
+        net.trace(self.id, || format!("begins anew, gate {}", me.gate));
         Holder::new(me, net.terms(self.profile))
     }
 
@@ -195,7 +195,7 @@ impl Node {
             if process.raft.has_unflushed() {
                 net.count("unflushed tail lost");
             }
-            net.note(self.id, || format!("dies: {why}"));
+            net.trace(self.id, || format!("dies: {why}"));
         }
         self.dies_in = None;
     }
@@ -214,17 +214,17 @@ impl Node {
     }
 
     /// One event of this process.
-    pub fn happens(&mut self, net: &mut Net, now: Moment, what: What) {
+    pub fn happens(&mut self, net: &mut Net, now: LeaseInstant, what: ProcessEvent) {
         match what {
-            What::Tick => self.tick(net, now),
-            What::Flush(generation, index) => self.flushed(net, now, generation, index),
-            What::Hands => self.step(net, now),
-            What::ClockSet => self.arm_again(net, now),
-            What::Heard(from, msg) => self.heard(net, now, from, *msg),
+            ProcessEvent::Tick => self.tick(net, now),
+            ProcessEvent::Flush(generation, index) => self.flushed(net, now, generation, index),
+            ProcessEvent::Hands => self.step(net, now),
+            ProcessEvent::ClockSet => self.arm_again(net, now),
+            ProcessEvent::Received(from, msg) => self.heard(net, now, from, *msg),
         }
     }
 
-    fn tick(&mut self, net: &mut Net, now: Moment) {
+    fn tick(&mut self, net: &mut Net, now: LeaseInstant) {
         let Some(process) = &mut self.process else { return };
         if net.persistent.has(self.id, &[Fault::DiskHangs]) {
             // A campaign begins with a write.
@@ -243,15 +243,15 @@ impl Node {
     }
 
     /// What only a leader needs to know; the others' grantors do nothing with it.
-    fn look_around(&mut self, net: &mut Net, now: Moment) {
+    fn look_around(&mut self, net: &mut Net, now: LeaseInstant) {
         let Some(process) = self.process.as_mut().filter(|process| process.raft.is_leader()) else { return };
-        let own = process.voter.sessions().filter_map(|sid| Some((sid, process.voter.known(now, sid)?))).collect();
+        let own = process.voter.sessions().filter_map(|sid| Some((sid, process.voter.activity(now, sid)?))).collect();
         let replicating = process.raft.replicating(net.now.saturating_sub(self.profile.raft.heartbeat * 4));
         if process.heard != self.hears {
             process.heard.clone_from(&self.hears);
-            process.grantor.handle(now, grantor::Event::Hears(self.hears.clone()));
+            process.grantor.handle(now, grantor::Event::LanReports(self.hears.clone()));
         }
-        process.grantor.handle(now, grantor::Event::Replicating(replicating));
+        process.grantor.handle(now, grantor::Event::ReachableNodes(replicating));
         process.grantor.handle(now, grantor::Event::Progress(process.raft.progress()));
         let actions = process.grantor.handle(now, grantor::Event::Tick(own));
         self.grant(net, actions);
@@ -259,11 +259,11 @@ impl Node {
 
     /// Until the next thing that is due by the clock; the daemon looks around every 10 ms, most times for nothing, and with a long
     /// lease for nothing much more often.
-    fn sleep(&mut self, net: &mut Net, now: Moment) {
+    fn sleep(&mut self, net: &mut Net, now: LeaseInstant) {
         let Some(process) = &self.process else { return };
         let routers = process.routers.values().filter_map(Router::next_deadline);
         let holder = process.holder.as_ref().and_then(|holder| holder.next_deadline(now));
-        let mut pause = process.raft.next().saturating_sub(net.now).min(Duration::from_millis(100));
+        let mut pause = process.raft.next_deadline().saturating_sub(net.now).min(Duration::from_millis(100));
         pause = routers.chain(holder).map(|deadline| now.until(deadline)).fold(pause, Duration::min);
         if process.solitude.is_silent() {
             pause = pause.min(LOOK);
@@ -272,11 +272,11 @@ impl Node {
             let quiet = process.is_quiet(now);
             let look = if quiet { LOOK * 5 } else { LOOK.max(process.ttl / 30) };
             pause = pause.min(look);
-            let own = process.voter.sessions().filter_map(|sid| Some((sid, process.voter.known(now, sid)?))).collect();
+            let own = process.voter.sessions().filter_map(|sid| Some((sid, process.voter.activity(now, sid)?))).collect();
             pause = process.grantor.pause(now, &own).map_or(pause, |looks| looks.min(pause));
         }
         let pause = pause + Duration::from_micros(net.rng.u64(200..2_000));
-        net.after(pause, self.id, process.epoch, What::Tick);
+        net.schedule_after(pause, self.id, process.epoch, ProcessEvent::Tick);
     }
 
     fn register(&mut self, net: &mut Net) {
@@ -296,24 +296,24 @@ impl Node {
         let (Some(process), Some(target)) = (&mut self.process, &self.voters) else { return };
         let Some(leadership) = process.raft.leading() else { return };
         let effective = process.raft.effective();
-        if effective.index > process.raft.applied || effective.halves.len() != 1 || effective.halves[0] == *target {
+        if effective.index > process.raft.applied || effective.voter_sets.len() != 1 || effective.voter_sets[0] == *target {
             return;
         }
         let replicating = process.raft.replicating(t.saturating_sub(READY));
         // As the daemon's: the leader goes on voting, and a lone voter too. Else a node that votes no more may be the only one
         // to know that, and nobody can be elected.
-        let old = &effective.halves[0];
+        let old = &effective.voter_sets[0];
         let stays = target.contains(&self.id) && (old.len() > 1 || old.is_subset(target));
         if process.raft.state.may_change_voters() && target.is_subset(&replicating) && stays {
             net.count("voters changed");
-            net.note(self.id, || format!("voters {:?} -> {target:?}", effective.halves[0]));
+            net.trace(self.id, || format!("voters {:?} -> {target:?}", effective.voter_sets[0]));
             let learners = effective.members().difference(target).copied().collect();
-            let halves = vec![effective.halves[0].clone(), target.clone()];
-            process.raft.propose(t, leadership, log::What::Membership(halves, learners));
+            let halves = vec![effective.voter_sets[0].clone(), target.clone()];
+            process.raft.propose(t, leadership, log::Payload::Membership(halves, learners));
         }
     }
 
-    fn flushed(&mut self, net: &mut Net, now: Moment, generation: u64, index: u64) {
+    fn flushed(&mut self, net: &mut Net, now: LeaseInstant, generation: u64, index: u64) {
         let Some(process) = &mut self.process else { return };
         if process.generation == generation && !net.persistent.has(self.id, &[Fault::DiskHangs]) {
             process.flushing = false;
@@ -323,7 +323,7 @@ impl Node {
         self.perform_raft(net, now);
     }
 
-    fn heard(&mut self, net: &mut Net, now: Moment, from: NodeId, msg: Msg) {
+    fn heard(&mut self, net: &mut Net, now: LeaseInstant, from: NodeId, msg: Msg) {
         let (id, t) = (self.id, net.now);
         if !self.program.reads(&msg) {
             return net.count("an older program cannot read it");
@@ -341,11 +341,11 @@ impl Node {
                 if net.persistent.has(id, &[Fault::DiskHangs]) {
                     match &mut rpc {
                         Rpc::Append { commit, .. } => *commit = 0,
-                        Rpc::Ballot { .. } | Rpc::Voted(_) | Rpc::Install { .. } => return,
-                        Rpc::Refused(_) | Rpc::Matched { .. } | Rpc::Mismatch { .. } => {}
+                        Rpc::RequestVote { .. } | Rpc::Voted(_) | Rpc::Install { .. } => return,
+                        Rpc::Rejected(_) | Rpc::Matched { .. } | Rpc::Mismatch { .. } => {}
                     }
                 }
-                process.raft.heard(t, from, rpc, election_timeout(&mut net.rng, self.profile.raft));
+                process.raft.receive(t, from, rpc, election_timeout(&mut net.rng, self.profile.raft));
                 self.perform_raft(net, now);
             }
             Msg::Lease(message) => self.lease(net, now, from, message),
@@ -353,10 +353,10 @@ impl Node {
             Msg::Packet(packet) => self.packet(net, now, &packet),
             Msg::Propose(command, hops) => match (process.raft.leading(), process.raft.leader) {
                 (Some(leadership), _) => {
-                    let command = self.program.prefers(&process.raft.state, process.grantor.complete(command));
+                    let command = self.program.prefers(&process.raft.state, process.grantor.assign_successors(command));
                     net.count_command(&command);
-                    net.note(id, || format!("proposes {command:?}"));
-                    process.raft.propose(t, leadership, log::What::Command(command));
+                    net.trace(id, || format!("proposes {command:?}"));
+                    process.raft.propose(t, leadership, log::Payload::Command(command));
                     self.perform_raft(net, now);
                 }
                 (None, Some(leader)) if leader != id && hops < 2 => {
@@ -368,16 +368,16 @@ impl Node {
     }
 
     /// A message of the lease plane.
-    pub fn lease(&mut self, net: &mut Net, now: Moment, from: NodeId, message: Message) {
+    pub fn lease(&mut self, net: &mut Net, now: LeaseInstant, from: NodeId, message: Message) {
         let Some(process) = &mut self.process else { return };
         match message {
-            Message::Ack(ack) => self.hold(net, now, holder::Event::Heard(from, ack)),
-            Message::Tell(response) if response.round == holder::STANDBY_ROUND => {
+            Message::Ack(ack) => self.hold(net, now, holder::Event::AckReceived(from, ack)),
+            Message::SessionReport(response) if response.round == holder::STANDBY_ROUND => {
                 self.confirm_holders(net, now, &response);
             }
-            Message::Tell(tell) => {
-                net.note(self.id, || format!("is told by {from}: {tell:?}"));
-                let actions = process.grantor.handle(now, grantor::Event::Told(from, tell));
+            Message::SessionReport(tell) => {
+                net.trace(self.id, || format!("is told by {from}: {tell:?}"));
+                let actions = process.grantor.handle(now, grantor::Event::ReportReceived(from, tell));
                 self.grant(net, actions);
             }
             Message::Relay(batch) => {
@@ -385,18 +385,18 @@ impl Node {
                 self.grant(net, actions);
                 self.perform_raft(net, now);
             }
-            Message::Ceded(token) => {
+            Message::TransferReady(token) => {
                 net.count("ceded");
-                self.hold(net, now, holder::Event::Ceded(from, token));
+                self.hold(net, now, holder::Event::TransferReady(from, token));
             }
-            Message::Renew(_) | Message::Ask(_) => {
-                if let Message::Ask(ask) = &message
+            Message::Renew(_) | Message::SessionQuery(_) => {
+                if let Message::SessionQuery(ask) = &message
                     && !process.raft.is_flushed()
                     && process.raft.state.sessions.get(&ask.sid).is_some_and(|session| session.fenced.is_some())
                 {
                     net.count("asked before the flush");
                 }
-                for voter::Action::Answer(answer) in process.voter.handle(now, voter::Event::Heard(from, &message)) {
+                for voter::Action::Reply(answer) in process.voter.handle(now, voter::Event::Received(from, &message)) {
                     self.say(net, from, Msg::Lease(answer));
                 }
             }
@@ -404,7 +404,7 @@ impl Node {
     }
 
     /// Tells the holder, and passes on what it orders. Renews go at once, the rest through the hands in order.
-    pub fn hold(&mut self, net: &mut Net, now: Moment, event: holder::Event) {
+    pub fn hold(&mut self, net: &mut Net, now: LeaseInstant, event: holder::Event) {
         let id = self.id;
         if matches!(event, holder::Event::Applied(..) | holder::Event::Stop) {
             // A lease begins beside nothing.
@@ -414,12 +414,12 @@ impl Node {
         let Some(holder) = &mut process.holder else { return };
         let mut orders = Vec::new();
         for action in holder.handle(now, event) {
-            if let holder::Action::Send(voters, renew) = action {
+            if let holder::Action::SendRenew(voters, renew) = action {
                 for voter in voters {
                     net.send(id, voter, Msg::Lease(Message::Renew(renew.clone())));
                 }
             } else {
-                net.note(id, || format!("holder orders {action:?}"));
+                net.trace(id, || format!("holder orders {action:?}"));
                 orders.push(Step::Ordered(action));
             }
         }
@@ -432,9 +432,9 @@ impl Node {
         let id = self.id;
         let Some(process) = &mut self.process else { return };
         if process.hands.begin() {
-            let slow = net.hostile && net.rng.u8(0..100) == 0;
+            let slow = net.faults_enabled && net.rng.u8(0..100) == 0;
             let span = if slow { net.rng.u64(2_000..60_000) } else { net.rng.u64(10..400) };
-            net.after(Duration::from_micros(span), id, process.epoch, What::Hands);
+            net.schedule_after(Duration::from_micros(span), id, process.epoch, ProcessEvent::Hands);
         }
     }
 

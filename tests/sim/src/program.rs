@@ -5,11 +5,11 @@
 //! one. That is proposed only when gossip says of everybody that he has it, and gossip may be old. A build with another version byte
 //! does not even start on the disk of this one.
 
-use crate::log::{Disk, Entry, What};
-use crate::net::{Due, Msg};
+use crate::log::{Disk, Entry, Payload};
+use crate::net::{Event, Msg};
 use crate::raft::Rpc;
 use crate::world::World;
-use hamesh_raft::command::{Command, GroupName, NodeId, Sid};
+use hamesh_raft::command::{Command, GroupName, NodeId, SessionId};
 use hamesh_raft::state::State;
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -26,9 +26,9 @@ impl Program {
         match msg {
             Msg::Raft(Rpc::Append { entries, .. }) => self == Self::Newer || !entries.iter().any(|entry| is_new(entry)),
             Msg::Raft(
-                Rpc::Ballot { .. }
+                Rpc::RequestVote { .. }
                 | Rpc::Voted(_)
-                | Rpc::Refused(_)
+                | Rpc::Rejected(_)
                 | Rpc::Matched { .. }
                 | Rpc::Mismatch { .. }
                 | Rpc::Install { .. },
@@ -53,23 +53,23 @@ impl Program {
         }
         match &mut command {
             Command::Release { group, to: Some(to), .. } => *to = last_of(state, group, *to),
-            Command::Grant { grants } | Command::Close { grants, .. } | Command::Expire { grants, .. } => {
+            Command::Grant { grants } | Command::CloseSession { grants, .. } | Command::Expire { grants, .. } => {
                 grants.iter_mut().for_each(|(group, to)| *to = last_of(state, group, *to));
             }
-            Command::Bequeath { heirs, .. } => {
+            Command::PrepareTransfer { successors: heirs, .. } => {
                 heirs.iter_mut().for_each(|(group, to)| *to = last_of(state, group, *to));
             }
             Command::Release { to: None, .. }
-            | Command::Found { .. }
+            | Command::Bootstrap { .. }
             | Command::Invite { .. }
             | Command::Join { .. }
             | Command::Register { .. }
-            | Command::Open { .. }
-            | Command::Candidate { .. }
-            | Command::Withdraw { .. }
+            | Command::OpenSession { .. }
+            | Command::DeclareCandidacy { .. }
+            | Command::WithdrawCandidacy { .. }
             | Command::Amend { .. }
             | Command::Fence { .. }
-            | Command::Serve { .. }
+            | Command::OverrideRealServer { .. }
             | Command::Pin { .. }
             | Command::Drain { .. }
             | Command::Remove { .. } => {}
@@ -80,13 +80,13 @@ impl Program {
 
 /// A command that only newer programs know: this one stands for any.
 fn is_new(entry: &Entry) -> bool {
-    matches!(entry.what, What::Command(Command::Serve { .. }))
+    matches!(entry.payload, Payload::Command(Command::OverrideRealServer { .. }))
 }
 
 /// The youngest session that may have the group, or else `best`.
-fn last_of(state: &State, group: &GroupName, best: Sid) -> Sid {
+fn last_of(state: &State, group: &GroupName, best: SessionId) -> SessionId {
     let candidates = state.groups.get(group).into_iter().flat_map(|group| group.candidates.keys().rev());
-    candidates.copied().find(|sid| state.obstacle(group, *sid).is_none()).unwrap_or(best)
+    candidates.copied().find(|sid| state.ineligible_reason(group, *sid).is_none()).unwrap_or(best)
 }
 
 /// Somebody stops a node and starts another program there. If that does not start, then the one before, after a while.
@@ -100,7 +100,7 @@ pub fn changes(world: &mut World, victim: NodeId) {
         return net.count("a program does not start on this disk");
     }
     net.count("another program started");
-    net.note(victim, || format!("is to run the {other:?} program"));
+    net.trace(victim, || format!("is to run the {other:?} program"));
     node.program = other;
 }
 
@@ -113,7 +113,7 @@ pub fn asks_for_what_is_new(world: &mut World) {
     if all || stale {
         net.count("a new command");
         let server = SocketAddr::from((Ipv4Addr::LOCALHOST, 80));
-        let command = Command::Serve { service: "web".to_owned(), server, order: None };
+        let command = Command::OverrideRealServer { service: "web".to_owned(), server, setting: None };
         net.send(leader.id, leader.id, Msg::Propose(command, 0));
     }
 }
@@ -125,7 +125,7 @@ pub fn upgrade_all(world: &mut World) {
             node.program = Program::Newer;
             node.kill(&mut world.net, "killed");
             let now = world.net.now;
-            world.net.at(now, Due::Start(node.id));
+            world.net.schedule(now, Event::Start(node.id));
         }
     }
 }

@@ -4,8 +4,8 @@
 mod leader;
 
 use crate::clocks::Time;
-use crate::log::{Disk, Entry, Snapshot, What, membership_of};
-use hamesh_raft::command::{Command, Leadership, NodeId, Outcome, Sid};
+use crate::log::{Disk, Entry, Snapshot, Payload, membership_of};
+use hamesh_raft::command::{Command, Leadership, NodeId, Outcome, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,9 +18,9 @@ const BATCH: u64 = 20;
 /// What Raft nodes say to each other.
 #[derive(Clone, Debug)]
 pub enum Rpc {
-    Ballot { by: Leadership, last: (Leadership, u64) },
+    RequestVote { by: Leadership, last: (Leadership, u64) },
     Voted(Leadership),
-    Refused(Leadership),
+    Rejected(Leadership),
     Append { by: Leadership, prev: (Leadership, u64), entries: Vec<Arc<Entry>>, commit: u64 },
     Matched { by: Leadership, index: u64 },
     Mismatch { by: Leadership, last: u64 },
@@ -35,7 +35,7 @@ pub enum Out {
     Truncated(u64),
     Flushed(u64),
     /// Another session's time is over.
-    Expired(Sid, NodeId),
+    Expired(SessionId, NodeId),
     Applied,
     Compacted,
     Installed,
@@ -132,7 +132,7 @@ impl Raft {
         format!(
             "{role} of {leader:?} vote {vote:?} base {base:?} durable {durable} verified {verified} commit {commit} \
              applied {applied} last {last:?} voters {:?} by {}; {:?}",
-            effective.halves, effective.index, self.state.groups
+            effective.voter_sets, effective.index, self.state.groups
         )
     }
 
@@ -174,17 +174,17 @@ impl Raft {
     }
 
     /// Appends under the leadership `under`; false when that is over.
-    pub fn propose(&mut self, t: Time, under: Leadership, what: What) -> bool {
+    pub fn propose(&mut self, t: Time, under: Leadership, what: Payload) -> bool {
         if !self.is_leader() || self.vote != under {
             return false;
         }
-        self.append(Arc::new(Entry { by: under, what }));
+        self.append(Arc::new(Entry { by: under, payload: what }));
         self.replicate(t);
         true
     }
 
     /// When [`Self::tick`] does something.
-    pub fn next(&self) -> Time {
+    pub fn next_deadline(&self) -> Time {
         match self.role {
             Role::Leader { .. } => self.beat_at,
             Role::Follower | Role::Candidate(_) => self.election_at,
@@ -196,10 +196,10 @@ impl Raft {
             Role::Leader { .. } if t >= self.beat_at => {
                 self.replicate(t);
                 let effective = self.effective();
-                if effective.index <= self.applied && effective.halves.len() == 2 {
-                    let new = effective.halves[1].clone();
+                if effective.index <= self.applied && effective.voter_sets.len() == 2 {
+                    let new = effective.voter_sets[1].clone();
                     let learners = effective.members().difference(&new).copied().collect();
-                    self.propose(t, self.vote, What::Membership(vec![new], learners));
+                    self.propose(t, self.vote, Payload::Membership(vec![new], learners));
                 } else if effective.index <= self.applied && !effective.is_voter(self.me) {
                     self.role = Role::Follower;
                 }
@@ -214,7 +214,7 @@ impl Raft {
                     self.leader = None;
                     let (by, last) = (self.vote, self.last());
                     for node in effective.voters().into_iter().filter(|node| *node != self.me) {
-                        self.out.push(Out::Send(node, Rpc::Ballot { by, last }));
+                        self.out.push(Out::Send(node, Rpc::RequestVote { by, last }));
                     }
                     self.count(t);
                 }
@@ -223,14 +223,14 @@ impl Raft {
         }
     }
 
-    pub fn heard(&mut self, t: Time, from: NodeId, rpc: Rpc, timeout: Duration) {
+    pub fn receive(&mut self, t: Time, from: NodeId, rpc: Rpc, timeout: Duration) {
         match rpc {
-            Rpc::Ballot { by, last } => {
+            Rpc::RequestVote { by, last } => {
                 if by > self.vote && last >= self.last() {
                     self.follow(by, None, t + timeout);
                     self.out.push(Out::Send(from, Rpc::Voted(by)));
                 } else if by < self.vote {
-                    self.out.push(Out::Send(from, Rpc::Refused(self.vote)));
+                    self.out.push(Out::Send(from, Rpc::Rejected(self.vote)));
                 } else if !self.is_leader() {
                     // The term, not the vote: or one with a better log might stay behind for ever.
                     self.vote = self.vote.max(Leadership { term: by.term, node: NodeId(0) });
@@ -245,7 +245,7 @@ impl Raft {
                     self.count(t);
                 }
             }
-            Rpc::Refused(vote) => {
+            Rpc::Rejected(vote) => {
                 if vote > self.vote {
                     // Only the term is taken over: that node's vote is not ours.
                     self.follow(Leadership { term: vote.term, node: NodeId(0) }.max(self.vote), None, self.election_at);
@@ -254,7 +254,7 @@ impl Raft {
             Rpc::Append { by, prev, entries, commit } => self.accept(t, from, by, prev, entries, commit, timeout),
             Rpc::Install { by, snapshot } => {
                 if by < self.vote {
-                    return self.out.push(Out::Send(from, Rpc::Refused(self.vote)));
+                    return self.out.push(Out::Send(from, Rpc::Rejected(self.vote)));
                 }
                 self.follow(by, Some(from), t + timeout);
                 self.install(snapshot);
@@ -327,7 +327,7 @@ impl Raft {
         timeout: Duration,
     ) {
         if by < self.vote {
-            return self.out.push(Out::Send(from, Rpc::Refused(self.vote)));
+            return self.out.push(Out::Send(from, Rpc::Rejected(self.vote)));
         }
         self.follow(by, Some(from), t + timeout);
         if prev.1 > self.base.1 && self.by_at(prev.1) != Some(prev.0) {
@@ -403,7 +403,7 @@ impl Raft {
         while self.applied < self.commit {
             let index = self.applied + 1;
             let entry = self.log[self.offset(index)].clone();
-            if let What::Command(command) = &entry.what {
+            if let Payload::Command(command) = &entry.payload {
                 let mut expires = None;
                 if let Command::Expire { sid, .. } = command {
                     expires = self.state.sessions.get(sid).map(|session| Out::Expired(*sid, session.node));

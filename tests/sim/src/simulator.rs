@@ -180,7 +180,7 @@ pub fn explore(seeds: Range<u64>, drift_ppm: u32, should_stop: impl Fn(&Report) 
 /// The violated property.
 pub fn replay(seed: u64, drift_ppm: u32) -> Result<(), String> {
     let world = run(seed, drift_ppm, true);
-    for line in world.net.story.iter().flatten() {
+    for line in world.net.trace.iter().flatten() {
         println!("{line}");
     }
     println!("seed {seed}: {} events, trace {:016x}", world.net.events, world.net.hash);
@@ -192,7 +192,7 @@ pub fn is_deterministic(seed: u64, drift_ppm: u32) -> bool {
     let [first, second, untraced] = [true, true, false].map(|traced| run(seed, drift_ppm, traced));
     first.net.hash == second.net.hash
         && first.net.hash == untraced.net.hash
-        && first.net.story == second.net.story
+        && first.net.trace == second.net.trace
         && first.checks.violation == second.checks.violation
 }
 

@@ -1,6 +1,6 @@
 //! Changes of voters, also those during which not everybody hears of them.
 
-use crate::net::Due;
+use crate::net::Event;
 use crate::node::READY;
 use crate::world::World;
 use hamesh_raft::command::NodeId;
@@ -48,7 +48,7 @@ fn cast(world: &mut World) -> Option<Cast> {
     let now = world.net.now;
     let raft = world.nodes.iter().filter_map(|node| Some((node.id, &node.process.as_ref()?.raft)));
     let (leader, effective) = raft.into_iter().find(|(_, raft)| raft.is_leader()).map(|(id, r)| (id, r.effective()))?;
-    let [voters] = effective.halves.as_slice() else { return None };
+    let [voters] = effective.voter_sets.as_slice() else { return None };
     let open = |id: &NodeId| {
         let node = world.nodes.iter().find(|node| node.id == *id);
         node.is_some_and(|node| node.gates.iter().any(|gate| gate.is_alive(&node.clocks, now)))
@@ -72,7 +72,7 @@ pub fn replaces_one(world: &mut World) {
         return change(world);
     }
     world.net.count("a voter replaced and taken back");
-    world.net.late = 15;
+    world.net.delay_rate = 15;
     let mut part = |range: std::ops::Range<u32>| ttl * world.net.rng.u32(range) / 100;
     let apart = part(25..50);
     let back = apart + part(110..130);
@@ -84,16 +84,16 @@ pub fn replaces_one(world: &mut World) {
     meanwhile.remove(&voter);
     meanwhile.insert(learner);
     want(world, &meanwhile);
-    world.net.at(now + back, Due::Voters(voters));
+    world.net.schedule(now + back, Event::Voters(voters));
     campaigns_after(world, voter, back * 4);
     let others = world.nodes.iter().map(|node| node.id).filter(|id| *id != voter);
     let alone: BTreeSet<_> = others.flat_map(|other| [(voter, other), (other, voter)]).collect();
     cut_until(world, alone, heard);
     let links = BTreeSet::from([(leader, holder), (holder, leader), (voter, holder), (holder, voter)]);
-    world.net.at(now + apart, Due::Cut(links));
-    world.net.at(now + lost, Due::Isolate(holder));
+    world.net.schedule(now + apart, Event::Cut(links));
+    world.net.schedule(now + lost, Event::Isolate(holder));
     if world.net.rng.bool() {
-        world.net.at(now + campaign, Due::Campaign(voter));
+        world.net.schedule(now + campaign, Event::Campaign(voter));
     }
 }
 
@@ -116,11 +116,11 @@ pub fn splits_a_change(world: &mut World) {
     debug_assert!(near.contains(&holder), "the holder neither leads nor is new");
     let links = far.iter().flat_map(|a| near.iter().flat_map(move |b| [(*a, *b), (*b, *a)])).collect();
     let apart = now + world.net.leases(10..50);
-    world.net.at(apart, Due::Cut(links));
+    world.net.schedule(apart, Event::Cut(links));
 }
 
 fn cut_until(world: &mut World, links: BTreeSet<(NodeId, NodeId)>, span: Duration) {
     let id = world.net.next_epoch();
     world.net.cuts.insert(id, links);
-    world.net.at(world.net.now + span, Due::Uncut(id));
+    world.net.schedule(world.net.now + span, Event::Uncut(id));
 }

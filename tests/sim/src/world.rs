@@ -6,15 +6,15 @@ use crate::faults;
 use crate::kernel::{Gate, Kind};
 use crate::liveness::persistent::Fault;
 use crate::log::{Disk, Snapshot};
-use crate::net::{Due, Net, What};
+use crate::net::{Event, Net, ProcessEvent};
 use crate::node::Node;
 use crate::program::Program;
 use crate::raft::Raft;
 use crate::voters;
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::grantor::Hearing;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::{
-    Applicant, ClusterId, Command, Definition, Family, GateId, GroupName, InvitationId, Leadership, Lineage, NodeId,
+    NewMember, ClusterId, Command, GroupDefinition, Family, GateId, GroupName, InvitationId, Leadership, ClusterEpoch, NodeId,
     Role,
 };
 use hamesh_raft::membership::Membership;
@@ -62,10 +62,10 @@ impl World {
                 program: if mixed && net.rng.bool() { Program::Older } else { Program::Newer },
                 disk,
                 incarnation: 0,
-                run: None,
+                record: None,
                 gates: vec![Gate::new(GateId(net.rng.u128(..)), kind)],
                 process: None,
-                frozen: Time::ZERO,
+                frozen_until: Time::ZERO,
                 slow_disk: Time::ZERO,
                 dies_in: None,
                 failing: None,
@@ -79,16 +79,16 @@ impl World {
                 net.directors.push(*id);
             }
             let at = net.millis(0..50);
-            net.at(at, Due::Start(*id));
+            net.schedule(at, Event::Start(*id));
         }
         let begin = net.millis(250..600);
-        net.at(begin, Due::Fault);
+        net.schedule(begin, Event::Fault);
         let ends = begin + net.leases(if net.quorum_loss.is_some() { 700..1200 } else { 150..500 });
         let heals = net.rng.u8(0..12) == 0;
         // In some, everybody hears the holders from the start: only then a better candidate may ask for a group.
         if net.rng.bool() {
             for node in &mut nodes {
-                let heard = || ids.iter().map(|id| (*id, Hearing::Holder)).collect();
+                let heard = || ids.iter().map(|id| (*id, LanReachability::Holder)).collect();
                 node.hears = groups.iter().map(|group| (group.clone(), heard())).collect();
             }
         }
@@ -110,7 +110,7 @@ impl World {
         let Self { net, nodes, .. } = self;
         for node in nodes {
             let raft = node.process.as_ref().map(|process| &process.raft);
-            net.note(node.id, || raft.map_or_else(|| "does not run".to_owned(), Raft::summary));
+            net.trace(node.id, || raft.map_or_else(|| "does not run".to_owned(), Raft::summary));
         }
     }
 
@@ -124,7 +124,7 @@ impl World {
 
     /// The next event before `end`; false when there is none.
     pub fn step(&mut self, end: Time) -> bool {
-        match self.net.next(end) {
+        match self.net.next_event(end) {
             Some(due) => self.happen(due),
             None => {
                 self.net.now = self.net.now.max(end);
@@ -134,48 +134,48 @@ impl World {
         true
     }
 
-    fn happen(&mut self, due: Due) {
+    fn happen(&mut self, due: Event) {
         match due {
-            Due::Process { node, epoch, what, now } => return self.process(node, epoch, what, now),
-            Due::Start(id) => self.start(id),
-            Due::Resume(id) => {
+            Event::Process { node, epoch, what, now } => return self.process(node, epoch, what, now),
+            Event::Start(id) => self.start(id),
+            Event::Resume(id) => {
                 let now = self.net.now;
                 self.net.opened = true;
                 if let Some(node) = self.node(id) {
                     node.clocks.resume(now);
                 }
             }
-            Due::Kill(_) | Due::Cut(_) | Due::Voters(_) | Due::Campaign(_) if !self.net.hostile => {}
-            Due::Kill(id) => {
+            Event::Kill(_) | Event::Cut(_) | Event::Voters(_) | Event::Campaign(_) if !self.net.faults_enabled => {}
+            Event::Kill(id) => {
                 let pause = self.net.millis(1..40);
                 self.kill(id, "killed", pause);
             }
-            Due::Isolate(id) => faults::isolate(self, id),
-            Due::Cut(links) => faults::cut(self, links),
-            Due::Voters(target) => voters::want(self, &target),
-            Due::Campaign(id) => voters::campaigns_after(self, id, Duration::ZERO),
-            Due::Want(id, group) => self.wish(id, &group, true),
-            Due::Edit(id, chosen) => faults::edit(self, id, chosen),
-            Due::Uncut(cut) => {
+            Event::Isolate(id) => faults::isolate(self, id),
+            Event::Cut(links) => faults::cut(self, links),
+            Event::Voters(target) => voters::want(self, &target),
+            Event::Campaign(id) => voters::campaigns_after(self, id, Duration::ZERO),
+            Event::Want(id, group) => self.wish(id, &group, true),
+            Event::Edit(id, chosen) => faults::edit(self, id, chosen),
+            Event::Uncut(cut) => {
                 self.net.cuts.remove(&cut);
                 self.net.lan_cuts.remove(&cut);
             }
-            Due::Fault => faults::strike(self),
+            Event::Fault => faults::strike(self),
         }
         self.checks.look(&mut self.net, &self.nodes);
     }
 
-    fn process(&mut self, id: NodeId, epoch: Option<u64>, what: What, now: Option<Box<Moment>>) {
+    fn process(&mut self, id: NodeId, epoch: Option<u64>, what: ProcessEvent, now: Option<Box<LeaseInstant>>) {
         let Self { net, nodes, .. } = self;
         let Some(node) = nodes.iter_mut().find(|node| node.id == id) else { return };
         if node.process.as_ref().is_none_or(|process| epoch.is_some_and(|epoch| epoch != process.epoch)) {
             return;
         }
         let t = net.now;
-        if t < node.frozen {
-            if !(node.clocks.is_suspended() && matches!(what, What::Heard(..))) {
-                let again = node.frozen + Duration::from_micros(net.rng.u64(0..300));
-                net.at(again, Due::Process { node: id, epoch, what, now });
+        if t < node.frozen_until {
+            if !(node.clocks.is_suspended() && matches!(what, ProcessEvent::Received(..))) {
+                let again = node.frozen_until + Duration::from_micros(net.rng.u64(0..300));
+                net.schedule(again, Event::Process { node: id, epoch, what, now });
             }
             return;
         }
@@ -183,12 +183,12 @@ impl World {
         let read = now.map_or_else(|| node.clocks.read(t), |now| *now);
         if fresh && net.chance(1) {
             // Frozen between reading the clock and acting on it.
-            node.frozen = t + net.leases(1..250);
+            node.frozen_until = t + net.leases(1..250);
             net.count("frozen between clock and act");
-            net.note(id, || "freezes with the clock in its hand".to_owned());
+            net.trace(id, || "freezes with the clock in its hand".to_owned());
             // It dies with this process, and so does its reading of this boot's clocks.
             let epoch = node.process.as_ref().map(|process| process.epoch);
-            return net.at(node.frozen, Due::Process { node: id, epoch, what, now: Some(Box::new(read)) });
+            return net.schedule(node.frozen_until, Event::Process { node: id, epoch, what, now: Some(Box::new(read)) });
         }
         node.runs(net);
         node.happens(net, read, what);
@@ -209,7 +209,7 @@ impl World {
         let Self { net, nodes, .. } = self;
         if let Some(node) = nodes.iter_mut().find(|node| node.id == id) {
             node.kill(net, why);
-            net.at(net.now + pause, Due::Start(id));
+            net.schedule(net.now + pause, Event::Start(id));
         }
     }
 
@@ -240,11 +240,11 @@ impl World {
 }
 
 /// The group's addresses: its own, and `borrowed` ones of the next group.
-pub fn definition(number: u8, borrowed: u8) -> Definition {
+pub fn definition(number: u8, borrowed: u8) -> GroupDefinition {
     let address = |last: u8| IpAddr::V4(Ipv4Addr::new(203, 0, 113, last));
     let own = [address(10 + number * 10), address(11 + number * 10)];
     let addresses = own.into_iter().chain((0..borrowed).map(|other| address(20 + number * 10 + other))).collect();
-    Definition { family: Family::V4, vrid: 51 + number, addresses }
+    GroupDefinition { family: Family::V4, vrid: 51 + number, addresses }
 }
 
 /// The state of a cluster whose nodes have all joined.
@@ -253,7 +253,7 @@ fn founded(ids: &[NodeId], witness: Option<NodeId>, voters: usize) -> Snapshot {
     let mut state = State::default();
     let mut index = 0;
     for id in ids {
-        let applicant = Applicant {
+        let applicant = NewMember {
             name: format!("lb{}", id.0),
             role: if Some(*id) == witness { Role::Witness } else { Role::Director },
             rack: String::new(),
@@ -262,13 +262,13 @@ fn founded(ids: &[NodeId], witness: Option<NodeId>, voters: usize) -> Snapshot {
         };
         let invitation = InvitationId(id.0);
         let commands = if index == 0 {
-            let lineage = Lineage { counter: 1, id: 1 };
-            vec![Command::Found { cluster: ClusterId(1), name: "sim".to_owned(), lineage, founder: applicant }]
+            let lineage = ClusterEpoch { counter: 1, id: 1 };
+            vec![Command::Bootstrap { cluster: ClusterId(1), name: "sim".to_owned(), epoch: lineage, first_member: applicant }]
         } else {
             let (role, expires_at) = (applicant.role, Duration::from_secs(1));
             vec![
                 Command::Invite { id: invitation, secret_hash: [0; 32], role, expires_at },
-                Command::Join { invitation, applicant, at: Duration::ZERO },
+                Command::Join { invitation, member: applicant, at: Duration::ZERO },
             ]
         };
         for command in commands {
@@ -278,6 +278,6 @@ fn founded(ids: &[NodeId], witness: Option<NodeId>, voters: usize) -> Snapshot {
     }
     let halves = vec![ids[..voters].iter().copied().collect()];
     let learners: BTreeSet<NodeId> = ids[voters..].iter().copied().collect();
-    let membership = Membership { by, index, halves, learners };
+    let membership = Membership { leadership: by, index, voter_sets: halves, learners };
     Snapshot { index, by, state: Arc::new(state), membership }
 }

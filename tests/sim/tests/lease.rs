@@ -1,25 +1,25 @@
 //! The lease protocol in the simulator and the model checker. Seeds are fixed, so every machine gets the same result.
 
-use hamesh_fencing::clock::DRIFT_PPM;
+use hamesh_fencing::clock::MAX_DRIFT_PPM;
 use hamesh_sim::simulator;
 
 #[test]
 fn same_seed_produces_same_trace() {
     for seed in 1..=24 {
-        assert!(simulator::is_deterministic(seed, DRIFT_PPM), "seed {seed}");
+        assert!(simulator::is_deterministic(seed, MAX_DRIFT_PPM), "seed {seed}");
     }
 }
 
 #[test]
 fn short_simulation_finds_no_violation() {
-    let report = simulator::explore(1..501, DRIFT_PPM, |_| false);
+    let report = simulator::explore(1..501, MAX_DRIFT_PPM, |_| false);
     assert!(report.violations.is_empty(), "{report}");
 }
 
 #[test]
 #[ignore = "slow"]
 fn long_simulation_covers_every_fault_and_finds_no_violation() {
-    let report = simulator::explore(1..8001, DRIFT_PPM, |_| false);
+    let report = simulator::explore(1..8001, MAX_DRIFT_PPM, |_| false);
     assert!(report.violations.is_empty(), "{report}");
     assert!(report.missing_events().is_empty(), "{report}");
 }

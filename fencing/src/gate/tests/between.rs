@@ -26,7 +26,7 @@ fn the_next_process_takes_over_an_open_gate_without_losing_a_packet() {
     let mut first = Process::start(&lan.director);
     assert_eq!(first.tell("install"), "done");
     assert_eq!(first.tell("hold"), "done");
-    let (asleep_too, raw) = Moment::now().both();
+    let (asleep_too, raw) = LeaseInstant::now().to_parts();
     assert_eq!(
         first.tell(&format!("arm {} {}", (asleep_too + LONG_LEASE).as_nanos(), (raw + LONG_LEASE).as_nanos())),
         "done"
@@ -53,21 +53,21 @@ fn the_next_process_takes_over_an_open_gate_without_losing_a_packet() {
     drop(first);
     let adopt = || {
         let keeper = acquire();
-        assert_eq!(keeper.found(), Some(ID));
+        assert_eq!(keeper.existing_gate(), Some(ID));
         keeper.adopt(&groups(), &devices()).unwrap()
     };
     for _ in 0..20 {
         let gate = lan.director.run(adopt);
         assert_eq!(gate.held(), web());
-        assert!(gate.persistent());
+        assert!(gate.is_persistent());
         assert!(lan.director.command("nft", "flush ruleset").status.success());
     }
     let mut gate = lan.director.run(adopt);
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     stop.send(()).unwrap();
     assert_eq!(asking.join().unwrap(), 0, "unanswered");
     assert_eq!(lan.answers(VIP), 3);
-    gate.shut().unwrap();
+    gate.close().unwrap();
     assert_eq!(lan.answers(VIP), 0);
 }
 
@@ -103,7 +103,7 @@ fn a_group_that_is_no_longer_configured_is_not_taken_over() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&groups()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     drop(gate);
     let adopt = || acquire().adopt(&[group(WEB, VIP), group(53, OTHER_VIP)], &devices()).unwrap();
     let gate = lan.director.run(adopt);
@@ -120,8 +120,8 @@ fn an_address_that_left_the_configuration_is_named_before_nothing_guards_it() {
         gate.hold(&web()).unwrap();
         drop(gate);
         let mut keeper = acquire();
-        assert_eq!(keeper.strays(&groups()).unwrap(), Vec::<IpAddr>::new());
-        assert_eq!(keeper.strays(&web()).unwrap(), [IpAddr::from(OTHER_VIP)]);
+        assert_eq!(keeper.stale_addresses(&groups()).unwrap(), Vec::<IpAddr>::new());
+        assert_eq!(keeper.stale_addresses(&web()).unwrap(), [IpAddr::from(OTHER_VIP)]);
         assert!(keeper.holds_only(&web(), &devices()).unwrap());
         assert!(!keeper.holds_only(&[group(WEB, OTHER_VIP)], &devices()).unwrap(), "another list");
         assert!(!keeper.holds_only(&[group(API, VIP)], &devices()).unwrap(), "another router");
@@ -133,7 +133,7 @@ fn an_address_that_left_the_configuration_is_named_before_nothing_guards_it() {
 #[ignore = "needs network namespaces"]
 fn a_gate_that_is_not_whole_is_not_found() {
     let lan = Lan::new();
-    let found = || acquire().found();
+    let found = || acquire().existing_gate();
     assert_eq!(lan.director.run(found), None);
     drop(installed(&lan));
     assert_eq!(lan.director.run(found), Some(ID));
@@ -152,7 +152,7 @@ fn a_gate_that_is_not_whole_is_not_found() {
 #[ignore = "needs network namespaces"]
 fn one_director_per_network_namespace() {
     let (here, there) = (Host::new(), Host::new());
-    let install = || acquire().install(ID, &groups(), &Devices::default()).unwrap();
+    let install = || acquire().install(ID, &groups(), &GateConfig::default()).unwrap();
     let gate = here.run(install);
     assert!(matches!(here.run(|| Gate::acquire().err()), Some(GateError::Locked)));
     drop(there.run(install));
@@ -164,7 +164,7 @@ fn one_director_per_network_namespace() {
 #[ignore = "needs network namespaces"]
 fn tables_that_somebody_else_owns_are_told() {
     let host = Host::new();
-    let mut gate = host.run(|| acquire().install(ID, &[], &Devices::default()).unwrap());
+    let mut gate = host.run(|| acquire().install(ID, &[], &GateConfig::default()).unwrap());
     // The lock alone is lost.
     let lock = std::mem::replace(&mut gate._lock, Host::new().run(|| Lock::take().unwrap()));
     drop(lock);
@@ -185,16 +185,16 @@ fn without_ownership_a_flushed_gate_is_noticed_and_put_back_as_it_was() {
             move |abilities, names: &[String]| rules::whole(ID, abilities, names, &guarded, &Contents::default());
         acquire().write(ID, false, &groups(), &devices(), Vec::new(), whole).unwrap()
     });
-    assert!(!gate.persistent());
-    assert!(gate.check().unwrap());
+    assert!(!gate.is_persistent());
+    assert!(gate.is_intact().unwrap());
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
-    assert!(gate.check().unwrap());
-    gate.serve_locally(&[VIP.into()], &[[2; 6]]).unwrap();
-    gate.refuse(&[OTHER_VIP.into()]).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
+    assert!(gate.is_intact().unwrap());
+    gate.set_localnode(&[VIP.into()], &[[2; 6]]).unwrap();
+    gate.set_no_accept(&[OTHER_VIP.into()]).unwrap();
     let nft = |command: &str| assert!(lan.director.command("nft", command).status.success(), "{command}");
     nft("add table ip theirs; add chain ip theirs x; add rule ip theirs x accept");
-    assert!(gate.check().unwrap(), "what others do to tables of their own is nothing to the gate");
+    assert!(gate.is_intact().unwrap(), "what others do to tables of their own is nothing to the gate");
     for harm in [
         "flush chain inet hamesh postrouting",
         "flush chain arp hamesh lease",
@@ -206,33 +206,33 @@ fn without_ownership_a_flushed_gate_is_noticed_and_put_back_as_it_was() {
         "delete table arp hamesh",
     ] {
         nft(harm);
-        assert!(!gate.check().unwrap(), "{harm}");
-        gate.put_back().unwrap();
-        assert!(gate.check().unwrap(), "after {harm}");
+        assert!(!gate.is_intact().unwrap(), "{harm}");
+        gate.repair().unwrap();
+        assert!(gate.is_intact().unwrap(), "after {harm}");
     }
-    gate.serve_locally(&[], &[]).unwrap();
-    gate.refuse(&[]).unwrap();
+    gate.set_localnode(&[], &[]).unwrap();
+    gate.set_no_accept(&[]).unwrap();
     for _ in 0..2 {
         assert!(lan.director.command("nft", "flush ruleset").status.success());
         assert_eq!(lan.answers(OTHER_VIP), 3, "flushed, or this test shows nothing");
-        assert!(!gate.check().unwrap());
+        assert!(!gate.is_intact().unwrap());
         // A last request that the kernel refuses.
         gate.spare.as_mut().unwrap().1.push(rules::delete_chain(Table::Inet, "nobody"));
-        assert!(gate.put_back().is_err());
-        assert!(!gate.check().unwrap(), "what could not be put back is missed again");
+        assert!(gate.repair().is_err());
+        assert!(!gate.is_intact().unwrap(), "what could not be put back is missed again");
         gate.spare.as_mut().unwrap().1.pop();
-        gate.put_back().unwrap();
-        assert!(gate.check().unwrap());
+        gate.repair().unwrap();
+        assert!(gate.is_intact().unwrap());
         assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0));
     }
     // Empty already: the kernel counts no generation, and the flush is not taken for one of ours.
-    gate.refuse(&[]).unwrap();
+    gate.set_no_accept(&[]).unwrap();
     assert!(lan.director.command("nft", "flush ruleset").status.success());
-    assert!(!gate.check().unwrap());
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    assert!(!gate.is_intact().unwrap());
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0), "the next renewal puts it back too");
     assert!(lan.director.command("nft", "flush ruleset").status.success());
-    gate.drop_hold(&web()).unwrap();
+    gate.release(&web()).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (0, 0));
 }
 
@@ -287,8 +287,8 @@ fn without_the_egress_hook_only_packet_sockets_pass_a_shut_gate() {
         };
         acquire().write(ID, true, &groups(), &devices(), Vec::new(), whole).unwrap()
     });
-    assert_eq!(gate.abilities, Abilities { egress: false, ..Abilities::best(gate.persistent()) });
-    assert!(!gate.sees_packet_sockets());
+    assert_eq!(gate.abilities, Abilities { egress: false, ..Abilities::best(gate.is_persistent()) });
+    assert!(!gate.fences_packet_sockets());
     let announced = || {
         let (client, director) = (lan.client.wire("p0", ALL), lan.director.wire("eth0", ARP));
         director.send(&arp(1, director.mac, VIP, VIP));
@@ -296,10 +296,10 @@ fn without_the_egress_hook_only_packet_sockets_pass_a_shut_gate() {
     };
     assert_eq!((lan.answers(VIP), lan.echoes(VIP), announced()), (0, false, true));
     assert_eq!(traffic::adverts_that_pass(&lan).0, [(WEB, 0)]);
-    gate.guard(&groups(), &Devices { vrrp: vec!["eth0".into(), "eth1".into()], ..Devices::default() }).unwrap();
+    gate.reconfigure(&groups(), &GateConfig { vrrp_interfaces: vec!["eth0".into(), "eth1".into()], ..GateConfig::default() }).unwrap();
     gate.interfaces_changed().unwrap();
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0));
     sleep_until(arm_briefly(&mut gate, || lan.answers(VIP) == 3));
     assert_eq!((lan.answers(VIP), lan.echoes(VIP)), (0, false));

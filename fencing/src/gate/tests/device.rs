@@ -25,10 +25,10 @@ fn lan() -> Lan {
 }
 
 fn gate(lan: &Lan) -> Gate {
-    let devices = Devices {
-        vrrp: vec!["eth0".into()],
+    let devices = GateConfig {
+        vrrp_interfaces: vec!["eth0".into()],
         virtual_macs: vec![(group(WEB, VIP), DEVICE.into())],
-        ..Devices::default()
+        ..GateConfig::default()
     };
     lan.director.run(move || acquire().install(ID, &groups(), &devices).unwrap())
 }
@@ -64,7 +64,7 @@ fn nothing_leaves_a_virtual_mac_while_its_group_is_shut() {
     assert_eq!((said(&lan), lan.answers(VIP)), (0, 0));
     assert_eq!(lan.answers(DIRECTOR), 3, "its parent is a way of its own");
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert!(said(&lan) >= 3);
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0));
     let wire = lan.client.wire("br0", ARP);
@@ -73,9 +73,9 @@ fn nothing_leaves_a_virtual_mac_while_its_group_is_shut() {
     assert_eq!((&answer.bytes[6..12], &answer.bytes[22..28]), (&VIRTUAL[..], &VIRTUAL[..]));
     sleep_until(arm_briefly(&mut gate, || lan.answers(VIP) == 3));
     assert_eq!((said(&lan), lan.answers(VIP)), (0, 0), "the session is over");
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert!(said(&lan) >= 3);
-    gate.drop_hold(&web()).unwrap();
+    gate.release(&web()).unwrap();
     assert_eq!((said(&lan), lan.answers(VIP)), (0, 0));
 }
 
@@ -91,10 +91,10 @@ fn nothing_enters_a_virtual_mac_while_its_group_is_shut() {
     let mut gate = gate(&lan);
     assert!(!passes());
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert!(passes());
     // Its parent forwards all the time: that is the host's own MAC.
-    gate.shut().unwrap();
+    gate.close().unwrap();
     let own = lan.director.wire("eth0", ALL).mac.map(|byte| format!("{byte:02x}")).join(":");
     lan.client.ip(&format!("neigh replace {VIP} lladdr {own} dev br0 nud permanent"));
     assert!(passes());
@@ -106,12 +106,12 @@ fn a_gate_with_a_device_is_taken_over_with_it() {
     let lan = lan();
     let mut first = gate(&lan);
     first.hold(&web()).unwrap();
-    first.arm(Moment::now() + LONG_LEASE).unwrap();
+    first.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     drop(first);
-    let with = || Devices {
-        vrrp: vec!["eth0".into()],
+    let with = || GateConfig {
+        vrrp_interfaces: vec!["eth0".into()],
         virtual_macs: vec![(group(WEB, VIP), DEVICE.into())],
-        ..Devices::default()
+        ..GateConfig::default()
     };
     let gate = lan.director.run(move || {
         let mut keeper = acquire();
@@ -134,7 +134,7 @@ fn vips_on_a_macvlan_that_is_the_vrrp_interface_are_gated_like_any() {
     lan.director.ip(&format!("addr add {VIP}/32 dev lan0"));
     assert!(eventually(|| lan.answers(VIP) == 3));
     let mut gate = lan.director.run(|| {
-        let devices = Devices { vrrp: vec!["lan0".into(), "eth0".into()], ..Devices::default() };
+        let devices = GateConfig { vrrp_interfaces: vec!["lan0".into(), "eth0".into()], ..GateConfig::default() };
         acquire().install(ID, &groups(), &devices).unwrap()
     });
     let (client, director) = (lan.client.wire("p0", ALL), lan.director.wire("lan0", ARP));
@@ -144,6 +144,6 @@ fn vips_on_a_macvlan_that_is_the_vrrp_interface_are_gated_like_any() {
     };
     assert_eq!((lan.answers(VIP), announce()), (0, false));
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP), announce()), (3, true));
 }

@@ -25,20 +25,20 @@ fn transfer(sender: &UdpSocket, target: (Ipv4Addr, u16), receiver: &UdpSocket) -
 
 /// An open gate with elements in every set that the daemon fills, and with recorded advertisements.
 fn populated_gate(lan: &Lan) -> Gate {
-    let ipv6 = Definition { family: Family::V6, vrid: 200, addresses: vec!["fd09::10".parse().unwrap()] };
+    let ipv6 = GroupDefinition { family: Family::V6, vrid: 200, addresses: vec!["fd09::10".parse().unwrap()] };
     let groups = [group(WEB, VIP), group(API, OTHER_VIP), ipv6.clone()];
-    let devices = Devices {
+    let devices = GateConfig {
         virtual_macs: vec![(ipv6.clone(), "vrrp.200".into())],
-        made_elsewhere: true,
-        mesh: vec![(DIRECTOR, 7112).into(), "[fd09::1]:7112".parse().unwrap()],
+        guard_mode: true,
+        mesh_endpoints: vec![(DIRECTOR, 7112).into(), "[fd09::1]:7112".parse().unwrap()],
         service_marks: [7].into(),
         ..devices()
     };
     let mut gate = lan.director.run(move || acquire().install(ID, &groups, &devices).unwrap());
     gate.hold(&[group(WEB, VIP), ipv6.clone()]).unwrap();
-    gate.serve_locally(&[OTHER_VIP.into(), ipv6.addresses[0]], &[[2; 6]]).unwrap();
-    gate.refuse(&[OTHER_VIP.into(), ipv6.addresses[0]]).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.set_localnode(&[OTHER_VIP.into(), ipv6.addresses[0]], &[[2; 6]]).unwrap();
+    gate.set_no_accept(&[OTHER_VIP.into(), ipv6.addresses[0]]).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     traffic::adverts_that_pass(lan);
     gate
 }
@@ -63,7 +63,7 @@ fn saved_ruleset_loads_at_boot_and_stays_closed() {
         nft(&booted.director, &unowned.join("\n"));
         assert!(nft(&booted.director, "list tables").contains("table inet own"));
         assert_eq!((booted.answers(VIP), booted.echoes(VIP), booted.echoes(DIRECTOR)), (0, false, true));
-        assert_eq!(booted.director.run(|| acquire().found()), None, "a copy must not be adopted");
+        assert_eq!(booted.director.run(|| acquire().existing_gate()), None, "a copy must not be adopted");
         installed(&booted).remove().unwrap();
         assert_eq!(nft(&booted.director, "list tables"), "table inet own\n");
     }
@@ -91,11 +91,11 @@ fn translation_to_a_held_vip_needs_the_lease_of_the_original() {
     nft(&lan.director, &format!("table ip own {{ chain c {{ type nat hook prerouting priority -100; {rule}; }}; }}"));
     let mut gate = installed(&lan);
     gate.hold(&groups()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     let (client, server) = (bind(&lan.client, CLIENT, ECHO), bind(&lan.director, VIP, ECHO));
     let exchange = || (transfer(&client, (OTHER_VIP, ECHO), &server), transfer(&server, (CLIENT, ECHO), &client));
     assert_eq!(exchange(), (Some(CLIENT.into()), Some(OTHER_VIP.into())));
-    gate.drop_hold(&[group(API, OTHER_VIP)]).unwrap();
+    gate.release(&[group(API, OTHER_VIP)]).unwrap();
     assert_eq!(exchange(), (None, None));
 }
 

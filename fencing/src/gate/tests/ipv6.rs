@@ -14,11 +14,11 @@ const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 
-fn six(vrid: u8, address: Ipv6Addr) -> Definition {
-    Definition { family: Family::V6, vrid, addresses: vec![address.into()] }
+fn six(vrid: u8, address: Ipv6Addr) -> GroupDefinition {
+    GroupDefinition { family: Family::V6, vrid, addresses: vec![address.into()] }
 }
 
-fn sixes() -> Vec<Definition> {
+fn sixes() -> Vec<GroupDefinition> {
     vec![six(WEB, VIP6), six(API, OTHER6)]
 }
 
@@ -40,7 +40,7 @@ impl Lan6 {
         lan
     }
 
-    fn gate(&self, groups: Vec<Definition>) -> Gate {
+    fn gate(&self, groups: Vec<GroupDefinition>) -> Gate {
         self.0.director.run(move || acquire().install(ID, &groups, &devices()).unwrap())
     }
 
@@ -104,14 +104,14 @@ fn a_shut_gate_lets_no_vip_answer_and_an_open_one_exactly_what_is_held() {
     );
     assert!(lan.echoes(VIP6) && lan.echoes(OTHER6));
     let mut gate = lan.gate(sixes());
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP6), lan.answers(OTHER6)), (0, 0), "armed, and nothing is held");
     assert!(!lan.echoes(VIP6));
     assert!(lan.answers(DIRECTOR6) == 3 && lan.echoes(DIRECTOR6), "the director's own address is not guarded");
     gate.hold(&[six(WEB, VIP6)]).unwrap();
     assert_eq!((lan.answers(VIP6), lan.answers(OTHER6)), (3, 0));
     assert_eq!((lan.echoes(VIP6), lan.echoes(OTHER6)), (true, false));
-    gate.drop_hold(&[six(WEB, VIP6)]).unwrap();
+    gate.release(&[six(WEB, VIP6)]).unwrap();
     assert_eq!((lan.answers(VIP6), lan.echoes(VIP6)), (0, false));
     gate.hold(&[six(WEB, VIP6)]).unwrap();
     sleep_until(arm_briefly(&mut gate, || lan.answers(VIP6) == 3));
@@ -143,12 +143,12 @@ fn nor_does_it_by_another_interface_on_the_same_lan() {
 fn families_do_not_open_each_other() {
     let lan = Lan6::new();
     let mut gate = lan.gate([groups(), sixes()].concat());
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     gate.hold(&web()).unwrap();
     assert_eq!((lan.0.answers(VIP), lan.answers(VIP6)), (3, 0));
     assert_eq!(adverts_that_pass(&lan).0, [(WEB, 0)], "the virtual router of IPv4 has the same number");
     gate.hold(&[six(WEB, VIP6)]).unwrap();
-    gate.drop_hold(&web()).unwrap();
+    gate.release(&web()).unwrap();
     assert_eq!((lan.0.answers(VIP), lan.answers(VIP6)), (0, 3));
     assert_eq!(adverts_that_pass(&lan).0, [(WEB, 150), (WEB, 0)]);
 }
@@ -160,11 +160,11 @@ fn what_is_held_of_both_families_is_taken_over() {
     let all = || [groups(), sixes()].concat();
     let mut gate = lan.gate(all());
     gate.hold(&[group(WEB, VIP), six(API, OTHER6)]).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     drop(gate);
     let gate = lan.0.director.run(move || {
         let mut keeper = acquire();
-        assert_eq!(keeper.strays(&groups()).unwrap(), [IpAddr::from(VIP6), OTHER6.into()]);
+        assert_eq!(keeper.stale_addresses(&groups()).unwrap(), [IpAddr::from(VIP6), OTHER6.into()]);
         assert!(keeper.holds_only(&[group(WEB, VIP), six(API, OTHER6)], &devices()).unwrap());
         assert!(!keeper.holds_only(&[group(WEB, VIP), six(WEB, OTHER6)], &devices()).unwrap());
         keeper.adopt(&all(), &devices()).unwrap()
@@ -212,7 +212,7 @@ fn a_shut_gate_stops_adverts_with_a_priority_and_passes_those_without() {
     let mut gate = lan.gate(sixes());
     assert_eq!(adverts_that_pass(&lan), (vec![(WEB, 0)], vec![(WEB, 0)]));
     gate.hold(&[six(WEB, VIP6)]).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     let open = vec![(WEB, 150), (WEB, 0)];
     assert_eq!(adverts_that_pass(&lan), (open.clone(), open));
 }
@@ -249,7 +249,7 @@ fn a_shut_gate_stops_announcements_of_packet_sockets_and_of_raw_ones() {
     let mut gate = lan.gate(sixes());
     assert_eq!(announce(), [false, false, true, false, false]);
     gate.hold(&[six(WEB, VIP6)]).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!(announce(), [true; 5]);
 }
 
@@ -319,8 +319,8 @@ fn neighbours_find_an_address_that_takes_nothing() {
     let lan = Lan6::new();
     let mut gate = lan.gate(sixes());
     gate.hold(&sixes()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
-    gate.refuse(&[VIP6.into()]).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
+    gate.set_no_accept(&[VIP6.into()]).unwrap();
     assert_eq!((lan.answers(VIP6), lan.echoes(VIP6)), (3, false));
     assert_eq!((lan.answers(OTHER6), lan.echoes(OTHER6)), (3, true));
     // One that is known already is asked for by unicast.

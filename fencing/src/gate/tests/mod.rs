@@ -28,21 +28,21 @@ const LONG_LEASE: Duration = Duration::from_secs(3600);
 /// (VRID, priority) of adverts.
 type Adverts = Vec<(u8, u8)>;
 
-fn group(vrid: u8, address: Ipv4Addr) -> Definition {
-    Definition { family: Family::V4, vrid, addresses: vec![address.into()] }
+fn group(vrid: u8, address: Ipv4Addr) -> GroupDefinition {
+    GroupDefinition { family: Family::V4, vrid, addresses: vec![address.into()] }
 }
 
-fn groups() -> Vec<Definition> {
+fn groups() -> Vec<GroupDefinition> {
     vec![group(WEB, VIP), group(API, OTHER_VIP)]
 }
 
-fn devices() -> Devices {
-    Devices { vrrp: vec!["eth0".into()], ..Devices::default() }
+fn devices() -> GateConfig {
+    GateConfig { vrrp_interfaces: vec!["eth0".into()], ..GateConfig::default() }
 }
 
 /// Acquires, and asks again while it is refused so: other tests start programs, and until such a child runs its
 /// program it has this process's sockets too, with the lock and the tables of a gate that was just dropped.
-fn acquire_unless(refused: fn(&GateError) -> bool) -> Result<Keeper, GateError> {
+fn acquire_unless(refused: fn(&GateError) -> bool) -> Result<LockedRuleset, GateError> {
     let start = Instant::now();
     while start.elapsed() < TIMEOUT {
         match Gate::acquire() {
@@ -53,7 +53,7 @@ fn acquire_unless(refused: fn(&GateError) -> bool) -> Result<Keeper, GateError> 
     Gate::acquire()
 }
 
-fn acquire() -> Keeper {
+fn acquire() -> LockedRuleset {
     acquire_unless(|error| matches!(error, GateError::Locked | GateError::Owned(_))).unwrap()
 }
 
@@ -66,12 +66,12 @@ fn installed(lan: &Lan) -> Gate {
     lan.director.run(install)
 }
 
-fn web() -> Vec<Definition> {
+fn web() -> Vec<GroupDefinition> {
     vec![group(WEB, VIP)]
 }
 
 /// Returns false if arming took too long. The gate then closes itself, which is correct on a slow machine.
-fn try_arm(gate: &mut Gate, deadline: Moment) -> bool {
+fn try_arm(gate: &mut Gate, deadline: LeaseInstant) -> bool {
     match gate.arm(deadline) {
         Ok(()) => true,
         Err(GateError::Late) => false,
@@ -80,16 +80,16 @@ fn try_arm(gate: &mut Gate, deadline: Moment) -> bool {
 }
 
 /// Arms the gate for one second and returns the deadline. `is_open` must hold if it finishes early in the lease.
-fn arm_briefly(gate: &mut Gate, is_open: impl FnOnce() -> bool) -> Moment {
-    let start = Moment::now();
+fn arm_briefly(gate: &mut Gate, is_open: impl FnOnce() -> bool) -> LeaseInstant {
+    let start = LeaseInstant::now();
     if try_arm(gate, start + S) {
-        assert!(is_open() || Moment::now().reached(start + S * 3 / 4), "the gate is closed during its lease");
+        assert!(is_open() || LeaseInstant::now().reached(start + S * 3 / 4), "the gate is closed during its lease");
     }
     start + S
 }
 
-fn sleep_until(deadline: Moment) {
-    thread::sleep(Moment::now().until(deadline));
+fn sleep_until(deadline: LeaseInstant) {
+    thread::sleep(LeaseInstant::now().until(deadline));
 }
 
 /// Not a test of its own: what [`Process`] runs.
@@ -108,7 +108,7 @@ fn obedient() {
             (["hold"], Some(gate)) => gate.hold(&web()).unwrap(),
             (["arm", boot, raw], Some(gate)) => {
                 let nanos = |text: &str| Duration::from_nanos(text.parse().unwrap());
-                if !try_arm(gate, Moment::at(nanos(boot), nanos(raw))) {
+                if !try_arm(gate, LeaseInstant::from_parts(nanos(boot), nanos(raw))) {
                     println!("> late");
                     continue;
                 }

@@ -5,7 +5,7 @@ use super::*;
 /// Said without regard to time, in order.
 fn words(gate: &mut Gate) -> Vec<(String, u8, u8)> {
     let mut words: Vec<_> =
-        gate.said().unwrap().into_iter().map(|said| (said.device, said.vrid, said.priority)).collect();
+        gate.observed_advertisements().unwrap().into_iter().map(|said| (said.device, said.vrid, said.priority)).collect();
     words.sort();
     words
 }
@@ -14,7 +14,7 @@ fn words(gate: &mut Gate) -> Vec<(String, u8, u8)> {
 #[ignore = "needs network namespaces"]
 fn adverts_are_noted_at_a_shut_gate_too_each_with_its_age() {
     let lan = Lan::new();
-    let beside = || Devices { made_elsewhere: true, ..devices() };
+    let beside = || GateConfig { guard_mode: true, ..devices() };
     let mut gate = lan.director.run(move || acquire().install(ID, &groups(), &beside()).unwrap());
     assert_eq!(words(&mut gate), []);
     // The kernel counts ages in jiffies.
@@ -26,17 +26,17 @@ fn adverts_are_noted_at_a_shut_gate_too_each_with_its_age() {
     heard.sort();
     assert_eq!(words(&mut gate), heard);
     thread::sleep(S);
-    let aged = gate.said().unwrap();
+    let aged = gate.observed_advertisements().unwrap();
     assert!(aged.iter().all(|said| said.age >= S && said.age < max_age(first_sent)), "{aged:?}");
     let last_sent = Instant::now();
     traffic::adverts_that_pass(&lan);
     assert_eq!(words(&mut gate), heard);
-    let renewed = gate.said().unwrap();
+    let renewed = gate.observed_advertisements().unwrap();
     assert!(renewed.iter().all(|said| said.age < max_age(last_sent)), "{renewed:?}");
     // Somebody has flushed it, and nothing was said since.
-    gate.put_back().unwrap();
+    gate.repair().unwrap();
     assert_eq!(words(&mut gate), heard);
-    assert!(gate.said().unwrap().iter().all(|said| said.age > Duration::ZERO));
+    assert!(gate.observed_advertisements().unwrap().iter().all(|said| said.age > Duration::ZERO));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! When the gate shuts by itself.
 
 use super::*;
-use crate::clock::LATENESS;
+use crate::clock::MAX_CLOSE_DELAY;
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
 use rustix::time::ClockId;
 
@@ -27,7 +27,7 @@ fn a_frozen_process_ends_its_claim_by_its_deadline() {
 fn probe_frozen_holder(lan: &Lan, process: &mut Process, span: Duration) -> bool {
     let wire = lan.client.wire("br0", ARP);
     let open_until = clock(ClockId::Realtime) + span * 89 / 100 - Duration::from_millis(120);
-    let (with_suspend, raw) = Moment::now().both();
+    let (with_suspend, raw) = LeaseInstant::now().to_parts();
     let deadline = clock(ClockId::Realtime) + span;
     let armed =
         process.tell(&format!("arm {} {}", (with_suspend + span).as_nanos(), (raw + span).as_nanos())) == "done";
@@ -55,12 +55,12 @@ fn an_arm_that_comes_late_opens_nothing() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
-    assert!(matches!(gate.arm(Moment::now()), Err(GateError::Late)));
-    assert!(matches!(gate.arm(Moment::now() + Duration::from_millis(22)), Err(GateError::Late)));
+    assert!(matches!(gate.arm(LeaseInstant::now()), Err(GateError::Late)));
+    assert!(matches!(gate.arm(LeaseInstant::now() + Duration::from_millis(22)), Err(GateError::Late)));
     assert_eq!(lan.answers(VIP), 0);
     // What is armed stays so when a later arm is refused before it reaches the kernel.
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
-    assert!(matches!(gate.arm(Moment::now()), Err(GateError::Late)));
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
+    assert!(matches!(gate.arm(LeaseInstant::now()), Err(GateError::Late)));
     assert_eq!(lan.answers(VIP), 3);
 }
 
@@ -68,7 +68,7 @@ fn an_arm_that_comes_late_opens_nothing() {
 fn what_was_armed_as_slowly_as_it_may_be_ends_in_time_by_the_slowest_clock() {
     let jiffy = Duration::from_millis(10);
     for left in [S / 10, S / 3, S, 10 * S, 60 * S] {
-        let now = Moment::at(S, S);
+        let now = LeaseInstant::from_parts(S, S);
         let span = arming(now, now + left).unwrap();
         assert!(slowest(left) + jiffy + span * 1000 / 899 <= left, "{left:?}");
     }
@@ -80,15 +80,15 @@ fn a_process_that_was_stopped_in_the_act_of_arming_shuts_at_once() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     // So large a batch in front takes the kernel longer than it may.
     let far: Vec<_> = (0..60_000u32).map(|i| IpAddr::from(Ipv4Addr::from(0x0b00_0000 + i))).collect();
-    let crowd = Definition { family: Family::V4, vrid: 99, addresses: far };
+    let crowd = GroupDefinition { family: Family::V4, vrid: 99, addresses: far };
     let contents = Contents::of(&[crowd], &devices());
     let slow = sets::add(&contents.elements(Pair::Held));
-    assert!(matches!(gate.timed(Moment::now() + S, slow), Err(GateError::Late)));
+    assert!(matches!(gate.timed(LeaseInstant::now() + S, slow), Err(GateError::Late)));
     assert_eq!(lan.answers(VIP), 0);
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!(lan.answers(VIP), 3);
 }
 
@@ -113,8 +113,8 @@ fn the_timeout_shuts_where_the_wall_clock_would_not() {
     gate.hold(&web()).unwrap();
     let (start, end) = (Instant::now(), WallClock::now() + LONG_LEASE);
     gate.commit(&everywhere(|table| rules::arm(table, S / 2, Duration::ZERO..end))).unwrap();
-    let deadline = Moment::now() + S / 2 + LATENESS;
-    assert!(lan.answers(VIP) == 3 || start.elapsed() >= S / 2 - LATENESS);
+    let deadline = LeaseInstant::now() + S / 2 + MAX_CLOSE_DELAY;
+    assert!(lan.answers(VIP) == 3 || start.elapsed() >= S / 2 - MAX_CLOSE_DELAY);
     sleep_until(deadline);
     assert_eq!(lan.answers(VIP), 0);
 }
@@ -131,10 +131,10 @@ fn renewals_extend_the_session_and_one_just_after_its_end_too() {
         thread::sleep(S / 20);
     }
     for late in (0..8).map(|i| Duration::from_millis(58 + i)) {
-        try_arm(&mut gate, Moment::now() + S / 10);
+        try_arm(&mut gate, LeaseInstant::now() + S / 10);
         thread::sleep(late);
     }
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!(lan.answers(VIP), 3);
 }
 
@@ -143,14 +143,14 @@ fn renewals_extend_the_session_and_one_just_after_its_end_too() {
 fn renewal_of_a_thousand_vips_is_one_transaction() {
     let lan = Lan::new();
     let addresses = (0..1000u32).map(|i| IpAddr::from(Ipv4Addr::from(0x0a09_0100 + i))).collect();
-    let many = vec![Definition { family: Family::V4, vrid: WEB, addresses }];
+    let many = vec![GroupDefinition { family: Family::V4, vrid: WEB, addresses }];
     let mut gate = lan.director.run({
         let many = many.clone();
         move || acquire().install(ID, &many, &devices()).unwrap()
     });
     gate.hold(&many).unwrap();
     let before = gate.kernel.generation().unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!(gate.kernel.generation().unwrap(), after(before));
 }
 
@@ -170,8 +170,8 @@ fn a_hand_that_was_frozen_before_it_sent_opens_nothing() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn the_wall_clock_watch_is_silent_until_the_clock_steps() {
-    let mut gate = Host::new().run(|| acquire().install(ID, &groups(), &Devices::default()).unwrap());
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    let mut gate = Host::new().run(|| acquire().install(ID, &groups(), &GateConfig::default()).unwrap());
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert!(!gate.wall.stepped().unwrap());
     gate.rearm_wall_clock().unwrap();
 }

@@ -65,12 +65,12 @@ fn a_real_server_of_other_directors_takes_what_they_forward_and_nothing_else() {
     let client = member.map(|byte| format!("{byte:02x}")).join(":");
     lan.director.ip(&format!("neigh replace {CLIENT} lladdr {client} dev eth0 nud permanent"));
     let mut gate = installed(&lan);
-    gate.serve_locally(&[VIP.into()], &[member]).unwrap();
+    gate.set_localnode(&[VIP.into()], &[member]).unwrap();
     assert_eq!((lan.echoes(VIP), lan.answers(VIP)), (true, 0), "IP passes, and nobody is told where it is");
     assert!(!lan.echoes(OTHER_VIP), "that one is not served here");
-    gate.serve_locally(&[VIP.into()], &[[2, 0, 0, 0, 0, 1]]).unwrap();
+    gate.set_localnode(&[VIP.into()], &[[2, 0, 0, 0, 0, 1]]).unwrap();
     assert!(!lan.echoes(VIP), "from somebody who is no member");
-    gate.serve_locally(&[], &[member]).unwrap();
+    gate.set_localnode(&[], &[member]).unwrap();
     assert!(!lan.echoes(VIP));
 }
 
@@ -89,12 +89,12 @@ fn nor_does_it_by_another_interface_on_the_same_lan() {
 fn an_open_gate_lets_exactly_what_is_held_answer() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!(lan.answers(VIP), 0, "armed, and nothing is held");
     gate.hold(&web()).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0));
     assert_eq!((lan.echoes(VIP), lan.echoes(OTHER_VIP)), (true, false));
-    gate.shut().unwrap();
+    gate.close().unwrap();
     assert_eq!((lan.answers(VIP), lan.echoes(VIP)), (0, false));
     gate.hold(&web()).unwrap();
     assert_eq!(lan.answers(VIP), 0, "held, and no session");
@@ -106,9 +106,9 @@ fn shutting_one_group_of_two_leaves_the_other_open() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&groups()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 3));
-    gate.drop_hold(&web()).unwrap();
+    gate.release(&web()).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (0, 3));
     assert_eq!(adverts_that_pass(&lan).0, [(WEB, 0), (API, 150)]);
 }
@@ -123,10 +123,10 @@ fn two_groups_of_one_vrid_are_silent_only_when_both_are_dropped() {
         move || acquire().install(ID, &both, &devices()).unwrap()
     });
     gate.hold(&both).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
-    gate.drop_hold(&both[..1]).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
+    gate.release(&both[..1]).unwrap();
     assert!(adverts_that_pass(&lan).0.contains(&(WEB, 150)));
-    gate.drop_hold(&both[1..]).unwrap();
+    gate.release(&both[1..]).unwrap();
     assert!(!adverts_that_pass(&lan).0.contains(&(WEB, 150)));
 }
 
@@ -137,13 +137,13 @@ fn other_addresses_are_held_without_a_moment_between_for_those_that_stay() {
     let [one, other] = [VIP, OTHER_VIP].map(|vip| group(WEB, vip));
     let mut addresses = [one.addresses.clone(), other.addresses.clone()].concat();
     addresses.sort_unstable();
-    let both = Definition { addresses, ..one.clone() };
+    let both = GroupDefinition { addresses, ..one.clone() };
     let mut gate = lan.director.run({
         let both = vec![both.clone()];
         move || acquire().install(ID, &both, &devices()).unwrap()
     });
     gate.hold(std::slice::from_ref(&one)).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0));
     for (before, after, answers) in [(&one, &both, (3, 3)), (&both, &other, (0, 3)), (&other, &one, (3, 0))] {
         gate.amend(std::slice::from_ref(before), std::slice::from_ref(after)).unwrap();
@@ -153,7 +153,7 @@ fn other_addresses_are_held_without_a_moment_between_for_those_that_stay() {
     let stray = group(WEB, CLIENT);
     assert!(matches!(gate.amend(std::slice::from_ref(&one), &[stray]), Err(GateError::Unguarded(_))));
     assert_eq!((lan.answers(VIP), gate.held()), (3, &[one][..]));
-    gate.drop_hold(&[both]).unwrap();
+    gate.release(&[both]).unwrap();
     assert_eq!(lan.answers(VIP), 0, "whoever gives up more gives up this too");
 }
 
@@ -167,7 +167,7 @@ fn a_shut_gate_stops_adverts_with_a_priority_and_passes_those_without() {
     let mut gate = installed(&lan);
     assert_eq!(adverts_that_pass(&lan), (vec![(WEB, 0)], vec![(WEB, 0); 2]));
     gate.hold(&web()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     assert_eq!(adverts_that_pass(&lan), (vec![(WEB, 150), (WEB, 0)], [[(WEB, 150); 2], [(WEB, 0); 2]].concat()));
 }
 
@@ -190,11 +190,11 @@ fn a_shut_gate_stops_announcements_of_packet_sockets() {
     };
     assert_eq!(announce(), [true, true, true]);
     let mut gate = installed(&lan);
-    assert!(gate.sees_packet_sockets());
+    assert!(gate.fences_packet_sockets());
     assert_eq!(announce(), [false, true, false], "a probe from the own address passes");
-    gate.guard(&groups(), &Devices::default()).unwrap();
+    gate.reconfigure(&groups(), &GateConfig::default()).unwrap();
     assert_eq!(announce(), [true, true, true], "no interface, no egress");
-    gate.guard(&groups(), &Devices { vrrp: vec!["eth1".into(), "eth0".into()], ..Devices::default() }).unwrap();
+    gate.reconfigure(&groups(), &GateConfig { vrrp_interfaces: vec!["eth1".into(), "eth0".into()], ..GateConfig::default() }).unwrap();
     assert_eq!(announce(), [false, true, false]);
 }
 
@@ -204,7 +204,7 @@ fn a_shut_gate_stops_announcements_of_packet_sockets() {
 fn what_packet_sockets_send_on_an_interface_that_comes_later_is_gated() {
     for by_itself in [true, false] {
         let lan = Lan::new();
-        let devices = || Devices { vrrp: vec!["eth0".into(), "late0".into()], ..Devices::default() };
+        let devices = || GateConfig { vrrp_interfaces: vec!["eth0".into(), "late0".into()], ..GateConfig::default() };
         let mut gate = lan.director.run(move || {
             let guarded = Contents::of(&groups(), &devices());
             let whole = |mut abilities: Abilities, names: &[String]| {
@@ -313,9 +313,9 @@ fn what_is_on_its_way_through_passes_and_what_was_translated_here_does_not() {
     let translate = lan.director.run(move || std::process::Command::new("nft").arg(nat).status().unwrap());
     assert!(translate.success());
     assert!(!passes(Ipv4Addr::new(10, 8, 0, 2)), "translated to a VIP behind a shut gate");
-    gate.serve_locally(&[VIP.into()], &[]).unwrap();
+    gate.set_localnode(&[VIP.into()], &[]).unwrap();
     assert!(passes(Ipv4Addr::new(10, 8, 0, 2)), "the answer of a container that serves it for another director");
-    gate.serve_locally(&[], &[]).unwrap();
+    gate.set_localnode(&[], &[]).unwrap();
     // The host behind is the MASTER: its answers from the VIP are on their way through this BACKUP.
     lan.director.ip("addr del 10.9.0.10/24 dev eth0");
     behind.ip("addr add 10.9.0.10/32 dev lo");
@@ -330,10 +330,10 @@ fn groups_change_while_the_gate_is_open() {
     let lan = Lan::new();
     let mut gate = installed(&lan);
     gate.hold(&groups()).unwrap();
-    gate.arm(Moment::now() + LONG_LEASE).unwrap();
-    gate.guard(&[group(WEB, VIP), group(54, OTHER_VIP)], &devices()).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
+    gate.reconfigure(&[group(WEB, VIP), group(54, OTHER_VIP)], &devices()).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 0), "another VRID is another group");
-    gate.guard(&web(), &devices()).unwrap();
+    gate.reconfigure(&web(), &devices()).unwrap();
     assert_eq!((lan.answers(VIP), lan.answers(OTHER_VIP)), (3, 3), "no VIP any more");
     assert!(matches!(gate.hold(&[group(API, OTHER_VIP)]), Err(GateError::Unguarded(_))));
 }

@@ -14,9 +14,9 @@ impl Flapping {
         let mut bench = Bench::new();
         let definition = bench.state.holder("web").unwrap().definition.clone();
         let (sid, group) = (bench.sids[2], "web".to_owned());
-        bench.log(Command::Candidate { sid, group, definition, priority: 200, preempt: true });
-        let hears = BTreeMap::from([(NodeId(3), Hearing::Holder)]);
-        bench.grantor.handle(at(0), Event::Hears(BTreeMap::from([("web".to_owned(), hears)])));
+        bench.log(Command::DeclareCandidacy { sid, group, definition, priority: 200, preempt: true });
+        let hears = BTreeMap::from([(NodeId(3), LanReachability::Holder)]);
+        bench.grantor.handle(at(0), Event::LanReports(BTreeMap::from([("web".to_owned(), hears)])));
         let mut flapping = Self { bench, millis: 1000 };
         flapping.hand_to(2);
         flapping
@@ -29,7 +29,7 @@ impl Flapping {
         bench.log(Command::Release { group: "web".to_owned(), token: from.token, to: Some(to) });
         let (group, definition) = ("web".to_owned(), was.definition);
         let (priority, preempt) = (was.priority, was.preempt);
-        bench.log(Command::Candidate { sid: from.sid, group, definition, priority, preempt });
+        bench.log(Command::DeclareCandidacy { sid: from.sid, group, definition, priority, preempt });
         bench.now = at(self.millis);
         bench.applied(&voters(1, &[1, 2, 3]));
     }
@@ -76,15 +76,15 @@ fn what_was_lost_counts_under_the_next_leader_and_frees_no_group_of_its_best() {
         flapping.hand_to(0);
         flapping.hand_to(2);
     }
-    flapping.bench.grantor.handle(at(flapping.millis), Event::Leads(None));
-    flapping.bench.grantor.handle(at(flapping.millis), Event::Leads(Some(BY)));
+    flapping.bench.grantor.handle(at(flapping.millis), Event::LeadershipChanged(None));
+    flapping.bench.grantor.handle(at(flapping.millis), Event::LeadershipChanged(Some(BY)));
     flapping.hand_to(0);
     assert_eq!(flapping.held_back(), (6, Duration::from_secs(8)));
     let token = flapping.bench.state.holder("web").unwrap().token;
     let release = |to| Command::Release { group: "web".to_owned(), token, to };
     let third = flapping.bench.sids[2];
     flapping.bench.tick(flapping.millis, &[]);
-    assert_eq!(flapping.bench.grantor.complete(release(None)), release(Some(third)), "a free group is not held back");
+    assert_eq!(flapping.bench.grantor.assign_successors(release(None)), release(Some(third)), "a free group is not held back");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 use super::*;
-use crate::message::Change;
+use crate::message::GrantChange;
 
 impl Bench {
     /// Reports that every node responds to heartbeats, and that `lagging` lacks the last entry.
@@ -13,7 +13,7 @@ impl Bench {
     fn time_to_fence(&mut self, start: u64, stalled: bool) -> Option<u64> {
         let (sid, known) = (self.sids[0], known(10, self.index, false));
         self.own.insert(sid, known);
-        self.log(Command::Bequeath { sid, heirs: vec![("web".to_owned(), self.sids[1])] });
+        self.log(Command::PrepareTransfer { sid, successors: vec![("web".to_owned(), self.sids[1])] });
         self.now = at(start);
         self.applied(&voters(1, &[1, 2, 3]));
         (0..10_000).step_by(50).find(|elapsed| {
@@ -51,8 +51,8 @@ fn slow_commits_delay_the_fence() {
 #[test]
 fn planned_move_does_not_fence_the_only_candidate_of_another_group() {
     let mut bench = Bench::new();
-    let (sid, definition) = (bench.sids[0], Definition { family: Family::V4, vrid: 2, addresses: Vec::new() });
-    bench.log(Command::Candidate { sid, group: "api".to_owned(), definition, priority: 100, preempt: false });
+    let (sid, definition) = (bench.sids[0], GroupDefinition { family: Family::V4, vrid: 2, addresses: Vec::new() });
+    bench.log(Command::DeclareCandidacy { sid, group: "api".to_owned(), definition, priority: 100, preempt: false });
     bench.log(Command::Grant { grants: vec![("api".to_owned(), sid)] });
     assert_eq!(bench.time_to_fence(0, true), None);
 }
@@ -70,8 +70,8 @@ fn stalled_node_is_not_chosen_as_successor() {
 fn relayed_change_is_proposed_only_for_its_holder_and_until_applied() {
     let mut bench = Bench::new();
     let token = bench.state.holder("web").unwrap().token;
-    for change in [Change::Priority(50), Change::Release { to: None }] {
-        let relayed = |from| Event::Relayed(NodeId(from), vec![Relayed { group: "web".to_owned(), token, change }]);
+    for change in [GrantChange::Priority(50), GrantChange::Release { to: None }] {
+        let relayed = |from| Event::Relayed(NodeId(from), vec![RelayedProposal { group: "web".to_owned(), token, change }]);
         assert_eq!(bench.grantor.handle(at(0), relayed(2)), []);
         let actions = bench.grantor.handle(at(0), relayed(1));
         let [Action::Propose(_, command)] = actions.as_slice() else { panic!("{actions:?}") };

@@ -2,10 +2,10 @@
 //! what comes is opened once the applied state has it. The rest is not interrupted, and the token stays.
 
 use super::{Claim, Step};
-use crate::clock::Moment;
+use crate::clock::LeaseInstant;
 use crate::holder::{Action, PATIENCE};
-use hamesh_raft::command::{Command, Definition, GroupName};
-use hamesh_raft::state::Holder;
+use hamesh_raft::command::{Command, GroupDefinition, GroupName};
+use hamesh_raft::state::Grant;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -15,8 +15,8 @@ pub(super) struct Amendment {
     /// What the holder stood on when this was proposed: once that is another entry, this one is void, or applied.
     since: u64,
     /// What is open until then. It only gets less: what an entry on its way may free is not opened again.
-    open: Definition,
-    proposed: Moment,
+    open: GroupDefinition,
+    proposed: LeaseInstant,
 }
 
 impl Claim {
@@ -25,10 +25,10 @@ impl Claim {
     pub(super) fn target<'a>(
         &self,
         group: &str,
-        holder: &Holder,
-        wished: &Definition,
+        holder: &Grant,
+        wished: &GroupDefinition,
         taken: impl FnOnce() -> &'a BTreeMap<IpAddr, &'a GroupName>,
-    ) -> Option<Definition> {
+    ) -> Option<GroupDefinition> {
         let held = &holder.definition;
         let differs = self.amendment.is_some() || wished != held;
         if self.step != Step::Held || !differs || (wished.family, wished.vrid) != (held.family, held.vrid) {
@@ -41,7 +41,7 @@ impl Claim {
     }
 
     /// Takes the next step towards `target`.
-    pub(super) fn amend(&mut self, now: Moment, group: &GroupName, holder: &Holder, target: Definition) -> Vec<Action> {
+    pub(super) fn amend(&mut self, now: LeaseInstant, group: &GroupName, holder: &Grant, target: GroupDefinition) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.amendment.take_if(|amendment| amendment.since != holder.since).is_some() {
             actions.push(Action::Amend(group.clone(), self.token, holder.definition.clone()));
@@ -62,17 +62,17 @@ impl Claim {
     }
 
     /// Whether something that was held may be another's at any time.
-    pub(super) fn gives_up(&self, holder: &Holder) -> bool {
+    pub(super) fn gives_up(&self, holder: &Grant) -> bool {
         self.open(holder).addresses.len() < holder.definition.addresses.len()
     }
 
-    fn open<'a>(&'a self, holder: &'a Holder) -> &'a Definition {
+    fn open<'a>(&'a self, holder: &'a Grant) -> &'a GroupDefinition {
         let amendment = self.amendment.as_ref().filter(|amendment| amendment.since == holder.since);
         amendment.map_or(&holder.definition, |amendment| &amendment.open)
     }
 }
 
-fn common(one: &Definition, other: &Definition) -> Definition {
+fn common(one: &GroupDefinition, other: &GroupDefinition) -> GroupDefinition {
     let addresses = one.addresses.iter().filter(|address| other.addresses.contains(address));
-    Definition { addresses: addresses.copied().collect(), ..one.clone() }
+    GroupDefinition { addresses: addresses.copied().collect(), ..one.clone() }
 }

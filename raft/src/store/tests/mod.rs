@@ -1,19 +1,19 @@
 mod power;
 
 use super::*;
-use crate::command::{Command, Leadership, NodeId, Sid};
-use crate::entry::What;
+use crate::command::{Command, Leadership, NodeId, SessionId};
+use crate::entry::EntryPayload;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 
 const TERM: Leadership = Leadership { term: 3, node: NodeId(2) };
 
-fn entry(index: u64) -> Noted {
-    Noted { index, by: TERM, what: What::Command(Arc::new(Command::Fence { sid: Sid(index) })) }
+fn entry(index: u64) -> LogEntry {
+    LogEntry { index, leadership: TERM, payload: EntryPayload::Command(Arc::new(Command::Fence { sid: SessionId(index) })) }
 }
 
-fn at(index: u64) -> Position {
-    Position { by: TERM, index }
+fn at(index: u64) -> LogId {
+    LogId { leadership: TERM, index }
 }
 
 /// Runs a write to its report.
@@ -25,8 +25,8 @@ fn flushed<T>(write: impl FnOnce(Done) -> T) -> Result<(), StoreError> {
 
 fn filled(dir: &Path) -> Store {
     let store = Store::open(dir).unwrap();
-    store.set_mark("cluster", b"c1").unwrap();
-    flushed(|done| store.save_vote(Ballot { by: TERM, won: true }, done)).unwrap();
+    store.set_metadata("cluster", b"c1").unwrap();
+    flushed(|done| store.save_vote(Vote { leadership: TERM, committed: true }, done)).unwrap();
     flushed(|done| store.append((0..40).map(entry).collect(), done)).unwrap();
     store
 }
@@ -45,15 +45,15 @@ fn what_was_reported_is_there_after_a_restart() {
     drop(store);
 
     let store = Store::open(dir.path()).unwrap();
-    assert_eq!(store.vote(), Some(Ballot { by: TERM, won: true }));
+    assert_eq!(store.vote(), Some(Vote { leadership: TERM, committed: true }));
     assert_eq!(store.ends(), (Some(at(9)), Some(at(29))));
     assert_eq!(store.entries(..), (10..30).map(entry).collect::<Vec<_>>());
     assert_eq!(store.snapshot().as_deref(), Some(&snapshot));
     assert_eq!(store.committed(), Some(at(20)), "it rode on the close");
-    assert_eq!(store.mark("cluster").as_deref(), Some(&b"c1"[..]));
+    assert_eq!(store.metadata("cluster").as_deref(), Some(&b"c1"[..]));
     assert_eq!((store.incarnation(), store.next_incarnation(3).unwrap()), (0x1_abcd, 0x2_0003));
-    assert!(are_of_copies(0x2_0003, 0x2_0004) && !are_of_copies(0x2_0003, 0x2_0003));
-    assert!(!are_of_copies(0x2_0003, 0x3_0003) && !are_of_copies(5, 6), "5 and 6 are counts of an older version");
+    assert!(are_from_cloned_disks(0x2_0003, 0x2_0004) && !are_from_cloned_disks(0x2_0003, 0x2_0003));
+    assert!(!are_from_cloned_disks(0x2_0003, 0x3_0003) && !are_from_cloned_disks(5, 6), "5 and 6 are counts of an older version");
     assert!(!store.is_blank());
 }
 
@@ -150,7 +150,7 @@ fn a_failed_flush_is_final_and_no_later_write_is_reported_as_done() {
     let failure = flushed(|done| store.append(vec![entry(1)], done)).unwrap_err();
     assert!(matches!(failure, StoreError::Failed { .. }), "{failure}");
     left.store(usize::MAX, Ordering::SeqCst); // the disk is well again: too late
-    let vote = Ballot { by: TERM, won: false };
+    let vote = Vote { leadership: TERM, committed: false };
     assert!(matches!(flushed(|done| store.save_vote(vote, done)), Err(StoreError::Failed { .. })));
     assert!(matches!(store.next_incarnation(0), Err(StoreError::Failed { .. })));
 }
@@ -164,7 +164,7 @@ async fn a_failed_flush_ends_the_group_here_and_nothing_is_acknowledged_over_it(
     let refused = raft.propose(crate::tests::invite(2)).await;
     assert!(matches!(refused, Err(crate::ProposeError::Stopped(_))), "{refused:?}");
     left.store(usize::MAX, Ordering::SeqCst);
-    let mut standing = raft.standing();
+    let mut standing = raft.status();
     let ended = standing.wait_for(|standing| standing.fatal.is_some()).await.unwrap().clone();
     assert!(ended.fatal.as_ref().is_some_and(|fatal| fatal.contains("a write failed")), "{ended:?}");
     assert!(raft.propose(crate::tests::invite(3)).await.is_err());
@@ -291,7 +291,7 @@ fn a_flipped_byte_never_changes_what_is_read() {
             match Store::open(dir.path()) {
                 Ok(store) => {
                     same += 1;
-                    assert_eq!(store.vote(), Some(Ballot { by: TERM, won: true }), "byte {place} by {mask:#x}");
+                    assert_eq!(store.vote(), Some(Vote { leadership: TERM, committed: true }), "byte {place} by {mask:#x}");
                     assert_eq!(store.entries(..), (0..40).map(entry).collect::<Vec<_>>(), "byte {place} by {mask:#x}");
                 }
                 Err(StoreError::Damaged { .. }) => refused += 1,

@@ -131,11 +131,11 @@ fn after_a_power_loss_every_reported_write_is_there() {
         }
         let store = store_on(disk.clone());
         let (logged, voted) = (Arc::new(AtomicU64::new(next)), Arc::new(AtomicU64::new(0)));
-        let mut terms = store.vote().map_or(0, |vote| vote.by.term);
+        let mut terms = store.vote().map_or(0, |vote| vote.leadership.term);
         voted.store(terms, Ordering::SeqCst);
         for _ in 0..random() % 20 {
             std::thread::sleep(Duration::from_micros(random() % 500));
-            let entries: Vec<Noted> = (next..=next + random() % 5).map(entry).collect();
+            let entries: Vec<LogEntry> = (next..=next + random() % 5).map(entry).collect();
             next += entries.len() as u64;
             let (logged, end) = (logged.clone(), next);
             store
@@ -144,7 +144,7 @@ fn after_a_power_loss_every_reported_write_is_there() {
             if random().is_multiple_of(4) {
                 terms += 1;
                 let (voted, term) = (voted.clone(), terms);
-                let vote = Ballot { by: Leadership { term, node: NodeId(1) }, won: false };
+                let vote = Vote { leadership: Leadership { term, node: NodeId(1) }, committed: false };
                 store
                     .save_vote(vote, Box::new(move |done| voted.store(done.map(|()| term).unwrap(), Ordering::SeqCst)));
             }
@@ -163,7 +163,7 @@ fn after_a_power_loss_every_reported_write_is_there() {
         let len = kept.len() as u64;
         assert!(len >= logged, "loss {loss}: {logged} entries were reported, {len} are there");
         assert_eq!(kept, (0..len).map(entry).collect::<Vec<_>>());
-        let term = store.vote().map_or(0, |vote| vote.by.term);
+        let term = store.vote().map_or(0, |vote| vote.leadership.term);
         assert!(term >= voted, "loss {loss}: a vote in term {voted} was reported, {term} is there");
         next = len;
     }

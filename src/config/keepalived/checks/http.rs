@@ -4,8 +4,8 @@ use super::super::lvs::{choice, count};
 use super::super::syntax::{Statement, Word};
 use super::super::{argument, block, check_leaf, flag, unknown};
 use super::{Asking, Elsewhere, lines};
-use crate::config::check::{self, Check, Files, Http, HttpVersion, Pattern, Probe, Tls};
-use crate::config::diagnostic::{Diagnostic, Located, Log};
+use crate::config::check::{self, Check, TlsFiles, HttpProbe, HttpVersion, BodyPattern, Probe, TlsConfig};
+use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext};
 use std::time::Duration;
 
 pub(super) fn http_get(
@@ -13,11 +13,11 @@ pub(super) fn http_get(
     mut asking: Asking,
     host: Option<&str>,
     elsewhere: &Elsewhere<'_>,
-    log: &Log,
+    log: &ParseContext,
 ) -> Vec<Check> {
     const KNOWN: [&str; 6] = ["url", "http_protocol", "virtualhost", "enable_sni", "sni_name", "fast_recovery"];
     let secure = statement.keyword.text == "SSL_GET";
-    let (mut urls, mut version, mut host) = (Vec::new(), HttpVersion::Old, host.map(str::to_owned));
+    let (mut urls, mut version, mut host) = (Vec::new(), HttpVersion::Http10, host.map(str::to_owned));
     let (mut sni, mut sni_name) = (false, None);
     lines(statement, &KNOWN, &mut asking, log, |line| {
         match line.keyword.text.as_str() {
@@ -36,22 +36,22 @@ pub(super) fn http_get(
         let has_path = url.block.iter().flatten().any(|line| line.keyword.text == "path");
         if !has_path {
             let message = "a `url` without `path` is ignored, as by keepalived";
-            log.add(Diagnostic::warning(&url.keyword.place, message));
+            log.report(Diagnostic::warning(&url.keyword.place, message));
         }
         has_path
     });
     if urls.is_empty() {
         let message = format!("`{}` without a `url` asks nothing, as with keepalived", statement.keyword.text);
-        log.add(Diagnostic::warning(&statement.keyword.place, message));
+        log.report(Diagnostic::warning(&statement.keyword.place, message));
     }
     let check = |url: &Statement| {
         let mut http = read_url(url, host.clone(), version, log)?;
         if secure {
             let site = http.host.as_ref().map(|host| host.split(':').next().unwrap_or_default().to_owned());
             let name = sni_name.clone().or(site).filter(|_| sni || sni_name.is_some());
-            match Tls::new(name, Files { ca: None, own: elsewhere.own.clone() }) {
+            match TlsConfig::new(name, TlsFiles { ca: None, own: elsewhere.own.clone() }) {
                 Ok(tls) => http.tls = Some(tls),
-                Err(why) => log.add(Diagnostic::error(&url.keyword.place, why)),
+                Err(why) => log.report(Diagnostic::error(&url.keyword.place, why)),
             }
         }
         Some(asking.check(Probe::Http(http), Duration::from_secs(3)))
@@ -59,7 +59,7 @@ pub(super) fn http_get(
     urls.into_iter().filter_map(check).collect()
 }
 
-fn read_url(statement: &Statement, mut host: Option<String>, version: HttpVersion, log: &Log) -> Option<Http> {
+fn read_url(statement: &Statement, mut host: Option<String>, version: HttpVersion, log: &ParseContext) -> Option<HttpProbe> {
     const KNOWN: [&str; 10] = [
         "path",
         "status_code",
@@ -93,20 +93,20 @@ fn read_url(statement: &Statement, mut host: Option<String>, version: HttpVersio
     check::check_path(&path, log);
     let pattern = body.pattern(log)?;
     let (regex, no_regex) = if body.unwanted { (None, pattern) } else { (pattern, None) };
-    Some(Http { path: path.value, host, version, status, digest: digest?, regex, no_regex, tls: None })
+    Some(HttpProbe { path: path.value, host, version, status, digest: digest?, regex, no_regex, tls: None })
 }
 
-fn status_codes(line: &Statement, log: &Log) -> Vec<std::ops::RangeInclusive<u16>> {
+fn status_codes(line: &Statement, log: &ParseContext) -> Vec<std::ops::RangeInclusive<u16>> {
     let range = |word: &Word| {
         let range = check::status_range(&word.text);
         if range.is_none() {
             let message = format!("`{}` is no range of HTTP status codes", word.text);
-            log.add(Diagnostic::error(&word.place, message).help("for example 200 or 200-299"));
+            log.report(Diagnostic::error(&word.place, message).help("for example 200 or 200-299"));
         }
         range
     };
     if line.arguments.is_empty() {
-        log.add(Diagnostic::error(&line.keyword.place, "`status_code` needs a value"));
+        log.report(Diagnostic::error(&line.keyword.place, "`status_code` needs a value"));
     }
     line.arguments.iter().filter_map(range).collect()
 }
@@ -114,7 +114,7 @@ fn status_codes(line: &Statement, log: &Log) -> Vec<std::ops::RangeInclusive<u16
 /// `regex` and what goes with it, as the flags and the beginning of one pattern.
 #[derive(Default)]
 struct Body {
-    regex: Option<Located<String>>,
+    regex: Option<Spanned<String>>,
     unwanted: bool,
     flags: String,
     unicode: bool,
@@ -146,7 +146,7 @@ impl Body {
         ("use_offset_limit", None),
     ];
 
-    fn read(&mut self, line: &Statement, log: &Log) -> bool {
+    fn read(&mut self, line: &Statement, log: &ParseContext) -> bool {
         let offset = |line| count(line, 65_535, log).and_then(|offset| usize::try_from(offset).ok());
         match line.keyword.text.as_str() {
             "regex" => self.regex = argument(line, log),
@@ -170,7 +170,7 @@ impl Body {
     }
 
     /// An inner `None` without one; an outer after a fault.
-    fn pattern(&self, log: &Log) -> Option<Option<Pattern>> {
+    fn pattern(&self, log: &ParseContext) -> Option<Option<BodyPattern>> {
         let Some(regex) = &self.regex else { return Some(None) };
         let bytes = if self.unicode { "" } else { "-u" };
         let before = match self.offset {
@@ -187,6 +187,6 @@ impl Body {
             (false, false) => ("(?:", ")"),
         };
         let text = format!("{before}{flags}{open}{}{close}", regex.value);
-        check::pattern(&Located { value: text, place: regex.place.clone() }, log).map(Some)
+        check::pattern(&Spanned { value: text, span: regex.span.clone() }, log).map(Some)
     }
 }

@@ -37,7 +37,7 @@ const BALANCED: &str = "virtual_server 10.0.0.100 443 {
 
 #[test]
 fn a_virtual_server_is_a_service_behind_the_instance_with_its_address() {
-    use crate::config::check::{Check, Http, HttpVersion, Probe, Way};
+    use crate::config::check::{Check, HttpProbe, HttpVersion, Probe, ConnectOptions};
     use crate::ipvs::{Checksum, Forwarding, Protocol, Tunnel};
     let config = read(&format!("{BALANCED}{INSTANCE}}}\n"));
     assert_eq!(config.services.keys().collect::<Vec<_>>(), ["10.0.0.100:443/tcp"]);
@@ -47,12 +47,12 @@ fn a_virtual_server_is_a_service_behind_the_instance_with_its_address() {
     assert_eq!(service.sorry_server, Some((([10, 0, 5, 9], 443).into(), Forwarding::Direct)));
     assert!(service.sorry_server_inhibit && service.omega && service.ha_suspend);
     let [first, second, third] = service.servers.as_slice() else { panic!("{service:?}") };
-    assert_eq!((first.weight, first.inhibit_on_failure, first.upper), (3, true, 1000));
+    assert_eq!((first.weight, first.inhibit_on_failure, first.upper_threshold), (3, true, 1000));
     assert_eq!(first.forwarding, Forwarding::Direct);
-    let probe = Probe::Http(Http {
+    let probe = Probe::Http(HttpProbe {
         path: "/healthz".to_owned(),
         host: Some("www.example.org".to_owned()),
-        version: HttpVersion::Old,
+        version: HttpVersion::Http10,
         status: vec![200..=200, 204..=204, 300..=302],
         digest: None,
         regex: None,
@@ -61,16 +61,16 @@ fn a_virtual_server_is_a_service_behind_the_instance_with_its_address() {
     });
     // The connection and the answer have 3 s each.
     let (interval, again, timeout) = (Duration::from_secs(6), Duration::from_secs(3), Duration::from_secs(6));
-    let (way, warmup) = (Way::default(), interval);
-    let connects = Way { connect: Some(Duration::from_secs(3)), ..Way::default() };
+    let (way, warmup) = (ConnectOptions::default(), interval);
+    let connects = ConnectOptions { timeout: Some(Duration::from_secs(3)), ..ConnectOptions::default() };
     let check =
-        Check { probe, way: connects, interval, again, timeout, warmup, fall: 3, rise: 1, slow: None, loss: None };
+        Check { probe, connect: connects, interval, retry_interval: again, timeout, warmup, fall: 3, rise: 1, slow: None, loss: None };
     assert_eq!(first.checks, [check]);
     let tunnel = Forwarding::Tunnel(Tunnel::Gue { port: 5555, checksum: Checksum::Full });
     assert_eq!((second.weight, second.forwarding), (1, tunnel));
     let (again, timeout) = (Duration::from_millis(500), Duration::from_secs(1));
     let check =
-        Check { probe: Probe::Tcp, way, interval, again, timeout, warmup, fall: 2, rise: 1, slow: None, loss: None };
+        Check { probe: Probe::Tcp, connect: way, interval, retry_interval: again, timeout, warmup, fall: 2, rise: 1, slow: None, loss: None };
     assert_eq!(second.checks, [check]);
     assert_eq!((third.weight, third.checks.len()), (0, 0), "not checked, as in keepalived");
     assert_eq!(config.warnings, []);
@@ -92,14 +92,14 @@ fn an_answer_may_take_longer_than_the_time_between_two_checks_as_with_keepalived
     let servers = &config.services["10.0.0.100:80/tcp"].servers;
     let times = servers.iter().map(|server| {
         let check = &server.checks[0];
-        (check.interval.as_secs(), check.timeout.as_secs(), check.way.connect.map(|connect| connect.as_secs()))
+        (check.interval.as_secs(), check.timeout.as_secs(), check.connect.timeout.map(|connect| connect.as_secs()))
     });
     assert_eq!(times.collect::<Vec<_>>(), [(2, 9, None), (2, 30, None), (2, 2, None), (2, 15, Some(5))]);
 }
 
 #[test]
 fn name_and_mail_servers_are_checked_with_keepaliveds_defaults() {
-    use crate::config::check::{Check, Probe, Record, Way};
+    use crate::config::check::{Check, Probe, DnsRecordType, ConnectOptions};
     let servers = "virtual_server 10.0.0.100 53 {
     delay_loop 6
     protocol UDP
@@ -112,14 +112,14 @@ fn name_and_mail_servers_are_checked_with_keepaliveds_defaults() {
     let config = read(&format!("{servers}{INSTANCE}}}\n"));
     let servers = &config.services["10.0.0.100:53/udp"].servers;
     let interval = Duration::from_secs(6);
-    let dns = Probe::Dns { name: "example.org".to_owned(), record: Record::A };
+    let dns = Probe::Dns { name: "example.org".to_owned(), record: DnsRecordType::A };
     let timeout = Duration::from_secs(5);
-    let (way, warmup) = (Way::default(), interval);
+    let (way, warmup) = (ConnectOptions::default(), interval);
     let check = Check {
         probe: dns,
-        way: way.clone(),
+        connect: way.clone(),
         interval,
-        again: interval,
+        retry_interval: interval,
         timeout,
         warmup,
         fall: 4,
@@ -131,10 +131,10 @@ fn name_and_mail_servers_are_checked_with_keepaliveds_defaults() {
     let smtp = Probe::Smtp { helo: "lb.example.org".to_owned() };
     // The connection, the greeting and two answers have 2 s each.
     let (again, timeout) = (Duration::from_secs(1), Duration::from_secs(8));
-    let way = Way { connect: Some(Duration::from_secs(2)), ..way };
+    let way = ConnectOptions { timeout: Some(Duration::from_secs(2)), ..way };
     assert_eq!(
         servers[1].checks,
-        [Check { probe: smtp, way, interval, again, timeout, warmup, fall: 2, rise: 1, slow: None, loss: None }]
+        [Check { probe: smtp, connect: way, interval, retry_interval: again, timeout, warmup, fall: 2, rise: 1, slow: None, loss: None }]
     );
 }
 

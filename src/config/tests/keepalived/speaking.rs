@@ -4,7 +4,7 @@ use super::*;
 
 fn timing(instance: &str, globals: &str) -> (crate::vrrp::timing::Timing, Vec<String>) {
     let config = read(&format!("global_defs {{\n{globals}\n}}\n{INSTANCE}{instance}\n}}\n"));
-    (config.groups["VI_1"].timing, config.warnings.iter().map(|w| w.message.clone()).collect())
+    (config.instances["VI_1"].timing, config.warnings.iter().map(|w| w.message.clone()).collect())
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn unicast_and_the_source_of_adverts_are_keepaliveds() {
     let peers = vec![Peer::from(ip(2)), Peer::from(ip(3))];
     let unicast = Unicast { peers, check_source: false, ttl: 255 };
     assert_eq!((given.source, given.unicast, warnings), (Some(ip(1)), Some(unicast.clone()), vec![]));
-    assert!(!given.needs_source && group("mcast_src_ip 10.0.0.9\ntrack_src_ip").0.needs_source);
+    assert!(!given.track_src_ip && group("mcast_src_ip 10.0.0.9\ntrack_src_ip").0.track_src_ip);
     let (bounded, _) = group("unicast_ttl 64\nunicast_peer {\n10.0.0.2 min_ttl 250 max_ttl 254\n}\ntrack_src_ip");
     let peers = vec![Peer { address: ip(2), min_ttl: 250, max_ttl: 254 }];
     assert_eq!(bounded.unicast, Some(Unicast { peers, check_source: true, ttl: 64 }), "bounds make it look at sources");
@@ -97,7 +97,7 @@ fn unicast_and_the_source_of_adverts_are_keepaliveds() {
     let checked = "unicast_peer {\n10.0.0.2\n10.0.0.3\n}\n";
     assert!(group(&format!("{checked}check_unicast_src")).0.unicast.unwrap().check_source);
     let globally = read(&format!("global_defs {{\nvrrp_check_unicast_src\n}}\n{INSTANCE}{checked}}}\n"));
-    assert_eq!(globally.groups["VI_1"].unicast, Some(Unicast { check_source: true, ..unicast }));
+    assert_eq!(globally.instances["VI_1"].unicast, Some(Unicast { check_source: true, ..unicast }));
     assert_eq!(group("mcast_src_ip 10.0.0.9").0.source, Some(ip(9)));
     let (alone, warnings) = group("unicast_src_ip 10.0.0.1");
     assert_eq!((alone.source, alone.unicast), (Some(ip(1)), None));
@@ -121,7 +121,7 @@ fn unicast_and_the_source_of_adverts_are_keepaliveds() {
 #[test]
 fn an_authentication_header_has_the_password_for_its_key() {
     let (given, warnings) = group("authentication {\nauth_type AH\nauth_pass averylongpassword\n}");
-    assert_eq!(given.auth, Auth::Ah(Password::cut("averylon")));
+    assert_eq!(given.auth, Auth::Ah(Password::truncated("averylon")));
     assert_eq!(warnings, ["only the first 8 bytes of `auth_pass` are used, as by keepalived"]);
 }
 

@@ -17,14 +17,14 @@ fn tracking(script: &str, instance: &str) -> String {
 
 #[test]
 fn scripts_and_interfaces_are_tracked_as_keepalived_does() {
-    use crate::config::track::{Script, Track, Tracked};
+    use crate::config::track::{TrackScript, Track, TrackTarget};
     let text = tracking(
         &format!("global_defs {{\n enable_script_security\n script_user nobody\n}}\n{SCRIPT}"),
         "track_script {\nchk\n}\ntrack_interface {\neth0 weight 5\neth1\neth2 weight 30 reverse\n}",
     );
     let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
     let config = loaded(&[("hamesh.toml", &node), ("k.conf", &text)]);
-    let script = Script {
+    let script = TrackScript {
         command: ["/usr/bin/test", "-e", "/run/a b"].map(str::to_owned).to_vec(),
         user: Some("nobody".to_owned()),
         interval: Duration::from_secs(2),
@@ -34,13 +34,13 @@ fn scripts_and_interfaces_are_tracked_as_keepalived_does() {
         init_fail: false,
     };
     assert_eq!(config.scripts, BTreeMap::from([("chk".to_owned(), script)]));
-    let track = |what, weight, reverse| Track { what, weight, reverse };
+    let track = |what, weight, reverse| Track { target: what, weight, reverse };
     let expected = [
-        track(Tracked::Script("chk".to_owned()), -20, false),
-        track(Tracked::Interface("eth1".to_owned()), 0, false),
-        track(Tracked::Interface("eth2".to_owned()), 30, true),
+        track(TrackTarget::Script("chk".to_owned()), -20, false),
+        track(TrackTarget::Interface("eth1".to_owned()), 0, false),
+        track(TrackTarget::Interface("eth2".to_owned()), 30, true),
     ];
-    assert_eq!(config.groups["VI_1"].track, expected);
+    assert_eq!(config.instances["VI_1"].track, expected);
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn what_stands_below_its_instance_counts_and_that_is_said() {
     let script = "vrrp_script s {\nscript \"/bin/sh -c \\\"echo \\\\\\\"a b\\\\\\\"\\\"\"\nuser root\n}\n";
     let warned = |text: &str| {
         let config = read(text);
-        assert_eq!(config.groups["VI_1"].track.len(), 1);
+        assert_eq!(config.instances["VI_1"].track.len(), 1);
         assert_eq!(config.scripts["s"].command, ["/bin/sh", "-c", "echo \"a b\""], "unescaped twice, as by keepalived");
         config.warnings.iter().any(|warning| warning.message.starts_with("`s` counts here. keepalived went without it"))
     };
@@ -82,7 +82,7 @@ fn a_weight_of_its_own_keeps_the_direction_of_the_script() {
         [("s", 20, true), ("s weight 30", 30, true), ("s weight 30 noreverse", 30, false), ("s weight 0", 0, true)]
     {
         let config = read(&format!("{script}{INSTANCE}track_script {{\n{line}\n}}\n}}\n"));
-        let [track] = &config.groups["VI_1"].track[..] else { panic!("{line}") };
+        let [track] = &config.instances["VI_1"].track[..] else { panic!("{line}") };
         assert_eq!((track.weight, track.reverse), (weight, reverse), "{line}");
     }
 }
@@ -93,7 +93,7 @@ fn an_owner_tracks_what_means_fault_and_nothing_else() {
     let lists = "priority 255\ntrack_interface {\neth1\neth2 weight 5\n}\ntrack_file {\nf\ng\n}\n";
     let config = read(&format!("{files}{INSTANCE}{lists}}}\n"));
     let shown: Vec<_> =
-        config.groups["VI_1"].track.iter().map(|track| format!("{:?} {}", track.what, track.weight)).collect();
+        config.instances["VI_1"].track.iter().map(|track| format!("{:?} {}", track.target, track.weight)).collect();
     assert_eq!(shown, ["Interface(\"eth1\") 0", "File(\"/f\") 0"]);
     assert!(config.warnings.iter().any(|said| said.message.starts_with("what is tracked changes no priority of 255")));
 }

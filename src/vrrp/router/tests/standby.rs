@@ -3,12 +3,12 @@ use hamesh_raft::command::NodeId;
 
 fn member_holds(age_millis: u64, priority: u8, source: Option<IpAddr>) -> Event {
     let holder = ConfirmedHolder { node: NodeId(1), priority: Some(priority), age: Duration::from_millis(age_millis) };
-    Event::MemberHolds { holder, source }
+    Event::HolderConfirmed { holder, source }
 }
 
 #[test]
 fn confirmed_holder_ends_listening_only() {
-    assert_eq!(router("listening", parameters()).handle(at(10_300), member_holds(200, 200, None)), [Want]);
+    assert_eq!(router("listening", parameters()).handle(at(10_300), member_holds(200, 200, None)), [RequestLease]);
     for state in ["init", "waiting", "following", "standby", "claiming", "master", "fault"] {
         let mut router = router(state, parameters());
         assert_eq!(router.handle(at(10_300), member_holds(0, 200, Some(PEER))), []);
@@ -21,13 +21,13 @@ fn holder_that_died_before_listening_began_is_ignored() {
     let mut router = router("fault", parameters());
     router.handle(at(20_000), Event::LinkUp);
     assert_eq!(router.handle(at(20_100), member_holds(200, 200, None)), []);
-    assert_eq!(router.handle(at(20_100), member_holds(0, 200, None)), [Want]);
+    assert_eq!(router.handle(at(20_100), member_holds(0, 200, None)), [RequestLease]);
 }
 
 #[test]
 fn followed_master_is_recognised_as_the_holder() {
     let handle = |event| router("following", parameters()).handle(at(10_100), event);
-    assert_eq!(handle(member_holds(0, 150, Some(LEGACY))), [Want]);
-    assert_eq!(handle(member_holds(0, 200, None)), [Want]);
+    assert_eq!(handle(member_holds(0, 150, Some(LEGACY))), [RequestLease]);
+    assert_eq!(handle(member_holds(0, 200, None)), [RequestLease]);
     assert_eq!(handle(member_holds(0, 150, None)), []);
 }

@@ -13,7 +13,7 @@ fn for_its_startup_delay_a_router_neither_wants_nor_listens() {
     assert_eq!(waiting.next_deadline(), Some(at(15_000)));
     assert_eq!(waiting.handle(at(15_000), Event::Tick), []);
     assert_eq!(waiting.handle(at(18_609), Event::Tick), []);
-    assert_eq!(waiting.handle(at(18_610), Event::Tick), [Want], "after a whole time of silence");
+    assert_eq!(waiting.handle(at(18_610), Event::Tick), [RequestLease], "after a whole time of silence");
     // A link that comes up meanwhile changes nothing, and one that comes later is not waited for.
     let mut down = router("waiting", parameters());
     down.handle(at(11_000), Event::LinkDown);
@@ -26,10 +26,10 @@ fn for_its_startup_delay_a_router_neither_wants_nor_listens() {
     let mut owner = Router::new(owner);
     assert_eq!(owner.clone().handle(at(0), Event::Start { resumed: false }), []);
     let mut late = owner.clone();
-    late.join_in();
-    assert_eq!(late.handle(at(0), Event::Start { resumed: false }), [Want], "the daemon has run before");
+    late.skip_startup_delay();
+    assert_eq!(late.handle(at(0), Event::Start { resumed: false }), [RequestLease], "the daemon has run before");
     owner.handle(at(0), Event::Start { resumed: false });
-    assert_eq!(owner.handle(at(1_000), Event::Tick), [Want]);
+    assert_eq!(owner.handle(at(1_000), Event::Tick), [RequestLease]);
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_lower_master_outside_the_mesh_is_left_alone_for_the_preempt_delay() {
     for ms in [21_100, 22_100, 23_100] {
         assert_eq!(router.handle(at(ms), heard(99, PEER, false)), [], "not waited for any more");
     }
-    assert_eq!(router.handle(at(23_610), Event::Tick), [Want]);
+    assert_eq!(router.handle(at(23_610), Event::Tick), [RequestLease]);
 }
 
 /// There a member that is MASTER was preempted before its next advert was heard.
@@ -68,14 +68,14 @@ fn who_obeys_nobody_outside_the_mesh_waits_for_the_preempt_delay_too() {
     let mut parameters = timed(|timing| timing.preempt_delay = 10 * SECOND);
     parameters.legacy_peers = LegacyPeers::Only(Vec::new());
     let mut router = Router::new(parameters);
-    assert_eq!(router.handle(at(0), Event::Start { resumed: false }), [Want], "what is free is to be had at once");
-    assert!(!router.status().preempts && router.status().unasked);
+    assert_eq!(router.handle(at(0), Event::Start { resumed: false }), [RequestLease], "what is free is to be had at once");
+    assert!(!router.status().preempts && router.status().preempt_delay_pending);
     assert_eq!(router.handle(at(1_000), heard(50, PEER, true)), []);
-    assert!(!router.status().preempts && !router.status().unasked);
+    assert!(!router.status().preempts && !router.status().preempt_delay_pending);
     for ms in (2_000..11_000).step_by(1_000) {
         assert_eq!(router.handle(at(ms), heard(50, PEER, true)), []);
     }
-    assert_eq!(router.handle(at(11_000), Event::Tick), [Want]);
+    assert_eq!(router.handle(at(11_000), Event::Tick), [RequestLease]);
     assert!(router.status().preempts);
 }
 
@@ -95,18 +95,18 @@ fn a_higher_master_begins_the_preempt_delay_anew() {
 fn a_lower_member_is_left_alone_for_the_preempt_delay_and_followed_at_once_if_it_dies() {
     let slow = timed(|timing| timing.preempt_delay = 10 * SECOND);
     let mut router = router("listening", slow);
-    assert_eq!(router.handle(at(11_000), heard(50, PEER, true)), [Want]);
+    assert_eq!(router.handle(at(11_000), heard(50, PEER, true)), [RequestLease]);
     assert!(!router.status().preempts, "a candidate that waits for the lease to be free");
     for ms in (12_000..21_000).step_by(1_000) {
         assert_eq!(router.handle(at(ms), heard(50, PEER, true)), []);
     }
     let mut dies = router.clone();
-    assert_eq!(dies.handle(at(23_610), Event::Tick), [Want]);
+    assert_eq!(dies.handle(at(23_610), Event::Tick), [RequestLease]);
     assert!(dies.status().preempts);
     assert_eq!(router.next_deadline(), Some(at(21_000)));
-    assert_eq!(router.handle(at(21_000), Event::Tick), [Want], "told again, with the wish to preempt");
+    assert_eq!(router.handle(at(21_000), Event::Tick), [RequestLease], "told again, with the wish to preempt");
     assert!(router.status().preempts);
-    assert_eq!(router.handle(at(21_500), heard(150, PEER, true)), [Want], "and without it");
+    assert_eq!(router.handle(at(21_500), heard(150, PEER, true)), [RequestLease], "and without it");
     assert!(!router.status().preempts);
 }
 
@@ -131,7 +131,7 @@ fn the_adverts_that_a_silence_takes_can_be_more() {
 #[test]
 fn a_master_says_a_last_word_and_does_not_answer_where_it_is_told_to() {
     let mut last_word = router("master", timed(|timing| timing.higher_prio_send_advert = true));
-    assert_eq!(last_word.handle(at(10_500), heard(101, PEER, false)), [SendAdvert, Refuse, Yield]);
+    assert_eq!(last_word.handle(at(10_500), heard(101, PEER, false)), [SendAdvert, WithdrawRequest, ReleaseLease]);
     let mut silent = router("master", timed(|timing| timing.lower_prio_no_advert = true));
     assert_eq!(silent.handle(at(10_500), heard(99, PEER, false)), [Announce(5)], "keepalived announces all the same");
     assert_eq!(silent.handle(at(11_000), Event::Tick), [SendAdvert], "as ever");

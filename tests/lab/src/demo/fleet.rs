@@ -2,8 +2,8 @@
 
 use crate::cluster::Cluster;
 use crate::host::{Host, Process};
-use crate::legacy::{self, Dialect};
-use crate::scene::Scene;
+use crate::legacy::{self, VrrpVariant};
+use crate::scene::Topology;
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use std::path::PathBuf;
@@ -22,10 +22,10 @@ impl Fleet {
         Self::Hamesh { cluster, keepalived, legacy: None }
     }
 
-    pub(super) fn keepalived(scene: &Scene, program: PathBuf) -> Result<Self> {
+    pub(super) fn keepalived(scene: &Topology, program: PathBuf) -> Result<Self> {
         let mut members = Vec::new();
         for director in &scene.directors {
-            let process = legacy::start(&director.host, &program, Dialect::V3, director.priority, None)?;
+            let process = legacy::start(&director.host, &program, VrrpVariant::V3, director.priority, None)?;
             members.push((director.host.clone(), director.priority, Some(process)));
         }
         Ok(Self::Keepalived { program, members })
@@ -36,11 +36,11 @@ impl Fleet {
     }
 
     /// Lets the legacy peer take part, or not. False: there is none.
-    pub(super) fn legacy(&mut self, scene: &Scene, takes_part: bool) -> Result<bool> {
+    pub(super) fn legacy(&mut self, scene: &Topology, takes_part: bool) -> Result<bool> {
         let Self::Hamesh { keepalived: Some(program), legacy, .. } = self else { return Ok(false) };
         match (takes_part, legacy.is_some()) {
             (true, false) => {
-                *legacy = Some(legacy::start(&scene.legacy, program, Dialect::V3, LEGACY_PRIORITY, None)?);
+                *legacy = Some(legacy::start(&scene.peer, program, VrrpVariant::V3, LEGACY_PRIORITY, None)?);
             }
             (false, true) => terminate(legacy)?,
             (true, true) | (false, false) => {}
@@ -60,7 +60,7 @@ impl Fleet {
             Self::Hamesh { cluster, .. } => cluster.start(node, &[]),
             Self::Keepalived { program, members } => {
                 let (host, priority, process) = &mut members[node];
-                *process = Some(legacy::start(host, program, Dialect::V3, *priority, None)?);
+                *process = Some(legacy::start(host, program, VrrpVariant::V3, *priority, None)?);
                 Ok(())
             }
         }

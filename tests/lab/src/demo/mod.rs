@@ -7,8 +7,8 @@ mod fleet;
 mod steps;
 mod table;
 
-use crate::legacy::{self, Dialect};
-use crate::scene::{PRIORITIES, Scene};
+use crate::legacy::{self, VrrpVariant};
+use crate::scene::{PRIORITIES, Topology};
 use crate::workdir::fresh_dir;
 use crate::{cluster, sandbox};
 use anyhow::{Context, Result};
@@ -58,10 +58,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn run_in(options: &Options, dir: &std::path::Path) -> Result<bool> {
-    let keepalived = legacy::keepalived();
+    let keepalived = legacy::find_program_path();
     let console = Console::new();
     console.print("a LAN 10.77.0.0/24, a mesh network 10.78.0.0/24, hosts lb1 lb2 lb3 witness client1 client2");
-    let scene = Scene::set(dir, 1)?;
+    let scene = Topology::new(dir, 1)?;
     let fleet = match options.versus {
         Some(Versus::Keepalived) => {
             let program = keepalived.context("keepalived is not installed")?;
@@ -70,13 +70,13 @@ fn run_in(options: &Options, dir: &std::path::Path) -> Result<bool> {
         }
         None => {
             let program = std::env::current_exe().context("own path")?;
-            let toml = cluster::cluster_toml(Dialect::V3, &PRIORITIES);
+            let toml = cluster::cluster_toml(VrrpVariant::V3, &PRIORITIES);
             let formed = cluster::Cluster::form(&scene, &program, &toml, |command| console.print(command));
             Fleet::hamesh(formed.context("forming the cluster")?, keepalived)
         }
     };
     console.print("waiting for the VIP 10.77.0.100 to become reachable");
-    scene.settled(Duration::from_millis(700), Duration::from_secs(20))?;
+    scene.wait_stable_service(Duration::from_millis(700), Duration::from_secs(20))?;
     let report = console.run_steps(&scene, fleet);
     println!("\n{}", table::render(&report.rows));
     println!("{}", report.verdict);

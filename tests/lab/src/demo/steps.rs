@@ -3,9 +3,9 @@
 use super::fleet::Fleet;
 use super::table::{Row, milliseconds};
 use crate::cluster::WITNESS;
-use crate::frame::Kind;
+use crate::frame::FrameFilter;
 use crate::observer::NOISE;
-use crate::scene::Scene;
+use crate::scene::Topology;
 use crate::switch::{Fault, Port};
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeSet;
@@ -39,7 +39,7 @@ impl Console {
         println!("{:6.1} s  {line}", self.start.elapsed().as_secs_f64());
     }
 
-    pub(super) fn run_steps(&self, scene: &Scene, fleet: Fleet) -> Report {
+    pub(super) fn run_steps(&self, scene: &Topology, fleet: Fleet) -> Report {
         let mut demo = Demo { console: self, scene, fleet, rows: Vec::new(), fault: "", unrecovered: BTreeSet::new() };
         let start = Instant::now();
         // The results up to an error are still reported.
@@ -50,7 +50,7 @@ impl Console {
 
 struct Demo<'a> {
     console: &'a Console,
-    scene: &'a Scene,
+    scene: &'a Topology,
     fleet: Fleet,
     rows: Vec<Row>,
     /// The current fault.
@@ -129,8 +129,8 @@ impl Demo<'_> {
         let near = [self.scene.directors[holder].lan, self.scene.clients[0].1];
         let line = format!("the LAN splits for 6 s: {} and client1 on one side", self.name(holder));
         self.step("LAN partition", &line, false, |demo| {
-            let far = demo.scene.lan_without(holder, &near);
-            let cut = demo.scene.lan.cut(&near, &far, Kind::Any);
+            let far = demo.scene.lan_ports_except(holder, &near);
+            let cut = demo.scene.lan.cut(&near, &far, FrameFilter::Any);
             demo.split(cut, holder)
         })
     }
@@ -139,8 +139,8 @@ impl Demo<'_> {
         let holder = self.holder()?;
         let line = format!("{}, the holder, loses the mesh network for 6 s", self.name(holder));
         self.step("mesh partition", &line, false, |demo| {
-            let others: Vec<Port> = demo.scene.mesh_without(holder);
-            let cut = demo.scene.mesh.cut(&[demo.scene.mesh_port(holder)], &others, Kind::Any);
+            let others: Vec<Port> = demo.scene.mesh_ports_except(holder);
+            let cut = demo.scene.mesh.cut(&[demo.scene.mesh_port(holder)], &others, FrameFilter::Any);
             demo.split(cut, holder)
         })
     }
@@ -150,7 +150,7 @@ impl Demo<'_> {
         let at = Instant::now();
         let note = self.successor(at, holder, Duration::from_secs(5)).unwrap_or_else(|failure| failure);
         sleep(Duration::from_secs(6).saturating_sub(at.elapsed()));
-        ensure!(cut.harmed() > 0, "the partition dropped no frame");
+        ensure!(cut.affected_frames() > 0, "the partition dropped no frame");
         let end = Instant::now();
         let late = at + Duration::from_secs(4);
         let unserved: Duration = self.scene.clients[1].0.outages(late, end).iter().map(|(from, to)| *to - *from).sum();
@@ -196,7 +196,7 @@ impl Demo<'_> {
         sleep(Duration::from_secs(7));
         let lost = Instant::now();
         let owners = self.scene.observer.owners();
-        let silent = owners.iter().all(|owner| self.scene.director(owner).is_none());
+        let silent = owners.iter().all(|owner| self.scene.director_index(owner).is_none());
         let note = format!(
             "{}{}",
             if silent { "hamesh stops serving" } else { "hamesh is still serving" },
@@ -212,7 +212,7 @@ impl Demo<'_> {
             self.fleet.start(*node)?;
         }
         let settled = self.wait_failback();
-        let ours = self.scene.observer.first_answer(lost, |name| self.scene.director(name).is_some());
+        let ours = self.scene.observer.first_reply(lost, |name| self.scene.director_index(name).is_some());
         let note = match (&settled, ours) {
             (Ok(_), Some(at)) => format!("hamesh serves again after {}", milliseconds(at - lost)),
             (Ok(_) | Err(_), _) => self.record_no_recovery(),
@@ -246,11 +246,11 @@ impl Demo<'_> {
 
     fn close(&mut self, fault: &'static str, from: Instant, to: Instant, with_legacy: bool, mut note: String) {
         let scene = self.scene;
-        let ours = |name: &str| scene.director(name).is_some();
-        let two = scene.observer.two_owners(from, to, ours);
-        let all = scene.observer.two_owners(from, to, |_| true);
+        let ours = |name: &str| scene.director_index(name).is_some();
+        let two = scene.observer.overlap(from, to, ours);
+        let all = scene.observer.overlap(from, to, |_| true);
         // client2 is always on the side that the VIP must be answered on.
-        let client = scene.clients[1].0.outage(from, to);
+        let client = scene.clients[1].0.longest_outage(from, to);
         let gap = scene.observer.longest_gap(from, to).max(client);
         let late = scene.lateness(from, to);
         if late > NOISE {
@@ -267,8 +267,8 @@ impl Demo<'_> {
     }
 
     fn end(self, start: Instant, broken: Option<anyhow::Error>) -> Report {
-        let ours = |name: &str| self.scene.director(name).is_some();
-        let two = self.scene.observer.two_owners(start, Instant::now(), ours);
+        let ours = |name: &str| self.scene.director_index(name).is_some();
+        let two = self.scene.observer.overlap(start, Instant::now(), ours);
         let hamesh = self.fleet.is_hamesh();
         let passed = broken.is_none() && (!hamesh || (two.is_zero() && self.unrecovered.is_empty()));
         let who = if hamesh { "hamesh nodes" } else { "keepalived nodes" };
@@ -299,7 +299,7 @@ impl Demo<'_> {
     fn record_no_recovery(&mut self) -> String {
         self.unrecovered.insert(self.fault);
         let unserved =
-            self.scene.clients.iter().filter(|(client, _)| client.last_answer().0.elapsed() > TAKEOVER_TIMEOUT / 20);
+            self.scene.clients.iter().filter(|(client, _)| client.last_reply().0.elapsed() > TAKEOVER_TIMEOUT / 20);
         let unserved: Vec<&str> = unserved.map(|(client, _)| client.name()).collect();
         let owners = self.scene.observer.owners();
         match (owners.as_slice(), unserved.is_empty()) {
@@ -312,8 +312,8 @@ impl Demo<'_> {
     }
 
     fn holder(&self) -> Result<usize> {
-        let owner = self.scene.settled(STABLE_WINDOW, TAKEOVER_TIMEOUT)?;
-        self.scene.director(&owner).with_context(|| format!("{owner} answers for the VIP, but is not a director"))
+        let owner = self.scene.wait_stable_service(STABLE_WINDOW, TAKEOVER_TIMEOUT)?;
+        self.scene.director_index(&owner).with_context(|| format!("{owner} answers for the VIP, but is not a director"))
     }
 
     fn name(&self, director: usize) -> &str {
@@ -328,7 +328,7 @@ impl Demo<'_> {
     fn successor(&self, since: Instant, holder: usize, timeout: Duration) -> Result<String, String> {
         let holder = self.name(holder);
         while since.elapsed() < timeout {
-            if let Some(at) = self.scene.observer.first_answer(since, |name| name != holder) {
+            if let Some(at) = self.scene.observer.first_reply(since, |name| name != holder) {
                 let by = self.scene.observer.owners().into_iter().find(|name| name != holder).unwrap_or_default();
                 return Ok(format!("{by} takes over after {}", milliseconds(at.saturating_duration_since(since))));
             }
@@ -341,7 +341,7 @@ impl Demo<'_> {
     fn wait_failback(&self) -> Result<()> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            let owner = self.scene.settled(STABLE_WINDOW, deadline.saturating_duration_since(Instant::now()))?;
+            let owner = self.scene.wait_stable_service(STABLE_WINDOW, deadline.saturating_duration_since(Instant::now()))?;
             ensure!(Instant::now() < deadline, "{owner} answers, not the director with the best priority");
             if owner == self.name(0) {
                 return Ok(());

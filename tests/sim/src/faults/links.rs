@@ -1,6 +1,6 @@
 //! Links that pass nothing, on the mesh and on the LAN.
 
-use crate::net::Due;
+use crate::net::Event;
 use crate::node::IDLE;
 use crate::world::World;
 use hamesh_raft::command::NodeId;
@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 
 pub fn cut(world: &mut World, links: BTreeSet<(NodeId, NodeId)>) {
     let (id, until) = (world.net.next_epoch(), world.net.now + world.net.leases(5..500));
-    world.net.note(NodeId(0), || format!("cut {links:?} until {until:?}"));
+    world.net.trace(NodeId(0), || format!("cut {links:?} until {until:?}"));
     world.net.cuts.insert(id, links);
-    world.net.at(until, Due::Uncut(id));
+    world.net.schedule(until, Event::Uncut(id));
 }
 
 pub(super) fn splits(world: &mut World) {
@@ -30,7 +30,7 @@ pub(super) fn splits_the_lan(world: &mut World) {
     let (id, until) = (world.net.next_epoch(), world.net.now + world.net.leases(5..300));
     world.net.count("LAN split");
     world.net.lan_cuts.insert(id, pairs.collect());
-    world.net.at(until, Due::Uncut(id));
+    world.net.schedule(until, Event::Uncut(id));
 }
 
 pub(super) fn cuts_one_way(world: &mut World, victim: NodeId) {
@@ -44,11 +44,11 @@ pub(super) fn cuts_one_way(world: &mut World, victim: NodeId) {
 
 /// Cuts every link of a node.
 pub fn isolate(world: &mut World, victim: NodeId) {
-    if !world.net.hostile {
+    if !world.net.faults_enabled {
         return;
     }
     world.net.count("isolated");
-    world.net.late = 15;
+    world.net.delay_rate = 15;
     let others = world.nodes.iter().map(|node| node.id).filter(|id| *id != victim);
     let links = others.flat_map(|other| [(victim, other), (other, victim)]).collect();
     cut(world, links);
@@ -71,10 +71,10 @@ pub(super) fn leaves_alone(world: &mut World, victim: NodeId) {
     let links: BTreeSet<_> = others.into_iter().flat_map(|other| [(victim, other), (other, victim)]).collect();
     let (id, until) = (world.net.next_epoch(), world.net.now + lasts);
     world.net.count("left alone");
-    world.net.note(victim, || format!("is alone for {lasts:?}"));
+    world.net.trace(victim, || format!("is alone for {lasts:?}"));
     if world.net.rng.bool() {
         world.net.lan_cuts.insert(id, links.clone());
     }
     world.net.cuts.insert(id, links);
-    world.net.at(until, Due::Uncut(id));
+    world.net.schedule(until, Event::Uncut(id));
 }

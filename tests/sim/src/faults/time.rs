@@ -1,7 +1,7 @@
 //! Time stands still for somebody, or runs otherwise.
 
 use super::links::isolate;
-use crate::net::{Due, What};
+use crate::net::{Event, ProcessEvent};
 use crate::world::World;
 use hamesh_raft::command::NodeId;
 use std::time::Duration;
@@ -20,19 +20,19 @@ pub(super) fn dozes(world: &mut World, victim: NodeId) {
     let now = world.net.now;
     let until = now + world.net.leases(5..60);
     world.net.count("suspended");
-    world.net.at(until, Due::Resume(victim));
+    world.net.schedule(until, Event::Resume(victim));
     if let Some(node) = world.node(victim) {
         node.clocks.suspend(now);
-        node.frozen = node.frozen.max(until);
+        node.frozen_until = node.frozen_until.max(until);
     }
 }
 
 pub(super) fn freezes(world: &mut World, victim: NodeId) {
     let until = world.net.now + world.net.leases(1..350);
     world.net.count("frozen");
-    world.net.note(victim, || "freezes".to_owned());
+    world.net.trace(victim, || "freezes".to_owned());
     if let Some(node) = world.node(victim) {
-        node.frozen = node.frozen.max(until);
+        node.frozen_until = node.frozen_until.max(until);
     }
 }
 
@@ -43,11 +43,11 @@ pub(super) fn suspends(world: &mut World, victim: NodeId) {
     let now = world.net.now;
     let until = now + world.net.leases(1..350);
     world.net.count("suspended");
-    world.net.note(victim, || "is suspended".to_owned());
-    world.net.at(until, Due::Resume(victim));
+    world.net.trace(victim, || "is suspended".to_owned());
+    world.net.schedule(until, Event::Resume(victim));
     if let Some(node) = world.node(victim) {
         node.clocks.suspend(now);
-        node.frozen = node.frozen.max(until);
+        node.frozen_until = node.frozen_until.max(until);
     }
 }
 
@@ -77,15 +77,15 @@ pub fn set_wall_clock(world: &mut World, victim: NodeId, forward: bool, by: Dura
     let World { net, nodes, .. } = world;
     let Some(node) = nodes.iter_mut().find(|node| node.id == victim) else { return };
     net.count(if forward { "wall clock set forward" } else { "wall clock set back" });
-    if net.now < node.frozen {
+    if net.now < node.frozen_until {
         net.count("wall clock set while frozen");
     }
-    net.note(victim, || format!("its wall clock is set {} by {by:?}", if forward { "forward" } else { "back" }));
+    net.trace(victim, || format!("its wall clock is set {} by {by:?}", if forward { "forward" } else { "back" }));
     node.clocks.set_wall(forward, by);
     // One set back opens again what only the absolute end had shut.
     net.opened = true;
     if let Some(process) = &node.process {
         let span = Duration::from_micros(net.rng.u64(10..300));
-        net.after(span, victim, process.epoch, What::ClockSet);
+        net.schedule_after(span, victim, process.epoch, ProcessEvent::ClockSet);
     }
 }

@@ -6,8 +6,8 @@ use crate::net::Msg;
 use crate::world::World;
 use Fault::*;
 use hamesh::vrrp::LegacyPeers;
-use hamesh_fencing::clock::LATENESS;
-use hamesh_fencing::grantor::Hearing;
+use hamesh_fencing::clock::MAX_CLOSE_DELAY;
+use hamesh_fencing::grantor::LanReachability;
 use hamesh_fencing::holder;
 use hamesh_raft::command::{Command, GroupName, NodeId};
 use std::collections::BTreeSet;
@@ -145,7 +145,7 @@ impl World {
         self.advance(bound, trial);
         let is_served = |world: &Self| world.owner(&trial.group).is_some_and(|owner| faults.may_serve(owner));
         // A planned move may be in progress at this instant.
-        self.watch(MOVE + self.net.base * 12, is_served);
+        self.watch(MOVE + self.net.latency * 12, is_served);
         let (group, owner) = (&trial.group, self.owner(&trial.group));
         if !is_served(self) {
             return self.fails(format!("L1: vip.{group} is on {owner:?} {bound:?} after {faults:?}"));
@@ -193,7 +193,7 @@ impl World {
 
     /// Additional gate lateness lengthens the promise, and so every failover.
     fn effective_ttl(&self) -> Duration {
-        self.longest_ttl() + self.net.lateness.saturating_sub(LATENESS)
+        self.longest_ttl() + self.net.lateness.saturating_sub(MAX_CLOSE_DELAY)
     }
 
     /// Injects a random fault that leaves a quorum and the standby. Most faults hit the holder.
@@ -223,12 +223,12 @@ impl World {
 
     fn inject(&mut self, fault: Fault, victim: NodeId, trial: &Trial) {
         let Self { net, nodes, .. } = self;
-        net.note(victim, || format!("PERSISTENT FAULT: {fault:?}"));
+        net.trace(victim, || format!("PERSISTENT FAULT: {fault:?}"));
         net.persistent.0.push((fault, victim, net.now));
         let Some(node) = nodes.iter_mut().find(|node| node.id == victim) else { return };
         match fault {
             Killed => node.kill(net, "killed"),
-            Frozen => node.frozen = FOREVER,
+            Frozen => node.frozen_until = FOREVER,
             Stopped => node.hold(net, node.clocks.read(net.now), holder::Event::Stop),
             Restarted => {
                 node.kill(net, "killed");
@@ -275,8 +275,8 @@ impl World {
     fn report_lan(&mut self, group: &GroupName) {
         let is_cut = |node| self.net.persistent.has(node, &[LanDropsFrames]);
         let holder_is_cut = self.checks.truth.holder_node(group).is_some_and(is_cut);
-        let others = if holder_is_cut { Hearing::OnlyOthers } else { Hearing::Holder };
-        let reports = self.net.directors.iter().map(|id| (*id, if is_cut(*id) { Hearing::Nobody } else { others }));
+        let others = if holder_is_cut { LanReachability::Majority } else { LanReachability::Holder };
+        let reports = self.net.directors.iter().map(|id| (*id, if is_cut(*id) { LanReachability::Isolated } else { others }));
         for node in &mut self.nodes {
             node.hears.insert(group.clone(), reports.clone().collect());
         }

@@ -1,13 +1,13 @@
 //! Where a search begins: the first director holds the VIP, promised by all, and all is calm.
 
 use crate::model::cluster::{Cluster, Director, GROUP, Step, Way, id, membership};
-use crate::model::faults::Faults;
+use crate::model::faults::FaultBudget;
 use crate::model::part::Part;
 use crate::model::voters::Member;
 use crate::model::{LEASE, VOTERS, moment};
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder;
-use hamesh_raft::command::{Applicant, ClusterId, Command, InvitationId, Leadership, Lineage, NodeId, Role};
+use hamesh_raft::command::{NewMember, ClusterId, Command, InvitationId, Leadership, ClusterEpoch, NodeId, Role};
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,7 +19,7 @@ const CALM: u32 = 8;
 
 impl Cluster {
     /// The beginning, if the minds come to it: the first director is open, and the second is not.
-    pub fn begin(faults: Faults) -> Option<Self> {
+    pub fn begin(faults: FaultBudget) -> Option<Self> {
         let by = Leadership { term: 1, node: id(0) };
         let mut state = State::default();
         let mut index = 0;
@@ -49,7 +49,7 @@ impl Cluster {
         let mut cluster = Self {
             tick: 0,
             // None before the beginning.
-            faults: Faults::default(),
+            faults: FaultBudget::default(),
             members: std::array::from_fn(|at| Part::new(Member::new(at, index, &state))),
             grantors: std::array::from_fn(|_| {
                 let mut grantor = Grantor::new(moment(0), LEASE);
@@ -58,11 +58,11 @@ impl Cluster {
             }),
             directors: directors.map(Part::new),
             leader: 0,
-            by,
+            leadership: by,
             committed: 0,
             base: index,
             states: Arc::new(vec![state.clone()]),
-            late: BTreeMap::new(),
+            delayed: BTreeMap::new(),
             words: BTreeSet::new(),
             ahead: None,
             newest,
@@ -85,7 +85,7 @@ impl Cluster {
 /// Two directors; a voter that holds nothing need not be in the state.
 fn registrations() -> Vec<Command> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7112));
-    let applicant = |node: u64| Applicant {
+    let applicant = |node: u64| NewMember {
         name: format!("lb{node}"),
         role: Role::Director,
         rack: String::new(),
@@ -95,14 +95,14 @@ fn registrations() -> Vec<Command> {
     let register = |node: u64| Command::Register { node: NodeId(node), incarnation: 1, rack: String::new(), address };
     let id = InvitationId(2);
     vec![
-        Command::Found {
+        Command::Bootstrap {
             cluster: ClusterId(1),
             name: String::new(),
-            lineage: Lineage { counter: 1, id: 1 },
-            founder: applicant(1),
+            epoch: ClusterEpoch { counter: 1, id: 1 },
+            first_member: applicant(1),
         },
         Command::Invite { id, secret_hash: [0; 32], role: Role::Director, expires_at: LEASE },
-        Command::Join { invitation: id, applicant: applicant(2), at: Duration::ZERO },
+        Command::Join { invitation: id, member: applicant(2), at: Duration::ZERO },
         register(1),
         register(2),
     ]

@@ -20,7 +20,7 @@ impl Cluster {
         for (at, director) in self.directors.iter().enumerate().filter(|(at, _)| open[*at]) {
             // Whoever is open, and nobody beside it: the holder, or the heir once the holder has ceded.
             let truth = self.truth();
-            let given = truth.holder(GROUP).into_iter().chain(truth.heir(GROUP));
+            let given = truth.holder(GROUP).into_iter().chain(truth.successor(GROUP));
             let node = |sid| truth.sessions.get(&sid).map(|session| session.node);
             let mut own = given.clone().filter(|holder| node(holder.sid) == Some(NodeId(at as u64 + 1)));
             if !own.any(|holder| Some(holder.token) == director.open) {
@@ -46,9 +46,9 @@ impl Cluster {
         let Some(sid) = director.holder.status(now).sid else { return };
         for member in &self.members {
             let mut voter = member.voter.clone();
-            let renew = Message::Renew(Renew { sid, seq: 1, process: 9, acted: u64::MAX });
-            moved |= !voter.handle(now, voter::Event::Heard(NodeId(2), &renew)).is_empty();
-            moved |= voter.known(now, sid) != member.voter.known(now, sid);
+            let renew = Message::Renew(Renew { sid, seq: 1, process: 9, acted_index: u64::MAX });
+            moved |= !voter.handle(now, voter::Event::Received(NodeId(2), &renew)).is_empty();
+            moved |= voter.activity(now, sid) != member.voter.activity(now, sid);
         }
         let told = |event: Option<holder::Event>| {
             let mut holder: Holder = director.holder.clone();
@@ -58,9 +58,9 @@ impl Cluster {
         for (process, seq) in [(director.process + 9, director.sent), (director.process, director.sent + 9)] {
             // Of all voters at once, in a way: one that stands for a quorum alone.
             let mut membership = membership();
-            membership.halves = vec![[id(0)].into()];
+            membership.voter_sets = vec![[id(0)].into()];
             let ack = Ack { sid, seq, process, membership };
-            moved |= told(Some(holder::Event::Heard(id(0), ack))) != told(None);
+            moved |= told(Some(holder::Event::AckReceived(id(0), ack))) != told(None);
         }
         if moved {
             self.violation.get_or_insert("S5: a stranger's message moved something".to_owned());

@@ -3,7 +3,7 @@
 //! Everything is as quick as can be but the first director's node, the followers, their disks and the ways between: whoever
 //! is slow is the one that may do harm. So the other director and the leader act at once in every step.
 
-use crate::model::faults::Faults;
+use crate::model::faults::FaultBudget;
 use crate::model::part::{Part, digest};
 use crate::model::story::Thing;
 use crate::model::voters::Member;
@@ -11,7 +11,7 @@ use crate::model::{VOTERS, moment};
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder;
 use hamesh_fencing::message::{Message, Renew};
-use hamesh_raft::command::{Command, Leadership, NodeId, Sid, Token};
+use hamesh_raft::command::{Command, Leadership, NodeId, SessionId, FencingToken};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,25 +26,25 @@ pub const GROUP: &str = "web";
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub tick: u32,
-    pub faults: Faults,
+    pub faults: FaultBudget,
     pub members: [Part<Member>; VOTERS],
     pub grantors: [Part<Grantor>; VOTERS],
     pub directors: [Part<Director>; 2],
     pub leader: usize,
-    pub by: Leadership,
+    pub leadership: Leadership,
     pub committed: usize,
     /// The index after which every log of the search begins; places in a log count from there.
     pub base: u64,
     /// The state after each entry, by place: it follows from the logs.
     pub states: Arc<Vec<Arc<State>>>,
     /// What is late: a Renew for a voter, or its Ack.
-    pub late: BTreeMap<(usize, u64, bool), (u32, Message)>,
+    pub delayed: BTreeMap<(usize, u64, bool), (u32, Message)>,
     /// What the first director has ceded to the other, who has not heard of it.
-    pub words: BTreeSet<Token>,
+    pub words: BTreeSet<FencingToken>,
     /// This state when time has passed and the first director has run: what [`Step::Run`] begins with, and what was sent.
     pub ahead: Option<Arc<(Self, Vec<Renew>)>>,
     /// The newest token that was granted.
-    pub newest: Option<Token>,
+    pub newest: Option<FencingToken>,
     pub violation: Option<String>,
     /// What has happened in the last step; no part of the state.
     pub things: Vec<Thing>,
@@ -84,9 +84,9 @@ pub enum Step {
     Deliver(usize),
     Kill,
     /// The leader names the other director the heir of the first.
-    Bequeath,
+    PrepareTransfer,
     /// The heir hears that the first director's gate is shut.
-    Hear(Token),
+    Hear(FencingToken),
 }
 
 impl Cluster {
@@ -99,13 +99,13 @@ impl Cluster {
         for (place, part) in parts.iter_mut().zip(members.chain(grantors).chain(directors)) {
             *place = part;
         }
-        let Self { tick, faults, leader, by, committed, late, words, newest, .. } = self;
+        let Self { tick, faults, leader, leadership: by, committed, delayed: late, words, newest, .. } = self;
         digest(&(parts, tick, faults, leader, by, committed, late, words, newest))
     }
 
     /// What may happen next, until this tick.
     pub fn steps(&mut self, until: u32) -> Vec<Step> {
-        let Faults { late, crashes, elections, installs, fences, learns, kills, moves } = self.faults;
+        let FaultBudget { late, crashes, elections, installs, fences, learns, kills, moves } = self.faults;
         let mut steps = Vec::new();
         if self.is_over() {
             return steps;
@@ -144,7 +144,7 @@ impl Cluster {
                 steps.push(Step::Elect(at));
             }
         }
-        steps.extend(self.late.keys().map(|(voter, seq, ack)| Step::Arrive(*voter, *seq, *ack)));
+        steps.extend(self.delayed.keys().map(|(voter, seq, ack)| Step::Arrive(*voter, *seq, *ack)));
         let director = &self.directors[0];
         if fences > 0 && self.leads() && self.fenceable().is_some() {
             steps.push(Step::Fence);
@@ -159,7 +159,7 @@ impl Cluster {
             steps.push(Step::Kill);
         }
         if moves > 0 && self.leads() && self.heir_to_be().is_some() {
-            steps.push(Step::Bequeath);
+            steps.push(Step::PrepareTransfer);
         }
         steps.extend(self.words.iter().copied().map(Step::Hear));
         steps
@@ -168,7 +168,7 @@ impl Cluster {
     /// Whether nothing can happen to the VIP any more: the first director has no session, so no promise can reach it, and it
     /// will not hear of another one, or the other director is open and well, and nobody takes the VIP from it.
     fn is_over(&self) -> bool {
-        let Faults { learns, kills, .. } = self.faults;
+        let FaultBudget { learns, kills, .. } = self.faults;
         let lost = self.directors[0].holder.status(moment(self.tick)).sid.is_none() && kills == 0;
         lost && (learns == 0 || self.is_open(1))
     }
@@ -213,7 +213,7 @@ impl Cluster {
             Step::Freeze => next.pass(),
             Step::Run(ways) => next.exchange(0, &renews, ways),
             Step::Arrive(voter, seq, ack) => {
-                if let Some((_, message)) = next.late.remove(&(voter, seq, ack)) {
+                if let Some((_, message)) = next.delayed.remove(&(voter, seq, ack)) {
                     next.arrive(0, voter, &message);
                 }
             }
@@ -236,7 +236,7 @@ impl Cluster {
                 next.propose(command);
             }
             Step::Kill => next.kill(),
-            Step::Bequeath => {
+            Step::PrepareTransfer => {
                 next.faults.moves -= 1;
                 if let Some(command) = next.heir_to_be() {
                     next.propose(command);
@@ -244,7 +244,7 @@ impl Cluster {
             }
             Step::Hear(token) => {
                 next.words.remove(&token);
-                next.holder_acts(1, holder::Event::Ceded(NodeId(1), token));
+                next.holder_acts(1, holder::Event::TransferReady(NodeId(1), token));
             }
         }
         next.leader_settles();
@@ -258,18 +258,18 @@ impl Cluster {
         self.tick += 1;
         // What is older than L, two ticks, prolongs nothing any more: at a voter it could only put off the end.
         let tick = self.tick;
-        self.late.retain(|_, (sent, _)| tick - *sent < 2);
+        self.delayed.retain(|_, (sent, _)| tick - *sent < 2);
         let renews = self.holder_acts(1, holder::Event::Tick);
         self.exchange(1, &renews, [Way::Done; VOTERS]);
         let now = moment(self.tick);
         let voter = &self.members[self.leader].voter;
-        let own = voter.sessions().filter_map(|sid| Some((sid, voter.known(now, sid)?))).collect();
+        let own = voter.sessions().filter_map(|sid| Some((sid, voter.activity(now, sid)?))).collect();
         let actions = self.grantors[self.leader].handle(now, grantor::Event::Tick(own));
         self.grantor_acts(actions);
     }
 
     /// A session of the first director that nobody has fenced.
-    fn fenceable(&self) -> Option<Sid> {
+    fn fenceable(&self) -> Option<SessionId> {
         let sessions = &self.truth().sessions;
         sessions.iter().find(|(_, s)| s.node == NodeId(1) && s.fenced.is_none()).map(|(sid, _)| *sid)
     }
@@ -288,5 +288,5 @@ pub fn id(voter: usize) -> NodeId {
 /// The one membership there is.
 pub fn membership() -> Membership {
     let by = Leadership { term: 1, node: id(0) };
-    Membership { by, index: 1, halves: vec![(0..VOTERS).map(id).collect()], learners: BTreeSet::new() }
+    Membership { leadership: by, index: 1, voter_sets: vec![(0..VOTERS).map(id).collect()], learners: BTreeSet::new() }
 }

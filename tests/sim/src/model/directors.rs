@@ -3,12 +3,12 @@
 use crate::model::cluster::{Cluster, GROUP, Way, id, membership};
 use crate::model::story::Thing;
 use crate::model::{LEASE, TICK, VOTERS, moment};
-use hamesh_fencing::clock::{LATENESS, Moment, promise_for};
-use hamesh_fencing::holder::{self, Action, Holder, Identity, Terms};
+use hamesh_fencing::clock::{MAX_CLOSE_DELAY, LeaseInstant, promise_duration};
+use hamesh_fencing::holder::{self, Action, Holder, Identity, LeaseTiming};
 use hamesh_fencing::message::{Message, Renew};
-use hamesh_fencing::record::MayAct;
+use hamesh_fencing::record::LeaseRecord;
 use hamesh_fencing::voter;
-use hamesh_raft::command::{Command, Definition, Family, GateId, NodeId, Token};
+use hamesh_raft::command::{Command, GroupDefinition, Family, GateId, NodeId, FencingToken};
 use hamesh_raft::state::Candidate;
 use std::net::Ipv4Addr;
 
@@ -19,12 +19,12 @@ pub struct Director {
     pub process: u64,
     incarnation: u64,
     /// What lies in /run.
-    record: Option<MayAct>,
+    record: Option<LeaseRecord>,
     /// Up to where its node has applied.
     pub applied: usize,
     /// The gate: until when it is armed, and what it holds open.
-    pub armed: Option<Moment>,
-    pub open: Option<Token>,
+    pub armed: Option<LeaseInstant>,
+    pub open: Option<FencingToken>,
     /// The number of its latest transmission.
     pub sent: u64,
     /// What is on its way to the leader, or lost.
@@ -48,13 +48,13 @@ impl Director {
         director
     }
 
-    fn want(&mut self, at: usize, now: Moment) {
+    fn want(&mut self, at: usize, now: LeaseInstant) {
         let addresses = vec![Ipv4Addr::new(203, 0, 113, 1).into()];
-        let definition = Definition { family: Family::V4, vrid: 1, addresses };
+        let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses };
         let priority = if at == 0 { 200 } else { 100 };
         let candidate = Candidate { definition, priority, preempt: false };
         // It has nothing to order yet: no session, or one whose promises are older than this process.
-        self.holder.handle(now, holder::Event::Want(GROUP.to_owned(), candidate));
+        self.holder.handle(now, holder::Event::Campaign(GROUP.to_owned(), candidate));
     }
 }
 
@@ -68,8 +68,8 @@ fn gate(at: usize) -> GateId {
 
 /// By the daemon's own rule. Clocks are exact here, so Lg comes to three ticks, one more than L: the gate may be late for all
 /// of the tick between.
-fn terms() -> Terms {
-    Terms { ttl: LEASE, promise: promise_for(LEASE, LATENESS), renew: TICK }
+fn terms() -> LeaseTiming {
+    LeaseTiming { ttl: LEASE, promise: promise_duration(LEASE, MAX_CLOSE_DELAY), renew_interval: TICK }
 }
 
 impl Cluster {
@@ -101,13 +101,13 @@ impl Cluster {
                     Way::Done => self.arrive(director, voter, &renewal),
                     Way::RenewLate => {
                         self.faults.late -= 1;
-                        self.late.insert((voter, renew.seq, false), (self.tick, renewal));
+                        self.delayed.insert((voter, renew.seq, false), (self.tick, renewal));
                     }
                     Way::AckLate => {
                         self.faults.late -= 1;
-                        let event = voter::Event::Heard(node, &renewal);
-                        for voter::Action::Answer(ack) in self.members[voter].voter.handle(moment(self.tick), event) {
-                            self.late.insert((voter, renew.seq, true), (self.tick, ack));
+                        let event = voter::Event::Received(node, &renewal);
+                        for voter::Action::Reply(ack) in self.members[voter].voter.handle(moment(self.tick), event) {
+                            self.delayed.insert((voter, renew.seq, true), (self.tick, ack));
                         }
                     }
                 }
@@ -120,16 +120,16 @@ impl Cluster {
         let node = NodeId(director as u64 + 1);
         let acks = match message {
             Message::Renew(_) => {
-                let answers = self.members[voter].voter.handle(moment(self.tick), voter::Event::Heard(node, message));
-                answers.into_iter().map(|voter::Action::Answer(answer)| answer).collect()
+                let answers = self.members[voter].voter.handle(moment(self.tick), voter::Event::Received(node, message));
+                answers.into_iter().map(|voter::Action::Reply(answer)| answer).collect()
             }
-            Message::Ack(_) | Message::Ask(_) | Message::Tell(_) | Message::Ceded(_) | Message::Relay(_) => {
+            Message::Ack(_) | Message::SessionQuery(_) | Message::SessionReport(_) | Message::TransferReady(_) | Message::Relay(_) => {
                 vec![message.clone()]
             }
         };
         for message in acks {
             if let Message::Ack(ack) = message {
-                self.holder_acts(director, holder::Event::Heard(id(voter), ack));
+                self.holder_acts(director, holder::Event::AckReceived(id(voter), ack));
             }
         }
     }
@@ -143,7 +143,7 @@ impl Cluster {
             for action in self.directors[at].holder.handle(now, event) {
                 let director = &mut self.directors[at];
                 match action {
-                    Action::Send(_, renew) => {
+                    Action::SendRenew(_, renew) => {
                         director.sent = renew.seq;
                         renews.push(renew);
                     }
@@ -158,12 +158,12 @@ impl Cluster {
                         director.open = None;
                         events.push(holder::Event::Unclaimed(group, token));
                     }
-                    Action::Shut => {
+                    Action::CloseGate => {
                         (director.armed, director.open) = (None, None);
-                        events.push(holder::Event::Shut);
+                        events.push(holder::Event::GateClosed);
                     }
-                    Action::Record(record) => director.record = record,
-                    Action::Cede(_, token) => {
+                    Action::WriteRecord(record) => director.record = record,
+                    Action::SendTransferReady(_, token) => {
                         self.words.insert(token);
                     }
                     Action::Propose(command) if at == 0 => self.on_its_way(command),
@@ -225,8 +225,8 @@ impl Cluster {
     /// The session that the leader would name the heir of what the first director holds.
     pub fn heir_to_be(&self) -> Option<Command> {
         let truth = self.truth();
-        let sid = truth.holder(GROUP).filter(|_| truth.heir(GROUP).is_none())?.sid;
+        let sid = truth.holder(GROUP).filter(|_| truth.successor(GROUP).is_none())?.sid;
         let to = truth.candidate_on(GROUP, NodeId(2)).filter(|_| truth.holder_node(GROUP) == Some(NodeId(1)))?;
-        Some(Command::Bequeath { sid, heirs: vec![(GROUP.to_owned(), to)] })
+        Some(Command::PrepareTransfer { sid, successors: vec![(GROUP.to_owned(), to)] })
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// What may still go wrong on one path, each so many times.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub struct Faults {
+pub struct FaultBudget {
     /// Messages between the first director and a voter that arrive later than others. Any may be lost.
     pub late: u8,
     /// Voters that lose power: what is not on the disk is lost, and every promise.
@@ -23,7 +23,7 @@ pub struct Faults {
     pub moves: u8,
 }
 
-impl fmt::Debug for Faults {
+impl fmt::Debug for FaultBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { late, crashes, elections, installs, fences, learns, kills, moves } = self;
         let all = [

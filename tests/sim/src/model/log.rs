@@ -28,12 +28,12 @@ impl Cluster {
     /// Whether the leader's own first entry is applied.
     pub fn leads(&self) -> bool {
         let leader = &self.members[self.leader];
-        leader.log[..leader.applied].last().map_or(self.by.term == 1, |entry| entry.by == self.by)
+        leader.log[..leader.applied].last().map_or(self.leadership.term == 1, |entry| entry.by == self.leadership)
     }
 
     pub fn append_own(&mut self, command: Command) {
         let leader = &self.members[self.leader];
-        let entry = Arc::new(Entry { by: self.by, command: Some(command) });
+        let entry = Arc::new(Entry { by: self.leadership, command: Some(command) });
         // The same again, before the first has had its effect, would only make the log longer.
         if !leader.log[leader.applied..].contains(&entry) {
             self.push(self.leader, entry);
@@ -94,7 +94,7 @@ impl Cluster {
             self.members.iter().filter(has).count()
         };
         let mut places = (self.committed + 1..=log.len()).rev();
-        let committed = places.find(|place| log[place - 1].by == self.by && has(*place) * 2 > VOTERS);
+        let committed = places.find(|place| log[place - 1].by == self.leadership && has(*place) * 2 > VOTERS);
         self.committed = committed.unwrap_or(self.committed);
     }
 
@@ -113,11 +113,11 @@ impl Cluster {
 
     pub fn elect(&mut self, at: usize) {
         self.faults.elections -= 1;
-        self.grantors[self.leader].handle(moment(self.tick), grantor::Event::Leads(None));
-        (self.leader, self.by) = (at, Leadership { term: self.by.term + 1, node: id(at) });
+        self.grantors[self.leader].handle(moment(self.tick), grantor::Event::LeadershipChanged(None));
+        (self.leader, self.leadership) = (at, Leadership { term: self.leadership.term + 1, node: id(at) });
         for member in &mut self.members {
             member.asked.clear();
         }
-        self.push(at, Arc::new(Entry { by: self.by, command: None }));
+        self.push(at, Arc::new(Entry { by: self.leadership, command: None }));
     }
 }

@@ -84,7 +84,7 @@ impl Thing {
             when(matches!(step, Step::Install(_)), Self::Installed);
             when(matches!(step, Step::Elect(_)), Self::Elected);
             when(step == Step::Kill, Self::Killed);
-            when(step == Step::Bequeath, Self::Bequeathed);
+            when(step == Step::PrepareTransfer, Self::Bequeathed);
             when(acted && !after.is_open(0), Self::Shut);
             when(!acted && !after.is_open(0), Self::EndedByTheGate);
             let fenced = |cluster: &Cluster| cluster.truth().sessions.values().filter(|s| s.fenced.is_some()).count();
@@ -133,7 +133,7 @@ fn words(step: Step) -> String {
         Step::Learn => "lb1 applies".to_owned(),
         Step::Deliver(_) => "a proposal of lb1 arrives".to_owned(),
         Step::Kill => "lb1 is killed and starts".to_owned(),
-        Step::Bequeath => "the leader names lb2 the heir of lb1".to_owned(),
+        Step::PrepareTransfer => "the leader names lb2 the heir of lb1".to_owned(),
         Step::Hear(token) => format!("lb2 hears that lb1 has ceded {token}"),
     }
 }

@@ -5,11 +5,11 @@ use crate::model::log::Entry;
 use crate::model::part::Part;
 use crate::model::story::Thing;
 use crate::model::{LEASE, moment};
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor};
-use hamesh_fencing::message::{Ask, Message};
+use hamesh_fencing::message::{SessionQuery, Message};
 use hamesh_fencing::voter::{self, Voter};
-use hamesh_raft::command::{Command, NodeId, Sid};
+use hamesh_raft::command::{Command, NodeId, SessionId};
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub struct Member {
     /// Up to which entry the state on disk is.
     pub snapshot: usize,
     /// What the leader has asked last.
-    pub asked: BTreeMap<Sid, u64>,
+    pub asked: BTreeMap<SessionId, u64>,
 }
 
 impl Member {
@@ -35,7 +35,7 @@ impl Member {
     }
 }
 
-fn started(at: usize, now: Moment, index: u64, state: &State) -> Voter {
+fn started(at: usize, now: LeaseInstant, index: u64, state: &State) -> Voter {
     let mut voter = Voter::new(id(at), now);
     voter.handle(now, voter::Event::Applied(index, state, &membership()));
     voter.handle(now, voter::Event::Flushed(index));
@@ -47,7 +47,7 @@ impl Cluster {
         for action in actions {
             match action {
                 grantor::Action::Propose(_, command) => self.append_own(command),
-                grantor::Action::Ask(_, Ask { sid, round }) => {
+                grantor::Action::SendQuery(_, SessionQuery { sid, round }) => {
                     // The step Fence is whatever a Fence may come of: nobody asks for it here.
                     if self.truth().sessions.get(&sid).is_some_and(|session| session.fenced.is_some()) {
                         for member in &mut self.members {
@@ -62,7 +62,7 @@ impl Cluster {
     /// Somebody asks the leader to propose this.
     pub fn propose(&mut self, command: Command) {
         if self.leads() {
-            let command = self.grantors[self.leader].complete(command);
+            let command = self.grantors[self.leader].assign_successors(command);
             self.append_own(command);
         }
     }
@@ -88,12 +88,12 @@ impl Cluster {
             self.things.push(Thing::AskedBeforeTheFlush);
         }
         for (sid, round) in std::mem::take(&mut self.members[at].asked) {
-            let ask = Message::Ask(Ask { sid, round });
-            for voter::Action::Answer(answer) in
-                self.members[at].voter.handle(now, voter::Event::Heard(leader_id, &ask))
+            let ask = Message::SessionQuery(SessionQuery { sid, round });
+            for voter::Action::Reply(answer) in
+                self.members[at].voter.handle(now, voter::Event::Received(leader_id, &ask))
             {
-                if let Message::Tell(tell) = answer {
-                    let actions = self.grantors[leader].handle(now, grantor::Event::Told(id(at), tell));
+                if let Message::SessionReport(tell) = answer {
+                    let actions = self.grantors[leader].handle(now, grantor::Event::ReportReceived(id(at), tell));
                     self.grantor_acts(actions);
                 }
             }
@@ -114,7 +114,7 @@ impl Cluster {
         }
         self.applied(at, place);
         if at == self.leader {
-            if entry.command.is_none() && entry.by == self.by {
+            if entry.command.is_none() && entry.by == self.leadership {
                 self.takes_the_lead();
             }
             self.director_applies(1, place);
@@ -142,8 +142,8 @@ impl Cluster {
     pub fn takes_the_lead(&mut self) {
         let now = moment(self.tick);
         let all: BTreeSet<NodeId> = (1..=5).map(NodeId).collect();
-        self.grantors[self.leader].handle(now, grantor::Event::Replicating(all));
-        let actions = self.grantors[self.leader].handle(now, grantor::Event::Leads(Some(self.by)));
+        self.grantors[self.leader].handle(now, grantor::Event::ReachableNodes(all));
+        let actions = self.grantors[self.leader].handle(now, grantor::Event::LeadershipChanged(Some(self.leadership)));
         self.grantor_acts(actions);
     }
 

@@ -5,14 +5,14 @@ use super::Node;
 use crate::hands::Failing;
 use crate::net::{Msg, Net};
 use hamesh::vrrp::router::{Event, State};
-use hamesh_fencing::clock::Moment;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::Action;
-use hamesh_raft::command::{GroupName, NodeId, Token};
+use hamesh_raft::command::{GroupName, NodeId, FencingToken};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The token of what no lease stands behind.
-pub const UNFENCED: Token = Token { lineage: 0, index: 0 };
+pub const UNFENCED: FencingToken = FencingToken { epoch: 0, index: 0 };
 /// A connection of the mesh that has heard nothing for so long is lost.
 pub const IDLE: Duration = Duration::from_millis(700);
 /// So often one is tried.
@@ -26,16 +26,16 @@ pub struct Solitude {
     /// Nothing is said in the mesh.
     silent: bool,
     /// When a member was heard last.
-    heard: Option<Moment>,
+    heard: Option<LeaseInstant>,
     /// When connections were tried last.
-    dialed: Option<Moment>,
+    dialed: Option<LeaseInstant>,
     /// Since when no member is heard, and no session lives.
-    since: Option<Moment>,
+    since: Option<LeaseInstant>,
     /// The groups that go by VRRP alone.
     unfenced: BTreeSet<GroupName>,
     /// Those of them that are claimed.
     held: BTreeSet<GroupName>,
-    armed: Option<Moment>,
+    armed: Option<LeaseInstant>,
 }
 
 impl Solitude {
@@ -52,7 +52,7 @@ impl Node {
     }
 
     /// A member is heard. False if this node does not listen: what it serves without a lease ends first.
-    pub fn listens(&mut self, net: &mut Net, now: Moment, from: NodeId, msg: &Msg) -> bool {
+    pub fn listens(&mut self, net: &mut Net, now: LeaseInstant, from: NodeId, msg: &Msg) -> bool {
         let Some(process) = self.process.as_mut().filter(|_| from != self.id) else { return true };
         process.solitude.heard = Some(now);
         if !process.solitude.silent {
@@ -70,14 +70,14 @@ impl Node {
     }
 
     /// Whether no member is connected.
-    fn is_alone(&self, now: Moment) -> bool {
+    fn is_alone(&self, now: LeaseInstant) -> bool {
         self.process.as_ref().is_some_and(|process| {
             process.raft.leading().is_none() && process.solitude.heard.is_none_or(|heard| now.since(heard) >= IDLE)
         })
     }
 
     /// Every few milliseconds.
-    pub fn look_alone(&mut self, net: &mut Net, now: Moment) {
+    pub fn look_alone(&mut self, net: &mut Net, now: LeaseInstant) {
         let Some(after) = net.quorum_loss else { return };
         let alone = self.is_alone(now);
         let Some(process) = &mut self.process else { return };
@@ -97,7 +97,7 @@ impl Node {
             for (group, router) in &mut process.routers {
                 if process.solitude.unfenced.insert(group.clone()) {
                     process.solitude.silent = true;
-                    router.stand_alone(now, true);
+                    router.set_unfenced(now, true);
                 }
             }
             self.tick_routers(net, now);
@@ -106,7 +106,7 @@ impl Node {
     }
 
     /// Ends what was served without a lease, and says nothing in the mesh until the gate is shut.
-    pub fn rejoin(&mut self, net: &mut Net, now: Moment) {
+    pub fn rejoin(&mut self, net: &mut Net, now: LeaseInstant) {
         let Some(process) = &mut self.process else { return };
         process.solitude.since = None;
         if process.solitude.unfenced.is_empty() {
@@ -128,16 +128,16 @@ impl Node {
         process.hands.forget_arming();
         self.gates[process.gate].shut();
         net.unfenced.remove(&self.id);
-        net.note(self.id, || "goes by its lease again".to_owned());
+        net.trace(self.id, || "goes by its lease again".to_owned());
         for router in process.routers.values_mut() {
-            router.stand_alone(now, false);
+            router.set_unfenced(now, false);
         }
         process.solitude = Solitude { heard: process.solitude.heard, ..Solitude::default() };
         self.tick_routers(net, now);
     }
 
     /// One of them yields, by the rules of VRRP.
-    pub fn give_up(&mut self, net: &mut Net, now: Moment, group: &str) {
+    pub fn give_up(&mut self, net: &mut Net, now: LeaseInstant, group: &str) {
         let Some(process) = &mut self.process else { return };
         if process.solitude.held.remove(group) {
             self.gates[process.gate].unhold(group);
@@ -145,7 +145,7 @@ impl Node {
         }
     }
 
-    fn serve_unfenced(&mut self, net: &mut Net, now: Moment) {
+    fn serve_unfenced(&mut self, net: &mut Net, now: LeaseInstant) {
         let Some(process) = &mut self.process else { return };
         let solitude = &process.solitude;
         let claims = |(group, router): &(&GroupName, &_)| is_claiming(router) && !solitude.held.contains(*group);
@@ -163,7 +163,7 @@ impl Node {
         }
     }
 
-    fn claim_unfenced(&mut self, net: &mut Net, now: Moment, group: GroupName) {
+    fn claim_unfenced(&mut self, net: &mut Net, now: LeaseInstant, group: GroupName) {
         let Some((_, candidate)) = self.wishes.get(&group) else { return };
         let Some(process) = &mut self.process else { return };
         self.gates[process.gate].hold(group.clone(), UNFENCED, candidate.definition.addresses.clone());
@@ -176,7 +176,7 @@ impl Node {
         }
         net.opened = true;
         net.count("served without a lease");
-        net.note(self.id, || format!("serves {group} without a lease"));
+        net.trace(self.id, || format!("serves {group} without a lease"));
         self.route(net, now, &group, Event::Granted);
     }
 }

@@ -2,21 +2,21 @@
 
 use super::{Hears, Node};
 use crate::log::{self, membership_of};
-use crate::net::{Msg, Net, What};
+use crate::net::{Msg, Net, ProcessEvent};
 use crate::program::Program;
 use crate::raft::Out;
-use hamesh_fencing::clock::Moment;
-use hamesh_fencing::grantor::{self, Hearing};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::{self, LanReachability};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::{holder, voter};
-use hamesh_raft::command::{Command, Sid};
+use hamesh_raft::command::{Command, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
 use std::time::Duration;
 
 impl Node {
     /// What Raft brought about: messages, and the events of its observers in the store's order.
-    pub(super) fn perform_raft(&mut self, net: &mut Net, now: Moment) {
+    pub(super) fn perform_raft(&mut self, net: &mut Net, now: LeaseInstant) {
         let id = self.id;
         loop {
             let Some(process) = &mut self.process else { return };
@@ -36,8 +36,8 @@ impl Node {
             let slow = self.slow_disk > net.now;
             let span = if slow { net.rng.u64(50_000..1_500_000) } else { net.rng.u64(100..2_500) };
             let index = process.raft.last().1;
-            let what = What::Flush(process.generation, index);
-            net.after(Duration::from_micros(span), id, process.epoch, what);
+            let what = ProcessEvent::Flush(process.generation, index);
+            net.schedule_after(Duration::from_micros(span), id, process.epoch, what);
             if slow {
                 net.count("slow flush");
             }
@@ -47,18 +47,18 @@ impl Node {
             process.leading = leading;
             self.look_around(net, now);
             let Some(process) = &mut self.process else { return };
-            let actions = process.grantor.handle(now, grantor::Event::Leads(leading));
+            let actions = process.grantor.handle(now, grantor::Event::LeadershipChanged(leading));
             self.grant(net, actions);
         }
     }
 
-    fn observe(&mut self, net: &mut Net, now: Moment, out: Out) {
+    fn observe(&mut self, net: &mut Net, now: LeaseInstant, out: Out) {
         let id = self.id;
         let Some(process) = &mut self.process else { return };
         match out {
             Out::Send(to, rpc) => self.say(net, to, Msg::Raft(rpc)),
             Out::Appended(index, entry) => {
-                if let log::What::Command(command) = &entry.what {
+                if let log::Payload::Command(command) = &entry.payload {
                     process.voter.handle(now, voter::Event::Appended(index, command));
                 }
                 if let Some(membership) = membership_of(index, &entry) {
@@ -91,7 +91,7 @@ impl Node {
                 if self.program == Program::Older {
                     net.count("an older program leads");
                 }
-                net.note(id, || "is elected".to_owned());
+                net.trace(id, || "is elected".to_owned());
             }
             Out::Expired(sid, node) => net.expired.push((sid, node)),
             Out::Applied => {
@@ -121,7 +121,7 @@ impl Node {
             match action {
                 grantor::Action::Propose(leadership, command) => {
                     let command = self.program.prefers(&process.raft.state, command);
-                    if let Command::Bequeath { heirs, .. } = &command {
+                    if let Command::PrepareTransfer { successors: heirs, .. } = &command {
                         net.count("grantor names an heir");
                         let state = &process.raft.state;
                         let better = heirs.iter().filter(|(group, to)| is_better(state, &self.hears, group, *to));
@@ -129,12 +129,12 @@ impl Node {
                         net.preempting.extend(held);
                     }
                     net.count_command(&command);
-                    net.note(id, || format!("grantor proposes {command:?}"));
-                    process.raft.propose(t, leadership, log::What::Command(command));
+                    net.trace(id, || format!("grantor proposes {command:?}"));
+                    process.raft.propose(t, leadership, log::Payload::Command(command));
                 }
-                grantor::Action::Ask(voters, ask) => {
+                grantor::Action::SendQuery(voters, ask) => {
                     for voter in voters {
-                        self.say(net, voter, Msg::Lease(Message::Ask(ask.clone())));
+                        self.say(net, voter, Msg::Lease(Message::SessionQuery(ask.clone())));
                     }
                 }
             }
@@ -143,9 +143,9 @@ impl Node {
 }
 
 /// Whether the grantor wants the group for this candidate for the sake of its priority: nobody ordered it, and the holder is heard.
-fn is_better(state: &State, hears: &Hears, group: &str, to: Sid) -> bool {
+fn is_better(state: &State, hears: &Hears, group: &str, to: SessionId) -> bool {
     let drained = state.holder_node(group).and_then(|node| state.members.get(&node)).is_some_and(|m| m.drained);
     let ordered = drained || state.groups.get(group).is_some_and(|group| group.pinned.is_some());
     let heard = state.sessions.get(&to).and_then(|session| hears.get(group)?.get(&session.node));
-    !ordered && heard == Some(&Hearing::Holder)
+    !ordered && heard == Some(&LanReachability::Holder)
 }

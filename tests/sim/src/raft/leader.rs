@@ -2,7 +2,7 @@
 
 use super::{BATCH, Out, Raft, Role, Rpc};
 use crate::clocks::Time;
-use crate::log::What;
+use crate::log::Payload;
 use hamesh_fencing::grantor::LogProgress;
 use hamesh_raft::command::{Leadership, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ impl Raft {
             self.role = Role::Leader { blank, next, matched: BTreeMap::new(), heard: BTreeMap::new() };
             self.leader = Some(self.me);
             self.out.push(Out::Elected);
-            self.propose(t, self.vote, What::Blank);
+            self.propose(t, self.vote, Payload::Blank);
         }
     }
 
