@@ -12,6 +12,7 @@
 pub mod admin;
 pub mod bfd;
 pub mod cli;
+pub mod cluster;
 pub mod config;
 pub mod health;
 pub mod ipvs;
