@@ -1,89 +1,83 @@
-//! What a director sees of the targets it watches, as facts.
+//! Encodes a director's health check results as gossip facts.
 //!
-//! A change must not cost the whole: targets are spread over buckets by their id, each bucket is one fact, and only a bucket in
-//! which something changed is gossiped again. 1,250 targets a director, of 10,000 shared by 24 with three observers each,
-//! make buckets of about 350 bytes. Weights, and why something is down, are facts of their own: most targets have neither, and a
-//! build that does not know them reads the rest.
+//! Targets are spread over 64 buckets of one fact each, so a change resends only one bucket. With 1,250 targets a
+//! bucket has about 350 bytes. Weights and failure reasons have separate buckets, because most targets have neither.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Facts of observations begin with this, before the bucket's number.
-const SEEN: &str = "seen/";
-/// The same of weights that are not the configured ones.
-const WEIGHT: &str = "weight/";
-/// The same of why targets are down.
-const WHY: &str = "why/";
-/// The bits of a target's id that choose its bucket.
+const STATE_PREFIX: &str = "seen/";
+const WEIGHT_PREFIX: &str = "weight/";
+const REASON_PREFIX: &str = "why/";
+/// The number of leading bits of a [`TargetId`] that select its bucket.
 const BUCKET_BITS: u32 = 6;
-/// The bytes of a reason that are told to others.
-const REASON: usize = 100;
-/// The bytes of one bucket's reasons: with all its others a fact has to fit into a message of gossip.
-const REASONS: usize = 8 * 1024;
+const MAX_REASON_BYTES: usize = 100;
+/// Limits a bucket of reasons, because a fact must fit into one gossip message.
+const MAX_BUCKET_BYTES: usize = 8 * 1024;
 
-/// What is watched: an address and what is asked there. The same on every node whose configuration asks the same.
+/// Identifies an address and a check. Nodes with the same configuration derive the same ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TargetId(pub u64);
 
-/// What a director sees of a target, after as many answers as its check wants.
+/// The state of a target, after the check's rise and fall thresholds are applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TargetState {
-    /// It answers.
+    /// The check passes.
     Up,
-    /// It does not, or not as it should.
+    /// The check fails.
     Down,
 }
 
-/// The weight that an answer gives a server.
+/// How a check result changes the configured weight of a real server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WeightAdjustment {
-    /// As configured.
+    /// No change.
     #[default]
     Configured,
-    /// This instead.
+    /// Replaces the weight.
     Absolute(u32),
-    /// So much more, or less.
+    /// Is added to the weight.
     Relative(i64),
 }
 
-/// What a director finds that a server is to weigh.
+/// The weight that one director derives from its checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ObservedWeight {
-    /// By what it has answered.
+    /// The change that the check result requests.
     pub adjustment: WeightAdjustment,
-    /// What of that is left, in percent, because it answers slowly.
+    /// Scales the adjusted weight of a slow server; 1 to 100.
     pub percent: u8,
 }
 
-/// What a director finds of a target.
+/// One director's result for one target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
-    /// Whether it is up.
+    /// Whether the target is up.
     pub state: TargetState,
-    /// What it is to weigh while it is.
+    /// Applies only while the target is up.
     pub weight: ObservedWeight,
 }
 
 impl Default for ObservedWeight {
-    /// All that is configured.
     fn default() -> Self {
         Self { adjustment: WeightAdjustment::Configured, percent: 100 }
     }
 }
 
 impl From<TargetState> for Observation {
-    fn from(seen: TargetState) -> Self {
-        Self { state: seen, weight: ObservedWeight::default() }
+    fn from(state: TargetState) -> Self {
+        Self { state, weight: ObservedWeight::default() }
     }
 }
 
 impl TargetId {
-    /// Of a target that is described so: the first 64 bits of the text's FNV-1a hash, which never changes. Two targets of one
-    /// id would share their observations; among 10,000 that is as likely as 1 to 370 billion.
+    /// Hashes `description` with FNV-1a. Nodes compare the result, so it must not change between versions.
+    ///
+    /// Colliding targets would share their observations. Among 10,000 targets the odds are 1 in 370 billion.
     pub fn from_description(description: &str) -> Self {
         let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01B3);
         let hash = description.bytes().fold(0xCBF2_9CE4_8422_2325, step);
-        // FNV's first bits hardly differ for texts that differ at their end, and they choose the bucket.
+        // The leading bits select the bucket, and FNV barely changes them for texts that differ only at the end.
         Self((hash ^ (hash >> 29)).wrapping_mul(0xBF58_476D_1CE4_E5B9))
     }
 }
@@ -94,58 +88,59 @@ impl fmt::Display for TargetId {
     }
 }
 
-/// The facts that say this; buckets without a target have none.
+/// Encodes observations as facts. Empty buckets are omitted.
 pub fn encode(observations: &BTreeMap<TargetId, Observation>) -> BTreeMap<String, String> {
     let mut facts: BTreeMap<String, String> = BTreeMap::new();
-    for (target, Observation { state: seen, weight }) in observations {
-        let fact = facts.entry(bucket(SEEN, *target)).or_default();
+    for (target, Observation { state, weight }) in observations {
+        let fact = facts.entry(bucket_key(STATE_PREFIX, *target)).or_default();
         fact.push_str(&target.to_string());
-        fact.push(match seen {
+        fact.push(match state {
             TargetState::Up => 'u',
             TargetState::Down => 'd',
         });
-        if *seen == TargetState::Up && *weight != ObservedWeight::default() {
-            let ObservedWeight { adjustment: share, percent } = weight;
-            let fact = facts.entry(bucket(WEIGHT, *target)).or_default();
-            fact.push_str(&match share {
+        if *state == TargetState::Up && *weight != ObservedWeight::default() {
+            let ObservedWeight { adjustment, percent } = weight;
+            let fact = facts.entry(bucket_key(WEIGHT_PREFIX, *target)).or_default();
+            fact.push_str(&match adjustment {
                 WeightAdjustment::Configured => format!("{target}%{percent};"),
                 WeightAdjustment::Absolute(weight) => format!("{target}={weight}%{percent};"),
-                WeightAdjustment::Relative(more) => format!("{target}{more:+}%{percent};"),
+                WeightAdjustment::Relative(delta) => format!("{target}{delta:+}%{percent};"),
             });
         }
     }
     facts
 }
 
-/// What another director's facts say. What cannot be read is left out: it is a hint, and perhaps of a later version.
+/// Decodes a director's observations. Malformed entries are skipped, because a later version may have written them.
 pub fn decode(facts: &BTreeMap<String, String>) -> BTreeMap<TargetId, Observation> {
-    let entries = of(SEEN, facts).flat_map(|fact| fact.as_bytes().chunks_exact(17));
+    let entries = buckets(STATE_PREFIX, facts).flat_map(|fact| fact.as_bytes().chunks_exact(17));
     let entry = |entry: &[u8]| {
-        let target = target(str::from_utf8(&entry[..16]).ok()?)?;
-        let seen = match entry[16] {
+        let target = parse_target(str::from_utf8(&entry[..16]).ok()?)?;
+        let state = match entry[16] {
             b'u' => TargetState::Up,
             b'd' => TargetState::Down,
             _ => return None,
         };
-        Some((target, seen.into()))
+        Some((target, state.into()))
     };
     let mut observations: BTreeMap<TargetId, Observation> = entries.filter_map(entry).collect();
-    for (id, weight) in of(WEIGHT, facts).flat_map(|fact| fact.split(';')).filter_map(weight) {
-        // The two facts may come one after the other.
-        if let Some(observation) = observations.get_mut(&id).filter(|observation| observation.state == TargetState::Up) {
+    for (id, weight) in buckets(WEIGHT_PREFIX, facts).flat_map(|fact| fact.split(';')).filter_map(parse_weight) {
+        // The state and the weight of a target can arrive in different rounds.
+        if let Some(observation) = observations.get_mut(&id).filter(|observation| observation.state == TargetState::Up)
+        {
             observation.weight = weight;
         }
     }
     observations
 }
 
-/// The facts that say why targets are down. Of more reasons than a fact holds the rest is not said.
+/// Encodes the reasons why targets are down. Long reasons are truncated, and a full bucket drops further ones.
 pub fn encode_reasons<'a>(reasons: impl Iterator<Item = (TargetId, &'a str)>) -> BTreeMap<String, String> {
     let mut facts: BTreeMap<String, String> = BTreeMap::new();
     for (target, reason) in reasons {
-        let fact = facts.entry(bucket(WHY, target)).or_default();
-        let end = reason.floor_char_boundary(REASON);
-        if fact.len() + end < REASONS {
+        let fact = facts.entry(bucket_key(REASON_PREFIX, target)).or_default();
+        let end = reason.floor_char_boundary(MAX_REASON_BYTES);
+        if fact.len() + end < MAX_BUCKET_BYTES {
             let line = reason[..end].replace(|c: char| c.is_control(), " ");
             *fact += &format!("{target}{line}\n");
         }
@@ -153,54 +148,56 @@ pub fn encode_reasons<'a>(reasons: impl Iterator<Item = (TargetId, &'a str)>) ->
     facts
 }
 
-/// Why another director's facts say that targets are down.
+/// Decodes the facts written by [`encode_reasons`].
 pub fn decode_reasons(facts: &BTreeMap<String, String>) -> BTreeMap<TargetId, &str> {
-    let lines = of(WHY, facts).flat_map(str::lines);
-    lines.filter_map(|line| line.split_at_checked(16)).filter_map(|(id, why)| Some((target(id)?, why))).collect()
+    let lines = buckets(REASON_PREFIX, facts).flat_map(str::lines);
+    lines
+        .filter_map(|line| line.split_at_checked(16))
+        .filter_map(|(id, reason)| Some((parse_target(id)?, reason)))
+        .collect()
 }
 
-fn bucket(prefix: &str, target: TargetId) -> String {
+fn bucket_key(prefix: &str, target: TargetId) -> String {
     format!("{prefix}{:02x}", target.0 >> (u64::BITS - BUCKET_BITS))
 }
 
-/// The buckets of one kind.
-fn of<'a>(prefix: &'static str, facts: &'a BTreeMap<String, String>) -> impl Iterator<Item = &'a str> {
+fn buckets<'a>(prefix: &'static str, facts: &'a BTreeMap<String, String>) -> impl Iterator<Item = &'a str> {
     let buckets = facts.range(prefix.to_owned()..).take_while(move |(key, _)| key.starts_with(prefix));
     buckets.map(|(_, fact)| fact.as_str())
 }
 
-fn target(digits: &str) -> Option<TargetId> {
+fn parse_target(digits: &str) -> Option<TargetId> {
     u64::from_str_radix(digits, 16).ok().map(TargetId)
 }
 
-/// `TARGET[=N|+N|-N]%P`.
-fn weight(entry: &str) -> Option<(TargetId, ObservedWeight)> {
+/// Parses `TARGET[=N|+N|-N]%PERCENT`.
+fn parse_weight(entry: &str) -> Option<(TargetId, ObservedWeight)> {
     let (id, rest) = entry.split_at_checked(16)?;
-    let (share, percent) = rest.split_once('%')?;
-    let share = match share.as_bytes() {
+    let (adjustment, percent) = rest.split_once('%')?;
+    let adjustment = match adjustment.as_bytes() {
         [] => WeightAdjustment::Configured,
-        [b'=', ..] => WeightAdjustment::Absolute(share[1..].parse().ok()?),
-        [b'+' | b'-', ..] => WeightAdjustment::Relative(share.parse().ok()?),
+        [b'=', ..] => WeightAdjustment::Absolute(adjustment[1..].parse().ok()?),
+        [b'+' | b'-', ..] => WeightAdjustment::Relative(adjustment.parse().ok()?),
         _ => return None,
     };
     let percent = percent.parse().ok().filter(|percent| (1..=100).contains(percent))?;
-    Some((target(id)?, ObservedWeight { adjustment: share, percent }))
+    Some((parse_target(id)?, ObservedWeight { adjustment, percent }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn many() -> BTreeMap<TargetId, Observation> {
+    fn healthy_targets() -> BTreeMap<TargetId, Observation> {
         (0..1_250).map(|n| (TargetId::from_description(&format!("10.0.0.1:{n} tcp")), TargetState::Up.into())).collect()
     }
 
     #[test]
-    fn what_is_said_is_heard() {
-        let mut seen = many();
-        assert!(encode(&seen).keys().all(|key| key.starts_with(SEEN)), "what weighs as configured costs nothing");
-        seen.insert(TargetId(0), TargetState::Down.into());
-        seen.insert(TargetId(u64::MAX), TargetState::Down.into());
+    fn observations_round_trip() {
+        let mut observations = healthy_targets();
+        assert!(encode(&observations).keys().all(|key| key.starts_with(STATE_PREFIX)), "default weights were encoded");
+        observations.insert(TargetId(0), TargetState::Down.into());
+        observations.insert(TargetId(u64::MAX), TargetState::Down.into());
         let weights = [
             (WeightAdjustment::Absolute(0), 100),
             (WeightAdjustment::Absolute(u32::MAX), 100),
@@ -209,29 +206,36 @@ mod tests {
             (WeightAdjustment::Relative(i64::MIN), 1),
             (WeightAdjustment::Configured, 99),
         ];
-        for (id, (share, percent)) in (1..).zip(weights) {
-            seen.insert(TargetId(id), Observation { state: TargetState::Up, weight: ObservedWeight { adjustment: share, percent } });
+        for (id, (adjustment, percent)) in (1..).zip(weights) {
+            observations.insert(
+                TargetId(id),
+                Observation { state: TargetState::Up, weight: ObservedWeight { adjustment, percent } },
+            );
         }
-        assert_eq!(decode(&encode(&seen)), seen);
-        let weighs = ObservedWeight { adjustment: WeightAdjustment::Absolute(3), percent: 100 };
-        let down = BTreeMap::from([(TargetId(1), Observation { state: TargetState::Down, weight: weighs })]);
-        assert_eq!(decode(&encode(&down)), BTreeMap::from([(TargetId(1), TargetState::Down.into())]), "it weighs nothing now");
+        assert_eq!(decode(&encode(&observations)), observations);
+        let weight = ObservedWeight { adjustment: WeightAdjustment::Absolute(3), percent: 100 };
+        let down = BTreeMap::from([(TargetId(1), Observation { state: TargetState::Down, weight })]);
+        assert_eq!(
+            decode(&encode(&down)),
+            BTreeMap::from([(TargetId(1), TargetState::Down.into())]),
+            "a down target has a weight"
+        );
     }
 
     #[test]
-    fn one_change_changes_one_small_fact() {
-        let mut seen = many();
-        let before = encode(&seen);
-        let first = *seen.keys().next().unwrap();
-        seen.insert(first, TargetState::Down.into());
-        let after = encode(&seen);
+    fn one_change_affects_one_small_fact() {
+        let mut observations = healthy_targets();
+        let before = encode(&observations);
+        let first = *observations.keys().next().unwrap();
+        observations.insert(first, TargetState::Down.into());
+        let after = encode(&observations);
         let changed: Vec<&String> = after.iter().filter(|(key, fact)| before[*key] != **fact).map(|(_, f)| f).collect();
         assert_eq!(changed.len(), 1);
-        assert!(after.len() == 64 && after.values().all(|fact| (100..1_000).contains(&fact.len())), "even buckets");
+        assert!(after.len() == 64 && after.values().all(|fact| (100..1_000).contains(&fact.len())), "uneven buckets");
     }
 
     #[test]
-    fn what_cannot_be_read_is_left_out() {
+    fn malformed_entries_are_skipped() {
         let facts = [
             ("seen/00", "0000000000000001d000000000000000xu0000000000000002?0000000000000003ushort"),
             ("segment", "zz"),
@@ -242,18 +246,22 @@ mod tests {
             ("why/00", "short\n0000000000000001no\n\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}\u{fc}"),
         ];
         let facts = facts.map(|(key, fact)| (key.to_owned(), fact.to_owned())).into();
-        let said = BTreeMap::from([(TargetId(1), TargetState::Down.into()), (TargetId(3), TargetState::Up.into())]);
-        assert_eq!(decode(&facts), said);
+        let expected = BTreeMap::from([(TargetId(1), TargetState::Down.into()), (TargetId(3), TargetState::Up.into())]);
+        assert_eq!(decode(&facts), expected);
         assert_eq!(decode_reasons(&facts), BTreeMap::from([(TargetId(1), "no")]));
     }
 
     #[test]
-    fn a_reason_is_one_line_and_a_fact_holds_so_many() {
+    fn reasons_are_single_lines_of_bounded_size() {
         let long = "\u{fc}".repeat(80);
         let ids = || (0..1_000).map(TargetId);
         let facts = encode_reasons(ids().map(|id| (id, if id.0 == 0 { "a\nb" } else { long.as_str() })));
-        let read = decode_reasons(&facts);
-        assert_eq!((read[&TargetId(0)], read[&TargetId(1)]), ("a b", "\u{fc}".repeat(50).as_str()));
-        assert!(facts["why/00"].len() <= REASONS + REASON && read.len() > 50, "{}", read.len());
+        let decoded = decode_reasons(&facts);
+        assert_eq!((decoded[&TargetId(0)], decoded[&TargetId(1)]), ("a b", "\u{fc}".repeat(50).as_str()));
+        assert!(
+            facts["why/00"].len() <= MAX_BUCKET_BYTES + MAX_REASON_BYTES && decoded.len() > 50,
+            "{}",
+            decoded.len()
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! chitchat's transport over a wire that others have authenticated.
+//! Adapts an authenticated transport to chitchat's socket interface.
 
 use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
@@ -9,66 +9,67 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// How gossip reaches other members. Up to 64 KiB per message, in no order, and lost ones are not missed.
+/// Carries messages of up to 64 KiB between members. Messages may be lost or reordered.
 pub trait GossipTransport: Send + Sync + 'static {
-    /// Sends and forgets; must not block. What arrives goes to [`crate::Gossip::hear`] there.
+    /// Sends without blocking. The recipient passes the message to [`crate::Gossip::receive`].
     fn send(&self, to: NodeId, bytes: Vec<u8>);
 }
 
-/// A message as it came.
 pub(crate) struct Incoming {
     pub(crate) from: NodeId,
     pub(crate) bytes: Vec<u8>,
-    pub(crate) heard: Instant,
+    pub(crate) received_at: Instant,
 }
 
-/// Hands chitchat its one socket.
-pub(crate) struct OverWire {
-    socket: Mutex<Option<WireSocket>>,
+/// Provides the single socket that chitchat opens.
+pub(crate) struct TransportAdapter {
+    socket: Mutex<Option<SocketAdapter>>,
 }
 
-struct WireSocket {
-    wire: Arc<dyn GossipTransport>,
+struct SocketAdapter {
+    transport: Arc<dyn GossipTransport>,
     incoming: mpsc::Receiver<Incoming>,
-    /// How long a message may have waited here. What it asks for has come meanwhile, and would be sent again: on a machine that
-    /// does not keep up more and more.
-    fresh: Duration,
+    /// Older messages are dropped. Replying to them would resend data, which makes an overload worse.
+    max_age: Duration,
 }
 
-impl OverWire {
-    pub(crate) fn new(wire: Arc<dyn GossipTransport>, incoming: mpsc::Receiver<Incoming>, fresh: Duration) -> Self {
-        Self { socket: Mutex::new(Some(WireSocket { wire, incoming, fresh })) }
+impl TransportAdapter {
+    pub(crate) fn new(
+        transport: Arc<dyn GossipTransport>,
+        incoming: mpsc::Receiver<Incoming>,
+        max_age: Duration,
+    ) -> Self {
+        Self { socket: Mutex::new(Some(SocketAdapter { transport, incoming, max_age })) }
     }
 }
 
 #[async_trait]
-impl Transport for OverWire {
+impl Transport for TransportAdapter {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner).take();
-        Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("opened twice"))?))
+        Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("socket already opened"))?))
     }
 }
 
 #[async_trait]
-impl Socket for WireSocket {
+impl Socket for SocketAdapter {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        // Another address can only have come in a digest from a member that does not dress ids this way.
         if let Some(node) = node_at(to) {
-            self.wire.send(node, message.serialize_to_vec());
+            self.transport.send(node, message.serialize_to_vec());
         }
         Ok(())
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
-            // An error here ends chitchat for good, so only the end of the wire is one.
+            // Any error stops chitchat, so invalid messages are skipped instead.
             let next = self.incoming.recv().await;
-            let Incoming { from, bytes, heard } = next.ok_or_else(|| anyhow::anyhow!("the wire is gone"))?;
-            if heard.elapsed() > self.fresh {
-                tracing::debug!(%from, "gossip message that has waited for too long dropped");
+            let Incoming { from, bytes, received_at } = next.ok_or_else(|| anyhow::anyhow!("gossip has stopped"))?;
+            if received_at.elapsed() > self.max_age {
+                tracing::debug!(%from, "stale gossip message dropped");
                 continue;
             }
-            match read(&bytes) {
+            match decode(&bytes) {
                 Ok(message) => return Ok((address_of(from), message)),
                 Err(error) => tracing::debug!(%from, %error, "malformed gossip message dropped"),
             }
@@ -76,21 +77,21 @@ impl Socket for WireSocket {
     }
 }
 
-pub(crate) fn read(mut bytes: &[u8]) -> anyhow::Result<ChitchatMessage> {
+pub(crate) fn decode(mut bytes: &[u8]) -> anyhow::Result<ChitchatMessage> {
     let message = ChitchatMessage::deserialize(&mut bytes)?;
-    anyhow::ensure!(bytes.is_empty(), "{} bytes follow it", bytes.len());
+    anyhow::ensure!(bytes.is_empty(), "{} trailing bytes", bytes.len());
     Ok(message)
 }
 
-/// `fd` and the letters of `hamesh`: a private prefix that nothing is ever sent to.
+/// A unique local prefix: `fd` followed by "hamesh" in ASCII. No packet is ever sent to it.
 const PREFIX: u64 = 0xfd68_616d_6573_6800;
 
-/// A node id dressed as a socket address, for chitchat.
+/// chitchat identifies peers by address. Deriving it from the node ID keeps it stable when the real address changes.
 pub(crate) fn address_of(node: NodeId) -> SocketAddr {
     SocketAddr::new(Ipv6Addr::from((u128::from(PREFIX) << 64) | u128::from(node.0)).into(), 1)
 }
 
-/// The node id under the dress.
+/// The inverse of [`address_of`].
 pub(crate) fn node_at(address: SocketAddr) -> Option<NodeId> {
     let SocketAddr::V6(v6) = address else { return None };
     let [a, b, c, d, e, f, g, h, id @ ..] = v6.ip().octets();
@@ -102,27 +103,30 @@ pub(crate) fn node_at(address: SocketAddr) -> Option<NodeId> {
 mod tests {
     use super::*;
 
-    struct Nowhere;
+    struct NullTransport;
 
-    impl GossipTransport for Nowhere {
+    impl GossipTransport for NullTransport {
         fn send(&self, _: NodeId, _: Vec<u8>) {}
     }
 
     #[tokio::test]
-    async fn what_has_waited_for_longer_than_an_interval_is_not_answered() {
-        let (deliver, incoming) = mpsc::channel(2);
-        let fresh = Duration::from_secs(10);
-        let mut socket = OverWire::new(Arc::new(Nowhere), incoming, fresh).open(address_of(NodeId(1))).await.unwrap();
+    async fn stale_message_is_dropped() {
+        let (inbox, incoming) = mpsc::channel(2);
+        let max_age = Duration::from_secs(10);
+        let mut socket = TransportAdapter::new(Arc::new(NullTransport), incoming, max_age)
+            .open(address_of(NodeId(1)))
+            .await
+            .unwrap();
         let now = Instant::now();
-        for (id, heard) in [(2, now.checked_sub(2 * fresh).unwrap()), (3, now)] {
+        for (id, received_at) in [(2, now.checked_sub(2 * max_age).unwrap()), (3, now)] {
             let (from, bytes) = (NodeId(id), ChitchatMessage::BadCluster.serialize_to_vec());
-            deliver.try_send(Incoming { from, bytes, heard }).ok().unwrap();
+            inbox.try_send(Incoming { from, bytes, received_at }).ok().unwrap();
         }
         assert_eq!(socket.recv().await.unwrap().0, address_of(NodeId(3)));
     }
 
     #[test]
-    fn a_node_id_survives_its_dress() {
+    fn node_id_round_trips_through_address() {
         for id in [0, 1, 7, u64::MAX] {
             assert_eq!(node_at(address_of(NodeId(id))), Some(NodeId(id)));
         }
