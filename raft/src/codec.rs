@@ -1,46 +1,41 @@
-//! The one codec for wire and disk.
+//! The encoding of network messages and disk records: a version byte, then bincode with variable-length integers.
 //!
-//! A version byte, then bincode with variable-length integers. The version byte is outside bincode, which has no field
-//! names and would read an older layout as nonsense. Decoding is from slices only, within a limit, to the last byte:
-//! a length written by a hostile or broken peer allocates nothing.
-//!
-//! Two builds run together as long as their version bytes are the same. So, between two releases:
-//! - an enum that is encoded only gets variants at its end, and a struct nothing at all: bincode has no names to go by;
-//! - a new variant is answered with "malformed" by a build that does not know it. A question may be asked of anybody, and is asked
-//!   of another one then. A [`Command`](crate::command::Command) may not: a voter that cannot read an entry cannot append it. It is
-//!   proposed only when every member's gossip says a version that has it, so one release reads what the next one writes;
-//! - anything else is a new version byte, also what a command does: states that apply one log differently are two clusters. Such builds refuse each other's hellos, requests and files in words, keep nothing of them,
-//!   and the whole cluster is stopped for the upgrade.
+//! bincode identifies fields and variants by position. Builds with the same [`VERSION`] must interoperate, so:
+//! - Never change the fields of an encoded struct. Add enum variants only at the end.
+//! - Older builds reject a new variant as malformed. A request can be retried on another node, but every voter must
+//!   decode every [`Command`](crate::command::Command). Propose a new command only once all members support it.
+//! - Any other change, including a change to the effect of a command, needs a new version. Different versions reject
+//!   each other's messages and files, so that upgrade requires stopping the whole cluster.
 
 use bincode::{DefaultOptions, ErrorKind, Options};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-/// The layout that this build writes, and the only one it reads.
+/// The only format version that this build reads and writes.
 pub const VERSION: u8 = 5;
 
-/// Why bytes are not a value.
+/// An error from [`decode`].
 #[derive(Debug, Error)]
 pub enum DecodeError {
-    /// Not even a version byte.
-    #[error("no bytes at all")]
+    /// The input has no version byte.
+    #[error("empty input")]
     Empty,
-    /// Written by another version of hamesh.
-    #[error("layout version {found}, this hamesh reads {VERSION}")]
+    /// The input was written by an incompatible version of hamesh.
+    #[error("unsupported format version {found}, expected {VERSION}")]
     Version {
-        /// The version byte.
+        /// The version byte of the input.
         found: u8,
     },
-    /// More than the reader wants.
-    #[error("{length} bytes, or a length inside that says so; the limit is {limit}")]
+    /// The input, or a length prefix in it, exceeds the limit.
+    #[error("input of {length} bytes, or a length prefix in it, exceeds the limit of {limit}")]
     TooLong {
-        /// Of the bytes, version included.
+        /// The input length in bytes, including the version byte.
         length: usize,
-        /// The reader's.
+        /// The maximum length in bytes.
         limit: usize,
     },
-    /// The right version and no such value.
+    /// The input is not a valid encoding of the requested type.
     #[error("malformed: {0}")]
     Malformed(Box<ErrorKind>),
 }
@@ -48,18 +43,16 @@ pub enum DecodeError {
 /// Encodes `value`.
 ///
 /// # Panics
-/// If `T`'s own `Serialize` fails or it holds a sequence of unknown length. That is a fault of the type and not of the
-/// value: the first test that encodes the type finds it. Memory is the only other thing that could run out.
+/// If the `Serialize` implementation of `T` fails or produces a sequence of unknown length.
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     let mut bytes = vec![VERSION];
-    DefaultOptions::new().serialize_into(&mut bytes, value).expect("a Vec takes every byte of a serializable type");
+    DefaultOptions::new().serialize_into(&mut bytes, value).expect("the type is serializable with bincode");
     bytes
 }
 
-/// Decodes one value that fills `bytes` to the end.
+/// Decodes exactly one `T` from at most `limit` bytes.
 ///
-/// # Errors
-/// When the version is another, `bytes` is longer than `limit` or claims to be, or it is not exactly one `T`.
+/// The input may be untrusted: a forged length prefix does not cause a large allocation.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, DecodeError> {
     let (&found, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
     if found != VERSION {
@@ -86,10 +79,10 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, Deco
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, GroupDefinition, Family, GateId, SessionId};
+    use crate::command::{Command, Family, GateId, GroupDefinition, SessionId};
     use proptest::prelude::*;
 
-    type Shape = (String, Vec<(u64, Option<Vec<u8>>)>);
+    type Nested = (String, Vec<(u64, Option<Vec<u8>>)>);
 
     fn sample() -> Command {
         Command::DeclareCandidacy {
@@ -102,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_is_decoded_again() {
+    fn values_round_trip() {
         let bytes = encode(&sample());
         assert_eq!(bytes[0], VERSION);
         assert_eq!(decode::<Command>(&bytes, bytes.len()).unwrap(), sample());
@@ -111,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_named_in_the_error() {
+    fn version_mismatch_is_reported() {
         let mut bytes = encode(&sample());
         bytes[0] = 9;
         assert!(matches!(decode::<Command>(&bytes, 1024), Err(DecodeError::Version { found: 9 })));
@@ -119,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_byte_too_many_or_too_few_is_refused() {
+    fn trailing_or_missing_byte_is_rejected() {
         let mut bytes = encode(&sample());
         bytes.push(0);
         let error = decode::<Command>(&bytes, 1024).unwrap_err();
@@ -129,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hostile_length_is_refused_without_allocating_it() {
+    fn huge_length_prefix_is_rejected_without_allocating() {
         let mut bytes = vec![VERSION, 253]; // 253: eight bytes of length follow
         bytes.extend((1u64 << 40).to_le_bytes());
         for error in [decode::<String>(&bytes, 1024).unwrap_err(), decode::<Vec<u8>>(&bytes, 1024).unwrap_err()] {
@@ -138,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn more_bytes_than_the_limit_are_not_looked_at() {
+    fn input_over_limit_is_rejected() {
         let bytes = encode(&"x".repeat(100));
         let error = decode::<String>(&bytes, 50).unwrap_err();
         assert!(matches!(error, DecodeError::TooLong { length: 102, limit: 50 }), "{error}");
@@ -146,12 +139,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_give_a_value_or_an_error(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_input_does_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             if let Some(first) = bytes.first_mut() {
                 *first = VERSION;
             }
-            if let Ok(value) = decode::<Shape>(&bytes, 1024) {
-                prop_assert_eq!(decode::<Shape>(&encode(&value), 1024).unwrap(), value);
+            if let Ok(value) = decode::<Nested>(&bytes, 1024) {
+                prop_assert_eq!(decode::<Nested>(&encode(&value), 1024).unwrap(), value);
             }
         }
     }

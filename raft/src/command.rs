@@ -1,70 +1,76 @@
-//! What the cluster can be told: the entries of the replicated log, and the names in them.
+//! The commands of the replicated log, and the identifiers that they use.
 //!
-//! A command is applied by [`crate::state::State::apply`], which reads the entry and the replicated state and
-//! nothing else, so every node comes to the same result.
+//! [`crate::state::State::apply`] defines the effect of each command.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// A node of the cluster. Given by the cluster, never reused: a disk that was lost comes back as a new node.
+/// Identifies a node. Never reused: a machine that loses its disk joins again with a new ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
-/// A session: one run of hamesh on a node, the holder of leases. Its id is the log index of its `Open`.
+/// Identifies a lease session by the log index of its [`Command::OpenSession`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
 /// The name of a VIP group, as in `[vip.NAME]`.
 pub type GroupName = String;
 
-/// The fencing token of a grant. Per VIP group it only grows: over restarts, snapshots and forced recovery.
+/// Identifies a grant. The tokens of a VIP group only increase, also across restarts and forced recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FencingToken {
-    /// The lineage's counter, raised by every forced recovery.
+    /// The [`ClusterEpoch::counter`] at the time of the grant.
     pub epoch: u32,
-    /// The log index of the entry that granted.
+    /// The log index of the grant.
     pub index: u64,
 }
 
-/// Which line of history a cluster is on. Equal counters with different ids refuse each other.
+impl FencingToken {
+    /// Returns the token as one increasing number: the log index, plus 10^12 for each epoch after the first.
+    pub fn as_u64(self) -> u64 {
+        u64::from(self.epoch.saturating_sub(1)) * 1_000_000_000_000 + self.index
+    }
+}
+
+/// Separates the histories before and after a forced recovery. Nodes in different epochs do not connect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterEpoch {
-    /// Raised by every forced recovery; 1 at the beginning.
+    /// Starts at 1 and increases with each forced recovery.
     pub counter: u32,
-    /// Random, drawn together with the counter.
+    /// A random value that distinguishes independent recoveries with the same counter.
     pub id: u64,
 }
 
-/// The random 128-bit name of a cluster.
+/// The random identifier of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u128);
 
-/// The random 128-bit name of a gate. It is kept in the gate itself, so it lives exactly as long as the gate.
+/// The random identifier of a gate. It is stored in the nftables ruleset, so it has the same lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GateId(pub u128);
 
-/// One leadership of the Raft group. The term alone does not name one: two nodes can lead in one term.
+/// One period of Raft leadership. It includes the node because openraft allows successive leaders in one term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Leadership {
-    /// Raft's term.
+    /// The Raft term.
     pub term: u64,
     /// The leader.
     pub node: NodeId,
 }
 
-/// What a node may do.
+/// The role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Can hold VIPs.
     Director,
-    /// Votes only, needs no privilege.
+    /// Votes but holds no VIPs, and needs no privileges.
     Witness,
 }
 
-/// An address family of VIPs.
+/// An IP address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Family {
     /// IPv4.
@@ -74,10 +80,10 @@ pub enum Family {
 }
 
 impl Family {
-    /// Both.
+    /// Both families.
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
-    /// That of an address.
+    /// Returns the family of `address`.
     pub const fn of(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(_) => Self::V4,
@@ -86,14 +92,14 @@ impl Family {
     }
 }
 
-/// What a VIP group is on the LAN. Two nodes that differ here never hold the group beside each other.
+/// The virtual router and addresses of a VIP group, as configured on one node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupDefinition {
-    /// Of the VRRP virtual router.
+    /// The address family of the virtual router.
     pub family: Family,
     /// The virtual router's id, 1 to 255 (RFC 9568 section 5.2.3).
     pub vrid: u8,
-    /// The VIPs, sorted: their order means nothing here.
+    /// The VIPs, sorted.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -105,219 +111,220 @@ impl GroupDefinition {
     }
 }
 
-/// A wall-clock time: the span since the Unix epoch. Used for certificates and invitations, never for leases.
+/// Time since the Unix epoch. Used for certificates and invitations, never for leases.
 pub type WallTime = Duration;
 
-/// One invitation's public name; the secret beside it in the join string is known to its bearer only.
+/// The public identifier of an invitation. A join token contains it together with the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct InvitationId(pub u64);
 
-/// What a node says of itself when it joins.
+/// A node that is being added to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NewMember {
-    /// Unique in the cluster.
+    /// The node name, unique in the cluster.
     pub name: String,
-    /// Must be the role that the invitation names.
+    /// Must match the role of the invitation.
     pub role: Role,
-    /// Where it stands; voters are spread over racks.
+    /// The failure domain. Voters are spread across racks.
     pub rack: String,
-    /// Where its mesh endpoint listens.
+    /// The address of the mesh endpoint.
     pub address: SocketAddr,
-    /// SHA-256 of its public key (SubjectPublicKeyInfo, DER).
+    /// SHA-256 of the node's public key (SubjectPublicKeyInfo, DER).
     pub key: [u8; 32],
 }
 
-/// An entry of the replicated log.
+/// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Command {
-    /// The first entry: the cluster exists, with one node.
+    /// Creates the cluster with one member.
     Bootstrap {
-        /// The cluster's random name.
+        /// The cluster ID.
         cluster: ClusterId,
-        /// The cluster's name for people.
+        /// The display name of the cluster.
         name: String,
-        /// The first lineage.
+        /// The initial epoch.
         epoch: ClusterEpoch,
-        /// The founding node; it gets id 1.
+        /// Receives node ID 1.
         first_member: NewMember,
     },
-    /// An invitation may be used once, until it expires.
+    /// Creates a single-use invitation.
     Invite {
-        /// Its public name.
+        /// The invitation ID.
         id: InvitationId,
         /// SHA-256 of the secret.
         secret_hash: [u8; 32],
-        /// What it admits.
+        /// The role of the invited node.
         role: Role,
-        /// When it ends.
+        /// The expiry time.
         expires_at: WallTime,
     },
-    /// Uses an invitation and allots a node id.
+    /// Consumes an invitation and assigns a node ID.
     Join {
-        /// The invitation, checked against its secret by the proposer.
+        /// The proposer has already verified the secret of this invitation.
         invitation: InvitationId,
-        /// Who joins.
+        /// The joining node.
         member: NewMember,
         /// The proposer's wall clock.
         at: WallTime,
     },
-    /// A node has started: its incarnation must be greater than the last one.
+    /// Records a start of the daemon on a node.
     Register {
-        /// Who.
+        /// The node that started.
         node: NodeId,
-        /// Counted on its own disk, one more for every start.
+        /// The node's start counter. Must be greater than the registered value.
         incarnation: u64,
-        /// Its rack, now.
+        /// The current rack.
         rack: String,
-        /// Where its mesh endpoint listens, now.
+        /// The current address of the mesh endpoint.
         address: SocketAddr,
     },
-    /// A session begins.
+    /// Opens a session, under which a director holds its leases.
     OpenSession {
-        /// Whose.
+        /// The director.
         node: NodeId,
-        /// The incarnation that opens it; must be the registered one.
+        /// Must equal the registered incarnation.
         incarnation: u64,
-        /// Counted by the process, one more for every `Open` it sends: one that was delayed never supersedes the
-        /// session that a later one opened.
+        /// Increases with each request of the process, so that a delayed request cannot replace a newer session.
         attempt: u64,
-        /// L: how long a promise lets the holder act. Constant for the session (H2).
+        /// How long the holder may serve after sending a renewal that a quorum acknowledges.
         ttl: Duration,
-        /// Lg: how long the voters wait before they call it over. Constant for the session (H2).
+        /// How long after an acknowledgement a voter prevents expiry. At least `ttl`.
         promise: Duration,
-        /// The gate that ends it.
+        /// The gate that enforces the session's leases.
         gate: GateId,
-        /// The gate of the same node's older session, which this process has found and shut in the kernel: that
-        /// session is superseded at once. Otherwise both coexist until Fence and ages end the older (H7).
+        /// A gate that this process has closed. The node's older sessions on that gate end immediately.
+        /// Sessions on other gates remain until they are fenced and expire.
         closed_gate: Option<GateId>,
     },
-    /// A session ends by its own will, after it has unclaimed everything.
+    /// Ends a session that has stopped serving all its groups.
     CloseSession {
-        /// Which.
+        /// The session.
         sid: SessionId,
-        /// Who gets what it held.
+        /// The next holders of its groups.
         grants: Vec<(GroupName, SessionId)>,
     },
-    /// A session is willing to hold a group.
+    /// Makes a session a candidate for a group, or updates its candidacy.
     DeclareCandidacy {
-        /// Which session.
+        /// The session.
         sid: SessionId,
         /// The group.
         group: GroupName,
-        /// The group as this node's configuration describes it (H11).
+        /// The group as configured on the candidate's node.
         definition: GroupDefinition,
-        /// Effective VRRP priority; 0: as a holder it asks to be relieved.
+        /// The effective VRRP priority. A holder uses 0 to request a transfer to another node.
         priority: u8,
-        /// False: it takes the group when it is free and never asks a living holder for it.
+        /// Whether the candidate may preempt a holder with a lower priority.
         preempt: bool,
     },
-    /// A session is no longer willing to be granted a group. What it holds it keeps until it releases.
+    /// Ends a candidacy. A holder keeps the group until it releases it.
     WithdrawCandidacy {
-        /// Which session.
+        /// The session.
         sid: SessionId,
         /// The group.
         group: GroupName,
     },
-    /// The holder gives a group up, after its gate is shut for it. Withdraws its candidacy too (V4), unless it is its own
-    /// successor, which then goes on with a newer token.
+    /// Releases a group after its gate has closed, and withdraws the session's candidacy.
+    ///
+    /// If `to` is the holder itself, it remains a candidate and receives a new token.
     Release {
         /// The group.
         group: GroupName,
         /// The grant that ends.
         token: FencingToken,
-        /// The next holder, named by the leader.
+        /// The next holder, chosen by the leader.
         to: Option<SessionId>,
     },
-    /// What a session is to give up, and who has each group after it. The heir may act as soon as the holder says that its gate is
-    /// shut: nothing else is waited for while nobody answers.
+    /// Names the successors for a planned move.
+    ///
+    /// A successor may serve as soon as the holder reports its gate closed, so the outage includes no Raft commit.
     PrepareTransfer {
-        /// Whose.
+        /// The current holder.
         sid: SessionId,
-        /// The groups and their heirs, named by the leader; none yet: everything that the session holds.
+        /// The successor for each group. The leader expands an empty list to all groups of the session.
         successors: Vec<(GroupName, SessionId)>,
     },
-    /// The holder of a group describes it otherwise from now on, and keeps it. Its gate is shut for the addresses that go; for those
-    /// that come it is opened after this.
+    /// Changes the addresses of a group without moving it.
+    ///
+    /// The holder closes the gate for removed addresses before this command, and opens it for new ones afterwards.
     Amend {
         /// The group.
         group: GroupName,
-        /// The entry that the holder stands on: one that comes late, or twice, is void.
+        /// Must equal [`crate::state::Grant::since`], so that a delayed or duplicate command has no effect.
         since: u64,
         /// The group with its new addresses.
         definition: GroupDefinition,
     },
-    /// No voter that has applied this acks the session again.
+    /// Stops voters from acknowledging the renewals of a session.
     Fence {
-        /// Which.
+        /// The session.
         sid: SessionId,
     },
-    /// A fenced session is over. Counts only in the leadership that measured it.
+    /// Ends a fenced session whose lease has run out.
     Expire {
-        /// Which.
+        /// The session.
         sid: SessionId,
-        /// The leadership that measured the ages.
+        /// The leadership that verified the expiry. The command is refused if another leadership appends it.
         measured_by: Leadership,
-        /// Who gets what it held.
+        /// The next holders of the session's groups.
         grants: Vec<(GroupName, SessionId)>,
     },
-    /// Free groups get holders: after a failure a thousand, which are to cost no more than one.
+    /// Grants a batch of groups that have no holder.
     Grant {
         /// The groups and their holders.
         grants: Vec<(GroupName, SessionId)>,
     },
-    /// Somebody moves a group: this node comes before every other, whatever their priorities, until it loses the group.
-    /// `None` ends that.
+    /// Prefers a node for a group regardless of priorities, until the node is drained or its candidacy ends.
     Pin {
         /// The group.
         group: GroupName,
-        /// Where it is to be.
+        /// The preferred node, or `None` to unpin.
         node: Option<NodeId>,
     },
-    /// Somebody takes a node out of service, or back: a drained one is granted nothing, and what it holds leaves it.
+    /// Drains or undrains a node. A drained node receives no grants, and the leader moves its groups away.
     Drain {
-        /// Which.
+        /// The node.
         node: NodeId,
-        /// Out, or back.
+        /// True to drain, false to undrain.
         drained: bool,
     },
-    /// Somebody takes a node out of the cluster for good. Its name and address are free; its id is not used again.
+    /// Removes a member permanently. Its name and address can be reused.
     Remove {
-        /// Which.
+        /// The member.
         node: NodeId,
     },
-    /// Somebody orders of a server what no file says. `None` ends that.
+    /// Sets or clears an operator's override for a real server.
     OverrideRealServer {
-        /// The service, by its name in the configuration.
+        /// The name of the service in the configuration.
         service: String,
-        /// Where the server listens.
+        /// The address of the real server.
         server: SocketAddr,
-        /// What it is to do.
+        /// The override, or `None` to clear it.
         setting: Option<RealServerOverride>,
     },
 }
 
-/// What people order of a server of a service.
+/// An operator's override of the configuration of a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RealServerOverride {
-    /// This share instead of its own.
+    /// Replaces the configured weight.
     Weight(u32),
-    /// No new connections, and the time to end for those it has.
+    /// Stops new connections and lets existing ones finish.
     Drain,
-    /// Out, at once.
+    /// Removes the server immediately.
     Disable,
 }
 
-/// What applying a command came to.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Done.
+    /// The command succeeded.
     Done,
-    /// `Join`: the id of the new node.
+    /// `Bootstrap` or `Join` added this node.
     Joined(NodeId),
-    /// `Open`: the id of the new session.
+    /// `OpenSession` opened this session.
     Opened(SessionId),
-    /// Nothing changed, and why, in words for people.
+    /// The state is unchanged. Contains the text of the [`crate::state::CommandError`].
     Refused(String),
 }
 

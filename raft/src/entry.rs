@@ -1,51 +1,50 @@
-//! What stands in the log, in our own words: on disk, on the wire and towards an observer.
+//! Log entries, votes and snapshots, as they are stored and sent.
 
 use crate::command::{Command, Leadership};
 use crate::membership::Membership;
 use crate::state::State;
 use serde::{Deserialize, Serialize};
-use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// A place in the log: the entry that `by` put at `index`. Two logs that share a position share all before it.
+/// Identifies a log entry. Two logs that contain the same ID are identical up to that entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogId {
     /// The leadership that wrote the entry.
     pub leadership: Leadership,
-    /// Counted from 0.
+    /// The log index, starting at 0.
     pub index: u64,
 }
 
-/// An entry of the log.
+/// An entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
-    /// Its place in the log, counted from 0.
+    /// The log index, starting at 0.
     pub index: u64,
-    /// The leadership that wrote it.
+    /// The leadership that wrote the entry.
     pub leadership: Leadership,
-    /// What it says.
+    /// The content.
     pub payload: EntryPayload,
 }
 
-/// What an entry says.
+/// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryPayload {
-    /// Nothing: a new leader finds out with it what is committed.
+    /// The no-op that a new leader appends to commit the entries of earlier leaders.
     Blank,
-    /// Something for [`State::apply`].
+    /// A command for [`State::apply`].
     Command(Arc<Command>),
-    /// Who votes from here on.
+    /// A change of voters or learners.
     Membership(Membership),
 }
 
-/// The vote of this node: for whom, and whether that one is known to lead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A Raft vote. It is `committed` once a quorum has granted it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Serialize, Deserialize)]
 pub(crate) struct Vote {
     pub(crate) leadership: Leadership,
     pub(crate) committed: bool,
 }
 
-/// The state after `last`, in place of the entries up to it.
+/// The state after applying the log up to and including `last`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     pub(crate) last: Option<LogId>,
@@ -54,15 +53,8 @@ pub(crate) struct Snapshot {
 }
 
 impl LogEntry {
-    /// Where it stands.
+    /// Returns the ID of this entry.
     pub fn log_id(&self) -> LogId {
         LogId { leadership: self.leadership, index: self.index }
-    }
-}
-
-impl PartialOrd for Vote {
-    /// A later leadership is greater; of the same one, the won ballot.
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some((self.leadership, self.committed).cmp(&(other.leadership, other.committed)))
     }
 }

@@ -1,34 +1,32 @@
-//! The replicated state of a hamesh cluster and the Raft group that keeps it.
+//! The replicated state of a hamesh cluster, and the Raft node that maintains it.
 //!
-//! | module | is |
-//! |---|---|
-//! | [`command`], [`membership`], [`entry`], [`state`] | the words and the pure state machine |
-//! | [`voters`] | who should vote |
-//! | [`codec`] | the one codec for wire and disk |
-//! | [`store`] | log, vote, snapshot and identity on disk |
-//! | [`raft`] | the Raft group, as the rest of hamesh uses it |
+//! [`codec`], [`command`], [`membership`], [`state`] and [`voters`] perform no I/O. [`Raft`] replicates the state with
+//! openraft and persists it in a [`Store`].
 //!
-//! openraft does the consensus. None of its types leaves this crate, and none is ever written to disk or wire: a
-//! later openraft may lay its types out differently, a cluster's disks and its half-upgraded members may not.
+//! openraft's types are never exported, stored or sent, so upgrading openraft cannot change a disk or wire format.
+
+mod adapter;
 pub mod codec;
 pub mod command;
+mod config;
 pub mod entry;
-mod group;
+mod error;
 pub mod membership;
-mod network;
-pub mod raft;
-mod standing;
+mod node;
+mod observer;
+mod rpc;
 pub mod state;
+mod status;
 pub mod store;
 pub mod voters;
 
-pub use entry::{LogEntry, EntryPayload};
-pub use network::{MAX_COMMAND, MAX_MESSAGE, validate_message};
-pub use raft::{
-    Applied, MembershipChangeError, BootstrapError, LogObserver, RaftTransport, ProposeError, Raft, ServeError, StartError, Stopped, Timing,
-    Unreachable, ClusterView,
-};
-pub use standing::{FollowerProgress, RaftStatus};
+pub use config::Timing;
+pub use entry::{EntryPayload, LogEntry};
+pub use error::{BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped};
+pub use node::{Applied, Raft};
+pub use observer::{ClusterView, LogObserver};
+pub use rpc::{MAX_COMMAND, MAX_MESSAGE, RaftTransport, Unreachable, validate_message};
+pub use status::{RaftStatus, ReplicationStatus};
 pub use store::{Store, StoreError};
 
 #[cfg(test)]

@@ -1,50 +1,52 @@
-//! Who votes, and what a quorum is, in one or two sets of voters.
+//! The voters and learners of the Raft group, and quorum calculations.
 
 use crate::command::{Leadership, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The voters in force from one log entry on. Two halves while the voters change (Raft's joint consensus).
+/// The voters and learners, as set by one log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Membership {
-    /// The leadership that wrote the entry; with `index` it names the membership.
+    /// The leadership that wrote the entry.
     pub leadership: Leadership,
     /// The log index of the entry.
     pub index: u64,
-    /// One set of voters, or two while they change.
+    /// One set of voters, or the old and the new set during a change (joint consensus).
     pub voter_sets: Vec<BTreeSet<NodeId>>,
     /// Members that replicate and do not vote.
     pub learners: BTreeSet<NodeId>,
 }
 
 impl Membership {
-    /// Every node that votes in either half.
+    /// Returns the union of the voter sets.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         self.voter_sets.iter().flatten().copied().collect()
     }
 
-    /// Voters and learners.
+    /// Returns the voters and learners.
     pub fn members(&self) -> BTreeSet<NodeId> {
         self.voters().union(&self.learners).copied().collect()
     }
 
     /// Whether `node` votes.
     pub fn is_voter(&self, node: NodeId) -> bool {
-        self.voter_sets.iter().any(|half| half.contains(&node))
+        self.voter_sets.iter().any(|set| set.contains(&node))
     }
 
-    /// Whether `nodes` hold a majority of every half. Nobody is a quorum of no voters.
+    /// Whether `nodes` contains a majority of every voter set. False if there are no voters.
     pub fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        !self.voter_sets.is_empty() && self.voter_sets.iter().all(|half| half.intersection(nodes).count() * 2 > half.len())
+        !self.voter_sets.is_empty() && self.voter_sets.iter().all(|set| set.intersection(nodes).count() * 2 > set.len())
     }
 
-    /// Whether `nodes` meet every majority of each half by itself. While the voters change that is more than
-    /// [`Self::meets_every_quorum`]: it also meets the quorums of a change to or from either half, whoever wrote it.
+    /// Whether `nodes` intersects every majority of each voter set.
+    ///
+    /// In a joint membership this is stronger than [`Self::intersects_every_quorum`]: it also covers the quorums of
+    /// any change to or from either set.
     pub fn intersects_every_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        !self.voter_sets.is_empty() && self.voter_sets.iter().all(|half| half.difference(nodes).count() * 2 <= half.len())
+        !self.voter_sets.is_empty() && self.voter_sets.iter().all(|set| set.difference(nodes).count() * 2 <= set.len())
     }
 
-    /// Whether `nodes` meet every quorum: the voters outside them cannot form one.
+    /// Whether the voters outside `nodes` are too few to form a quorum.
     pub fn intersects_every_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let rest: BTreeSet<NodeId> = self.voters().difference(nodes).copied().collect();
         !self.voter_sets.is_empty() && !self.is_quorum(&rest)
@@ -60,21 +62,21 @@ mod tests {
     }
 
     #[test]
-    fn a_joint_membership_needs_both_halves() {
-        let m = Membership { voter_sets: vec![set(&[1, 2, 3]), set(&[3, 4, 5])], ..Default::default() };
-        assert!(m.is_quorum(&set(&[1, 3, 4])));
-        assert!(!m.is_quorum(&set(&[1, 2, 3])), "one of the new half is no majority of it");
-        assert!(m.intersects_every_quorum(&set(&[1, 2])), "no quorum without a majority of the old half");
-        assert!(!m.intersects_every_quorum(&set(&[1, 4])));
-        assert!(!m.intersects_every_majority(&set(&[1, 2])), "4 and 5 are a majority of the new half");
-        assert!(m.intersects_every_majority(&set(&[1, 3, 4])));
+    fn joint_quorum_needs_majority_of_both_sets() {
+        let membership = Membership { voter_sets: vec![set(&[1, 2, 3]), set(&[3, 4, 5])], ..Default::default() };
+        assert!(membership.is_quorum(&set(&[1, 3, 4])));
+        assert!(!membership.is_quorum(&set(&[1, 2, 3])), "3 is not a majority of the new set");
+        assert!(membership.intersects_every_quorum(&set(&[1, 2])), "a quorum needs a majority of the old set");
+        assert!(!membership.intersects_every_quorum(&set(&[1, 4])));
+        assert!(!membership.intersects_every_majority(&set(&[1, 2])), "4 and 5 are a majority of the new set");
+        assert!(membership.intersects_every_majority(&set(&[1, 3, 4])));
     }
 
     #[test]
-    fn no_voters_are_no_quorum() {
-        let m = Membership::default();
-        assert!(!m.is_quorum(&set(&[])));
-        assert!(!m.intersects_every_quorum(&set(&[1])));
-        assert!(!m.intersects_every_majority(&set(&[1])));
+    fn empty_membership_has_no_quorum() {
+        let membership = Membership::default();
+        assert!(!membership.is_quorum(&set(&[])));
+        assert!(!membership.intersects_every_quorum(&set(&[1])));
+        assert!(!membership.intersects_every_majority(&set(&[1])));
     }
 }

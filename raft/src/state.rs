@@ -1,206 +1,216 @@
-//! The replicated state: who is a member, which sessions live, who may hold which VIP group.
+//! The replicated state: members, sessions, and the holder of each VIP group.
 //!
-//! [`State::apply`] reads the entry and this state and nothing else: no clock, no configuration, no gossip (H12). Whoever
-//! gets a group is named by the entry; `apply` only checks that the name still may have it.
+//! [`State::apply`] is deterministic: it reads no clock, configuration or gossip. The leader chooses each new holder
+//! and names it in the command. `apply` only checks that the choice is still valid.
 
-mod heirs;
-mod orders;
+mod error;
+
+pub use error::CommandError;
 
 use crate::command::{
-    NewMember, ClusterId, Command, GroupDefinition, GateId, GroupName, InvitationId, Leadership, ClusterEpoch, NodeId, Outcome,
-    Role, RealServerOverride, SessionId, FencingToken, WallTime,
+    ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName, InvitationId, Leadership,
+    NewMember, NodeId, Outcome, RealServerOverride, Role, SessionId, WallTime,
 };
-use heirs::pass_on;
-use orders::leave;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Invitations that ended longer ago than this are forgotten at the next join.
-const INVITATION_MEMORY: Duration = Duration::from_secs(7 * 24 * 3600);
+type Result<T = Outcome> = std::result::Result<T, CommandError>;
 
-/// What the whole cluster agrees on.
+/// A join deletes the invitations that expired longer ago than this.
+const INVITATION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The state that Raft replicates to all members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct State {
-    /// `None` until the first entry.
+    /// `None` until [`Command::Bootstrap`] is applied.
     pub cluster: Option<Cluster>,
-    /// Every node that was admitted and not removed.
+    /// The current members.
     pub members: BTreeMap<NodeId, Member>,
-    /// Who may join.
+    /// The invitations, including used and recently expired ones.
     pub invitations: BTreeMap<InvitationId, Invitation>,
-    /// The sessions that may hold groups, or are fenced and not yet expired.
+    /// The open sessions, including fenced sessions that have not expired yet.
     pub sessions: BTreeMap<SessionId, Session>,
-    /// The VIP groups that have a holder or a candidate. States share those that no entry between them has changed.
+    /// The VIP groups that have a holder or a candidate. Successive states share unchanged groups.
     pub groups: BTreeMap<GroupName, Arc<Group>>,
-    /// What people have ordered of servers, by the names of their services.
+    /// Operator overrides, by service name and real server address.
     pub server_overrides: BTreeMap<(String, SocketAddr), RealServerOverride>,
     last_node: u64,
 }
 
-/// The cluster itself.
+/// The identity of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Random name.
+    /// The random ID.
     pub id: ClusterId,
-    /// Name for people.
+    /// The display name.
     pub name: String,
-    /// Which line of history this is.
+    /// The current epoch.
     pub epoch: ClusterEpoch,
 }
 
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// Unique.
+    /// The node name, unique in the cluster.
     pub name: String,
-    /// What it may do.
+    /// Director or witness.
     pub role: Role,
-    /// Where it stands.
+    /// The failure domain.
     pub rack: String,
-    /// Where its mesh endpoint listens.
+    /// The address of the mesh endpoint.
     pub address: SocketAddr,
-    /// SHA-256 of its public key.
+    /// SHA-256 of the node's public key.
     pub key: [u8; 32],
-    /// Of its latest start; 0 before the first.
+    /// The last registered start counter, or 0 before the first start.
     pub incarnation: u64,
-    /// Of its latest `Open` in that incarnation.
+    /// The attempt number of the last session that this incarnation opened.
     attempt: u64,
-    /// Out of service, by somebody's order.
+    /// Whether an operator has taken the node out of service.
     pub drained: bool,
 }
 
-/// A way in, for one node.
+/// Permission for one node to join.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Invitation {
     /// SHA-256 of the secret.
     pub secret_hash: [u8; 32],
-    /// What it admits.
+    /// The role of the invited node.
     pub role: Role,
-    /// When it ends.
+    /// The expiry time.
     pub expires_at: WallTime,
-    /// Who used it.
+    /// The node that joined with this invitation.
     pub used_by: Option<NodeId>,
 }
 
-/// A holder of leases.
+/// A director's lease session. One renewal extends the leases of all its groups.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Session {
-    /// Whose.
+    /// The director.
     pub node: NodeId,
-    /// That opened it.
+    /// The incarnation that opened the session.
     pub incarnation: u64,
-    /// Which of the process's `Open`s it was.
+    /// The attempt number from [`Command::OpenSession`].
     pub attempt: u64,
-    /// L.
+    /// The lease duration.
     pub ttl: Duration,
-    /// Lg.
+    /// How long after an acknowledgement a voter prevents expiry.
     pub promise: Duration,
-    /// The gate that ends it.
+    /// The gate that enforces the session's leases.
     pub gate: GateId,
-    /// The log index of the first Fence: no voter that applied it acks this session again.
+    /// The log index of the first [`Command::Fence`] for this session.
     pub fenced: Option<u64>,
 }
 
 /// A VIP group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Group {
-    /// Who may act for it, and as what.
+    /// The current grant.
     pub holder: Option<Grant>,
-    /// Who has it next: when the holder cedes it, gives it up or is over.
+    /// The grant that takes effect when the holder transfers or releases the group, or its session ends.
     pub successor: Option<Grant>,
-    /// Who is willing to be granted it, the holder among them.
+    /// The sessions that can serve the group, normally including the holder.
     pub candidates: BTreeMap<SessionId, Candidate>,
-    /// The node that comes before every other, by somebody's order, until it loses the group.
+    /// The preferred node; see [`Command::Pin`].
     pub pinned: Option<NodeId>,
 }
 
-/// The grant of a group.
+/// The assignment of a group to a session.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Grant {
     /// The session.
     pub sid: SessionId,
-    /// The grant.
+    /// The fencing token.
     pub token: FencingToken,
-    /// The entry that it stands on: the one that granted, what ended the holder that it was the heir of, or the latest that amended
-    /// the definition.
+    /// The log index of the last change: the grant itself, the promotion from successor to holder, or an amendment.
     pub since: u64,
-    /// The group as the holder had described it then.
+    /// The virtual router and the addresses that the grant covers.
     pub definition: GroupDefinition,
 }
 
-/// A session's wish to hold a group.
+/// A session's candidacy for a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Candidate {
-    /// The group as this node describes it.
+    /// The group as configured on the candidate's node.
     pub definition: GroupDefinition,
-    /// Effective VRRP priority; 0: as a holder it asks to be relieved.
+    /// The effective VRRP priority. A holder uses 0 to request a transfer to another node.
     pub priority: u8,
-    /// Whether it may ask a living holder of lower priority to move.
+    /// Whether the candidate may preempt a holder with a lower priority.
     pub preempt: bool,
 }
 
 impl State {
-    /// Applies the entry at `index`, written by the leadership `by`.
-    pub fn apply(&mut self, index: u64, by: Leadership, command: &Command) -> Outcome {
-        let done = match command {
-            Command::Bootstrap { cluster, name, epoch: lineage, first_member: founder } => self.found(*cluster, name, *lineage, founder),
+    /// Applies the command that `leadership` appended at log index `index`.
+    pub fn apply(&mut self, index: u64, leadership: Leadership, command: &Command) -> Outcome {
+        let result = match command {
+            Command::Bootstrap { cluster, name, epoch, first_member } => {
+                self.bootstrap(*cluster, name, *epoch, first_member)
+            }
             Command::Invite { id, secret_hash, role, expires_at } => self.invite(
                 *id,
                 Invitation { secret_hash: *secret_hash, role: *role, expires_at: *expires_at, used_by: None },
             ),
-            Command::Join { invitation, member: applicant, at } => self.join(*invitation, applicant, *at),
+            Command::Join { invitation, member, at } => self.join(*invitation, member, *at),
             Command::Register { node, incarnation, rack, address } => {
                 self.register(*node, *incarnation, rack, *address)
             }
-            Command::OpenSession { node, incarnation, attempt, ttl, promise, gate, closed_gate: shut } => {
+            Command::OpenSession { node, incarnation, attempt, ttl, promise, gate, closed_gate } => {
                 let (node, incarnation, attempt) = (*node, *incarnation, *attempt);
                 let (ttl, promise, gate) = (*ttl, *promise, *gate);
-                self.open(SessionId(index), Session { node, incarnation, attempt, ttl, promise, gate, fenced: None }, *shut)
+                self.open_session(
+                    SessionId(index),
+                    Session { node, incarnation, attempt, ttl, promise, gate, fenced: None },
+                    *closed_gate,
+                )
             }
-            Command::CloseSession { sid, grants } => self.end(*sid, index).map(|()| self.grant_all(grants, index)),
-            Command::DeclareCandidacy { sid, group, definition, priority, preempt } => self.stand(
+            Command::CloseSession { sid, grants } => {
+                self.end_session(*sid, index).map(|()| self.grant_if_possible(grants, index))
+            }
+            Command::DeclareCandidacy { sid, group, definition, priority, preempt } => self.declare_candidacy(
                 *sid,
                 group,
                 Candidate { definition: definition.clone(), priority: *priority, preempt: *preempt },
             ),
-            Command::WithdrawCandidacy { sid, group } => self.withdraw(*sid, group),
+            Command::WithdrawCandidacy { sid, group } => self.withdraw_candidacy(*sid, group),
             Command::Release { group, token, to } => self.release(group, *token, *to, index),
-            Command::PrepareTransfer { sid, successors: heirs } => self.bequeath(*sid, heirs, index),
+            Command::PrepareTransfer { sid, successors } => self.prepare_transfer(*sid, successors, index),
             Command::Amend { group, since, definition } => self.amend(group, *since, definition, index),
             Command::Fence { sid } => self.fence(*sid, index),
-            Command::Expire { sid, measured_by, grants } => self.expire(*sid, *measured_by, by, grants, index),
+            Command::Expire { sid, measured_by, grants } => self.expire(*sid, *measured_by, leadership, grants, index),
             Command::Grant { grants } => self.grant(grants, index),
             Command::Pin { group, node } => self.pin(group, *node),
             Command::Drain { node, drained } => self.drain(*node, *drained),
             Command::Remove { node } => self.remove(*node),
-            Command::OverrideRealServer { service, server, setting: order } => self.serve(service, *server, *order),
+            Command::OverrideRealServer { service, server, setting } => {
+                self.override_real_server(service, *server, *setting)
+            }
         };
-        done.unwrap_or_else(Outcome::Refused)
+        result.unwrap_or_else(|error| Outcome::Refused(error.to_string()))
     }
 
-    /// The session that may act for `group`, with its token.
+    /// Returns the current grant of `group`.
     pub fn holder(&self, group: &str) -> Option<&Grant> {
         self.groups.get(group)?.holder.as_ref()
     }
 
-    /// Whether a change of voters may be proposed now: not while a session is fenced and not expired (V6).
+    /// Whether a voter change may be proposed. It must wait until every fenced session has expired.
     pub fn may_change_voters(&self) -> bool {
         self.sessions.values().all(|session| session.fenced.is_none())
     }
 
-    /// Who has `group` next.
+    /// Returns the pending grant of `group` during a transfer.
     pub fn successor(&self, group: &str) -> Option<&Grant> {
         self.groups.get(group)?.successor.as_ref()
     }
 
-    /// The node whose session may act for `group`.
+    /// Returns the node that holds `group`.
     pub fn holder_node(&self, group: &str) -> Option<NodeId> {
         Some(self.sessions.get(&self.holder(group)?.sid)?.node)
     }
 
-    /// Every group that `sid` holds, with its token.
+    /// Returns the groups that `sid` holds.
     pub fn held_by(&self, sid: SessionId) -> impl Iterator<Item = (&GroupName, &Grant)> {
         self.groups.iter().filter_map(move |(name, group)| match &group.holder {
             Some(holder) if holder.sid == sid => Some((name, holder)),
@@ -208,114 +218,121 @@ impl State {
         })
     }
 
-    /// The id of the member called `name`.
+    /// Returns the newest session of `node` that is a candidate for `group`.
+    pub fn candidate_on(&self, group: &str, node: NodeId) -> Option<SessionId> {
+        let on_node = |sid: &&SessionId| self.sessions.get(sid).is_some_and(|session| session.node == node);
+        self.groups.get(group)?.candidates.keys().rfind(on_node).copied()
+    }
+
+    /// Whether `group` is pinned to `node`.
+    pub fn is_pinned(&self, group: &str, node: NodeId) -> bool {
+        self.groups.get(group).is_some_and(|group| group.pinned == Some(node))
+    }
+
+    /// Looks up a member by name.
     pub fn member_named(&self, name: &str) -> Option<NodeId> {
         self.members.iter().find(|(_, member)| member.name == name).map(|(id, _)| *id)
     }
 
-    /// Whether `node` was a member once. An id is given once.
+    /// Whether `node` is a former member.
     pub fn was_removed(&self, node: NodeId) -> bool {
         node.0 <= self.last_node && !self.members.contains_key(&node)
     }
 
-    /// Every address that is held, with its group: an address belongs to one (H11).
+    /// Maps each held address to its group. No address is held in two groups at once.
     pub fn held_addresses(&self) -> BTreeMap<IpAddr, &GroupName> {
         let held = self.groups.iter().filter_map(|(name, group)| Some((name, group.holder.as_ref()?)));
         held.flat_map(|(name, holder)| holder.definition.addresses.iter().map(move |address| (*address, name)))
             .collect()
     }
 
-    /// As [`Self::taken`], of one address.
-    fn taken_by(&self, address: IpAddr) -> Option<&GroupName> {
+    fn group_holding(&self, address: IpAddr) -> Option<&GroupName> {
         let holds = |holder: &Grant| holder.definition.addresses.contains(&address);
         self.groups.iter().find(|(_, group)| group.holder.as_ref().is_some_and(holds)).map(|(name, _)| name)
     }
 
-    /// Why `sid` could not be granted `group` if it were free now; `None` if it could.
-    pub fn ineligible_reason(&self, group: &str, sid: SessionId) -> Option<String> {
-        self.ineligible_reason_with(group, sid, |address| self.taken_by(address))
+    /// Returns the reason why `sid` could not be granted `group` even if it had no holder.
+    pub fn ineligible_reason(&self, group: &str, sid: SessionId) -> Option<CommandError> {
+        self.ineligible_reason_with(group, sid, |address| self.group_holding(address))
     }
 
-    /// As [`Self::obstacle`], for whoever asks for many groups and has [`Self::taken`].
+    /// Like [`Self::ineligible_reason`], with a lookup in [`Self::held_addresses`]. Faster for many groups.
     pub fn ineligible_reason_with<'a>(
         &'a self,
         group: &str,
         sid: SessionId,
-        taken: impl Fn(IpAddr) -> Option<&'a GroupName>,
-    ) -> Option<String> {
+        group_holding: impl Fn(IpAddr) -> Option<&'a GroupName>,
+    ) -> Option<CommandError> {
         let Some(candidate) = self.groups.get(group).and_then(|g| g.candidates.get(&sid)) else {
-            return Some(format!("session {sid} is no candidate for {group}"));
+            return Some(CommandError::SessionNotCandidate(sid, group.into()));
         };
         match self.sessions.get(&sid) {
             Some(session) if session.fenced.is_none() => {
                 if let Some(member) = self.members.get(&session.node).filter(|member| member.drained) {
-                    return Some(format!("{} is drained", member.name));
+                    return Some(CommandError::Drained(member.name.clone()));
                 }
             }
-            Some(_) => return Some(format!("session {sid} is fenced")),
-            None => return Some(format!("session {sid} is over")),
+            Some(_) => return Some(CommandError::SessionFenced(sid)),
+            None => return Some(CommandError::SessionEnded(sid)),
         }
-        elsewhere(group, &candidate.definition, taken)
+        address_conflict(group, &candidate.definition, group_holding)
     }
 
-    fn found(&mut self, id: ClusterId, name: &str, lineage: ClusterEpoch, founder: &NewMember) -> Result<Outcome, String> {
+    fn bootstrap(&mut self, id: ClusterId, name: &str, epoch: ClusterEpoch, first_member: &NewMember) -> Result {
         if let Some(cluster) = &self.cluster {
-            return Err(format!("the cluster {} exists already", cluster.name));
+            return Err(CommandError::ClusterExists(cluster.name.clone()));
         }
-        self.cluster = Some(Cluster { id, name: name.to_owned(), epoch: lineage });
-        Ok(Outcome::Joined(self.admit(founder)))
+        self.cluster = Some(Cluster { id, name: name.to_owned(), epoch });
+        Ok(Outcome::Joined(self.add_member(first_member)))
     }
 
-    fn invite(&mut self, id: InvitationId, invitation: Invitation) -> Result<Outcome, String> {
+    fn invite(&mut self, id: InvitationId, invitation: Invitation) -> Result {
         match self.invitations.get(&id) {
-            // Proposed again: the first answer was lost.
+            // A retry after a lost response.
             Some(known) if *known == invitation => {}
-            Some(_) => return Err("an invitation of this id exists".to_owned()),
+            Some(_) => return Err(CommandError::DuplicateInvitation),
             None => drop(self.invitations.insert(id, invitation)),
         }
         Ok(Outcome::Done)
     }
 
-    fn join(&mut self, id: InvitationId, applicant: &NewMember, at: WallTime) -> Result<Outcome, String> {
-        let invitation = self.invitations.get(&id).ok_or("no such invitation")?;
+    fn join(&mut self, id: InvitationId, member: &NewMember, at: WallTime) -> Result {
+        let invitation = self.invitations.get(&id).ok_or(CommandError::UnknownInvitation)?;
         if let Some(node) = invitation.used_by {
-            // The same bearer asks again: its first answer was lost.
-            let same = self.members.get(&node).is_some_and(|m| m.key == applicant.key && m.name == applicant.name);
-            return if same { Ok(Outcome::Joined(node)) } else { Err("the invitation was used already".to_owned()) };
+            let is_retry = self.members.get(&node).is_some_and(|m| m.key == member.key && m.name == member.name);
+            return if is_retry { Ok(Outcome::Joined(node)) } else { Err(CommandError::InvitationUsed) };
         }
         if at >= invitation.expires_at {
-            return Err("the invitation has expired".to_owned());
+            return Err(CommandError::InvitationExpired);
         }
-        if applicant.role != invitation.role {
-            return Err(format!("the invitation admits a {}, not a {}", invitation.role, applicant.role));
+        if member.role != invitation.role {
+            return Err(CommandError::WrongRole { invited: invitation.role, requested: member.role });
         }
-        if self.member_named(&applicant.name).is_some() {
-            return Err(format!("the name {} is in use", applicant.name));
+        if self.member_named(&member.name).is_some() {
+            return Err(CommandError::NameInUse(member.name.clone()));
         }
-        let node = self.admit(applicant);
+        let node = self.add_member(member);
         if let Some(invitation) = self.invitations.get_mut(&id) {
             invitation.used_by = Some(node);
         }
-        self.invitations.retain(|_, i| i.expires_at.saturating_add(INVITATION_MEMORY) > at);
+        self.invitations.retain(|_, i| i.expires_at.saturating_add(INVITATION_RETENTION) > at);
         Ok(Outcome::Joined(node))
     }
 
-    fn admit(&mut self, applicant: &NewMember) -> NodeId {
+    fn add_member(&mut self, member: &NewMember) -> NodeId {
         self.last_node += 1;
         let node = NodeId(self.last_node);
-        let NewMember { name, role, rack, address, key } = applicant.clone();
+        let NewMember { name, role, rack, address, key } = member.clone();
         self.members
             .insert(node, Member { name, role, rack, address, key, incarnation: 0, attempt: 0, drained: false });
         node
     }
 
-    fn register(&mut self, node: NodeId, incarnation: u64, rack: &str, address: SocketAddr) -> Result<Outcome, String> {
-        let member = self.members.get_mut(&node).ok_or_else(|| format!("{node} is no member"))?;
+    fn register(&mut self, node: NodeId, incarnation: u64, rack: &str, address: SocketAddr) -> Result {
+        let member = self.members.get_mut(&node).ok_or(CommandError::UnknownMember(node))?;
         if incarnation <= member.incarnation {
-            return Err(format!(
-                "start {incarnation} of {} is not newer than start {}, which the cluster remembers: its disk is an old copy",
-                member.name, member.incarnation
-            ));
+            let name = member.name.clone();
+            return Err(CommandError::StaleIncarnation { name, incarnation, registered: member.incarnation });
         }
         member.incarnation = incarnation;
         member.attempt = 0;
@@ -324,72 +341,71 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn open(&mut self, sid: SessionId, session: Session, shut: Option<GateId>) -> Result<Outcome, String> {
-        let member = self.members.get_mut(&session.node).ok_or_else(|| format!("{} is no member", session.node))?;
+    fn open_session(&mut self, sid: SessionId, session: Session, closed_gate: Option<GateId>) -> Result {
+        let member = self.members.get_mut(&session.node).ok_or(CommandError::UnknownMember(session.node))?;
         if session.incarnation != member.incarnation || session.attempt <= member.attempt {
-            return Err(format!("{} has started or opened again since", member.name));
+            return Err(CommandError::StaleSessionRequest(member.name.clone()));
         }
         if member.role != Role::Director {
-            return Err(format!("{} is a {} and holds nothing", member.name, member.role));
+            return Err(CommandError::NotDirector(member.name.clone()));
         }
         if session.promise < session.ttl || session.ttl.is_zero() {
-            return Err("a promise must outlast its lease".to_owned());
+            return Err(CommandError::InvalidLeaseTiming);
         }
         member.attempt = session.attempt;
         let older: Vec<SessionId> = self
             .sessions
             .iter()
-            .filter(|(_, s)| s.node == session.node && Some(s.gate) == shut)
+            .filter(|(_, s)| s.node == session.node && Some(s.gate) == closed_gate)
             .map(|(sid, _)| *sid)
             .collect();
         for old in older {
-            self.end(old, sid.0)?;
+            self.end_session(old, sid.0)?;
         }
         self.sessions.insert(sid, session);
         Ok(Outcome::Opened(sid))
     }
 
-    fn end(&mut self, sid: SessionId, index: u64) -> Result<(), String> {
-        let session = self.sessions.remove(&sid).ok_or_else(|| format!("session {sid} is over"))?;
-        let is = |holder: &Option<Grant>| holder.as_ref().is_some_and(|holder| holder.sid == sid);
+    fn end_session(&mut self, sid: SessionId, index: u64) -> Result<()> {
+        let session = self.sessions.remove(&sid).ok_or(CommandError::SessionEnded(sid))?;
+        let is_own = |holder: &Option<Grant>| holder.as_ref().is_some_and(|holder| holder.sid == sid);
         for group in self.groups.values_mut() {
-            leave(group, sid, session.node);
-            if is(&group.successor) {
+            remove_candidate(group, sid, session.node);
+            if is_own(&group.successor) {
                 Arc::make_mut(group).successor = None;
             }
-            if is(&group.holder) {
-                pass_on(Arc::make_mut(group), index);
+            if is_own(&group.holder) {
+                promote_successor(Arc::make_mut(group), index);
             }
         }
-        self.forget_empty_groups();
+        self.remove_empty_groups();
         Ok(())
     }
 
-    fn stand(&mut self, sid: SessionId, group: &GroupName, candidate: Candidate) -> Result<Outcome, String> {
-        let session = self.sessions.get(&sid).ok_or_else(|| format!("session {sid} is over"))?;
+    fn declare_candidacy(&mut self, sid: SessionId, group: &GroupName, candidate: Candidate) -> Result {
+        let session = self.sessions.get(&sid).ok_or(CommandError::SessionEnded(sid))?;
         if session.fenced.is_some() {
-            return Err(format!("session {sid} is fenced"));
+            return Err(CommandError::SessionFenced(sid));
         }
         Arc::make_mut(self.groups.entry(group.clone()).or_default()).candidates.insert(sid, candidate);
         Ok(Outcome::Done)
     }
 
-    fn withdraw(&mut self, sid: SessionId, group: &str) -> Result<Outcome, String> {
-        let node =
-            self.sessions.get(&sid).map(|session| session.node).ok_or_else(|| format!("session {sid} is over"))?;
-        let group = self.groups.get_mut(group).ok_or("no such group")?;
-        leave(group, sid, node).ok_or_else(|| format!("session {sid} is no candidate"))?;
-        self.forget_empty_groups();
+    fn withdraw_candidacy(&mut self, sid: SessionId, name: &str) -> Result {
+        let node = self.sessions.get(&sid).ok_or(CommandError::SessionEnded(sid))?.node;
+        let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
+        remove_candidate(group, sid, node).ok_or_else(|| CommandError::SessionNotCandidate(sid, name.into()))?;
+        self.remove_empty_groups();
         Ok(Outcome::Done)
     }
 
-    fn fence(&mut self, sid: SessionId, index: u64) -> Result<Outcome, String> {
-        let session = self.sessions.get_mut(&sid).ok_or_else(|| format!("session {sid} is over"))?;
+    fn fence(&mut self, sid: SessionId, index: u64) -> Result {
+        let session = self.sessions.get_mut(&sid).ok_or(CommandError::SessionEnded(sid))?;
         session.fenced.get_or_insert(index);
         for group in self.groups.values_mut() {
-            leave(group, sid, session.node);
+            remove_candidate(group, sid, session.node);
         }
-        self.forget_empty_groups();
+        self.remove_empty_groups();
         Ok(Outcome::Done)
     }
 
@@ -397,103 +413,219 @@ impl State {
         &mut self,
         sid: SessionId,
         measured_by: Leadership,
-        by: Leadership,
+        leadership: Leadership,
         grants: &[(GroupName, SessionId)],
         index: u64,
-    ) -> Result<Outcome, String> {
-        if measured_by != by {
-            return Err("the leadership that measured the ages is over".to_owned());
+    ) -> Result {
+        if measured_by != leadership {
+            return Err(CommandError::LeadershipChanged);
         }
         match self.sessions.get(&sid) {
-            Some(session) if session.fenced.is_some() => self.end(sid, index).map(|()| self.grant_all(grants, index)),
-            Some(_) => Err(format!("session {sid} is not fenced")),
-            None => Err(format!("session {sid} is over")),
+            Some(session) if session.fenced.is_some() => {
+                self.end_session(sid, index).map(|()| self.grant_if_possible(grants, index))
+            }
+            Some(_) => Err(CommandError::SessionNotFenced(sid)),
+            None => Err(CommandError::SessionEnded(sid)),
         }
     }
 
-    /// Grants what a session held that is over.
-    fn grant_all(&mut self, grants: &[(GroupName, SessionId)], index: u64) -> Outcome {
-        // One that may no longer have it leaves the group free for a Grant.
+    /// Like [`Self::grant`], but never fails. A group with an ineligible grantee stays free.
+    fn grant_if_possible(&mut self, grants: &[(GroupName, SessionId)], index: u64) -> Outcome {
         self.grant(grants, index).unwrap_or(Outcome::Done)
     }
 
-    /// Grants each group whose session nothing keeps from it. Refused is a list of which nothing was granted.
-    fn grant(&mut self, grants: &[(GroupName, SessionId)], index: u64) -> Result<Outcome, String> {
-        // Known once for all of them: otherwise each of a thousand groups would look at a thousand.
-        let mut taken: BTreeMap<IpAddr, GroupName> =
+    /// Grants each group whose grantee is eligible. Fails only if nothing was granted.
+    fn grant(&mut self, grants: &[(GroupName, SessionId)], index: u64) -> Result {
+        // Computed once, to avoid a scan of all groups for each grant.
+        let mut held: BTreeMap<IpAddr, GroupName> =
             self.held_addresses().into_iter().map(|(address, group)| (address, group.clone())).collect();
-        let mut result = Err("no group is named".to_owned());
+        let mut result = Err(CommandError::NoGrants);
         for (group, sid) in grants {
-            let given = match self.ineligible_reason_with(group, *sid, |address| taken.get(&address)) {
-                Some(why) => Err(why),
-                None => self.give(group, *sid, index),
+            let granted = match self.ineligible_reason_with(group, *sid, |address| held.get(&address)) {
+                Some(error) => Err(error),
+                None => self.set_holder(group, *sid, index),
             };
-            if given.is_ok() {
+            if granted.is_ok() {
                 let addresses = self.holder(group).into_iter().flat_map(|holder| &holder.definition.addresses);
-                taken.extend(addresses.map(|address| (*address, group.clone())));
+                held.extend(addresses.map(|address| (*address, group.clone())));
             }
-            if result.is_err() {
-                result = given;
-            }
+            result = result.or(granted);
         }
         result
     }
 
-    fn grant_one(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result<Outcome, String> {
+    fn grant_one(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result {
         match self.ineligible_reason(name, sid) {
-            Some(why) => Err(why),
-            None => self.give(name, sid, index),
+            Some(error) => Err(error),
+            None => self.set_holder(name, sid, index),
         }
     }
 
-    /// Grants a group to a session that nothing keeps from it.
-    fn give(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result<Outcome, String> {
+    /// The caller must check that `sid` is eligible.
+    fn set_holder(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result {
         let token = self.token(index);
-        let group = self.groups.get_mut(name).ok_or("no such group")?;
+        let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
         if let Some(holder) = &group.holder {
-            return Err(format!("{name} is held by session {}", holder.sid));
+            return Err(CommandError::GroupHeld(name.clone(), holder.sid));
         }
-        let definition = group.candidates.get(&sid).map(|c| c.definition.clone()).ok_or("no candidate")?;
+        let candidate =
+            group.candidates.get(&sid).ok_or_else(|| CommandError::SessionNotCandidate(sid, name.clone()))?;
+        let definition = candidate.definition.clone();
         Arc::make_mut(group).holder = Some(Grant { sid, token, since: index, definition });
         Ok(Outcome::Done)
     }
 
-    fn amend(&mut self, name: &str, since: u64, definition: &GroupDefinition, index: u64) -> Result<Outcome, String> {
-        if let Some(why) = elsewhere(name, definition, |address| self.taken_by(address)) {
-            return Err(why);
+    fn amend(&mut self, name: &str, since: u64, definition: &GroupDefinition, index: u64) -> Result {
+        if let Some(error) = address_conflict(name, definition, |address| self.group_holding(address)) {
+            return Err(error);
         }
-        let group = self.groups.get_mut(name).ok_or("no such group")?;
+        let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
         if group.successor.is_some() {
-            return Err(format!("{name} goes to another session as it is"));
+            return Err(CommandError::TransferInProgress(name.into()));
         }
         match &mut Arc::make_mut(group).holder {
             Some(holder) if holder.since == since => {
                 (holder.since, holder.definition) = (index, definition.clone());
                 Ok(Outcome::Done)
             }
-            Some(_) | None => Err(format!("{name} was granted or amended since")),
+            Some(_) | None => Err(CommandError::StaleAmendment(name.into())),
         }
     }
 
-    /// Of a grant by the entry at `index`.
+    /// An existing successor is never replaced, because it may already be serving the group.
+    fn prepare_transfer(&mut self, sid: SessionId, successors: &[(GroupName, SessionId)], index: u64) -> Result {
+        let (token, mut prepared) = (self.token(index), false);
+        for (name, to) in successors {
+            // The successor takes over the holder's addresses, so they cannot conflict with another group.
+            let eligible = *to != sid && self.ineligible_reason_with(name, *to, |_| None).is_none();
+            let Some(group) = self.groups.get_mut(name).filter(|group| eligible && group.successor.is_none()) else {
+                continue;
+            };
+            let held = group.holder.as_ref().filter(|holder| holder.sid == sid).map(|holder| &holder.definition);
+            let definition = group.candidates.get(to).map(|candidate| &candidate.definition);
+            if let Some(definition) = definition.filter(|definition| held == Some(definition)).cloned() {
+                Arc::make_mut(group).successor = Some(Grant { sid: *to, token, since: index, definition });
+                prepared = true;
+            }
+        }
+        if prepared { Ok(Outcome::Done) } else { Err(CommandError::NoSuccessor(sid)) }
+    }
+
+    fn release(&mut self, name: &GroupName, token: FencingToken, to: Option<SessionId>, index: u64) -> Result {
+        let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
+        let token_owner = |grant: &Option<Grant>| grant.as_ref().filter(|g| g.token == token).map(|g| g.sid);
+        let (holder, successor) = (token_owner(&group.holder), token_owner(&group.successor));
+        let sid = holder.or(successor).ok_or(CommandError::StaleToken(token))?;
+        let to = to.filter(|_| holder.is_some() && group.successor.is_none());
+        if holder.is_some() {
+            promote_successor(Arc::make_mut(group), index);
+        } else {
+            Arc::make_mut(group).successor = None;
+        }
+        if to != Some(sid)
+            && let Some(session) = self.sessions.get(&sid)
+        {
+            remove_candidate(group, sid, session.node);
+        }
+        if let Some(to) = to {
+            // If the next holder has become ineligible, the release still succeeds and the group stays free.
+            self.grant_one(name, to, index).ok();
+        }
+        self.remove_empty_groups();
+        Ok(Outcome::Done)
+    }
+
+    fn pin(&mut self, name: &GroupName, node: Option<NodeId>) -> Result {
+        if let Some(node) = node {
+            let member = &self.members.get(&node).ok_or(CommandError::UnknownMember(node))?.name;
+            let Some(sid) = self.candidate_on(name, node) else {
+                return Err(CommandError::NodeNotCandidate(member.clone(), name.clone()));
+            };
+            if let Some(error) = self.ineligible_reason(name, sid) {
+                return Err(error);
+            }
+            let definition = self.groups.get(name).and_then(|group| group.candidates.get(&sid)).map(|c| &c.definition);
+            if self.holder(name).is_some_and(|holder| holder.sid != sid && Some(&holder.definition) != definition) {
+                return Err(CommandError::DefinitionMismatch(member.clone(), name.clone()));
+            }
+        }
+        let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
+        Arc::make_mut(group).pinned = node;
+        Ok(Outcome::Done)
+    }
+
+    fn drain(&mut self, node: NodeId, drained: bool) -> Result {
+        self.members.get_mut(&node).ok_or(CommandError::UnknownMember(node))?.drained = drained;
+        if drained {
+            for group in self.groups.values_mut().filter(|group| group.pinned == Some(node)) {
+                Arc::make_mut(group).pinned = None;
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Accepts any service name, because the configuration is not part of the state.
+    fn override_real_server(
+        &mut self,
+        service: &str,
+        server: SocketAddr,
+        setting: Option<RealServerOverride>,
+    ) -> Result {
+        let key = (service.to_owned(), server);
+        match setting {
+            Some(setting) => self.server_overrides.insert(key, setting),
+            None => self.server_overrides.remove(&key),
+        };
+        Ok(Outcome::Done)
+    }
+
+    fn remove(&mut self, node: NodeId) -> Result {
+        let name = self.members.get(&node).ok_or(CommandError::UnknownMember(node))?.name.clone();
+        // A node with a session may still be serving VIPs.
+        if let Some((sid, _)) = self.sessions.iter().find(|(_, session)| session.node == node) {
+            return Err(CommandError::SessionOpen(name, *sid));
+        }
+        if self.members.len() == 1 {
+            return Err(CommandError::LastMember(name));
+        }
+        self.members.remove(&node);
+        Ok(Outcome::Done)
+    }
+
+    /// The token of a grant at log index `index`.
     fn token(&self, index: u64) -> FencingToken {
         FencingToken { epoch: self.cluster.as_ref().map_or(0, |cluster| cluster.epoch.counter), index }
     }
 
-    fn forget_empty_groups(&mut self) {
+    fn remove_empty_groups(&mut self) {
         self.groups.retain(|_, group| group.holder.is_some() || !group.candidates.is_empty());
     }
 }
 
-/// Why `group` cannot have all of these addresses.
-fn elsewhere<'a>(
+/// Ends the current grant. The successor, if any, becomes the holder.
+fn promote_successor(group: &mut Group, index: u64) {
+    group.holder = group.successor.take().map(|successor| Grant { since: index, ..successor });
+}
+
+/// Removes the candidacy of `sid`, and with it any pin to its `node`.
+fn remove_candidate(group: &mut Arc<Group>, sid: SessionId, node: NodeId) -> Option<Candidate> {
+    if !group.candidates.contains_key(&sid) {
+        return None;
+    }
+    let group = Arc::make_mut(group);
+    group.pinned = group.pinned.filter(|pinned| *pinned != node);
+    group.candidates.remove(&sid)
+}
+
+/// Finds an address of `definition` that is held in a group other than `group`.
+fn address_conflict<'a>(
     group: &str,
     definition: &GroupDefinition,
-    taken: impl Fn(IpAddr) -> Option<&'a GroupName>,
-) -> Option<String> {
+    group_holding: impl Fn(IpAddr) -> Option<&'a GroupName>,
+) -> Option<CommandError> {
     definition.addresses.iter().find_map(|address| {
-        let other = taken(*address).filter(|other| *other != group)?;
-        Some(format!("{address} belongs to vip.{other}, which is held"))
+        let other = group_holding(*address).filter(|other| *other != group)?;
+        Some(CommandError::AddressHeld(*address, other.clone()))
     })
 }
 

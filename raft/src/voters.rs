@@ -1,73 +1,75 @@
-//! Who should vote: the largest odd number up to five, grown by pairs, spread over racks.
+//! Voter selection: the largest odd number of members up to five, spread across racks.
 //!
-//! The number of voters never shrinks by itself: a voter that is gone is replaced when another node is ready, and until
-//! then its vote is missed. One that was removed votes no more, replaced or not. An even number would tolerate no more
-//! failures and need more acks: two vote only while the one hands its vote to the other.
+//! A failed voter stays until a replacement is ready. A removed member always loses its vote. An even number of voters
+//! needs a larger quorum without tolerating more failures, so it occurs only while a sole voter transfers its vote.
 
 use crate::command::{NodeId, Role};
-use crate::state::State;
+use crate::state::{Member, State};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most voters.
+/// The maximum number of voters.
 pub const MAX_VOTERS: usize = 5;
 
-/// The next set of voters, one step from `voters`; `None` when nothing is to be done. `ready` nodes are reachable and caught
-/// up, and can promise leases; `gone` ones have been unreachable for long. The `leader` goes on voting.
+/// Returns the voters after the next change, or `None` if no change is due.
+///
+/// `ready` nodes have caught up and are reachable on both ports. `failed` nodes have been unreachable for a long time.
+/// The `leader` remains a voter.
 pub fn next(
     state: &State,
     voters: &BTreeSet<NodeId>,
     ready: &BTreeSet<NodeId>,
-    gone: &BTreeSet<NodeId>,
+    failed: &BTreeSet<NodeId>,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
     let is_drained = state.members.get(&leader).is_some_and(|member| member.drained);
-    let heir = sole_voter_successor(state, ready, gone, leader).filter(|_| is_drained || is_witness(state, leader));
+    let next_leader =
+        sole_voter_successor(state, ready, failed, leader).filter(|_| is_drained || is_witness(state, leader));
     let mut kept: BTreeSet<NodeId> = voters.iter().copied().filter(|node| state.members.contains_key(node)).collect();
     if kept.len().is_multiple_of(2) {
-        if let Some(successor) = best(state, &kept, ready, gone) {
+        if let Some(successor) = best_learner(state, &kept, ready, failed) {
             kept.insert(successor);
         } else if required_leader(state, voters).is_some_and(|director| director != leader)
-            || (kept == *voters && heir.is_some_and(|heir| kept.contains(&heir)))
+            || (kept == *voters && next_leader.is_some_and(|next_leader| kept.contains(&next_leader)))
         {
-            // It hands leadership over first, and is then the one that leaves.
+            // Wait for the leadership transfer. The next leader then demotes this one.
             return None;
-        } else if let Some(leaves) =
+        } else if let Some(demoted) =
             kept.iter().copied().filter(|node| *node != leader).max_by_key(|node| (!ready.contains(node), *node))
         {
-            kept.remove(&leaves);
+            kept.remove(&demoted);
         }
     }
     if kept != *voters {
         return Some(kept);
     }
-    if let Some(lost) = voters.intersection(gone).next() {
+    if let Some(lost) = voters.intersection(failed).next() {
         let mut kept = voters.clone();
         kept.remove(lost);
-        if let Some(successor) = best(state, &kept, ready, gone) {
+        if let Some(successor) = best_learner(state, &kept, ready, failed) {
             kept.insert(successor);
             return Some(kept);
         }
     }
     let mut grown = voters.clone();
     while grown.len() < voters.len() + 2
-        && let Some(another) = best(state, &grown, ready, gone)
+        && let Some(learner) = best_learner(state, &grown, ready, failed)
     {
-        grown.insert(another);
+        grown.insert(learner);
     }
     if grown.len() == voters.len() + 2 && grown.len() <= MAX_VOTERS {
         return Some(grown);
     }
     if voters.len() == 1
-        && let Some(heir) = heir
+        && let Some(next_leader) = next_leader
     {
-        return Some(BTreeSet::from([leader, heir]));
+        return Some(BTreeSet::from([leader, next_leader]));
     }
-    spread(state, voters, ready, gone, leader)
+    rebalance(state, voters, ready, failed, leader)
 }
 
 /// The director that must lead because only it and a witness remain of `voters`.
 ///
-/// Two voters are reduced to the leader. If that were the witness, the loss of either machine would take the VIPs down.
+/// Two voters are reduced to the leader. If that were the witness, losing either machine would take the VIPs down.
 pub fn required_leader(state: &State, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
     let remaining = voters.iter().copied().filter(|node| state.members.contains_key(node));
     let (witnesses, directors): (Vec<_>, Vec<_>) = remaining.partition(|node| is_witness(state, *node));
@@ -81,76 +83,83 @@ fn is_witness(state: &State, node: NodeId) -> bool {
     state.members.get(&node).is_some_and(|member| member.role == Role::Witness)
 }
 
-/// Who could vote alone in the place of the `leader`, which does now: what only one node votes for ends with that node. It is a
-/// director that serves and goes on doing so. A witness transfers its vote even to a drained director.
-pub fn sole_voter_successor(state: &State, ready: &BTreeSet<NodeId>, gone: &BTreeSet<NodeId>, leader: NodeId) -> Option<NodeId> {
-    let stays = |node: &NodeId| {
-        let serves = state.sessions.values().any(|session| session.node == *node && session.fenced.is_none());
-        serves
+/// Chooses the node that takes over from `leader` as the only voter: a ready director with an unfenced session.
+///
+/// A drained director qualifies only if the leader is a witness.
+pub fn sole_voter_successor(
+    state: &State,
+    ready: &BTreeSet<NodeId>,
+    failed: &BTreeSet<NodeId>,
+    leader: NodeId,
+) -> Option<NodeId> {
+    let is_eligible = |node: &NodeId| {
+        let has_session = state.sessions.values().any(|session| session.node == *node && session.fenced.is_none());
+        has_session
             && state
                 .members
                 .get(node)
                 .is_some_and(|member| member.role == Role::Director && (!member.drained || is_witness(state, leader)))
     };
-    ready.difference(gone).copied().find(|node| *node != leader && stays(node))
+    ready.difference(failed).copied().find(|node| *node != leader && is_eligible(node))
 }
 
-/// Racks and witnesses come later than the first nodes: a voter of the fullest rack gives its vote to a node in one that has two
-/// fewer, and a director to a witness where that leaves no rack with more. A witness leads best, for it holds nothing.
-fn spread(
+/// Swaps a voter in the fullest rack for a learner, if that evens out the racks, or replaces a director with a witness
+/// without making them less even. Witnesses are the preferred leaders because they hold no VIPs.
+fn rebalance(
     state: &State,
     voters: &BTreeSet<NodeId>,
     ready: &BTreeSet<NodeId>,
-    gone: &BTreeSet<NodeId>,
+    failed: &BTreeSet<NodeId>,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let racks = racks(state, voters);
-    let place = |node: &NodeId| {
-        let member = state.members.get(node)?;
-        Some((racks.get(&*member.rack).copied().unwrap_or(0), member.role == Role::Witness, &*member.rack))
-    };
-    let successor = best(state, voters, ready, gone)?;
-    let (voters_there, witness, rack) = place(&successor)?;
-    let free = voters.iter().filter(|node| **node != leader);
-    let (leaves, (voters_here, votes_only, beside)) = free
-        .filter_map(|node| Some((node, place(node)?)))
-        .max_by_key(|(_, (voters_here, votes_only, beside))| (*voters_here, !votes_only, *beside == rack))?;
-    let evens = voters_here >= voters_there + 2;
-    let leads_better = witness && !votes_only && (voters_here > voters_there || rack == beside);
-    (evens || leads_better).then(|| {
-        let kept = voters.iter().filter(|node| *node != leaves);
-        kept.chain([&successor]).copied().collect()
-    })
+    let counts = voters_per_rack(state, voters);
+    let count = |member: &Member| counts.get(&*member.rack).copied().unwrap_or(0);
+    let promoted = best_learner(state, voters, ready, failed)?;
+    let new = state.members.get(&promoted)?;
+    let (demoted, old) = voters
+        .iter()
+        .filter(|node| **node != leader)
+        .filter_map(|node| Some((node, state.members.get(node)?)))
+        .max_by_key(|(_, member)| (count(member), member.role != Role::Witness, member.rack == new.rack))?;
+    let improves_spread = count(old) >= count(new) + 2;
+    let keeps_spread = count(old) > count(new) || old.rack == new.rack;
+    let adds_witness = new.role == Role::Witness && old.role != Role::Witness;
+    (improves_spread || (adds_witness && keeps_spread))
+        .then(|| voters.iter().filter(|node| *node != demoted).chain([&promoted]).copied().collect())
 }
 
-/// Why a member does not vote, in words for people.
+/// Explains to the operator why the remaining members are learners.
 pub fn learner_reason(state: &State, voters: &BTreeSet<NodeId>) -> String {
     match voters.len() {
-        MAX_VOTERS.. => format!("{MAX_VOTERS} voters are enough"),
+        MAX_VOTERS.. => format!("the cluster has the maximum of {MAX_VOTERS} voters"),
         voting if voting + 2 <= state.members.len() => {
-            "two at a time get a vote, when both are ready and reached for leases".to_owned()
+            "learners are promoted in pairs, once both have caught up and their lease ports are reachable".to_owned()
         }
-        voting => format!("an odd number votes: {voting} of {}", state.members.len()),
+        voting => format!("the number of voters must be odd: {voting} of {}", state.members.len()),
     }
 }
 
-/// How many voters each rack has.
-fn racks<'a>(state: &'a State, voters: &BTreeSet<NodeId>) -> BTreeMap<&'a str, usize> {
-    let mut racks = BTreeMap::new();
+fn voters_per_rack<'a>(state: &'a State, voters: &BTreeSet<NodeId>) -> BTreeMap<&'a str, usize> {
+    let mut counts = BTreeMap::new();
     for member in voters.iter().filter_map(|node| state.members.get(node)) {
-        *racks.entry(&*member.rack).or_default() += 1;
+        *counts.entry(&*member.rack).or_default() += 1;
     }
-    racks
+    counts
 }
 
-/// The ready node whose rack has the fewest voters; a witness first, then the lowest id.
-fn best(state: &State, voters: &BTreeSet<NodeId>, ready: &BTreeSet<NodeId>, gone: &BTreeSet<NodeId>) -> Option<NodeId> {
-    let racks = racks(state, voters);
-    let free = ready.iter().filter(|node| !voters.contains(node) && !gone.contains(node));
-    let members = free.filter_map(|node| Some((*node, state.members.get(node)?)));
+/// Returns the ready learner whose rack has the fewest voters. Ties go to a witness, then to the lowest ID.
+fn best_learner(
+    state: &State,
+    voters: &BTreeSet<NodeId>,
+    ready: &BTreeSet<NodeId>,
+    failed: &BTreeSet<NodeId>,
+) -> Option<NodeId> {
+    let voters_per_rack = voters_per_rack(state, voters);
+    let learners = ready.iter().filter(|node| !voters.contains(node) && !failed.contains(node));
+    let members = learners.filter_map(|node| Some((*node, state.members.get(node)?)));
     members
         .min_by_key(|(node, member)| {
-            (racks.get(member.rack.as_str()).copied().unwrap_or(0), member.role != Role::Witness, *node)
+            (voters_per_rack.get(member.rack.as_str()).copied().unwrap_or(0), member.role != Role::Witness, *node)
         })
         .map(|(node, _)| node)
 }
@@ -158,7 +167,7 @@ fn best(state: &State, voters: &BTreeSet<NodeId>, ready: &BTreeSet<NodeId>, gone
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{NewMember, ClusterId, Command, GateId, InvitationId, Leadership, ClusterEpoch, SessionId};
+    use crate::command::{ClusterEpoch, ClusterId, Command, GateId, InvitationId, Leadership, NewMember, SessionId};
     use crate::state::Session;
     use std::time::Duration;
 
@@ -174,7 +183,7 @@ mod tests {
             state.apply(index, Leadership::default(), &command);
         };
         for (n, (rack, role)) in nodes.iter().enumerate() {
-            let applicant = NewMember {
+            let member = NewMember {
                 name: format!("lb{n}"),
                 role: *role,
                 rack: (*rack).to_owned(),
@@ -182,13 +191,13 @@ mod tests {
                 key: [u8::try_from(n).unwrap(); 32],
             };
             if n == 0 {
-                let lineage = ClusterEpoch { counter: 1, id: 1 };
-                apply(Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch: lineage, first_member: applicant });
+                let epoch = ClusterEpoch { counter: 1, id: 1 };
+                apply(Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch, first_member: member });
                 continue;
             }
             let (id, expires_at) = (InvitationId(n as u64), Duration::from_secs(9));
             apply(Command::Invite { id, secret_hash: [0; 32], role: *role, expires_at });
-            apply(Command::Join { invitation: id, member: applicant, at: Duration::ZERO });
+            apply(Command::Join { invitation: id, member, at: Duration::ZERO });
         }
         state
     }
@@ -214,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn founding_witness_transfers_its_vote_to_a_director() {
+    fn bootstrap_witness_transfers_vote_to_director() {
         for drained in [false, true] {
             let mut state = state(&[("a", Role::Witness), ("b", Role::Director)]);
             state.apply(99, Leadership::default(), &Command::Drain { node: NodeId(2), drained });
@@ -236,43 +245,43 @@ mod tests {
     }
 
     #[test]
-    fn racks_count_before_witnesses_and_witnesses_before_ids() {
+    fn learners_are_ranked_by_rack_then_role_then_id() {
         use Role::{Director, Witness};
         let state = state(&[("a", Director), ("a", Director), ("b", Director), ("b", Witness), ("a", Witness)]);
         assert_eq!(next(&state, &set(&[1]), &set(&[1, 2, 3, 4, 5]), &set(&[]), NodeId(1)), Some(set(&[1, 4, 5])));
     }
 
     #[test]
-    fn a_rack_that_comes_later_gets_a_vote_of_the_fullest() {
+    fn new_rack_takes_vote_from_fullest_rack() {
         use Role::{Director, Witness};
         let state = state(&[("a", Director), ("a", Director), ("b", Director), ("c", Witness)]);
         let next = |voters, ready, leader| next(&state, &set(voters), &set(ready), &set(&[]), NodeId(leader));
         assert_eq!(next(&[1, 2, 3], &[1, 2, 3, 4], 1), Some(set(&[1, 3, 4])));
-        assert_eq!(next(&[1, 2, 3], &[1, 2, 3, 4], 2), Some(set(&[2, 3, 4])), "the leader goes on voting");
-        assert_eq!(next(&[1, 2, 3], &[1, 2, 3], 1), None, "who is not ready waits");
-        assert_eq!(next(&[1, 3, 4], &[1, 2, 3, 4], 1), None, "that was all");
+        assert_eq!(next(&[1, 2, 3], &[1, 2, 3, 4], 2), Some(set(&[2, 3, 4])), "the leader remains a voter");
+        assert_eq!(next(&[1, 2, 3], &[1, 2, 3], 1), None, "node 4 is not ready");
+        assert_eq!(next(&[1, 3, 4], &[1, 2, 3, 4], 1), None, "the result is stable");
     }
 
     #[test]
-    fn a_witness_that_comes_later_gets_the_vote_of_a_director() {
+    fn new_witness_replaces_voting_director() {
         use Role::{Director, Witness};
         let next = |nodes: &[_], voters, leader| {
             let all: BTreeSet<NodeId> = state(nodes).members.into_keys().collect();
             next(&state(nodes), &set(voters), &all, &set(&[]), NodeId(leader))
         };
-        let apart = [("a", Director), ("b", Director), ("c", Director), ("d", Witness)];
-        assert_eq!(next(&apart, &[1, 2, 3], 3), Some(set(&[1, 3, 4])), "the leader goes on voting");
-        assert_eq!(next(&apart, &[1, 3, 4], 4), None, "that was all");
-        let together = [("a", Director), ("a", Director), ("a", Director), ("a", Witness)];
-        assert_eq!(next(&together, &[1, 2, 3], 1), Some(set(&[1, 2, 4])));
-        assert_eq!(next(&together, &[1, 2, 4], 4), None, "that was all");
-        let worse = [("a", Director), ("b", Director), ("c", Director), ("a", Witness)];
-        assert_eq!(next(&worse, &[1, 2, 3], 1), None, "not where it leaves a rack with two");
-        assert_eq!(next(&worse, &[1, 2, 3], 2), Some(set(&[2, 3, 4])), "but for one of its own rack");
+        let separate_racks = [("a", Director), ("b", Director), ("c", Director), ("d", Witness)];
+        assert_eq!(next(&separate_racks, &[1, 2, 3], 3), Some(set(&[1, 3, 4])), "the leader remains a voter");
+        assert_eq!(next(&separate_racks, &[1, 3, 4], 4), None, "the result is stable");
+        let one_rack = [("a", Director), ("a", Director), ("a", Director), ("a", Witness)];
+        assert_eq!(next(&one_rack, &[1, 2, 3], 1), Some(set(&[1, 2, 4])));
+        assert_eq!(next(&one_rack, &[1, 2, 4], 4), None, "the result is stable");
+        let shared_rack = [("a", Director), ("b", Director), ("c", Director), ("a", Witness)];
+        assert_eq!(next(&shared_rack, &[1, 2, 3], 1), None, "rack a would have two voters");
+        assert_eq!(next(&shared_rack, &[1, 2, 3], 2), Some(set(&[2, 3, 4])), "a swap within rack a is allowed");
     }
 
     #[test]
-    fn a_removed_voter_is_replaced_or_takes_another_along() {
+    fn voter_count_stays_odd_after_removal() {
         let mut state = state(&[("a", Role::Director); 4]);
         state.apply(99, Leadership::default(), &Command::Remove { node: NodeId(2) });
         let next = |ready| next(&state, &set(&[1, 2, 3]), &ready, &set(&[]), NodeId(3));
@@ -281,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn of_an_even_number_one_leaves_that_is_not_ready() {
+    fn unready_voter_is_demoted_first() {
         let mut state = state(&[("a", Role::Director); 5]);
         state.apply(99, Leadership::default(), &Command::Remove { node: NodeId(5) });
         let next = next(&state, &set(&[1, 2, 3, 4, 5]), &set(&[2, 3, 4]), &set(&[]), NodeId(3));
@@ -289,28 +298,28 @@ mod tests {
     }
 
     #[test]
-    fn the_only_voter_hands_its_vote_over_when_it_is_drained() {
+    fn drained_sole_voter_transfers_vote() {
         let mut state = state(&[("a", Role::Director); 2]);
         let next = |state: &State, voters, leader| next(state, &set(voters), &set(&[1, 2]), &set(&[]), NodeId(leader));
         let drain = |state: &mut State, index, drained| {
             state.apply(index, Leadership::default(), &Command::Drain { node: NodeId(1), drained });
         };
         drain(&mut state, 98, true);
-        assert_eq!(next(&state, &[1], 1), None, "the other does not serve yet");
+        assert_eq!(next(&state, &[1], 1), None, "node 2 has no session");
         open_session(&mut state, 1);
         open_session(&mut state, 2);
         assert_eq!(next(&state, &[1], 1), Some(set(&[1, 2])));
-        assert_eq!(next(&state, &[1, 2], 1), None, "the other is to lead first");
+        assert_eq!(next(&state, &[1, 2], 1), None, "node 2 must become the leader first");
         assert_eq!(next(&state, &[1, 2], 2), Some(set(&[2])));
-        assert_eq!(next(&state, &[2], 2), None, "that was all");
+        assert_eq!(next(&state, &[2], 2), None, "the result is stable");
         state.apply(99, Leadership::default(), &Command::Drain { node: NodeId(2), drained: true });
         assert_eq!(next(&state, &[1, 2], 1), Some(set(&[1])), "both are drained");
         drain(&mut state, 100, false);
-        assert_eq!(next(&state, &[1, 2], 1), Some(set(&[1])), "it stays after all");
+        assert_eq!(next(&state, &[1, 2], 1), Some(set(&[1])), "undraining cancels the transfer");
     }
 
     #[test]
-    fn a_lost_voter_is_replaced_and_never_just_dropped() {
+    fn failed_voter_stays_until_replaced() {
         let state = state(&[("a", Role::Director); 4]);
         assert_eq!(next(&state, &set(&[1, 2, 3]), &set(&[2, 3]), &set(&[1]), NodeId(1)), None);
         assert_eq!(next(&state, &set(&[1, 2, 3]), &set(&[2, 3, 4]), &set(&[1]), NodeId(1)), Some(set(&[2, 3, 4])));

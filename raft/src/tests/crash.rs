@@ -1,9 +1,9 @@
-//! kill -9 at any instant: what was acknowledged is there afterwards.
+//! Durability when the process is killed at a random time.
 
-use super::{Deaf, Line, Lines, SINGLE_NODE_TIMING, invite};
+use super::{NoopObserver, SINGLE_NODE_TIMING, TestTransport, invite};
+use crate::Raft;
 use crate::command::NodeId;
-use crate::entry::{Vote, EntryPayload};
-use crate::raft::Raft;
+use crate::entry::{EntryPayload, Vote};
 use crate::store::Store;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -16,20 +16,20 @@ use std::time::Duration;
 const DIR: &str = "HAMESH_RAFT_CRASH_DIR";
 const RUNS: u64 = 30;
 
-/// Not a test: the process that is killed. Proposes without end and says what it was told, a line each.
+/// The process that [`run_and_kill`] starts. It proposes commands in a loop and prints each acknowledgement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child() {
     let Ok(dir) = std::env::var(DIR) else { return };
     let store = Store::open(Path::new(&dir)).unwrap();
     println!("\nincarnation {} 0", store.next_incarnation(7).unwrap());
     let (me, first) = (NodeId(1), store.is_blank());
-    let line = Arc::new(Line { me, lines: Arc::new(Lines::default()) });
-    let raft = Raft::start(me, store, SINGLE_NODE_TIMING, line, Arc::new(Deaf)).await.unwrap();
+    let transport = Arc::new(TestTransport { me, network: Arc::default() });
+    let raft = Raft::start(me, store, SINGLE_NODE_TIMING, transport, Arc::new(NoopObserver)).await.unwrap();
     if first {
         raft.bootstrap().await.unwrap();
     }
-    let mut standing = raft.status();
-    let term = standing.wait_for(|standing| standing.leading.is_some()).await.unwrap().term;
+    let mut status = raft.status();
+    let term = status.wait_for(|status| status.leading.is_some()).await.unwrap().term;
     println!("term {term} 0");
     let next = Arc::new(AtomicU64::new(term << 32));
     for _ in 0..8 {
@@ -42,12 +42,12 @@ async fn child() {
             }
         });
     }
-    // Should the parent be gone: an end.
+    // Exit even if the parent has died.
     tokio::time::sleep(Duration::from_secs(20)).await;
 }
 
-/// Runs the child for `life` after its first word and kills it. What it said.
-fn run_and_kill(dir: &Path, life: Duration) -> Vec<(String, u64, u64)> {
+/// Kills the child `lifetime` after its first report. Returns its reports, each a keyword and two numbers.
+fn run_and_kill(dir: &Path, lifetime: Duration) -> Vec<(String, u64, u64)> {
     let mut child = Process::new(std::env::current_exe().unwrap())
         .args(["--exact", "tests::crash::child", "--nocapture", "--test-threads=1"])
         .env(DIR, dir)
@@ -56,28 +56,28 @@ fn run_and_kill(dir: &Path, life: Duration) -> Vec<(String, u64, u64)> {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let said = |line: &str| {
+    let parse = |line: &str| {
         let mut words = line.split(' ');
-        let (what, first, second) = (words.next()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-        Some((what.to_owned(), first, second))
+        let (kind, first, second) = (words.next()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        Some((kind.to_owned(), first, second))
     };
-    let first = lines.by_ref().find_map(|line| said(&line.unwrap())).expect("the child says something");
+    let first = lines.by_ref().find_map(|line| parse(&line.unwrap())).expect("the child prints a report");
     let killer = std::thread::spawn(move || {
-        std::thread::sleep(life);
+        std::thread::sleep(lifetime);
         child.kill().unwrap();
         child.wait().unwrap();
     });
-    // A line that the kill cut short has no number at its end, or a number that is too small; the last is left out.
-    let mut words = vec![first];
-    words.extend(lines.map_while(Result::ok).filter_map(|line| said(&line)));
+    // The kill may have truncated the last line, so it is dropped.
+    let mut reports = vec![first];
+    reports.extend(lines.map_while(Result::ok).filter_map(|line| parse(&line)));
     killer.join().unwrap();
-    words.pop();
-    words
+    reports.pop();
+    reports
 }
 
 #[test]
 #[ignore = "slow"]
-fn after_kill_nine_everything_acknowledged_is_there_and_the_vote_never_goes_back() {
+fn acknowledged_entries_and_votes_survive_sigkill() {
     let dir = tempfile::tempdir().unwrap();
     let seed = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().subsec_nanos();
     let mut entries = BTreeMap::new();
@@ -87,31 +87,41 @@ fn after_kill_nine_everything_acknowledged_is_there_and_the_vote_never_goes_back
         if run >= RUNS && entries.len() > 100 {
             break;
         }
-        let life = Duration::from_micros((u64::from(seed) / (run + 1)) % 900_000);
-        let mut terms = 0;
-        for (what, first, second) in run_and_kill(dir.path(), life) {
-            match what.as_str() {
+        let lifetime = Duration::from_micros((u64::from(seed) / (run + 1)) % 900_000);
+        let mut term = 0;
+        for (kind, first, second) in run_and_kill(dir.path(), lifetime) {
+            match kind.as_str() {
                 "incarnation" => incarnation = first,
-                "term" => terms = first,
+                "term" => term = first,
                 "entry" => assert_eq!(entries.insert(first, second), None, "two entries at {first}"),
-                other => panic!("the child said {other}"),
+                other => panic!("unexpected report {other}"),
             }
         }
         let store = Store::open(dir.path()).unwrap();
-        assert!(store.incarnation() >= incarnation, "run {run}: the incarnation went back");
-        let kept = store.vote();
-        assert!(kept >= vote || vote.is_none(), "run {run}: {kept:?} after {vote:?}");
-        assert!(kept.map_or(0, |kept: Vote| kept.leadership.term) >= terms, "run {run}: it led in term {terms}");
-        vote = kept;
-        let begin = store.ends().0.map_or(0, |purged| purged.index + 1);
+        assert!(store.incarnation() >= incarnation, "run {run}: the incarnation decreased");
+        let stored = store.vote();
+        assert!(stored >= vote || vote.is_none(), "run {run}: {stored:?} after {vote:?}");
+        assert!(
+            stored.map_or(0, |stored: Vote| stored.leadership.term) >= term,
+            "run {run}: lost the vote of term {term}"
+        );
+        vote = stored;
+        let first_index = store.log_bounds().0.map_or(0, |purged| purged.index + 1);
         let log = store.entries(..);
-        for (index, id) in entries.range(begin..) {
+        for (index, id) in entries.range(first_index..) {
             let entry = log.iter().find(|entry| entry.index == *index);
-            let wanted = EntryPayload::Command(Arc::new(invite(*id)));
-            assert_eq!(entry.map(|entry| &entry.payload), Some(&wanted), "run {run}: entry {index} after {life:?}");
+            let expected = EntryPayload::Command(Arc::new(invite(*id)));
+            assert_eq!(
+                entry.map(|entry| &entry.payload),
+                Some(&expected),
+                "run {run}: entry {index} after {lifetime:?}"
+            );
         }
         let snapshot = store.snapshot().and_then(|snapshot| snapshot.last).map_or(0, |last| last.index);
-        assert!(begin <= snapshot + 1, "run {run}: the log begins at {begin}, the snapshot ends at {snapshot}");
+        assert!(
+            first_index <= snapshot + 1,
+            "run {run}: the log begins at {first_index}, the snapshot ends at {snapshot}"
+        );
     }
     println!("{} entries acknowledged, incarnation {incarnation}, vote {vote:?}", entries.len());
     assert!(entries.len() > 100, "only {} entries were acknowledged", entries.len());

@@ -1,21 +1,22 @@
-//! Tests of the whole group. What one part alone can show is tested beside it.
+//! Tests of complete Raft nodes, and their fixtures.
 
 mod cluster;
 mod crash;
 mod suite;
 
 use crate::command::{Command, InvitationId, NodeId, Role};
-use crate::entry::{LogEntry, EntryPayload};
+use crate::entry::{EntryPayload, LogEntry};
 use crate::membership::Membership;
-use crate::raft::{LogObserver, RaftTransport, Raft, Timing, Unreachable, ClusterView};
-use crate::standing::RaftStatus;
 use crate::store::Store;
+use crate::{ClusterView, LogObserver, Raft, RaftTransport, ReplicationStatus, Timing, Unreachable};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 /// For a single voter, which cannot lose an election.
 const SINGLE_NODE_TIMING: Timing = Timing {
@@ -31,7 +32,7 @@ const TIMING: Timing =
 /// Limits the wait for an event that must happen.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A command like no other.
+/// Returns a distinct command for each `id`.
 pub(crate) fn invite(id: u64) -> Command {
     Command::Invite {
         id: InvitationId(id),
@@ -41,36 +42,35 @@ pub(crate) fn invite(id: u64) -> Command {
     }
 }
 
-/// The lines between the nodes of a test. Each can be cut.
+/// An in-memory network with fault injection.
 #[derive(Default)]
-struct Lines {
+struct TestNetwork {
     nodes: Mutex<BTreeMap<NodeId, Raft>>,
-    cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
-    /// A longer request is not answered in time, if there is such a length.
-    narrow: Mutex<Option<usize>>,
-    /// How long each answer takes.
-    late: Mutex<Duration>,
-    /// Nodes with a build whose messages have another layout.
+    blocked: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    /// Requests with more bytes than this time out.
+    max_request_size: Mutex<Option<usize>>,
+    response_delay: Mutex<Duration>,
+    /// The nodes that simulate an incompatible format version.
     other_version: Mutex<BTreeSet<NodeId>>,
 }
 
-struct Line {
+struct TestTransport {
     me: NodeId,
-    lines: Arc<Lines>,
+    network: Arc<TestNetwork>,
 }
 
-impl Lines {
-    fn works(&self, from: NodeId, to: NodeId) -> bool {
-        !self.cut.lock().unwrap().contains(&(from, to))
+impl TestNetwork {
+    fn is_connected(&self, from: NodeId, to: NodeId) -> bool {
+        !self.blocked.lock().unwrap().contains(&(from, to))
     }
 
     fn isolate(&self, node: NodeId) {
         let others: Vec<NodeId> = self.nodes.lock().unwrap().keys().copied().collect();
-        self.cut.lock().unwrap().extend(others.into_iter().flat_map(|other| [(node, other), (other, node)]));
+        self.blocked.lock().unwrap().extend(others.into_iter().flat_map(|other| [(node, other), (other, node)]));
     }
 
     fn heal(&self) {
-        self.cut.lock().unwrap().clear();
+        self.blocked.lock().unwrap().clear();
         let nodes = self.nodes.lock().unwrap();
         for raft in nodes.values() {
             for node in nodes.keys() {
@@ -80,45 +80,45 @@ impl Lines {
     }
 }
 
-impl RaftTransport for Line {
+impl RaftTransport for TestTransport {
     fn call(&self, to: NodeId, mut request: Vec<u8>, _: Duration) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
-        let (me, lines) = (self.me, self.lines.clone());
-        let differ = {
-            let other = lines.other_version.lock().unwrap();
+        let (me, network) = (self.me, self.network.clone());
+        let version_mismatch = {
+            let other = network.other_version.lock().unwrap();
             other.contains(&me) != other.contains(&to)
         };
-        let narrow = lines.narrow.lock().unwrap().is_some_and(|most| request.len() > most);
-        if differ {
+        let too_long = network.max_request_size.lock().unwrap().is_some_and(|limit| request.len() > limit);
+        if version_mismatch {
             request[0] = crate::codec::VERSION - 1;
         }
         async move {
-            if narrow {
+            if too_long {
                 std::future::pending::<()>().await;
             }
-            let target = lines.nodes.lock().unwrap().get(&to).cloned();
+            let target = network.nodes.lock().unwrap().get(&to).cloned();
             let down = || Unreachable(format!("{to} is down"));
-            let target = target.filter(|_| lines.works(me, to)).ok_or_else(down)?;
-            let answer = target.serve(me, request).await.map_err(|error| Unreachable(error.to_string()))?;
-            let late = *lines.late.lock().unwrap();
-            tokio::time::sleep(late).await;
-            if lines.works(to, me) { Ok(answer) } else { Err(down()) }
+            let target = target.filter(|_| network.is_connected(me, to)).ok_or_else(down)?;
+            let response = target.serve(me, request).await.map_err(|error| Unreachable(error.to_string()))?;
+            let response_delay = *network.response_delay.lock().unwrap();
+            tokio::time::sleep(response_delay).await;
+            if network.is_connected(to, me) { Ok(response) } else { Err(down()) }
         }
         .boxed()
     }
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Heard {
+enum Event {
     Appended(Vec<LogEntry>),
     Truncated(u64),
     Flushed(u64),
     Applied(ClusterView),
 }
 
-/// Writes down what it hears, and checks that it can be true.
+/// An observer that records its events and checks their consistency.
 #[derive(Default)]
 struct Recorder {
-    heard: Mutex<Vec<Heard>>,
+    events: Mutex<Vec<Event>>,
     log: Mutex<BTreeMap<u64, LogEntry>>,
     applied: Mutex<u64>,
 }
@@ -131,12 +131,12 @@ impl PartialEq for ClusterView {
 }
 
 impl Recorder {
-    fn heard(&self) -> Vec<Heard> {
-        self.heard.lock().unwrap().clone()
+    fn events(&self) -> Vec<Event> {
+        self.events.lock().unwrap().clone()
     }
 
-    fn push(&self, heard: Heard) {
-        self.heard.lock().unwrap().push(heard);
+    fn push(&self, event: Event) {
+        self.events.lock().unwrap().push(event);
     }
 }
 
@@ -145,30 +145,30 @@ impl LogObserver for Recorder {
         let mut log = self.log.lock().unwrap();
         for entry in entries {
             if let Some((last, _)) = log.last_key_value() {
-                assert_eq!(entry.index, last + 1, "a hole in the story");
+                assert_eq!(entry.index, last + 1, "gap in the appended entries");
             }
             log.insert(entry.index, entry.clone());
         }
-        self.push(Heard::Appended(entries.to_vec()));
+        self.push(Event::Appended(entries.to_vec()));
     }
 
     fn truncated(&self, from: u64) {
-        assert!(from > *self.applied.lock().unwrap(), "what was applied was taken back");
+        assert!(from > *self.applied.lock().unwrap(), "an applied entry was truncated");
         self.log.lock().unwrap().split_off(&from);
-        self.push(Heard::Truncated(from));
+        self.push(Event::Truncated(from));
     }
 
     fn flushed(&self, index: u64) {
-        self.push(Heard::Flushed(index));
+        self.push(Event::Flushed(index));
     }
 
     fn applied(&self, view: &ClusterView) {
         let mut applied = self.applied.lock().unwrap();
-        assert!(view.applied >= *applied, "the state went back");
+        assert!(view.applied >= *applied, "the applied index decreased");
         *applied = view.applied;
         let mut log = self.log.lock().unwrap();
         if log.last_key_value().is_some_and(|(last, _)| *last < view.applied) {
-            log.clear(); // a snapshot went past it
+            log.clear(); // A snapshot has replaced the log.
         }
         let mut memberships = log.values().filter_map(|entry| match &entry.payload {
             EntryPayload::Membership(membership) => Some(membership),
@@ -176,93 +176,90 @@ impl LogObserver for Recorder {
         });
         let effective = memberships.next_back().filter(|last| last.index > view.applied).unwrap_or(&view.membership);
         assert_eq!(&view.effective, effective);
-        self.push(Heard::Applied(view.clone()));
+        self.push(Event::Applied(view.clone()));
     }
 }
 
-/// Hears nothing.
-struct Deaf;
+struct NoopObserver;
 
-impl LogObserver for Deaf {
+impl LogObserver for NoopObserver {
     fn appended(&self, _: &[LogEntry]) {}
     fn truncated(&self, _: u64) {}
     fn flushed(&self, _: u64) {}
     fn applied(&self, _: &ClusterView) {}
 }
 
-/// A node of a test, with its disk.
-struct Member {
+struct TestNode {
     raft: Raft,
     recorder: Arc<Recorder>,
 }
 
-async fn start(lines: &Arc<Lines>, id: u64, dir: &Path) -> Member {
+async fn start(network: &Arc<TestNetwork>, id: u64, dir: &Path) -> TestNode {
     let (me, recorder) = (NodeId(id), Arc::new(Recorder::default()));
-    let line = Arc::new(Line { me, lines: lines.clone() });
+    let transport = Arc::new(TestTransport { me, network: network.clone() });
     let store = Store::open(&dir.join(id.to_string())).unwrap();
-    let raft = Raft::start(me, store, TIMING, line, recorder.clone()).await.unwrap();
-    lines.nodes.lock().unwrap().insert(me, raft.clone());
-    Member { raft, recorder }
+    let raft = Raft::start(me, store, TIMING, transport, recorder.clone()).await.unwrap();
+    network.nodes.lock().unwrap().insert(me, raft.clone());
+    TestNode { raft, recorder }
 }
 
-impl Member {
-    async fn stop(self, lines: &Lines) {
-        lines.nodes.lock().unwrap().remove(&self.raft.me());
+impl TestNode {
+    async fn stop(self, network: &TestNetwork) {
+        network.nodes.lock().unwrap().remove(&self.raft.me());
         self.raft.stop().await;
     }
 
-    /// Waits for a standing.
-    async fn stands(&self, what: impl FnMut(&RaftStatus) -> bool) -> RaftStatus {
-        let mut standing = self.raft.status();
-        let found = tokio::time::timeout(TIMEOUT, standing.wait_for(what)).await;
-        found.unwrap_or_else(|_| panic!("stands at {:?}", self.raft.status().borrow())).unwrap().clone()
+    async fn wait_for_replication(&self, condition: impl FnMut(&ReplicationStatus) -> bool) -> ReplicationStatus {
+        wait_for(self.raft.replication(), condition).await
     }
 
-    /// Waits for a view.
-    async fn sees(&self, what: impl FnMut(&ClusterView) -> bool) -> ClusterView {
-        let mut view = self.raft.view();
-        let found = tokio::time::timeout(TIMEOUT, view.wait_for(what)).await;
-        found.unwrap_or_else(|_| panic!("sees {:?}", self.raft.view().borrow())).unwrap().clone()
+    async fn wait_for_view(&self, condition: impl FnMut(&ClusterView) -> bool) -> ClusterView {
+        wait_for(self.raft.view(), condition).await
     }
 
-    async fn leads(&self) -> crate::command::Leadership {
-        self.stands(|standing| standing.leading.is_some()).await.leading.unwrap()
+    async fn wait_until_leader(&self) -> crate::command::Leadership {
+        wait_for(self.raft.status(), |status| status.leading.is_some()).await.leading.unwrap()
     }
+}
+
+async fn wait_for<T: Clone + std::fmt::Debug>(mut watch: watch::Receiver<T>, condition: impl FnMut(&T) -> bool) -> T {
+    let result = timeout(TIMEOUT, watch.wait_for(condition)).await.map(|value| value.unwrap().clone());
+    result.unwrap_or_else(|_| panic!("timed out with {:?}", *watch.borrow()))
 }
 
 fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-/// Node 1, founded and leading, without others.
-pub(crate) async fn alone(store: Store) -> Raft {
-    let line = Arc::new(Line { me: NodeId(1), lines: Arc::default() });
-    let raft = Raft::start(NodeId(1), store, SINGLE_NODE_TIMING, line, Arc::new(Deaf)).await.unwrap();
+/// Bootstraps a single-node cluster and waits until the node is the leader.
+pub(crate) async fn single_node(store: Store) -> Raft {
+    let transport = Arc::new(TestTransport { me: NodeId(1), network: Arc::default() });
+    let raft = Raft::start(NodeId(1), store, SINGLE_NODE_TIMING, transport, Arc::new(NoopObserver)).await.unwrap();
     raft.bootstrap().await.unwrap();
-    raft.status().wait_for(|standing| standing.leading.is_some()).await.unwrap();
+    raft.status().wait_for(|status| status.leading.is_some()).await.unwrap();
     raft
 }
 
-/// Nodes 1 to `n`, all voting, led by 1.
-async fn cluster(n: u64, dir: &Path) -> (Arc<Lines>, Vec<Member>) {
-    let lines = Arc::new(Lines::default());
+/// Starts the voters 1 to `n`, with node 1 as the leader.
+async fn cluster(n: u64, dir: &Path) -> (Arc<TestNetwork>, Vec<TestNode>) {
+    let network = Arc::new(TestNetwork::default());
     let mut members = Vec::new();
     for id in 1..=n {
-        members.push(start(&lines, id, dir).await);
+        members.push(start(&network, id, dir).await);
     }
     let first = &members[0];
     first.raft.bootstrap().await.unwrap();
-    first.leads().await;
+    first.wait_until_leader().await;
     for id in 2..=n {
         first.raft.add_learner(NodeId(id)).await.unwrap();
     }
     if n > 1 {
-        let expect = first.raft.view().borrow().effective.clone();
+        let expected = first.raft.view().borrow().effective.clone();
         let all: Vec<u64> = (1..=n).collect();
-        let change = first.raft.change_voters(ids(&all), &expect).await.unwrap();
+        let change = first.raft.change_voters(ids(&all), &expected).await.unwrap();
         for member in &members {
-            member.sees(|view| view.applied >= change.index).await;
+            member.wait_for_view(|view| view.applied >= change.index).await;
         }
     }
-    (lines, members)
+    (network, members)
 }

@@ -1,26 +1,26 @@
-//! openraft's own tests of a log store and a state machine.
+//! Runs openraft's conformance suite for log stores and state machines.
 
-use crate::group::{Group, Herald, LogStore, Machine};
+use crate::adapter::{LogNotifier, LogStore, StateMachine, TypeConfig};
 use crate::store::Store;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use std::sync::Arc;
 use tempfile::TempDir;
 
-struct Disk;
+struct TempStoreBuilder;
 
-impl StoreBuilder<Group, LogStore, Machine, TempDir> for Disk {
-    async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError<Group>> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TempStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        // The suite writes histories that no cluster has, so nobody checks the story.
-        let herald = Arc::new(Herald::new(Arc::new(super::Deaf)));
-        let machine = Machine::restore(store.clone(), herald.clone());
-        Ok((dir, LogStore::new(store, herald), machine))
+        // The suite writes logs that no real cluster produces, so the checks of `Recorder` would fail.
+        let notifier = Arc::new(LogNotifier::new(Arc::new(super::NoopObserver)));
+        let machine = StateMachine::restore(store.clone(), notifier.clone());
+        Ok((dir, LogStore::new(store, notifier), machine))
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_store_passes_the_suite_of_openraft() {
-    Suite::test_all(Disk).await.unwrap();
+async fn store_passes_openraft_suite() {
+    Suite::test_all(TempStoreBuilder).await.unwrap();
 }

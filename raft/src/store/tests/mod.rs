@@ -1,4 +1,4 @@
-mod power;
+mod power_loss;
 
 use super::*;
 use crate::command::{Command, Leadership, NodeId, SessionId};
@@ -6,59 +6,60 @@ use crate::entry::EntryPayload;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 
-const TERM: Leadership = Leadership { term: 3, node: NodeId(2) };
+const LEADERSHIP: Leadership = Leadership { term: 3, node: NodeId(2) };
 
 fn entry(index: u64) -> LogEntry {
-    LogEntry { index, leadership: TERM, payload: EntryPayload::Command(Arc::new(Command::Fence { sid: SessionId(index) })) }
+    LogEntry {
+        index,
+        leadership: LEADERSHIP,
+        payload: EntryPayload::Command(Arc::new(Command::Fence { sid: SessionId(index) })),
+    }
 }
 
-fn at(index: u64) -> LogId {
-    LogId { leadership: TERM, index }
+fn log_id(index: u64) -> LogId {
+    LogId { leadership: LEADERSHIP, index }
 }
 
-/// Runs a write to its report.
-fn flushed<T>(write: impl FnOnce(Done) -> T) -> Result<(), StoreError> {
+fn write_and_wait<T>(write: impl FnOnce(FlushCallback) -> T) -> Result<(), StoreError> {
     let (sender, receiver) = mpsc::channel();
     write(Box::new(move |result| sender.send(result).unwrap()));
     receiver.recv().unwrap()
 }
 
-fn filled(dir: &Path) -> Store {
+fn populated_store(dir: &Path) -> Store {
     let store = Store::open(dir).unwrap();
-    store.set_metadata("cluster", b"c1").unwrap();
-    flushed(|done| store.save_vote(Vote { leadership: TERM, committed: true }, done)).unwrap();
-    flushed(|done| store.append((0..40).map(entry).collect(), done)).unwrap();
+    write_and_wait(|done| store.save_vote(Vote { leadership: LEADERSHIP, committed: true }, done)).unwrap();
+    write_and_wait(|done| store.append((0..40).map(entry).collect(), done)).unwrap();
     store
 }
 
 #[test]
-fn what_was_reported_is_there_after_a_restart() {
+fn acknowledged_writes_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let store = filled(dir.path());
+    let store = populated_store(dir.path());
     assert!(matches!(Store::open(dir.path()), Err(StoreError::InUse { .. })));
     assert_eq!(store.next_incarnation(0xabcd).unwrap(), 0x1_abcd);
-    flushed(|done| store.truncate(30, done)).unwrap();
-    let snapshot = Snapshot { last: Some(at(10)), ..Snapshot::default() };
-    flushed(|done| store.save_snapshot(Arc::new(snapshot.clone()), done)).unwrap();
-    flushed(|done| store.purge(at(9), done)).unwrap();
-    store.save_committed(Some(at(20)));
+    write_and_wait(|done| store.truncate(30, done)).unwrap();
+    let snapshot = Snapshot { last: Some(log_id(10)), ..Snapshot::default() };
+    write_and_wait(|done| store.save_snapshot(Arc::new(snapshot.clone()), done)).unwrap();
+    write_and_wait(|done| store.purge(log_id(9), done)).unwrap();
+    store.save_committed(Some(log_id(20)));
     drop(store);
 
     let store = Store::open(dir.path()).unwrap();
-    assert_eq!(store.vote(), Some(Vote { leadership: TERM, committed: true }));
-    assert_eq!(store.ends(), (Some(at(9)), Some(at(29))));
+    assert_eq!(store.vote(), Some(Vote { leadership: LEADERSHIP, committed: true }));
+    assert_eq!(store.log_bounds(), (Some(log_id(9)), Some(log_id(29))));
     assert_eq!(store.entries(..), (10..30).map(entry).collect::<Vec<_>>());
     assert_eq!(store.snapshot().as_deref(), Some(&snapshot));
-    assert_eq!(store.committed(), Some(at(20)), "it rode on the close");
-    assert_eq!(store.metadata("cluster").as_deref(), Some(&b"c1"[..]));
+    assert_eq!(store.committed(), Some(log_id(20)), "closing saves the commit index");
     assert_eq!((store.incarnation(), store.next_incarnation(3).unwrap()), (0x1_abcd, 0x2_0003));
     assert!(are_from_cloned_disks(0x2_0003, 0x2_0004) && !are_from_cloned_disks(0x2_0003, 0x2_0003));
-    assert!(!are_from_cloned_disks(0x2_0003, 0x3_0003) && !are_from_cloned_disks(5, 6), "5 and 6 are counts of an older version");
+    assert!(!are_from_cloned_disks(0x2_0003, 0x3_0003) && !are_from_cloned_disks(5, 6), "5 and 6 have no start count");
     assert!(!store.is_blank());
 }
 
 #[test]
-fn entries_are_readable_before_they_are_on_disk_and_reports_keep_their_order() {
+fn entries_are_readable_immediately_and_acknowledged_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let (sender, reports) = mpsc::channel();
@@ -73,46 +74,46 @@ fn entries_are_readable_before_they_are_on_disk_and_reports_keep_their_order() {
 }
 
 #[test]
-fn a_hole_in_the_log_is_refused() {
+fn append_with_gap_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let store = filled(dir.path());
-    assert!(store.append(vec![entry(41)], Box::new(|_| panic!("reported"))).is_err());
-    assert!(store.append(vec![entry(40), entry(42)], Box::new(|_| panic!("reported"))).is_err());
-    assert_eq!(store.ends().1, Some(at(39)));
+    let store = populated_store(dir.path());
+    assert!(store.append(vec![entry(41)], Box::new(|_| panic!("unexpected callback"))).is_err());
+    assert!(store.append(vec![entry(40), entry(42)], Box::new(|_| panic!("unexpected callback"))).is_err());
+    assert_eq!(store.log_bounds().1, Some(log_id(39)));
 }
 
 #[test]
-fn an_older_snapshot_does_not_replace_a_newer_one() {
+fn older_snapshot_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
-    let store = filled(dir.path());
+    let store = populated_store(dir.path());
     for index in [20, 10] {
-        let snapshot = Snapshot { last: Some(at(index)), ..Snapshot::default() };
-        flushed(|done| store.save_snapshot(Arc::new(snapshot), done)).unwrap();
+        let snapshot = Snapshot { last: Some(log_id(index)), ..Snapshot::default() };
+        write_and_wait(|done| store.save_snapshot(Arc::new(snapshot), done)).unwrap();
     }
     drop(store);
     let store = Store::open(dir.path()).unwrap();
-    assert_eq!(store.snapshot().unwrap().last, Some(at(20)));
+    assert_eq!(store.snapshot().unwrap().last, Some(log_id(20)));
 }
 
 #[test]
-fn after_close_nothing_is_written_and_the_file_is_free() {
+fn close_rejects_writes_and_releases_lock() {
     let dir = tempfile::tempdir().unwrap();
-    let store = filled(dir.path());
+    let store = populated_store(dir.path());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(store.close());
     assert!(matches!(store.next_incarnation(0), Err(StoreError::Closed { .. })));
     runtime.block_on(store.close());
-    assert_eq!(Store::open(dir.path()).unwrap().ends().1, Some(at(39)));
+    assert_eq!(Store::open(dir.path()).unwrap().log_bounds().1, Some(log_id(39)));
 }
 
-/// A disk whose flushes fail from some moment on.
+/// A disk that fails after a given number of flushes.
 #[derive(Debug)]
-struct Failing {
+struct FailingDisk {
     inner: redb::backends::InMemoryBackend,
-    left: Arc<AtomicUsize>,
+    flushes_left: Arc<AtomicUsize>,
 }
 
-impl redb::StorageBackend for Failing {
+impl redb::StorageBackend for FailingDisk {
     fn len(&self) -> Result<u64, std::io::Error> {
         self.inner.len()
     }
@@ -123,7 +124,9 @@ impl redb::StorageBackend for Failing {
         self.inner.set_len(len)
     }
     fn sync_data(&self) -> Result<(), std::io::Error> {
-        let taken = self.left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+        let taken = self
+            .flushes_left
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |flushes_left| flushes_left.checked_sub(1));
         taken.map_err(|_| std::io::Error::other("no more flushes"))?;
         self.inner.sync_data()
     }
@@ -132,45 +135,45 @@ impl redb::StorageBackend for Failing {
     }
 }
 
-/// A store on such a disk, and how many flushes are left to it.
-fn failing() -> (Store, Arc<AtomicUsize>) {
-    let left = Arc::new(AtomicUsize::new(usize::MAX));
-    let backend = Failing { inner: redb::backends::InMemoryBackend::new(), left: left.clone() };
+/// Returns a store on a [`FailingDisk`], and the disk's counter of remaining flushes.
+fn failing_store() -> (Store, Arc<AtomicUsize>) {
+    let flushes_left = Arc::new(AtomicUsize::new(usize::MAX));
+    let backend = FailingDisk { inner: redb::backends::InMemoryBackend::new(), flushes_left: flushes_left.clone() };
     let database = redb::Database::builder().create_with_backend(backend).unwrap();
-    let path = PathBuf::from("made-up");
+    let path = PathBuf::from("in-memory");
     let writer = Writer::start(database, path.clone()).unwrap();
-    (Store { inner: Arc::new(Inner { path, memory: Mutex::default(), writer }) }, left)
+    (Store { inner: Arc::new(Inner { path, contents: Mutex::default(), writer }) }, flushes_left)
 }
 
 #[test]
-fn a_failed_flush_is_final_and_no_later_write_is_reported_as_done() {
-    let (store, left) = failing();
-    flushed(|done| store.append(vec![entry(0)], done)).unwrap();
-    left.store(0, Ordering::SeqCst);
-    let failure = flushed(|done| store.append(vec![entry(1)], done)).unwrap_err();
-    assert!(matches!(failure, StoreError::Failed { .. }), "{failure}");
-    left.store(usize::MAX, Ordering::SeqCst); // the disk is well again: too late
-    let vote = Vote { leadership: TERM, committed: false };
-    assert!(matches!(flushed(|done| store.save_vote(vote, done)), Err(StoreError::Failed { .. })));
-    assert!(matches!(store.next_incarnation(0), Err(StoreError::Failed { .. })));
+fn failed_flush_fails_all_later_writes() {
+    let (store, flushes_left) = failing_store();
+    write_and_wait(|done| store.append(vec![entry(0)], done)).unwrap();
+    flushes_left.store(0, Ordering::SeqCst);
+    let failure = write_and_wait(|done| store.append(vec![entry(1)], done)).unwrap_err();
+    assert!(matches!(failure, StoreError::WriteFailed { .. }), "{failure}");
+    flushes_left.store(usize::MAX, Ordering::SeqCst); // The disk recovers, but the store must not.
+    let vote = Vote { leadership: LEADERSHIP, committed: false };
+    assert!(matches!(write_and_wait(|done| store.save_vote(vote, done)), Err(StoreError::WriteFailed { .. })));
+    assert!(matches!(store.next_incarnation(0), Err(StoreError::WriteFailed { .. })));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_flush_ends_the_group_here_and_nothing_is_acknowledged_over_it() {
-    let (store, left) = failing();
-    let raft = crate::tests::alone(store).await;
+async fn failed_flush_stops_raft() {
+    let (store, flushes_left) = failing_store();
+    let raft = crate::tests::single_node(store).await;
     raft.propose(crate::tests::invite(1)).await.unwrap();
-    left.store(0, Ordering::SeqCst);
+    flushes_left.store(0, Ordering::SeqCst);
     let refused = raft.propose(crate::tests::invite(2)).await;
     assert!(matches!(refused, Err(crate::ProposeError::Stopped(_))), "{refused:?}");
-    left.store(usize::MAX, Ordering::SeqCst);
-    let mut standing = raft.status();
-    let ended = standing.wait_for(|standing| standing.fatal.is_some()).await.unwrap().clone();
+    flushes_left.store(usize::MAX, Ordering::SeqCst);
+    let mut status = raft.status();
+    let ended = status.wait_for(|status| status.fatal.is_some()).await.unwrap().clone();
     assert!(ended.fatal.as_ref().is_some_and(|fatal| fatal.contains("a write failed")), "{ended:?}");
     assert!(raft.propose(crate::tests::invite(3)).await.is_err());
 }
 
-fn raw(dir: &Path, change: impl FnOnce(&redb::WriteTransaction)) {
+fn modify_database(dir: &Path, change: impl FnOnce(&redb::WriteTransaction)) {
     let database = redb::Database::open(dir.join(FILE)).unwrap();
     let transaction = database.begin_write().unwrap();
     change(&transaction);
@@ -178,7 +181,7 @@ fn raw(dir: &Path, change: impl FnOnce(&redb::WriteTransaction)) {
 }
 
 #[test]
-fn a_record_that_cannot_be_read_is_named_with_file_and_key_and_what_to_do() {
+fn corruption_error_names_file_key_and_remedy() {
     let log = redb::TableDefinition::<u64, &[u8]>::new("log");
     let meta = redb::TableDefinition::<&str, &[u8]>::new("meta");
     type Change = Box<dyn FnOnce(&redb::WriteTransaction)>;
@@ -206,19 +209,19 @@ fn a_record_that_cannot_be_read_is_named_with_file_and_key_and_what_to_do() {
         ),
         (
             "snapshot",
-            "the log begins behind it",
+            "does not cover the purged entries",
             Box::new(move |t| {
-                let purged = crate::codec::encode(&at(3));
+                let purged = crate::codec::encode(&log_id(3));
                 t.open_table(meta).unwrap().insert("purged", purged.as_slice()).unwrap();
             }),
         ),
     ];
     for (key, reason, change) in cases {
         let dir = tempfile::tempdir().unwrap();
-        drop(filled(dir.path()));
-        raw(dir.path(), change);
+        drop(populated_store(dir.path()));
+        modify_database(dir.path(), change);
         let error = Store::open(dir.path()).unwrap_err();
-        assert!(matches!(&error, StoreError::Damaged { key: found, .. } if found == key), "{key}: {error}");
+        assert!(matches!(&error, StoreError::Corrupt { key: found, .. } if found == key), "{key}: {error}");
         let text = error.to_string();
         for part in ["raft.redb", reason, "hamesh join"] {
             assert!(text.contains(part), "{part} is not in: {text}");
@@ -227,13 +230,13 @@ fn a_record_that_cannot_be_read_is_named_with_file_and_key_and_what_to_do() {
 }
 
 #[test]
-fn the_file_of_another_version_is_refused_in_words_and_left_as_it_is() {
+fn unsupported_version_is_reported_and_left_unchanged() {
     let log = redb::TableDefinition::<u64, &[u8]>::new("log");
     let meta = redb::TableDefinition::<&str, &[u8]>::new("meta");
     for vote in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        drop(filled(dir.path()));
-        raw(dir.path(), |t| {
+        drop(populated_store(dir.path()));
+        modify_database(dir.path(), |t| {
             if vote {
                 t.open_table(meta).unwrap().insert("vote", &[9u8, 0][..]).unwrap();
             } else {
@@ -242,9 +245,9 @@ fn the_file_of_another_version_is_refused_in_words_and_left_as_it_is() {
         });
         for _ in 0..2 {
             let error = Store::open(dir.path()).unwrap_err();
-            assert!(matches!(error, StoreError::OtherVersion { found: 9, .. }), "{error}");
+            assert!(matches!(error, StoreError::UnsupportedVersion { found: 9, .. }), "{error}");
             let text = error.to_string();
-            for part in ["raft.redb", "layout 9", "start that version here again"] {
+            for part in ["raft.redb", "format version 9", "run the version of hamesh that wrote it"] {
                 assert!(text.contains(part), "{part} is not in: {text}");
             }
         }
@@ -252,53 +255,54 @@ fn the_file_of_another_version_is_refused_in_words_and_left_as_it_is() {
 }
 
 #[test]
-fn a_file_cut_short_at_any_length_is_damage_and_no_panic() {
+fn truncated_file_is_reported_as_corrupt() {
     let dir = tempfile::tempdir().unwrap();
-    drop(filled(dir.path()));
-    let whole = std::fs::read(dir.path().join(FILE)).unwrap();
-    let step = whole.len() / 40;
-    for length in (0..whole.len()).step_by(step).chain([1, 63, 64, 320, whole.len() - 1]) {
-        std::fs::write(dir.path().join(FILE), &whole[..length]).unwrap();
+    drop(populated_store(dir.path()));
+    let original = std::fs::read(dir.path().join(FILE)).unwrap();
+    let step = original.len() / 40;
+    for length in (0..original.len()).step_by(step).chain([1, 63, 64, 320, original.len() - 1]) {
+        std::fs::write(dir.path().join(FILE), &original[..length]).unwrap();
         let error = Store::open(dir.path()).unwrap_err();
-        assert!(matches!(error, StoreError::Damaged { .. }), "cut to {length}: {error}");
+        assert!(matches!(error, StoreError::Corrupt { .. }), "cut to {length}: {error}");
     }
 }
 
-/// Copies of a file with one byte turned over, at every place that is in use: each must open with the very same
-/// contents or not at all.
 #[test]
-fn a_flipped_byte_never_changes_what_is_read() {
+fn flipped_bits_are_detected_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(FILE);
-    let store = filled(dir.path());
-    // As a killed process leaves it: the file while it is open. And as a closed one does.
+    let store = populated_store(dir.path());
+    // Test the file both as a killed process leaves it and after a clean shutdown.
     let killed = std::fs::read(&path).unwrap();
     drop(store);
     let closed = std::fs::read(&path).unwrap();
-    let (mut refused, mut same) = (0, 0);
-    for whole in [killed, closed] {
+    let (mut refused, mut harmless) = (0, 0);
+    for original in [killed, closed] {
         // redb's header with its two commit slots, every bit of its flags, and a sample of the pages.
-        let used: Vec<usize> = (512..whole.len()).filter(|&place| whole[place] != 0).collect();
-        let pages = used.iter().step_by(used.len().div_ceil(300)).map(|&place| (place, 0x41));
-        // All but the one bit that says which slot counts: to turn it is to put an older disk back, which after a
-        // crash within a commit is legitimate and cannot be told from damage.
+        let used: Vec<usize> = (512..original.len()).filter(|&offset| original[offset] != 0).collect();
+        let pages = used.iter().step_by(used.len().div_ceil(300)).map(|&offset| (offset, 0x41));
+        // Bit 0 selects the commit slot. Flipping it is indistinguishable from a crash during a commit.
         let flags = (1..8).map(|bit| (9, 1 << bit));
-        let header = (0..320).filter(|&place| place != 9).map(|place| (place, 0x41));
-        for (place, mask) in header.chain(flags).chain(pages) {
-            let mut flipped = whole.clone();
-            flipped[place] ^= mask;
+        let header = (0..320).filter(|&offset| offset != 9).map(|offset| (offset, 0x41));
+        for (offset, mask) in header.chain(flags).chain(pages) {
+            let mut flipped = original.clone();
+            flipped[offset] ^= mask;
             std::fs::write(&path, &flipped).unwrap();
             match Store::open(dir.path()) {
                 Ok(store) => {
-                    same += 1;
-                    assert_eq!(store.vote(), Some(Vote { leadership: TERM, committed: true }), "byte {place} by {mask:#x}");
-                    assert_eq!(store.entries(..), (0..40).map(entry).collect::<Vec<_>>(), "byte {place} by {mask:#x}");
+                    harmless += 1;
+                    assert_eq!(
+                        store.vote(),
+                        Some(Vote { leadership: LEADERSHIP, committed: true }),
+                        "byte {offset} by {mask:#x}"
+                    );
+                    assert_eq!(store.entries(..), (0..40).map(entry).collect::<Vec<_>>(), "byte {offset} by {mask:#x}");
                 }
-                Err(StoreError::Damaged { .. }) => refused += 1,
-                Err(other) => panic!("byte {place} by {mask:#x}: {other}"),
+                Err(StoreError::Corrupt { .. }) => refused += 1,
+                Err(other) => panic!("byte {offset} by {mask:#x}: {other}"),
             }
         }
     }
-    // The rest are pages that no longer belong to anything.
-    assert!(refused > 150, "only {refused} flips were noticed, {same} were harmless");
+    // The harmless flips are in unused pages.
+    assert!(refused > 150, "only {refused} flips were noticed, {harmless} were harmless");
 }

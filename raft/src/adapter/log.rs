@@ -1,0 +1,100 @@
+//! openraft's log storage interface, implemented on [`Store`].
+
+use super::notifier::LogNotifier;
+use super::types::TypeConfig;
+use super::{from_openraft, to_openraft};
+use crate::store::{Store, StoreError, wait_for_flush};
+use openraft::alias::{EntryOf, LogIdOf, VoteOf};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{OptionalSend, RaftLogReader};
+use std::fmt::Debug;
+use std::io;
+use std::ops::RangeBounds;
+use std::sync::Arc;
+
+#[derive(Clone, Debug)]
+pub(crate) struct LogStore {
+    store: Store,
+    notifier: Arc<LogNotifier>,
+}
+
+impl LogStore {
+    pub(crate) fn new(store: Store, notifier: Arc<LogNotifier>) -> Self {
+        Self { store, notifier }
+    }
+}
+
+impl RaftLogReader<TypeConfig> for LogStore {
+    async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: R,
+    ) -> Result<Vec<EntryOf<TypeConfig>>, io::Error> {
+        Ok(self.store.entries(range).into_iter().map(to_openraft::entry).collect())
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<VoteOf<TypeConfig>>, io::Error> {
+        Ok(self.store.vote().map(to_openraft::vote))
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let (purged, last) = self.store.log_bounds();
+        Ok(LogState { last_purged_log_id: purged.map(to_openraft::log_id), last_log_id: last.map(to_openraft::log_id) })
+    }
+
+    async fn get_log_reader(&mut self) -> Self::LogReader {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &VoteOf<TypeConfig>) -> Result<(), io::Error> {
+        wait_for_flush(|done| self.store.save_vote(from_openraft::vote(vote), done)).await
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogIdOf<TypeConfig>>) -> Result<(), io::Error> {
+        self.store.save_committed(committed.as_ref().map(from_openraft::log_id));
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> Result<Option<LogIdOf<TypeConfig>>, io::Error> {
+        Ok(self.store.committed().map(to_openraft::log_id))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = EntryOf<TypeConfig>> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let entries: Vec<_> = entries.into_iter().map(from_openraft::entry).collect();
+        let Some(last) = entries.last().map(|entry| entry.index) else {
+            callback.io_completed(Ok(()));
+            return Ok(());
+        };
+        // Notify the observer first: entries can be replicated and committed as soon as they are readable.
+        let generation = self.notifier.appended(&entries);
+        let notifier = self.notifier.clone();
+        let done = move |result: Result<(), StoreError>| {
+            if result.is_ok() {
+                notifier.flushed(generation, last);
+            }
+            callback.io_completed(result.map_err(io::Error::other));
+        };
+        self.store.append(entries, Box::new(done))
+    }
+
+    async fn truncate_after(&mut self, kept: Option<LogIdOf<TypeConfig>>) -> Result<(), io::Error> {
+        let from = kept.map_or(0, |kept| kept.index + 1);
+        let generation = self.notifier.truncated(from);
+        wait_for_flush(|done| self.store.truncate(from, done)).await?;
+        if let Some(last) = from.checked_sub(1) {
+            self.notifier.flushed(generation, last);
+        }
+        Ok(())
+    }
+
+    async fn purge(&mut self, last: LogIdOf<TypeConfig>) -> Result<(), io::Error> {
+        wait_for_flush(|done| self.store.purge(from_openraft::log_id(&last), done)).await
+    }
+}

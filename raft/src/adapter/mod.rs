@@ -1,0 +1,13 @@
+//! Connects openraft to this crate's store, state and types.
+
+pub(crate) mod from_openraft;
+mod log;
+mod notifier;
+mod state_machine;
+pub(crate) mod to_openraft;
+mod types;
+
+pub(crate) use log::LogStore;
+pub(crate) use notifier::LogNotifier;
+pub(crate) use state_machine::{OpenRaft, StateMachine};
+pub(crate) use types::{Proposal, TypeConfig};

@@ -1,0 +1,162 @@
+//! Reports log and state changes to the [`LogObserver`] and publishes the [`ClusterView`].
+
+use crate::entry::{EntryPayload, LogEntry};
+use crate::membership::Membership;
+use crate::observer::{ClusterView, LogObserver};
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
+
+/// Serialises calls to the observer. The log, the disk writer and the state machine run on different threads.
+pub(crate) struct LogNotifier {
+    observer: Arc<dyn LogObserver>,
+    views: watch::Sender<ClusterView>,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    generation: u64,
+    /// In log order.
+    unapplied_memberships: Vec<Membership>,
+    view: ClusterView,
+}
+
+/// The number of truncations before a write was queued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LogGeneration(u64);
+
+impl LogNotifier {
+    pub(crate) fn new(observer: Arc<dyn LogObserver>) -> Self {
+        Self { observer, views: watch::Sender::new(ClusterView::default()), inner: Mutex::default() }
+    }
+
+    pub(crate) fn views(&self) -> watch::Receiver<ClusterView> {
+        self.views.subscribe()
+    }
+
+    pub(crate) fn appended(&self, entries: &[LogEntry]) -> LogGeneration {
+        let mut inner = self.inner();
+        let memberships = entries.iter().filter_map(|entry| match &entry.payload {
+            EntryPayload::Membership(membership) => Some(membership.clone()),
+            EntryPayload::Blank | EntryPayload::Command(_) => None,
+        });
+        inner.unapplied_memberships.extend(memberships);
+        if !entries.is_empty() {
+            self.observer.appended(entries);
+        }
+        self.publish_effective(&mut inner);
+        LogGeneration(inner.generation)
+    }
+
+    pub(crate) fn truncated(&self, from: u64) -> LogGeneration {
+        let mut inner = self.inner();
+        inner.generation += 1;
+        inner.unapplied_memberships.retain(|membership| membership.index < from);
+        self.observer.truncated(from);
+        self.publish_effective(&mut inner);
+        LogGeneration(inner.generation)
+    }
+
+    /// Reports a flush up to `index`, unless the log has been truncated since `generation`. In that case `index` may
+    /// now refer to another entry, which is not durable yet.
+    pub(crate) fn flushed(&self, generation: LogGeneration, index: u64) {
+        let inner = self.inner();
+        if inner.generation == generation.0 {
+            self.observer.flushed(index);
+        }
+    }
+
+    /// Reports a durable snapshot up to `index`. No truncation can invalidate it.
+    pub(crate) fn installed(&self, index: u64) {
+        let _guard = self.inner();
+        self.observer.flushed(index);
+    }
+
+    pub(crate) fn applied(&self, applied: ClusterView) {
+        let mut inner = self.inner();
+        // This also drops uncommitted memberships that a snapshot has replaced.
+        inner.unapplied_memberships.retain(|membership| membership.index > applied.applied);
+        inner.view = applied;
+        inner.view.effective = inner.unapplied_memberships.last().unwrap_or(&inner.view.membership).clone();
+        self.observer.applied(&inner.view);
+        self.views.send_replace(inner.view.clone());
+    }
+
+    fn publish_effective(&self, inner: &mut Inner) {
+        let effective = inner.unapplied_memberships.last().unwrap_or(&inner.view.membership);
+        if inner.view.effective != *effective {
+            inner.view.effective = effective.clone();
+            self.views.send_replace(inner.view.clone());
+        }
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        // Keep reporting after a panic in the observer.
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for LogNotifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Herald").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{Leadership, NodeId};
+
+    #[derive(Default)]
+    struct FlushRecorder(Mutex<Vec<u64>>);
+
+    impl LogObserver for FlushRecorder {
+        fn appended(&self, _: &[LogEntry]) {}
+        fn truncated(&self, _: u64) {}
+        fn flushed(&self, index: u64) {
+            self.0.lock().unwrap().push(index);
+        }
+        fn applied(&self, _: &ClusterView) {}
+    }
+
+    fn blank(index: u64) -> LogEntry {
+        LogEntry { index, leadership: Leadership { term: 1, node: NodeId(1) }, payload: EntryPayload::Blank }
+    }
+
+    #[test]
+    fn flush_from_before_truncation_is_not_reported() {
+        let flushes = Arc::new(FlushRecorder::default());
+        let notifier = LogNotifier::new(flushes.clone());
+        let before = notifier.appended(&[blank(5), blank(6)]);
+        let truncated = notifier.truncated(6);
+        let after = notifier.appended(&[blank(6)]);
+        notifier.flushed(before, 6); // refers to the truncated entry 6
+        assert_eq!(*flushes.0.lock().unwrap(), []);
+        notifier.flushed(truncated, 5);
+        notifier.flushed(after, 6);
+        assert_eq!(*flushes.0.lock().unwrap(), [5, 6]);
+    }
+
+    #[test]
+    fn truncation_reverts_effective_membership() {
+        let notifier = LogNotifier::new(Arc::new(FlushRecorder::default()));
+        let views = notifier.views();
+        let voters =
+            |index, node| Membership { index, voter_sets: vec![[NodeId(node)].into()], ..Membership::default() };
+        let applied = ClusterView { applied: 1, membership: voters(1, 1), ..ClusterView::default() };
+        notifier.applied(applied.clone());
+        for index in [2, 3] {
+            notifier.appended(&[LogEntry { payload: EntryPayload::Membership(voters(index, index)), ..blank(index) }]);
+            assert_eq!(views.borrow().effective, voters(index, index));
+        }
+        notifier.truncated(3);
+        assert_eq!(views.borrow().effective, voters(2, 2));
+        notifier.truncated(2);
+        assert_eq!(views.borrow().effective, applied.membership);
+        // openraft reports no truncation when a snapshot replaces a shorter log with uncommitted entries.
+        notifier.appended(&[LogEntry { payload: EntryPayload::Membership(voters(2, 2)), ..blank(2) }]);
+        notifier.applied(ClusterView { applied: 9, ..applied.clone() });
+        assert_eq!(views.borrow().effective, applied.membership);
+    }
+}

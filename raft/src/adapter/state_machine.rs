@@ -1,0 +1,142 @@
+//! openraft's state machine interface, implemented on [`State`].
+
+use super::notifier::LogNotifier;
+use super::types::{Reply, TypeConfig};
+use super::{from_openraft, to_openraft};
+use crate::command::Outcome;
+use crate::entry::{EntryPayload, LogEntry, Snapshot};
+use crate::observer::ClusterView;
+use crate::state::State;
+use crate::store::{Store, wait_for_flush};
+use futures_util::{Stream, TryStreamExt};
+use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{OptionalSend, RaftSnapshotBuilder};
+use std::io;
+use std::sync::Arc;
+
+pub(crate) type OpenRaft = openraft::Raft<TypeConfig, StateMachine>;
+
+/// Applies committed entries in memory, and saves snapshots in the store.
+#[derive(Debug)]
+pub(crate) struct StateMachine {
+    store: Store,
+    notifier: Arc<LogNotifier>,
+    current: Snapshot,
+}
+
+#[derive(Debug)]
+pub(crate) struct SnapshotBuilder {
+    store: Store,
+    snapshot: Snapshot,
+}
+
+impl StateMachine {
+    /// Loads the last snapshot and replays the committed entries after it. Then reports to the observer the unapplied
+    /// entries, the flushed index and the state, in that order.
+    pub(crate) fn restore(store: Store, notifier: Arc<LogNotifier>) -> Self {
+        let current = store.snapshot().map(|snapshot| snapshot.as_ref().clone()).unwrap_or_default();
+        let mut machine = Self { store, notifier, current };
+        if let Some(committed) = machine.store.committed() {
+            for entry in machine.store.entries(machine.next_index()..=committed.index) {
+                machine.apply_one(&entry);
+            }
+        }
+        let unapplied = machine.store.entries(machine.next_index()..);
+        let last = unapplied.last().map(LogEntry::log_id).or(machine.current.last);
+        let generation = machine.notifier.appended(&unapplied);
+        if let Some(last) = last {
+            machine.notifier.flushed(generation, last.index);
+        }
+        machine.publish();
+        machine
+    }
+
+    fn next_index(&self) -> u64 {
+        self.current.last.map_or(0, |last| last.index + 1)
+    }
+
+    fn apply_one(&mut self, entry: &LogEntry) -> Outcome {
+        self.current.last = Some(entry.log_id());
+        match &entry.payload {
+            EntryPayload::Blank => Outcome::Done,
+            EntryPayload::Command(command) => {
+                Arc::make_mut(&mut self.current.state).apply(entry.index, entry.leadership, command)
+            }
+            EntryPayload::Membership(membership) => {
+                self.current.membership = membership.clone();
+                Outcome::Done
+            }
+        }
+    }
+
+    fn publish(&self) {
+        self.notifier.applied(ClusterView {
+            state: self.current.state.clone(),
+            applied: self.current.last.map_or(0, |last| last.index),
+            membership: self.current.membership.clone(),
+            effective: Default::default(), // set by the notifier
+        });
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = Arc<State>;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn applied_state(
+        &mut self,
+    ) -> Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>), io::Error> {
+        Ok((self.current.last.map(to_openraft::log_id), to_openraft::stored_membership(&self.current.membership)))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    where
+        S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        let mut responses = Vec::new();
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let outcome = self.apply_one(&from_openraft::entry(entry));
+            responses.extend(responder.map(|responder| (responder, outcome)));
+        }
+        // Publish first, so that the view contains a proposal by the time it returns.
+        self.publish();
+        for (responder, outcome) in responses {
+            responder.send(Reply(outcome));
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder { store: self.store.clone(), snapshot: self.current.clone() }
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMetaOf<TypeConfig>,
+        state: Arc<State>,
+    ) -> Result<(), io::Error> {
+        let snapshot = from_openraft::snapshot(meta, state);
+        wait_for_flush(|done| self.store.save_snapshot(Arc::new(snapshot.clone()), done)).await?;
+        self.current = snapshot;
+        if let Some(last) = self.current.last {
+            tracing::info!(index = last.index, "installed snapshot from the leader");
+            self.notifier.installed(last.index);
+        }
+        self.publish();
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<TypeConfig, Arc<State>>>, io::Error> {
+        Ok(self.store.snapshot().as_deref().map(to_openraft::snapshot))
+    }
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
+    type SnapshotData = Arc<State>;
+
+    async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, Arc<State>>, io::Error> {
+        wait_for_flush(|done| self.store.save_snapshot(Arc::new(self.snapshot.clone()), done)).await?;
+        Ok(to_openraft::snapshot(&self.snapshot))
+    }
+}

@@ -1,0 +1,50 @@
+//! Raft timeouts and the configuration of openraft.
+
+use openraft::{Config, ConfigError, SnapshotPolicy};
+use std::time::Duration;
+
+/// The number of entries between snapshots.
+const SNAPSHOT_INTERVAL: u64 = 1000;
+/// The number of entries kept from before a snapshot, for followers that lag slightly.
+const RETAINED_ENTRIES: u64 = 500;
+/// A follower that lags by more entries receives a snapshot.
+const MAX_REPLICATION_LAG: u64 = 3 * SNAPSHOT_INTERVAL;
+/// The time allowed for sending a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Raft timeouts, in whole milliseconds. Requires `heartbeat` < `election_min` < `election_max`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    /// The heartbeat interval. Must be well above the round-trip time between voters.
+    pub heartbeat: Duration,
+    /// The lower bound of the random election timeout, which starts when the leader lease ends.
+    pub election_min: Duration,
+    /// The upper bound of the election timeout. Also the leader lease: a follower grants no votes for this long after
+    /// a message from the leader.
+    pub election_max: Duration,
+}
+
+pub(crate) fn openraft_config(timing: &Timing) -> Result<Config, ConfigError> {
+    let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+    let election_max = ms(timing.election_max);
+    Config {
+        cluster_name: "hamesh".into(),
+        heartbeat_interval: ms(timing.heartbeat),
+        election_timeout_min: ms(timing.election_min),
+        election_timeout_max: election_max,
+        install_snapshot_timeout: ms(SNAPSHOT_TIMEOUT),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_INTERVAL),
+        max_in_snapshot_log_to_keep: RETAINED_ENTRIES,
+        replication_lag_threshold: MAX_REPLICATION_LAG,
+        // A node that returns from a partition must not force an election.
+        enable_pre_vote: Some(true),
+        // A leader's expiry timers do not survive a restart, so it must win a new election.
+        enable_leader_restore: Some(false),
+        // A leader without a quorum pauses its heartbeats, so that the other nodes can elect a new one.
+        quorum_loss_probe_interval: Some(2 * election_max),
+        // Kept short: a failed RPC is cheap, but a late retry can cause an election.
+        backoff: "20ms 20ms 20ms 40ms ..100ms".into(),
+        ..Config::default()
+    }
+    .validate()
+}

@@ -1,0 +1,140 @@
+//! The errors of [`crate::Raft`], and their conversion from openraft's errors.
+
+use crate::adapter::TypeConfig;
+use crate::codec::DecodeError;
+use crate::command::NodeId;
+use openraft::error::{ChangeMembershipError, ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError};
+use thiserror::Error;
+
+/// An error from [`crate::Raft::start`].
+#[derive(Debug, Error)]
+pub enum StartError {
+    /// The [`crate::Timing`] is inconsistent.
+    #[error("invalid Raft timing: {0}")]
+    Timing(String),
+    /// openraft rejected the contents of the store.
+    #[error("cannot start Raft: {0}")]
+    Raft(String),
+}
+
+/// The local Raft node was shut down or has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("Raft has stopped on this node: {0}")]
+pub struct Stopped(pub String);
+
+/// An error from [`crate::Raft::bootstrap`].
+#[derive(Debug, Error)]
+pub enum BootstrapError {
+    /// This node already has a log or a vote.
+    #[error("this node is already part of a cluster")]
+    AlreadyBootstrapped,
+    /// Raft has stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// A failed proposal. The command may still take effect after `LeadershipLost` and `Stopped`, but not otherwise.
+#[derive(Debug, Error)]
+pub enum ProposeError {
+    /// This node is not the leader, or the required leadership has ended. Contains the current leader, if known.
+    #[error("not the leader (current leader: {})", .0.map_or("unknown".into(), |node| node.to_string()))]
+    NotLeader(Option<NodeId>),
+    /// This node is the leader, but no quorum has responded recently.
+    #[error("no quorum is reachable")]
+    NoQuorum,
+    /// The leadership ended after the command was appended.
+    #[error("the leader changed; the command may still take effect")]
+    LeadershipLost,
+    /// The encoded command exceeds [`crate::MAX_COMMAND`].
+    #[error("a command of {0} bytes is too long")]
+    TooLong(usize),
+    /// Raft has stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// A failed change of voters or learners.
+#[derive(Debug, Error)]
+pub enum MembershipChangeError {
+    /// Proposing the change failed.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// The membership differs from the expected one, or another change is still uncommitted.
+    #[error("concurrent membership change: {0}")]
+    Conflict(String),
+    /// The change is not allowed, for example because it leaves no voter or promotes a node that is not a learner.
+    #[error("invalid membership change: {0}")]
+    Invalid(String),
+}
+
+/// An error from [`crate::Raft::serve`].
+#[derive(Debug, Error)]
+pub enum ServeError {
+    /// The request cannot be decoded.
+    #[error("cannot decode the Raft request: {0}")]
+    Malformed(DecodeError),
+    /// The request violates the protocol.
+    #[error("invalid Raft request from {from}: {reason}")]
+    Refused {
+        /// The sender.
+        from: NodeId,
+        /// The violation.
+        reason: &'static str,
+    },
+    /// Raft has stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+pub(crate) fn write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
+    match error {
+        ClientWriteError::ForwardToLeader(ForwardToLeader { reason: ForwardReason::LeaseExpired, .. }) => {
+            ProposeError::NoQuorum
+        }
+        ClientWriteError::ForwardToLeader(to) => ProposeError::NotLeader(to.leader_id.map(NodeId)),
+        ClientWriteError::LogEntryDiscarded(_) => ProposeError::LeadershipLost,
+        // Only membership changes produce these, and `change_error` handles them.
+        ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => {
+            ProposeError::LeadershipLost
+        }
+    }
+}
+
+pub(crate) fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> MembershipChangeError {
+    match error {
+        RaftError::Fatal(fatal) => MembershipChangeError::Propose(Stopped::from(fatal).into()),
+        RaftError::APIError(ClientWriteError::PreconditionFailed(failed)) => {
+            MembershipChangeError::Conflict(failed.to_string())
+        }
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(refused)) => match refused {
+            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_) => {
+                MembershipChangeError::Conflict(refused.to_string())
+            }
+            ChangeMembershipError::EmptyMembership(_)
+            | ChangeMembershipError::LearnerNotFound(_)
+            | ChangeMembershipError::UnsupportedMembershipTransition(_)
+            | ChangeMembershipError::NodeMetadataChanged(_) => MembershipChangeError::Invalid(refused.to_string()),
+        },
+        RaftError::APIError(
+            other @ (ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_)),
+        ) => MembershipChangeError::Propose(write_error(other)),
+    }
+}
+
+impl From<Fatal<TypeConfig>> for Stopped {
+    fn from(fatal: Fatal<TypeConfig>) -> Self {
+        Self(fatal.to_string())
+    }
+}
+
+impl From<Fatal<TypeConfig>> for ServeError {
+    fn from(fatal: Fatal<TypeConfig>) -> Self {
+        Self::Stopped(fatal.into())
+    }
+}
+
+impl From<RaftError<TypeConfig>> for ServeError {
+    fn from(error: RaftError<TypeConfig>) -> Self {
+        Self::Stopped(Stopped(error.to_string()))
+    }
+}

@@ -1,0 +1,235 @@
+//! The handle through which the daemon runs its Raft node.
+
+use crate::adapter::{LogNotifier, LogStore, OpenRaft, Proposal, StateMachine, TypeConfig, to_openraft};
+use crate::codec;
+use crate::command::{Command, Leadership, NodeId, Outcome};
+use crate::config::{Timing, openraft_config};
+use crate::error::{
+    BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped, change_error, write_error,
+};
+use crate::membership::Membership;
+use crate::observer::{ClusterView, LogObserver};
+use crate::rpc::{self, ClientFactory, MAX_COMMAND, RaftTransport};
+use crate::status::{self, RaftStatus, ReplicationStatus, StatusWatches};
+use crate::store::Store;
+use base2histogram::LogScale;
+use futures_util::future::BoxFuture;
+use openraft::error::RaftError;
+use openraft::impls::ProgressResponder;
+use openraft::raft::ClientWriteResult;
+use openraft::{ChangeMembers, EmptyNode, Precondition};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+/// A proposal that was committed and applied on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Applied {
+    /// The log index.
+    pub index: u64,
+    /// The result of the command.
+    pub outcome: Outcome,
+}
+
+/// A cloneable handle to the local Raft node.
+#[derive(Clone)]
+pub struct Raft {
+    me: NodeId,
+    inner: OpenRaft,
+    notifier: Arc<LogNotifier>,
+    watches: StatusWatches,
+    store: Store,
+    runtime: Handle,
+}
+
+// Futures that involve openraft are boxed. An `async fn` would be compiled again in every crate that awaits it.
+impl Raft {
+    /// Builds openraft's 25 MB of histogram tables in the background. Otherwise they delay [`Self::start`], and a
+    /// restarting node could lose its leases.
+    pub fn warm_up() {
+        thread::spawn(|| LogScale::get(LogScale::DEFAULT_WIDTH));
+    }
+
+    /// Starts the node from the contents of `store`, and reports them to `observer` before returning.
+    ///
+    /// With an empty store, the node waits for [`Self::bootstrap`] or for a leader to contact it.
+    pub fn start(
+        me: NodeId,
+        store: Store,
+        timing: Timing,
+        transport: Arc<dyn RaftTransport>,
+        observer: Arc<dyn LogObserver>,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let config = openraft_config(&timing).map_err(|error| StartError::Timing(error.to_string()))?;
+            let notifier = Arc::new(LogNotifier::new(observer));
+            let machine = StateMachine::restore(store.clone(), notifier.clone());
+            let log = LogStore::new(store.clone(), notifier.clone());
+            let inner = OpenRaft::new(me.0, Arc::new(config), ClientFactory { me, transport }, log, machine)
+                .await
+                .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
+            let watches = StatusWatches::spawn(&inner, timing.heartbeat);
+            Ok(Self { me, inner, notifier, watches, store, runtime: Handle::current() })
+        })
+    }
+
+    /// Returns the ID of this node.
+    pub fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// Creates a Raft group with this node as its only voter. Fails unless the store is empty.
+    pub fn bootstrap(&self) -> BoxFuture<'_, Result<(), BootstrapError>> {
+        Box::pin(async {
+            let members = BTreeMap::from([(self.me.0, EmptyNode::new())]);
+            self.inner.initialize(members).await.map_err(|error| match error {
+                RaftError::APIError(_) => BootstrapError::AlreadyBootstrapped,
+                RaftError::Fatal(fatal) => BootstrapError::Stopped(fatal.into()),
+            })
+        })
+    }
+
+    /// Proposes `command` and waits until it is applied on this node, which must be the leader.
+    ///
+    /// Without a quorum this can wait indefinitely, so callers need a timeout. A cancelled proposal may still commit.
+    pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
+        self.write(command, None).await
+    }
+
+    /// Like [`Self::propose`], but fails with [`ProposeError::NotLeader`] if `leadership` has ended.
+    pub async fn propose_under(&self, leadership: Leadership, command: Command) -> Result<Applied, ProposeError> {
+        self.write(command, Some(leadership)).await
+    }
+
+    fn write(&self, command: Command, leadership: Option<Leadership>) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+        Box::pin(async move {
+            let length = codec::encode(&command).len();
+            if length > MAX_COMMAND {
+                return Err(ProposeError::TooLong(length));
+            }
+            let (responder, response) = ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
+            let mut request = self.inner.write(Proposal(Arc::new(command))).responder(responder);
+            if let Some(leadership) = leadership {
+                request = request.with_leader(to_openraft::leader_id(leadership));
+            }
+            request.await.map_err(Stopped::from)?;
+            let response = response.await.map_err(|_| Stopped("shut down during a proposal".into()))?;
+            let written = response.map_err(write_error)?;
+            Ok(Applied { index: written.log_id.index, outcome: written.data.0 })
+        })
+    }
+
+    /// Handles an RPC that the authenticated node `from` sent with [`RaftTransport::call`].
+    pub fn serve(&self, from: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, ServeError>> {
+        Box::pin(async move { rpc::serve(&self.inner, from, &request).await })
+    }
+
+    /// Adds `node` as a learner. Waits for the commit, but not for the learner to catch up.
+    pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<Applied, MembershipChangeError>> {
+        Box::pin(async move {
+            let written = self.inner.add_learner(node.0, EmptyNode::new(), false).await.map_err(change_error)?;
+            Ok(Applied { index: written.log_id.index, outcome: written.data.0 })
+        })
+    }
+
+    /// Replaces the voters through joint consensus and waits for the commit. Former voters become learners.
+    ///
+    /// The change continues if the future is dropped. If the leader fails midway, the membership remains joint, and
+    /// the next leader completes the change by calling this with the second voter set.
+    ///
+    /// # Errors
+    /// Fails unless `expected` is the last membership in the log and contains all of `voters`.
+    pub async fn change_voters(
+        &self,
+        voters: BTreeSet<NodeId>,
+        expected: &Membership,
+    ) -> Result<Applied, MembershipChangeError> {
+        let members = ChangeMembers::ReplaceAllVoters(voters.into_iter().map(|node| node.0).collect());
+        self.change(members, true, expected).await
+    }
+
+    /// Removes the learner `node`, if `expected` is the last membership in the log. Its ID must not be reused.
+    pub async fn remove_learner(&self, node: NodeId, expected: &Membership) -> Result<Applied, MembershipChangeError> {
+        if expected.is_voter(node) {
+            return Err(MembershipChangeError::Invalid(format!("{node} is a voter")));
+        }
+        self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node.0])), false, expected).await
+    }
+
+    fn change(
+        &self,
+        members: ChangeMembers<u64, EmptyNode>,
+        retain: bool,
+        expected: &Membership,
+    ) -> BoxFuture<'static, Result<Applied, MembershipChangeError>> {
+        let last_membership_log_id = to_openraft::membership_log_id(expected);
+        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
+        let raft = self.inner.clone();
+        // Spawned so that cancelling the caller cannot leave the membership joint.
+        let change = self.runtime.spawn(async move { raft.change_membership_if(members, retain, [unchanged]).await });
+        Box::pin(async move {
+            let ended = |_| MembershipChangeError::Propose(Stopped("the runtime is shutting down".into()).into());
+            let written = change.await.map_err(ended)?.map_err(change_error)?;
+            Ok(Applied { index: written.log_id.index, outcome: written.data.0 })
+        })
+    }
+
+    /// Starts a leadership transfer to the voter `to`. Has no effect unless this node is the leader.
+    ///
+    /// Proposals fail until the transfer completes or times out. [`Self::status`] shows the result.
+    pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), Stopped>> {
+        Box::pin(async move { Ok(self.inner.trigger().transfer_leader(to.0).await?) })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn openraft(&self) -> &OpenRaft {
+        &self.inner
+    }
+
+    /// Watches the applied state and the membership.
+    pub fn view(&self) -> watch::Receiver<ClusterView> {
+        self.notifier.views()
+    }
+
+    /// Watches the leader, the term and fatal errors.
+    pub fn status(&self) -> watch::Receiver<RaftStatus> {
+        self.watches.status.clone()
+    }
+
+    /// Watches the progress of the followers.
+    pub fn replication(&self) -> watch::Receiver<ReplicationStatus> {
+        self.watches.replication.clone()
+    }
+
+    /// Whether this node is the leader, and the follower `node` has acknowledged an RPC sent within the last `span`.
+    pub fn responded_within(&self, node: NodeId, span: Duration) -> bool {
+        status::responded_within(&self.inner, node, span)
+    }
+
+    /// Retries RPCs to `node` immediately. Call this when the connection to it is restored.
+    pub fn reset_backoff(&self, node: NodeId) {
+        let raft = self.inner.clone();
+        // This fails only if Raft has stopped, and then there is nothing to retry.
+        self.runtime.spawn(async move { raft.trigger().reset_backoff([node.0]).await.is_ok() });
+    }
+
+    /// Shuts the node down and closes the store, without transferring leadership.
+    pub fn stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Err(error) = self.inner.shutdown().await {
+                tracing::error!(%error, "Raft shutdown failed");
+            }
+            self.store.close().await;
+        })
+    }
+}
+
+impl fmt::Debug for Raft {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Raft").field("me", &self.me).finish_non_exhaustive()
+    }
+}

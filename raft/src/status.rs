@@ -1,0 +1,125 @@
+//! Leadership and replication status, derived from openraft's metrics.
+//!
+//! The metrics change with every heartbeat. The values published here contain no timestamps, so an idle cluster does
+//! not wake their watchers.
+
+use crate::adapter::{OpenRaft, TypeConfig, from_openraft};
+use crate::command::{Leadership, NodeId};
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Instant, RaftMetrics, ServerState};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// A follower becomes unresponsive after this many heartbeat intervals without an acknowledgement.
+const UNRESPONSIVE_HEARTBEATS: u32 = 4;
+
+type Metrics = RaftMetrics<TypeConfig>;
+
+/// The leadership as known to this node. A newer leader may already exist.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RaftStatus {
+    /// The last known leader.
+    pub leader: Option<NodeId>,
+    /// The highest known term.
+    pub term: u64,
+    /// This node's leadership, for [`crate::Raft::propose_under`]. Set once the leader has applied an entry of its
+    /// own, and therefore all earlier commits.
+    pub leading: Option<Leadership>,
+    /// The reason why Raft has stopped on this node. Recovery requires a restart.
+    pub fatal: Option<String>,
+}
+
+impl RaftStatus {
+    fn new(metrics: &Metrics, running: bool) -> Self {
+        let error = metrics.running_state.as_ref().err().map(ToString::to_string);
+        let fatal = error.or_else(|| (!running).then(|| "shut down".into()));
+        let is_leader = metrics.state == ServerState::Leader && metrics.vote.committed && fatal.is_none();
+        let leadership = from_openraft::leadership(&metrics.vote.leader_id);
+        let last_applied = metrics.last_applied.as_ref().map(from_openraft::log_id);
+        Self {
+            leader: metrics.current_leader.map(NodeId).filter(|_| fatal.is_none()),
+            term: metrics.current_term,
+            leading: (is_leader && last_applied.is_some_and(|id| id.leadership == leadership)).then_some(leadership),
+            fatal,
+        }
+    }
+}
+
+/// The progress of the followers, including learners. Has the default value unless this node is the leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicationStatus {
+    /// The index of the last entry in the leader's log.
+    pub last_log_index: u64,
+    /// The index of the last entry that the leader has applied.
+    pub applied: u64,
+    /// The index up to which each follower's log matches the leader's, or 0 if unknown.
+    pub matched: BTreeMap<NodeId, u64>,
+    /// The followers that have acknowledged an RPC sent within the last four heartbeat intervals.
+    pub responsive: BTreeSet<NodeId>,
+}
+
+impl ReplicationStatus {
+    fn new(metrics: &Metrics, timeout: Duration) -> Self {
+        let Some(replication) = &metrics.replication else { return Self::default() };
+        let followers = replication.iter().filter(|(node, _)| **node != metrics.id);
+        Self {
+            last_log_index: metrics.last_log_index.unwrap_or(0),
+            applied: metrics.last_applied.map_or(0, |id| id.index),
+            matched: followers.map(|(node, id)| (NodeId(*node), id.map_or(0, |id| id.index))).collect(),
+            responsive: ack_ages(metrics).filter(|(_, age)| *age < timeout).map(|(node, _)| node).collect(),
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct StatusWatches {
+    pub(crate) status: watch::Receiver<RaftStatus>,
+    pub(crate) replication: watch::Receiver<ReplicationStatus>,
+}
+
+impl StatusWatches {
+    /// Spawns the task that updates both watches.
+    pub(crate) fn spawn(raft: &OpenRaft, heartbeat: Duration) -> Self {
+        let timeout = heartbeat * UNRESPONSIVE_HEARTBEATS;
+        let mut updates = raft.metrics();
+        let (status_tx, status) = watch::channel(RaftStatus::new(&updates.borrow_watched(), true));
+        let (replication_tx, replication) = watch::channel(ReplicationStatus::default());
+        tokio::spawn(async move {
+            let mut running = true;
+            loop {
+                // Cloned because openraft blocks while its metrics are borrowed.
+                let metrics = updates.borrow_watched().clone();
+                let next_timeout = ack_ages(&metrics).filter_map(|(_, age)| timeout.checked_sub(age)).min();
+                // Replication comes first, so that it is current when a watcher sees a new leadership.
+                send_if_changed(&replication_tx, ReplicationStatus::new(&metrics, timeout));
+                send_if_changed(&status_tx, RaftStatus::new(&metrics, running));
+                if !running {
+                    break;
+                }
+                tokio::select! {
+                changed = updates.changed() => running = changed.is_ok(),
+                () = sleep(next_timeout.unwrap_or_default()), if next_timeout.is_some() => {}
+                }
+            }
+            // Watchers detect a stop through `fatal`, not through a closed channel.
+            tokio::join!(status_tx.closed(), replication_tx.closed());
+        });
+        Self { status, replication }
+    }
+}
+
+pub(crate) fn responded_within(raft: &OpenRaft, node: NodeId, span: Duration) -> bool {
+    ack_ages(&raft.metrics().borrow_watched()).any(|(follower, age)| follower == node && age < span)
+}
+
+/// For each follower, the time since the leader sent the last RPC that it acknowledged.
+fn ack_ages(metrics: &Metrics) -> impl Iterator<Item = (NodeId, Duration)> {
+    let followers = metrics.heartbeat.iter().flatten().filter(|(node, _)| **node != metrics.id);
+    followers.filter_map(|(node, sent)| Some((NodeId(*node), (*sent)?.into_inner().elapsed())))
+}
+
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| std::mem::replace(current, value) != *current);
+}

@@ -1,0 +1,200 @@
+//! The layout of the redb file, and the functions that open, load and modify it.
+
+use super::error::StoreError;
+use crate::codec::{DecodeError, decode, encode};
+use crate::entry::{LogEntry, LogId, Snapshot, Vote};
+use redb::{Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageError, TableDefinition};
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+
+const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+
+const VOTE: &str = "vote";
+const PURGED: &str = "purged";
+const COMMITTED: &str = "committed";
+const SNAPSHOT: &str = "snapshot";
+const INCARNATION: &str = "incarnation";
+
+/// In bytes. Far above the size of any real snapshot.
+const MAX_RECORD_SIZE: usize = 256 << 20;
+
+/// The in-memory copy of the file.
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    pub log: BTreeMap<u64, LogEntry>,
+    /// The last entry that was removed in favour of a snapshot.
+    pub purged: Option<LogId>,
+    pub vote: Option<Vote>,
+    pub committed: Option<LogId>,
+    pub snapshot: Option<Arc<Snapshot>>,
+    pub incarnation: u64,
+}
+
+/// Called when a write is durable or has failed.
+pub(crate) type FlushCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
+
+pub(super) enum Write {
+    Append(Vec<LogEntry>, FlushCallback),
+    Truncate(u64, FlushCallback),
+    Purge(LogId, FlushCallback),
+    Vote(Vote, FlushCallback),
+    Committed(Option<LogId>),
+    Snapshot(Arc<Snapshot>, FlushCallback),
+    Incarnation(u64, FlushCallback),
+    Close(FlushCallback),
+}
+
+impl Write {
+    pub(super) fn report(self, result: Result<(), StoreError>) {
+        match self {
+            Self::Append(_, done)
+            | Self::Truncate(_, done)
+            | Self::Purge(_, done)
+            | Self::Vote(_, done)
+            | Self::Snapshot(_, done)
+            | Self::Incarnation(_, done)
+            | Self::Close(done) => done(result),
+            Self::Committed(_) => {}
+        }
+    }
+}
+
+/// Writes `batch` and the pending commit index, if any, in one durable transaction.
+pub(super) fn commit(
+    database: &Database,
+    batch: &[Write],
+    committed: &mut Option<Option<LogId>>,
+) -> Result<(), redb::Error> {
+    let mut transaction = database.begin_write()?;
+    transaction.set_durability(Durability::Immediate).map_err(|error| redb::Error::Corrupted(error.to_string()))?;
+    // With a one-phase commit, redb treats a corrupt last transaction as a torn write and rolls it back. That would
+    // silently lose an acknowledged vote or entry. With two phases, it reports the corruption.
+    transaction.set_two_phase_commit(true);
+    {
+        let mut log = transaction.open_table(LOG)?;
+        let mut meta = transaction.open_table(META)?;
+        let mut snapshot = None;
+        for write in batch {
+            match write {
+                Write::Append(entries, _) => {
+                    for entry in entries {
+                        log.insert(entry.index, encode(entry).as_slice())?;
+                    }
+                }
+                Write::Truncate(from, _) => log.retain_in(*from.., |_, _| false)?,
+                Write::Purge(last, _) => {
+                    log.retain_in(..=last.index, |_, _| false)?;
+                    meta.insert(PURGED, encode(last).as_slice())?;
+                }
+                Write::Vote(vote, _) => drop(meta.insert(VOTE, encode(vote).as_slice())?),
+                Write::Snapshot(newest, _) => snapshot = Some(newest),
+                Write::Incarnation(count, _) => drop(meta.insert(INCARNATION, encode(count).as_slice())?),
+                Write::Committed(_) | Write::Close(_) => {}
+            }
+        }
+        if let Some(snapshot) = snapshot {
+            meta.insert(SNAPSHOT, encode(snapshot.as_ref()).as_slice())?;
+        }
+        if let Some(log_id) = committed.take() {
+            meta.insert(COMMITTED, encode(&log_id).as_slice())?;
+        }
+    }
+    transaction.commit()?;
+    Ok(())
+}
+
+/// Opens the file and verifies all its checksums. Creates the file if it is missing.
+pub(super) fn open(dir: &Path, path: &Path) -> Result<Database, StoreError> {
+    let io = |error| StoreError::io(path, error);
+    std::fs::create_dir_all(dir).map_err(|error| StoreError::io(dir, error))?;
+    if !path.try_exists().map_err(io)? {
+        // The file is created atomically, so that an empty or partial one always indicates corruption.
+        let temporary = path.with_extension("new");
+        drop(std::fs::remove_file(&temporary)); // An interrupted start may have left one.
+        let database = Database::create(&temporary).map_err(|error| open_error(&temporary, error))?;
+        let initialized = commit(&database, &[], &mut None);
+        initialized.map_err(|error| StoreError::WriteFailed { path: temporary.clone(), reason: error.to_string() })?;
+        database.close().map_err(|error| open_error(&temporary, error))?;
+        std::fs::rename(&temporary, path).map_err(io)?;
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| StoreError::io(dir, error))?;
+    }
+    let mut builder = Database::builder();
+    builder.set_check_integrity_on_open(true).set_cache_size(8 << 20);
+    builder.open(path).map_err(|error| open_error(path, error))
+}
+
+fn open_error(path: &Path, error: DatabaseError) -> StoreError {
+    if matches!(error, DatabaseError::DatabaseAlreadyOpen | DatabaseError::LockProtocolMismatch) {
+        return StoreError::InUse { path: path.to_owned() };
+    }
+    if let DatabaseError::Storage(StorageError::Io(io)) = &error
+        && !matches!(io.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
+    {
+        return StoreError::Io { path: path.to_owned(), source: Arc::new(std::io::Error::new(io.kind(), error)) };
+    }
+    StoreError::corrupt(path, "file", error)
+}
+
+/// Reads the whole file and checks that the log and the snapshot are consistent.
+pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreError> {
+    let corrupt_file = |error: &dyn std::fmt::Display| StoreError::corrupt(path, "file", error);
+    let transaction = database.begin_read().map_err(|error| corrupt_file(&error))?;
+    let meta = transaction.open_table(META).map_err(|error| corrupt_file(&error))?;
+    let get = |key: &str| match meta.get(key) {
+        Ok(value) => Ok(value.map(|value| value.value().to_vec())),
+        Err(error) => Err(StoreError::corrupt(path, key, error)),
+    };
+    let mut contents = Contents {
+        vote: decode_record(path, VOTE, get(VOTE)?)?,
+        purged: decode_record(path, PURGED, get(PURGED)?)?,
+        committed: decode_record::<Option<LogId>>(path, COMMITTED, get(COMMITTED)?)?.flatten(),
+        incarnation: decode_record(path, INCARNATION, get(INCARNATION)?)?.unwrap_or(0),
+        snapshot: decode_record::<Snapshot>(path, SNAPSHOT, get(SNAPSHOT)?)?.map(Arc::new),
+        ..Contents::default()
+    };
+    let log = transaction.open_table(LOG).map_err(|error| corrupt_file(&error))?;
+    for item in log.iter().map_err(|error| corrupt_file(&error))? {
+        let (index, value) = item.map_err(|error| corrupt_file(&error))?;
+        let key = format!("log/{}", index.value());
+        let entry: LogEntry = decode(value.value(), MAX_RECORD_SIZE).map_err(|e| decode_error(path, &key, e))?;
+        if entry.index != index.value() {
+            return Err(StoreError::corrupt(path, key, format!("the record contains entry {}", entry.index)));
+        }
+        if contents.log.last_key_value().is_some_and(|(last, _)| last + 1 != entry.index) {
+            return Err(StoreError::corrupt(path, key, "entries are missing before it"));
+        }
+        contents.log.insert(entry.index, entry);
+    }
+    let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
+    if index(contents.purged) > index(contents.snapshot.as_ref().and_then(|snapshot| snapshot.last)) {
+        return Err(StoreError::corrupt(path, SNAPSHOT, "the snapshot does not cover the purged entries"));
+    }
+    if let (Some(purged), Some((first, _))) = (contents.purged, contents.log.first_key_value())
+        && *first != purged.index + 1
+    {
+        return Err(StoreError::corrupt(
+            path,
+            PURGED,
+            format!("the log starts at {first}, but the last purged entry is {}", purged.index),
+        ));
+    }
+    Ok(contents)
+}
+
+fn decode_record<T: DeserializeOwned>(path: &Path, key: &str, bytes: Option<Vec<u8>>) -> Result<Option<T>, StoreError> {
+    bytes.map(|bytes| decode(&bytes, MAX_RECORD_SIZE).map_err(|error| decode_error(path, key, error))).transpose()
+}
+
+fn decode_error(path: &Path, key: &str, error: DecodeError) -> StoreError {
+    match error {
+        DecodeError::Version { found } => StoreError::UnsupportedVersion { path: path.to_owned(), found },
+        DecodeError::Empty | DecodeError::TooLong { .. } | DecodeError::Malformed(_) => {
+            StoreError::corrupt(path, key, error)
+        }
+    }
+}
