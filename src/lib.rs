@@ -17,6 +17,7 @@ pub mod config;
 pub mod health;
 pub mod ipvs;
 pub mod kernel;
+pub mod mesh;
 pub mod net;
 pub mod node;
 pub mod notify;

@@ -13,8 +13,8 @@ mod server;
 pub use orders::{Order, OrderAnswer};
 
 use crate::config::AdminConfig;
-use crate::net::hello::wall_now;
-use crate::net::invitation::JoinToken;
+use crate::mesh::wall_now;
+use crate::mesh::join::JoinToken;
 use crate::node::{Core, Picture};
 use anyhow::Context;
 use axum::extract::State;

@@ -104,7 +104,7 @@ async fn move_to(core: &Core, vip: GroupName, to: &str) -> Result<String, Troubl
     }
     let state = core.state();
     let sid = state.candidate_on(&lease, node);
-    let why = match sid.map(|sid| state.ineligible_reason(&lease, sid)) {
+    let why = match sid.map(|sid| state.ineligible_reason(&lease, sid).map(|error| error.to_string())) {
         Some(Some(why)) => why,
         Some(None) => format!("{to} did not take it"),
         None => format!("{to} is no candidate any more"),

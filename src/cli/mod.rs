@@ -10,10 +10,10 @@ mod status;
 
 use crate::admin::{InvitationRequest, Order};
 use crate::config;
-use crate::net::hello::wall_now;
-use crate::net::identity::Identity;
-use crate::net::invitation::JoinToken;
-use crate::net::join::{JoinError, Joiner, join};
+use crate::mesh::wall_now;
+use crate::mesh::pki::identity::Identity;
+use crate::mesh::join::JoinToken;
+use crate::mesh::join::{JoinError, Joiner, join};
 use crate::node::{self, Ending, IpvsMode};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use client::Client;

@@ -3,8 +3,9 @@
 use super::core::Core;
 use super::restart;
 use super::service::peers;
-use crate::net::hello::{HandshakeRefusal, Peer};
-use crate::net::mesh::Mesh;
+use crate::mesh::transport::HandshakeRefusal;
+use crate::mesh::pki::identity::Peer;
+use crate::mesh::transport::Mesh;
 use hamesh_raft::Store;
 use hamesh_raft::command::{Command, NodeId};
 use hamesh_raft::entry::EntryPayload;

@@ -2,7 +2,7 @@
 
 use crate::bfd::{Datagram, SessionStatus, Sessions};
 use crate::config::Config;
-use crate::net::authority::random;
+use crate::mesh::pki::authority::random;
 use crate::net::bfd::{Ear, Voice};
 use anyhow::Context;
 use futures_util::future::select_all;

@@ -6,9 +6,9 @@
 
 use super::core::{Core, lock};
 use super::requests::{Reply, Request};
-use crate::net::authority::{Authority, AuthorityError, LIFETIME, expires_at, request_key_hash};
-use crate::net::hello::wall_now;
-use crate::net::identity::Identity;
+use crate::mesh::pki::authority::{Authority, AuthorityError, LIFETIME, expires_at, request_key_hash};
+use crate::mesh::wall_now;
+use crate::mesh::pki::identity::Identity;
 use hamesh_raft::command::{NodeId, WallTime};
 use rustls_pki_types::CertificateDer;
 use std::path::Path;

@@ -11,10 +11,10 @@ use super::requests::{Reply, Request};
 use crate::config::Config;
 use crate::config::profile::MAX_LEASE_TTL;
 use crate::health::HealthMonitor;
-use crate::net::authority::Authority;
-use crate::net::frame::MessageKind;
-use crate::net::identity::Identity;
-use crate::net::mesh::Mesh;
+use crate::mesh::pki::authority::Authority;
+use crate::mesh::transport::MessageKind;
+use crate::mesh::pki::identity::Identity;
+use crate::mesh::transport::Mesh;
 use crate::track::Tracker;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_gossip::Gossip;
@@ -211,7 +211,7 @@ impl Core {
     /// Why `node` cannot be removed: it runs. One that is only cut off finds out when it is back.
     pub(crate) fn lives(&self, node: NodeId) -> Option<String> {
         let name = self.state().members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone());
-        let up = node == self.me || self.mesh.connectivity().borrow().get(&node).is_some_and(crate::net::PeerConnectivity::is_up);
+        let up = node == self.me || self.mesh.connectivity().borrow().get(&node).is_some_and(crate::mesh::transport::PeerConnectivity::is_up);
         up.then(|| format!("{name} is running: drain it, and stop hamesh there first"))
     }
 }

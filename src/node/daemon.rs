@@ -29,10 +29,11 @@ use crate::admin;
 use crate::config::{self, Config};
 use crate::health::HealthMonitor;
 use crate::kernel::watchdog::Watchdog;
-use crate::net::identity::{self, Identity};
-use crate::net::lease::LeaseEndpoint;
-use crate::net::mesh::Mesh;
-use crate::net::{PeerConnectivity, ConnectionTiming};
+use crate::mesh::pki::identity::{self, Identity};
+use crate::mesh::transport::LeaseEndpoint;
+use crate::mesh::transport::Mesh;
+use crate::mesh::transport::PeerConnectivity;
+use crate::mesh::transport::ConnectionTiming;
 use crate::track::Tracker;
 use anyhow::{Context, anyhow, bail};
 use hamesh_fencing::clock::LeaseInstant;
@@ -113,6 +114,7 @@ struct LaneParts {
     grantor: Arc<Mutex<Grantor>>,
     view: watch::Receiver<ClusterView>,
     standing: watch::Receiver<RaftStatus>,
+    replication: watch::Receiver<hamesh_raft::ReplicationStatus>,
     inputs: mpsc::Receiver<LaneInput>,
     outputs: mpsc::UnboundedSender<(LaneOutput, Option<InFlightGuard>)>,
     status: Arc<Mutex<Arc<LaneStatus>>>,
@@ -209,6 +211,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         grantor: grantor.clone(),
         view: raft.view(),
         standing: raft.status(),
+        replication: raft.replication(),
         inputs,
         outputs,
         status: lane_status.clone(),
@@ -474,6 +477,7 @@ fn lane_thread(
             grantor,
             view,
             standing,
+            replication,
             inputs,
             outputs,
             status,
@@ -483,7 +487,6 @@ fn lane_thread(
         } = parts;
         let (plane, datagrams) = LeaseEndpoint::bind(config.node.listen, identity, incarnation, ConnectionTiming::LEASE)?;
         let director = director.map(|prepared| prepared.begin(me, incarnation, silence.clone())).transpose()?;
-        let heartbeat = config.lease.raft.heartbeat;
         let flights = InFlightProposals::default();
         let lane = Lane {
             me,
@@ -494,11 +497,11 @@ fn lane_thread(
             director,
             view,
             standing,
+            replication,
             inputs,
             outputs,
             flights,
             status,
-            heartbeat,
             look: LeaseInstant::default(),
             due: None,
             pace: Pace::default(),

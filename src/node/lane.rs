@@ -12,8 +12,8 @@ use super::lans::LanName;
 use super::pace::Pace;
 use super::reload::Fresh;
 use crate::kernel::watchdog::Watchdog;
-use crate::net::PeerConnectivity;
-use crate::net::lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, SendError, ReplyPath};
+use crate::mesh::transport::PeerConnectivity;
+use crate::mesh::transport::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, SendError, ReplyPath};
 use crate::notify::Notification;
 use crate::track::TrackEffect;
 use crate::vrrp::advert::Discard;
@@ -148,11 +148,11 @@ pub(crate) struct Lane {
     pub(crate) director: Option<Director>,
     pub(crate) view: watch::Receiver<ClusterView>,
     pub(crate) standing: watch::Receiver<RaftStatus>,
+    pub(crate) replication: watch::Receiver<hamesh_raft::ReplicationStatus>,
     pub(crate) inputs: mpsc::Receiver<LaneInput>,
     pub(crate) outputs: mpsc::UnboundedSender<(LaneOutput, Option<InFlightGuard>)>,
     pub(crate) flights: InFlightProposals,
     pub(crate) status: Arc<Mutex<Arc<LaneStatus>>>,
-    pub(crate) heartbeat: Duration,
     /// When the next look is due.
     pub(crate) look: LeaseInstant,
     /// When the grantor wants to know of the sessions, if that is before the next look.
@@ -191,6 +191,7 @@ impl Lane {
                     Err(_) => return,
                 },
                 () = sleep(later), if !later.is_zero() => {}
+                Ok(()) = self.replication.changed() => self.stands().await,
                 changed = self.standing.changed() => match changed {
                     Ok(()) => self.stands().await,
                     Err(_) => return,
@@ -276,11 +277,11 @@ impl Lane {
             self.applied().await;
         }
         self.grantor(grantor::Event::LeadershipChanged(standing.leading));
-        let heard = standing.followers.keys().filter(|node| standing.responded_within(node, self.heartbeat * 4));
-        let mut replicating: BTreeSet<NodeId> = heard.copied().collect();
+        let standing = self.replication.borrow_and_update().clone();
+        let mut replicating: BTreeSet<NodeId> = standing.responsive;
         replicating.insert(self.me);
         self.grantor(grantor::Event::ReachableNodes(replicating));
-        let matched = standing.followers.iter().map(|(node, follower)| (*node, follower.matched)).collect();
+        let matched = standing.matched;
         let applied = self.view.borrow().applied;
         self.grantor(grantor::Event::Progress(LogProgress { appended: standing.last_log_index, applied, matched }));
     }

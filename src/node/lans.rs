@@ -9,7 +9,7 @@ use crate::kernel::KernelError;
 use crate::kernel::address::Interface;
 use crate::kernel::link::{self, Link};
 use crate::kernel::sysctl::{restrict_arp_replies, restrict_arp_source, promote_secondaries};
-use crate::net::lease::lease_address;
+use crate::mesh::transport::lease_address;
 use crate::net::neighbour::{NeighbourMessage, NeighbourSocket};
 use crate::net::vrrp::{Encapsulation, VrrpSocket};
 use crate::vrrp::Auth;

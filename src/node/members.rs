@@ -2,9 +2,10 @@
 
 use super::core::{Core, lock};
 use super::requests::{Reply, Request};
-use crate::net::{PeerConnectivity, identity};
+use crate::mesh::transport::PeerConnectivity;
+use crate::mesh::pki::identity;
 use hamesh_raft::command::{Command, NodeId, Outcome, Role};
-use hamesh_raft::{FollowerProgress, RaftStatus, ClusterView, voters};
+use hamesh_raft::{ClusterView, voters};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -92,13 +93,13 @@ pub(crate) async fn keep(core: Arc<Core>) {
         // Whoever votes is needed for leases, and its port for them may be closed.
         let leased = lock(&core.lane_status).leased.clone();
         for node in view.state.members.keys().filter(|node| **node != core.me) {
-            if standing.responded_within(node, LOOK * 2) && leased.contains(node) {
+            if core.raft.responded_within(*node, LOOK * 2) && leased.contains(node) {
                 away.remove(node);
             } else {
                 away.entry(*node).or_insert_with(Instant::now);
             }
         }
-        let ready = ready(core.me, &view, &standing);
+        let ready = ready(&core, &view);
         let gone = away.iter().filter(|(_, since)| since.elapsed() >= GONE).map(|(node, _)| *node).collect();
         let members = view.effective.members();
         if let Some(newcomer) = view.state.members.keys().find(|node| !members.contains(node)) {
@@ -125,7 +126,7 @@ pub(crate) async fn keep(core: Arc<Core>) {
             tracing::info!(node = %removed, "taking a removed node out of the group");
             report("take a node out", timeout(CHANGE, core.raft.remove_learner(*removed, &view.effective)).await);
         } else if transferred.elapsed() >= TRANSFER_PAUSE
-            && let Some(better) = better_leader(&core, &ready, &leased, &standing)
+            && let Some(better) = better_leader(&core, &ready, &leased)
         {
             transferred = Instant::now();
             tracing::info!(to = %better, "handing leadership over");
@@ -135,9 +136,9 @@ pub(crate) async fn keep(core: Arc<Core>) {
 }
 
 /// The members that are heard and have caught up, `me` among them.
-fn ready(me: NodeId, view: &ClusterView, standing: &RaftStatus) -> BTreeSet<NodeId> {
-    let caught_up = |p: &FollowerProgress| p.matched + CAUGHT_UP >= standing.last_log_index;
-    let followers = standing.followers.iter().filter(|(node, p)| standing.responded_within(node, LOOK * 2) && caught_up(p));
+fn ready(core: &Core, view: &ClusterView) -> BTreeSet<NodeId> {
+    let (me, log) = (core.me, core.raft.replication().borrow().clone());
+    let followers = log.matched.iter().filter(|(node, index)| core.raft.responded_within(**node, LOOK * 2) && **index + CAUGHT_UP >= log.last_log_index);
     let ready = followers.map(|(node, _)| *node).chain([me]);
     ready.filter(|node| view.state.members.contains_key(node)).collect()
 }
@@ -149,11 +150,10 @@ fn better_leader(
     core: &Core,
     ready: &BTreeSet<NodeId>,
     leased: &BTreeSet<NodeId>,
-    standing: &RaftStatus,
 ) -> Option<NodeId> {
     let view = core.raft.view().borrow().clone();
     let just_now = core.config().lease.raft.heartbeat * 4;
-    let answers = |node: &NodeId| *node == core.me || standing.responded_within(node, just_now);
+    let answers = |node: &NodeId| *node == core.me || core.raft.responded_within(*node, just_now);
     let burden = |node: &NodeId| {
         let member = view.state.members.get(node);
         let witness = member.is_some_and(|member| member.role == Role::Witness);
@@ -215,7 +215,7 @@ pub(crate) async fn wait_for_successor(core: &Core, stop_requested: Instant) -> 
         if view.effective.voters() != BTreeSet::from([core.me]) {
             return None;
         }
-        let ready = ready(core.me, &view, &core.raft.status().borrow());
+        let ready = ready(core, &view);
         let ready = &ready & &lock(&core.lane_status).leased;
         if let Some(successor) = voters::sole_voter_successor(&view.state, &ready, &BTreeSet::new(), core.me) {
             return Some(successor);
@@ -313,7 +313,7 @@ pub(crate) async fn leave_leadership(core: &Core) {
         return;
     }
     let voters = core.raft.view().borrow().membership.voters();
-    if let Some(next) = voters.iter().find(|node| **node != core.me && standing.responded_within(node, LOOK)) {
+    if let Some(next) = voters.iter().find(|node| **node != core.me && core.raft.responded_within(**node, LOOK)) {
         report("hand leadership over", timeout(LOOK, core.raft.transfer_leadership(*next)).await);
         let mut standing = core.raft.status();
         let over = standing.wait_for(|standing| standing.leading.is_none());

@@ -3,8 +3,8 @@
 use super::core::lock;
 use super::director::Silence;
 use super::service::SILENT;
-use crate::net::frame::MessageKind;
-use crate::net::mesh::Mesh;
+use crate::mesh::transport::MessageKind;
+use crate::mesh::transport::Mesh;
 use futures_util::future::BoxFuture;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::voter::{self, Voter};

@@ -19,7 +19,7 @@ use crate::config::{Config, InstanceConfig};
 use crate::kernel::address::{Addresses, Interface, Vip};
 use crate::kernel::link::{self, Links};
 use crate::kernel::routing::Routes;
-use crate::net::authority::random;
+use crate::mesh::pki::authority::random;
 use anyhow::{Context, bail};
 use hamesh_fencing::clock::{MAX_CLOSE_DELAY, LeaseInstant, promise_duration};
 use hamesh_fencing::gate::{GateConfig, Gate, GateError, LockedRuleset};

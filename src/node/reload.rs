@@ -12,7 +12,7 @@ use super::notify;
 use super::served::{Served, configured};
 use super::voice::other_family;
 use crate::config::{self, Config, Macvlan, InstanceConfig};
-use crate::net::authority::sha256;
+use crate::mesh::pki::authority::sha256;
 use crate::vrrp::Auth;
 use hamesh_raft::command::{GroupDefinition, Family, GroupName, Role};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! What nodes ask of each other over the mesh, beside Raft's own messages.
 
-use crate::net::hello::Peer;
+use crate::mesh::pki::identity::Peer;
 use hamesh_raft::command::{Command, NodeId, Outcome};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

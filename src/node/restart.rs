@@ -9,7 +9,7 @@ use super::reload;
 use super::signals::Ends;
 use crate::admin;
 use crate::config;
-use crate::net::lease::lease_address;
+use crate::mesh::transport::lease_address;
 use hamesh_raft::codec;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use std::env::args_os;

@@ -7,7 +7,8 @@
 use super::core::Core;
 use super::requests::{Reply, Request};
 use super::service::peers;
-use crate::net::hello::{HandshakeRefusal, Peer};
+use crate::mesh::transport::HandshakeRefusal;
+use crate::mesh::pki::identity::Peer;
 use hamesh_raft::ClusterView;
 use hamesh_raft::command::NodeId;
 use std::collections::BTreeMap;
@@ -57,7 +58,7 @@ pub(crate) async fn introduce(core: Arc<Core>, first: BTreeMap<NodeId, Peer>) {
             _ = looks.tick() => {
                 let state = core.state();
                 let unknown = |refusal: &HandshakeRefusal| matches!(refusal, HandshakeRefusal::Unknown(node) if !introduced.contains_key(node) && !state.was_removed(*node));
-                if core.mesh.refused().values().any(unknown)
+                if core.mesh.refused().borrow().values().any(unknown)
                     && let Some(later) = ask(&core, own.applied.max(told.applied)).await
                 {
                     tracing::info!(members = later.members.len(), "told of members that came while this node was away");

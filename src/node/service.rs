@@ -3,11 +3,12 @@
 use super::core::{Core, lock};
 use super::director::Silence;
 use super::requests::{Reply, Request};
-use crate::net::admit::{self, ClusterInfo, Invitation, Leader, Registrar, InvitationUser};
-use crate::net::authority::{Authority, KeyHash, sha256};
-use crate::net::frame::MessageKind;
-use crate::net::hello::{Peer, wall_now};
-use crate::net::mesh::MeshHandler;
+use crate::mesh::join::{self, ClusterInfo, Invitation, Leader, Registrar, InvitationUser};
+use crate::mesh::pki::authority::{Authority, KeyHash, sha256};
+use crate::mesh::transport::MessageKind;
+use crate::mesh::pki::identity::Peer;
+use crate::mesh::wall_now;
+use crate::mesh::transport::MeshHandler;
 use futures_util::future::BoxFuture;
 use hamesh_raft::codec;
 use hamesh_raft::command::{NewMember, Command, InvitationId, NodeId, Outcome, Role, WallTime};
@@ -41,27 +42,27 @@ impl Ear {
 }
 
 impl MeshHandler for Ear {
-    fn handle_call(&self, from: NodeId, kind: MessageKind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+    fn handle_call(&self, from: NodeId, kind: MessageKind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, crate::mesh::transport::HandlerError>> {
         let Some(core) = self.core.get().cloned() else {
-            return Box::pin(async { Err("this node is starting".to_owned()) });
+            return Box::pin(async { Err("this node is starting".into()) });
         };
         let silence = self.silence.clone();
         if silence.is_kept() {
-            return Box::pin(async { Err(SILENT.to_owned()) });
+            return Box::pin(async { Err(SILENT.into()) });
         }
         match kind {
             MessageKind::Raft => {
                 Box::pin(async move {
                     let answer = core.raft.serve(from, body).await.map_err(|error| error.to_string());
                     // A vote that was long on its way to the disk is not given any more.
-                    if silence.is_kept() { Err(SILENT.to_owned()) } else { answer }
+                    if silence.is_kept() { Err(SILENT.into()) } else { Ok(answer?) }
                 })
             }
             MessageKind::Request => Box::pin(async move {
                 let request = codec::decode::<Request>(&body, Request::LIMIT).map_err(|error| error.to_string())?;
                 Ok(codec::encode(&core.serve(from, request).await))
             }),
-            MessageKind::Ask | MessageKind::Gossip => Box::pin(async move { Err(format!("nobody answers {kind:?}")) }),
+            MessageKind::Gossip => Box::pin(async move { Err(format!("nobody answers {kind:?}").into()) }),
         }
     }
 
@@ -72,7 +73,7 @@ impl MeshHandler for Ear {
                     core.gossip.receive(from, body);
                 }
             }
-            MessageKind::Raft | MessageKind::Request | MessageKind::Ask => {}
+            MessageKind::Raft | MessageKind::Request => {}
         }
     }
 
@@ -80,8 +81,8 @@ impl MeshHandler for Ear {
         let core = self.core.get().cloned();
         Box::pin(async move {
             match core {
-                Some(core) => admit::handle_request(&body, core.as_ref()).await,
-                None => admit::not_ready("this node is starting"),
+                Some(core) => join::handle_request(&body, core.as_ref()).await,
+                None => join::not_ready("this node is starting"),
             }
         })
     }
@@ -164,7 +165,7 @@ impl Registrar for Core {
         wall_now()
     }
 
-    fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), String>> {
+    fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), crate::mesh::transport::ConnectError>> {
         Box::pin(self.mesh.probe_joiner(address, key))
     }
 
@@ -173,12 +174,12 @@ impl Registrar for Core {
         invitation: InvitationId,
         applicant: NewMember,
         at: WallTime,
-    ) -> BoxFuture<'_, Result<NodeId, String>> {
+    ) -> BoxFuture<'_, Result<NodeId, crate::mesh::transport::HandlerError>> {
         Box::pin(async move {
             match self.propose(Command::Join { invitation, member: applicant, at }, JOIN_PATIENCE).await? {
                 Outcome::Joined(node) => Ok(node),
-                Outcome::Refused(why) => Err(why),
-                Outcome::Done | Outcome::Opened(_) => Err("the state answered something else".to_owned()),
+                Outcome::Refused(why) => Err(why.into()),
+                Outcome::Done | Outcome::Opened(_) => Err("the state answered something else".into()),
             }
         })
     }

@@ -156,7 +156,7 @@ impl Core {
         let reach = self.mesh.connectivity().borrow().clone();
         let lane = lock(&self.lane_status).clone();
         let state = &view.state;
-        let here = |node: NodeId| node == self.me || reach.get(&node).is_some_and(crate::net::PeerConnectivity::is_up);
+        let here = |node: NodeId| node == self.me || reach.get(&node).is_some_and(crate::mesh::transport::PeerConnectivity::is_up);
         let name = |node: NodeId| state.members.get(&node).map_or_else(|| node.to_string(), |m| m.name.clone());
         let reachable: BTreeSet<NodeId> = state.members.keys().copied().filter(|node| here(*node)).collect();
         let leader = standing.leader.filter(|leader| here(*leader));
@@ -196,7 +196,7 @@ impl Core {
         let leases = state.groups.keys().filter(|lease| !config.sync_groups.contains_key(*lease));
         let names: BTreeSet<&String> = leases.chain(config.instances.keys()).collect();
         let taken = state.held_addresses();
-        let obstacle = |lease: &str, sid| state.ineligible_reason_with(lease, sid, |address| taken.get(&address).copied());
+        let obstacle = |lease: &str, sid| state.ineligible_reason_with(lease, sid, |address| taken.get(&address).copied()).map(|error| error.to_string());
         let vips = names.into_iter().map(|group| self.vip(group, state, &lane, &name, &obstacle));
         let cluster = state.cluster.as_ref();
         Picture {

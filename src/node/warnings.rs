@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::config::service::RealServerConfig;
 use crate::ipvs::Forwarding;
 use crate::kernel::sysctl;
-use crate::net::hello::wall_now;
+use crate::mesh::wall_now;
 use crate::net::neighbour::format_mac;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::LanReachability;

@@ -47,7 +47,7 @@ fn catch_up_by_snapshot(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.kill(LB2)?;
     append_entries(fixture, ENTRIES_BEYOND_SNAPSHOT)?;
     fixture.recover()?;
-    wait_until("lb2 to install a snapshot", || fixture.log(LB2).contains("the leader's snapshot is taken up"))
+    wait_until("lb2 to install a snapshot", || fixture.log(LB2).contains("installed snapshot from the leader"))
 }
 
 fn remove_and_rejoin(fixture: &mut Fixture) -> Result<()> {

@@ -2,10 +2,12 @@
 
 use crate::{sandbox, vrrp};
 use hamesh::ipvs::Scope;
-use hamesh::net::hello::Hello;
-use hamesh::net::invitation::JoinToken;
-use hamesh::net::join::{JoinResponse, JoinRequest};
-use hamesh::net::{arp, authority, ndp};
+use hamesh::mesh::transport::Hello;
+use hamesh::mesh::join::JoinToken;
+use hamesh::mesh::join::{JoinResponse, JoinRequest};
+use hamesh::net::arp;
+use hamesh::mesh::pki::authority;
+use hamesh::net::ndp;
 use hamesh::probe::{dns, ping, smtp};
 use hamesh::vrrp::lists::AddressLists;
 use hamesh::vrrp::{ah, hmac};

@@ -1,21 +1,24 @@
-//! Real endpoints on loopback addresses of this process alone.
+//! Tests with real QUIC endpoints on loopback addresses, and their fixtures.
 
-mod exchange;
 mod join;
 mod lease;
-mod line;
-mod mesh;
-mod thin;
+mod link;
+mod rpc;
+mod slow_links;
+mod streams;
 
-use super::authority::{Authority, PrivateKey};
-use super::frame::MessageKind;
-use super::hello::{Peer, wall_now};
-use super::identity::{Identity, NodeRecord};
-use super::mesh::MeshHandler;
-use super::{PeerConnectivity, ConnectionTiming};
+use super::pki::authority::{self, Authority, PrivateKey};
+use super::pki::identity::{Identity, NodeRecord, Peer};
+use super::pki::tls;
+use super::transport::quic;
+use super::transport::{
+    CallError, ConnectError, ConnectionTiming, HandlerError, HandshakeRefusal, LeaseEndpoint, Mesh, MeshHandler,
+    MessageKind, PeerConnectivity,
+};
+use super::wall_now;
 use crate::testing::{TIMEOUT, wait_until};
 use futures_util::future::BoxFuture;
-use hamesh_raft::command::{ClusterId, ClusterEpoch, NodeId, Role};
+use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -24,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// An address that no other test uses, with the port after it.
+/// Reserves an address, and the port after it, for one test.
 pub(super) fn address() -> SocketAddr {
     static NEXT_PORT: AtomicU16 = AtomicU16::new(17112);
     // A process id has at most 22 bits, so each process has its own address in 127.64.0.0/10.
@@ -32,25 +35,25 @@ pub(super) fn address() -> SocketAddr {
     SocketAddr::new(ip.into(), NEXT_PORT.fetch_add(2, Ordering::Relaxed))
 }
 
-/// A cluster on paper: its CA, and members with keys and addresses.
-pub(super) struct Paper {
-    pub cluster: ClusterId,
-    pub lineage: ClusterEpoch,
+/// A CA and the identities and addresses of its members. No endpoints are started.
+pub(super) struct TestCluster {
+    pub id: ClusterId,
+    pub epoch: ClusterEpoch,
     pub authority: Authority,
     pub identities: BTreeMap<NodeId, Arc<Identity>>,
     pub members: BTreeMap<NodeId, Peer>,
 }
 
-impl Paper {
-    pub fn new(cluster: u128, nodes: u64) -> Self {
-        let cluster = ClusterId(cluster << 64 | 5);
-        let authority = Authority::create(cluster, wall_now()).unwrap();
-        let lineage = ClusterEpoch { counter: 1, id: 77 };
-        let mut paper = Self { cluster, lineage, authority, identities: BTreeMap::new(), members: BTreeMap::new() };
-        for id in 1..=nodes {
-            paper.add(NodeId(id), address());
+impl TestCluster {
+    pub fn new(id: u128, nodes: u64) -> Self {
+        let id = ClusterId(id << 64 | 5);
+        let authority = Authority::create(id, wall_now()).unwrap();
+        let epoch = ClusterEpoch { counter: 1, id: 77 };
+        let mut cluster = Self { id, epoch, authority, identities: BTreeMap::new(), members: BTreeMap::new() };
+        for node in 1..=nodes {
+            cluster.add(NodeId(node), address());
         }
-        paper
+        cluster
     }
 
     pub fn add(&mut self, node: NodeId, address: SocketAddr) {
@@ -59,7 +62,7 @@ impl Paper {
         self.identities.insert(node, identity);
     }
 
-    /// A certificate for a node, with a new key.
+    /// Issues an identity with a new key.
     pub fn identity(&self, id: NodeId) -> Arc<Identity> {
         let key = PrivateKey::generate().unwrap();
         let certificate = self.authority.sign_own(&key, id, wall_now()).unwrap();
@@ -67,9 +70,9 @@ impl Paper {
             id,
             name: format!("lb{}", id.0),
             role: Role::Director,
-            cluster: self.cluster,
+            cluster: self.id,
             cluster_name: "edge".into(),
-            epoch: self.lineage,
+            epoch: self.epoch,
         };
         let ca = self.authority.certificate().clone();
         Arc::new(Identity { record, key, certificate: certificate.into(), ca, authority: None })
@@ -80,25 +83,30 @@ impl Paper {
     }
 }
 
-/// Echoes calls and notes everything that reaches it.
+/// A handler that echoes calls and records everything it receives.
 #[derive(Default)]
 pub(super) struct Echo {
-    /// From whom, what, how long.
+    /// The sender, kind and body length of each call.
     pub calls: Mutex<Vec<(NodeId, MessageKind, usize)>>,
-    pub tells: Mutex<Vec<(NodeId, MessageKind, usize)>>,
+    pub messages: Mutex<Vec<(NodeId, MessageKind, usize)>>,
     pub joins: Mutex<Vec<Vec<u8>>>,
 }
 
 impl Echo {
-    pub fn untouched(&self) -> bool {
+    pub fn received_nothing(&self) -> bool {
         self.calls.lock().unwrap().is_empty()
-            && self.tells.lock().unwrap().is_empty()
+            && self.messages.lock().unwrap().is_empty()
             && self.joins.lock().unwrap().is_empty()
     }
 }
 
 impl MeshHandler for Echo {
-    fn handle_call(&self, from: NodeId, kind: MessageKind, body: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+    fn handle_call(
+        &self,
+        from: NodeId,
+        kind: MessageKind,
+        body: Vec<u8>,
+    ) -> BoxFuture<'static, Result<Vec<u8>, HandlerError>> {
         self.calls.lock().unwrap().push((from, kind, body.len()));
         Box::pin(async move {
             match body.as_slice() {
@@ -110,7 +118,7 @@ impl MeshHandler for Echo {
     }
 
     fn handle_message(&self, from: NodeId, kind: MessageKind, body: Vec<u8>) {
-        self.tells.lock().unwrap().push((from, kind, body.len()));
+        self.messages.lock().unwrap().push((from, kind, body.len()));
     }
 
     fn handle_join(&self, _from: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
@@ -119,20 +127,23 @@ impl MeshHandler for Echo {
     }
 }
 
-/// Waits until the links are as wanted; says what they are when they do not come to be.
-pub(super) async fn until(
-    mut reach: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
-    what: &str,
-    mut holds: impl FnMut(&BTreeMap<NodeId, PeerConnectivity>) -> bool,
+/// Waits until `condition` holds and returns the connectivity. Panics after [`TIMEOUT`].
+pub(super) async fn wait_for_peers(
+    mut peers: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
+    description: &str,
+    mut condition: impl FnMut(&BTreeMap<NodeId, PeerConnectivity>) -> bool,
 ) -> BTreeMap<NodeId, PeerConnectivity> {
-    let met = timeout(TIMEOUT, reach.wait_for(|reach| holds(reach))).await.map(|met| met.unwrap().clone());
-    met.unwrap_or_else(|_| panic!("{what}: {:#?}", *reach.borrow()))
+    let result = timeout(TIMEOUT, peers.wait_for(|peers| condition(peers))).await.map(|result| result.unwrap().clone());
+    result.unwrap_or_else(|_| panic!("{description}: {:#?}", *peers.borrow()))
 }
 
-pub(super) fn all_linked(reach: &BTreeMap<NodeId, PeerConnectivity>) -> bool {
-    reach.values().all(|reach| reach.outgoing.is_some() && reach.incoming.is_some())
+pub(super) fn all_connected(peers: &BTreeMap<NodeId, PeerConnectivity>) -> bool {
+    peers.values().all(PeerConnectivity::is_up)
 }
 
 /// The idle timeout is far longer than [`TIMEOUT`], so it never ends a connection during a test.
-pub(super) const SLOW: ConnectionTiming =
-    ConnectionTiming { connect_timeout: Duration::from_secs(2), idle_timeout: Duration::from_secs(600), ..ConnectionTiming::MESH };
+pub(super) const TEST_TIMING: ConnectionTiming = ConnectionTiming {
+    connect_timeout: Duration::from_secs(2),
+    idle_timeout: Duration::from_secs(600),
+    ..ConnectionTiming::MESH
+};

@@ -1,12 +1,11 @@
-//! What TLS and QUIC may do here: TLS 1.3, the ring provider, no resumption, no early data, no migration.
+//! TLS configurations for members and joining nodes. All require TLS 1.3.
 //!
-//! Resumption would skip the check of a certificate that has been refused since; early data can be replayed.
+//! Session resumption is disabled because it skips certificate checks, and early data because it can be replayed.
 
-use super::authority::{AuthorityError, PrivateKey, KeyHash, key_hash, random};
+use super::authority::{AuthorityError, KeyHash, PrivateKey, key_hash};
 use super::identity::Identity;
-use super::reach::ConnectionTiming;
+use quinn::TransportConfig;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
-use quinn::{ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, TransportConfig, VarInt};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
@@ -16,51 +15,48 @@ use rustls::server::{
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-/// Members on the stream plane.
-pub(super) const MEMBER: &[u8] = b"hamesh/1";
-/// Members on the lease plane.
-pub(super) const LEASE: &[u8] = b"hamesh-lease/1";
-/// Whoever asks to join: no certificate yet, and one request is all it may do.
-pub(super) const JOIN: &[u8] = b"hamesh-join/1";
-/// A member that looks whether a joiner can be reached.
-pub(super) const BACK: &[u8] = b"hamesh-back/1";
+/// Connections between members on the mesh port.
+pub(crate) const ALPN_MEMBER: &[u8] = b"hamesh/1";
+/// Connections between members on the lease port.
+pub(crate) const ALPN_LEASE: &[u8] = b"hamesh-lease/1";
+/// A single join request from a client without a certificate.
+pub(crate) const ALPN_JOIN: &[u8] = b"hamesh-join/1";
+/// The leader's check that a joining node is reachable.
+pub(crate) const ALPN_PROBE: &[u8] = b"hamesh-back/1";
 
-/// Why an endpoint cannot be set up.
+/// An invalid TLS or QUIC configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A certificate or key is not what it should be.
+    /// A certificate or key is invalid.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// rustls refuses the configuration.
+    /// rustls rejected the configuration.
     #[error(transparent)]
     Rustls(#[from] Error),
-    /// The CA cannot judge clients.
+    /// The client certificate verifier cannot be built.
     #[error(transparent)]
     Verifier(#[from] rustls::server::VerifierBuilderError),
     /// The provider lacks QUIC's initial cipher.
     #[error(transparent)]
     Cipher(#[from] NoInitialCipherSuite),
-    /// A span that QUIC cannot express.
+    /// The idle timeout exceeds QUIC's maximum.
     #[error("idle timeout out of range: {0}")]
     Idle(#[from] quinn::VarIntBoundsExceeded),
 }
 
-/// Who may speak to a server.
+/// The clients that a server accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Clients {
-    /// Only bearers of a certificate of this cluster.
+pub(crate) enum Clients {
+    /// Only clients with a certificate from the cluster's CA.
     Members,
-    /// Those, and whoever has none: they are told apart by ALPN after the handshake.
+    /// Also clients without a certificate. The caller must restrict them to [`ALPN_JOIN`].
     MembersAndJoiners,
 }
 
-/// A member's server side.
-pub(super) fn server(
+/// The server configuration of a member.
+pub(crate) fn server(
     identity: &Arc<Identity>,
     alpn: &[&[u8]],
     clients: Clients,
@@ -74,12 +70,12 @@ pub(super) fn server(
     let config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier.build()?)
-        .with_cert_resolver(Chain::of(identity)?);
+        .with_cert_resolver(ChainResolver::new(identity)?);
     quic_server(config, alpn, transport)
 }
 
-/// A member's client side: the other end must bear the name that is asked for.
-pub(super) fn client(
+/// The client configuration of a member. It verifies the server's node name.
+pub(crate) fn client(
     identity: &Arc<Identity>,
     alpn: &[u8],
     transport: Arc<TransportConfig>,
@@ -87,21 +83,21 @@ pub(super) fn client(
     let config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots(identity)?)
-        .with_client_cert_resolver(Chain::of(identity)?);
+        .with_client_cert_resolver(ChainResolver::new(identity)?);
     quic_client(config, alpn, transport)
 }
 
-/// The server side of a joiner, which has a key and no certificate yet.
-pub(super) fn joiner_server(key: &PrivateKey, transport: TransportConfig) -> Result<quinn::ServerConfig, TlsError> {
+/// The server configuration of a joining node, with a self-signed certificate.
+pub(crate) fn joiner_server(key: &PrivateKey, transport: TransportConfig) -> Result<quinn::ServerConfig, TlsError> {
     let config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()
         .with_single_cert(vec![key.self_signed()?], key.der())?;
-    quic_server(config, &[BACK], transport)
+    quic_server(config, &[ALPN_PROBE], transport)
 }
 
-/// The client side of somebody who knows nothing but a hash: of the CA's key, or of the other end's own.
-pub(super) fn pinned_client(
+/// A client configuration that verifies the server against `pin` and presents no certificate.
+pub(crate) fn pinned_client(
     pin: Pin,
     alpn: &[u8],
     transport: Arc<TransportConfig>,
@@ -109,94 +105,27 @@ pub(super) fn pinned_client(
     let config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Pinned { pin, provider: provider() }))
+        .with_custom_certificate_verifier(Arc::new(PinVerifier { pin, provider: provider() }))
         .with_no_client_auth();
     quic_client(config, alpn, transport)
 }
 
-/// So many bytes are kept that nobody has read: of whoever is not known yet, and of a member.
-const UNKNOWN_WINDOW: VarInt = VarInt::from_u32(64 << 10);
-pub(super) const MEMBER_WINDOW: VarInt = VarInt::from_u32(8 << 20);
-
-/// Spans and bounds of one connection.
-pub(super) fn transport(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
-    let mut transport = TransportConfig::default();
-    transport
-        .max_idle_timeout(Some(IdleTimeout::try_from(timing.idle_timeout)?))
-        .keep_alive_interval(Some(timing.keepalive))
-        .initial_rtt(timing.round_trip())
-        // Every path takes packets of 1200 bytes. To look for longer ones fills a thin line when all members connect.
-        .mtu_discovery_config(None)
-        .max_concurrent_bidi_streams(VarInt::from_u32(256))
-        .max_concurrent_uni_streams(VarInt::from_u32(256))
-        .stream_receive_window(VarInt::from_u32(1 << 20))
-        .receive_window(UNKNOWN_WINDOW)
-        .datagram_receive_buffer_size(None);
-    Ok(transport)
-}
-
-/// An endpoint that resets the connections of the process before it, so that its peers need not wait until they idle out.
-///
-/// For that its reset tokens outlive the process, and its connection ids carry no mark of the process: quinn's own do, and
-/// a packet for another process's id is dropped without a reset.
-pub(super) fn endpoint(key: &PrivateKey, label: &str) -> Result<EndpointConfig, TlsError> {
-    let run = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &random::<32>()?);
-    let mut config = EndpointConfig::new(Arc::new(key.derive(label)));
-    config.cid_generator(move || Box::new(PlainIds { run: run.clone(), next: 0 }));
-    Ok(config)
-}
-
-/// Unpredictable connection ids.
-struct PlainIds {
-    run: ring::hmac::Key,
-    next: u64,
-}
-
-/// Bytes of a connection id.
-const ID: usize = 8;
-
-impl ConnectionIdGenerator for PlainIds {
-    fn generate_cid(&mut self) -> ConnectionId {
-        self.next = self.next.wrapping_add(1);
-        ConnectionId::new(&ring::hmac::sign(&self.run, &self.next.to_be_bytes()).as_ref()[..ID])
-    }
-
-    fn cid_len(&self) -> usize {
-        ID
-    }
-
-    fn cid_lifetime(&self) -> Option<Duration> {
-        None
-    }
-}
-
-/// A UDP socket with room for bursts.
-pub(super) fn socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    const BUFFER: usize = 1 << 20;
-    let socket = socket2::Socket::new(socket2::Domain::for_address(listen), socket2::Type::DGRAM, None)?;
-    socket.set_recv_buffer_size(BUFFER)?;
-    socket.set_send_buffer_size(BUFFER)?;
-    socket.set_nonblocking(true)?;
-    socket.bind(&listen.into())?;
-    Ok(socket.into())
-}
-
-/// What a client holds on to when it has no CA.
+/// A public key hash that takes the place of a trusted CA certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pin {
-    /// SHA-256 of the CA's key: the other end is any node that this CA has signed.
+pub(crate) enum Pin {
+    /// Accepts any certificate issued by the CA with this key.
     Authority(KeyHash),
-    /// SHA-256 of the other end's own key.
+    /// Accepts only a certificate for this key.
     Key(KeyHash),
 }
 
 #[derive(Debug)]
-struct Pinned {
+struct PinVerifier {
     pin: Pin,
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -205,18 +134,18 @@ impl ServerCertVerifier for Pinned {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let stranger = || Error::InvalidCertificate(CertificateError::UnknownIssuer);
+        let pin_mismatch = || Error::InvalidCertificate(CertificateError::UnknownIssuer);
         match self.pin {
             Pin::Key(hash) => {
-                if key_hash(end_entity).map_err(|_| stranger())? != hash {
-                    return Err(stranger());
+                if key_hash(end_entity).map_err(|_| pin_mismatch())? != hash {
+                    return Err(pin_mismatch());
                 }
             }
             Pin::Authority(hash) => {
                 let ca = intermediates
                     .iter()
                     .find(|certificate| key_hash(certificate).is_ok_and(|found| found == hash))
-                    .ok_or_else(stranger)?;
+                    .ok_or_else(pin_mismatch)?;
                 let mut roots = RootCertStore::empty();
                 roots.add(ca.clone())?;
                 verify_server_cert_signed_by_trust_anchor(
@@ -237,7 +166,7 @@ impl ServerCertVerifier for Pinned {
         _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("TLS 1.2 is not spoken here".into()))
+        Err(Error::General("TLS 1.2 is not supported".into()))
     }
 
     fn verify_tls13_signature(
@@ -264,34 +193,34 @@ fn roots(identity: &Identity) -> Result<RootCertStore, TlsError> {
     Ok(roots)
 }
 
-/// What a member shows: its certificate as it is now, and the CA's, of which a joiner has only the pin.
+/// Presents the node's current certificate and the CA certificate, which a joining node checks against its pin.
 #[derive(Debug)]
-struct Chain {
+struct ChainResolver {
     identity: Arc<Identity>,
     key: Arc<dyn SigningKey>,
 }
 
-impl Chain {
-    fn of(identity: &Arc<Identity>) -> Result<Arc<Self>, Error> {
+impl ChainResolver {
+    fn new(identity: &Arc<Identity>) -> Result<Arc<Self>, Error> {
         let key = provider().key_provider.load_private_key(identity.key.der())?;
         Ok(Arc::new(Self { identity: identity.clone(), key }))
     }
 
-    fn now(&self) -> Arc<CertifiedKey> {
+    fn current(&self) -> Arc<CertifiedKey> {
         let chain = vec![self.identity.certificate.get(), self.identity.ca.clone()];
         Arc::new(CertifiedKey::new(chain, self.key.clone()))
     }
 }
 
-impl ResolvesServerCert for Chain {
+impl ResolvesServerCert for ChainResolver {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.now())
+        Some(self.current())
     }
 }
 
-impl ResolvesClientCert for Chain {
+impl ResolvesClientCert for ChainResolver {
     fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.now())
+        Some(self.current())
     }
 
     fn has_certs(&self) -> bool {
@@ -304,7 +233,7 @@ fn quic_server(
     alpn: &[&[u8]],
     mut transport: TransportConfig,
 ) -> Result<quinn::ServerConfig, TlsError> {
-    // Who has dialed keeps a connection alive, and is answered.
+    // Only the client sends keep-alives.
     transport.keep_alive_interval(None);
     config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});

@@ -1,7 +1,7 @@
-//! The cluster's own certificate authority.
+//! The cluster's certificate authority, and helpers for keys and certificates.
 //!
-//! A node's identity is its certificate: one DNS name, `n7.<cluster>.hamesh.internal`, signed by the cluster's CA. The CA
-//! may sign nothing else (path length 0, name constraint), and it is known by its pin, the SHA-256 of its public key.
+//! A node certificate has one DNS name, such as `n7.<cluster>.hamesh.internal`. A name constraint and a path length of
+//! 0 limit the CA to such certificates. Join tokens identify the CA by its pin, the SHA-256 of its public key.
 
 use hamesh_raft::command::{ClusterId, NodeId, WallTime};
 use rcgen::{
@@ -19,87 +19,74 @@ use x509_parser::parse_x509_certificate;
 /// SHA-256 of a public key (SubjectPublicKeyInfo, DER).
 pub type KeyHash = [u8; 32];
 
-/// How long certificates last; the CA's twice as long. They begin at the epoch: a node whose clock has not been set yet must find
-/// its mesh.
+/// The validity of a node certificate. The CA certificate lasts twice as long.
 pub const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// What a certificate, a key or a request is not.
+/// An error while creating or parsing a key, signing request or certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// Making or reading a key, request or certificate failed.
+    /// Key generation, signing or parsing failed.
     #[error(transparent)]
     Rcgen(#[from] rcgen::Error),
-    /// No PEM block of the wanted kind.
+    /// The input has no valid PEM block of the expected type.
     #[error("{0}")]
     Pem(#[from] rustls_pki_types::pem::Error),
-    /// Not an X.509 certificate.
-    #[error("not a certificate: {0}")]
+    /// The certificate is malformed, or is not the expected one.
+    #[error("invalid certificate: {0}")]
     Certificate(String),
-    /// A certificate that names no node of this cluster.
-    #[error("the certificate names {found:?}, not one node of the cluster {cluster}")]
+    /// The certificate does not identify exactly one node of this cluster.
+    #[error("the certificate is for {found:?}, expected one node name under {cluster}")]
     Name {
-        /// Its names.
+        /// The subject alternative names.
         found: Vec<String>,
-        /// The cluster's part of the name.
+        /// The cluster's DNS domain.
         cluster: String,
     },
 }
 
-/// A private key of this cluster, a node's or the CA's. Ed25519.
+/// The Ed25519 private key of a node or of the CA.
 pub struct PrivateKey(KeyPair);
 
 impl PrivateKey {
-    /// Draws a new one.
-    ///
-    /// # Errors
-    /// The system gives no randomness.
+    /// Generates a random key.
     pub fn generate() -> Result<Self, AuthorityError> {
         Ok(Self(KeyPair::generate_for(&rcgen::PKCS_ED25519)?))
     }
 
-    /// Reads one.
-    ///
-    /// # Errors
-    /// Not a private key in PEM.
+    /// Parses PKCS #8 in PEM format.
     pub fn from_pem(pem: &str) -> Result<Self, AuthorityError> {
         Ok(Self(KeyPair::from_pem(pem)?))
     }
 
-    /// PKCS #8 in PEM.
+    /// Encodes the key as PKCS #8 in PEM format.
     pub fn to_pem(&self) -> String {
         self.0.serialize_pem()
     }
 
-    /// The same key for rustls.
+    /// Encodes the key as PKCS #8 in DER format.
     pub fn der(&self) -> PrivateKeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.0.serialize_der()).into()
     }
 
-    /// SHA-256 of the public half.
+    /// Returns the SHA-256 of the public key.
     pub fn hash(&self) -> KeyHash {
         sha256(&self.0.subject_public_key_info())
     }
 
-    /// A secret that only the owner of this key can derive, the same in every run.
+    /// Derives an HMAC key from this key and `label`, deterministically.
     pub fn derive(&self, label: &str) -> ring::hmac::Key {
         let base = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, self.0.serialized_der());
         ring::hmac::Key::new(ring::hmac::HMAC_SHA256, ring::hmac::sign(&base, label.as_bytes()).as_ref())
     }
 
-    /// A request for a certificate. It asks for no name: the cluster gives the node its id.
-    ///
-    /// # Errors
-    /// Signing failed.
+    /// Creates a signing request (PKCS #10, DER). It contains no DNS name, because the cluster assigns the node ID.
     pub fn signing_request(&self) -> Result<Vec<u8>, AuthorityError> {
-        Ok(plain("hamesh node")?.serialize_request(&self.0)?.der().to_vec())
+        Ok(base_params("hamesh node")?.serialize_request(&self.0)?.der().to_vec())
     }
 
-    /// A certificate by nobody but itself: a joiner answers with it before the cluster has given it one.
-    ///
-    /// # Errors
-    /// Signing failed.
+    /// Creates the self-signed certificate that a node presents while it joins.
     pub fn self_signed(&self) -> Result<CertificateDer<'static>, AuthorityError> {
-        Ok(plain("hamesh joiner")?.self_signed(&self.0)?.der().clone())
+        Ok(base_params("hamesh joiner")?.self_signed(&self.0)?.der().clone())
     }
 }
 
@@ -109,7 +96,7 @@ impl fmt::Debug for PrivateKey {
     }
 }
 
-/// The CA with its key. It lies on every voter, and signs there.
+/// The CA certificate and its private key. Every voter has a copy.
 #[derive(Debug)]
 pub struct Authority {
     cluster: ClusterId,
@@ -118,13 +105,10 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes the CA of a new cluster.
-    ///
-    /// # Errors
-    /// The system gives no randomness.
+    /// Creates the CA of a new cluster.
     pub fn create(cluster: ClusterId, now: WallTime) -> Result<Self, AuthorityError> {
         let key = PrivateKey::generate()?;
-        let mut params = plain(&format!("hamesh CA {}", domain(cluster)))?;
+        let mut params = base_params(&format!("hamesh CA {}", domain(cluster)))?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params.name_constraints = Some(NameConstraints {
@@ -135,10 +119,7 @@ impl Authority {
         Ok(Self { cluster, certificate: params.self_signed(&key.0)?.der().clone(), key })
     }
 
-    /// Puts the CA together again.
-    ///
-    /// # Errors
-    /// The key is not a key, or not the certificate's.
+    /// Loads an existing CA. Fails if the key does not match the certificate.
     pub fn restore(
         cluster: ClusterId,
         certificate: CertificateDer<'static>,
@@ -146,7 +127,7 @@ impl Authority {
     ) -> Result<Self, AuthorityError> {
         let key = PrivateKey::from_pem(key_pem)?;
         if key_hash(&certificate)? != key.hash() {
-            return Err(AuthorityError::Certificate("the CA key is not the key of the CA certificate".into()));
+            return Err(AuthorityError::Certificate("the CA key does not match the CA certificate".into()));
         }
         Ok(Self { cluster, certificate, key })
     }
@@ -156,25 +137,24 @@ impl Authority {
         &self.certificate
     }
 
-    /// The CA's key, for a voter's disk or for the way to a promoted voter inside the mesh, nowhere else.
+    /// Exports the CA's private key. It may only be stored on voters, and sent to them over the mesh.
     pub fn key_pem(&self) -> String {
         self.key.to_pem()
     }
 
-    /// Signs the key in a request (PKCS #10, DER) as that of `node`. Whatever else the request asks for is ignored.
-    ///
-    /// # Errors
-    /// Not a request, or not signed by its own key.
+    /// Verifies a signing request (PKCS #10, DER) and issues a certificate for `node`. Uses only the request's key.
     pub fn sign(&self, request: &[u8], node: NodeId, now: WallTime) -> Result<CertificateDer<'static>, AuthorityError> {
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))?;
         self.issue(&request.public_key, node, now)
     }
 
-    /// Signs a key that lies here.
-    ///
-    /// # Errors
-    /// Signing failed.
-    pub fn sign_own(&self, key: &PrivateKey, node: NodeId, now: WallTime) -> Result<CertificateDer<'static>, AuthorityError> {
+    /// Issues a certificate for a local key.
+    pub fn sign_own(
+        &self,
+        key: &PrivateKey,
+        node: NodeId,
+        now: WallTime,
+    ) -> Result<CertificateDer<'static>, AuthorityError> {
         self.issue(&key.0, node, now)
     }
 
@@ -184,7 +164,7 @@ impl Authority {
         node: NodeId,
         now: WallTime,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
-        let mut params = plain(&node.to_string())?;
+        let mut params = base_params(&node.to_string())?;
         params.subject_alt_names = vec![rcgen::SanType::DnsName(node_name(node, self.cluster).try_into()?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -195,15 +175,16 @@ impl Authority {
     }
 }
 
-fn plain(common_name: &str) -> Result<CertificateParams, AuthorityError> {
+fn base_params(common_name: &str) -> Result<CertificateParams, AuthorityError> {
     let mut params = CertificateParams::new(Vec::new())?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
+    // A node must be able to connect before its clock is set.
     params.not_before = date_time_ymd(1970, 1, 1);
     Ok(params)
 }
 
-/// The DNS name of a node: what a dialer asks for, and what a certificate must say.
+/// Returns the DNS name in the certificate of `node`.
 pub fn node_name(node: NodeId, cluster: ClusterId) -> String {
     format!("{node}.{}", domain(cluster))
 }
@@ -213,10 +194,7 @@ fn domain(cluster: ClusterId) -> String {
     format!("{}.hamesh.internal", hex.get(..16).unwrap_or(&hex))
 }
 
-/// The node that a certificate names: exactly one name, and of this cluster.
-///
-/// # Errors
-/// Not a certificate, or it names something else.
+/// Returns the node that a DER certificate identifies. It must have exactly one name, within `cluster`.
 pub fn node_of(certificate: &[u8], cluster: ClusterId) -> Result<NodeId, AuthorityError> {
     let (_, parsed) = parse(certificate)?;
     let names: Vec<String> = match parsed.subject_alternative_name() {
@@ -238,41 +216,29 @@ fn name_text(name: &GeneralName<'_>) -> String {
     if let GeneralName::DNSName(dns) = name { (*dns).to_owned() } else { format!("{name:?}") }
 }
 
-/// When a certificate ends.
-///
-/// # Errors
-/// Not a certificate.
+/// Returns the expiry time of a DER certificate.
 pub fn expires_at(certificate: &[u8]) -> Result<WallTime, AuthorityError> {
     let seconds = parse(certificate)?.1.validity().not_after.timestamp();
     Ok(WallTime::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
-/// SHA-256 of a certificate's public key. Of the CA's certificate this is the pin.
-///
-/// # Errors
-/// Not a certificate.
+/// Returns the SHA-256 of the public key in a DER certificate.
 pub fn key_hash(certificate: &[u8]) -> Result<KeyHash, AuthorityError> {
     Ok(sha256(parse(certificate)?.1.public_key().raw))
 }
 
-/// SHA-256 of the key in a request (PKCS #10, DER) that its own key has signed.
-///
-/// # Errors
-/// Not a request, or not signed by its own key.
+/// Verifies a signing request (PKCS #10, DER) and returns the SHA-256 of its public key.
 pub fn request_key_hash(request: &[u8]) -> Result<KeyHash, AuthorityError> {
     let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))?;
     Ok(sha256(&request.public_key.subject_public_key_info()))
 }
 
-/// Reads the one certificate of a PEM file.
-///
-/// # Errors
-/// No certificate in it.
+/// Parses the first certificate in `pem`.
 pub fn certificate_from_pem(pem: &str) -> Result<CertificateDer<'static>, AuthorityError> {
     Ok(CertificateDer::from_pem_slice(pem.as_bytes())?)
 }
 
-/// A certificate in PEM.
+/// Encodes a certificate in PEM format.
 pub fn certificate_to_pem(certificate: &CertificateDer<'_>) -> String {
     use base64::Engine;
     let text = base64::engine::general_purpose::STANDARD.encode(certificate);
@@ -285,17 +251,14 @@ fn parse(certificate: &[u8]) -> Result<(&[u8], x509_parser::certificate::X509Cer
     parse_x509_certificate(certificate).map_err(|error| AuthorityError::Certificate(error.to_string()))
 }
 
-/// SHA-256.
+/// Returns the SHA-256 digest of `bytes`.
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     let mut out = [0; 32];
     out.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref());
     out
 }
 
-/// Random bytes that nobody can guess.
-///
-/// # Errors
-/// The system gives none.
+/// Returns cryptographically secure random bytes.
 pub fn random<const N: usize>() -> Result<[u8; N], AuthorityError> {
     use ring::rand::SecureRandom;
     let mut bytes = [0; N];

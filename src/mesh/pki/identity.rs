@@ -1,19 +1,20 @@
-//! Who this node is: what `init` and `join` leave in `data_dir`, and `run` starts from.
+//! The node's identity, which `hamesh init` and `hamesh join` write to the data directory.
 //!
-//! ```text
-//! node.key      the node's private key, 0600; kept between attempts to join, so that a repeated join is the same node
-//! node.pem      its certificate        ca.pem   the CA's
-//! ca.key        the CA's private key, 0600, on voters only
-//! members.toml  the members as the join answer listed them: where to begin until the replicated state is here
-//! node.toml     id, name, cluster, lineage. Written last: while it is missing, the node is a member of nothing
-//! ```
-//! A file is written beside, flushed, renamed, and its directory flushed: it is there whole or not at all.
+//! | File | Contents |
+//! |---|---|
+//! | `node.key` | the node's private key, mode 0600 |
+//! | `node.pem`, `ca.pem` | the certificates of the node and the CA |
+//! | `ca.key` | the CA's private key, mode 0600, on voters only |
+//! | `members.toml` | the members to contact until the state has been replicated |
+//! | `node.toml` | node ID, name, role, cluster and epoch |
+//!
+//! Each file is replaced atomically. `node.toml` is written last, so its presence marks a completed join.
 
 use super::authority::{
-    Authority, AuthorityError, PrivateKey, KeyHash, certificate_from_pem, certificate_to_pem, key_hash, node_of, random,
+    Authority, AuthorityError, KeyHash, PrivateKey, certificate_from_pem, certificate_to_pem, key_hash, node_of, random,
 };
-use super::hello::Peer;
-use hamesh_raft::command::{ClusterId, ClusterEpoch, NodeId, Role, WallTime};
+use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime};
+use hamesh_raft::state::{Member, State};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -23,50 +24,67 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// What `node.toml` says.
+/// The address and credentials of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    /// The address of the mesh endpoint. The lease endpoint uses the next port.
+    pub address: std::net::SocketAddr,
+    /// SHA-256 of the member's public key. A certificate with any other key is refused.
+    pub key: KeyHash,
+    /// The last registered incarnation.
+    pub incarnation: u64,
+}
+
+/// Returns the address and credentials of every member in `state`.
+pub fn peers(state: &State) -> BTreeMap<NodeId, Peer> {
+    let peer = |&Member { address, key, incarnation, .. }: &Member| Peer { address, key, incarnation };
+    state.members.iter().map(|(node, member)| (*node, peer(member))).collect()
+}
+
+/// The contents of `node.toml`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeRecord {
-    /// Given by the cluster.
+    /// The ID that the cluster assigned.
     pub id: NodeId,
-    /// As in `[node] name`.
+    /// The node name.
     pub name: String,
-    /// What it may do.
+    /// Director or witness.
     pub role: Role,
-    /// The cluster's random id.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// The cluster's name for people.
+    /// The display name of the cluster.
     pub cluster_name: String,
-    /// The line of history that this node's disk is on.
+    /// The epoch that this node's data belongs to.
     pub epoch: ClusterEpoch,
 }
 
-/// A member's identity, complete and checked.
+/// The validated identity of this node.
 #[derive(Debug)]
 pub struct Identity {
-    /// Id, name, cluster, lineage.
+    /// The contents of `node.toml`.
     pub record: NodeRecord,
     /// The node's private key.
     pub key: PrivateKey,
     /// The node's certificate.
-    pub certificate: Shown,
+    pub certificate: RenewableCertificate,
     /// The CA's certificate.
     pub ca: CertificateDer<'static>,
     /// The CA's key, on voters.
     pub authority: Option<Arc<Authority>>,
 }
 
-/// The certificate that is shown in every handshake from now on. It is renewed while connections go on.
+/// A certificate that can be replaced at run time. Existing connections are unaffected.
 #[derive(Debug)]
-pub struct Shown(RwLock<CertificateDer<'static>>);
+pub struct RenewableCertificate(RwLock<CertificateDer<'static>>);
 
-impl From<CertificateDer<'static>> for Shown {
+impl From<CertificateDer<'static>> for RenewableCertificate {
     fn from(certificate: CertificateDer<'static>) -> Self {
         Self(RwLock::new(certificate))
     }
 }
 
-impl Shown {
-    /// The certificate of now.
+impl RenewableCertificate {
+    /// Returns the current certificate.
     pub fn get(&self) -> CertificateDer<'static> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -76,58 +94,43 @@ impl Shown {
     }
 }
 
-/// Why there is no identity to use.
+/// An error while loading or storing the identity.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum IdentityError {
-    /// Neither `init` nor `join` has finished here.
-    #[error("{} has no node.toml, this node is a member of no cluster: run `hamesh init` for a new cluster, or `hamesh join` with a join string from `hamesh token` on a member", .0.display())]
+    /// Neither `init` nor `join` has completed.
+    #[error(
+        "this node has not joined a cluster ({} has no node.toml): run `hamesh init` to create one, or `hamesh join` \
+         with the output of `hamesh token` from a member",
+        .0.display()
+)]
     NotAMember(PathBuf),
-    /// `init` or `join` on a node that is a member already.
-    #[error("{} belongs to node {node} of the cluster {cluster} already: to make this node another one, move that directory away", .path.display())]
-    AlreadyAMember {
-        /// The data directory.
-        path: PathBuf,
-        /// Its node.
-        node: NodeId,
-        /// Its cluster's name.
-        cluster: String,
-    },
-    /// A file cannot be read or written.
+    /// `init` or `join` was run on a member.
+    #[error(
+        "{} already belongs to node {node} of cluster {cluster}: move the directory away to create a new node",
+        .path.display()
+)]
+    AlreadyAMember { path: PathBuf, node: NodeId, cluster: String },
+    /// A file operation failed.
     #[error("cannot {action} {}: {source}", .path.display())]
-    File {
-        /// What was tried.
-        action: &'static str,
-        /// Which file.
-        path: PathBuf,
-        /// Why not.
-        source: io::Error,
-    },
-    /// Others can read a private key.
-    #[error("{} can be read by others (mode {mode:04o}): `chmod 600` it, and if others may have read it, give this node a new identity", .path.display())]
-    Exposed {
-        /// The key.
-        path: PathBuf,
-        /// Its permission bits.
-        mode: u32,
-    },
-    /// A file does not hold what it should.
-    #[error("{}: {what}: restore the file from a backup, or move the directory away and join anew", .path.display())]
-    Damaged {
-        /// Which file.
-        path: PathBuf,
-        /// What is wrong with it.
-        what: String,
-    },
-    /// Keys or certificates could not be made.
+    File { action: &'static str, path: PathBuf, source: io::Error },
+    /// A private key has insecure permissions.
+    #[error(
+        "{} is accessible to other users (mode {mode:04o}): run `chmod 600` on it, and join as a new node if the key \
+         may have leaked",
+        .path.display()
+)]
+    Exposed { path: PathBuf, mode: u32 },
+    /// A file has invalid contents.
+    #[error("{}: {reason}; restore the file from a backup, or move the directory away and join again", .path.display())]
+    Corrupt { path: PathBuf, reason: String },
+    /// A key or certificate operation failed.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
 }
 
 impl Identity {
-    /// Makes a new cluster with this node as its first, and writes it all: `hamesh init`. The node gets id 1.
-    ///
-    /// # Errors
-    /// The directory holds an identity already, or cannot be written.
+    /// Creates and stores the CA of a new cluster and the identity of its first node, which gets ID 1.
     pub fn bootstrap(
         data_dir: &Path,
         name: &str,
@@ -137,11 +140,11 @@ impl Identity {
     ) -> Result<Self, IdentityError> {
         ensure_not_member(data_dir)?;
         let cluster = ClusterId(u128::from_be_bytes(random()?));
-        let lineage = ClusterEpoch { counter: 1, id: u64::from_be_bytes(random()?) };
+        let epoch = ClusterEpoch { counter: 1, id: u64::from_be_bytes(random()?) };
         let id = NodeId(1);
-        let record = NodeRecord { id, name: name.into(), role, cluster, cluster_name: cluster_name.into(), epoch: lineage };
+        let record = NodeRecord { id, name: name.into(), role, cluster, cluster_name: cluster_name.into(), epoch };
         let authority = Authority::create(cluster, now)?;
-        let key = pending_key(data_dir)?;
+        let key = load_or_create_key(data_dir)?;
         let certificate = authority.sign_own(&key, id, now)?;
         write_atomically(&data_dir.join("ca.key"), authority.key_pem().as_bytes(), 0o600)?;
         install(data_dir, &record, &certificate, authority.certificate(), &BTreeMap::new())?;
@@ -149,65 +152,53 @@ impl Identity {
         Ok(Self { record, key, certificate: certificate.into(), ca, authority: Some(Arc::new(authority)) })
     }
 
-    /// Reads the identity that `init` or `join` left.
-    ///
-    /// # Errors
-    /// Not a member yet, or a file that is missing, exposed, damaged or of another node.
+    /// Loads and validates the identity in `data_dir`.
     pub fn load(data_dir: &Path) -> Result<Self, IdentityError> {
         let record = read_record(data_dir)?.ok_or_else(|| IdentityError::NotAMember(data_dir.into()))?;
         let key = read_key(data_dir)?;
         let (pem_path, ca_path) = (data_dir.join("node.pem"), data_dir.join("ca.pem"));
-        let certificate = certificate_from_pem(&read(&pem_path)?).map_err(damaged(&pem_path))?;
-        let ca = certificate_from_pem(&read(&ca_path)?).map_err(damaged(&ca_path))?;
-        check_own(&certificate, &record, &key, &pem_path)?;
+        let certificate = certificate_from_pem(&read(&pem_path)?).map_err(corrupt(&pem_path))?;
+        let ca = certificate_from_pem(&read(&ca_path)?).map_err(corrupt(&ca_path))?;
+        verify_own_certificate(&certificate, &record, &key, &pem_path)?;
         let ca_key = data_dir.join("ca.key");
-        let authority = match secret(&ca_key) {
-            Ok(pem) => Some(Arc::new(Authority::restore(record.cluster, ca.clone(), &pem).map_err(damaged(&ca_key))?)),
+        let authority = match read_secret(&ca_key) {
+            Ok(pem) => Some(Arc::new(Authority::restore(record.cluster, ca.clone(), &pem).map_err(corrupt(&ca_key))?)),
             Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
         Ok(Self { record, key, certificate: certificate.into(), ca, authority })
     }
 
-    /// Takes up a new certificate of this node, for every handshake from now on and for the next start.
-    ///
-    /// # Errors
-    /// It is another node's or for another key, or cannot be written.
+    /// Stores `certificate` and uses it for future handshakes. It must match this node's ID and key.
     pub fn renew(&self, data_dir: &Path, certificate: CertificateDer<'static>) -> Result<(), IdentityError> {
         let path = data_dir.join("node.pem");
-        check_own(&certificate, &self.record, &self.key, &path)?;
+        verify_own_certificate(&certificate, &self.record, &self.key, &path)?;
         write_atomically(&path, certificate_to_pem(&certificate).as_bytes(), 0o644)?;
         self.certificate.set(certificate);
         Ok(())
     }
 
-    /// The CA's pin: what a join string carries.
-    ///
-    /// # Errors
-    /// The CA's certificate is none.
+    /// Returns the SHA-256 of the CA's public key, for join tokens.
     pub fn pin(&self) -> Result<KeyHash, AuthorityError> {
         key_hash(&self.ca)
     }
 }
 
-fn check_own(
+fn verify_own_certificate(
     certificate: &CertificateDer<'_>,
     record: &NodeRecord,
     key: &PrivateKey,
     path: &Path,
 ) -> Result<(), IdentityError> {
-    let named = node_of(certificate, record.cluster).map_err(damaged(path))?;
+    let named = node_of(certificate, record.cluster).map_err(corrupt(path))?;
     if named == record.id && key_hash(certificate)? == key.hash() {
         return Ok(());
     }
-    let what = format!("not the certificate of {} with the key in node.key", record.id);
-    Err(IdentityError::Damaged { path: path.to_owned(), what })
+    let reason = format!("not the certificate of {} with the key in node.key", record.id);
+    Err(IdentityError::Corrupt { path: path.to_owned(), reason })
 }
 
-/// Writes everything a new member needs, `node.toml` last.
-///
-/// # Errors
-/// The directory cannot be written.
+/// Writes the certificates, the member list and finally `node.toml`.
 pub fn install(
     data_dir: &Path,
     record: &NodeRecord,
@@ -217,48 +208,32 @@ pub fn install(
 ) -> Result<(), IdentityError> {
     write_atomically(&data_dir.join("ca.pem"), certificate_to_pem(ca).as_bytes(), 0o644)?;
     write_atomically(&data_dir.join("node.pem"), certificate_to_pem(certificate).as_bytes(), 0o644)?;
-    let list = MembersFile { member: members.iter().map(|(id, peer)| MemberEntry::of(*id, peer)).collect() };
+    let list = MembersFile { member: members.iter().map(|(id, peer)| MemberEntry::new(*id, peer)).collect() };
     write_toml(&data_dir.join("members.toml"), &list)?;
-    write_record(data_dir, record)
+    write_toml(&data_dir.join("node.toml"), &RecordFile::new(record))
 }
 
-/// Writes `node.toml`: at the end of a join, and when forced recovery changes the lineage.
-///
-/// # Errors
-/// The directory cannot be written.
-pub fn write_record(data_dir: &Path, record: &NodeRecord) -> Result<(), IdentityError> {
-    write_toml(&data_dir.join("node.toml"), &RecordFile::of(record))
-}
-
-/// Writes the CA's key on a node that has become a voter, after checking that it belongs to this CA.
-///
-/// # Errors
-/// Not the CA's key, or the directory cannot be written.
+/// Stores the CA's key on a new voter, after checking it against the CA certificate.
 pub fn install_authority(data_dir: &Path, identity: &Identity, key_pem: &str) -> Result<Authority, IdentityError> {
     let authority = Authority::restore(identity.record.cluster, identity.ca.clone(), key_pem)?;
     write_atomically(&data_dir.join("ca.key"), key_pem.as_bytes(), 0o600)?;
     Ok(authority)
 }
 
-/// The members to begin with, as the join answer listed them. Empty on the founder.
-///
-/// # Errors
-/// The file is missing or damaged.
+/// Reads the members at the time of the join. The list is empty on the node that created the cluster.
 pub fn initial_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, IdentityError> {
     let path = data_dir.join("members.toml");
-    let file: MembersFile = toml::from_str(&read(&path)?).map_err(damaged(&path))?;
-    file.member.iter().map(|entry| entry.parse().map_err(damaged(&path))).collect()
+    let file: MembersFile = toml::from_str(&read(&path)?).map_err(corrupt(&path))?;
+    let invalid = |id| corrupt(&path)(format!("the key of member {id} is not 64 hexadecimal digits"));
+    file.member.iter().map(|entry| entry.parse().ok_or_else(|| invalid(entry.id))).collect()
 }
 
-/// The key to join with: the one of an earlier attempt, else a new one.
-///
-/// # Errors
-/// It cannot be read or written.
-pub fn pending_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
+/// Loads `node.key`, or creates it. Reusing the key lets the cluster recognise a retried join.
+pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
     match read_key(data_dir) {
         Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             let key = PrivateKey::generate()?;
-            fs::create_dir_all(data_dir).map_err(file("create", data_dir))?;
+            fs::create_dir_all(data_dir).map_err(file_error("create", data_dir))?;
             write_atomically(&data_dir.join("node.key"), key.to_pem().as_bytes(), 0o600)?;
             Ok(key)
         }
@@ -266,10 +241,7 @@ pub fn pending_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
     }
 }
 
-/// Refuses a directory that is a member's already.
-///
-/// # Errors
-/// It is, or its record cannot be read.
+/// Fails if `data_dir` already contains an identity.
 pub fn ensure_not_member(data_dir: &Path) -> Result<(), IdentityError> {
     match read_record(data_dir)? {
         Some(record) => {
@@ -279,48 +251,45 @@ pub fn ensure_not_member(data_dir: &Path) -> Result<(), IdentityError> {
     }
 }
 
-/// Replaces a file: beside, flush, rename, flush the directory.
-///
-/// # Errors
-/// Any of the steps.
+/// Replaces a file atomically and durably. The new file has the permission bits `mode`.
 pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), IdentityError> {
-    let beside = path.with_extension("new");
+    let temporary = path.with_extension("new");
     let write = || -> io::Result<()> {
-        // A file left by a crash would keep its own mode.
-        if let Err(error) = fs::remove_file(&beside)
+        // A temporary file left by a crash would keep its old permissions.
+        if let Err(error) = fs::remove_file(&temporary)
             && error.kind() != io::ErrorKind::NotFound
         {
             return Err(error);
         }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&beside, path)?;
-        // A bare name is in the working directory, and its parent is said to be "".
+        fs::rename(&temporary, path)?;
+        // The parent of a bare file name is "", which cannot be opened.
         File::open(Path::new(".").join(path.parent().unwrap_or(path)))?.sync_all()
     };
-    write().map_err(file("write", path))
+    write().map_err(file_error("write", path))
 }
 
 fn read_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
     let path = data_dir.join("node.key");
-    PrivateKey::from_pem(&secret(&path)?).map_err(damaged(&path))
+    PrivateKey::from_pem(&read_secret(&path)?).map_err(corrupt(&path))
 }
 
 fn read_record(data_dir: &Path) -> Result<Option<NodeRecord>, IdentityError> {
     let path = data_dir.join("node.toml");
     match read(&path) {
         Ok(text) => {
-            let file: RecordFile = toml::from_str(&text).map_err(damaged(&path))?;
-            file.parse().map(Some).map_err(damaged(&path))
+            let file: RecordFile = toml::from_str(&text).map_err(corrupt(&path))?;
+            file.parse().map(Some).map_err(corrupt(&path))
         }
         Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-fn secret(path: &Path) -> Result<String, IdentityError> {
-    let mode = fs::metadata(path).map_err(file("read", path))?.permissions().mode() & 0o7777;
+fn read_secret(path: &Path) -> Result<String, IdentityError> {
+    let mode = fs::metadata(path).map_err(file_error("read", path))?.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 {
         return Err(IdentityError::Exposed { path: path.into(), mode });
     }
@@ -328,25 +297,25 @@ fn secret(path: &Path) -> Result<String, IdentityError> {
 }
 
 fn read(path: &Path) -> Result<String, IdentityError> {
-    fs::read_to_string(path).map_err(file("read", path))
+    fs::read_to_string(path).map_err(file_error("read", path))
 }
 
 fn write_toml<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError> {
-    let text = toml::to_string(value).map_err(damaged(path))?;
+    let text = toml::to_string(value).map_err(corrupt(path))?;
     write_atomically(path, text.as_bytes(), 0o644)
 }
 
-fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
     let path = path.to_owned();
     move |source| IdentityError::File { action, path, source }
 }
 
-fn damaged<E: ToString>(path: &Path) -> impl Fn(E) -> IdentityError {
+fn corrupt<E: ToString>(path: &Path) -> impl Fn(E) -> IdentityError {
     let path = path.to_owned();
-    move |what| IdentityError::Damaged { path: path.clone(), what: what.to_string() }
+    move |reason| IdentityError::Corrupt { path: path.clone(), reason: reason.to_string() }
 }
 
-/// `node.toml` as text: TOML's integers have 63 bits, so the random ids are hexadecimal.
+/// The format of `node.toml`. Random IDs are hexadecimal strings because TOML integers have only 63 bits.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RecordFile {
@@ -355,20 +324,20 @@ struct RecordFile {
     role: Role,
     cluster: String,
     cluster_name: String,
-    lineage: u32,
-    lineage_id: String,
+    epoch: u32,
+    epoch_id: String,
 }
 
 impl RecordFile {
-    fn of(record: &NodeRecord) -> Self {
+    fn new(record: &NodeRecord) -> Self {
         Self {
             id: record.id.0,
             name: record.name.clone(),
             role: record.role,
             cluster: record.cluster.to_string(),
             cluster_name: record.cluster_name.clone(),
-            lineage: record.epoch.counter,
-            lineage_id: format!("{:016x}", record.epoch.id),
+            epoch: record.epoch.counter,
+            epoch_id: format!("{:016x}", record.epoch.id),
         }
     }
 
@@ -379,7 +348,7 @@ impl RecordFile {
             role: self.role,
             cluster: ClusterId(u128::from_str_radix(&self.cluster, 16)?),
             cluster_name: self.cluster_name,
-            epoch: ClusterEpoch { counter: self.lineage, id: u64::from_str_radix(&self.lineage_id, 16)? },
+            epoch: ClusterEpoch { counter: self.epoch, id: u64::from_str_radix(&self.epoch_id, 16)? },
         })
     }
 }
@@ -400,22 +369,18 @@ struct MemberEntry {
 }
 
 impl MemberEntry {
-    fn of(id: NodeId, peer: &Peer) -> Self {
+    fn new(id: NodeId, peer: &Peer) -> Self {
         let key = peer.key.iter().map(|byte| format!("{byte:02x}")).collect();
         Self { id: id.0, address: peer.address, key, incarnation: peer.incarnation }
     }
 
-    fn parse(&self) -> Result<(NodeId, Peer), String> {
-        let wrong = || format!("the key of member {} is not 64 hexadecimal digits", self.id);
+    fn parse(&self) -> Option<(NodeId, Peer)> {
         let mut key = [0; 32];
-        if self.key.len() != 64 {
-            return Err(wrong());
+        for (index, byte) in key.iter_mut().enumerate() {
+            *byte = u8::from_str_radix(self.key.get(index * 2..index * 2 + 2)?, 16).ok()?;
         }
-        for (at, byte) in key.iter_mut().enumerate() {
-            let digits = self.key.get(at * 2..at * 2 + 2).ok_or_else(wrong)?;
-            *byte = u8::from_str_radix(digits, 16).map_err(|_| wrong())?;
-        }
-        Ok((NodeId(self.id), Peer { address: self.address, key, incarnation: self.incarnation }))
+        let peer = Peer { address: self.address, key, incarnation: self.incarnation };
+        (self.key.len() == 64).then_some((NodeId(self.id), peer))
     }
 }
 
@@ -427,13 +392,13 @@ mod tests {
     const NOW: WallTime = Duration::from_secs(1_800_000_000);
 
     #[test]
-    fn what_init_wrote_loads_as_the_same_node() {
+    fn bootstrapped_identity_loads_unchanged() {
         let dir = tempfile::tempdir().unwrap();
-        let made = Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
+        let created = Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
         let read = Identity::load(dir.path()).unwrap();
-        assert_eq!(read.record, made.record);
-        assert_eq!(read.key.hash(), made.key.hash());
-        assert_eq!(read.pin().unwrap(), made.pin().unwrap());
+        assert_eq!(read.record, created.record);
+        assert_eq!(read.key.hash(), created.key.hash());
+        assert_eq!(read.pin().unwrap(), created.pin().unwrap());
         assert!(read.authority.is_some());
         assert!(initial_members(dir.path()).unwrap().is_empty());
         for (name, mode) in [("node.key", 0o600), ("ca.key", 0o600), ("node.toml", 0o644)] {
@@ -442,16 +407,16 @@ mod tests {
     }
 
     #[test]
-    fn a_second_init_changes_nothing() {
+    fn second_bootstrap_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let made = Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
+        let created = Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
         let error = Identity::bootstrap(dir.path(), "lb1", "other", Role::Director, NOW).unwrap_err();
-        assert!(error.to_string().contains("belongs to node n1 of the cluster edge"), "{error}");
-        assert_eq!(Identity::load(dir.path()).unwrap().record, made.record);
+        assert!(error.to_string().contains("belongs to node n1 of cluster edge"), "{error}");
+        assert_eq!(Identity::load(dir.path()).unwrap().record, created.record);
     }
 
     #[test]
-    fn a_key_that_others_can_read_is_refused_with_the_remedy() {
+    fn group_readable_key_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
         fs::set_permissions(dir.path().join("node.key"), fs::Permissions::from_mode(0o640)).unwrap();
@@ -460,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_of_another_key_is_refused() {
+    fn certificate_for_other_key_is_refused() {
         let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         Identity::bootstrap(one.path(), "lb1", "edge", Role::Director, NOW).unwrap();
         Identity::bootstrap(other.path(), "lb1", "edge", Role::Director, NOW).unwrap();
@@ -470,15 +435,15 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_join_is_no_membership_and_keeps_its_key() {
+    fn unfinished_join_keeps_only_the_key() {
         let dir = tempfile::tempdir().unwrap();
-        let key = pending_key(dir.path()).unwrap();
+        let key = load_or_create_key(dir.path()).unwrap();
         assert!(matches!(Identity::load(dir.path()), Err(IdentityError::NotAMember(_))));
-        assert_eq!(pending_key(dir.path()).unwrap().hash(), key.hash());
+        assert_eq!(load_or_create_key(dir.path()).unwrap().hash(), key.hash());
     }
 
     #[test]
-    fn a_certificate_names_one_node_of_one_cluster() {
+    fn certificate_identifies_node_and_cluster() {
         let cluster = ClusterId(0xabcd << 100);
         let authority = Authority::create(cluster, NOW).unwrap();
         let key = PrivateKey::generate().unwrap();
@@ -486,6 +451,6 @@ mod tests {
         assert_eq!(node_of(&certificate, cluster).unwrap(), NodeId(7));
         assert_eq!(key_hash(&certificate).unwrap(), key.hash());
         assert!(node_of(&certificate, ClusterId(1)).is_err());
-        assert!(node_of(authority.certificate(), cluster).is_err(), "the CA is no node");
+        assert!(node_of(authority.certificate(), cluster).is_err(), "the CA certificate has no node name");
     }
 }

@@ -1,0 +1,335 @@
+//! The joining node's side of `hamesh join`.
+//!
+//! The node sends its secret only to a server with a certificate from the pinned CA. Meanwhile it listens on its mesh
+//! address, so that the leader can check its reachability. A failed join leaves only `node.key`, which a retry reuses.
+
+use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
+use super::token::JoinToken;
+use crate::mesh::clock::wall_now;
+use crate::mesh::pki::authority::{AuthorityError, PrivateKey, certificate_to_pem, key_hash, node_of, sha256};
+use crate::mesh::pki::identity::{
+    IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key, write_atomically,
+};
+use crate::mesh::pki::tls::{self, Pin, TlsError};
+use crate::mesh::transport::ConnectionTiming;
+use crate::mesh::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
+use crate::mesh::transport::quic::{self, describe};
+use hamesh_raft::codec;
+use hamesh_raft::command::{NodeId, Role};
+use quinn::{ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode};
+use rustls_pki_types::CertificateDer;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Covers the leader's reachability probe and the Raft commit.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Includes redirects to the leader.
+const MAX_ADMISSION_ATTEMPTS: usize = 8;
+/// The delay before contacting the same member again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// How often each member is queried for the configuration. A follower may not have applied a new invitation yet.
+const FETCH_ATTEMPTS: usize = 4;
+/// TLS alert `unknown_ca` (RFC 8446 section 6.2).
+const UNKNOWN_CA: u8 = 48;
+
+/// The settings of the joining node.
+#[derive(Clone, Debug)]
+pub struct Joiner {
+    /// The directory for the new identity.
+    pub data_dir: PathBuf,
+    /// The path of cluster.toml. A missing file is copied from a member.
+    pub cluster_file: Option<PathBuf>,
+    /// `[node] name`.
+    pub name: String,
+    /// `[node] role`.
+    pub role: Role,
+    /// `[node] rack`.
+    pub rack: String,
+    /// `[node] listen`.
+    pub listen: SocketAddr,
+}
+
+/// The result of a successful join.
+#[derive(Clone, Debug)]
+pub struct Joined {
+    /// The contents of the new `node.toml`.
+    pub record: NodeRecord,
+    /// The members, this node included.
+    pub members: BTreeMap<NodeId, Peer>,
+    /// Whether cluster.toml was copied from a member.
+    pub copied_cluster_file: bool,
+}
+
+/// An error from [`join`].
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
+pub enum JoinError {
+    #[error("{0}")]
+    Refused(JoinRefusal),
+    #[error(
+        "the CA of {address} does not match the token: the address belongs to another cluster, or the connection was \
+         intercepted. The token was not sent"
+    )]
+    WrongCa { address: SocketAddr },
+    #[error("cannot reach {}: check that hamesh runs there and that its UDP port is open", format_attempts(.0))]
+    Unreachable(Vec<(SocketAddr, String)>),
+    #[error("the response from {address} is not for this cluster and node: {reason}")]
+    WrongCluster { address: SocketAddr, reason: String },
+    #[error("no valid response from {address} ({reason}): run the same command again to complete the join")]
+    ResponseLost { address: SocketAddr, reason: String },
+    #[error(
+        "cannot copy the configuration to {}: no reachable member has the version that the token was created with. \
+         Create a new token on a running director, or copy the file from a director and join again",
+        .0.display()
+)]
+    ConfigUnavailable(PathBuf),
+    #[error(
+        "cannot listen on {address}/udp: {source}: check `listen` in [node], and stop any running hamesh. The address \
+         must be on a local interface; NAT between nodes is not supported"
+    )]
+    Listen { address: SocketAddr, source: io::Error },
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+fn format_attempts(tried: &[(SocketAddr, String)]) -> String {
+    tried.iter().map(|(address, reason)| format!("{address} ({reason})")).collect::<Vec<_>>().join(", ")
+}
+
+/// Joins the cluster that issued `token`, and writes the new identity to the data directory.
+pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinError> {
+    ensure_not_member(&joiner.data_dir)?;
+    if token.role != joiner.role {
+        return Err(JoinError::Refused(JoinRefusal::WrongRole { invited: token.role, requested: joiner.role }));
+    }
+    let key = load_or_create_key(&joiner.data_dir)?;
+    let missing_file = joiner.cluster_file.as_deref().filter(|file| !file.exists());
+    let probe_listener = listen_for_probe(joiner.listen, &key)?;
+    let result = async {
+        let config = match missing_file.zip(token.config_hash) {
+            Some((file, hash)) => Some(fetch_config(token, joiner, &key, file, hash).await?),
+            None => None,
+        };
+        request_admission(token, joiner, &key).await.map(|response| (config, response))
+    }
+    .await;
+    close_listener(probe_listener, joiner.listen).await;
+    let (config, (address, admitted)) = result?;
+    let (record, certificate, ca) = verify_admission(token, joiner, &key, &admitted)
+        .map_err(|error| JoinError::WrongCluster { address, reason: error.to_string() })?;
+    let copied_cluster_file = config.is_some();
+    // A witness can run with an empty file. A director would silently serve nothing.
+    if let Some(file) = missing_file.filter(|_| copied_cluster_file || joiner.role == Role::Witness) {
+        write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644)?;
+    }
+    install(&joiner.data_dir, &record, &certificate, &ca, &admitted.members)?;
+    Ok(Joined { record, members: admitted.members, copied_cluster_file })
+}
+
+/// Fetches the configuration with the given hash. The members are not trusted: a witness can impersonate any of them.
+async fn fetch_config(
+    token: &JoinToken,
+    joiner: &Joiner,
+    key: &PrivateKey,
+    file: &Path,
+    hash: [u8; 32],
+) -> Result<String, JoinError> {
+    let client = client_config(token)?;
+    let request = build_request(JoinStep::FetchConfig, token, joiner, key)?;
+    let mut queue: VecDeque<_> = token.addresses.iter().map(|address| (*address, 1)).collect();
+    let (mut failure, mut unreachable) = (None, Vec::new());
+    while let Some((address, attempt)) = queue.pop_front() {
+        if attempt > 1 {
+            sleep(RETRY_INTERVAL).await;
+        }
+        match send_request(&client, address, &request).await {
+            Ok(JoinResponse::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
+            Ok(JoinResponse::Refused(JoinRefusal::UnknownInvitation | JoinRefusal::NotReady { .. }))
+                if attempt < FETCH_ATTEMPTS =>
+            {
+                queue.push_back((address, attempt + 1));
+            }
+            Ok(JoinResponse::Refused(refusal)) => failure = failure.or(Some(JoinError::Refused(refusal))),
+            Ok(_) => failure = Some(JoinError::ConfigUnavailable(file.to_owned())),
+            Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
+            Err(error) => return Err(error),
+        }
+    }
+    Err(failure.unwrap_or(JoinError::Unreachable(unreachable)))
+}
+
+fn client_config(token: &JoinToken) -> Result<quinn::ClientConfig, TlsError> {
+    tls::pinned_client(
+        Pin::Authority(token.pin),
+        tls::ALPN_JOIN,
+        Arc::new(quic::transport_config(&ConnectionTiming::MESH)?),
+    )
+}
+
+fn build_request(
+    step: JoinStep,
+    token: &JoinToken,
+    joiner: &Joiner,
+    key: &PrivateKey,
+) -> Result<JoinRequest, JoinError> {
+    Ok(JoinRequest {
+        invitation: token.invitation,
+        secret: token.secret,
+        csr: key.signing_request()?,
+        name: joiner.name.clone(),
+        role: joiner.role,
+        rack: joiner.rack.clone(),
+        listen: joiner.listen,
+        wall: wall_now(),
+        step,
+    })
+}
+
+/// Accepts the leader's reachability probe on this node's mesh address.
+fn listen_for_probe(listen: SocketAddr, key: &PrivateKey) -> Result<Endpoint, JoinError> {
+    let server = tls::joiner_server(key, quic::transport_config(&ConnectionTiming::MESH)?)?;
+    let failed = |source| JoinError::Listen { address: listen, source };
+    let socket = quic::bind_socket(listen).map_err(failed)?;
+    let endpoint =
+        Endpoint::new(EndpointConfig::default(), Some(server), socket, Arc::new(TokioRuntime)).map_err(failed)?;
+    let accepting = endpoint.clone();
+    tokio::spawn(async move {
+        while let Some(incoming) = accepting.accept().await {
+            tokio::spawn(async move {
+                if let Ok(connection) = incoming.await {
+                    connection.closed().await;
+                }
+            });
+        }
+    });
+    Ok(endpoint)
+}
+
+/// Closes the endpoint and waits until the daemon could bind the address. quinn releases its socket asynchronously.
+async fn close_listener(probe_listener: Endpoint, listen: SocketAddr) {
+    probe_listener.close(0u32.into(), b"done");
+    timeout(Duration::from_millis(200), probe_listener.wait_idle()).await.ok();
+    drop(probe_listener);
+    for _ in 0..50 {
+        if std::net::UdpSocket::bind(listen).is_ok() {
+            return;
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Tries the token's addresses in order, and follows redirects to the leader.
+async fn request_admission(
+    token: &JoinToken,
+    joiner: &Joiner,
+    key: &PrivateKey,
+) -> Result<(SocketAddr, Admitted), JoinError> {
+    let client = client_config(token)?;
+    let mut queue: VecDeque<SocketAddr> = token.addresses.iter().copied().collect();
+    let mut unreachable = Vec::new();
+    let (mut last_refusal, mut contacted) = (None, BTreeSet::new());
+    for _ in 0..MAX_ADMISSION_ATTEMPTS {
+        let Some(address) = queue.pop_front() else { break };
+        if !contacted.insert(address) {
+            // A redirect loop indicates that an election is in progress.
+            sleep(RETRY_INTERVAL).await;
+        }
+        let request = build_request(JoinStep::Admit, token, joiner, key)?;
+        match send_request(&client, address, &request).await {
+            Ok(JoinResponse::Admitted(admitted)) => return Ok((address, *admitted)),
+            Ok(JoinResponse::NotLeader(leader)) => queue.push_front(leader),
+            Ok(JoinResponse::Config(_)) => unreachable.push((address, "unexpected response".into())),
+            // Another member may be ready. All other refusals are final.
+            Ok(JoinResponse::Refused(refusal @ JoinRefusal::NotReady { .. })) => {
+                last_refusal = Some(JoinError::Refused(refusal))
+            }
+            Ok(JoinResponse::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
+            Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),
+            Err(error) => return Err(error),
+        }
+    }
+    let redirect_loop = || JoinRefusal::NotReady { reason: "the members disagree about the leader".into() };
+    Err(last_refusal.unwrap_or_else(|| {
+        if unreachable.is_empty() { JoinError::Refused(redirect_loop()) } else { JoinError::Unreachable(unreachable) }
+    }))
+}
+
+async fn send_request(
+    client: &quinn::ClientConfig,
+    address: SocketAddr,
+    request: &JoinRequest,
+) -> Result<JoinResponse, JoinError> {
+    // Use an ephemeral port. From the `listen` port, a stateful firewall would let the probe pass as a reply.
+    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let unreachable = |reason: String| JoinError::Unreachable(vec![(address, reason)]);
+    let endpoint = Endpoint::client((any, 0).into()).map_err(|error| unreachable(error.to_string()))?;
+    let connecting = endpoint
+        .connect_with(client.clone(), address, "member.hamesh.internal")
+        .map_err(|error| unreachable(error.to_string()))?;
+    let connection = match timeout(CONNECT_TIMEOUT, connecting).await {
+        Ok(Ok(connection)) => connection,
+        Ok(Err(ConnectionError::TransportError(error))) if error.code == TransportErrorCode::crypto(UNKNOWN_CA) => {
+            return Err(JoinError::WrongCa { address });
+        }
+        Ok(Err(error)) => return Err(unreachable(describe(&error))),
+        Err(_) => return Err(unreachable("timed out".into())),
+    };
+    let exchange = async {
+        let (mut send, mut recv) = connection.open_bi().await.map_err(quinn::WriteError::from)?;
+        frame::write(&mut send, JOIN_KIND, &codec::encode(request)).await?;
+        frame::finish(&mut send);
+        frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_RESPONSE_LIMIT)).await
+    };
+    let result = timeout(RESPONSE_TIMEOUT, exchange).await;
+    let closed = connection.close_reason().map(|reason| describe(&reason));
+    connection.close(0u32.into(), b"done");
+    timeout(Duration::from_millis(200), endpoint.wait_idle()).await.ok();
+    let lost = |reason: String| JoinError::ResponseLost { address, reason };
+    match result {
+        Ok(Ok((_, body))) => codec::decode(&body, JOIN_RESPONSE_LIMIT).map_err(|error| lost(error.to_string())),
+        Ok(Err(error)) => Err(lost(closed.unwrap_or_else(|| error.to_string()))),
+        Err(_) => Err(lost("timed out".into())),
+    }
+}
+
+/// Checks the response against the token and `key`. Returns the node record, its certificate and the CA certificate.
+fn verify_admission(
+    token: &JoinToken,
+    joiner: &Joiner,
+    key: &PrivateKey,
+    admitted: &Admitted,
+) -> Result<(NodeRecord, CertificateDer<'static>, CertificateDer<'static>), AuthorityError> {
+    let ca = CertificateDer::from(admitted.ca.clone());
+    let certificate = CertificateDer::from(admitted.certificate.clone());
+    let invalid = |reason: &str| Err(AuthorityError::Certificate(reason.into()));
+    if key_hash(&ca)? != token.pin {
+        return invalid("its CA certificate does not match the pin");
+    }
+    if key_hash(&certificate)? != key.hash() {
+        return invalid("the certificate is for another key");
+    }
+    if node_of(&certificate, admitted.cluster)? != admitted.node {
+        return invalid("the certificate is for another node");
+    }
+    tracing::debug!(certificate = certificate_to_pem(&certificate), "received node certificate");
+    let record = NodeRecord {
+        id: admitted.node,
+        name: joiner.name.clone(),
+        role: joiner.role,
+        cluster: admitted.cluster,
+        // The name is printed to the operator's terminal.
+        cluster_name: admitted.cluster_name.replace(char::is_control, ""),
+        epoch: admitted.epoch,
+    };
+    Ok((record, certificate, ca))
+}

@@ -1,0 +1,115 @@
+//! The request and response of the join protocol.
+
+use crate::mesh::pki::identity::Peer;
+use hamesh_raft::command::{ClusterEpoch, ClusterId, InvitationId, NodeId, Role, WallTime};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// The maximum difference between the clocks of the joining node and the leader. Invitations expire by wall clock.
+pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
+
+/// The purpose of a [`JoinRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JoinStep {
+    /// Read any member's cluster.toml, without using up the invitation.
+    FetchConfig,
+    /// Become a member. Only the leader accepts this.
+    Admit,
+}
+
+/// A request from a joining node.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct JoinRequest {
+    /// The invitation ID from the token.
+    pub invitation: InvitationId,
+    /// The secret from the token.
+    pub secret: [u8; 16],
+    /// The certificate signing request (PKCS #10, DER).
+    pub csr: Vec<u8>,
+    /// `[node] name`.
+    pub name: String,
+    /// `[node] role`.
+    pub role: Role,
+    /// `[node] rack`.
+    pub rack: String,
+    /// `[node] listen`.
+    pub listen: SocketAddr,
+    /// The joiner's clock.
+    pub wall: WallTime,
+    /// The requested operation.
+    pub step: JoinStep,
+}
+
+/// A member's response to a [`JoinRequest`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum JoinResponse {
+    /// The node is now a member.
+    Admitted(Box<Admitted>),
+    /// The request was refused.
+    Refused(JoinRefusal),
+    /// The node should repeat the request at the leader, which has this address.
+    NotLeader(SocketAddr),
+    /// The member's cluster.toml. Untrusted unless it matches [`super::JoinToken::config_hash`].
+    Config(String),
+}
+
+/// The identity and cluster details for a new member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Admitted {
+    /// The assigned node ID.
+    pub node: NodeId,
+    /// The node certificate, in DER format.
+    pub certificate: Vec<u8>,
+    /// The CA certificate, in DER format.
+    pub ca: Vec<u8>,
+    /// The cluster ID.
+    pub cluster: ClusterId,
+    /// The display name of the cluster.
+    pub cluster_name: String,
+    /// The current epoch.
+    pub epoch: ClusterEpoch,
+    /// All members, including the new one.
+    pub members: BTreeMap<NodeId, Peer>,
+}
+
+/// The reason for refusing a join.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
+pub enum JoinRefusal {
+    #[error("the cluster does not recognise the token: create one with `hamesh token` on a member")]
+    UnknownInvitation,
+    #[error("the token expired {} ago: create a new one with `hamesh token` on a member", format_seconds(*ago))]
+    Expired { ago: Duration },
+    #[error("the token was already used by {by}: create one for each node with `hamesh token`")]
+    Used { by: String },
+    #[error(
+        "the token is for a {invited}, but this node is a {requested}: change `role` in [node], or use \
+         `hamesh token --role {requested}`"
+    )]
+    WrongRole { invited: Role, requested: Role },
+    #[error("the name {name} belongs to {node}: change `name` in [node], or remove that node first")]
+    NameInUse { name: String, node: NodeId },
+    #[error("the address {address} belongs to {name}: change `listen` in [node], or remove that node first")]
+    AddressInUse { address: SocketAddr, name: String },
+    #[error(
+        "this node's clock is {} {} the cluster's (limit {MAX_CLOCK_SKEW:?}): synchronise it, for example with NTP",
+        format_seconds(*skew),
+        if *ahead { "ahead of" } else { "behind" }
+)]
+    ClockSkew { skew: Duration, ahead: bool },
+    #[error(
+        "the cluster cannot reach this node at {address}: {reason}; check `listen` in [node], and allow UDP to that \
+         port and the next in all firewalls. NAT between nodes is not supported"
+    )]
+    JoinerUnreachable { address: SocketAddr, reason: String },
+    #[error("the cluster cannot admit nodes now: {reason}; try again later")]
+    NotReady { reason: String },
+    #[error("invalid join request: {reason}")]
+    BadRequest { reason: String },
+}
+
+fn format_seconds(duration: Duration) -> humantime::FormattedDuration {
+    humantime::format_duration(Duration::from_secs(duration.as_secs()))
+}

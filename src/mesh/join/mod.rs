@@ -1,0 +1,11 @@
+//! The join protocol, in which a new node exchanges a single-use token for a node ID and a certificate.
+
+mod client;
+mod message;
+mod server;
+mod token;
+
+pub use client::{JoinError, Joined, Joiner, join};
+pub use message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
+pub use server::{ClusterInfo, Invitation, InvitationUser, Leader, Registrar, admit, handle_request, not_ready};
+pub use token::{JoinToken, JoinTokenError};

@@ -1,0 +1,219 @@
+//! The member's side of the join protocol.
+//!
+//! A request is validated before it is proposed. The replicated state checks it again, so only one of two concurrent
+//! requests with the same invitation succeeds. A request with the same invitation and key is treated as a retry.
+
+use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep, MAX_CLOCK_SKEW};
+use crate::mesh::pki::authority::{Authority, KeyHash, request_key_hash, sha256};
+use crate::mesh::pki::identity::Peer;
+use crate::mesh::transport::frame::JOIN_REQUEST_LIMIT;
+use crate::mesh::transport::{ConnectError, HandlerError};
+use futures_util::future::BoxFuture;
+use hamesh_raft::codec;
+use hamesh_raft::command::{ClusterEpoch, ClusterId, InvitationId, NewMember, NodeId, Role, WallTime};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// An invitation from the replicated state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Invitation {
+    /// SHA-256 of the secret.
+    pub secret_hash: [u8; 32],
+    /// The role of the invited node.
+    pub role: Role,
+    /// The expiry time.
+    pub expires_at: WallTime,
+    /// The node that joined with this invitation.
+    pub used_by: Option<InvitationUser>,
+}
+
+/// The node that consumed an invitation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InvitationUser {
+    /// The node's name.
+    pub name: String,
+    /// SHA-256 of its key.
+    pub key: KeyHash,
+}
+
+/// The location of the Raft leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leader {
+    /// This node is the leader.
+    Local,
+    /// The leader has this mesh address.
+    Remote(SocketAddr),
+    /// No leader is known.
+    Unknown,
+}
+
+/// The cluster details that a new member receives.
+#[derive(Clone, Debug)]
+pub struct ClusterInfo {
+    /// The cluster ID.
+    pub id: ClusterId,
+    /// The display name.
+    pub name: String,
+    /// The current epoch.
+    pub epoch: ClusterEpoch,
+    /// The current members.
+    pub members: BTreeMap<NodeId, Peer>,
+    /// The contents of cluster.toml.
+    pub cluster_toml: String,
+}
+
+/// Gives the join protocol access to the replicated state, the CA and the mesh.
+pub trait Registrar: Send + Sync {
+    /// Locates the leader.
+    fn leader(&self) -> Leader;
+    /// Looks up an invitation.
+    fn invitation(&self, id: InvitationId) -> Option<Invitation>;
+    /// Looks up a member by name.
+    fn node_named(&self, name: &str) -> Option<NodeId>;
+    /// Returns the name of the member with this mesh address.
+    fn name_at(&self, address: SocketAddr) -> Option<String>;
+    /// Reads the wall clock.
+    fn now(&self) -> WallTime;
+    /// See [`crate::mesh::transport::Mesh::probe_joiner`].
+    fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>>;
+    /// Commits the join and returns the node ID. A retry with the same invitation and key returns the same ID.
+    fn propose(
+        &self,
+        invitation: InvitationId,
+        member: NewMember,
+        at: WallTime,
+    ) -> BoxFuture<'_, Result<NodeId, HandlerError>>;
+    /// Returns the CA if this node has its key.
+    fn authority(&self) -> Option<Arc<Authority>>;
+    /// Returns the current cluster details.
+    fn cluster(&self) -> ClusterInfo;
+}
+
+/// Handles an encoded [`JoinRequest`] and returns the encoded [`JoinResponse`].
+pub async fn handle_request(body: &[u8], registrar: &dyn Registrar) -> Vec<u8> {
+    let response = match codec::decode::<JoinRequest>(body, JOIN_REQUEST_LIMIT) {
+        Ok(request) => admit(&request, registrar).await,
+        Err(error) => JoinResponse::Refused(JoinRefusal::BadRequest { reason: error.to_string() }),
+    };
+    codec::encode(&response)
+}
+
+/// Returns the encoded response of a member that cannot handle joins yet.
+pub fn not_ready(reason: &str) -> Vec<u8> {
+    codec::encode(&JoinResponse::Refused(JoinRefusal::NotReady { reason: reason.to_owned() }))
+}
+
+/// Handles a decoded request.
+pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResponse {
+    if request.step == JoinStep::FetchConfig {
+        return match check_invitation(request, registrar) {
+            Ok(_) => JoinResponse::Config(registrar.cluster().cluster_toml),
+            Err(refusal) => JoinResponse::Refused(refusal),
+        };
+    }
+    match registrar.leader() {
+        Leader::Local => {}
+        Leader::Remote(address) => return JoinResponse::NotLeader(address),
+        Leader::Unknown => {
+            return JoinResponse::Refused(JoinRefusal::NotReady { reason: "it has no leader (no quorum)".into() });
+        }
+    }
+    match add_member(request, registrar).await {
+        Ok(admitted) => {
+            let JoinRequest { name, role, listen, .. } = request;
+            tracing::info!(node = %admitted.node, name, %role, %listen, "node joined");
+            JoinResponse::Admitted(Box::new(admitted))
+        }
+        // Debug level, because unauthenticated clients could otherwise flood the log.
+        Err(refusal @ JoinRefusal::UnknownInvitation) => {
+            tracing::debug!(listen = %request.listen, "join refused: unknown token");
+            JoinResponse::Refused(refusal)
+        }
+        Err(refusal) => {
+            tracing::warn!(name = request.name, listen = %request.listen, %refusal, "join refused");
+            JoinResponse::Refused(refusal)
+        }
+    }
+}
+
+/// Checks that the invitation admits the requesting node, and returns the hash of that node's key.
+fn check_invitation(request: &JoinRequest, registrar: &dyn Registrar) -> Result<KeyHash, JoinRefusal> {
+    // Check the secret first, so that other refusals reveal nothing to uninvited clients.
+    let invitation = registrar
+        .invitation(request.invitation)
+        // Comparing hashes leaks no timing information about the secret.
+        .filter(|invitation| invitation.secret_hash == sha256(&request.secret))
+        .ok_or(JoinRefusal::UnknownInvitation)?;
+    let key = request_key_hash(&request.csr).map_err(|error| JoinRefusal::BadRequest { reason: error.to_string() })?;
+    let now = registrar.now();
+    match &invitation.used_by {
+        Some(used) if used.key != key => return Err(JoinRefusal::Used { by: used.name.clone() }),
+        Some(_) => {}
+        None => {
+            if now >= invitation.expires_at {
+                return Err(JoinRefusal::Expired { ago: now - invitation.expires_at });
+            }
+            check_name_and_address(request, registrar)?;
+        }
+    }
+    if request.role != invitation.role {
+        return Err(JoinRefusal::WrongRole { invited: invitation.role, requested: request.role });
+    }
+    Ok(key)
+}
+
+async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<Admitted, JoinRefusal> {
+    let bad_request = |reason: String| JoinRefusal::BadRequest { reason };
+    let key = check_invitation(request, registrar)?;
+    let now = registrar.now();
+    let skew = request.wall.abs_diff(now);
+    if skew > MAX_CLOCK_SKEW {
+        return Err(JoinRefusal::ClockSkew { skew, ahead: request.wall > now });
+    }
+    let not_ready = |reason: &str| JoinRefusal::NotReady { reason: reason.into() };
+    let authority = registrar.authority().ok_or_else(|| not_ready("its leader does not have the CA key yet"))?;
+    if let Err(error) = registrar.probe_joiner(request.listen, key).await {
+        return Err(JoinRefusal::JoinerUnreachable { address: request.listen, reason: error.to_string() });
+    }
+    let member = NewMember {
+        name: request.name.clone(),
+        role: request.role,
+        rack: request.rack.clone(),
+        address: request.listen,
+        key,
+    };
+    let node =
+        registrar.propose(request.invitation, member, now).await.map_err(|error| not_ready(&error.to_string()))?;
+    let certificate = authority.sign(&request.csr, node, now).map_err(|error| bad_request(error.to_string()))?;
+    let cluster = registrar.cluster();
+    Ok(Admitted {
+        node,
+        certificate: certificate.to_vec(),
+        ca: authority.certificate().to_vec(),
+        cluster: cluster.id,
+        cluster_name: cluster.name,
+        epoch: cluster.epoch,
+        members: cluster.members,
+    })
+}
+
+fn check_name_and_address(request: &JoinRequest, registrar: &dyn Registrar) -> Result<(), JoinRefusal> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if request.name.is_empty() || request.name.len() > 63 || !request.name.chars().all(is_allowed) {
+        return Err(JoinRefusal::BadRequest {
+            reason: "a node name has 1 to 63 letters, digits, `-`, `_` or `.`".into(),
+        });
+    }
+    if request.listen.ip().is_unspecified() || request.listen.port() == 0 || request.listen.port() == u16::MAX {
+        let reason = format!("`listen` is {}, but needs a specific address and a port from 1 to 65534", request.listen);
+        return Err(JoinRefusal::BadRequest { reason });
+    }
+    if let Some(node) = registrar.node_named(&request.name) {
+        return Err(JoinRefusal::NameInUse { name: request.name.clone(), node });
+    }
+    if let Some(name) = registrar.name_at(request.listen) {
+        return Err(JoinRefusal::AddressInUse { address: request.listen, name });
+    }
+    Ok(())
+}

@@ -1,0 +1,5 @@
+//! The cluster's certificate authority, node identities and TLS configurations.
+
+pub mod authority;
+pub mod identity;
+pub(super) mod tls;

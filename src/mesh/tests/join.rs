@@ -1,0 +1,422 @@
+//! The join protocol between a real client and server.
+
+use super::*;
+use crate::mesh::join::*;
+use crate::mesh::pki::authority::{KeyHash, key_hash, sha256};
+use crate::mesh::pki::identity::{IdentityError, initial_members};
+use hamesh_raft::command::{InvitationId, NewMember, WallTime};
+use std::path::Path;
+use std::sync::OnceLock;
+
+/// A single-node cluster without Raft.
+struct FakeRegistrar {
+    authority: Arc<Authority>,
+    info: ClusterInfo,
+    mesh: OnceLock<Mesh>,
+    state: Mutex<FakeState>,
+}
+
+struct FakeState {
+    leader: Leader,
+    invitations: BTreeMap<InvitationId, Invitation>,
+    joined: BTreeMap<NodeId, (InvitationId, NewMember)>,
+    clock_ahead: Duration,
+    /// Simulates a lost response: the join is applied, but the client cannot decode the result.
+    corrupt_responses: bool,
+}
+
+impl Registrar for FakeRegistrar {
+    fn leader(&self) -> Leader {
+        self.state.lock().unwrap().leader
+    }
+
+    fn invitation(&self, id: InvitationId) -> Option<Invitation> {
+        self.state.lock().unwrap().invitations.get(&id).cloned()
+    }
+
+    fn node_named(&self, name: &str) -> Option<NodeId> {
+        let state = self.state.lock().unwrap();
+        let matches_name =
+            |(node, (_, member)): (&NodeId, &(InvitationId, NewMember))| (member.name == name).then_some(*node);
+        if name == "lb1" { Some(NodeId(1)) } else { state.joined.iter().find_map(matches_name) }
+    }
+
+    fn name_at(&self, address: SocketAddr) -> Option<String> {
+        (self.info.members[&NodeId(1)].address == address).then(|| "lb1".into())
+    }
+
+    fn now(&self) -> WallTime {
+        wall_now() + self.state.lock().unwrap().clock_ahead
+    }
+
+    fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>> {
+        Box::pin(async move { self.mesh.get().unwrap().probe_joiner(address, key).await })
+    }
+
+    fn propose(&self, id: InvitationId, member: NewMember, _: WallTime) -> BoxFuture<'_, Result<NodeId, HandlerError>> {
+        let mut state = self.state.lock().unwrap();
+        let again = state.joined.iter().find(|(_, (used, _))| *used == id).map(|(node, _)| *node);
+        let node = again.unwrap_or(NodeId(u64::try_from(state.joined.len()).unwrap() + 2));
+        let used = InvitationUser { name: member.name.clone(), key: member.key };
+        state.invitations.get_mut(&id).unwrap().used_by = Some(used);
+        state.joined.insert(node, (id, member));
+        Box::pin(std::future::ready(Ok(node)))
+    }
+
+    fn authority(&self) -> Option<Arc<Authority>> {
+        Some(self.authority.clone())
+    }
+
+    fn cluster(&self) -> ClusterInfo {
+        let mut info = self.info.clone();
+        for (node, (_, member)) in &self.state.lock().unwrap().joined {
+            info.members.insert(*node, Peer { address: member.address, key: member.key, incarnation: 0 });
+        }
+        info
+    }
+}
+
+struct JoinHandler(Arc<FakeRegistrar>);
+
+impl MeshHandler for JoinHandler {
+    fn handle_call(
+        &self,
+        _: NodeId,
+        _: MessageKind,
+        body: Vec<u8>,
+    ) -> BoxFuture<'static, Result<Vec<u8>, HandlerError>> {
+        Box::pin(std::future::ready(Ok(body)))
+    }
+
+    fn handle_message(&self, _: NodeId, _: MessageKind, _: Vec<u8>) {}
+
+    fn handle_join(&self, _: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+        let registrar = self.0.clone();
+        Box::pin(async move {
+            let response = handle_request(&body, &*registrar).await;
+            let state = registrar.state.lock().unwrap();
+            if state.corrupt_responses && !state.joined.is_empty() { b"?".to_vec() } else { response }
+        })
+    }
+}
+
+/// One running member, and a directory for joining nodes.
+struct Fixture {
+    registrar: Arc<FakeRegistrar>,
+    mesh: Mesh,
+    listen: SocketAddr,
+    pin: KeyHash,
+    dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    fn new(id: u128) -> Self {
+        Self::claiming_cluster(id, None)
+    }
+
+    /// Starts a member whose responses contain the cluster ID `other`, if given.
+    fn claiming_cluster(id: u128, other: Option<ClusterId>) -> Self {
+        let cluster = TestCluster::new(id, 1);
+        let pin = key_hash(cluster.authority.certificate()).unwrap();
+        let info = ClusterInfo {
+            id: other.unwrap_or(cluster.id),
+            name: "edge".into(),
+            epoch: cluster.epoch,
+            members: cluster.members.clone(),
+            cluster_toml: "[lease]\nprofile = \"default\"\n".into(),
+        };
+        let state = FakeState {
+            leader: Leader::Local,
+            invitations: BTreeMap::new(),
+            joined: BTreeMap::new(),
+            clock_ahead: Duration::ZERO,
+            corrupt_responses: false,
+        };
+        let identity = cluster.identities[&NodeId(1)].clone();
+        let listen = cluster.address(1);
+        let registrar = Arc::new(FakeRegistrar {
+            authority: Arc::new(cluster.authority),
+            info,
+            mesh: OnceLock::new(),
+            state: Mutex::new(state),
+        });
+        let mesh = Mesh::bind(listen, identity, 1, TEST_TIMING, Arc::new(JoinHandler(registrar.clone()))).unwrap();
+        mesh.set_members(cluster.members);
+        assert!(registrar.mesh.set(mesh.clone()).is_ok());
+        Self { registrar, mesh, listen, pin, dir: tempfile::tempdir().unwrap() }
+    }
+
+    fn invite(&self, role: Role) -> JoinToken {
+        let token = JoinToken::generate(role, vec![self.listen], self.pin).unwrap();
+        let expires_at = wall_now() + Duration::from_secs(3600);
+        let entry = Invitation { secret_hash: token.secret_hash(), role, expires_at, used_by: None };
+        self.registrar.state.lock().unwrap().invitations.insert(token.invitation, entry);
+        JoinToken { config_hash: Some(sha256(self.registrar.info.cluster_toml.as_bytes())), ..token }
+    }
+
+    fn joiner(&self, name: &str) -> Joiner {
+        Joiner {
+            data_dir: self.dir.path().join(name),
+            cluster_file: Some(self.dir.path().join(format!("{name}.cluster.toml"))),
+            name: name.into(),
+            role: Role::Director,
+            rack: "r1".into(),
+            listen: address(),
+        }
+    }
+
+    /// Asserts that the join fails and changes nothing on either side. Returns the error message.
+    async fn refused(&self, token: &JoinToken, joiner: &Joiner) -> String {
+        let joined = self.registrar.state.lock().unwrap().joined.len();
+        let message = join(token, joiner).await.unwrap_err().to_string();
+        assert_eq!(self.registrar.state.lock().unwrap().joined.len(), joined, "{message}");
+        assert!(matches!(Identity::load(&joiner.data_dir), Err(IdentityError::NotAMember(_))), "{message}");
+        assert!(!joiner.cluster_file.as_ref().unwrap().exists(), "{message}");
+        let left: Vec<String> = files(&joiner.data_dir);
+        assert!(left.iter().all(|name| name == "node.key"), "{message}: {left:?}");
+        println!("{message}");
+        message
+    }
+
+    async fn close(self) {
+        self.mesh.close().await;
+    }
+}
+
+fn files(dir: &Path) -> Vec<String> {
+    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
+    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+#[tokio::test]
+async fn joined_node_connects_to_mesh() {
+    let fixture = Fixture::new(30);
+    let joiner = fixture.joiner("lb2");
+    let token = fixture.invite(Role::Director);
+    let joined = join(&JoinToken::parse(&token.encode()).unwrap(), &joiner).await.unwrap();
+    assert_eq!(joined.record.id, NodeId(2));
+    assert!(joined.copied_cluster_file);
+    assert_eq!(
+        std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(),
+        fixture.registrar.info.cluster_toml
+    );
+    let identity = Identity::load(&joiner.data_dir).unwrap();
+    assert_eq!(identity.record, joined.record);
+    assert!(identity.authority.is_none(), "the CA key stays on voters");
+    assert_eq!(initial_members(&joiner.data_dir).unwrap(), joined.members);
+    assert_eq!(joined.members.len(), 2);
+    let echo = Arc::new(Echo::default());
+    let mesh = Mesh::bind(joiner.listen, Arc::new(identity), 1, TEST_TIMING, echo).unwrap();
+    mesh.set_members(joined.members);
+    fixture.mesh.set_members(fixture.registrar.cluster().members);
+    wait_for_peers(mesh.connectivity(), "connected", all_connected).await;
+    let again = join(&token, &joiner).await.unwrap_err().to_string();
+    assert!(again.contains("belongs to node n2 of cluster edge"), "{again}");
+    mesh.close().await;
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn existing_cluster_file_is_kept() {
+    let fixture = Fixture::new(31);
+    let joiner = fixture.joiner("lb2");
+    std::fs::write(joiner.cluster_file.as_ref().unwrap(), "# mine").unwrap();
+    assert!(!join(&fixture.invite(Role::Director), &joiner).await.unwrap().copied_cluster_file);
+    assert_eq!(std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(), "# mine");
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn failed_join_reports_cause_and_changes_nothing() {
+    let fixture = Fixture::new(32);
+    let state = |change: &dyn Fn(&mut FakeState)| change(&mut fixture.registrar.state.lock().unwrap());
+    let joiner = fixture.joiner("lb2");
+
+    let unknown = JoinToken::generate(Role::Director, vec![fixture.listen], fixture.pin).unwrap();
+    assert!(fixture.refused(&unknown, &joiner).await.contains("does not recognise the token"));
+    let wrong_secret = JoinToken { secret: [0; 16], ..fixture.invite(Role::Director) };
+    assert!(
+        fixture.refused(&wrong_secret, &joiner).await.contains("does not recognise the token"),
+        "valid ID, wrong secret"
+    );
+
+    let expired = fixture.invite(Role::Director);
+    let ended = wall_now() - Duration::from_secs(750);
+    state(&|state| state.invitations.get_mut(&expired.invitation).unwrap().expires_at = ended);
+    assert!(fixture.refused(&expired, &joiner).await.contains("expired 12m 3"));
+
+    let used = fixture.invite(Role::Director);
+    let by_other = Some(InvitationUser { name: "lb7".into(), key: [1; 32] });
+    state(&|state| state.invitations.get_mut(&used.invitation).unwrap().used_by.clone_from(&by_other));
+    assert!(fixture.refused(&used, &joiner).await.contains("already used by lb7"));
+
+    let witness = fixture.invite(Role::Witness);
+    assert!(fixture.refused(&witness, &joiner).await.contains("for a witness, but this node is a director"));
+    let relabeled = JoinToken { role: Role::Director, ..witness };
+    assert!(fixture.refused(&relabeled, &joiner).await.contains("for a witness"), "the cluster also checks the role");
+
+    let good = fixture.invite(Role::Director);
+    let duplicate_name = Joiner { name: "lb1".into(), ..joiner.clone() };
+    assert!(fixture.refused(&good, &duplicate_name).await.contains("the name lb1 belongs to n1"));
+    let invalid_name = Joiner { name: "lb 2".into(), ..joiner.clone() };
+    assert!(fixture.refused(&good, &invalid_name).await.contains("1 to 63 letters"));
+    let taken = Joiner { listen: fixture.listen, ..joiner.clone() };
+    assert!(fixture.refused(&good, &taken).await.contains("cannot listen on"));
+
+    state(&|state| state.clock_ahead = Duration::from_secs(552));
+    assert!(fixture.refused(&good, &joiner).await.contains("9m 12s behind the cluster's (limit 30s)"));
+    state(&|state| state.clock_ahead = Duration::ZERO);
+
+    state(&|state| state.leader = Leader::Unknown);
+    assert!(fixture.refused(&good, &joiner).await.contains("no leader"));
+    state(&|state| state.leader = Leader::Remote(fixture.listen));
+    assert!(fixture.refused(&good, &joiner).await.contains("disagree about the leader"));
+    state(&|state| state.leader = Leader::Local);
+
+    let unreachable = JoinToken { addresses: vec![address()], ..good.clone() };
+    assert!(
+        fixture.refused(&unreachable, &joiner).await.contains(&format!("cannot reach {} (", unreachable.addresses[0]))
+    );
+
+    join(&good, &joiner).await.expect("the token is still unused");
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn token_is_not_sent_to_server_with_other_ca() {
+    let (fixture, impostor) = (Fixture::new(33), Fixture::new(33));
+    let joiner = fixture.joiner("lb2");
+    let token = fixture.invite(Role::Director);
+    let misled = JoinToken { addresses: vec![impostor.listen, fixture.listen], ..token };
+    let message = fixture.refused(&misled, &joiner).await;
+    assert!(message.contains("does not match the token") && message.contains("was not sent"), "{message}");
+    assert!(impostor.registrar.state.lock().unwrap().joined.is_empty());
+    impostor.close().await;
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn response_for_other_cluster_is_rejected() {
+    let fixture = Fixture::claiming_cluster(37, Some(ClusterId(5)));
+    let joiner = fixture.joiner("lb2");
+    let error = join(&fixture.invite(Role::Director), &joiner).await.unwrap_err();
+    assert!(matches!(error, JoinError::WrongCluster { .. }), "{error}");
+    assert_eq!(files(&joiner.data_dir), ["node.key"]);
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn unreachable_joiner_is_refused() {
+    let fixture = Fixture::new(34);
+    let token = fixture.invite(Role::Director);
+    let joiner = fixture.joiner("lb2");
+    // The joiner's address is either silent or leads to another host, as it could behind NAT.
+    let other = PrivateKey::generate().unwrap();
+    let request = |listen| JoinRequest {
+        invitation: token.invitation,
+        secret: token.secret,
+        csr: PrivateKey::generate().unwrap().signing_request().unwrap(),
+        name: joiner.name.clone(),
+        role: Role::Director,
+        rack: "r1".into(),
+        listen,
+        wall: wall_now(),
+        step: JoinStep::Admit,
+    };
+    let silent = address();
+    let transport = quic::transport_config(&TEST_TIMING).unwrap();
+    let server = tls::joiner_server(&other, transport).unwrap();
+    let wrong = quinn::Endpoint::server(server, address()).unwrap();
+    let accepting = wrong.clone();
+    tokio::spawn(async move {
+        while let Some(incoming) = accepting.accept().await {
+            assert!(incoming.await.is_err(), "the member aborts the handshake");
+        }
+    });
+    for (listen, expected) in [(silent, "timed out"), (wrong.local_addr().unwrap(), "UnknownIssuer")] {
+        let response = admit(&request(listen), &*fixture.registrar).await;
+        let JoinResponse::Refused(JoinRefusal::JoinerUnreachable { address, reason }) = response else {
+            panic!("{response:?}")
+        };
+        assert_eq!(address, listen);
+        assert!(reason.contains(expected), "{reason}");
+    }
+    assert!(fixture.registrar.state.lock().unwrap().joined.is_empty());
+    wrong.close(0u32.into(), b"");
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn retry_after_lost_response_keeps_node_id() {
+    let fixture = Fixture::new(35);
+    let joiner = fixture.joiner("lb2");
+    let token = fixture.invite(Role::Director);
+    fixture.registrar.state.lock().unwrap().corrupt_responses = true;
+    let lost = join(&token, &joiner).await.unwrap_err();
+    assert!(matches!(lost, JoinError::ResponseLost { .. }), "{lost}");
+    assert!(lost.to_string().contains("run the same command again"), "{lost}");
+    assert_eq!(fixture.registrar.state.lock().unwrap().joined.len(), 1);
+    fixture.registrar.state.lock().unwrap().corrupt_responses = false;
+    assert_eq!(join(&token, &joiner).await.unwrap().record.id, NodeId(2));
+    assert_eq!(fixture.registrar.state.lock().unwrap().joined.len(), 1);
+    let other_joiner = fixture.joiner("lb3");
+    assert!(fixture.refused(&token, &other_joiner).await.contains("already used by lb2"));
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn follower_redirects_to_leader() {
+    let fixture = Fixture::new(36);
+    // A second member of the same cluster that does not lead.
+    let key = PrivateKey::generate().unwrap();
+    let certificate = fixture.registrar.authority.sign_own(&key, NodeId(9), wall_now()).unwrap();
+    let record = NodeRecord {
+        id: NodeId(9),
+        name: "lb9".into(),
+        role: Role::Director,
+        cluster: fixture.registrar.info.id,
+        cluster_name: "edge".into(),
+        epoch: fixture.registrar.info.epoch,
+    };
+    let ca = fixture.registrar.authority.certificate().clone();
+    let identity = Arc::new(Identity { record, key, certificate: certificate.into(), ca, authority: None });
+    let registrar = Arc::new(FakeRegistrar {
+        authority: fixture.registrar.authority.clone(),
+        info: fixture.registrar.info.clone(),
+        mesh: OnceLock::new(),
+        state: Mutex::new(FakeState {
+            leader: Leader::Remote(fixture.listen),
+            invitations: BTreeMap::new(),
+            joined: BTreeMap::new(),
+            clock_ahead: Duration::ZERO,
+            corrupt_responses: false,
+        }),
+    });
+    let listen = address();
+    let follower = Mesh::bind(listen, identity, 1, TEST_TIMING, Arc::new(JoinHandler(registrar))).unwrap();
+    let token = JoinToken { addresses: vec![listen], config_hash: None, ..fixture.invite(Role::Director) };
+    assert_eq!(join(&token, &fixture.joiner("lb2")).await.unwrap().record.id, NodeId(2));
+    follower.close().await;
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn config_that_differs_from_the_token_fails_the_join() {
+    let fixture = Fixture::new(38);
+    let joiner = fixture.joiner("lb2");
+    let token = JoinToken { config_hash: Some(sha256(b"# original")), ..fixture.invite(Role::Director) };
+    assert!(fixture.refused(&token, &joiner).await.contains("copy the file from a director"));
+    std::fs::write(joiner.cluster_file.as_ref().unwrap(), "# original").unwrap();
+    join(&token, &joiner).await.expect("the token is still unused");
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn token_without_hash_copies_no_config() {
+    let fixture = Fixture::new(39);
+    let joiner = fixture.joiner("lb2");
+    let token = JoinToken { config_hash: None, ..fixture.invite(Role::Director) };
+    assert!(!join(&token, &joiner).await.unwrap().copied_cluster_file);
+    assert!(!joiner.cluster_file.unwrap().exists());
+    fixture.close().await;
+}

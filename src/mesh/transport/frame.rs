@@ -1,0 +1,129 @@
+//! Message framing on QUIC streams: `[kind: u8][length: u32, big-endian][body]`.
+//!
+//! The length is checked against the limit for its kind before any memory is allocated.
+
+use futures_util::FutureExt;
+use quinn::{RecvStream, SendStream, VarInt};
+
+/// The kind byte of join requests and responses.
+pub(crate) const JOIN_KIND: u8 = 32;
+pub(crate) const JOIN_REQUEST_LIMIT: usize = 16 << 10;
+/// Large enough for the member list or for cluster.toml.
+pub(crate) const JOIN_RESPONSE_LIMIT: usize = 4 << 20;
+
+/// The subsystem that a message between members belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum MessageKind {
+    /// A Raft RPC.
+    Raft,
+    /// A cluster request, such as a proposal for the leader.
+    Request,
+    /// A gossip message.
+    Gossip,
+}
+
+impl MessageKind {
+    const ALL: [Self; 3] = [Self::Raft, Self::Request, Self::Gossip];
+
+    /// The byte on the wire.
+    pub const fn byte(self) -> u8 {
+        match self {
+            Self::Raft => 16,
+            Self::Request => 18,
+            Self::Gossip => 20,
+        }
+    }
+
+    /// The maximum body size of a request or response, in bytes.
+    pub const fn limit(self) -> usize {
+        match self {
+            Self::Raft => hamesh_raft::MAX_MESSAGE,
+            Self::Request => 1 << 20,
+            Self::Gossip => 1 << 16,
+        }
+    }
+
+    /// The QUIC stream priority. Higher values are sent first.
+    pub const fn priority(self) -> i32 {
+        match self {
+            Self::Raft => 10,
+            Self::Request => 0,
+            Self::Gossip => -10,
+        }
+    }
+
+    /// The inverse of [`Self::byte`].
+    pub fn from_byte(byte: u8) -> Result<Self, FrameError> {
+        Self::ALL.into_iter().find(|kind| kind.byte() == byte).ok_or(FrameError::Kind(byte))
+    }
+}
+
+/// An error while reading or writing a message.
+#[derive(Debug, thiserror::Error)]
+pub enum FrameError {
+    #[error("message of {len} bytes exceeds the limit of {limit}")]
+    TooLong { len: usize, limit: usize },
+    #[error("unexpected message kind {0}")]
+    Kind(u8),
+    #[error(transparent)]
+    Read(#[from] quinn::ReadExactError),
+    #[error(transparent)]
+    Write(#[from] quinn::WriteError),
+}
+
+/// The STOP_SENDING code for a rejected message.
+const STOP: VarInt = VarInt::from_u32(2);
+
+/// Returns a `limit` argument for [`read`] that accepts only one kind.
+pub(crate) fn only(expected: u8, limit: usize) -> impl Fn(u8) -> Result<usize, FrameError> {
+    move |kind| if kind == expected { Ok(limit) } else { Err(FrameError::Kind(kind)) }
+}
+
+/// Writes one message. The stream stays open.
+pub(crate) async fn write(send: &mut SendStream, kind: u8, body: &[u8]) -> Result<(), FrameError> {
+    let len = u32::try_from(body.len())
+        .map_err(|_| FrameError::TooLong { len: body.len(), limit: usize::try_from(u32::MAX).unwrap_or(usize::MAX) })?;
+    let mut header = [kind, 0, 0, 0, 0];
+    header[1..].copy_from_slice(&len.to_be_bytes());
+    send.write_all(&header).await?;
+    send.write_all(body).await?;
+    Ok(())
+}
+
+/// Reads a message's kind and body. `limit` returns the maximum size for a kind. A rejected message stops the stream.
+pub(crate) async fn read(
+    recv: &mut RecvStream,
+    limit: impl Fn(u8) -> Result<usize, FrameError>,
+) -> Result<(u8, Vec<u8>), FrameError> {
+    let mut header = [0; 5];
+    recv.read_exact(&mut header).await?;
+    let [kind, length @ ..] = header;
+    let len = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
+    let checked =
+        limit(kind).and_then(|limit| if len > limit { Err(FrameError::TooLong { len, limit }) } else { Ok(()) });
+    if let Err(error) = checked {
+        // This fails only if the stream is already closed.
+        recv.stop(STOP).ok();
+        return Err(error);
+    }
+    let mut body = vec![0; len];
+    recv.read_exact(&mut body).await?;
+    Ok((kind, body))
+}
+
+/// Like [`read`], but also consumes the end of the stream. Dropping the stream would otherwise send STOP_SENDING,
+/// which costs a packet in each direction.
+pub(crate) async fn read_last(
+    recv: &mut RecvStream,
+    limit: impl Fn(u8) -> Result<usize, FrameError>,
+) -> Result<(u8, Vec<u8>), FrameError> {
+    let message = read(recv, limit).await?;
+    // Do not wait: the FIN may have been lost separately.
+    recv.read(&mut [0]).now_or_never();
+    Ok(message)
+}
+
+/// Finishes the stream unless it is already closed.
+pub(crate) fn finish(send: &mut SendStream) {
+    send.finish().ok();
+}

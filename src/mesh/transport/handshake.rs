@@ -1,0 +1,325 @@
+//! The membership handshake, which follows the TLS handshake on every connection between members.
+//!
+//! The client sends a [`Hello`], the server responds with its own or with a refusal, and the client confirms. In TLS
+//! 1.3 the client finishes before the server has verified its certificate, so only the response proves acceptance.
+
+use super::frame::{self, FrameError};
+use super::quic::describe;
+use crate::mesh::pki::authority::{AuthorityError, KeyHash, key_hash, node_of};
+use crate::mesh::pki::identity::Peer;
+use hamesh_raft::codec;
+use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, WallTime};
+use hamesh_raft::store::are_from_cloned_disks;
+use quinn::{Connection, RecvStream, SendStream, VarInt};
+use rustls_pki_types::CertificateDer;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// The lowest and highest supported protocol version.
+pub const PROTOCOLS: (u16, u16) = (1, 1);
+
+const MAX_MESSAGE_SIZE: usize = 1024;
+const HELLO: u8 = 1;
+const RESPONSE: u8 = 2;
+const CONFIRM: u8 = 3;
+
+/// The identity that each side sends in the handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    /// The lowest supported protocol version.
+    pub protocol_min: u16,
+    /// The highest supported protocol version.
+    pub protocol_max: u16,
+    /// The sender's cluster.
+    pub cluster: ClusterId,
+    /// The epoch that the sender's data belongs to.
+    pub epoch: ClusterEpoch,
+    /// The sender. Must match its certificate.
+    pub node: NodeId,
+    /// The sender's start counter.
+    pub incarnation: u64,
+    /// The sender's wall clock, for detecting clock skew.
+    pub wall: WallTime,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Response {
+    Accepted(Hello),
+    Refused(HandshakeRefusal),
+}
+
+/// The reason for refusing a connection. Both nodes report it; `expected` is the value of the refusing node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
+pub enum HandshakeRefusal {
+    /// The ranges of protocol versions do not overlap.
+    #[error("no common protocol version: expected {}-{}, found {}-{}", expected.0, expected.1, found.0, found.1)]
+    Protocol { expected: (u16, u16), found: (u16, u16) },
+    /// The nodes belong to different clusters.
+    #[error("cluster mismatch: expected {expected}, found {found}")]
+    Cluster { expected: ClusterId, found: ClusterId },
+    /// One of the nodes was excluded by a forced recovery.
+    #[error(
+        "cluster epoch mismatch: expected {}:{:016x}, found {}:{:016x}; nodes excluded by a forced recovery must join \
+         again",
+        expected.counter, expected.id, found.counter, found.id
+)]
+    Epoch { expected: ClusterEpoch, found: ClusterEpoch },
+    /// The node ID does not match the certificate.
+    #[error("the node claims to be {hello}, but its certificate is for {certificate}")]
+    Name { certificate: NodeId, hello: NodeId },
+    /// The node was removed, or its join has not been replicated yet.
+    #[error("{0} is not a member")]
+    Unknown(NodeId),
+    /// The certificate has a member's name but another key.
+    #[error("the key of {0} differs from its registered key")]
+    Key(NodeId),
+    /// A newer or conflicting incarnation of the node is known.
+    #[error("{node} has incarnation {found}, but {known} is known: it runs twice or from an old copy of its disk")]
+    Stale { node: NodeId, found: u64, known: u64 },
+    /// The certificate is missing, or does not identify a node of this cluster.
+    #[error("{0}")]
+    Certificate(String),
+    /// The member still responds at its registered address, `original`.
+    #[error("{node} is already running at {original}, so the process at {clone} is a clone of it")]
+    Duplicate { node: NodeId, original: SocketAddr, clone: SocketAddr },
+}
+
+/// The identity in a peer's certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerCertificate {
+    pub node: NodeId,
+    pub key: KeyHash,
+}
+
+impl PeerCertificate {
+    /// Reads the peer's certificate, which TLS has already verified.
+    pub fn of(connection: &Connection, cluster: ClusterId) -> Result<Self, HandshakeRefusal> {
+        let certificates = connection
+            .peer_identity()
+            .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok())
+            .unwrap_or_default();
+        let first =
+            certificates.first().ok_or_else(|| HandshakeRefusal::Certificate("no certificate was presented".into()))?;
+        let invalid = |error: AuthorityError| HandshakeRefusal::Certificate(error.to_string());
+        Ok(Self { node: node_of(first, cluster).map_err(invalid)?, key: key_hash(first).map_err(invalid)? })
+    }
+}
+
+/// Checks peers against the member list, on both incoming and outgoing connections.
+#[derive(Debug)]
+pub struct Admission {
+    me: NodeId,
+    cluster: ClusterId,
+    epoch: ClusterEpoch,
+    members: BTreeMap<NodeId, Peer>,
+    /// The highest admitted incarnation of each member.
+    seen: BTreeMap<NodeId, u64>,
+}
+
+impl Admission {
+    pub fn new(me: NodeId, cluster: ClusterId, epoch: ClusterEpoch) -> Self {
+        Self { me, cluster, epoch, members: BTreeMap::new(), seen: BTreeMap::new() }
+    }
+
+    pub fn set_members(&mut self, members: BTreeMap<NodeId, Peer>) {
+        self.seen.retain(|node, _| members.contains_key(node));
+        self.members = members;
+    }
+
+    /// Checks the peer and records its incarnation, so that older ones are refused from now on.
+    pub fn admit(&mut self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
+        self.check(certificate, hello)?;
+        self.seen.insert(hello.node, hello.incarnation);
+        Ok(())
+    }
+
+    /// Whether the incarnation in `hello` is registered, or has connected from the member's registered address.
+    pub fn is_known_process(&self, hello: &Hello) -> bool {
+        self.seen.get(&hello.node) == Some(&hello.incarnation)
+            || self.members.get(&hello.node).is_some_and(|member| member.incarnation == hello.incarnation)
+    }
+
+    /// Like [`Self::admit`], but does not record the incarnation.
+    pub fn check(&self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
+        if hello.protocol_max < PROTOCOLS.0 || hello.protocol_min > PROTOCOLS.1 {
+            let found = (hello.protocol_min, hello.protocol_max);
+            return Err(HandshakeRefusal::Protocol { expected: PROTOCOLS, found });
+        }
+        if hello.cluster != self.cluster {
+            return Err(HandshakeRefusal::Cluster { expected: self.cluster, found: hello.cluster });
+        }
+        if hello.epoch != self.epoch {
+            return Err(HandshakeRefusal::Epoch { expected: self.epoch, found: hello.epoch });
+        }
+        if hello.node != certificate.node {
+            return Err(HandshakeRefusal::Name { certificate: certificate.node, hello: hello.node });
+        }
+        let node = hello.node;
+        let member = self.members.get(&node).filter(|_| node != self.me).ok_or(HandshakeRefusal::Unknown(node))?;
+        if member.key != certificate.key {
+            return Err(HandshakeRefusal::Key(node));
+        }
+        let known = member.incarnation.max(self.seen.get(&node).copied().unwrap_or(0));
+        if hello.incarnation < known || are_from_cloned_disks(hello.incarnation, known) {
+            return Err(HandshakeRefusal::Stale { node, found: hello.incarnation, known });
+        }
+        Ok(())
+    }
+}
+
+/// A failed membership handshake.
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    #[error("refused by the peer: {0}")]
+    RefusedByPeer(HandshakeRefusal),
+    #[error("refused by this node: {0}")]
+    Refused(HandshakeRefusal),
+    #[error("{}", describe(.0))]
+    Connection(#[from] quinn::ConnectionError),
+    #[error("{0}")]
+    Frame(#[from] FrameError),
+    #[error("invalid handshake message: {0}")]
+    Malformed(#[from] codec::DecodeError),
+}
+
+/// The close code after a refusal.
+pub const REFUSED: VarInt = VarInt::from_u32(1);
+
+/// Runs the client side and returns the server's [`Hello`], which `admit` must accept.
+pub async fn initiate(
+    connection: &Connection,
+    me: &Hello,
+    admit: impl Fn(&Hello) -> Result<(), HandshakeRefusal>,
+) -> Result<Hello, HandshakeError> {
+    let (mut send, mut recv) = connection.open_bi().await?;
+    frame::write(&mut send, HELLO, &codec::encode(me)).await?;
+    match read(&mut recv, RESPONSE).await? {
+        Response::Refused(reason) => Err(HandshakeError::RefusedByPeer(reason)),
+        Response::Accepted(hello) => match admit(&hello) {
+            Ok(()) => {
+                frame::write(&mut send, CONFIRM, &[]).await?;
+                frame::finish(&mut send);
+                Ok(hello)
+            }
+            Err(reason) => {
+                connection.close(REFUSED, reason.to_string().as_bytes());
+                Err(HandshakeError::Refused(reason))
+            }
+        },
+    }
+}
+
+/// Runs the server side and returns the client's [`Hello`], which `admit` must accept.
+pub async fn accept<F: Future<Output = Result<(), HandshakeRefusal>>>(
+    connection: &Connection,
+    me: &Hello,
+    admit: impl FnOnce(Hello) -> F,
+) -> Result<Hello, HandshakeError> {
+    let (mut send, mut recv): (SendStream, RecvStream) = connection.accept_bi().await?;
+    let read = read(&mut recv, HELLO).await;
+    if let Err(error @ HandshakeError::Malformed(_)) = &read {
+        // A peer of another version cannot decode a response, but it can report the close reason.
+        connection.close(REFUSED, error.to_string().as_bytes());
+    }
+    let hello: Hello = read?;
+    if let Err(reason) = admit(hello).await {
+        frame::write(&mut send, RESPONSE, &codec::encode(&Response::Refused(reason.clone()))).await?;
+        frame::finish(&mut send);
+        // Closing would discard the unsent response. The client closes once it has read it.
+        if tokio::time::timeout(Duration::from_secs(1), connection.closed()).await.is_err() {
+            connection.close(REFUSED, reason.to_string().as_bytes());
+        }
+        return Err(HandshakeError::Refused(reason));
+    }
+    frame::write(&mut send, RESPONSE, &codec::encode(&Response::Accepted(*me))).await?;
+    frame::finish(&mut send);
+    frame::read_last(&mut recv, frame::only(CONFIRM, 0)).await?;
+    Ok(hello)
+}
+
+async fn read<T: serde::de::DeserializeOwned>(recv: &mut RecvStream, kind: u8) -> Result<T, HandshakeError> {
+    let (_, body) = frame::read(recv, frame::only(kind, MAX_MESSAGE_SIZE)).await?;
+    Ok(codec::decode(&body, MAX_MESSAGE_SIZE)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId(7);
+    const EPOCH: ClusterEpoch = ClusterEpoch { counter: 2, id: 9 };
+
+    fn peer(incarnation: u64) -> Peer {
+        Peer { address: "127.0.0.1:1".parse().unwrap(), key: [2; 32], incarnation }
+    }
+
+    fn admission() -> Admission {
+        let mut admission = Admission::new(NodeId(1), CLUSTER, EPOCH);
+        admission.set_members([(NodeId(1), peer(1)), (NodeId(2), peer(5))].into());
+        admission
+    }
+
+    fn hello() -> Hello {
+        Hello {
+            protocol_min: 1,
+            protocol_max: 3,
+            cluster: CLUSTER,
+            epoch: EPOCH,
+            node: NodeId(2),
+            incarnation: 5,
+            wall: Duration::ZERO,
+        }
+    }
+
+    const CERTIFICATE: PeerCertificate = PeerCertificate { node: NodeId(2), key: [2; 32] };
+
+    #[test]
+    fn incarnation_must_not_be_older_or_cloned() {
+        let mut admission = admission();
+        assert_eq!(admission.admit(CERTIFICATE, &hello()), Ok(()));
+        assert_eq!(admission.admit(CERTIFICATE, &Hello { incarnation: 8, ..hello() }), Ok(()));
+        assert_eq!(
+            admission.admit(CERTIFICATE, &Hello { incarnation: 7, ..hello() }),
+            Err(HandshakeRefusal::Stale { node: NodeId(2), found: 7, known: 8 })
+        );
+        // The same start count with another nonce.
+        let copies = Admission { seen: [(NodeId(2), 0x9_0007)].into(), ..self::admission() }
+            .admit(CERTIFICATE, &Hello { incarnation: 0x9_0008, ..hello() });
+        assert_eq!(copies, Err(HandshakeRefusal::Stale { node: NodeId(2), found: 0x9_0008, known: 0x9_0007 }));
+        admission.set_members([(NodeId(2), peer(9))].into());
+        let stale = Err(HandshakeRefusal::Stale { node: NodeId(2), found: 8, known: 9 });
+        assert_eq!(admission.admit(CERTIFICATE, &Hello { incarnation: 8, ..hello() }), stale);
+    }
+
+    #[test]
+    fn each_mismatch_has_its_own_refusal() {
+        let refusal = |certificate, hello| admission().admit(certificate, &hello).unwrap_err();
+        let other = ClusterEpoch { counter: 2, id: 8 };
+        assert_eq!(
+            refusal(CERTIFICATE, Hello { protocol_min: 2, ..hello() }),
+            HandshakeRefusal::Protocol { expected: (1, 1), found: (2, 3) }
+        );
+        assert_eq!(
+            refusal(CERTIFICATE, Hello { cluster: ClusterId(8), ..hello() }),
+            HandshakeRefusal::Cluster { expected: CLUSTER, found: ClusterId(8) }
+        );
+        assert_eq!(
+            refusal(CERTIFICATE, Hello { epoch: other, ..hello() }),
+            HandshakeRefusal::Epoch { expected: EPOCH, found: other }
+        );
+        assert_eq!(
+            refusal(CERTIFICATE, Hello { node: NodeId(3), ..hello() }),
+            HandshakeRefusal::Name { certificate: NodeId(2), hello: NodeId(3) }
+        );
+        let third = PeerCertificate { node: NodeId(3), key: [2; 32] };
+        assert_eq!(refusal(third, Hello { node: NodeId(3), ..hello() }), HandshakeRefusal::Unknown(NodeId(3)));
+        let first = PeerCertificate { node: NodeId(1), key: [2; 32] };
+        let mirror = Hello { node: NodeId(1), ..hello() };
+        assert_eq!(refusal(first, mirror), HandshakeRefusal::Unknown(NodeId(1)), "a peer must not use this node's ID");
+        let key = PeerCertificate { node: NodeId(2), key: [3; 32] };
+        assert_eq!(refusal(key, hello()), HandshakeRefusal::Key(NodeId(2)));
+    }
+}

@@ -1,0 +1,617 @@
+//! Maintains the connections between one QUIC endpoint and all other members.
+//!
+//! Each pair of nodes has two connections, one dialed by each side. A node sends its requests on the one that it
+//! dialed, so simultaneous dials need no tie-break.
+
+use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
+use super::handshake::{self, Admission, HandshakeError, HandshakeRefusal, Hello, PROTOCOLS, PeerCertificate};
+use super::quic::{self, describe};
+use crate::mesh::clock::wall_now;
+use crate::mesh::pki::authority::{KeyHash, node_name};
+use crate::mesh::pki::identity::{Identity, Peer};
+use crate::mesh::pki::tls::{self, Clients, TlsError};
+use futures_util::future::BoxFuture;
+use hamesh_raft::command::NodeId;
+use quinn::{Connection, Endpoint, TokioRuntime, TransportConfig, VarInt};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+/// An error while opening an endpoint.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    /// The UDP socket cannot be bound.
+    #[error("cannot listen on {address}/udp: {source}: check `listen`, and that no other hamesh runs here")]
+    Socket {
+        /// The local address.
+        address: SocketAddr,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The TLS configuration is invalid.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+/// A failed connection attempt.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The TLS configuration is invalid.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The address is invalid, or the endpoint is closing.
+    #[error("cannot connect: {0}")]
+    Connect(#[from] quinn::ConnectError),
+    /// The QUIC connection failed.
+    #[error("{}", describe(.0))]
+    Connection(#[from] quinn::ConnectionError),
+    /// The membership handshake failed.
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    /// The peer did not respond.
+    #[error("timed out")]
+    Timeout(#[from] tokio::time::error::Elapsed),
+}
+
+/// The application protocol of an endpoint.
+pub(super) trait ConnectionHandler: Send + Sync + 'static {
+    /// Serves a connection that has completed the membership handshake.
+    fn handle_member(&self, member: NodeId, direction: Direction, connection: Connection) -> BoxFuture<'static, ()>;
+    /// Serves a connection that negotiated another ALPN protocol. The peer may be unauthenticated.
+    fn handle_non_member(&self, connection: Connection) -> BoxFuture<'static, ()>;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Direction {
+    Outgoing,
+    Incoming,
+}
+
+/// The settings that differ between the mesh endpoint and the lease endpoint.
+pub(super) struct EndpointOptions {
+    pub label: &'static str,
+    /// The protocol for members, followed by any protocols for non-members.
+    pub alpn: &'static [&'static [u8]],
+    pub timing: ConnectionTiming,
+    pub transport: fn(&ConnectionTiming) -> Result<TransportConfig, TlsError>,
+    /// Maps a member's `listen` address to the address of this kind of endpoint.
+    pub address: fn(SocketAddr) -> SocketAddr,
+}
+
+pub(super) struct ConnectionManager {
+    pub endpoint: Endpoint,
+    identity: Arc<Identity>,
+    incarnation: u64,
+    options: EndpointOptions,
+    /// The timeout and configuration of successive connection attempts. The last one repeats.
+    attempts: Vec<(Duration, quinn::ClientConfig)>,
+    handler: Arc<dyn ConnectionHandler>,
+    /// The endpoint's runtime. Callers may run outside it.
+    pub runtime: tokio::runtime::Handle,
+    state: Mutex<State>,
+    pub connectivity: watch::Sender<BTreeMap<NodeId, PeerConnectivity>>,
+    /// Set when a member refuses this process as outdated or as a clone.
+    pub superseded: watch::Sender<Option<HandshakeRefusal>>,
+    /// The last refusal of each node. An entry requires a valid certificate, which bounds the size.
+    pub refused: watch::Sender<BTreeMap<NodeId, HandshakeRefusal>>,
+}
+
+struct State {
+    admission: Admission,
+    dialers: BTreeMap<NodeId, Dialer>,
+    outgoing: BTreeMap<NodeId, Connection>,
+    incoming: BTreeMap<NodeId, Connection>,
+    /// The address and time of the last refused clone of each member.
+    clones: BTreeMap<NodeId, (SocketAddr, Instant)>,
+}
+
+/// The task that maintains the outgoing connection to one member.
+struct Dialer {
+    address: SocketAddr,
+    key: KeyHash,
+    /// Ends the backoff, for example because the member has connected to this node.
+    retry_now: Arc<Notify>,
+    task: AbortHandle,
+    /// The last connection ended because the member stopped cleanly.
+    stopped: bool,
+    /// The incarnation that connects from another address, and since when the registered address has been tried.
+    address_change: Option<(u64, Instant)>,
+}
+
+impl Dialer {
+    fn targets(&self, peer: &Peer) -> bool {
+        self.address == peer.address && self.key == peer.key
+    }
+}
+
+const SHUTDOWN: VarInt = VarInt::from_u32(0);
+const STOP_REASON: &[u8] = b"this node is stopping";
+const SUPERSEDED: VarInt = VarInt::from_u32(3);
+/// The maximum number of concurrent incoming handshakes.
+const MAX_HANDSHAKES: usize = 64;
+/// The time limit for an incoming handshake, unless [`ConnectionTiming::connect_timeout`] is longer.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The connect timeout doubles up to this multiple of its initial value.
+const MAX_TIMEOUT_FACTOR: u32 = 8;
+/// How long to try a member's registered address before accepting that the member has moved.
+const CLONE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+const CLONE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a refused clone is reported. The clone exits, so the report must outlast it.
+const CLONE_REPORT_DURATION: Duration = Duration::from_secs(300);
+
+impl ConnectionManager {
+    /// Opens the endpoint on the current runtime.
+    pub fn bind(
+        listen: SocketAddr,
+        identity: Arc<Identity>,
+        incarnation: u64,
+        options: EndpointOptions,
+        handler: Arc<dyn ConnectionHandler>,
+    ) -> Result<Arc<Self>, BindError> {
+        let clients = if options.alpn.len() > 1 { Clients::MembersAndJoiners } else { Clients::Members };
+        let server = tls::server(&identity, options.alpn, clients, (options.transport)(&options.timing)?)?;
+        let alpn = options.alpn.first().copied().unwrap_or_default();
+        let mut attempts = Vec::new();
+        let mut timing = options.timing;
+        while timing.connect_timeout <= options.timing.connect_timeout * MAX_TIMEOUT_FACTOR {
+            let transport = Arc::new((options.transport)(&timing)?);
+            attempts.push((timing.connect_timeout, tls::client(&identity, alpn, transport)?));
+            timing.connect_timeout *= 2;
+        }
+        let address = (options.address)(listen);
+        let failed = |source| BindError::Socket { address, source };
+        let socket = quic::bind_socket(address).map_err(failed)?;
+        let config = quic::endpoint_config(&identity.key, options.label)?;
+        let endpoint = Endpoint::new(config, Some(server), socket, Arc::new(TokioRuntime)).map_err(failed)?;
+        let record = &identity.record;
+        let state = State {
+            admission: Admission::new(record.id, record.cluster, record.epoch),
+            dialers: BTreeMap::new(),
+            outgoing: BTreeMap::new(),
+            incoming: BTreeMap::new(),
+            clones: BTreeMap::new(),
+        };
+        let manager = Arc::new(Self {
+            endpoint,
+            incarnation,
+            options,
+            attempts,
+            handler,
+            runtime: tokio::runtime::Handle::current(),
+            state: Mutex::new(state),
+            connectivity: watch::Sender::new(BTreeMap::new()),
+            superseded: watch::Sender::new(None),
+            refused: watch::Sender::new(BTreeMap::new()),
+            identity,
+        });
+        tokio::spawn(manager.clone().accept());
+        Ok(manager)
+    }
+
+    /// Connects to new members and disconnects from removed ones. Reconnects if an address or key has changed.
+    pub fn set_members(self: &Arc<Self>, members: BTreeMap<NodeId, Peer>) {
+        let me = self.identity.record.id;
+        let mut state = self.state();
+        let is_unchanged = |node: &NodeId, dialer: &Dialer| members.get(node).is_some_and(|peer| dialer.targets(peer));
+        let removed: Vec<NodeId> =
+            state.dialers.iter().filter(|(node, dialer)| !is_unchanged(node, dialer)).map(|(node, _)| *node).collect();
+        for node in &removed {
+            if let Some(dialer) = state.dialers.remove(node) {
+                dialer.task.abort();
+            }
+            for connection in [state.outgoing.remove(node), state.incoming.remove(node)].into_iter().flatten() {
+                connection.close(handshake::REFUSED, b"no longer a member with this address and key");
+            }
+        }
+        for (&node, peer) in members.iter().filter(|(node, _)| **node != me) {
+            state.dialers.entry(node).or_insert_with(|| {
+                let retry_now = Arc::new(Notify::new());
+                let task =
+                    self.runtime.spawn(self.clone().maintain_outgoing(node, *peer, retry_now.clone())).abort_handle();
+                Dialer { address: peer.address, key: peer.key, retry_now, task, stopped: false, address_change: None }
+            });
+        }
+        self.connectivity.send_if_modified(|connectivity| {
+            connectivity.retain(|node, _| !removed.contains(node));
+            let kept = connectivity.len();
+            for node in state.dialers.keys() {
+                connectivity.entry(*node).or_default();
+            }
+            !removed.is_empty() || connectivity.len() != kept
+        });
+        state.admission.set_members(members);
+    }
+
+    /// Returns the established outgoing connection to a member.
+    pub fn outgoing(&self, to: NodeId) -> Option<Connection> {
+        self.state().outgoing.get(&to).cloned()
+    }
+
+    /// Closes all connections, and waits up to 500 ms for the peers to be notified.
+    /// The socket is released shortly after the last handle is dropped.
+    pub async fn close(&self) {
+        let dialers = std::mem::take(&mut self.state().dialers);
+        for dialer in dialers.values() {
+            dialer.task.abort();
+        }
+        self.endpoint.close(SHUTDOWN, STOP_REASON);
+        if timeout(Duration::from_millis(500), self.endpoint.wait_idle()).await.is_err() {
+            tracing::debug!(endpoint = self.options.label, "timed out while closing connections");
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn hello(&self) -> Hello {
+        let record = &self.identity.record;
+        Hello {
+            protocol_min: PROTOCOLS.0,
+            protocol_max: PROTOCOLS.1,
+            cluster: record.cluster,
+            epoch: record.epoch,
+            node: record.id,
+            incarnation: self.incarnation,
+            wall: wall_now(),
+        }
+    }
+
+    /// Connects to one member, and reconnects with backoff whenever the connection is lost.
+    async fn maintain_outgoing(self: Arc<Self>, node: NodeId, peer: Peer, retry_now: Arc<Notify>) {
+        let address = (self.options.address)(peer.address);
+        let timing = self.options.timing;
+        let initial = || (timing.backoff_min, self.attempts.iter());
+        let (mut backoff, mut attempts) = initial();
+        loop {
+            let Some((limit, client)) = attempts.next().or(self.attempts.last()) else { return };
+            let result = tokio::select! {
+                result = timeout(*limit, self.dial(node, address, client)) => result,
+                () = retry_now.notified(), if *limit > timing.connect_timeout => {
+                    (backoff, attempts) = initial();
+                    continue;
+                }
+            };
+            let error = match result {
+                Ok(Ok((connection, hello))) => {
+                    {
+                        let mut state = self.state();
+                        // Another thread may have changed the members during the handshake.
+                        if !state.dialers.get(&node).is_some_and(|dialer| dialer.targets(&peer)) {
+                            return;
+                        }
+                        state.outgoing.insert(node, connection.clone());
+                    }
+                    connection.set_receive_window(quic::MEMBER_WINDOW);
+                    self.set_connection(node, Direction::Outgoing, Some(connection_info(&hello)));
+                    self.handler.handle_member(node, Direction::Outgoing, connection.clone()).await;
+                    let reason = connection.closed().await;
+                    if let Some(dialer) = self.state().dialers.get_mut(&node) {
+                        dialer.stopped = matches!(
+                            &reason,
+                            quinn::ConnectionError::ApplicationClosed(close) if close.reason == STOP_REASON
+                        );
+                    }
+                    self.state().outgoing.remove(&node);
+                    self.set_connection(node, Direction::Outgoing, None);
+                    (backoff, attempts) = initial();
+                    format!("{address}: {}", describe(&reason))
+                }
+                Ok(Err(ConnectError::Connect(quinn::ConnectError::EndpointStopping))) => return,
+                Ok(Err(error)) => format!("{address}: {error}"),
+                Err(_) => format!("{address}: timed out"),
+            };
+            self.set_last_error(node, error);
+            // Jitter keeps two nodes from retrying in lockstep.
+            let woken = timeout(backoff.mul_f64(0.5 + fastrand::f64() / 2.0), retry_now.notified());
+            backoff = (backoff * 2).min(timing.backoff_max);
+            if woken.await.is_ok() {
+                (backoff, attempts) = initial();
+            }
+        }
+    }
+
+    async fn dial(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        client: &quinn::ClientConfig,
+    ) -> Result<(Connection, Hello), ConnectError> {
+        let cluster = self.identity.record.cluster;
+        let connection = self.endpoint.connect_with(client.clone(), address, &node_name(node, cluster))?.await?;
+        let certificate = PeerCertificate::of(&connection, cluster).map_err(HandshakeError::Refused)?;
+        let result = handshake::initiate(&connection, &self.hello(), |hello| self.admit(certificate, hello)).await;
+        match result {
+            Ok(hello) => Ok((connection, hello)),
+            Err(HandshakeError::RefusedByPeer(
+                reason @ (HandshakeRefusal::Stale { .. } | HandshakeRefusal::Duplicate { .. }),
+            )) => {
+                self.superseded.send_replace(Some(reason.clone()));
+                Err(HandshakeError::RefusedByPeer(reason).into())
+            }
+            Err(
+                error @ (HandshakeError::RefusedByPeer(_) | HandshakeError::Refused(_) | HandshakeError::Malformed(_)),
+            ) => Err(error.into()),
+            // The connection's close reason is more specific than the stream error.
+            Err(error @ (HandshakeError::Connection(_) | HandshakeError::Frame(_))) => {
+                Err(connection.close_reason().map_or_else(|| error.into(), ConnectError::Connection))
+            }
+        }
+    }
+
+    async fn accept(self: Arc<Self>) {
+        let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+        while let Some(incoming) = self.endpoint.accept().await {
+            let Ok(permit) = handshakes.clone().try_acquire_owned() else {
+                incoming.ignore();
+                continue;
+            };
+            // Half of the slots are reserved for members' addresses. A QUIC Retry rules out a spoofed address.
+            if handshakes.available_permits() < MAX_HANDSHAKES / 2 {
+                if !incoming.remote_address_validated() {
+                    // If the attempt already had a Retry token, this fails and drops it.
+                    drop(incoming.retry());
+                    continue;
+                }
+                if !self.is_member_address(incoming.remote_address()) {
+                    incoming.ignore();
+                    continue;
+                }
+            }
+            let manager = self.clone();
+            tokio::spawn(async move {
+                let (address, endpoint) = (incoming.remote_address(), manager.options.label);
+                let accepted = timeout(
+                    HANDSHAKE_TIMEOUT.max(manager.options.timing.connect_timeout),
+                    manager.accept_connection(incoming),
+                )
+                .await;
+                drop(permit);
+                match accepted {
+                    Ok(Ok(Accepted::Member(certificate, connection, hello))) => {
+                        manager.run_incoming(certificate, connection, &hello).await
+                    }
+                    Ok(Ok(Accepted::NonMember(connection))) => manager.handler.handle_non_member(connection).await,
+                    Ok(Err(error)) => tracing::debug!(%address, %error, endpoint, "incoming handshake failed"),
+                    Err(_) => tracing::debug!(%address, endpoint, "incoming handshake timed out"),
+                }
+            });
+        }
+    }
+
+    fn is_member_address(&self, address: SocketAddr) -> bool {
+        self.state().dialers.values().any(|dialer| dialer.address.ip() == address.ip())
+    }
+
+    async fn accept_connection(&self, incoming: quinn::Incoming) -> Result<Accepted, ConnectError> {
+        let connection = incoming.accept()?.await?;
+        let protocol = connection
+            .handshake_data()
+            .and_then(|data| data.downcast::<quinn::crypto::rustls::HandshakeData>().ok())
+            .and_then(|data| data.protocol);
+        if protocol.as_deref() != self.options.alpn.first().copied() {
+            return Ok(Accepted::NonMember(connection));
+        }
+        let certificate = match PeerCertificate::of(&connection, self.identity.record.cluster) {
+            Ok(certificate) => certificate,
+            Err(reason) => {
+                connection.close(handshake::REFUSED, reason.to_string().as_bytes());
+                return Err(HandshakeError::Refused(reason).into());
+            }
+        };
+        let source = connection.remote_address();
+        let result =
+            handshake::accept(&connection, &self.hello(), |hello| self.check_incoming(certificate, hello, source))
+                .await;
+        // The failure of a clone does not concern the connected original.
+        let connected = self.connectivity.borrow().get(&certificate.node).is_some_and(PeerConnectivity::is_up);
+        if let Err(error) = &result
+            && !connected
+        {
+            self.set_last_error(certificate.node, format!("{source}: {error}"));
+        }
+        Ok(Accepted::Member(certificate, connection, result?))
+    }
+
+    /// Registers a member's incoming connection and serves it until it closes.
+    async fn run_incoming(&self, certificate: PeerCertificate, connection: Connection, hello: &Hello) {
+        let node = certificate.node;
+        {
+            let mut state = self.state();
+            // The members may have changed since the handshake.
+            let Some(dialer) = state.dialers.get(&node).filter(|dialer| dialer.key == certificate.key) else {
+                connection.close(handshake::REFUSED, b"no longer a member");
+                return;
+            };
+            if !state.outgoing.contains_key(&node) {
+                dialer.retry_now.notify_one();
+            }
+            if let Some(old) = state.incoming.insert(node, connection.clone()) {
+                old.close(SUPERSEDED, b"superseded by a newer connection");
+            }
+            // If the member has restarted, the outgoing connection still leads to its previous process.
+            let before = self
+                .connectivity
+                .borrow()
+                .get(&node)
+                .and_then(|connectivity| connectivity.outgoing)
+                .map(|info| info.incarnation);
+            if before.is_some_and(|before| before < hello.incarnation)
+                && let Some(old) = state.outgoing.get(&node)
+            {
+                old.close(SUPERSEDED, b"superseded by a restart");
+            }
+        }
+        connection.set_receive_window(quic::MEMBER_WINDOW);
+        self.set_connection(node, Direction::Incoming, Some(connection_info(hello)));
+        self.handler.handle_member(node, Direction::Incoming, connection.clone()).await;
+        connection.closed().await;
+        let mut state = self.state();
+        if state.incoming.get(&node).is_some_and(|current| current.stable_id() == connection.stable_id()) {
+            state.incoming.remove(&node);
+            drop(state);
+            self.set_connection(node, Direction::Incoming, None);
+        }
+    }
+
+    /// The address of the most recently refused clone of each member.
+    pub fn recent_clones(&self) -> BTreeMap<NodeId, SocketAddr> {
+        let state = self.state();
+        let recent = state.clones.iter().filter(|(_, (_, refused_at))| refused_at.elapsed() < CLONE_REPORT_DURATION);
+        recent.map(|(node, (address, _))| (*node, *address)).collect()
+    }
+
+    /// Connects to this node's own identity at `address` until cancelled. A refusal appears in [`Self::superseded`].
+    pub async fn probe_own_identity(&self, address: SocketAddr) {
+        for (limit, client) in self.attempts.iter().cycle() {
+            drop(timeout(*limit, self.dial(self.identity.record.id, address, client)).await);
+            sleep(self.options.timing.backoff_min).await;
+        }
+    }
+
+    /// Admits or refuses an incoming connection. The caller must apply a timeout.
+    async fn check_incoming(
+        &self,
+        certificate: PeerCertificate,
+        hello: Hello,
+        source: SocketAddr,
+    ) -> Result<(), HandshakeRefusal> {
+        let result = match self.find_origin(certificate, &hello, source).await {
+            Origin::Registered => self.state().admission.admit(certificate, &hello),
+            // The original may only be unreachable from here. Recording this incarnation would lock it out.
+            Origin::Moved => self.state().admission.check(certificate, &hello),
+            Origin::Clone { original } => {
+                self.state().clones.insert(certificate.node, (source, Instant::now()));
+                Err(HandshakeRefusal::Duplicate { node: certificate.node, original, clone: source })
+            }
+        };
+        self.record_result(certificate, result)
+    }
+
+    /// Distinguishes a member that changed its address from a clone of a running member.
+    ///
+    /// Both present the member's key and a new incarnation from an unregistered address, so this waits until the
+    /// registered address responds or times out. A refused clone disables itself permanently, so a refusal requires
+    /// a fresh response from the original. An open connection is not enough: it outlives a killed process.
+    async fn find_origin(&self, certificate: PeerCertificate, hello: &Hello, source: SocketAddr) -> Origin {
+        if certificate.node == self.identity.record.id
+            && certificate.key == self.identity.key.hash()
+            && hello.incarnation != self.incarnation
+            && let Ok(original) = self.endpoint.local_addr()
+        {
+            return Origin::Clone { original };
+        }
+        let started = Instant::now();
+        let mut baseline = None;
+        loop {
+            {
+                let state = &mut *self.state();
+                let Some(dialer) =
+                    state.dialers.get_mut(&certificate.node).filter(|dialer| dialer.key == certificate.key)
+                else {
+                    // Not a member, so the admission check refuses it.
+                    return Origin::Moved;
+                };
+                let original = (self.options.address)(dialer.address);
+                if (source.ip(), source.port()) == (original.ip(), original.port())
+                    || state.admission.is_known_process(hello)
+                {
+                    return Origin::Registered;
+                }
+                match state.outgoing.get(&certificate.node) {
+                    // Packets of a process that was just killed may still be in flight.
+                    Some(connection) if started.elapsed() < connection.rtt() => {}
+                    // A running process acknowledges the next keep-alive.
+                    Some(connection) => {
+                        let acks = connection.stats().frame_rx.acks;
+                        if baseline.replace(acks).is_some_and(|before| before < acks) {
+                            return Origin::Clone { original };
+                        }
+                    }
+                    // A restart in place has no time to wait: its lease is running.
+                    None if dialer.stopped => return Origin::Moved,
+                    // The timeout spans handshakes, because a delay in each would make them all fail on a slow link.
+                    None => match dialer.address_change.filter(|(incarnation, _)| *incarnation == hello.incarnation) {
+                        Some((_, since)) if since.elapsed() >= CLONE_CHECK_TIMEOUT => return Origin::Moved,
+                        Some(_) => {}
+                        None => {
+                            dialer.address_change = Some((hello.incarnation, Instant::now()));
+                            dialer.retry_now.notify_one();
+                        }
+                    },
+                }
+            }
+            sleep(CLONE_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn admit(&self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
+        let result = self.state().admission.admit(certificate, hello);
+        self.record_result(certificate, result)
+    }
+
+    fn record_result(
+        &self,
+        certificate: PeerCertificate,
+        result: Result<(), HandshakeRefusal>,
+    ) -> Result<(), HandshakeRefusal> {
+        let node = certificate.node;
+        let changed = self.refused.send_if_modified(|refused| match &result {
+            Ok(()) => refused.remove(&node).is_some(),
+            Err(reason) => refused.insert(node, reason.clone()).as_ref() != Some(reason),
+        });
+        if changed && let Err(reason) = &result {
+            tracing::warn!(%node, %reason, endpoint = self.options.label, "peer connection refused");
+        }
+        result
+    }
+
+    fn set_connection(&self, node: NodeId, direction: Direction, info: Option<ConnectionInfo>) {
+        self.connectivity.send_if_modified(|connectivity| {
+            let Some(entry) = connectivity.get_mut(&node) else { return false };
+            match direction {
+                Direction::Outgoing => entry.outgoing = info,
+                Direction::Incoming => entry.incoming = info,
+            }
+            if entry.is_up() {
+                entry.last_error = None;
+            }
+            true
+        });
+    }
+
+    fn set_last_error(&self, node: NodeId, error: String) {
+        self.connectivity.send_if_modified(|connectivity| match connectivity.get_mut(&node) {
+            Some(entry) if entry.last_error.as_ref() != Some(&error) => {
+                tracing::debug!(%node, %error, endpoint = self.options.label, "peer connection failed");
+                entry.last_error = Some(error);
+                true
+            }
+            Some(_) | None => false,
+        });
+    }
+}
+
+enum Accepted {
+    Member(PeerCertificate, Connection, Hello),
+    NonMember(Connection),
+}
+
+/// The process behind an incoming connection.
+enum Origin {
+    /// At the registered address, or with a known incarnation.
+    Registered,
+    /// At a new address, while the registered address does not respond.
+    Moved,
+    /// At a new address, while another process responds at `original`.
+    Clone { original: SocketAddr },
+}
+
+fn connection_info(hello: &Hello) -> ConnectionInfo {
+    ConnectionInfo { clock_skew: wall_now().abs_diff(hello.wall), incarnation: hello.incarnation }
+}
