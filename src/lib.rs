@@ -15,13 +15,13 @@ pub mod cli;
 pub mod cluster;
 pub mod config;
 pub mod health;
-pub mod ipvs;
 pub mod kernel;
 pub mod mesh;
+pub mod lvs;
+pub mod model;
 pub mod net;
 pub mod node;
 pub mod notify;
-pub mod probe;
 #[cfg(test)]
 mod testing;
 pub mod track;

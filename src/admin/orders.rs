@@ -3,7 +3,7 @@
 //! The order is an entry of the replicated log, so it holds whoever leads, and the answer comes when it is carried out.
 
 use super::PATIENCE;
-use crate::ipvs::MAX_WEIGHT;
+use crate::model::ipvs::MAX_WEIGHT;
 use crate::node::Core;
 use axum::Json;
 use axum::extract::State;

@@ -4,7 +4,7 @@ use super::{Exit, Failure};
 use crate::config;
 use crate::config::check::Probe;
 use crate::node;
-use crate::probe::script;
+use crate::kernel::process;
 use hamesh_fencing::gate::{Gate, GateError};
 use hamesh_raft::command::Role;
 use nix::net::if_::if_nametoindex;
@@ -34,7 +34,7 @@ pub(super) fn show(file: &Path, id: Option<&str>) -> Result<Exit, Failure> {
         }
         for (name, script) in &config.scripts {
             // keepalived forgets such a script, and goes on without it.
-            if let Err(why) = script::check_runnable(&script.command, script.user.as_deref()) {
+            if let Err(why) = process::check_runnable(&script.command, script.user.as_deref()) {
                 println!("warning: track_script.{name} counts as failed: {why}");
             }
             // Left from the time when this host was one.
@@ -60,5 +60,5 @@ pub(super) fn show(file: &Path, id: Option<&str>) -> Result<Exit, Failure> {
 /// Why the script of a check cannot be run.
 fn unable(probe: &Probe) -> Option<String> {
     let Probe::Script { command, user, .. } = probe else { return None };
-    script::check_runnable(command, user.as_deref()).err()
+    process::check_runnable(command, user.as_deref()).err().map(|error| error.to_string())
 }

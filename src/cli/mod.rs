@@ -199,7 +199,7 @@ enum ServiceTask {
         #[command(flatten)]
         which: ServerArgs,
         /// 0 gets no new connections.
-        #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(crate::ipvs::MAX_WEIGHT)))]
+        #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(crate::model::ipvs::MAX_WEIGHT)))]
         weight: u32,
     },
     /// Give a server no new connections; those it has may end, for as long as the service's `drain` allows.

@@ -4,7 +4,7 @@ use super::client::Client;
 use super::status::{table, yes};
 use super::{Exit, Failure};
 use crate::health::{ObservationStatus, ServerStatus, ServiceStatus};
-use crate::ipvs::{Connections, Traffic};
+use crate::model::ipvs::{Connections, Traffic};
 
 /// Prints every service in a line.
 pub(super) fn list(client: &Client, json: bool) -> Result<Exit, Failure> {

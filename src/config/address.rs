@@ -4,7 +4,7 @@
 use super::diagnostic::{Diagnostic, Spanned, ParseContext};
 use super::group;
 use super::route;
-use crate::kernel::address::{FLAGS, Label, AddressAttributes};
+use crate::model::address::{FLAGS, Label, AddressAttributes};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -15,7 +15,7 @@ use super::service;
 use super::sync;
 use super::timing;
 use super::track::{self, TrackScript, Things};
-use crate::kernel::routing::Routing;
+use crate::model::route::Routing;
 use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::hmac;
 use crate::vrrp::unicast::{Peer, Unicast};

@@ -13,7 +13,7 @@ use super::ipvs::{IpvsConfig, IpvsSyncConfig};
 use super::service::RealServerConfig;
 use super::track::{UpDownDelays, TrackScript};
 use super::{Kind, ServiceConfig, forwarding, group, keepalived, kind, notify, service, unreadable};
-use crate::ipvs::{Forwarding, Granularity, ServiceKey};
+use crate::model::ipvs::{Forwarding, Granularity, ServiceKey};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;

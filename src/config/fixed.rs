@@ -6,8 +6,8 @@ use super::diagnostic::{Diagnostic, Spanned, ParseContext};
 use super::group;
 use super::reader::{Section, Value};
 use super::route;
-use crate::kernel::address::Vip;
-use crate::kernel::routing::Routing;
+use crate::model::address::Vip;
+use crate::model::route::Routing;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 

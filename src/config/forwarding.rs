@@ -2,7 +2,7 @@
 
 use super::diagnostic::{Diagnostic, ParseContext};
 use super::reader::{Section, Value};
-use crate::ipvs::{Checksum, Forwarding, Tunnel};
+use crate::model::ipvs::{Checksum, Forwarding, Tunnel};
 
 const WORDS: [(&str, Forwarding); 3] =
     [("nat", Forwarding::Nat), ("direct", Forwarding::Direct), ("tunnel", Forwarding::Tunnel(Tunnel::Ipip))];

@@ -3,8 +3,9 @@
 use super::diagnostic::{Diagnostic, Spanned, ParseContext};
 use super::group::is_interface_name;
 use super::reader::Value;
-use crate::kernel::routing::{RouteAction, NextHop, MAIN_TABLE, METRICS, PREFERENCES, Prefix, Realms, Route, Routing, Rule};
+use crate::model::route::{RouteAction, NextHop, MAIN_TABLE, METRICS, PREFERENCES, Realms, Route, Routing, Rule};
 use hamesh_raft::command::Family;
+use ipnet::IpNet;
 use std::net::IpAddr;
 use std::slice::Iter;
 use std::str::FromStr;
@@ -145,7 +146,7 @@ pub(super) fn route(words: &[Spanned<String>], log: &ParseContext) -> Option<Rou
     let routers = [route.via, route.source].into_iter().chain(route.hops.iter().map(|hop| hop.via)).flatten();
     let of = routers.clone().next().map_or(if six { Family::V6 } else { Family::V4 }, Family::of);
     route.to = prefix(to, of, log)?;
-    let family = Family::of(route.to.address);
+    let family = Family::of(route.to.addr());
     let wrong = if let Some(other) = routers.into_iter().find(|other| Family::of(*other) != family) {
         format!("`{other}` is of another family than the route's destination")
     } else if family == Family::V6 && (route.realms.is_some() || route.hops.iter().any(|hop| hop.realms.is_some())) {
@@ -213,9 +214,9 @@ pub(super) fn rule(words: &[Spanned<String>], usual: Option<u32>, log: &ParseCon
             "inet" | "inet6" => {}
             "not" => rule.invert = true,
             "from" => {
-                rule.from = Some(prefix(next(word, &mut rest, log)?, family, log)?).filter(|from| from.length > 0);
+                rule.from = Some(prefix(next(word, &mut rest, log)?, family, log)?).filter(|from| from.prefix_len() > 0);
             }
-            "to" => rule.to = Some(prefix(next(word, &mut rest, log)?, family, log)?).filter(|to| to.length > 0),
+            "to" => rule.to = Some(prefix(next(word, &mut rest, log)?, family, log)?).filter(|to| to.prefix_len() > 0),
             "tos" | "dsfield" => rule.tos = tos_of(next(word, &mut rest, log)?, log)?,
             "fwmark" => rule.mark = Some(mark_of(word, next(word, &mut rest, log)?, log)?),
             "iif" | "dev" => rule.iif = Some(interface(next(word, &mut rest, log)?, log)?),
@@ -433,7 +434,7 @@ fn mark_of(keyword: &Spanned<String>, word: &Spanned<String>, log: &ParseContext
 }
 
 /// `10.0.0.0/8`, an address, `default` or `all`. Bits beyond the length have no meaning, and the kernel refuses them.
-fn prefix(word: &Spanned<String>, family: Family, log: &ParseContext) -> Option<Prefix> {
+fn prefix(word: &Spanned<String>, family: Family, log: &ParseContext) -> Option<IpNet> {
     match word.value.as_str() {
         "default" | "all" | "any" => return Some(everything(family)),
         DEFAULT6 => return Some(everything(Family::V6)),
@@ -443,25 +444,12 @@ fn prefix(word: &Spanned<String>, family: Family, log: &ParseContext) -> Option<
     let parsed = ip.parse::<IpAddr>().ok().and_then(|address| {
         let longest = if address.is_ipv4() { 32 } else { 128 };
         let length = length.map_or(Some(longest), |length| length.parse().ok())?;
-        (length <= longest).then(|| Prefix { address: masked(address, length), length })
+        IpNet::new(address, length).ok().map(|net| net.trunc())
     });
     parsed.or_else(|| wrong(word, "a network", log))
 }
 
-fn everything(family: Family) -> Prefix {
+fn everything(family: Family) -> IpNet {
     let address = if family == Family::V4 { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
-    Prefix { address, length: 0 }
-}
-
-fn masked(address: IpAddr, length: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(ip) => {
-            let mask = u32::MAX.checked_shl(32 - u32::from(length)).unwrap_or(0);
-            IpAddr::V4((ip.to_bits() & mask).into())
-        }
-        IpAddr::V6(ip) => {
-            let mask = u128::MAX.checked_shl(128 - u32::from(length)).unwrap_or(0);
-            IpAddr::V6((ip.to_bits() & mask).into())
-        }
-    }
+    IpNet::new_assert(address, 0)
 }

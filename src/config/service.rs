@@ -8,7 +8,7 @@ use super::diagnostic::{Diagnostic, Spanned, ParseContext, Span};
 use super::forwarding;
 use super::notify::{ScriptCommand, read_command};
 use super::reader::{Section, Value};
-use crate::ipvs::{Forwarding, Granularity, MAX_WEIGHT, Protocol, SCHEDULERS, SchedulerFlags, ServiceKey};
+use crate::model::ipvs::{Forwarding, Granularity, MAX_WEIGHT, Protocol, SCHEDULERS, SchedulerFlags, ServiceKey};
 use hamesh_raft::command::Family;
 pub(super) use rules::build;
 use std::collections::BTreeSet;

@@ -93,7 +93,7 @@ fn the_examples_in_deploy_are_right() {
         garp_group: None,
         track: Vec::new(),
         notify: crate::config::notify::InstanceNotify::default(),
-        routing: crate::kernel::routing::Routing::default(),
+        routing: crate::model::route::Routing::default(),
         sync_group: None,
         unfenced_after: None,
     };

@@ -10,7 +10,7 @@ use super::{CheckReport, CheckResult, WeightAdjustment};
 use crate::config::check::Probe;
 use crate::config::service::RealServerConfig;
 use crate::config::{HealthConfig, ServiceConfig};
-use crate::ipvs::{MAX_WEIGHT, Table};
+use crate::model::ipvs::{MAX_WEIGHT, Table};
 use crate::notify::ServiceChange;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::assignment::observers;

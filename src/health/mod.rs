@@ -4,7 +4,7 @@
 //! rendezvous hashing chooses, and by the holder of the VIP in any case ([`machine`]). Each says by gossip what it sees; what the
 //! others say decides where a director has not looked itself, and shows one that it is its own path that is bad.
 
-mod encoding;
+mod checker; mod encoding; pub mod probe; pub use checker::{HealthChecker, HealthHandles};
 mod machine;
 mod policy;
 mod verdict;
@@ -14,7 +14,7 @@ pub use hamesh_gossip::observation::WeightAdjustment;
 pub use machine::{Action, Event, HealthMonitor, HeldGroups, Overrides, DesiredServices};
 pub use watch::Target;
 
-use crate::ipvs::{Connections, ServiceStats, Traffic};
+use crate::model::ipvs::{Connections, ServiceStats, Traffic};
 use hamesh_gossip::observation::TargetState;
 use hamesh_raft::command::NodeId;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use crate::config::ServiceConfig;
 use crate::config::service::{self, RealServerConfig};
-use crate::ipvs;
+use crate::model::ipvs;
 use crate::notify::ServiceChange;
 use hamesh_gossip::observation::TargetState;
 use hamesh_raft::command::{Family, RealServerOverride};

@@ -1,11 +1,13 @@
-//! Interfaces: what they are, and when they change.
+//! Queries and monitors network interfaces, and manages the macvlan interfaces for virtual MAC addresses.
 
-use super::address::{self, Addresses, Interface, AddressAttributes, NO_PREFIX_ROUTE, Vip};
-use super::route::LocalRoutes;
-use super::{KernelError, answer, routing, sysctl};
-use futures_util::StreamExt;
-use futures_util::TryStreamExt;
-use hamesh_raft::command::Family;
+use super::address::{self, Addresses};
+use super::error::KernelError;
+use super::local_route::LocalRoutes;
+use super::netlink::{ROUTE_PROTOCOL, io_error};
+use super::sysctl;
+use crate::model::address::{Interface, Mac};
+use crate::model::link::Link;
+use futures_util::{StreamExt, TryStreamExt};
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::link::{
     InfoData, InfoMacVlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkXdp, MacVlanMode, XdpAttached,
@@ -15,77 +17,13 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::{Handle, LinkMacVlan, LinkUnspec, MulticastGroup, new_connection, new_multicast_connection};
 use std::fs;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
-/// An interface, as it was when asked for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Link {
-    /// Its index and name.
-    pub interface: Interface,
-    /// Its hardware address, if it is of the length that Ethernet has.
-    pub mac: Option<[u8; 6]>,
-    /// Whether it is up and has carrier.
-    pub up: bool,
-    /// The first of its IPv4 addresses that is not one of the VIPs.
-    pub primary_v4: Option<Ipv4Addr>,
-    /// The first of its link-local IPv6 addresses that is not one of the VIPs.
-    pub link_local_v6: Option<Ipv6Addr>,
-    /// All its addresses that are none of the VIPs.
-    pub own_addresses: Vec<IpAddr>,
-    /// The IPv6 networks of these, with their lengths.
-    pub ipv6_networks: Vec<(u128, u8)>,
-    /// Whether it forwards IPv6, so that it announces a router's addresses.
-    pub forwards_ipv6: bool,
-}
-
-impl Link {
-    /// One that is not there.
-    pub fn absent(name: &str) -> Self {
-        let interface = Interface { index: 0, name: name.to_owned() };
-        Self {
-            interface,
-            mac: None,
-            up: false,
-            primary_v4: None,
-            link_local_v6: None,
-            own_addresses: Vec::new(),
-            ipv6_networks: Vec::new(),
-            forwards_ipv6: false,
-        }
-    }
-
-    /// The source of adverts (RFC 9568 sections 5.1.1.1 and 5.1.2.1).
-    pub fn primary_address(&self, family: Family) -> Option<IpAddr> {
-        match family {
-            Family::V4 => self.primary_v4.map(IpAddr::V4),
-            Family::V6 => self.link_local_v6.map(IpAddr::V6),
-        }
-    }
-
-    /// `vip` as it is to be on this interface: without a route of its own to an IPv6 network that an address here has, too. Both would
-    /// have one, which ends with whichever ends first.
-    pub fn without_duplicate_route(&self, vip: Vip) -> Vip {
-        let shares = network(&vip).is_some_and(|network| self.ipv6_networks.contains(&network));
-        let flags = if shares { vip.attributes.flags | NO_PREFIX_ROUTE } else { vip.attributes.flags };
-        Vip { attributes: AddressAttributes { flags, ..vip.attributes }, ..vip }
-    }
-}
-
-/// The network of an IPv6 address, and its length.
-fn network(of: &Vip) -> Option<(u128, u8)> {
-    let IpAddr::V6(address) = of.address else { return None };
-    let mask = u128::MAX.checked_shl(128 - u32::from(of.prefix_len)).unwrap_or(0);
-    Some((address.to_bits() & mask, of.prefix_len))
-}
-
-/// Asks for interfaces.
+/// A netlink client for interfaces.
 #[derive(Clone, Debug)]
 pub struct Links(Handle);
 
-/// Opens a connection for [`Links`] and [`Addresses`], served by a task of the current tokio runtime.
-///
-/// # Errors
-/// The socket's.
+/// Opens a route netlink connection, driven by a task on the current tokio runtime.
 pub fn connect() -> io::Result<(Links, Addresses)> {
     let (connection, handle, _) = new_connection()?;
     tokio::spawn(connection);
@@ -93,77 +31,68 @@ pub fn connect() -> io::Result<(Links, Addresses)> {
 }
 
 impl Links {
-    /// The same connection, for routes.
+    /// Returns a client for local routes that shares this connection.
     pub fn local_routes(&self) -> LocalRoutes {
         LocalRoutes::new(self.0.clone())
     }
 
-    /// Makes `name`, a macvlan of `parent` with this MAC, if it is not there: a way in and out with a MAC of its own, which
-    /// gives itself a link-local address and no other. A new one is down, see [`Links::raise`]. One on another parent goes: that had another name once.
-    /// One with the MAC of another virtual router does, which had this name before.
-    /// So does a private one, as keepalived makes it: it keeps from its parent what others multicast from the same MAC, the MASTER's adverts.
+    /// Creates or reuses the macvlan `name` on `parent`. A new interface is down until [`Self::set_up`] is called.
+    ///
+    /// An existing VRRP macvlan is replaced if its parent, MAC address or mode differs. keepalived uses private mode,
+    /// which hides the MASTER's advertisements from the parent because they come from the same MAC address.
     ///
     /// # Errors
-    /// There is an interface of that name which is something else; the kernel could not be asked.
-    pub async fn ensure_macvlan(&self, name: &str, parent: &Interface, mac: [u8; 6]) -> Result<Interface, KernelError> {
+    /// An unrelated interface has this name, or a netlink or sysctl operation fails.
+    pub async fn ensure_macvlan(&self, name: &str, parent: &Interface, mac: Mac) -> Result<Interface, KernelError> {
         let failed = |source: io::Error| {
-            KernelError::new(format_args!("make the interface {name} for the virtual MAC on {}", parent.name), source)
+            KernelError::new(format_args!("create the virtual MAC interface {name} on {}", parent.name), source)
         };
-        let mut there = self.find(name).await.map_err(failed)?;
-        let [on_it, with_it] = [LinkAttribute::Link(parent.index), LinkAttribute::Address(mac.to_vec())];
-        let has_mac = |there: &&LinkMessage| there.attributes.contains(&with_it) && macvlan_mode(there).is_some();
-        let is_it = |there: &LinkMessage| {
-            let is_shared = macvlan_mode(there) == Some(MacVlanMode::Bridge);
-            is_shared && there.attributes.contains(&on_it) && there.attributes.contains(&with_it)
+        let mut existing = self.find(name).await.map_err(failed)?;
+        let has_mac = |link: &LinkMessage| link.attributes.contains(&LinkAttribute::Address(mac.to_vec()));
+        let is_reusable = |link: &LinkMessage| {
+            let has_parent = link.attributes.contains(&LinkAttribute::Link(parent.index));
+            has_parent && has_mac(link) && macvlan_mode(link) == Some(MacVlanMode::Bridge)
         };
-        if there.as_ref().is_some_and(|there| is_of_a_virtual_router(there) && !is_it(there)) {
+        if existing.take_if(|link| is_vmac(link) && !is_reusable(link)).is_some() {
             self.remove(name).await?;
-            there = None;
         }
-        // Where the parent is in a VRF, so is what is on it: nothing else that has a controller takes a macvlan.
-        let on = self.find(&parent.name).await.map_err(failed)?;
-        let vrf = on.and_then(|on| on.attributes.into_iter().find(|of| matches!(of, LinkAttribute::Controller(_))));
-        if there.is_none() {
+        // The macvlan joins its parent's VRF. The controller must be a VRF: bridge and bond ports cannot have macvlans.
+        let parent_link = self.find(&parent.name).await.map_err(failed)?;
+        let is_controller = |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::Controller(_));
+        let vrf = parent_link.and_then(|link| link.attributes.into_iter().find(is_controller));
+        if existing.is_none() {
             let link = LinkMacVlan::new(name, parent.index, MacVlanMode::Bridge).address(mac.to_vec()).build();
-            self.0.link().add(link).execute().await.map_err(|error| failed(answer(error)))?;
+            self.0.link().add(link).execute().await.map_err(|error| failed(io_error(error)))?;
+            existing = self.find(name).await.map_err(failed)?;
         }
-        let message = match there {
-            Some(there) => there,
-            None => self.find(name).await.map_err(failed)?.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?,
-        };
-        if !has_mac(&&message) {
-            return Err(failed(io::Error::other("there is another interface of that name; give this one another")));
+        let message = existing.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
+        if !has_mac(&message) || macvlan_mode(&message).is_none() {
+            return Err(failed(io::Error::other("another interface has this name; configure a different one")));
         }
         if let Some(vrf) = vrf.filter(|vrf| !message.attributes.contains(vrf)) {
-            let into = LinkUnspec::new_with_index(message.header.index).append_extra_attribute(vrf).build();
-            self.0.link().change(into).execute().await.map_err(|error| failed(answer(error)))?;
+            let enslave = LinkUnspec::new_with_index(message.header.index).append_extra_attribute(vrf).build();
+            self.0.link().change(enslave).execute().await.map_err(|error| failed(io_error(error)))?;
         }
         sysctl::prepare_virtual_mac(&parent.name, name)?;
         sysctl::copy_forwarding(&parent.name, name)?;
         sysctl::restrict_arp_replies(&parent.name)?;
-        // What answers clients goes out there, and would teach them its MAC with the VIP.
+        // Replies leave through the parent, whose ARP requests would otherwise map the VIP to its own MAC address.
         sysctl::restrict_arp_source(&parent.name)?;
         Ok(Interface { index: message.header.index, name: name.to_owned() })
     }
 
     /// Brings an interface up.
-    ///
-    /// # Errors
-    /// The kernel's; it names the interface.
     pub async fn set_up(&self, interface: &Interface) -> Result<(), KernelError> {
         let up = LinkUnspec::new_with_index(interface.index).up().build();
-        let failed = |error| KernelError::new(format_args!("bring {} up", interface.name), answer(error));
+        let failed = |error| KernelError::new(format_args!("bring {} up", interface.name), io_error(error));
         self.0.link().change(up).execute().await.map_err(failed)
     }
 
-    /// Takes an interface away, and everything on it. One that is not there is away already.
-    ///
-    /// # Errors
-    /// The kernel's; it names the interface.
+    /// Deletes an interface with its addresses and routes. A missing interface is not an error.
     pub async fn remove(&self, name: &str) -> Result<(), KernelError> {
         let failed = |error| KernelError::new(format_args!("remove the interface {name}"), error);
-        let Some(there) = self.find(name).await.map_err(failed)? else { return Ok(()) };
-        match self.0.link().del(there.header.index).execute().await.map_err(answer) {
+        let Some(link) = self.find(name).await.map_err(failed)? else { return Ok(()) };
+        match self.0.link().del(link.header.index).execute().await.map_err(io_error) {
             Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(failed(error)),
             Ok(()) | Err(_) => Ok(()),
         }
@@ -185,7 +114,7 @@ impl Links {
             return Ok(true);
         }
         let filters = self.0.traffic_filter(link.header.index.cast_signed()).get().ingress().execute();
-        match filters.try_collect::<Vec<_>>().await.map_err(answer) {
+        match filters.try_collect::<Vec<_>>().await.map_err(io_error) {
             // The kernel has no tc.
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
             filters => Ok(!filters.map_err(failed)?.is_empty()),
@@ -198,17 +127,13 @@ impl Links {
 
     pub(super) async fn find(&self, name: &str) -> io::Result<Option<LinkMessage>> {
         let mut found = self.0.link().get().match_name(name.to_owned()).execute();
-        match found.try_next().await.map_err(answer) {
+        match found.try_next().await.map_err(io_error) {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
             result => result,
         }
     }
 
-    /// Looks an interface up by its name; nothing if it is not there. `vips` are not taken for its own address, wherever
-    /// they stand.
-    ///
-    /// # Errors
-    /// The kernel could not be asked: nothing is known of the interface then.
+    /// Returns the state of an interface, or `None` if it does not exist. `vips` do not count as its own addresses.
     pub async fn get(&self, name: &str, vips: &[IpAddr]) -> Result<Option<Link>, KernelError> {
         let failed = |source: io::Error| KernelError::new(format_args!("look up interface {name}"), source);
         let Some(message) = self.find(name).await.map_err(failed)? else { return Ok(None) };
@@ -217,72 +142,83 @@ impl Links {
         });
         let up = message.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp);
         let interface = Interface { index: message.header.index, name: name.to_owned() };
-        let present = match Addresses::new(self.0.clone()).list(&interface).await {
-            // It went in between.
+        let assigned = match Addresses::new(self.0.clone()).list(&interface).await {
+            // The interface was deleted between the two requests.
             Err(error) if error.errno() == Some(libc::ENODEV) => return Ok(None),
-            present => present?,
+            assigned => assigned?,
         };
-        let own = present.iter().filter(|present| !present.added_by_hamesh && present.usable).map(|present| present.vip);
+        let own = assigned
+            .iter()
+            .filter(|assigned| !assigned.added_by_hamesh && assigned.usable)
+            .map(|assigned| assigned.vip);
         let own = own.filter(|own| !vips.contains(&own.address));
-        let networks = own.clone().filter_map(|own| network(&own)).collect();
+        let networks = own.clone().filter(|own| own.address.is_ipv6()).map(|own| own.network()).collect();
         let own: Vec<IpAddr> = own.map(|own| own.address).collect();
-        let v4 = own.iter().find_map(|own| if let IpAddr::V4(own) = own { Some(*own) } else { None });
-        let v6 = own.iter().find_map(|own| match own {
+        let primary_v4 = own.iter().find_map(|own| if let IpAddr::V4(own) = own { Some(*own) } else { None });
+        let link_local_v6 = own.iter().find_map(|own| match own {
             IpAddr::V6(own) if own.is_unicast_link_local() => Some(*own),
             IpAddr::V4(_) | IpAddr::V6(_) => None,
         });
-        Ok(Some(Link { interface, mac, up, primary_v4: v4, link_local_v6: v6, own_addresses: own, ipv6_networks: networks, forwards_ipv6: forwards_ipv6(name) }))
+        let forwards_ipv6 = forwards_ipv6(name);
+        Ok(Some(Link {
+            interface,
+            mac,
+            up,
+            primary_v4,
+            link_local_v6,
+            own_addresses: own,
+            ipv6_networks: networks,
+            forwards_ipv6,
+        }))
     }
 }
 
-/// Whether it is a macvlan with the MAC of any virtual router (RFC 9568 section 7.3).
-fn is_of_a_virtual_router(there: &LinkMessage) -> bool {
+/// Whether `link` is a macvlan with a virtual router MAC address (RFC 9568 section 7.3).
+fn is_vmac(link: &LinkMessage) -> bool {
     let is_virtual = |mac: &[u8]| matches!(mac, [0, 0, 0x5e, 0, 1 | 2, _]);
-    let has_one = there.attributes.iter().any(|of| matches!(of, LinkAttribute::Address(mac) if is_virtual(mac)));
-    has_one && macvlan_mode(there).is_some()
+    macvlan_mode(link).is_some()
+        && link.attributes.iter().any(|attribute| matches!(attribute, LinkAttribute::Address(mac) if is_virtual(mac)))
 }
 
-/// How a macvlan and its parent share what comes; `None` for any other interface.
-fn macvlan_mode(of: &LinkMessage) -> Option<MacVlanMode> {
-    let infos =
-        of.attributes.iter().find_map(|of| if let LinkAttribute::LinkInfo(of) = of { Some(of) } else { None })?;
-    let data =
-        infos.iter().find_map(|of| if let LinkInfo::Data(InfoData::MacVlan(of)) = of { Some(of) } else { None })?;
-    data.iter().find_map(|of| if let InfoMacVlan::Mode(mode) = of { Some(*mode) } else { None })
+/// Returns `None` if `link` is not a macvlan.
+fn macvlan_mode(link: &LinkMessage) -> Option<MacVlanMode> {
+    let infos = link
+        .attributes
+        .iter()
+        .find_map(|nla| if let LinkAttribute::LinkInfo(infos) = nla { Some(infos) } else { None })?;
+    let data = infos
+        .iter()
+        .find_map(|nla| if let LinkInfo::Data(InfoData::MacVlan(data)) = nla { Some(data) } else { None })?;
+    data.iter().find_map(|nla| if let InfoMacVlan::Mode(mode) = nla { Some(*mode) } else { None })
 }
 
-/// A kernel without IPv6 forwards none.
 fn forwards_ipv6(interface: &str) -> bool {
     let setting = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{interface}/forwarding"));
     setting.is_ok_and(|text| text.trim() != "0")
 }
 
-/// What has changed. It says where to look again, not what is to be seen there.
+/// A change notification. It carries no state, so the receiver must query the kernel again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkChange {
-    /// The interface with this index came or changed.
+    /// The interface with this index was created or modified.
     Link(u32),
-    /// The interface with this index went. It may be back with the same one.
+    /// The interface with this index was deleted. The index may be reused.
     Removed(u32),
-    /// An address of the interface with this index came or went. That hamesh added or refreshed one is not told, from Linux
-    /// 5.18 on.
+    /// The interface with this index gained or lost an address. Since Linux 5.18, adding a VIP is not reported.
     Address(u32),
-    /// A route or a rule of hamesh's went.
+    /// A route or rule added by hamesh was deleted.
     RoutingRemoved,
-    /// The kernel had more to tell than there was room for: look at everything again.
+    /// The socket buffer overflowed, so anything may have changed.
     Overrun,
 }
 
-/// Tells of changes to interfaces and addresses, and of routes and rules that are lost.
+/// A subscription to netlink notifications about interfaces, addresses, routes and rules.
 pub struct LinkMonitor {
     messages: futures_util::stream::BoxStream<'static, NetlinkMessage<RouteNetlinkMessage>>,
 }
 
 impl LinkMonitor {
-    /// Starts to watch, by a task of the current tokio runtime.
-    ///
-    /// # Errors
-    /// The socket's.
+    /// Subscribes, using a task on the current tokio runtime.
     pub fn start() -> io::Result<Self> {
         use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Ipv6Rule, Link};
         let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule, Ipv6Rule];
@@ -291,11 +227,11 @@ impl LinkMonitor {
         Ok(Self { messages: messages.map(|(message, _)| message).boxed() })
     }
 
-    /// The next change, or nothing when the connection has ended.
+    /// Waits for the next change. Returns `None` if the connection has closed.
     pub async fn next(&mut self) -> Option<LinkChange> {
         loop {
             let change = match self.messages.next().await?.payload {
-                NetlinkPayload::InnerMessage(message) => change(&message),
+                NetlinkPayload::InnerMessage(message) => parse_change(&message),
                 NetlinkPayload::Overrun(_) => Some(LinkChange::Overrun),
                 NetlinkPayload::Done(_) | NetlinkPayload::Error(_) | NetlinkPayload::Noop | _ => None,
             };
@@ -306,11 +242,11 @@ impl LinkMonitor {
     }
 }
 
-fn change(message: &RouteNetlinkMessage) -> Option<LinkChange> {
+fn parse_change(message: &RouteNetlinkMessage) -> Option<LinkChange> {
     if let RouteNetlinkMessage::NewLink(link) = message {
         Some(LinkChange::Link(link.header.index))
     } else if let RouteNetlinkMessage::DelLink(link) = message {
-        // One that leaves a bridge says so in the bridge's family, and stays.
+        // A port that leaves a bridge is reported as deleted in AF_BRIDGE, but still exists.
         let gone = link.header.interface_family == AddressFamily::Unspec;
         Some(if gone { LinkChange::Removed(link.header.index) } else { LinkChange::Link(link.header.index) })
     } else if let RouteNetlinkMessage::NewAddress(address) = message {
@@ -318,9 +254,9 @@ fn change(message: &RouteNetlinkMessage) -> Option<LinkChange> {
     } else if let RouteNetlinkMessage::DelAddress(address) = message {
         Some(LinkChange::Address(address.header.index))
     } else if let RouteNetlinkMessage::DelRoute(route) = message {
-        (route.header.protocol == routing::PROTOCOL).then_some(LinkChange::RoutingRemoved)
+        (route.header.protocol == ROUTE_PROTOCOL).then_some(LinkChange::RoutingRemoved)
     } else if let RouteNetlinkMessage::DelRule(rule) = message {
-        rule.attributes.contains(&RuleAttribute::Protocol(routing::PROTOCOL)).then_some(LinkChange::RoutingRemoved)
+        rule.attributes.contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL)).then_some(LinkChange::RoutingRemoved)
     } else {
         None
     }

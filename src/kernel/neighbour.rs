@@ -1,7 +1,8 @@
 //! Reads the kernel's tables of other hosts: neighbours, bridge forwarding entries and gateways.
 
+use super::error::KernelError;
 use super::link::Links;
-use super::{KernelError, answer};
+use super::netlink::io_error;
 use futures_util::TryStreamExt;
 use hamesh_raft::command::Family;
 use netlink_packet_route::AddressFamily;
@@ -70,7 +71,7 @@ impl NeighbourTables {
     pub async fn read(links: &Links) -> Result<Self, KernelError> {
         let devices = links.handle().link().get().execute().map_ok(|link| (link.header.index, parse_device(&link)));
         let devices: BTreeMap<u32, Device> =
-            devices.try_collect().await.map_err(|error| KernelError::new("list interfaces", answer(error)))?;
+            devices.try_collect().await.map_err(|error| KernelError::new("list interfaces", io_error(error)))?;
         let neighbours = read_entries(links, AddressFamily::Unspec).await?;
         let has_guests = devices.values().any(|device| device.is_virtual_port && device.bridge.is_some());
         let forwarding = if has_guests { read_entries(links, AddressFamily::Bridge).await? } else { Vec::new() };
@@ -82,7 +83,7 @@ impl NeighbourTables {
 async fn read_entries(links: &Links, family: AddressFamily) -> Result<Vec<NeighbourEntry>, KernelError> {
     let messages = links.handle().neighbours().get().set_address_family(family).execute();
     let entries = messages.try_filter_map(|message| std::future::ready(Ok(parse_entry(&message))));
-    entries.try_collect().await.map_err(|error| KernelError::new("list neighbours", answer(error)))
+    entries.try_collect().await.map_err(|error| KernelError::new("list neighbours", io_error(error)))
 }
 
 fn parse_device(link: &LinkMessage) -> Device {

@@ -1,8 +1,8 @@
 //! Tests against the running kernel, each in its own network namespaces.
 
-use super::address::{Addresses, Interface, Label, AddressAttributes, AssignedAddress, Vip};
+use super::address::{Addresses, AssignedAddress}; use crate::model::address::{AddressAttributes, Interface, Label, Vip};
 use super::link::{LinkChange, Links, LinkMonitor, connect};
-use super::routing::{RouteAction, NextHop, MAIN_TABLE, METRICS, Prefix, Realms, Route, Routes, Routing, Rule};
+use super::routing::Routes; use crate::model::route::{MAIN_TABLE, METRICS, NextHop, Realms, Route, RouteAction, Routing, Rule};
 use super::sysctl::promote_secondaries;
 use crate::testing::{TIMEOUT, wait_until};
 use hamesh_raft::command::Family;
@@ -222,7 +222,7 @@ fn the_source_of_ipv6_adverts_is_a_proven_link_local_address_that_is_no_vip() {
         let (links, addresses, eth0) = eth0().await;
         ip("link set eth0 addrgenmode none");
         ip("addr flush dev eth0");
-        let own = |link: super::link::Link| link.link_local_v6.map(|own| own.to_string());
+        let own = |link: crate::model::link::Link| link.link_local_v6.map(|own| own.to_string());
         let router = Vip::new("fe80::51".parse().unwrap(), 64);
         addresses.set(&eth0, &[router], LONG_LIFETIME).await.unwrap();
         ip("addr add fe80::52/64 dev eth0 nodad");
@@ -413,9 +413,9 @@ fn a_link_is_up_while_it_has_carrier_and_its_address_is_no_vip() {
     });
 }
 
-fn prefix(text: &str) -> Prefix {
-    let (address, length) = text.split_once('/').unwrap();
-    Prefix { address: address.parse().unwrap(), length: length.parse().unwrap() }
+fn prefix(text: &str) -> ipnet::IpNet {
+
+text.parse().unwrap()
 }
 
 fn route(to: &str, via: Option<&str>, table: u32) -> Route {

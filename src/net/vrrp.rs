@@ -2,7 +2,7 @@
 
 use super::arrived::{PacketInfo, receive_v6};
 use super::sys;
-use crate::kernel::address::Interface;
+use crate::model::address::Interface;
 use crate::vrrp::{PROTOCOL, MULTICAST_V4, MULTICAST_V6, TTL};
 use hamesh_raft::command::Family;
 use nix::sys::socket::{setsockopt, sockopt};

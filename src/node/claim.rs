@@ -8,7 +8,7 @@ mod exchange;
 mod leftovers;
 
 use super::announce::{Announcer, Permit};
-use super::balance::{IpvsHandle, Order};
+use crate::lvs::Lvs;
 use super::cleanup::GATE_LEFT;
 use super::fault_injection::kill_point;
 use super::interfaces::{Interfaces, Sight};
@@ -18,7 +18,7 @@ use super::lease_tracker::LeaseTracker;
 use super::outbox::Outbox;
 use super::served::{self, Served};
 use crate::config::Config;
-use crate::kernel::address::{Interface, Vip};
+use crate::model::address::{Interface, Vip};
 use crate::net::arp::Mac;
 use crate::notify::leases::LeaseEvent;
 use hamesh_fencing::clock::LeaseInstant;
@@ -68,7 +68,7 @@ pub(crate) struct Hands {
     gate: Option<Gate>,
     /// keepalived puts addresses and services there, and takes them away: only the gate is ours.
     guard: bool,
-    balance: IpvsHandle,
+    balance: Lvs,
     interfaces: Interfaces,
     record: RecordFile,
     /// The length of a lease.
@@ -103,7 +103,7 @@ impl Hands {
     pub(crate) fn new(
         gate: Option<Gate>,
         guard: bool,
-        balance: IpvsHandle,
+        balance: Lvs,
         interfaces: Interfaces,
         devices: BTreeSet<String>,
         record: RecordFile,
@@ -144,7 +144,7 @@ impl Hands {
             return None;
         }
         let open = groups.iter().all(|served| self.holds(&served.definition));
-        let programmed = self.balance.activate(balanced);
+        let programmed = self.balance.enable(balanced);
         (!open).then_some(programmed)
     }
 
@@ -205,7 +205,7 @@ impl Hands {
                 self.leftovers.leave(served);
             }
             if served.balanced {
-                self.balance.order(Order::Withdraw(served.name.clone()));
+                self.balance.disable(served.name.clone());
             }
         }
         kill_point("release", 3);
@@ -350,10 +350,9 @@ impl Hands {
     /// What is behind a group, services or none, has changed while it may be held.
     pub(crate) fn balance(&self, served: &Served) {
         if !served.balanced {
-            self.balance.order(Order::Withdraw(served.name.clone()));
+            self.balance.disable(served.name.clone());
         } else if self.holds(&served.definition) {
-            let (nobody_waits, _) = tokio::sync::oneshot::channel();
-            self.balance.order(Order::Serve(served.name.clone(), nobody_waits));
+            drop(self.balance.enable(vec![served.name.clone()]));
         }
     }
 
@@ -361,7 +360,7 @@ impl Hands {
     pub(crate) fn shut(&mut self) -> Result<(), GateError> {
         self.lease_tracker.report(LeaseEvent::ReleasedAll);
         self.update_gate(Gate::close)?;
-        self.balance.order(Order::WithdrawAll(None));
+        self.balance.disable_all();
         self.held.clear();
         self.permit();
         Ok(())
@@ -422,7 +421,7 @@ impl Hands {
             tracing::info!("gate left closed because keepalived may be MASTER; `hamesh guard --off` removes it");
             return None;
         }
-        self.balance.withdraw_all().await;
+        self.balance.shut_down().await;
         self.leftovers.hurry();
         self.tidy();
         while self.leftovers.is_fresh() {

@@ -1,6 +1,6 @@
 //! Removes the gate, together with the kernel state that would serve a VIP without it.
 
-use super::balance;
+use crate::lvs;
 use crate::config;
 use crate::kernel::link;
 use anyhow::Context;
@@ -39,7 +39,7 @@ pub fn remove_gate(file: &Path) -> anyhow::Result<()> {
         let vips = Vec::from_iter(released.iter().copied());
         addresses.remove_everywhere(&vips).await?;
         if let Some(director) = &director {
-            balance::remove_stale_services(&director.data_dir)?;
+            lvs::remove_stale_services(&director.data_dir)?;
             for device in &devices {
                 links.remove(device).await?;
             }

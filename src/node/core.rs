@@ -1,6 +1,6 @@
 //! What every task of a running node shares, and the way of a command into the log.
 
-use super::balance::IpvsHandle;
+use crate::lvs::Lvs;
 use super::bfd::Board;
 use super::director::Silence;
 use super::host_check::Finding;
@@ -10,7 +10,7 @@ use super::ports::OverMesh;
 use super::requests::{Reply, Request};
 use crate::config::Config;
 use crate::config::profile::MAX_LEASE_TTL;
-use crate::health::HealthMonitor;
+use crate::health::HealthChecker;
 use crate::mesh::pki::authority::Authority;
 use crate::mesh::transport::MessageKind;
 use crate::mesh::pki::identity::Identity;
@@ -56,12 +56,12 @@ pub(crate) struct Core {
     pub(crate) lane: mpsc::Sender<LaneInput>,
     /// The lease thread takes this lock: clone the `Arc` and release it.
     pub(crate) lane_status: Arc<Mutex<Arc<LaneStatus>>>,
-    pub(crate) health: Mutex<HealthMonitor>,
+    pub(crate) health: std::sync::OnceLock<HealthChecker>,
     pub(crate) tracks: Mutex<Tracker>,
     pub(crate) bfd: Board,
     pub(crate) host_findings: watch::Sender<BTreeSet<Finding>>,
     pub(crate) notices: NotifyHandle,
-    pub(crate) balance: IpvsHandle,
+    pub(crate) balance: Lvs,
     /// The CA, once this node has its key.
     pub(crate) authority: Mutex<Option<Arc<Authority>>>,
 }

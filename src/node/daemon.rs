@@ -4,7 +4,7 @@
 //! the may-act record and the gate belong together, or the gate is shut and the addresses are removed.
 
 use super::address_change;
-use super::balance::{IpvsHandle, IpvsMode};
+use crate::lvs::{Lvs, IpvsMode};
 use super::beside;
 use super::certificate;
 use super::cleanup::{GATE_LEFT, remove_own_gate};
@@ -27,7 +27,7 @@ use super::service::Ear;
 use super::signals::{Ends, Signals, ignore_dump_requests};
 use crate::admin;
 use crate::config::{self, Config};
-use crate::health::HealthMonitor;
+use crate::health::{HealthChecker, HealthHandles};
 use crate::kernel::watchdog::Watchdog;
 use crate::mesh::pki::identity::{self, Identity};
 use crate::mesh::transport::LeaseEndpoint;
@@ -155,7 +155,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     let (parts_in, parts) = oneshot::channel();
     let (prepared_in, prepared) = oneshot::channel();
     let lane_config = config.clone();
-    let balance = IpvsHandle::new(ipvs);
+    let balance = Lvs::new(ipvs);
     if balance.is_disabled() {
         tracing::warn!("IPVS disabled by --no-ipvs");
     }
@@ -220,8 +220,6 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         silence: silence.clone(),
     };
     let authority = Mutex::new(identity.authority.clone());
-    let mut health = HealthMonitor::new(started, me, config.health, &config.services);
-    health.resume(&balance.take_left());
     let notices = NotifyHandle::start(&config, lease_tracker)?;
     let tracks = Tracker::new(started, &config.instances, &config.scripts);
     let bfd = super::bfd::start(&config)?;
@@ -240,7 +238,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         grantor,
         lane: lane_in,
         lane_status,
-        health: Mutex::new(health),
+        health: std::sync::OnceLock::new(),
         tracks: Mutex::new(tracks),
         bfd,
         host_findings: watch::Sender::default(),
@@ -268,7 +266,18 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     tokio::spawn(errands::tell_neighbours(core.clone()));
     let (mut checks, mut still) = (None, None);
     if director {
-        checks = Some(super::health::start(core.clone())?);
+        let lane = core.lane.clone();
+        let checker = HealthChecker::start(HealthHandles {
+            node: me,
+            config: core.current.subscribe(),
+            view: core.raft.view(),
+            gossip: core.gossip.clone(),
+            bfd: core.bfd.clone(),
+            lvs: core.balance.clone(),
+            notifications: core.notices.clone(),
+            on_path_degraded: Box::new(move |group, degraded| drop(lane.try_send(LaneInput::Short(group, degraded)))),
+        })?;
+        checks = Some(core.health.get_or_init(|| checker));
         super::track::start(core.clone())?;
         super::host_check::start(core.current.subscribe(), core.host_findings.clone())?;
         still = Some(tokio::spawn(super::fixed::keep(core.config().statics.clone())));
@@ -450,7 +459,7 @@ async fn until_stopped(core: &Core, ends: &mut Ends) -> anyhow::Result<Stop> {
 /// The lane's thread: first what was left, then the lane.
 fn lane_thread(
     config: Arc<Config>,
-    balance: IpvsHandle,
+    balance: Lvs,
     prepared: oneshot::Sender<anyhow::Result<LeaseTracker>>,
     parts: oneshot::Receiver<LaneParts>,
 ) -> anyhow::Result<()> {

@@ -28,7 +28,7 @@ use super::memory::Memory;
 use super::reload::Fresh;
 use super::served::Served;
 use crate::config::Config;
-use crate::kernel::link::Link;
+use crate::model::link::Link;
 use crate::net::arp::Mac;
 use crate::notify::NotificationKind;
 use crate::track::TrackEffect;

@@ -4,8 +4,8 @@
 use super::announce::{Burst, Permit};
 use super::lans::Lans;
 use crate::config::InstanceConfig;
-use crate::kernel::address::{Interface, Vip};
-use crate::kernel::link::Link;
+use crate::model::address::{Interface, Vip};
+use crate::model::link::Link;
 use crate::net::neighbour::NeighbourSocket;
 use hamesh_raft::command::Family;
 use std::collections::BTreeSet;

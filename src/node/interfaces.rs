@@ -6,9 +6,12 @@
 
 use super::director::Occurred;
 use crate::config::track::UpDownDelays;
-use crate::kernel::address::{Addresses, Interface, Vip};
-use crate::kernel::link::{self, LinkChange, Link, Links, LinkMonitor};
-use crate::kernel::routing::{Routes, Routing};
+use crate::kernel::address::Addresses;
+use crate::model::address::{Interface, Vip};
+use crate::kernel::link::{self, LinkChange, Links, LinkMonitor};
+use crate::model::link::Link;
+use crate::kernel::routing::Routes;
+use crate::model::route::Routing;
 use crate::kernel::{KernelError, realtime};
 use crate::track::debounce::Debounce;
 use anyhow::Context;

@@ -1,13 +1,14 @@
 //! The LANs that a director speaks on: an interface and a family each, with sockets for adverts and for neighbours.
 
-use super::balance;
+use crate::lvs;
 use super::director::Occurred;
 use super::interfaces::Sight;
 use super::voice::{self, Outlet, make_devices};
 use crate::config::{Config, InstanceConfig};
 use crate::kernel::KernelError;
-use crate::kernel::address::Interface;
-use crate::kernel::link::{self, Link};
+use crate::model::address::Interface;
+use crate::kernel::link::{self};
+use crate::model::link::Link;
 use crate::kernel::sysctl::{restrict_arp_replies, restrict_arp_source, promote_secondaries};
 use crate::mesh::transport::lease_address;
 use crate::net::neighbour::{NeighbourMessage, NeighbourSocket};
@@ -80,7 +81,7 @@ pub(super) fn gate_devices(configs: &[&Config]) -> GateConfig {
     };
     let groups = configs.iter().flat_map(|config| config.instances.values());
     let interfaces: BTreeSet<String> = configs.iter().flat_map(|config| interfaces(config)).collect();
-    let marks = configs.iter().filter(|config| !config.node.guard).flat_map(|config| balance::scope(config).marks);
+    let marks = configs.iter().filter(|config| !config.node.guard).flat_map(|config| lvs::scope(config).marks);
     GateConfig {
         mesh_endpoints: configs.iter().flat_map(|config| [config.node.listen, lease_address(config.node.listen)]).collect(),
         service_marks: marks.map(|(mark, _)| mark.get()).collect(),

@@ -12,7 +12,6 @@
 
 mod address_change;
 mod announce;
-mod balance;
 mod beside;
 mod bfd;
 mod certificate;
@@ -26,7 +25,6 @@ mod errands;
 mod fault_injection;
 mod fixed;
 mod flight;
-mod health;
 mod host_check;
 mod interfaces;
 mod lan;
@@ -35,7 +33,7 @@ mod lans;
 mod lease_tracker;
 mod members;
 mod memory;
-mod notify;
+pub(crate) mod notify;
 mod once;
 mod outbox;
 mod pace;
@@ -56,7 +54,7 @@ mod track;
 mod voice;
 mod warnings;
 
-pub use balance::IpvsMode;
+pub use crate::lvs::IpvsMode;
 pub use cleanup::remove_gate;
 pub(crate) use core::Core;
 pub use daemon::{Ending, mark_founding, run};
@@ -69,7 +67,7 @@ pub use warnings::unforwarded;
 
 /// Loads the configuration of a director with the given cluster.toml.
 #[cfg(test)]
-fn configured(cluster: &str) -> crate::config::Config {
+pub(crate) fn configured(cluster: &str) -> crate::config::Config {
     let dir = tempfile::tempdir().unwrap();
     let node = "[node]\nname = \"lb1\"\nlisten = \"10.0.0.1:7112\"\ncluster = \"cluster.toml\"\n";
     std::fs::write(dir.path().join("hamesh.toml"), node).unwrap();

@@ -5,7 +5,7 @@ use crate::config::Config;
 use crate::config::notify::{ScriptCommand, FifoConfig, MailConfig, InstanceNotify, FifoTopic};
 use crate::notify::mail::{self, Message};
 use crate::notify::{Action, ServiceChange, Event, Notification, Notifier, Subject, Queue, Run, TOKEN_VARIABLE, NotificationKind, fifo};
-use crate::probe::script::{self, RunningCommand};
+use crate::kernel::process::{self, RunningCommand};
 use hamesh_raft::command::GroupName;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,13 +44,14 @@ pub(crate) fn open(config: &Config) -> std::io::Result<Fifos> {
 
 fn open_one(fifo: &FifoConfig) -> std::io::Result<(Option<FifoTopic>, fifo::Fifo)> {
     let reader = fifo.script.as_ref().and_then(|script| script.user.as_deref());
-    let owner = fifo.user.as_deref().or(reader).map(script::find_user).transpose().map_err(std::io::Error::other)?;
+    let owner = fifo.user.as_deref().or(reader).map(process::find_user).transpose().map_err(std::io::Error::other)?;
     Ok((fifo.topic, fifo::Fifo::open(&fifo.path, owner.map(|(user, _)| user.as_raw()))?))
 }
 
 /// The way to the thread.
 #[derive(Debug)]
-pub(crate) struct NotifyHandle(mpsc::Sender<Told>);
+#[derive(Clone)]
+pub struct NotifyHandle(mpsc::Sender<Told>);
 
 impl NotifyHandle {
     /// Starts the thread. A FIFO that cannot be made keeps no VIP from being served.
@@ -219,7 +220,7 @@ impl Hand {
 
     /// They have a moment for what was written last.
     async fn stop_readers(&mut self) {
-        script::terminate_all(std::mem::take(&mut self.readers), HURRY).await;
+        process::terminate_all(std::mem::take(&mut self.readers), HURRY).await;
     }
 
     async fn perform(&mut self, actions: Vec<Action>) {
@@ -292,8 +293,8 @@ async fn run_for(queue: Queue, run: Run, leases: LeaseTracker, mut hurry: watch:
     };
     let script = async {
         let permitted = || leases.permits(lease.as_ref());
-        match script::start_if(words, user.as_deref(), &variables, Duration::MAX, permitted).await? {
-            Some(running) => running.wait(Duration::MAX).await.map(Some),
+        match process::start_if(words, user.as_deref(), &variables, Duration::MAX, permitted).await.map_err(|error| error.to_string())? {
+            Some(running) => running.wait(Duration::MAX).await.map(Some).map_err(|error| error.to_string()),
             None => Ok(None),
         }
     };
@@ -313,10 +314,10 @@ async fn run_for(queue: Queue, run: Run, leases: LeaseTracker, mut hurry: watch:
 async fn start_reader(fifo: &FifoConfig, patience: Duration) -> Option<RunningCommand> {
     let ScriptCommand { argv: words, user } = fifo.script.as_ref()?;
     let words: Vec<String> = words.iter().cloned().chain([fifo.path.display().to_string()]).collect();
-    match script::start(&words, user.as_deref(), &[], patience).await {
+    match process::start(&words, user.as_deref(), &[], patience).await {
         Ok(running) => Some(running),
         Err(why) => {
-            tracing::error!(command = ?words, why, "nobody reads the FIFO");
+            tracing::error!(command = ?words, %why, "nobody reads the FIFO");
             None
         }
     }

@@ -3,7 +3,7 @@
 use super::restart;
 use crate::config::Config;
 use crate::config::notify::LifecycleScript;
-use crate::probe::script;
+use crate::kernel::process;
 use hamesh_fencing::record::RecordFile;
 
 /// Whether a run begins anew: one that goes on with what another had is not to wait, for a lease does not.
@@ -16,10 +16,10 @@ pub(super) fn begins(config: &Config) -> bool {
 pub(super) async fn run(what: &str, once: Option<&LifecycleScript>) {
     let Some(LifecycleScript { command, timeout }) = once else { return };
     tracing::info!(what, command = command.argv.join(" "), "running");
-    let failed = match script::status(&command.argv, command.user.as_deref(), *timeout).await {
+    let failed = match process::status(&command.argv, command.user.as_deref(), *timeout).await {
         Ok(status) if status.success() => return,
         Ok(status) => status.to_string(),
-        Err(why) => why,
+        Err(why) => why.to_string(),
     };
     tracing::error!(what, "failed: {failed}");
 }

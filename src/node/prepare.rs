@@ -4,7 +4,7 @@
 //! recorded groups are still the configured ones. Otherwise the gate is shut first, then the addresses go, and the next `Open` supersedes
 //! its session at once, because it names the gate that was found and shut.
 
-use super::balance::IpvsHandle;
+use crate::lvs::Lvs;
 use super::claim::Hands;
 use super::director::{Director, Occurred, Silence, Site};
 use super::fault_injection;
@@ -16,7 +16,8 @@ use super::restart;
 use super::served::Served;
 use super::voice::{make_devices, outlet};
 use crate::config::{Config, InstanceConfig};
-use crate::kernel::address::{Addresses, Interface, Vip};
+use crate::kernel::address::Addresses;
+use crate::model::address::{Interface, Vip};
 use crate::kernel::link::{self, Links};
 use crate::kernel::routing::Routes;
 use crate::mesh::pki::authority::random;
@@ -50,7 +51,7 @@ pub(super) struct Prepared {
 impl Prepared {
     /// # Errors
     /// What is wrong with the gate, an interface, or the record.
-    pub(super) async fn new(config: Arc<Config>, balance: IpvsHandle) -> anyhow::Result<Self> {
+    pub(super) async fn new(config: Arc<Config>, balance: Lvs) -> anyhow::Result<Self> {
         let definitions = config.definitions();
         let all: Vec<IpAddr> = lans::vips(&config).into_iter().collect();
         let directory = config.admin.socket.parent().context("the admin socket is in no directory")?;
@@ -93,7 +94,7 @@ impl Prepared {
             record_file.write(None).context("cannot remove the may-act record")?;
         }
         let pairs = resumed.iter().flat_map(|record| &record.grants);
-        balance.begin(&config, pairs.flat_map(|(lease, _)| config.instances_of(lease)).collect())?;
+        balance.start(&config, pairs.flat_map(|(lease, _)| config.instances_of(lease)).collect())?;
         let keeps = |name: &str| {
             let lease = config.group_of(name);
             resumed.iter().flat_map(|record| &record.grants).any(|(kept, _)| kept == lease)

@@ -3,7 +3,6 @@
 //! What is new is looked up and opened first, on the lane's thread but not in its way; then the director takes all of it over
 //! in one go. So whatever is wrong, in a file or on the machine, changes nothing.
 
-use super::balance::{self, Order};
 use super::core::{Core, lock};
 use super::director::Occurred;
 use super::lane::LaneInput;
@@ -79,12 +78,12 @@ async fn changed(core: &Core) -> Result<String, String> {
     if running.node.role == Role::Director {
         // The last of what may be refused, for it removes what an earlier run has left in IPVS.
         let (balance, config) = (core.balance.clone(), fresh.clone());
-        let begun = tokio::task::spawn_blocking(move || balance.begin(&config, BTreeSet::new())).await;
+        let begun = tokio::task::spawn_blocking(move || balance.start(&config, BTreeSet::new())).await;
         begun.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))?;
     }
     if !made.is_empty() {
         // The next run knows nothing of a synchronization that it is not to have.
-        core.balance.order(Order::Beside(fresh.ipvs.clone()));
+        core.balance.configure(&fresh);
         core.restart.notify_one();
         return Ok(format!("restarting in place, for {}", made.join(", ")));
     }
@@ -95,19 +94,13 @@ async fn changed(core: &Core) -> Result<String, String> {
         let served = answered.await.unwrap_or_else(|_| Err("the lane has ended".to_owned()));
         if served.is_err() {
             // Its thread may just have begun, with what is not to be ours.
-            core.balance.order(Order::Own(balance::scope(&running)));
+            core.balance.configure(&running);
         }
         served?;
     }
     // Not before the director: what is given up is told as it was wished before.
     core.notices.reload(&fresh, fifos).await;
-    let (old, new) = (balance::scope(&running), balance::scope(&fresh));
-    if old != new {
-        core.balance.order(Order::Own(new));
-    }
-    if running.ipvs != fresh.ipvs {
-        core.balance.order(Order::Beside(fresh.ipvs.clone()));
-    }
+    core.balance.configure(&fresh);
     let mut done = differences("vip", &running.instances, &fresh.instances);
     done.extend(differences("sync", &running.sync_groups, &fresh.sync_groups));
     done.extend(differences("service", &running.services, &fresh.services));

@@ -222,13 +222,7 @@ impl Core {
 
     fn services(&self, state: &State) -> Vec<ServiceStatus> {
         let names = state.members.iter().map(|(node, member)| (*node, member.name.clone())).collect();
-        let mut services = lock(&self.health).status(&names);
-        let (counts, config) = (self.balance.status().stats, self.config());
-        for service in &mut services {
-            let found = config.services.get(&service.name).into_iter().flat_map(|service| &service.listen);
-            found.filter_map(|key| counts.get(key)).for_each(|count| service.add_stats(count));
-        }
-        services
+        self.health.get().map(|health| health.status(&names)).unwrap_or_default()
     }
 
     fn vip(

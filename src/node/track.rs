@@ -6,7 +6,8 @@ use super::interfaces::turning;
 use super::lane::LaneInput;
 use crate::bfd::SessionStatus;
 use crate::kernel::link::{self, LinkMonitor};
-use crate::probe::{local, script};
+use crate::health::probe::local;
+use crate::kernel::process;
 use crate::track::debounce::Debounce;
 use crate::track::{self, Action, Event};
 use hamesh_fencing::clock::LeaseInstant;
@@ -50,7 +51,7 @@ async fn run(core: Arc<Core>) {
             match action {
                 Action::Run(name, script) => {
                     let ran = name.clone();
-                    let run = looks.spawn(async move { Event::Ran(ran, script::run(&script).await) });
+                    let run = looks.spawn(async move { Event::Ran(ran, process::run(&script).await.map_err(|error| error.to_string())) });
                     // That of another script by this name, before a reload, says nothing of this one.
                     if let Some(before) = runs.insert(name, run) {
                         before.abort();

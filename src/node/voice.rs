@@ -3,8 +3,9 @@
 
 use super::lans::Lans;
 use crate::config::{Config, Macvlan, InstanceConfig};
-use crate::kernel::address::Interface;
-use crate::kernel::link::{Link, Links};
+use crate::model::address::Interface;
+use crate::kernel::link::Links;
+use crate::model::link::Link;
 use crate::net::arp::Mac;
 use crate::net::neighbour::NeighbourSocket;
 use crate::net::vrrp::{Encapsulation, VrrpSocket};

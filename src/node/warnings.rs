@@ -8,7 +8,7 @@ use super::lane::{GateStatus, InterfaceStatus, LaneStatus};
 use super::reload::WISH;
 use crate::config::Config;
 use crate::config::service::RealServerConfig;
-use crate::ipvs::Forwarding;
+use crate::model::ipvs::Forwarding;
 use crate::kernel::sysctl;
 use crate::mesh::wall_now;
 use crate::net::neighbour::format_mac;

@@ -1,7 +1,7 @@
 //! A short mail by SMTP (RFC 5321), as keepalived writes it: no encryption, no login, for the mail server of the house.
 
 use crate::config::notify::MailConfig;
-use crate::probe::smtp::expect;
+use crate::health::probe::smtp::expect;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;

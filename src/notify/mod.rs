@@ -7,6 +7,7 @@
 pub mod fifo;
 pub mod leases;
 pub mod mail;
+pub use crate::node::notify::NotifyHandle;
 
 use crate::config::notify::{ScriptCommand, FifoConfig, MailConfig, NotifyConfig, InstanceNotify, NotifyTrigger, FifoTopic};
 use leases::RequiredLease;

@@ -35,7 +35,7 @@ fn group(priority: u8, track: Vec<Track>) -> BTreeMap<GroupName, InstanceConfig>
         garp_group: None,
         track,
         notify: crate::config::notify::InstanceNotify::default(),
-        routing: crate::kernel::routing::Routing::default(),
+        routing: crate::model::route::Routing::default(),
         sync_group: None,
         unfenced_after: None,
     };

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use hamesh::config::check::{Check, HttpProbe, HttpVersion, Probe, ConnectOptions};
 use hamesh::config::service::{HealthConfig, RealServerConfig, ServiceConfig};
 use hamesh::health::{Action, Event, HealthMonitor, CheckResult};
-use hamesh::ipvs::{Forwarding, Protocol, SchedulerFlags, ServiceKey};
+use hamesh::model::ipvs::{Forwarding, Protocol, SchedulerFlags, ServiceKey};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::NodeId;
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -110,7 +110,7 @@ async fn measure(rate: u32, probe: Probe, seconds: u64) -> Measurement {
     loop {
         for action in health.handle(LeaseInstant::now(), event) {
             if let Action::RunCheck(id, target) = action {
-                probes.spawn(async move { (id, hamesh::probe::run(target.address, &target.check).await) });
+                probes.spawn(async move { (id, hamesh::health::probe::run(target.address, &target.check).await) });
             }
         }
         let now = Instant::now();

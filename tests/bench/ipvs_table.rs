@@ -3,7 +3,7 @@
 
 use crate::single_node::{self, EXIT_TIMEOUT, STEP_TIMEOUT};
 use anyhow::{Context, Result, ensure};
-use hamesh::ipvs::{Endpoint, Forwarding, Protocol, Scope, Server, Service, ServiceKey, Settings, Table};
+use hamesh::model::ipvs::{Endpoint, Forwarding, Protocol, Scope, Server, Service, ServiceKey, Settings, Table};
 use hamesh::kernel::ipvs::Ipvs;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::legacy;

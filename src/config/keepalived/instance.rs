@@ -8,7 +8,7 @@ use super::syntax::{Statement, Word};
 use super::{Globals, argument, block, check_leaf, checksum, flag, keywords, located, number, unknown, version};
 use super::{authentication, duration, notify, routing, timing, track, unicast};
 use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext, Span};
-use crate::kernel::routing::Routing;
+use crate::model::route::Routing;
 use crate::vrrp::advert::MAX_ADDRESSES;
 use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};

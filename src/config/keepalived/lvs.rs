@@ -10,7 +10,7 @@ use super::{argument, block, check_leaf, flag, unknown};
 use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext, Span, closest_match};
 use crate::config::duration;
 use crate::config::{group, sync};
-use crate::ipvs::{Checksum, Forwarding, MAX_WEIGHT, Protocol, SCHEDULERS, SchedulerFlags, Tunnel};
+use crate::model::ipvs::{Checksum, Forwarding, MAX_WEIGHT, Protocol, SCHEDULERS, SchedulerFlags, Tunnel};
 use hamesh_raft::command::Family;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;

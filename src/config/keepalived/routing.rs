@@ -6,7 +6,7 @@ use super::syntax::Statement;
 use super::track_group::{self, Member};
 use super::{Globals, block, located};
 use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext};
-use crate::kernel::routing::{Routing, Rule};
+use crate::model::route::{Routing, Rule};
 use std::cell::Cell;
 
 /// Priorities of rules that have none, of IPv4 and of IPv6: each gets one less than the one before. keepalived's.

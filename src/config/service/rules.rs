@@ -5,7 +5,7 @@ use crate::config::check::{Check, Probe};
 use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext, Span, closest_match};
 use crate::config::group;
 use crate::config::notify::{NotifyConfig, mailed_to_nobody};
-use crate::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
+use crate::model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

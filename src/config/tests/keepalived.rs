@@ -6,7 +6,7 @@ mod tracking;
 
 use super::*;
 use crate::config::address::AddressOptions;
-use crate::kernel::address::{Label, AddressAttributes};
+use crate::model::address::{Label, AddressAttributes};
 
 const NODE: &str = "[node]\nname = \"lb1\"\nlisten = \"10.0.0.11:7112\"\nkeepalived_config = \"k.conf\"\n";
 
@@ -103,7 +103,7 @@ vrrp_instance VI_2 {
         garp_group: None,
         track: Vec::new(),
         notify: crate::config::notify::InstanceNotify::default(),
-        routing: crate::kernel::routing::Routing::default(),
+        routing: crate::model::route::Routing::default(),
         sync_group: None,
         unfenced_after: None,
     };

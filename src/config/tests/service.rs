@@ -153,7 +153,7 @@ fn a_virtual_server_may_say_the_weight_of_its_servers() {
 fn marked_packets_may_be_balanced_one_by_one() {
     let (services, warnings) = mended("virtual_server fwmark 7 {\n ops\n real_server 10.1.0.1 { }\n }\n");
     let service = &services["fwmark 7"];
-    assert_eq!((service.one_packet, service.protocol), (true, crate::ipvs::Protocol::Udp));
+    assert_eq!((service.one_packet, service.protocol), (true, crate::model::ipvs::Protocol::Udp));
     assert_eq!(warnings, Vec::<String>::new());
 }
 
@@ -230,7 +230,7 @@ fn connections_are_told_with_the_number_of_the_instance_that_tells() {
 
 #[test]
 fn marks_of_cluster_toml_may_be_several_and_of_a_family() {
-    use crate::ipvs::ServiceKey;
+    use crate::model::ipvs::ServiceKey;
     let service = |mark: &str| {
         format!(
             "[service.s]\nvip = \"web\"\nmark = {mark}\nforwarding = \"tunnel\"\nserver = [{{ address = \"10.0.0.1:80\" }}]\n"

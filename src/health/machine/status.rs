@@ -5,7 +5,7 @@ use crate::config::service::RealServerConfig;
 use crate::health::policy::ServicePolicy;
 use crate::health::watch::CheckState;
 use crate::health::{NodeNames, ObservationStatus, ServerStatus, ServiceStatus, word};
-use crate::ipvs::{self, ServiceKey};
+use crate::model::ipvs::{self, ServiceKey};
 use hamesh_gossip::observation::{TargetState, TargetId, ObservedWeight};
 use hamesh_raft::command::{NodeId, RealServerOverride};
 use std::collections::BTreeMap;
@@ -23,13 +23,13 @@ type Reasons<'a> = BTreeMap<NodeId, BTreeMap<TargetId, &'a str>>;
 
 impl HealthMonitor {
     /// For people.
-    pub fn status(&self, names: &NodeNames) -> Vec<ServiceStatus> {
+    pub fn status(&self, names: &NodeNames, stats: &ipvs::TableStats) -> Vec<ServiceStatus> {
         let reasons = self.reasons();
         let service = |(name, Served { service, policy, targets }): (&String, &Served)| {
             let key = service.listen.first();
             let table = key.and_then(|key| self.wanted.as_ref()?.get(&service.vip)?.get(key));
             let servers = service.servers.iter().zip(targets);
-            ServiceStatus {
+            let mut status = ServiceStatus {
                 name: name.clone(),
                 vip: service.vip.clone(),
                 listen: service.listen.iter().map(entrance).collect::<Vec<_>>().join(", "),
@@ -41,7 +41,7 @@ impl HealthMonitor {
                 servers: servers
                     .map(|(server, ids)| self.server(name, policy, server, ids, table, names, &reasons))
                     .collect(),
-            }
+            }; service.listen.iter().filter_map(|key| stats.get(key)).for_each(|stats| status.add_stats(stats)); status
         };
         self.services.iter().map(service).collect()
     }

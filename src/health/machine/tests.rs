@@ -3,7 +3,7 @@
 use super::*;
 use crate::config::check::{Check, SlowPolicy, ConnectOptions};
 use crate::health::{NodeNames, ObservationStatus, ServerStatus};
-use crate::ipvs::{Forwarding, Protocol, SchedulerFlags, ServiceKey};
+use crate::model::ipvs::{Forwarding, Protocol, SchedulerFlags, ServiceKey};
 
 const STEP: Duration = Duration::from_millis(50);
 
@@ -150,7 +150,7 @@ impl Mesh {
     /// What a director shows of a server, the first being 1.
     fn shows(&self, node: u64, server: usize) -> ServerStatus {
         let names = (1..=9).map(|id| (NodeId(id), format!("lb{id}"))).collect();
-        self.minds[&NodeId(node)].status(&names)[0].servers[server - 1].clone()
+        self.minds[&NodeId(node)].status(&names, &BTreeMap::new())[0].servers[server - 1].clone()
     }
 }
 
@@ -401,7 +401,7 @@ fn an_order_holds_everywhere_and_its_time_runs_out_by_itself() {
     assert_eq!(mesh.weight(1, 2), Some(0));
     mesh.pass(2 * SECOND, |_, _| true);
     assert_eq!(mesh.weight(1, 2), None, "its connections had their time");
-    let status = mesh.minds[&NodeId(1)].status(&NodeNames::new());
+    let status = mesh.minds[&NodeId(1)].status(&NodeNames::new(), &BTreeMap::new());
     assert_eq!(status[0].servers[1].admin_override.as_deref(), Some("drained by order"));
     mesh.event(NodeId(1), Event::Overrides(Overrides::new()), &|_, _| true);
     assert_eq!(mesh.weight(1, 2), Some(1));
@@ -477,7 +477,7 @@ fn status_says_who_sees_what_and_why() {
     let mut mesh = Mesh::new(3, 2, 0);
     mesh.pass(6 * SECOND, |node, server| node != NodeId(1) || server != 2);
     let names = [(NodeId(1), "lb1".to_owned()), (NodeId(2), "lb2".to_owned())].into();
-    let status = mesh.minds[&NodeId(1)].status(&names);
+    let status = mesh.minds[&NodeId(1)].status(&names, &BTreeMap::new());
     let server = &status[0].servers[1];
     assert_eq!((server.state.as_str(), server.reason.as_deref()), ("down", Some("refused")));
     let seen = [("lb1", "down"), ("lb2", "up"), ("n3", "up")].map(|(node, seen)| (node.to_owned(), seen.to_owned()));
@@ -509,7 +509,7 @@ fn a_session_tells_without_being_asked() {
     assert_eq!(hear(&mut health, 0, Event::HeldGroups(BTreeSet::new())), 2, "nothing is known");
     hear(&mut health, 10, session("one", true));
     assert_eq!(hear(&mut health, 500, session("two", false)), 1);
-    let status = &health.status(&NodeNames::new())[0].servers;
+    let status = &health.status(&NodeNames::new(), &BTreeMap::new())[0].servers;
     assert_eq!((status[0].state.as_str(), status[1].state.as_str()), ("up", "down"));
     assert_eq!(status[1].reason.as_deref(), Some("expired"));
     for step in 1..20 {

@@ -2,7 +2,7 @@
 
 use super::attribute::{Attributes, Writer};
 use super::{SyncDaemon, SyncRole};
-use crate::ipvs::{
+use crate::model::ipvs::{
     Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol, SchedulerFlags, Server,
     ServiceKey, Settings, Traffic, Tunnel,
 };

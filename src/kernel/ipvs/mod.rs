@@ -10,7 +10,7 @@ mod tests;
 mod told;
 
 use super::KernelError;
-use crate::ipvs::{
+use crate::model::ipvs::{
     Change, Connections, ServiceStats, TableStats, Endpoint, Scope, Server, Service, ServiceKey, Settings, Table, Traffic,
 };
 use attribute::{Attributes, Writer};

@@ -2,8 +2,8 @@
 
 use super::attribute::{Attributes, Writer};
 use super::codec;
-use crate::ipvs::tests::{endpoint, keyed, server};
-use crate::ipvs::{Change, Connections, Protocol, ServiceKey, Settings, Traffic};
+use crate::model::ipvs::tests::{endpoint, keyed, server};
+use crate::model::ipvs::{Change, Connections, Protocol, ServiceKey, Settings, Traffic};
 use proptest::prelude::*;
 
 /// What the kernel adds to a service or a server in a dump.

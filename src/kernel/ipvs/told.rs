@@ -6,7 +6,7 @@
 //! what it knows already: by the messages of its own protocol, version 1 (`ip_vs_sync.c`), which do not leave this host.
 
 use super::{KernelError, SyncDaemon};
-use crate::ipvs::Endpoint;
+use crate::model::ipvs::Endpoint;
 use socket2::{Domain, Protocol, Socket, Type};
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,8 +1,8 @@
 //! What is held, with other addresses, prefixes, routes or rules: what stays is not interrupted.
 
 use super::Hands;
-use crate::kernel::address::{Interface, Vip};
-use crate::kernel::routing::Routing;
+use crate::model::address::{Interface, Vip};
+use crate::model::route::Routing;
 use crate::node::served::Served;
 use hamesh_fencing::gate::GateError;
 use hamesh_raft::command::GroupDefinition;

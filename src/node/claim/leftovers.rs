@@ -1,7 +1,7 @@
 //! What a group that was unclaimed has left on the machine: behind the shut gate it answers nobody, and is removed until it is gone.
 
-use crate::kernel::address::{Interface, Vip};
-use crate::kernel::routing::Routing;
+use crate::model::address::{Interface, Vip};
+use crate::model::route::Routing;
 use crate::node::elsewhere::Elsewhere;
 use crate::node::interfaces::{Answer, Interfaces, UNANSWERED};
 use crate::node::served::Served;

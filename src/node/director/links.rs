@@ -5,7 +5,7 @@
 //! another index is another one.
 
 use super::{Director, Occurred};
-use crate::kernel::link::Link;
+use crate::model::link::Link;
 use crate::node::elsewhere::Elsewhere;
 use crate::node::lans::{self, LanName, Opened};
 use crate::node::served::Served;

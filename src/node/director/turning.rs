@@ -4,7 +4,7 @@ use super::telling::tell;
 use super::whose::Whose;
 use super::{Director, Happened, deaf, leases, started};
 use crate::config::InstanceConfig;
-use crate::kernel::address::{Interface, Vip};
+use crate::model::address::{Interface, Vip};
 use crate::node::lan::FACT;
 use crate::node::lane::LaneOutput;
 use crate::node::lans::{self, Lans};

@@ -174,7 +174,7 @@ fn checks_classify_real_servers(dir: &Path) -> Result<()> {
         let address: SocketAddr = address.parse()?;
         let result = host.netns().run(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            Ok(runtime.block_on(hamesh::probe::run(address, &check)))
+            Ok(runtime.block_on(hamesh::health::probe::run(address, &check)))
         })?;
         let matches = match &result.result {
             CheckResult::Up(_) => expected.is_empty(),

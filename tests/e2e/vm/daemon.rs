@@ -4,7 +4,7 @@ use super::network::{DIRECTOR, EXTRA_VIPS, PORT, SERVERS, V4, V6, VIP, parse_ip,
 use super::table::{mark, open_ipvs, tcp_key};
 use crate::harness::hamesh;
 use anyhow::{Context, Result, ensure};
-use hamesh::ipvs::Scope;
+use hamesh::model::ipvs::Scope;
 use hamesh_lab::cluster::MESH_PORT;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::metrics::{METRICS_ADDRESS, http_get};

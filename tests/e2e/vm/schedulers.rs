@@ -7,7 +7,7 @@ use super::network::{
 use super::table::{mark, open_ipvs, tcp_key, write_table, write_table_in};
 use super::traffic::{become_director, dual_stack_table, persistent_table, round_robin_table, two_server_service};
 use anyhow::{Context, Result, ensure};
-use hamesh::ipvs::{Connections, Forwarding, Granularity, Protocol, Scope, Service, ServiceKey, Table};
+use hamesh::model::ipvs::{Connections, Forwarding, Granularity, Protocol, Scope, Service, ServiceKey, Table};
 use hamesh_lab::wait::wait_for;
 use hamesh_raft::command::Family;
 use std::collections::BTreeSet;

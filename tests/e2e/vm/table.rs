@@ -2,7 +2,7 @@
 
 use super::network::{VIP, ip, parse_ip};
 use anyhow::{Context, Result, ensure};
-use hamesh::ipvs::{
+use hamesh::model::ipvs::{
     Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, Scope, Server, Service, ServiceKey,
     Settings, Table, Tunnel, diff,
 };
@@ -231,7 +231,7 @@ pub fn updates_keep_foreign_services(dir: &Path) -> Result<()> {
         service.settings.scheduler = "lblcr".to_owned();
         service.settings.persistence = None;
         service.settings.one_packet = false;
-        service.settings.flags = hamesh::ipvs::SchedulerFlags { first: false, second: false, third: true };
+        service.settings.flags = hamesh::model::ipvs::SchedulerFlags { first: false, second: false, third: true };
         service.servers.pop_first();
         for server in service.servers.values_mut() {
             server.weight = 77;

@@ -6,7 +6,7 @@ use super::network::{
 };
 use super::table::{open_ipvs, service, sync_daemon, tcp_key, write_table};
 use anyhow::{Context, Result, ensure};
-use hamesh::ipvs::{
+use hamesh::model::ipvs::{
     Checksum, Forwarding, Granularity, Persistence, Protocol, Server, Service, ServiceKey, Table, Tunnel,
 };
 use hamesh::kernel::ipvs::{Ipvs, SyncRole, resync_connections};

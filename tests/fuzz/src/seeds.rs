@@ -3,7 +3,7 @@
 use crate::targets::{CLUSTER, ECHO_REQUEST};
 use crate::vrrp;
 use hamesh::bfd::packet as bfd;
-use hamesh::ipvs::Scope;
+use hamesh::model::ipvs::Scope;
 use hamesh::mesh::pki::authority::{self, Authority, PrivateKey};
 use hamesh::mesh::join::JoinToken;
 use hamesh::net::{arp, ndp};

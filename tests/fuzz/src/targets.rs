@@ -1,14 +1,14 @@
 //! One function per fuzz target. No input may cause a panic or a hang.
 
 use crate::{sandbox, vrrp};
-use hamesh::ipvs::Scope;
+use hamesh::model::ipvs::Scope;
 use hamesh::mesh::transport::Hello;
 use hamesh::mesh::join::JoinToken;
 use hamesh::mesh::join::{JoinResponse, JoinRequest};
 use hamesh::net::arp;
 use hamesh::mesh::pki::authority;
 use hamesh::net::ndp;
-use hamesh::probe::{dns, ping, smtp};
+use hamesh::health::probe::{dns, ping, smtp};
 use hamesh::vrrp::lists::AddressLists;
 use hamesh::vrrp::{ah, hmac};
 use hamesh::{bfd, config, track};

@@ -38,7 +38,7 @@ const BALANCED: &str = "virtual_server 10.0.0.100 443 {
 #[test]
 fn a_virtual_server_is_a_service_behind_the_instance_with_its_address() {
     use crate::config::check::{Check, HttpProbe, HttpVersion, Probe, ConnectOptions};
-    use crate::ipvs::{Checksum, Forwarding, Protocol, Tunnel};
+    use crate::model::ipvs::{Checksum, Forwarding, Protocol, Tunnel};
     let config = read(&format!("{BALANCED}{INSTANCE}}}\n"));
     assert_eq!(config.services.keys().collect::<Vec<_>>(), ["10.0.0.100:443/tcp"]);
     let service = &config.services["10.0.0.100:443/tcp"];

@@ -5,7 +5,7 @@ pub mod dns;
 mod http;
 pub(crate) mod local;
 pub mod ping;
-pub mod script;
+// Scripts are run by `kernel::process`.
 pub mod smtp;
 mod socket;
 mod udp;

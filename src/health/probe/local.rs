@@ -1,7 +1,7 @@
 //! What is asked of this machine about a server: a program, a file, a process.
 
 use super::ProbeError;
-use super::script;
+use crate::kernel::process;
 use crate::config::track::{ArgumentMatch, TrackProcess};
 use crate::health::WeightAdjustment;
 use crate::track;
@@ -34,8 +34,8 @@ pub(super) async fn script(
     patience: Duration,
     dynamic: bool,
 ) -> Result<WeightAdjustment, ProbeError> {
-    let running = script::start(command, user, &[], patience).await.map_err(ProbeError::Skipped)?;
-    let status = running.wait(patience).await?;
+    let running = process::start(command, user, &[], patience).await.map_err(|error| ProbeError::Skipped(error.to_string()))?;
+    let status = running.wait(patience).await.map_err(|error| error.to_string())?;
     match status.code() {
         Some(0) => Ok(WeightAdjustment::Configured),
         Some(code @ 2..) if dynamic => Ok(WeightAdjustment::Absolute(u32::try_from(code - 2).unwrap_or(0))),

@@ -1,9 +1,13 @@
 use super::*;
+use hamesh_raft::command::Family;
 use proptest::collection::btree_map;
 use proptest::prelude::*;
-use std::net::Ipv6Addr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::num::NonZeroU32;
+use std::time::Duration;
 
-/// A world so small that present and wanted meet often.
+/// Draws from a small set, so that two random tables often overlap.
 pub(crate) fn endpoint() -> impl Strategy<Value = Endpoint> {
     let ip = prop_oneof![
         (1..4u8).prop_map(|last| IpAddr::from([10, 0, 0, last])),
@@ -17,7 +21,7 @@ fn key() -> impl Strategy<Value = ServiceKey> {
     let family = prop_oneof![Just(Family::V4), Just(Family::V6)];
     let mark = prop_oneof![Just(NonZeroU32::MIN), Just(NonZeroU32::MAX)];
     prop_oneof![
-        3 => (protocol, endpoint()).prop_map(|(protocol, at)| ServiceKey::Address(protocol, at)),
+        3 => (protocol, endpoint()).prop_map(|(protocol, endpoint)| ServiceKey::Address(protocol, endpoint)),
         1 => (mark, family).prop_map(|(mark, family)| ServiceKey::Mark(mark, family)),
     ]
 }
@@ -74,7 +78,7 @@ fn table() -> impl Strategy<Value = Table> {
     })
 }
 
-/// What the kernel would do, and would refuse.
+/// A reference model of the kernel, including its errors.
 fn apply(table: &mut Table, change: &Change) -> Result<(), &'static str> {
     match change {
         Change::AddService(key, settings) => {
@@ -85,63 +89,67 @@ fn apply(table: &mut Table, change: &Change) -> Result<(), &'static str> {
             table.get_mut(key).map(|service| service.settings = settings.clone()).ok_or("ESRCH")
         }
         Change::RemoveService(key) => table.remove(key).map(|_| ()).ok_or("ESRCH"),
-        Change::AddServer(key, at, server) => {
+        Change::AddServer(key, endpoint, server) => {
             let servers = &mut table.get_mut(key).ok_or("ESRCH")?.servers;
-            servers.insert(*at, *server).map_or(Ok(()), |_| Err("EEXIST"))
+            servers.insert(*endpoint, *server).map_or(Ok(()), |_| Err("EEXIST"))
         }
-        Change::SetServer(key, at, server) => {
+        Change::SetServer(key, endpoint, server) => {
             let servers = &mut table.get_mut(key).ok_or("ESRCH")?.servers;
-            servers.get_mut(at).map(|present| *present = *server).ok_or("ENOENT")
+            servers.get_mut(endpoint).map(|current| *current = *server).ok_or("ENOENT")
         }
-        Change::RemoveServer(key, at) => {
-            table.get_mut(key).ok_or("ESRCH")?.servers.remove(at).map(|_| ()).ok_or("ENOENT")
+        Change::RemoveServer(key, endpoint) => {
+            table.get_mut(key).ok_or("ESRCH")?.servers.remove(endpoint).map(|_| ()).ok_or("ENOENT")
         }
     }
 }
 
-/// How far two tables are apart, in commands.
-fn distance(present: &Table, wanted: &Table) -> usize {
-    let keys: std::collections::BTreeSet<_> = present.keys().chain(wanted.keys()).collect();
-    let of = |key| match (present.get(key), wanted.get(key)) {
-        (Some(present), Some(wanted)) => {
-            let ends: std::collections::BTreeSet<_> = present.servers.keys().chain(wanted.servers.keys()).collect();
-            let other = ends.into_iter().filter(|at| present.servers.get(at) != wanted.servers.get(at)).count();
-            usize::from(present.settings != wanted.settings) + other
+/// The minimum number of commands that turn one table into the other.
+fn distance(current: &Table, desired: &Table) -> usize {
+    let keys: std::collections::BTreeSet<_> = current.keys().chain(desired.keys()).collect();
+    let count = |key| match (current.get(key), desired.get(key)) {
+        (Some(current), Some(desired)) => {
+            let endpoints: std::collections::BTreeSet<_> =
+                current.servers.keys().chain(desired.servers.keys()).collect();
+            let differing = endpoints
+                .into_iter()
+                .filter(|endpoint| current.servers.get(endpoint) != desired.servers.get(endpoint))
+                .count();
+            usize::from(current.settings != desired.settings) + differing
         }
-        (None, Some(wanted)) => 1 + wanted.servers.len(),
+        (None, Some(desired)) => 1 + desired.servers.len(),
         (Some(_), None) => 1,
         (None, None) => 0,
     };
-    keys.into_iter().map(of).sum()
+    keys.into_iter().map(count).sum()
 }
 
 proptest! {
     #![proptest_config(crate::testing::proptest_config())]
 
     #[test]
-    fn a_plan_is_refused_nowhere_ends_at_what_is_wanted_and_has_no_command_too_many(
-        present in table(), wanted in table(),
+    fn diff_is_valid_complete_and_minimal(
+        current in table(), desired in table(),
     ) {
-        let changes = diff(&present, &wanted);
-        let (mut table, mut made) = (present.clone(), present.clone());
+        let changes = diff(&current, &desired);
+        let (mut table, mut applied) = (current.clone(), current.clone());
         for change in &changes {
             prop_assert_eq!(apply(&mut table, change), Ok(()), "{}", change);
-            change.apply_to(&mut made);
-            prop_assert_eq!(&made, &table, "{}", change);
+            change.apply_to(&mut applied);
+            prop_assert_eq!(&applied, &table, "{}", change);
         }
-        prop_assert_eq!(&table, &wanted);
-        prop_assert_eq!(changes.len(), distance(&present, &wanted));
+        prop_assert_eq!(&table, &desired);
+        prop_assert_eq!(changes.len(), distance(&current, &desired));
     }
 
     #[test]
-    fn a_service_that_stays_is_never_away_and_never_without_a_server(present in table(), wanted in table()) {
-        let mut table = present.clone();
-        for change in diff(&present, &wanted) {
+    fn retained_service_is_never_missing_or_empty(current in table(), desired in table()) {
+        let mut table = current.clone();
+        for change in diff(&current, &desired) {
             prop_assert_eq!(apply(&mut table, &change), Ok(()));
-            for (key, service) in &wanted {
-                let Some(before) = present.get(key) else { continue };
+            for (key, service) in &desired {
+                let Some(before) = current.get(key) else { continue };
                 let now = table.get(key);
-                prop_assert!(now.is_some(), "{} is away after {}", key, change);
+                prop_assert!(now.is_some(), "{} is missing after {}", key, change);
                 if !before.servers.is_empty() && !service.servers.is_empty() {
                     prop_assert!(now.is_some_and(|now| !now.servers.is_empty()), "{} is empty after {}", key, change);
                 }
@@ -150,22 +158,23 @@ proptest! {
     }
 
     #[test]
-    fn two_equal_tables_need_nothing(present in table()) {
-        prop_assert_eq!(diff(&present, &present), Vec::new());
+    fn equal_tables_have_empty_diff(current in table()) {
+        prop_assert_eq!(diff(&current, &current), Vec::new());
     }
 }
 
 #[test]
-fn what_is_not_wanted_goes_before_anything_comes() {
-    let at = |last, port| Endpoint { ip: IpAddr::from([10, 0, 0, last]), port };
-    let (old, new) = (ServiceKey::Address(Protocol::Tcp, at(9, 80)), ServiceKey::Address(Protocol::Tcp, at(1, 80)));
+fn services_are_removed_before_others_are_added() {
+    let endpoint = |last, port| Endpoint { ip: IpAddr::from([10, 0, 0, last]), port };
+    let (old, new) =
+        (ServiceKey::Address(Protocol::Tcp, endpoint(9, 80)), ServiceKey::Address(Protocol::Tcp, endpoint(1, 80)));
     let service = Service { settings: Settings::new("wrr"), servers: BTreeMap::new() };
     let changes = diff(&Table::from([(old, service.clone())]), &Table::from([(new, service.clone())]));
     assert_eq!(changes, [Change::RemoveService(old), Change::AddService(new, service.settings)]);
 }
 
 #[test]
-fn a_scope_has_its_addresses_and_marks_in_their_family_and_nothing_else() {
+fn scope_contains_only_its_addresses_and_marks() {
     let address = IpAddr::from([10, 0, 0, 1]);
     let scope = Scope { addresses: [address].into(), marks: [(NonZeroU32::MIN, Family::V6)].into() };
     let service = |ip, port| ServiceKey::Address(Protocol::Udp, Endpoint { ip, port });
@@ -176,8 +185,8 @@ fn a_scope_has_its_addresses_and_marks_in_their_family_and_nothing_else() {
 }
 
 #[test]
-fn keys_are_shown_in_ipvsadms_words() {
-    let at = |text: &str| Endpoint::from(text.parse::<SocketAddr>().unwrap());
-    assert_eq!(ServiceKey::Address(Protocol::Sctp, at("[fd00::1]:80")).to_string(), "SCTP [fd00::1]:80");
+fn keys_are_displayed_like_ipvsadm() {
+    let endpoint = |text: &str| Endpoint::from(text.parse::<SocketAddr>().unwrap());
+    assert_eq!(ServiceKey::Address(Protocol::Sctp, endpoint("[fd00::1]:80")).to_string(), "SCTP [fd00::1]:80");
     assert_eq!(ServiceKey::Mark(NonZeroU32::MIN, Family::V6).to_string(), "FWM 1 IPv6");
 }

@@ -1,0 +1,168 @@
+//! The thread that drives the [`HealthMonitor`]: it runs the probes, and connects the monitor to gossip and IPVS.
+
+use super::machine::{Action, Event, HealthMonitor};
+use super::probe;
+use super::{CheckReport, NodeNames, ServiceStatus};
+use crate::bfd::SessionStatus;
+use crate::config::Config;
+use crate::lvs::Lvs;
+use crate::notify::NotifyHandle;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gossip::observation::TargetId;
+use hamesh_gossip::{Gossip, live_facts};
+use hamesh_raft::ClusterView;
+use hamesh_raft::command::{GroupName, NodeId};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::runtime::Builder;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The inputs and outputs of the health check thread.
+pub struct HealthHandles {
+    /// This node.
+    pub node: NodeId,
+    /// The running configuration.
+    pub config: watch::Receiver<Arc<Config>>,
+    /// Provides the lease holders and the administrator's overrides.
+    pub view: watch::Receiver<ClusterView>,
+    /// Exchanges results with the other directors.
+    pub gossip: Gossip,
+    /// Provides the results of BFD checks.
+    pub bfd: watch::Receiver<Vec<SessionStatus>>,
+    /// Receives the desired services.
+    pub lvs: Lvs,
+    /// Receives changes of real servers and service quorums.
+    pub notifications: NotifyHandle,
+    /// Called for each [`Action::PathDegraded`].
+    pub on_path_degraded: Box<dyn Fn(GroupName, bool) + Send>,
+}
+
+/// A handle to the health check thread, which exits when the last clone is dropped.
+#[derive(Clone)]
+pub struct HealthChecker {
+    monitor: Arc<Mutex<HealthMonitor>>,
+    lvs: Lvs,
+    shutdown: mpsc::Sender<oneshot::Sender<()>>,
+}
+
+impl HealthChecker {
+    /// Starts the thread. Call this after [`Lvs::start`], so that resumed real servers keep their state.
+    pub fn start(mut handles: HealthHandles) -> io::Result<Self> {
+        let config = handles.config.borrow_and_update().clone();
+        let mut monitor = HealthMonitor::new(LeaseInstant::now(), handles.node, config.health, &config.services);
+        monitor.resume(&handles.lvs.take_resumed_services());
+        let (monitor, lvs) = (Arc::new(Mutex::new(monitor)), handles.lvs.clone());
+        let (shutdown, shutdown_rx) = mpsc::channel(1);
+        let driver = Driver { handles, monitor: monitor.clone(), probes: JoinSet::new() };
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        std::thread::Builder::new()
+            .name("checks".to_owned())
+            .spawn(move || runtime.block_on(driver.run(shutdown_rx)))?;
+        Ok(Self { monitor, lvs, shutdown })
+    }
+
+    /// Returns the state of all services, including the IPVS counters.
+    pub fn status(&self, names: &NodeNames) -> Vec<ServiceStatus> {
+        let stats = self.lvs.status().stats;
+        lock(&self.monitor).status(names, &stats)
+    }
+
+    /// Queues the final notifications of the services with `omega`. Waits for at most one second.
+    pub async fn shutdown(&self) {
+        let (done, completion) = oneshot::channel();
+        if self.shutdown.try_send(done).is_err() || timeout(SHUTDOWN_TIMEOUT, completion).await.is_err() {
+            tracing::warn!("cannot send shutdown notifications for real servers");
+        }
+    }
+}
+
+struct Driver {
+    handles: HealthHandles,
+    monitor: Arc<Mutex<HealthMonitor>>,
+    probes: JoinSet<(TargetId, CheckReport)>,
+}
+
+impl Driver {
+    async fn run(mut self, mut shutdown: mpsc::Receiver<oneshot::Sender<()>>) {
+        let mut facts = self.handles.gossip.facts();
+        self.handles.bfd.mark_changed();
+        self.apply_cluster_state().await;
+        loop {
+            let delay =
+                Some(lock(&self.monitor).next_deadline()).map(|deadline| LeaseInstant::now().wait_time(deadline));
+            tokio::select! {
+                Some(result) = self.probes.join_next() => match result {
+                    Ok((id, report)) => self.dispatch(Event::CheckCompleted(id, report)).await,
+                    Err(error) => tracing::error!(%error, "health check task failed"),
+                },
+                Ok(()) = facts.changed() => {
+                    let live = live_facts(&facts.borrow_and_update());
+                    self.dispatch(Event::Gossip(live)).await;
+                }
+                Ok(()) = self.handles.view.changed() => self.apply_cluster_state().await,
+                Ok(()) = self.handles.config.changed() => {
+                    let config = self.handles.config.borrow_and_update().clone();
+                    self.dispatch(Event::Configure(config.health, config.services.clone())).await;
+                    self.apply_cluster_state().await;
+                }
+                Ok(()) = self.handles.bfd.changed() => self.apply_bfd_state().await,
+                request = shutdown.recv() => {
+                    let Some(done) = request else { return };
+                    self.dispatch(Event::Stop).await;
+                    done.send(()).ok();
+                }
+                () = sleep(delay.unwrap_or_default()), if delay.is_some() => self.dispatch(Event::Tick).await,
+            }
+        }
+    }
+
+    async fn apply_cluster_state(&mut self) {
+        // A borrow of the view blocks Raft, so it must end before this thread waits for the monitor's lock.
+        let state = self.handles.view.borrow_and_update().state.clone();
+        let config = self.handles.config.borrow().clone();
+        let groups = state.groups.keys().filter(|group| state.holder_node(group) == Some(self.handles.node));
+        let held = groups.flat_map(|group| config.instances_of(group)).collect();
+        self.dispatch(Event::Overrides(state.server_overrides.clone())).await;
+        self.dispatch(Event::HeldGroups(held)).await;
+    }
+
+    async fn apply_bfd_state(&mut self) {
+        let sessions = self.handles.bfd.borrow_and_update().clone();
+        for SessionStatus { name, up, reason, .. } in sessions {
+            let Some(up) = up else { continue };
+            self.dispatch(Event::BfdSession(name, if up { Ok(()) } else { Err(reason.unwrap_or_default()) })).await;
+        }
+    }
+
+    async fn dispatch(&mut self, event: Event) {
+        let actions = lock(&self.monitor).handle(LeaseInstant::now(), event);
+        for action in actions {
+            match action {
+                Action::RunCheck(id, target) => {
+                    self.probes.spawn(async move { (id, probe::run(target.address, &target.check).await) });
+                }
+                Action::Publish(key, Some(value)) => self.handles.gossip.set_fact(key, value),
+                Action::Publish(key, None) => self.handles.gossip.remove_fact(key),
+                Action::Notify(change) => self.handles.notifications.send_service_change(change).await,
+                Action::SetServices(services) => self.handles.lvs.set_services(services),
+                Action::PathDegraded(instance, degraded) => {
+                    if degraded {
+                        tracing::warn!(%instance, "path to real servers degraded: checks fail only on this director");
+                    } else {
+                        tracing::info!(%instance, "path to real servers is no longer degraded");
+                    }
+                    (self.handles.on_path_degraded)(instance, degraded);
+                }
+            }
+        }
+    }
+}
+
+fn lock(monitor: &Mutex<HealthMonitor>) -> MutexGuard<'_, HealthMonitor> {
+    monitor.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,412 @@
+//! Runs scripts for health checks, tracking and notifications.
+//!
+//! Each script has its own process group, so a timeout also kills its children. A program that another user could
+//! replace is never run as root.
+
+use crate::config::track::TrackScript;
+use futures_util::future::join_all;
+use nix::unistd::{AccessFlags, Gid, Group, Uid, User, access};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+use std::fs::File;
+use std::future::ready;
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+use tokio::process::{Child, Command};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+/// The longest delay between SIGTERM and SIGKILL, as in keepalived.
+const TERMINATION_GRACE: Duration = Duration::from_secs(2);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The reason why a command did not start or did not succeed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum ProcessError {
+    #[error("the command is empty")]
+    EmptyCommand,
+    #[error("{0} not found in PATH")]
+    NotInPath(String),
+    #[error("unknown user {0}")]
+    UnknownUser(String),
+    #[error("unknown group {0}")]
+    UnknownGroup(String),
+    #[error("cannot look up user or group {0}: {1}")]
+    Lookup(String, nix::Error),
+    #[error("user and path lookup timed out after {0:?}")]
+    LookupTimeout(Duration),
+    #[error(
+        "not run as root: {0} can be changed by other users; make it owned and writable only by root, or set `user`"
+    )]
+    InsecurePath(PathBuf),
+    #[error("cannot run {0}: {1}")]
+    NotRunnable(PathBuf, io::Error),
+    #[error("cancelled before it started")]
+    Cancelled,
+    #[error("killed after a timeout of {0:?}")]
+    Timeout(Duration),
+    #[error("cannot wait for the process: {0}")]
+    Wait(io::Error),
+    #[error("{0}")]
+    Failed(ExitStatus),
+}
+
+/// Runs a tracking script. Succeeds if it exits with status 0 within its timeout.
+pub async fn run(script: &TrackScript) -> Result<(), ProcessError> {
+    let status = status(&script.command, script.user.as_deref(), script.timeout).await?;
+    if status.success() { Ok(()) } else { Err(ProcessError::Failed(status)) }
+}
+
+/// Runs a command for at most `time_limit` and returns its exit status.
+pub async fn status(command: &[String], user: Option<&str>, time_limit: Duration) -> Result<ExitStatus, ProcessError> {
+    start(command, user, &[], time_limit).await?.wait(time_limit).await
+}
+
+/// A running command. Dropping it before it exits kills its process group.
+#[derive(Debug)]
+pub struct RunningCommand(Child);
+
+impl RunningCommand {
+    /// Waits for the command to exit. After `time_limit`, its process group receives SIGTERM and then SIGKILL.
+    pub async fn wait(mut self, time_limit: Duration) -> Result<ExitStatus, ProcessError> {
+        let Ok(result) = timeout(time_limit, self.0.wait()).await else {
+            self.signal(Signal::TERM);
+            let exited = async {
+                while !self.has_exited() {
+                    sleep(EXIT_POLL_INTERVAL).await;
+                }
+            };
+            timeout(TERMINATION_GRACE.min(time_limit), exited).await.ok();
+            // Dropping `self` sends SIGKILL, and tokio reaps the process in the background.
+            return Err(ProcessError::Timeout(time_limit));
+        };
+        result.map_err(ProcessError::Wait)
+    }
+
+    /// `None` once the process has been reaped, because the ID may then be reused.
+    fn pid(&self) -> Option<Pid> {
+        Pid::from_raw(self.0.id()?.try_into().ok()?)
+    }
+
+    fn signal(&self, signal: Signal) {
+        if let Some(group) = self.pid()
+            && let Err(error) = kill_process_group(group, signal)
+        {
+            tracing::warn!(%error, "cannot signal script");
+        }
+    }
+
+    /// Does not reap the process, so its group can still be signalled.
+    fn has_exited(&self) -> bool {
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        self.pid().is_none_or(|pid| waitid(WaitId::Pid(pid), options).map_or(true, |status| status.is_some()))
+    }
+}
+
+impl Drop for RunningCommand {
+    fn drop(&mut self) {
+        self.signal(Signal::KILL);
+    }
+}
+
+/// Sends SIGTERM to `commands`, and kills those that still run after `time_limit`.
+pub async fn terminate_all(commands: Vec<RunningCommand>, time_limit: Duration) {
+    commands.iter().for_each(|running| running.signal(Signal::TERM));
+    join_all(commands.into_iter().map(async |mut running| timeout(time_limit, running.0.wait()).await.is_ok())).await;
+}
+
+/// Starts a command with additional environment `variables`. `time_limit` applies to the user and path lookups.
+pub async fn start(
+    command: &[String],
+    user: Option<&str>,
+    variables: &[(&str, String)],
+    time_limit: Duration,
+) -> Result<RunningCommand, ProcessError> {
+    let running = start_if(command, user, variables, time_limit, || ready(true)).await?;
+    running.ok_or(ProcessError::Cancelled)
+}
+
+/// As [`start`], but returns `None` if `condition` is false. The condition is evaluated after the lookups of user and
+/// path, which can be slow, and immediately before the process is created.
+///
+/// An executable text file without a `#!` line is run by `/bin/sh`, as POSIX specifies for `execvp`.
+pub async fn start_if<F: Future<Output = bool>>(
+    command: &[String],
+    user: Option<&str>,
+    variables: &[(&str, String)],
+    time_limit: Duration,
+    condition: impl Fn() -> F,
+) -> Result<Option<RunningCommand>, ProcessError> {
+    let (command, user) = (command.to_vec(), user.map(str::to_owned));
+    // The lookups can block on LDAP or NFS.
+    let prepared = spawn_blocking(move || prepare(&command, user.as_deref()));
+    let result = timeout(time_limit, prepared).await;
+    let PreparedCommand { mut direct, mut with_shell } = match result {
+        Ok(Ok(prepared)) => prepared?,
+        Ok(Err(_)) => return Err(ProcessError::Cancelled),
+        Err(_) => return Err(ProcessError::LookupTimeout(time_limit)),
+    };
+    let spawn = |command: &mut Command| command.envs(variables.iter().cloned()).spawn().map(RunningCommand);
+    let mut result = condition().await.then(|| spawn(&mut direct));
+    if matches!(&result, Some(Err(error)) if error.raw_os_error() == Some(libc::ENOEXEC))
+        && is_text_file(direct.as_std().get_program().as_ref())
+    {
+        result = condition().await.then(|| spawn(&mut with_shell));
+    }
+    result.transpose().map_err(|error| ProcessError::NotRunnable(direct.as_std().get_program().into(), error))
+}
+
+/// A damaged binary must not reach the shell, whose exit status would count as the result of a check.
+fn is_text_file(path: &Path) -> bool {
+    let mut start = Vec::new();
+    File::open(path).and_then(|file| file.take(128).read_to_end(&mut start)).is_ok() && !start.contains(&0)
+}
+
+/// Checks the user, path and permissions of a command without starting it.
+pub fn check_runnable(command: &[String], user: Option<&str>) -> Result<(), ProcessError> {
+    let command = prepare(command, user)?.direct;
+    let program = Path::new(command.as_std().get_program());
+    access(program, AccessFlags::X_OK).map_err(|error| ProcessError::NotRunnable(program.into(), error.into()))
+}
+
+/// A command whose user and path have been resolved and checked.
+struct PreparedCommand {
+    direct: Command,
+    /// The fallback for a file whose format the kernel does not recognise.
+    with_shell: Command,
+}
+
+fn prepare(command: &[String], user: Option<&str>) -> Result<PreparedCommand, ProcessError> {
+    let [program, arguments @ ..] = command else { return Err(ProcessError::EmptyCommand) };
+    let program = find_program(program)?;
+    let user = user.map(find_user).transpose()?;
+    let (own, own_group) = (Uid::effective(), Gid::effective());
+    let (uid, gid) = user.unwrap_or((own, own_group));
+    // Run the resolved path, because a symbolic link could change after the check.
+    let resolved = if uid.is_root() { check_root_only(&program)? } else { program.clone() };
+    let (mut direct, mut with_shell) = (Command::new(&resolved), Command::new("/bin/sh"));
+    direct.arg0(program);
+    with_shell.arg("--").arg(resolved);
+    for command in [&mut direct, &mut with_shell] {
+        command.args(arguments).process_group(0);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        for variable in ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH", "NOTIFY_SOCKET"] {
+            command.env_remove(variable);
+        }
+        if (uid, gid) != (own, own_group) {
+            // Supplementary groups are dropped with the user.
+            command.uid(uid.as_raw()).gid(gid.as_raw());
+        }
+    }
+    Ok(PreparedCommand { direct, with_shell })
+}
+
+/// Searches `PATH` if `name` has no slash, as keepalived does.
+fn find_program(name: &str) -> Result<PathBuf, ProcessError> {
+    if name.contains('/') {
+        return Ok(PathBuf::from(name));
+    }
+    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into());
+    let mut candidates = std::env::split_paths(&path).map(|directory| directory.join(name));
+    candidates.find(|program| program.is_file()).ok_or_else(|| ProcessError::NotInPath(name.to_owned()))
+}
+
+/// Resolves `USER` or `USER:GROUP`. The default is the user's primary group.
+pub(crate) fn find_user(text: &str) -> Result<(Uid, Gid), ProcessError> {
+    let (name, group) = text.split_once(':').map_or((text, None), |(name, group)| (name, Some(group)));
+    let failed = |error| ProcessError::Lookup(text.to_owned(), error);
+    let user = User::from_name(name).map_err(failed)?.ok_or_else(|| ProcessError::UnknownUser(name.to_owned()))?;
+    let Some(name) = group else { return Ok((user.uid, user.gid)) };
+    let group = Group::from_name(name).map_err(failed)?.ok_or_else(|| ProcessError::UnknownGroup(name.to_owned()))?;
+    Ok((user.uid, group.gid))
+}
+
+/// Checks that only root can modify any component of the path, like keepalived's `enable_script_security`.
+///
+/// Returns the path with its directory resolved. The file name is kept, because a script may depend on `$0`.
+fn check_root_only(program: &Path) -> Result<PathBuf, ProcessError> {
+    let failed = |error| ProcessError::NotRunnable(program.into(), error);
+    let resolve = |path: &Path| path.canonicalize().map_err(failed);
+    let (directory, name) =
+        program.parent().zip(program.file_name()).ok_or_else(|| failed(io::ErrorKind::IsADirectory.into()))?;
+    let (resolved, path) = (resolve(program)?, resolve(directory)?.join(name));
+    for part in resolved.ancestors().chain(path.ancestors()) {
+        let metadata = part.metadata().map_err(failed)?;
+        let mode = metadata.permissions().mode();
+        let group_writes = mode & 0o020 != 0 && metadata.gid() != 0;
+        // Other users cannot replace root's files in a sticky directory.
+        let others_write = mode & 0o002 != 0 && !(metadata.is_dir() && mode & 0o1000 != 0);
+        if metadata.uid() != 0 || group_writes || others_write {
+            return Err(ProcessError::InsecurePath(part.into()));
+        }
+    }
+    Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TIMEOUT, wait_until};
+
+    async fn run(script: &TrackScript) -> Result<(), String> {
+        super::run(script).await.map_err(|error| error.to_string())
+    }
+
+    fn script(command: &[&str]) -> TrackScript {
+        TrackScript {
+            command: command.iter().map(|word| (*word).to_owned()).collect(),
+            user: None,
+            interval: Duration::from_secs(1),
+            timeout: TIMEOUT,
+            rise: 1,
+            fall: 1,
+            init_fail: false,
+        }
+    }
+
+    #[tokio::test]
+    async fn exit_status_determines_result() {
+        assert_eq!(run(&script(&["true"])).await, Ok(()), "found in PATH");
+        assert_eq!(run(&script(&["/bin/true"])).await, Ok(()));
+        assert_eq!(run(&script(&["/bin/sh", "-c", "exit 3"])).await, Err("exit status: 3".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn unrunnable_command_fails() {
+        for command in [&["/nowhere/at/all"][..], &["/etc"], &["/etc/passwd"]] {
+            run(&script(command)).await.expect_err(command[0]);
+        }
+        let unknown_user = TrackScript { user: Some("nobody-of-this-name".to_owned()), ..script(&["/bin/true"]) };
+        assert_eq!(run(&unknown_user).await.unwrap_err(), "unknown user nobody-of-this-name");
+    }
+
+    /// Writes from a child process: a descriptor of this process could leak into a concurrent fork and cause ETXTBSY.
+    async fn write_program(dir: &Path, content: &str, mode: &str) -> String {
+        let path = dir.join("program").display().to_string();
+        let write = r#"printf "$1" >"$0" && chmod "$2" "$0" && chmod 755 "${0%/*}""#;
+        run(&script(&["/bin/sh", "-c", write, &path, content, mode])).await.unwrap();
+        path
+    }
+
+    #[tokio::test]
+    async fn script_without_interpreter_line_gets_arguments_environment_and_user() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = write_program(dir.path(), r#"[ "$1" = 'a; b' ] && [ $(id -u) = $USER_ID ] && exit 7"#, "755").await;
+        for user in [None, Uid::effective().is_root().then_some("nobody")] {
+            let uid = user.map_or_else(Uid::effective, |name| find_user(name).unwrap().0);
+            let running = start(&[path.clone(), "a; b".into()], user, &[("USER_ID", uid.to_string())], TIMEOUT).await;
+            assert_eq!(running.unwrap().wait(TIMEOUT).await.unwrap().code(), Some(7), "{user:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn damaged_binary_and_non_executable_file_do_not_reach_the_shell() {
+        let dir = tempfile::tempdir().unwrap();
+        for (content, mode) in [(r"\177ELF\0\nexit 0", "755"), ("exit 0", "644")] {
+            let error = run(&script(&[&write_program(dir.path(), content, mode).await])).await.unwrap_err();
+            assert!(error.starts_with("cannot run"), "{error}");
+        }
+    }
+
+    /// Starts a shell that handles SIGTERM with `trap` and waits for a child. Returns once the child runs, with its pid.
+    async fn start_hung_script(trap: &str) -> (RunningCommand, u32) {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let line = format!("trap '{trap}' TERM; sleep 600 & echo $! > {}; wait", file.path().display());
+        let running = start(&script(&["/bin/sh", "-c", &line]).command, None, &[], TIMEOUT).await.unwrap();
+        let pid = || std::fs::read_to_string(file.path()).unwrap();
+        wait_until("the child starts", async || pid().ends_with('\n')).await;
+        (running, pid().trim().parse().unwrap())
+    }
+
+    async fn wait_for_exit(pid: u32) {
+        let path = format!("/proc/{pid}/stat");
+        wait_until("the process exits", async || {
+            std::fs::read_to_string(&path).map_or(true, |stat| stat.contains(") Z "))
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn hung_script_is_killed_with_its_children() {
+        let (running, child) = start_hung_script("").await;
+        let error = running.wait(Duration::from_millis(100)).await.unwrap_err();
+        assert!(matches!(error, ProcessError::Timeout(_)), "{error}");
+        wait_for_exit(child).await;
+    }
+
+    #[tokio::test]
+    async fn cancelled_script_is_killed_with_its_children() {
+        let (running, child) = start_hung_script("").await;
+        timeout(Duration::from_millis(10), running.wait(TIMEOUT * 10)).await.unwrap_err();
+        wait_for_exit(child).await;
+    }
+
+    #[tokio::test]
+    async fn hung_script_can_handle_sigterm() {
+        let dir = tempfile::tempdir().unwrap();
+        let marker = dir.path().join("marker");
+        let (running, _) = start_hung_script(&format!("mkdir {}; exit 1", marker.display())).await;
+        running.wait(TERMINATION_GRACE).await.unwrap_err();
+        assert!(marker.exists());
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn script_gets_its_user_and_group_as_root() {
+        let nobody = User::from_name("nobody").unwrap().unwrap();
+        let daemon = Group::from_name("daemon").unwrap().unwrap();
+        for (user, group) in [("nobody", nobody.gid), ("nobody:daemon", daemon.gid)] {
+            let line = format!("test $(id -u):$(id -G) = {}:{group}", nobody.uid);
+            let as_user = TrackScript { user: Some(user.to_owned()), ..script(&["/bin/sh", "-c", &line]) };
+            assert_eq!(run(&as_user).await, Ok(()), "{line}");
+        }
+        let unknown = TrackScript { user: Some("nobody:no-such-group".to_owned()), ..script(&["/bin/true"]) };
+        assert_eq!(run(&unknown).await, Err("unknown group no-such-group".to_owned()));
+        let hung = start(&script(&["/bin/sleep", "600"]).command, Some("nobody"), &[], TIMEOUT).await.unwrap();
+        let pid = hung.0.id().unwrap();
+        let error = hung.wait(Duration::from_millis(100)).await.unwrap_err();
+        assert!(matches!(error, ProcessError::Timeout(_)), "{error}");
+        wait_for_exit(pid).await;
+    }
+
+    /// The systemd unit must keep the capabilities needed to run scripts as another user.
+    #[test]
+    #[ignore = "needs root"]
+    fn unit_capabilities_allow_changing_user_as_root() {
+        let unit = include_str!("../../deploy/hamesh.service");
+        let capabilities = unit.lines().find_map(|line| line.strip_prefix("CapabilityBoundingSet=")).unwrap();
+        let capabilities: Vec<_> =
+            capabilities.split(' ').map(|name| name.replace("CAP_", "+").to_lowercase()).collect();
+        let output = std::process::Command::new("setpriv")
+            .arg(format!("--bounding-set=-all,{}", capabilities.join(",")))
+            .arg(std::env::current_exe().unwrap())
+            .args(["--ignored", "--exact", "kernel::process::tests::script_gets_its_user_and_group_as_root"])
+            .arg("notify::fifo::tests::fifo_of_another_user_is_reopened_as_root")
+            .output()
+            .expect("setpriv is in util-linux");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && stdout.contains("2 passed"), "{stdout}");
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn world_writable_script_is_not_run_as_root() {
+        assert!(Uid::effective().is_root(), "this test needs root");
+        let dir = tempfile::tempdir_in("/var").unwrap();
+        std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
+        let program = dir.path().join("check");
+        std::fs::write(&program, "#!/bin/sh\n[ \"$(id -u)\" = 65534 ]\n").unwrap();
+        std::fs::set_permissions(&program, PermissionsExt::from_mode(0o757)).unwrap();
+        let path = program.to_str().unwrap();
+        let error = run(&script(&[path])).await.expect_err("the script is world-writable");
+        assert!(error.contains("can be changed by other users"), "{error}");
+        let nobody = TrackScript { user: Some("nobody".to_owned()), ..script(&[path]) };
+        assert_eq!(run(&nobody).await, Ok(()), "the path check applies only to root");
+        std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
+        let error = run(&script(&[path])).await.expect_err("the script fails unless it runs as nobody");
+        assert!(error.contains("exit status"), "{error}");
+    }
+}

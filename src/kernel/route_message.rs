@@ -1,0 +1,180 @@
+//! Encodes routes and rules as netlink messages, and matches them against the kernel's dumps.
+
+use super::error::KernelError;
+use super::link::Links;
+use super::netlink::{ROUTE_PROTOCOL, address_family};
+use crate::model::route::{METRICS, Realms, Route, RouteAction, Rule};
+use hamesh_raft::command::Family;
+use netlink_packet_core::{DefaultNla, Nla};
+use netlink_packet_route::IpProtocol;
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHop, RouteNextHopFlags,
+    RoutePreference, RouteRealm, RouteScope, RouteType,
+};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange, RuleUidRange};
+use std::io;
+use std::net::IpAddr;
+
+impl From<Realms> for RouteRealm {
+    fn from(Realms { from, to }: Realms) -> Self {
+        Self { source: from, destination: to }
+    }
+}
+
+/// Fails with `ENODEV` if the route uses a missing interface. `operation` describes the request in errors.
+pub(super) async fn encode_route(route: &Route, links: &Links, operation: &str) -> Result<RouteMessage, KernelError> {
+    let mut message = RouteMessage::default();
+    let family = Family::of(route.to.addr());
+    message.header.address_family = address_family(family);
+    message.header.destination_prefix_length = route.to.prefix_len();
+    message.header.table = u8::try_from(route.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
+    message.header.protocol = ROUTE_PROTOCOL;
+    message.header.tos = route.tos;
+    message.header.kind = match route.action {
+        RouteAction::Forward | RouteAction::Goto(_) | RouteAction::Nop => RouteType::Unicast,
+        RouteAction::Blackhole => RouteType::BlackHole,
+        RouteAction::Unreachable => RouteType::Unreachable,
+        RouteAction::Prohibit => RouteType::Prohibit,
+        RouteAction::Throw => RouteType::Throw,
+        RouteAction::Local => RouteType::Local,
+    };
+    let direct =
+        route.action == RouteAction::Forward && route.via.is_none() && route.hops.is_empty() && family == Family::V4;
+    let default_scope = if route.action == RouteAction::Local {
+        RouteScope::Host
+    } else if direct {
+        RouteScope::Link
+    } else {
+        RouteScope::Universe
+    };
+    message.header.scope = route.scope.map_or(default_scope, RouteScope::from);
+    if route.onlink {
+        message.header.flags = RouteFlags::Onlink;
+    }
+    let address = |address: IpAddr| RouteAddress::from(address);
+    let mut attributes = vec![RouteAttribute::Table(route.table)];
+    if route.to.prefix_len() > 0 {
+        attributes.push(RouteAttribute::Destination(address(route.to.addr())));
+    }
+    attributes.extend(route.via.map(|via| RouteAttribute::Gateway(address(via))));
+    attributes.extend(route.source.map(|source| RouteAttribute::PrefSource(address(source))));
+    attributes.extend(route.metric.map(RouteAttribute::Priority));
+    if let Some(device) = &route.device {
+        attributes.push(RouteAttribute::Oif(interface_index(links, device, operation).await?));
+    }
+    let mut hops = Vec::new();
+    for hop in &route.hops {
+        let mut next = RouteNextHop::default();
+        next.hops = u8::try_from(hop.weight.saturating_sub(1)).unwrap_or(u8::MAX);
+        let via = hop.via.map(|via| RouteAttribute::Gateway(address(via)));
+        let realms = hop.realms.map(|realms| RouteAttribute::Realm(realms.into()));
+        next.attributes = via.into_iter().chain(realms).collect();
+        if hop.onlink {
+            next.flags = RouteNextHopFlags::Onlink;
+        }
+        if let Some(device) = &hop.device {
+            next.interface_index = interface_index(links, device, operation).await?;
+        }
+        hops.push(next);
+    }
+    attributes.extend((!hops.is_empty()).then_some(RouteAttribute::MultiPath(hops)));
+    attributes.extend(route.realms.map(|realms| RouteAttribute::Realm(realms.into())));
+    let metrics = encode_metrics(route);
+    attributes.extend((!metrics.is_empty()).then_some(RouteAttribute::Metrics(metrics)));
+    attributes.extend(route.preference.map(|value| RouteAttribute::Preference(RoutePreference::from(value))));
+    message.attributes = attributes;
+    Ok(message)
+}
+
+fn encode_metrics(route: &Route) -> Vec<RouteMetric> {
+    let kind = |index: &usize| METRICS.get(*index).map(|(_, kind)| *kind);
+    let encode = |(index, value): (&usize, &u32)| Some(DefaultNla::new(kind(index)?, value.to_ne_bytes().to_vec()));
+    let mut metrics: Vec<_> = route.metrics.iter().filter_map(encode).map(RouteMetric::Other).collect();
+    let congestion_lock = route.congestion_locked.then(|| RouteMetric::CcAlgo(String::new()).kind());
+    let locks = route.locked.iter().filter_map(kind).chain(congestion_lock).fold(0, |bits, kind| bits | 1 << kind);
+    metrics.extend((locks != 0).then_some(RouteMetric::Lock(locks)));
+    metrics.extend(route.congestion.clone().map(RouteMetric::CcAlgo));
+    metrics
+}
+
+/// Whether hamesh added `message` with the destination, type of service, table, metric and gateway of `route`.
+pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
+    let (mut to, mut table, mut metric, mut via) = (None, u32::from(message.header.table), None, None);
+    for attribute in &message.attributes {
+        if let RouteAttribute::Destination(address) = attribute {
+            to = Some(address.clone());
+        } else if let RouteAttribute::Table(id) = attribute {
+            table = *id;
+        } else if let RouteAttribute::Priority(priority) = attribute {
+            metric = Some(*priority);
+        } else if let RouteAttribute::Gateway(gateway) = attribute {
+            via = Some(gateway.clone());
+        }
+    }
+    let expected = (route.to.prefix_len() > 0).then(|| RouteAddress::from(route.to.addr()));
+    message.header.protocol == ROUTE_PROTOCOL
+        && message.header.address_family == address_family(Family::of(route.to.addr()))
+        && (to, message.header.destination_prefix_length) == (expected, route.to.prefix_len())
+        && (table, message.header.tos) == (route.table, route.tos)
+        && route.metric.is_none_or(|expected| metric.unwrap_or(0) == expected)
+        && (!route.hops.is_empty() || via == route.via.map(RouteAddress::from))
+}
+
+async fn interface_index(links: &Links, device: &str, operation: &str) -> Result<u32, KernelError> {
+    let found = links.find(device).await.map_err(|error| KernelError::new(operation, error))?;
+    let found = found.ok_or_else(|| KernelError::new(operation, io::Error::from_raw_os_error(libc::ENODEV)))?;
+    Ok(found.header.index)
+}
+
+pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = address_family(rule.family);
+    message.header.src_len = rule.from.map_or(0, |from| from.prefix_len());
+    message.header.dst_len = rule.to.map_or(0, |to| to.prefix_len());
+    message.header.tos = rule.tos;
+    message.header.action = match rule.action {
+        RouteAction::Forward | RouteAction::Throw | RouteAction::Local => RuleAction::ToTable,
+        RouteAction::Blackhole => RuleAction::Blackhole,
+        RouteAction::Unreachable => RuleAction::Unreachable,
+        RouteAction::Prohibit => RuleAction::Prohibit,
+        RouteAction::Goto(_) => RuleAction::Goto,
+        RouteAction::Nop => RuleAction::Nop,
+    };
+    if rule.invert {
+        message.header.flags = RuleFlags::Invert;
+    }
+    let mut attributes = vec![RuleAttribute::Priority(rule.priority), RuleAttribute::Protocol(ROUTE_PROTOCOL)];
+    if let RouteAction::Goto(target) = rule.action {
+        attributes.push(RuleAttribute::Goto(target));
+    }
+    if rule.action == RouteAction::Forward && !rule.l3mdev {
+        message.header.table = u8::try_from(rule.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
+        attributes.push(RuleAttribute::Table(rule.table));
+    }
+    attributes.extend(rule.from.filter(|net| net.prefix_len() > 0).map(|from| RuleAttribute::Source(from.addr())));
+    attributes.extend(rule.to.filter(|net| net.prefix_len() > 0).map(|to| RuleAttribute::Destination(to.addr())));
+    if let Some((mark, mask)) = rule.mark {
+        attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mask)]);
+    }
+    attributes.extend(rule.iif.clone().map(RuleAttribute::Iifname));
+    attributes.extend(rule.oif.clone().map(RuleAttribute::Oifname));
+    attributes.extend(rule.protocol.map(|number| RuleAttribute::IpProtocol(IpProtocol::from(number))));
+    let ports = |(start, end)| RulePortRange { start, end };
+    attributes.extend(rule.source_ports.map(|range| RuleAttribute::SourcePortRange(ports(range))));
+    attributes.extend(rule.destination_ports.map(|range| RuleAttribute::DestinationPortRange(ports(range))));
+    attributes.extend(rule.users.map(|(start, end)| RuleAttribute::UidRange(RuleUidRange { start, end })));
+    attributes.extend(rule.tunnel.map(RuleAttribute::TunId));
+    attributes.extend(rule.l3mdev.then_some(RuleAttribute::L3MDev(true)));
+    attributes.extend(rule.suppress_length.map(RuleAttribute::SuppressPrefixLen));
+    attributes.extend(rule.suppress_group.map(RuleAttribute::SuppressIfGroup));
+    attributes.extend(rule.realms.map(|realms| RuleAttribute::Realm(realms.into())));
+    message.attributes = attributes;
+    message
+}
+
+/// Whether `message` describes `rule`. The kernel's dump may contain additional attributes.
+pub(super) fn rule_matches(rule: &Rule, message: &RuleMessage) -> bool {
+    let expected = encode_rule(rule);
+    let key = |RuleMessage { header, .. }: &RuleMessage| (header.src_len, header.dst_len, header.tos, header.action);
+    key(&expected) == key(message) && expected.attributes.iter().all(|nla| message.attributes.contains(nla))
+}

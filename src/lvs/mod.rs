@@ -1,0 +1,14 @@
+//! Keeps the kernel's IPVS table equal to the desired services of the VIPs that this node holds.
+//!
+//! The reconciler has its own thread, because programming a large table takes longer than a lease renewal can wait.
+
+mod claims;
+mod handle;
+mod ownership;
+mod progress;
+mod reconciler;
+mod settings;
+
+pub use handle::{IpvsMode, Lvs};
+pub use ownership::{remove_stale_services, scope};
+pub use reconciler::{IpvsStatus, LvsError};

@@ -1,0 +1,120 @@
+//! Tracks which IPVS services belong to hamesh.
+//!
+//! Services outlive a killed process, and the kernel records no owner. The managed scope is therefore saved before any
+//! service is added, so the next run can remove services that are no longer configured. The file needs no fsync,
+//! because a reboot also clears the table.
+
+use crate::config::Config;
+use crate::kernel::KernelError;
+use crate::kernel::ipvs::Ipvs;
+use crate::model::ipvs::{Change, Scope, ServiceKey};
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+/// The scope that `config` manages: all addresses of instances that have services, and all configured firewall marks.
+pub fn scope(config: &Config) -> Scope {
+    let names: BTreeSet<_> = config.services.values().map(|service| &service.vip).collect();
+    let instances = names.into_iter().filter_map(|name| config.instances.get(name));
+    let marks = config.services.values().flat_map(|service| &service.listen).filter_map(|key| match key {
+        ServiceKey::Mark(mark, family) => Some((*mark, *family)),
+        ServiceKey::Address(..) => None,
+    });
+    Scope {
+        addresses: instances.flat_map(|instance| instance.definition().addresses).collect(),
+        marks: marks.collect(),
+    }
+}
+
+/// Removes all services that an earlier run with this data directory has programmed.
+pub fn remove_stale_services(data_dir: &Path) -> Result<(), KernelError> {
+    let mut ownership = Ownership::load(data_dir);
+    if ownership.is_empty() {
+        return Ok(());
+    }
+    match Ipvs::open() {
+        // A kernel without IPVS has no services.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        ipvs => ownership.set_scope(&Scope::default(), &mut ipvs?),
+    }
+}
+
+/// The managed scope and the file that stores it.
+pub(super) struct Ownership {
+    file: PathBuf,
+    scope: Scope,
+}
+
+impl Ownership {
+    /// Reads the scope of the previous run. A missing or damaged file counts as empty.
+    pub(super) fn load(data_dir: &Path) -> Self {
+        let file = data_dir.join("ipvs");
+        let read = fs::read(&file).and_then(|bytes| serde_json::from_slice(&bytes).map_err(io::Error::other));
+        let scope = read.unwrap_or_else(|error| {
+            if error.kind() != ErrorKind::NotFound {
+                tracing::warn!(%error, file = %file.display(), "cannot read IPVS state; stale services may remain");
+            }
+            Scope::default()
+        });
+        Self { file, scope }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.scope == Scope::default()
+    }
+
+    /// Switches to `scope` and removes the services that leave it. They stay on record until the removal succeeds.
+    pub(super) fn set_scope(&mut self, scope: &Scope, ipvs: &mut Ipvs) -> Result<(), KernelError> {
+        let previous = self.scope.clone();
+        self.record(previous.union(scope));
+        let keys = ipvs.services()?.into_iter().map(|(key, ..)| key);
+        let stale = keys.filter(|key| previous.contains(key) && !scope.contains(key));
+        let errors = ipvs.apply(&stale.map(Change::RemoveService).collect::<Vec<_>>());
+        if let Some(error) = errors.into_iter().next() {
+            return Err(error);
+        }
+        self.record(scope.clone());
+        Ok(())
+    }
+
+    fn record(&mut self, scope: Scope) {
+        if scope == self.scope {
+            return;
+        }
+        self.scope = scope;
+        if let Err(error) = self.write() {
+            tracing::error!(%error, file = %self.file.display(), "cannot save IPVS state; a crash may leave stale services");
+        }
+    }
+
+    fn write(&self) -> io::Result<()> {
+        let temporary = self.file.with_extension("new");
+        fs::write(&temporary, serde_json::to_vec(&self.scope)?)?;
+        fs::rename(&temporary, &self.file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_raft::command::Family;
+    use std::net::IpAddr;
+    use std::num::NonZeroU32;
+
+    #[test]
+    fn scope_survives_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ownership = Ownership::load(dir.path());
+        assert!(ownership.is_empty());
+        let addresses = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse::<IpAddr>().unwrap()).into();
+        let scope = Scope { addresses, marks: [(NonZeroU32::MIN, Family::V6)].into() };
+        ownership.record(scope.clone());
+        let mut ownership = Ownership::load(dir.path());
+        assert_eq!(ownership.scope, scope);
+        ownership.record(Scope::default());
+        assert!(Ownership::load(dir.path()).is_empty());
+        fs::write(dir.path().join("ipvs"), "{").unwrap();
+        assert!(Ownership::load(dir.path()).is_empty(), "a damaged file must not prevent startup");
+    }
+}

@@ -1,0 +1,328 @@
+//! The thread that programs IPVS and reverts changes made by other programs.
+
+use super::claims::PendingClaims;
+use super::ownership::{Ownership, scope};
+use super::progress::Progress;
+use super::settings::GlobalSettings;
+use crate::config::{Config, IpvsConfig};
+use crate::kernel::KernelError;
+use crate::kernel::ipvs::{BATCH_SIZE, Ipvs};
+use crate::model::ipvs::{DesiredServices, Scope, Table, TableStats, diff};
+use hamesh_raft::command::GroupName;
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::time::{Duration, Instant};
+use tokio::sync::{oneshot, watch};
+
+/// How often the kernel's table is read. IPVS sends no change notifications.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after an audit is at least this multiple of its duration, which limits audits to 2% of a core.
+const AUDIT_PAUSE_FACTOR: u32 = 50;
+/// How often to check whether a connection resync has finished, so that the backup sync daemon can be stopped.
+const RESYNC_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The reason why IPVS cannot serve a configuration.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum LvsError {
+    #[error(
+        "cannot program the configured services: this kernel has no IPVS. Run `modprobe ip_vs`, or use \
+         `hamesh run --no-ipvs` to run health checks without load balancing"
+    )]
+    Unsupported,
+    #[error("cannot load the IPVS scheduler {0}: {1}; check that the kernel module ip_vs_{0} is installed")]
+    Scheduler(&'static str, KernelError),
+    #[error("cannot program the configured services: {0}")]
+    Kernel(Arc<KernelError>),
+    #[error("cannot start the IPVS thread: {0}")]
+    Thread(io::Error),
+    #[error("timed out removing stale IPVS services")]
+    StartupTimeout,
+}
+
+impl From<KernelError> for LvsError {
+    fn from(error: KernelError) -> Self {
+        Self::Kernel(Arc::new(error))
+    }
+}
+
+/// The reconciler's errors and statistics.
+#[derive(Clone, Debug, Default)]
+pub struct IpvsStatus {
+    /// The error from the latest attempt to read or program services.
+    pub service_error: Option<Arc<KernelError>>,
+    /// The error from the latest attempt to set the timeouts or sync daemons.
+    pub settings_error: Option<Arc<KernelError>>,
+    /// The number of external changes that were reverted.
+    pub repaired: u64,
+    /// The counters of the programmed services, as of the latest audit.
+    pub stats: Arc<TableStats>,
+}
+
+/// Requests from the methods of `Lvs`.
+pub(super) enum Command {
+    Enable(GroupName, oneshot::Sender<()>),
+    Disable(GroupName),
+    DisableAll,
+    ShutDown(oneshot::Sender<()>),
+    SetServices(Arc<DesiredServices>),
+    Configure(Scope, IpvsConfig),
+    LoadSchedulers(BTreeSet<&'static str>, Sender<Result<(), LvsError>>),
+}
+
+/// The part of the configuration that the thread needs to start.
+pub(super) struct Setup {
+    scope: Scope,
+    ownership: Ownership,
+    schedulers: BTreeSet<&'static str>,
+    settings: IpvsConfig,
+    resumed: BTreeSet<GroupName>,
+}
+
+impl Setup {
+    pub(super) fn new(config: &Config, resumed: BTreeSet<GroupName>) -> Self {
+        let ownership = Ownership::load(&config.node.data_dir);
+        Self { scope: scope(config), ownership, schedulers: schedulers(config), settings: config.ipvs.clone(), resumed }
+    }
+}
+
+pub(super) struct Reconciler {
+    ipvs: Ipvs,
+    scope: Scope,
+    ownership: Ownership,
+    settings: GlobalSettings,
+    commands: Receiver<Command>,
+    /// Commands received but not yet handled.
+    backlog: VecDeque<Command>,
+    claims: PendingClaims,
+    shutdown_waiters: Vec<oneshot::Sender<()>>,
+    /// `None` until the health monitor first reports. Until then, resumed services are left unchanged.
+    desired: Option<Arc<DesiredServices>>,
+    enabled: BTreeSet<GroupName>,
+    /// A copy of the kernel's table, limited to `scope`.
+    programmed: Table,
+    status: watch::Sender<IpvsStatus>,
+    progress: Arc<Progress>,
+}
+
+impl Reconciler {
+    /// Opens IPVS and removes stale services.
+    pub(super) fn new(
+        setup: Setup,
+        commands: Receiver<Command>,
+        status: watch::Sender<IpvsStatus>,
+        progress: Arc<Progress>,
+    ) -> Result<Self, LvsError> {
+        let Setup { scope, mut ownership, schedulers, settings, resumed } = setup;
+        let mut ipvs = match Ipvs::open() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(LvsError::Unsupported),
+            result => result?,
+        };
+        // A flush would interrupt the resumed services.
+        if resumed.is_empty() {
+            if settings.flush {
+                ipvs.flush()?;
+            }
+            load_schedulers(&mut ipvs, &schedulers)?;
+        }
+        let settings = GlobalSettings::new(&mut ipvs, &settings)?;
+        ownership.set_scope(&scope, &mut ipvs)?;
+        let mut reconciler = Self {
+            programmed: ipvs.table(&scope)?,
+            ipvs,
+            scope,
+            ownership,
+            settings,
+            commands,
+            backlog: VecDeque::new(),
+            claims: PendingClaims::default(),
+            shutdown_waiters: Vec::new(),
+            desired: None,
+            enabled: resumed,
+            status,
+            progress,
+        };
+        reconciler.reconcile();
+        // A settings error is not fatal: the sync daemon's interface may appear later.
+        let error = reconciler.status.borrow().service_error.clone();
+        error.map_or(Ok(reconciler), |error| Err(LvsError::Kernel(error)))
+    }
+
+    pub(super) fn programmed(&self) -> &Table {
+        &self.programmed
+    }
+
+    /// Runs until all handles are dropped.
+    pub(super) fn run(mut self) {
+        let mut next_audit = Instant::now() + AUDIT_INTERVAL;
+        loop {
+            match self.next_command(next_audit) {
+                Ok(command) => {
+                    self.handle(command);
+                    // Claims arrive in bursts, and each reconciliation compares the whole table.
+                    while let Some(command) = self.backlog.pop_front().or_else(|| self.commands.try_recv().ok()) {
+                        self.handle(command);
+                    }
+                    self.reconcile();
+                }
+                Err(RecvTimeoutError::Timeout) if Instant::now() < next_audit => self.reconcile_settings(),
+                Err(RecvTimeoutError::Timeout) => {
+                    let start = Instant::now();
+                    self.audit();
+                    next_audit = Instant::now() + AUDIT_INTERVAL.max(start.elapsed() * AUDIT_PAUSE_FACTOR);
+                }
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+
+    fn next_command(&mut self, next_audit: Instant) -> Result<Command, RecvTimeoutError> {
+        let until_audit = next_audit.saturating_duration_since(Instant::now());
+        if let Some(command) = self.backlog.pop_front() {
+            Ok(command)
+        } else if self.settings.is_resyncing() {
+            self.commands.recv_timeout(until_audit.min(RESYNC_POLL_INTERVAL))
+        } else if self.scope == Scope::default() && self.programmed.is_empty() && self.settings.is_empty() {
+            // There is nothing to audit.
+            Ok(self.commands.recv()?)
+        } else {
+            self.commands.recv_timeout(until_audit)
+        }
+    }
+
+    fn handle(&mut self, command: Command) {
+        match command {
+            Command::Enable(instance, done) => {
+                self.enabled.insert(instance.clone());
+                self.settings.request_resync();
+                self.claims.add(instance, done);
+            }
+            Command::Disable(instance) => drop(self.enabled.remove(&instance)),
+            Command::DisableAll => self.enabled.clear(),
+            Command::ShutDown(done) => {
+                self.enabled.clear();
+                self.settings.stop_sync(&mut self.ipvs);
+                self.shutdown_waiters.push(done);
+            }
+            Command::SetServices(desired) => {
+                if self.desired.replace(desired).is_none() {
+                    self.settings.request_resync();
+                }
+            }
+            Command::Configure(scope, settings) => {
+                self.settings.configure(&mut self.ipvs, &settings);
+                if scope != self.scope {
+                    if let Err(error) = self.ownership.set_scope(&scope, &mut self.ipvs) {
+                        tracing::error!(%error, "cannot remove an IPVS service that is no longer configured");
+                    }
+                    self.scope = scope;
+                    self.read_table(|_| true);
+                }
+            }
+            Command::LoadSchedulers(schedulers, done) => drop(done.send(load_schedulers(&mut self.ipvs, &schedulers))),
+        }
+    }
+
+    fn target_table(&self) -> Table {
+        let Some(desired) = &self.desired else {
+            return if self.enabled.is_empty() { Table::new() } else { self.programmed.clone() };
+        };
+        let services = self.enabled.iter().filter_map(|instance| desired.get(instance)).flatten();
+        services.filter(|(key, _)| self.scope.contains(key)).map(|(key, service)| (*key, service.clone())).collect()
+    }
+
+    /// Programs the target table. Returns early if a command arrives, so that releasing one VIP does not wait for
+    /// thousands of servers of another.
+    fn reconcile(&mut self) {
+        let target = self.target_table();
+        let changes = diff(&self.programmed, &target);
+        let (changes, mut milestones) = self.claims.prioritise(changes, self.desired.as_deref(), &target);
+        let (mut last_error, mut applied) = (None, 0);
+        self.claims.complete(applied, &mut milestones);
+        for batch in changes.chunks(BATCH_SIZE) {
+            let errors = self.progress.track(|| self.ipvs.apply(batch));
+            if errors.is_empty() {
+                batch.iter().for_each(|change| change.apply_to(&mut self.programmed));
+            } else {
+                self.read_table(|_| true);
+            }
+            for error in errors {
+                tracing::error!(%error, "cannot update IPVS; will retry");
+                last_error = Some(Arc::new(error));
+            }
+            applied += batch.len();
+            self.claims.complete(applied, &mut milestones);
+            self.backlog.extend(self.commands.try_iter());
+            if !self.backlog.is_empty() && batch.len() == BATCH_SIZE {
+                return;
+            }
+        }
+        self.status.send_modify(|status| status.service_error = last_error);
+        self.reconcile_settings();
+        for waiter in self.shutdown_waiters.drain(..) {
+            waiter.send(()).ok();
+        }
+    }
+
+    fn reconcile_settings(&mut self) {
+        let result = self.settings.reconcile(&mut self.ipvs, &self.enabled, &self.programmed);
+        let previous_error = self.status.borrow().settings_error.as_ref().map(ToString::to_string);
+        match &result {
+            Ok(1..) => tracing::warn!("reverted external changes to the IPVS sync daemons or timeouts"),
+            Err(error) if previous_error != Some(error.to_string()) => {
+                tracing::error!(%error, "cannot set the IPVS sync daemons or timeouts; will retry");
+            }
+            Ok(0) | Err(_) => {}
+        }
+        self.status.send_modify(|status| {
+            status.repaired += result.as_ref().unwrap_or(&0);
+            status.settings_error = result.err().map(Arc::new);
+        });
+    }
+
+    /// Refreshes `programmed` from the kernel. Returns false on an error, or if a command arrives that cannot wait.
+    fn read_table(&mut self, can_wait: impl Fn(&Command) -> bool) -> bool {
+        let should_continue = || {
+            self.progress.advance();
+            self.backlog.extend(self.commands.try_iter());
+            self.backlog.iter().all(&can_wait)
+        };
+        match self.progress.track(|| self.ipvs.table_with_stats(&self.scope, should_continue)) {
+            Ok(Some((table, stats))) => {
+                self.programmed = table;
+                self.status.send_modify(|status| status.stats = Arc::new(stats));
+                return true;
+            }
+            Ok(None) => {}
+            Err(error) => self.status.send_modify(|status| status.service_error = Some(Arc::new(error))),
+        }
+        false
+    }
+
+    /// Reverts external changes and retries failed ones.
+    fn audit(&mut self) {
+        let expected = self.programmed.clone();
+        if !self.read_table(|command| matches!(command, Command::SetServices(_))) {
+            return;
+        }
+        let repairs = diff(&self.programmed, &expected);
+        if let Some(first) = repairs.first() {
+            tracing::warn!(changes = repairs.len(), %first, "reverting external changes to IPVS");
+            self.status.send_modify(|status| status.repaired += repairs.len() as u64);
+        }
+        if self.desired.is_some() || self.enabled.is_empty() {
+            self.reconcile();
+        }
+    }
+}
+
+pub(super) fn schedulers(config: &Config) -> BTreeSet<&'static str> {
+    config.services.values().map(|service| service.scheduler).collect()
+}
+
+/// Detects a missing kernel module in advance. Otherwise it would only be noticed during a failover.
+fn load_schedulers(ipvs: &mut Ipvs, schedulers: &BTreeSet<&'static str>) -> Result<(), LvsError> {
+    schedulers.iter().try_for_each(|name| ipvs.load_scheduler(name).map_err(|error| LvsError::Scheduler(name, error)))
+}

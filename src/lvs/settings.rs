@@ -1,0 +1,206 @@
+//! Reconciles the IPVS settings that apply to all services: connection timeouts and sync daemons.
+
+use crate::config::ipvs::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
+use crate::model::ipvs::{Endpoint, ServiceKey, Table};
+use crate::kernel::KernelError;
+use crate::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts, resync_connections};
+use hamesh_raft::command::GroupName;
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread::{Builder, JoinHandle};
+use std::time::Duration;
+
+pub(super) struct GlobalSettings {
+    sync: Option<IpvsSyncConfig>,
+    timeouts: IpvsTimeouts,
+    /// The daemons that ran after the latest reconciliation, used to detect external changes.
+    daemons: Vec<SyncDaemon>,
+    resync_requested: bool,
+    /// The thread that runs [`resync_connections`]. It needs the backup daemon until it finishes.
+    resync: Option<JoinHandle<()>>,
+}
+
+impl GlobalSettings {
+    /// Sets the timeouts. Stops the sync daemons of an earlier run, whose settings may differ.
+    pub(super) fn new(ipvs: &mut Ipvs, config: &IpvsConfig) -> Result<Self, KernelError> {
+        let (sync, timeouts) = (config.sync.clone(), config.timeouts);
+        let settings = Self { sync, timeouts, daemons: Vec::new(), resync_requested: false, resync: None };
+        settings.apply_timeouts(ipvs)?;
+        if settings.sync.is_some() {
+            for daemon in ipvs.sync_daemons()? {
+                ipvs.stop_sync(daemon.role)?;
+            }
+        }
+        Ok(settings)
+    }
+
+    /// Applies the settings. Returns the number of external changes that were reverted.
+    pub(super) fn reconcile(
+        &mut self,
+        ipvs: &mut Ipvs,
+        enabled: &BTreeSet<GroupName>,
+        current: &Table,
+    ) -> Result<u64, KernelError> {
+        let mut repaired = u64::from(self.apply_timeouts(ipvs)?);
+        self.resync.take_if(|resync| resync.is_finished());
+        let Some(sync) = &self.sync else { return Ok(repaired) };
+        let running = ipvs.sync_daemons()?;
+        let (stopped, started) = diff_daemons(&self.daemons, &running);
+        repaired += u64::try_from(stopped.len() + started.len()).unwrap_or(u64::MAX);
+        let (mut stop, start) = diff_daemons(&running, &desired_daemons(sync, enabled));
+        if self.resync.is_none() && std::mem::take(&mut self.resync_requested) {
+            let backup = running.iter().find(|daemon| daemon.role == SyncRole::Backup);
+            let timeouts = persistence_timeouts(current);
+            let spawn =
+                |backup| Builder::new().name("ipvs-resync".to_owned()).spawn(move || run_resync(&backup, &timeouts));
+            self.resync = backup.cloned().and_then(|backup| spawn(backup).ok());
+        }
+        stop.retain(|role| self.resync.is_none() || *role != SyncRole::Backup);
+        self.daemons = running.into_iter().filter(|daemon| !stop.contains(&daemon.role)).collect();
+        // A failure of one daemon must not affect the other.
+        let mut last_error = None;
+        for role in stop {
+            last_error = ipvs.stop_sync(role).err().or(last_error);
+        }
+        for daemon in start {
+            match ipvs.start_sync(&daemon) {
+                Ok(()) => self.daemons.push(daemon),
+                Err(error) => last_error = Some(error),
+            }
+        }
+        last_error.map_or(Ok(repaired), Err)
+    }
+
+    /// Whether neither a sync daemon nor a timeout is configured.
+    pub(super) fn is_empty(&self) -> bool {
+        self.sync.is_none() && self.timeouts == IpvsTimeouts::default()
+    }
+
+    pub(super) fn is_resyncing(&self) -> bool {
+        self.resync.is_some()
+    }
+
+    /// Makes the next [`Self::reconcile`] bind synchronised connections to newly added real servers.
+    pub(super) fn request_resync(&mut self) {
+        self.resync_requested = true;
+    }
+
+    /// Switches to `config`. If the sync settings differ, the daemons stop until the next [`Self::reconcile`].
+    pub(super) fn configure(&mut self, ipvs: &mut Ipvs, config: &IpvsConfig) {
+        if self.sync != config.sync {
+            self.stop_sync(ipvs);
+        }
+        (self.sync, self.timeouts) = (config.sync.clone(), config.timeouts);
+        // Otherwise `reconcile` would count new timeouts as a repair. It still retries and reports a failure.
+        self.apply_timeouts(ipvs).ok();
+    }
+
+    pub(super) fn stop_sync(&mut self, ipvs: &mut Ipvs) {
+        for daemon in self.daemons.drain(..) {
+            ipvs.stop_sync(daemon.role).ok();
+        }
+        self.sync = None;
+    }
+
+    /// Returns whether the kernel's timeouts had to be changed.
+    fn apply_timeouts(&self, ipvs: &mut Ipvs) -> Result<bool, KernelError> {
+        let IpvsTimeouts { tcp, tcp_fin, udp } = self.timeouts;
+        let desired = Timeouts { tcp, tcp_fin, udp };
+        let differ = self.timeouts != IpvsTimeouts::default() && timeouts_differ(ipvs.timeouts()?, desired);
+        if differ {
+            ipvs.set_timeouts(desired)?;
+        }
+        Ok(differ)
+    }
+}
+
+/// A desired timeout of zero is not configured and matches any value.
+fn timeouts_differ(current: Timeouts, desired: Timeouts) -> bool {
+    let pairs = [(current.tcp, desired.tcp), (current.tcp_fin, desired.tcp_fin), (current.udp, desired.udp)];
+    pairs.into_iter().any(|(current, desired)| !desired.is_zero() && current != desired)
+}
+
+fn persistence_timeouts(table: &Table) -> BTreeMap<Endpoint, Duration> {
+    let timeouts = table.iter().filter_map(|(key, service)| match key {
+        ServiceKey::Address(_, endpoint) => Some((*endpoint, service.settings.persistence.as_ref()?.timeout)),
+        ServiceKey::Mark(..) => None,
+    });
+    timeouts.collect()
+}
+
+/// Runs on its own thread, so that a large connection table does not delay the removal of services.
+fn run_resync(backup: &SyncDaemon, timeouts: &BTreeMap<Endpoint, Duration>) {
+    match resync_connections(backup, timeouts) {
+        Ok(connections) => tracing::info!(connections, "synchronised IPVS connections taken over"),
+        Err(error) => tracing::warn!(%error, "IPVS connection resync failed; existing connections may break"),
+    }
+}
+
+/// A node sends connections while it holds `sync.vip`, and receives them otherwise. Without a VIP it does both.
+fn desired_daemons(sync: &IpvsSyncConfig, enabled: &BTreeSet<GroupName>) -> Vec<SyncDaemon> {
+    let roles: &[SyncRole] = match &sync.vip {
+        None => &[SyncRole::Master, SyncRole::Backup],
+        Some(vip) if enabled.contains(vip) => &[SyncRole::Master],
+        Some(_) => &[SyncRole::Backup],
+    };
+    let daemon = |role: &SyncRole| {
+        let IpvsSyncConfig { interface, vip: _, id, maxlen, group, port, ttl } = sync.clone();
+        SyncDaemon { role: *role, interface, id, maxlen, group, port, ttl }
+    };
+    roles.iter().map(daemon).collect()
+}
+
+/// Returns the daemons to stop and the daemons to start.
+fn diff_daemons(running: &[SyncDaemon], desired: &[SyncDaemon]) -> (Vec<SyncRole>, Vec<SyncDaemon>) {
+    // The kernel clamps the other fields or fills in defaults, so they cannot be compared.
+    let is_same = |daemon: &SyncDaemon, other: &SyncDaemon| {
+        (daemon.role, &daemon.interface, daemon.id) == (other.role, &other.interface, other.id)
+    };
+    let without = |daemons: &[SyncDaemon], others: &[SyncDaemon]| {
+        let missing = daemons.iter().filter(|daemon| !others.iter().any(|other| is_same(daemon, other)));
+        missing.cloned().collect::<Vec<_>>()
+    };
+    (without(running, desired).iter().map(|daemon| daemon.role).collect(), without(desired, running))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sync() -> IpvsSyncConfig {
+        let (interface, vip) = ("bond1".to_owned(), Some("web".to_owned()));
+        IpvsSyncConfig { interface, vip, id: 7, maxlen: None, group: None, port: None, ttl: None }
+    }
+
+    #[test]
+    fn daemon_role_follows_vip_even_after_external_stop() {
+        let master = desired_daemons(&sync(), &["web".to_owned()].into());
+        let backup = desired_daemons(&sync(), &BTreeSet::new());
+        assert_eq!((master[0].role, backup[0].role), (SyncRole::Master, SyncRole::Backup));
+        assert_eq!(diff_daemons(&backup, &master), (vec![SyncRole::Backup], master.clone()));
+        assert_eq!(diff_daemons(&[], &master), (Vec::new(), master.clone()), "a stopped backup is not stopped again");
+        assert_eq!(diff_daemons(&[], &backup), (Vec::new(), backup.clone()), "a stopped backup is restarted");
+        assert_eq!(
+            desired_daemons(&IpvsSyncConfig { vip: None, ..sync() }, &BTreeSet::new()),
+            [master, backup].concat()
+        );
+    }
+
+    #[test]
+    fn daemon_restarts_for_new_interface_but_not_for_kernel_defaults() {
+        let desired = desired_daemons(&sync(), &BTreeSet::new());
+        let filled = SyncDaemon { maxlen: Some(1472), port: Some(8848), ttl: Some(1), ..desired[0].clone() };
+        assert_eq!(diff_daemons(&[filled], &desired), (Vec::new(), Vec::new()));
+        let elsewhere = SyncDaemon { interface: "eth0".to_owned(), ..desired[0].clone() };
+        assert_eq!(diff_daemons(&[elsewhere], &desired), (vec![SyncRole::Backup], desired.clone()));
+    }
+
+    #[test]
+    fn unconfigured_timeouts_are_ignored() {
+        let timeouts = |tcp, udp| {
+            let [tcp, tcp_fin, udp] = [tcp, 120, udp].map(Duration::from_secs);
+            Timeouts { tcp, tcp_fin, udp }
+        };
+        assert!(!timeouts_differ(timeouts(900, 300), timeouts(900, 0)));
+        assert!(timeouts_differ(timeouts(900, 300), timeouts(901, 0)));
+    }
+}

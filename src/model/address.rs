@@ -1,0 +1,135 @@
+//! Interface addresses and their attributes.
+
+use ipnet::IpNet;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+
+/// An Ethernet address.
+pub type Mac = [u8; 6];
+
+/// An address to assign to an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Vip {
+    /// The address.
+    pub address: IpAddr,
+    /// The prefix length: at most 32 for IPv4 and 128 for IPv6.
+    pub prefix_len: u8,
+    /// Options that apply when the address is added.
+    pub attributes: AddressAttributes,
+}
+
+/// The options of `ip address add`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct AddressAttributes {
+    /// The remote end of a point-to-point link. The prefix length then applies to the peer.
+    pub peer: Option<IpAddr>,
+    /// The label. Defaults to the interface name.
+    pub label: Option<Label>,
+    /// The scope: 0 is global, 253 link and 254 host.
+    pub scope: u8,
+    /// The broadcast address.
+    pub broadcast: Option<Ipv4Addr>,
+    /// A combination of [`FLAGS`].
+    pub flags: u32,
+    /// Whether the kernel may select it as a source address. By default only IPv6 VIPs are excluded.
+    pub preferred: Option<bool>,
+}
+
+/// `IFA_F_NOPREFIXROUTE`: the kernel adds no route to the address's network.
+pub const NO_PREFIX_ROUTE: u32 = 0x200;
+
+/// The supported `IFA_F_*` flags, with their `ip address` keywords.
+pub const FLAGS: [(&str, u32); 4] =
+    [("home", 0x10), ("mngtmpaddr", 0x100), ("noprefixroute", NO_PREFIX_ROUTE), ("autojoin", 0x400)];
+
+/// An address label such as `eth0:vip`, padded with zeros.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Label([u8; 15]);
+
+impl Label {
+    /// Returns `None` if `text` is empty, exceeds 15 bytes or contains a NUL.
+    pub fn new(text: &str) -> Option<Self> {
+        let mut label = [0; 15];
+        label.get_mut(..text.len())?.copy_from_slice(text.as_bytes());
+        (!text.is_empty() && !text.contains('\0')).then_some(Self(label))
+    }
+}
+
+impl fmt::Display for Label {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bytes = self.0.split(|byte| *byte == 0).next().unwrap_or_default();
+        f.write_str(str::from_utf8(bytes).unwrap_or_default())
+    }
+}
+
+impl fmt::Debug for Label {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Label({self})")
+    }
+}
+
+/// Uses the syntax of `ip address`, with a space before each option.
+impl fmt::Display for AddressAttributes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { peer, label, scope, broadcast, flags, preferred } = self;
+        peer.iter().try_for_each(|peer| write!(f, " peer {peer}"))?;
+        broadcast.iter().try_for_each(|broadcast| write!(f, " brd {broadcast}"))?;
+        if *scope > 0 {
+            write!(f, " scope {scope}")?;
+        }
+        label.iter().try_for_each(|label| write!(f, " label {label}"))?;
+        FLAGS.iter().filter(|(_, flag)| flags & flag != 0).try_for_each(|(keyword, _)| write!(f, " {keyword}"))?;
+        let lifetime = |preferred: &bool| if *preferred { "forever" } else { "0" };
+        preferred.iter().try_for_each(|preferred| write!(f, " preferred_lft {}", lifetime(preferred)))
+    }
+}
+
+impl From<IpNet> for Vip {
+    fn from(net: IpNet) -> Self {
+        Self::new(net.addr(), net.prefix_len())
+    }
+}
+
+impl Vip {
+    /// Creates an address with default attributes.
+    pub fn new(address: IpAddr, prefix_len: u8) -> Self {
+        Self { address, prefix_len, attributes: AddressAttributes::default() }
+    }
+
+    /// The network that contains the address.
+    pub fn network(&self) -> IpNet {
+        self.with_prefix().trunc()
+    }
+
+    fn with_prefix(&self) -> IpNet {
+        IpNet::new(self.address, self.prefix_len).unwrap_or(self.address.into())
+    }
+
+    /// Whether the kernel treats both as the same address.
+    pub fn is_same_address(&self, other: &Self) -> bool {
+        self.identity() == other.identity()
+    }
+
+    /// The kernel's key for an address on an interface: address, prefix length and peer. IPv6 uses only the address.
+    pub fn identity(&self) -> (IpNet, Option<IpAddr>) {
+        match self.address {
+            IpAddr::V4(_) => (self.with_prefix(), self.attributes.peer),
+            IpAddr::V6(_) => (self.address.into(), None),
+        }
+    }
+}
+
+impl fmt::Display for Vip {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.address, self.prefix_len)
+    }
+}
+
+/// Identifies a network interface.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interface {
+    /// The interface's index.
+    pub index: u32,
+    /// The interface's name.
+    pub name: String,
+}

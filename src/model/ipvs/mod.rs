@@ -1,0 +1,9 @@
+//! The IPVS table, and the commands that turn one table into another. Terms and limits follow `ipvsadm(8)`.
+
+mod diff;
+mod table;
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub use diff::{Change, diff};
+pub use table::*;

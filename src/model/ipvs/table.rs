@@ -1,0 +1,318 @@
+//! Virtual services, real servers and their statistics.
+
+use hamesh_raft::command::{Family, GroupName};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU32;
+use std::ops::AddAssign;
+use std::time::Duration;
+
+/// The schedulers in Linux. Each is a kernel module named `ip_vs_NAME`.
+pub const SCHEDULERS: [&str; 14] =
+    ["rr", "wrr", "lc", "wlc", "lblc", "lblcr", "dh", "sh", "mh", "sed", "nq", "fo", "ovf", "twos"];
+
+/// The largest weight or connection threshold. The kernel stores both in an `int`.
+pub const MAX_WEIGHT: u32 = i32::MAX.cast_unsigned();
+
+/// All services, each with its servers.
+pub type Table = BTreeMap<ServiceKey, Service>;
+
+/// The services to program for each VRRP instance while this node holds its VIPs.
+pub type DesiredServices = BTreeMap<GroupName, Table>;
+
+/// The part of the kernel's table that hamesh manages. Other services are left unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scope {
+    /// Includes every service on these addresses.
+    pub addresses: BTreeSet<IpAddr>,
+    /// Includes the services with these firewall marks.
+    pub marks: BTreeSet<(NonZeroU32, Family)>,
+}
+
+impl Scope {
+    /// Whether the service is in this scope.
+    pub fn contains(&self, key: &ServiceKey) -> bool {
+        match key {
+            ServiceKey::Address(_, endpoint) => self.addresses.contains(&endpoint.ip),
+            ServiceKey::Mark(mark, family) => self.marks.contains(&(*mark, *family)),
+        }
+    }
+
+    /// Returns the scope that covers both.
+    #[must_use]
+    pub fn union(&self, other: &Self) -> Self {
+        Self { addresses: &self.addresses | &other.addresses, marks: &self.marks | &other.marks }
+    }
+}
+
+/// Identifies a virtual service by the packets that it matches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ServiceKey {
+    /// Matches protocol, address and port. Port 0 matches all remaining ports and requires persistence.
+    Address(Protocol, Endpoint),
+    /// Matches a firewall mark, regardless of the destination.
+    Mark(NonZeroU32, Family),
+}
+
+/// A transport protocol supported by IPVS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Protocol {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+    /// SCTP.
+    Sctp,
+}
+
+/// An address and a port. Unlike [`SocketAddr`], it has no IPv6 flow label or scope ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Endpoint {
+    /// IPv4 or IPv6.
+    pub ip: IpAddr,
+    /// 0 is valid only in wildcard-port and firewall-mark services.
+    pub port: u16,
+}
+
+/// A virtual service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Service {
+    /// The scheduling options.
+    pub settings: Settings,
+    /// The real servers.
+    pub servers: BTreeMap<Endpoint, Server>,
+}
+
+/// The scheduling options of a virtual service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The scheduler's name, usually one of [`SCHEDULERS`]. At most 15 characters.
+    pub scheduler: String,
+    /// Scheduler-specific flags.
+    pub flags: SchedulerFlags,
+    /// Schedules each UDP datagram independently.
+    pub one_packet: bool,
+    /// Client affinity.
+    pub persistence: Option<Persistence>,
+}
+
+/// The flags of `ipvsadm --sched-flags`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SchedulerFlags {
+    /// `flag-1`. For `sh` and `mh`: falls back to another server if the selected one has weight 0.
+    pub first: bool,
+    /// `flag-2`. For `sh` and `mh`: includes the source port in the hash.
+    pub second: bool,
+    /// `flag-3`.
+    pub third: bool,
+}
+
+/// Sends all connections of a client to the same real server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Persistence {
+    /// How long the affinity lasts after the last connection, in whole seconds. At least 1.
+    pub timeout: Duration,
+    /// Groups clients by network.
+    pub granularity: Granularity,
+    /// A persistence engine that identifies clients by payload instead of address. Linux only has `sip`.
+    pub engine: Option<String>,
+}
+
+/// The size of the network whose hosts count as one persistent client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Granularity {
+    /// An IPv4 netmask.
+    Netmask(Ipv4Addr),
+    /// An IPv6 prefix length, 1 to 128.
+    Prefix(u8),
+}
+
+/// The settings of a real server within one service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Server {
+    /// The forwarding method.
+    pub forwarding: Forwarding,
+    /// At most [`MAX_WEIGHT`]. A server with weight 0 keeps its connections but receives no new ones.
+    pub weight: u32,
+    /// The connection count at which the server stops receiving new connections. 0 means unlimited.
+    pub upper_threshold: u32,
+    /// The count below which it receives them again. 0 means three quarters of `upper_threshold`.
+    pub lower_threshold: u32,
+}
+
+/// How packets are forwarded to a real server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Forwarding {
+    /// Translates the destination address and port. Replies must return through the director.
+    Nat,
+    /// Rewrites only the MAC address. The server must be on the director's LAN and accept the VIP.
+    Direct,
+    /// Encapsulates the packet. The server must accept the VIP.
+    Tunnel(Tunnel),
+    /// An unknown method read from the kernel.
+    Other(u8),
+}
+
+/// The encapsulation of tunnelled packets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Tunnel {
+    /// IP in IP, for any combination of IPv4 and IPv6.
+    Ipip,
+    /// Generic UDP Encapsulation. Requires Linux 5.2.
+    Gue {
+        /// The destination port, 1 to 65535.
+        port: u16,
+        /// The UDP checksum mode.
+        checksum: Checksum,
+    },
+    /// Generic Routing Encapsulation. Requires Linux 5.3.
+    Gre {
+        /// The GRE checksum mode.
+        checksum: Checksum,
+    },
+}
+
+/// The checksum in a tunnel's outer header.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Checksum {
+    /// No outer checksum.
+    #[default]
+    None,
+    /// A checksum over the whole packet.
+    Full,
+    /// Remote checksum offload. GUE only.
+    Remote,
+}
+
+/// Counters since a service or server was added. The kernel updates them every two seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// Connections scheduled.
+    pub connections: u64,
+    /// Packets from clients.
+    pub packets_in: u64,
+    /// Packets to clients. Only NAT replies pass through the director.
+    pub packets_out: u64,
+    /// Bytes from clients.
+    pub bytes_in: u64,
+    /// Bytes to clients.
+    pub bytes_out: u64,
+}
+
+/// The current connections of a real server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Connections {
+    /// Established.
+    pub active: u32,
+    /// In any other state.
+    pub inactive: u32,
+    /// Clients bound to it by persistence.
+    pub persistent: u32,
+}
+
+/// The statistics of every service in a table.
+pub type TableStats = BTreeMap<ServiceKey, ServiceStats>;
+
+/// The statistics of a service and its real servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceStats {
+    /// The total, including servers that have been removed.
+    pub traffic: Traffic,
+    /// The statistics of each current server.
+    pub servers: BTreeMap<Endpoint, (Connections, Traffic)>,
+}
+
+impl AddAssign for Traffic {
+    fn add_assign(&mut self, other: Self) {
+        self.connections += other.connections;
+        self.packets_in += other.packets_in;
+        self.packets_out += other.packets_out;
+        self.bytes_in += other.bytes_in;
+        self.bytes_out += other.bytes_out;
+    }
+}
+
+impl AddAssign for Connections {
+    fn add_assign(&mut self, other: Self) {
+        self.active += other.active;
+        self.inactive += other.inactive;
+        self.persistent += other.persistent;
+    }
+}
+
+impl ServiceKey {
+    /// The family of the service's clients.
+    pub fn family(&self) -> Family {
+        match self {
+            Self::Address(_, endpoint) => endpoint.family(),
+            Self::Mark(_, family) => *family,
+        }
+    }
+}
+
+impl Endpoint {
+    /// The family of the address.
+    pub fn family(&self) -> Family {
+        Family::of(self.ip)
+    }
+}
+
+impl From<SocketAddr> for Endpoint {
+    fn from(address: SocketAddr) -> Self {
+        Self { ip: address.ip(), port: address.port() }
+    }
+}
+
+impl Granularity {
+    /// Treats every address as a separate client.
+    pub fn single_address(family: Family) -> Self {
+        match family {
+            Family::V4 => Self::Netmask(Ipv4Addr::BROADCAST),
+            Family::V6 => Self::Prefix(128),
+        }
+    }
+}
+
+impl Settings {
+    /// Creates settings without flags or persistence.
+    pub fn new(scheduler: &str) -> Self {
+        let flags = SchedulerFlags::default();
+        Self { scheduler: scheduler.to_owned(), flags, one_packet: false, persistence: None }
+    }
+}
+
+impl Server {
+    /// Creates a server without connection thresholds.
+    pub fn new(forwarding: Forwarding, weight: u32) -> Self {
+        Self { forwarding, weight, upper_threshold: 0, lower_threshold: 0 }
+    }
+}
+
+impl fmt::Display for Protocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tcp => "TCP",
+            Self::Udp => "UDP",
+            Self::Sctp => "SCTP",
+        })
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        SocketAddr::new(self.ip, self.port).fmt(f)
+    }
+}
+
+/// As `ipvsadm -Ln` prints it.
+impl fmt::Display for ServiceKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(protocol, endpoint) => write!(f, "{protocol} {endpoint}"),
+            Self::Mark(mark, Family::V4) => write!(f, "FWM {mark}"),
+            Self::Mark(mark, Family::V6) => write!(f, "FWM {mark} IPv6"),
+        }
+    }
+}

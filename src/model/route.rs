@@ -1,0 +1,373 @@
+//! Routes and policy rules. They are displayed in the syntax of `ip-route(8)` and `ip-rule(8)`.
+
+use hamesh_raft::command::Family;
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+/// The number of the `main` routing table.
+pub const MAIN_TABLE: u32 = 254;
+
+/// Routing realms, which classify IPv4 packets for accounting and for `tc` filters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Realms {
+    /// The source realm, or 0 if unspecified.
+    pub from: u16,
+    /// The destination realm.
+    pub to: u16,
+}
+
+/// The type of a route, or the action of a rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RouteAction {
+    /// A unicast route, or a rule that looks up a table.
+    Forward,
+    /// Drops packets silently.
+    Blackhole,
+    /// Rejects packets with ICMP "unreachable".
+    Unreachable,
+    /// Rejects packets with ICMP "administratively prohibited".
+    Prohibit,
+    /// Ends the lookup in this table as if no route matched. Routes only.
+    Throw,
+    /// Delivers packets to this host. Routes only.
+    Local,
+    /// Continues at the rule with this priority. Rules only.
+    Goto(u32),
+    /// Does nothing. Rules only.
+    Nop,
+}
+
+/// Routes and rules that are added and removed together.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Routing {
+    /// The routes, in the order in which they are added.
+    pub routes: Vec<Route>,
+    /// The rules, which are added after the routes.
+    pub rules: Vec<Rule>,
+}
+
+impl Routing {
+    /// Whether there are neither routes nor rules.
+    pub fn is_empty(&self) -> bool {
+        self.routes.is_empty() && self.rules.is_empty()
+    }
+
+    /// The interfaces that must be up for a node to hold these routes and rules.
+    pub fn tracked_interfaces(&self) -> impl Iterator<Item = &String> {
+        let routes = self.routes.iter().filter(|route| !route.untracked).filter_map(|route| route.device.as_ref());
+        let rules = self.rules.iter().filter(|rule| !rule.untracked).flat_map(|rule| rule.iif.iter().chain(&rule.oif));
+        routes.chain(rules)
+    }
+
+    /// Returns the routes and rules that are not in `other`.
+    #[must_use]
+    pub fn without(&self, other: &Self) -> Self {
+        let routes = self.routes.iter().filter(|route| !other.routes.contains(route));
+        let rules = self.rules.iter().filter(|rule| !other.rules.contains(rule));
+        Self { routes: routes.cloned().collect(), rules: rules.cloned().collect() }
+    }
+}
+
+impl fmt::Display for Realms {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.from, self.to)
+    }
+}
+
+impl fmt::Display for RouteAction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Forward => "unicast",
+            Self::Blackhole => "blackhole",
+            Self::Unreachable => "unreachable",
+            Self::Prohibit => "prohibit",
+            Self::Throw => "throw",
+            Self::Local => "local",
+            Self::Goto(priority) => return write!(f, "goto {priority}"),
+            Self::Nop => "nop",
+        })
+    }
+}
+
+/// A route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// The route type.
+    pub action: RouteAction,
+    /// The destination, without host bits.
+    pub to: IpNet,
+    /// The type of service to match; 0 matches any.
+    pub tos: u8,
+    /// The gateway, in the same family as the destination.
+    pub via: Option<IpAddr>,
+    /// The output interface.
+    pub device: Option<String>,
+    /// The next hops of a multipath route.
+    pub hops: Vec<NextHop>,
+    /// The preferred source address for locally generated packets.
+    pub source: Option<IpAddr>,
+    /// The routing table.
+    pub table: u32,
+    /// The priority; the lowest wins. `None` uses the kernel's default.
+    pub metric: Option<u32>,
+    /// The scope. `None` derives it as `ip route` does.
+    pub scope: Option<u8>,
+    /// Treats the gateway as directly connected even if no prefix of the interface contains it.
+    pub onlink: bool,
+    /// Path metrics, keyed by their index in [`METRICS`].
+    pub metrics: BTreeMap<usize, u32>,
+    /// The keys in `metrics` that the kernel must not update, for example by path MTU discovery.
+    pub locked: BTreeSet<usize>,
+    /// The TCP congestion control algorithm.
+    pub congestion: Option<String>,
+    /// Prevents applications from selecting another algorithm.
+    pub congestion_locked: bool,
+    /// The realms. IPv4 only.
+    pub realms: Option<Realms>,
+    /// The IPv6 router preference (RFC 4191), one of [`PREFERENCES`].
+    pub preference: Option<u8>,
+    /// keepalived's `no_track`: the instance does not enter FAULT when `device` is down.
+    pub untracked: bool,
+}
+
+/// One path of a multipath route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NextHop {
+    /// The gateway.
+    pub via: Option<IpAddr>,
+    /// The output interface.
+    pub device: Option<String>,
+    /// The relative share of traffic, 1 to 256.
+    pub weight: u16,
+    /// See [`Route::onlink`].
+    pub onlink: bool,
+    /// The realms. IPv4 only.
+    pub realms: Option<Realms>,
+}
+
+/// The numeric path metrics: the `ip route` keyword and the kernel's `RTAX_*` number.
+pub const METRICS: [(&str, u16); 15] = [
+    ("mtu", 2),
+    ("advmss", 8),
+    ("window", 3),
+    ("reordering", 9),
+    ("cwnd", 7),
+    ("ssthresh", 6),
+    ("hoplimit", 10),
+    ("initcwnd", 11),
+    ("initrwnd", 14),
+    ("quickack", 15),
+    ("rto_min", 13),
+    ("fastopen_no_cookie", 17),
+    ("rtt", 4),
+    ("rttvar", 5),
+    ("features", 12),
+];
+
+/// The keywords and values of [`Route::preference`].
+pub const PREFERENCES: [(&str, u8); 3] = [("low", 3), ("medium", 0), ("high", 1)];
+
+impl Route {
+    /// Creates a unicast route in the main table, without a next hop.
+    #[must_use]
+    pub fn new(to: IpNet) -> Self {
+        Self {
+            action: RouteAction::Forward,
+            to,
+            tos: 0,
+            via: None,
+            device: None,
+            hops: Vec::new(),
+            source: None,
+            table: MAIN_TABLE,
+            metric: None,
+            scope: None,
+            onlink: false,
+            metrics: BTreeMap::new(),
+            locked: BTreeSet::new(),
+            congestion: None,
+            congestion_locked: false,
+            realms: None,
+            preference: None,
+            untracked: false,
+        }
+    }
+}
+
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            action, to, tos, via, device, hops, source, table, metric, scope, onlink, preference, ..
+        } = self;
+        let Self { metrics, locked, congestion, congestion_locked, realms, untracked, .. } = self;
+        write!(f, "{action} {to}")?;
+        if *tos > 0 {
+            write!(f, " tos {tos}")?;
+        }
+        via.iter().try_for_each(|via| write!(f, " via {via}"))?;
+        device.iter().try_for_each(|device| write!(f, " dev {device}"))?;
+        source.iter().try_for_each(|source| write!(f, " src {source}"))?;
+        if *table != MAIN_TABLE {
+            write!(f, " table {table}")?;
+        }
+        metric.iter().try_for_each(|metric| write!(f, " metric {metric}"))?;
+        scope.iter().try_for_each(|scope| write!(f, " scope {scope}"))?;
+        realms.iter().try_for_each(|realms| write!(f, " realms {realms}"))?;
+        for (index, value) in metrics {
+            let lock = if locked.contains(index) { "lock " } else { "" };
+            METRICS.get(*index).iter().try_for_each(|(keyword, _)| write!(f, " {keyword} {lock}{value}"))?;
+        }
+        let lock = if *congestion_locked { "lock " } else { "" };
+        congestion.iter().try_for_each(|name| write!(f, " congctl {lock}{name}"))?;
+        let keyword = PREFERENCES.iter().find(|(_, number)| Some(*number) == *preference);
+        keyword.iter().try_for_each(|(keyword, _)| write!(f, " pref {keyword}"))?;
+        f.write_str(if *onlink { " onlink" } else { "" })?;
+        f.write_str(if *untracked { " no_track" } else { "" })?;
+        hops.iter().try_for_each(|hop| write!(f, " nexthop{hop}"))
+    }
+}
+
+impl fmt::Display for NextHop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { via, device, weight, onlink, realms } = self;
+        via.iter().try_for_each(|via| write!(f, " via {via}"))?;
+        device.iter().try_for_each(|device| write!(f, " dev {device}"))?;
+        realms.iter().try_for_each(|realms| write!(f, " realms {realms}"))?;
+        write!(f, " weight {weight}{}", if *onlink { " onlink" } else { "" })
+    }
+}
+
+/// A policy routing rule. It applies to packets that match all its selectors. Ranges are inclusive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rule {
+    /// The address family.
+    pub family: Family,
+    /// Inverts the match.
+    pub invert: bool,
+    /// The source network.
+    pub from: Option<IpNet>,
+    /// The destination network.
+    pub to: Option<IpNet>,
+    /// The type of service; 0 matches any.
+    pub tos: u8,
+    /// The firewall mark and its mask.
+    pub mark: Option<(u32, u32)>,
+    /// The input interface.
+    pub iif: Option<String>,
+    /// The interface that the sending socket is bound to.
+    pub oif: Option<String>,
+    /// The IP protocol number.
+    pub protocol: Option<u8>,
+    /// The source port range.
+    pub source_ports: Option<(u16, u16)>,
+    /// The destination port range.
+    pub destination_ports: Option<(u16, u16)>,
+    /// The range of user IDs that own the sending socket.
+    pub users: Option<(u32, u32)>,
+    /// The tunnel ID.
+    pub tunnel: Option<u64>,
+    /// Looks up the table of the packet's VRF instead of `table`.
+    pub l3mdev: bool,
+    /// Ignores routes with this prefix length or less.
+    pub suppress_length: Option<u32>,
+    /// Ignores routes through interfaces in this group.
+    pub suppress_group: Option<u32>,
+    /// The realms assigned to matching packets. IPv4 only.
+    pub realms: Option<Realms>,
+    /// The action for matching packets.
+    pub action: RouteAction,
+    /// The table that [`RouteAction::Forward`] looks up.
+    pub table: u32,
+    /// Rules are evaluated in ascending priority. The kernel's default rules use 0, 32766 and 32767.
+    pub priority: u32,
+    /// keepalived's `no_track`: the instance does not enter FAULT when `iif` or `oif` is down.
+    pub untracked: bool,
+}
+
+impl Rule {
+    /// Creates a rule that matches every packet of `family`, with table and priority 0.
+    #[must_use]
+    pub fn new(family: Family) -> Self {
+        Self {
+            family,
+            invert: false,
+            from: None,
+            to: None,
+            tos: 0,
+            mark: None,
+            iif: None,
+            oif: None,
+            protocol: None,
+            source_ports: None,
+            destination_ports: None,
+            users: None,
+            tunnel: None,
+            l3mdev: false,
+            suppress_length: None,
+            suppress_group: None,
+            realms: None,
+            action: RouteAction::Forward,
+            table: 0,
+            priority: 0,
+            untracked: false,
+        }
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            family,
+            invert,
+            from,
+            to,
+            tos,
+            mark,
+            iif,
+            oif,
+            protocol,
+            source_ports,
+            destination_ports,
+            users,
+            ..
+        } = self;
+        let Self {
+            tunnel,
+            l3mdev,
+            suppress_length,
+            suppress_group,
+            realms,
+            action,
+            table,
+            priority,
+            untracked,
+            ..
+        } = self;
+        let all = if *family == Family::V4 { "0.0.0.0/0" } else { "::/0" };
+        let from = from.map_or_else(|| all.to_owned(), |from| from.to_string());
+        write!(f, "{}from {from}", if *invert { "not " } else { "" })?;
+        to.iter().try_for_each(|to| write!(f, " to {to}"))?;
+        if *tos > 0 {
+            write!(f, " tos {tos}")?;
+        }
+        mark.iter().try_for_each(|(mark, mask)| write!(f, " fwmark {mark:#x}/{mask:#x}"))?;
+        iif.iter().try_for_each(|iif| write!(f, " iif {iif}"))?;
+        oif.iter().try_for_each(|oif| write!(f, " oif {oif}"))?;
+        protocol.iter().try_for_each(|number| write!(f, " ipproto {number}"))?;
+        source_ports.iter().try_for_each(|(first, last)| write!(f, " sport {first}-{last}"))?;
+        destination_ports.iter().try_for_each(|(first, last)| write!(f, " dport {first}-{last}"))?;
+        users.iter().try_for_each(|(first, last)| write!(f, " uidrange {first}-{last}"))?;
+        tunnel.iter().try_for_each(|id| write!(f, " tunnel-id {id}"))?;
+        match (action, l3mdev) {
+            (RouteAction::Forward, true) => write!(f, " l3mdev")?,
+            (RouteAction::Forward, false) => write!(f, " lookup {table}")?,
+            _ => write!(f, " {action}")?,
+        }
+        realms.iter().try_for_each(|realms| write!(f, " realms {realms}"))?;
+        suppress_length.iter().try_for_each(|length| write!(f, " suppress_prefixlength {length}"))?;
+        suppress_group.iter().try_for_each(|group| write!(f, " suppress_ifgroup {group}"))?;
+        write!(f, " priority {priority}{}", if *untracked { " no_track" } else { "" })
+    }
+}
