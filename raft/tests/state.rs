@@ -281,7 +281,8 @@ fn step() -> impl Strategy<Value = Step> {
     let addresses = proptest::collection::vec(10..14u8, 1..3);
     prop_oneof![
         1 => (1..4u64, 1..4u64).prop_map(|(node, incarnation)| Step::Register(node, incarnation)),
-        4 => (1..4u64, 1..3u64, 1..9u64, proptest::bool::ANY).prop_map(|(n, i, a, closed_gate)| Step::Open(n, i, a, closed_gate)),
+        4 => (1..4u64, 1..3u64, 1..9u64, proptest::bool::ANY)
+            .prop_map(|(node, incarnation, attempt, closed_gate)| Step::Open(node, incarnation, attempt, closed_gate)),
         1 => (any(), any()).prop_map(|(sid, to)| Step::Close(sid, to)),
         8 => (any(), group(), addresses).prop_map(|(sid, group, addresses)| Step::Candidate(sid, group, addresses)),
         1 => (any(), group()).prop_map(|(sid, group)| Step::Withdraw(sid, group)),
@@ -337,7 +338,8 @@ fn may_end_grant(command: &Command, sid: SessionId, token: FencingToken, before:
         || matches!(command, Command::CloseSession { sid: closed, .. } if *closed == sid)
         || matches!(command, Command::Expire { sid: ended, measured_by, .. }
             if *ended == sid && *measured_by == leader(1) && session.fenced.is_some())
-        || matches!(command, Command::OpenSession { node, closed_gate, .. } if *node == session.node && *closed_gate == Some(session.gate))
+        || matches!(command, Command::OpenSession { node, closed_gate, .. }
+            if *node == session.node && *closed_gate == Some(session.gate))
 }
 
 proptest! {
@@ -360,7 +362,7 @@ proptest! {
                 prop_assert_eq!(sid, SessionId(log.index));
                 let session = &log.state.sessions[&sid];
                 let (start, attempt) = ((session.node, session.incarnation), session.attempt);
-                prop_assert!(attempts.insert(start, attempt).is_none_or(|before| before < attempt), "accepted a delayed request");
+                prop_assert!(attempts.insert(start, attempt).is_none_or(|last| last < attempt), "stale attempt");
                 history.sids.push(sid);
             }
             if refused(&outcome) {
@@ -371,12 +373,14 @@ proptest! {
                 let now = |holder: Option<&Grant>| holder.map(|holder| (holder.sid, holder.token));
                 let (holder, successor) = (log.state.holder(name), log.state.successor(name));
                 if holder != Some(previous) {
-                    prop_assert!(may_end_grant(&command, previous.sid, previous.token, &before), "{:?} ended the grant of {}", command, name);
+                    let allowed = may_end_grant(&command, previous.sid, previous.token, &before);
+                    prop_assert!(allowed, "{:?} ended the grant of {}", command, name);
                 }
                 let Some(next) = &group.successor else { continue };
                 // The successor may already be serving, so no other session may take its place.
                 if successor != Some(next) && now(holder) != now(Some(next)) {
-                    prop_assert!(may_end_grant(&command, next.sid, next.token, &before), "{:?} removed the successor of {}", command, name);
+                    let allowed = may_end_grant(&command, next.sid, next.token, &before);
+                    prop_assert!(allowed, "{:?} removed the successor of {}", command, name);
                 }
             }
             let (mut addresses, mut tokens) = (BTreeSet::new(), Vec::new());
@@ -387,7 +391,7 @@ proptest! {
                 prop_assert!(addresses.is_disjoint(&own), "an address in two groups");
                 addresses.extend(own);
                 let successor = group.successor.as_ref();
-                prop_assert!(successor.is_none_or(|successor| successor.sid != holder.sid && successor.definition == holder.definition));
+                prop_assert!(successor.is_none_or(|s| s.sid != holder.sid && s.definition == holder.definition));
                 if last.get(name) != Some(&holder.token) {
                     prop_assert!(last.insert(name.clone(), holder.token).is_none_or(|token| token < holder.token));
                 }

@@ -169,11 +169,8 @@ async fn fetch_config(
 }
 
 fn client_config(token: &JoinToken) -> Result<quinn::ClientConfig, TlsError> {
-    tls::pinned_client(
-        Pin::Authority(token.pin),
-        tls::ALPN_JOIN,
-        Arc::new(quic::transport_config(&ConnectionTiming::MESH)?),
-    )
+    let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
+    tls::pinned_client(Pin::Authority(token.pin), tls::ALPN_JOIN, transport)
 }
 
 fn build_request(
@@ -251,7 +248,7 @@ async fn request_admission(
             Ok(JoinResponse::Config(_)) => unreachable.push((address, "unexpected response".into())),
             // Another member may be ready. All other refusals are final.
             Ok(JoinResponse::Refused(refusal @ JoinRefusal::NotReady { .. })) => {
-                last_refusal = Some(JoinError::Refused(refusal))
+                last_refusal = Some(JoinError::Refused(refusal));
             }
             Ok(JoinResponse::Refused(refusal)) => return Err(JoinError::Refused(refusal)),
             Err(JoinError::Unreachable(tried)) => unreachable.extend(tried),

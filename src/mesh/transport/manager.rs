@@ -366,15 +366,12 @@ impl ConnectionManager {
             let manager = self.clone();
             tokio::spawn(async move {
                 let (address, endpoint) = (incoming.remote_address(), manager.options.label);
-                let accepted = timeout(
-                    HANDSHAKE_TIMEOUT.max(manager.options.timing.connect_timeout),
-                    manager.accept_connection(incoming),
-                )
-                .await;
+                let limit = HANDSHAKE_TIMEOUT.max(manager.options.timing.connect_timeout);
+                let accepted = timeout(limit, manager.accept_connection(incoming)).await;
                 drop(permit);
                 match accepted {
                     Ok(Ok(Accepted::Member(certificate, connection, hello))) => {
-                        manager.run_incoming(certificate, connection, &hello).await
+                        manager.run_incoming(certificate, connection, &hello).await;
                     }
                     Ok(Ok(Accepted::NonMember(connection))) => manager.handler.handle_non_member(connection).await,
                     Ok(Err(error)) => tracing::debug!(%address, %error, endpoint, "incoming handshake failed"),
@@ -435,13 +432,8 @@ impl ConnectionManager {
                 old.close(SUPERSEDED, b"superseded by a newer connection");
             }
             // If the member has restarted, the outgoing connection still leads to its previous process.
-            let before = self
-                .connectivity
-                .borrow()
-                .get(&node)
-                .and_then(|connectivity| connectivity.outgoing)
-                .map(|info| info.incarnation);
-            if before.is_some_and(|before| before < hello.incarnation)
+            let outgoing = self.connectivity.borrow().get(&node).and_then(|peer| peer.outgoing);
+            if outgoing.is_some_and(|info| info.incarnation < hello.incarnation)
                 && let Some(old) = state.outgoing.get(&node)
             {
                 old.close(SUPERSEDED, b"superseded by a restart");
