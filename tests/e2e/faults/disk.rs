@@ -250,11 +250,11 @@ fn damaged_store(fixture: &mut Fixture) -> Result<()> {
         disk.remount("rw")?;
 
         fs::write(&store, &current[..current.len() / 4 * 3])?;
-        expect_start_fails(fixture, "damaged")?;
+        expect_start_fails(fixture, "is corrupt")?;
 
         let flip_name = |at: usize| current[at] ^ u8::from(current[at..].starts_with(GROUP.as_bytes()));
         fs::write(&store, (0..current.len()).map(flip_name).collect::<Vec<u8>>())?;
-        expect_start_fails(fixture, "damaged")?;
+        expect_start_fails(fixture, "is corrupt")?;
 
         fs::write(&store, outdated)?;
         expect_start_fails(fixture, "does not take this node")?;

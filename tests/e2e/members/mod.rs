@@ -75,7 +75,7 @@ fn invalid_joins_are_refused(dir: &Path) -> Result<()> {
     node.ensure_join_fails("lb4", &expired, "expired")?;
     node.ensure_join_fails("lb4", &join_token(cluster, LB1, &["--role", "witness"])?, "witness")?;
     let valid = join_token(cluster, LB2, &[])?;
-    node.ensure_join_fails("lb4", &valid[..valid.len() - 3], "cut off")?;
+    node.ensure_join_fails("lb4", &valid[..valid.len() - 3], "truncated")?;
     node.ensure_join_fails("lb2", &valid, "lb2")?;
     let _cut = scene.mesh.cut(&[node.port], &scene.mesh_ports(), FrameFilter::Any);
     node.ensure_join_fails("lb4", &valid, "cannot reach")?;
@@ -166,7 +166,7 @@ fn invalid_commands_are_refused(dir: &Path) -> Result<()> {
     let run = |args: &[&str]| bed.cluster.command(LB1, args);
     ensure_fails(run(&["vip", "move", GROUP, "--to", "lb9"]), &[NOT_FOUND, "there is no node `lb9`"])?;
     ensure_fails(run(&["vip", "move", "mail", "--to", "lb3"]), &[NOT_FOUND, "there is no VIP group `mail`"])?;
-    ensure_fails(run(&["vip", "move", GROUP, "--to", "witness"]), &[REFUSED, "witness is no candidate"])?;
+    ensure_fails(run(&["vip", "move", GROUP, "--to", "witness"]), &[REFUSED, "witness is not a candidate"])?;
     ensure_fails(run(&["node", "remove", "lb1"]), &[REFUSED, "lb1 is running"])?;
 
     run(&["node", "drain", "lb1"])?;
