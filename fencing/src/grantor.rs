@@ -1,300 +1,374 @@
-//! The grantor: what the leader does about leases. Fence, wait out the promises, Expire, name the next holder.
+//! The Raft leader's side of the lease protocol.
 //!
-//! It acts only in a [`Leadership`] whose own no-op is applied, and everything it proposes is bound to that leadership. It
-//! owns no time of the lease: how long a session has been silent is what a set of voters that meets every quorum says.
+//! The [`Grantor`] fences sessions that have stopped renewing, expires them once the voters' promises have elapsed,
+//! grants free VIP groups, and transfers held ones. It only ends a session on the reports of enough voters to intersect
+//! every quorum. Each proposal is valid only under the [`Leadership`] that made it.
 
-mod choice;
+mod candidates;
 mod losses;
 mod replication;
-mod stalled;
+mod schedule;
 
 use crate::clock::{LeaseInstant, promise_duration};
-use crate::message::{SessionQuery, SessionActivity, RelayedProposal, SessionReport};
-use choice::Candidates;
+use crate::message::{GrantChange, RelayedProposal, SessionActivity, SessionQuery, SessionReport};
+use candidates::Candidates;
 use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, SessionId};
 use hamesh_raft::membership::Membership;
-use hamesh_raft::state::{Group, Grant, Session, State};
-use losses::Losses;
+use hamesh_raft::state::{Grant, Group, Session, State};
+use losses::LossHistory;
 use replication::Replication;
-use serde::{Deserialize, Serialize};
+use schedule::Schedule;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use candidates::LanReachability;
 pub use replication::LogProgress;
 
-/// How long a proposal or a request may stay without effect before it is made again.
-const PATIENCE: Duration = Duration::from_millis(100);
-/// And in the end, when it was made again and again.
-const MOST_PATIENCE: Duration = Duration::from_secs(5);
-/// How often voters are asked about a session under suspicion.
-const ASK_EVERY: Duration = Duration::from_millis(10);
-/// A better candidate must have been one for this long before the holder is asked to move.
-const PREEMPT_AFTER: Duration = Duration::from_secs(1);
-/// What the others say before a holder is one for this long may be of the time before it, when nobody was to be heard: they
-/// may have missed its first advert.
-const HEARD_WITHIN: Duration = Duration::from_secs(2);
-/// After a group moved for the sake of the LAN it is not moved so again for this long.
-const DAMPING: Duration = Duration::from_secs(5);
-/// Groups that go from one holder to another at the same time, at most: with a thousand neither would renew in time.
-const AT_ONCE: usize = 64;
-/// Or L, where that is longer: so long a grantee may not know of its grant. A thousand may come together, and whoever is fenced
-/// for that leaves a thousand more.
-const KNOWN_WITHIN: Duration = Duration::from_millis(500);
+const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the voters are queried about a suspect session.
+const QUERY_INTERVAL: Duration = Duration::from_millis(10);
+/// The time between ticks while a session or a follower is lagging.
+const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a candidate must outrank the holder before it preempts.
+const PREEMPT_DELAY: Duration = Duration::from_secs(1);
+/// LAN reports are ignored for this long after a grant, because they may predate the new holder.
+const LAN_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The minimum time between two transfers of a group that are caused by LAN reports.
+const LAN_TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
+/// More transfers at once would delay the renewals of both directors.
+const MAX_CONCURRENT_TRANSFERS: usize = 64;
+/// How long a session has to act on a grant, if its lease is shorter. A thousand grants may arrive together.
+const MIN_ACT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The hosts that a director reaches on a group's LAN. For a lease that spans several LANs, the lowest value counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum LanReachability {
-    /// No host replies to probes. The holder can report this too.
-    Isolated,
-    /// The holder does not reply, but another host does (V10).
-    SomeHosts,
-    /// As [`Self::SomeHosts`], on the side of a split LAN that has a majority of the directors.
-    #[serde(rename = "others")]
-    Majority,
-    /// Probing has no result yet, or no other director holds the group.
-    Unknown,
-    /// The holder's advertisements arrive, but it has never replied. It may be behind a router.
-    AdvertsOnly,
-    /// The holder replies.
-    Holder,
-}
-
-/// What happens to a grantor.
+/// An input to [`Grantor::handle`].
 #[derive(Clone, Debug, Hash)]
 pub enum Event {
-    /// The replicated state, and the membership applied last.
+    /// The applied state and the last applied membership.
     Applied(Arc<State>, Membership),
-    /// This node leads, its own no-op applied; or it does not.
+    /// This node's leadership, once the first entry of its term is applied. `None` if it is not the leader.
     LeadershipChanged(Option<Leadership>),
-    /// The nodes that replicate to this leader now.
+    /// The leader and the followers that respond to its heartbeats.
     ReachableNodes(BTreeSet<NodeId>),
-    /// How far the log has been replicated. Follows each [`Event::Replicating`].
+    /// How far the log has been replicated. Must also follow each [`Event::ReachableNodes`].
     Progress(LogProgress),
     /// A holder sent these proposals over the lease port.
     Relayed(NodeId, Vec<RelayedProposal>),
-    /// A voter's answer; this node's own voter answers too.
+    /// A voter replied to [`Action::SendQuery`].
     ReportReceived(NodeId, SessionReport),
-    /// What directors hear on the LAN of each group.
+    /// Each director's reachability on the LAN of each group.
     LanReports(BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>>),
-    /// What this node's own voter knows of every session now. It moves nothing but suspicion, and free groups.
-    Known(BTreeMap<SessionId, SessionActivity>),
-    /// The same, and time has passed: every group has its turn.
+    /// [`Grantor::next_deadline`] was reached. Carries the local voter's current [`crate::voter::Voter::activities`].
+    /// Additional ticks are harmless.
     Tick(BTreeMap<SessionId, SessionActivity>),
 }
 
-/// What a grantor orders.
+/// An output of [`Grantor::handle`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Propose under this leadership only.
+    /// Propose the command, unless this leadership has ended.
     Propose(Leadership, Command),
-    /// Ask these voters.
+    /// Send the query to these voters, including the local one.
     SendQuery(BTreeSet<NodeId>, SessionQuery),
 }
 
-/// The leader's side of every lease.
+/// The state machine that grants and revokes leases. It runs on every node, but only acts on the leader.
 #[derive(Clone, Debug, Hash)]
 pub struct Grantor {
-    started: LeaseInstant,
+    started_at: LeaseInstant,
     leadership: Option<Leadership>,
     state: Arc<State>,
     membership: Membership,
+    /// When the set of voters may last have changed.
     voters_since: LeaseInstant,
-    replicating: BTreeSet<NodeId>,
+    /// The sessions that could act on a grant at once, as of the last event.
+    responsive: BTreeSet<SessionId>,
     replication: Replication,
-    hears: BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>>,
-    own: BTreeMap<SessionId, SessionActivity>,
+    lan_reports: BTreeMap<GroupName, BTreeMap<NodeId, LanReachability>>,
+    /// The local voter's view of each session, as of the last tick.
+    local_activity: BTreeMap<SessionId, SessionActivity>,
     suspects: BTreeMap<SessionId, Suspect>,
-    groups: BTreeMap<GroupName, Attention>,
+    groups: BTreeMap<GroupName, GroupTimers>,
     /// Sessions that hold groups, with the index of the latest entry that granted one or named its successor.
-    latest: BTreeMap<SessionId, u64>,
-    losses: Losses,
+    latest_grants: BTreeMap<SessionId, u64>,
+    losses: LossHistory,
     round: u64,
+    schedule: Schedule,
 }
 
-/// Which groups have their turn after an event.
+/// The groups to examine after an event. With many groups, examining all of them each time would be too slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Turn {
-    /// Those that nobody holds, while there are any.
+enum Scope {
+    /// Groups without a holder.
     Free,
-    /// Also those that an entry has changed.
+    /// Free groups, and those that the applied entries changed.
     Changed,
-    /// All.
     All,
 }
 
-/// A session that the leader has reason to ask about.
+/// A session that is fenced, or that the local voter sees as idle or lagging.
 #[derive(Clone, Debug, Default, Hash)]
 struct Suspect {
     round: u64,
-    asked: Option<LeaseInstant>,
-    proposed: Proposed,
-    /// Whether the latest proposal was the Expire; the one after an applied Fence does not wait.
+    queried_at: Option<LeaseInstant>,
+    retry: Retry,
+    /// Whether `retry` refers to the Expire rather than the Fence.
     expiring: bool,
-    /// The latest answer of each voter, and when it came.
-    told: BTreeMap<NodeId, (LeaseInstant, SessionActivity)>,
+    /// Each voter's latest report and its arrival time.
+    reports: BTreeMap<NodeId, (LeaseInstant, SessionActivity)>,
 }
 
-/// Whether an entry was proposed, and when it is proposed again: each time after twice as long. What was appended once stays
-/// in this leader's log, and on lines that are thin more of the same keeps it from the followers.
+/// Exponential backoff for a proposal. Every retry adds a log entry, which would further delay a slow link.
 #[derive(Clone, Copy, Debug, Default, Hash)]
-struct Proposed(Option<(LeaseInstant, Duration)>);
+struct Retry {
+    proposed_at: Option<LeaseInstant>,
+    interval: Duration,
+}
 
-impl Proposed {
+impl Retry {
     fn is_due(self, now: LeaseInstant) -> bool {
-        self.0.is_none_or(|(at, patience)| now.since(at) >= patience)
+        self.proposed_at.is_none_or(|at| now.since(at) >= self.interval)
     }
 
-    fn now(self, now: LeaseInstant) -> Self {
-        Self(Some((now, self.0.map_or(PATIENCE, |(_, patience)| (patience * 2).min(MOST_PATIENCE)))))
+    fn attempted(self, now: LeaseInstant) -> Self {
+        Self { proposed_at: Some(now), interval: (self.interval * 2).clamp(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL) }
     }
 }
 
-/// What the leader remembers of a group.
+/// The leader's timers for one group.
 #[derive(Clone, Debug, Default, Hash)]
-struct Attention {
-    /// A grant, while the group is free, and to whom.
-    proposed: Proposed,
-    to: Option<SessionId>,
-    asked: Option<LeaseInstant>,
-    /// What the holder stands on, and when this leader saw that first.
+struct GroupTimers {
+    /// The backoff of the Grant to `grantee`, while the group is free.
+    retry: Retry,
+    grantee: Option<SessionId>,
+    transfer_proposed_at: Option<LeaseInstant>,
+    /// The index of the entry that granted or last amended the group, and when this leader first saw it.
     granted: Option<(u64, LeaseInstant)>,
     /// The index of the entry that named the successor, and when this leader first saw it.
     successor_named: Option<(u64, LeaseInstant)>,
-    /// The better candidate, and since when it has been one.
-    better: Option<(SessionId, LeaseInstant)>,
-    moved_for_lan: Option<LeaseInstant>,
+    /// The candidate that outranks the holder, and since when.
+    preemptor: Option<(SessionId, LeaseInstant)>,
+    lan_transfer_at: Option<LeaseInstant>,
+}
+
+impl GroupTimers {
+    fn expiry_times(&self) -> impl Iterator<Item = LeaseInstant> {
+        let timers = [
+            (self.retry.proposed_at, self.retry.interval),
+            (self.transfer_proposed_at, TRANSFER_RETRY_INTERVAL),
+            (self.preemptor.map(|(_, since)| since), PREEMPT_DELAY),
+            (self.lan_transfer_at, LAN_TRANSFER_INTERVAL),
+        ];
+        timers.into_iter().filter_map(|(start, duration)| Some(start? + duration))
+    }
 }
 
 impl Grantor {
-    /// Of a process that begins at `started`. A director that loses a group again and again is held back from asking for
-    /// it, for `damping` at most; zero holds nobody back.
-    pub fn new(started: LeaseInstant, damping: Duration) -> Self {
+    /// Creates a grantor. A director that keeps losing a group may not preempt for up to `max_hold_down`. Zero disables
+    /// the hold-down.
+    pub fn new(started_at: LeaseInstant, max_hold_down: Duration) -> Self {
         Self {
-            started,
+            started_at,
             leadership: None,
             state: Arc::new(State::default()),
             membership: Membership::default(),
-            voters_since: started,
-            replicating: BTreeSet::new(),
+            voters_since: started_at,
+            responsive: BTreeSet::new(),
             replication: Replication::default(),
-            hears: BTreeMap::new(),
-            own: BTreeMap::new(),
+            lan_reports: BTreeMap::new(),
+            local_activity: BTreeMap::new(),
             suspects: BTreeMap::new(),
             groups: BTreeMap::new(),
-            latest: BTreeMap::new(),
-            losses: Losses::new(damping),
+            latest_grants: BTreeMap::new(),
+            losses: LossHistory::new(max_hold_down),
             round: 0,
+            schedule: Schedule::default(),
         }
     }
 
-    /// What happens now.
+    /// Handles one event.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
-        let before = self.state.clone();
-        let mut turn = Turn::Free;
-        match event {
-            Event::Applied(state, membership) => {
-                // Another leader's changes may be applied several at once and end where they began: any entry counts. Our
-                // own are applied one by one, and one that changes learners only delays nothing (V6).
-                let other = self.membership.index != membership.index && self.leadership != Some(membership.leadership);
-                let changed = other || self.membership.voter_sets != membership.voter_sets;
-                if changed {
-                    self.voters_since = now;
-                }
-                (self.state, self.membership) = (state, membership);
-                turn = if before.members == self.state.members { Turn::Changed } else { Turn::All };
-                for (sid, suspect) in &mut self.suspects {
-                    let fenced =
-                        |state: &State| state.sessions.get(sid).is_some_and(|session| session.fenced.is_some());
-                    if fenced(&self.state) && !fenced(&before) {
-                        // What binds the voters is news: they are asked at once.
-                        suspect.asked = None;
-                    }
-                }
-                self.latest = latest(&self.state);
-                self.groups.retain(|name, _| self.state.groups.contains_key(name));
-                self.losses.applied(now, &self.state);
-                self.suspects.retain(|sid, _| self.state.sessions.contains_key(sid));
-            }
-            // Told again whenever a follower has answered.
-            Event::LeadershipChanged(leadership) if leadership == self.leadership => return Vec::new(),
-            Event::LeadershipChanged(leadership) => {
-                self.leadership = leadership;
-                // Nothing is inherited: what an earlier leadership measured is void.
-                self.suspects.clear();
-                self.groups.clear();
-                self.replication = Replication::default();
-                turn = Turn::All;
-            }
-            // These move nothing by themselves: the next tick goes by them.
-            Event::ReachableNodes(nodes) => {
-                self.replication.reachable = nodes;
-                self.replicating = self.replication.replicating(now);
-                return Vec::new();
-            }
-            Event::Progress(progress) => {
-                self.replication.update(now, progress);
-                self.replicating = self.replication.replicating(now);
-                return Vec::new();
-            }
-            Event::LanReports(hears) => {
-                self.hears = hears;
-                return Vec::new();
-            }
-            Event::ReportReceived(from, tell) => {
-                if let Some(suspect) = self.suspects.get_mut(&tell.sid).filter(|s| s.round == tell.round) {
-                    suspect.told.insert(from, (now, tell.activity));
-                }
-            }
-            Event::Relayed(from, batch) => {
-                return batch.into_iter().filter_map(|relayed| self.propose_relayed(from, relayed)).collect();
-            }
-            Event::Known(own) => self.own = own,
-            Event::Tick(own) => (self.own, turn) = (own, Turn::All),
-        }
-        let Some(leadership) = self.leadership else { return Vec::new() };
+        let previous = self.state.clone();
+        let is_tick = matches!(event, Event::Tick(_));
         let mut actions = Vec::new();
-        self.judge(now, leadership, &mut actions);
-        let names = self.in_turn(turn, &before);
-        self.grant(now, leadership, &names, &mut actions);
-        self.improve(now, leadership, &names, &mut actions);
+        let scope = self.apply_event(now, event, &mut actions);
+        let Some(leadership) = self.leadership else { return actions };
+        self.update_responsive(now);
+        if let Some(scope) = scope {
+            let scope = if is_tick && self.schedule.is_scan_due(now) { Scope::All } else { scope };
+            self.check_sessions(now, leadership, &mut actions);
+            let names = self.groups_in_scope(scope, &previous);
+            self.grant_free_groups(now, leadership, &names, &mut actions);
+            self.propose_transfers(now, leadership, &names, &mut actions);
+            if scope == Scope::All {
+                self.schedule.scanned(now, names.len(), self.next_group_timer(now));
+            }
+        }
+        self.schedule.request_tick(self.next_session_check(now));
         actions
     }
 
-    /// The groups that are looked at: of a thousand, an entry changes one, and most moments none.
-    fn in_turn(&self, turn: Turn, before: &State) -> Vec<GroupName> {
-        let has = |(name, group): &(&GroupName, &Arc<Group>)| match turn {
-            Turn::Free => group.holder.is_none(),
-            Turn::Changed => {
-                group.holder.is_none() || before.groups.get(*name).is_none_or(|before| !Arc::ptr_eq(before, group))
-            }
-            Turn::All => true,
-        };
-        self.state.groups.iter().filter(has).map(|(name, _)| name.clone()).collect()
+    /// When to send [`Event::Tick`], or `now` if it is overdue. Any event can change the result.
+    pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        self.leadership?;
+        Some(self.schedule.deadline()?.later(now))
     }
 
-    /// Completes an entry that frees groups with the names of the next holders (H12). Only a leader may be asked.
+    /// Returns the groups to examine now, or `None` if all decisions are left to the next tick.
+    fn apply_event(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) -> Option<Scope> {
+        match event {
+            Event::Applied(state, membership) => return Some(self.apply_state(now, state, membership)),
+            Event::LeadershipChanged(leadership) if leadership != self.leadership => {
+                // Measurements are only valid within one leadership.
+                if std::mem::replace(&mut self.leadership, leadership).is_some() {
+                    self.local_activity.clear();
+                }
+                self.suspects.clear();
+                self.groups.clear();
+                self.replication.reset_progress();
+                self.schedule.request_tick(Some(now));
+                return Some(Scope::All);
+            }
+            Event::ReachableNodes(nodes) => self.replication.reachable = nodes,
+            Event::Progress(progress) => self.replication.update(now, progress),
+            Event::LanReports(reports) if reports != self.lan_reports => {
+                self.lan_reports = reports;
+                self.schedule.request_scan(now);
+            }
+            Event::LeadershipChanged(_) | Event::LanReports(_) => {}
+            Event::Relayed(from, batch) => {
+                actions.extend(batch.into_iter().filter_map(|proposal| self.propose_relayed(now, from, proposal)));
+            }
+            Event::ReportReceived(from, report) => {
+                if let Some(suspect) = self.suspects.get_mut(&report.sid).filter(|s| s.round == report.round) {
+                    suspect.reports.insert(from, (now, report.activity));
+                }
+                return Some(Scope::Free);
+            }
+            Event::Tick(activity) => {
+                self.local_activity = activity;
+                self.schedule.ticked();
+                return Some(Scope::Free);
+            }
+        }
+        None
+    }
+
+    fn apply_state(&mut self, now: LeaseInstant, state: Arc<State>, membership: Membership) -> Scope {
+        // Several changes by another leader may be applied together and cancel out, so each of its entries counts. This
+        // leader's own changes are applied one at a time, so those that only affect learners can be ignored.
+        let is_foreign = self.membership.index != membership.index && self.leadership != Some(membership.leadership);
+        if is_foreign || self.membership.voter_sets != membership.voter_sets {
+            self.voters_since = now;
+        }
+        self.membership = membership;
+        let previous = std::mem::replace(&mut self.state, state);
+        for (sid, suspect) in &mut self.suspects {
+            let is_fenced = |state: &State| state.sessions.get(sid).is_some_and(|session| session.fenced.is_some());
+            if is_fenced(&self.state) && !is_fenced(&previous) {
+                // Expire needs reports from after the Fence, so query again at once.
+                suspect.queried_at = None;
+            }
+        }
+        self.latest_grants = latest_grants(&self.state);
+        self.groups.retain(|name, _| self.state.groups.contains_key(name));
+        self.losses.update(now, &self.state);
+        self.suspects.retain(|sid, _| self.state.sessions.contains_key(sid));
+        // An entry can also affect unchanged groups, for example by freeing an address or completing a transfer.
+        self.schedule.request_scan(now);
+        if previous.members == self.state.members { Scope::Changed } else { Scope::All }
+    }
+
+    fn update_responsive(&mut self, now: LeaseInstant) {
+        let sessions = self.state.sessions.iter().filter(|(sid, session)| {
+            self.replication.is_replicating(now, session.node) && self.time_until_stale(**sid, session).is_some()
+        });
+        let responsive = sessions.map(|(sid, _)| *sid).collect();
+        if self.responsive != responsive {
+            self.responsive = responsive;
+            self.schedule.request_scan(now);
+        }
+    }
+
+    /// The time until the session's last renewal is two renewal intervals old. `None` if it already is, or if the
+    /// session has no quorum yet.
+    fn time_until_stale(&self, sid: SessionId, session: &Session) -> Option<Duration> {
+        let age = self.local_activity.get(&sid).filter(|activity| activity.acted_index > 0)?.renewal_age?;
+        (session.ttl * 2 / 5).checked_sub(age).filter(|remaining| !remaining.is_zero())
+    }
+
+    /// Whether the local voter has seen the session act on its latest grant or transfer, and therefore on all of them.
+    fn has_acted(&self, sid: SessionId) -> bool {
+        let latest = self.latest_grants.get(&sid).copied().unwrap_or(0);
+        self.local_activity.get(&sid).is_some_and(|activity| activity.acted_index >= latest)
+    }
+
+    /// The earliest time at which a session may become stale, idle, due for a query or ready to expire.
+    ///
+    /// The grantor only learns of renewals through ticks, so it polls while a session is lagging.
+    fn next_session_check(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let mut timers = Vec::from_iter(self.replication.has_lagging_follower().then_some(now + LAG_CHECK_INTERVAL));
+        for (sid, session) in &self.state.sessions {
+            let until_stale = self.time_until_stale(*sid, session);
+            let is_lagging = until_stale.is_none() || !self.has_acted(*sid);
+            let until_idle =
+                self.local_activity.get(sid).map(|local| idle_limit(session).saturating_sub(local.idle_time));
+            let delays = [until_stale, until_idle, is_lagging.then_some(LAG_CHECK_INTERVAL)];
+            timers.extend(delays.into_iter().flatten().map(|delay| now + delay));
+            if let Some(suspect) = self.suspects.get(sid) {
+                timers.extend(suspect.queried_at.map(|at| at + QUERY_INTERVAL));
+                let reports = suspect.reports.values();
+                timers.extend(reports.map(|(at, activity)| *at + session.promise.saturating_sub(activity.idle_time)));
+            }
+        }
+        now.next_expiry(timers)
+    }
+
+    fn next_group_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let grace_periods =
+            self.groups.keys().filter_map(|name| Some(self.losses.granted_at(name)? + LAN_GRACE_PERIOD));
+        let timers = self.groups.values().flat_map(GroupTimers::expiry_times);
+        now.next_expiry(timers.chain(grace_periods).chain(self.losses.hold_down_ends()))
+    }
+
+    fn groups_in_scope(&self, scope: Scope, previous: &State) -> Vec<GroupName> {
+        let is_in_scope = |(name, group): &(&GroupName, &Arc<Group>)| match scope {
+            Scope::Free => group.holder.is_none(),
+            Scope::Changed => {
+                group.holder.is_none()
+                    || previous.groups.get(*name).is_none_or(|previous| !Arc::ptr_eq(previous, group))
+            }
+            Scope::All => true,
+        };
+        self.state.groups.iter().filter(is_in_scope).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Fills in the next holders of the groups that `command` frees. Call this on the leader before proposing.
     pub fn assign_successors(&self, command: Command) -> Command {
-        let any = |of: &Candidates<'_, '_>, holder: &Grant| of.others(holder).next();
+        let any = |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
         match command {
             Command::Release { group, token, to } => {
-                // An heir may have given it up before it is the holder here.
-                let mut known = self.state.holder(&group).into_iter().chain(self.state.successor(&group));
-                let leaving = known.find(|holder| holder.token == token).map(|holder| holder.sid);
-                let taken = OnceCell::new();
-                let fit = self.candidates(&group, &self.state, &taken).fit();
-                let next = || fit.iter().copied().find(|sid| leaving.is_some_and(|leaving| *sid != leaving));
-                let to = to.filter(|sid| fit.contains(sid)).or_else(next);
+                // A successor may release the group before it has become the holder.
+                let mut grants = self.state.holder(&group).into_iter().chain(self.state.successor(&group));
+                let leaving = grants.find(|holder| holder.token == token).map(|holder| holder.sid);
+                let held_addresses = OnceCell::new();
+                let eligible = self.candidates(&group, &self.state, &held_addresses).eligible();
+                let next = || eligible.iter().copied().find(|sid| leaving.is_some_and(|leaving| *sid != leaving));
+                let to = to.filter(|sid| eligible.contains(sid)).or_else(next);
                 Command::Release { group, token, to }
             }
             Command::CloseSession { sid, .. } => Command::CloseSession { sid, grants: self.successors(sid, any) },
-            Command::PrepareTransfer { sid, successors: heirs } if heirs.is_empty() => {
-                Command::PrepareTransfer { sid, successors: self.successors(sid, |of, holder| of.heirs(holder).next()) }
+            Command::PrepareTransfer { sid, successors } if successors.is_empty() => Command::PrepareTransfer {
+                sid,
+                successors: self.successors(sid, |candidates, holder| candidates.successors(holder).next()),
+            },
+            Command::Expire { sid, measured_by, .. } => {
+                Command::Expire { sid, measured_by, grants: self.successors(sid, any) }
             }
-            Command::Expire { sid, measured_by: by, .. } => Command::Expire { sid, measured_by: by, grants: self.successors(sid, any) },
             Command::Bootstrap { .. }
             | Command::Invite { .. }
             | Command::Join { .. }
@@ -313,25 +387,9 @@ impl Grantor {
         }
     }
 
-    /// How long until [`Event::Known`] is due, if something can be said of that: a session turns silent, the voters are asked
-    /// about it again, or the last promise that stands in the way of its end runs out. `own` is what this node's voter knows now.
-    pub fn pause(&self, now: LeaseInstant, own: &BTreeMap<SessionId, SessionActivity>) -> Option<Duration> {
-        self.leadership?;
-        let pause = |(sid, session): (&SessionId, &Session)| match self.suspects.get(sid) {
-            None => dead_after(session).checked_sub(own.get(sid)?.idle_time).filter(|left| !left.is_zero()),
-            Some(suspect) => {
-                let over = |(at, known): &(LeaseInstant, SessionActivity)| now.wait_time(*at + session.promise.saturating_sub(known.idle_time));
-                let over = suspect.told.values().map(over).filter(|left| !left.is_zero());
-                over.chain(suspect.asked.map(|at| now.wait_time(at + ASK_EVERY))).min()
-            }
-        };
-        self.state.sessions.iter().filter_map(pause).min()
-    }
-
-    /// How often `node` has lost `group` of late though nobody ordered it and no better candidate asked for it, and how
-    /// long it is held back from asking for it now.
+    /// How often `node` has recently lost `group` to a failure, and the remaining time until it may preempt again.
     pub fn losses(&self, now: LeaseInstant, group: &str, node: NodeId) -> (u32, Duration) {
-        self.losses.of(now, group, node)
+        self.losses.get(now, group, node)
     }
 
     /// [`Self::losses`] for every group and node with a recent loss.
@@ -339,96 +397,162 @@ impl Grantor {
         self.losses.all(now)
     }
 
-    fn judge(&mut self, now: LeaseInstant, leadership: Leadership, actions: &mut Vec<Action>) {
+    /// Queries the voters about suspect sessions, and proposes a Fence or an Expire when their reports justify it.
+    fn check_sessions(&mut self, now: LeaseInstant, leadership: Leadership, actions: &mut Vec<Action>) {
         for (sid, session) in &self.state.clone().sessions {
-            let own = self.own.get(sid);
-            // A grantee that does not take what it was given (V3). One that has seen its latest grant has taken all.
-            let seen = own.is_some_and(|known| self.latest.get(sid).is_none_or(|index| known.acted_index >= *index));
-            let untaken = if seen {
+            let local = self.local_activity.get(sid);
+            let overdue = if self.has_acted(*sid) {
                 None
             } else {
-                self.untaken(now, *sid, session.ttl).max(self.overdue_handover(now, *sid, session))
+                self.overdue_grant(now, *sid, session.ttl).max(self.overdue_transfer(now, *sid, session))
             };
-            let dead = dead_after(session);
-            let silent = own.is_none_or(|known| known.idle_time >= dead);
+            let idle_limit = idle_limit(session);
+            let is_idle = local.is_none_or(|activity| activity.idle_time >= idle_limit);
             let fenced = session.fenced.is_some();
-            if !fenced && !silent && untaken.is_none_or(|index| own.is_some_and(|known| known.acted_index >= index)) {
+            if !fenced
+                && !is_idle
+                && overdue.is_none_or(|index| local.is_some_and(|activity| activity.acted_index >= index))
+            {
                 self.suspects.remove(sid);
                 continue;
             }
             let round = self.round + 1;
             let suspect = self.suspects.entry(*sid).or_insert_with(|| Suspect { round, ..Suspect::default() });
             self.round = self.round.max(suspect.round);
-            if suspect.asked.is_none_or(|at| now.since(at) >= ASK_EVERY) {
-                suspect.asked = Some(now);
-                actions.push(Action::SendQuery(self.membership.voters(), SessionQuery { sid: *sid, round: suspect.round }));
+            if suspect.queried_at.is_none_or(|at| now.since(at) >= QUERY_INTERVAL) {
+                suspect.queried_at = Some(now);
+                actions.push(Action::SendQuery(
+                    self.membership.voters(),
+                    SessionQuery { sid: *sid, round: suspect.round },
+                ));
             }
-            let those = |says: &dyn Fn(&LeaseInstant, &SessionActivity) -> bool| -> BTreeSet<NodeId> {
-                suspect.told.iter().filter(|(_, (at, known))| says(at, known)).map(|(node, _)| *node).collect()
+            let voters_where = |matches: &dyn Fn(&LeaseInstant, &SessionActivity) -> bool| -> BTreeSet<NodeId> {
+                suspect
+                    .reports
+                    .iter()
+                    .filter(|(_, (at, activity))| matches(at, activity))
+                    .map(|(node, _)| *node)
+                    .collect()
             };
-            let lg = session.promise;
+            let promise = session.promise;
             let verdict = if fenced {
-                // The age was true when it was told and only grows: a bound voter never acks again (H6).
-                let over = those(&|at, known| known.durably_fenced && now.since(*at).saturating_add(known.idle_time) >= lg);
-                let settled = now.since(self.voters_since) >= lg && now.since(self.started) >= lg;
-                // Each half by itself: a voter may ack under a change to one half that was never committed.
-                (settled && self.membership.intersects_every_majority(&over)).then(|| Command::Expire {
-                    sid: *sid,
-                    measured_by: leadership,
-                    grants: Vec::new(),
-                })
+                // A voter with a durable Fence never acknowledges again, so its idle time grows after the report.
+                let elapsed = voters_where(&|at, activity| {
+                    activity.durably_fenced && now.since(*at).saturating_add(activity.idle_time) >= promise
+                });
+                let voters_are_stable =
+                    now.since(self.voters_since) >= promise && now.since(self.started_at) >= promise;
+                // Each voter set is checked separately, because voters may acknowledge under an uncommitted change.
+                let may_expire = voters_are_stable && self.membership.intersects_every_majority(&elapsed);
+                may_expire.then(|| Command::Expire { sid: *sid, measured_by: leadership, grants: Vec::new() })
             } else {
                 let recent = |at: &LeaseInstant| now.since(*at) < session.ttl / 4;
-                let hushed = those(&|at, known| recent(at) && known.idle_time >= dead);
-                let unseen = untaken.map(|index| those(&|at, known| recent(at) && known.acted_index < index));
-                let gone = silent && self.membership.intersects_every_quorum(&hushed);
-                let idle = unseen.is_some_and(|unseen| self.membership.intersects_every_quorum(&unseen));
-                (gone || idle).then_some(Command::Fence { sid: *sid })
+                let idle_voters = voters_where(&|at, activity| recent(at) && activity.idle_time >= idle_limit);
+                let lagging_voters =
+                    overdue.map(|index| voters_where(&|at, activity| recent(at) && activity.acted_index < index));
+                let is_dead = is_idle && self.membership.intersects_every_quorum(&idle_voters);
+                let is_unresponsive =
+                    lagging_voters.is_some_and(|voters| self.membership.intersects_every_quorum(&voters));
+                (is_dead || is_unresponsive).then_some(Command::Fence { sid: *sid })
             };
             if let Some(command) = verdict
-                && (suspect.expiring != fenced || suspect.proposed.is_due(now))
+                && (suspect.expiring != fenced || suspect.retry.is_due(now))
             {
-                let before = if suspect.expiring == fenced { suspect.proposed } else { Proposed::default() };
-                (suspect.proposed, suspect.expiring) = (before.now(now), fenced);
+                let previous = if suspect.expiring == fenced { suspect.retry } else { Retry::default() };
+                (suspect.retry, suspect.expiring) = (previous.attempted(now), fenced);
                 let command = self.assign_successors(command);
                 actions.push(Action::Propose(leadership, command));
             }
         }
     }
 
-    /// The index of a grant that `sid` should know of by now.
-    fn untaken(&self, now: LeaseInstant, sid: SessionId, ttl: Duration) -> Option<u64> {
+    /// The index of the latest grant that `sid` should have acted on by now.
+    fn overdue_grant(&self, now: LeaseInstant, sid: SessionId, ttl: Duration) -> Option<u64> {
         let held = self.state.held_by(sid).filter_map(|(group, holder)| {
             let (since, seen) = self.groups.get(group)?.granted?;
-            (since == holder.since && now.since(seen) >= ttl.max(KNOWN_WITHIN)).then_some(since)
+            (since == holder.since && now.since(seen) >= ttl.max(MIN_ACT_TIMEOUT)).then_some(since)
         });
         held.max()
     }
 
-    fn grant(&mut self, now: LeaseInstant, leadership: Leadership, names: &[GroupName], actions: &mut Vec<Action>) {
-        let (state, taken) = (self.state.clone(), OnceCell::new());
+    /// Proposes a change on behalf of `from`, unless it has taken effect or concerns another node's grant.
+    fn propose_relayed(&self, now: LeaseInstant, from: NodeId, proposal: RelayedProposal) -> Option<Action> {
+        let RelayedProposal { group, token, change } = proposal;
+        let leadership = self.leadership?;
+        let mut grants = self.state.holder(&group).into_iter().chain(self.state.successor(&group));
+        let sid = grants.find(|grant| grant.token == token)?.sid;
+        self.state.sessions.get(&sid).filter(|session| session.node == from)?;
+        let command = match change {
+            // No successor is named here. One Grant then covers all the groups that became free.
+            GrantChange::Release { to } => {
+                let to = to.filter(|to| *to == sid && self.replication.is_replicating(now, from));
+                Command::Release { group, token, to }
+            }
+            GrantChange::Priority(priority) => {
+                let old = self.state.groups.get(&group)?.candidates.get(&sid).filter(|old| old.priority != priority)?;
+                Command::DeclareCandidacy {
+                    sid,
+                    group,
+                    definition: old.definition.clone(),
+                    priority,
+                    preempt: old.preempt,
+                }
+            }
+        };
+        Some(Action::Propose(leadership, command))
+    }
+
+    /// The index of an entry that moves a group to or from `sid`, if the session is to be fenced for not applying it.
+    fn overdue_transfer(&self, now: LeaseInstant, sid: SessionId, session: &Session) -> Option<u64> {
+        let index = if self.replication.is_stalled(now, session.node) {
+            *self.latest_grants.get(&sid)?
+        } else {
+            let timeout = session.ttl.max(MIN_ACT_TIMEOUT) + self.replication.allowance(now);
+            let named = self.state.held_by(sid).filter_map(|(group, _)| self.groups.get(group)?.successor_named);
+            named.filter(|(_, at)| now.since(*at) >= timeout).map(|(index, _)| index).max()?
+        };
+        self.is_worth_fencing(sid).then_some(index)
+    }
+
+    /// A Fence ends all grants of a session. A planned move must not take down a VIP that no other node can serve.
+    fn is_worth_fencing(&self, sid: SessionId) -> bool {
+        let held_addresses = OnceCell::new();
+        let candidates = |group| self.candidates(group, &self.state, &held_addresses);
+        self.state.held_by(sid).all(|(group, holder)| candidates(group).standbys(holder).next().is_some())
+            || self.state.held_by(sid).any(|(group, _)| candidates(group).lan_replacement().is_some())
+    }
+
+    fn grant_free_groups(
+        &mut self,
+        now: LeaseInstant,
+        leadership: Leadership,
+        names: &[GroupName],
+        actions: &mut Vec<Action>,
+    ) {
+        let (state, held_addresses) = (self.state.clone(), OnceCell::new());
         let mut grants = Vec::new();
         for name in names {
             let Some(group) = state.groups.get(name) else { continue };
             let free = group.holder.is_none();
-            let best = if free { self.candidates(name, &state, &taken).fit().first().copied() } else { None };
-            let attention = self.groups.entry(name.clone()).or_default();
-            let named = |index| attention.successor_named.filter(|(known, _)| *known == index).unwrap_or((index, now));
-            attention.successor_named = group.successor.as_ref().map(|successor| named(successor.since));
+            let best =
+                if free { self.candidates(name, &state, &held_addresses).eligible().first().copied() } else { None };
+            let timers = self.groups.entry(name.clone()).or_default();
+            let first_seen = |index| timers.successor_named.filter(|(seen, _)| *seen == index).unwrap_or((index, now));
+            timers.successor_named = group.successor.as_ref().map(|successor| first_seen(successor.since));
             match &group.holder {
                 Some(holder) => {
-                    if attention.granted.is_none_or(|(since, _)| since != holder.since) {
-                        attention.granted = Some((holder.since, now));
-                        (attention.to, attention.asked) = (None, None);
+                    if timers.granted.is_none_or(|(since, _)| since != holder.since) {
+                        timers.granted = Some((holder.since, now));
+                        (timers.grantee, timers.transfer_proposed_at) = (None, None);
                     }
                 }
                 None => {
-                    if let Some(to) = best
-                        && (attention.to != best || attention.proposed.is_due(now))
+                    if let Some(grantee) = best
+                        && (timers.grantee != best || timers.retry.is_due(now))
                     {
-                        let before = if attention.to == best { attention.proposed } else { Proposed::default() };
-                        (attention.proposed, attention.to) = (before.now(now), best);
-                        grants.push((name.clone(), to));
+                        let previous = if timers.grantee == best { timers.retry } else { Retry::default() };
+                        (timers.retry, timers.grantee) = (previous.attempted(now), best);
+                        grants.push((name.clone(), grantee));
                     }
                 }
             }
@@ -438,50 +562,60 @@ impl Grantor {
         }
     }
 
-    /// Names heirs, to whom the holders hand over at once: by somebody's order, because the LAN does not hear them, or for a
-    /// better candidate.
-    fn improve(&mut self, now: LeaseInstant, leadership: Leadership, names: &[GroupName], actions: &mut Vec<Action>) {
-        let (state, taken) = (self.state.clone(), OnceCell::new());
-        let moves = |attention: &Attention| attention.asked.is_some_and(|at| now.since(at) < PATIENCE * 5);
-        let mut room = AT_ONCE.saturating_sub(self.groups.values().filter(|attention| moves(attention)).count());
-        let mut heirs: BTreeMap<SessionId, Vec<(GroupName, SessionId)>> = BTreeMap::new();
+    /// Names successors for held groups. In order of precedence: on an operator's request, to replace a holder that is
+    /// unreachable on the LAN, or for preemption.
+    fn propose_transfers(
+        &mut self,
+        now: LeaseInstant,
+        leadership: Leadership,
+        names: &[GroupName],
+        actions: &mut Vec<Action>,
+    ) {
+        let (state, held_addresses) = (self.state.clone(), OnceCell::new());
+        let is_transferring = |timers: &GroupTimers| {
+            timers.transfer_proposed_at.is_some_and(|at| now.since(at) < TRANSFER_RETRY_INTERVAL)
+        };
+        let mut free_slots = MAX_CONCURRENT_TRANSFERS
+            .saturating_sub(self.groups.values().filter(|timers| is_transferring(timers)).count());
+        let mut successors: BTreeMap<SessionId, Vec<(GroupName, SessionId)>> = BTreeMap::new();
         for name in names {
             let Some(holder) = state.holder(name).filter(|_| state.successor(name).is_none()) else { continue };
-            let candidates = self.candidates(name, &state, &taken);
-            let (ordered, unheard, better) =
-                (candidates.ordered(), candidates.unheard_holder(), candidates.better(now));
-            let Some(attention) = self.groups.get_mut(name) else { continue };
-            attention.better = match (better, attention.better) {
+            let candidates = self.candidates(name, &state, &held_addresses);
+            let (requested, replacement, preemptor) =
+                (candidates.requested_by_operator(), candidates.lan_replacement(), candidates.preemptor(now));
+            let Some(timers) = self.groups.get_mut(name) else { continue };
+            timers.preemptor = match (preemptor, timers.preemptor) {
                 (Some(sid), Some((same, since))) if sid == same => Some((sid, since)),
                 (Some(sid), Some(_) | None) => Some((sid, now)),
                 (None, Some(_) | None) => None,
             };
-            let better = attention.better.filter(|(_, since)| now.since(*since) >= PREEMPT_AFTER).map(|(sid, _)| sid);
-            let damped = attention.moved_for_lan.is_some_and(|at| now.since(at) < DAMPING);
-            let is_new = self.losses.granted_at(name).is_none_or(|since| now.since(since) < HEARD_WITHIN);
-            let unheard = unheard.filter(|_| ordered.is_none() && !damped && !is_new);
-            let ready = room > 0 && !moves(attention);
-            let Some(to) = ordered.or(unheard).or(better).filter(|_| ready) else { continue };
-            if unheard.is_some() {
-                attention.moved_for_lan = Some(now);
+            let preemptor =
+                timers.preemptor.filter(|(_, since)| now.since(*since) >= PREEMPT_DELAY).map(|(sid, _)| sid);
+            let damped = timers.lan_transfer_at.is_some_and(|at| now.since(at) < LAN_TRANSFER_INTERVAL);
+            let is_new = self.losses.granted_at(name).is_none_or(|since| now.since(since) < LAN_GRACE_PERIOD);
+            let replacement = replacement.filter(|_| requested.is_none() && !damped && !is_new);
+            let ready = free_slots > 0 && !is_transferring(timers);
+            let Some(to) = requested.or(replacement).or(preemptor).filter(|_| ready) else { continue };
+            if replacement.is_some() {
+                timers.lan_transfer_at = Some(now);
             }
-            attention.asked = Some(now);
-            room -= 1;
-            heirs.entry(holder.sid).or_default().push((name.clone(), to));
+            timers.transfer_proposed_at = Some(now);
+            free_slots -= 1;
+            successors.entry(holder.sid).or_default().push((name.clone(), to));
         }
-        let bequeath = |(sid, heirs)| Action::Propose(leadership, Command::PrepareTransfer { sid, successors: heirs });
-        actions.extend(heirs.into_iter().map(bequeath));
+        let propose = |(sid, successors)| Action::Propose(leadership, Command::PrepareTransfer { sid, successors });
+        actions.extend(successors.into_iter().map(propose));
     }
 
-    /// Who comes next for each group that a session holds, by the word of `next`.
+    /// Applies `choose` to each group that `leaving` holds.
     fn successors(
         &self,
         leaving: SessionId,
-        next: impl Fn(&Candidates<'_, '_>, &Grant) -> Option<SessionId>,
+        choose: impl Fn(&Candidates<'_, '_>, &Grant) -> Option<SessionId>,
     ) -> Vec<(GroupName, SessionId)> {
-        let (held, taken) = (self.state.held_by(leaving), OnceCell::new());
+        let (held, held_addresses) = (self.state.held_by(leaving), OnceCell::new());
         let next = held.filter_map(|(group, holder)| {
-            Some((group.clone(), next(&self.candidates(group, &self.state, &taken), holder)?))
+            Some((group.clone(), choose(&self.candidates(group, &self.state, &held_addresses), holder)?))
         });
         next.collect()
     }
@@ -490,28 +624,28 @@ impl Grantor {
         &'a self,
         group: &'a str,
         state: &'s State,
-        taken: &'a OnceCell<BTreeMap<IpAddr, &'s GroupName>>,
+        held_addresses: &'a OnceCell<BTreeMap<IpAddr, &'s GroupName>>,
     ) -> Candidates<'a, 's> {
-        let (replicating, own, hears) = (&self.replicating, &self.own, self.hears.get(group));
-        Candidates { group, state, replicating, own, hears, taken, losses: &self.losses }
+        let (responsive, lan_reports) = (&self.responsive, self.lan_reports.get(group));
+        Candidates { group, state, responsive, lan_reports, held_addresses, losses: &self.losses }
     }
 }
 
-/// A session that no quorum has promised anything for so long is dead, its own deadline is over: a Fence takes nothing from
-/// it. The promises last longer, and the Fence is on its way meanwhile.
-fn dead_after(session: &Session) -> Duration {
+/// The idle time after which the holder's own deadline has passed, so that a Fence interrupts nothing. The promises
+/// last slightly longer, which leaves time to commit the Fence.
+fn idle_limit(session: &Session) -> Duration {
     promise_duration(session.ttl, Duration::ZERO)
 }
 
 /// For each session that holds groups, the latest entry that granted one or named its successor.
-fn latest(state: &State) -> BTreeMap<SessionId, u64> {
-    let mut latest = BTreeMap::new();
+fn latest_grants(state: &State) -> BTreeMap<SessionId, u64> {
+    let mut latest_grants = BTreeMap::new();
     for group in state.groups.values() {
         let Some(holder) = &group.holder else { continue };
-        let index = latest.entry(holder.sid).or_insert(holder.since);
+        let index = latest_grants.entry(holder.sid).or_insert(holder.since);
         *index = group.successor.as_ref().unwrap_or(holder).since.max(*index);
     }
-    latest
+    latest_grants
 }
 
 #[cfg(test)]

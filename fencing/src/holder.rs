@@ -1,371 +1,392 @@
-//! The holder: one director's side of its leases.
+//! The director's side of the lease protocol.
 //!
-//! A session's deadline is `t0 + L` of a Renew that a quorum acked, with `t0` read before it was sent. Before the deadline
-//! the holder may act for a group while its applied state says so, the pair is in its may-act record, and the token was
-//! never put into a Release. A session dies with its deadline (V1): the gate is shut, everything is unclaimed, and the
-//! next `Open` supersedes it.
+//! A [`Holder`] opens a session, renews its lease with a quorum of voters, and claims the VIP groups that the replicated
+//! state grants to the session. If the lease expires, the holder closes the gate and opens a new session.
 
+mod action;
+mod candidacy;
 mod claims;
-mod promises;
 mod relay;
-mod standby;
-mod wish;
+mod renewals;
 
 use crate::clock::LeaseInstant;
-use crate::message::{Ack, RelayedProposal, Renew};
+use crate::message::{Ack, Renew, SessionQuery, SessionReport};
 use crate::record::LeaseRecord;
+use action::RETRY_INTERVAL;
+use candidacy::Candidacy;
 use claims::Claims;
-use hamesh_raft::command::{Command, GroupDefinition, GateId, GroupName, NodeId, SessionId, FencingToken};
+use hamesh_raft::command::{Command, FencingToken, GateId, GroupName, NodeId, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{Candidate, State};
-use promises::Promises;
 use relay::RelayTimer;
+use renewals::Renewals;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use wish::Wish;
 
-pub use standby::{ConfirmedHolder, STANDBY_ROUND};
-pub use wish::MAX_PREEMPTION_BACKOFF;
+pub use action::Action;
+pub use candidacy::MAX_PREEMPTION_BACKOFF;
+pub use renewals::LeaseTiming;
 
-/// How long a proposal may stay without effect before it is made again.
-const PATIENCE: Duration = Duration::from_millis(250);
+/// The [`SessionQuery::round`] of a standby's queries. The leader numbers its rounds from 1.
+pub const STANDBY_ROUND: u64 = 0;
 /// How long a stop waits for the cluster. After that the holder closes its gate and leaves the session to expire.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a resumed session waits for the log, if L is shorter. This allows for an election.
+/// How long a resumed session waits for the log, if the lease is shorter. This allows for an election.
 const MIN_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// The times of a session, from its profile and the gate it really has (H2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct LeaseTiming {
-    /// L.
-    pub ttl: Duration,
-    /// Lg, see [`crate::clock::promise_for`].
-    pub promise: Duration,
-    /// R.
-    pub renew_interval: Duration,
-}
-
-/// Who this holder is.
+/// Identifies the process that runs a holder.
 #[derive(Clone, Copy, Debug, Hash)]
 pub struct Identity {
-    /// The node.
+    /// This node.
     pub node: NodeId,
-    /// Of this start.
+    /// Increases with each start of the node.
     pub incarnation: u64,
-    /// Random, of this process.
+    /// A random number that distinguishes this process's renewals from those of earlier processes.
     pub process: u64,
     /// The gate in this network namespace.
     pub gate: GateId,
 }
 
-/// What happens to a holder.
+/// An input to [`Holder::handle`].
 #[derive(Clone, Debug, Hash)]
 pub enum Event {
-    /// The replicated state after the entry of this index, and the membership in force.
+    /// The last applied log index, the resulting state, and the effective membership.
     Applied(u64, Arc<State>, Membership),
-    /// A voter promised.
+    /// A voter acknowledged a renewal.
     AckReceived(NodeId, Ack),
-    /// Time has passed.
+    /// [`Holder::next_deadline`] was reached. Additional ticks are harmless.
     Tick,
-    /// This node is willing to hold the group.
+    /// Become a candidate for the group, or update the candidacy.
     Campaign(GroupName, Candidate),
-    /// This node is no longer willing to hold the group; it is given up if held.
+    /// Withdraw the candidacy, and release the group if it is held.
     Resign(GroupName),
-    /// Every step of the claim is done.
+    /// [`Action::Claim`] succeeded.
     Claimed(GroupName, FencingToken),
-    /// A step of the claim failed; the gate is shut for the group again.
+    /// [`Action::Claim`] failed, and the gate is closed for the group again.
     ClaimFailed(GroupName, FencingToken),
-    /// The gate is shut for the group, and the kernel has said so.
+    /// [`Action::Unclaim`] succeeded: the kernel has closed the gate for the group.
     Unclaimed(GroupName, FencingToken),
-    /// What must not fail did: the gate could not be shut for a group, or the record not be replaced. The rest of that list
-    /// of actions is void, and the lease is left to its deadline, which shuts the gate.
+    /// Closing the gate for a group or writing the lease record failed. The holder stops renewing, so that the gate
+    /// closes when the lease expires.
     FencingFailed,
-    /// The whole gate is shut, and the kernel has said so.
+    /// [`Action::CloseGate`] succeeded.
     GateClosed,
-    /// This node's gate is shut for all that this session is the heir of under the token.
+    /// A node sent [`crate::message::Message::TransferReady`].
     TransferReady(NodeId, FencingToken),
-    /// Hand over and close.
+    /// Hand over all groups and close the session.
     Stop,
 }
 
-/// What a holder orders. Performed in order, over all lists. A failed [`Action::Record`], [`Action::Unclaim`] or [`Action::Amend`] voids the
-/// rest of its list and comes back as [`Event::Stuck`]; a failed [`Action::Claim`] undoes itself and voids nothing.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Action {
-    /// Send this to each of these voters.
-    SendRenew(BTreeSet<NodeId>, Renew),
-    /// The gate stays open until this moment.
-    Arm(LeaseInstant),
-    /// Shut the whole gate. Answered by [`Event::Shut`]; repeated until it is.
-    CloseGate,
-    /// Replace the may-act record; `None` removes it.
-    WriteRecord(Option<LeaseRecord>),
-    /// Claim the group, step by step. Answered by [`Event::Claimed`] or [`Event::ClaimFailed`].
-    Claim(GroupName, FencingToken, GroupDefinition),
-    /// Hold the group, which is claimed, with these addresses from now on: the gate is shut for what goes, and what stays is not
-    /// interrupted. Nothing answers, but for [`Event::Stuck`].
-    Amend(GroupName, FencingToken, GroupDefinition),
-    /// Unclaim the group, step by step. Answered by [`Event::Unclaimed`] or [`Event::Stuck`].
-    Unclaim(GroupName, FencingToken),
-    /// Tell this node that what comes to it under the token is shut here.
-    SendTransferReady(NodeId, FencingToken),
-    /// Bring this to the leader. Its effect is awaited in the applied state.
-    Propose(Command),
-    /// Send these proposals to these voters over the lease port. Ordered and voided like [`Action::Propose`].
-    Relay(BTreeSet<NodeId>, Vec<RelayedProposal>),
-    /// Nothing is held, and the session is closed or left to expire.
-    Stopped,
+/// A member that is known to have held a group recently. See [`Holder::confirm_holder`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConfirmedHolder {
+    /// The member.
+    pub node: NodeId,
+    /// Its VRRP priority, unless it is no longer a candidate.
+    pub priority: Option<u8>,
+    /// The time since the midpoint of its last lease; zero while it renews. A standby that has been listening since
+    /// then has at least half a lease to receive another router's advertisement before the group is granted again.
+    pub age: Duration,
 }
 
-/// What a person would like to know.
+/// A snapshot of a holder's session.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Status {
-    /// The session, while there is one.
+    /// The current session.
     pub sid: Option<SessionId>,
-    /// What is left of the lease; `None` without a quorum's promise.
+    /// The time until the lease expires. `None` until a quorum has acknowledged a renewal.
     pub remaining: Option<Duration>,
-    /// Groups claimed, with their tokens.
+    /// The groups whose claim has completed.
     pub held: BTreeMap<GroupName, FencingToken>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
-    /// No session; the gate must be shut before the next one.
-    Shutting {
-        asked: LeaseInstant,
+    /// The session has ended. The next one cannot start until the kernel has closed the gate.
+    ClosingGate {
+        requested_at: LeaseInstant,
     },
-    /// No session; `Open` is on its way, or waits for the registration.
+    /// Waiting for this node's registration and then for its `OpenSession` to be applied.
     Opening {
-        proposed: Option<LeaseInstant>,
-        /// How long this one is waited for; twice as long each time, or a slow commit would never be the latest.
-        patience: Duration,
+        proposed_at: Option<LeaseInstant>,
+        /// Doubles with each attempt. Only the latest attempt is used, so slow commits would otherwise never succeed.
+        timeout: Duration,
     },
-    /// `Promises` has the deadline.
+    /// The session exists and is being renewed.
     Live {
         sid: SessionId,
     },
-    /// Everything is unclaimed; `Close` is on its way.
+    /// All groups are unclaimed. Waiting for `CloseSession` to be applied.
     Closing {
         sid: SessionId,
-        proposed: LeaseInstant,
+        proposed_at: LeaseInstant,
     },
     Stopped,
 }
 
-/// One director's side of its leases, over all its sessions.
+/// The state machine for a director's sessions and leases.
 #[derive(Clone, Debug, Hash)]
 pub struct Holder {
-    me: Identity,
-    terms: LeaseTiming,
+    identity: Identity,
+    timing: LeaseTiming,
     phase: Phase,
+    /// How many `OpenSession` commands this process has proposed.
     attempt: u64,
-    /// Since when, if it is to end.
-    stopping: Option<LeaseInstant>,
-    promises: Promises,
+    stopping_since: Option<LeaseInstant>,
+    renewals: Renewals,
     claims: Claims,
     relay: RelayTimer,
     /// When a resumed session ends if the applied state is still too old to act on.
     catch_up_deadline: Option<LeaseInstant>,
-    wishes: BTreeMap<GroupName, Wish>,
+    candidacies: BTreeMap<GroupName, Candidacy>,
     applied: u64,
     state: Arc<State>,
     membership: Membership,
-    look: Look,
+    scan: Scan,
+    /// When the next retry, backoff or timeout expires, as of the last scan.
+    timer: Option<LeaseInstant>,
 }
 
-/// Whether the groups are to be looked at, all of them. Renewals would cost what a thousand groups cost if each ack had them
-/// looked at.
+/// When all groups are next compared with the applied state. Skipping that scan keeps the cost of a renewal
+/// independent of the number of groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Look {
-    /// Something has happened that may concern them.
+enum Scan {
+    /// Now, because an event may have affected a group.
     Due,
-    /// Each is as the applied state says as far as can be; some of it is to be said again in time.
-    Again,
-    /// Each is as the applied state and the wishes say.
-    Calm,
+    /// At the next tick, because a change is pending and may need a retry.
+    OnTick,
+    /// Not until another event makes it due. All groups match the applied state and the candidacies.
+    Idle,
 }
 
 impl Holder {
-    /// A holder that begins with a shut gate and no session.
-    pub fn new(me: Identity, terms: LeaseTiming) -> Self {
+    /// Creates a holder without a session. The gate must be closed.
+    pub fn new(identity: Identity, timing: LeaseTiming) -> Self {
         Self {
-            me,
-            terms,
-            phase: Phase::Opening { proposed: None, patience: PATIENCE },
+            identity,
+            timing,
+            phase: Phase::Opening { proposed_at: None, timeout: RETRY_INTERVAL },
             attempt: 0,
-            stopping: None,
-            promises: Promises::default(),
+            stopping_since: None,
+            renewals: Renewals::default(),
             claims: Claims::default(),
             relay: RelayTimer::default(),
             catch_up_deadline: None,
-            wishes: BTreeMap::new(),
+            candidacies: BTreeMap::new(),
             applied: 0,
             state: Arc::new(State::default()),
             membership: Membership::default(),
-            look: Look::Due,
+            scan: Scan::Due,
+            timer: None,
         }
     }
 
-    /// A holder that goes on with the session of a killed predecessor, whose gate, still in this network namespace, it
-    /// has adopted. It acts for nothing but the recorded pairs, and for grants newer than its own registration (H1).
-    pub fn resume(now: LeaseInstant, me: Identity, renew: Duration, record: LeaseRecord) -> Self {
-        let terms = LeaseTiming { ttl: record.ttl, promise: record.promise, renew_interval: renew };
-        let mut holder = Self::new(me, terms);
+    /// Resumes the session of the previous process. The caller must have adopted the gate that `record` names.
+    ///
+    /// The holder claims only the recorded grants and those made after its own registration. The previous process may
+    /// have released any other.
+    pub fn resume(now: LeaseInstant, identity: Identity, renew_interval: Duration, record: LeaseRecord) -> Self {
+        let timing = LeaseTiming { ttl: record.ttl, promise: record.promise, renew_interval };
+        let mut holder = Self::new(identity, timing);
         holder.phase = Phase::Live { sid: record.sid };
-        holder.promises = Promises::begin(now, now + terms.ttl);
-        holder.claims = Claims::resumed(record, now + terms.ttl);
-        holder.catch_up_deadline = Some(now + terms.ttl.max(MIN_CATCH_UP_TIMEOUT));
+        holder.renewals = Renewals::new(now, now + timing.ttl);
+        holder.claims = Claims::resumed(record, now + timing.ttl);
+        holder.catch_up_deadline = Some(now + timing.ttl.max(MIN_CATCH_UP_TIMEOUT));
         holder
     }
 
-    /// What happens now.
+    /// Handles one event. `now` must be read before any of the returned actions is executed.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         self.handle_all(now, [event])
     }
 
-    /// What happens now, all of it: a thousand groups are looked at once for a thousand events.
+    /// Handles a batch of events with at most one scan of the groups.
     pub fn handle_all(&mut self, now: LeaseInstant, events: impl IntoIterator<Item = Event>) -> Vec<Action> {
         let mut actions = Vec::new();
         for event in events {
-            let looked = matches!(event, Event::AckReceived(..)) || (self.look == Look::Calm && matches!(event, Event::Tick));
-            if !looked {
-                self.look = Look::Due;
+            let is_idle_tick = self.scan == Scan::Idle && matches!(event, Event::Tick);
+            if !is_idle_tick && !matches!(event, Event::AckReceived(..)) {
+                self.scan = Scan::Due;
             }
-            self.note(now, event, &mut actions);
+            self.apply_event(now, event, &mut actions);
         }
-        self.settle(now, &mut actions);
+        let scan_was_due = self.scan == Scan::Due;
+        self.advance(now, &mut actions);
+        if scan_was_due || self.scan == Scan::Due {
+            self.timer = self.next_timer(now);
+        }
         actions
     }
 
-    fn note(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) {
+    fn apply_event(&mut self, now: LeaseInstant, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Applied(index, state, membership) => {
                 (self.applied, self.state, self.membership) = (index, state, membership);
-                self.claims.forget_ceded(index, &self.state);
-                if self.registered() {
-                    self.claims.registered_by(index);
+                self.claims.prune_ready_transfers(index, &self.state);
+                if self.is_registered() {
+                    self.claims.set_registered(index);
                 }
             }
-            Event::AckReceived(from, ack) => self.heard(now, from, &ack, actions),
+            Event::AckReceived(from, ack) => self.handle_ack(now, from, &ack, actions),
             Event::Tick => {}
-            Event::Campaign(group, candidate) => self.want(group, candidate),
+            Event::Campaign(group, candidate) => {
+                self.candidacies.entry(group).or_insert_with(|| Candidacy::new(candidate.clone())).update(candidate);
+            }
             Event::Resign(group) => {
-                if let Some(wish) = self.wishes.get_mut(&group) {
-                    wish.wanted = false;
+                if let Some(candidacy) = self.candidacies.get_mut(&group) {
+                    candidacy.wanted = false;
                 }
             }
             Event::Claimed(group, token) => {
                 if self.claims.claimed(&group, token)
-                    && let Some(wish) = self.wishes.get_mut(&group)
+                    && let Some(candidacy) = self.candidacies.get_mut(&group)
                 {
-                    wish.claimed();
+                    candidacy.reset_backoff();
                 }
             }
             Event::ClaimFailed(group, token) => {
-                if let Some(wish) = self.wishes.get_mut(&group) {
-                    wish.claim_failed(now);
+                if let Some(candidacy) = self.candidacies.get_mut(&group) {
+                    candidacy.claim_failed(now);
                 }
                 self.claims.unclaimed(&group, token);
             }
             Event::Unclaimed(group, token) => self.claims.unclaimed(&group, token),
-            Event::FencingFailed => self.promises.give_up(),
+            Event::FencingFailed => self.renewals.stop(),
             Event::GateClosed => {
-                if let Phase::Shutting { .. } = self.phase {
-                    self.claims.all_unclaimed();
-                    self.phase = Phase::Opening { proposed: None, patience: PATIENCE };
+                if let Phase::ClosingGate { .. } = self.phase {
+                    self.claims = Claims::default();
+                    self.phase = Phase::Opening { proposed_at: None, timeout: RETRY_INTERVAL };
                 }
             }
-            Event::TransferReady(from, token) => self.claims.ceded(from, token),
+            Event::TransferReady(from, token) => self.claims.transfer_ready(from, token),
             Event::Stop => {
                 if let Phase::Live { sid } = self.phase
-                    && self.stopping.is_none()
+                    && self.stopping_since.is_none()
                     && self.state.held_by(sid).next().is_some()
                 {
                     actions.push(Action::Propose(Command::PrepareTransfer { sid, successors: Vec::new() }));
                 }
-                self.stopping.get_or_insert(now);
+                self.stopping_since.get_or_insert(now);
             }
         }
     }
 
-    /// When to be asked again at the latest.
+    /// When to send [`Event::Tick`], or `now` if it is overdue. Any event can change the result.
     pub fn next_deadline(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let is_live = matches!(self.phase, Phase::Live { .. });
+        let session = [self.renewals.next_deadline(), self.relay.deadline(), self.catch_up_deadline];
+        let deadlines = session.into_iter().flatten().filter(|_| is_live).chain(self.timer);
+        Some(deadlines.reduce(LeaseInstant::earlier)?.later(now))
+    }
+
+    fn next_timer(&self, now: LeaseInstant) -> Option<LeaseInstant> {
+        let stop =
+            self.stopping_since.into_iter().flat_map(|since| [since + claims::SUCCESSOR_TIMEOUT, since + STOP_TIMEOUT]);
         match self.phase {
-            Phase::Live { .. } => Some(self.promises.next_deadline(self.relay.deadline().unwrap_or(now + PATIENCE))),
-            Phase::Shutting { .. } | Phase::Opening { .. } | Phase::Closing { .. } => Some(now + PATIENCE / 4),
+            Phase::ClosingGate { requested_at } => now.next_expiry([requested_at + RETRY_INTERVAL]),
+            Phase::Opening { proposed_at, timeout } => now.next_expiry([proposed_at? + timeout]),
+            Phase::Live { .. } if self.scan == Scan::Idle => None,
+            Phase::Live { .. } => {
+                let candidacies = self.candidacies.values().flat_map(Candidacy::timers);
+                now.next_expiry(stop.chain(self.claims.timers()).chain(candidacies))
+            }
+            Phase::Closing { proposed_at, .. } => now.next_expiry(stop.chain([proposed_at + RETRY_INTERVAL])),
             Phase::Stopped => None,
         }
     }
 
-    /// What a person would like to know.
+    /// The current session, lease and held groups.
     pub fn status(&self, now: LeaseInstant) -> Status {
         let sid = match self.phase {
             Phase::Live { sid } | Phase::Closing { sid, .. } => Some(sid),
-            Phase::Shutting { .. } | Phase::Opening { .. } | Phase::Stopped => None,
+            Phase::ClosingGate { .. } | Phase::Opening { .. } | Phase::Stopped => None,
         };
-        let remaining = self.promises.deadline().filter(|_| sid.is_some()).map(|deadline| now.until(deadline));
+        let remaining = self.renewals.deadline().filter(|_| sid.is_some()).map(|deadline| now.until(deadline));
         Status { sid, remaining, held: self.claims.held() }
     }
 
-    /// Whether the gate may be open for the group, or may come to be: a claim is on its way, held, or not yet undone.
+    /// Whether `group` is being claimed, held or being unclaimed. The gate may be open for it in all three cases.
     pub fn has_claim(&self, group: &str) -> bool {
-        self.claims.uses(group)
+        self.claims.has_claim(group)
     }
 
-    /// Whether a session is over and the kernel has not said yet that its gate is shut.
+    /// Whether a session has ended and [`Event::GateClosed`] is still outstanding.
     pub fn is_closing_gate(&self) -> bool {
-        matches!(self.phase, Phase::Shutting { .. })
+        matches!(self.phase, Phase::ClosingGate { .. })
     }
 
-    /// Whether the last session is over and the kernel has shut its gate, and the next one is not there yet.
+    /// Whether the gate is closed and the next session has not started yet.
     pub fn is_between_sessions(&self) -> bool {
         matches!(self.phase, Phase::Opening { .. })
     }
 
-    fn registered(&self) -> bool {
-        self.state.members.get(&self.me.node).is_some_and(|member| member.incarnation == self.me.incarnation)
+    /// One query for each session of another node that holds any of `groups`, with the voters to send it to.
+    ///
+    /// A standby that has just started cannot trust its log to name the holder. Its copy may be old, and even the
+    /// current log names a dead holder while there is no quorum. A router outside the cluster may have taken over.
+    pub fn holder_queries<'a>(&self, groups: impl Iterator<Item = &'a str>) -> Vec<(BTreeSet<NodeId>, SessionQuery)> {
+        let remote = groups.filter(|group| self.state.holder_node(group) != Some(self.identity.node));
+        let sessions: BTreeSet<_> = remote.filter_map(|group| Some(self.state.holder(group)?.sid)).collect();
+        sessions.into_iter().map(|sid| (self.membership.voters(), SessionQuery { sid, round: STANDBY_ROUND })).collect()
     }
 
-    fn want(&mut self, group: GroupName, candidate: Candidate) {
-        self.wishes.entry(group).or_insert_with(|| Wish::new(candidate.clone())).want(candidate);
+    /// The holder of `group`, if a voter's reply to one of the [`Self::holder_queries`] confirms it.
+    pub fn confirm_holder(&self, group: &str, report: &SessionReport) -> Option<ConfirmedHolder> {
+        let SessionReport { sid, activity, .. } = report;
+        // Zero means that the session has no quorum. A larger index may include a Release that is missing here.
+        let is_current = (1..=self.applied).contains(&activity.acted_index);
+        if !is_current || self.state.holder(group)?.sid != *sid {
+            return None;
+        }
+        let session = self.state.sessions.get(sid)?;
+        let priority = self.state.groups.get(group)?.candidates.get(sid).map(|candidate| candidate.priority);
+        let age = activity.renewal_age?.saturating_sub(session.ttl / 2);
+        Some(ConfirmedHolder { node: session.node, priority, age })
     }
 
-    fn heard(&mut self, now: LeaseInstant, from: NodeId, ack: &Ack, actions: &mut Vec<Action>) {
-        if ack.process != self.me.process || self.phase != (Phase::Live { sid: ack.sid }) {
+    fn is_registered(&self) -> bool {
+        self.state
+            .members
+            .get(&self.identity.node)
+            .is_some_and(|member| member.incarnation == self.identity.incarnation)
+    }
+
+    fn handle_ack(&mut self, now: LeaseInstant, from: NodeId, ack: &Ack, actions: &mut Vec<Action>) {
+        if ack.process != self.identity.process || self.phase != (Phase::Live { sid: ack.sid }) {
             return;
         }
-        if let Some(deadline) = self.promises.heard(now, from, ack, self.terms) {
-            // What the kernel may open must be what we may act for, before it is armed.
-            if self.look != Look::Due {
+        if let Some(deadline) = self.renewals.handle_ack(now, from, ack, self.timing) {
+            // Arming opens every held group, so groups that the session has lost must be closed first.
+            if self.scan != Scan::Due {
                 actions.push(Action::Arm(deadline));
             } else if self.claims.may_arm(ack.sid, &self.state) {
-                self.claims.forget_lost(ack.sid, &self.state, actions);
+                self.claims.unclaim_lost(ack.sid, &self.state, actions);
                 actions.push(Action::Arm(deadline));
             }
         }
     }
 
-    /// Brings everything in line with the applied state and the time; called after each event.
-    fn settle(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
-        let stop_timed_out = self.stopping.is_some_and(|since| now.since(since) >= STOP_TIMEOUT);
+    /// Takes the steps that the applied state and the time call for.
+    fn advance(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
+        let stop_timed_out = self.stopping_since.is_some_and(|since| now.since(since) >= STOP_TIMEOUT);
         match self.phase {
-            Phase::Live { .. } | Phase::Closing { .. } if stop_timed_out => self.die(now, actions),
-            Phase::Live { sid } => self.live(now, sid, actions),
-            Phase::Shutting { asked } => {
-                if now.since(asked) >= PATIENCE {
-                    self.phase = Phase::Shutting { asked: now };
-                    // The record too: what failed may have been its removal, and `Open` must find none (H1).
+            Phase::Live { .. } | Phase::Closing { .. } if stop_timed_out => self.end_session(now, actions),
+            Phase::Live { sid } => self.run_session(now, sid, actions),
+            Phase::ClosingGate { requested_at } => {
+                if now.since(requested_at) >= RETRY_INTERVAL {
+                    self.phase = Phase::ClosingGate { requested_at: now };
+                    // The failed step may have been the removal of the record, which must precede `OpenSession`.
                     actions.extend([Action::WriteRecord(None), Action::CloseGate]);
                 }
             }
-            Phase::Opening { proposed, patience } => self.opening(now, proposed, patience, actions),
-            Phase::Closing { sid, proposed } => {
+            Phase::Opening { proposed_at, timeout } => self.open_session(now, proposed_at, timeout, actions),
+            Phase::Closing { sid, proposed_at } => {
                 if !self.state.sessions.contains_key(&sid) {
                     self.phase = Phase::Stopped;
                     actions.push(Action::Stopped);
-                } else if now.since(proposed) >= PATIENCE {
-                    self.phase = Phase::Closing { sid, proposed: now };
+                } else if now.since(proposed_at) >= RETRY_INTERVAL {
+                    self.phase = Phase::Closing { sid, proposed_at: now };
                     actions.push(Action::WriteRecord(None));
                     actions.push(Action::Propose(Command::CloseSession { sid, grants: Vec::new() }));
                 }
@@ -374,150 +395,157 @@ impl Holder {
         }
     }
 
-    fn opening(&mut self, now: LeaseInstant, proposed: Option<LeaseInstant>, patience: Duration, actions: &mut Vec<Action>) {
-        if self.stopping.is_some() {
+    fn open_session(
+        &mut self,
+        now: LeaseInstant,
+        proposed_at: Option<LeaseInstant>,
+        timeout: Duration,
+        actions: &mut Vec<Action>,
+    ) {
+        if self.stopping_since.is_some() {
             self.phase = Phase::Stopped;
             actions.push(Action::Stopped);
             return;
         }
-        // Only the latest Open counts, and only since the gate was shut: the session that died may still be in the state,
-        // and an earlier Open that comes late is superseded by the one still on its way.
-        let ours = self.state.sessions.iter().find(|(_, session)| {
-            proposed.is_some()
-                && session.node == self.me.node
-                && session.incarnation == self.me.incarnation
+        // Only the latest attempt since the gate was closed counts. The state may still contain the ended session, or
+        // one from an earlier attempt that the latest is about to supersede.
+        let opened = self.state.sessions.iter().find(|(_, session)| {
+            proposed_at.is_some()
+                && session.node == self.identity.node
+                && session.incarnation == self.identity.incarnation
                 && session.attempt == self.attempt
                 && session.fenced.is_none()
         });
-        if let Some((sid, _)) = ours {
+        if let Some((sid, _)) = opened {
             let sid = *sid;
             self.phase = Phase::Live { sid };
-            // Newborn: it dies too if no quorum ever promises.
-            self.promises = Promises::begin(now, now + self.terms.promise * 2);
+            self.renewals = Renewals::new(now, now + self.timing.promise * 2);
             self.claims = Claims::new(sid);
-            self.live(now, sid, actions);
-        } else if self.registered() && proposed.is_none_or(|at| now.since(at) >= patience) {
+            self.run_session(now, sid, actions);
+        } else if self.is_registered() && proposed_at.is_none_or(|at| now.since(at) >= timeout) {
             self.attempt += 1;
-            let patience = if proposed.is_some() { (patience * 2).min(PATIENCE * 8) } else { patience };
-            self.phase = Phase::Opening { proposed: Some(now), patience };
+            let timeout = if proposed_at.is_some() { (timeout * 2).min(RETRY_INTERVAL * 8) } else { timeout };
+            self.phase = Phase::Opening { proposed_at: Some(now), timeout };
             actions.push(Action::Propose(Command::OpenSession {
-                node: self.me.node,
-                incarnation: self.me.incarnation,
+                node: self.identity.node,
+                incarnation: self.identity.incarnation,
                 attempt: self.attempt,
-                ttl: self.terms.ttl,
-                promise: self.terms.promise,
-                gate: self.me.gate,
-                closed_gate: Some(self.me.gate),
+                ttl: self.timing.ttl,
+                promise: self.timing.promise,
+                gate: self.identity.gate,
+                closed_gate: Some(self.identity.gate),
             }));
         }
     }
 
-    fn live(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
-        // Before our own registration is applied, a state without the session may just be an old one.
-        let over = match self.state.sessions.get(&sid) {
+    fn run_session(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
+        // Until this process's registration is applied, a state without the session may just be outdated.
+        let has_ended = match self.state.sessions.get(&sid) {
             Some(session) => session.fenced.is_some(),
-            None => self.registered(),
+            None => self.is_registered(),
         };
-        if over || self.promises.is_dead(now) {
-            return self.die(now, actions);
+        if has_ended || self.renewals.has_expired(now) {
+            return self.end_session(now, actions);
         }
-        // Further renewals would keep the groups from other nodes, although this one cannot serve them (V14).
+        // Further renewals would keep the groups from other nodes, although this one cannot serve them.
         if self.catch_up_deadline.take_if(|deadline| now.reached(*deadline)).is_some()
-            && !(self.claims.may_arm(sid, &self.state) && self.claims.may_go_by(self.applied))
+            && !(self.claims.may_arm(sid, &self.state) && self.claims.has_caught_up(self.applied))
         {
-            return self.die(now, actions);
+            return self.end_session(now, actions);
         }
-        let due = self.look == Look::Due;
-        let settles = due
-            && self.promises.deadline().is_some()
+        let scan_due = self.scan == Scan::Due;
+        let may_act = scan_due
+            && self.renewals.deadline().is_some()
             && self.claims.may_arm(sid, &self.state)
-            && self.claims.may_go_by(self.applied);
-        if settles {
-            self.claims.settle(now, sid, &self.state, self.stopping, &self.wishes, actions, self.record_of(sid));
+            && self.claims.has_caught_up(self.applied);
+        if may_act {
+            let record = self.empty_record(sid);
+            self.claims.reconcile(now, &self.state, self.stopping_since, &self.candidacies, &record, actions);
         }
-        if self.stopping.is_some() && self.claims.is_idle() {
+        if self.stopping_since.is_some() && self.claims.is_idle() {
             actions.push(Action::WriteRecord(None));
-            actions.extend(self.claims.cessions(sid, &self.state));
+            actions.extend(self.claims.transfer_notifications(sid, &self.state));
             actions.push(Action::Propose(Command::CloseSession { sid, grants: Vec::new() }));
-            self.phase = Phase::Closing { sid, proposed: now };
+            self.phase = Phase::Closing { sid, proposed_at: now };
             return;
         }
-        if due && self.stopping.is_none() {
-            let stands = self.stand(now, sid, actions);
-            if settles {
-                self.look = if stands && self.claims.is_settled() { Look::Calm } else { Look::Again };
+        if scan_due && self.stopping_since.is_none() {
+            let up_to_date = self.reconcile_candidacies(now, sid, actions);
+            if may_act {
+                self.scan = if up_to_date && self.claims.is_settled() { Scan::Idle } else { Scan::OnTick };
             }
         }
-        if due {
+        if scan_due {
             self.relay_unapplied(now, sid, actions);
         }
-        if let Some(seq) = self.promises.renew(now, self.terms.renew_interval) {
-            let voters = self.promises.voters(&self.membership);
-            let acted = if self.promises.deadline().is_some() { self.applied } else { 0 };
-            actions.push(Action::SendRenew(voters, Renew { sid, seq, process: self.me.process, acted_index: acted }));
+        if let Some(seq) = self.renewals.poll_transmit(now, self.timing.renew_interval) {
+            let voters = self.renewals.voters(&self.membership);
+            let acted_index = if self.renewals.deadline().is_some() { self.applied } else { 0 };
+            actions.push(Action::SendRenew(voters, Renew { sid, seq, process: self.identity.process, acted_index }));
         }
     }
 
     fn relay_unapplied(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) {
-        let unapplied = self.claims.unapplied(sid, &self.state, &self.wishes);
+        let unapplied = self.claims.unapplied(sid, &self.state, &self.candidacies);
         if let Some(batch) = self.relay.next_batch(now, &unapplied) {
-            // As before every Release: an earlier write of the record may have failed (H1).
-            actions.push(self.claims.recorded(&self.record_of(sid)));
-            actions.push(Action::Relay(self.promises.voters(&self.membership), batch));
+            // The record is written before every Release, because an earlier write may have failed.
+            actions.push(self.claims.write_record(&self.empty_record(sid)));
+            actions.push(Action::Relay(self.renewals.voters(&self.membership), batch));
         }
     }
 
-    /// The record goes first (H1), then the gate, then the rest; `Open` waits until the gate is shut.
-    fn die(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
+    /// Removes the record first, so that the next process cannot resume the session after a crash.
+    fn end_session(&mut self, now: LeaseInstant, actions: &mut Vec<Action>) {
         actions.push(Action::WriteRecord(None));
         actions.push(Action::CloseGate);
-        actions.extend(self.claims.abandon());
-        self.look = Look::Due;
-        self.promises = Promises::default();
+        actions.extend(self.claims.unclaim_all());
+        self.scan = Scan::Due;
+        self.renewals = Renewals::default();
         (self.relay, self.catch_up_deadline) = (RelayTimer::default(), None);
-        self.phase = Phase::Shutting { asked: now };
+        self.phase = Phase::ClosingGate { requested_at: now };
     }
 
-    fn record_of(&self, sid: SessionId) -> LeaseRecord {
-        let LeaseTiming { ttl, promise, .. } = self.terms;
-        LeaseRecord { sid, ttl, promise, gate: self.me.gate, grants: BTreeSet::new(), applied: self.applied }
+    fn empty_record(&self, sid: SessionId) -> LeaseRecord {
+        let LeaseTiming { ttl, promise, .. } = self.timing;
+        LeaseRecord { sid, ttl, promise, gate: self.identity.gate, grants: BTreeSet::new(), applied: self.applied }
     }
 
-    /// Candidacies follow the wishes. Whether all do already.
-    fn stand(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) -> bool {
-        let mut stands = true;
-        for (group, wish) in &mut self.wishes {
-            let standing = self.state.groups.get(group).and_then(|g| g.candidates.get(&sid));
-            let waits = wish.rests(now) || self.claims.is_leaving(group);
-            let Candidate { definition, priority, preempt } = &wish.candidate;
-            let preempts = wish.preempts(now);
-            stands &= !wish.wanted || preempts == *preempt;
-            let command = match (standing, wish.wanted) {
+    /// Proposes each candidacy that differs from the applied state. Returns true if none is pending or backing off.
+    fn reconcile_candidacies(&mut self, now: LeaseInstant, sid: SessionId, actions: &mut Vec<Action>) -> bool {
+        let mut up_to_date = true;
+        for (group, candidacy) in &mut self.candidacies {
+            let declared = self.state.groups.get(group).and_then(|group| group.candidates.get(&sid));
+            let must_wait = candidacy.is_backing_off(now) || self.claims.is_leaving(group);
+            let Candidate { definition, priority, preempt } = &candidacy.candidate;
+            let may_preempt = candidacy.may_preempt(now);
+            up_to_date &= !candidacy.wanted || may_preempt == *preempt;
+            let command = match (declared, candidacy.wanted) {
                 (Some(_), false) => Command::WithdrawCandidacy { sid, group: group.clone() },
-                (None, true) if waits => {
-                    stands = false;
+                (None, true) if must_wait => {
+                    up_to_date = false;
                     continue;
                 }
-                // The Release withdraws it.
+                // The pending Release withdraws the candidacy.
                 (Some(_), true) if self.claims.is_leaving(group) => continue,
-                (Some(stood), true)
-                    if (&stood.definition, stood.priority, stood.preempt) == (definition, *priority, preempts) =>
+                (Some(declared), true)
+                    if (&declared.definition, declared.priority, declared.preempt)
+                        == (definition, *priority, may_preempt) =>
                 {
                     continue;
                 }
                 (None | Some(_), true) => {
                     let (group, definition) = (group.clone(), definition.clone());
-                    Command::DeclareCandidacy { sid, group, definition, priority: *priority, preempt: preempts }
+                    Command::DeclareCandidacy { sid, group, definition, priority: *priority, preempt: may_preempt }
                 }
                 (None, false) => continue,
             };
-            stands = false;
-            if wish.proposed.is_none_or(|at| now.since(at) >= PATIENCE) {
-                wish.proposed = Some(now);
+            up_to_date = false;
+            if candidacy.proposed_at.is_none_or(|at| now.since(at) >= RETRY_INTERVAL) {
+                candidacy.proposed_at = Some(now);
                 actions.push(Action::Propose(command));
             }
         }
-        stands
+        up_to_date
     }
 }
 

@@ -1,4 +1,7 @@
-//! Quorum leases, fencing tokens and the kernel gate that ends a claim.
+//! Quorum leases for VIPs, and the nftables gate that enforces them.
+//!
+//! [`holder`], [`voter`] and [`grantor`] are state machines without I/O. Only [`gate`], [`record::RecordFile`] and
+//! [`clock::LeaseInstant::now`] make system calls.
 //!
 #![doc = include_str!("safety.md")]
 

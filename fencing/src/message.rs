@@ -1,24 +1,24 @@
-//! What holders, voters and the leader say to each other on the lease plane.
+//! The datagrams that holders, voters and the leader exchange on the lease port.
 
-use hamesh_raft::command::{GroupName, SessionId, FencingToken};
+use hamesh_raft::command::{FencingToken, GroupName, SessionId};
 use hamesh_raft::membership::Membership;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// One datagram. Every one may be lost, doubled, late or out of order.
+/// One datagram. It may be lost, duplicated, delayed or reordered.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Message {
-    /// Holder to voter: promise me. Each transmission has a number of its own, with its own `t0` (H6).
+    /// Holder to voter: requests an extension of the lease.
     Renew(Renew),
-    /// Voter to holder: promised.
+    /// Reply to [`Self::Renew`].
     Ack(Ack),
-    /// Leader or standby to voter: what do you know of this session?
+    /// Leader or standby to voter: requests the activity of a session.
     SessionQuery(SessionQuery),
-    /// Voter to leader or standby: this.
+    /// Reply to [`Self::SessionQuery`].
     SessionReport(SessionReport),
-    /// Holder to heir: my gate is shut for all that comes to you under this token.
+    /// Holder to successor: the sender has closed its gate for all groups that are transferred under this token.
     TransferReady(FencingToken),
-    /// Holder to voters: proposals that have stayed unapplied. The leader proposes them for the holder (V14).
+    /// Holder to voters: proposals that have stayed unapplied. The leader proposes them for the holder.
     Relay(Vec<RelayedProposal>),
 }
 
@@ -36,7 +36,7 @@ pub struct RelayedProposal {
 /// A change that can cause a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum GrantChange {
-    /// The gate is closed for the group, and the grant has been removed from the may-act record.
+    /// The gate is closed for the group, and the grant has been removed from the lease record.
     Release {
         /// The sender's own session, if it only needs a newer token.
         to: Option<SessionId>,
@@ -45,61 +45,62 @@ pub enum GrantChange {
     Priority(u8),
 }
 
-/// A request for promises.
+/// A request to extend a session's lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Renew {
-    /// For which session.
+    /// The session to renew.
     pub sid: SessionId,
-    /// Of this transmission.
+    /// Unique to this transmission, so that an acknowledgement identifies the send time.
     pub seq: u64,
-    /// Random, of the process: an ack for another process's Renew counts for nothing (H1).
+    /// The sender's [`crate::holder::Identity::process`].
     pub process: u64,
-    /// The log index up to which the holder has acted on its grants (V3).
+    /// The log index up to which the holder has acted on its grants. Zero until it has a quorum.
     pub acted_index: u64,
 }
 
-/// A promise: this voter lets no successor be granted before Lg has passed on its clocks.
+/// A voter's promise not to support the session's expiry for [`crate::holder::LeaseTiming::promise`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ack {
-    /// Echoed.
+    /// Copied from the [`Renew`].
     pub sid: SessionId,
-    /// Echoed.
+    /// Copied from the [`Renew`].
     pub seq: u64,
-    /// Echoed.
+    /// Copied from the [`Renew`].
     pub process: u64,
-    /// The voters in force by this voter's log (V5); its learners are left out.
+    /// The latest membership in the voter's log, without learners.
     pub membership: Membership,
 }
 
-/// A question about a session.
+/// A request for a [`SessionReport`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SessionQuery {
-    /// Which.
+    /// The session to report on.
     pub sid: SessionId,
-    /// Of the asking leadership; echoed.
+    /// Lets the sender discard replies to its earlier queries.
     pub round: u64,
 }
 
-/// What a voter knows of a session.
+/// A voter's reply to a [`SessionQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SessionReport {
-    /// Which.
+    /// Copied from the query.
     pub sid: SessionId,
-    /// Echoed.
+    /// Copied from the query.
     pub round: u64,
-    /// What it knows.
+    /// The session's activity at the time of the reply.
     pub activity: SessionActivity,
 }
 
-/// A voter's knowledge of one session.
+/// The renewals of a session, as one voter has seen them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SessionActivity {
-    /// Since the last promise, or since the voter could first have given one, whichever is later.
+    /// The time since the voter last acknowledged a renewal, started, became a voter or applied the session's
+    /// `OpenSession`, whichever is shortest.
     pub idle_time: Duration,
-    /// Since the last promise, if there was one.
+    /// The time since the voter last acknowledged a renewal, if it has.
     pub renewal_age: Option<Duration>,
-    /// The greatest `acted` of its Renews.
+    /// The highest acknowledged [`Renew::acted_index`].
     pub acted_index: u64,
-    /// The Fence is applied and flushed here: `silent` can only grow from now on (H6).
+    /// The voter has applied the session's Fence and flushed it to disk, so it never acknowledges the session again.
     pub durably_fenced: bool,
 }

@@ -1,137 +1,148 @@
-//! The voter: gives promises, and says how old they are.
+//! The voter's side of the lease protocol: acknowledges renewals and reports how long each session has been idle.
 //!
-//! One voter stands under one lock, together with the noting of the log: check, promise, ack, answer and note never
-//! interleave, and an entry is noted before its append is reported (H9). `now` is read after the message was received.
+//! Safety depends on the caller (rule "atomic promise"). It must deliver all events under one lock, read `now` under
+//! that lock after receiving a message, and deliver each log entry before Raft reports it as appended.
 
 use crate::clock::LeaseInstant;
-use crate::message::{Ack, SessionQuery, SessionActivity, Message, Renew, SessionReport};
+use crate::message::{Ack, Message, Renew, SessionActivity, SessionQuery, SessionReport};
 use hamesh_raft::command::{Command, GateId, NodeId, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
 use std::collections::BTreeMap;
 
-/// What happens to a voter.
+/// An input to [`Voter::handle`].
 #[derive(Clone, Debug, Hash)]
 pub enum Event<'a> {
-    /// A command is in the log, perhaps not yet on disk.
+    /// A command was appended at this log index. It may not be on disk yet.
     Appended(u64, &'a Command),
-    /// A membership is in the log: it is in force from now on.
+    /// A membership was appended to the log. It takes effect immediately.
     MembershipAppended(Membership),
-    /// The entries from this index on are gone from the log.
+    /// The entries from this index on were removed from the log.
     Truncated(u64),
-    /// The log is durable on this disk up to this index.
+    /// The log is on disk up to this index.
     Flushed(u64),
-    /// The state after the entry of this index, with the membership that was applied last.
+    /// The last applied log index, the resulting state, and the last applied membership.
     Applied(u64, &'a State, &'a Membership),
-    /// A member said this.
+    /// A member sent a message.
     Received(NodeId, &'a Message),
 }
 
-/// What a voter orders.
+/// An output of [`Voter::handle`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Say this to whoever was heard.
+    /// Send this message to the sender of the received one.
     Reply(Message),
 }
 
-/// A voter's side of every lease.
+/// The state machine for a voter's promises.
 #[derive(Clone, Debug, Hash)]
 pub struct Voter {
-    me: NodeId,
-    started: LeaseInstant,
+    node: NodeId,
+    started_at: LeaseInstant,
     voting_since: Option<LeaseInstant>,
+    /// The last applied membership, followed by those that are only appended.
     memberships: Vec<Membership>,
-    sessions: BTreeMap<SessionId, Watched>,
-    unapplied: BTreeMap<u64, Ending>,
-    durable: u64,
+    sessions: BTreeMap<SessionId, TrackedSession>,
+    pending_ends: BTreeMap<u64, SessionEnd>,
+    flushed_index: u64,
 }
 
 #[derive(Clone, Debug, Hash)]
-struct Watched {
+struct TrackedSession {
     node: NodeId,
     gate: GateId,
-    opened: LeaseInstant,
-    promised: Option<LeaseInstant>,
-    acted: u64,
+    opened_at: LeaseInstant,
+    promised_at: Option<LeaseInstant>,
+    acted_index: u64,
+    /// The log index of the applied Fence.
     fenced: Option<u64>,
 }
 
-/// An entry that ends sessions once it is applied; until then it stops their acks.
+/// An unapplied log entry that ends sessions. Their renewals are no longer acknowledged.
 #[derive(Clone, Copy, Debug, Hash)]
-enum Ending {
-    Of(SessionId),
+enum SessionEnd {
+    Session(SessionId),
     Superseded { node: NodeId, gate: GateId },
 }
 
-impl Ending {
-    fn ends(&self, sid: SessionId, watched: &Watched) -> bool {
+impl SessionEnd {
+    fn ends(&self, sid: SessionId, tracked: &TrackedSession) -> bool {
         match self {
-            Self::Of(ended) => *ended == sid,
-            Self::Superseded { node, gate } => watched.node == *node && watched.gate == *gate,
+            Self::Session(ended) => *ended == sid,
+            Self::Superseded { node, gate } => tracked.node == *node && tracked.gate == *gate,
         }
     }
 }
 
 impl Voter {
-    /// A voter whose process begins at `started`, knowing nothing: its promises died with its predecessor.
-    pub fn new(me: NodeId, started: LeaseInstant) -> Self {
+    /// Creates a voter. Promises are not stored on disk, so it assumes that it last promised at `started_at`.
+    pub fn new(node: NodeId, started_at: LeaseInstant) -> Self {
         Self {
-            me,
-            started,
+            node,
+            started_at,
             voting_since: None,
             memberships: Vec::new(),
             sessions: BTreeMap::new(),
-            unapplied: BTreeMap::new(),
-            durable: 0,
+            pending_ends: BTreeMap::new(),
+            flushed_index: 0,
         }
     }
 
-    /// What happens now.
+    /// Handles one event.
     pub fn handle(&mut self, now: LeaseInstant, event: Event<'_>) -> Vec<Action> {
         match event {
-            Event::Appended(index, command) => self.note(index, command),
+            Event::Appended(index, command) => self.handle_append(index, command),
             Event::MembershipAppended(membership) => self.memberships.push(membership),
             Event::Truncated(from) => {
-                self.unapplied.retain(|index, _| *index < from);
+                self.pending_ends.retain(|index, _| *index < from);
                 self.memberships.retain(|membership| membership.index < from);
-                self.durable = self.durable.min(from.saturating_sub(1));
+                self.flushed_index = self.flushed_index.min(from.saturating_sub(1));
             }
-            Event::Flushed(index) => self.durable = self.durable.max(index),
+            Event::Flushed(index) => self.flushed_index = self.flushed_index.max(index),
             Event::Applied(index, state, membership) => self.apply(now, index, state, membership),
             Event::Received(from, message) => {
-                return self.answer(now, from, message).map(Action::Reply).into_iter().collect();
+                return self.reply(now, from, message).map(Action::Reply).into_iter().collect();
             }
         }
         Vec::new()
     }
 
-    /// The membership in force by this voter's log.
+    /// The latest membership in this voter's log.
     pub fn effective_membership(&self) -> Option<&Membership> {
         self.memberships.last()
     }
 
-    /// What this voter knows of a session, now.
+    /// The activity of a session. `None` if the session is unknown or this node is not a voter.
     pub fn activity(&self, now: LeaseInstant, sid: SessionId) -> Option<SessionActivity> {
-        let watched = self.sessions.get(&sid)?;
-        let could_promise = self.started.later(self.voting_since?).later(watched.opened);
-        let last = watched.promised.map_or(could_promise, |promised| promised.later(could_promise));
+        let tracked = self.sessions.get(&sid)?;
+        let tracked_since = self.started_at.later(self.voting_since?).later(tracked.opened_at);
+        let last = tracked.promised_at.map_or(tracked_since, |promised_at| promised_at.later(tracked_since));
         Some(SessionActivity {
             idle_time: now.since(last),
-            renewal_age: watched.promised.map(|promised| now.since(promised)),
-            acted_index: watched.acted,
-            durably_fenced: watched.fenced.is_some_and(|index| index <= self.durable),
+            renewal_age: tracked.promised_at.map(|promised_at| now.since(promised_at)),
+            acted_index: tracked.acted_index,
+            durably_fenced: tracked.fenced.is_some_and(|index| index <= self.flushed_index),
         })
     }
 
-    /// Every session that this voter watches.
+    /// The activity of all sessions, for [`crate::grantor::Event::Tick`].
+    pub fn activities(&self, now: LeaseInstant) -> BTreeMap<SessionId, SessionActivity> {
+        self.sessions().filter_map(|sid| Some((sid, self.activity(now, sid)?))).collect()
+    }
+
+    /// The sessions in the applied state.
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.sessions.keys().copied()
     }
 
-    fn note(&mut self, index: u64, command: &Command) {
-        let ending = match command {
-            Command::Fence { sid } | Command::Expire { sid, .. } | Command::CloseSession { sid, .. } => Ending::Of(*sid),
-            Command::OpenSession { node, closed_gate: Some(gate), .. } => Ending::Superseded { node: *node, gate: *gate },
+    fn handle_append(&mut self, index: u64, command: &Command) {
+        let end = match command {
+            Command::Fence { sid } | Command::Expire { sid, .. } | Command::CloseSession { sid, .. } => {
+                SessionEnd::Session(*sid)
+            }
+            Command::OpenSession { node, closed_gate: Some(gate), .. } => {
+                SessionEnd::Superseded { node: *node, gate: *gate }
+            }
             Command::OpenSession { closed_gate: None, .. }
             | Command::Bootstrap { .. }
             | Command::Invite { .. }
@@ -148,53 +159,53 @@ impl Voter {
             | Command::Drain { .. }
             | Command::Remove { .. } => return,
         };
-        self.unapplied.insert(index, ending);
+        self.pending_ends.insert(index, end);
     }
 
     fn apply(&mut self, now: LeaseInstant, index: u64, state: &State, membership: &Membership) {
         self.sessions.retain(|sid, _| state.sessions.contains_key(sid));
         for (sid, session) in &state.sessions {
-            let watched = self.sessions.entry(*sid).or_insert_with(|| Watched {
+            let tracked = self.sessions.entry(*sid).or_insert_with(|| TrackedSession {
                 node: session.node,
                 gate: session.gate,
-                opened: now,
-                promised: None,
-                acted: 0,
+                opened_at: now,
+                promised_at: None,
+                acted_index: 0,
                 fenced: None,
             });
-            watched.fenced = session.fenced;
+            tracked.fenced = session.fenced;
         }
-        self.unapplied.retain(|at, _| *at > index);
-        // The one that was applied last, and what the log holds beyond what is applied: a snapshot may have gone past the rest.
+        self.pending_ends.retain(|at, _| *at > index);
+        // This also drops uncommitted memberships that a snapshot has replaced.
         self.memberships.retain(|appended| appended.index > index);
         self.memberships.insert(0, membership.clone());
-        match membership.is_voter(self.me) {
+        match membership.is_voter(self.node) {
             true => self.voting_since = self.voting_since.or(Some(now)),
             false => self.voting_since = None,
         }
     }
 
-    fn answer(&mut self, now: LeaseInstant, from: NodeId, message: &Message) -> Option<Message> {
+    fn reply(&mut self, now: LeaseInstant, from: NodeId, message: &Message) -> Option<Message> {
         match message {
             Message::Renew(renew) => self.promise(now, from, renew).map(Message::Ack),
             Message::SessionQuery(SessionQuery { sid, round }) => {
-                self.effective_membership().filter(|membership| membership.is_voter(self.me))?;
-                let known = self.activity(now, *sid)?;
-                Some(Message::SessionReport(SessionReport { sid: *sid, round: *round, activity: known }))
+                self.effective_membership().filter(|membership| membership.is_voter(self.node))?;
+                let activity = self.activity(now, *sid)?;
+                Some(Message::SessionReport(SessionReport { sid: *sid, round: *round, activity }))
             }
             Message::Ack(_) | Message::SessionReport(_) | Message::TransferReady(_) | Message::Relay(_) => None,
         }
     }
 
     fn promise(&mut self, now: LeaseInstant, from: NodeId, renew: &Renew) -> Option<Ack> {
-        let membership = self.memberships.last().filter(|membership| membership.is_voter(self.me))?;
-        let watched = self.sessions.get_mut(&renew.sid)?;
-        let ending = self.unapplied.values().any(|ending| ending.ends(renew.sid, watched));
-        if watched.node != from || watched.fenced.is_some() || ending {
+        let membership = self.memberships.last().filter(|membership| membership.is_voter(self.node))?;
+        let tracked = self.sessions.get_mut(&renew.sid)?;
+        let is_ending = self.pending_ends.values().any(|end| end.ends(renew.sid, tracked));
+        if tracked.node != from || tracked.fenced.is_some() || is_ending {
             return None;
         }
-        watched.promised = Some(now);
-        watched.acted = watched.acted.max(renew.acted_index);
+        tracked.promised_at = Some(now);
+        tracked.acted_index = tracked.acted_index.max(renew.acted_index);
         let membership = Membership { learners: Default::default(), ..membership.clone() };
         Some(Ack { sid: renew.sid, seq: renew.seq, process: renew.process, membership })
     }

@@ -343,7 +343,7 @@ impl Lane {
         if now.wait_time(self.look).is_zero() {
             self.look_around(now).await;
         } else {
-            self.grantor(grantor::Event::Known(self.own(now)));
+            self.grantor(grantor::Event::Tick(self.own(now)));
         }
     }
 
@@ -470,7 +470,7 @@ impl Lane {
         }
         let now = LeaseInstant::now();
         let leads = self.standing.borrow().leading.is_some();
-        let pause = leads.then(|| lock(&self.grantor).pause(now, &self.own(now))).flatten();
+        let pause = leads.then(|| lock(&self.grantor).next_deadline(now).map(|at| now.until(at))).flatten();
         self.due = pause.map(|pause| now + pause);
     }
 

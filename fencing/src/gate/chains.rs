@@ -29,14 +29,15 @@
 //! The tag is stored in `meta priority`, because firewalls, container networks and IPVS use every bit of `meta mark`.
 //! Packets of a leased VIP are not tagged.
 //!
-//! # Saved rule sets
+//! # Saved rulesets
 //!
 //! nft must be able to print every rule and parse the result. That explains the protocol matches that repeat those of
 //! the calling chain, and why raw payload is only matched in chains without a protocol match.
 
+use super::advertisements::RETENTION;
 use super::expression::*;
-use super::rules::{Abilities, Table};
-use super::sets::{Pair, Set};
+use super::sets::{DESTINATION_TAG, Scope, Set};
+use super::table::{KernelFeatures, Table};
 use hamesh_raft::command::Family;
 use netlink_packet_netfilter::nftables::{Expressions, MetaKey};
 
@@ -60,7 +61,6 @@ const VERIFY_MESH: &str = "verify_mesh";
 
 /// Selects the kind of a tag. The remaining bits number the VIP.
 const TAG_KIND: u32 = 0xffff_0000;
-pub(super) const DESTINATION_TAG: u32 = 0x7112_0000;
 const SOURCE_TAG: u32 = 0x7113_0000;
 const MESH_TAG: u32 = 0x7114_0000;
 
@@ -103,14 +103,14 @@ fn base(name: &'static str, hook: u32, priority: i32, rules: Vec<Rule>) -> Chain
 }
 
 /// The chains of `table`, except the lease chains and [`EGRESS`], which are rewritten separately.
-pub(super) fn chains(table: Table, abilities: Abilities) -> Vec<Chain> {
+pub(super) fn chains(table: Table, features: KernelFeatures) -> Vec<Chain> {
     let mut chains: Vec<_> = Field::all(table).iter().map(|field| field.fence_chain(table)).collect();
     match table {
         Table::Arp => chains.extend(arp_base_chains()),
         Table::Inet => {
             chains.extend(announcement_chains());
             chains.extend(translation_chains());
-            chains.extend(mesh_chains(abilities));
+            chains.extend(mesh_chains(features));
             chains.extend([record_chain(RECORD_PLAIN, 0), record_chain(RECORD_AH, AH_LENGTH)]);
             chains.extend(inet_base_chains());
         }
@@ -164,21 +164,21 @@ impl Field {
         }
     }
 
-    fn set(self, pair: Pair) -> Set {
+    fn set(self, scope: Scope) -> Set {
         match self {
-            Self::InputDevice | Self::OutputDevice => Set::Devices(pair),
-            Self::ArpSender | Self::ArpTarget => Set::Addresses(pair, Family::V4),
-            Self::Source(family) | Self::Destination(family) => Set::Addresses(pair, family),
+            Self::InputDevice | Self::OutputDevice => Set::Devices(scope),
+            Self::ArpSender | Self::ArpTarget => Set::Addresses(scope, Family::V4),
+            Self::Source(family) | Self::Destination(family) => Set::Addresses(scope, family),
         }
     }
 
-    fn is(self, table: Table, pair: Pair) -> Rule {
-        rule![self.load(table), is_in(self.set(pair).name())]
+    fn is(self, table: Table, scope: Scope) -> Rule {
+        rule![self.load(table), is_in(self.set(scope).name())]
     }
 
     /// Requires the lease if the field is guarded.
     fn fence(self, table: Table) -> Rule {
-        rule![self.is(table, Pair::Guarded), jump(self.chain_name())]
+        rule![self.is(table, Scope::Guarded), jump(self.chain_name())]
     }
 
     fn fence_chain(self, table: Table) -> Chain {
@@ -189,7 +189,7 @@ impl Field {
             Self::Source(family) => vec![rule![self.load(table), is_in(Set::Localnode(family).name()), leave_chain()]],
             Self::OutputDevice | Self::ArpSender | Self::ArpTarget => Vec::new(),
         };
-        rules.push(rule![self.load(table), is_not_in(self.set(Pair::Held).name()), drop_packet()]);
+        rules.push(rule![self.load(table), is_not_in(self.set(Scope::Held).name()), drop_packet()]);
         rules.push(jump(LEASE));
         // Accept_Mode false still permits neighbour discovery (RFC 9568 section 6.1).
         if self == Self::Destination(Family::V6) {
@@ -235,7 +235,7 @@ fn arp_base_chains() -> [Chain; 2] {
     const REQUEST: [u8; 2] = [0, 1];
     let table = Table::Arp;
     // A request from a VIP is the holder's announcement, and must update this host's cache.
-    let from_client = rule![arp_sender(), is_not_in(Field::ArpSender.set(Pair::Guarded).name())];
+    let from_client = rule![arp_sender(), is_not_in(Field::ArpSender.set(Scope::Guarded).name())];
     let requests = rule![arp_operation(), equal(&REQUEST), from_client, Field::ArpTarget.fence(table)];
     [
         base("input", INPUT, FIRST, vec![requests]),
@@ -252,8 +252,8 @@ fn inet_base_chains() -> [Chain; 9] {
     const POSTROUTING: u32 = 4;
     let table = Table::Inet;
     let tag_destination =
-        |family| rule![Field::Destination(family).is(table, Pair::Guarded), jump(destination_tagger(family))];
-    let tag_source = |family| rule![Field::Source(family).is(table, Pair::Guarded), jump(source_tagger(family))];
+        |family| rule![Field::Destination(family).is(table, Scope::Guarded), jump(destination_tagger(family))];
+    let tag_source = |family| rule![Field::Source(family).is(table, Scope::Guarded), jump(source_tagger(family))];
     let verify_destination = || rule![has_tag(DESTINATION_TAG), jump(VERIFY_DESTINATION)];
 
     let prerouting = vec![Field::InputDevice.fence(table), tag_destination(V4), tag_destination(V6)];
@@ -300,13 +300,13 @@ fn inet_base_chains() -> [Chain; 9] {
 }
 
 /// The chain [`EGRESS`].
-pub(super) fn egress_chain(abilities: Abilities) -> Chain {
+pub(super) fn egress_chain(features: KernelFeatures) -> Chain {
     const HOOK: u32 = 1;
     let table = Table::Netdev;
     // The comparison is always true, but loading the key fails for a packet that lacks it.
     let has = |key| rule![meta(key), at_least(&[0; 4])];
     // A packet with a route has passed the inet table.
-    let mut rules = Vec::from_iter(abilities.routes.then(|| rule![has(MetaKey::Rtclassid), leave_chain()]));
+    let mut rules = Vec::from_iter(features.route_match.then(|| rule![has(MetaKey::Rtclassid), leave_chain()]));
     rules.push(Field::OutputDevice.fence(table));
     // Frames of guests and of other namespaces have no local socket.
     let senders = [Field::ArpSender, Field::Source(Family::V4), Field::Source(Family::V6)];
@@ -341,7 +341,7 @@ fn translation_chains() -> Vec<Chain> {
     let (mut verify_destination, mut verify_source) = (Vec::new(), vec![toggle_kind()]);
     for family in Family::ALL {
         let (destination, source) = (Field::Destination(family), Field::Source(family));
-        let skip_leased = |field: Field| rule![field.is(table, Pair::Held), jump(ACCEPT_IF_LEASED)];
+        let skip_leased = |field: Field| rule![field.is(table, Scope::Held), jump(ACCEPT_IF_LEASED)];
         let tag =
             |field: Field| rule![field.load(table), map(Set::TagMap(family).name()), store_meta(MetaKey::Priority)];
         let is_unchanged =
@@ -368,11 +368,11 @@ fn is_from_mesh(family: Family) -> Rule {
 ///
 /// The first translated packet is dropped, which discards its NAT mapping. All later ones bypass connection tracking.
 /// They do not bypass it from the start, because a stateful output firewall may reject untracked packets.
-fn mesh_chains(abilities: Abilities) -> [Chain; 2] {
+fn mesh_chains(features: KernelFeatures) -> [Chain; 2] {
     let (mut tag, mut verify) = (Vec::new(), Vec::new());
-    if abilities.notrack {
+    if features.notrack {
         let (key, flag) = (|| meta(MetaKey::L4Proto), Set::MeshUntracked.name());
-        let translated = |family| Field::Source(family).is(Table::Inet, Pair::Guarded);
+        let translated = |family| Field::Source(family).is(Table::Inet, Scope::Guarded);
         tag = vec![rule![key(), is_in(flag), notrack(), leave_chain()], set_tag(MESH_TAG)];
         verify.push(set_tag(0));
         verify.extend(Family::ALL.map(|family| rule![translated(family), key(), update(flag, None), drop_packet()]));
@@ -408,17 +408,17 @@ fn announcement_chains() -> [Chain; 4] {
     ]
 }
 
-/// Fences an advertisement that starts `offset` bytes after the IP header. Priority 0 passes, because it releases the VIP.
+/// Fences an advertisement that starts `offset` bytes after the IP header. Priority 0 passes: it releases the VIP.
 fn fence_advert(offset: u32, family: Family) -> Vec<Rule> {
     let (vrid, priority) = (transport(offset + 1, 1), transport(offset + 2, 1));
     let mut rules = vec![rule![priority, equal(&[0]), leave_chain()]];
-    rules.extend(fence_payload(&vrid, |pair| Set::Vrids(pair, family)));
+    rules.extend(fence_payload(&vrid, |scope| Set::Vrids(scope, family)));
     rules
 }
 
 /// Requires the lease if `key` is guarded. Every rule loads the key, so a fragment without it passes.
-fn fence_payload(key: &Rule, set: impl Fn(Pair) -> Set) -> Vec<Rule> {
-    let (guarded, held) = (set(Pair::Guarded).name(), set(Pair::Held).name());
+fn fence_payload(key: &Rule, set: impl Fn(Scope) -> Set) -> Vec<Rule> {
+    let (guarded, held) = (set(Scope::Guarded).name(), set(Scope::Held).name());
     vec![
         rule![key.clone(), is_not_in(guarded), leave_chain()],
         rule![key.clone(), is_not_in(held), drop_packet()],
@@ -437,7 +437,7 @@ pub(super) fn record_adverts() -> [Rule; 2] {
 fn record_chain(name: &'static str, offset: u32) -> Chain {
     let record = |family| {
         let key = rule![meta(MetaKey::Oifname), append_transport_to_name(offset + 1, 2)];
-        rule![is_family(Table::Inet, family), key, update(Set::Adverts(family).name(), Some(super::said::KEPT))]
+        rule![is_family(Table::Inet, family), key, update(Set::Adverts(family).name(), Some(RETENTION))]
     };
     regular(name, Family::ALL.map(record).into())
 }

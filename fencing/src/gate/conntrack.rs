@@ -1,6 +1,6 @@
 //! Deletes the NAT mappings of VIPs.
 
-use super::batch::{deserialize, encode, is, request, split_messages};
+use super::netlink::{deserialize, encode, is_errno, request, split_messages};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkPayload, Nla};
 use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, IPTuple, Tuple};
 use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
@@ -24,7 +24,7 @@ pub fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
         for message in split_messages(&reader.recv_from_full()?.0)? {
             match deserialize(&message)?.payload {
                 NetlinkPayload::InnerMessage(entry) => delete_if_mapped(&writer, entry, vips)?,
-                NetlinkPayload::Error(error) if !is(&error.to_io(), Errno::INVAL) => return Err(error.to_io()),
+                NetlinkPayload::Error(error) if !is_errno(&error.to_io(), Errno::INVAL) => return Err(error.to_io()),
                 NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(()),
                 NetlinkPayload::Noop | NetlinkPayload::Overrun(_) | _ => {}
             }
@@ -51,7 +51,7 @@ fn delete_if_mapped(socket: &Socket, entry: NetfilterMessage, vips: &BTreeSet<Ip
     attributes.retain(|key| matches!(key, ConntrackAttribute::CtaTupleOrig(_)) || key.kind() == CTA_ZONE);
     match request(socket, &encode(entry.header.family, 0, ConntrackMessage::Delete(attributes), NLM_F_ACK)) {
         // The connection has ended since it was listed.
-        Err(error) if is(&error, Errno::NOENT) => Ok(()),
+        Err(error) if is_errno(&error, Errno::NOENT) => Ok(()),
         result => result,
     }
 }

@@ -1,4 +1,4 @@
-//! Describes set keys to nft. The kernel only uses their length, but nft needs the rest to print a rule set that it can
+//! Describes set keys to nft. The kernel only uses their length, but nft needs the rest to print a ruleset that it can
 //! parse again. The numbers are those of libnftnl's `udata.h` and nft's `datatype.h` and `expression.h`.
 
 use hamesh_raft::command::Family;

@@ -2,17 +2,15 @@
 //!
 //! It is an NFLOG group to which nothing logs. A group has one subscriber, belongs to the namespace, and is released
 //! when the process exits. Unlike an abstract socket, it needs `CAP_NET_ADMIN`. Unlike an owned table, it exists on all
-//! kernels and is not part of a saved rule set.
+//! kernels and is not part of a saved ruleset.
 
-use super::GateError;
-use super::batch::{encode, request};
+use super::error::{GateError, LOCK_GROUP};
+use super::netlink::{encode, request};
 use netlink_packet_core::NLM_F_ACK;
 use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nflog::{ConfigCmd, ULogMessage};
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 use std::io::ErrorKind;
-
-pub(super) const GROUP: u16 = 7112;
 
 /// Holds the lock until it is dropped.
 #[derive(Debug)]
@@ -22,7 +20,7 @@ impl Lock {
     /// The caller must have `CAP_NET_ADMIN`, because the kernel reports a group in use as `EPERM` too.
     pub(super) fn take() -> Result<Self, GateError> {
         let bind = ULogMessage::Config(vec![ConfigCmd::Bind.into()]);
-        let bind = encode(NetfilterProtoFamily::Unspec, GROUP, bind, NLM_F_ACK);
+        let bind = encode(NetfilterProtoFamily::Unspec, LOCK_GROUP, bind, NLM_F_ACK);
         let socket = Socket::new(NETLINK_NETFILTER).map_err(GateError::LockUnavailable)?;
         match request(&socket, &bind) {
             Ok(()) => Ok(Self(socket)),

@@ -1,19 +1,21 @@
 //! The sets of the gate, and the requests that change them.
 
-use super::GateConfig;
-use super::batch::Request;
-use super::chains::DESTINATION_TAG;
+use super::config::GateConfig;
 use super::datatype::{Datatype, key_layout, set_user_data};
-use super::rules::{NAME, Table};
-use hamesh_raft::command::{GroupDefinition, Family};
+use super::netlink::Request;
+use super::table::{TABLE_NAME, Table};
+use hamesh_raft::command::{Family, GroupDefinition};
 use netlink_packet_core::NLM_F_CREATE;
 use netlink_packet_netfilter::nftables::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+/// The upper bits of the values in [`Set::TagMap`].
+pub(super) const DESTINATION_TAG: u32 = 0x7112_0000;
+
 /// Selects one of two related sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Pair {
+pub(super) enum Scope {
     /// The elements of all configured groups.
     Guarded,
     /// The elements of the groups that this node holds.
@@ -22,15 +24,15 @@ pub(super) enum Pair {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Set {
-    Addresses(Pair, Family),
+    Addresses(Scope, Family),
     /// The IPv6 addresses again, typed as raw bytes, because nft 1.0.6 has no name for the target of neighbour discovery.
-    NdTargets(Pair),
-    Vrids(Pair, Family),
+    NdTargets(Scope),
+    Vrids(Scope, Family),
     /// Devices with a virtual MAC.
-    Devices(Pair),
+    Devices(Scope),
     /// Contains one element, which times out with the lease.
     Session,
-    /// Maps each guarded address to its tag. See [`super::chains`].
+    /// Maps each guarded address to the tag that the chains use to detect address translation.
     TagMap(Family),
     /// The same pairs as a set, because a rule cannot compare a map's value with a packet.
     Tags(Family),
@@ -54,11 +56,11 @@ impl Set {
     pub(super) fn all(table: Table) -> Vec<Self> {
         use Family::{V4, V6};
         let mut sets = vec![Self::Session];
-        for pair in [Pair::Guarded, Pair::Held] {
-            sets.extend([Self::Devices(pair), Self::Addresses(pair, V4)]);
+        for scope in [Scope::Guarded, Scope::Held] {
+            sets.extend([Self::Devices(scope), Self::Addresses(scope, V4)]);
             if table != Table::Arp {
-                sets.extend([Self::Addresses(pair, V6), Self::NdTargets(pair)]);
-                sets.extend([Self::Vrids(pair, V4), Self::Vrids(pair, V6)]);
+                sets.extend([Self::Addresses(scope, V6), Self::NdTargets(scope)]);
+                sets.extend([Self::Vrids(scope, V4), Self::Vrids(scope, V6)]);
             }
         }
         if table != Table::Arp {
@@ -73,7 +75,7 @@ impl Set {
     }
 
     pub(super) fn name(self) -> &'static str {
-        use {Family::*, Pair::*};
+        use {Family::*, Scope::*};
         match self {
             Self::Addresses(Guarded, V4) => "vip4",
             Self::Addresses(Guarded, V6) => "vip6",
@@ -148,6 +150,15 @@ pub(super) fn addresses<'a>(set: impl Fn(Family) -> Set, addresses: impl IntoIte
     per_family(set, addresses.into_iter().map(|address| (*address, [])))
 }
 
+/// The sets that depend only on `config`.
+pub(super) fn config_elements(config: &GateConfig) -> Elements {
+    let padded = |[high, low]: [u8; 2]| [high, low, 0, 0];
+    let mesh = config.mesh_endpoints.iter().map(|endpoint| (endpoint.ip(), padded(endpoint.port().to_be_bytes())));
+    let mut elements = per_family(Set::Mesh, mesh);
+    elements.insert(Set::ServiceMarks, config.service_marks.iter().map(|mark| mark.to_ne_bytes().into()).collect());
+    elements
+}
+
 fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => address.octets().into(),
@@ -155,50 +166,51 @@ fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// The addresses, virtual routers and devices of a set of groups, in the order in which the kernel gets them.
+/// The addresses, VRIDs and virtual MAC devices of some groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Contents {
+pub(super) struct Resources {
     pub(super) addresses: BTreeSet<IpAddr>,
     pub(super) vrids: BTreeSet<(Family, u8)>,
     pub(super) devices: BTreeSet<String>,
 }
 
-impl Contents {
-    pub(super) fn of(groups: &[GroupDefinition], devices: &GateConfig) -> Self {
-        let is_of = |(group, _): &&(GroupDefinition, String)| groups.iter().any(|one| group.covers(one));
-        let with_mac = devices.virtual_macs.iter().filter(is_of);
+impl Resources {
+    pub(super) fn of(groups: &[GroupDefinition], config: &GateConfig) -> Self {
+        let is_included =
+            |(group, _): &&(GroupDefinition, String)| groups.iter().any(|included| group.covers(included));
+        let virtual_macs = config.virtual_macs.iter().filter(is_included);
         Self {
-            devices: with_mac.map(|(_, device)| device.clone()).collect(),
+            devices: virtual_macs.map(|(_, device)| device.clone()).collect(),
             addresses: groups.iter().flat_map(|group| group.addresses.iter().copied()).collect(),
             vrids: groups.iter().map(|group| (group.family, group.vrid)).collect(),
         }
     }
 
-    pub(super) fn without(&self, others: &Self) -> Self {
+    pub(super) fn without(&self, other: &Self) -> Self {
         Self {
-            addresses: &self.addresses - &others.addresses,
-            vrids: &self.vrids - &others.vrids,
-            devices: &self.devices - &others.devices,
+            addresses: &self.addresses - &other.addresses,
+            vrids: &self.vrids - &other.vrids,
+            devices: &self.devices - &other.devices,
         }
     }
 
-    pub(super) fn contains(&self, others: &Self) -> bool {
-        self.addresses.is_superset(&others.addresses)
-            && self.vrids.is_superset(&others.vrids)
-            && self.devices.is_superset(&others.devices)
+    pub(super) fn contains(&self, other: &Self) -> bool {
+        self.addresses.is_superset(&other.addresses)
+            && self.vrids.is_superset(&other.vrids)
+            && self.devices.is_superset(&other.devices)
     }
 
-    /// Every set of `pair`, including the empty ones.
-    pub(super) fn elements(&self, pair: Pair) -> Elements {
-        let mut elements = addresses(|family| Set::Addresses(pair, family), &self.addresses);
+    /// Every set of `scope`, including the empty ones.
+    pub(super) fn elements(&self, scope: Scope) -> Elements {
+        let mut elements = addresses(|family| Set::Addresses(scope, family), &self.addresses);
         let ipv6 = self.addresses.iter().copied().filter(IpAddr::is_ipv6);
-        elements.insert(Set::NdTargets(pair), ipv6.map(octets).collect());
-        elements.insert(Set::Devices(pair), self.devices.iter().map(|name| device_key(name)).collect());
+        elements.insert(Set::NdTargets(scope), ipv6.map(octets).collect());
+        elements.insert(Set::Devices(scope), self.devices.iter().map(|name| device_key(name)).collect());
         for family in Family::ALL {
             let vrids = self.vrids.iter().filter(|(of, _)| *of == family).map(|(_, vrid)| vec![*vrid]);
-            elements.insert(Set::Vrids(pair, family), vrids.collect());
+            elements.insert(Set::Vrids(scope, family), vrids.collect());
         }
-        if pair == Pair::Guarded {
+        if scope == Scope::Guarded {
             let tags = (1..=0xffff).cycle().map(|number: u32| (DESTINATION_TAG | number).to_ne_bytes());
             let tagged = self.addresses.iter().copied().zip(tags);
             elements.extend(per_family(Set::TagMap, tagged.clone()));
@@ -208,17 +220,16 @@ impl Contents {
     }
 }
 
-/// The longest name of a device, with its closing zero, as the kernel compares it.
-const IFNAMSIZ: usize = 16;
+/// The length of an interface name in a set key, including the NUL padding.
+pub(super) const IFNAMSIZ: usize = 16;
 
-/// A device's name as an element of a set.
 fn device_key(name: &str) -> Vec<u8> {
     let mut key = name.as_bytes().to_vec();
     key.resize(IFNAMSIZ, 0);
     key
 }
 
-/// The name behind an element.
+/// The inverse of [`device_key`].
 pub(super) fn device_name(key: &[u8]) -> Option<String> {
     let name = key.split(|byte| *byte == 0).next()?;
     String::from_utf8(name.to_vec()).ok()
@@ -234,7 +245,7 @@ pub(super) fn declare(table: Table) -> Vec<Request> {
         let (key, value) = (set.key(), set.is_map().then_some(Datatype::Priority));
         let (key_type, key_length) = key_layout(&key);
         let mut attributes = vec![
-            SetAttribute::Table(NAME.into()),
+            SetAttribute::Table(TABLE_NAME.into()),
             SetAttribute::Name(set.name().into()),
             SetAttribute::Flags(flags),
             SetAttribute::KeyType(key_type),
@@ -257,8 +268,8 @@ pub(super) fn in_tables(elements: &Elements) -> impl Iterator<Item = (Table, Set
 }
 
 /// Replaces the guarded and the held elements.
-pub(super) fn fill(guarded: &Contents, held: &Contents) -> Vec<Request> {
-    [replace(&guarded.elements(Pair::Guarded)), replace(&held.elements(Pair::Held))].concat()
+pub(super) fn fill(guarded: &Resources, held: &Resources) -> Vec<Request> {
+    [replace(&guarded.elements(Scope::Guarded)), replace(&held.elements(Scope::Held))].concat()
 }
 
 /// Replaces the contents of the sets in `elements`.
@@ -267,7 +278,7 @@ pub(super) fn replace(elements: &Elements) -> Vec<Request> {
 }
 
 pub(super) fn flush(table: Table, set: Set) -> Request {
-    let attributes = vec![SetElementList::Table(NAME.into()), SetElementList::Set(set.name().into())];
+    let attributes = vec![SetElementList::Table(TABLE_NAME.into()), SetElementList::Set(set.name().into())];
     Request::new(table, NfTablesMessage::DeleteSetElement(SetElementMessage { attributes }), 0)
 }
 
@@ -292,17 +303,17 @@ fn changes(all: &Elements, operation: fn(SetElementMessage) -> NfTablesMessage, 
             None => vec![SetElementAttribute::Key(data(element))],
         };
         for chunk in Vec::from_iter(members).chunks(PER_MESSAGE) {
-            let message = elements(set, chunk.iter().copied().map(encode).collect());
+            let message = element_message(set, chunk.iter().copied().map(encode).collect());
             requests.push(Request::new(table, operation(message), flags));
         }
     }
     requests
 }
 
-pub(super) fn elements(set: Set, keys: Vec<Vec<SetElementAttribute>>) -> SetElementMessage {
+pub(super) fn element_message(set: Set, keys: Vec<Vec<SetElementAttribute>>) -> SetElementMessage {
     SetElementMessage {
         attributes: vec![
-            SetElementList::Table(NAME.into()),
+            SetElementList::Table(TABLE_NAME.into()),
             SetElementList::Set(set.name().into()),
             SetElementList::Elements(keys.into_iter().map(ListAttribute::Element).collect()),
         ],

@@ -1,4 +1,4 @@
-//! Detects followers that have stopped following the log (V14).
+//! Detects followers that have stopped following the log.
 //!
 //! Heartbeats alone do not show this: a follower whose disk hangs may still respond to them.
 
@@ -35,6 +35,10 @@ pub(super) struct Replication {
 }
 
 impl Replication {
+    pub(super) fn reset_progress(&mut self) {
+        *self = Self { reachable: std::mem::take(&mut self.reachable), ..Self::default() };
+    }
+
     pub(super) fn update(&mut self, now: LeaseInstant, progress: LogProgress) {
         if progress.appended > self.progress.appended {
             self.uncommitted.push_back((progress.appended, now));
@@ -62,8 +66,13 @@ impl Replication {
         self.waiting_since.get(&node).is_some_and(|since| now.since(*since) >= STALL_TIMEOUT + self.allowance(now))
     }
 
-    /// The nodes that would apply a new entry promptly.
-    pub(super) fn replicating(&self, now: LeaseInstant) -> BTreeSet<NodeId> {
-        self.reachable.iter().copied().filter(|node| !self.is_stalled(now, *node)).collect()
+    /// Whether a reachable follower lacks committed entries, so that [`Self::is_replicating`] can change over time.
+    pub(super) fn has_lagging_follower(&self) -> bool {
+        self.waiting_since.keys().any(|node| self.reachable.contains(node))
+    }
+
+    /// Whether `node` would apply a new entry promptly.
+    pub(super) fn is_replicating(&self, now: LeaseInstant, node: NodeId) -> bool {
+        self.reachable.contains(&node) && !self.is_stalled(now, node)
     }
 }

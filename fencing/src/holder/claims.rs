@@ -1,101 +1,177 @@
-//! What one session does about each group that the applied state gives it.
+//! Tracks each VIP group of a session from its grant to its release.
 
-mod amendment;
-
-use super::{Action, Wish};
+use super::action::{Action, RETRY_INTERVAL};
+use super::candidacy::Candidacy;
 use crate::clock::LeaseInstant;
 use crate::message::{GrantChange, RelayedProposal};
 use crate::record::LeaseRecord;
-use amendment::Amendment;
-use hamesh_raft::command::{Command, GroupDefinition, GroupName, NodeId, SessionId, FencingToken};
+use hamesh_raft::command::{Command, FencingToken, GroupDefinition, GroupName, NodeId, SessionId};
 use hamesh_raft::state::{Grant, State};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
 
-/// Claims on their way at the same time, at most: the others wait until these are done, and renewals go out between them.
-const AT_ONCE: usize = 32;
+/// Limits the work between two renewals.
+const MAX_CONCURRENT_CLAIMS: usize = 32;
+/// How long a stopping holder keeps serving while it waits for the leader to name successors.
+pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The groups of one session.
+/// The claims of one session.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Claims {
     groups: BTreeMap<GroupName, Claim>,
-    /// The may-act record's pairs: written before a claim, removed before its Release is sent.
-    pairs: BTreeSet<(GroupName, FencingToken)>,
-    /// Tokens that were put into a Release: never claimed again, whatever became of the Release (H1).
+    /// The contents of the lease record. A grant is added before its claim and removed before its Release is sent.
+    recorded_grants: BTreeSet<(GroupName, FencingToken)>,
+    /// These tokens are never claimed again, because their Release may be committed at any time.
     released: BTreeSet<FencingToken>,
-    /// Who has said that its gate is shut for what this session is the heir of, by token.
-    ceded: BTreeSet<(NodeId, FencingToken)>,
-    /// Grants up to this index may have been released by a killed predecessor. `None`: not known yet.
-    predecessor_until: Option<u64>,
-    /// The entry whose state what is resumed was recorded by.
-    recorded_by: u64,
-    /// What is resumed goes on until then though nobody has said yet whether it is wanted: a thousand virtual routers take their time.
-    unasked_until: Option<LeaseInstant>,
+    /// The sender and token of each `TransferReady` message received.
+    ready_transfers: BTreeSet<(NodeId, FencingToken)>,
+    /// The previous process may have released grants up to this log index. `None` until the registration is applied.
+    registration_index: Option<u64>,
+    /// The applied index in the record that the session was resumed from.
+    resumed_index: u64,
+    /// Until then, a resumed group is kept without a candidacy, because its VRRP instance may still be starting.
+    resume_deadline: Option<LeaseInstant>,
 }
 
 #[derive(Clone, Debug, Hash)]
 struct Claim {
     token: FencingToken,
     step: Step,
-    /// Of one that is held.
     amendment: Option<Amendment>,
-    /// This session itself, where it needs a newer token.
+    /// The next holder to request in the Release. This session requests itself when it only needs a newer token.
     to: Option<SessionId>,
-    proposed: Option<LeaseInstant>,
+    /// When the Release was last proposed.
+    proposed_at: Option<LeaseInstant>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Step {
-    /// The kernel goes on as the killed predecessor left it.
+    /// The kernel still serves the group as the previous process left it.
     Resumed,
     Claiming,
     Held,
     Unclaiming,
+    /// The gate is closed for the group, and the applied state still contains the grant.
     Releasing,
 }
 
+/// A proposed change to the addresses of a held group.
+///
+/// Removed addresses are closed before the proposal, and added ones are opened after it is applied. The other
+/// addresses are not interrupted, and the token stays the same.
+#[derive(Clone, Debug, Hash)]
+struct Amendment {
+    /// [`Grant::since`] at the time of the proposal. Once that changes, the proposal has been applied or is obsolete.
+    since: u64,
+    /// The addresses that stay open meanwhile. The list only shrinks, because any proposal may still be committed.
+    open: GroupDefinition,
+    proposed_at: LeaseInstant,
+}
+
 impl Claim {
-    fn is_ours(&self, group: &str, sid: SessionId, state: &State) -> bool {
-        let given = state.holder(group).into_iter().chain(state.successor(group));
-        given.into_iter().any(|holder| holder.sid == sid && holder.token == self.token)
+    fn is_granted(&self, group: &str, sid: SessionId, state: &State) -> bool {
+        let mut grants = state.holder(group).into_iter().chain(state.successor(group));
+        grants.any(|grant| grant.sid == sid && grant.token == self.token)
+    }
+
+    /// The definition to amend a held group to: `wanted`, without the addresses that other groups hold.
+    ///
+    /// Returns `None` if nothing changes, or if the group must be released because its family or VRID changes or none
+    /// of its addresses would stay open.
+    fn amendment_target<'a>(
+        &self,
+        group: &str,
+        grant: &Grant,
+        wanted: &GroupDefinition,
+        held_addresses: impl FnOnce() -> &'a BTreeMap<IpAddr, &'a GroupName>,
+    ) -> Option<GroupDefinition> {
+        let held = &grant.definition;
+        let differs = self.amendment.is_some() || wanted != held;
+        if self.step != Step::Held || !differs || (wanted.family, wanted.vrid) != (held.family, held.vrid) {
+            return None;
+        }
+        let held_addresses = held_addresses();
+        let mut target = wanted.clone();
+        target.addresses.retain(|address| held_addresses.get(address).is_none_or(|other| *other == group));
+        Some(target).filter(|target| !intersection(self.open_addresses(grant), target).addresses.is_empty())
+    }
+
+    /// Takes the next step towards `target`.
+    fn amend(&mut self, now: LeaseInstant, group: &GroupName, grant: &Grant, target: GroupDefinition) -> Vec<Action> {
+        let mut actions = Vec::new();
+        if self.amendment.take_if(|amendment| amendment.since != grant.since).is_some() {
+            actions.push(Action::Amend(group.clone(), self.token, grant.definition.clone()));
+        }
+        if self.amendment.is_none() && target == grant.definition {
+            return actions;
+        }
+        let open = intersection(self.open_addresses(grant), &target);
+        let is_due = |pending: &Amendment| pending.open != open || now.since(pending.proposed_at) >= RETRY_INTERVAL;
+        if self.amendment.as_ref().is_none_or(is_due) {
+            let (since, group) = (grant.since, group.clone());
+            // Repeated with every retry, so that a failure to close the addresses cancels the proposal.
+            actions.push(Action::Amend(group.clone(), self.token, open.clone()));
+            actions.push(Action::Propose(Command::Amend { group, since, definition: target }));
+            self.amendment = Some(Amendment { since, open, proposed_at: now });
+        }
+        actions
+    }
+
+    /// Whether a pending amendment may free one of the grant's addresses.
+    fn is_removing_addresses(&self, grant: &Grant) -> bool {
+        self.open_addresses(grant).addresses.len() < grant.definition.addresses.len()
+    }
+
+    fn open_addresses<'a>(&'a self, grant: &'a Grant) -> &'a GroupDefinition {
+        let amendment = self.amendment.as_ref().filter(|amendment| amendment.since == grant.since);
+        amendment.map_or(&grant.definition, |amendment| &amendment.open)
     }
 }
 
+fn intersection(one: &GroupDefinition, other: &GroupDefinition) -> GroupDefinition {
+    let addresses = one.addresses.iter().filter(|address| other.addresses.contains(address));
+    GroupDefinition { addresses: addresses.copied().collect(), ..one.clone() }
+}
+
 impl Claims {
-    /// Of a session that this process has opened: every grant to it is newer.
+    /// For a session that this process opened. No earlier process can have released any of its grants.
     pub(super) fn new(sid: SessionId) -> Self {
-        Self { predecessor_until: Some(sid.0), ..Self::default() }
+        Self { registration_index: Some(sid.0), ..Self::default() }
     }
 
-    /// Of a session that a killed predecessor has opened. Until `unasked_until` it may not be known what is wanted of it.
-    pub(super) fn resumed(record: LeaseRecord, unasked_until: LeaseInstant) -> Self {
-        let resumed = |token| Claim { token, step: Step::Resumed, amendment: None, to: None, proposed: None };
+    /// For a session that the previous process opened.
+    pub(super) fn resumed(record: LeaseRecord, resume_deadline: LeaseInstant) -> Self {
+        let resumed = |token| Claim { token, step: Step::Resumed, amendment: None, to: None, proposed_at: None };
         let groups = record.grants.iter().map(|(group, token)| (group.clone(), resumed(*token))).collect();
         Self {
             groups,
-            pairs: record.grants,
-            recorded_by: record.applied,
-            unasked_until: Some(unasked_until),
+            recorded_grants: record.grants,
+            resumed_index: record.applied,
+            resume_deadline: Some(resume_deadline),
             ..Self::default()
         }
     }
 
-    /// Whether the gate may be armed: everything it holds open is ours by the applied state. Before our registration is
-    /// applied, a resumed pair that is missing there may just not have been replayed yet.
+    /// Whether the gate may be armed. Until the registration is applied, the log may still be replaying, so a resumed
+    /// grant that is missing from `state` can be neither extended nor considered lost.
     pub(super) fn may_arm(&self, sid: SessionId, state: &State) -> bool {
-        self.predecessor_until.is_some() || self.groups.iter().all(|(group, claim)| claim.is_ours(group, sid, state))
+        self.registration_index.is_some()
+            || self.groups.iter().all(|(group, claim)| claim.is_granted(group, sid, state))
     }
 
-    /// Whether the state of this entry says what is to be claimed.
-    pub(super) fn may_go_by(&self, applied: u64) -> bool {
-        applied >= self.recorded_by
+    /// Whether the applied state is at least as new as the resumed record.
+    pub(super) fn has_caught_up(&self, applied: u64) -> bool {
+        applied >= self.resumed_index
     }
 
-    /// Our own registration is in the state of this index: what is granted later, no predecessor has seen.
-    pub(super) fn registered_by(&mut self, index: u64) {
-        self.predecessor_until.get_or_insert(index);
+    /// Notes that the state at `index` includes this process's registration. No earlier process has seen later grants.
+    pub(super) fn set_registered(&mut self, index: u64) {
+        self.registration_index.get_or_insert(index);
     }
 
+    /// Returns false if the claim has been cancelled meanwhile.
     pub(super) fn claimed(&mut self, group: &str, token: FencingToken) -> bool {
         match self.groups.get_mut(group) {
             Some(claim) if claim.token == token && claim.step == Step::Claiming => {
@@ -108,50 +184,58 @@ impl Claims {
 
     pub(super) fn unclaimed(&mut self, group: &str, token: FencingToken) {
         if let Some(claim) = self.groups.get_mut(group).filter(|claim| claim.token == token) {
-            (claim.step, claim.proposed) = (Step::Releasing, None);
+            (claim.step, claim.proposed_at) = (Step::Releasing, None);
         }
     }
 
-    pub(super) fn all_unclaimed(&mut self) {
-        *self = Self::default();
+    pub(super) fn transfer_ready(&mut self, node: NodeId, token: FencingToken) {
+        self.ready_transfers.insert((node, token));
     }
 
-    pub(super) fn ceded(&mut self, by: NodeId, token: FencingToken) {
-        self.ceded.insert((by, token));
-    }
-
-    /// What was ceded is settled by the state of this index, if it is not still to come.
-    pub(super) fn forget_ceded(&mut self, index: u64, state: &State) {
-        let is_heir = |token| state.groups.values().any(|group| group.successor.as_ref().is_some_and(|h| h.token == token));
-        self.ceded.retain(|(_, token)| token.index > index || is_heir(*token));
+    /// Forgets finished transfers. A `TransferReady` that arrived before its log entry is kept.
+    pub(super) fn prune_ready_transfers(&mut self, index: u64, state: &State) {
+        let is_pending = |token| {
+            state.groups.values().any(|group| group.successor.as_ref().is_some_and(|grant| grant.token == token))
+        };
+        self.ready_transfers.retain(|(_, token)| token.index > index || is_pending(*token));
     }
 
     pub(super) fn held(&self) -> BTreeMap<GroupName, FencingToken> {
-        self.groups.iter().filter(|(_, c)| c.step == Step::Held).map(|(group, c)| (group.clone(), c.token)).collect()
+        self.groups
+            .iter()
+            .filter(|(_, claim)| claim.step == Step::Held)
+            .map(|(group, claim)| (group.clone(), claim.token))
+            .collect()
     }
 
-    /// Whether nothing is claimed or being unclaimed.
+    /// Whether the gate is closed for all groups.
     pub(super) fn is_idle(&self) -> bool {
         self.groups.values().all(|claim| claim.step == Step::Releasing)
     }
 
-    /// Whether every group is held, and nothing on its way.
+    /// Whether every group is held and no change is pending.
     pub(super) fn is_settled(&self) -> bool {
-        self.predecessor_until.is_some()
+        self.registration_index.is_some()
             && self.groups.values().all(|claim| claim.step == Step::Held && claim.amendment.is_none())
     }
 
-    /// Whether the group is on its way out of this session.
-    pub(super) fn is_leaving(&self, group: &str) -> bool {
-        self.groups.get(group).is_some_and(|c| matches!(c.step, Step::Unclaiming | Step::Releasing))
+    /// The expiry times of all retry intervals and of the resume period.
+    pub(super) fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
+        let proposals = |claim: &Claim| [claim.proposed_at, claim.amendment.as_ref().map(|change| change.proposed_at)];
+        self.groups.values().flat_map(proposals).flatten().map(|at| at + RETRY_INTERVAL).chain(self.resume_deadline)
     }
 
-    pub(super) fn uses(&self, group: &str) -> bool {
+    /// Whether `group` is being unclaimed or released.
+    pub(super) fn is_leaving(&self, group: &str) -> bool {
+        self.groups.get(group).is_some_and(|claim| matches!(claim.step, Step::Unclaiming | Step::Releasing))
+    }
+
+    pub(super) fn has_claim(&self, group: &str) -> bool {
         self.groups.get(group).is_some_and(|claim| claim.step != Step::Releasing)
     }
 
-    /// Orders everything unclaimed, after the gate was shut as a whole.
-    pub(super) fn abandon(&mut self) -> Vec<Action> {
+    /// Unclaims all groups at the end of the session.
+    pub(super) fn unclaim_all(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         for (group, claim) in &mut self.groups {
             if claim.step != Step::Releasing {
@@ -162,94 +246,102 @@ impl Claims {
         actions
     }
 
-    /// Unclaims what the applied state no longer gives this session.
-    pub(super) fn forget_lost(&mut self, sid: SessionId, state: &State, actions: &mut Vec<Action>) {
+    /// Unclaims the groups that `state` no longer grants to this session, and forgets completed releases.
+    pub(super) fn unclaim_lost(&mut self, sid: SessionId, state: &State, actions: &mut Vec<Action>) {
         self.groups.retain(|group, claim| {
-            let ours = claim.is_ours(group, sid, state);
+            let is_granted = claim.is_granted(group, sid, state);
             match claim.step {
-                Step::Resumed | Step::Claiming | Step::Held if !ours => {
+                Step::Resumed | Step::Claiming | Step::Held if !is_granted => {
                     claim.step = Step::Unclaiming;
                     actions.push(Action::Unclaim(group.clone(), claim.token));
                     true
                 }
                 Step::Resumed | Step::Claiming | Step::Held | Step::Unclaiming => true,
-                Step::Releasing => ours,
+                Step::Releasing => is_granted,
             }
         });
     }
 
-    /// Claims what the applied state gives, unclaims and releases what is not wanted or asked for.
-    #[expect(clippy::too_many_arguments, reason = "the whole of what a claim depends on")]
-    pub(super) fn settle(
+    /// Claims or amends the granted groups that this director wants, and unclaims and releases the others.
+    ///
+    /// `record` supplies all fields of the lease record except its grants.
+    pub(super) fn reconcile(
         &mut self,
         now: LeaseInstant,
-        sid: SessionId,
         state: &State,
-        stopping: Option<LeaseInstant>,
-        wishes: &BTreeMap<GroupName, Wish>,
+        stopping_since: Option<LeaseInstant>,
+        candidacies: &BTreeMap<GroupName, Candidacy>,
+        record: &LeaseRecord,
         actions: &mut Vec<Action>,
-        record: LeaseRecord,
     ) {
-        self.forget_lost(sid, state, actions);
-        let mut room = AT_ONCE.saturating_sub(self.groups.values().filter(|c| c.step == Step::Claiming).count());
-        let (mut claims, mut amended, taken) = (Vec::new(), false, OnceCell::new());
-        let may_be_unasked = stopping.is_none() && self.unasked_until.is_some_and(|until| !now.reached(until));
-        for (group, holder) in self.given(sid, state) {
-            let (token, definition) = (holder.token, &holder.definition);
-            let has_heir = state.successor(group).is_some_and(|heir| heir.sid != sid);
-            let wish = wishes.get(group).filter(|wish| wish.wanted && stopping.is_none() && !has_heir);
-            if let Some(wish) = wish
+        let sid = record.sid;
+        self.unclaim_lost(sid, state, actions);
+        let mut free_slots = MAX_CONCURRENT_CLAIMS
+            .saturating_sub(self.groups.values().filter(|claim| claim.step == Step::Claiming).count());
+        let (mut claims, mut record_changed, held_addresses) = (Vec::new(), false, OnceCell::new());
+        let is_resuming = stopping_since.is_none() && self.resume_deadline.is_some_and(|until| !now.reached(until));
+        for (group, grant) in self.usable_grants(sid, state) {
+            let (token, definition) = (grant.token, &grant.definition);
+            let has_successor = state.successor(group).is_some_and(|successor| successor.sid != sid);
+            let candidacy = candidacies
+                .get(group)
+                .filter(|candidacy| candidacy.wanted && stopping_since.is_none() && !has_successor);
+            if let Some(candidacy) = candidacy
                 && let Some(claim) = self.groups.get_mut(group).filter(|claim| claim.token == token)
-                && let Some(target) =
-                    claim.target(group, holder, &wish.candidate.definition, || taken.get_or_init(|| state.held_addresses()))
+                && let Some(target) = claim.amendment_target(group, grant, &candidacy.candidate.definition, || {
+                    held_addresses.get_or_init(|| state.held_addresses())
+                })
             {
-                // An heir is to be the holder first.
-                if state.holder(group) == Some(holder) {
-                    claims.extend(claim.amend(now, group, holder, target));
-                    // Who comes after a kill must not resume with an address that may be another's by then.
-                    let pair = (group.clone(), token);
-                    amended |= if claim.gives_up(holder) { self.pairs.remove(&pair) } else { self.pairs.insert(pair) };
+                // A successor cannot amend the group until it has become the holder.
+                if state.holder(group) == Some(grant) {
+                    claims.extend(claim.amend(now, group, grant, target));
+                    // After a crash, the next process must not resume an address that another group may hold by then.
+                    let entry = (group.clone(), token);
+                    record_changed |= if claim.is_removing_addresses(grant) {
+                        self.recorded_grants.remove(&entry)
+                    } else {
+                        self.recorded_grants.insert(entry)
+                    };
                 }
                 continue;
             }
-            let wish = wish.filter(|wish| wish.candidate.definition == *definition);
-            // The leader is asked to name one: until then it is served.
-            let awaits_heir = !has_heir
-                && stopping.is_some_and(|since| now.since(since) < super::PATIENCE)
-                && may_have_heir(group, sid, definition, state);
+            let candidacy = candidacy.filter(|candidacy| candidacy.candidate.definition == *definition);
+            let awaits_successor = !has_successor
+                && stopping_since.is_some_and(|since| now.since(since) < SUCCESSOR_TIMEOUT)
+                && has_possible_successor(group, sid, definition, state);
             match self.groups.get_mut(group) {
                 None => {
-                    // If the registration is overdue, no grant counts as fresh, so the group is released (V14).
-                    let overdue = self.unasked_until.is_some_and(|until| now.reached(until)).then_some(u64::MAX);
-                    let Some(predecessor_until) = self.predecessor_until.or(overdue) else { continue };
-                    let fresh = token.index > predecessor_until && !self.released.contains(&token);
-                    let step = if fresh && wish.is_some() { Step::Claiming } else { Step::Releasing };
-                    // What a killed predecessor may have released is exchanged for a newer token: it stays here, and so does a pin.
-                    let to = wish.filter(|_| !fresh).map(|_| sid);
+                    // If the registration is overdue, no grant counts as fresh, so the group is released.
+                    let overdue = self.resume_deadline.is_some_and(|until| now.reached(until)).then_some(u64::MAX);
+                    let Some(registration_index) = self.registration_index.or(overdue) else { continue };
+                    let fresh = token.index > registration_index && !self.released.contains(&token);
+                    let step = if fresh && candidacy.is_some() { Step::Claiming } else { Step::Releasing };
+                    // A token that may have been released is exchanged for a newer one, which preserves a pin.
+                    let to = candidacy.filter(|_| !fresh).map(|_| sid);
                     if step == Step::Claiming {
-                        if room == 0 {
+                        if free_slots == 0 {
                             continue;
                         }
-                        room -= 1;
-                        self.pairs.insert((group.clone(), token));
+                        free_slots -= 1;
+                        self.recorded_grants.insert((group.clone(), token));
                         claims.push(Action::Claim(group.clone(), token, definition.clone()));
                     }
-                    self.groups.insert(group.clone(), Claim { token, step, amendment: None, to, proposed: None });
+                    self.groups.insert(group.clone(), Claim { token, step, amendment: None, to, proposed_at: None });
                 }
-                // Unclaimed first; the new token's turn comes after that.
+                // The claim under the old token must be undone first.
                 Some(claim) if claim.token != token => {}
                 Some(claim) => match claim.step {
-                    Step::Resumed if wish.is_some() => {
-                        if room > 0 {
-                            room -= 1;
+                    Step::Resumed if candidacy.is_some() => {
+                        if free_slots > 0 {
+                            free_slots -= 1;
                             claim.step = Step::Claiming;
                             claims.push(Action::Claim(group.clone(), token, definition.clone()));
                         }
                     }
-                    Step::Resumed if may_be_unasked && !has_heir && !wishes.contains_key(group) => {}
-                    // The kernel may take long, or hang: an heir does not wait for that.
-                    Step::Claiming if !has_heir => {}
-                    Step::Resumed | Step::Claiming | Step::Held if wish.is_none() && !awaits_heir => {
+                    Step::Resumed if is_resuming && !has_successor && !candidacies.contains_key(group) => {}
+                    // Only a transfer interrupts a claim, because the kernel may be slow or hang.
+                    Step::Claiming if !has_successor => {}
+                    Step::Resumed | Step::Claiming | Step::Held if candidacy.is_none() && !awaits_successor => {
                         claim.step = Step::Unclaiming;
                         actions.push(Action::Unclaim(group.clone(), token));
                     }
@@ -257,48 +349,58 @@ impl Claims {
                 },
             }
         }
-        if amended || claims.iter().any(|action| matches!(action, Action::Claim(..))) {
-            actions.push(self.recorded(&record));
+        if record_changed || claims.iter().any(|action| matches!(action, Action::Claim(..))) {
+            actions.push(self.write_record(record));
         }
         actions.extend(claims);
-        if stopping.is_none() {
-            self.release(now, state, actions, &record);
+        if stopping_since.is_none() {
+            self.propose_releases(now, state, actions, record);
         }
     }
 
-    /// What this session may act for: what it holds, and what it is the heir of and was ceded.
-    fn given<'a>(&self, sid: SessionId, state: &'a State) -> Vec<(&'a GroupName, &'a Grant)> {
-        let given = state.groups.iter().filter_map(|(name, group)| {
-            let heir = group.successor.as_ref().filter(|heir| {
-                let claimed = self.groups.get(name).is_some_and(|claim| claim.token == heir.token);
-                let ceded = |by| self.ceded.contains(&(by, heir.token));
-                claimed || state.holder_node(name).is_some_and(ceded)
+    /// The grants that this session may serve: as the holder, or as the successor after `TransferReady`.
+    fn usable_grants<'a>(&self, sid: SessionId, state: &'a State) -> Vec<(&'a GroupName, &'a Grant)> {
+        let grants = state.groups.iter().filter_map(|(name, group)| {
+            let successor = group.successor.as_ref().filter(|successor| {
+                let claimed = self.groups.get(name).is_some_and(|claim| claim.token == successor.token);
+                let is_ready = |node| self.ready_transfers.contains(&(node, successor.token));
+                claimed || state.holder_node(name).is_some_and(is_ready)
             });
-            let holder = group.holder.iter().chain(heir).find(|holder| holder.sid == sid)?;
+            let holder = group.holder.iter().chain(successor).find(|holder| holder.sid == sid)?;
             Some((name, holder))
         });
-        given.collect()
+        grants.collect()
     }
 
-    /// Tells the heirs of this session's groups, if all that comes to them under one token is shut for good.
-    pub(super) fn cessions(&self, sid: SessionId, state: &State) -> Vec<Action> {
-        let mut shut: BTreeMap<(NodeId, FencingToken), bool> = BTreeMap::new();
+    /// A `TransferReady` for each successor and token whose groups are all closed here.
+    pub(super) fn transfer_notifications(&self, sid: SessionId, state: &State) -> Vec<Action> {
+        let mut closed: BTreeMap<(NodeId, FencingToken), bool> = BTreeMap::new();
         for (group, holder) in state.held_by(sid) {
-            let Some(heir) = state.successor(group) else { continue };
-            let Some(session) = state.sessions.get(&heir.sid) else { continue };
-            let is_shut = |claim: &Claim| claim.token == holder.token && claim.step == Step::Releasing;
-            *shut.entry((session.node, heir.token)).or_insert(true) &= self.groups.get(group).is_some_and(is_shut);
+            let Some(successor) = state.successor(group) else { continue };
+            let Some(session) = state.sessions.get(&successor.sid) else { continue };
+            let is_closed = |claim: &Claim| claim.token == holder.token && claim.step == Step::Releasing;
+            *closed.entry((session.node, successor.token)).or_insert(true) &=
+                self.groups.get(group).is_some_and(is_closed);
         }
-        shut.into_iter().filter(|(_, shut)| *shut).map(|((node, token), _)| Action::SendTransferReady(node, token)).collect()
+        closed
+            .into_iter()
+            .filter(|(_, closed)| *closed)
+            .map(|((node, token), _)| Action::SendTransferReady(node, token))
+            .collect()
     }
 
     /// The releases and priority changes of this session's groups that the applied state does not show yet.
-    pub(super) fn unapplied(&self, sid: SessionId, state: &State, wishes: &BTreeMap<GroupName, Wish>) -> Vec<RelayedProposal> {
+    pub(super) fn unapplied(
+        &self,
+        sid: SessionId,
+        state: &State,
+        candidacies: &BTreeMap<GroupName, Candidacy>,
+    ) -> Vec<RelayedProposal> {
         let unapplied = self.groups.iter().filter_map(|(group, claim)| {
             let change = match claim.step {
-                Step::Releasing => claim.proposed.map(|_| GrantChange::Release { to: claim.to })?,
+                Step::Releasing => claim.proposed_at.map(|_| GrantChange::Release { to: claim.to })?,
                 Step::Held => {
-                    let priority = wishes.get(group)?.candidate.priority;
+                    let priority = candidacies.get(group)?.candidate.priority;
                     let applied = state.groups.get(group)?.candidates.get(&sid)?.priority;
                     (priority != applied).then_some(GrantChange::Priority(priority))?
                 }
@@ -309,36 +411,37 @@ impl Claims {
         unapplied.collect()
     }
 
-    /// The record with the pairs of now, once for whatever follows it.
-    pub(super) fn recorded(&self, record: &LeaseRecord) -> Action {
-        Action::WriteRecord(Some(LeaseRecord { grants: self.pairs.clone(), ..record.clone() }))
+    /// The action that writes `record` with the current grants.
+    pub(super) fn write_record(&self, record: &LeaseRecord) -> Action {
+        Action::WriteRecord(Some(LeaseRecord { grants: self.recorded_grants.clone(), ..record.clone() }))
     }
 
-    /// The pairs leave the record before their heirs are told and their Releases are sent, each time: an earlier write may have
-    /// failed. A Release is repeated until it is applied.
-    fn release(&mut self, now: LeaseInstant, state: &State, actions: &mut Vec<Action>, record: &LeaseRecord) {
+    /// Proposes each pending Release until it is applied.
+    ///
+    /// Every attempt first writes the record without the released grants, because an earlier write may have failed.
+    fn propose_releases(&mut self, now: LeaseInstant, state: &State, actions: &mut Vec<Action>, record: &LeaseRecord) {
         let mut releases = Vec::new();
         for (group, claim) in &mut self.groups {
-            let due = claim.proposed.is_none_or(|at| now.since(at) >= super::PATIENCE);
+            let due = claim.proposed_at.is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
             if claim.step != Step::Releasing || !due {
                 continue;
             }
-            claim.proposed = Some(now);
+            claim.proposed_at = Some(now);
             self.released.insert(claim.token);
-            self.pairs.remove(&(group.clone(), claim.token));
+            self.recorded_grants.remove(&(group.clone(), claim.token));
             let (group, token, to) = (group.clone(), claim.token, claim.to);
             releases.push(Action::Propose(Command::Release { group, token, to }));
         }
         if !releases.is_empty() {
-            actions.push(self.recorded(record));
-            actions.extend(self.cessions(record.sid, state));
+            actions.push(self.write_record(record));
+            actions.extend(self.transfer_notifications(record.sid, state));
             actions.extend(releases);
         }
     }
 }
 
-/// Whether another session stands for the group as it is.
-fn may_have_heir(group: &str, sid: SessionId, definition: &GroupDefinition, state: &State) -> bool {
+/// Whether another session is a candidate for `group` with the same definition.
+fn has_possible_successor(group: &str, sid: SessionId, definition: &GroupDefinition, state: &State) -> bool {
     let mut candidates = state.groups.get(group).into_iter().flat_map(|group| &group.candidates);
     candidates.any(|(other, candidate)| *other != sid && candidate.definition == *definition)
 }

@@ -1,4 +1,4 @@
-//! Paces the proposals that a holder repeats over the lease port (V14).
+//! Paces the proposals that a holder repeats over the lease port when it is cut off from the Raft log.
 
 use crate::clock::LeaseInstant;
 use crate::message::RelayedProposal;
@@ -26,7 +26,11 @@ impl RelayTimer {
     }
 
     /// The part of `unapplied` to send now, if any.
-    pub(super) fn next_batch(&mut self, now: LeaseInstant, unapplied: &[RelayedProposal]) -> Option<Vec<RelayedProposal>> {
+    pub(super) fn next_batch(
+        &mut self,
+        now: LeaseInstant,
+        unapplied: &[RelayedProposal],
+    ) -> Option<Vec<RelayedProposal>> {
         if unapplied.is_empty() {
             *self = Self::default();
             return None;
@@ -60,7 +64,8 @@ mod tests {
     #[test]
     fn thousand_releases_are_relayed_within_three_seconds() {
         let (token, change) = (FencingToken { epoch: 1, index: 5000 }, GrantChange::Release { to: None });
-        let unapplied: Vec<_> = (0..1000).map(|n| RelayedProposal { group: format!("VI_{n}"), token, change }).collect();
+        let unapplied: Vec<_> =
+            (0..1000).map(|n| RelayedProposal { group: format!("VI_{n}"), token, change }).collect();
         let (mut timer, mut now, mut sent) = (RelayTimer::default(), LeaseInstant::default(), Vec::new());
         while sent.len() < unapplied.len() {
             now = timer.deadline().unwrap_or(now);

@@ -272,8 +272,7 @@ impl Node {
             let quiet = process.is_quiet(now);
             let look = if quiet { LOOK * 5 } else { LOOK.max(process.ttl / 30) };
             pause = pause.min(look);
-            let own = process.voter.sessions().filter_map(|sid| Some((sid, process.voter.activity(now, sid)?))).collect();
-            pause = process.grantor.pause(now, &own).map_or(pause, |looks| looks.min(pause));
+            pause = process.grantor.next_deadline(now).map_or(pause, |at| now.until(at).min(pause));
         }
         let pause = pause + Duration::from_micros(net.rng.u64(200..2_000));
         net.schedule_after(pause, self.id, process.epoch, ProcessEvent::Tick);

@@ -27,19 +27,19 @@ fn transfer(sender: &UdpSocket, target: (Ipv4Addr, u16), receiver: &UdpSocket) -
 fn populated_gate(lan: &Lan) -> Gate {
     let ipv6 = GroupDefinition { family: Family::V6, vrid: 200, addresses: vec!["fd09::10".parse().unwrap()] };
     let groups = [group(WEB, VIP), group(API, OTHER_VIP), ipv6.clone()];
-    let devices = GateConfig {
+    let config = GateConfig {
         virtual_macs: vec![(ipv6.clone(), "vrrp.200".into())],
         guard_mode: true,
         mesh_endpoints: vec![(DIRECTOR, 7112).into(), "[fd09::1]:7112".parse().unwrap()],
         service_marks: [7].into(),
-        ..devices()
+        ..config()
     };
-    let mut gate = lan.director.run(move || acquire().install(ID, &groups, &devices).unwrap());
+    let mut gate = lan.director.run(move || acquire().install(ID, &groups, &config).unwrap());
     gate.hold(&[group(WEB, VIP), ipv6.clone()]).unwrap();
     gate.set_localnode(&[OTHER_VIP.into(), ipv6.addresses[0]], &[[2; 6]]).unwrap();
     gate.set_no_accept(&[OTHER_VIP.into(), ipv6.addresses[0]]).unwrap();
     gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
-    traffic::adverts_that_pass(lan);
+    ipv4::adverts_that_pass(lan);
     gate
 }
 
@@ -50,9 +50,9 @@ fn saved_ruleset_loads_at_boot_and_stays_closed() {
     let mut gate = populated_gate(&lan);
     nft(&lan.director, "add table inet own");
     // The boot happens after the deadline, or with a clock that is a day behind. The timeout restarts in both cases.
-    let (now, day) = (WallClock::now(), S * 86_400);
+    let (now, day) = (WallClock::now(), SECOND * 86_400);
     for saved_at in [now - day, now + day] {
-        gate.commit(&everywhere(|table| rules::arm(table, LONG_LEASE, saved_at..saved_at + S))).unwrap();
+        gate.commit(&for_all_tables(|table| requests::arm(table, LONG_LEASE, saved_at..saved_at + SECOND))).unwrap();
         let saved = nft(&lan.director, "list ruleset");
         assert!(saved.contains("\"vrrp.200\"") && saved.contains("\"eth0\" . 0x"), "{saved}");
         // Before Linux 6.9 the tables have no owner, and a loaded copy outlives nft.
@@ -62,7 +62,7 @@ fn saved_ruleset_loads_at_boot_and_stays_closed() {
         let booted = Lan::new();
         nft(&booted.director, &unowned.join("\n"));
         assert!(nft(&booted.director, "list tables").contains("table inet own"));
-        assert_eq!((booted.answers(VIP), booted.echoes(VIP), booted.echoes(DIRECTOR)), (0, false, true));
+        assert_eq!((booted.arp_replies(VIP), booted.echoes(VIP), booted.echoes(DIRECTOR)), (0, false, true));
         assert_eq!(booted.director.run(|| acquire().existing_gate()), None, "a copy must not be adopted");
         installed(&booted).remove().unwrap();
         assert_eq!(nft(&booted.director, "list tables"), "table inet own\n");

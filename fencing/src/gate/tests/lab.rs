@@ -1,6 +1,6 @@
-//! A LAN of two hosts for the tests: a director with two interfaces, and a client whose bridge they both hang on.
+//! A test LAN: a director with two interfaces, both connected to a bridge on a client.
 //!
-//! A host is a thread in a network namespace of its own, without a name: it ends with the test, however that ends.
+//! The network namespaces are anonymous, so they disappear with the test even if it is killed.
 
 use nix::ifaddrs::getifaddrs;
 use nix::sched::{CloneFlags, unshare};
@@ -47,35 +47,35 @@ type Job = Box<dyn FnOnce() + Send>;
 #[derive(Clone)]
 pub struct Host {
     jobs: mpsc::Sender<Job>,
-    task: i32,
+    thread_id: i32,
 }
 
 impl Host {
     pub fn new() -> Self {
         let (jobs, queue) = mpsc::channel::<Job>();
-        let (ready, task) = mpsc::channel();
+        let (ready, thread_id) = mpsc::channel();
         thread::spawn(move || {
             unshare(CloneFlags::CLONE_NEWNET)
                 .expect("cannot create a network namespace: run as root or in `unshare -Urnm`");
             ready.send(nix::unistd::gettid().as_raw()).unwrap();
             queue.iter().for_each(|job| job());
         });
-        let task = task.recv().expect("cannot create a network namespace: run as root or in `unshare -Urnm`");
-        let host = Self { jobs, task };
+        let thread_id = thread_id.recv().expect("cannot create a network namespace: run as root or in `unshare -Urnm`");
+        let host = Self { jobs, thread_id };
         host.ip("link set lo up");
         host
     }
 
-    /// A name of this host's namespace for `ip`: the thread that is in it.
-    pub fn task(&self) -> i32 {
-        self.task
+    /// Identifies this host's namespace in `ip ... netns`.
+    pub fn thread_id(&self) -> i32 {
+        self.thread_id
     }
 
-    /// Runs `job` in this host's namespace, and passes its panic on.
+    /// Runs `job` in this host's namespace, and propagates its panic.
     pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
         let (done, result) = mpsc::channel();
         let job = move || {
-            // Nobody listens only when the test is over.
+            // Sending only fails after the test has ended.
             done.send(std::panic::catch_unwind(std::panic::AssertUnwindSafe(job))).unwrap_or_default();
         };
         self.jobs.send(Box::new(job)).unwrap();
@@ -96,16 +96,16 @@ impl Host {
     }
 
     /// A packet socket on an interface for frames of any (`ETH_P_ALL`) or one protocol.
-    pub fn wire(&self, interface: &'static str, protocol: u16) -> Wire {
+    pub fn packet_socket(&self, interface: &'static str, protocol: u16) -> PacketSocket {
         self.run(move || {
             let protocol = Protocol::from(i32::from(protocol.to_be()));
             let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol)).unwrap();
             let address = link(interface);
             setsockopt(&socket, ReceiveTimestampns, &true).unwrap();
             bind(socket.as_raw_fd(), &address).unwrap();
-            let wire = Wire { socket, mac: address.addr().unwrap() };
-            wire.frames();
-            wire
+            let capture = PacketSocket { socket, mac: address.addr().unwrap() };
+            capture.frames();
+            capture
         })
     }
 }
@@ -115,45 +115,44 @@ fn link(interface: &str) -> LinkAddr {
     links.find_map(|address| address.as_link_addr().copied()).unwrap_or_else(|| panic!("no interface {interface}"))
 }
 
-/// A packet socket.
-pub struct Wire {
+pub struct PacketSocket {
     socket: Socket,
     pub mac: [u8; 6],
 }
 
-/// What came in, and when by the kernel's stamp on the wall clock.
+/// A received frame with the kernel's wall-clock timestamp.
 #[derive(Clone, Debug)]
 pub struct Frame {
     pub at: Duration,
     pub bytes: Vec<u8>,
 }
 
-impl Wire {
-    /// Sends, if the gate lets it: a shut one refuses with ENOBUFS.
+impl PacketSocket {
+    /// Ignores errors, because a closed gate causes ENOBUFS.
     pub fn send(&self, frame: &[u8]) {
         drop(self.socket.send(frame));
     }
 
-    /// What has come in since the last call, without what this host itself sent.
+    /// The frames received since the last call, except outgoing ones.
     pub fn frames(&self) -> Vec<Frame> {
         const OUTGOING: u8 = 4;
         let mut frames = Vec::new();
         let mut control = nix::cmsg_space!(nix::sys::time::TimeSpec);
         let mut bytes = [0; 2048];
         loop {
-            let mut into = [IoSliceMut::new(&mut bytes)];
+            let mut buffers = [IoSliceMut::new(&mut bytes)];
             let Ok(message) =
-                recvmsg::<LinkAddr>(self.socket.as_raw_fd(), &mut into, Some(&mut control), MsgFlags::empty())
+                recvmsg::<LinkAddr>(self.socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::empty())
             else {
                 return frames;
             };
-            let stamp = message.cmsgs().unwrap().find_map(|control| {
+            let timestamp = message.cmsgs().unwrap().find_map(|control| {
                 if let ControlMessageOwned::ScmTimestampns(time) = control { Some(Duration::from(time)) } else { None }
             });
-            let own = message.address.is_some_and(|address| address.pkttype() == OUTGOING);
+            let is_outgoing = message.address.is_some_and(|address| address.pkttype() == OUTGOING);
             let length = message.bytes;
-            if !own {
-                frames.push(Frame { at: stamp.unwrap(), bytes: bytes[..length].to_vec() });
+            if !is_outgoing {
+                frames.push(Frame { at: timestamp.unwrap(), bytes: bytes[..length].to_vec() });
             }
         }
     }
@@ -185,7 +184,7 @@ impl Wire {
         found.expect("timed out waiting for a frame")
     }
 
-    /// The frames of the next `span`.
+    /// Sleeps for `span`, then returns [`Self::frames`].
     pub fn frames_within(&self, span: Duration) -> Vec<Frame> {
         thread::sleep(span);
         self.frames()
@@ -193,7 +192,7 @@ impl Wire {
 }
 
 pub const ARP: u16 = 0x0806;
-pub const ALL: u16 = 3;
+pub const ETH_P_ALL: u16 = 3;
 
 /// An ARP packet over Ethernet.
 pub fn arp(operation: u8, from: [u8; 6], sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
@@ -208,7 +207,7 @@ pub fn is_arp_from(frame: &Frame, sender: Ipv4Addr) -> bool {
 }
 
 /// Whether the frame is an ARP reply with this sender.
-pub fn is_answer(frame: &Frame, sender: Ipv4Addr) -> bool {
+pub fn is_arp_reply(frame: &Frame, sender: Ipv4Addr) -> bool {
     is_arp_from(frame, sender) && frame.bytes[21] == 2
 }
 
@@ -241,7 +240,7 @@ impl Lan {
         client.ip("link add br0 type bridge");
         client.ip("link set br0 up");
         for i in 0..2 {
-            director.ip(&format!("link add eth{i} type veth peer name p{i} netns {}", client.task));
+            director.ip(&format!("link add eth{i} type veth peer name p{i} netns {}", client.thread_id));
             client.ip(&format!("link set p{i} master br0 up"));
             director.ip(&format!("link set eth{i} up"));
         }
@@ -251,13 +250,13 @@ impl Lan {
             director.ip(&format!("addr add {vip}/24 dev eth0"));
         }
         let lan = Self { director, client };
-        // Until the bridge has both ports forwarding.
-        assert!(eventually(|| lan.answers(DIRECTOR) > 0), "the LAN does not come up");
+        // Wait for the bridge to start forwarding.
+        assert!(eventually(|| lan.arp_replies(DIRECTOR) > 0), "the LAN does not come up");
         lan
     }
 
-    /// Makes the director a router, which the client knows by the VIP, to a network behind it.
-    pub fn route_by_the_vip(&self) {
+    /// Adds a network behind the director, and routes the client to it through the VIP.
+    pub fn use_vip_as_gateway(&self) {
         self.director.command("sysctl", "-w net.ipv4.ip_forward=1");
         self.director.ip("link add eth9 type veth peer name eth9x");
         self.director.ip("link set eth9 up");
@@ -267,25 +266,25 @@ impl Lan {
         self.client.ip(&format!("route add 10.8.0.0/24 via {VIP}"));
     }
 
-    /// Whether what the client sends to that network gets there `within` this time.
-    pub fn passes(&self, within: Duration) -> bool {
-        let far = self.director.wire("eth9x", ALL);
+    /// Whether a packet from the client reaches the network of [`Self::use_vip_as_gateway`] in time.
+    pub fn forwards(&self, within: Duration) -> bool {
+        let remote = self.director.packet_socket("eth9x", ETH_P_ALL);
         self.client.run(|| UdpSocket::bind((CLIENT, 0)).unwrap().send_to(b"through", ("10.8.0.2", 9)).unwrap());
-        far.frames_within(within).iter().any(|frame| is_ip_from(frame, CLIENT))
+        remote.frames_within(within).iter().any(|frame| is_ip_from(frame, CLIENT))
     }
 
-    /// How many of three ARP requests from the client are answered, on any way.
-    pub fn answers(&self, target: Ipv4Addr) -> usize {
-        let wire = self.client.wire("br0", ARP);
-        wire.count_replies(&arp(1, wire.mac, CLIENT, target), |frame| is_answer(frame, target))
+    /// How many of three ARP requests from the client get a reply.
+    pub fn arp_replies(&self, target: Ipv4Addr) -> usize {
+        let capture = self.client.packet_socket("br0", ARP);
+        capture.count_replies(&arp(1, capture.mac, CLIENT, target), |frame| is_arp_reply(frame, target))
     }
 
-    /// Whether the client's UDP datagram to `target` comes back, with ARP out of the way.
+    /// Whether the client's UDP datagram to `target` is echoed. A static neighbour entry bypasses ARP.
     pub fn echoes(&self, target: Ipv4Addr) -> bool {
         self.echoes_from(CLIENT.into(), target.into())
     }
 
-    /// As [`Self::echoes`], for either family. This thread acts as both ends, so the result does not depend on scheduling.
+    /// As [`Self::echoes`], for either family. This thread acts as both ends, so scheduling cannot affect the result.
     pub fn echoes_from(&self, source: IpAddr, target: IpAddr) -> bool {
         let mac = self.director.run(|| link("eth0").addr().unwrap()).map(|byte| format!("{byte:02x}")).join(":");
         self.client.ip(&format!("neigh replace {target} lladdr {mac} dev br0 nud permanent"));
@@ -308,39 +307,39 @@ pub fn clock(id: ClockId) -> Duration {
     Duration::new(time.tv_sec.try_into().unwrap(), time.tv_nsec.try_into().unwrap())
 }
 
-/// Another process in the director's namespace that has the gate, and does what it is told.
-pub struct Process {
+/// A child process that operates a gate, so that tests can freeze or kill the gate's owner.
+pub struct GateProcess {
     child: Child,
-    answers: BufReader<std::process::ChildStdout>,
+    output: BufReader<std::process::ChildStdout>,
 }
 
-/// Set for a process that is one of these.
-pub const OBEDIENT: &str = "HAMESH_GATE_OBEDIENT";
+/// Set in the environment of a [`GateProcess`].
+pub const CHILD_ENV: &str = "HAMESH_GATE_OBEDIENT";
 
-impl Process {
+impl GateProcess {
     pub fn start(host: &Host) -> Self {
         let mut child = host.run(|| {
             Command::new(std::env::current_exe().unwrap())
-                .args(["--exact", "gate::tests::obedient", "--nocapture", "--test-threads=1"])
-                .env(OBEDIENT, "yes")
+                .args(["--exact", "gate::tests::child_process", "--nocapture", "--test-threads=1"])
+                .env(CHILD_ENV, "yes")
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn()
                 .unwrap()
         });
-        let answers = BufReader::new(child.stdout.take().unwrap());
-        Self { child, answers }
+        let output = BufReader::new(child.stdout.take().unwrap());
+        Self { child, output }
     }
 
-    /// Tells it something and waits for its answer.
-    pub fn tell(&mut self, order: &str) -> String {
-        writeln!(self.child.stdin.as_mut().unwrap(), "{order}").unwrap();
+    /// Sends a command and waits for the reply.
+    pub fn execute(&mut self, command: &str) -> String {
+        writeln!(self.child.stdin.as_mut().unwrap(), "{command}").unwrap();
         loop {
             let mut line = String::new();
-            assert!(self.answers.read_line(&mut line).unwrap() > 0, "the process is gone after: {order}");
-            // The test harness talks too.
-            if let Some(answer) = line.trim().strip_prefix("> ") {
-                return answer.to_owned();
+            assert!(self.output.read_line(&mut line).unwrap() > 0, "the child exited after: {command}");
+            // Skip the output of the test harness.
+            if let Some(reply) = line.trim().strip_prefix("> ") {
+                return reply.to_owned();
             }
         }
     }
@@ -351,7 +350,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for GateProcess {
     fn drop(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();

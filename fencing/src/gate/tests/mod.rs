@@ -1,31 +1,39 @@
 //! The gate in the kernel. Each test creates its own network namespaces.
 
-mod between;
-mod deaf;
-mod device;
+mod accept_mode;
+mod advertisements;
+mod expiry;
 mod firewall;
+mod ipv4;
 mod ipv6;
 mod lab;
-mod said;
-mod time;
-mod traffic;
+mod lifecycle;
+mod monitor;
+mod virtual_mac;
 
+use super::handle::{arm_timeout, fallback_features, for_all_tables, max_arm_latency, next_generation};
+use super::lock::Lock;
+use super::netlink::{CommitError, Request};
+use super::sets::{Resources, Scope};
+use super::table::{KernelFeatures, Table};
+use super::wall_clock::WallClock;
 use super::*;
-use hamesh_raft::command::Family;
+use crate::clock::LeaseInstant;
+use hamesh_raft::command::{Family, GateId, GroupDefinition};
 use lab::*;
-use std::io::BufRead;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::{self, BufRead};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const ID: GateId = GateId(0x1234_5678_9abc_def0);
 const WEB: u8 = 51;
 const API: u8 = 52;
-const S: Duration = Duration::from_secs(1);
+const SECOND: Duration = Duration::from_secs(1);
 /// Outlasts every test. Arming may take 1 % of the lease, so a slow machine cannot make it late either.
 const LONG_LEASE: Duration = Duration::from_secs(3600);
 
-/// (VRID, priority) of adverts.
+/// The VRID and priority of each advertisement.
 type Adverts = Vec<(u8, u8)>;
 
 fn group(vrid: u8, address: Ipv4Addr) -> GroupDefinition {
@@ -36,17 +44,17 @@ fn groups() -> Vec<GroupDefinition> {
     vec![group(WEB, VIP), group(API, OTHER_VIP)]
 }
 
-fn devices() -> GateConfig {
+fn config() -> GateConfig {
     GateConfig { vrrp_interfaces: vec!["eth0".into()], ..GateConfig::default() }
 }
 
-/// Acquires, and asks again while it is refused so: other tests start programs, and until such a child runs its
-/// program it has this process's sockets too, with the lock and the tables of a gate that was just dropped.
-fn acquire_unless(refused: fn(&GateError) -> bool) -> Result<LockedRuleset, GateError> {
+/// Retries transient errors. A child that another test has forked shares the sockets of a dropped gate until it
+/// calls `exec`, and so keeps the lock and the tables.
+fn acquire_retrying(is_transient: fn(&GateError) -> bool) -> Result<LockedRuleset, GateError> {
     let start = Instant::now();
     while start.elapsed() < TIMEOUT {
         match Gate::acquire() {
-            Err(error) if refused(&error) => thread::sleep(S / 100),
+            Err(error) if is_transient(&error) => thread::sleep(SECOND / 100),
             result => return result,
         }
     }
@@ -54,14 +62,22 @@ fn acquire_unless(refused: fn(&GateError) -> bool) -> Result<LockedRuleset, Gate
 }
 
 fn acquire() -> LockedRuleset {
-    acquire_unless(|error| matches!(error, GateError::Locked | GateError::Owned(_))).unwrap()
+    acquire_retrying(|error| matches!(error, GateError::Locked | GateError::Owned(_))).unwrap()
 }
 
 fn install() -> Gate {
-    acquire().install(ID, &groups(), &devices()).unwrap()
+    acquire().install(ID, &groups(), &config()).unwrap()
 }
 
-/// A gate on the director that is used from the test's thread.
+/// Installs a gate that other processes can change, as before Linux 6.9.
+fn install_unprotected() -> Gate {
+    let guarded = Resources::of(&groups(), &config());
+    let build =
+        |features, names: &[String]| requests::create_gate(ID, features, names, &guarded, &Resources::default());
+    acquire().into_gate(ID, false, &groups(), &config(), Vec::new(), build).unwrap()
+}
+
+/// Installs a gate on the director.
 fn installed(lan: &Lan) -> Gate {
     lan.director.run(install)
 }
@@ -82,27 +98,30 @@ fn try_arm(gate: &mut Gate, deadline: LeaseInstant) -> bool {
 /// Arms the gate for one second and returns the deadline. `is_open` must hold if it finishes early in the lease.
 fn arm_briefly(gate: &mut Gate, is_open: impl FnOnce() -> bool) -> LeaseInstant {
     let start = LeaseInstant::now();
-    if try_arm(gate, start + S) {
-        assert!(is_open() || LeaseInstant::now().reached(start + S * 3 / 4), "the gate is closed during its lease");
+    if try_arm(gate, start + SECOND) {
+        assert!(
+            is_open() || LeaseInstant::now().reached(start + SECOND * 3 / 4),
+            "the gate is closed during its lease"
+        );
     }
-    start + S
+    start + SECOND
 }
 
 fn sleep_until(deadline: LeaseInstant) {
     thread::sleep(LeaseInstant::now().until(deadline));
 }
 
-/// Not a test of its own: what [`Process`] runs.
+/// The main function of a [`GateProcess`]. It does nothing when run as a test.
 #[test]
-fn obedient() {
-    if std::env::var_os(OBEDIENT).is_none() {
+fn child_process() {
+    if std::env::var_os(CHILD_ENV).is_none() {
         return;
     }
     let mut gate = None;
     println!();
-    for order in io::stdin().lock().lines() {
-        let order = order.unwrap();
-        let words: Vec<_> = order.split(' ').collect();
+    for command in io::stdin().lock().lines() {
+        let command = command.unwrap();
+        let words: Vec<_> = command.split(' ').collect();
         match (&words[..], &mut gate) {
             (["install"], gate) => *gate = Some(install()),
             (["hold"], Some(gate)) => gate.hold(&web()).unwrap(),
@@ -113,7 +132,7 @@ fn obedient() {
                     continue;
                 }
             }
-            _ => panic!("not understood: {order}"),
+            _ => panic!("unknown command: {command}"),
         }
         println!("> done");
     }

@@ -3,11 +3,11 @@ use LanReachability::{AdvertsOnly, Isolated, Majority, SomeHosts, Unknown};
 
 /// The node that the leader names at its first tick after these reports. Node 1 is the holder.
 fn replacement(holder: Option<LanReachability>, standbys: [LanReachability; 2]) -> Option<u64> {
-    let mut bench = Bench::new();
-    assert_eq!(bench.bequeathed(5000), None);
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.proposed_transfer(5000), None);
     let reports = [2, 3].map(NodeId).into_iter().zip(standbys).chain(holder.map(|report| (NodeId(1), report)));
-    bench.grantor.handle(at(5000), Event::LanReports(BTreeMap::from([("web".to_owned(), reports.collect())])));
-    bench.bequeathed(5001).map(|(_, sid)| bench.state.sessions[&sid].node.0)
+    fixture.grantor.handle(at(5000), Event::LanReports(BTreeMap::from([("web".to_owned(), reports.collect())])));
+    fixture.proposed_transfer(5001).map(|(_, sid)| fixture.state.sessions[&sid].node.0)
 }
 
 #[test]

@@ -1,7 +1,6 @@
 use super::*;
-use crate::message::GrantChange;
 
-impl Bench {
+impl Fixture {
     /// Reports that every node responds to heartbeats, and that `lagging` lacks the last entry.
     fn report_lag(&mut self, millis: u64, lagging: u64) {
         let matched = (1..=3).map(|node| (NodeId(node), self.index - u64::from(node == lagging))).collect();
@@ -9,75 +8,82 @@ impl Bench {
         self.grantor.handle(at(millis), Event::Progress(progress));
     }
 
-    /// Names a successor at `start`, in an entry that the holder never applies. Returns the milliseconds until the Fence.
+    /// Names a successor at `start`, in an entry that the holder never applies. Returns the milliseconds to the Fence.
     fn time_to_fence(&mut self, start: u64, stalled: bool) -> Option<u64> {
-        let (sid, known) = (self.sids[0], known(10, self.index, false));
-        self.own.insert(sid, known);
-        self.log(Command::PrepareTransfer { sid, successors: vec![("web".to_owned(), self.sids[1])] });
+        let (sid, activity) = (self.sids[0], activity(10, self.index, false));
+        self.local_activity.insert(sid, activity);
+        self.append(Command::PrepareTransfer { sid, successors: vec![("web".to_owned(), self.sids[1])] });
         self.now = at(start);
-        self.applied(&voters(1, &[1, 2, 3]));
+        self.deliver_state(&voters(1, &[1, 2, 3]));
         (0..10_000).step_by(50).find(|elapsed| {
             self.report_lag(start + elapsed, u64::from(stalled));
-            self.tick(start + elapsed, &[(2, known), (3, known)]).contains(&Command::Fence { sid })
+            self.tick(start + elapsed, &[(2, activity), (3, activity)]).contains(&Command::Fence { sid })
         })
     }
 }
 
 #[test]
 fn holder_that_misses_its_successor_is_fenced() {
-    assert_eq!(Bench::new().time_to_fence(0, false), Some(1000));
-    assert_eq!(Bench::new().time_to_fence(0, true), Some(500));
+    assert_eq!(Fixture::new().time_to_fence(0, false), Some(1000));
+    assert_eq!(Fixture::new().time_to_fence(0, true), Some(500));
 }
 
 #[test]
 fn stalled_holder_is_fenced_only_for_a_handover() {
-    let mut bench = Bench::new();
-    let known = known(10, bench.index, false);
-    bench.own.insert(bench.sids[0], known);
+    let mut fixture = Fixture::new();
+    let activity = activity(10, fixture.index, false);
+    fixture.local_activity.insert(fixture.sids[0], activity);
     for millis in [0, 5000] {
-        bench.report_lag(millis, 1);
-        assert_eq!(bench.tick(millis, &[(2, known), (3, known)]), []);
+        fixture.report_lag(millis, 1);
+        assert_eq!(fixture.tick(millis, &[(2, activity), (3, activity)]), []);
     }
 }
 
 #[test]
 fn slow_commits_delay_the_fence() {
-    let mut bench = Bench::new();
-    let committing = LogProgress { appended: bench.index + 1, applied: bench.index, matched: BTreeMap::new() };
-    bench.grantor.handle(at(0), Event::Progress(committing));
-    assert_eq!(bench.time_to_fence(2000, true), Some(4500));
+    let mut fixture = Fixture::new();
+    let committing = LogProgress { appended: fixture.index + 1, applied: fixture.index, matched: BTreeMap::new() };
+    fixture.grantor.handle(at(0), Event::Progress(committing));
+    assert_eq!(fixture.time_to_fence(2000, true), Some(4500));
 }
 
 #[test]
 fn planned_move_does_not_fence_the_only_candidate_of_another_group() {
-    let mut bench = Bench::new();
-    let (sid, definition) = (bench.sids[0], GroupDefinition { family: Family::V4, vrid: 2, addresses: Vec::new() });
-    bench.log(Command::DeclareCandidacy { sid, group: "api".to_owned(), definition, priority: 100, preempt: false });
-    bench.log(Command::Grant { grants: vec![("api".to_owned(), sid)] });
-    assert_eq!(bench.time_to_fence(0, true), None);
+    let mut fixture = Fixture::new();
+    let (sid, definition) = (fixture.sids[0], GroupDefinition { family: Family::V4, vrid: 2, addresses: Vec::new() });
+    fixture.append(Command::DeclareCandidacy {
+        sid,
+        group: "api".to_owned(),
+        definition,
+        priority: 100,
+        preempt: false,
+    });
+    fixture.append(Command::Grant { grants: vec![("api".to_owned(), sid)] });
+    assert_eq!(fixture.time_to_fence(0, true), None);
 }
 
 #[test]
 fn stalled_node_is_not_chosen_as_successor() {
-    let mut bench = Bench::new();
-    bench.report_lag(0, 3);
-    bench.report_lag(500, 3);
-    bench.log(Command::Drain { node: NodeId(1), drained: true });
-    assert_eq!(bench.bequeathed(500), Some((NodeId(1), bench.sids[1])));
+    let mut fixture = Fixture::new();
+    fixture.report_lag(0, 3);
+    fixture.report_lag(500, 3);
+    fixture.append(Command::Drain { node: NodeId(1), drained: true });
+    assert_eq!(fixture.proposed_transfer(500), Some((NodeId(1), fixture.sids[1])));
 }
 
 #[test]
 fn relayed_change_is_proposed_only_for_its_holder_and_until_applied() {
-    let mut bench = Bench::new();
-    let token = bench.state.holder("web").unwrap().token;
+    let mut fixture = Fixture::new();
+    let token = fixture.state.holder("web").unwrap().token;
     for change in [GrantChange::Priority(50), GrantChange::Release { to: None }] {
-        let relayed = |from| Event::Relayed(NodeId(from), vec![RelayedProposal { group: "web".to_owned(), token, change }]);
-        assert_eq!(bench.grantor.handle(at(0), relayed(2)), []);
-        let actions = bench.grantor.handle(at(0), relayed(1));
+        let relayed =
+            |from| Event::Relayed(NodeId(from), vec![RelayedProposal { group: "web".to_owned(), token, change }]);
+        assert_eq!(fixture.grantor.handle(at(0), relayed(2)), []);
+        let actions = fixture.grantor.handle(at(0), relayed(1));
         let [Action::Propose(_, command)] = actions.as_slice() else { panic!("{actions:?}") };
-        bench.log(command.clone());
-        bench.applied(&voters(1, &[1, 2, 3]));
-        assert_eq!(bench.grantor.handle(at(0), relayed(1)), []);
+        fixture.append(command.clone());
+        fixture.deliver_state(&voters(1, &[1, 2, 3]));
+        assert_eq!(fixture.grantor.handle(at(0), relayed(1)), []);
     }
-    assert_eq!(bench.state.holder("web"), None);
+    assert_eq!(fixture.state.holder("web"), None);
 }

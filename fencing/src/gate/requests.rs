@@ -1,133 +1,99 @@
-//! The requests that create the three tables of the gate, and that arm and close them. The rules are in [`super::chains`].
+//! The requests that create, arm and disarm the gate's tables.
 
-use super::batch::Request;
 use super::chains::{self, ACCEPT_IF_LEASED, Chain, LEASE, Rule};
+use super::config::GateConfig;
 use super::datatype::record;
 use super::expression::*;
-use super::sets::{self, Contents, Set, elements, fill, flush};
+use super::netlink::Request;
+use super::sets::{self, Resources, Set, element_message, fill, flush};
+use super::table::{KernelFeatures, TABLE_NAME, Table};
 use hamesh_raft::command::GateId;
 use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE};
-use netlink_packet_netfilter::NetfilterProtoFamily;
 use netlink_packet_netfilter::nftables::*;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The name of the gate's table in each family.
-pub const NAME: &str = "hamesh";
 /// The comment of each table. A gate with another layout number is replaced instead of adopted.
 const COMMENT: &str = "hamesh gate, layout 10. Do not edit or save this table.\0";
 
-/// A table, which is a family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Table {
-    Arp,
-    Inet,
-    Netdev,
+/// The chains that [`arm`] rewrites.
+fn lease_chains(table: Table) -> &'static [&'static str] {
+    if table == Table::Inet { &[LEASE, ACCEPT_IF_LEASED] } else { &[LEASE] }
 }
 
-impl Table {
-    pub(super) const ALL: [Self; 3] = [Self::Arp, Self::Inet, Self::Netdev];
-
-    pub(super) fn family(self) -> NetfilterProtoFamily {
-        match self {
-            Self::Arp => NetfilterProtoFamily::ARP,
-            Self::Inet => NetfilterProtoFamily::Inet,
-            Self::Netdev => NetfilterProtoFamily::NetDev,
-        }
-    }
-
-    /// The chains that [`arm`] rewrites.
-    fn lease_chains(self) -> &'static [&'static str] {
-        if self == Self::Inet { &[LEASE, ACCEPT_IF_LEASED] } else { &[LEASE] }
-    }
-}
-
-/// What of the newer kernels' abilities a gate uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Abilities {
-    /// Linux 6.9: nobody else can change the tables, and they outlive us.
-    pub(super) persistent: bool,
-    /// Linux 5.16: what packet sockets send is seen.
-    pub(super) egress: bool,
-    /// Linux 6.16: an interface need not be there yet, and is gated from the moment on in which it comes.
-    pub(super) absent: bool,
-    /// `CONFIG_NFT_CT`: mesh packets can be exempted from source NAT.
-    pub(super) notrack: bool,
-    /// A kernel that says whether a packet has a route: what has one need not be judged twice.
-    pub(super) routes: bool,
-}
-
-impl Abilities {
-    /// All of them; a gate that was found says whether it is persistent.
-    pub(super) fn best(persistent: bool) -> Self {
-        Self { persistent, egress: true, absent: true, notrack: true, routes: true }
-    }
-}
-
-/// A whole gate with a dead session, where nothing is.
-pub(super) fn whole(
+/// Creates a closed gate with filled sets. The tables must not exist.
+pub(super) fn create_gate(
     id: GateId,
-    abilities: Abilities,
+    features: KernelFeatures,
     interfaces: &[String],
-    guarded: &Contents,
-    held: &Contents,
+    guarded: &Resources,
+    held: &Resources,
 ) -> Vec<Request> {
-    [frame(id, abilities, interfaces), fill(guarded, held)].concat()
+    [create_empty_gate(id, features, interfaces), fill(guarded, held)].concat()
 }
 
 /// Creates a closed gate with empty sets.
-pub(super) fn frame(id: GateId, abilities: Abilities, interfaces: &[String]) -> Vec<Request> {
+pub(super) fn create_empty_gate(id: GateId, features: KernelFeatures, interfaces: &[String]) -> Vec<Request> {
     let mut requests = Vec::new();
     for table in Table::ALL {
-        requests.push(self::table(table, id, abilities));
+        requests.push(create_table(table, id, features));
         requests.extend(sets::declare(table));
-        let mut chains = chains::chains(table, abilities);
-        chains.extend(table.lease_chains().iter().map(|name| Chain { name, hook: None, rules: Vec::new() }));
+        let mut chains = chains::chains(table, features);
+        chains.extend(lease_chains(table).iter().map(|name| Chain { name, hook: None, rules: Vec::new() }));
         requests.extend(chains.iter().map(|chain| create_chain(table, chain, &[])));
         requests.extend(chains.iter().flat_map(|chain| append_rules(table, chain)));
         requests.push(rule(table, LEASE, drop_packet()));
     }
-    requests.extend(egress(abilities, interfaces));
+    requests.extend(create_egress(features, interfaces));
     requests
 }
 
 /// Rewrites an existing gate, except for its lease. The egress chain must have been deleted.
-pub(super) fn taken_over(
-    abilities: Abilities,
+pub(super) fn rewrite_gate(
+    features: KernelFeatures,
     interfaces: &[String],
-    guarded: &Contents,
-    held: &Contents,
+    guarded: &Resources,
+    held: &Resources,
 ) -> Vec<Request> {
     let mut requests = fill(guarded, held);
     for table in Table::ALL {
-        for chain in chains::chains(table, abilities) {
-            requests.push(empty_chain(table, chain.name));
+        for chain in chains::chains(table, features) {
+            requests.push(flush_chain(table, chain.name));
             requests.extend(append_rules(table, &chain));
         }
     }
-    requests.extend(egress(abilities, interfaces));
+    requests.extend(create_egress(features, interfaces));
     requests
 }
 
 /// Creates the egress chain, which can only exist with at least one interface.
-pub(super) fn egress(abilities: Abilities, interfaces: &[String]) -> Vec<Request> {
-    if interfaces.is_empty() || !abilities.egress {
+pub(super) fn create_egress(features: KernelFeatures, interfaces: &[String]) -> Vec<Request> {
+    if interfaces.is_empty() || !features.egress {
         return Vec::new();
     }
-    let chain = chains::egress_chain(abilities);
+    let chain = chains::egress_chain(features);
     [create_chain(Table::Netdev, &chain, interfaces)].into_iter().chain(append_rules(Table::Netdev, &chain)).collect()
 }
 
-/// Makes a table, or takes over the ownership of one that a process before us left.
-pub(super) fn table(table: Table, id: GateId, abilities: Abilities) -> Request {
-    let flags = if abilities.persistent { TableFlags::Owner | TableFlags::Persisent } else { TableFlags::empty() };
-    let attributes =
-        vec![TableAttribute::Name(NAME.into()), TableAttribute::Flags(flags), TableAttribute::UserData(user_data(id))];
+/// The additional rules of guard mode, if it is enabled.
+pub(super) fn guard_mode_rules(config: &GateConfig) -> Vec<Request> {
+    let rules = chains::record_adverts().into_iter().filter(|_| config.guard_mode);
+    rules.map(|expressions| rule(Table::Inet, chains::RECORD_ADVERTS, expressions)).collect()
+}
+
+/// Creates a table, or takes ownership of one that an earlier process left.
+pub(super) fn create_table(table: Table, id: GateId, features: KernelFeatures) -> Request {
+    let flags = if features.persistent { TableFlags::Owner | TableFlags::Persisent } else { TableFlags::empty() };
+    let attributes = vec![
+        TableAttribute::Name(TABLE_NAME.into()),
+        TableAttribute::Flags(flags),
+        TableAttribute::UserData(user_data(id)),
+    ];
     Request::new(table, NfTablesMessage::NewTable(TableMessage { attributes }), NLM_F_CREATE)
 }
 
 pub(super) fn delete_table(table: Table) -> Request {
-    let attributes = vec![TableAttribute::Name(NAME.into())];
+    let attributes = vec![TableAttribute::Name(TABLE_NAME.into())];
     Request::new(table, NfTablesMessage::DeleteTable(TableMessage { attributes }), 0)
 }
 
@@ -147,7 +113,7 @@ pub(super) fn gate_id(data: &[u8]) -> Option<GateId> {
 fn create_chain(table: Table, chain: &Chain, interfaces: &[String]) -> Request {
     const DEVICE_NAME: u16 = 1;
     const ACCEPT: u32 = 1;
-    let mut attributes = vec![ChainAttribute::Table(NAME.into()), ChainAttribute::Name(chain.name.into())];
+    let mut attributes = vec![ChainAttribute::Table(TABLE_NAME.into()), ChainAttribute::Name(chain.name.into())];
     if let Some((number, priority)) = chain.hook {
         let mut hook = vec![Hook::Number(HookNumber::Other(number)), Hook::Priority(priority.cast_unsigned())];
         if table == Table::Netdev {
@@ -168,13 +134,12 @@ fn append_rules(table: Table, chain: &Chain) -> impl Iterator<Item = Request> {
 }
 
 pub(super) fn delete_chain(table: Table, name: &str) -> Request {
-    let attributes = vec![ChainAttribute::Table(NAME.into()), ChainAttribute::Name(name.into())];
+    let attributes = vec![ChainAttribute::Table(TABLE_NAME.into()), ChainAttribute::Name(name.into())];
     Request::new(table, NfTablesMessage::DeleteChain(ChainMessage { attributes }), 0)
 }
 
-/// Takes all the rules out of a chain.
-pub(super) fn empty_chain(table: Table, chain: &str) -> Request {
-    let attributes = vec![RuleAttribute::Table(NAME.into()), RuleAttribute::Chain(chain.into())];
+pub(super) fn flush_chain(table: Table, chain: &str) -> Request {
+    let attributes = vec![RuleAttribute::Table(TABLE_NAME.into()), RuleAttribute::Chain(chain.into())];
     Request::new(table, NfTablesMessage::DeleteRule(RuleMessage { attributes }), 0)
 }
 
@@ -193,7 +158,7 @@ pub(super) fn arm(table: Table, timeout: Duration, valid: Range<Duration>) -> Ve
     ];
     let mut requests = clear_lease(table);
     requests.extend([
-        Request::new(table, NfTablesMessage::NewSetElement(elements(Set::Session, vec![element])), NLM_F_CREATE),
+        Request::new(table, NfTablesMessage::NewSetElement(element_message(Set::Session, vec![element])), NLM_F_CREATE),
         rule(table, LEASE, [is_valid.clone(), leave_chain()].concat()),
         rule(table, LEASE, drop_packet()),
     ]);
@@ -204,17 +169,17 @@ pub(super) fn arm(table: Table, timeout: Duration, valid: Range<Duration>) -> Ve
 }
 
 /// Ends the lease at once.
-pub(super) fn shut(table: Table) -> Vec<Request> {
+pub(super) fn disarm(table: Table) -> Vec<Request> {
     [clear_lease(table), vec![rule(table, LEASE, drop_packet())]].concat()
 }
 
 fn clear_lease(table: Table) -> Vec<Request> {
-    table.lease_chains().iter().map(|chain| empty_chain(table, chain)).chain([flush(table, Set::Session)]).collect()
+    lease_chains(table).iter().map(|chain| flush_chain(table, chain)).chain([flush(table, Set::Session)]).collect()
 }
 
 pub(super) fn rule(table: Table, chain: &str, expressions: Rule) -> Request {
     let attributes = vec![
-        RuleAttribute::Table(NAME.into()),
+        RuleAttribute::Table(TABLE_NAME.into()),
         RuleAttribute::Chain(chain.into()),
         RuleAttribute::Expressions(expressions.into_iter().map(Into::into).collect()),
     ];

@@ -1,6 +1,6 @@
-//! The wall clock, which is the one absolute clock that a rule can read, and the moments when somebody sets it.
+//! Reads the wall clock and detects when it is stepped. It is the only absolute clock that nftables rules can use.
 
-use super::GateError;
+use super::error::GateError;
 use rustix::io::Errno;
 use rustix::time::{
     ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime, timerfd_create,
@@ -15,31 +15,31 @@ pub(super) struct WallClock(OwnedFd);
 
 impl WallClock {
     pub(super) fn watch() -> Result<Self, GateError> {
-        let failed = |error: Errno| GateError::Io { what: "watch the wall clock", source: error.into() };
-        let timer =
-            timerfd_create(TimerfdClockId::Realtime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK).map_err(failed)?;
+        let watch_error = |error: Errno| GateError::Io { operation: "watch the wall clock", source: error.into() };
+        let timer = timerfd_create(TimerfdClockId::Realtime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)
+            .map_err(watch_error)?;
         let never = Itimerspec {
             it_interval: Timespec { tv_sec: 0, tv_nsec: 0 },
             it_value: Timespec { tv_sec: i64::MAX, tv_nsec: 0 },
         };
         timerfd_settime(&timer, TimerfdTimerFlags::ABSTIME | TimerfdTimerFlags::CANCEL_ON_SET, &never)
-            .map_err(failed)?;
+            .map_err(watch_error)?;
         Ok(Self(timer))
     }
 
     /// The time since the Unix epoch.
     pub(super) fn now() -> Duration {
         let time = clock_gettime(ClockId::Realtime);
-        // A clock before 1970 or beyond its own range arms a gate that does not open.
+        // A time before 1970 reads as zero, which keeps the gate closed.
         Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
     }
 
     /// Whether the clock has stepped since the last call.
-    pub(super) fn stepped(&self) -> Result<bool, GateError> {
+    pub(super) fn has_stepped(&self) -> Result<bool, GateError> {
         match rustix::io::read(&self.0, &mut [0; 8]) {
             Err(Errno::CANCELED) => Ok(true),
             Ok(_) | Err(Errno::AGAIN | Errno::INTR) => Ok(false),
-            Err(error) => Err(GateError::Io { what: "watch the wall clock", source: error.into() }),
+            Err(error) => Err(GateError::Io { operation: "watch the wall clock", source: error.into() }),
         }
     }
 

@@ -1,0 +1,65 @@
+//! Observes keepalived's advertisements in guard mode.
+//!
+//! An advertisement shows that keepalived is running, is MASTER, and with which priority. A configured address does
+//! not, because it outlives a killed keepalived. A packet socket would miss the advertisements that a closed gate
+//! drops, so a rule records them in a dynamic set first.
+
+use super::sets::{IFNAMSIZ, device_name};
+use crate::clock::LeaseInstant;
+use hamesh_raft::command::Family;
+use netlink_packet_netfilter::nftables::{DataAttribute, SetElementAttribute};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The timeout of the set elements. An advertisement's age follows from the remaining time.
+pub(super) const RETENTION: Duration = Duration::from_secs(600);
+
+/// The latest advertisement with one combination of device, family, VRID and priority.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ObservedAdvertisement {
+    /// The outgoing interface.
+    pub device: String,
+    /// The address family.
+    pub family: Family,
+    /// The virtual router id.
+    pub vrid: u8,
+    /// The advertised priority. Zero means that the router is leaving the MASTER state.
+    pub priority: u8,
+    /// The time since it was sent.
+    pub age: Duration,
+}
+
+/// A copy of the kernel's sets, so that a flush of the ruleset does not make keepalived appear silent.
+#[derive(Default)]
+pub(super) struct AdvertisementLog {
+    /// The keys have an age of zero.
+    expiry_times: BTreeMap<ObservedAdvertisement, LeaseInstant>,
+}
+
+impl AdvertisementLog {
+    pub(super) fn update(&mut self, now: LeaseInstant, family: Family, elements: &[Vec<SetElementAttribute>]) {
+        let parsed = elements.iter().filter_map(|element| parse_element(family, element));
+        self.expiry_times.extend(parsed.map(|(advertisement, remaining)| (advertisement, now + remaining)));
+        self.expiry_times.retain(|_, expiry| !now.reached(*expiry));
+    }
+
+    pub(super) fn list(&self, now: LeaseInstant) -> Vec<ObservedAdvertisement> {
+        let ages = self.expiry_times.iter().map(|(key, expiry)| (key, RETENTION.saturating_sub(now.until(*expiry))));
+        ages.map(|(key, age)| ObservedAdvertisement { age, ..key.clone() }).collect()
+    }
+}
+
+/// Returns the element's key and its remaining lifetime.
+fn parse_element(family: Family, element: &[SetElementAttribute]) -> Option<(ObservedAdvertisement, Duration)> {
+    let (mut key, mut remaining) = (None, None);
+    for attribute in element {
+        if let SetElementAttribute::Key(DataAttribute::Value(bytes)) = attribute {
+            key = Some(bytes);
+        } else if let SetElementAttribute::Expiration(millis) = attribute {
+            remaining = Some(Duration::from_millis(*millis).min(RETENTION));
+        }
+    }
+    let (name, &[vrid, priority, ..]) = key?.split_at_checked(IFNAMSIZ)? else { return None };
+    let device = device_name(name)?;
+    Some((ObservedAdvertisement { device, family, vrid, priority, age: Duration::ZERO }, remaining?))
+}

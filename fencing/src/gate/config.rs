@@ -1,0 +1,29 @@
+//! The host-specific settings of the gate.
+
+use hamesh_raft::command::GroupDefinition;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+/// The settings that the gate needs besides the VIP groups. The named interfaces need not exist yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GateConfig {
+    /// The interfaces that send advertisements. Frames from packet sockets are fenced on them.
+    pub vrrp_interfaces: Vec<String>,
+    /// The virtual MAC device of each group that has one. The whole device is fenced with its group.
+    pub virtual_macs: Vec<(GroupDefinition, String)>,
+    /// keepalived runs VRRP on this host. The gate then records its advertisements. keepalived also creates the virtual
+    /// MAC devices, so packet sockets are only fenced on the parent interfaces.
+    pub guard_mode: bool,
+    /// The local UDP endpoints of the mesh, which are exempted from source NAT to a VIP.
+    pub mesh_endpoints: Vec<SocketAddr>,
+    /// The firewall marks of IPVS services. Marked packets are only delivered while the gate is armed.
+    pub service_marks: BTreeSet<u32>,
+}
+
+impl GateConfig {
+    /// The interfaces of the egress chain, without duplicates, which the kernel rejects.
+    pub(super) fn egress_interfaces(&self) -> Vec<String> {
+        let devices = self.virtual_macs.iter().filter(|_| !self.guard_mode).map(|(_, device)| device);
+        BTreeSet::from_iter(self.vrrp_interfaces.iter().chain(devices)).into_iter().cloned().collect()
+    }
+}

@@ -1,0 +1,611 @@
+//! Installs, adopts, arms and repairs the gate.
+
+use super::advertisements::{AdvertisementLog, ObservedAdvertisement};
+use super::config::GateConfig;
+use super::dump::{self, TableInfo};
+use super::error::GateError;
+use super::lock::Lock;
+use super::netlink::{CommitError, NftSocket, Request};
+use super::requests;
+use super::sets::{self, Elements, Resources, Scope, Set};
+use super::table::{KernelFeatures, Table};
+use super::wall_clock::WallClock;
+use crate::clock::LeaseInstant;
+use hamesh_raft::command::{Family, GateId, GroupDefinition};
+use netlink_packet_netfilter::nftables::NfTablesMessageType;
+use rustix::io::Errno;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::os::fd::BorrowedFd;
+use std::time::Duration;
+use std::{fmt, io};
+
+/// The share of the remaining lease that the gate is armed for. NTP can slow the kernel's timers by 10.1 %, which
+/// leaves 1 % for [`max_arm_latency`].
+const ARMED_PERCENT: u32 = 89;
+/// Subtracted from the armed time. Half covers timer granularity and queued packets, and half the arming itself.
+const ARM_MARGIN: Duration = Duration::from_millis(20);
+/// The gate closes if the wall clock is this far behind the last renewal. That keeps a saved copy of the rules closed
+/// on a machine that boots with its clock in the past.
+const MAX_BACKWARD_STEP: Duration = Duration::from_secs(5);
+
+/// The exclusive handle to the gate of this network namespace. Dropping it leaves the rules in place.
+///
+/// Every method that returns a `Result` can fail with [`GateError::Rejected`] or [`GateError::Io`].
+pub struct Gate {
+    pub(super) socket: NftSocket,
+    pub(super) _lock: Lock,
+    pub(super) wall_clock: WallClock,
+    id: GateId,
+    pub(super) features: KernelFeatures,
+    groups: Vec<GroupDefinition>,
+    config: GateConfig,
+    held: Vec<GroupDefinition>,
+    /// The sets written by [`Gate::set_localnode`] and [`Gate::set_no_accept`].
+    options: Elements,
+    /// The deadline that the gate was last armed for.
+    deadline: Option<LeaseInstant>,
+    /// The gate is known to be intact while the ruleset has this generation.
+    generation: Option<u32>,
+    advertisements: AdvertisementLog,
+    pub(super) template: Option<RepairTemplate>,
+}
+
+/// The requests for an empty gate, encoded in advance so that a repair is fast.
+pub(super) struct RepairTemplate {
+    interfaces: Vec<String>,
+    pub(super) requests: Vec<Request>,
+}
+
+impl RepairTemplate {
+    /// Returns `None` for a persistent gate, which other processes cannot damage.
+    fn new(id: GateId, features: KernelFeatures, interfaces: Vec<String>) -> Option<Self> {
+        (!features.persistent)
+            .then(|| Self { requests: requests::create_empty_gate(id, features, &interfaces), interfaces })
+    }
+}
+
+impl Gate {
+    /// Takes the lock of this network namespace and finds the gate of an earlier process. Needs `CAP_NET_ADMIN`.
+    ///
+    /// # Errors
+    /// [`GateError::Locked`] or [`GateError::Owned`] if another director runs here. Retry for a while, because both
+    /// also occur while the previous process is exiting or a child of it has not yet called `exec`.
+    pub fn acquire() -> Result<LockedRuleset, GateError> {
+        LockedRuleset::acquire()
+    }
+
+    /// Whether the kernel has nf_tables. Needs `CAP_NET_ADMIN`.
+    pub fn is_supported() -> Result<bool, GateError> {
+        Ok(NftSocket::open_if_supported().map_err(read_error)?.is_some())
+    }
+
+    /// The random identifier that is stored in the gate's tables.
+    pub fn id(&self) -> GateId {
+        self.id
+    }
+
+    /// Whether the tables are protected from other processes and still outlive this one (Linux 6.9).
+    pub fn is_persistent(&self) -> bool {
+        self.features.persistent
+    }
+
+    /// Whether frames from packet sockets on the VRRP interfaces are fenced (Linux 5.16).
+    pub fn fences_packet_sockets(&self) -> bool {
+        self.features.egress
+    }
+
+    /// The addresses of all guarded groups.
+    pub fn addresses(&self) -> BTreeSet<IpAddr> {
+        Resources::of(&self.groups, &self.config).addresses
+    }
+
+    /// The held groups. They are open only while the gate is armed.
+    pub fn held(&self) -> &[GroupDefinition] {
+        &self.held
+    }
+
+    /// Opens the held groups until shortly before `deadline`. The cost does not depend on the number of VIPs.
+    ///
+    /// # Errors
+    /// [`GateError::Late`] if less than 23 ms remain, in which case nothing changes. Also if arming took more than
+    /// 10 ms plus 1 % of the remaining time, in which case the gate is disarmed.
+    pub fn arm(&mut self, deadline: LeaseInstant) -> Result<(), GateError> {
+        // The tables may have been replaced by a saved copy, which holds other VIPs.
+        if self.is_intact()? {
+            match self.commit_and_arm(deadline, Vec::new()) {
+                Err(GateError::Rejected { .. }) if !self.is_persistent() => {}
+                result => return result,
+            }
+        }
+        self.deadline = Some(deadline);
+        self.repair()
+    }
+
+    /// Opens `groups` whenever the gate is armed, until they are released.
+    ///
+    /// # Errors
+    /// [`GateError::Unguarded`] if an address belongs to no configured group.
+    pub fn hold(&mut self, groups: &[GroupDefinition]) -> Result<(), GateError> {
+        let resources = Resources::of(groups, &self.config);
+        let guarded = Resources::of(&self.groups, &self.config);
+        if let Some(address) = resources.addresses.difference(&guarded.addresses).next() {
+            return Err(GateError::Unguarded(*address));
+        }
+        let is_already_held = Resources::of(&self.held, &self.config).contains(&resources);
+        let before = self.held.clone();
+        self.held.extend(groups.iter().filter(|group| !before.contains(group)).cloned());
+        let add = sets::add(&resources.elements(Scope::Held));
+        let result = if is_already_held { self.commit(&add) } else { self.commit_change(&add) };
+        self.repair_if_rejected(result).inspect_err(|error| {
+            // After any other error the groups may be open, so they must still be released.
+            if matches!(error, GateError::Rejected { .. }) {
+                self.held = before;
+            }
+        })
+    }
+
+    /// Atomically replaces the held groups `before` with `after`. Addresses in both are not interrupted.
+    ///
+    /// # Errors
+    /// As [`Gate::hold`]. If the outcome is unknown, the whole gate is closed.
+    pub fn amend(&mut self, before: &[GroupDefinition], after: &[GroupDefinition]) -> Result<(), GateError> {
+        let kept = self.held.iter().filter(|group| !before.contains(group));
+        let held: Vec<_> = kept.chain(after).cloned().collect();
+        let [current, wanted, guarded] =
+            [&self.held, &held, &self.groups].map(|groups| Resources::of(groups, &self.config));
+        if let Some(address) = wanted.addresses.difference(&guarded.addresses).next() {
+            return Err(GateError::Unguarded(*address));
+        }
+        let (added, removed) = (wanted.without(&current), current.without(&wanted));
+        let requests = [sets::add(&added.elements(Scope::Held)), sets::remove(&removed.elements(Scope::Held))].concat();
+        let before = std::mem::replace(&mut self.held, held);
+        if requests.is_empty() {
+            return Ok(());
+        }
+        let result = self.commit_change(&requests);
+        match self.repair_if_rejected(result) {
+            // `Late` means that a repair applied the change and left the gate disarmed.
+            Ok(()) | Err(GateError::Late) => Ok(()),
+            Err(error @ GateError::Rejected { .. }) => {
+                self.held = before;
+                Err(error)
+            }
+            Err(error) => self.close().and(Err(error)),
+        }
+    }
+
+    /// Closes the gate for `groups`. After an error they may stay open until the deadline.
+    pub fn release(&mut self, groups: &[GroupDefinition]) -> Result<(), GateError> {
+        let (released, kept): (Vec<_>, Vec<_>) =
+            self.held.iter().cloned().partition(|held| groups.iter().any(|group| group.covers(held)));
+        // Two groups on two interfaces can have the same VRID.
+        let resources = Resources::of(&released, &self.config).without(&Resources::of(&kept, &self.config));
+        let before = std::mem::replace(&mut self.held, kept);
+        let remove = sets::remove(&resources.elements(Scope::Held));
+        let result = self.commit_change(&remove);
+        match self.repair_if_rejected(result) {
+            // `Late` means that a repair applied the change and left the gate disarmed.
+            Ok(()) | Err(GateError::Late) => Ok(()),
+            Err(error) => {
+                self.held = before;
+                Err(error)
+            }
+        }
+    }
+
+    /// Disarms the gate and releases all groups. After an error they may stay open until the deadline.
+    pub fn close(&mut self) -> Result<(), GateError> {
+        let before = (std::mem::take(&mut self.held), self.deadline.take());
+        let requests =
+            [for_all_tables(requests::disarm), sets::replace(&Resources::default().elements(Scope::Held))].concat();
+        let result = self.commit_change(&requests);
+        self.repair_if_rejected(result).inspect_err(|_| (self.held, self.deadline) = before)
+    }
+
+    /// Replaces the guarded groups and the configuration. Held groups that `groups` do not cover are released in the
+    /// same transaction.
+    pub fn reconfigure(&mut self, groups: &[GroupDefinition], config: &GateConfig) -> Result<(), GateError> {
+        self.attach_egress(config)?;
+        let guarded = Resources::of(groups, &self.config);
+        let held: Vec<_> =
+            self.held.iter().filter(|held| groups.iter().any(|group| group.covers(held))).cloned().collect();
+        let kept = Resources::of(&held, &self.config);
+        let before = (std::mem::replace(&mut self.groups, groups.to_vec()), std::mem::replace(&mut self.held, held));
+        let requests = [sets::fill(&guarded, &kept), sets::replace(&sets::config_elements(config))].concat();
+        let result = self.commit(&requests);
+        self.repair_if_rejected(result).inspect_err(|_| (self.groups, self.held) = before)
+    }
+
+    /// Lets this host be a direct-routing real server for `addresses` without holding them. The gate passes packets
+    /// that arrive from `director_macs`, and the replies.
+    pub fn set_localnode(&mut self, addresses: &[IpAddr], director_macs: &[[u8; 6]]) -> Result<(), GateError> {
+        let mut elements = sets::addresses(Set::Localnode, addresses);
+        elements.insert(Set::DirectorMacs, director_macs.iter().map(Vec::from).collect());
+        self.set_options(elements)
+    }
+
+    /// Drops packets to `addresses` even while they are held (VRRP's Accept_Mode false). Forwarded traffic passes.
+    pub fn set_no_accept(&mut self, addresses: &[IpAddr]) -> Result<(), GateError> {
+        self.set_options(sets::addresses(Set::NoAccept, addresses))
+    }
+
+    fn set_options(&mut self, elements: Elements) -> Result<(), GateError> {
+        let before = self.options.clone();
+        let result = self.commit(&sets::replace(&elements));
+        self.options.extend(elements);
+        self.repair_if_rejected(result).inspect_err(|_| self.options = before)
+    }
+
+    /// Stores `config` and recreates the egress chain on its interfaces.
+    fn attach_egress(&mut self, config: &GateConfig) -> Result<(), GateError> {
+        let mut requests = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
+        let interfaces = dump::egress_interfaces(&self.socket, config, self.features);
+        requests.extend(requests::create_egress(self.features, &interfaces));
+        if !requests.is_empty() {
+            self.commit(&requests)?;
+        }
+        self.config = config.clone();
+        self.template = RepairTemplate::new(self.id, self.features, interfaces);
+        Ok(())
+    }
+
+    /// Call this when a configured interface appears or disappears. Before Linux 6.16 the kernel does not attach the
+    /// egress chain to new interfaces. Fails if an interface disappears during the call.
+    pub fn interfaces_changed(&mut self) -> Result<(), GateError> {
+        if self.features.missing_interfaces { Ok(()) } else { self.attach_egress(&self.config.clone()) }
+    }
+
+    /// Becomes readable when the wall clock is stepped. Call [`Gate::rearm_wall_clock`] immediately then.
+    pub fn wall_clock(&self) -> BorrowedFd<'_> {
+        self.wall_clock.as_fd()
+    }
+
+    /// Arms the gate again for its last deadline if the wall clock was stepped. A forward step closes the gate early,
+    /// and a backward step leaves only the timeout to close it.
+    ///
+    /// # Errors
+    /// As [`Gate::arm`].
+    pub fn rearm_wall_clock(&mut self) -> Result<(), GateError> {
+        if self.wall_clock.has_stepped()?
+            && let Some(deadline) = self.deadline
+            && !LeaseInstant::now().reached(deadline)
+        {
+            return self.arm(deadline);
+        }
+        Ok(())
+    }
+
+    /// The advertisements that this host sent in the last ten minutes, including dropped ones. They are only recorded
+    /// in [`GateConfig::guard_mode`].
+    pub fn observed_advertisements(&mut self) -> Result<Vec<ObservedAdvertisement>, GateError> {
+        let now = LeaseInstant::now();
+        for family in Family::ALL {
+            let elements = dump::elements(&mut self.socket, Table::Inet, Set::Adverts(family)).map_err(read_error)?;
+            self.advertisements.update(now, family, &elements);
+        }
+        Ok(self.advertisements.list(now))
+    }
+
+    /// Whether the tables are unchanged by other processes. If not, call [`Gate::repair`].
+    pub fn is_intact(&mut self) -> Result<bool, GateError> {
+        let Some(template) = &self.template else { return Ok(true) };
+        let generation = self.socket.generation().map_err(read_error)?;
+        if self.generation == Some(generation) {
+            return Ok(true);
+        }
+        // Most changes concern other tables, and a needless repair would interrupt traffic.
+        let rule_count = template.requests.iter().filter(|request| request.is_rule()).count()
+            + requests::guard_mode_rules(&self.config).len();
+        let elements = self.expected_elements();
+        match dump::is_intact(&mut self.socket, rule_count, &elements) {
+            Ok(true) => self.generation = Some(generation),
+            Ok(false) => return Ok(false),
+            // Another process is still committing, which causes another check.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(read_error(error)),
+        }
+        Ok(true)
+    }
+
+    fn expected_elements(&self) -> Elements {
+        let mut elements = self.options.clone();
+        elements.extend(Resources::of(&self.groups, &self.config).elements(Scope::Guarded));
+        elements.extend(Resources::of(&self.held, &self.config).elements(Scope::Held));
+        elements.extend(sets::config_elements(&self.config));
+        elements
+    }
+
+    /// Recreates all tables, then arms the gate for its last deadline.
+    ///
+    /// # Errors
+    /// As [`Gate::arm`].
+    pub fn repair(&mut self) -> Result<(), GateError> {
+        let (id, features) = (self.id, self.features);
+        let interfaces = dump::egress_interfaces(&self.socket, &self.config, features);
+        if self.template.as_ref().is_none_or(|template| template.interfaces != interfaces) {
+            self.template = RepairTemplate::new(id, features, interfaces.clone());
+        }
+        // Deleting a missing table would fail, so each one is created first.
+        let mut requests =
+            for_all_tables(|table| vec![requests::create_table(table, id, features), requests::delete_table(table)]);
+        requests.extend(match &self.template {
+            Some(template) => template.requests.clone(),
+            None => requests::create_empty_gate(id, features, &interfaces),
+        });
+        requests.extend(sets::add(&self.expected_elements()));
+        requests.extend(requests::guard_mode_rules(&self.config));
+        let generation = self.socket.generation().map_err(read_error)?;
+        // Arming needs its own transaction, because registering hooks takes longer than `max_arm_latency`.
+        self.socket.commit(&requests)?;
+        self.generation = Some(next_generation(generation));
+        match self.deadline {
+            Some(deadline) if arm_timeout(LeaseInstant::now(), deadline).is_some() => {
+                self.commit_and_arm(deadline, Vec::new())
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Deletes the gate's tables. Remove all VIPs first, because nothing fences them afterwards.
+    pub fn remove(mut self) -> Result<(), GateError> {
+        let requests = dump::table_deletions(&mut self.socket).map_err(read_error)?;
+        self.commit(&requests)
+    }
+
+    /// Commits `requests` and arms the gate in one transaction. Disarms it again if that took too long.
+    pub(super) fn commit_and_arm(
+        &mut self,
+        deadline: LeaseInstant,
+        mut requests: Vec<Request>,
+    ) -> Result<(), GateError> {
+        let start = LeaseInstant::now();
+        // The wall clock is read first, so that a pause between the two readings can only shorten the lease.
+        let wall_time = WallClock::now();
+        let timeout = arm_timeout(LeaseInstant::now(), deadline).ok_or(GateError::Late)?;
+        let valid = wall_time.saturating_sub(MAX_BACKWARD_STEP)..wall_time + timeout;
+        requests.extend(for_all_tables(|table| requests::arm(table, timeout, valid.clone())));
+        let result = self.commit_change(&requests);
+        if LeaseInstant::now().reached(start + max_arm_latency(start.until(deadline))) {
+            self.deadline = None;
+            self.commit_change(&for_all_tables(requests::disarm))?;
+            return Err(GateError::Late);
+        }
+        result?;
+        self.deadline = Some(deadline);
+        Ok(())
+    }
+
+    /// If the kernel rejects a valid change to unprotected tables, another process has altered them.
+    fn repair_if_rejected(&mut self, result: Result<(), GateError>) -> Result<(), GateError> {
+        match result {
+            Err(GateError::Rejected { .. }) if !self.is_persistent() => self.repair(),
+            result => result,
+        }
+    }
+
+    /// Commits requests that may have no effect. The resulting generation is then unknown.
+    pub(super) fn commit(&mut self, requests: &[Request]) -> Result<(), GateError> {
+        self.generation = None;
+        self.socket.commit(requests)
+    }
+
+    /// Commits requests that certainly change the ruleset, and therefore increment its generation.
+    fn commit_change(&mut self, requests: &[Request]) -> Result<(), GateError> {
+        if requests.is_empty() {
+            return Ok(());
+        }
+        let before = self.generation;
+        self.commit(requests)?;
+        self.generation = before.map(next_generation);
+        Ok(())
+    }
+}
+
+/// The kernel skips generation zero.
+pub(super) fn next_generation(generation: u32) -> u32 {
+    generation.checked_add(1).unwrap_or(1)
+}
+
+/// The timeout that closes the gate by `deadline`, or `None` if the deadline is too near.
+pub(super) fn arm_timeout(now: LeaseInstant, deadline: LeaseInstant) -> Option<Duration> {
+    let timeout = (now.until(deadline) * ARMED_PERCENT / 100).checked_sub(ARM_MARGIN)?;
+    // A timeout of zero would never expire.
+    (timeout.as_millis() > 0).then_some(timeout)
+}
+
+/// How long arming may take. The timeout starts at the commit, so a longer delay could extend it past the deadline.
+pub(super) fn max_arm_latency(remaining: Duration) -> Duration {
+    ARM_MARGIN / 2 + remaining / 100
+}
+
+pub(super) fn for_all_tables(requests: impl Fn(Table) -> Vec<Request>) -> Vec<Request> {
+    Table::ALL.into_iter().flat_map(requests).collect()
+}
+
+fn read_error(source: io::Error) -> GateError {
+    GateError::Io { operation: "read the nftables ruleset", source }
+}
+
+impl fmt::Debug for Gate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Gate").field("id", &self.id).field("held", &self.held).finish_non_exhaustive()
+    }
+}
+
+/// Exclusive access to the gate's tables, before the caller has decided to adopt, replace or remove them.
+pub struct LockedRuleset {
+    socket: NftSocket,
+    lock: Lock,
+    existing: Option<TableInfo>,
+}
+
+impl LockedRuleset {
+    fn acquire() -> Result<Self, GateError> {
+        let mut socket = NftSocket::open_if_supported()
+            .map_err(|source| GateError::Io { operation: "open a netlink socket for nftables", source })?
+            .ok_or(GateError::NoNfTables)?;
+        let lock = Lock::take()?;
+        let mut tables = Vec::new();
+        let mut is_intact = true;
+        for table in Table::ALL {
+            let info = dump::table_info(&mut socket, table).map_err(read_error)?;
+            if let Some(port) = info.and_then(|info| info.owner) {
+                return Err(GateError::Owned(port));
+            }
+            is_intact &= dump::is_lease_chain_intact(&mut socket, table).map_err(read_error)?;
+            is_intact &= info.is_some_and(|info| info.id.is_some());
+            tables.extend(info);
+        }
+        let existing = tables.first().filter(|first| is_intact && tables.iter().all(|other| other.id == first.id));
+        Ok(Self { socket, lock, existing: existing.copied() })
+    }
+
+    /// The gate of an earlier process, if it is intact. Its held groups stay open until its lease expires.
+    pub fn existing_gate(&self) -> Option<GateId> {
+        self.existing?.id
+    }
+
+    /// The addresses that the existing gate guards and `groups` lack. Remove them from all interfaces before adopting
+    /// or replacing the gate, because nothing fences them afterwards.
+    pub fn stale_addresses(&mut self, groups: &[GroupDefinition]) -> Result<Vec<IpAddr>, GateError> {
+        let stale = self.existing_resources(Scope::Guarded)?.without(&Resources::of(groups, &GateConfig::default()));
+        Ok(stale.addresses.into_iter().collect())
+    }
+
+    /// As [`Self::stale_addresses`], for the virtual MAC devices that `config` lacks.
+    pub fn stale_devices(&mut self, config: &GateConfig) -> Result<Vec<String>, GateError> {
+        let is_stale = |name: &String| config.virtual_macs.iter().all(|(_, device)| device != name);
+        Ok(self.existing_resources(Scope::Guarded)?.devices.into_iter().filter(is_stale).collect())
+    }
+
+    /// Whether a gate exists and all its held addresses, VRIDs and devices belong to `groups`.
+    pub fn holds_only(&mut self, groups: &[GroupDefinition], config: &GateConfig) -> Result<bool, GateError> {
+        Ok(self.existing.is_some() && Resources::of(groups, config).contains(&self.existing_resources(Scope::Held)?))
+    }
+
+    fn existing_resources(&mut self, scope: Scope) -> Result<Resources, GateError> {
+        if self.existing.is_none() {
+            return Ok(Resources::default());
+        }
+        dump::resources(&mut self.socket, scope).map_err(read_error)
+    }
+
+    /// Takes over the existing gate without interrupting traffic or fencing.
+    ///
+    /// The gate keeps its id, its deadline, and those held groups that are in `groups`.
+    ///
+    /// # Errors
+    /// [`GateError::NotFound`] if there is no intact gate. After any error, acquire again and call [`Self::install`].
+    pub fn adopt(mut self, groups: &[GroupDefinition], config: &GateConfig) -> Result<Gate, GateError> {
+        let Some(TableInfo { id: Some(id), persistent, .. }) = self.existing else { return Err(GateError::NotFound) };
+        let guarded = Resources::of(groups, config);
+        let current = self.existing_resources(Scope::Held)?;
+        let is_held = |group: &&GroupDefinition| current.contains(&Resources::of(std::slice::from_ref(*group), config));
+        let held: Vec<_> = groups.iter().filter(is_held).cloned().collect();
+        let kept = Resources::of(&held, config);
+        let deletion = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
+        // The kernel cannot change a table's owner and its chains in the same transaction.
+        let features = KernelFeatures::all(persistent);
+        self.socket.commit(&Table::ALL.map(|table| requests::create_table(table, id, features)))?;
+        self.into_gate(id, persistent, groups, config, held, |features, interfaces| {
+            [deletion.clone(), requests::rewrite_gate(features, interfaces, &guarded, &kept)].concat()
+        })
+    }
+
+    /// Installs a closed gate, atomically replacing any existing one.
+    pub fn install(mut self, id: GateId, groups: &[GroupDefinition], config: &GateConfig) -> Result<Gate, GateError> {
+        let guarded = Resources::of(groups, config);
+        let deletions = dump::table_deletions(&mut self.socket).map_err(read_error)?;
+        self.into_gate(id, true, groups, config, Vec::new(), |features, interfaces| {
+            let creation = requests::create_gate(id, features, interfaces, &guarded, &Resources::default());
+            [deletions.clone(), creation].concat()
+        })
+    }
+
+    /// Deletes all tables of the gate, even if it is damaged or a restored copy.
+    pub fn remove(mut self) -> Result<(), GateError> {
+        let requests = dump::table_deletions(&mut self.socket).map_err(read_error)?;
+        self.socket.commit(&requests)
+    }
+
+    /// Commits the requests that `build` returns for the given features and egress interfaces. Retries without each
+    /// feature that the kernel lacks.
+    pub(super) fn into_gate(
+        mut self,
+        id: GateId,
+        persistent: bool,
+        groups: &[GroupDefinition],
+        config: &GateConfig,
+        held: Vec<GroupDefinition>,
+        build: impl Fn(KernelFeatures, &[String]) -> Vec<Request>,
+    ) -> Result<Gate, GateError> {
+        let wall_clock = WallClock::watch()?;
+        let mut features = KernelFeatures::all(persistent);
+        loop {
+            let generation = self.socket.generation().map_err(read_error)?;
+            let interfaces = dump::egress_interfaces(&self.socket, config, features);
+            let mut requests = build(features, &interfaces);
+            requests.extend(requests::guard_mode_rules(config));
+            requests.extend(sets::replace(&sets::config_elements(config)));
+            match self.socket.try_commit(&requests) {
+                Ok(()) => {
+                    return Ok(Gate {
+                        socket: self.socket,
+                        _lock: self.lock,
+                        wall_clock,
+                        id,
+                        features,
+                        groups: groups.to_vec(),
+                        config: config.clone(),
+                        held,
+                        options: Elements::new(),
+                        deadline: None,
+                        generation: Some(next_generation(generation)),
+                        advertisements: AdvertisementLog::default(),
+                        template: RepairTemplate::new(id, features, interfaces),
+                    });
+                }
+                Err(error) => match fallback_features(features, &requests, &error) {
+                    Some(fallback) => features = fallback,
+                    None => return Err(error.into_gate_error(&requests)),
+                },
+            }
+        }
+    }
+}
+
+/// The features to retry with, if `error` shows that the kernel lacks one of `features`.
+pub(super) fn fallback_features(
+    features: KernelFeatures,
+    requests: &[Request],
+    error: &CommitError,
+) -> Option<KernelFeatures> {
+    let CommitError::Rejected(rejected) = error else { return None };
+    let (index, errno) = rejected.iter().min_by_key(|(index, _)| *index)?;
+    let request = requests.get(*index)?;
+    let is_unsupported = matches!(*errno, Errno::INVAL | Errno::OPNOTSUPP | Errno::NOENT);
+    if request.kind == NfTablesMessageType::NewTable && is_unsupported && features.persistent {
+        return Some(KernelFeatures { persistent: false, ..features });
+    }
+    if request.kind == NfTablesMessageType::NewChain && request.table == Table::Netdev && features.egress {
+        if *errno == Errno::NOENT && features.missing_interfaces {
+            return Some(KernelFeatures { missing_interfaces: false, ..features });
+        }
+        return (*errno == Errno::OPNOTSUPP).then_some(KernelFeatures { egress: false, ..features });
+    }
+    if request.kind == NfTablesMessageType::NewRule && is_unsupported {
+        return match request.table {
+            Table::Inet if features.notrack => Some(KernelFeatures { notrack: false, ..features }),
+            Table::Netdev if features.route_match => Some(KernelFeatures { route_match: false, ..features }),
+            Table::Arp | Table::Inet | Table::Netdev => None,
+        };
+    }
+    None
+}
+
+impl fmt::Debug for LockedRuleset {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockedRuleset").field("existing_gate", &self.existing_gate()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,300 @@
+//! The netlink socket for nf_tables transactions and dumps.
+//!
+//! The kernel processes a request within `sendmsg`, so its replies can be read as soon as that call returns. The socket
+//! therefore never waits, and an empty receive queue marks the end of the replies.
+
+use super::error::GateError;
+use super::table::{TABLE_NAME, Table};
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload,
+};
+use netlink_packet_netfilter::nftables::{GenAttribute, GenMessage, NfTablesMessage, NfTablesMessageType};
+use netlink_packet_netfilter::none::ControlMessage;
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
+use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use rustix::io::Errno;
+use rustix::net::netdevice::name_to_index;
+use rustix::net::sockopt;
+use std::{fmt, io};
+
+pub(super) const NFNL_SUBSYS_NFTABLES: u16 = 10;
+/// Enough for a transaction with 100,000 addresses, or for as many error replies.
+const SOCKET_BUFFER_BYTES: usize = 8 << 20;
+/// A dump is repeated if another process commits during it.
+const MAX_DUMP_ATTEMPTS: usize = 16;
+
+/// One message of a transaction. It is stored encoded, because encoding a gate takes longer than committing it, and a
+/// flushed gate must be restored quickly.
+#[derive(Clone, Debug)]
+pub(super) struct Request {
+    pub(super) table: Table,
+    pub(super) kind: NfTablesMessageType,
+    pub(super) bytes: Vec<u8>,
+}
+
+impl Request {
+    /// `NLM_F_REQUEST` is added to `flags`.
+    pub(super) fn new(table: Table, message: NfTablesMessage, flags: u16) -> Self {
+        Self { table, kind: message.message_type(), bytes: encode(table.family(), 0, message, flags) }
+    }
+
+    pub(super) fn is_rule(&self) -> bool {
+        self.kind == NfTablesMessageType::NewRule
+    }
+}
+
+/// Why a transaction failed.
+#[derive(Debug)]
+pub(super) enum CommitError {
+    /// Nothing was changed. Lists the index and error of each rejected request. An index past the last request refers
+    /// to the commit itself.
+    Rejected(Vec<(usize, Errno)>),
+    /// Sending or receiving failed. The transaction may or may not have been committed.
+    Io(io::Error),
+}
+
+impl CommitError {
+    pub(super) fn into_gate_error(self, requests: &[Request]) -> GateError {
+        match self {
+            Self::Io(source) => GateError::Io { operation: "write the nftables ruleset", source },
+            Self::Rejected(rejected) => {
+                // Later errors are consequences of the first.
+                let first = rejected.into_iter().min_by_key(|(index, _)| *index);
+                let (index, errno) = first.unwrap_or((requests.len(), Errno::INVAL));
+                let request = requests.get(index).map_or_else(|| "the nftables transaction".into(), Request::to_string);
+                GateError::Rejected { request, source: errno.into() }
+            }
+        }
+    }
+}
+
+/// A socket for nf_tables. Tables with the owner flag can only be changed through the socket that owns them.
+pub(super) struct NftSocket {
+    socket: Socket,
+    port: u32,
+    sequence: u32,
+}
+
+impl NftSocket {
+    /// Returns `None` if the kernel has no nf_tables and cannot load the module.
+    pub(super) fn open_if_supported() -> io::Result<Option<Self>> {
+        let mut socket = match Self::open() {
+            Err(error) if is_errno(&error, Errno::PROTONOSUPPORT) => return Ok(None),
+            socket => socket?,
+        };
+        match socket.generation() {
+            Err(error) if is_errno(&error, Errno::INVAL) => Ok(None),
+            generation => generation.map(|_| Some(socket)),
+        }
+    }
+
+    fn open() -> io::Result<Self> {
+        let mut socket = Socket::new(NETLINK_NETFILTER)?;
+        let port = socket.bind_auto()?.port_number();
+        socket.connect(&SocketAddr::new(0, 0))?;
+        socket.set_non_blocking(true)?;
+        // Error replies omit the request, so that they cannot overflow the receive queue.
+        socket.set_cap_ack(true)?;
+        // A user namespace may not exceed the system's buffer limit, which still suffices for a few VIPs.
+        if sockopt::set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).is_err() {
+            sockopt::set_socket_send_buffer_size(&socket, SOCKET_BUFFER_BYTES)?;
+        }
+        if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).is_err() {
+            sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES)?;
+        }
+        Ok(Self { socket, port, sequence: 0 })
+    }
+
+    /// The netlink port, which identifies this socket's transactions in notifications.
+    pub(super) fn port(&self) -> u32 {
+        self.port
+    }
+
+    /// Whether the interface exists in the socket's network namespace.
+    pub(super) fn has_interface(&self, name: &str) -> bool {
+        name_to_index(&self.socket, name).is_ok()
+    }
+
+    /// Commits `requests` in order, as one atomic transaction.
+    pub(super) fn commit(&mut self, requests: &[Request]) -> Result<(), GateError> {
+        self.try_commit(requests).map_err(|error| error.into_gate_error(requests))
+    }
+
+    /// As [`Self::commit`], but the error identifies the rejected requests.
+    pub(super) fn try_commit(&mut self, requests: &[Request]) -> Result<(), CommitError> {
+        if requests.is_empty() {
+            // The kernel does not acknowledge an empty transaction.
+            return Ok(());
+        }
+        let mut bytes = Vec::new();
+        let delimiter = |delimiter| encode(NetfilterProtoFamily::Unspec, NFNL_SUBSYS_NFTABLES, delimiter, 0);
+        let begin = self.append(&mut bytes, &delimiter(ControlMessage::BatchBegin), 0);
+        for (index, request) in requests.iter().enumerate() {
+            let ack = if index + 1 == requests.len() { NLM_F_ACK } else { 0 };
+            self.append(&mut bytes, &request.bytes, ack);
+        }
+        let last = self.sequence;
+        self.append(&mut bytes, &delimiter(ControlMessage::BatchEnd), 0);
+        self.socket.send(&bytes, 0).map_err(CommitError::Io)?;
+
+        let mut acknowledged = false;
+        let mut rejected = Vec::new();
+        for reply in self.receive_replies().map_err(CommitError::Io)? {
+            let NetlinkPayload::Error(error) = reply.payload else { continue };
+            let index = reply.header.sequence_number.wrapping_sub(begin);
+            match error.code {
+                None => acknowledged |= reply.header.sequence_number == last,
+                // A failure of the commit itself has the sequence number of `BatchBegin`.
+                Some(code) => rejected.push((
+                    usize::try_from(index).ok().and_then(|p| p.checked_sub(1)).unwrap_or(requests.len()),
+                    Errno::from_raw_os_error(-code.get()),
+                )),
+            }
+        }
+        match (rejected.is_empty(), acknowledged) {
+            (true, true) => Ok(()),
+            (true, false) => Err(CommitError::Io(io::Error::other("the kernel did not acknowledge the transaction"))),
+            (false, _) => Err(CommitError::Rejected(rejected)),
+        }
+    }
+
+    /// Lists all objects that match `query`.
+    pub(super) fn dump(
+        &mut self,
+        family: NetfilterProtoFamily,
+        query: &NfTablesMessage,
+    ) -> io::Result<Vec<NfTablesMessage>> {
+        self.dump_with(family, query, parse_message)
+    }
+
+    /// As [`Self::dump`], with a custom parser. `parse` returns `None` to skip a message.
+    pub(super) fn dump_with<T>(
+        &mut self,
+        family: NetfilterProtoFamily,
+        query: &NfTablesMessage,
+        parse: impl Fn(&[u8]) -> Option<io::Result<T>>,
+    ) -> io::Result<Vec<T>> {
+        let interrupted = |message: &Vec<u8>| {
+            NetlinkBuffer::new_checked(message).is_ok_and(|message| message.flags() & NLM_F_DUMP_INTR != 0)
+        };
+        let query = encode(family, 0, query.clone(), NLM_F_DUMP);
+        for _ in 0..MAX_DUMP_ATTEMPTS {
+            let mut bytes = Vec::new();
+            self.append(&mut bytes, &query, 0);
+            self.socket.send(&bytes, 0)?;
+            let messages = self.receive_all()?;
+            if !messages.iter().any(interrupted) {
+                return messages.iter().filter_map(|message| parse(message)).collect();
+            }
+        }
+        Err(io::Error::from(io::ErrorKind::Interrupted))
+    }
+
+    /// The ruleset's generation. Every transaction that changes anything in the namespace increments it.
+    pub(super) fn generation(&mut self) -> io::Result<u32> {
+        let mut bytes = Vec::new();
+        let query = NfTablesMessage::GetGen(GenMessage { attributes: Vec::new() });
+        self.append(&mut bytes, &encode(NetfilterProtoFamily::Unspec, 0, query, 0), 0);
+        self.socket.send(&bytes, 0)?;
+        for reply in self.receive_replies()?.into_iter().filter_map(into_payload) {
+            if let NfTablesMessage::NewGen(generation) = reply?
+                && let Some(GenAttribute::Id(id)) = generation.attributes.first()
+            {
+                return Ok(*id);
+            }
+        }
+        Err(io::Error::other("the kernel's reply has no ruleset generation"))
+    }
+
+    /// Appends `message` with additional `flags` and the next sequence number, which it returns.
+    fn append(&mut self, bytes: &mut Vec<u8>, message: &[u8], flags: u16) -> u32 {
+        self.sequence = self.sequence.wrapping_add(1);
+        let start = bytes.len();
+        bytes.extend_from_slice(message);
+        let mut message = NetlinkBuffer::new(&mut bytes[start..]);
+        message.set_flags(message.flags() | flags);
+        message.set_sequence_number(self.sequence);
+        self.sequence
+    }
+
+    fn receive_replies(&mut self) -> io::Result<Vec<NetlinkMessage<NetfilterMessage>>> {
+        self.receive_all()?.iter().map(|message| deserialize(message)).collect()
+    }
+
+    fn receive_all(&mut self) -> io::Result<Vec<Vec<u8>>> {
+        let mut messages = Vec::new();
+        loop {
+            let datagram = match self.socket.recv_from_full() {
+                Ok((datagram, _)) => datagram,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(messages),
+                Err(error) => return Err(error),
+            };
+            messages.extend(split_messages(&datagram)?);
+        }
+    }
+}
+
+pub(super) fn split_messages(mut datagram: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    let mut messages = Vec::new();
+    while !datagram.is_empty() {
+        let length = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?.length();
+        let length = usize::try_from(length).map_err(io::Error::other)?;
+        messages.push(datagram[..length].to_vec());
+        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    Ok(messages)
+}
+
+/// Sends one message with `NLM_F_ACK` outside a transaction, and returns the kernel's result.
+pub(super) fn request(socket: &Socket, message: &[u8]) -> io::Result<()> {
+    socket.send(message, 0)?;
+    into_payload(deserialize(&socket.recv_from_full()?.0)?).transpose().map(drop)
+}
+
+/// Encodes a request without a sequence number.
+pub(super) fn encode<T: Into<NetfilterMessageInner>>(
+    family: NetfilterProtoFamily,
+    resource: u16,
+    inner: T,
+    flags: u16,
+) -> Vec<u8> {
+    let mut message = NetlinkMessage::from(NetfilterMessage::new(NetfilterHeader::new(family, 0, resource), inner));
+    message.header.flags = NLM_F_REQUEST | flags;
+    message.finalize();
+    let mut bytes = vec![0; message.buffer_len().next_multiple_of(4)];
+    message.serialize(&mut bytes);
+    bytes
+}
+
+impl fmt::Display for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} in nftables table {:?} `{TABLE_NAME}`", self.kind, self.table)
+    }
+}
+
+pub(super) fn is_errno(error: &io::Error, errno: Errno) -> bool {
+    error.raw_os_error() == Some(errno.raw_os_error())
+}
+
+pub(super) fn deserialize(message: &[u8]) -> io::Result<NetlinkMessage<NetfilterMessage>> {
+    NetlinkMessage::deserialize(message).map_err(io::Error::other)
+}
+
+/// Parses an nf_tables reply. Returns `None` for an acknowledgement or the end of a dump.
+pub(super) fn parse_message(message: &[u8]) -> Option<io::Result<NfTablesMessage>> {
+    deserialize(message).map_or_else(|error| Some(Err(error)), into_payload)
+}
+
+fn into_payload(reply: NetlinkMessage<NetfilterMessage>) -> Option<io::Result<NfTablesMessage>> {
+    match reply.payload {
+        NetlinkPayload::InnerMessage(NetfilterMessage { inner: NetfilterMessageInner::NfTables(message), .. }) => {
+            Some(Ok(message))
+        }
+        NetlinkPayload::InnerMessage(other) => {
+            Some(Err(io::Error::other(format!("unexpected reply to an nf_tables request: {other:?}"))))
+        }
+        NetlinkPayload::Error(error) => error.code.map(|code| Err(io::Error::from_raw_os_error(-code.get()))),
+        NetlinkPayload::Overrun(_) => Some(Err(io::Error::other("the netlink receive queue overflowed"))),
+        NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => None,
+    }
+}

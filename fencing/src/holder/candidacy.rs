@@ -1,0 +1,100 @@
+//! A director's candidacy for a VIP group, with exponential backoff after failed claims.
+
+use super::action::RETRY_INTERVAL;
+use crate::clock::LeaseInstant;
+use hamesh_raft::state::Candidate;
+use std::time::Duration;
+
+/// The longest wait after a failed claim before the director becomes a candidate again.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The longest wait after a failed claim before the director preempts again. Each failed preemption is an outage.
+pub const MAX_PREEMPTION_BACKOFF: Duration = Duration::from_secs(600);
+
+#[derive(Clone, Debug, Hash)]
+pub(super) struct Candidacy {
+    pub(super) candidate: Candidate,
+    /// False once the director has resigned. The entry remains to preserve the backoff.
+    pub(super) wanted: bool,
+    pub(super) proposed_at: Option<LeaseInstant>,
+    /// The number of consecutive failed claims.
+    failures: u32,
+    failed_at: Option<LeaseInstant>,
+}
+
+impl Candidacy {
+    pub(super) fn new(candidate: Candidate) -> Self {
+        Self { candidate, wanted: true, proposed_at: None, failures: 0, failed_at: None }
+    }
+
+    pub(super) fn update(&mut self, candidate: Candidate) {
+        if self.candidate != candidate {
+            self.proposed_at = None;
+        }
+        if self.candidate.definition != candidate.definition {
+            // The old definition may have caused the failures.
+            self.reset_backoff();
+        }
+        (self.candidate, self.wanted) = (candidate, true);
+    }
+
+    pub(super) fn reset_backoff(&mut self) {
+        (self.failures, self.failed_at) = (0, None);
+    }
+
+    pub(super) fn claim_failed(&mut self, now: LeaseInstant) {
+        (self.failures, self.failed_at) = (self.failures.saturating_add(1), Some(now));
+    }
+
+    pub(super) fn is_backing_off(&self, now: LeaseInstant) -> bool {
+        self.is_within_backoff(now, MAX_BACKOFF)
+    }
+
+    pub(super) fn may_preempt(&self, now: LeaseInstant) -> bool {
+        self.candidate.preempt && !self.is_within_backoff(now, MAX_PREEMPTION_BACKOFF)
+    }
+
+    /// The expiry times of the retry interval and of both backoffs.
+    pub(super) fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
+        let backoffs = [MAX_BACKOFF, MAX_PREEMPTION_BACKOFF].map(|limit| Some(self.failed_at? + self.backoff(limit)));
+        backoffs.into_iter().flatten().chain(self.proposed_at.map(|at| at + RETRY_INTERVAL))
+    }
+
+    fn is_within_backoff(&self, now: LeaseInstant, limit: Duration) -> bool {
+        self.failed_at.is_some_and(|at| now.since(at) < self.backoff(limit))
+    }
+
+    /// Starts at one second and doubles with each failure.
+    fn backoff(&self, limit: Duration) -> Duration {
+        Duration::from_secs(1 << self.failures.saturating_sub(1).min(12)).min(limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_raft::command::{Family, GroupDefinition};
+
+    fn at(millis: u64) -> LeaseInstant {
+        LeaseInstant::default() + Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn backoff_doubles_up_to_its_limit() {
+        let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses: Vec::new() };
+        let mut candidacy = Candidacy::new(Candidate { definition, priority: 100, preempt: false });
+        assert!(!candidacy.is_within_backoff(at(0), MAX_BACKOFF));
+        let seconds =
+            [(1, 1, 1), (2, 2, 2), (6, 32, 32), (7, 60, 64), (8, 60, 128), (11, 60, 600), (u32::MAX, 60, 600)];
+        for (failures, candidacy_backoff, preemption_backoff) in seconds {
+            (candidacy.failures, candidacy.failed_at) = (failures, Some(at(0)));
+            for (limit, backoff) in [(MAX_BACKOFF, candidacy_backoff), (MAX_PREEMPTION_BACKOFF, preemption_backoff)] {
+                let ends = at(backoff * 1000);
+                assert!(
+                    candidacy.is_within_backoff(at(backoff * 1000 - 1), limit)
+                        && !candidacy.is_within_backoff(ends, limit),
+                    "{failures}, {limit:?}"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Schedules a session's renewals and derives the lease deadline from the voters' acknowledgements.
+
+use crate::clock::LeaseInstant;
+use crate::message::Ack;
+use hamesh_raft::command::NodeId;
+use hamesh_raft::membership::Membership;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The durations of a session. They are fixed when the session is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct LeaseTiming {
+    /// How long a renewal is valid, counted from its transmission.
+    pub ttl: Duration,
+    /// How long voters wait after a renewal before the session may expire. See [`crate::clock::promise_duration`].
+    pub promise: Duration,
+    /// The time between successful renewals.
+    pub renew_interval: Duration,
+}
+
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct Renewals {
+    /// The end of the lease: `ttl` after the latest transmission that a quorum acknowledged.
+    deadline: Option<LeaseInstant>,
+    /// When the session ends if no quorum has acknowledged any renewal.
+    first_quorum_deadline: Option<LeaseInstant>,
+    next_send: Option<LeaseInstant>,
+    seq: u64,
+    in_flight: BTreeMap<u64, Transmission>,
+    /// The newest membership seen in an acknowledgement.
+    acked_membership: Membership,
+    stopped: bool,
+}
+
+#[derive(Clone, Debug, Hash)]
+struct Transmission {
+    sent_at: LeaseInstant,
+    /// Acknowledgements only form a quorum if they carry the same membership.
+    acks: Vec<(Membership, BTreeSet<NodeId>)>,
+}
+
+impl Renewals {
+    pub(super) fn new(now: LeaseInstant, first_quorum_deadline: LeaseInstant) -> Self {
+        Self { first_quorum_deadline: Some(first_quorum_deadline), next_send: Some(now), ..Self::default() }
+    }
+
+    pub(super) fn deadline(&self) -> Option<LeaseInstant> {
+        self.deadline
+    }
+
+    pub(super) fn has_expired(&self, now: LeaseInstant) -> bool {
+        self.deadline.or(self.first_quorum_deadline).is_none_or(|end| now.reached(end))
+    }
+
+    /// Stops renewing and ignores outstanding acknowledgements, so that the lease expires.
+    pub(super) fn stop(&mut self) {
+        self.stopped = true;
+    }
+
+    /// The next transmission or the end of the session, whichever comes first.
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        let deadlines = [self.deadline.or(self.first_quorum_deadline), self.next_send.filter(|_| !self.stopped)];
+        deadlines.into_iter().flatten().reduce(LeaseInstant::earlier)
+    }
+
+    /// Returns the sequence number of a new renewal, if one is due. `now` must be read before it is sent.
+    pub(super) fn poll_transmit(&mut self, now: LeaseInstant, interval: Duration) -> Option<u64> {
+        if self.stopped || !now.reached(self.next_send?) {
+            return None;
+        }
+        self.seq += 1;
+        self.in_flight.insert(self.seq, Transmission { sent_at: now, acks: Vec::new() });
+        // Retry quickly until a quorum replies.
+        self.next_send = Some(now + interval / 4);
+        Some(self.seq)
+    }
+
+    /// The recipients of a renewal. The `local` membership may be older than the acknowledged one, so both are used.
+    pub(super) fn voters(&self, local: &Membership) -> BTreeSet<NodeId> {
+        local.voters().union(&self.acked_membership.voters()).copied().collect()
+    }
+
+    /// Returns the new deadline if `ack` completes a quorum that extends the lease.
+    pub(super) fn handle_ack(
+        &mut self,
+        now: LeaseInstant,
+        from: NodeId,
+        ack: &Ack,
+        timing: LeaseTiming,
+    ) -> Option<LeaseInstant> {
+        self.in_flight.retain(|_, transmission| !now.reached(transmission.sent_at + timing.ttl));
+        if ack.membership.index >= self.acked_membership.index {
+            self.acked_membership = ack.membership.clone();
+        }
+        if self.stopped {
+            return None;
+        }
+        let transmission = self.in_flight.get_mut(&ack.seq)?;
+        let acked = match transmission.acks.iter_mut().find(|(membership, _)| *membership == ack.membership) {
+            Some((_, acked)) => acked,
+            None => {
+                transmission.acks.push((ack.membership.clone(), BTreeSet::new()));
+                &mut transmission.acks.last_mut()?.1
+            }
+        };
+        acked.insert(from);
+        if !ack.membership.is_quorum(acked) {
+            return None;
+        }
+        let sent_at = transmission.sent_at;
+        self.in_flight.retain(|seq, _| *seq > ack.seq);
+        let renewed = sent_at + timing.ttl;
+        if self.deadline.is_some_and(|deadline| deadline.reached(renewed)) {
+            return None;
+        }
+        // After the first quorum, report `acted_index` at once. The leader fences a session that does not report its
+        // grants, and the process may be restarted again before the next regular renewal.
+        self.next_send = Some(if self.deadline.is_none() { now } else { sent_at + timing.renew_interval });
+        self.deadline = Some(renewed);
+        Some(renewed)
+    }
+}

@@ -1,0 +1,82 @@
+//! Stores the lease record in a file.
+
+use super::contents::LeaseRecord;
+use hamesh_raft::codec;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+const MAX_RECORD_BYTES: usize = 1 << 20;
+
+/// The file of the lease record. It must be on a file system that a reboot clears, such as `/run`.
+#[derive(Clone, Debug, Hash)]
+pub struct RecordFile {
+    path: PathBuf,
+}
+
+impl RecordFile {
+    /// The record file in `directory`.
+    pub fn in_directory(directory: &Path) -> Self {
+        Self { path: directory.join("lease-record") }
+    }
+
+    /// Reads the record. A corrupt file counts as missing, so its session is not resumed.
+    pub fn read(&self) -> io::Result<Option<LeaseRecord>> {
+        match fs::read(&self.path) {
+            Ok(bytes) => Ok(codec::decode(&bytes, MAX_RECORD_BYTES).ok()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Replaces the record atomically, or removes it if `record` is `None`.
+    ///
+    /// If writing fails, the old record is removed instead. That is safe, because it only prevents a resume.
+    ///
+    /// # Errors
+    /// The old record could not be removed.
+    pub fn write(&self, record: Option<&LeaseRecord>) -> io::Result<()> {
+        let Some(record) = record else {
+            return match fs::remove_file(&self.path) {
+                Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+                Ok(()) | Err(_) => Ok(()),
+            };
+        };
+        let temporary = self.path.with_extension("new");
+        fs::write(&temporary, codec::encode(record)).and_then(|()| fs::rename(&temporary, &self.path)).or_else(|error| {
+            tracing::warn!(path = %self.path.display(), %error, "cannot write the lease record: a restart will cause a failover");
+            self.write(None)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_raft::command::{GateId, SessionId};
+    use std::collections::BTreeSet;
+    use std::time::Duration;
+
+    #[test]
+    fn failed_write_removes_old_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RecordFile::in_directory(directory.path());
+        let second = Duration::from_secs(1);
+        let record = LeaseRecord {
+            sid: SessionId(1),
+            ttl: second,
+            promise: second,
+            gate: GateId(1),
+            grants: BTreeSet::new(),
+            applied: 1,
+        };
+        file.write(Some(&record)).unwrap();
+        assert_eq!(file.read().unwrap(), Some(record.clone()));
+        // Makes the write fail, as a full disk would.
+        fs::create_dir(directory.path().join("lease-record.new")).unwrap();
+        file.write(Some(&record)).unwrap();
+        assert_eq!(file.read().unwrap(), None);
+        drop(directory);
+        file.write(Some(&record)).unwrap();
+    }
+}
