@@ -14,7 +14,7 @@ use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
 use hamesh_lab::vm::{self, Vm};
 use hamesh_lab::workdir::with_fresh_dir;
-use hamesh_lab::{gated, sandbox};
+use hamesh_lab::{gate_fixture, sandbox};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -49,7 +49,7 @@ enum Benchmark {
     #[command(hide = true)]
     CheckServers,
     /// Internal: the process that `gate` freezes
-    #[command(hide = true, name = gated::CHILD_ARGUMENT)]
+    #[command(hide = true, name = gate_fixture::CHILD_ARGUMENT)]
     GateProcess { vip: std::net::IpAddr },
 }
 
@@ -63,7 +63,7 @@ fn main() -> Result<ExitCode> {
         Some(Benchmark::IpvsTable) => run_in_vm("ipvs-table", ipvs_table::run)?,
         Some(Benchmark::CheckRate) => run_in_vm("check-rate", check_rate::run)?,
         Some(Benchmark::CheckServers) => checks::serve()?,
-        Some(Benchmark::GateProcess { .. }) => gated::run_child()?,
+        Some(Benchmark::GateProcess { .. }) => gate_fixture::run_child()?,
         None => Options::command().print_help()?,
     }
     Ok(ExitCode::SUCCESS)

@@ -4,7 +4,7 @@
 use crate::single_node::{self, EXIT_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::{Host, Netns, Process};
-use hamesh_lab::legacy;
+use hamesh_lab::keepalived;
 use nix::sys::signal::Signal;
 use std::fmt::Write;
 use std::fs;
@@ -125,9 +125,9 @@ impl Network {
 
     /// Measures keepalived and then hamesh.
     fn compare(&self, kind: CheckKind, servers: u32) -> Result<Comparison> {
-        let program = legacy::find_program_path().context("keepalived is not installed")?;
-        fs::write(legacy::config_path(&self.director), keepalived_conf(kind, servers)?)?;
-        let keepalived = self.measure(legacy::run_with_lvs(&self.director, &program)?).context("keepalived")?;
+        let program = keepalived::program()?;
+        fs::write(keepalived::config_path(&self.director), keepalived_conf(kind, servers)?)?;
+        let keepalived = self.measure(keepalived::run_with_lvs(&self.director, &program)?).context("keepalived")?;
         let hamesh = self.measure(single_node::start(&self.director)?).context("hamesh")?;
         let describe = |result: Measurement| format!("{:.0}/s with {:.1} % of a core", result.rate, result.cpu * 100.0);
         println!("check {kind:?}, {servers} servers: hamesh {}, keepalived {}", describe(hamesh), describe(keepalived));
@@ -176,7 +176,7 @@ impl Network {
 
 pub fn run(dir: &Path) -> Result<()> {
     let network = Network::new(dir)?;
-    fs::write(legacy::config_path(&network.director), keepalived_conf(CheckKind::None, 1)?)?;
+    fs::write(keepalived::config_path(&network.director), keepalived_conf(CheckKind::None, 1)?)?;
     single_node::init(&network.director)?;
     // The cost of leases and gossip does not depend on the checks, and is subtracted below.
     let idle = network.compare(CheckKind::None, INITIAL_RATE)?;

@@ -3,8 +3,9 @@
 use anyhow::{Context, Result};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Process;
-use hamesh_lab::legacy::{self, VrrpVariant};
-use hamesh_lab::scene::Topology;
+use hamesh_lab::keepalived;
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::Topology;
 use hamesh_lab::workdir::fresh_dir;
 use nix::sys::signal::Signal;
 use std::fs;
@@ -70,7 +71,7 @@ impl Pair for Cluster {
 }
 
 struct KeepalivedPair<'a> {
-    scene: &'a Topology,
+    topology: &'a Topology,
     program: &'a Path,
     setting: &'a Setting,
     processes: [Option<Process>; 2],
@@ -78,8 +79,8 @@ struct KeepalivedPair<'a> {
 
 impl KeepalivedPair<'_> {
     fn start(&mut self, number: usize) -> Result<()> {
-        let (host, priority) = (&self.scene.directors[number].host, self.setting.priorities[number]);
-        let process = legacy::start_with_interval(host, self.program, VrrpVariant::V3, priority, None, self.setting.interval)?;
+        let (host, priority) = (&self.topology.directors[number].host, self.setting.priorities[number]);
+        let process = keepalived::start_with_interval(host, self.program, VrrpVariant::V3, priority, None, self.setting.interval)?;
         self.processes[number] = Some(process);
         Ok(())
     }
@@ -99,7 +100,7 @@ impl Pair for KeepalivedPair<'_> {
     }
 
     fn restart_master(&mut self) -> Result<()> {
-        let (host, nic) = (&self.scene.directors[0].host, hamesh_lab::LAN_NIC);
+        let (host, nic) = (&self.topology.directors[0].host, hamesh_lab::LAN_NIC);
         // A crashed machine reboots without the VIP.
         host.remove_address(nic, hamesh_lab::VIP)?;
         self.start(0)
@@ -107,39 +108,39 @@ impl Pair for KeepalivedPair<'_> {
 }
 
 /// Returns the longest outage of each run, sorted.
-fn outages(scene: &Topology, pair: &mut dyn Pair, shutdown: Shutdown, runs: u32) -> Result<Vec<Duration>> {
+fn outages(topology: &Topology, pair: &mut dyn Pair, shutdown: Shutdown, runs: u32) -> Result<Vec<Duration>> {
     let mut outages = Vec::new();
     for _ in 0..runs {
-        let first = scene.directors[0].host.name();
+        let first = topology.directors[0].host.name();
         let deadline = Instant::now() + SETTLE_TIMEOUT;
-        while scene.wait_stable_service(STABLE_TIME, SETTLE_TIMEOUT)? != first {
+        while topology.wait_stable_service(STABLE_TIME, SETTLE_TIMEOUT)? != first {
             anyhow::ensure!(Instant::now() < deadline, "{first} did not take the VIP");
         }
         let from = Instant::now();
         if matches!(shutdown, Shutdown::Crash) {
-            plug(scene, false);
+            plug(topology, false);
         }
         pair.stop_master(shutdown)?;
         sleep(OBSERVATION_TIME);
-        outages.push(scene.observer.longest_gap(from, Instant::now()));
-        plug(scene, true);
+        outages.push(topology.observer.longest_gap(from, Instant::now()));
+        plug(topology, true);
         pair.restart_master()?;
     }
     outages.sort_unstable();
     Ok(outages)
 }
 
-fn plug(scene: &Topology, plugged: bool) {
-    scene.lan.set_plugged(scene.directors[0].lan, plugged);
-    scene.mesh.set_plugged(scene.directors[0].mesh, plugged);
+fn plug(topology: &Topology, plugged: bool) {
+    topology.lan.set_plugged(topology.directors[0].lan, plugged);
+    topology.mesh.set_plugged(topology.directors[0].mesh, plugged);
 }
 
-fn measure(scene: &Topology, pair: &mut dyn Pair, runs: u32) -> Result<[Vec<Duration>; 2]> {
-    Ok([outages(scene, pair, Shutdown::Planned, runs)?, outages(scene, pair, Shutdown::Crash, runs)?])
+fn measure(topology: &Topology, pair: &mut dyn Pair, runs: u32) -> Result<[Vec<Duration>; 2]> {
+    Ok([outages(topology, pair, Shutdown::Planned, runs)?, outages(topology, pair, Shutdown::Crash, runs)?])
 }
 
 pub fn run(options: &Options) -> Result<()> {
-    let keepalived_path = legacy::find_program_path().context("keepalived is not installed")?;
+    let keepalived_path = keepalived::program()?;
     let hamesh_path = Path::new(env!("CARGO_BIN_EXE_hamesh"));
     let dir = fresh_dir("failover")?;
     println!("Median and maximum outage in {} runs", options.runs);
@@ -149,27 +150,27 @@ pub fn run(options: &Options) -> Result<()> {
     );
     let mut number = 0;
     for setting in &SETTINGS {
-        let mut new_scene = |name: &str| {
+        let mut new_topology = |name: &str| {
             number += 1;
             let dir = dir.join(format!("{number}-{name}"));
             fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
             Topology::new(&dir, 1)
         };
         let hamesh = {
-            let scene = new_scene("hamesh")?;
+            let topology = new_topology("hamesh")?;
             let toml = cluster_toml(VrrpVariant::V3, &setting.priorities)
                 .replace("profile = \"default\"", &format!("profile = \"{}\"", setting.profile))
                 .replace("interval = \"1s\"", &format!("interval = \"{}ms\"", millis(setting.interval)?));
-            let mut cluster = Cluster::form(&scene, hamesh_path, &toml, |_| {})?;
-            measure(&scene, &mut cluster, options.runs)?
+            let mut cluster = Cluster::form(&topology, hamesh_path, &toml, |_| {})?;
+            measure(&topology, &mut cluster, options.runs)?
         };
         let keepalived = {
-            let scene = new_scene("keepalived")?;
+            let topology = new_topology("keepalived")?;
             let program = &keepalived_path;
-            let mut pair = KeepalivedPair { scene: &scene, program, setting, processes: [None, None] };
+            let mut pair = KeepalivedPair { topology: &topology, program, setting, processes: [None, None] };
             pair.start(0)?;
             pair.start(1)?;
-            measure(&scene, &mut pair, options.runs)?
+            measure(&topology, &mut pair, options.runs)?
         };
         for ((shutdown, hamesh), keepalived) in
             [Shutdown::Planned, Shutdown::Crash].into_iter().zip(hamesh).zip(keepalived)

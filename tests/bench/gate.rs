@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use hamesh::kernel::realtime;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::{GateConfig, Gate};
-use hamesh_lab::gated::GateFixture;
+use hamesh_lab::gate_fixture::GateFixture;
 use hamesh_lab::host::Netns;
 use hamesh_lab::{VIP, VIP6};
 use hamesh_raft::command::{GroupDefinition, Family, GateId};
@@ -57,23 +57,23 @@ struct Trial {
 }
 
 /// Returns `None` if the gate stayed closed because opening it took too long.
-fn run_trial(cable: &mut GateFixture, lease: Duration, flush: bool) -> Result<Option<Trial>> {
+fn run_trial(gate: &mut GateFixture, lease: Duration, flush: bool) -> Result<Option<Trial>> {
     let end = LeaseInstant::now() + lease;
     let started = wall_clock();
     let (deadline, nominal) = (started + lease, started + (lease * ARMED_PERCENT / 100).saturating_sub(ARMED_MARGIN));
-    if !cable.arm(end)? {
+    if !gate.arm(end)? {
         return Ok(None);
     }
-    cable.freeze()?;
-    cable.take_last_reply_time()?;
+    gate.freeze()?;
+    gate.take_last_reply_time()?;
     if flush {
-        let flushed = cable.director().run(|| Ok(Command::new("nft").args(["flush", "ruleset"]).status()?))?;
+        let flushed = gate.director().run(|| Ok(Command::new("nft").args(["flush", "ruleset"]).status()?))?;
         ensure!(flushed.success(), "nft flush ruleset: {flushed}");
     }
     let (mut last, mut probed, mut longest_gap) = (None, wall_clock(), Duration::ZERO);
     let mut next = Instant::now();
     while probed < deadline + PROBE_TAIL {
-        cable.send_probe()?;
+        gate.send_probe()?;
         let now = wall_clock();
         // A gap matters only after the gate should have closed.
         if now > nominal {
@@ -82,9 +82,9 @@ fn run_trial(cable: &mut GateFixture, lease: Duration, flush: bool) -> Result<Op
         probed = now;
         next = (next + PROBE_INTERVAL).max(Instant::now());
         thread::sleep(next.saturating_duration_since(Instant::now()));
-        last = cable.take_last_reply_time()?.or(last);
+        last = gate.take_last_reply_time()?.or(last);
     }
-    cable.thaw()?;
+    gate.thaw()?;
     let last = last.context("no reply: the gate was never open")?;
     let relative = |at: Duration| {
         let (at, deadline) = (at.as_micros().cast_signed(), deadline.as_micros().cast_signed());
@@ -115,14 +115,14 @@ pub fn run(options: &Options) -> Result<()> {
 fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usize> {
     let trials_per_worker = options.trials.div_ceil(options.lanes);
     let worker = move || -> Result<(Vec<Trial>, usize)> {
-        let mut cable = GateFixture::start(vip)?;
+        let mut gate = GateFixture::start(vip)?;
         // Keeps the client's scheduling delays out of the results.
         realtime::enable(realtime::NETLINK_THREAD_PRIORITY);
         let (mut trials, mut flushed) = (Vec::new(), 0);
         for number in 0..trials_per_worker {
-            let flush = cable.is_persistent() && number % 10 == 5;
+            let flush = gate.is_persistent() && number % 10 == 5;
             flushed += usize::from(flush);
-            trials.extend(run_trial(&mut cable, lease, flush)?);
+            trials.extend(run_trial(&mut gate, lease, flush)?);
         }
         Ok((trials, flushed))
     };

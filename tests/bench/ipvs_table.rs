@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use hamesh::model::ipvs::{Endpoint, Forwarding, Protocol, Scope, Server, Service, ServiceKey, Settings, Table};
 use hamesh::kernel::ipvs::Ipvs;
 use hamesh_lab::host::{Host, Process};
-use hamesh_lab::legacy;
+use hamesh_lab::keepalived;
 use nix::sys::signal::Signal;
 use std::fmt::Write;
 use std::fs;
@@ -114,7 +114,7 @@ impl Director {
     }
 
     fn config_path(&self) -> PathBuf {
-        legacy::config_path(&self.host)
+        keepalived::config_path(&self.host)
     }
 
     /// Polls one service, because reading the whole table is slow. Returns when it first matched.
@@ -211,10 +211,10 @@ impl Director {
 }
 
 pub fn run(dir: &Path) -> Result<()> {
-    let program = legacy::find_program_path().context("keepalived is not installed")?;
+    let program = keepalived::program()?;
     println!("{SERVICES} services with {SERVERS} servers");
     let mut director = Director::new("keepalived", dir)?;
-    let keepalived = director.measure(|host| legacy::run_with_lvs(host, &program)).context("measuring keepalived")?;
+    let keepalived = director.measure(|host| keepalived::run_with_lvs(host, &program)).context("measuring keepalived")?;
     let mut director = Director::new("hamesh", dir)?;
     fs::write(director.config_path(), keepalived_conf(Weights { all: 1, one: 1 })?)?;
     single_node::init(&director.host)?;

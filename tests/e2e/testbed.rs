@@ -7,8 +7,8 @@ use hamesh::health::ServiceStatus;
 use hamesh_lab::VIP;
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::VrrpVariant;
-use hamesh_lab::scene::{PRIORITIES, Topology};
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::{PRIORITIES, Topology};
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -34,31 +34,31 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct Testbed {
     pub cluster: Cluster,
-    pub scene: Topology,
+    pub topology: Topology,
     started: Instant,
 }
 
 impl Testbed {
     /// Starts a cluster with `start`, and waits until `owner` has the VIP.
-    pub fn new(scene: Topology, owner: &str, start: impl FnOnce(&Topology) -> Result<Cluster>) -> Result<Self> {
+    pub fn new(topology: Topology, owner: &str, start: impl FnOnce(&Topology) -> Result<Cluster>) -> Result<Self> {
         let started = Instant::now();
-        let cluster = start(&scene)?;
-        scene.wait_owner(owner)?;
-        Ok(Self { cluster, scene, started })
+        let cluster = start(&topology)?;
+        topology.wait_owner(owner)?;
+        Ok(Self { cluster, topology, started })
     }
 
     /// Three directors and a witness, with the VIP on lb1.
-    pub fn form(scene: Topology, config: &str) -> Result<Self> {
-        Self::new(scene, "lb1", |scene| Cluster::form(scene, hamesh(), config, |_| {}))
+    pub fn form(topology: Topology, config: &str) -> Result<Self> {
+        Self::new(topology, "lb1", |topology| Cluster::form(topology, hamesh(), config, |_| {}))
     }
 
     /// As [`Self::form`], for a configuration with services.
-    pub fn form_without_ipvs(scene: Topology, config: &str) -> Result<Self> {
-        Self::new(scene, "lb1", |scene| Cluster::form_without_ipvs(scene, hamesh(), config))
+    pub fn form_without_ipvs(topology: Topology, config: &str) -> Result<Self> {
+        Self::new(topology, "lb1", |topology| Cluster::form_without_ipvs(topology, hamesh(), config))
     }
 
     pub fn host(&self, director: usize) -> &Host {
-        &self.scene.directors[director].host
+        &self.topology.directors[director].host
     }
 
     pub fn reload(&self, director: usize, config: &str) -> Result<()> {
@@ -106,19 +106,19 @@ impl Testbed {
     /// Waits until `owner` has the VIP, and reports the time from this call to its first reply.
     pub fn wait_failover(&self, owner: &str, label: &str) -> Result<()> {
         let start = Instant::now();
-        self.scene.wait_owner(owner)?;
-        let first_reply = self.scene.observer.first_reply(start, |host| host == owner).unwrap_or(start);
+        self.topology.wait_owner(owner)?;
+        let first_reply = self.topology.observer.first_reply(start, |host| host == owner).unwrap_or(start);
         report_latency(label, first_reply - start);
         Ok(())
     }
 
     /// Asserts that only `owner` has the VIP, without an outage, from `since` until [`FAILOVER_WINDOW`] from now.
     pub fn ensure_keeps_vip(&self, owner: &str, since: Instant) -> Result<()> {
-        holds_for(FAILOVER_WINDOW, || ensure_owned_since(&self.scene.observer, owner, since))
+        holds_for(FAILOVER_WINDOW, || ensure_owned_since(&self.topology.observer, owner, since))
     }
 
     pub fn ensure_never_two_owners(&self) -> Result<()> {
-        let overlap = self.scene.observer.overlap(self.started, Instant::now(), |_| true);
+        let overlap = self.topology.observer.overlap(self.started, Instant::now(), |_| true);
         ensure!(overlap.is_zero(), "the VIP had two owners for {overlap:?}");
         Ok(())
     }
@@ -129,8 +129,8 @@ pub fn network(dir: &Path) -> Result<Topology> {
 }
 
 /// A `cluster.toml` that ends inside the VIP group's table. Its 3 s lease outlasts the stalls of an overloaded machine.
-pub fn base_config(dialect: VrrpVariant) -> String {
-    cluster_toml(dialect, &PRIORITIES).replace(r#"profile = "default""#, r#"profile = "wan""#)
+pub fn base_config(variant: VrrpVariant) -> String {
+    cluster_toml(variant, &PRIORITIES).replace(r#"profile = "default""#, r#"profile = "wan""#)
 }
 
 /// Runs `ip` with space-separated arguments and returns its output.

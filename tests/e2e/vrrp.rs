@@ -1,10 +1,11 @@
-//! VRRP dialects, assertions on advertisements and ownership, and control of keepalived.
+//! VRRP variants, assertions on advertisements and ownership, and control of keepalived.
 
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::{Host, Process, find_program};
-use hamesh_lab::legacy::{self, Auth, VrrpVariant};
+use hamesh_lab::keepalived;
+use hamesh_lab::variant::{Auth, VrrpVariant};
 use hamesh_lab::observer::Observer;
-use hamesh_lab::scene::router_addresses;
+use hamesh_lab::topology::router_addresses;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::fs;
@@ -29,22 +30,22 @@ pub const SHORT_INTERVAL: Duration = Duration::from_millis(400);
 /// would become MASTER before the last one.
 pub const TAKEOVER_ADVERTS: usize = 5;
 
-/// The shortest advertisement interval that tests use with `dialect`.
-pub fn shortest_interval(dialect: VrrpVariant) -> Duration {
-    if dialect.version == 2 { DEFAULT_INTERVAL } else { SHORT_INTERVAL }
+/// The shortest advertisement interval that tests use with `variant`.
+pub fn shortest_interval(variant: VrrpVariant) -> Duration {
+    if variant.version == 2 { DEFAULT_INTERVAL } else { SHORT_INTERVAL }
 }
 
-/// The dialect as part of a test name, for example `v3_ipv6_vmac_unicast`.
-pub fn dialect_name(dialect: VrrpVariant) -> String {
+/// The variant as part of a test name, for example `v3_ipv6_vmac_unicast`.
+pub fn variant_name(variant: VrrpVariant) -> String {
     let suffixes = [
-        (dialect.ipv6, "_ipv6"),
-        (dialect.auth == Auth::Pass, "_password"),
-        (dialect.auth == Auth::Ah, "_ah"),
-        (dialect.vmac, "_vmac"),
-        (dialect.unicast, "_unicast"),
+        (variant.ipv6, "_ipv6"),
+        (variant.auth == Auth::Pass, "_password"),
+        (variant.auth == Auth::Ah, "_ah"),
+        (variant.vmac, "_vmac"),
+        (variant.unicast, "_unicast"),
     ];
     let suffixes: String = suffixes.into_iter().filter_map(|(applies, suffix)| applies.then_some(suffix)).collect();
-    format!("v{}{suffixes}", dialect.version)
+    format!("v{}{suffixes}", variant.version)
 }
 
 /// The value of keepalived's `advert_int`.
@@ -108,8 +109,8 @@ pub fn wait_logged<T>(host: &Host, daemon: &str, phrase: &str, action: impl FnOn
 
 /// Starts keepalived with the host's `keepalived.conf`, and waits until it enters its first VRRP state.
 pub fn start_keepalived(host: &Host) -> Result<Process> {
-    let program = legacy::find_program_path().context("keepalived is not installed")?;
-    wait_logged(host, "keepalived", "Entering ", || legacy::run_vrrp_only(host, &program))
+    let program = keepalived::program()?;
+    wait_logged(host, "keepalived", "Entering ", || keepalived::run_vrrp_only(host, &program))
 }
 
 /// Sends SIGTERM and waits for the exit.
@@ -121,7 +122,7 @@ pub fn stop_keepalived(mut keepalived: Process) -> Result<()> {
 
 /// The options of a keepalived instance that advertises from `source` to every other director by unicast.
 pub fn unicast_options(source: IpAddr) -> String {
-    let (_, directors) = router_addresses(source.is_ipv6());
+    let directors = router_addresses(source.is_ipv6()).directors;
     let peers: String = directors.iter().filter(|peer| **peer != source).map(|peer| format!("{peer}\n")).collect();
     format!("unicast_src_ip {source}\nunicast_peer {{\n{peers}}}\n")
 }

@@ -3,7 +3,7 @@
 use super::network::{LANS, Size, lan};
 use anyhow::Result;
 use hamesh::vrrp;
-use hamesh_lab::frame::Arp;
+use hamesh_lab::frame::{is_gratuitous, parse_arp};
 use hamesh_lab::host::{Host, link_index};
 use hamesh_lab::sys;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
@@ -184,8 +184,8 @@ fn record_announcements(mut socket: Socket, director: usize, ownership: &Mutex<O
     let mut frame = [0; 2048];
     while !stop.load(Ordering::Relaxed) {
         let Ok(length) = socket.read(&mut frame) else { continue };
-        let Some(arp) = Arp::parse(&frame[..length]).filter(Arp::is_announcement) else { continue };
-        let vip = arp.sender.1;
+        let Some(arp) = parse_arp(&frame[..length]).filter(is_gratuitous) else { continue };
+        let vip = arp.sender_ipv4_addr();
         let mut ownership = lock(ownership);
         let before = ownership.owner.insert(vip, director);
         if before == Some(director) {

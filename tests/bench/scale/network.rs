@@ -5,8 +5,8 @@ use anyhow::{Context, Result};
 use futures_util::TryStreamExt;
 use hamesh_lab::cluster::Cluster;
 use hamesh_lab::host::{Host, Process, link_index};
-use hamesh_lab::legacy;
-use hamesh_lab::scene::Topology;
+use hamesh_lab::keepalived;
+use hamesh_lab::topology::Topology;
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth};
 use std::fmt::Write;
@@ -61,12 +61,12 @@ async fn list_vips(handle: &Handle) -> Result<Vec<AddressMessage>> {
 }
 
 pub struct Network {
-    scene: Topology,
+    topology: Topology,
 }
 
 impl Network {
     pub fn new(dir: &Path) -> Result<Self> {
-        let network = Self { scene: Topology::new(dir, 1)? };
+        let network = Self { topology: Topology::new(dir, 1)? };
         for number in 0..LANS {
             network.connect(0, 1, number)?;
             // lb3 is not a candidate, but shares the configuration and therefore needs the interfaces.
@@ -97,7 +97,7 @@ impl Network {
     }
 
     fn host(&self, number: usize) -> &Host {
-        self.scene.directors.get(number).map_or(&self.scene.witness, |director| &director.host)
+        self.topology.directors.get(number).map_or(&self.topology.witness, |director| &director.host)
     }
 
     pub fn vip_count(&self, number: usize) -> Result<usize> {
@@ -133,11 +133,11 @@ impl Network {
             )?;
         }
         let hamesh = Path::new(env!("CARGO_BIN_EXE_hamesh"));
-        Cluster::form(&self.scene, hamesh, &toml, |_| {})
+        Cluster::form(&self.topology, hamesh, &toml, |_| {})
     }
 
     pub fn keepalived(&self, number: usize, size: Size) -> Result<Process> {
-        let program = legacy::find_program_path().context("keepalived is not installed")?;
+        let program = keepalived::program()?;
         let mut text = "global_defs {\n vrrp_version 3\n}\n".to_owned();
         for (on, vrid) in size.all() {
             let addresses: String = vips(on, vrid).map(|vip| format!("  {vip}/32\n")).collect();
@@ -151,9 +151,9 @@ impl Network {
             )?;
         }
         let host = self.host(number);
-        let file = legacy::config_path(host);
+        let file = keepalived::config_path(host);
         fs::write(&file, text).with_context(|| file.display().to_string())?;
-        legacy::run_vrrp_only(host, &program)
+        keepalived::run_vrrp_only(host, &program)
     }
 
     pub fn capture_adverts(&self, window: Duration, size: Size) -> Result<AdvertStats> {

@@ -6,7 +6,8 @@ use super::members::append_entries;
 use super::stalled::{Trigger, expect_handover, make_holder_lead};
 use crate::harness::TestCase;
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::{GROUP, WITNESS};
+use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::GROUP;
 use hamesh_lab::host::local_output;
 use hamesh_lab::wait::TIMEOUT;
 use std::fs::{self, File};
@@ -189,7 +190,7 @@ fn failed_holder_disk(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
 
 fn failed_leader_disk(fixture: &mut Fixture) -> Result<()> {
     fail_disk(fixture, WITNESS, Trigger::Move, |fixture| {
-        let is_director = |name: &str| fixture.scene.director_index(name).is_some();
+        let is_director = |name: &str| fixture.topology.director_index(name).is_some();
         fixture
             .cluster
             .wait(LB1, "a new leader", |status| status.cluster.leader.as_deref().is_some_and(is_director))?;

@@ -5,11 +5,12 @@ use crate::harness::{TestCase, hamesh, report_latency};
 pub use crate::testbed::{LB1, LB2, LB3};
 use crate::vrrp::{ensure_no_director_overlap, ensure_owned_since};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::{Cluster, GROUP, WITNESS, cluster_toml};
+use hamesh_lab::cluster::{Cluster, WITNESS, cluster_toml};
+use hamesh_lab::GROUP;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::VrrpVariant;
-use hamesh_lab::scene::{PRIORITIES, Topology};
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::{PRIORITIES, Topology};
 use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
@@ -97,7 +98,7 @@ pub struct Grant {
 /// A cluster on its test network. Initially [`LB1`] holds the VIP and the witness is the Raft leader.
 pub struct Fixture {
     pub cluster: Cluster,
-    pub scene: Topology,
+    pub topology: Topology,
     created: Instant,
     expiry_expected: Option<bool>,
 }
@@ -105,9 +106,9 @@ pub struct Fixture {
 impl Fixture {
     pub fn start(dir: &Path, config: &str) -> Result<Self> {
         let created = Instant::now();
-        let scene = Topology::new(dir, seed()?)?;
-        let cluster = Cluster::form(&scene, hamesh(), config, |_| {}).context("forming the cluster")?;
-        let fixture = Self { cluster, scene, created, expiry_expected: None };
+        let topology = Topology::new(dir, seed()?)?;
+        let cluster = Cluster::form(&topology, hamesh(), config, |_| {}).context("forming the cluster")?;
+        let fixture = Self { cluster, topology, created, expiry_expected: None };
         fixture.wait_leader(WITNESS)?;
         fixture.wait_healthy()?;
         Ok(fixture)
@@ -118,14 +119,14 @@ impl Fixture {
         let start = Instant::now();
         let result = scenario(&mut self).and_then(|()| {
             let end = Instant::now();
-            let outage = self.scene.observer.longest_gap(start, end).max(self.scene.clients[1].0.longest_outage(start, end));
+            let outage = self.topology.observer.longest_gap(start, end).max(self.topology.clients[1].0.longest_outage(start, end));
             report_latency("longest outage", outage);
             self.recover().context("recovering after the fault")
         });
         // A safety violation is reported even if the scenario failed too.
         self.check_single_owner()?;
         result?;
-        let false_claims = self.scene.observer.false_claims(start, Instant::now());
+        let false_claims = self.topology.observer.false_claims(start, Instant::now());
         ensure!(false_claims.is_empty(), "a host advertised the VIP without serving it: {false_claims:?}");
         sampler.check()?;
         self.check_logs()
@@ -133,7 +134,7 @@ impl Fixture {
 
     /// Fails if two directors have ever answered for the VIP at once.
     pub fn check_single_owner(&self) -> Result<()> {
-        ensure_no_director_overlap(&self.scene.observer, self.created)
+        ensure_no_director_overlap(&self.topology.observer, self.created)
     }
 
     fn check_logs(&mut self) -> Result<()> {
@@ -179,7 +180,7 @@ impl Fixture {
     }
 
     pub fn wait_owner(&self, node: usize) -> Result<()> {
-        self.scene.wait_owner(self.cluster.name(node))
+        self.topology.wait_owner(self.cluster.name(node))
     }
 
     /// Checks that no probe sent more than `gate_timeout` from now is answered. The kernel enforces this bound, so it
@@ -187,7 +188,7 @@ impl Fixture {
     pub fn expect_silence_after(&self, gate_timeout: Duration) -> Result<()> {
         let deadline = Instant::now() + gate_timeout;
         holds_for(gate_timeout * 2, || {
-            let answer = self.scene.observer.first_reply(deadline, |_| true);
+            let answer = self.topology.observer.first_reply(deadline, |_| true);
             ensure!(answer.is_none(), "the VIP was answered after the gate's deadline");
             Ok(())
         })
@@ -221,7 +222,7 @@ impl Fixture {
         let fault = inject(self)?;
         self.wait_owner(LB2)?;
         self.expect_owner_stays(LB2)?;
-        let announcements = self.scene.observer.announcements(start, Instant::now());
+        let announcements = self.topology.observer.announcements(start, Instant::now());
         ensure!(announcements.iter().any(|(_, host)| host == self.cluster.name(LB2)), "lb2 sent no gratuitous ARP");
         // After a handover the successor serves before its grant is in the log.
         self.cluster
@@ -246,14 +247,14 @@ impl Fixture {
     }
 
     pub fn check_owned_since(&self, node: usize, start: Instant) -> Result<()> {
-        ensure_owned_since(&self.scene.observer, self.cluster.name(node), start)
+        ensure_owned_since(&self.topology.observer, self.cluster.name(node), start)
     }
 
     /// Checks that every client request since `start` gets a reply, however late.
     fn check_requests_answered(&self, start: Instant) -> Result<()> {
         let end = Instant::now();
         wait_until("a reply to every client request", || {
-            self.scene.clients.iter().all(|(client, _)| client.unanswered(start, end).is_empty())
+            self.topology.clients.iter().all(|(client, _)| client.unanswered(start, end).is_empty())
         })
     }
 
@@ -265,22 +266,22 @@ impl Fixture {
     }
 
     pub fn host(&self, director: usize) -> &Host {
-        &self.scene.directors[director].host
+        &self.topology.directors[director].host
     }
 
     /// Cuts `node` off the mesh network until the returned fault is dropped.
     pub fn isolate(&self, node: usize) -> Fault {
-        self.scene.mesh.cut(&[self.scene.mesh_port(node)], &self.scene.mesh_ports_except(node), FrameFilter::Any)
+        self.topology.mesh.cut(&[self.topology.mesh_port(node)], &self.topology.mesh_ports_except(node), FrameFilter::Any)
     }
 
     /// Blocks one UDP port of `node` on the mesh network, in both directions.
     pub fn block_port(&self, node: usize, port: u16) -> Fault {
-        self.scene.mesh.cut(&[self.scene.mesh_port(node)], &self.scene.mesh_ports_except(node), FrameFilter::Udp(port))
+        self.topology.mesh.cut(&[self.topology.mesh_port(node)], &self.topology.mesh_ports_except(node), FrameFilter::Udp(port))
     }
 
     /// Drops all LAN frames to and from `director`. Its carrier stays up.
     pub fn cut_lan(&self, director: usize) -> Fault {
-        self.scene.lan.cut(&[self.scene.directors[director].lan], &self.scene.lan_ports_except(director, &[]), FrameFilter::Any)
+        self.topology.lan.cut(&[self.topology.directors[director].lan], &self.topology.lan_ports_except(director, &[]), FrameFilter::Any)
     }
 
     /// Reloads each director with [`default_config`] plus a tracked file of its own.

@@ -37,7 +37,7 @@ pub fn cases() -> Vec<TestCase> {
 
 fn flood_holder(fixture: &mut Fixture) -> Result<()> {
     let host = fixture.host(LB1);
-    let ports = [MESH_PORT, MESH_PORT + 1].map(|port| SocketAddr::from((fixture.scene.mesh_address(LB1), port)));
+    let ports = [MESH_PORT, MESH_PORT + 1].map(|port| SocketAddr::from((fixture.topology.mesh_address(LB1), port)));
     host.add_address("lo", ATTACKER, 32)?;
     let (packets, handshakes) = host.netns().run(|| {
         thread::scope(|scope| {

@@ -3,13 +3,13 @@
 use super::fixture::{edit, heal};
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{LB1, LB2, Testbed, base_config, ip};
-use crate::vrrp::{V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, dialect_name};
+use crate::vrrp::{V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, variant_name};
 use anyhow::Result;
 use hamesh_lab::cluster::{Cluster, WITNESS};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::VrrpVariant;
-use hamesh_lab::scene::{Topology, router_addresses};
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::{Topology, router_addresses};
 use hamesh_lab::switch::{Fault, Switch};
 use hamesh_lab::wait::wait_until;
 use hamesh_lab::{LAN_NIC, PREFIX};
@@ -18,9 +18,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 pub fn cases() -> Vec<TestCase> {
-    let dead_port = |dialect| {
-        let name = format!("dead_port_moves_vip_{}", dialect_name(dialect));
-        case(&name, move |dir| expect_takeover(&start(dir, dialect)?, cut_holder))
+    let dead_port = |variant| {
+        let name = format!("dead_port_moves_vip_{}", variant_name(variant));
+        case(&name, move |dir| expect_takeover(&start(dir, variant)?, cut_holder))
     };
     let mut cases = vec![
         dead_port(V3),
@@ -30,7 +30,7 @@ pub fn cases() -> Vec<TestCase> {
         case("bridged_guest_does_not_hide_dead_uplink", bridged_guests).full(),
         case("even_split_warns_and_moves_no_vip", even_split).full(),
     ];
-    cases.extend([V3_IPV6, V3_UNICAST, V3_VMAC, V3_IPV6_VMAC].map(|dialect| dead_port(dialect).full()));
+    cases.extend([V3_IPV6, V3_UNICAST, V3_VMAC, V3_IPV6_VMAC].map(|variant| dead_port(variant).full()));
     cases
 }
 
@@ -39,26 +39,26 @@ fn case(name: &str, body: impl FnOnce(&Path) -> Result<()> + 'static) -> TestCas
 }
 
 /// A network whose clients resolve the VIP once, like a router with a long ARP timeout.
-fn network(dir: &Path, dialect: VrrpVariant) -> Result<Topology> {
-    let scene = Topology::with_vip(dir, 1, dialect.vip().0, Duration::from_millis(10))?;
-    for (client, _) in &scene.clients {
+fn network(dir: &Path, variant: VrrpVariant) -> Result<Topology> {
+    let topology = Topology::with_vip(dir, 1, variant.vip(), Duration::from_millis(10))?;
+    for (client, _) in &topology.clients {
         for table in ["arp_cache", "ndisc_cache"] {
             ip(client.host(), &format!("ntable change name {table} dev {LAN_NIC} delay_probe 3600000"))?;
         }
     }
-    Ok(scene)
+    Ok(topology)
 }
 
-fn start(dir: &Path, dialect: VrrpVariant) -> Result<Testbed> {
-    form(network(dir, dialect)?, &base_config(dialect))
+fn start(dir: &Path, variant: VrrpVariant) -> Result<Testbed> {
+    form(network(dir, variant)?, &base_config(variant))
 }
 
 /// The other nodes join after the clients have resolved the VIP, so only lb1 knows the clients.
-fn form(scene: Topology, config: &str) -> Result<Testbed> {
+fn form(topology: Topology, config: &str) -> Result<Testbed> {
     let config = format!("{config}legacy_peers = []\n");
-    Testbed::new(scene, "lb1", |scene| {
-        let mut cluster = Cluster::bootstrap(scene, hamesh(), &config, &mut |_| {})?;
-        scene.wait_owner("lb1")?;
+    Testbed::new(topology, "lb1", |topology| {
+        let mut cluster = Cluster::bootstrap(topology, hamesh(), &config, &mut |_| {})?;
+        topology.wait_owner("lb1")?;
         [LB2, WITNESS].into_iter().try_for_each(|node| cluster.join(node, &mut |_| {}))?;
         cluster.wait(LB2, "three voters and two candidates", |status| {
             status.nodes.iter().filter(|node| node.voter).count() == 3
@@ -68,22 +68,22 @@ fn form(scene: Topology, config: &str) -> Result<Testbed> {
     })
 }
 
-fn cut_holder(scene: &Topology) -> Fault {
-    scene.lan.cut(&[scene.directors[LB1].lan], &scene.lan_ports_except(LB1, &[]), FrameFilter::Any)
+fn cut_holder(topology: &Topology) -> Fault {
+    topology.lan.cut(&[topology.directors[LB1].lan], &topology.lan_ports_except(LB1, &[]), FrameFilter::Any)
 }
 
-fn cut_sending(scene: &Topology) -> Fault {
-    scene.lan.cut_one_way(&[scene.directors[LB1].lan], &scene.lan_ports_except(LB1, &[]), FrameFilter::Any)
+fn cut_sending(topology: &Topology) -> Fault {
+    topology.lan.cut_one_way(&[topology.directors[LB1].lan], &topology.lan_ports_except(LB1, &[]), FrameFilter::Any)
 }
 
-fn cut_receiving(scene: &Topology) -> Fault {
-    scene.lan.cut_one_way(&scene.lan_ports_except(LB1, &[]), &[scene.directors[LB1].lan], FrameFilter::Any)
+fn cut_receiving(topology: &Topology) -> Fault {
+    topology.lan.cut_one_way(&topology.lan_ports_except(LB1, &[]), &[topology.directors[LB1].lan], FrameFilter::Any)
 }
 
 /// After the takeover lb1 is a standby with a dead port and the higher priority. It must wait for the repair.
 fn expect_takeover(bed: &Testbed, inject: fn(&Topology) -> Fault) -> Result<()> {
     bed.ensure_keeps_vip("lb1", Instant::now())?;
-    let fault = inject(&bed.scene);
+    let fault = inject(&bed.topology);
     bed.wait_failover("lb2", "takeover")?;
     expect_warning_without_move(bed, "lb2", "lb1")?;
     heal(fault)?;
@@ -108,15 +108,15 @@ fn long_interval(dir: &Path) -> Result<()> {
 }
 
 fn bridged_guests(dir: &Path) -> Result<()> {
-    let scene = network(dir, V3)?;
-    let _guests = [add_bridge_with_guest(&scene, LB1, 41)?, add_bridge_with_guest(&scene, LB2, 42)?];
-    expect_takeover(&form(scene, &edit(&base_config(V3), LAN_NIC, "br0"))?, cut_holder)
+    let topology = network(dir, V3)?;
+    let _guests = [add_bridge_with_guest(&topology, LB1, 41)?, add_bridge_with_guest(&topology, LB2, 42)?];
+    expect_takeover(&form(topology, &edit(&base_config(V3), LAN_NIC, "br0"))?, cut_holder)
 }
 
 /// Moves the director's address to a bridge. The guest is its default gateway, and so the first host to be probed.
-fn add_bridge_with_guest(scene: &Topology, director: usize, number: u8) -> Result<(Host, Switch)> {
-    let (host, address) = (&scene.directors[director].host, router_addresses(false).1[director]);
-    let guest = Host::new(&format!("guest{number}"), &scene.dir)?;
+fn add_bridge_with_guest(topology: &Topology, director: usize, number: u8) -> Result<(Host, Switch)> {
+    let (host, address) = (&topology.directors[director].host, router_addresses(false).directors[director]);
+    let guest = Host::new(&format!("guest{number}"), &topology.dir)?;
     let (cable, guest_address) = (Switch::new(guest.name(), 1, None)?, Ipv4Addr::new(10, 77, 0, number));
     cable.attach(host, "guest", [2, 0, 10, 77, 2, number])?;
     cable.attach(&guest, LAN_NIC, [2, 0, 10, 77, 0, number])?;
@@ -137,8 +137,8 @@ fn add_bridge_with_guest(scene: &Topology, director: usize, number: u8) -> Resul
 
 fn even_split(dir: &Path) -> Result<()> {
     let bed = start(dir, V3)?;
-    let side = [bed.scene.directors[LB1].lan, bed.scene.clients[0].1];
-    let split = bed.scene.lan.cut(&side, &bed.scene.lan_ports_except(LB1, &side), FrameFilter::Any);
+    let side = [bed.topology.directors[LB1].lan, bed.topology.clients[0].1];
+    let split = bed.topology.lan.cut(&side, &bed.topology.lan_ports_except(LB1, &side), FrameFilter::Any);
     expect_warning_without_move(&bed, "lb1", "lb2")?;
     heal(split)?;
     bed.cluster.wait(LB2, "no warning", |status| !status.warnings.iter().any(|text| text.contains("on the LAN")))?;

@@ -47,37 +47,37 @@ fn fail_over(fixture: &mut Fixture, inject: fn(&Fixture) -> Fault) -> Result<()>
 /// Checks that a director serves the VIP after `fault` has been in place for a while, and then heals it.
 fn expect_service(fixture: &Fixture, fault: Fault) -> Result<()> {
     sleep(SOAK_DURATION);
-    fixture.scene.wait_stable_service(Duration::from_secs(3), TIMEOUT)?;
+    fixture.topology.wait_stable_service(Duration::from_secs(3), TIMEOUT)?;
     heal(fault)
 }
 
-fn block_lan_from_holder(Fixture { scene, .. }: &Fixture) -> Fault {
-    scene.lan.cut_one_way(&[scene.directors[LB1].lan], &scene.lan_ports_except(LB1, &[]), FrameFilter::Any)
+fn block_lan_from_holder(Fixture { topology, .. }: &Fixture) -> Fault {
+    topology.lan.cut_one_way(&[topology.directors[LB1].lan], &topology.lan_ports_except(LB1, &[]), FrameFilter::Any)
 }
 
-fn block_mesh_from(Fixture { scene, .. }: &Fixture, node: usize) -> Fault {
-    scene.mesh.cut_one_way(&[scene.mesh_port(node)], &scene.mesh_ports_except(node), FrameFilter::Any)
+fn block_mesh_from(Fixture { topology, .. }: &Fixture, node: usize) -> Fault {
+    topology.mesh.cut_one_way(&[topology.mesh_port(node)], &topology.mesh_ports_except(node), FrameFilter::Any)
 }
 
-fn block_mesh_to_holder(Fixture { scene, .. }: &Fixture) -> Fault {
-    scene.mesh.cut_one_way(&scene.mesh_ports_except(LB1), &[scene.mesh_port(LB1)], FrameFilter::Any)
+fn block_mesh_to_holder(Fixture { topology, .. }: &Fixture) -> Fault {
+    topology.mesh.cut_one_way(&topology.mesh_ports_except(LB1), &[topology.mesh_port(LB1)], FrameFilter::Any)
 }
 
-fn cut_holder_from(Fixture { scene, .. }: &Fixture, peer: usize) -> Fault {
-    scene.mesh.cut(&[scene.mesh_port(LB1)], &[scene.mesh_port(peer)], FrameFilter::Any)
+fn cut_holder_from(Fixture { topology, .. }: &Fixture, peer: usize) -> Fault {
+    topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(peer)], FrameFilter::Any)
 }
 
-fn lose_frames(Fixture { scene, .. }: &Fixture, permille: u16) -> Fault {
-    scene.mesh.lossy(&scene.mesh_ports(), permille)
+fn lose_frames(Fixture { topology, .. }: &Fixture, permille: u16) -> Fault {
+    topology.mesh.lossy(&topology.mesh_ports(), permille)
 }
 
 /// The holder and one client are on one side. The other directors and the other client are on the other side.
 fn lan_partition(fixture: &mut Fixture) -> Result<()> {
-    let scene = &fixture.scene;
-    let minority = [scene.directors[LB1].lan, scene.clients[0].1];
-    let partition = scene.lan.cut(&minority, &scene.lan_ports_except(LB1, &minority), FrameFilter::Any);
+    let topology = &fixture.topology;
+    let minority = [topology.directors[LB1].lan, topology.clients[0].1];
+    let partition = topology.lan.cut(&minority, &topology.lan_ports_except(LB1, &minority), FrameFilter::Any);
     wait_until("lb2 to serve the client on its side", || {
-        scene.clients[1].0.last_reply().1 == "lb2" && scene.observer.owners() == ["lb2"]
+        topology.clients[1].0.last_reply().1 == "lb2" && topology.observer.owners() == ["lb2"]
     })?;
     fixture.expect_owner_stays(LB2)?;
     heal(partition)
@@ -114,15 +114,15 @@ fn link_down_without_leader(fixture: &mut Fixture) -> Result<()> {
 
 /// A dead member of a link aggregate cuts some pairs of nodes and not others.
 fn half_the_flows(fixture: &mut Fixture) -> Result<()> {
-    let ports = fixture.scene.mesh_ports();
-    expect_service(fixture, fixture.scene.mesh.cut(&ports, &ports, FrameFilter::EverySecondFlow))
+    let ports = fixture.topology.mesh_ports();
+    expect_service(fixture, fixture.topology.mesh.cut(&ports, &ports, FrameFilter::EverySecondFlow))
 }
 
 /// With this delay a round trip takes as long as a Raft election timeout.
 fn unreliable_mesh(fixture: &mut Fixture) -> Result<()> {
-    let ports = fixture.scene.mesh_ports();
+    let ports = fixture.topology.mesh_ports();
     let harms = [Impairment::Duplicate(50), Impairment::Corrupt(10), Impairment::Delay(Duration::from_millis(100), Duration::from_millis(300))];
-    let faults = harms.map(|harm| fixture.scene.mesh.impair(&ports, &ports, FrameFilter::Any, harm));
+    let faults = harms.map(|harm| fixture.topology.mesh.impair(&ports, &ports, FrameFilter::Any, harm));
     sleep(SOAK_DURATION);
     faults.into_iter().try_for_each(heal)
 }
@@ -131,7 +131,7 @@ fn slow_links(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.kill(LB2)?;
     // More than the link carries in one heartbeat interval, and too few for a snapshot.
     let last_index = append_entries(fixture, 400)?;
-    let (mesh, ports) = (&fixture.scene.mesh, fixture.scene.mesh_ports());
+    let (mesh, ports) = (&fixture.topology.mesh, fixture.topology.mesh_ports());
     let throttle = |port| mesh.impair(&[port], &ports, FrameFilter::Any, Impairment::Throttle(SLOW_LINK_BYTES_PER_SECOND));
     let _throttles: Vec<Fault> = ports.iter().copied().map(throttle).collect();
     fixture.cluster.start(LB2, &[])?;
@@ -141,8 +141,8 @@ fn slow_links(fixture: &mut Fixture) -> Result<()> {
 
 /// Larger frames are dropped silently, for established connections and for new handshakes.
 fn minimum_mtu(fixture: &mut Fixture) -> Result<()> {
-    let ports = fixture.scene.mesh_ports();
-    let limit = fixture.scene.mesh.impair(&ports, &ports, FrameFilter::Any, Impairment::MaxFrameSize(MIN_MTU_FRAME_BYTES));
+    let ports = fixture.topology.mesh_ports();
+    let limit = fixture.topology.mesh.impair(&ports, &ports, FrameFilter::Any, Impairment::MaxFrameSize(MIN_MTU_FRAME_BYTES));
     fixture.cluster.kill(LB2)?;
     fixture.recover()?;
     sleep(FAULT_DURATION);
@@ -154,7 +154,7 @@ fn minimum_mtu(fixture: &mut Fixture) -> Result<()> {
 fn flush_switch_table(fixture: &mut Fixture) -> Result<()> {
     for (times, interval) in [(25, Duration::from_millis(200)), (3, Duration::from_secs(3))] {
         for _ in 0..times {
-            fixture.scene.lan.flush_mac_table();
+            fixture.topology.lan.flush_mac_table();
             sleep(interval);
         }
     }
@@ -164,11 +164,11 @@ fn flush_switch_table(fixture: &mut Fixture) -> Result<()> {
 /// A host outside the cluster configures the VIP and sends no advertisements.
 fn address_conflict(fixture: &mut Fixture) -> Result<()> {
     let (before, start) = (fixture.grant(LB1)?, Instant::now());
-    fixture.scene.peer.add_address(LAN_NIC, VIP, 32)?;
+    fixture.topology.peer.add_address(LAN_NIC, VIP, 32)?;
     fixture.wait_warning(LB1, &["CONFLICT"])?;
     report_latency("conflict reported", start.elapsed());
     sleep(FAULT_DURATION);
-    fixture.scene.peer.remove_address(LAN_NIC, VIP)?;
+    fixture.topology.peer.remove_address(LAN_NIC, VIP)?;
     ensure!(fixture.grant(LB1)? == before, "the conflict changed the grant");
     Ok(())
 }

@@ -54,7 +54,7 @@ fn preempt_delay(fixture: &mut Fixture) -> Result<()> {
 /// Waits until [`LB1`] owns the VIP again, and returns how long after `start` its new ownership began.
 fn wait_failback(fixture: &Fixture, start: Instant) -> Result<Duration> {
     fixture.wait_owner(LB1)?;
-    let spans = fixture.scene.observer.spans(start, Instant::now());
+    let spans = fixture.topology.observer.spans(start, Instant::now());
     Ok(spans.last().context("the VIP has no owner")?.from - start)
 }
 
@@ -92,7 +92,7 @@ fn failed_claim(fixture: &mut Fixture) -> Result<()> {
     ensure!(start.elapsed() >= backoff, "five claims in {:?}: the director does not back off", start.elapsed());
     fixture.wait_warning(LB1, &["could not be claimed here"])?;
     fixture.wait_owner(LB2)?;
-    let answered = fixture.scene.observer.first_reply(start, |host| host == "lb1");
+    let answered = fixture.topology.observer.first_reply(start, |host| host == "lb1");
     ensure!(answered.is_none(), "lb1 answered although its claim failed");
     stop_and_set_ipv6(fixture, true)
 }

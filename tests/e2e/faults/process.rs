@@ -63,9 +63,9 @@ fn rare_advertisements() -> String {
 }
 
 fn new_standby(fixture: &mut Fixture) -> Result<()> {
-    let _no_advertisements = fixture.scene.lan.cut_one_way(
-        &[fixture.scene.directors[LB1].lan],
-        &[fixture.scene.directors[LB2].lan],
+    let _no_advertisements = fixture.topology.lan.cut_one_way(
+        &[fixture.topology.directors[LB1].lan],
+        &[fixture.topology.directors[LB2].lan],
         FrameFilter::Vrrp,
     );
     fixture.cluster.stop(LB2)?;
@@ -96,7 +96,7 @@ fn freeze_holder(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn freeze_with_second_interface(fixture: &mut Fixture) -> Result<()> {
-    fixture.scene.lan.set_plugged(fixture.scene.directors[LB1].second_lan, true);
+    fixture.topology.lan.set_plugged(fixture.topology.directors[LB1].second_lan, true);
     freeze_holder(fixture)
 }
 
@@ -186,7 +186,7 @@ fn kill_leader_and_holder(fixture: &mut Fixture) -> Result<()> {
     fixture.cluster.kill(WITNESS)?;
     fixture.cluster.kill(LB1)?;
     let holder = fixture.cluster.name(LB1).to_owned();
-    wait_until("the holder's gate to close", || !fixture.scene.observer.owners().contains(&holder))?;
+    wait_until("the holder's gate to close", || !fixture.topology.observer.owners().contains(&holder))?;
     fixture.recover()
 }
 

@@ -28,7 +28,7 @@ fn last_director(fixture: &mut Fixture) -> Result<()> {
     })?;
     ensure!(!status.cluster.quorum, "the director still reports a quorum: {status:?}");
     fixture.wait_owner(LB1)?;
-    let first_answer = fixture.scene.observer.first_reply(lease_end, |_| true);
+    let first_answer = fixture.topology.observer.first_reply(lease_end, |_| true);
     ensure!(first_answer >= Some(start + FALLBACK_DELAY), "lb1 answered without a lease before quorum_loss_after");
 
     let reloaded = Instant::now();

@@ -90,7 +90,7 @@ fn has_quorum(fixture: &Fixture, faults: &[(FaultKind, usize)]) -> Result<bool> 
 
 fn wait_served(fixture: &Fixture, faults: &[(FaultKind, usize)]) -> Result<()> {
     wait_for("a usable director to serve the clients", || {
-        let owner = fixture.scene.wait_stable_service(STEADY_WINDOW, Duration::ZERO)?;
+        let owner = fixture.topology.wait_stable_service(STEADY_WINDOW, Duration::ZERO)?;
         let unusable =
             faults.iter().any(|(kind, node)| kind.prevents_serving() && fixture.cluster.name(*node) == owner);
         ensure!(!unusable, "the VIP is still on {owner}");
@@ -100,13 +100,13 @@ fn wait_served(fixture: &Fixture, faults: &[(FaultKind, usize)]) -> Result<()> {
 
 /// A fault in a switch lasts until the returned value is dropped. The others last until [`repair`].
 fn inject(fixture: &mut Fixture, kind: FaultKind, node: usize) -> Result<Option<Fault>> {
-    let scene = &fixture.scene;
+    let topology = &fixture.topology;
     match kind {
         Isolated => return Ok(Some(fixture.isolate(node))),
         CannotSend => {
-            return Ok(Some(scene.mesh.cut_one_way(&[scene.mesh_port(node)], &scene.mesh_ports_except(node), FrameFilter::Any)));
+            return Ok(Some(topology.mesh.cut_one_way(&[topology.mesh_port(node)], &topology.mesh_ports_except(node), FrameFilter::Any)));
         }
-        LossyMesh => return Ok(Some(scene.mesh.lossy(&scene.mesh_ports(), 300))),
+        LossyMesh => return Ok(Some(topology.mesh.lossy(&topology.mesh_ports(), 300))),
         RaftPortBlocked => return Ok(Some(fixture.block_port(node, MESH_PORT))),
         LeasePortBlocked => return Ok(Some(fixture.block_port(node, MESH_PORT + 1))),
         LanFailure => return Ok(Some(fixture.cut_lan(node))),

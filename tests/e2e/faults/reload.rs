@@ -3,7 +3,7 @@
 use super::fixture::{Fixture, LB1, NODES, edit, extra_group, handover_scenario, long_lease_config};
 use crate::harness::{TestCase, report_latency};
 use anyhow::{Result, ensure};
-use hamesh_lab::cluster::GROUP;
+use hamesh_lab::GROUP;
 use hamesh_lab::status::VipStatus;
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
@@ -36,7 +36,7 @@ fn seamless_reload(name: &str, change: fn(&mut Fixture) -> Result<()>) -> TestCa
         fixture.expect_undisturbed(change)?;
         let end = Instant::now();
         let adverts = wait_for("an advertisement after the reload", || {
-            let mut adverts = fixture.scene.observer.adverts(start, Instant::now());
+            let mut adverts = fixture.topology.observer.adverts(start, Instant::now());
             adverts.retain(|advert| advert.header.vrid == VRID);
             ensure!(adverts.last().is_some_and(|advert| advert.at > end), "none was sent");
             Ok(adverts)
@@ -85,7 +85,7 @@ fn changed_settings(fixture: &mut Fixture) -> Result<()> {
         fixture.write_config(LB1, config)?;
         fixture.cluster.process(LB1)?.signal(Signal::SIGHUP)?;
         wait_until("advertisements with the reloaded priority", || {
-            let adverts = fixture.scene.observer.adverts(start, Instant::now());
+            let adverts = fixture.topology.observer.adverts(start, Instant::now());
             adverts.iter().filter(|advert| advert.header.priority == priority).count() >= 2
         })?;
         expect_nothing_to_reload(fixture)?;

@@ -75,7 +75,7 @@ fn memory_pressure(fixture: &mut Fixture) -> Result<()> {
         group.set("memory.limit_in_bytes", &(used + MEMORY_HEADROOM_BYTES).to_string())?;
         let start = Instant::now();
         while start.elapsed() < SOAK_DURATION {
-            group.write_synchronously(&fixture.scene.dir.join("pressure"), 256)?;
+            group.write_synchronously(&fixture.topology.dir.join("pressure"), 256)?;
         }
         ensure!(group.get("memory.failcnt")? != "0", "the memory limit was never reached");
         group.set("memory.limit_in_bytes", "-1")

@@ -4,7 +4,8 @@ use super::fixture::{DEFAULT_LEASE, Fixture, LB1, LB2, LB3, TRACK_FAULT, heal, s
 use crate::harness::{TestCase, report_latency};
 use anyhow::Result;
 use hamesh_lab::LAN_NIC;
-use hamesh_lab::cluster::{GROUP, MESH_PORT, WITNESS};
+use hamesh_lab::cluster::{MESH_PORT, WITNESS};
+use hamesh_lab::GROUP;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::{holds_for, wait_until};
@@ -59,7 +60,7 @@ pub fn expect_handover(fixture: &mut Fixture, trigger: Trigger) -> Result<()> {
     let start = Instant::now();
     let _lan_fault = apply(fixture, trigger)?;
     fixture.wait_owner(LB2)?;
-    if let Some(answer) = fixture.scene.observer.first_reply(start, |host| host == "lb2") {
+    if let Some(answer) = fixture.topology.observer.first_reply(start, |host| host == "lb2") {
         report_latency("handover", answer - start);
     }
     match trigger {
@@ -99,9 +100,9 @@ pub fn make_holder_lead(fixture: &Fixture) -> Result<()> {
 
 fn block_leading_holder(fixture: &mut Fixture, inbound: bool) -> Result<()> {
     make_holder_lead(fixture)?;
-    let (holder, peers) = (vec![fixture.scene.mesh_port(LB1)], fixture.scene.mesh_ports_except(LB1));
+    let (holder, peers) = (vec![fixture.topology.mesh_port(LB1)], fixture.topology.mesh_ports_except(LB1));
     let (from, to) = if inbound { (peers, holder) } else { (holder, peers) };
-    let blocked = fixture.scene.mesh.cut_one_way(&from, &to, FrameFilter::Udp(MESH_PORT));
+    let blocked = fixture.topology.mesh.cut_one_way(&from, &to, FrameFilter::Udp(MESH_PORT));
     expect_handover(fixture, Trigger::LinkDown)?;
     heal(blocked)
 }

@@ -5,18 +5,20 @@
 
 use crate::harness::{TestCase, hamesh, report_latency};
 use crate::vrrp::{
-    self, TAKEOVER_ADVERTS, V2, V2_AH, V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, advert_int, dialect_name,
+    self, TAKEOVER_ADVERTS, V2, V2_AH, V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, advert_int, variant_name,
     ensure_no_director_overlap, ensure_owned_since, run_on, shortest_interval, stop_keepalived, unicast_options,
     wait_adverts,
 };
 use anyhow::{Context, Result, bail, ensure};
 use hamesh_lab::LAN_NIC;
-use hamesh_lab::cluster::{Cluster, GROUP};
+use hamesh_lab::cluster::Cluster;
+use hamesh_lab::GROUP;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process};
-use hamesh_lab::legacy::{self, VrrpVariant};
+use hamesh_lab::keepalived;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::observer::PROBE_INTERVAL;
-use hamesh_lab::scene::{Director, PRIORITIES, Topology, router_addresses};
+use hamesh_lab::topology::{Director, PRIORITIES, Topology, router_addresses};
 use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use std::fs::{self, Permissions};
@@ -38,15 +40,15 @@ const NO_GARP_REPEATS: &str = "garp_master_delay 0\ngarp_master_refresh 0\n";
 const VIRTUAL_ROUTES: &str = "virtual_routes {\n198.51.100.0/24 via 10.77.0.31 dev eth0\n}\n";
 
 pub fn cases() -> Vec<TestCase> {
-    let partition = |dialect: VrrpVariant| {
-        let name = format!("guard::{}_partition_and_crash_leave_one_owner", dialect_name(dialect));
-        TestCase::new(name, move |dir| partition_and_crash_leave_one_owner(dir, dialect))
+    let partition = |variant: VrrpVariant| {
+        let name = format!("guard::{}_partition_and_crash_leave_one_owner", variant_name(variant));
+        TestCase::new(name, move |dir| partition_and_crash_leave_one_owner(dir, variant))
     };
     let default = [
         partition(V3),
         TestCase::new("guard::unguarded_partition_has_several_owners", unguarded_partition_has_several_owners),
     ];
-    let dialects = [V3_IPV6, V3_VMAC, V3_IPV6_VMAC, V3_UNICAST, V2, V2_AH].map(partition);
+    let variants = [V3_IPV6, V3_VMAC, V3_IPV6_VMAC, V3_UNICAST, V2, V2_AH].map(partition);
     let others = [
         TestCase::new("guard::firewall_change_keeps_owner", firewall_change_keeps_owner).needs(&["nft"]),
         TestCase::new("guard::stopped_keepalived_fails_over", stopped_keepalived_fails_over),
@@ -61,7 +63,7 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new("guard::failing_track_script_moves_lease", failing_track_script_moves_lease).needs_root(),
         TestCase::new("guard::check_script_demotes_isolated_master", check_script_demotes_isolated_master).needs_root(),
     ];
-    let full = dialects.into_iter().chain(others).map(TestCase::full);
+    let full = variants.into_iter().chain(others).map(TestCase::full);
     default.into_iter().chain(full).map(|case| case.needs(&["keepalived", "ip", "setpriv"])).collect()
 }
 
@@ -72,12 +74,12 @@ fn unguarded_partition_has_several_owners(dir: &Path) -> Result<()> {
     let from = Instant::now();
     let _partition = fixture.partition_vrrp()?;
     wait_until("the observer to record a second of overlap", || {
-        fixture.scene.observer.overlap(from, Instant::now(), vrrp::is_director) > Duration::from_secs(1)
+        fixture.topology.observer.overlap(from, Instant::now(), vrrp::is_director) > Duration::from_secs(1)
     })
 }
 
-fn partition_and_crash_leave_one_owner(dir: &Path, dialect: VrrpVariant) -> Result<()> {
-    let mut fixture = Fixture::configure(dir, dialect, if dialect == V3 { VIRTUAL_ROUTES } else { "" })?;
+fn partition_and_crash_leave_one_owner(dir: &Path, variant: VrrpVariant) -> Result<()> {
+    let mut fixture = Fixture::configure(dir, variant, if variant == V3 { VIRTUAL_ROUTES } else { "" })?;
     fixture.boot()?;
     let status = fixture.cluster.command(0, &["status"])?;
     ensure!(status.contains("the guard of its keepalived"), "the status does not show guard mode:\n{status}");
@@ -101,8 +103,8 @@ fn stopped_keepalived_fails_over(dir: &Path) -> Result<()> {
     let mut fixture = Fixture::booted(dir)?;
     let from = Instant::now();
     stop_keepalived(fixture.take_keepalived(0)?)?;
-    fixture.scene.wait_owner("lb2")?;
-    report_latency("failover after stopping keepalived", fixture.scene.observer.longest_gap(from, Instant::now()));
+    fixture.topology.wait_owner("lb2")?;
+    report_latency("failover after stopping keepalived", fixture.topology.observer.longest_gap(from, Instant::now()));
     fixture.start_keepalived(0)?;
     fixture.wait_sole_master(0)?;
     fixture.finish()
@@ -113,7 +115,7 @@ fn killed_or_stopped_guard_fails_over(dir: &Path) -> Result<()> {
     for end_guard in [Cluster::kill, Cluster::stop] {
         end_guard(&mut fixture.cluster, 0)?;
         let expiry = Instant::now() + LEASE_EXPIRY;
-        fixture.scene.wait_owner("lb2")?;
+        fixture.topology.wait_owner("lb2")?;
         fixture.ensure_fenced_from(expiry, |host| host == "lb1")?;
         ensure!(fixture.has_vip(0)?, "keepalived removed the VIP, so the gate was not tested");
         fixture.cluster.start(0, &[])?;
@@ -129,7 +131,7 @@ fn lost_quorum_closes_gate(dir: &Path) -> Result<()> {
     fixture.ensure_fenced_from(Instant::now() + LEASE_EXPIRY, |_| true)?;
     wait_for("the check to report the lost quorum", || ensure_fails_with(fixture.check_lease(0, GROUP), "no quorum"))?;
     (1..size).try_for_each(|node| fixture.cluster.start(node, &[]))?;
-    fixture.scene.wait_owner("lb1")?;
+    fixture.topology.wait_owner("lb1")?;
     fixture.finish()
 }
 
@@ -141,12 +143,12 @@ fn run_beside_keepalived_is_refused(dir: &Path) -> Result<()> {
     fs::write(&file, fs::read_to_string(&file)?.replace("guard = true", ""))?;
     ensure_fails_with(fixture.cluster.command(0, &["run"]), "Stop the keepalived here first")?;
     ensure!(fixture.has_vip(0)?, "the refused start removed keepalived's VIP");
-    ensure_no_director_overlap(&fixture.scene.observer, fixture.started)?;
+    ensure_no_director_overlap(&fixture.topology.observer, fixture.started)?;
 
     fixture.cluster.command(0, &["guard", "--off"])?;
     let from = Instant::now();
     wait_until("lb1 to answer without its gate", || {
-        fixture.scene.observer.first_reply(from, |host| host == "lb1").is_some()
+        fixture.topology.observer.first_reply(from, |host| host == "lb1").is_some()
     })
 }
 
@@ -154,14 +156,14 @@ fn nopreempt_keeps_owner(dir: &Path) -> Result<()> {
     let mut fixture = Fixture::configure(dir, V3, "nopreempt\n")?;
     fixture.start_guards()?;
     fixture.start_keepalived(1)?;
-    fixture.scene.wait_owner("lb2")?;
+    fixture.topology.wait_owner("lb2")?;
     let from = Instant::now();
     fixture.start_keepalived(0)?;
     fixture.ensure_owner_stays(1, from)?;
     fixture.wait_masters(&[1])?;
 
     fixture.take_keepalived(1)?.kill()?;
-    fixture.scene.wait_owner("lb1")?;
+    fixture.topology.wait_owner("lb1")?;
     let from = Instant::now();
     fixture.start_keepalived(1)?;
     fixture.ensure_owner_stays(0, from)?;
@@ -173,11 +175,11 @@ fn preempt_delay_postpones_takeover(dir: &Path) -> Result<()> {
     let mut fixture = Fixture::configure(dir, V3, &format!("preempt_delay {}\n", DELAY.as_secs()))?;
     fixture.start_guards()?;
     fixture.start_keepalived(1)?;
-    fixture.scene.wait_owner("lb2")?;
+    fixture.topology.wait_owner("lb2")?;
     let from = Instant::now();
     fixture.start_keepalived(0)?;
     fixture.wait_sole_master(0)?;
-    let spans = fixture.scene.observer.spans(from, Instant::now());
+    let spans = fixture.topology.observer.spans(from, Instant::now());
     let kept = spans.first().context("the VIP had no owner")?.to - from;
     ensure!(kept >= DELAY, "lb2 kept the VIP for only {kept:?}");
     fixture.finish()
@@ -187,7 +189,7 @@ fn preempt_delay_postpones_takeover(dir: &Path) -> Result<()> {
 fn boot_unit_reads_file_of_other_user(dir: &Path) -> Result<()> {
     const NOBODY: u32 = 65534;
     let fixture = Fixture::configure(dir, V3, "")?;
-    let file = legacy::config_path(fixture.host(0));
+    let file = keepalived::config_path(fixture.host(0));
     chown(&file, Some(NOBODY), None)?;
     fs::set_permissions(&file, Permissions::from_mode(0o600))?;
     run_boot_unit(fixture.host(0))
@@ -264,8 +266,8 @@ fn check_script_demotes_isolated_master(dir: &Path) -> Result<()> {
     fixture.start_guards()?;
     fixture.start_all_keepalived()?;
     fixture.wait_sole_master(0)?;
-    let scene = &fixture.scene;
-    let partition = scene.mesh.cut(&[scene.mesh_port(0)], &scene.mesh_ports_except(0), FrameFilter::Any);
+    let topology = &fixture.topology;
+    let partition = topology.mesh.cut(&[topology.mesh_port(0)], &topology.mesh_ports_except(0), FrameFilter::Any);
     fixture.wait_sole_master(1)?;
     ensure!(partition.affected_frames() > 0, "the partition dropped no packets");
     drop(partition);
@@ -317,38 +319,38 @@ struct Fixture {
     // Declared first, so that the daemons stop before their network is removed.
     keepalived: [Option<Process>; PRIORITIES.len()],
     cluster: Cluster,
-    scene: Topology,
-    dialect: VrrpVariant,
+    topology: Topology,
+    variant: VrrpVariant,
     started: Instant,
 }
 
 impl Fixture {
     /// Creates the hosts and their configuration, with extra instance `options`. Starts no daemon.
-    fn configure(dir: &Path, dialect: VrrpVariant, options: &str) -> Result<Self> {
-        Self::configure_with_blocks(dir, dialect, options, |_| String::new())
+    fn configure(dir: &Path, variant: VrrpVariant, options: &str) -> Result<Self> {
+        Self::configure_with_blocks(dir, variant, options, |_| String::new())
     }
 
     /// As [`Self::configure`], with extra top-level `blocks` in each `keepalived.conf`.
     fn configure_with_blocks(
         dir: &Path,
-        dialect: VrrpVariant,
+        variant: VrrpVariant,
         options: &str,
         blocks: impl Fn(&Director) -> String,
     ) -> Result<Self> {
-        let scene = Topology::with_vip(dir, 1, dialect.vip().0, PROBE_INTERVAL)?;
-        let interval = advert_int(shortest_interval(dialect));
-        for (director, address) in scene.directors.iter().zip(router_addresses(dialect.ipv6).1) {
-            let unicast = if dialect.unicast { unicast_options(address) } else { String::new() };
-            legacy::write_config(
+        let topology = Topology::with_vip(dir, 1, variant.vip(), PROBE_INTERVAL)?;
+        let interval = advert_int(shortest_interval(variant));
+        for (director, address) in topology.directors.iter().zip(router_addresses(variant.ipv6).directors) {
+            let unicast = if variant.unicast { unicast_options(address) } else { String::new() };
+            keepalived::write_config(
                 &director.host,
-                dialect,
+                variant,
                 director.priority,
                 &interval,
-                (&blocks(director), &(unicast + NO_GARP_REPEATS + options)),
+                &blocks(director), &(unicast + NO_GARP_REPEATS + options),
             )?;
         }
-        let cluster = Cluster::configure_guards(&scene, hamesh())?;
-        Ok(Self { keepalived: Default::default(), cluster, scene, dialect, started: Instant::now() })
+        let cluster = Cluster::configure_guards(&topology, hamesh())?;
+        Ok(Self { keepalived: Default::default(), cluster, topology, variant, started: Instant::now() })
     }
 
     /// A running VRRPv3 cluster in which lb1 owns the VIP.
@@ -370,18 +372,18 @@ impl Fixture {
         self.start_guards()?;
         self.wait_sole_master(0)?;
         wait_until("gratuitous ARP from lb1", || {
-            self.scene.observer.announcements(from, Instant::now()).iter().any(|(_, host)| host == "lb1")
+            self.topology.observer.announcements(from, Instant::now()).iter().any(|(_, host)| host == "lb1")
         })?;
         wait_for("the check to pass on lb1", || self.check_lease(0, GROUP)).map(drop)
     }
 
     /// The last check of a guarded case.
     fn finish(self) -> Result<()> {
-        ensure_no_director_overlap(&self.scene.observer, self.started)
+        ensure_no_director_overlap(&self.topology.observer, self.started)
     }
 
     fn host(&self, director: usize) -> &Host {
-        &self.scene.directors[director].host
+        &self.topology.directors[director].host
     }
 
     fn start_guards(&mut self) -> Result<()> {
@@ -407,7 +409,7 @@ impl Fixture {
 
     /// Whether the VIP is assigned to an interface. A running keepalived assigns it exactly while it is MASTER.
     fn has_vip(&self, director: usize) -> Result<bool> {
-        Ok(run_on(self.host(director), "ip", &["-o", "address"])?.contains(&format!(" {}/", self.dialect.vip().0)))
+        Ok(run_on(self.host(director), "ip", &["-o", "address"])?.contains(&format!(" {}/", self.variant.vip())))
     }
 
     /// Waits until keepalived is MASTER on exactly the `expected` directors.
@@ -424,21 +426,21 @@ impl Fixture {
 
     /// Waits until `director` owns the VIP and no other keepalived is MASTER.
     fn wait_sole_master(&self, director: usize) -> Result<()> {
-        self.scene.wait_owner(self.host(director).name())?;
+        self.topology.wait_owner(self.host(director).name())?;
         self.wait_masters(&[director])
     }
 
     /// Checks that `director` has owned the VIP since `from`, and keeps it for long enough that keepalived and then the
     /// lease could have failed over.
     fn ensure_owner_stays(&self, director: usize, from: Instant) -> Result<()> {
-        let (observer, name) = (&self.scene.observer, self.host(director).name());
+        let (observer, name) = (&self.topology.observer, self.host(director).name());
         wait_adverts(observer, name, TAKEOVER_ADVERTS)?;
         holds_for(LEASE_EXPIRY, || ensure_owned_since(observer, name, from))
     }
 
     /// Checks that none of the selected hosts answers for the VIP after `from`, which may be in the future.
     fn ensure_fenced_from(&self, from: Instant, among: impl Fn(&str) -> bool) -> Result<()> {
-        let observer = &self.scene.observer;
+        let observer = &self.topology.observer;
         holds_for(from.saturating_duration_since(Instant::now()) + CLOSED_GATE_WINDOW, || {
             let answered = observer.first_reply(from, &among).is_some();
             ensure!(!answered, "a host answered without a lease; the owners are {:?}", observer.owners());
@@ -448,8 +450,8 @@ impl Fixture {
 
     /// Drops VRRP between the directors until the result is dropped, and waits until every keepalived is MASTER.
     fn partition_vrrp(&self) -> Result<Fault> {
-        let ports: Vec<_> = self.scene.directors.iter().map(|director| director.lan).collect();
-        let partition = self.scene.lan.cut(&ports, &ports, FrameFilter::Vrrp);
+        let ports: Vec<_> = self.topology.directors.iter().map(|director| director.lan).collect();
+        let partition = self.topology.lan.cut(&ports, &ports, FrameFilter::Vrrp);
         self.wait_masters(&[0, 1, 2])?;
         ensure!(partition.affected_frames() > 0, "the partition dropped no packets");
         Ok(partition)
@@ -461,13 +463,13 @@ impl Fixture {
         self.ensure_owner_stays(0, from).context("during the partition")?;
         drop(partition);
         self.wait_masters(&[0])?;
-        holds_for(LEASE_EXPIRY, || ensure_owned_since(&self.scene.observer, "lb1", from)).context("after the partition")
+        holds_for(LEASE_EXPIRY, || ensure_owned_since(&self.topology.observer, "lb1", from)).context("after the partition")
     }
 
     fn crash_and_restart_keepalived(&mut self) -> Result<()> {
         self.take_keepalived(0)?.kill()?;
         ensure!(self.has_vip(0)?, "the killed keepalived removed the VIP, so the gate was not tested");
-        self.scene.wait_owner("lb2").context("after killing keepalived")?;
+        self.topology.wait_owner("lb2").context("after killing keepalived")?;
         self.start_keepalived(0)?;
         self.wait_sole_master(0).context("after restarting keepalived")
     }

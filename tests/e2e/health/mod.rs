@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use hamesh::health::{ObservationStatus, ServiceStatus};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::VrrpVariant;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::{holds_for, wait_for};
 use socket2::{Domain, Socket, Type};
@@ -104,7 +104,7 @@ fn owner_cut_from_servers_gives_up_vip(dir: &Path) -> Result<()> {
     wait_states(&bed, &[LB1], ALL_DOWN)?;
     wait_states(&bed, &[LB2, LB3], ALL_UP)?;
     drop(cut);
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
@@ -226,16 +226,16 @@ fn config() -> String {
 
 /// Starts the servers and the cluster, and waits until every director reports every server as up.
 fn start(dir: &Path) -> Result<(Testbed, ServerPool)> {
-    let scene = network(dir)?;
-    let mut pool = ServerPool { host: scene.peer.clone(), listeners: BTreeMap::new() };
+    let topology = network(dir)?;
+    let mut pool = ServerPool { host: topology.peer.clone(), listeners: BTreeMap::new() };
     pool.start(&PORTS)?;
-    let bed = Testbed::form_without_ipvs(scene, &config())?;
+    let bed = Testbed::form_without_ipvs(topology, &config())?;
     wait_states(&bed, &DIRECTORS, ALL_UP)?;
     Ok((bed, pool))
 }
 
 fn cut_from_servers(bed: &Testbed, director: usize) -> Fault {
-    bed.scene.lan.cut(&[bed.scene.directors[director].lan], &[bed.scene.peer_lan], FrameFilter::Any)
+    bed.topology.lan.cut(&[bed.topology.directors[director].lan], &[bed.topology.peer_lan], FrameFilter::Any)
 }
 
 fn states(service: &ServiceStatus) -> Vec<&str> {

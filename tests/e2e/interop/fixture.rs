@@ -8,9 +8,10 @@ use crate::vrrp::{
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::{Process, local_output};
-use hamesh_lab::legacy::{self, VrrpVariant};
+use hamesh_lab::keepalived;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::observer::Observer;
-use hamesh_lab::scene::{PRIORITIES, Topology, router_addresses};
+use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use hamesh_lab::{ADVERT_SECONDS, VRID};
 use std::fs;
@@ -34,31 +35,31 @@ const MAX_ADVERTS_AFTER_PREEMPTION: usize = 2;
 /// The settings that hamesh and the peer must agree on.
 #[derive(Clone, Copy)]
 pub struct Protocol {
-    pub dialect: VrrpVariant,
+    pub variant: VrrpVariant,
     pub interval: Duration,
 }
 
 impl Protocol {
-    pub fn fast(dialect: VrrpVariant) -> Self {
-        Self { dialect, interval: vrrp::shortest_interval(dialect) }
+    pub fn fast(variant: VrrpVariant) -> Self {
+        Self { variant, interval: vrrp::shortest_interval(variant) }
     }
 
-    pub fn with_default_interval(dialect: VrrpVariant) -> Self {
-        Self { dialect, interval: vrrp::DEFAULT_INTERVAL }
+    pub fn with_default_interval(variant: VrrpVariant) -> Self {
+        Self { variant, interval: vrrp::DEFAULT_INTERVAL }
     }
 
     /// A `cluster.toml` in which `options` follow the keys of the VIP's table.
     pub fn cluster_toml(self, priorities: &[u8], options: &str) -> String {
         let default = format!("advertisement_interval = \"{ADVERT_SECONDS}s\"");
         let interval = format!("advertisement_interval = \"{}ms\"", self.interval.as_millis());
-        cluster_toml(self.dialect, priorities).replace(&default, &interval) + options
+        cluster_toml(self.variant, priorities).replace(&default, &interval) + options
     }
 }
 
 pub struct Fixture {
     // Declared first, so that the daemons stop before their network is removed.
     pub cluster: Cluster,
-    pub scene: Topology,
+    pub topology: Topology,
     pub protocol: Protocol,
     pub started: Instant,
 }
@@ -66,20 +67,20 @@ pub struct Fixture {
 impl Fixture {
     /// Forms a cluster with extra VIP `options`, and waits until lb1 owns the VIP.
     pub fn start(dir: &Path, protocol: Protocol, options: &str) -> Result<Self> {
-        Self::start_on(new_scene(dir, protocol)?, protocol, &protocol.cluster_toml(&PRIORITIES, options))
+        Self::start_on(new_topology(dir, protocol)?, protocol, &protocol.cluster_toml(&PRIORITIES, options))
     }
 
     /// As [`Self::start`], with a prepared network and a complete `cluster.toml`.
-    pub fn start_on(scene: Topology, protocol: Protocol, toml: &str) -> Result<Self> {
+    pub fn start_on(topology: Topology, protocol: Protocol, toml: &str) -> Result<Self> {
         let started = Instant::now();
-        let cluster = Cluster::form(&scene, hamesh(), toml, |_| {})?;
-        scene.wait_owner("lb1")?;
-        Ok(Self { cluster, scene, protocol, started })
+        let cluster = Cluster::form(&topology, hamesh(), toml, |_| {})?;
+        topology.wait_owner("lb1")?;
+        Ok(Self { cluster, topology, protocol, started })
     }
 
     /// The last check of every case.
     pub fn finish(self) -> Result<()> {
-        ensure_no_director_overlap(&self.scene.observer, self.started)
+        ensure_no_director_overlap(&self.topology.observer, self.started)
     }
 
     pub fn stop_directors(&mut self) -> Result<()> {
@@ -102,14 +103,14 @@ impl Fixture {
 
     /// Writes the peer's `keepalived.conf`, with extra instance `options`.
     pub fn configure_keepalived(&self, priority: u8, options: &str) -> Result<()> {
-        let Protocol { dialect, interval } = self.protocol;
-        let unicast = if dialect.unicast { unicast_options(router_addresses(dialect.ipv6).0) } else { String::new() };
-        legacy::write_config(&self.scene.peer, dialect, priority, &advert_int(interval), ("", &(unicast + options)))
+        let Protocol { variant, interval } = self.protocol;
+        let unicast = if variant.unicast { unicast_options(router_addresses(variant.ipv6).peer) } else { String::new() };
+        keepalived::write_config(&self.topology.peer, variant, priority, &advert_int(interval), "", &(unicast + options))
     }
 
     pub fn start_keepalived(&self, priority: u8, options: &str) -> Result<Process> {
         self.configure_keepalived(priority, options)?;
-        vrrp::start_keepalived(&self.scene.peer)
+        vrrp::start_keepalived(&self.topology.peer)
     }
 
     /// Waits until the status of lb1 has a warning that contains `phrase`.
@@ -129,12 +130,12 @@ impl Fixture {
 
     /// As [`Self::ensure_stable_master`], for a number of advertisements.
     pub fn ensure_stable_master_for(&self, master: &str, priority: u8, adverts: usize) -> Result<()> {
-        let (observer, from) = (&self.scene.observer, Instant::now());
+        let (observer, from) = (&self.topology.observer, Instant::now());
         wait_adverts(observer, master, adverts)?;
         ensure_owned_since(observer, master, from)?;
         for advert in observer.adverts(from, Instant::now()) {
             let actual = (advert.host.as_str(), advert.header.version, advert.header.vrid, advert.header.priority);
-            let expected = (master, self.protocol.dialect.version, VRID, priority);
+            let expected = (master, self.protocol.variant.version, VRID, priority);
             ensure!(actual == expected, "unexpected advertisement while {master} is MASTER: {advert:?}");
         }
         Ok(())
@@ -143,8 +144,8 @@ impl Fixture {
     /// Waits until `winner` has preempted `loser`, and checks that `loser` yielded to the first advertisement. `from`
     /// precedes the start of the winner.
     pub fn wait_preemption(&self, winner: &str, loser: &str, from: Instant) -> Result<()> {
-        self.scene.wait_owner(winner)?;
-        let observer = &self.scene.observer;
+        self.topology.wait_owner(winner)?;
+        let observer = &self.topology.observer;
         let first = wait_for(&format!("an advertisement from {winner}"), || {
             let mut adverts = observer.adverts(from, Instant::now()).into_iter();
             adverts.find(|advert| advert.host == winner && advert.header.priority > 0).context("none was sent")
@@ -157,12 +158,12 @@ impl Fixture {
     }
 }
 
-pub fn new_scene(dir: &Path, protocol: Protocol) -> Result<Topology> {
-    Topology::with_vip(dir, 1, protocol.dialect.vip().0, PROBE_INTERVAL)
+pub fn new_topology(dir: &Path, protocol: Protocol) -> Result<Topology> {
+    Topology::with_vip(dir, 1, protocol.variant.vip(), PROBE_INTERVAL)
 }
 
 /// Waits until exactly one host answers ARP or neighbour discovery for the VIP, and that host is `expected`. Unlike
-/// [`Scene::wait_owner`], it does not require that clients are served.
+/// [`Topology::wait_owner`], it does not require that clients are served.
 pub fn wait_sole_responder(observer: &Observer, expected: impl Fn(&str) -> bool) -> Result<()> {
     wait_for("the expected owner of the VIP", || {
         let owner = observer.stable_owner(STABLE_WINDOW);

@@ -4,17 +4,17 @@ use super::fixture::{Fixture, Protocol};
 use crate::harness::{TestCase, report_latency};
 use crate::vrrp::{
     DEFAULT_INTERVAL, TAKEOVER_ADVERTS, V2_AH, V2_PASSWORD, V3, V3_IPV6, V3_UNICAST, V3_VMAC, count_adverts,
-    dialect_name, is_director,
+    variant_name, is_director,
 };
 use anyhow::{Context, Result, bail, ensure};
 use hamesh::vrrp::advert::AdvertCodec;
 use hamesh::vrrp::ah::AhAuthenticator;
 use hamesh::vrrp::checksum::{self, ChecksumMode};
 use hamesh::vrrp::{self, Password, Version};
-use hamesh_lab::cluster::GROUP;
-use hamesh_lab::legacy::{Auth, VrrpVariant};
+use hamesh_lab::GROUP;
+use hamesh_lab::variant::{Auth, VrrpVariant};
 use hamesh_lab::metrics::metrics;
-use hamesh_lab::scene::{PRIORITIES, Topology, router_addresses};
+use hamesh_lab::topology::{RouterAddresses, PRIORITIES, Topology, router_addresses};
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
 use hamesh_raft::command::Family;
@@ -40,10 +40,10 @@ const BURST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_BURSTS: usize = 1200;
 
 pub fn cases() -> Vec<TestCase> {
-    let untrusted = |dialect: VrrpVariant, options: &'static str| {
-        let name = format!("interop::hostile_{}_flood_changes_nothing", dialect_name(dialect));
+    let untrusted = |variant: VrrpVariant, options: &'static str| {
+        let name = format!("interop::hostile_{}_flood_changes_nothing", variant_name(variant));
         TestCase::new(name, move |dir| {
-            flood_changes_nothing(dir, dialect, options, &Forger::new(dialect).catalogue(dialect))
+            flood_changes_nothing(dir, variant, options, &Forger::new(variant).catalogue(variant))
         })
     };
     let mut cases = vec![
@@ -54,16 +54,16 @@ pub fn cases() -> Vec<TestCase> {
             .full(),
         TestCase::new("interop::hostile_longest_interval_is_capped", longest_interval_is_capped).full(),
     ];
-    let dialects = [V3_IPV6, V3_VMAC, V3_UNICAST, V2_PASSWORD, V2_AH];
-    cases.extend(dialects.map(|dialect| untrusted(dialect, "legacy_peers = []\n").full()));
+    let variants = [V3_IPV6, V3_VMAC, V3_UNICAST, V2_PASSWORD, V2_AH];
+    cases.extend(variants.map(|variant| untrusted(variant, "legacy_peers = []\n").full()));
     cases
 }
 
-fn flood_changes_nothing(dir: &Path, dialect: VrrpVariant, options: &str, forgeries: &[Forgery]) -> Result<()> {
-    let fixture = Fixture::start(dir, Protocol::with_default_interval(dialect), options)?;
+fn flood_changes_nothing(dir: &Path, variant: VrrpVariant, options: &str, forgeries: &[Forgery]) -> Result<()> {
+    let fixture = Fixture::start(dir, Protocol::with_default_interval(variant), options)?;
     let before = Counters::read(&fixture, 0)?;
     let states = wait_steady_states(&fixture)?;
-    RawSender::open(&fixture.scene, dialect)?.send(&forgeries[0])?;
+    RawSender::open(&fixture.topology, variant)?.send(&forgeries[0])?;
     fixture.wait_warning("is discarded")?;
     ensure_states_unchanged(&fixture, &states)?;
     ensure_flood_is_ignored(&fixture, forgeries)?;
@@ -112,8 +112,8 @@ fn low_priority_flood_is_not_amplified(dir: &Path) -> Result<()> {
 
     let fixture = Fixture::start(dir, Protocol::with_default_interval(V3), "")?;
     let before = wait_steady_states(&fixture)?;
-    let (observer, from) = (&fixture.scene.observer, Instant::now());
-    RawSender::open(&fixture.scene, V3)?
+    let (observer, from) = (&fixture.topology.observer, Instant::now());
+    RawSender::open(&fixture.topology, V3)?
         .flood_until(&[Forger::new(V3).advert(1, VALID)], || from.elapsed() >= FLOOD_DURATION)?;
     let to = Instant::now();
     fixture.wait_warning("FOREIGN")?;
@@ -132,27 +132,27 @@ fn low_priority_flood_is_not_amplified(dir: &Path) -> Result<()> {
 fn longest_interval_is_capped(dir: &Path) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::with_default_interval(V3), "")?;
     wait_steady_states(&fixture)?;
-    let (scene, from) = (&fixture.scene, Instant::now());
-    RawSender::open(scene, V3)?.send(&Forger::new(V3).longest_interval(V3))?;
-    wait_until("lb1 to yield", || !scene.observer.owned_since("lb1", from))?;
-    scene.wait_owner("lb1")?;
-    let outage = scene.observer.longest_gap(from, Instant::now());
+    let (topology, from) = (&fixture.topology, Instant::now());
+    RawSender::open(topology, V3)?.send(&Forger::new(V3).longest_interval(V3))?;
+    wait_until("lb1 to yield", || !topology.observer.owned_since("lb1", from))?;
+    topology.wait_owner("lb1")?;
+    let outage = topology.observer.longest_gap(from, Instant::now());
     ensure!(outage > DEFAULT_INTERVAL * 2, "hamesh yielded for only {outage:?}");
     report_latency("outage after a forged advertisement", outage);
     fixture.finish()
 }
 
 /// Sends one valid VRRPv3 advertisement with priority 1 from the peer's host.
-pub fn send_low_priority_advert(scene: &Topology) -> Result<()> {
-    RawSender::open(scene, V3)?.send(&Forger::new(V3).advert(1, VALID))
+pub fn send_low_priority_advert(topology: &Topology) -> Result<()> {
+    RawSender::open(topology, V3)?.send(&Forger::new(V3).advert(1, VALID))
 }
 
 /// Floods the LAN, and checks that states, tokens and the advertisement timer are unaffected.
 fn ensure_flood_is_ignored(fixture: &Fixture, forgeries: &[Forgery]) -> Result<()> {
     let before = wait_steady_states(fixture)?;
-    let (observer, from) = (&fixture.scene.observer, Instant::now());
+    let (observer, from) = (&fixture.topology.observer, Instant::now());
     // If the packets postponed the timer, lb1 would not advertise until the flood ended.
-    RawSender::open(&fixture.scene, fixture.protocol.dialect)?
+    RawSender::open(&fixture.topology, fixture.protocol.variant)?
         .flood_until(forgeries, || count_adverts(observer, "lb1", from) > TAKEOVER_ADVERTS)
         .context("waiting for lb1 to advertise during the flood")?;
     // If they advanced it, lb1 would have finished early. The first advertisement may have been overdue.
@@ -203,7 +203,7 @@ struct Counters(BTreeMap<String, f64>);
 
 impl Counters {
     fn read(fixture: &Fixture, node: usize) -> Result<Self> {
-        let mut metrics = metrics(&fixture.scene.directors[node].host)?;
+        let mut metrics = metrics(&fixture.topology.directors[node].host)?;
         metrics.retain(|name, _| name.contains(&format!("vip=\"{GROUP}\"")));
         let counter = |(name, value): (String, f64)| {
             if name.starts_with("hamesh_vrrp_adverts_heard_total") {
@@ -227,12 +227,12 @@ struct RawSender {
 }
 
 impl RawSender {
-    fn open(scene: &Topology, dialect: VrrpVariant) -> Result<Self> {
-        scene.peer.netns().run(|| {
-            let domain = if dialect.ipv6 { Domain::IPV6 } else { Domain::IPV4 };
+    fn open(topology: &Topology, variant: VrrpVariant) -> Result<Self> {
+        topology.peer.netns().run(|| {
+            let domain = if variant.ipv6 { Domain::IPV6 } else { Domain::IPV4 };
             let socket = Socket::new(domain, Type::RAW, Some(libc::IPPROTO_RAW.into()))?;
             let interface = nix::net::if_::if_nametoindex(LAN_NIC)?;
-            if let (IpAddr::V4(peer), _) = router_addresses(dialect.ipv6) {
+            if let IpAddr::V4(peer) = router_addresses(variant.ipv6).peer {
                 socket.set_multicast_ttl_v4(255)?;
                 socket.set_multicast_if_v4(&peer)?;
             } else {
@@ -265,16 +265,16 @@ impl RawSender {
     }
 }
 
-fn advert_format(dialect: VrrpVariant) -> AdvertCodec {
-    let version = if dialect.version == 2 { Version::V2 } else { Version::V3 };
+fn advert_format(variant: VrrpVariant) -> AdvertCodec {
+    let version = if variant.version == 2 { Version::V2 } else { Version::V3 };
     let password = Password::truncated(VrrpVariant::PASSWORD);
-    let auth = match dialect.auth {
+    let auth = match variant.auth {
         Auth::None => vrrp::Auth::None,
         Auth::Pass => vrrp::Auth::Pass(password),
         Auth::Ah => vrrp::Auth::Ah(password),
     };
-    let (checksum, addresses) = (ChecksumMode::Pseudo, vec![dialect.vip().0]);
-    let family = Family::of(dialect.vip().0);
+    let (checksum, addresses) = (ChecksumMode::Pseudo, vec![variant.vip()]);
+    let family = Family::of(variant.vip());
     AdvertCodec { family, version, vrid: VRID, interval: DEFAULT_INTERVAL, auth, checksum, addresses, unicast: None }
 }
 
@@ -321,19 +321,19 @@ struct Forger {
 }
 
 impl Forger {
-    fn new(dialect: VrrpVariant) -> Self {
-        let (peer, [master, member, _]) = router_addresses(dialect.ipv6);
-        let multicast = if dialect.ipv6 { vrrp::MULTICAST_V6.into() } else { vrrp::MULTICAST_V4.into() };
+    fn new(variant: VrrpVariant) -> Self {
+        let RouterAddresses { peer, directors: [master, member, _] } = router_addresses(variant.ipv6);
+        let multicast = if variant.ipv6 { vrrp::MULTICAST_V6.into() } else { vrrp::MULTICAST_V4.into() };
         Self { peer, master, member, multicast }
     }
 
     /// Packets for every discard reason, and valid packets from untrusted senders. Most have priority 255, so that
     /// accepting one would move the VIP.
-    fn catalogue(&self, dialect: VrrpVariant) -> Vec<Forgery> {
-        let (from, format) = (self.peer, advert_format(dialect));
+    fn catalogue(&self, variant: VrrpVariant) -> Vec<Forgery> {
+        let (from, format) = (self.peer, advert_format(variant));
         let multicast = self.multicast;
-        let to = if dialect.unicast { self.master } else { multicast };
-        let form = if dialect.version == 2 { ChecksumMode::Plain } else { ChecksumMode::Pseudo };
+        let to = if variant.unicast { self.master } else { multicast };
+        let form = if variant.version == 2 { ChecksumMode::Plain } else { ChecksumMode::Pseudo };
         let valid = format.encode(255, from, to);
         let forge = |counter, source, to, ttl, message: &[u8]| Forgery {
             counter,
@@ -343,7 +343,7 @@ impl Forger {
         let mutated = |counter, change: &dyn Fn(&mut Vec<u8>)| {
             forge(counter, from, to, 255, &mutate(&valid, from, to, form, |message| change(message)))
         };
-        if dialect.auth == Auth::Ah {
+        if variant.auth == Auth::Ah {
             return self.ah_catalogue(&valid);
         }
         let mut forgeries = vec![
@@ -354,17 +354,17 @@ impl Forger {
             mutated("type", &|message| message[0] = (message[0] & 0xf0) | 2),
             mutated("version", &|message| message[0] = 0x11),
         ];
-        if dialect.version == 2 {
+        if variant.version == 2 {
             forgeries.push(mutated("interval", &|message| message[5] = 2));
         } else {
             forgeries.push(mutated("interval", &|message| message[4..6].fill(0)));
         }
-        if dialect.auth == Auth::Pass {
+        if variant.auth == Auth::Pass {
             let another = AdvertCodec { auth: vrrp::Auth::Pass(Password::truncated("another")), ..format.clone() };
             forgeries.push(forge("password", from, to, 255, &another.encode(255, from, to)));
             forgeries.push(mutated("auth_type", &|message| message[4] = 0));
         }
-        if dialect.unicast {
+        if variant.unicast {
             forgeries.push(forge("destination", from, multicast, 255, &format.encode(255, from, multicast)));
             forgeries.push(forge("source", HIGH_UNUSED_ADDRESS, to, 255, &format.encode(255, HIGH_UNUSED_ADDRESS, to)));
             return forgeries;
@@ -376,11 +376,11 @@ impl Forger {
         forgeries.extend([valid.clone(), stop].map(|message| forge(VALID, from, to, 255, &message)));
         forgeries.push(mutated("strange", &|message| message[8] ^= 1));
         forgeries.push(forge(VALID, self.member, to, 255, &format.encode(255, self.member, to)));
-        if !dialect.ipv6 {
-            let version = if dialect.version == 2 { Version::V3 } else { Version::V2 };
+        if !variant.ipv6 {
+            let version = if variant.version == 2 { Version::V3 } else { Version::V2 };
             let other = AdvertCodec { version, auth: vrrp::Auth::None, ..format.clone() };
             forgeries.push(forge("version", from, to, 255, &other.encode(255, from, to)));
-            for addresses in [vec![dialect.vip().0, HIGH_UNUSED_ADDRESS], vec![HIGH_UNUSED_ADDRESS, dialect.vip().0]] {
+            for addresses in [vec![variant.vip(), HIGH_UNUSED_ADDRESS], vec![HIGH_UNUSED_ADDRESS, variant.vip()]] {
                 forgeries.push(forge(
                     VALID,
                     from,
@@ -393,8 +393,8 @@ impl Forger {
                 forgeries.push(forge(VALID, source, to, 255, &format.encode(PRIORITIES[0], source, to)));
             }
         }
-        if dialect.version == 3 {
-            forgeries.push(self.longest_interval(dialect));
+        if variant.version == 3 {
+            forgeries.push(self.longest_interval(variant));
         }
         forgeries
     }
@@ -406,8 +406,8 @@ impl Forger {
     }
 
     /// Priority 255 with an interval of 40.95 s. A BACKUP that adopts the interval waits for more than two minutes.
-    fn longest_interval(&self, dialect: VrrpVariant) -> Forgery {
-        let valid = advert_format(dialect).encode(255, self.peer, self.multicast);
+    fn longest_interval(&self, variant: VrrpVariant) -> Forgery {
+        let valid = advert_format(variant).encode(255, self.peer, self.multicast);
         let longest = |message: &mut Vec<u8>| message[4..6].copy_from_slice(&[0x0f, 0xff]);
         let message = mutate(&valid, self.peer, self.multicast, ChecksumMode::Pseudo, longest);
         Forgery { counter: VALID, packet: ip_packet(self.peer, self.multicast, 255, &message), to: self.multicast }

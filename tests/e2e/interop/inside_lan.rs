@@ -4,7 +4,7 @@ use super::fixture::wait_sole_responder;
 use anyhow::{Context, Result};
 use hamesh_lab::PREFIX;
 use hamesh_lab::observer::{Observer, PROBE_INTERVAL, observer};
-use hamesh_lab::scene::Topology;
+use hamesh_lab::topology::Topology;
 use hamesh_lab::switch::Switch;
 use std::net::Ipv4Addr;
 
@@ -17,10 +17,10 @@ pub struct InsideLan {
 }
 
 impl InsideLan {
-    pub fn attach(scene: &Topology) -> Result<Self> {
+    pub fn attach(topology: &Topology) -> Result<Self> {
         let (observer, tap) = observer(INSIDE_VIP.into(), PROBE_INTERVAL);
         let switch = Switch::new("inside", 2, Some(tap)).context("creating the inside LAN")?;
-        let routers = scene.directors.iter().map(|director| &director.host).chain([&scene.peer]);
+        let routers = topology.directors.iter().map(|director| &director.host).chain([&topology.peer]);
         for (host, number) in routers.zip([11, 12, 13, 15]) {
             switch.attach(host, INSIDE_NIC, [2, 0, 10, 79, 0, number])?;
             host.add_address(INSIDE_NIC, Ipv4Addr::new(10, 79, 0, number), PREFIX)?;
@@ -29,9 +29,9 @@ impl InsideLan {
     }
 
     /// Waits until `owner` is the only owner of the VIPs on both LANs.
-    pub fn wait_owner_of_both(&self, scene: &Topology, owner: &str) -> Result<()> {
+    pub fn wait_owner_of_both(&self, topology: &Topology, owner: &str) -> Result<()> {
         wait_sole_responder(&self.observer, |host| host == owner)
             .with_context(|| format!("{owner} does not own the inside VIP"))?;
-        scene.wait_owner(owner)
+        topology.wait_owner(owner)
     }
 }

@@ -6,12 +6,13 @@
 use super::fixture::{Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol};
 use crate::harness::{TestCase, report_latency};
 use crate::vrrp::{
-    TAKEOVER_ADVERTS, V2, V3, count_adverts, dialect_name, ensure_owned_since, wait_adverts, wait_logged,
+    TAKEOVER_ADVERTS, V2, V3, count_adverts, variant_name, ensure_owned_since, wait_adverts, wait_logged,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Process;
-use hamesh_lab::legacy::{self, VrrpVariant};
-use hamesh_lab::scene::PRIORITIES;
+use hamesh_lab::keepalived;
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::PRIORITIES;
 use hamesh_lab::wait::wait_until;
 use nix::sys::signal::Signal;
 use std::fs;
@@ -22,24 +23,24 @@ use std::time::Instant;
 const ADDRESSES: [&str; 3] = ["10.77.0.100/24", "10.77.0.101/24", "10.77.0.102/24"];
 
 pub fn cases() -> Vec<TestCase> {
-    let cases = [V3, V2].into_iter().flat_map(|dialect| {
-        let name = |suffix: &str| format!("interop::{}_{suffix}", dialect_name(dialect));
+    let cases = [V3, V2].into_iter().flat_map(|variant| {
+        let name = |suffix: &str| format!("interop::{}_{suffix}", variant_name(variant));
         [
             TestCase::new(name("list_edited_in_hamesh_first_keeps_master"), move |dir| {
-                hamesh_edited_first(dir, dialect)
+                hamesh_edited_first(dir, variant)
             }),
             TestCase::new(name("list_edited_in_keepalived_first_converges"), move |dir| {
-                keepalived_edited_first(dir, dialect)
+                keepalived_edited_first(dir, variant)
             }),
-            TestCase::new(name("disjoint_list_with_same_vrid_is_ignored"), move |dir| disjoint_list(dir, dialect)),
+            TestCase::new(name("disjoint_list_with_same_vrid_is_ignored"), move |dir| disjoint_list(dir, variant)),
         ]
     });
     cases.map(|case| case.needs(&["keepalived"]).full()).collect()
 }
 
-fn hamesh_edited_first(dir: &Path, dialect: VrrpVariant) -> Result<()> {
+fn hamesh_edited_first(dir: &Path, variant: VrrpVariant) -> Result<()> {
     // The restart interrupts advertisements, so keepalived needs the longer interval.
-    let mut fixture = Fixture::start(dir, Protocol::with_default_interval(dialect), "")?;
+    let mut fixture = Fixture::start(dir, Protocol::with_default_interval(variant), "")?;
     let from = Instant::now();
     let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
     edit_hamesh(&fixture, &ADDRESSES[..2])?;
@@ -53,19 +54,19 @@ fn hamesh_edited_first(dir: &Path, dialect: VrrpVariant) -> Result<()> {
 }
 
 /// hamesh learns the new list only when keepalived advertises it, so keepalived becomes MASTER once.
-fn keepalived_edited_first(dir: &Path, dialect: VrrpVariant) -> Result<()> {
-    let fixture = Fixture::start(dir, Protocol::fast(dialect), "")?;
-    let scene = &fixture.scene;
+fn keepalived_edited_first(dir: &Path, variant: VrrpVariant) -> Result<()> {
+    let fixture = Fixture::start(dir, Protocol::fast(variant), "")?;
+    let topology = &fixture.topology;
     let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
     let from = Instant::now();
-    wait_logged(&scene.peer, "keepalived", "Entering BACKUP STATE\n", || {
+    wait_logged(&topology.peer, "keepalived", "Entering BACKUP STATE\n", || {
         edit_keepalived(&fixture, &keepalived, LOW_PRIORITY, &ADDRESSES)?;
-        wait_until("keepalived to claim the VIP", || count_adverts(&scene.observer, PEER, from) > 0)?;
+        wait_until("keepalived to claim the VIP", || count_adverts(&topology.observer, PEER, from) > 0)?;
         fixture.wait_warning("FOREIGN")
     })?;
-    wait_adverts(&scene.observer, "lb1", 1)?;
-    scene.wait_owner("lb1")?;
-    report_latency("overlap after editing keepalived first", scene.observer.overlap(from, Instant::now(), |_| true));
+    wait_adverts(&topology.observer, "lb1", 1)?;
+    topology.wait_owner("lb1")?;
+    report_latency("overlap after editing keepalived first", topology.observer.overlap(from, Instant::now(), |_| true));
 
     let from = Instant::now();
     ensure_peer_stays_backup(&fixture, from).context("after hamesh learned the list")?;
@@ -75,9 +76,9 @@ fn keepalived_edited_first(dir: &Path, dialect: VrrpVariant) -> Result<()> {
 }
 
 /// Another cluster uses the same VRID by accident. Each MASTER keeps its own addresses.
-fn disjoint_list(dir: &Path, dialect: VrrpVariant) -> Result<()> {
-    let fixture = Fixture::start(dir, Protocol::fast(dialect), "")?;
-    let (observer, from) = (&fixture.scene.observer, Instant::now());
+fn disjoint_list(dir: &Path, variant: VrrpVariant) -> Result<()> {
+    let fixture = Fixture::start(dir, Protocol::fast(variant), "")?;
+    let (observer, from) = (&fixture.topology.observer, Instant::now());
     let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
     edit_keepalived(&fixture, &keepalived, HIGH_PRIORITY, &["10.77.0.109/24"])?;
     wait_adverts(observer, PEER, 1)?;
@@ -89,9 +90,9 @@ fn disjoint_list(dir: &Path, dialect: VrrpVariant) -> Result<()> {
 }
 
 fn ensure_peer_stays_backup(fixture: &Fixture, from: Instant) -> Result<()> {
-    let observer = &fixture.scene.observer;
+    let observer = &fixture.topology.observer;
     wait_adverts(observer, "lb1", TAKEOVER_ADVERTS)?;
-    fixture.scene.wait_owner("lb1")?;
+    fixture.topology.wait_owner("lb1")?;
     let claims = count_adverts(observer, PEER, from);
     ensure!(claims == 0, "keepalived sent {claims} advertisements");
     let overlap = observer.overlap(from, Instant::now(), |_| true);
@@ -104,14 +105,14 @@ fn edit_hamesh(fixture: &Fixture, addresses: &[&str]) -> Result<()> {
     let toml = fixture.protocol.cluster_toml(&PRIORITIES, "").replace(ADDRESSES[0], &addresses.join("\", \""));
     (0..PRIORITIES.len()).rev().try_for_each(|node| {
         fixture.reload_director(node, &toml)?;
-        wait_adverts(&fixture.scene.observer, "lb1", 1)
+        wait_adverts(&fixture.topology.observer, "lb1", 1)
     })
 }
 
 fn edit_keepalived(fixture: &Fixture, keepalived: &Process, priority: u8, addresses: &[&str]) -> Result<()> {
-    let host = &fixture.scene.peer;
+    let host = &fixture.topology.peer;
     fixture.configure_keepalived(priority, "")?;
-    let file = legacy::config_path(host);
+    let file = keepalived::config_path(host);
     fs::write(&file, fs::read_to_string(&file)?.replace(ADDRESSES[0], &addresses.join("\n")))?;
     wait_logged(host, "keepalived", "Reloading", || keepalived.signal(Signal::SIGHUP))
 }

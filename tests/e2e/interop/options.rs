@@ -1,7 +1,7 @@
 //! keepalived instance options and their hamesh equivalents behave alike on the wire.
 
 use super::fixture::{
-    Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol, check_capture, new_scene, wait_sole_responder,
+    Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol, check_capture, new_topology, wait_sole_responder,
 };
 use crate::harness::TestCase;
 use crate::vrrp::{
@@ -9,8 +9,8 @@ use crate::vrrp::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::frame::FrameFilter;
-use hamesh_lab::legacy::VrrpVariant;
-use hamesh_lab::scene::{PRIORITIES, Topology};
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::{PRIORITIES, Topology};
 use hamesh_lab::wait::{TIMEOUT, wait_until};
 use std::path::Path;
 use std::time::Instant;
@@ -22,7 +22,7 @@ const UNASSIGNED_SOURCES: &str =
 /// An option that changes the headers of advertisements.
 struct HeaderOption {
     test_name: &'static str,
-    dialect: VrrpVariant,
+    variant: VrrpVariant,
     hamesh: &'static str,
     keepalived: &'static str,
     /// A tshark display filter for advertisements that disregard the option.
@@ -32,28 +32,28 @@ struct HeaderOption {
 const HEADER_OPTIONS: [HeaderOption; 4] = [
     HeaderOption {
         test_name: "interop::vmac_xmit_base_advertises_from_interface_mac",
-        dialect: V3_VMAC,
+        variant: V3_VMAC,
         hamesh: "plain_adverts = true\n",
         keepalived: "vmac_xmit_base\n",
         forbidden: "vrrp && eth.src[0:5] == 00:00:5e:00:01",
     },
     HeaderOption {
         test_name: "interop::mcast_dst_ip_sets_ipv4_group",
-        dialect: V3,
+        variant: V3,
         hamesh: "multicast = \"224.0.0.77\"\n",
         keepalived: "mcast_dst_ip 224.0.0.77\n",
         forbidden: "vrrp && ip.dst != 224.0.0.77",
     },
     HeaderOption {
         test_name: "interop::mcast_dst_ip_sets_ipv6_group",
-        dialect: V3_IPV6,
+        variant: V3_IPV6,
         hamesh: "multicast = \"ff02::77\"\n",
         keepalived: "mcast_dst_ip ff02::77\n",
         forbidden: "vrrp && ipv6.dst != ff02::77",
     },
     HeaderOption {
         test_name: "interop::mcast_src_ip_sets_unassigned_source",
-        dialect: V3,
+        variant: V3,
         hamesh: UNASSIGNED_SOURCES,
         keepalived: "mcast_src_ip 10.99.0.9\n",
         forbidden: "vrrp && ip.src != 10.99.0.0/24",
@@ -76,21 +76,21 @@ pub fn cases() -> Vec<TestCase> {
 }
 
 fn header_option_interoperates(dir: &Path, option: &HeaderOption) -> Result<()> {
-    let fixture = Fixture::start(dir, Protocol::fast(option.dialect), option.hamesh)?;
+    let fixture = Fixture::start(dir, Protocol::fast(option.variant), option.hamesh)?;
     let capture = dir.join("lan.pcap");
-    fixture.scene.lan.start_capture(&capture, &[FrameFilter::Vrrp])?;
+    fixture.topology.lan.start_capture(&capture, &[FrameFilter::Vrrp])?;
 
     let keepalived = fixture.start_keepalived(LOW_PRIORITY, option.keepalived)?;
     fixture.ensure_stable_master("lb1", PRIORITIES[0])?;
     stop_keepalived(keepalived)?;
 
     let keepalived = fixture.start_keepalived(HIGH_PRIORITY, option.keepalived)?;
-    fixture.scene.wait_owner(PEER)?;
+    fixture.topology.wait_owner(PEER)?;
     fixture.ensure_stable_master(PEER, HIGH_PRIORITY)?;
     stop_keepalived(keepalived)?;
-    fixture.scene.wait_owner("lb1")?;
+    fixture.topology.wait_owner("lb1")?;
 
-    fixture.scene.lan.finish_capture()?;
+    fixture.topology.lan.finish_capture()?;
     check_capture(&capture, "vrrp", 2 * TAKEOVER_ADVERTS, option.forbidden)?;
     fixture.finish()
 }
@@ -98,11 +98,11 @@ fn header_option_interoperates(dir: &Path, option: &HeaderOption) -> Result<()> 
 /// A reconnected director needs an ARP reply before it takes the VIP back, and no host replies for the source addresses.
 fn unassigned_source_allows_failback(dir: &Path) -> Result<()> {
     let fixture = Fixture::start(dir, Protocol::fast(V3), UNASSIGNED_SOURCES)?;
-    let scene = &fixture.scene;
-    scene.lan.set_plugged(scene.directors[0].lan, false);
-    scene.wait_owner("lb2")?;
-    scene.lan.set_plugged(scene.directors[0].lan, true);
-    scene.wait_owner("lb1")?;
+    let topology = &fixture.topology;
+    topology.lan.set_plugged(topology.directors[0].lan, false);
+    topology.wait_owner("lb2")?;
+    topology.lan.set_plugged(topology.directors[0].lan, true);
+    topology.wait_owner("lb1")?;
     fixture.finish()
 }
 
@@ -114,12 +114,12 @@ fn nopreempt_keeps_lower_priority_master(dir: &Path) -> Result<()> {
 
     let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
     fixture.stop_directors()?;
-    fixture.scene.wait_owner(PEER)?;
+    fixture.topology.wait_owner(PEER)?;
     fixture.start_directors()?;
     fixture.ensure_stable_master_for(PEER, LOW_PRIORITY, 2 * TAKEOVER_ADVERTS)?;
     stop_keepalived(keepalived)?;
     // The first director to claim keeps the VIP. That is lb1 only if it is scheduled within its lead in Skew_Time.
-    let owner = fixture.scene.wait_stable_service(fixture.protocol.interval, TIMEOUT)?;
+    let owner = fixture.topology.wait_stable_service(fixture.protocol.interval, TIMEOUT)?;
     ensure!(is_director(&owner), "{owner} owns the VIP after keepalived stopped");
     fixture.finish()
 }
@@ -129,11 +129,11 @@ fn address_owner_always_preempts(dir: &Path) -> Result<()> {
     const OWNER_PRIORITY: u8 = 255;
     let protocol = Protocol::fast(V3);
     let toml = protocol.cluster_toml(&[OWNER_PRIORITY, PRIORITIES[1], PRIORITIES[2]], "nopreempt = true\n");
-    let mut fixture = Fixture::start_on(new_scene(dir, protocol)?, protocol, &toml)?;
+    let mut fixture = Fixture::start_on(new_topology(dir, protocol)?, protocol, &toml)?;
     let keepalived = fixture.start_keepalived(OWNER_PRIORITY - 1, "")?;
     fixture.ensure_stable_master("lb1", OWNER_PRIORITY)?;
     fixture.stop_directors()?;
-    fixture.scene.wait_owner(PEER)?;
+    fixture.topology.wait_owner(PEER)?;
     let from = Instant::now();
     fixture.start_directors()?;
     fixture.wait_preemption("lb1", PEER, from)?;
@@ -143,7 +143,7 @@ fn address_owner_always_preempts(dir: &Path) -> Result<()> {
     fixture.reload_directors(&protocol.cluster_toml(&PRIORITIES, ""))?;
     wait_until("lb1 to advertise its new priority", || {
         fixture
-            .scene
+            .topology
             .observer
             .adverts(from, Instant::now())
             .iter()
@@ -155,7 +155,7 @@ fn address_owner_always_preempts(dir: &Path) -> Result<()> {
     fixture.wait_preemption(PEER, "lb1", from)?;
     fixture.ensure_stable_master(PEER, OWNER_PRIORITY)?;
     stop_keepalived(keepalived)?;
-    fixture.scene.wait_owner("lb1")?;
+    fixture.topology.wait_owner("lb1")?;
     fixture.finish()
 }
 
@@ -163,32 +163,32 @@ fn no_accept_drops_traffic_to_vip(dir: &Path) -> Result<()> {
     let protocol = Protocol::fast(V3);
     let mut fixture = Fixture::start(dir, protocol, "")?;
     fixture.reload_directors(&protocol.cluster_toml(&PRIORITIES, "accept = false\n"))?;
-    ensure_answers_only_arp(&fixture.scene, "lb1").context("after the reload")?;
+    ensure_answers_only_arp(&fixture.topology, "lb1").context("after the reload")?;
 
     // `strict_mode` implies `no_accept`.
     let keepalived = fixture.start_keepalived(HIGH_PRIORITY, "strict_mode\n")?;
-    ensure_answers_only_arp(&fixture.scene, PEER).context("after starting keepalived")?;
+    ensure_answers_only_arp(&fixture.topology, PEER).context("after starting keepalived")?;
     stop_keepalived(keepalived)?;
-    ensure_answers_only_arp(&fixture.scene, "lb1").context("after stopping keepalived")?;
+    ensure_answers_only_arp(&fixture.topology, "lb1").context("after stopping keepalived")?;
     fixture.cluster.kill(0)?;
-    ensure_answers_only_arp(&fixture.scene, "lb2").context("after killing lb1")?;
+    ensure_answers_only_arp(&fixture.topology, "lb2").context("after killing lb1")?;
     fixture.cluster.start(0, &[])?;
-    ensure_answers_only_arp(&fixture.scene, "lb1").context("after starting lb1")?;
+    ensure_answers_only_arp(&fixture.topology, "lb1").context("after starting lb1")?;
 
     fixture.reload_directors(&protocol.cluster_toml(&PRIORITIES, ""))?;
-    fixture.scene.wait_owner("lb1")?;
+    fixture.topology.wait_owner("lb1")?;
     fixture.finish()
 }
 
-fn ensure_answers_only_arp(scene: &Topology, owner: &str) -> Result<()> {
+fn ensure_answers_only_arp(topology: &Topology, owner: &str) -> Result<()> {
     const LOST_REQUESTS: usize = 50;
-    let clients = || scene.clients.iter().map(|(client, _)| client);
-    wait_sole_responder(&scene.observer, |host| host == owner)?;
+    let clients = || topology.clients.iter().map(|(client, _)| client);
+    wait_sole_responder(&topology.observer, |host| host == owner)?;
     wait_until("client requests to be dropped", || {
         clients().all(|client| client.unanswered(client.last_reply().0, Instant::now()).len() >= LOST_REQUESTS)
     })?;
     let from = Instant::now();
-    wait_adverts(&scene.observer, owner, TAKEOVER_ADVERTS)?;
+    wait_adverts(&topology.observer, owner, TAKEOVER_ADVERTS)?;
     ensure!(clients().all(|client| client.last_reply().0 < from), "{owner} accepted traffic to the VIP");
-    ensure_owned_since(&scene.observer, owner, from)
+    ensure_owned_since(&topology.observer, owner, from)
 }

@@ -1,6 +1,6 @@
 //! A sync group of two virtual routers on two LANs: both VIPs always move together.
 
-use super::fixture::{Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol, new_scene};
+use super::fixture::{Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol, new_topology};
 use super::hostile::send_low_priority_advert;
 use super::inside_lan::{INSIDE_NIC, INSIDE_VIP, InsideLan};
 use crate::harness::{TestCase, report_latency};
@@ -10,9 +10,9 @@ use crate::vrrp::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::{Host, Process};
-use hamesh_lab::scene::PRIORITIES;
+use hamesh_lab::topology::PRIORITIES;
 use hamesh_lab::wait::{wait_for, wait_until};
-use hamesh_lab::{PREFIX, VRID, legacy};
+use hamesh_lab::{PREFIX, VRID, keepalived};
 use nix::sys::stat::Mode;
 use std::fs::File;
 use std::io::Read;
@@ -38,7 +38,7 @@ pub fn cases() -> Vec<TestCase> {
 
 fn moves_to_and_from_keepalived(dir: &Path) -> Result<()> {
     let mut group = SyncGroup::start(dir)?;
-    let mut peer_fifo = NotifyFifo::create(&group.fixture.scene.peer, LOW_PRIORITY)?;
+    let mut peer_fifo = NotifyFifo::create(&group.fixture.topology.peer, LOW_PRIORITY)?;
     let keepalived = group.start_keepalived(LOW_PRIORITY)?;
     group.fixture.ensure_stable_master("lb1", PRIORITIES[0])?;
     group.wait_routes_only_on("lb1")?;
@@ -65,13 +65,13 @@ fn fails_over_when_one_link_fails(dir: &Path) -> Result<()> {
     group.fifos[0].wait_state("MASTER")?;
     group.fifos[1].wait_state("BACKUP")?;
 
-    group.fixture.scene.directors[0].host.set_link_up(INSIDE_NIC, false)?;
+    group.fixture.topology.directors[0].host.set_link_up(INSIDE_NIC, false)?;
     group.wait_owner("lb2")?;
     group.fifos[0].expect_transitions(&["FAULT"])?;
     group.fifos[1].expect_transitions(&["MASTER"])?;
     group.fixture.cluster.wait(0, "both VIPs in FAULT", |status| status.vips.iter().all(|vip| vip.state == "FAULT"))?;
 
-    group.fixture.scene.directors[0].host.set_link_up(INSIDE_NIC, true)?;
+    group.fixture.topology.directors[0].host.set_link_up(INSIDE_NIC, true)?;
     group.wait_owner("lb1")?;
     group.fifos[0].expect_transitions(&["BACKUP", "MASTER"])?;
     group.fifos[1].expect_transitions(&["BACKUP"])?;
@@ -81,10 +81,10 @@ fn fails_over_when_one_link_fails(dir: &Path) -> Result<()> {
 
 fn moves_with_routes_and_rules(dir: &Path) -> Result<()> {
     let group = SyncGroup::start(dir)?;
-    let Fixture { cluster, scene, .. } = &group.fixture;
+    let Fixture { cluster, topology, .. } = &group.fixture;
     group.wait_routes_only_on("lb1")?;
-    run_on(&scene.directors[0].host, "ip", &["route", "flush", "table", "100"])?;
-    run_on(&scene.directors[0].host, "ip", &["rule", "del", "priority", "500", "protocol", "112"])?;
+    run_on(&topology.directors[0].host, "ip", &["route", "flush", "table", "100"])?;
+    run_on(&topology.directors[0].host, "ip", &["rule", "del", "priority", "500", "protocol", "112"])?;
     group.wait_routes_only_on("lb1").context("after deleting the route and the rule")?;
 
     // Commands accept the name of the group or of either VIP.
@@ -106,7 +106,7 @@ fn announces_both_vips_after_claim(dir: &Path) -> Result<()> {
         announcements.last().is_some_and(|(last, _)| count_adverts(observer, "lb1", *last) >= TAKEOVER_ADVERTS)
     })?;
     let from = Instant::now();
-    send_low_priority_advert(&group.fixture.scene)?;
+    send_low_priority_advert(&group.fixture.topology)?;
     wait_until("gratuitous ARP on the inside LAN", || !observer.announcements(from, Instant::now()).is_empty())?;
     report_latency("gratuitous ARP after a claim on the other LAN", from.elapsed());
     group.finish()
@@ -124,9 +124,9 @@ impl SyncGroup {
     /// Forms the cluster, and waits until lb1 owns both VIPs under one token.
     fn start(dir: &Path) -> Result<Self> {
         let protocol = Protocol::fast(V3);
-        let scene = new_scene(dir, protocol)?;
-        let inside = InsideLan::attach(&scene)?;
-        let fifos = scene.directors.iter().map(|director| NotifyFifo::create(&director.host, director.priority));
+        let topology = new_topology(dir, protocol)?;
+        let inside = InsideLan::attach(&topology)?;
+        let fifos = topology.directors.iter().map(|director| NotifyFifo::create(&director.host, director.priority));
         let fifos = fifos.collect::<Result<_>>()?;
         let [lb1, lb2, lb3] = PRIORITIES;
         let interval = protocol.interval.as_millis();
@@ -150,8 +150,8 @@ vips = ["web", "inside"]
 fifo = [{{ path = "/run/pipe" }}]
 "#
         );
-        let fixture = Fixture::start_on(scene, protocol, &protocol.cluster_toml(&PRIORITIES, &tables))?;
-        inside.wait_owner_of_both(&fixture.scene, "lb1")?;
+        let fixture = Fixture::start_on(topology, protocol, &protocol.cluster_toml(&PRIORITIES, &tables))?;
+        inside.wait_owner_of_both(&fixture.topology, "lb1")?;
         let status = fixture
             .cluster
             .wait(0, "both VIPs in MASTER", |status| status.vips.iter().all(|vip| vip.state == "MASTER"))?;
@@ -168,7 +168,7 @@ fifo = [{{ path = "/run/pipe" }}]
     }
 
     fn start_keepalived(&self, priority: u8) -> Result<Process> {
-        let (host, interval) = (&self.fixture.scene.peer, advert_int(self.fixture.protocol.interval));
+        let (host, interval) = (&self.fixture.topology.peer, advert_int(self.fixture.protocol.interval));
         let blocks = format!(
             "global_defs {{
     vrrp_notify_fifo /run/pipe
@@ -191,18 +191,18 @@ vrrp_instance inside {{
 }}
 "
         );
-        legacy::write_config(host, V3, priority, &interval, (&blocks, ""))?;
+        keepalived::write_config(host, V3, priority, &interval, &blocks, "")?;
         vrrp::start_keepalived(host)
     }
 
     fn wait_owner(&self, owner: &str) -> Result<()> {
-        self.inside.wait_owner_of_both(&self.fixture.scene, owner)
+        self.inside.wait_owner_of_both(&self.fixture.topology, owner)
     }
 
     /// Waits until each director has the route and the rule if it is `owner`, and neither otherwise.
     fn wait_routes_only_on(&self, owner: &str) -> Result<()> {
         wait_for(&format!("the route and the rule to follow {owner}"), || {
-            for host in self.fixture.scene.directors.iter().map(|director| &director.host) {
+            for host in self.fixture.topology.directors.iter().map(|director| &director.host) {
                 let routes = run_on(host, "ip", &["route", "show", "table", "all"])?;
                 let has_route = routes.contains(&format!("default via 10.79.0.1 dev {INSIDE_NIC} table 100"));
                 let has_rule = run_on(host, "ip", &["rule"])?.contains("from 10.79.0.0/24 lookup 100");
@@ -215,7 +215,7 @@ vrrp_instance inside {{
 
     /// The longest time for which two of the selected hosts owned one VIP each.
     fn longest_split(&self, among: impl Fn(&str) -> bool) -> Duration {
-        let (outside, inside) = (&self.fixture.scene.observer, &self.inside.observer);
+        let (outside, inside) = (&self.fixture.topology.observer, &self.inside.observer);
         let (outside_hosts, inside_hosts) = (outside.hosts(), inside.hosts());
         let (from, to) = (self.fixture.started, Instant::now());
         let mut longest = Duration::ZERO;

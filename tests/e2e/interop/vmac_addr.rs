@@ -1,14 +1,14 @@
 //! keepalived's `use_vmac_addr`: a VIP on another LAN than the advertisements has a virtual MAC there too. The lease
 //! fences the device that carries it.
 
-use super::fixture::{Fixture, HIGH_PRIORITY, PEER, Protocol, check_capture, new_scene};
+use super::fixture::{Fixture, HIGH_PRIORITY, PEER, Protocol, check_capture, new_topology};
 use super::inside_lan::{INSIDE_NIC, INSIDE_VIP, InsideLan};
 use crate::harness::TestCase;
 use crate::vrrp::{V3, V3_VMAC, ensure_no_director_overlap, run_on, stop_keepalived};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::frame::FrameFilter;
-use hamesh_lab::legacy::VrrpVariant;
-use hamesh_lab::scene::PRIORITIES;
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::PRIORITIES;
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{PREFIX, VRID};
 use std::path::Path;
@@ -30,12 +30,12 @@ pub fn cases() -> Vec<TestCase> {
 /// Runs `scenario`, and checks that all captured ARP packets for the inside VIP carry the virtual MAC.
 fn arp_uses_virtual_mac(dir: &Path, scenario: Scenario) -> Result<()> {
     let protocol = Protocol::fast(V3_VMAC);
-    let scene = new_scene(dir, protocol)?;
-    let inside = InsideLan::attach(&scene)?;
+    let topology = new_topology(dir, protocol)?;
+    let inside = InsideLan::attach(&topology)?;
     let capture = dir.join("inside.pcap");
     inside.switch.start_capture(&capture, &[FrameFilter::Arp])?;
-    let mut fixture = Fixture::start_on(scene, protocol, &cluster_toml(V3_VMAC, &PRIORITIES, None))?;
-    inside.wait_owner_of_both(&fixture.scene, "lb1")?;
+    let mut fixture = Fixture::start_on(topology, protocol, &cluster_toml(V3_VMAC, &PRIORITIES, None))?;
+    inside.wait_owner_of_both(&fixture.topology, "lb1")?;
     wait_announcement(&fixture, &inside, "lb1")?;
 
     scenario(&mut fixture, &inside)?;
@@ -51,60 +51,60 @@ fn arp_uses_virtual_mac(dir: &Path, scenario: Scenario) -> Result<()> {
 fn follows_reloads(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
     const EXTRA_ADDRESS: &str = "10.77.0.104/24";
     let swapped = [PRIORITIES[1], PRIORITIES[0], PRIORITIES[2]];
-    for (dialect, priorities, extra, owner) in
+    for (variant, priorities, extra, owner) in
         [(V3_VMAC, swapped, Some(EXTRA_ADDRESS), 1), (V3, PRIORITIES, None, 0), (V3_VMAC, PRIORITIES, None, 0)]
     {
-        fixture.reload_directors(&cluster_toml(dialect, &priorities, extra))?;
-        let host = &fixture.scene.directors[owner].host;
+        fixture.reload_directors(&cluster_toml(variant, &priorities, extra))?;
+        let host = &fixture.topology.directors[owner].host;
         wait_for("the reloaded addresses and devices", || {
             let addresses = run_on(host, "ip", &["address"])?;
             let actual = (addresses.contains(EXTRA_ADDRESS), addresses.contains(&format!("vrrp.{VRID}@")));
-            ensure!(actual == (extra.is_some(), dialect.vmac), "{} has:\n{addresses}", host.name());
+            ensure!(actual == (extra.is_some(), variant.vmac), "{} has:\n{addresses}", host.name());
             Ok(())
         })?;
-        inside.wait_owner_of_both(&fixture.scene, host.name())?;
+        inside.wait_owner_of_both(&fixture.topology, host.name())?;
     }
     Ok(())
 }
 
 fn follows_failovers(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
-    let Fixture { cluster, scene, .. } = fixture;
+    let Fixture { cluster, topology, .. } = fixture;
     cluster.freeze(0)?;
-    inside.wait_owner_of_both(scene, "lb2").context("after freezing lb1")?;
+    inside.wait_owner_of_both(topology, "lb2").context("after freezing lb1")?;
     cluster.thaw(0)?;
-    inside.wait_owner_of_both(scene, "lb1").context("after resuming lb1")?;
+    inside.wait_owner_of_both(topology, "lb1").context("after resuming lb1")?;
     cluster.kill(0)?;
-    inside.wait_owner_of_both(scene, "lb2").context("after killing lb1")?;
+    inside.wait_owner_of_both(topology, "lb2").context("after killing lb1")?;
     cluster.start(0, &[])?;
-    inside.wait_owner_of_both(scene, "lb1").context("after starting lb1")?;
+    inside.wait_owner_of_both(topology, "lb1").context("after starting lb1")?;
 
-    let host = &scene.directors[0].host;
+    let host = &topology.directors[0].host;
     host.set_link_up(INSIDE_NIC, false)?;
-    inside.wait_owner_of_both(scene, "lb2").context("with the parent interface down")?;
+    inside.wait_owner_of_both(topology, "lb2").context("with the parent interface down")?;
     host.set_link_up(INSIDE_NIC, true)?;
-    inside.wait_owner_of_both(scene, "lb1").context("with the parent interface up")?;
+    inside.wait_owner_of_both(topology, "lb1").context("with the parent interface up")?;
 
     let device = format!("vrrp1.{VRID}");
     run_on(host, "ip", &["link", "del", &device])?;
     wait_until("the device to be recreated with the VIP", || {
         run_on(host, "ip", &["address", "show", &device]).is_ok_and(|list| list.contains(&INSIDE_VIP.to_string()))
     })?;
-    inside.wait_owner_of_both(scene, "lb1").context("after deleting the device")
+    inside.wait_owner_of_both(topology, "lb1").context("after deleting the device")
 }
 
 fn matches_keepalived(fixture: &mut Fixture, inside: &InsideLan) -> Result<()> {
     let options = format!("use_vmac_addr\nvirtual_ipaddress_excluded {{\n{INSIDE_VIP}/{PREFIX} dev {INSIDE_NIC}\n}}\n");
     let keepalived = fixture.start_keepalived(HIGH_PRIORITY, &options)?;
-    inside.wait_owner_of_both(&fixture.scene, PEER)?;
+    inside.wait_owner_of_both(&fixture.topology, PEER)?;
     wait_announcement(fixture, inside, PEER)?;
     stop_keepalived(keepalived)?;
-    inside.wait_owner_of_both(&fixture.scene, "lb1")
+    inside.wait_owner_of_both(&fixture.topology, "lb1")
 }
 
-fn cluster_toml(dialect: VrrpVariant, priorities: &[u8], extra_address: Option<&str>) -> String {
+fn cluster_toml(variant: VrrpVariant, priorities: &[u8], extra_address: Option<&str>) -> String {
     let inside = format!("{INSIDE_VIP}/{PREFIX} dev vrrp1.{VRID}@{INSIDE_NIC}");
     let excluded: Vec<&str> = [inside.as_str()].into_iter().chain(extra_address).collect();
-    Protocol::fast(dialect).cluster_toml(priorities, &format!("excluded_addresses = {excluded:?}\n"))
+    Protocol::fast(variant).cluster_toml(priorities, &format!("excluded_addresses = {excluded:?}\n"))
 }
 
 fn wait_announcement(fixture: &Fixture, inside: &InsideLan, sender: &str) -> Result<()> {

@@ -22,7 +22,7 @@ pub fn cases() -> Vec<TestCase> {
 
 fn clone_of_any_member_is_refused(dir: &Path) -> Result<()> {
     let mut bed = start_trio(dir)?;
-    let machine = ExtraNode::attach(&bed.scene)?;
+    let machine = ExtraNode::attach(&bed.topology)?;
     let start = Instant::now();
     for original in [WITNESS, LB2, LB1] {
         copy_node(&mut bed, original, &machine)?;
@@ -36,15 +36,15 @@ fn clone_of_any_member_is_refused(dir: &Path) -> Result<()> {
     // A supervisor restarts the clone while the original is down.
     bed.cluster.stop(LB1)?;
     ensure_refused(&machine)?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     bed.cluster.start(LB1, &[])?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
 fn clone_of_single_node_is_refused(dir: &Path) -> Result<()> {
     let mut bed = start_founder(dir)?;
-    let machine = ExtraNode::attach(&bed.scene)?;
+    let machine = ExtraNode::attach(&bed.topology)?;
     copy_node(&mut bed, LB1, &machine)?;
     ensure_refused(&machine)?;
     wait_clone_warning(&bed, LB1, LB1)?;
@@ -53,9 +53,9 @@ fn clone_of_single_node_is_refused(dir: &Path) -> Result<()> {
 
 fn clone_of_only_voter_is_refused_by_peer(dir: &Path) -> Result<()> {
     let mut bed = start_pair(dir)?;
-    let machine = ExtraNode::attach(&bed.scene)?;
+    let machine = ExtraNode::attach(&bed.topology)?;
     copy_node(&mut bed, LB1, &machine)?;
-    let _partition = bed.scene.mesh.cut(&[machine.port], &[bed.scene.mesh_port(LB1)], FrameFilter::Any);
+    let _partition = bed.topology.mesh.cut(&[machine.port], &[bed.topology.mesh_port(LB1)], FrameFilter::Any);
     ensure_refused(&machine)?;
     wait_clone_warning(&bed, LB2, LB1)?;
     bed.ensure_never_two_owners()
@@ -81,7 +81,7 @@ fn restart_changes_listen_address(dir: &Path) -> Result<()> {
         let status = bed.cluster.wait(LB2, "lb1 to be reachable", |status| is_reachable(status, "lb1"))?;
         ensure!(!status.warnings.iter().any(|warning| warning.contains("clone")), "{:?}", status.warnings);
         wait_candidates(&bed, LB2, &["lb1"])?;
-        bed.scene.wait_owner("lb1")?;
+        bed.topology.wait_owner("lb1")?;
     }
     bed.ensure_never_two_owners()
 }
@@ -107,7 +107,7 @@ fn copy_node(bed: &mut Testbed, node: usize, machine: &ExtraNode) -> Result<()> 
             &*bed.cluster.socket(node).to_string_lossy(),
             &machine.host.dir().join("hamesh.sock").to_string_lossy(),
         )
-        .replace(&bed.scene.mesh_address(node).to_string(), &ExtraNode::ADDRESS.to_string());
+        .replace(&bed.topology.mesh_address(node).to_string(), &ExtraNode::ADDRESS.to_string());
     Ok(fs::write(machine.config_file(), config)?)
 }
 

@@ -8,11 +8,13 @@ use anyhow::{Context, Result, bail, ensure};
 use hamesh::mesh::pki::authority::{LIFETIME, expires_at};
 use hamesh::mesh::wall_now;
 use hamesh::mesh::pki::identity::Identity;
-use hamesh_lab::cluster::{Cluster, GROUP, MESH_PORT, WITNESS};
+use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
+use hamesh_lab::GROUP;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process};
-use hamesh_lab::legacy::{self, VrrpVariant};
-use hamesh_lab::scene::Topology;
+use hamesh_lab::keepalived;
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::Topology;
 use hamesh_lab::status::Status;
 use hamesh_lab::switch::Port;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
@@ -67,8 +69,8 @@ pub fn cases() -> Vec<TestCase> {
 
 fn invalid_joins_are_refused(dir: &Path) -> Result<()> {
     let bed = start_pair(dir)?;
-    let (cluster, scene) = (&bed.cluster, &bed.scene);
-    let node = ExtraNode::attach(scene)?;
+    let (cluster, topology) = (&bed.cluster, &bed.topology);
+    let node = ExtraNode::attach(topology)?;
 
     let expired = join_token(cluster, LB1, &["--ttl", "1s"])?;
     sleep(Duration::from_secs(1) + EXPIRY_MARGIN);
@@ -77,7 +79,7 @@ fn invalid_joins_are_refused(dir: &Path) -> Result<()> {
     let valid = join_token(cluster, LB2, &[])?;
     node.ensure_join_fails("lb4", &valid[..valid.len() - 3], "truncated")?;
     node.ensure_join_fails("lb2", &valid, "lb2")?;
-    let _cut = scene.mesh.cut(&[node.port], &scene.mesh_ports(), FrameFilter::Any);
+    let _cut = topology.mesh.cut(&[node.port], &topology.mesh_ports(), FrameFilter::Any);
     node.ensure_join_fails("lb4", &valid, "cannot reach")?;
     ensure!(cluster.status(LB1)?.nodes.len() == 2, "a refused join added a member");
     Ok(())
@@ -86,7 +88,7 @@ fn invalid_joins_are_refused(dir: &Path) -> Result<()> {
 fn join_succeeds_without_founder(dir: &Path) -> Result<()> {
     let mut bed = start_cluster(dir)?;
     kill_founder(&mut bed)?;
-    let node = ExtraNode::attach(&bed.scene)?;
+    let node = ExtraNode::attach(&bed.topology)?;
     let token = join_token(&bed.cluster, LB2, &[])?;
     node.join("lb4", MESH_PORT, &token)?;
     let _daemon = node.start()?;
@@ -137,8 +139,8 @@ fn returning_node_finds_unknown_leader(dir: &Path) -> Result<()> {
 /// A firewall allows the mesh port but not the lease port. If the new nodes became voters, the lease would expire.
 fn blocked_lease_port_prevents_voting(dir: &Path) -> Result<()> {
     let mut bed = start_founder(dir)?;
-    let (cluster, scene) = (&mut bed.cluster, &bed.scene);
-    let firewall = scene.mesh.cut(&[scene.mesh_port(LB1)], &scene.mesh_ports(), FrameFilter::Udp(MESH_PORT + 1));
+    let (cluster, topology) = (&mut bed.cluster, &bed.topology);
+    let firewall = topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports(), FrameFilter::Udp(MESH_PORT + 1));
     let token = |status: &Status| status.vip().and_then(|vip| vip.token);
     let before = token(&cluster.wait(LB1, "a lease", |status| token(status).is_some())?);
     for node in [LB2, LB3, WITNESS] {
@@ -171,9 +173,9 @@ fn invalid_commands_are_refused(dir: &Path) -> Result<()> {
 
     run(&["node", "drain", "lb1"])?;
     ensure_fails(run(&["vip", "move", GROUP, "--to", "lb1"]), &[REFUSED, "lb1 is drained"])?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     bed.cluster.command(WITNESS, &["node", "undrain", "lb1"])?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
@@ -182,7 +184,7 @@ fn stopped_sole_voter_hands_over(dir: &Path) -> Result<()> {
     let stop_voter = |bed: &mut Testbed, voter, successor| {
         bed.cluster.stop(voter)?;
         let name = bed.cluster.name(successor);
-        bed.scene.wait_owner(name)?;
+        bed.topology.wait_owner(name)?;
         ensure!(ca_key(&bed.cluster, successor).exists(), "{name} did not receive the CA key");
         bed.ensure_keeps_vip(name, Instant::now())
     };
@@ -199,9 +201,9 @@ fn stopped_sole_voter_hands_over(dir: &Path) -> Result<()> {
     // After the removal, lb1 must treat advertisements from that machine like those of any other VRRP router.
     bed.cluster.wait(LB1, "lb2 to be unreachable", |status| !is_reachable(status, "lb2"))?;
     bed.cluster.command(LB1, &["node", "remove", "lb2"])?;
-    let program = legacy::find_program_path().context("keepalived is not installed")?;
-    let _keepalived = legacy::start(bed.host(LB2), &program, VrrpVariant::V3, 250, None)?;
-    bed.scene.wait_owner("lb2")
+    let program = keepalived::program()?;
+    let _keepalived = keepalived::start(bed.host(LB2), &program, VrrpVariant::V3, 250, None)?;
+    bed.topology.wait_owner("lb2")
 }
 
 /// The second node stops while it receives the vote of the first. One of them must be able to start alone.
@@ -222,7 +224,7 @@ fn pair_stopped_together_keeps_one_voter(dir: &Path) -> Result<()> {
         cluster.stop(successor)?;
         cluster.stop(voter)?;
 
-        let partition = bed.scene.mesh.cut(&[bed.scene.mesh_port(LB1)], &[bed.scene.mesh_port(LB2)], FrameFilter::Any);
+        let partition = bed.topology.mesh.cut(&[bed.topology.mesh_port(LB1)], &[bed.topology.mesh_port(LB2)], FrameFilter::Any);
         cluster.start(LB1, &[])?;
         cluster.start(LB2, &[])?;
         voter = wait_for("one node to reach a quorum alone", || {
@@ -245,8 +247,8 @@ fn removal_leaves_director_as_only_voter(dir: &Path) -> Result<()> {
 }
 
 fn founding_witness_transfers_vote(dir: &Path) -> Result<()> {
-    let mut bed = Testbed::new(network(dir)?, "lb1", |scene| {
-        let mut cluster = Cluster::configure(scene, hamesh(), &base_config(VrrpVariant::V3))?;
+    let mut bed = Testbed::new(network(dir)?, "lb1", |topology| {
+        let mut cluster = Cluster::configure(topology, hamesh(), &base_config(VrrpVariant::V3))?;
         fs::copy(cluster.cluster_file(LB1), cluster.cluster_file(WITNESS))?;
         cluster.command(WITNESS, &["init"])?;
         cluster.start(WITNESS, &[])?;
@@ -263,10 +265,10 @@ fn founding_witness_transfers_vote(dir: &Path) -> Result<()> {
 
 fn stopping_voter_waits_for_starting_successor(dir: &Path) -> Result<()> {
     let mut bed = start_pair(dir)?;
-    let (cluster, scene) = (&mut bed.cluster, &bed.scene);
+    let (cluster, topology) = (&mut bed.cluster, &bed.topology);
     cluster.stop(LB2)?;
     // Keeps lb2 from finishing its start until lb1 is stopping.
-    let firewall = scene.mesh.cut(&[scene.mesh_port(LB1)], &[scene.mesh_port(LB2)], FrameFilter::Udp(MESH_PORT + 1));
+    let firewall = topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Udp(MESH_PORT + 1));
     cluster.start(LB2, &[])?;
     cluster.wait(LB1, "lb2 to connect to the mesh port only", warns_about_lease_port)?;
     cluster.process(LB1)?.signal(Signal::SIGTERM)?;
@@ -274,7 +276,7 @@ fn stopping_voter_waits_for_starting_successor(dir: &Path) -> Result<()> {
     sleep(Duration::from_millis(500));
     drop(firewall);
     cluster.stop(LB1)?;
-    scene.wait_owner("lb2")?;
+    topology.wait_owner("lb2")?;
 
     const ERROR: &str = "cannot transfer the only vote";
     ensure!(!fs::read_to_string(cluster.log(LB1))?.contains(ERROR), "lb1 reported a failed transfer");
@@ -319,7 +321,7 @@ fn witness_cannot_choose_config_of_joiner(dir: &Path) -> Result<()> {
     cluster.command(LB3, &["join", &join_token(cluster, LB1, &[])?])?;
     ensure!(fs::read_to_string(cluster.cluster_file(LB3))? == config, "lb3 did not receive the file of lb1");
 
-    let node = ExtraNode::attach(&bed.scene)?;
+    let node = ExtraNode::attach(&bed.topology)?;
     let output = node.join("lb4", MESH_PORT, &join_token(cluster, WITNESS, &[])?)?;
     ensure!(!node.host.dir().join("cluster.toml").exists(), "a token of the witness transferred a configuration");
     ensure_contains(&output, &["copy cluster.toml from a director"])
@@ -371,9 +373,9 @@ struct ExtraNode {
 impl ExtraNode {
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 15);
 
-    fn attach(scene: &Topology) -> Result<Self> {
-        let host = scene.peer.clone();
-        let port = scene.mesh.attach(&host, MESH_NIC, [2, 0, 10, 78, 0, 15])?;
+    fn attach(topology: &Topology) -> Result<Self> {
+        let host = topology.peer.clone();
+        let port = topology.mesh.attach(&host, MESH_NIC, [2, 0, 10, 78, 0, 15])?;
         host.add_address(MESH_NIC, Self::ADDRESS, PREFIX)?;
         Ok(Self { host, port })
     }
@@ -414,7 +416,7 @@ socket = "{dir}/hamesh.sock"
 }
 
 fn start_founder(dir: &Path) -> Result<Testbed> {
-    Testbed::new(network(dir)?, "lb1", |scene| Cluster::bootstrap(scene, hamesh(), &base_config(VrrpVariant::V3), &mut |_| {}))
+    Testbed::new(network(dir)?, "lb1", |topology| Cluster::bootstrap(topology, hamesh(), &base_config(VrrpVariant::V3), &mut |_| {}))
 }
 
 /// lb1 and lb2, with lb1 as the only voter.
@@ -458,7 +460,7 @@ fn wait_pair_ready(bed: &Testbed, voter: usize) -> Result<()> {
         })?;
         wait_candidates(bed, node, &["lb1", "lb2"])?;
     }
-    bed.scene.wait_owner("lb1")
+    bed.topology.wait_owner("lb1")
 }
 
 fn wait_candidates(bed: &Testbed, node: usize, names: &[&str]) -> Result<()> {
@@ -480,7 +482,7 @@ fn kill_founder(bed: &mut Testbed) -> Result<()> {
     bed.cluster.wait(LB2, "a leader other than lb1", |status| {
         status.cluster.quorum && status.cluster.leader.as_ref().is_some_and(|leader| leader != "lb1")
     })?;
-    bed.scene.wait_owner("lb2")
+    bed.topology.wait_owner("lb2")
 }
 
 /// Restarts a node with a certificate that expires at `expiry`, measured from the Unix epoch.

@@ -8,8 +8,9 @@ use crate::testbed::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::{self, VrrpVariant};
-use hamesh_lab::scene::Topology;
+use hamesh_lab::keepalived;
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::Topology;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX, VIP, VRID};
 use nix::sys::signal::Signal;
@@ -49,16 +50,16 @@ pub fn cases() -> Vec<TestCase> {
 }
 
 fn scripts_fifo_and_mail_match_keepalived(dir: &Path) -> Result<()> {
-    let scene = network(dir)?;
-    let mut reference = record_keepalived(&scene)?;
-    let (mut bed, [mut lb1, lb2, _lb3]) = start(scene)?;
+    let topology = network(dir)?;
+    let mut reference = record_keepalived(&topology)?;
+    let (mut bed, [mut lb1, lb2, _lb3]) = start(topology)?;
 
     // Record a start into an existing cluster, not the founding of one.
     bed.cluster.stop(LB1)?;
     lb1.wait_calls("<STOP>", 1)?;
     lb1.clear()?;
     bed.cluster.start(LB1, &[])?;
-    lb1.run_transitions(|| bed.scene.wait_owner("lb2"))?;
+    lb1.run_transitions(|| bed.topology.wait_owner("lb2"))?;
     let expected_mail = reference.state_mail();
     wait_for(&format!("the mail that keepalived sent, {expected_mail:#?}"), || {
         ensure!(lb1.state_mail().ends_with(&expected_mail), "received {:#?}", lb1.state_mail());
@@ -99,7 +100,7 @@ fn hung_script_blocks_neither_lease_nor_stop(dir: &Path) -> Result<()> {
     fs::write(&marker, "")?;
     bed.cluster.stop(LB1)?;
     wait_until("the script to hang", || !marker.exists())?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     bed.ensure_keeps_vip("lb2", Instant::now())?;
     bed.wait_state(LB2, "MASTER", &[])?;
 
@@ -109,7 +110,7 @@ fn hung_script_blocks_neither_lease_nor_stop(dir: &Path) -> Result<()> {
     report_latency("stop with a hung notify script", stopping.elapsed());
     lb2.wait_calls("<STOP>", 1)?;
     bed.cluster.start(LB1, &[])?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
@@ -118,7 +119,7 @@ fn restart_in_place_skips_startup_script(dir: &Path) -> Result<()> {
     bed.cluster.stop(LB1)?;
     bed.cluster.start(LB1, &[])?;
     lb1.wait_calls("<startup>", 2)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.cluster.restart(LB1)?;
     ensure!(lb1.count_calls("<startup>") == 2, "expected one startup call per start: {:?}", lb1.calls());
     bed.ensure_never_two_owners()
@@ -200,7 +201,7 @@ fn write_script(dir: &Path) -> Result<PathBuf> {
 }
 
 /// Starts the cluster with a recorder on each director.
-fn start(scene: Topology) -> Result<(Testbed, [Recorder; 3])> {
+fn start(topology: Topology) -> Result<(Testbed, [Recorder; 3])> {
     let config = format!(
         r#"{base}track = [{{ interface = "{UPLINK}", weight = -20 }}]
 [vip.web.notify]
@@ -219,17 +220,17 @@ startup = {{ command = ["{script}", "startup"] }}
 shutdown = {{ command = ["{script}", "shutdown", "x y"] }}
 "#,
         base = base_config(VrrpVariant::V3),
-        script = write_script(&scene.dir)?.display(),
+        script = write_script(&topology.dir)?.display(),
         smtp = smtp::ADDRESS,
     );
-    let [lb1, lb2, lb3] = std::array::from_fn(|director| Recorder::install(&scene.directors[director].host));
+    let [lb1, lb2, lb3] = std::array::from_fn(|director| Recorder::install(&topology.directors[director].host));
     let recorders = [lb1?, lb2?, lb3?];
-    Ok((Testbed::form(scene, &config)?, recorders))
+    Ok((Testbed::form(topology, &config)?, recorders))
 }
 
 /// Takes keepalived through [`STATES`], alone on the LAN.
-fn record_keepalived(scene: &Topology) -> Result<Recorder> {
-    let host = &scene.peer;
+fn record_keepalived(topology: &Topology) -> Result<Recorder> {
+    let host = &topology.peer;
     let config = format!(
         r#"global_defs {{
     router_id lb
@@ -270,9 +271,9 @@ vrrp_instance web {{
         smtp_host = smtp::ADDRESS.ip(),
         smtp_port = smtp::ADDRESS.port(),
     );
-    fs::write(legacy::config_path(host), config)?;
+    fs::write(keepalived::config_path(host), config)?;
     let mut recorder = Recorder::install(host)?;
-    let mut keepalived = legacy::run_vrrp_only(host, &legacy::find_program_path().context("keepalived is not installed")?)?;
+    let mut keepalived = keepalived::run_vrrp_only(host, &keepalived::program()?)?;
     recorder.run_transitions(|| Ok(()))?;
     // A stop discards undelivered mail and terminates running scripts.
     wait_until("keepalived's mail", || recorder.state_mail().len() >= STATES.len() - 1)?;

@@ -4,8 +4,8 @@ use super::{has_address, wait_address, wait_address_removed};
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{DIRECTORS, FAILOVER_WINDOW, LB1, LB2, Testbed, base_config, ensure_contains, ip, network};
 use anyhow::{Result, ensure};
-use hamesh_lab::legacy::VrrpVariant;
-use hamesh_lab::scene::Topology;
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::Topology;
 use hamesh_lab::wait::{holds_for, wait_for};
 use hamesh_lab::{LAN_NIC, PREFIX, SECOND_NIC, VIP};
 use std::path::Path;
@@ -36,13 +36,13 @@ fn address_device_is_fenced_and_announced(dir: &Path) -> Result<()> {
     ensure!(!has_address(bed.host(LB1), LAN_NIC, VIP)?, "the VIP is also on {LAN_NIC}");
 
     // This host sends nothing to the VIP, so only a gratuitous ARP can correct the entry.
-    let neighbour = &bed.scene.peer;
+    let neighbour = &bed.topology.peer;
     ip(neighbour, &format!("neigh replace {VIP} lladdr 02:00:00:00:00:09 dev {LAN_NIC} nud stale"))?;
     bed.cluster.freeze(LB1)?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     wait_for("a gratuitous ARP", || ensure_contains(&ip(neighbour, &format!("neigh show {VIP}"))?, &[LB2_SECOND_MAC]))?;
     bed.cluster.thaw(LB1)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     wait_address_removed(bed.host(LB2), SECOND_NIC, VIP)?;
     bed.ensure_never_two_owners()
 }
@@ -53,12 +53,12 @@ fn reload_adds_and_moves_device_addresses(dir: &Path) -> Result<()> {
     bed.reload_all(&config(&[vip_entry(), format!("{ADDED_ADDRESS}/{PREFIX} dev {SECOND_NIC}")]))?;
     wait_address(bed.host(LB1), SECOND_NIC, ADDED_ADDRESS)?;
     bed.ensure_keeps_vip("lb1", since)?;
-    report_latency("outage while a reload adds an address", bed.scene.observer.longest_gap(since, Instant::now()));
+    report_latency("outage while a reload adds an address", bed.topology.observer.longest_gap(since, Instant::now()));
 
     bed.reload_all(&config(&[vip_entry().replace(&format!(" dev {SECOND_NIC}"), "")]))?;
     wait_address(bed.host(LB1), LAN_NIC, VIP)?;
     wait_address_removed(bed.host(LB1), SECOND_NIC, VIP)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.cluster.stop(LB1)?;
     ensure!(!has_address(bed.host(LB1), LAN_NIC, PLAIN_ADDRESS)?, "the stop did not remove {PLAIN_ADDRESS}");
     bed.ensure_never_two_owners()
@@ -71,12 +71,12 @@ fn lost_address_device_causes_fault(dir: &Path) -> Result<()> {
     bed.wait_failover("lb2", "failover after the device of an address goes down")?;
     bed.wait_state(LB1, "FAULT", &[&format!("the interface {SECOND_NIC} of some of its addresses is down")])?;
     host.set_link_up(SECOND_NIC, true)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
 
     ip(host, &format!("link del {SECOND_NIC}"))?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     recreate_device(&bed)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     ensure!(has_address(host, SECOND_NIC, VIP)?, "the VIP is not on the new device");
     bed.ensure_never_two_owners()
 }
@@ -94,7 +94,7 @@ fn no_track_ignores_lost_address_device(dir: &Path) -> Result<()> {
     let created = Instant::now();
     wait_address(bed.host(LB1), SECOND_NIC, VIP)?;
     report_latency("address returns to a recreated no_track device", created.elapsed());
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
@@ -105,23 +105,23 @@ fn optional_advert_interface_down_keeps_vip(dir: &Path) -> Result<()> {
     let since = Instant::now();
     set_all(&bed, false)?;
     bed.ensure_keeps_vip("lb1", since)?;
-    let outage = bed.scene.observer.longest_gap(since, Instant::now());
+    let outage = bed.topology.observer.longest_gap(since, Instant::now());
     report_latency("outage when an optional advertisement interface goes down", outage);
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
 
     bed.cluster.kill(LB1)?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     bed.cluster.start(LB1, &[])?;
     set_all(&bed, true)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
-fn start(scene: Topology) -> Result<Testbed> {
-    for director in &scene.directors {
-        scene.lan.set_plugged(director.second_lan, true);
+fn start(topology: Topology) -> Result<Testbed> {
+    for director in &topology.directors {
+        topology.lan.set_plugged(director.second_lan, true);
     }
-    Testbed::form(scene, &config(&[vip_entry()]))
+    Testbed::form(topology, &config(&[vip_entry()]))
 }
 
 fn vip_entry() -> String {
@@ -135,6 +135,6 @@ fn config(entries: &[String]) -> String {
 }
 
 fn recreate_device(bed: &Testbed) -> Result<()> {
-    bed.scene.lan.attach(bed.host(LB1), SECOND_NIC, [2, 0, 10, 77, 1, 11])?;
+    bed.topology.lan.attach(bed.host(LB1), SECOND_NIC, [2, 0, 10, 77, 1, 11])?;
     bed.host(LB1).add_address(SECOND_NIC, [10, 77, 0, 111], 32)
 }

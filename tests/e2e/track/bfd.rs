@@ -6,8 +6,9 @@ use anyhow::{Context, Result, ensure};
 use hamesh::bfd::SessionStatus;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process, find_program};
-use hamesh_lab::legacy::{self, VrrpVariant};
-use hamesh_lab::scene::router_addresses;
+use hamesh_lab::keepalived;
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::{RouterAddresses, router_addresses};
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX6};
 use nix::unistd::User;
@@ -37,7 +38,7 @@ fn bfd_timeout_moves_vip_and_removes_server(dir: &Path) -> Result<()> {
     wait_session(&bed, &DIRECTORS, "ipv6", true)?;
     for name in ["lb1", "lb2", "lb3", "lb1-6"] {
         wait_for("keepalived's side of the session", || {
-            let log = fs::read_to_string(bed.scene.peer.dir().join("keepalived.log"))?;
+            let log = fs::read_to_string(bed.topology.peer.dir().join("keepalived.log"))?;
             ensure_contains(&log, &[&format!("({name}) Entering Up state")])
         })?;
     }
@@ -51,14 +52,14 @@ fn bfd_timeout_moves_vip_and_removes_server(dir: &Path) -> Result<()> {
         Ok(())
     })?;
 
-    let cut = bed.scene.lan.cut(&[bed.scene.directors[LB1].lan], &[bed.scene.peer_lan], FrameFilter::Any);
+    let cut = bed.topology.lan.cut(&[bed.topology.directors[LB1].lan], &[bed.topology.peer_lan], FrameFilter::Any);
     wait_router_down(&bed, &[LB1], "a cut")?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     ensure!(cut.affected_frames() > 0, "the cut dropped no frames");
     bed.wait_state(LB1, "FAULT", &["bfd router is down (control detection time expired): FAULT here"])?;
     wait_server(&bed, &[LB2], "up")?;
     drop(cut);
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
@@ -67,25 +68,25 @@ fn bfd_recovers_when_frr_replaces_keepalived(dir: &Path) -> Result<()> {
     wait_session(&bed, &DIRECTORS, "multihop", false)?;
     keepalived.kill()?;
     wait_router_down(&bed, &DIRECTORS, "a crash of the peer")?;
-    wait_until("every director to release the VIP", || bed.scene.observer.owners().is_empty())?;
+    wait_until("every director to release the VIP", || bed.topology.observer.owners().is_empty())?;
 
-    let _frr = start_frr(&bed.scene.peer)?;
+    let _frr = start_frr(&bed.topology.peer)?;
     wait_session(&bed, &DIRECTORS, "router", true)?;
     wait_session(&bed, &DIRECTORS, "multihop", true)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
 /// Starts the cluster with keepalived as its router, and waits until the tracked session is up.
 fn start(dir: &Path) -> Result<(Testbed, Process)> {
-    let scene = network(dir)?;
-    let (router, directors) = router_addresses(true);
-    for (director, address) in scene.directors.iter().zip(directors) {
+    let topology = network(dir)?;
+    let RouterAddresses { peer: router, directors } = router_addresses(true);
+    for (director, address) in topology.directors.iter().zip(directors) {
         director.host.add_address(LAN_NIC, address, PREFIX6)?;
     }
-    scene.peer.add_address(LAN_NIC, router, PREFIX6)?;
-    let keepalived = start_keepalived(&scene.peer)?;
-    let bed = Testbed::form_without_ipvs(scene, &config())?;
+    topology.peer.add_address(LAN_NIC, router, PREFIX6)?;
+    let keepalived = start_keepalived(&topology.peer)?;
+    let bed = Testbed::form_without_ipvs(topology, &config())?;
     wait_session(&bed, &DIRECTORS, "router", true)?;
     wait_server(&bed, &DIRECTORS, "up")?;
     Ok((bed, keepalived))
@@ -93,8 +94,8 @@ fn start(dir: &Path) -> Result<(Testbed, Process)> {
 
 fn config() -> String {
     let base = base_config(VrrpVariant::V3);
-    let (router, [lb1, lb2, lb3]) = router_addresses(false);
-    let (router6, _) = router_addresses(true);
+    let RouterAddresses { peer: router, directors: [lb1, lb2, lb3] } = router_addresses(false);
+    let router6 = router_addresses(true).peer;
     let timers = format!("min_tx = \"{INTERVAL_MS}ms\"\nmin_rx = \"{INTERVAL_MS}ms\"\nmultiplier = {MULTIPLIER}");
     format!(
         r#"{base}track = [{{ bfd = "router" }}]
@@ -156,7 +157,7 @@ fn wait_router_down(bed: &Testbed, directors: &[usize], cause: &str) -> Result<(
 fn start_keepalived(host: &Host) -> Result<Process> {
     let mut config = String::new();
     for (ipv6, suffix) in [(false, ""), (true, "-6")] {
-        let (source, directors) = router_addresses(ipv6);
+        let RouterAddresses { peer: source, directors } = router_addresses(ipv6);
         for (number, neighbour) in (1..).zip(directors) {
             config += &format!(
                 "bfd_instance lb{number}{suffix} {{
@@ -170,12 +171,12 @@ fn start_keepalived(host: &Host) -> Result<Process> {
             );
         }
     }
-    fs::write(legacy::config_path(host), config)?;
-    legacy::run_with_lvs(host, &legacy::find_program_path().context("keepalived is not installed")?)
+    fs::write(keepalived::config_path(host), config)?;
+    keepalived::run_with_lvs(host, &keepalived::program()?)
 }
 
 fn start_frr(host: &Host) -> Result<Process> {
-    let (source, directors) = router_addresses(false);
+    let RouterAddresses { peer: source, directors } = router_addresses(false);
     let mut config = "bfd\n".to_owned();
     for peer in directors {
         for mode in ["", " multihop"] {

@@ -5,8 +5,8 @@ use crate::harness::{TestCase, hamesh, report_latency};
 use crate::testbed::{LB1, Testbed, UPLINK, add_uplink, base_config, ensure_contains, ip, network};
 use anyhow::Result;
 use hamesh_lab::cluster::Cluster;
-use hamesh_lab::legacy::VrrpVariant;
-use hamesh_lab::scene::router_addresses;
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::topology::router_addresses;
 use hamesh_lab::wait::wait_for;
 use hamesh_lab::{LAN_NIC, PREFIX, VIP, VRID};
 use std::path::Path;
@@ -20,50 +20,50 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new("track::deleted_vmac_device_is_recreated", deleted_vmac_device_is_recreated),
         TestCase::new("track::group_added_by_reload_waits_for_interface", group_added_by_reload_waits_for_interface),
     ];
-    for (suffix, dialect) in [("", VrrpVariant::V3), ("_with_vmac", VIRTUAL_MAC)] {
+    for (suffix, variant) in [("", VrrpVariant::V3), ("_with_vmac", VIRTUAL_MAC)] {
         cases.push(TestCase::new(format!("track::missing_interface_causes_fault{suffix}"), move |dir| {
-            missing_interface_causes_fault(dir, dialect)
+            missing_interface_causes_fault(dir, variant)
         }));
         cases.push(TestCase::new(format!("track::renamed_interface_loses_vip{suffix}"), move |dir| {
-            renamed_interface_loses_vip(dir, dialect)
+            renamed_interface_loses_vip(dir, variant)
         }));
     }
     cases.into_iter().map(|case| case.full().needs(&["ip"])).collect()
 }
 
-fn missing_interface_causes_fault(dir: &Path, dialect: VrrpVariant) -> Result<()> {
-    let scene = network(dir)?;
+fn missing_interface_causes_fault(dir: &Path, variant: VrrpVariant) -> Result<()> {
+    let topology = network(dir)?;
     let delete = format!("link del {LAN_NIC}");
-    ip(&scene.directors[LB1].host, &delete)?;
-    let bed = Testbed::new(scene, "lb2", |scene| Cluster::form(scene, hamesh(), &base_config(dialect), |_| {}))?;
+    ip(&topology.directors[LB1].host, &delete)?;
+    let bed = Testbed::new(topology, "lb2", |topology| Cluster::form(topology, hamesh(), &base_config(variant), |_| {}))?;
     bed.wait_state(LB1, "FAULT", &["its interface eth0 is not there"])?;
     create_interface(&bed)?;
     wait_recovery(&bed, "the interface appears")?;
 
     ip(bed.host(LB1), &delete)?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     create_interface(&bed)?;
     wait_recovery(&bed, "the interface is recreated")?;
     bed.ensure_never_two_owners()
 }
 
-fn renamed_interface_loses_vip(dir: &Path, dialect: VrrpVariant) -> Result<()> {
-    let bed = Testbed::form(network(dir)?, &base_config(dialect))?;
+fn renamed_interface_loses_vip(dir: &Path, variant: VrrpVariant) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &base_config(variant))?;
     let host = bed.host(LB1);
     let rename = |from: &str, to: &str| ip(host, &format!("link set {from} name {to}"));
     rename(LAN_NIC, RENAMED_NIC)?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     wait_address_removed(host, RENAMED_NIC, VIP)?;
     rename(RENAMED_NIC, LAN_NIC)?;
     wait_recovery(&bed, "the interface is renamed back")?;
 
     rename(LAN_NIC, RENAMED_NIC)?;
     ip(host, &format!("address flush dev {RENAMED_NIC}"))?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     create_interface(&bed)?;
     wait_recovery(&bed, "another interface takes the name")?;
     wait_address_removed(host, RENAMED_NIC, VIP)?;
-    if dialect.vmac {
+    if variant.vmac {
         wait_vmac_device(&bed)?;
     }
     bed.ensure_never_two_owners()
@@ -77,10 +77,10 @@ fn deleted_vmac_device_is_recreated(dir: &Path) -> Result<()> {
     wait_vmac_device(&bed)?;
     report_latency("virtual MAC device is recreated", deleted.elapsed());
     wait_address(host, &device, VIP)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
 
     host.set_link_up(&device, false)?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     host.set_link_up(&device, true)?;
     wait_recovery(&bed, "the virtual MAC device is set up")?;
     bed.ensure_never_two_owners()
@@ -113,8 +113,8 @@ fn group_added_by_reload_waits_for_interface(dir: &Path) -> Result<()> {
 
 /// Gives lb1 a new LAN interface with its original MAC and address.
 fn create_interface(bed: &Testbed) -> Result<()> {
-    let (_, addresses) = router_addresses(false);
-    bed.scene.lan.attach(bed.host(LB1), LAN_NIC, [2, 0, 10, 77, 0, 11])?;
+    let addresses = router_addresses(false).directors;
+    bed.topology.lan.attach(bed.host(LB1), LAN_NIC, [2, 0, 10, 77, 0, 11])?;
     bed.host(LB1).add_address(LAN_NIC, addresses[LB1], PREFIX)
 }
 
@@ -123,7 +123,7 @@ fn wait_recovery(bed: &Testbed, cause: &str) -> Result<()> {
     let start = Instant::now();
     bed.cluster.wait(LB1, "the end of FAULT", |status| status.vip().is_some_and(|vip| vip.state != "FAULT"))?;
     report_latency(&format!("FAULT ends after {cause}"), start.elapsed());
-    bed.scene.wait_owner("lb1")
+    bed.topology.wait_owner("lb1")
 }
 
 fn wait_vmac_device(bed: &Testbed) -> Result<()> {

@@ -8,7 +8,7 @@ use crate::harness::{TestCase, report_latency};
 use crate::testbed::{LB1, Testbed, UPLINK, UPLINK_PEER, add_uplink, base_config, ip, network};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::VrrpVariant;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use std::fmt::Display;
 use std::fs;
@@ -82,7 +82,7 @@ fn file_value_lowers_priority(dir: &Path) -> Result<()> {
     bed.wait_failover("lb2", "failover after a tracked file lowers the priority")?;
     bed.wait_state(LB1, "BACKUP", &["lb1 140", "is -60: -60 here"])?;
     fs::remove_file(file)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
@@ -90,10 +90,10 @@ fn hung_script_times_out(dir: &Path) -> Result<()> {
     let bed = Testbed::form(network(dir)?, &script_config(0, "2s"))?;
     let marker = bed.host(LB1).dir().join("run/hang");
     fs::write(&marker, "")?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     bed.wait_state(LB1, "FAULT", &["killed: it took longer than 2s"])?;
     fs::remove_file(marker)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
@@ -104,10 +104,10 @@ fn reload_changes_script_weight(dir: &Path) -> Result<()> {
     bed.ensure_keeps_vip("lb1", since)?;
     let marker = bed.host(LB1).dir().join("run/fail");
     fs::write(&marker, "")?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     bed.wait_state(LB1, "BACKUP", &["lb1 140"])?;
     fs::remove_file(marker)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
@@ -125,7 +125,7 @@ fn restart_keeps_vip_and_kills_hung_script(dir: &Path) -> Result<()> {
     wait_until("the hung script to be killed and reaped", || !Path::new(&format!("/proc/{pid}")).exists())?;
 
     fs::write(run_dir.join("fail"), "")?;
-    bed.scene.wait_owner("lb2").context("tracking after the restart")?;
+    bed.topology.wait_owner("lb2").context("tracking after the restart")?;
     bed.ensure_never_two_owners()
 }
 
@@ -154,11 +154,11 @@ up_delay = "0s"
 
     let lost = Instant::now();
     set_carrier(false)?;
-    bed.scene.wait_owner("lb2")?;
+    bed.topology.wait_owner("lb2")?;
     ensure!(lost.elapsed() >= DOWN_DELAY, "the VIP moved before down_delay had passed");
     bed.wait_state(LB1, "BACKUP", &[REASON])?;
     set_carrier(true)?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
@@ -179,7 +179,7 @@ fn process_exit_lowers_priority(dir: &Path) -> Result<()> {
     bed.wait_failover("lb2", "failover after a tracked process exits")?;
     bed.wait_state(LB1, "BACKUP", &[NAME])?;
     let _agent = start_agent()?;
-    bed.scene.wait_owner("lb1")?;
+    bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
 }
 
@@ -225,9 +225,9 @@ rise = 2
 }
 
 fn start_with_uplinks(dir: &Path, options: &str) -> Result<Testbed> {
-    let scene = network(dir)?;
-    scene.directors.iter().try_for_each(|director| add_uplink(&director.host))?;
-    Testbed::form(scene, &(base_config(VrrpVariant::V3) + options))
+    let topology = network(dir)?;
+    topology.directors.iter().try_for_each(|director| add_uplink(&director.host))?;
+    Testbed::form(topology, &(base_config(VrrpVariant::V3) + options))
 }
 
 fn has_address(host: &Host, interface: &str, address: impl Display) -> Result<bool> {

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_lab::VIP;
-use hamesh_lab::gated::GateFixture;
+use hamesh_lab::gate_fixture::GateFixture;
 use hamesh_lab::wait::wait_for;
 use rustix::time::{ClockId, clock_gettime, clock_settime};
 use std::fs;
@@ -29,21 +29,21 @@ pub fn step_clock(seconds: i64) -> Result<()> {
 }
 
 /// Sends an ARP request for the VIP, and returns whether it was answered.
-fn probe(cable: &GateFixture) -> Result<bool> {
-    cable.send_probe()?;
+fn probe(gate: &GateFixture) -> Result<bool> {
+    gate.send_probe()?;
     sleep(PROBE_INTERVAL);
-    Ok(cable.take_last_reply_time()?.is_some())
+    Ok(gate.take_last_reply_time()?.is_some())
 }
 
 /// Opens the gate for one lease and freezes its process. Returns the deadline.
-fn open_gate_and_freeze(cable: &mut GateFixture) -> Result<LeaseInstant> {
+fn open_gate_and_freeze(gate: &mut GateFixture) -> Result<LeaseInstant> {
     // The gate discards an update that was delayed. Like the daemon, renew until one takes effect.
     wait_for("the gate to open", || {
         let deadline = LeaseInstant::now() + LEASE;
-        cable.thaw()?;
-        ensure!(cable.arm(deadline)?, "the update of the gate was too slow");
-        cable.freeze()?;
-        ensure!(probe(cable)?, "no reply during the lease");
+        gate.thaw()?;
+        ensure!(gate.arm(deadline)?, "the update of the gate was too slow");
+        gate.freeze()?;
+        ensure!(probe(gate)?, "no reply during the lease");
         Ok(deadline)
     })
 }
@@ -51,18 +51,18 @@ fn open_gate_and_freeze(cable: &mut GateFixture) -> Result<LeaseInstant> {
 /// Injects `fault` at the start of a lease, and checks that no probe sent after the deadline is answered. Returns the
 /// number of replies between the fault and the deadline.
 fn check_gate_closes(fault: impl FnOnce() -> Result<()>) -> Result<u32> {
-    let mut cable = GateFixture::start(VIP.into())?;
-    let deadline = open_gate_and_freeze(&mut cable)?;
+    let mut gate = GateFixture::start(VIP.into())?;
+    let deadline = open_gate_and_freeze(&mut gate)?;
     fault()?;
     let mut replies = 0;
     while !LeaseInstant::now().reached(deadline) {
-        replies += u32::from(probe(&cable)?);
+        replies += u32::from(probe(&gate)?);
     }
     for _ in 0..PROBES_AFTER_DEADLINE {
-        ensure!(!probe(&cable)?, "the gate is open after its deadline");
+        ensure!(!probe(&gate)?, "the gate is open after its deadline");
     }
     // Shows that the gate caused the silence, and not a broken link.
-    open_gate_and_freeze(&mut cable)?;
+    open_gate_and_freeze(&mut gate)?;
     Ok(replies)
 }
 

@@ -20,7 +20,7 @@ mod traffic;
 use crate::harness::TestCase;
 use crate::host::paths::{Fault, all_paths_are_fenced};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::gated;
+use hamesh_lab::gate_fixture;
 use hamesh_lab::vm::{REQUIRED_PROGRAMS, Vm};
 use hamesh_lab::workdir::{fresh_dir, print_log_tails};
 use std::path::Path;
@@ -153,8 +153,8 @@ pub fn cases() -> Vec<TestCase> {
 /// The entry point inside the guest. The arguments are the names of the checks to run.
 pub fn guest_main() -> Result<()> {
     let names: Vec<String> = std::env::args().skip(1).collect();
-    if names.first().context("expected the names of checks")? == gated::CHILD_ARGUMENT {
-        return gated::run_child();
+    if names.first().context("expected the names of checks")? == gate_fixture::CHILD_ARGUMENT {
+        return gate_fixture::run_child();
     }
     let mut failed = Vec::new();
     for name in names {

@@ -6,7 +6,8 @@ use super::node::{config_with_services, config_without_services};
 use crate::harness::report_latency;
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy::{self, VrrpVariant};
+use hamesh_lab::keepalived;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
 use netlink_packet_core::NetlinkBuffer;
 use netlink_sys::Socket;
@@ -56,9 +57,9 @@ pub fn guard_keeps_its_lease_across_flushes(dir: &Path) -> Result<()> {
 
     let network = Network::for_nat(dir)?;
     let host = &network.director;
-    let program = legacy::find_program_path().context("keepalived is not installed")?;
-    let _keepalived = legacy::start_with_interval(host, &program, VrrpVariant::V3, 100, None, ADVERT_INTERVAL)?;
-    let options = format!("guard = true\nkeepalived_config = \"{}\"", legacy::config_path(host).display());
+    let program = keepalived::program()?;
+    let _keepalived = keepalived::start_with_interval(host, &program, VrrpVariant::V3, 100, None, ADVERT_INTERVAL)?;
+    let options = format!("guard = true\nkeepalived_config = \"{}\"", keepalived::config_path(host).display());
     let daemon = Daemon::bootstrap(host, &options, &lease_toml())?;
 
     let holds_first_lease = || {

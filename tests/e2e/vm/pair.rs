@@ -13,7 +13,7 @@ use super::{Check, checks, run_and_report};
 use crate::harness::report_latency;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
-use hamesh_lab::legacy;
+use hamesh_lab::keepalived;
 use hamesh_lab::metrics::metrics;
 use hamesh_lab::status::Status;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
@@ -121,7 +121,7 @@ fn configure_server_group(host: &Host, priority: u8) -> Result<String> {
             }}
         }}\n"
     );
-    let file = legacy::config_path(host);
+    let file = keepalived::config_path(host);
     fs::write(&file, config)?;
     mark_packets(host, "ip daddr 10.5.0.103", FWMARK)?;
     Ok(format!("keepalived_config = \"{}\"", file.display()))

@@ -1,4 +1,4 @@
-//! Somebody who uses the VIP through a real kernel and its neighbour cache, and the services that answer.
+//! A UDP echo server, and a client that measures outages of the VIP through its kernel's neighbour cache.
 
 use super::host::Host;
 use super::lateness::Lateness;
@@ -19,79 +19,78 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// The echo service's port.
-const ECHO: u16 = 7777;
+const ECHO_PORT: u16 = 7777;
 
-/// An answer to a question this many questions ago says nothing about now.
-const OLD: u64 = 50;
+/// A reply that lags by more than this many requests does not end an outage.
+const MAX_REPLY_AGE: u64 = 50;
 
-/// How long a thread may take to notice that it shall end.
-const PATIENCE: Duration = Duration::from_millis(100);
+/// Limits the delay before the server thread notices a request to stop.
+const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A thread that ends, and is waited for, when this is dropped.
+/// A thread that is stopped and joined on drop.
 #[derive(Debug)]
 struct Worker {
-    ends: Arc<AtomicBool>,
+    stopping: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Worker {
-    /// Runs `turn` over and over in the host's network namespace, with a socket made there, of the VIP's family.
-    fn start(host: &Host, vip: IpAddr, port: u16, mut turn: impl FnMut(&UdpSocket) + Send + 'static) -> Result<Self> {
+    /// Calls `step` repeatedly with a socket of the VIP's address family in the host's network namespace.
+    fn start(host: &Host, vip: IpAddr, port: u16, mut step: impl FnMut(&UdpSocket) + Send + 'static) -> Result<Self> {
         let socket = host.netns().run(|| {
             let any = match vip {
                 IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
                 IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
             };
-            let socket = UdpSocket::bind((any, port)).context("a UDP socket")?;
+            let socket = UdpSocket::bind((any, port)).context("binding a UDP socket")?;
             match vip {
                 IpAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).context("IP_PKTINFO")?,
                 IpAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true).context("IPV6_PKTINFO")?,
             }
             Ok(socket)
         })?;
-        let ends = Arc::new(AtomicBool::new(false));
-        let seen = Arc::clone(&ends);
-        // A socket stays in the namespace it was made in, whatever thread uses it.
+        let stopping = Arc::new(AtomicBool::new(false));
+        let stop_requested = Arc::clone(&stopping);
+        // A socket stays in the namespace where it was created, whichever thread uses it.
         let thread = thread::Builder::new().name(format!("udp {}", host.name())).spawn(move || {
-            // On a busy machine the figures must be the system's under test, not ours.
+            // Keep this thread's scheduling delays out of the measurements.
             drop(sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY));
-            while !seen.load(Ordering::Relaxed) {
-                turn(&socket);
+            while !stop_requested.load(Ordering::Relaxed) {
+                step(&socket);
             }
         })?;
-        Ok(Self { ends, thread: Some(thread) })
+        Ok(Self { stopping, thread: Some(thread) })
     }
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Relaxed);
+        self.stopping.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            eprintln!("lab: a client or service had panicked");
+            eprintln!("lab: client or echo server thread panicked");
         }
     }
 }
 
-/// Answers every datagram with its content and the host's name, from the address that was asked.
+/// Replies to each datagram with its payload and the host's name, from the address that the datagram was sent to.
 #[derive(Debug)]
 pub struct EchoServer(#[expect(dead_code, reason = "held for its drop")] Worker);
 
 impl EchoServer {
-    /// Starts one on a host, for every address of the VIP's family.
+    /// Listens on all of the host's addresses in the VIP's family.
     ///
     /// # Errors
-    /// The socket cannot be made.
+    /// The socket cannot be bound.
     pub fn start(host: &Host, vip: IpAddr) -> Result<Self> {
         let name = host.name().to_owned();
-        let mut prepared = false;
-        let worker = Worker::start(host, vip, ECHO, move |socket| {
-            if !prepared {
-                prepared = socket.set_read_timeout(Some(PATIENCE)).is_ok();
+        let mut timeout_set = false;
+        let worker = Worker::start(host, vip, ECHO_PORT, move |socket| {
+            if !timeout_set {
+                timeout_set = socket.set_read_timeout(Some(READ_TIMEOUT)).is_ok();
             }
-            // A datagram that cannot be read or answered is lost, and the client counts it.
+            // After an error the client counts the request as unanswered.
             echo(socket, &name).ok();
         })?;
         Ok(Self(worker))
@@ -99,105 +98,108 @@ impl EchoServer {
 }
 
 fn echo(socket: &UdpSocket, name: &str) -> nix::Result<()> {
-    let mut content = [0; 64];
+    let mut payload = [0; 64];
     let mut control = cmsg_space!(in6_pktinfo);
-    let (from, length, asked) = {
-        let mut parts = [IoSliceMut::new(&mut content)];
-        let got = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
-        (got.address, got.bytes, got.cmsgs()?.collect::<Vec<_>>())
+    let (from, length, messages) = {
+        let mut parts = [IoSliceMut::new(&mut payload)];
+        let received =
+            recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
+        (received.address, received.bytes, received.cmsgs()?.collect::<Vec<_>>())
     };
-    let parts = [IoSlice::new(&content[..length]), IoSlice::new(name.as_bytes())];
-    let answer = |control: ControlMessage<'_>| {
+    let parts = [IoSlice::new(&payload[..length]), IoSlice::new(name.as_bytes())];
+    let reply = |control: ControlMessage<'_>| {
         sendmsg(socket.as_raw_fd(), &parts, &[control], MsgFlags::empty(), from.as_ref()).map(drop)
     };
-    for message in asked {
-        // The way back is routing's choice; only the source is ours.
+    for message in messages {
+        // Set only the source address, and let routing choose the interface.
         if let ControlMessageOwned::Ipv4PacketInfo(info) = message {
-            let back = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: info.ipi_addr, ..info };
-            return answer(ControlMessage::Ipv4PacketInfo(&back));
+            let source = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: info.ipi_addr, ..info };
+            return reply(ControlMessage::Ipv4PacketInfo(&source));
         } else if let ControlMessageOwned::Ipv6PacketInfo(info) = message {
-            let back = in6_pktinfo { ipi6_ifindex: 0, ..info };
-            return answer(ControlMessage::Ipv6PacketInfo(&back));
+            let source = in6_pktinfo { ipi6_ifindex: 0, ..info };
+            return reply(ControlMessage::Ipv6PacketInfo(&source));
         }
     }
     Ok(())
 }
 
 #[derive(Debug)]
-struct Heard {
-    last: Instant,
-    from: String,
+struct History {
+    last_reply_at: Instant,
+    last_server: String,
     outages: Vec<(Instant, Instant)>,
-    /// When the questions were asked that have had no answer.
-    open: BTreeMap<u64, Instant>,
-    answers: BTreeMap<String, u64>,
-    late: Lateness,
+    /// The send times of unanswered requests, by sequence number.
+    unanswered: BTreeMap<u64, Instant>,
+    reply_counts: BTreeMap<String, u64>,
+    lateness: Lateness,
 }
 
-/// Asks the VIP again and again.
+/// Sends requests to the VIP at a fixed interval and records the replies.
 #[derive(Debug)]
 pub struct Client {
     host: Host,
-    tick: Duration,
-    heard: Arc<Mutex<Heard>>,
+    interval: Duration,
+    history: Arc<Mutex<History>>,
     #[expect(dead_code, reason = "held for its drop")]
     worker: Worker,
 }
 
-/// Silence for so many questions, some lost or late on a busy machine, is no outage.
-const SILENCE: u32 = 10;
+/// Gaps up to this many request intervals occur on a busy machine, and are not counted as outages.
+const MIN_OUTAGE_INTERVALS: u32 = 10;
 
 impl Client {
-    /// Starts one on a host, which asks every `tick`.
+    /// Starts a client that sends one request per `interval`.
     ///
     /// # Errors
-    /// The socket cannot be made.
-    pub fn start(host: &Host, vip: IpAddr, tick: Duration) -> Result<Self> {
+    /// The socket cannot be bound.
+    pub fn start(host: &Host, vip: IpAddr, interval: Duration) -> Result<Self> {
         let now = Instant::now();
-        let heard = Heard {
-            last: now,
-            from: String::new(),
+        let history = History {
+            last_reply_at: now,
+            last_server: String::new(),
             outages: Vec::new(),
-            open: BTreeMap::new(),
-            answers: BTreeMap::new(),
-            late: Lateness::default(),
+            unanswered: BTreeMap::new(),
+            reply_counts: BTreeMap::new(),
+            lateness: Lateness::default(),
         };
-        let heard = Arc::new(Mutex::new(heard));
-        let record = Arc::clone(&heard);
+        let history = Arc::new(Mutex::new(history));
+        let shared = Arc::clone(&history);
         let (mut sequence, mut next) = (0_u64, now);
-        let target = SocketAddr::from((vip, ECHO));
+        let target = SocketAddr::from((vip, ECHO_PORT));
         let worker = Worker::start(host, vip, 0, move |socket| {
             sequence += 1;
-            lock(&record).open.insert(sequence, Instant::now());
-            // No neighbour, no route: that is an unanswered question.
+            lock(&shared).unanswered.insert(sequence, Instant::now());
+            // A request that cannot be sent counts as unanswered.
             drop(socket.send_to(&sequence.to_be_bytes(), target));
-            lock(&record).late.note(next, Instant::now(), tick);
-            next = (next + tick).max(Instant::now());
-            listen(socket, next, sequence, tick * SILENCE, &record);
+            lock(&shared).lateness.record(next, Instant::now(), interval);
+            next = (next + interval).max(Instant::now());
+            receive_replies(socket, next, sequence, interval * MIN_OUTAGE_INTERVALS, &shared);
         })?;
-        Ok(Self { host: host.clone(), tick, heard, worker })
+        Ok(Self { host: host.clone(), interval, history, worker })
     }
 
-    /// Its host's name.
+    /// The name of the client's host.
     #[must_use]
     pub fn name(&self) -> &str {
         self.host.name()
     }
 
-    /// The host that it runs on.
+    /// The client's host.
     #[must_use]
     pub fn host(&self) -> &Host {
         &self.host
     }
 
-    /// Every time in `[from, to]` without an answer, as far as it lies inside.
+    /// The start and end of each period without replies, clipped to `[from, to]`.
     #[must_use]
     pub fn outages(&self, from: Instant, to: Instant) -> Vec<(Instant, Instant)> {
-        let heard = lock(&self.heard);
-        let running = (heard.last, to.max(heard.last));
-        let all = heard.outages.iter().chain(std::iter::once(&running));
+        let history = lock(&self.history);
+        let ongoing = (history.last_reply_at, to.max(history.last_reply_at));
+        let all = history.outages.iter().chain(std::iter::once(&ongoing));
         let inside = all.map(|(start, end)| ((*start).max(from), (*end).min(to)));
-        inside.filter(|(start, end)| end.saturating_duration_since(*start) > self.tick * SILENCE).collect()
+        inside
+            .filter(|(start, end)| end.saturating_duration_since(*start) > self.interval * MIN_OUTAGE_INTERVALS)
+            .collect()
     }
 
     /// The longest of the [`Client::outages`].
@@ -206,61 +208,60 @@ impl Client {
         self.outages(from, to).into_iter().map(|(start, end)| end - start).max().unwrap_or_default()
     }
 
-    /// Its own worst lateness in `[from, to]`, as [`super::observer::Observer::lateness`].
+    /// The client's longest scheduling delay in `[from, to]`.
     #[must_use]
     pub fn lateness(&self, from: Instant, to: Instant) -> Duration {
-        lock(&self.heard).late.worst(from, to)
+        lock(&self.history).lateness.max_between(from, to)
     }
 
-    /// When it was answered last, and by whom.
+    /// The arrival time of the last reply, and the name of the host that sent it.
     #[must_use]
     pub fn last_reply(&self) -> (Instant, String) {
-        let heard = lock(&self.heard);
-        (heard.last, heard.from.clone())
+        let history = lock(&self.history);
+        (history.last_reply_at, history.last_server.clone())
     }
 
-    /// When the questions of `[from, to]` were asked that have had no answer so far, however late; those on their way are
-    /// among them.
+    /// The send times of the requests in `[from, to]` that are still unanswered, including those in flight.
     #[must_use]
     pub fn unanswered(&self, from: Instant, to: Instant) -> Vec<Instant> {
-        lock(&self.heard).open.values().copied().filter(|asked| (from..=to).contains(asked)).collect()
+        lock(&self.history).unanswered.values().copied().filter(|sent| (from..=to).contains(sent)).collect()
     }
 
-    /// Answers so far, by host.
+    /// The number of replies from each host.
     #[must_use]
     pub fn reply_counts(&self) -> BTreeMap<String, u64> {
-        lock(&self.heard).answers.clone()
+        lock(&self.history).reply_counts.clone()
     }
 }
 
-/// Takes answers until `until`. Those to old questions waited in the neighbour queue, and say nothing about an outage.
-fn listen(socket: &UdpSocket, until: Instant, sequence: u64, silence: Duration, record: &Mutex<Heard>) {
-    let mut content = [0; 64];
+/// Receives replies until `until`. Old requests that waited for neighbour resolution do not end an outage.
+fn receive_replies(socket: &UdpSocket, until: Instant, sequence: u64, min_outage: Duration, shared: &Mutex<History>) {
+    let mut payload = [0; 64];
     loop {
         let left = until.saturating_duration_since(Instant::now());
         let Ok(wait) = Timespec::try_from(left) else { return };
-        // No read timeout: it counts whole jiffies, and who was to ask every 2 ms asked every 8 to 12 while nobody answered.
+        // A socket read timeout is too coarse, because it is rounded up to whole jiffies.
         if left.is_zero() || poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&wait)).is_err() {
             return;
         }
-        let Ok(length) = recv(socket.as_raw_fd(), &mut content, MsgFlags::MSG_DONTWAIT) else { continue };
-        let Some((number, name)) = content[..length].split_first_chunk::<8>() else { continue };
+        let Ok(length) = recv(socket.as_raw_fd(), &mut payload, MsgFlags::MSG_DONTWAIT) else { continue };
+        let Some((number, name)) = payload[..length].split_first_chunk::<8>() else { continue };
         let number = u64::from_be_bytes(*number);
         let now = Instant::now();
         let name = String::from_utf8_lossy(name);
-        let mut heard = lock(record);
-        heard.open.remove(&number);
-        if sequence.saturating_sub(number) > OLD {
+        let mut history = lock(shared);
+        history.unanswered.remove(&number);
+        if sequence.saturating_sub(number) > MAX_REPLY_AGE {
             continue;
         }
-        if now.saturating_duration_since(heard.last) > silence {
-            let outage = (heard.last, now);
-            heard.outages.push(outage);
+        if now.saturating_duration_since(history.last_reply_at) > min_outage {
+            let outage = (history.last_reply_at, now);
+            history.outages.push(outage);
         }
-        heard.last = now;
-        if heard.from != name {
-            heard.from = name.clone().into_owned();
+        history.last_reply_at = now;
+        if history.last_server != name {
+            history.last_server = name.clone().into_owned();
         }
-        *heard.answers.entry(name.into_owned()).or_default() += 1;
+        *history.reply_counts.entry(name.into_owned()).or_default() += 1;
     }
 }

@@ -1,12 +1,12 @@
-//! A hamesh cluster on the stage, made and used as a person would: `init`, `token`, `join`, `run`, `status --json`.
+//! A hamesh cluster in the test network, operated through its command line.
 
 use super::host::{Host, Process, local_output};
-use super::legacy::{Auth, VrrpVariant};
 use super::metrics::METRICS_ADDRESS;
-use super::scene::{Topology, router_addresses};
 use super::status::Status;
+use super::topology::{RouterAddresses, Topology, router_addresses};
+use super::variant::{Auth, VrrpVariant};
 use super::wait::{TIMEOUT, wait_for, wait_until};
-use super::{ADVERT_SECONDS, LAN_NIC, VRID};
+use super::{ADVERT_SECONDS, GROUP, LAN_NIC, VRID};
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use std::ffi::OsString;
@@ -14,14 +14,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The VIP group's name.
-pub const GROUP: &str = "web";
-
-/// The mesh endpoints' UDP port.
+/// The UDP port of the mesh.
 pub const MESH_PORT: u16 = 7112;
 
-/// So many groups are shown of a status that is not as it should be.
-const SHOWN: usize = 4;
+/// VIP groups included in the error message of [`Cluster::wait`].
+const MAX_VIPS_IN_ERROR: usize = 4;
 
 #[derive(Debug)]
 struct Node {
@@ -29,42 +26,42 @@ struct Node {
     process: Option<Process>,
 }
 
-/// Nodes lb1, lb2, lb3 and the witness, numbered 0 to 3.
+/// The nodes lb1, lb2, lb3 and witness, with the indices 0 to 3.
 #[derive(Debug)]
 pub struct Cluster {
     program: PathBuf,
     nodes: Vec<Node>,
-    /// Whether its directors are the guards of keepaliveds.
+    /// Whether the directors run `hamesh guard` beside keepalived.
     guards: bool,
     /// Extra options of `hamesh run`.
     run_options: &'static [&'static str],
 }
 
-/// Beside every node's `cluster.toml`.
+/// The VRRP password file in each node's directory.
 const PASS_FILE: &str = "vrrp.pass";
 
-/// The number of the witness.
+/// The index of the witness.
 pub const WITNESS: usize = 3;
 
-/// The `cluster.toml` of the laboratory. `priorities` as in `PRIORITIES`.
+/// Returns a `cluster.toml` with one VIP group. `priorities` starts with lb1.
 #[must_use]
-pub fn cluster_toml(dialect: VrrpVariant, priorities: &[u8]) -> String {
+pub fn cluster_toml(variant: VrrpVariant, priorities: &[u8]) -> String {
     let priority: Vec<String> =
         (1..).zip(priorities).map(|(number, priority)| format!("lb{number} = {priority}")).collect();
-    let mut lines = match dialect.auth {
+    let mut lines = match variant.auth {
         Auth::None => String::new(),
         Auth::Pass => format!("authentication = {{ pass_file = \"{PASS_FILE}\" }}\n"),
         Auth::Ah => format!("authentication = {{ ah_file = \"{PASS_FILE}\" }}\n"),
     };
-    if dialect.vmac {
+    if variant.vmac {
         lines += "virtual_mac = true\n";
     }
-    if dialect.unicast {
-        let (legacy, directors) = router_addresses(dialect.ipv6);
-        let peers: Vec<String> = directors.iter().chain([&legacy]).map(|peer| format!("\"{peer}\"")).collect();
+    if variant.unicast {
+        let RouterAddresses { peer, directors } = router_addresses(variant.ipv6);
+        let peers: Vec<String> = directors.iter().chain([&peer]).map(|peer| format!("\"{peer}\"")).collect();
         lines += &format!("unicast = {{ peers = [{}] }}\n", peers.join(", "));
     }
-    let (vip, prefix) = dialect.vip();
+    let (vip, prefix) = (variant.vip(), variant.prefix_len());
     format!(
         "[lease]
 profile = \"default\"
@@ -78,29 +75,39 @@ advertisement_interval = \"{ADVERT_SECONDS}s\"
 addresses = [\"{vip}/{prefix}\"]
 priority = {{ {priority} }}
 {lines}",
-        version = dialect.version,
+        version = variant.version,
         priority = priority.join(", "),
     )
 }
 
 impl Cluster {
-    /// Writes the files of every node and forms the cluster; `said` hears each command before it is run.
+    /// Configures and starts all nodes. `on_command` is called with each command before it runs.
     ///
     /// # Errors
-    /// A command failed or took too long, with what it said.
-    pub fn form(scene: &Topology, program: &Path, cluster_toml: &str, mut said: impl FnMut(&str)) -> Result<Self> {
-        let mut cluster = Self::bootstrap(scene, program, cluster_toml, &mut said)?;
-        cluster.admit_all(&mut said)?;
+    /// A command fails or times out. The error includes its standard error.
+    pub fn form(
+        topology: &Topology,
+        program: &Path,
+        cluster_toml: &str,
+        mut on_command: impl FnMut(&str),
+    ) -> Result<Self> {
+        let mut cluster = Self::bootstrap(topology, program, cluster_toml, &mut on_command)?;
+        cluster.join_all(&mut on_command)?;
         Ok(cluster)
     }
 
-    /// Writes the files of every node, and founds a cluster of the first.
+    /// Configures all nodes and starts a cluster that contains only lb1.
     ///
     /// # Errors
     /// As [`Cluster::form`].
-    pub fn bootstrap(scene: &Topology, program: &Path, cluster_toml: &str, said: &mut impl FnMut(&str)) -> Result<Self> {
-        let mut cluster = Self::configure(scene, program, cluster_toml)?;
-        cluster.begin(said)?;
+    pub fn bootstrap(
+        topology: &Topology,
+        program: &Path,
+        cluster_toml: &str,
+        on_command: &mut impl FnMut(&str),
+    ) -> Result<Self> {
+        let mut cluster = Self::configure(topology, program, cluster_toml)?;
+        cluster.init(on_command)?;
         Ok(cluster)
     }
 
@@ -108,8 +115,8 @@ impl Cluster {
     ///
     /// # Errors
     /// As [`Cluster::form`].
-    pub fn form_without_ipvs(scene: &Topology, program: &Path, cluster_toml: &str) -> Result<Self> {
-        let mut cluster = Self { run_options: &["--no-ipvs"], ..Self::configure(scene, program, cluster_toml)? };
+    pub fn form_without_ipvs(topology: &Topology, program: &Path, cluster_toml: &str) -> Result<Self> {
+        let mut cluster = Self { run_options: &["--no-ipvs"], ..Self::configure(topology, program, cluster_toml)? };
         cluster.init_and_join(&mut |_| {})?;
         Ok(cluster)
     }
@@ -118,29 +125,29 @@ impl Cluster {
     ///
     /// # Errors
     /// A file cannot be written.
-    pub fn configure(scene: &Topology, program: &Path, cluster_toml: &str) -> Result<Self> {
-        let cluster = Self::of(scene, program, false)?;
-        // Only the first has a cluster.toml; the others get theirs by joining.
+    pub fn configure(topology: &Topology, program: &Path, cluster_toml: &str) -> Result<Self> {
+        let cluster = Self::write_node_configs(topology, program, false)?;
+        // The other nodes receive cluster.toml when they join.
         let file = cluster.cluster_file(0);
         fs::write(&file, cluster_toml).with_context(|| file.display().to_string())?;
         Ok(cluster)
     }
 
-    /// The nodes of a cluster of guards, on hosts with a `keepalived.conf` each; none is started.
+    /// Configures the directors as guards without starting them. Each needs a `keepalived.conf`.
     ///
     /// # Errors
     /// A file cannot be written.
-    pub fn configure_guards(scene: &Topology, program: &Path) -> Result<Self> {
-        Self::of(scene, program, true)
+    pub fn configure_guards(topology: &Topology, program: &Path) -> Result<Self> {
+        Self::write_node_configs(topology, program, true)
     }
 
-    fn of(scene: &Topology, program: &Path, guards: bool) -> Result<Self> {
-        let hosts = scene.directors.iter().map(|director| &director.host).chain([&scene.witness]);
+    fn write_node_configs(topology: &Topology, program: &Path, guards: bool) -> Result<Self> {
+        let hosts = topology.directors.iter().map(|director| &director.host).chain([&topology.witness]);
         let nodes = hosts.map(|host| Node { host: host.clone(), process: None }).collect();
         let cluster = Self { program: program.to_owned(), nodes, guards, run_options: &[] };
-        for (number, node) in cluster.nodes.iter().enumerate() {
+        for (index, node) in cluster.nodes.iter().enumerate() {
             let file = node.config();
-            let text = node_toml(node, guards, &format!("{}:{MESH_PORT}", scene.mesh_address(number)), number);
+            let text = node_toml(node, guards, &format!("{}:{MESH_PORT}", topology.mesh_address(index)), index);
             fs::write(&file, text).with_context(|| file.display().to_string())?;
             let file = node.host.dir().join(PASS_FILE);
             fs::write(&file, VrrpVariant::PASSWORD).with_context(|| file.display().to_string())?;
@@ -148,57 +155,57 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Makes a cluster of the nodes and starts them; `said` hears each command before it is run.
+    /// Forms the cluster from configured nodes. `on_command` is called with each command before it runs.
     ///
     /// # Errors
     /// As [`Cluster::form`].
-    pub fn init_and_join(&mut self, said: &mut impl FnMut(&str)) -> Result<()> {
-        self.begin(said)?;
-        self.admit_all(said)
+    pub fn init_and_join(&mut self, on_command: &mut impl FnMut(&str)) -> Result<()> {
+        self.init(on_command)?;
+        self.join_all(on_command)
     }
 
-    fn begin(&mut self, said: &mut impl FnMut(&str)) -> Result<()> {
-        said("lb1: hamesh init");
+    fn init(&mut self, on_command: &mut impl FnMut(&str)) -> Result<()> {
+        on_command("lb1: hamesh init");
         self.command(0, &["init"])?;
         self.start(0, &[])?;
-        self.wait(0, "a cluster of one", |status| status.cluster.quorum)?;
+        self.wait(0, "a single-node cluster", |status| status.cluster.quorum)?;
         Ok(())
     }
 
-    fn admit_all(&mut self, said: &mut impl FnMut(&str)) -> Result<()> {
-        (1..self.nodes.len()).try_for_each(|number| self.join(number, said))?;
+    fn join_all(&mut self, on_command: &mut impl FnMut(&str)) -> Result<()> {
+        (1..self.nodes.len()).try_for_each(|index| self.join(index, on_command))?;
         self.wait_all_connected()
     }
 
-    /// Lets a node join by the first one's invitation, and starts it.
+    /// Joins a node with a token from lb1, and starts it.
     ///
     /// # Errors
     /// As [`Cluster::form`].
-    pub fn join(&mut self, number: usize, said: &mut impl FnMut(&str)) -> Result<()> {
-        let role = if number == WITNESS { "witness" } else { "director" };
-        let name = self.nodes[number].host.name().to_owned();
-        said(&format!("lb1: hamesh token --role {role}    {name}: hamesh join ..."));
-        let printed = self.command(0, &["token", "--role", role])?;
-        let invitation = printed.lines().rev().find(|line| !line.trim().is_empty());
-        let invitation = invitation.context("hamesh token printed nothing")?.trim().to_owned();
-        self.command(number, &["join", &invitation])?;
-        self.start(number, &[])?;
-        self.wait(number, "the mesh from the new node", |status| status.cluster.quorum)?;
+    pub fn join(&mut self, index: usize, on_command: &mut impl FnMut(&str)) -> Result<()> {
+        let role = if index == WITNESS { "witness" } else { "director" };
+        let name = self.nodes[index].host.name().to_owned();
+        on_command(&format!("lb1: hamesh token --role {role}    {name}: hamesh join ..."));
+        let output = self.command(0, &["token", "--role", role])?;
+        let token = output.lines().rev().find(|line| !line.trim().is_empty());
+        let token = token.context("hamesh token printed nothing")?.trim().to_owned();
+        self.command(index, &["join", &token])?;
+        self.start(index, &[])?;
+        self.wait(index, "a quorum", |status| status.cluster.quorum)?;
         Ok(())
     }
 
-    /// Waits until every node sees every other, and a leader.
+    /// Calls [`Cluster::wait_connected`] for every node.
     ///
     /// # Errors
-    /// It does not come about.
+    /// As [`Cluster::wait`].
     pub fn wait_all_connected(&self) -> Result<()> {
-        (0..self.nodes.len()).try_for_each(|number| self.wait_connected(number))
+        (0..self.nodes.len()).try_for_each(|index| self.wait_connected(index))
     }
 
-    /// Runs a command of the CLI on a node's host, with the node's configuration.
+    /// Runs a hamesh command on a node and returns its standard output.
     ///
     /// # Errors
-    /// It failed or took too long, with what it said.
+    /// The command fails or times out. The error includes its standard error.
     pub fn command(&self, node: usize, words: &[&str]) -> Result<String> {
         let node = &self.nodes[node];
         let mut args: Vec<OsString> = words.iter().map(OsString::from).collect();
@@ -225,22 +232,22 @@ impl Cluster {
     /// It was not started.
     pub fn process_mut(&mut self, node: usize) -> Result<&mut Process> {
         let node = &mut self.nodes[node];
-        node.process.as_mut().with_context(|| format!("hamesh does not run on {}", node.host.name()))
+        node.process.as_mut().with_context(|| format!("hamesh is not running on {}", node.host.name()))
     }
 
-    /// The same, to look at.
+    /// The daemon of a node.
     ///
     /// # Errors
     /// It was not started.
     pub fn process(&self, node: usize) -> Result<&Process> {
         let node = &self.nodes[node];
-        node.process.as_ref().with_context(|| format!("hamesh does not run on {}", node.host.name()))
+        node.process.as_ref().with_context(|| format!("hamesh is not running on {}", node.host.name()))
     }
 
-    /// The planned way: SIGTERM, and its end awaited.
+    /// Sends SIGTERM and waits for the daemon to exit.
     ///
     /// # Errors
-    /// It does not end, or not with exit code 0.
+    /// The daemon does not exit with code 0 within [`TIMEOUT`].
     pub fn stop(&mut self, node: usize) -> Result<()> {
         let process = self.process_mut(node)?;
         process.signal(Signal::SIGTERM)?;
@@ -248,34 +255,34 @@ impl Cluster {
         self.nodes[node].process = None;
         match status {
             Some(status) if status.success() => Ok(()),
-            Some(status) => bail!("hamesh on {} ended with {status} after SIGTERM", self.name(node)),
-            None => bail!("hamesh on {} did not end within {TIMEOUT:?} of SIGTERM", self.name(node)),
+            Some(status) => bail!("hamesh on {} failed after SIGTERM: {status}", self.name(node)),
+            None => bail!("hamesh on {} did not exit within {TIMEOUT:?} of SIGTERM", self.name(node)),
         }
     }
 
-    /// SIGUSR2, a restart in place, and the next start awaited. Returns how long that took.
+    /// Restarts the daemon in place with SIGUSR2, and returns the duration of the restart.
     ///
     /// # Errors
-    /// It does not come back, or as another process.
+    /// The daemon does not report a new incarnation within [`TIMEOUT`].
     pub fn restart(&mut self, node: usize) -> Result<Duration> {
         self.restart_with(node, |cluster| cluster.process_mut(node)?.signal(Signal::SIGUSR2))
     }
 
-    /// Another cause of such a restart, and the next start awaited. Returns how long that took.
+    /// Like [`Cluster::restart`], but calls `trigger` instead of sending SIGUSR2.
     ///
     /// # Errors
-    /// The cause's own; it does not come back, or as another process.
-    pub fn restart_with(&mut self, node: usize, cause: impl FnOnce(&mut Self) -> Result<()>) -> Result<Duration> {
+    /// The error of `trigger`, or as [`Cluster::restart`].
+    pub fn restart_with(&mut self, node: usize, trigger: impl FnOnce(&mut Self) -> Result<()>) -> Result<Duration> {
         let name = self.name(node).to_owned();
-        let starts = move |status: &Status| status.nodes.iter().find(|n| n.name == name).map(|n| n.incarnation);
-        let before = starts(&self.status(node)?).context("the node is no member")?;
-        let begun = Instant::now();
-        cause(self)?;
-        self.wait(node, "the next start", |status| starts(status) > Some(before))?;
-        Ok(begun.elapsed())
+        let incarnation = move |status: &Status| status.nodes.iter().find(|n| n.name == name).map(|n| n.incarnation);
+        let before = incarnation(&self.status(node)?).context("the node is not a member")?;
+        let start = Instant::now();
+        trigger(self)?;
+        self.wait(node, "a new incarnation", |status| incarnation(status) > Some(before))?;
+        Ok(start.elapsed())
     }
 
-    /// `kill -9`.
+    /// Kills the daemon with SIGKILL.
     ///
     /// # Errors
     /// It was not running.
@@ -285,7 +292,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// SIGSTOP, seen to have stopped it.
+    /// Sends SIGSTOP and waits until the daemon is stopped.
     ///
     /// # Errors
     /// It was not running, or does not stop.
@@ -295,7 +302,7 @@ impl Cluster {
         wait_until("the daemon to stop after SIGSTOP", || process.state() == Some('T'))
     }
 
-    /// SIGCONT.
+    /// Resumes a frozen daemon with SIGCONT.
     ///
     /// # Errors
     /// It was not running.
@@ -309,19 +316,19 @@ impl Cluster {
         self.nodes[node].host.name()
     }
 
-    /// The number of the node with this name.
+    /// The index of the node with this name.
     #[must_use]
     pub fn index_of(&self, name: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.host.name() == name)
     }
 
-    /// How many nodes there are.
+    /// The number of nodes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether a node's daemon was started and has not ended.
+    /// Whether a node's daemon was started and has not exited.
     #[must_use]
     pub fn is_running(&self, node: usize) -> bool {
         let state = self.nodes[node].process.as_ref().and_then(Process::state);
@@ -334,13 +341,13 @@ impl Cluster {
         self.nodes[node].host.dir().join("cluster.toml")
     }
 
-    /// Where a node's disk is.
+    /// A node's data directory.
     #[must_use]
     pub fn data_dir(&self, node: usize) -> PathBuf {
         self.nodes[node].host.dir().join("data")
     }
 
-    /// What a node's daemons have said.
+    /// A node's log file, which is appended to across restarts.
     #[must_use]
     pub fn log(&self, node: usize) -> PathBuf {
         self.nodes[node].host.dir().join("hamesh.log")
@@ -363,7 +370,7 @@ impl Cluster {
             .with_context(|| format!("status of {}: {exit}: {} {out}", self.name(node), err.trim()))
     }
 
-    /// The Raft leader, by the word of any running node that sees one.
+    /// The Raft leader according to the first running node that reports one.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
         let running = (0..self.size()).filter(|node| self.is_running(*node));
@@ -380,20 +387,20 @@ impl Cluster {
             if condition(&status) {
                 return Ok(status);
             }
-            status.vips.truncate(SHOWN);
+            status.vips.truncate(MAX_VIPS_IN_ERROR);
             bail!("last status: {status:?}")
         })
     }
 
-    /// Waits until a node hears all others, sees a leader and as many voters as it should have.
+    /// Waits until a node reaches all others and reports a leader and the full number of voters.
     ///
     /// # Errors
     /// As [`Cluster::wait`].
     pub fn wait_connected(&self, node: usize) -> Result<()> {
         let size = self.size();
-        // The largest odd number of nodes votes.
+        // The cluster keeps an odd number of voters.
         let voters = size - 1 + size % 2;
-        self.wait(node, "the whole mesh", |status| {
+        self.wait(node, "a fully connected mesh", |status| {
             status.cluster.quorum
                 && status.cluster.leader.is_some()
                 && status.nodes.len() == size
@@ -414,10 +421,10 @@ impl Node {
     }
 }
 
-fn node_toml(node: &Node, guards: bool, listen: &str, number: usize) -> String {
+fn node_toml(node: &Node, guards: bool, listen: &str, index: usize) -> String {
     let dir = node.host.dir().display();
-    let role = if number == WITNESS { "witness" } else { "director" };
-    let serves = match (role, guards) {
+    let role = if index == WITNESS { "witness" } else { "director" };
+    let sources = match (role, guards) {
         ("director", true) => format!("guard = true\nkeepalived_config = \"{dir}/keepalived.conf\"\n"),
         (_, true) => String::new(),
         (_, false) => format!("cluster = \"{dir}/cluster.toml\"\n"),
@@ -429,13 +436,13 @@ rack = \"r{rack}\"
 role = \"{role}\"
 listen = \"{listen}\"
 data_dir = \"{dir}/data\"
-{serves}
+{sources}
 [admin]
 socket = \"{socket}\"
 metrics = \"{METRICS_ADDRESS}\"
 ",
         name = node.host.name(),
-        rack = number + 1,
+        rack = index + 1,
         socket = node.socket().display(),
     )
 }

@@ -1,263 +1,201 @@
-//! As much of Ethernet, ARP, neighbour discovery, IP and VRRP as the laboratory must tell apart. Reads of short frames are `None`.
+//! Classifies, parses and builds Ethernet frames for the switch and the observer.
 
+use etherparse::{
+    ArpEthIpv4Packet, ArpOperation, EtherType, Ethernet2Header, Ethernet2HeaderSlice, Icmpv6Type, IpNumber,
+    LaxNetSlice, LaxSlicedPacket, PacketBuilder, TransportSlice, UdpHeaderSlice,
+};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// An Ethernet address.
 pub type Mac = [u8; 6];
 
-/// Of every host.
-pub const BROADCAST: Mac = [0xff; 6];
+const BROADCAST: Mac = [0xff; 6];
 
-const ARP: u16 = 0x0806;
-const IPV4: u16 = 0x0800;
-const IPV6: u16 = 0x86dd;
-const VRRP: u8 = 112;
-/// An authentication header of VRRP, and its length.
-const AH: u8 = 51;
-const AH_LENGTH: usize = 24;
-const UDP: u8 = 17;
-const ICMPV6: u8 = 58;
-/// Where the IPv6 payload starts: nobody here sends extension headers.
-const IPV6_PAYLOAD: usize = 54;
-
-/// What a rule of the switch applies to.
+/// Selects the frames that a fault or a capture applies to. Only `Any` matches frames with a VLAN tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameFilter {
     /// Every frame.
     Any,
-    /// VRRP over IPv4 and IPv6 (protocol 112).
+    /// VRRP over IPv4 or IPv6, and IPv4 packets with an Authentication Header.
     Vrrp,
     /// ARP.
     Arp,
-    /// ICMP over IPv6, which neighbour discovery is part of.
+    /// ICMPv6, which includes neighbour discovery.
     Icmpv6,
-    /// UDP over IPv4 from or to this port.
+    /// UDP over IPv4, from or to this port.
     Udp(u16),
-    /// Every second pair of IPv4 hosts, as behind a dead member of a link aggregate.
+    /// Traffic between half of all IPv4 address pairs, as if one link of a two-link aggregate had failed.
     EverySecondFlow,
 }
 
 impl FrameFilter {
-    /// Whether a frame is of this kind.
+    /// Whether `frame` passes this filter.
     #[must_use]
     pub fn matches(self, frame: &[u8]) -> bool {
-        match self {
-            Self::Any => true,
-            Self::Vrrp => match ether_type(frame) {
-                Some(IPV4) => matches!(frame.get(23), Some(&VRRP | &AH)),
-                Some(IPV6) => frame.get(20) == Some(&VRRP),
-                _ => false,
-            },
-            Self::Arp => ether_type(frame) == Some(ARP),
-            Self::Icmpv6 => ether_type(frame) == Some(IPV6) && frame.get(20) == Some(&ICMPV6),
-            Self::Udp(port) => udp_ports(frame).is_some_and(|(from, to)| from == port || to == port),
-            Self::EverySecondFlow => {
-                let ends = ipv4(frame, 26).zip(ipv4(frame, 30)).filter(|_| ether_type(frame) == Some(IPV4));
-                ends.is_some_and(|(from, to)| (from.octets()[3] ^ to.octets()[3]) % 2 == 1)
+        match (self, parse_untagged(frame).and_then(|packet| packet.net)) {
+            (Self::Any, _) | (Self::Arp, Some(LaxNetSlice::Arp(_))) => true,
+            (Self::Vrrp, Some(LaxNetSlice::Ipv4(ip))) => {
+                [IpNumber::VRRP, IpNumber::AUTHENTICATION_HEADER].contains(&ip.header().protocol())
             }
+            (Self::Vrrp, Some(LaxNetSlice::Ipv6(ip))) => ip.header().next_header() == IpNumber::VRRP,
+            (Self::Icmpv6, Some(LaxNetSlice::Ipv6(ip))) => ip.header().next_header() == IpNumber::IPV6_ICMP,
+            (Self::Udp(port), Some(LaxNetSlice::Ipv4(ip))) if ip.header().protocol() == IpNumber::UDP => {
+                let udp = UdpHeaderSlice::from_slice(ip.payload().payload);
+                udp.is_ok_and(|udp| udp.source_port() == port || udp.destination_port() == port)
+            }
+            (Self::EverySecondFlow, Some(LaxNetSlice::Ipv4(ip))) => {
+                (ip.header().source()[3] ^ ip.header().destination()[3]) % 2 == 1
+            }
+            _ => false,
         }
     }
 }
 
-/// Destination address.
+/// Parses leniently, because some tests send malformed packets. Tagged frames belong to another LAN.
+fn parse_untagged(frame: &[u8]) -> Option<LaxSlicedPacket<'_>> {
+    LaxSlicedPacket::from_ethernet(frame).ok().filter(|packet| packet.link_exts.is_empty())
+}
+
+/// Returns the destination MAC address.
 #[must_use]
 pub fn destination(frame: &[u8]) -> Option<Mac> {
-    frame.get(0..6)?.try_into().ok()
+    Some(Ethernet2HeaderSlice::from_slice(frame).ok()?.destination())
 }
 
-/// Source address.
+/// Returns the source MAC address.
 #[must_use]
 pub fn source(frame: &[u8]) -> Option<Mac> {
-    frame.get(6..12)?.try_into().ok()
+    Some(Ethernet2HeaderSlice::from_slice(frame).ok()?.source())
 }
 
-fn ether_type(frame: &[u8]) -> Option<u16> {
-    word(frame, 12)
+/// Returns the ARP packet in `frame`, if it has one.
+#[must_use]
+pub fn parse_arp(frame: &[u8]) -> Option<ArpEthIpv4Packet> {
+    let LaxNetSlice::Arp(arp) = parse_untagged(frame)?.net? else { return None };
+    arp.to_packet().try_eth_ipv4().ok()
 }
 
-fn word(frame: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_be_bytes(frame.get(at..at + 2)?.try_into().ok()?))
+/// Whether a request or reply announces the sender's own address (RFC 5227 section 3).
+#[must_use]
+pub fn is_gratuitous(arp: &ArpEthIpv4Packet) -> bool {
+    arp.sender_ipv4 == arp.target_ipv4
 }
 
-fn ipv4(frame: &[u8], at: usize) -> Option<Ipv4Addr> {
-    let octets: [u8; 4] = frame.get(at..at + 4)?.try_into().ok()?;
-    Some(Ipv4Addr::from(octets))
+/// Builds a broadcast ARP request for `target`.
+#[must_use]
+pub fn arp_request(mac: Mac, source: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
+    let ethernet = Ethernet2Header { source: mac, destination: BROADCAST, ether_type: EtherType::ARP };
+    let arp = ArpEthIpv4Packet {
+        operation: ArpOperation::REQUEST,
+        sender_mac: mac,
+        sender_ipv4: source.octets(),
+        target_mac: [0; 6],
+        target_ipv4: target.octets(),
+    };
+    [&ethernet.to_bytes()[..], &arp.to_bytes()].concat()
 }
 
-fn ipv6(frame: &[u8], at: usize) -> Option<Ipv6Addr> {
-    let octets: [u8; 16] = frame.get(at..at + 16)?.try_into().ok()?;
-    Some(Ipv6Addr::from(octets))
+/// Returns the target address if `frame` is a neighbour advertisement (RFC 4861 section 4.4).
+#[must_use]
+pub fn neighbour_advert_target(frame: &[u8]) -> Option<Ipv6Addr> {
+    let TransportSlice::Icmpv6(icmp) = parse_untagged(frame)?.transport? else { return None };
+    let target = Ipv6Addr::from(*icmp.payload().first_chunk::<16>()?);
+    matches!(icmp.icmp_type(), Icmpv6Type::NeighborAdvertisement(_)).then_some(target)
 }
 
-/// Where the IPv4 payload starts.
-fn ipv4_payload(frame: &[u8], protocol: u8) -> Option<usize> {
-    let header = usize::from(frame.get(14)? & 0x0f) * 4;
-    (ether_type(frame)? == IPV4 && *frame.get(23)? == protocol).then_some(14 + header)
+/// Builds a neighbour solicitation (RFC 4861 section 4.3). It includes `mac`, so the target can reply immediately.
+#[must_use]
+pub fn neighbour_solicitation(mac: Mac, source: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
+    const SOURCE_LINK_ADDRESS_OPTION: [u8; 2] = [1, 1];
+    let [.., a, b, c] = target.octets();
+    let solicited_node = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c];
+    let mut frame = Vec::new();
+    PacketBuilder::ethernet2(mac, [0x33, 0x33, 0xff, a, b, c])
+        .ipv6(source.octets(), solicited_node, 255)
+        .icmpv6(Icmpv6Type::NeighborSolicitation)
+        .write_to_vec(&mut frame, &[&target.octets()[..], &SOURCE_LINK_ADDRESS_OPTION, &mac].concat())
+        .expect("a 24-byte payload fits in an IPv6 packet");
+    frame
 }
 
-fn udp_ports(frame: &[u8]) -> Option<(u16, u16)> {
-    let at = ipv4_payload(frame, UDP)?;
-    Some((word(frame, at)?, word(frame, at + 2)?))
-}
-
-/// An ARP packet for IPv4 over Ethernet (RFC 826).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Arp {
-    /// 1 request, 2 reply.
-    pub operation: u16,
-    /// Who sends.
-    pub sender: (Mac, Ipv4Addr),
-    /// Who is asked, or answered.
-    pub target: (Mac, Ipv4Addr),
-}
-
-impl Arp {
-    /// Reads one.
-    #[must_use]
-    pub fn parse(frame: &[u8]) -> Option<Self> {
-        (ether_type(frame)? == ARP && word(frame, 14)? == 1 && word(frame, 16)? == IPV4).then_some(())?;
-        Some(Self {
-            operation: word(frame, 20)?,
-            sender: (frame.get(22..28)?.try_into().ok()?, ipv4(frame, 28)?),
-            target: (frame.get(32..38)?.try_into().ok()?, ipv4(frame, 38)?),
-        })
-    }
-
-    /// The frame that carries it, without padding.
-    #[must_use]
-    pub fn frame(&self, destination: Mac) -> [u8; 42] {
-        let mut frame = [0; 42];
-        let parts: [(usize, &[u8]); 9] = [
-            (0, &destination),
-            (6, &self.sender.0),
-            (12, &[0x08, 0x06, 0, 1, 0x08, 0, 6, 4]),
-            (20, &self.operation.to_be_bytes()),
-            (22, &self.sender.0),
-            (28, &self.sender.1.octets()),
-            (32, &self.target.0),
-            (38, &self.target.1.octets()),
-            (42, &[]),
-        ];
-        for (at, bytes) in parts {
-            frame[at..at + bytes.len()].copy_from_slice(bytes);
-        }
-        frame
-    }
-
-    /// An announcement: the sender claims an address for itself, as a request or as a reply (RFC 5227 section 3).
-    #[must_use]
-    pub fn is_announcement(&self) -> bool {
-        self.sender.1 == self.target.1
-    }
-}
-
-/// A message of neighbour discovery (RFC 4861 sections 4.3 and 4.4).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Discovery {
-    /// Whether it asks, or else tells.
-    pub asks: bool,
-    /// Of which address.
-    pub target: Ipv6Addr,
-}
-
-impl Discovery {
-    /// Reads one.
-    #[must_use]
-    pub fn parse(frame: &[u8]) -> Option<Self> {
-        (ether_type(frame)? == IPV6 && *frame.get(20)? == ICMPV6).then_some(())?;
-        let asks = match frame.get(IPV6_PAYLOAD)? {
-            135 => true,
-            136 => false,
-            _ => return None,
-        };
-        Some(Self { asks, target: ipv6(frame, IPV6_PAYLOAD + 8)? })
-    }
-
-    /// The question who has `target`, which names the asker's MAC: nobody has to ask back.
-    #[must_use]
-    pub fn question(mac: Mac, source: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
-        let [.., a, b, c] = target.octets();
-        let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
-        let mut message = [&[135, 0, 0, 0, 0, 0, 0, 0], &target.octets()[..], &[1, 1], &mac].concat();
-        let covered = [&source.octets()[..], &group.octets(), &[0, 0, 0, 32, 0, 0, 0, ICMPV6], &message].concat();
-        let mut sum =
-            covered.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum::<u32>();
-        while sum > 0xffff {
-            sum = (sum & 0xffff) + (sum >> 16);
-        }
-        let [.., high, low] = (!sum).to_be_bytes();
-        (message[2], message[3]) = (high, low);
-        let ethernet = [&[0x33, 0x33, 0xff, a, b, c], &mac[..], &IPV6.to_be_bytes()].concat();
-        let header = [&[0x60, 0, 0, 0, 0, 32, ICMPV6, 255], &source.octets()[..], &group.octets()].concat();
-        [ethernet, header, message].concat()
-    }
-}
-
-/// What the laboratory reads of a VRRP advertisement.
+/// The fields of a VRRP advertisement that tests use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VrrpHeader {
-    /// 2 or 3.
+    /// The VRRP version, 2 or 3.
     pub version: u8,
-    /// The virtual router.
+    /// The virtual router ID.
     pub vrid: u8,
-    /// 0 means the sender gives up.
+    /// The sender's priority. 0 means that it is leaving the MASTER state.
     pub priority: u8,
-    /// Who says so.
+    /// The source IP address.
     pub source: IpAddr,
 }
 
 impl VrrpHeader {
-    /// Reads one.
+    /// Returns the header if `frame` is a VRRP packet. Checksums and authentication are not verified.
     #[must_use]
     pub fn parse(frame: &[u8]) -> Option<Self> {
-        let (at, source) = if ether_type(frame)? == IPV6 {
-            (*frame.get(20)? == VRRP).then_some(())?;
-            (IPV6_PAYLOAD, IpAddr::V6(ipv6(frame, 22)?))
-        } else {
-            let at = ipv4_payload(frame, VRRP).or_else(|| Some(ipv4_payload(frame, AH)? + AH_LENGTH))?;
-            (at, IpAddr::V4(ipv4(frame, 26)?))
+        let net = parse_untagged(frame)?.net?;
+        let (source, payload) = match &net {
+            LaxNetSlice::Ipv4(ip) => (ip.header().source_addr().into(), ip.payload()),
+            LaxNetSlice::Ipv6(ip) => (ip.header().source_addr().into(), ip.payload()),
+            LaxNetSlice::Arp(_) => return None,
         };
-        Some(Self { version: frame.get(at)? >> 4, vrid: *frame.get(at + 1)?, priority: *frame.get(at + 2)?, source })
+        let &[version_and_type, vrid, priority] = payload.payload.first_chunk()?;
+        (payload.ip_number == IpNumber::VRRP).then_some(Self { version: version_and_type >> 4, vrid, priority, source })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use etherparse::IpAuthHeader;
+
+    const MAC: Mac = [2, 0, 0, 0, 0, 1];
 
     #[test]
-    fn an_arp_frame_reads_back_as_it_was_written() {
-        let arp = Arp {
-            operation: 1,
-            sender: ([2, 0, 0, 0, 0, 1], Ipv4Addr::new(10, 0, 0, 1)),
-            target: ([0; 6], Ipv4Addr::new(10, 0, 0, 2)),
-        };
-        let frame = arp.frame(BROADCAST);
-        assert_eq!(Arp::parse(&frame), Some(arp));
+    fn arp_request_round_trips() {
+        let frame = arp_request(MAC, [10, 0, 0, 1].into(), [10, 0, 0, 2].into());
+        let arp = parse_arp(&frame).unwrap();
+        assert_eq!((arp.operation, arp.sender_mac, arp.target_mac), (ArpOperation::REQUEST, MAC, [0; 6]));
+        assert_eq!((arp.sender_ipv4, arp.target_ipv4), ([10, 0, 0, 1], [10, 0, 0, 2]));
         assert!(FrameFilter::Arp.matches(&frame) && !FrameFilter::Vrrp.matches(&frame));
-        assert_eq!((destination(&frame), source(&frame)), (Some(BROADCAST), Some(arp.sender.0)));
+        assert_eq!((destination(&frame), source(&frame)), (Some(BROADCAST), Some(MAC)));
     }
 
     #[test]
-    fn a_question_of_neighbour_discovery_reads_back_as_it_was_written() {
-        let (source, target) = ("fe80::6f:1".parse().unwrap(), "fd77::100".parse().unwrap());
-        let frame = Discovery::question([2, 0, 0, 0, 0, 1], source, target);
-        assert_eq!(Discovery::parse(&frame), Some(Discovery { asks: true, target }));
-        // The sum over what it covers, itself included, is all ones.
-        let covered = [&frame[22..54], &[0, 32, 0, ICMPV6], &frame[54..]].concat();
-        let sum = covered.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum::<u32>();
-        assert_eq!((sum & 0xffff) + (sum >> 16), 0xffff);
+    fn neighbour_solicitation_has_target_and_valid_checksum() {
+        const ICMP_OFFSET: usize = 54;
+        let [source, target, group] = ["fe80::6f:1", "fd77::100", "ff02::1:ff00:100"].map(|ip| ip.parse().unwrap());
+        let mut frame = neighbour_solicitation(MAC, source, target);
+        let icmp = etherparse::Icmpv6Slice::from_slice(&frame[ICMP_OFFSET..]).unwrap();
+        assert_eq!(icmp.icmp_type(), Icmpv6Type::NeighborSolicitation);
+        assert!(icmp.is_checksum_valid(source.octets(), group.octets()));
+        assert_eq!(neighbour_advert_target(&frame), None);
+        frame[ICMP_OFFSET] = etherparse::icmpv6::TYPE_NEIGHBOR_ADVERTISEMENT;
+        assert_eq!(neighbour_advert_target(&frame), Some(target));
     }
 
     #[test]
-    fn no_short_frame_is_read_past_its_end() {
+    fn vrrp_header_is_parsed_with_and_without_authentication_header() {
+        let auth = IpAuthHeader::new(IpNumber::VRRP, 1, 1, &[0; 12]).unwrap().to_bytes();
+        for (protocol, extension) in [(IpNumber::VRRP, &[][..]), (IpNumber::AUTHENTICATION_HEADER, &auth)] {
+            let mut frame = Vec::new();
+            let builder = PacketBuilder::ethernet2(MAC, BROADCAST).ipv4([10, 0, 0, 1], [224, 0, 0, 18], 255);
+            builder.write(&mut frame, protocol, &[extension, &[0x21, 51, 200, 0]].concat()).unwrap();
+            let expected = VrrpHeader { version: 2, vrid: 51, priority: 200, source: [10, 0, 0, 1].into() };
+            assert_eq!(VrrpHeader::parse(&frame), Some(expected));
+            assert!(FrameFilter::Vrrp.matches(&frame));
+        }
+    }
+
+    #[test]
+    fn truncated_frames_are_rejected() {
         let frame = [0x08; 64];
         for length in 0..frame.len() {
             let short = &frame[..length];
-            assert!(
-                Arp::parse(short).is_none() && VrrpHeader::parse(short).is_none() && Discovery::parse(short).is_none()
-            );
-            assert!(!FrameFilter::Udp(53).matches(short));
+            assert!(parse_arp(short).is_none() && VrrpHeader::parse(short).is_none());
+            assert!(neighbour_advert_target(short).is_none() && !FrameFilter::Udp(53).matches(short));
         }
     }
 }

@@ -1,10 +1,9 @@
-//! FRR's vrrpd on a host of the laboratory.
+//! Runs FRR's vrrpd on a host.
 //!
-//! It makes no device of its own: the VIP is on a macvlan with the virtual MAC, made by hand, which FRR takes the carrier from
-//! while it is BACKUP.
+//! FRR expects an existing macvlan that has the virtual MAC and the VIP. It sets `protodown` on it while in BACKUP.
 
 use super::host::{Host, Process};
-use super::legacy::VrrpVariant;
+use super::variant::VrrpVariant;
 use super::wait::TIMEOUT;
 use super::{ADVERT_SECONDS, LAN_NIC, VRID};
 use anyhow::{Context, Result, ensure};
@@ -18,12 +17,11 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Where Debian has its daemons.
-const PROGRAMS: &str = "/usr/lib/frr";
-/// Whom they run as.
+/// The location of the FRR daemons on Debian.
+const PROGRAM_DIR: &str = "/usr/lib/frr";
 const USER: &str = "frr";
 
-/// vrrpd, and zebra, which speaks with the kernel for it.
+/// A running vrrpd, and the zebra daemon through which it configures the kernel.
 #[derive(Debug)]
 pub struct Frr {
     vrrpd: Process,
@@ -32,16 +30,16 @@ pub struct Frr {
 }
 
 impl Frr {
-    /// Starts it as a candidate for the laboratory's VIP, without authentication and by multicast: it knows nothing else.
+    /// Starts FRR with one virtual router for the VIP. FRR supports neither authentication nor unicast.
     ///
     /// # Errors
-    /// It is not installed, or cannot be started; the kernel has no macvlan that can lose its carrier.
-    pub fn start(host: &Host, dialect: VrrpVariant, priority: u8) -> Result<Self> {
-        device(host, dialect)?;
-        let user = User::from_name(USER)?.with_context(|| format!("there is no user {USER}"))?;
+    /// FRR cannot be started, or the kernel does not support `protodown` on a macvlan.
+    pub fn start(host: &Host, variant: VrrpVariant, priority: u8) -> Result<Self> {
+        create_macvlan(host, variant)?;
+        let user = User::from_name(USER)?.with_context(|| format!("user {USER} does not exist"))?;
         let run = host.dir().join("run/frr");
         fs::create_dir_all(&run)?;
-        let family = if dialect.ipv6 { "ipv6" } else { "ip" };
+        let family = if variant.ipv6 { "ipv6" } else { "ip" };
         let configuration = format!(
             "interface {LAN_NIC}
  vrrp {VRID} version {}
@@ -49,9 +47,9 @@ impl Frr {
  vrrp {VRID} advertisement-interval {}
  vrrp {VRID} {family} {}
 ",
-            dialect.version,
+            variant.version,
             u32::from(ADVERT_SECONDS) * 1000,
-            dialect.vip().0
+            variant.vip()
         );
         for (name, text) in [("vrrpd.conf", configuration.as_str()), ("zebra.conf", "")] {
             fs::write(run.join(name), text)?;
@@ -65,46 +63,45 @@ impl Frr {
             let values = values.into_iter().chain(["/run/frr".to_owned(), "stdout".to_owned()]);
             let args: Vec<OsString> =
                 args.iter().zip(values).flat_map(|(arg, value)| [arg.into(), value.into()]).collect();
-            host.start(name, &Path::new(PROGRAMS).join(name), &args, &[])
+            host.start(name, &Path::new(PROGRAM_DIR).join(name), &args, &[])
         };
         let zebra = start("zebra")?;
-        let (door, begun) = (run.join("zserv.api"), Instant::now());
-        // A killed one leaves its door, and whoever knocks there tries again after ten seconds only.
-        while UnixStream::connect(&door).is_err() {
-            ensure!(begun.elapsed() < TIMEOUT, "zebra does not open {}", door.display());
+        let (socket, started) = (run.join("zserv.api"), Instant::now());
+        // vrrpd retries a failed connection only after 10 s. Test by connecting, as a stale socket file may exist.
+        while UnixStream::connect(&socket).is_err() {
+            ensure!(started.elapsed() < TIMEOUT, "zebra is not listening on {}", socket.display());
             sleep(Duration::from_millis(20));
         }
         Ok(Self { vrrpd: start("vrrpd")?, zebra })
     }
 
-    /// SIGTERM, and its end awaited: it gives the VIP up.
+    /// Sends SIGTERM, which makes vrrpd release the VIP, and waits for it to exit.
     ///
     /// # Errors
-    /// It does not end.
+    /// vrrpd does not exit within [`TIMEOUT`].
     pub fn stop(mut self) -> Result<()> {
         self.vrrpd.signal(Signal::SIGTERM)?;
-        self.vrrpd.wait(TIMEOUT)?.context("vrrpd does not end")?;
+        self.vrrpd.wait(TIMEOUT)?.context("vrrpd did not exit")?;
         Ok(())
     }
 }
 
-/// The macvlan with the VIP, without carrier until FRR wants it.
-fn device(host: &Host, dialect: VrrpVariant) -> Result<()> {
+/// Creates the macvlan with the VIP, unless it exists. It has no carrier until FRR becomes MASTER.
+fn create_macvlan(host: &Host, variant: VrrpVariant) -> Result<()> {
     let ip = |words: &[&str]| host.output(&PathBuf::from("/sbin/ip"), words, TIMEOUT);
-    let (name, family) = if dialect.ipv6 { ("vrrp6", 2) } else { ("vrrp4", 1) };
+    let (name, family) = if variant.ipv6 { ("vrrp6", 2) } else { ("vrrp4", 1) };
     if ip(&["link", "show", name]).is_ok() {
         return Ok(());
     }
     host.netns().run(|| {
-        // Linux answers for any address by any interface that is not told otherwise.
+        // By default the parent interface would also answer ARP requests for the VIP.
         fs::write(format!("/proc/sys/net/ipv4/conf/{LAN_NIC}/arp_ignore"), "1").context("arp_ignore")
     })?;
     let mac = format!("00:00:5e:00:{family:02x}:{VRID:02x}");
     ip(&["link", "add", name, "link", LAN_NIC, "address", &mac, "type", "macvlan", "mode", "bridge"])?;
     ip(&["link", "set", name, "protodown", "on"])?;
-    let (vip, prefix) = dialect.vip();
-    let address = format!("{vip}/{prefix}");
-    let nodad: &[&str] = if dialect.ipv6 { &["nodad"] } else { &[] };
+    let address = format!("{}/{}", variant.vip(), variant.prefix_len());
+    let nodad: &[&str] = if variant.ipv6 { &["nodad"] } else { &[] };
     ip(&[&["address", "add", &address, "dev", name], nodad].concat())?;
     ip(&["link", "set", name, "up"])?;
     Ok(())

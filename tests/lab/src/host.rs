@@ -1,4 +1,4 @@
-//! A host of the laboratory: a network namespace, the processes in it, and a directory for its files.
+//! Hosts of the test network. Each has a network namespace, processes and a directory.
 
 use super::wait::TIMEOUT;
 use anyhow::{Context, Result, bail};
@@ -19,21 +19,21 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A network namespace, held open by its descriptor: it goes with the last clone and the last process in it.
+/// A network namespace. It exists until the last clone is dropped and the last process in it exits.
 #[derive(Clone, Debug)]
 pub struct Netns(Arc<OwnedFd>);
 
 impl Netns {
-    /// A new one, with its loopback up.
+    /// Creates a namespace and brings up its loopback interface.
     ///
     /// # Errors
-    /// No privilege for namespaces.
+    /// The process lacks CAP_SYS_ADMIN.
     pub fn new() -> Result<Self> {
-        let made = thread::spawn(|| -> Result<OwnedFd> {
-            unshare(CloneFlags::CLONE_NEWNET).context("a new network namespace")?;
-            Ok(File::open("/proc/thread-self/ns/net").context("its descriptor")?.into())
+        let thread = thread::spawn(|| -> Result<OwnedFd> {
+            unshare(CloneFlags::CLONE_NEWNET).context("creating a network namespace")?;
+            Ok(File::open("/proc/thread-self/ns/net").context("opening the network namespace")?.into())
         });
-        let netns = Self(Arc::new(joined(made.join())??));
+        let netns = Self(Arc::new(check_panic(thread.join())??));
         netns.netlink(|handle| async move {
             let lo = link_index(&handle, "lo").await?;
             handle.link().change(LinkUnspec::new_with_index(lo).up().build()).execute().await?;
@@ -42,13 +42,13 @@ impl Netns {
         Ok(netns)
     }
 
-    /// Runs `work` in a thread of the namespace and waits for it.
+    /// Runs `work` on a thread inside the namespace and waits for it.
     ///
     /// # Errors
-    /// The namespace cannot be entered, or what `work` returned.
+    /// The namespace cannot be entered, or `work` fails.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         thread::scope(|scope| {
-            joined(
+            check_panic(
                 scope
                     .spawn(|| {
                         setns(&*self.0, CloneFlags::CLONE_NEWNET).context("entering a network namespace")?;
@@ -59,23 +59,23 @@ impl Netns {
         })
     }
 
-    /// Asks the namespace's kernel by route netlink.
+    /// Runs `request` with a route netlink connection inside the namespace.
     ///
     /// # Errors
-    /// What the kernel or `ask` answered.
-    pub fn netlink<T, F>(&self, ask: impl FnOnce(Handle) -> F + Send) -> Result<T>
+    /// The connection cannot be opened, or `request` fails.
+    pub fn netlink<T, F>(&self, request: impl FnOnce(Handle) -> F + Send) -> Result<T>
     where
         T: Send,
         F: Future<Output = Result<T>>,
     {
         self.run(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().context("runtime")?;
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
             runtime.block_on(async {
-                let (connection, handle, _) = rtnetlink::new_connection().context("route netlink")?;
+                let (connection, handle, _) = rtnetlink::new_connection().context("opening route netlink")?;
                 let driver = tokio::spawn(connection);
-                let answer = ask(handle).await;
+                let result = request(handle).await;
                 driver.abort();
-                answer
+                result
             })
         })
     }
@@ -93,22 +93,22 @@ impl AsRawFd for Netns {
     }
 }
 
-fn joined<T>(result: thread::Result<T>) -> Result<T> {
-    result.map_err(|_| anyhow::anyhow!("a thread of the laboratory panicked"))
+fn check_panic<T>(result: thread::Result<T>) -> Result<T> {
+    result.map_err(|_| anyhow::anyhow!("a lab thread panicked"))
 }
 
-/// The index of a link in the namespace that `handle` speaks to.
+/// Returns the index of a link in the namespace of `handle`.
 ///
 /// # Errors
-/// No such link.
+/// The link does not exist.
 pub async fn link_index(handle: &Handle, name: &str) -> Result<u32> {
     use futures_util::TryStreamExt;
     let mut found = handle.link().get().match_name(name.to_owned()).execute();
-    let link = found.try_next().await.with_context(|| format!("link {name}"))?;
-    Ok(link.with_context(|| format!("no link {name}"))?.header.index)
+    let link = found.try_next().await.with_context(|| format!("looking up link {name}"))?;
+    Ok(link.with_context(|| format!("link {name} not found"))?.header.index)
 }
 
-/// A machine of the laboratory.
+/// A machine in the test network.
 #[derive(Clone, Debug)]
 pub struct Host {
     name: String,
@@ -117,19 +117,19 @@ pub struct Host {
 }
 
 impl Host {
-    /// A host without interfaces; its files live below `dir`, in a directory of its name.
+    /// Creates a host without interfaces, with its files in `dir/name`.
     ///
     /// # Errors
-    /// No privilege, or the directory cannot be made.
+    /// The namespace or the directory cannot be created.
     pub fn new(name: &str, dir: &Path) -> Result<Self> {
         let dir = dir.join(name);
-        fs::create_dir_all(dir.join("run")).with_context(|| format!("making {}", dir.display()))?;
+        fs::create_dir_all(dir.join("run")).with_context(|| format!("creating {}", dir.display()))?;
         let netns = Netns::new()?;
-        // Linux would answer for an address only through what it believes is the way back.
+        // Reverse path filtering would drop requests that arrive on a second interface to the same LAN.
         netns.run(|| {
             for scope in ["all", "default"] {
                 fs::write(format!("/proc/sys/net/ipv4/conf/{scope}/rp_filter"), "0").context("rp_filter")?;
-                // An address that nobody else has need not be waited for. No such file: no IPv6.
+                // Skip the delay of duplicate address detection. The file is missing on kernels without IPv6.
                 fs::write(format!("/proc/sys/net/ipv6/conf/{scope}/accept_dad"), "0").ok();
             }
             Ok(())
@@ -137,28 +137,28 @@ impl Host {
         Ok(Self { name: name.to_owned(), netns, dir })
     }
 
-    /// Its name.
+    /// The host's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its network namespace.
+    /// The host's network namespace.
     #[must_use]
     pub fn netns(&self) -> &Netns {
         &self.netns
     }
 
-    /// Where its files are; `run/` in it is what its processes see as `/run`.
+    /// The host's directory. Its `run` subdirectory is mounted at `/run` for the host's processes.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Gives an interface an address and brings it up.
+    /// Adds an address to an interface and brings the interface up.
     ///
     /// # Errors
-    /// What the kernel answered.
+    /// A netlink request fails.
     pub fn add_address(&self, interface: &str, address: impl Into<IpAddr>, prefix: u8) -> Result<()> {
         let address = address.into();
         self.netns.netlink(|handle| async move {
@@ -169,10 +169,10 @@ impl Host {
         })
     }
 
-    /// Removes an address, as an operator does who cleans up after a killed daemon. Whether it was there.
+    /// Removes an address, and returns whether it was present.
     ///
     /// # Errors
-    /// What the kernel answered.
+    /// A netlink request fails.
     pub fn remove_address(&self, interface: &str, address: impl Into<IpAddr>) -> Result<bool> {
         use futures_util::TryStreamExt;
         let address = address.into();
@@ -180,18 +180,18 @@ impl Host {
             let index = link_index(&handle, interface).await?;
             let query = handle.address().get().set_link_index_filter(index).set_address_filter(address);
             let found: Vec<_> = query.execute().try_collect().await?;
-            let there = !found.is_empty();
+            let present = !found.is_empty();
             for message in found {
                 handle.address().del(message).execute().await?;
             }
-            Ok(there)
+            Ok(present)
         })
     }
 
-    /// Brings an interface up or down, as an operator does.
+    /// Sets the administrative state of an interface.
     ///
     /// # Errors
-    /// What the kernel answered.
+    /// A netlink request fails.
     pub fn set_link_up(&self, interface: &str, up: bool) -> Result<()> {
         self.netns.netlink(|handle| async move {
             let link = LinkUnspec::new_with_index(link_index(&handle, interface).await?);
@@ -200,7 +200,7 @@ impl Host {
         })
     }
 
-    /// Starts a long-running process on this host, its output appended to `NAME.log` in the host's directory.
+    /// Starts a long-running process on this host. Its output is appended to `NAME.log` in the host's directory.
     ///
     /// # Errors
     /// It cannot be started.
@@ -217,20 +217,19 @@ impl Host {
         Ok(Process { child, label: format!("{name} on {}", self.name) })
     }
 
-    /// Runs a program on this host to its end.
+    /// Runs a program on this host and returns its standard output.
     ///
     /// # Errors
-    /// It cannot be started, runs longer than `timeout` (then it is killed), or fails: then with what it said on
-    /// stderr.
+    /// The program cannot be started, fails, or is killed after `timeout`. The error includes its standard error.
     pub fn output<S: AsRef<OsStr>>(&self, program: &Path, args: &[S], timeout: Duration) -> Result<String> {
         let args: Vec<OsString> = args.iter().map(|arg| arg.as_ref().to_owned()).collect();
         let child = self.spawn(program, &args, &[], Stdio::piped(), Stdio::piped())?;
-        let what = || format!("{}: {} {}", self.name, program.display(), args.join(OsStr::new(" ")).display());
-        let done = finish(child, timeout).with_context(what)?;
-        if !done.0.success() {
-            bail!("{}: {}: {}", what(), done.0, done.2.trim());
+        let command = || format!("{}: {} {}", self.name, program.display(), args.join(OsStr::new(" ")).display());
+        let (status, stdout, stderr) = wait_with_output(child, timeout).with_context(command)?;
+        if !status.success() {
+            bail!("{}: {status}: {}", command(), stderr.trim());
         }
-        Ok(done.1)
+        Ok(stdout)
     }
 
     /// Runs a bash script on this host, up to its first failing command, and returns its standard output.
@@ -241,7 +240,7 @@ impl Host {
         self.output(Path::new("/bin/bash"), &["-ec", script], TIMEOUT)
     }
 
-    /// A child inherits the namespaces of the thread that starts it; the thread ends, the child's namespaces stay.
+    /// Spawns from a temporary thread, because a child inherits the namespaces of the thread that starts it.
     fn spawn(
         &self,
         program: &Path,
@@ -251,10 +250,10 @@ impl Host {
         stderr: Stdio,
     ) -> Result<Child> {
         self.netns.run(|| {
-            unshare(CloneFlags::CLONE_NEWNS).context("a mount namespace")?;
-            let nothing = None::<&str>;
-            mount(Some(&self.dir.join("run")), "/run", nothing, MsFlags::MS_BIND, nothing)
-                .context("a /run of its own")?;
+            unshare(CloneFlags::CLONE_NEWNS).context("creating a mount namespace")?;
+            let none = None::<&str>;
+            mount(Some(&self.dir.join("run")), "/run", none, MsFlags::MS_BIND, none)
+                .context("mounting the host's /run")?;
             let mut command = Command::new(program);
             command.args(args).stdin(Stdio::null()).stdout(stdout).stderr(stderr);
             command.envs(environment.iter().map(|(key, value)| (key, value)));
@@ -263,12 +262,12 @@ impl Host {
     }
 }
 
-fn finish(mut child: Child, timeout: Duration) -> Result<(ExitStatus, String, String)> {
+fn wait_with_output(mut child: Child, timeout: Duration) -> Result<(ExitStatus, String, String)> {
     fn drain(pipe: Option<impl Read + Send + 'static>) -> thread::JoinHandle<String> {
         thread::spawn(move || {
             let mut bytes = Vec::new();
             if let Some(mut pipe) = pipe {
-                // What arrived before a broken pipe is what the program said.
+                // Keep the partial output after a read error.
                 drop(pipe.read_to_end(&mut bytes));
             }
             String::from_utf8_lossy(&bytes).into_owned()
@@ -277,12 +276,12 @@ fn finish(mut child: Child, timeout: Duration) -> Result<(ExitStatus, String, St
     let (out, err) = (drain(child.stdout.take()), drain(child.stderr.take()));
     let status = wait(&mut child, timeout)?;
     let Some(status) = status else {
-        child.kill().context("killing it")?;
-        child.wait().context("reaping it")?;
-        let said = joined(err.join())?;
-        bail!("not done after {timeout:?}{}{}", if said.is_empty() { "" } else { ": " }, said.trim());
+        child.kill().context("killing the process")?;
+        child.wait().context("reaping the process")?;
+        let stderr = check_panic(err.join())?;
+        bail!("timed out after {timeout:?}{}{}", if stderr.is_empty() { "" } else { ": " }, stderr.trim());
     };
-    Ok((status, joined(out.join())?, joined(err.join())?))
+    Ok((status, check_panic(out.join())?, check_panic(err.join())?))
 }
 
 fn wait(child: &mut Child, timeout: Duration) -> Result<Option<ExitStatus>> {
@@ -306,10 +305,10 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
     std::env::split_paths(&path).chain(daemons).map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
-/// Runs a program outside any host, for what needs no network: the admin socket is a file.
+/// Runs a program outside any host. Returns its exit status, standard output and standard error.
 ///
 /// # Errors
-/// As [`Host::output`].
+/// The program cannot be started, or is killed after `timeout`.
 pub fn local_output<S: AsRef<OsStr>>(
     program: &Path,
     args: &[S],
@@ -317,13 +316,13 @@ pub fn local_output<S: AsRef<OsStr>>(
 ) -> Result<(ExitStatus, String, String)> {
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    finish(command.spawn().with_context(|| format!("starting {}", program.display()))?, timeout)
+    wait_with_output(command.spawn().with_context(|| format!("starting {}", program.display()))?, timeout)
 }
 
-/// Ticks of processor time a second, as `/proc` counts them (time(7)).
+/// Clock ticks per second in `/proc` (time(7)).
 const USER_HZ: u64 = 100;
 
-/// A process on a host, and all that it started. Killed when dropped.
+/// A process on a host. Dropping it kills the process and its descendants.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -331,29 +330,29 @@ pub struct Process {
 }
 
 impl Process {
-    /// Its process id.
+    /// The process ID.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Sends a signal to the process alone.
+    /// Sends a signal to the process, but not to its descendants.
     ///
     /// # Errors
-    /// It has ended already.
+    /// The process has exited.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         kill(pid(self.child.id())?, signal).with_context(|| format!("{signal} to {}", self.label))
     }
 
-    /// Sends a signal to the process and its descendants, the oldest first, as the crash of a machine would.
+    /// Sends a signal to the process and its descendants, parents first.
     ///
     /// # Errors
-    /// The process has ended already.
+    /// The process has exited.
     pub fn signal_all(&self, signal: Signal) -> Result<()> {
-        let family = descendants(self.child.id());
+        let process_tree = descendants(self.child.id());
         self.signal(signal)?;
-        for id in family {
-            // A child that its parent's end took along is what we want.
+        for id in process_tree {
+            // A child may already have exited together with its parent.
             if let Err(error) = kill(pid(id)?, signal)
                 && error != nix::Error::ESRCH
             {
@@ -363,21 +362,21 @@ impl Process {
         Ok(())
     }
 
-    /// Waits for its end; `None` when it still runs after `timeout`.
+    /// Waits for the process to exit. Returns `None` if it is still running after `timeout`.
     ///
     /// # Errors
-    /// Those of waitpid(2).
+    /// waitpid(2) fails.
     pub fn wait(&mut self, timeout: Duration) -> Result<Option<ExitStatus>> {
         wait(&mut self.child, timeout)
     }
 
-    /// Its state as in `/proc/PID/stat`: `T` is stopped, `Z` and none are dead.
+    /// The state in `/proc/PID/stat`: `T` if stopped, and `Z` or `None` after the exit.
     #[must_use]
     pub fn state(&self) -> Option<char> {
         Some(stat(self.child.id())?.0)
     }
 
-    /// The processor time of the process and its living descendants, all threads of each, in the kernel too.
+    /// The user and system CPU time of the process and its running descendants.
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
         let ticks = |id: u32| -> Option<u64> {
@@ -385,11 +384,11 @@ impl Process {
             let mut fields = text.rsplit_once(')')?.1.split_whitespace().skip(11);
             Some(fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
         };
-        let sum: u64 = self.family().into_iter().filter_map(ticks).sum();
+        let sum: u64 = self.process_tree().into_iter().filter_map(ticks).sum();
         Duration::from_millis(sum * 1000 / USER_HZ)
     }
 
-    /// The resident memory of the process and its living descendants, in bytes.
+    /// The resident memory of the process and its running descendants.
     #[must_use]
     pub fn resident_bytes(&self) -> u64 {
         let kibibytes = |id: u32| -> Option<u64> {
@@ -397,10 +396,10 @@ impl Process {
             let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
             line.trim().trim_end_matches("kB").trim().parse().ok()
         };
-        self.family().into_iter().filter_map(kibibytes).sum::<u64>() << 10
+        self.process_tree().into_iter().filter_map(kibibytes).sum::<u64>() << 10
     }
 
-    fn family(&self) -> Vec<u32> {
+    fn process_tree(&self) -> Vec<u32> {
         let id = self.child.id();
         descendants(id).into_iter().chain([id]).collect()
     }
@@ -408,10 +407,10 @@ impl Process {
     /// Kills the process and its descendants and waits for the process.
     ///
     /// # Errors
-    /// It does not go.
+    /// The process does not exit within [`TIMEOUT`].
     pub fn kill(&mut self) -> Result<()> {
         if self.wait(Duration::ZERO)?.is_none() {
-            // keepalived's child hears of its parent's end, and would take the addresses off before it is killed too.
+            // Stop them all first, or keepalived's child would notice its parent's death and remove the VIPs.
             self.signal_all(Signal::SIGSTOP)?;
             self.signal_all(Signal::SIGKILL)?;
             if self.wait(TIMEOUT)?.is_none() {
@@ -431,10 +430,10 @@ impl Drop for Process {
 }
 
 fn pid(id: u32) -> Result<Pid> {
-    Ok(Pid::from_raw(i32::try_from(id).context("a process id")?))
+    Ok(Pid::from_raw(i32::try_from(id)?))
 }
 
-/// State and parent of a process, from proc_pid_stat(5). The name may hold spaces and parentheses.
+/// Returns the state and parent of a process (proc_pid_stat(5)). The name may contain spaces and parentheses.
 fn stat(id: u32) -> Option<(char, u32)> {
     let text = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     let mut fields = text.rsplit_once(')')?.1.split_whitespace();
@@ -445,11 +444,11 @@ fn descendants(ancestor: u32) -> Vec<u32> {
     let listing = fs::read_dir("/proc").into_iter().flatten().flatten();
     let all: Vec<u32> = listing.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     let parents: Vec<(u32, u32)> = all.into_iter().filter_map(|id| Some((id, stat(id)?.1))).collect();
-    let mut family = vec![ancestor];
+    let mut process_tree = vec![ancestor];
     let mut next = 0;
-    while let Some(&id) = family.get(next) {
-        family.extend(parents.iter().filter(|(_, parent)| *parent == id).map(|(child, _)| *child));
+    while let Some(&id) = process_tree.get(next) {
+        process_tree.extend(parents.iter().filter(|(_, parent)| *parent == id).map(|(child, _)| *child));
         next += 1;
     }
-    family.split_off(1)
+    process_tree.split_off(1)
 }

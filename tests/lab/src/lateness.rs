@@ -2,22 +2,22 @@
 
 use std::time::{Duration, Instant};
 
-/// Whatever came too late: when, and by how much.
+/// The time and length of each delay.
 #[derive(Debug, Default)]
 pub(super) struct Lateness(Vec<(Instant, Duration)>);
 
 impl Lateness {
-    /// What was due happens `now`. Up to a `tick` late is in time.
-    pub(super) fn note(&mut self, due: Instant, now: Instant, tick: Duration) {
-        let late = now.saturating_duration_since(due);
-        if late > tick {
-            self.0.push((now, late));
+    /// Records that an action scheduled for `due` runs at `now`, unless the delay is within `tolerance`.
+    pub(super) fn record(&mut self, due: Instant, now: Instant, tolerance: Duration) {
+        let delay = now.saturating_duration_since(due);
+        if delay > tolerance {
+            self.0.push((now, delay));
         }
     }
 
-    /// The worst in `[from, to]`.
-    pub(super) fn worst(&self, from: Instant, to: Instant) -> Duration {
+    /// The longest delay in `[from, to]`.
+    pub(super) fn max_between(&self, from: Instant, to: Instant) -> Duration {
         let inside = self.0.iter().filter(|(at, _)| *at >= from && *at <= to);
-        inside.map(|(_, late)| *late).max().unwrap_or_default()
+        inside.map(|(_, delay)| *delay).max().unwrap_or_default()
     }
 }

@@ -10,18 +10,19 @@ pub mod cluster;
 pub mod demo;
 pub mod frame;
 pub mod frr;
-pub mod gated;
+pub mod gate_fixture;
 pub mod host;
+pub mod keepalived;
 mod lateness;
-pub mod legacy;
 pub mod metrics;
 pub mod observer;
 mod pcap;
 pub mod sandbox;
-pub mod scene;
 pub mod status;
 pub mod switch;
 pub mod sys;
+pub mod topology;
+pub mod variant;
 pub mod vm;
 pub mod wait;
 pub mod workdir;
@@ -29,17 +30,19 @@ pub mod workdir;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The address all of it is about.
+/// The name of the VIP group.
+pub const GROUP: &str = "web";
+/// The VIP of IPv4 tests.
 pub const VIP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 100);
-/// Prefix length of both networks.
+/// The IPv4 prefix length of the LAN and the mesh network.
 pub const PREFIX: u8 = 24;
-/// The address all of it is about where IPv6 is looked at.
+/// The VIP of IPv6 tests.
 pub const VIP6: Ipv6Addr = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0x100);
-/// Prefix length of the LAN's IPv6 network.
+/// The IPv6 prefix length of the LAN.
 pub const PREFIX6: u8 = 64;
-/// The VIP's virtual router.
+/// The VIP's virtual router ID.
 pub const VRID: u8 = 51;
-/// Advertisement interval in whole seconds, as keepalived's file wants it.
+/// The advertisement interval.
 pub const ADVERT_SECONDS: u8 = 1;
 /// Every host's interface on the LAN.
 pub const LAN_NIC: &str = "eth0";
@@ -48,7 +51,7 @@ pub const MESH_NIC: &str = "eth1";
 /// A director's second interface on the LAN.
 pub const SECOND_NIC: &str = "eth2";
 
-/// A panic elsewhere leaves records that are still worth reading.
+/// Ignores poisoning, because the recorded data helps to diagnose the panic.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,54 +1,54 @@
-//! The judge on the wire: who answers for the VIP, and when.
+//! Records which hosts answer for the VIP, and when.
 //!
-//! It sits in the LAN switch and asks every port for the VIP every [`TICK`], or less often, past every cut, so each side of a
-//! partition is seen. It goes by the *port* an answer comes from, not by its MAC. Each probe's sender MAC carries
-//! its number and its sender address is 0.0.0.0 (an RFC 5227 probe), so an answer names the probe it answers and no
-//! host learns anything. For an IPv6 VIP it asks by neighbour discovery from [`ASKERS`] link-local addresses in turn: hosts
-//! learn those, and nothing of anybody else.
+//! The observer is a tap in the LAN switch, so its probes reach both sides of a partition. It identifies a host by its
+//! switch port, because a virtual MAC is shared.
+//!
+//! IPv4 probes are ARP requests from 0.0.0.0 (RFC 5227), which leave ARP caches unchanged. IPv6 probes are neighbour
+//! solicitations from a few link-local addresses. The source MAC encodes the probe number, which the reply returns.
 
-use super::frame::{Arp, BROADCAST, Discovery, Mac, VrrpHeader, destination, source};
+use super::frame::{self, Mac, VrrpHeader, destination, source};
 use super::lateness::Lateness;
 use super::lock;
 use super::switch::{Port, Tap};
+use etherparse::ArpOperation;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How often every port is asked, where milliseconds count.
+/// The default time between probes.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Replies of one host to probes at most this many probes apart form one span of ownership, so that a few lost frames do
-/// not split it. Probes are counted instead of milliseconds because a paused machine sends none.
-const MERGE: u32 = 10;
+/// Replies of one host at most this many probes apart form one span of ownership, so that a few lost frames do not
+/// split it. Probes are counted instead of milliseconds because a paused machine sends none.
+const SPAN_MERGE_PROBES: u32 = 10;
 
-/// Two probes without any answer are within the resolution, more is a gap.
-const GAP: u32 = 3;
+/// A period without replies is a gap if it is longer than this many probe intervals.
+const MIN_GAP_INTERVALS: u32 = 3;
 
 /// A host that has answered none of this many latest probes is not an owner.
-const FRESH: u32 = 5;
+const RECENT_PROBES: u32 = 5;
 
-/// A tick this late makes a measurement noisy: the machine, not the system under test, was away.
-pub const NOISE: Duration = Duration::from_millis(30);
+/// A longer scheduling delay of the observer or a client makes a measurement unreliable.
+pub const MAX_LATENESS: Duration = Duration::from_millis(30);
 
 /// A host that advertises the VIP must answer one of this many probes before or after the advertisement.
-const CLAIM_WINDOW: u32 = 50;
+const CLAIM_WINDOW_PROBES: u32 = 50;
 
-const MARK: [u8; 2] = [0x02, 0x6f];
+const PROBE_MAC_PREFIX: [u8; 2] = [0x02, 0x6f];
 
-/// A span during which one host surely answered.
+/// A period in which a host definitely owned the VIP.
 ///
-/// A host owned the VIP at some instant between a probe and its answer. So it surely owned it no later than its first
-/// answer's arrival and no earlier than its last answered probe: between those two the ownership is definite, and two
-/// owners are counted only where definite spans of two hosts overlap. A clean handover never overlaps, however slow
-/// the machine; a real overlap is found from one tick on.
+/// A reply proves ownership at some instant between the probe and the reply. The span therefore runs from the arrival
+/// of the first reply to the sending of the last answered probe. The spans of a clean handover never overlap, however
+/// slow the machine is.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnershipSpan {
-    /// Which host, an index into [`Observer::hosts`].
+    /// An index into [`Observer::hosts`].
     pub host: usize,
-    /// Arrival of the first answer.
+    /// The arrival time of the first reply.
     pub from: Instant,
-    /// Sending of the last probe that was answered.
+    /// The send time of the last answered probe.
     pub to: Instant,
     first_probe: u32,
     last_probe: u32,
@@ -57,13 +57,13 @@ pub struct OwnershipSpan {
 /// An advertisement seen on the wire.
 #[derive(Clone, Debug)]
 pub struct Advert {
-    /// When.
+    /// The arrival time.
     pub at: Instant,
-    /// Out of which host.
+    /// The name of the sending host.
     pub host: String,
-    /// From this MAC.
+    /// The source MAC address.
     pub mac: Mac,
-    /// What it said.
+    /// The VRRP header.
     pub header: VrrpHeader,
     /// The number of the latest probe at that time.
     probe: u32,
@@ -71,117 +71,118 @@ pub struct Advert {
 }
 
 #[derive(Debug)]
-struct Record {
+struct History {
     vip: IpAddr,
-    tick: Duration,
+    interval: Duration,
     hosts: Vec<String>,
     host_of: HashMap<Port, usize>,
     sent: Vec<Instant>,
-    owned: Vec<OwnershipSpan>,
-    /// For each host, the index of its latest span in `owned`.
+    spans: Vec<OwnershipSpan>,
+    /// For each host, the index of its latest entry in `spans`.
     latest: HashMap<usize, usize>,
     /// The number of the latest probe.
     probe: u32,
     gaps: Vec<(Instant, Instant)>,
-    last_answer: Instant,
+    last_reply: Instant,
     adverts: Vec<Advert>,
     announcements: Vec<(Instant, usize)>,
-    late: Lateness,
+    lateness: Lateness,
 }
 
-/// Reads what the observer has recorded.
+/// A handle for querying the recorded history.
 #[derive(Clone, Debug)]
-pub struct Observer(Arc<Mutex<Record>>);
+pub struct Observer(Arc<Mutex<History>>);
 
-struct Probe {
-    record: Arc<Mutex<Record>>,
-    tick: Duration,
+struct Prober {
+    history: Arc<Mutex<History>>,
+    interval: Duration,
     next: Instant,
 }
 
-/// An observer of one VIP, which asks every `tick`, and the tap to put into the LAN's switch.
+/// Returns an observer that probes `vip` once per `interval`, and its tap for the LAN switch.
 #[must_use]
-pub fn observer(vip: IpAddr, tick: Duration) -> (Observer, Box<dyn Tap>) {
+pub fn observer(vip: IpAddr, interval: Duration) -> (Observer, Box<dyn Tap>) {
     let now = Instant::now();
-    let record = Record {
+    let history = History {
         vip,
-        tick,
+        interval,
         hosts: Vec::new(),
         host_of: HashMap::new(),
-        sent: vec![now; RING],
-        owned: Vec::new(),
+        sent: vec![now; PROBE_HISTORY],
+        spans: Vec::new(),
         latest: HashMap::new(),
         probe: 0,
         gaps: Vec::new(),
-        last_answer: now,
+        last_reply: now,
         adverts: Vec::new(),
         announcements: Vec::new(),
-        late: Lateness::default(),
+        lateness: Lateness::default(),
     };
-    let record = Arc::new(Mutex::new(record));
-    (Observer(Arc::clone(&record)), Box::new(Probe { record, tick, next: now }))
+    let history = Arc::new(Mutex::new(history));
+    (Observer(Arc::clone(&history)), Box::new(Prober { history, interval, next: now }))
 }
 
-/// The latest probes, whose answers are still accepted.
-const RING: usize = 1024;
+/// Replies are accepted for this many latest probes.
+const PROBE_HISTORY: usize = 1024;
 
-/// Who asks for an IPv6 VIP, one after the other: an answer names which of the last 64 probes it answers. More would
-/// fill the hosts' neighbour tables.
-pub const ASKERS: u32 = 64;
+/// The number of source addresses that IPv6 probes rotate through. More would fill the hosts' neighbour tables.
+const IPV6_PROBE_SOURCES: u32 = 64;
 
 const ALL_NODES: Mac = [0x33, 0x33, 0, 0, 0, 1];
 
 fn slot(number: u32) -> usize {
-    usize::try_from(number).unwrap_or(0) % RING
+    usize::try_from(number).unwrap_or(0) % PROBE_HISTORY
 }
 
-impl Tap for Probe {
+impl Tap for Prober {
     fn port_added(&mut self, port: Port, host: &str) {
-        let mut record = lock(&self.record);
-        let known = record.hosts.iter().position(|name| name == host);
+        let mut history = lock(&self.history);
+        let known = history.hosts.iter().position(|name| name == host);
         let index = known.unwrap_or_else(|| {
-            record.hosts.push(host.to_owned());
-            record.hosts.len() - 1
+            history.hosts.push(host.to_owned());
+            history.hosts.len() - 1
         });
-        record.host_of.insert(port, index);
+        history.host_of.insert(port, index);
     }
 
     fn handle_frame(&mut self, now: Instant, from: Port, frame: &[u8]) -> bool {
-        let mut record = lock(&self.record);
-        let Some(&host) = record.host_of.get(&from) else { return false };
+        let mut history = lock(&self.history);
+        let Some(&host) = history.host_of.get(&from) else { return false };
         if let Some(header) = VrrpHeader::parse(frame) {
             let mac = source(frame).unwrap_or_default();
-            let lists_vip = match record.vip {
+            let lists_vip = match history.vip {
                 IpAddr::V4(vip) => frame.array_windows().any(|bytes| *bytes == vip.octets()),
                 IpAddr::V6(vip) => frame.array_windows().any(|bytes| *bytes == vip.octets()),
             };
             let advert =
-                Advert { at: now, host: record.hosts[host].clone(), mac, header, probe: record.probe, lists_vip };
-            record.adverts.push(advert);
-        } else if let Some(arp) = Arp::parse(frame) {
-            if arp.target.0[..2] == MARK {
-                let number = u32::from_be_bytes([arp.target.0[2], arp.target.0[3], arp.target.0[4], arp.target.0[5]]);
-                let recent = record.probe.wrapping_sub(number) < u32::try_from(RING).unwrap_or(0);
-                if arp.operation == 2 && IpAddr::V4(arp.sender.1) == record.vip && recent {
-                    record.answered(host, number, now);
+                Advert { at: now, host: history.hosts[host].clone(), mac, header, probe: history.probe, lists_vip };
+            history.adverts.push(advert);
+        } else if let Some(arp) = frame::parse_arp(frame) {
+            let from_vip = history.vip == arp.sender_ipv4_addr();
+            if arp.target_mac.starts_with(&PROBE_MAC_PREFIX) {
+                let [_, _, number @ ..] = arp.target_mac;
+                let number = u32::from_be_bytes(number);
+                let recent = history.probe.wrapping_sub(number) < u32::try_from(PROBE_HISTORY).unwrap_or(0);
+                if arp.operation == ArpOperation::REPLY && from_vip && recent {
+                    history.record_reply(host, number, now);
                 }
                 return true;
             }
-            if arp.is_announcement() && IpAddr::V4(arp.sender.1) == record.vip {
-                record.announcements.push((now, host));
+            if frame::is_gratuitous(&arp) && from_vip {
+                history.announcements.push((now, host));
             }
-        } else if Discovery::parse(frame).is_some_and(|said| !said.asks && record.vip == IpAddr::V6(said.target)) {
+        } else if frame::neighbour_advert_target(frame).is_some_and(|target| history.vip == target) {
             match destination(frame) {
-                Some([a, b, c, d, e, low]) if [a, b] == MARK && [c, d, e] == [0; 3] => {
-                    let age = record.probe.wrapping_sub(low.into()) % ASKERS;
-                    let number = record.probe.saturating_sub(age);
-                    record.answered(host, number, now);
+                Some([a, b, c, d, e, low]) if [a, b] == PROBE_MAC_PREFIX && [c, d, e] == [0; 3] => {
+                    let age = history.probe.wrapping_sub(low.into()) % IPV6_PROBE_SOURCES;
+                    let number = history.probe.saturating_sub(age);
+                    history.record_reply(host, number, now);
                 }
-                Some(ALL_NODES) => record.announcements.push((now, host)),
+                Some(ALL_NODES) => history.announcements.push((now, host)),
                 Some(_) | None => {}
             }
         }
-        destination(frame).is_some_and(|mac| mac[..2] == MARK)
+        destination(frame).is_some_and(|mac| mac[..2] == PROBE_MAC_PREFIX)
     }
 
     fn next_tick(&self) -> Instant {
@@ -190,81 +191,84 @@ impl Tap for Probe {
 
     fn tick(&mut self, now: Instant) -> Option<Vec<u8>> {
         let due = self.next;
-        self.next = if now > due + self.tick { now + self.tick } else { due + self.tick };
-        let mut record = lock(&self.record);
-        let number = record.probe + 1;
-        record.probe = number;
-        record.late.note(due, now, self.tick);
-        record.sent[slot(number)] = now;
-        Some(match record.vip {
+        self.next = if now > due + self.interval { now + self.interval } else { due + self.interval };
+        let mut history = lock(&self.history);
+        let number = history.probe + 1;
+        history.probe = number;
+        history.lateness.record(due, now, self.interval);
+        history.sent[slot(number)] = now;
+        Some(match history.vip {
             IpAddr::V4(vip) => {
                 let [a, b, c, d] = number.to_be_bytes();
-                let mac: Mac = [MARK[0], MARK[1], a, b, c, d];
-                let probe = Arp { operation: 1, sender: (mac, Ipv4Addr::UNSPECIFIED), target: ([0; 6], vip) };
-                probe.frame(BROADCAST).to_vec()
+                let mac: Mac = [PROBE_MAC_PREFIX[0], PROBE_MAC_PREFIX[1], a, b, c, d];
+                frame::arp_request(mac, Ipv4Addr::UNSPECIFIED, vip)
             }
             IpAddr::V6(vip) => {
-                let asker = u8::try_from(number % ASKERS).unwrap_or_default();
-                let source = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0x6f, asker.into());
-                Discovery::question([MARK[0], MARK[1], 0, 0, 0, asker], source, vip)
+                let source_index = u8::try_from(number % IPV6_PROBE_SOURCES).unwrap_or_default();
+                let source = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0x6f, source_index.into());
+                frame::neighbour_solicitation(
+                    [PROBE_MAC_PREFIX[0], PROBE_MAC_PREFIX[1], 0, 0, 0, source_index],
+                    source,
+                    vip,
+                )
             }
         })
     }
 }
 
-impl Record {
-    fn answered(&mut self, host: usize, probe: u32, now: Instant) {
+impl History {
+    fn record_reply(&mut self, host: usize, probe: u32, now: Instant) {
         let sent = self.sent[slot(probe)];
-        if now.saturating_duration_since(self.last_answer) > self.tick * GAP {
-            self.gaps.push((self.last_answer, now));
+        if now.saturating_duration_since(self.last_reply) > self.interval * MIN_GAP_INTERVALS {
+            self.gaps.push((self.last_reply, now));
         }
-        self.last_answer = now;
+        self.last_reply = now;
         match self.latest.get(&host) {
-            Some(&index) if self.continues_span(&self.owned[index], probe) => {
-                let span = &mut self.owned[index];
+            Some(&index) if self.continues_span(&self.spans[index], probe) => {
+                let span = &mut self.spans[index];
                 span.to = span.to.max(sent);
                 span.last_probe = span.last_probe.max(probe);
             }
             Some(_) | None => {
-                self.latest.insert(host, self.owned.len());
-                self.owned.push(OwnershipSpan { host, from: now, to: sent, first_probe: probe, last_probe: probe });
+                self.latest.insert(host, self.spans.len());
+                self.spans.push(OwnershipSpan { host, from: now, to: sent, first_probe: probe, last_probe: probe });
             }
         }
     }
 
-    /// Whether a reply to `probe` extends `span`. It does not if another host answered only probes in between: that is a
-    /// move and a move back, not an overlap.
+    /// Whether a reply to `probe` extends `span`. It does not if another host answered only probes in between: that is
+    /// a move and a move back, not an overlap.
     fn continues_span(&self, span: &OwnershipSpan, probe: u32) -> bool {
         let replaced = self.latest_spans().any(|other| span.last_probe < other.first_probe && other.last_probe < probe);
-        probe.saturating_sub(span.last_probe) <= MERGE && !replaced
+        probe.saturating_sub(span.last_probe) <= SPAN_MERGE_PROBES && !replaced
     }
 
     fn latest_spans(&self) -> impl Iterator<Item = &OwnershipSpan> {
-        self.latest.values().map(|&index| &self.owned[index])
+        self.latest.values().map(|&index| &self.spans[index])
     }
 }
 
 impl Observer {
-    /// The hosts of the LAN, as [`Owned::host`] counts them.
+    /// The names of the hosts on the LAN, indexed by [`OwnershipSpan::host`].
     #[must_use]
     pub fn hosts(&self) -> Vec<String> {
         lock(&self.0).hosts.clone()
     }
 
-    /// Who has answered just now. More than one is a double claim.
+    /// The hosts that currently answer for the VIP, sorted by name.
     #[must_use]
     pub fn owners(&self) -> Vec<String> {
-        let record = lock(&self.0);
-        let fresh = record.latest_spans().filter(|span| record.probe.saturating_sub(span.last_probe) < FRESH);
-        let mut owners: Vec<String> = fresh.map(|span| record.hosts[span.host].clone()).collect();
+        let history = lock(&self.0);
+        let fresh = history.latest_spans().filter(|span| history.probe.saturating_sub(span.last_probe) < RECENT_PROBES);
+        let mut owners: Vec<String> = fresh.map(|span| history.hosts[span.host].clone()).collect();
         owners.sort();
         owners
     }
 
-    /// The one host that has answered without a gap for `steady`, and nobody else has.
+    /// The host that has been the only owner throughout the last `window`, if any.
     #[must_use]
-    pub fn stable_owner(&self, steady: Duration) -> Option<String> {
-        let from = Instant::now().checked_sub(steady)?;
+    pub fn stable_owner(&self, window: Duration) -> Option<String> {
+        let from = Instant::now().checked_sub(window)?;
         self.owners().into_iter().find(|host| self.owned_since(host, from))
     }
 
@@ -272,38 +276,40 @@ impl Observer {
     /// [`Observer::gaps`], the result is not affected by pauses of this machine.
     #[must_use]
     pub fn owned_since(&self, host: &str, from: Instant) -> bool {
-        let record = lock(&self.0);
-        let Some(span) = record.latest_spans().find(|span| record.hosts[span.host] == host) else {
+        let history = lock(&self.0);
+        let Some(span) = history.latest_spans().find(|span| history.hosts[span.host] == host) else {
             return false;
         };
-        let alone = record.owned.iter().all(|other| other.host == span.host || other.to < from);
-        alone && span.from <= from && record.probe.saturating_sub(span.last_probe) <= MERGE
+        let alone = history.spans.iter().all(|other| other.host == span.host || other.to < from);
+        alone && span.from <= from && history.probe.saturating_sub(span.last_probe) <= SPAN_MERGE_PROBES
     }
 
-    /// The spans that touch `[from, to]`.
+    /// The spans that intersect `[from, to]`.
     #[must_use]
     pub fn spans(&self, from: Instant, to: Instant) -> Vec<OwnershipSpan> {
-        let record = lock(&self.0);
-        record.owned.iter().filter(|span| span.to >= from && span.from <= to).copied().collect()
+        let history = lock(&self.0);
+        history.spans.iter().filter(|span| span.to >= from && span.from <= to).copied().collect()
     }
 
-    /// How long in `[from, to]` two of `among` owned the VIP at once.
+    /// The total time in `[from, to]` during which two or more of the included hosts owned the VIP.
     #[must_use]
-    pub fn overlap(&self, from: Instant, to: Instant, among: impl Fn(&str) -> bool) -> Duration {
+    pub fn overlap(&self, from: Instant, to: Instant, include_host: impl Fn(&str) -> bool) -> Duration {
         let hosts = self.hosts();
         let mut spans = self.spans(from, to);
-        spans.retain(|span| among(&hosts[span.host]));
+        spans.retain(|span| include_host(&hosts[span.host]));
         overlap(&spans, from, to)
     }
 
-    /// Every time in `[from, to]` that nobody answered, counted between arrivals of answers.
+    /// The start and end of each period without replies, clipped to `[from, to]`.
     #[must_use]
     pub fn gaps(&self, from: Instant, to: Instant) -> Vec<(Instant, Instant)> {
-        let record = lock(&self.0);
-        let running = (record.last_answer, to.max(record.last_answer));
-        let gaps = record.gaps.iter().chain(std::iter::once(&running));
+        let history = lock(&self.0);
+        let ongoing = (history.last_reply, to.max(history.last_reply));
+        let gaps = history.gaps.iter().chain(std::iter::once(&ongoing));
         let inside = gaps.map(|(start, end)| ((*start).max(from), (*end).min(to)));
-        inside.filter(|(start, end)| end.saturating_duration_since(*start) > record.tick * GAP).collect()
+        inside
+            .filter(|(start, end)| end.saturating_duration_since(*start) > history.interval * MIN_GAP_INTERVALS)
+            .collect()
     }
 
     /// The longest of the [`Observer::gaps`].
@@ -312,15 +318,15 @@ impl Observer {
         self.gaps(from, to).into_iter().map(|(start, end)| end - start).max().unwrap_or_default()
     }
 
-    /// When the VIP was first answered at or after `from`, by whom.
+    /// The first time, at or after `from`, that one of the included hosts answered for the VIP.
     #[must_use]
-    pub fn first_reply(&self, from: Instant, by: impl Fn(&str) -> bool) -> Option<Instant> {
-        let record = lock(&self.0);
-        let spans = record.owned.iter().filter(|span| span.to >= from && by(&record.hosts[span.host]));
+    pub fn first_reply(&self, from: Instant, include_host: impl Fn(&str) -> bool) -> Option<Instant> {
+        let history = lock(&self.0);
+        let spans = history.spans.iter().filter(|span| span.to >= from && include_host(&history.hosts[span.host]));
         spans.map(|span| span.from.max(from)).min()
     }
 
-    /// The advertisements of `[from, to]`.
+    /// The advertisements sent in `[from, to]`.
     #[must_use]
     pub fn adverts(&self, from: Instant, to: Instant) -> Vec<Advert> {
         lock(&self.0).adverts.iter().filter(|advert| advert.at >= from && advert.at <= to).cloned().collect()
@@ -329,33 +335,34 @@ impl Observer {
     /// The advertisements of `[from, to]` that claim the VIP (priority above 0) for a host that did not answer for it.
     #[must_use]
     pub fn false_claims(&self, from: Instant, to: Instant) -> Vec<Advert> {
-        let record = lock(&self.0);
+        let history = lock(&self.0);
         let answered = |advert: &Advert| {
             let near = |span: &&OwnershipSpan| {
-                span.first_probe <= advert.probe + CLAIM_WINDOW && advert.probe <= span.last_probe + CLAIM_WINDOW
+                span.first_probe <= advert.probe + CLAIM_WINDOW_PROBES
+                    && advert.probe <= span.last_probe + CLAIM_WINDOW_PROBES
             };
-            record.owned.iter().filter(near).any(|span| record.hosts[span.host] == advert.host)
+            history.spans.iter().filter(near).any(|span| history.hosts[span.host] == advert.host)
         };
-        let inside = record.adverts.iter().filter(|advert| advert.at >= from && advert.at <= to);
+        let inside = history.adverts.iter().filter(|advert| advert.at >= from && advert.at <= to);
         inside.filter(|advert| advert.lists_vip && advert.header.priority > 0 && !answered(advert)).cloned().collect()
     }
 
-    /// Who announced the VIP (gratuitous ARP) in `[from, to]`.
+    /// The time and sender of each gratuitous ARP or unsolicited neighbour advertisement for the VIP in `[from, to]`.
     #[must_use]
     pub fn announcements(&self, from: Instant, to: Instant) -> Vec<(Instant, String)> {
-        let record = lock(&self.0);
-        let inside = record.announcements.iter().filter(|(at, _)| *at >= from && *at <= to);
-        inside.map(|(at, host)| (*at, record.hosts[*host].clone())).collect()
+        let history = lock(&self.0);
+        let inside = history.announcements.iter().filter(|(at, _)| *at >= from && *at <= to);
+        inside.map(|(at, host)| (*at, history.hosts[*host].clone())).collect()
     }
 
-    /// The observer's own worst lateness in `[from, to]`; beyond [`NOISE`] the measurement is noisy.
+    /// The observer's longest scheduling delay in `[from, to]`. Compare it with [`MAX_LATENESS`].
     #[must_use]
     pub fn lateness(&self, from: Instant, to: Instant) -> Duration {
-        lock(&self.0).late.worst(from, to)
+        lock(&self.0).lateness.max_between(from, to)
     }
 }
 
-/// Total time that two hosts' spans overlap within `[from, to]`; three at once count once.
+/// The total time in `[from, to]` that is covered by the spans of at least two hosts.
 fn overlap(spans: &[OwnershipSpan], from: Instant, to: Instant) -> Duration {
     let mut shared: Vec<(Instant, Instant)> = Vec::new();
     for (index, a) in spans.iter().enumerate() {
@@ -390,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handover_is_no_overlap_and_a_double_claim_is() {
+    fn double_claim_overlaps_and_handover_does_not() {
         let base = Instant::now();
         let end = base + Duration::from_secs(1);
         assert_eq!(overlap(&[span(base, 0, 0, 100), span(base, 1, 100, 200)], base, end), Duration::ZERO);
@@ -405,7 +412,7 @@ mod tests {
         for (probe, hosts) in (1..).zip(probes) {
             let now = start + Duration::from_secs(1) * (probe - 1);
             tap.tick(now);
-            hosts.iter().for_each(|&host| lock(&observer.0).answered(host, probe, now));
+            hosts.iter().for_each(|&host| lock(&observer.0).record_reply(host, probe, now));
         }
         observer
     }

@@ -1,4 +1,4 @@
-//! Frames in a file that tshark and its kin read: pcap in its oldest form, of Ethernet.
+//! Writes Ethernet frames in the classic pcap format.
 
 use super::frame::FrameFilter;
 use std::fs::File;
@@ -6,52 +6,42 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::time::SystemTime;
 
-/// The longest frame there is.
-const LONGEST: u32 = 65_535;
-const ETHERNET: u32 = 1;
+const SNAPSHOT_LENGTH: u32 = 65_535;
+const LINKTYPE_ETHERNET: u32 = 1;
 
-/// A capture.
+/// An open capture file.
 #[derive(Debug)]
 pub struct Capture {
-    kinds: Vec<FrameFilter>,
+    filters: Vec<FrameFilter>,
     file: BufWriter<File>,
 }
 
 impl Capture {
-    /// Begins one of frames of these kinds.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub fn create(path: &Path, kinds: &[FrameFilter]) -> io::Result<Self> {
+    /// Creates a capture of the frames that match any of `filters`.
+    pub fn create(path: &Path, filters: &[FrameFilter]) -> io::Result<Self> {
         let mut file = BufWriter::new(File::create(path)?);
-        // Magic, version 2.4, no time zone, no accuracy.
-        for word in [0xa1b2_c3d4, 0x0004_0002, 0, 0, LONGEST, ETHERNET] {
+        // Magic number, version 2.4, time zone offset, timestamp accuracy, snapshot length, link type.
+        for word in [0xa1b2_c3d4, 0x0004_0002, 0, 0, SNAPSHOT_LENGTH, LINKTYPE_ETHERNET] {
             file.write_all(&u32::to_le_bytes(word))?;
         }
-        Ok(Self { kinds: kinds.to_vec(), file })
+        Ok(Self { filters: filters.to_vec(), file })
     }
 
-    /// Notes a frame, if it is of one of the kinds.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub fn note(&mut self, frame: &[u8]) -> io::Result<()> {
-        if !self.kinds.iter().any(|kind| kind.matches(frame)) {
+    /// Appends `frame` if it matches a filter.
+    pub fn record(&mut self, frame: &[u8]) -> io::Result<()> {
+        if !self.filters.iter().any(|filter| filter.matches(frame)) {
             return Ok(());
         }
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let (seconds, length) =
-            (u32::try_from(now.as_secs()).unwrap_or(u32::MAX), u32::try_from(frame.len()).unwrap_or(LONGEST));
+            (u32::try_from(now.as_secs()).unwrap_or(u32::MAX), u32::try_from(frame.len()).unwrap_or(SNAPSHOT_LENGTH));
         for word in [seconds, now.subsec_micros(), length, length] {
             self.file.write_all(&word.to_le_bytes())?;
         }
         self.file.write_all(frame)
     }
 
-    /// Ends it.
-    ///
-    /// # Errors
-    /// Something of it was not written.
+    /// Flushes and closes the file.
     pub fn finish(mut self) -> io::Result<()> {
         self.file.flush()
     }

@@ -1,73 +1,73 @@
-//! What a node of the laboratory says of itself and of the others.
+//! The fields of `hamesh status --json` that tests use.
 
-use super::cluster::GROUP;
+use super::GROUP;
 use serde::Deserialize;
 
-/// What the laboratory reads of `hamesh status --json`.
+/// The status as one node reports it.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Status {
-    /// The mesh as a whole.
+    /// Quorum and leadership.
     pub cluster: ClusterStatus,
-    /// Its members.
+    /// The cluster's members.
     pub nodes: Vec<NodeStatus>,
     /// The VIP groups.
     pub vips: Vec<VipStatus>,
-    /// What an operator should look at.
+    /// Conditions that need an operator's attention.
     pub warnings: Vec<String>,
 }
 
-/// `cluster` of the status.
+/// The `cluster` object.
 #[derive(Clone, Debug, Deserialize)]
 pub struct ClusterStatus {
-    /// Whether the node sees a quorum.
+    /// Whether the node reaches a quorum.
     pub quorum: bool,
     /// The Raft leader's name.
     pub leader: Option<String>,
-    /// The last entry that the node itself has applied.
+    /// The index of the last log entry that the node has applied.
     pub applied: u64,
 }
 
-/// One of `nodes` of the status.
+/// An entry of `nodes`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct NodeStatus {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Whether the answering node hears it.
+    /// Whether the reporting node can reach the member.
     pub reachable: bool,
-    /// What keeps it away, or from voting.
+    /// Why the member is unreachable or cannot vote.
     #[serde(default)]
     pub reason: Option<String>,
-    /// Whether it counts for quorum.
+    /// Whether the member counts towards the quorum.
     pub voter: bool,
-    /// How often it was started.
+    /// The number of times that the member's daemon has started.
     pub incarnation: u64,
 }
 
-/// One of `vips` of the status.
+/// An entry of `vips`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct VipStatus {
     /// The group's name.
     pub name: String,
-    /// The VRRP state of the answering node.
+    /// The VRRP state of the reporting node.
     pub state: String,
     /// The holder's name.
     pub holder: Option<String>,
-    /// The holder's token.
+    /// The holder's fencing token.
     pub token: Option<u64>,
-    /// The session that the token was given to.
+    /// The session that holds the lease.
     pub session: Option<u64>,
-    /// Whether the answering node's gate is `open`.
+    /// The state of the reporting node's gate, such as `open`.
     pub gate: String,
-    /// Whether it serves the group without a lease.
+    /// Whether the reporting node serves the group without a lease.
     #[serde(default)]
     pub unfenced: bool,
-    /// As granted, or as the answering node has them.
+    /// The addresses in the lease, or the configured addresses if there is no lease.
     pub addresses: Vec<String>,
     /// The directors that could hold the group.
     pub candidates: Vec<CandidateStatus>,
 }
 
-/// One of `candidates` of a VIP group.
+/// An entry of a VIP group's `candidates`.
 #[derive(Clone, Debug, Deserialize)]
 pub struct CandidateStatus {
     /// The director's name.
@@ -75,7 +75,7 @@ pub struct CandidateStatus {
 }
 
 impl Status {
-    /// The laboratory's VIP group, if the node knows it.
+    /// The status of the VIP group [`GROUP`].
     #[must_use]
     pub fn vip(&self) -> Option<&VipStatus> {
         self.vips.iter().find(|vip| vip.name == GROUP)

@@ -1,5 +1,4 @@
-//! The three system calls that no safe wrapper of ours offers: binding a packet socket to one interface,
-//! switching off a NIC's offloads, and asking for real-time priority.
+//! System calls for which the dependencies have no safe wrapper.
 #![allow(unsafe_code, reason = "sockaddr_ll, SIOCETHTOOL and sched_setscheduler have no safe wrapper here")]
 
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
@@ -7,17 +6,17 @@ use std::io;
 use std::mem::size_of;
 use std::os::fd::AsRawFd;
 
-/// A non-blocking packet socket that receives every frame arriving on the interface, and none that it sent.
+/// Opens a non-blocking packet socket that receives all incoming frames of an interface.
 ///
 /// # Errors
-/// Those of socket(2) and bind(2): EPERM without CAP_NET_RAW in the namespace, ENODEV for an unknown index.
+/// EPERM without CAP_NET_RAW in the namespace, or ENODEV for an unknown index.
 pub fn packet_socket(ifindex: u32) -> io::Result<Socket> {
-    // Protocol 0 until bind(2), so that nothing of another interface slips in.
+    // Protocol 0 keeps the socket from receiving frames of other interfaces before it is bound.
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;
     socket.set_nonblocking(true)?;
     let on: libc::c_int = 1;
     // SAFETY: the option takes an int; the pointer is valid for its size during the call.
-    let done = unsafe {
+    let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
             libc::SOL_PACKET,
@@ -26,7 +25,7 @@ pub fn packet_socket(ifindex: u32) -> io::Result<Socket> {
             socklen(size_of::<libc::c_int>()),
         )
     };
-    if done != 0 {
+    if result != 0 {
         return Err(io::Error::last_os_error());
     }
     let index = i32::try_from(ifindex).map_err(|_| io::ErrorKind::InvalidInput)?;
@@ -62,11 +61,11 @@ struct EthtoolValue {
     data: u32,
 }
 
-/// Makes an interface of the calling thread's network namespace send finished frames only: checksums filled in and
-/// no segment larger than the MTU. A veth otherwise leaves both to hardware that is not there.
+/// Disables checksum and segmentation offloads on an interface in the calling thread's network namespace. A veth would
+/// otherwise pass oversized frames with incomplete checksums to the switch.
 ///
 /// # Errors
-/// Those of SIOCETHTOOL, ENODEV for an unknown name.
+/// SIOCETHTOOL fails, for example with ENODEV for an unknown name.
 pub fn disable_offloads(interface: &str) -> io::Result<()> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     for cmd in [ETHTOOL_STXCSUM, ETHTOOL_STSO, ETHTOOL_SGSO] {
@@ -89,14 +88,13 @@ pub fn disable_offloads(interface: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// The laboratory's real-time priority: below that of hamesh's own threads.
+/// The real-time priority of switches and clients. It is below that of hamesh's lease thread.
 pub const LAB_THREAD_PRIORITY: i32 = 10;
 
-/// Asks for SCHED_FIFO for the calling thread, with this priority. Without the privilege it keeps its priority, and its measured
-/// lateness says what that costs.
+/// Switches the calling thread to SCHED_FIFO with this priority.
 ///
 /// # Errors
-/// EPERM without CAP_SYS_NICE in the first user namespace.
+/// EPERM without CAP_SYS_NICE in the initial user namespace.
 pub fn set_realtime_priority(priority: i32) -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: priority };
     // SAFETY: thread 0 is the caller, the parameters live through the call.

@@ -2,31 +2,39 @@
 
 use crate::cluster::Cluster;
 use crate::host::{Host, Process};
-use crate::legacy::{self, VrrpVariant};
-use crate::scene::Topology;
+use crate::keepalived;
+use crate::topology::Topology;
+use crate::variant::VrrpVariant;
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The priority of the legacy peer, below all others.
-const LEGACY_PRIORITY: u8 = 50;
+/// The priority of the keepalived peer, below that of all directors.
+const PEER_PRIORITY: u8 = 50;
 
 pub(super) enum Fleet {
-    Hamesh { cluster: Cluster, keepalived: Option<PathBuf>, legacy: Option<Process> },
-    Keepalived { program: PathBuf, members: Vec<(Host, u8, Option<Process>)> },
+    Hamesh { cluster: Cluster, keepalived: Option<PathBuf>, peer: Option<Process> },
+    Keepalived { program: PathBuf, members: Vec<Member> },
+}
+
+/// A director that runs keepalived.
+pub(super) struct Member {
+    host: Host,
+    priority: u8,
+    process: Option<Process>,
 }
 
 impl Fleet {
     pub(super) fn hamesh(cluster: Cluster, keepalived: Option<PathBuf>) -> Self {
-        Self::Hamesh { cluster, keepalived, legacy: None }
+        Self::Hamesh { cluster, keepalived, peer: None }
     }
 
-    pub(super) fn keepalived(scene: &Topology, program: PathBuf) -> Result<Self> {
+    pub(super) fn keepalived(topology: &Topology, program: PathBuf) -> Result<Self> {
         let mut members = Vec::new();
-        for director in &scene.directors {
-            let process = legacy::start(&director.host, &program, VrrpVariant::V3, director.priority, None)?;
-            members.push((director.host.clone(), director.priority, Some(process)));
+        for director in &topology.directors {
+            let process = keepalived::start(&director.host, &program, VrrpVariant::V3, director.priority, None)?;
+            members.push(Member { host: director.host.clone(), priority: director.priority, process: Some(process) });
         }
         Ok(Self::Keepalived { program, members })
     }
@@ -35,23 +43,23 @@ impl Fleet {
         matches!(self, Self::Hamesh { .. })
     }
 
-    /// Lets the legacy peer take part, or not. False: there is none.
-    pub(super) fn legacy(&mut self, scene: &Topology, takes_part: bool) -> Result<bool> {
-        let Self::Hamesh { keepalived: Some(program), legacy, .. } = self else { return Ok(false) };
-        match (takes_part, legacy.is_some()) {
+    /// Starts or stops the keepalived peer, if there is one. Returns whether it is now running.
+    pub(super) fn set_peer_running(&mut self, topology: &Topology, running: bool) -> Result<bool> {
+        let Self::Hamesh { keepalived: Some(program), peer, .. } = self else { return Ok(false) };
+        match (running, peer.is_some()) {
             (true, false) => {
-                *legacy = Some(legacy::start(&scene.peer, program, VrrpVariant::V3, LEGACY_PRIORITY, None)?);
+                *peer = Some(keepalived::start(&topology.peer, program, VrrpVariant::V3, PEER_PRIORITY, None)?);
             }
-            (false, true) => terminate(legacy)?,
+            (false, true) => terminate(peer)?,
             (true, true) | (false, false) => {}
         }
-        Ok(takes_part)
+        Ok(running)
     }
 
     pub(super) fn stop(&mut self, node: usize) -> Result<()> {
         match self {
             Self::Hamesh { cluster, .. } => cluster.stop(node),
-            Self::Keepalived { members, .. } => terminate(&mut members[node].2),
+            Self::Keepalived { members, .. } => terminate(&mut members[node].process),
         }
     }
 
@@ -59,8 +67,8 @@ impl Fleet {
         match self {
             Self::Hamesh { cluster, .. } => cluster.start(node, &[]),
             Self::Keepalived { program, members } => {
-                let (host, priority, process) = &mut members[node];
-                *process = Some(legacy::start(host, program, VrrpVariant::V3, *priority, None)?);
+                let Member { host, priority, process } = &mut members[node];
+                *process = Some(keepalived::start(host, program, VrrpVariant::V3, *priority, None)?);
                 Ok(())
             }
         }
@@ -70,8 +78,8 @@ impl Fleet {
         match self {
             Self::Hamesh { cluster, .. } => cluster.kill(node),
             Self::Keepalived { members, .. } => {
-                let process = &mut members[node].2;
-                process.as_mut().context("keepalived does not run")?.kill()?;
+                let process = &mut members[node].process;
+                process.as_mut().context("keepalived is not running")?.kill()?;
                 *process = None;
                 Ok(())
             }
@@ -81,27 +89,27 @@ impl Fleet {
     pub(super) fn freeze(&mut self, node: usize) -> Result<()> {
         match self {
             Self::Hamesh { cluster, .. } => cluster.freeze(node),
-            Self::Keepalived { members, .. } => signal(&members[node].2, Signal::SIGSTOP),
+            Self::Keepalived { members, .. } => signal(&members[node].process, Signal::SIGSTOP),
         }
     }
 
     pub(super) fn thaw(&mut self, node: usize) -> Result<()> {
         match self {
             Self::Hamesh { cluster, .. } => cluster.thaw(node),
-            Self::Keepalived { members, .. } => signal(&members[node].2, Signal::SIGCONT),
+            Self::Keepalived { members, .. } => signal(&members[node].process, Signal::SIGCONT),
         }
     }
 }
 
 fn signal(process: &Option<Process>, signal: Signal) -> Result<()> {
-    process.as_ref().context("keepalived does not run")?.signal_all(signal)
+    process.as_ref().context("keepalived is not running")?.signal_all(signal)
 }
 
 fn terminate(process: &mut Option<Process>) -> Result<()> {
-    let mut running = process.take().context("keepalived does not run")?;
+    let mut running = process.take().context("keepalived is not running")?;
     running.signal(Signal::SIGTERM)?;
     if running.wait(Duration::from_secs(5))?.is_none() {
-        bail!("keepalived did not end within 5 s of SIGTERM");
+        bail!("keepalived did not exit within 5 s of SIGTERM");
     }
     Ok(())
 }

@@ -7,8 +7,9 @@ mod fleet;
 mod steps;
 mod table;
 
-use crate::legacy::{self, VrrpVariant};
-use crate::scene::{PRIORITIES, Topology};
+use crate::keepalived;
+use crate::topology::{PRIORITIES, Topology};
+use crate::variant::VrrpVariant;
 use crate::workdir::fresh_dir;
 use crate::{cluster, sandbox};
 use anyhow::{Context, Result};
@@ -58,26 +59,26 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn run_in(options: &Options, dir: &std::path::Path) -> Result<bool> {
-    let keepalived = legacy::find_program_path();
+    let keepalived = keepalived::program();
     let console = Console::new();
     console.print("a LAN 10.77.0.0/24, a mesh network 10.78.0.0/24, hosts lb1 lb2 lb3 witness client1 client2");
-    let scene = Topology::new(dir, 1)?;
+    let topology = Topology::new(dir, 1)?;
     let fleet = match options.versus {
         Some(Versus::Keepalived) => {
-            let program = keepalived.context("keepalived is not installed")?;
+            let program = keepalived?;
             console.print(&format!("{} on lb1, lb2 and lb3, priorities {PRIORITIES:?}", program.display()));
-            Fleet::keepalived(&scene, program)?
+            Fleet::keepalived(&topology, program)?
         }
         None => {
-            let program = std::env::current_exe().context("own path")?;
+            let program = std::env::current_exe().context("locating the current executable")?;
             let toml = cluster::cluster_toml(VrrpVariant::V3, &PRIORITIES);
-            let formed = cluster::Cluster::form(&scene, &program, &toml, |command| console.print(command));
-            Fleet::hamesh(formed.context("forming the cluster")?, keepalived)
+            let formed = cluster::Cluster::form(&topology, &program, &toml, |command| console.print(command));
+            Fleet::hamesh(formed.context("forming the cluster")?, keepalived.ok())
         }
     };
     console.print("waiting for the VIP 10.77.0.100 to become reachable");
-    scene.wait_stable_service(Duration::from_millis(700), Duration::from_secs(20))?;
-    let report = console.run_steps(&scene, fleet);
+    topology.wait_stable_service(Duration::from_millis(700), Duration::from_secs(20))?;
+    let report = console.run_steps(&topology, fleet);
     println!("\n{}", table::render(&report.rows));
     println!("{}", report.verdict);
     Ok(report.passed)

@@ -4,10 +4,10 @@ use super::fleet::Fleet;
 use super::table::{Row, milliseconds};
 use crate::cluster::WITNESS;
 use crate::frame::FrameFilter;
-use crate::observer::NOISE;
-use crate::scene::Topology;
+use crate::observer::MAX_LATENESS;
 use crate::switch::{Fault, Port};
-use anyhow::{Context, Result, ensure};
+use crate::topology::Topology;
+use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -39,18 +39,19 @@ impl Console {
         println!("{:6.1} s  {line}", self.start.elapsed().as_secs_f64());
     }
 
-    pub(super) fn run_steps(&self, scene: &Topology, fleet: Fleet) -> Report {
-        let mut demo = Demo { console: self, scene, fleet, rows: Vec::new(), fault: "", unrecovered: BTreeSet::new() };
+    pub(super) fn run_steps(&self, topology: &Topology, fleet: Fleet) -> Report {
+        let mut demo =
+            Demo { console: self, topology, fleet, rows: Vec::new(), fault: "", unrecovered: BTreeSet::new() };
         let start = Instant::now();
         // The results up to an error are still reported.
-        let broken = demo.run().err();
-        demo.end(start, broken)
+        let error = demo.run().err();
+        demo.into_report(start, error)
     }
 }
 
 struct Demo<'a> {
     console: &'a Console,
-    scene: &'a Topology,
+    topology: &'a Topology,
     fleet: Fleet,
     rows: Vec<Row>,
     /// The current fault.
@@ -75,18 +76,18 @@ impl Demo<'_> {
     }
 
     fn steady(&mut self) -> Result<()> {
-        let with_legacy = self.fleet.legacy(self.scene, true)?;
-        self.step("no fault", "observing for 4 s", with_legacy, |_| {
+        let with_peer = self.fleet.set_peer_running(self.topology, true)?;
+        self.step("no fault", "observing for 4 s", with_peer, |_| {
             sleep(Duration::from_secs(4));
             Ok(String::new())
         })
     }
 
     fn planned_stop(&mut self) -> Result<()> {
-        let with_legacy = self.fleet.legacy(self.scene, true)?;
+        let with_peer = self.fleet.set_peer_running(self.topology, true)?;
         let holder = self.holder()?;
         let line = format!("{}, the MASTER, is stopped (SIGTERM)", self.name(holder));
-        self.step("planned stop", &line, with_legacy, |demo| {
+        self.step("planned stop", &line, with_peer, |demo| {
             let at = Instant::now();
             demo.fleet.stop(holder)?;
             let note = demo.takeover(at, holder);
@@ -97,10 +98,10 @@ impl Demo<'_> {
     }
 
     fn crash(&mut self) -> Result<()> {
-        let with_legacy = self.fleet.legacy(self.scene, true)?;
+        let with_peer = self.fleet.set_peer_running(self.topology, true)?;
         let holder = self.holder()?;
         let line = format!("{}, the MASTER, is killed (kill -9)", self.name(holder));
-        self.step("kill -9", &line, with_legacy, |demo| {
+        self.step("kill -9", &line, with_peer, |demo| {
             let at = Instant::now();
             demo.fleet.kill(holder)?;
             let note = demo.takeover(at, holder);
@@ -111,7 +112,7 @@ impl Demo<'_> {
     }
 
     fn freeze(&mut self) -> Result<()> {
-        self.fleet.legacy(self.scene, false)?;
+        self.fleet.set_peer_running(self.topology, false)?;
         let holder = self.holder()?;
         let line = format!("{}, the MASTER, is frozen for 7 s (SIGSTOP)", self.name(holder));
         self.step("frozen 7 s", &line, false, |demo| {
@@ -126,12 +127,12 @@ impl Demo<'_> {
 
     fn lan_partition(&mut self) -> Result<()> {
         let holder = self.holder()?;
-        let near = [self.scene.directors[holder].lan, self.scene.clients[0].1];
+        let near = [self.topology.directors[holder].lan, self.topology.clients[0].1];
         let line = format!("the LAN splits for 6 s: {} and client1 on one side", self.name(holder));
         self.step("LAN partition", &line, false, |demo| {
-            let far = demo.scene.lan_ports_except(holder, &near);
-            let cut = demo.scene.lan.cut(&near, &far, FrameFilter::Any);
-            demo.split(cut, holder)
+            let far = demo.topology.lan_ports_except(holder, &near);
+            let cut = demo.topology.lan.cut(&near, &far, FrameFilter::Any);
+            demo.hold_partition(cut, holder)
         })
     }
 
@@ -139,21 +140,22 @@ impl Demo<'_> {
         let holder = self.holder()?;
         let line = format!("{}, the holder, loses the mesh network for 6 s", self.name(holder));
         self.step("mesh partition", &line, false, |demo| {
-            let others: Vec<Port> = demo.scene.mesh_ports_except(holder);
-            let cut = demo.scene.mesh.cut(&[demo.scene.mesh_port(holder)], &others, FrameFilter::Any);
-            demo.split(cut, holder)
+            let others: Vec<Port> = demo.topology.mesh_ports_except(holder);
+            let cut = demo.topology.mesh.cut(&[demo.topology.mesh_port(holder)], &others, FrameFilter::Any);
+            demo.hold_partition(cut, holder)
         })
     }
 
     /// Keeps a partition up for 6 s, in which the VIP must come back to the side of client2 and stay there.
-    fn split(&mut self, cut: Fault, holder: usize) -> Result<String> {
+    fn hold_partition(&mut self, cut: Fault, holder: usize) -> Result<String> {
         let at = Instant::now();
-        let note = self.successor(at, holder, Duration::from_secs(5)).unwrap_or_else(|failure| failure);
+        let note = self.successor(at, holder, Duration::from_secs(5)).unwrap_or_else(|error| error.to_string());
         sleep(Duration::from_secs(6).saturating_sub(at.elapsed()));
         ensure!(cut.affected_frames() > 0, "the partition dropped no frame");
         let end = Instant::now();
         let late = at + Duration::from_secs(4);
-        let unserved: Duration = self.scene.clients[1].0.outages(late, end).iter().map(|(from, to)| *to - *from).sum();
+        let unserved: Duration =
+            self.topology.clients[1].0.outages(late, end).iter().map(|(from, to)| *to - *from).sum();
         if unserved <= Duration::from_millis(200) {
             return Ok(note);
         }
@@ -182,42 +184,42 @@ impl Demo<'_> {
     }
 
     fn quorum_loss(&mut self) -> Result<()> {
-        let with_legacy = self.fleet.legacy(self.scene, true)?;
+        let with_peer = self.fleet.set_peer_running(self.topology, true)?;
         let holder = self.holder()?;
         let others: Vec<usize> = (0..=WITNESS).filter(|node| *node != holder).collect();
-        sleep(Duration::from_secs(1)); // the legacy peer must receive an advertisement first
+        sleep(Duration::from_secs(1)); // the peer must receive an advertisement first
         let line = format!("all nodes but {} are killed: no quorum", self.name(holder));
-        let back = if with_legacy { "; keepalived takes over" } else { "" };
-        self.open("quorum lost", &line);
+        let peer_note = if with_peer { "; keepalived takes over" } else { "" };
+        self.start_step("quorum lost", &line);
         let at = Instant::now();
         for node in &others {
             self.fleet.kill(*node)?;
         }
         sleep(Duration::from_secs(7));
         let lost = Instant::now();
-        let owners = self.scene.observer.owners();
-        let silent = owners.iter().all(|owner| self.scene.director_index(owner).is_none());
+        let owners = self.topology.observer.owners();
+        let silent = owners.iter().all(|owner| self.topology.director_index(owner).is_none());
         let note = format!(
             "{}{}",
             if silent { "hamesh stops serving" } else { "hamesh is still serving" },
-            if owners.is_empty() { "" } else { back }
+            if owners.is_empty() { "" } else { peer_note }
         );
         if !silent {
             self.unrecovered.insert(self.fault);
         }
-        self.close("quorum lost", at, lost, with_legacy, note);
+        self.finish_step("quorum lost", at, lost, with_peer, note);
 
-        self.open("recovery", "the killed nodes start again");
+        self.start_step("recovery", "the killed nodes start again");
         for node in &others {
             self.fleet.start(*node)?;
         }
         let settled = self.wait_failback();
-        let ours = self.scene.observer.first_reply(lost, |name| self.scene.director_index(name).is_some());
-        let note = match (&settled, ours) {
+        let is_director = self.topology.observer.first_reply(lost, |name| self.topology.director_index(name).is_some());
+        let note = match (&settled, is_director) {
             (Ok(_), Some(at)) => format!("hamesh serves again after {}", milliseconds(at - lost)),
             (Ok(_) | Err(_), _) => self.record_no_recovery(),
         };
-        self.close("recovery", lost, Instant::now(), with_legacy, note);
+        self.finish_step("recovery", lost, Instant::now(), with_peer, note);
         Ok(())
     }
 
@@ -226,34 +228,34 @@ impl Demo<'_> {
         &mut self,
         fault: &'static str,
         line: &str,
-        with_legacy: bool,
+        with_peer: bool,
         inject: impl FnOnce(&mut Self) -> Result<String>,
     ) -> Result<()> {
-        self.open(fault, line);
+        self.start_step(fault, line);
         let from = Instant::now();
         let mut note = inject(self).with_context(|| fault.to_owned())?;
         if self.wait_failback().is_err() {
             note = format!("{note}{}{}", if note.is_empty() { "" } else { "; " }, self.record_no_recovery());
         }
-        self.close(fault, from, Instant::now(), with_legacy, note);
+        self.finish_step(fault, from, Instant::now(), with_peer, note);
         Ok(())
     }
 
-    fn open(&mut self, fault: &'static str, line: &str) {
+    fn start_step(&mut self, fault: &'static str, line: &str) {
         self.fault = fault;
         self.console.print(&format!("{fault}: {line}"));
     }
 
-    fn close(&mut self, fault: &'static str, from: Instant, to: Instant, with_legacy: bool, mut note: String) {
-        let scene = self.scene;
-        let ours = |name: &str| scene.director_index(name).is_some();
-        let two = scene.observer.overlap(from, to, ours);
-        let all = scene.observer.overlap(from, to, |_| true);
-        // client2 is always on the side that the VIP must be answered on.
-        let client = scene.clients[1].0.longest_outage(from, to);
-        let gap = scene.observer.longest_gap(from, to).max(client);
-        let late = scene.lateness(from, to);
-        if late > NOISE {
+    fn finish_step(&mut self, fault: &'static str, from: Instant, to: Instant, with_peer: bool, mut note: String) {
+        let topology = self.topology;
+        let is_director = |name: &str| topology.director_index(name).is_some();
+        let overlap = topology.observer.overlap(from, to, is_director);
+        let all = topology.observer.overlap(from, to, |_| true);
+        // client2 is always on the majority side of a partition.
+        let client = topology.clients[1].0.longest_outage(from, to);
+        let outage = topology.observer.longest_gap(from, to).max(client);
+        let late = topology.lateness(from, to);
+        if late > MAX_LATENESS {
             note = format!(
                 "{note}{}this machine paused for {}",
                 if note.is_empty() { "" } else { "; " },
@@ -261,27 +263,31 @@ impl Demo<'_> {
             );
         }
         let colon = if note.is_empty() { "" } else { ": " };
-        self.console.print(&format!("    outage {}, two owners {}{colon}{note}", milliseconds(gap), milliseconds(two)));
-        let legacy = with_legacy.then(|| all.saturating_sub(two));
-        self.rows.push(Row { fault, gap, two, legacy, note });
+        self.console.print(&format!(
+            "    outage {}, two owners {}{colon}{note}",
+            milliseconds(outage),
+            milliseconds(overlap)
+        ));
+        let peer_overlap = with_peer.then(|| all.saturating_sub(overlap));
+        self.rows.push(Row { fault, outage, overlap, peer_overlap, note });
     }
 
-    fn end(self, start: Instant, broken: Option<anyhow::Error>) -> Report {
-        let ours = |name: &str| self.scene.director_index(name).is_some();
-        let two = self.scene.observer.overlap(start, Instant::now(), ours);
+    fn into_report(self, start: Instant, error: Option<anyhow::Error>) -> Report {
+        let is_director = |name: &str| self.topology.director_index(name).is_some();
+        let overlap = self.topology.observer.overlap(start, Instant::now(), is_director);
         let hamesh = self.fleet.is_hamesh();
-        let passed = broken.is_none() && (!hamesh || (two.is_zero() && self.unrecovered.is_empty()));
-        let who = if hamesh { "hamesh nodes" } else { "keepalived nodes" };
-        let mut verdict = if two.is_zero() {
-            format!("At no time did two {who} answer for the VIP.")
+        let passed = error.is_none() && (!hamesh || (overlap.is_zero() && self.unrecovered.is_empty()));
+        let nodes = if hamesh { "hamesh nodes" } else { "keepalived nodes" };
+        let mut verdict = if overlap.is_zero() {
+            format!("At no time did two {nodes} answer for the VIP.")
         } else {
-            format!("Two {who} answered for the VIP for {} in total.", milliseconds(two))
+            format!("Two {nodes} answered for the VIP for {} in total.", milliseconds(overlap))
         };
         if !self.unrecovered.is_empty() {
             let faults: Vec<&str> = self.unrecovered.into_iter().collect();
             verdict += &format!(" No recovery from: {}.", faults.join(", "));
         }
-        if let Some(error) = broken {
+        if let Some(error) = error {
             verdict += &format!(" The demo was aborted: {error:#}.");
         }
         if !passed {
@@ -299,9 +305,9 @@ impl Demo<'_> {
     fn record_no_recovery(&mut self) -> String {
         self.unrecovered.insert(self.fault);
         let unserved =
-            self.scene.clients.iter().filter(|(client, _)| client.last_reply().0.elapsed() > TAKEOVER_TIMEOUT / 20);
+            self.topology.clients.iter().filter(|(client, _)| client.last_reply().0.elapsed() > TAKEOVER_TIMEOUT / 20);
         let unserved: Vec<&str> = unserved.map(|(client, _)| client.name()).collect();
-        let owners = self.scene.observer.owners();
+        let owners = self.topology.observer.owners();
         match (owners.as_slice(), unserved.is_empty()) {
             ([_], false) => format!(
                 "{} still without service {RECOVERY_TIMEOUT:?} after the heal (stale ARP)",
@@ -312,36 +318,39 @@ impl Demo<'_> {
     }
 
     fn holder(&self) -> Result<usize> {
-        let owner = self.scene.wait_stable_service(STABLE_WINDOW, TAKEOVER_TIMEOUT)?;
-        self.scene.director_index(&owner).with_context(|| format!("{owner} answers for the VIP, but is not a director"))
+        let owner = self.topology.wait_stable_service(STABLE_WINDOW, TAKEOVER_TIMEOUT)?;
+        self.topology
+            .director_index(&owner)
+            .with_context(|| format!("{owner} answers for the VIP, but is not a director"))
     }
 
     fn name(&self, director: usize) -> &str {
-        self.scene.directors[director].host.name()
+        self.topology.directors[director].host.name()
     }
 
-    /// Waits for another host than `holder` to answer, and describes the takeover.
+    /// Waits for a host other than `holder` to answer, and describes the takeover.
     fn takeover(&mut self, since: Instant, holder: usize) -> String {
-        self.successor(since, holder, TAKEOVER_TIMEOUT).unwrap_or_else(|failure| self.record_failure(failure))
+        self.successor(since, holder, TAKEOVER_TIMEOUT).unwrap_or_else(|error| self.record_failure(error.to_string()))
     }
 
-    fn successor(&self, since: Instant, holder: usize, timeout: Duration) -> Result<String, String> {
+    fn successor(&self, since: Instant, holder: usize, timeout: Duration) -> Result<String> {
         let holder = self.name(holder);
         while since.elapsed() < timeout {
-            if let Some(at) = self.scene.observer.first_reply(since, |name| name != holder) {
-                let by = self.scene.observer.owners().into_iter().find(|name| name != holder).unwrap_or_default();
+            if let Some(at) = self.topology.observer.first_reply(since, |name| name != holder) {
+                let by = self.topology.observer.owners().into_iter().find(|name| name != holder).unwrap_or_default();
                 return Ok(format!("{by} takes over after {}", milliseconds(at.saturating_duration_since(since))));
             }
             sleep(Duration::from_millis(2));
         }
-        Err(format!("no takeover within {timeout:?}"))
+        bail!("no takeover within {timeout:?}")
     }
 
     /// Waits until the director with the highest priority is the only owner and serves both clients.
     fn wait_failback(&self) -> Result<()> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
-            let owner = self.scene.wait_stable_service(STABLE_WINDOW, deadline.saturating_duration_since(Instant::now()))?;
+            let owner =
+                self.topology.wait_stable_service(STABLE_WINDOW, deadline.saturating_duration_since(Instant::now()))?;
             ensure!(Instant::now() < deadline, "{owner} answers, not the director with the best priority");
             if owner == self.name(0) {
                 return Ok(());

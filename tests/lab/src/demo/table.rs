@@ -1,4 +1,4 @@
-//! The table at the end.
+//! Formats the demo's results as a table.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -7,27 +7,27 @@ use std::time::Duration;
 pub(super) struct Row {
     pub(super) fault: &'static str,
     /// The longest time in which a client received no reply.
-    pub(super) gap: Duration,
+    pub(super) outage: Duration,
     /// Time with two owners among the directors.
-    pub(super) two: Duration,
-    /// Time with the legacy peer beside a director; `None`: it took no part.
-    pub(super) legacy: Option<Duration>,
+    pub(super) overlap: Duration,
+    /// Time in which both the keepalived peer and a director were owners. `None` if the peer was not running.
+    pub(super) peer_overlap: Option<Duration>,
     pub(super) note: String,
 }
 
-const HEAD: [&str; 5] = ["fault", "outage", "two owners", "keepalived overlap", ""];
+const HEADER: [&str; 5] = ["fault", "outage", "two owners", "keepalived overlap", ""];
 
 pub(super) fn render(rows: &[Row]) -> String {
     let cells: Vec<[String; 5]> = rows
         .iter()
         .map(|row| {
-            let legacy = row.legacy.map_or_else(|| "-".to_owned(), milliseconds);
-            [row.fault.to_owned(), milliseconds(row.gap), milliseconds(row.two), legacy, row.note.clone()]
+            let peer_overlap = row.peer_overlap.map_or_else(|| "-".to_owned(), milliseconds);
+            [row.fault.to_owned(), milliseconds(row.outage), milliseconds(row.overlap), peer_overlap, row.note.clone()]
         })
         .collect();
     let width = |column: usize| {
         let all = cells.iter().map(|row| row[column].chars().count());
-        all.chain([HEAD[column].len()]).max().unwrap_or(0)
+        all.chain([HEADER[column].len()]).max().unwrap_or(0)
     };
     let widths: [usize; 5] = std::array::from_fn(width);
     let mut text = String::new();
@@ -38,7 +38,7 @@ pub(super) fn render(rows: &[Row]) -> String {
         // Writing to a String cannot fail.
         writeln!(text, "{}", padded.trim_end()).ok();
     };
-    line(HEAD);
+    line(HEADER);
     let rules: Vec<String> = widths.iter().map(|width| "-".repeat(*width)).collect();
     line([&rules[0], &rules[1], &rules[2], &rules[3], ""]);
     for row in &cells {
@@ -56,12 +56,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up_and_a_legacy_peer_that_took_no_part_is_a_dash() {
-        let row = |fault, gap, legacy| Row {
+    fn columns_are_aligned_and_absent_peer_is_a_dash() {
+        let row = |fault, outage, peer_overlap| Row {
             fault,
-            gap: Duration::from_millis(gap),
-            two: Duration::ZERO,
-            legacy,
+            outage: Duration::from_millis(outage),
+            overlap: Duration::ZERO,
+            peer_overlap,
             note: String::new(),
         };
         let text = render(&[row("steady", 0, Some(Duration::ZERO)), row("frozen for 6 s", 1032, None)]);

@@ -1,12 +1,13 @@
-//! A process that has the gate and holds a VIP, made to be stopped in its lease, and at the other end of its cable a client.
+//! Tests the gate without the daemon: a child process holds a VIP and can be frozen while a client probes the VIP.
 
 use super::LAN_NIC;
-use super::frame::{Arp, BROADCAST, Discovery, Mac};
+use super::frame::{self, Mac};
 use super::host::{Netns, link_index};
 use anyhow::{Context, Result, bail, ensure};
+use etherparse::ArpOperation;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::gate::{GateConfig, Gate, GateError};
-use hamesh_raft::command::{GroupDefinition, Family, GateId};
+use hamesh_fencing::gate::{Gate, GateConfig, GateError};
+use hamesh_raft::command::{Family, GateId, GroupDefinition};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{
@@ -22,21 +23,21 @@ use std::os::fd::AsRawFd;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-/// The first argument of a program that is to call [`be_stopped`].
+/// An executable that uses [`GateFixture`] must call [`run_child`] if this is its first argument.
 pub const CHILD_ARGUMENT: &str = "be-stopped";
 
 /// The SCHED_FIFO priority of the daemon's lease thread.
 const LEASE_THREAD_PRIORITY: i32 = 20;
 
-/// Who asks.
-const CLIENT: (Ipv4Addr, Ipv6Addr) = (Ipv4Addr::new(10, 77, 0, 200), Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x200));
+const CLIENT_IPV4: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
+const CLIENT_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x200);
 
-/// Has the gate, holds the VIP that is its second argument, and arms for the deadlines that come in on its standard input.
+/// Installs the gate for the VIP in the second argument, and arms it for each deadline on standard input.
 ///
 /// # Errors
-/// No address, no gate, no deadline.
+/// The input is malformed, or a gate operation fails.
 pub fn run_child() -> Result<()> {
-    let vip: IpAddr = args().nth(2).context("a VIP")?.parse()?;
+    let vip: IpAddr = args().nth(2).context("missing VIP argument")?.parse()?;
     // Like the daemon, continue at normal priority if real-time scheduling is not permitted.
     drop(super::sys::set_realtime_priority(LEASE_THREAD_PRIORITY));
     let family = if vip.is_ipv4() { Family::V4 } else { Family::V6 };
@@ -47,11 +48,11 @@ pub fn run_child() -> Result<()> {
     println!("{}", if gate.is_persistent() { "persistent" } else { "not persistent" });
     for line in stdin().lock().lines() {
         let line = line?;
-        let (with_sleep, raw) = line.split_once(' ').context("two times")?;
+        let (boottime, raw) = line.split_once(' ').context("expected two timestamps")?;
         let at = |text: &str| anyhow::Ok(Duration::from_nanos(text.parse()?));
-        match gate.arm(LeaseInstant::from_parts(at(with_sleep)?, at(raw)?)) {
+        match gate.arm(LeaseInstant::from_parts(at(boottime)?, at(raw)?)) {
             Ok(()) => println!("armed"),
-            // The machine was away, and the gate did not open.
+            // The process was delayed, so the gate stayed closed.
             Err(GateError::Late) => println!("late"),
             Err(error) => return Err(error.into()),
         }
@@ -59,24 +60,24 @@ pub fn run_child() -> Result<()> {
     Ok(())
 }
 
-/// The cable, with the process at one end and the client at the other. The process ends when it is dropped.
+/// The child process and a client, connected by a veth pair. Dropping it kills the child.
 #[derive(Debug)]
 pub struct GateFixture {
     director: Netns,
     vip: IpAddr,
-    wire: Socket,
-    question: Vec<u8>,
+    socket: Socket,
+    probe: Vec<u8>,
     process: Child,
-    orders: ChildStdin,
-    answers: BufReader<ChildStdout>,
+    stdin: ChildStdin,
+    stdout: BufReader<ChildStdout>,
     persistent: bool,
 }
 
 impl GateFixture {
-    /// Starts this very program once more, with [`ARGUMENT`], in a network namespace of its own.
+    /// Runs the current executable with [`CHILD_ARGUMENT`] in a new network namespace.
     ///
     /// # Errors
-    /// No privilege, or the process ends.
+    /// The namespaces cannot be created, or the child exits.
     pub fn start(vip: IpAddr) -> Result<Self> {
         let (director, client) = (Netns::new()?, Netns::new()?);
         let target = director.as_raw_fd();
@@ -96,69 +97,67 @@ impl GateFixture {
             handle.address().add(near, vip, prefix).execute().await?;
             Ok(())
         })?;
-        let (wire, mac) = client.run(|| listening(vip))?;
-        let question = match vip {
-            IpAddr::V4(vip) => {
-                Arp { operation: 1, sender: (mac, CLIENT.0), target: ([0; 6], vip) }.frame(BROADCAST).to_vec()
-            }
-            IpAddr::V6(vip) => Discovery::question(mac, CLIENT.1, vip),
+        let (socket, mac) = client.run(|| client_socket(vip))?;
+        let probe = match vip {
+            IpAddr::V4(vip) => frame::arp_request(mac, CLIENT_IPV4, vip),
+            IpAddr::V6(vip) => frame::neighbour_solicitation(mac, CLIENT_IPV6, vip),
         };
         let mut process = director.run(|| {
             let mut command = Command::new(current_exe()?);
             command.args([CHILD_ARGUMENT, &vip.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
-            command.spawn().context("starting the process that is stopped")
+            command.spawn().context("starting the child")
         })?;
-        let orders = process.stdin.take().context("its input")?;
-        let answers = BufReader::new(process.stdout.take().context("its output")?);
-        let mut cable = Self { director, vip, wire, question, process, orders, answers, persistent: false };
-        cable.persistent = cable.said()? == "persistent";
-        Ok(cable)
+        let stdin = process.stdin.take().context("the child has no stdin")?;
+        let stdout = BufReader::new(process.stdout.take().context("the child has no stdout")?);
+        let mut fixture = Self { director, vip, socket, probe, process, stdin, stdout, persistent: false };
+        fixture.persistent = fixture.read_line()? == "persistent";
+        Ok(fixture)
     }
 
-    /// Where the process and its gate are.
+    /// The network namespace of the child and its gate.
     #[must_use]
     pub fn director(&self) -> &Netns {
         &self.director
     }
 
-    /// As [`Gate::persistent`].
+    /// Whether the gate's table outlives the child.
     #[must_use]
     pub fn is_persistent(&self) -> bool {
         self.persistent
     }
 
-    fn said(&mut self) -> Result<String> {
+    fn read_line(&mut self) -> Result<String> {
         let mut line = String::new();
-        ensure!(self.answers.read_line(&mut line)? > 0, "the process that is stopped has ended");
+        ensure!(self.stdout.read_line(&mut line)? > 0, "the child has exited");
         Ok(line.trim().to_owned())
     }
 
-    /// Opens the gate until `deadline`. Not, when the machine was away: then it stays shut, and this is `false`.
+    /// Opens the gate until `deadline`. Returns false if the child was delayed and left the gate closed.
     ///
     /// # Errors
-    /// The process has ended.
+    /// The child has exited.
     pub fn arm(&mut self, deadline: LeaseInstant) -> Result<bool> {
-        let (with_sleep, raw) = deadline.to_parts();
-        writeln!(self.orders, "{} {}", with_sleep.as_nanos(), raw.as_nanos())?;
-        match self.said()?.as_str() {
+        let (boottime, raw) = deadline.to_parts();
+        writeln!(self.stdin, "{} {}", boottime.as_nanos(), raw.as_nanos())?;
+        match self.read_line()?.as_str() {
             "armed" => Ok(true),
             "late" => Ok(false),
-            other => bail!("it said {other}"),
+            other => bail!("unexpected output from the child: {other}"),
         }
     }
 
-    /// SIGSTOP.
+    /// Stops the child with SIGSTOP.
     ///
     /// # Errors
-    /// It has ended.
+    /// The child has exited.
     pub fn freeze(&self) -> Result<()> {
         self.signal(Signal::SIGSTOP)
     }
 
-    /// SIGCONT.
+    /// Resumes the child with SIGCONT.
     ///
     /// # Errors
-    /// It has ended.
+    /// The child has exited.
     pub fn thaw(&self) -> Result<()> {
         self.signal(Signal::SIGCONT)
     }
@@ -167,65 +166,67 @@ impl GateFixture {
         kill(Pid::from_raw(i32::try_from(self.process.id())?), signal).with_context(|| signal.to_string())
     }
 
-    /// The client asks for the VIP, by ARP or neighbour discovery.
+    /// Sends an ARP request or a neighbour solicitation for the VIP.
     ///
     /// # Errors
-    /// The cable is gone.
+    /// The socket fails.
     pub fn send_probe(&self) -> Result<()> {
-        self.wire.send(&self.question).map(drop).context("a question")
+        self.socket.send(&self.probe).map(drop).context("sending a probe")
     }
 
-    /// When the last answer came in since the last call: the kernel's stamp, by the wall clock.
+    /// Drains the socket and returns the kernel's wall-clock timestamp of the last reply, if there was one.
     ///
     /// # Errors
-    /// The cable is gone.
+    /// The socket fails.
     pub fn take_last_reply_time(&self) -> Result<Option<Duration>> {
         let mut control = nix::cmsg_space!(nix::sys::time::TimeSpec);
         let (mut bytes, mut last) = ([0; 128], None);
         loop {
-            let mut into = [IoSliceMut::new(&mut bytes)];
+            let mut buffers = [IoSliceMut::new(&mut bytes)];
             let received =
-                recvmsg::<LinkAddr>(self.wire.as_raw_fd(), &mut into, Some(&mut control), MsgFlags::MSG_DONTWAIT);
+                recvmsg::<LinkAddr>(self.socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::MSG_DONTWAIT);
             let message = match received {
                 Ok(message) => message,
                 Err(nix::Error::EAGAIN) => return Ok(last),
-                Err(error) => return Err(error).context("listening"),
+                Err(error) => return Err(error).context("receiving a reply"),
             };
-            let stamp = message.cmsgs()?.find_map(|control| {
+            let timestamp = message.cmsgs()?.find_map(|control| {
                 if let ControlMessageOwned::ScmTimestampns(at) = control { Some(Duration::from(at)) } else { None }
             });
             let length = message.bytes;
-            if bytes.get(..length).is_some_and(|frame| self.is_answer(frame)) {
-                last = stamp.or(last);
+            if bytes.get(..length).is_some_and(|frame| self.is_reply(frame)) {
+                last = timestamp.or(last);
             }
         }
     }
 
-    fn is_answer(&self, frame: &[u8]) -> bool {
+    fn is_reply(&self, frame: &[u8]) -> bool {
         match self.vip {
-            IpAddr::V4(vip) => Arp::parse(frame).is_some_and(|said| said.operation == 2 && said.sender.1 == vip),
-            IpAddr::V6(vip) => Discovery::parse(frame).is_some_and(|said| !said.asks && said.target == vip),
+            IpAddr::V4(vip) => frame::parse_arp(frame)
+                .is_some_and(|arp| arp.operation == ArpOperation::REPLY && arp.sender_ipv4_addr() == vip),
+            IpAddr::V6(vip) => frame::neighbour_advert_target(frame) == Some(vip),
         }
     }
 }
 
 impl Drop for GateFixture {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The child may have exited already.
         self.process.kill().ok();
         self.process.wait().ok();
     }
 }
 
-/// The client's socket, and its MAC.
-fn listening(vip: IpAddr) -> Result<(Socket, Mac)> {
+/// Returns the client's packet socket and MAC address.
+fn client_socket(vip: IpAddr) -> Result<(Socket, Mac)> {
     const ETH_P_ARP: u16 = 0x0806;
     const ETH_P_IPV6: u16 = 0x86dd;
     let protocol = if vip.is_ipv4() { ETH_P_ARP } else { ETH_P_IPV6 };
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(protocol.to_be()))))?;
-    let links = getifaddrs()?.filter(|of| of.interface_name == LAN_NIC);
-    let link = links.filter_map(|of| of.address?.as_link_addr().copied()).next().context("the client's interface")?;
+    let links = getifaddrs()?.filter(|interface| interface.interface_name == LAN_NIC);
+    let link =
+        links.filter_map(|link| link.address?.as_link_addr().copied()).next().context("the client has no interface")?;
     setsockopt(&socket, ReceiveTimestampns, &true)?;
     bind(socket.as_raw_fd(), &link)?;
-    Ok((socket, link.addr().context("its address")?))
+    Ok((socket, link.addr().context("the client has no MAC address")?))
 }
