@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | doors | [`cli`], [`admin`] | people and scrapers |
 //! | shell | [`node`] | tokio, tasks, the loop: wires minds to hands |
-//! | hands | [`net`], [`kernel`], [`probe`], [`notify::fifo`], [`notify::mail`], `hamesh_fencing::gate`, `hamesh_raft::store` | sockets, netlink, checks, disk |
+//! | hands | [`kernel`], [`probe`], [`notify::fifo`], [`notify::mail`], `hamesh_fencing::gate`, `hamesh_raft::store` | sockets, netlink, checks, disk |
 //! | minds | [`vrrp`], [`bfd`], [`health`], [`track`], [`notify`], [`ipvs`], [`config`], `hamesh_fencing::{holder, voter, grantor}`, `hamesh_raft::state` | decide |
 
 pub mod admin;
@@ -19,7 +19,6 @@ pub mod kernel;
 pub mod mesh;
 pub mod lvs;
 pub mod model;
-pub mod net;
 pub mod node;
 pub mod notify;
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 pub mod packet;
 mod session;
+pub mod socket;
 
 use crate::config::bfd::BfdConfig;
 use hamesh_fencing::clock::LeaseInstant;

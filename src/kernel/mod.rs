@@ -11,6 +11,7 @@ pub mod process;
 pub mod realtime;
 mod route_message;
 pub mod routing;
+pub mod socket;
 pub mod sysctl;
 #[cfg(test)]
 pub(crate) mod tests;

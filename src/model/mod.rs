@@ -1,6 +1,8 @@
 //! Value types shared by the configuration, the state machines and the kernel interfaces. Nothing here performs I/O.
 
 pub mod address;
+pub mod event;
 pub mod ipvs;
 pub mod link;
 pub mod route;
+pub mod track;

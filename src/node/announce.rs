@@ -1,8 +1,8 @@
 //! Bursts of gratuitous ARP and neighbour advertisements, at once or at a pace.
 
 use super::core::lock;
-use crate::net::arp::Mac;
-use crate::net::neighbour::NeighbourSocket;
+use crate::model::address::Mac;
+use crate::kernel::socket::NeighbourSocket;
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;

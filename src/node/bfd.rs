@@ -3,7 +3,7 @@
 use crate::bfd::{Datagram, SessionStatus, Sessions};
 use crate::config::Config;
 use crate::mesh::pki::authority::random;
-use crate::net::bfd::{Ear, Voice};
+use crate::bfd::socket::{Ear, Voice};
 use anyhow::Context;
 use futures_util::future::select_all;
 use hamesh_fencing::clock::LeaseInstant;

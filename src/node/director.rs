@@ -29,9 +29,9 @@ use super::reload::Fresh;
 use super::served::Served;
 use crate::config::Config;
 use crate::model::link::Link;
-use crate::net::arp::Mac;
-use crate::notify::NotificationKind;
-use crate::track::TrackEffect;
+use crate::model::address::Mac;
+use crate::model::event::EventKind;
+use crate::model::track::TrackEffect;
 use crate::vrrp::advert::IpHeader;
 use crate::vrrp::{conflict, router};
 use alarms::Alarms;
@@ -139,7 +139,7 @@ pub(crate) struct Director {
     messages: VecDeque<(BTreeSet<NodeId>, Message)>,
     outputs: Vec<LaneOutput>,
     /// What was told of sync groups last.
-    told: BTreeMap<GroupName, NotificationKind>,
+    told: BTreeMap<GroupName, EventKind>,
     places: BTreeMap<GroupName, Place>,
     /// The stop is told once it is done, and not what it consists of.
     stopping: bool,

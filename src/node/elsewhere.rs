@@ -6,7 +6,7 @@ use super::lans::Lans;
 use crate::config::InstanceConfig;
 use crate::model::address::{Interface, Vip};
 use crate::model::link::Link;
-use crate::net::neighbour::NeighbourSocket;
+use crate::kernel::socket::NeighbourSocket;
 use hamesh_raft::command::Family;
 use std::collections::BTreeSet;
 use std::sync::Arc;

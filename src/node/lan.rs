@@ -1,6 +1,6 @@
 //! What directors tell each other, by gossip, of their places on the LANs.
 
-use crate::net::arp::Mac;
+use crate::model::address::Mac;
 use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::{GroupName, NodeId};
 use serde::{Deserialize, Serialize};

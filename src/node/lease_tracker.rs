@@ -6,8 +6,8 @@
 use super::core::lock;
 use super::number;
 use super::served::Served;
-use crate::notify::Subject;
-use crate::notify::leases::{LeaseEvent, LeaseTable, RequiredLease, Validity};
+use crate::model::event::Subject;
+use crate::notify::leases::{LeaseTable, RequiredLease, Validity}; use crate::model::event::LeaseEvent;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::FencingToken;
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};

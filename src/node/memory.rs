@@ -3,7 +3,7 @@
 //! It lies beside the may-act record, on a file system that does not outlive the kernel.
 
 use super::served::Served;
-use crate::vrrp::lists::AddressLists;
+use crate::vrrp::address_lists::AddressLists;
 use hamesh_raft::codec;
 use hamesh_raft::command::GroupName;
 use std::collections::BTreeMap;

@@ -4,7 +4,8 @@ use super::lease_tracker::LeaseTracker;
 use crate::config::Config;
 use crate::config::notify::{ScriptCommand, FifoConfig, MailConfig, InstanceNotify, FifoTopic};
 use crate::notify::mail::{self, Message};
-use crate::notify::{Action, ServiceChange, Event, Notification, Notifier, Subject, Queue, Run, TOKEN_VARIABLE, NotificationKind, fifo};
+use crate::notify::{Action, ServiceChange, Event, Notifier, Queue, Run, TOKEN_VARIABLE, fifo};
+use crate::model::event::{Event as Notification, EventKind, Subject};
 use crate::kernel::process::{self, RunningCommand};
 use hamesh_raft::command::GroupName;
 use std::sync::Arc;
@@ -96,7 +97,7 @@ impl NotifyHandle {
         for (name, group) in config.instances.iter().filter(|(name, _)| next.local_instance(name).is_none()) {
             if let Some(priority) = group.priority {
                 let object = Subject::Instance(name.clone());
-                self.send(Notification { subject: object, kind: NotificationKind::Deleted, priority, token: None });
+                self.send(Notification { subject: object, kind: EventKind::Deleted, priority, token: None });
             }
         }
     }
@@ -341,14 +342,14 @@ fn post(config: &Config) -> Option<mpsc::Sender<Message>> {
 mod tests {
     use super::*;
     use crate::node::configured;
-    use crate::notify::NotificationKind;
-    use crate::notify::leases::LeaseEvent;
+    use crate::model::event::EventKind;
+    use crate::model::event::LeaseEvent;
     use crate::testing::{TIMEOUT, wait_until};
     use hamesh_fencing::clock::LeaseInstant;
     use std::fs;
     use std::io::{BufRead, BufReader};
 
-    fn notice(what: NotificationKind) -> Notification {
+    fn notice(what: EventKind) -> Notification {
         Notification { subject: Subject::Instance("web".to_owned()), kind: what, priority: 100, token: Some(7) }
     }
 
@@ -373,7 +374,7 @@ mod tests {
         );
         let config = Arc::new(configured(&cluster));
         let notices = NotifyHandle::start(&config, lease_until(LeaseInstant::now() + TIMEOUT)).unwrap();
-        for what in [NotificationKind::Master, NotificationKind::Backup] {
+        for what in [EventKind::Master, EventKind::Backup] {
             notices.send(notice(what));
         }
         wait_until("both scripts finish", async || fs::read_to_string(&said).unwrap() == "demoted\npromoted\n").await;
@@ -399,7 +400,7 @@ notify.master_rx_lower_pri = {{ command = ["/bin/sh", "-c", "echo LOWER >>$0", {
             }
             let leases = lease_until(LeaseInstant::now());
             let notices = NotifyHandle::start(&Arc::new(configured(&cluster)), leases.clone()).unwrap();
-            for what in [NotificationKind::Master, NotificationKind::MasterRxLowerPri, NotificationKind::Backup] {
+            for what in [EventKind::Master, EventKind::MasterRxLowerPri, EventKind::Backup] {
                 notices.send(notice(what));
             }
             sleep(Duration::from_millis(200)).await;

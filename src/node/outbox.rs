@@ -1,7 +1,7 @@
 //! Adverts wait here for the end of the turn that has them sent: a quarter of what one costs is the call that sends it, so those of a
 //! LAN share one.
 
-use crate::net::vrrp::VrrpSocket;
+use crate::kernel::socket::VrrpSocket;
 use hamesh_raft::command::GroupName;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;

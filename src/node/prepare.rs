@@ -272,7 +272,7 @@ async fn remove_leftovers(addresses: &Addresses, ours: &BTreeSet<IpAddr>, place:
 
 fn watch_wall_clock(gate: &Gate, tell: mpsc::Sender<Occurred>) -> anyhow::Result<()> {
     let clock = gate.wall_clock().try_clone_to_owned()?;
-    let clock = crate::net::sys::register_descriptor(clock)?;
+    let clock = crate::kernel::socket::register_descriptor(clock)?;
     tokio::spawn(async move {
         while let Ok(mut ready) = clock.readable().await {
             // The gate reads it; here it only wakes.

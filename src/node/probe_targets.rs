@@ -6,7 +6,7 @@ use super::lane::LaneInput;
 use super::lans::{self, LanName};
 use crate::kernel::link;
 use crate::kernel::neighbour::NeighbourTables;
-use crate::net::arp::Mac;
+use crate::model::address::Mac;
 use crate::vrrp::reachability::ProbeTargets;
 use hamesh_raft::command::{Family, GroupName, Role};
 use nix::ifaddrs::getifaddrs;

@@ -7,13 +7,13 @@ use super::voice::{Outlet, Voice};
 use crate::config::{Config, InstanceConfig};
 use crate::model::address::{Interface, Vip};
 use crate::model::link::Link;
-use crate::notify::NotificationKind;
+use crate::model::event::EventKind;
 use crate::vrrp::advert::{Advert, Discard, AdvertCodec, IpHeader};
 use crate::vrrp::ah::{self, AhAuthenticator};
 use crate::vrrp::guard::{Election, Guard};
 use crate::vrrp::hmac::{Timestamp, HmacAuthenticator};
-use crate::vrrp::lists::AddressLists;
-use crate::vrrp::news::{RecentSenders, LogLimiter};
+use crate::vrrp::address_lists::AddressLists;
+use crate::vrrp::log_limiter::{RecentSenders, LogLimiter};
 use crate::vrrp::router::{ExternalMaster, Parameters, Router};
 use crate::vrrp::{Auth, OWNER_PRIORITY};
 use hamesh_fencing::clock::LeaseInstant;
@@ -43,7 +43,7 @@ pub(crate) struct Served {
     /// The token of the last claim.
     pub(crate) token: Option<FencingToken>,
     /// What others were told last.
-    pub(crate) told: Option<NotificationKind>,
+    pub(crate) told: Option<EventKind>,
     /// It sees much less of the servers than other directors do.
     pub(crate) short: bool,
     pub(crate) format: AdvertCodec,

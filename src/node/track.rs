@@ -135,7 +135,7 @@ async fn read(path: &Path) -> Result<Option<i64>, String> {
     // What follows the number is for people, in whatever encoding.
     match String::from_utf8_lossy(&text).trim() {
         "" => Ok(None),
-        text => track::number(text).map(Some).ok_or_else(|| format!("is not a number, counts as 0: {text:?}")),
+        text => track::parse_file_value(text).map(Some).ok_or_else(|| format!("is not a number, counts as 0: {text:?}")),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::config::service::RealServerConfig;
 use crate::model::ipvs::Forwarding;
 use crate::kernel::sysctl;
 use crate::mesh::wall_now;
-use crate::net::neighbour::format_mac;
+use crate::vrrp::neighbour::format_mac;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::{Family, NodeId, Role};

@@ -1,6 +1,6 @@
 //! Decides whether the lease behind a MASTER notification is still valid. No I/O.
 
-use super::Subject;
+use crate::model::event::{LeaseEvent, Subject};
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
 
@@ -11,19 +11,6 @@ pub struct RequiredLease {
     pub object: Subject,
     /// The fencing token at the time of the event. `None` matches no lease.
     pub token: Option<u64>,
-}
-
-/// A change to this node's leases. The fallback of `quorum_loss = "vrrp"` counts as a lease with token 0.
-#[derive(Clone, Debug)]
-pub enum LeaseEvent {
-    /// The object is held under this token.
-    Acquired(Subject, u64),
-    /// All leases are valid until this deadline.
-    Renewed(LeaseInstant),
-    /// The object is no longer held.
-    Released(Subject),
-    /// No object is held any longer.
-    ReleasedAll,
 }
 
 /// The result of [`LeaseTable::check`].

@@ -9,7 +9,8 @@ pub mod leases;
 pub mod mail;
 pub use crate::node::notify::NotifyHandle;
 
-use crate::config::notify::{ScriptCommand, FifoConfig, MailConfig, NotifyConfig, InstanceNotify, NotifyTrigger, FifoTopic};
+use crate::model::event::{Event as Notification, EventKind, Subject};
+use crate::config::notify::*;
 use leases::RequiredLease;
 use mail::Message;
 use std::collections::{BTreeMap, VecDeque};
@@ -21,49 +22,6 @@ const LONGEST: usize = 32;
 /// The fencing token of the last lease that this node had for the group, as one number that only grows. A script that acts
 /// on something shared hands it on, so that what comes late can be refused there.
 pub const TOKEN_VARIABLE: &str = "HAMESH_TOKEN";
-
-/// What a notice is about.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
-    /// One virtual router: `vrrp_instance`.
-    Instance(String),
-    /// What moves together: `vrrp_sync_group`.
-    SyncGroup(String),
-}
-
-/// What has happened to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotificationKind {
-    /// It is MASTER here.
-    Master,
-    /// It is BACKUP here; whether it waits or claims is ours to know.
-    Backup,
-    /// It cannot be MASTER here.
-    Fault,
-    /// hamesh stops.
-    Stop,
-    /// A reload has removed it.
-    Deleted,
-    /// A router of lower priority advertises beside us.
-    MasterRxLowerPri,
-    /// The priority of a MASTER has changed.
-    MasterPriority,
-    /// That of a BACKUP.
-    BackupPriority,
-}
-
-/// Something to tell.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notification {
-    /// Whom it is about.
-    pub subject: Subject,
-    /// What has happened.
-    pub kind: NotificationKind,
-    /// The priority that counts now, 1 to 255; a group has none: 0.
-    pub priority: u8,
-    /// See [`TOKEN`]; nothing before the first lease.
-    pub token: Option<u64>,
-}
 
 /// A service, or one of its servers, is up or down from now on as this director sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,7 +90,7 @@ struct Line {
     notify: InstanceNotify,
     last: Option<Notification>,
     /// What the last mail said.
-    mailed: Option<NotificationKind>,
+    mailed: Option<EventKind>,
     leaves: bool,
 }
 
@@ -196,7 +154,7 @@ impl Notifier {
                 let stays = self.lines.values().filter(|line| !line.leaves);
                 let last: Vec<Notification> = stays.filter_map(|line| line.last.clone()).collect();
                 for notice in last {
-                    self.told(&Notification { kind: NotificationKind::Stop, ..notice }, &mut actions);
+                    self.told(&Notification { kind: EventKind::Stop, ..notice }, &mut actions);
                 }
             }
             Event::Ended(queue) => match self.queues.get_mut(&queue).and_then(VecDeque::pop_front) {
@@ -212,11 +170,11 @@ impl Notifier {
         let (mut notice, occasion) = (notice.clone(), notice.kind.occasion());
         // What keepalived told before it had a word for it, and does unless it is asked for the word: once, and without
         // `notify_fault`.
-        if notice.kind == NotificationKind::Deleted && !line.notify.scripts.contains_key(&NotifyTrigger::Deleted) {
-            if line.last.as_ref().is_some_and(|last| last.kind == NotificationKind::Fault) {
+        if notice.kind == EventKind::Deleted && !line.notify.scripts.contains_key(&NotifyTrigger::Deleted) {
+            if line.last.as_ref().is_some_and(|last| last.kind == EventKind::Fault) {
                 return;
             }
-            notice.kind = NotificationKind::Fault;
+            notice.kind = EventKind::Fault;
         }
         match &mut line.last {
             // The state is what it was.
@@ -232,7 +190,7 @@ impl Notifier {
         let Some((occasion, is_state)) = occasion else { return };
         if is_state
             && notify.mail
-            && let Some(mail) = self.mail.as_ref().filter(|mail| mail.faults || notice.kind != NotificationKind::Fault)
+            && let Some(mail) = self.mail.as_ref().filter(|mail| mail.faults || notice.kind != EventKind::Fault)
             && let Some(line) = self.lines.get_mut(&notice.subject)
             && line.mailed.replace(notice.kind) != Some(notice.kind)
         {
@@ -293,7 +251,7 @@ impl Notifier {
     }
 }
 
-impl NotificationKind {
+impl EventKind {
     /// When a script is run for it, and whether it is a state. A changed priority is told to the FIFOs only.
     fn occasion(self) -> Option<(NotifyTrigger, bool)> {
         match self {
@@ -308,21 +266,6 @@ impl NotificationKind {
     }
 }
 
-impl fmt::Display for NotificationKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Master => "MASTER",
-            Self::Backup => "BACKUP",
-            Self::Fault => "FAULT",
-            Self::Stop => "STOP",
-            Self::Deleted => "DELETED",
-            Self::MasterRxLowerPri => "MASTER_RX_LOWER_PRI",
-            Self::MasterPriority => "MASTER_PRIORITY",
-            Self::BackupPriority => "BACKUP_PRIORITY",
-        })
-    }
-}
-
 /// The line in a FIFO.
 impl fmt::Display for Notification {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -334,10 +277,10 @@ impl fmt::Display for Notification {
 impl Notification {
     fn required_lease(&self) -> Option<RequiredLease> {
         match self.kind {
-            NotificationKind::Master | NotificationKind::MasterRxLowerPri | NotificationKind::MasterPriority => {
+            EventKind::Master | EventKind::MasterRxLowerPri | EventKind::MasterPriority => {
                 Some(RequiredLease { object: self.subject.clone(), token: self.token })
             }
-            NotificationKind::Backup | NotificationKind::BackupPriority | NotificationKind::Fault | NotificationKind::Stop | NotificationKind::Deleted => None,
+            EventKind::Backup | EventKind::BackupPriority | EventKind::Fault | EventKind::Stop | EventKind::Deleted => None,
         }
     }
 
@@ -352,13 +295,13 @@ impl Notification {
 
     fn mail(&self, router: &str) -> Message {
         let (state, owns) = match self.kind {
-            NotificationKind::Master => ("MASTER", "now owning"),
-            NotificationKind::Backup => ("BACKUP", "no longer owning"),
-            NotificationKind::Fault => ("FAULT", "no longer owning"),
-            NotificationKind::Deleted => ("DELETED", "no longer owning"),
-            NotificationKind::Stop | NotificationKind::MasterRxLowerPri | NotificationKind::MasterPriority | NotificationKind::BackupPriority => ("", ""),
+            EventKind::Master => ("MASTER", "now owning"),
+            EventKind::Backup => ("BACKUP", "no longer owning"),
+            EventKind::Fault => ("FAULT", "no longer owning"),
+            EventKind::Deleted => ("DELETED", "no longer owning"),
+            EventKind::Stop | EventKind::MasterRxLowerPri | EventKind::MasterPriority | EventKind::BackupPriority => ("", ""),
         };
-        let subject = if self.kind == NotificationKind::Deleted {
+        let subject = if self.kind == EventKind::Deleted {
             "Deleted".to_owned()
         } else if state.is_empty() {
             "Stopping".to_owned()
@@ -366,7 +309,7 @@ impl Notification {
             format!("Entering {state} state")
         };
         let (kind, name, body) = match &self.subject {
-            Subject::Instance(name) if self.kind == NotificationKind::Deleted => {
+            Subject::Instance(name) if self.kind == EventKind::Deleted => {
                 ("Instance", name, "VRRP Deleted at reload".to_owned())
             }
             Subject::Instance(name) if state.is_empty() => ("Instance", name, "VRRP Instance stopping".to_owned()),

@@ -29,7 +29,7 @@ fn all() -> InstanceNotify {
     InstanceNotify { scripts: scripts.into(), ..InstanceNotify::default() }
 }
 
-fn notice(what: NotificationKind, token: Option<u64>) -> Event {
+fn notice(what: EventKind, token: Option<u64>) -> Event {
     Event::Notice(Notification { subject: web(), kind: what, priority: 150, token })
 }
 
@@ -53,14 +53,14 @@ fn lines(actions: &[Action]) -> String {
 #[test]
 fn scripts_get_keepaliveds_arguments_one_after_the_other_with_the_token() {
     let mut notifier = notifier(all());
-    let begun = notifier.handle(notice(NotificationKind::Master, Some(7)));
+    let begun = notifier.handle(notice(EventKind::Master, Some(7)));
     assert_eq!(runs(&begun), ["/m a b"]);
     assert_eq!(lines(&begun), "INSTANCE \"web\" MASTER 150\n");
     let lease = Some(RequiredLease { object: web(), token: Some(7) });
     let run = Run { command: command(&["/m", "a b"]), token: Some(7), lease };
     assert!(begun.contains(&Action::Run(Queue::Vip(web()), run)));
     // What follows waits.
-    let more = notifier.handle(notice(NotificationKind::Backup, Some(7)));
+    let more = notifier.handle(notice(EventKind::Backup, Some(7)));
     assert_eq!(runs(&more), [""; 0]);
     assert_eq!(lines(&more), "INSTANCE \"web\" BACKUP 150\n");
     for next in ["/any x INSTANCE web MASTER 150", "/b", "/any x INSTANCE web BACKUP 150"] {
@@ -74,19 +74,19 @@ fn scripts_get_keepaliveds_arguments_one_after_the_other_with_the_token() {
 #[test]
 fn what_is_no_state_is_told_to_whom_it_concerns() {
     let mut quiet = notifier(all());
-    let lower = quiet.handle(notice(NotificationKind::MasterRxLowerPri, None));
+    let lower = quiet.handle(notice(EventKind::MasterRxLowerPri, None));
     assert_eq!(lines(&lower), "INSTANCE \"web\" MASTER_RX_LOWER_PRI 150\n");
     assert_eq!(runs(&lower), ["/l"]);
-    assert_eq!(quiet.handle(notice(NotificationKind::BackupPriority, None)), []);
+    assert_eq!(quiet.handle(notice(EventKind::BackupPriority, None)), []);
     let mut curious = notifier(InstanceNotify { priority_changes: true, ..all() });
-    assert_eq!(lines(&curious.handle(notice(NotificationKind::MasterPriority, None))), "INSTANCE \"web\" MASTER_PRIORITY 150\n");
+    assert_eq!(lines(&curious.handle(notice(EventKind::MasterPriority, None))), "INSTANCE \"web\" MASTER_PRIORITY 150\n");
 }
 
 #[test]
 fn a_stop_is_told_of_what_was_ever_told() {
     let other = Subject::Instance("other".to_owned());
     let mut notifier = Notifier::new("lb1", &general(), [(web(), all()), (other, all())]);
-    notifier.handle(notice(NotificationKind::Master, Some(7)));
+    notifier.handle(notice(EventKind::Master, Some(7)));
     let stop = notifier.handle(Event::Stopped);
     assert_eq!(lines(&stop), "INSTANCE \"web\" STOP 150\n");
     for next in ["/any x INSTANCE web MASTER 150", "/s", "/any x INSTANCE web STOP 150"] {
@@ -98,14 +98,14 @@ fn a_stop_is_told_of_what_was_ever_told() {
 #[test]
 fn a_reload_changes_what_is_told_from_then_on() {
     let mut notifier = notifier(all());
-    notifier.handle(notice(NotificationKind::Master, None));
+    notifier.handle(notice(EventKind::Master, None));
     let scripts = [(NotifyTrigger::Fault, command(&["/new"]))];
     let other = Subject::Instance("other".to_owned());
     notifier.adopt(&general(), [(other.clone(), InstanceNotify { scripts: scripts.into(), ..InstanceNotify::default() })]);
-    let theirs = Notification { subject: other, kind: NotificationKind::Fault, priority: 1, token: None };
+    let theirs = Notification { subject: other, kind: EventKind::Fault, priority: 1, token: None };
     assert_eq!(runs(&notifier.handle(Event::Notice(theirs))), ["/new"]);
     // The one that leaves is told of until it has left, and that once.
-    assert_eq!(lines(&notifier.handle(notice(NotificationKind::Fault, None))), "INSTANCE \"web\" FAULT 150\n");
+    assert_eq!(lines(&notifier.handle(notice(EventKind::Fault, None))), "INSTANCE \"web\" FAULT 150\n");
     assert_eq!(lines(&notifier.handle(Event::Stopped)), "INSTANCE \"other\" STOP 1\n");
 }
 
@@ -122,11 +122,11 @@ fn mails_have_keepaliveds_subjects() {
         actions.into_iter().filter_map(subject).collect::<Vec<_>>()
     };
     assert_eq!(
-        subjects(notifier.handle(notice(NotificationKind::Master, None))),
+        subjects(notifier.handle(notice(EventKind::Master, None))),
         ["[lb1] VRRP Instance web - Entering MASTER state"]
     );
-    assert_eq!(subjects(notifier.handle(notice(NotificationKind::Fault, None))), [""; 0]);
-    assert_eq!(subjects(notifier.handle(notice(NotificationKind::Master, None))), [""; 0], "the last mail said so");
+    assert_eq!(subjects(notifier.handle(notice(EventKind::Fault, None))), [""; 0]);
+    assert_eq!(subjects(notifier.handle(notice(EventKind::Master, None))), [""; 0], "the last mail said so");
     assert_eq!(subjects(notifier.handle(Event::Stopped)), ["[lb1] VRRP Instance web - Stopping"]);
 }
 
@@ -136,13 +136,13 @@ fn behind_a_script_that_hangs_the_latest_wait_and_others_do_not() {
     let mut notifier = Notifier::new("lb1", &general(), [(web(), all()), (other.clone(), all())]);
     let mut given_up = 0;
     for _ in 0..100 {
-        for what in [NotificationKind::Master, NotificationKind::Backup] {
+        for what in [EventKind::Master, EventKind::Backup] {
             let actions = notifier.handle(notice(what, None));
             given_up += actions.iter().filter(|action| matches!(action, Action::GivenUp(..))).count();
         }
     }
     assert_eq!(given_up, 400 - 1 - LONGEST);
-    let theirs = Notification { subject: other, kind: NotificationKind::Master, priority: 1, token: None };
+    let theirs = Notification { subject: other, kind: EventKind::Master, priority: 1, token: None };
     assert_eq!(runs(&notifier.handle(Event::Notice(theirs))), ["/m a b"]);
     let mut last = Vec::new();
     while notifier.queues.get(&Queue::Vip(web())).is_some_and(|waiting| !waiting.is_empty()) {
@@ -163,7 +163,7 @@ proptest! {
             let actions = match event {
                 Some(_) => {
                     told += 1;
-                    notifier.handle(notice(NotificationKind::Master, Some(told)))
+                    notifier.handle(notice(EventKind::Master, Some(told)))
                 }
                 None if running == 0 => continue,
                 None => {
@@ -230,15 +230,15 @@ fn one_that_is_removed_is_deleted_where_a_script_waits_for_it_and_in_fault_elsew
     let mut notify = all();
     notify.scripts.insert(NotifyTrigger::Fault, command(&["/fault"]));
     let mut plain = notifier(notify);
-    let actions = plain.handle(notice(NotificationKind::Deleted, None));
+    let actions = plain.handle(notice(EventKind::Deleted, None));
     assert_eq!(
         (lines(&actions).as_str(), runs(&actions)),
         ("INSTANCE \"web\" FAULT 150\n", vec!["/any x INSTANCE web FAULT 150".to_owned()])
     );
-    assert_eq!(plain.handle(notice(NotificationKind::Deleted, None)), [], "it was in FAULT already");
+    assert_eq!(plain.handle(notice(EventKind::Deleted, None)), [], "it was in FAULT already");
     let mut notify = all();
     notify.scripts.insert(NotifyTrigger::Deleted, command(&["/gone"]));
-    let actions = notifier(notify).handle(notice(NotificationKind::Deleted, None));
+    let actions = notifier(notify).handle(notice(EventKind::Deleted, None));
     assert_eq!(lines(&actions), "INSTANCE \"web\" DELETED 150\n");
     assert_eq!(runs(&actions), ["/gone"]);
 }
@@ -248,9 +248,9 @@ fn a_reload_writes_the_states_again_where_it_is_to() {
     for (again, written) in [(false, ""), (true, "INSTANCE \"web\" MASTER 140\n")] {
         let general = NotifyConfig { fifo_on_reload: again, ..general() };
         let mut notifier = Notifier::new("lb1", &general, [(web(), all())]);
-        notifier.handle(notice(NotificationKind::Master, None));
+        notifier.handle(notice(EventKind::Master, None));
         // No state, but the priority counts.
-        let Event::Notice(told) = notice(NotificationKind::MasterPriority, None) else { unreachable!("it is one") };
+        let Event::Notice(told) = notice(EventKind::MasterPriority, None) else { unreachable!("it is one") };
         notifier.handle(Event::Notice(Notification { priority: 140, ..told }));
         notifier.adopt(&general, [(web(), all()), (Subject::Instance("new".to_owned()), all())]);
         assert_eq!(lines(&notifier.again()), written);

@@ -24,36 +24,8 @@ const WRITTEN: Duration = Duration::from_secs(5);
 /// What a weight can add at most; what would take away more is FAULT, as in keepalived.
 const MOST: i64 = 253;
 
-/// The number that a file begins with, as keepalived reads it (strtol(3), any base): `1 maintenance` is 1 and `0x1e` is 30. `None`: it begins
-/// with none, or with one that has more than 32 bits.
-pub fn number(text: &str) -> Option<i64> {
-    let text = text.trim_start();
-    let (sign, digits) = match text.strip_prefix('-') {
-        Some(digits) => (-1, digits),
-        None => (1, text.strip_prefix('+').unwrap_or(text)),
-    };
-    let (base, digits) = match digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
-        Some(digits) => (16, digits),
-        None if digits.starts_with('0') => (8, digits),
-        None => (10, digits),
-    };
-    let end = digits.find(|c: char| !c.is_digit(base)).unwrap_or(digits.len());
-    let number = i64::from_str_radix(&digits[..end], base).ok()? * sign;
-    i32::try_from(number).ok().map(i64::from)
-}
-
-/// What follows for a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TrackEffect {
-    /// It may be claimed, with this priority.
-    Priority(u8),
-    /// As long as nothing better is known: a BFD session with a weight that has not come up yet is down, as in keepalived.
-    /// It does not count for what goes on from before the start.
-    Provisional(u8),
-    /// It may not be claimed here.
-    Fault,
-}
-
+use crate::model::track::TrackEffect;
+pub use crate::model::track::parse_file_value;
 /// What happens.
 #[derive(Clone, Debug)]
 pub enum Event {

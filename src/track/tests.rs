@@ -369,7 +369,7 @@ fn a_file_begins_with_a_number_as_strtol_reads_it() {
         ("off", None),
         ("", None),
     ] {
-        assert_eq!(number(text), says, "{text}");
+        assert_eq!(parse_file_value(text), says, "{text}");
     }
 }
 

@@ -1,147 +1,146 @@
-//! The bytes of an advert, and every reason to throw one away.
+//! Encodes, decodes and validates advertisements.
 //!
 //! ```text
 //! v2 |2|1| vrid | priority | count | auth type | interval, s     | checksum | IPv4 x count | 8 bytes of auth data |
 //! v3 |3|1| vrid | priority | count | 0 |  interval, 12 bits of cs | checksum | IPv4 or IPv6 x count |
 //! ```
 //!
-//! A discarded advert ends here: it never reaches the [router](super::router), so it can move no state and no timer.
+//! A discarded packet never reaches the [router](super::router), so it changes no state and no timer.
 
+use super::address_lists;
 use super::checksum::{self, ChecksumMode};
-use super::lists;
+use super::protocol::{Auth, TTL, Version};
 use super::unicast::Unicast;
-use super::{Auth, TTL, Version};
 use hamesh_raft::command::Family;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 use thiserror::Error;
 
-/// The one packet type there is (RFC 9568 section 5.2.2).
+/// The only defined packet type (RFC 9568 section 5.2.2).
 const ADVERTISEMENT: u8 = 1;
-const FIXED: usize = 8;
-/// Version 2 messages end in this many bytes, with or without a password (RFC 3768 section 5.3.10).
-const AUTH_DATA: usize = 8;
-/// The count of addresses is one byte.
+const HEADER_LEN: usize = 8;
+/// VRRPv2 messages end with authentication data, even if it is unused (RFC 3768 section 5.3.10).
+const AUTH_DATA_LEN: usize = 8;
+/// The largest value of the address count field.
 pub const MAX_ADDRESSES: usize = 255;
 
-/// What all routers of one virtual router must agree on. It encodes our adverts and judges theirs.
+/// The settings needed to encode and validate the advertisements of one virtual router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdvertCodec {
-    /// Of the adverts and of what they list. IPv6 goes with version 3 only.
+    /// The address family of the packets and the VIPs. IPv6 requires VRRPv3.
     pub family: Family,
-    /// The protocol's version.
+    /// The VRRP version.
     pub version: Version,
-    /// The virtual router's id, 1 to 255.
+    /// The virtual router identifier, 1 to 255.
     pub vrid: u8,
-    /// Between two adverts of a MASTER. Version 2: whole seconds, 1 to 255. Version 3: 10 ms to 40.95 s in steps of 10 ms.
+    /// The advertisement interval. VRRPv2: 1 to 255 whole seconds. VRRPv3: 10 ms to 40.95 s in steps of 10 ms.
     pub interval: Duration,
-    /// Version 2 only.
+    /// The VRRPv2 authentication.
     pub auth: Auth,
-    /// What we send; both forms are accepted. Version 3 over IPv4 only.
+    /// The checksum mode for sending VRRPv3 over IPv4. Both modes are accepted.
     pub checksum: ChecksumMode,
-    /// The VIPs in the order of the configuration; at most [`MAX_ADDRESSES`] are sent. Older keepalived drops an
-    /// advert whose list is not its own, so nothing is ever added to it.
+    /// The VIPs in configuration order. At most [`MAX_ADDRESSES`] are sent.
     pub addresses: Vec<IpAddr>,
-    /// In place of the multicast group.
+    /// The unicast settings, or `None` for multicast.
     pub unicast: Option<Unicast>,
 }
 
-/// What the IP header says of a received advert.
+/// The IP header fields of a received packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IpHeader {
-    /// Who sent it.
+    /// The source address.
     pub source: IpAddr,
-    /// To whom, [`super::group`] as a rule.
+    /// The destination address.
     pub destination: IpAddr,
     /// TTL or hop limit, as received.
     pub ttl: u8,
 }
 
-/// A valid advert.
+/// A validated advertisement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advert {
-    /// 0: the sender stops being MASTER. 255: it owns the addresses.
+    /// The sender's priority. 0 means that it is leaving MASTER, and 255 that it is the address owner.
     pub priority: u8,
-    /// The sender's interval.
+    /// The sender's advertisement interval.
     pub interval: Duration,
-    /// The sender's VIPs. A list other than ours is worth a log line (RFC 9568 section 7.1); one without any of ours is another cluster's.
+    /// The sender's VIPs, which may differ from the configured ones (RFC 9568 section 7.1).
     pub addresses: Vec<IpAddr>,
-    /// The form its checksum is right in; version 2 is always plain.
+    /// The checksum mode that the sender used.
     pub checksum: ChecksumMode,
 }
 
-/// Why a received packet is no advert of our virtual router.
+/// The reason for discarding a received packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error)]
 pub enum Discard {
-    /// It was forwarded, or forged from afar.
-    #[error("TTL is {0}")]
+    /// The TTL or hop limit is not 255, or is outside the range configured for a unicast peer.
+    #[error("unexpected TTL {0}")]
     Ttl(u8),
-    /// By multicast to a router that speaks by unicast, or the other way round.
-    #[error("sent to another destination than ours are")]
+    /// A unicast instance received multicast, or the reverse.
+    #[error("unicast/multicast mismatch")]
     Destination,
-    /// By unicast from no peer.
-    #[error("its sender is no peer")]
+    /// The source address is not in the list of unicast peers.
+    #[error("sender is not a configured unicast peer")]
     Source,
-    /// Less than the fixed part.
-    #[error("only {0} bytes")]
+    /// The packet is shorter than the fixed header.
+    #[error("packet too short ({0} bytes)")]
     Short(usize),
-    /// More or less than the count of addresses asks for.
-    #[error("{actual} bytes where its own address count asks for {expected}")]
+    /// The length does not match the address count.
+    #[error("length is {actual} bytes, but the address count requires {expected}")]
     Length {
-        /// By its count.
+        /// The length implied by the address count.
         expected: usize,
-        /// As received.
+        /// The received length.
         actual: usize,
     },
-    /// Version 3: it lists no address (RFC 9568 section 5.2.5).
+    /// A VRRPv3 advertisement has an address count of zero (RFC 9568 section 5.2.5).
     #[error("no addresses")]
     Empty,
-    /// Configured otherwise there or here.
-    #[error("version {0}")]
+    /// The version differs from the configured one.
+    #[error("unexpected VRRP version {0}")]
     Version(u8),
-    /// RFC 9568 knows one type.
+    /// The type is not ADVERTISEMENT.
     #[error("unknown packet type {0}")]
     Type(u8),
-    /// Another virtual router's.
-    #[error("virtual router {0}")]
+    /// The packet is for another virtual router.
+    #[error("unexpected VRID {0}")]
     Vrid(u8),
-    /// Right in neither form.
-    #[error("checksum is wrong")]
+    /// The checksum is invalid in every permitted mode.
+    #[error("invalid checksum")]
     Checksum,
-    /// Version 2: configured otherwise there or here.
-    #[error("authentication type {0}")]
+    /// The VRRPv2 authentication type differs from the configured one.
+    #[error("unexpected authentication type {0}")]
     AuthType(u8),
-    /// No authentication header, or trailer, as VRRP uses it.
+    /// A fixed field of the authentication header or HMAC trailer is invalid.
     #[error("authentication header or trailer is malformed")]
     AuthHeader,
-    /// Authenticated with another key there or here, or not what was sent.
-    #[error("authentication digest is wrong")]
+    /// The keys differ or the packet was modified.
+    #[error("invalid authentication digest")]
     Digest,
-    /// Authenticated, and heard before.
-    #[error("sequence number {0} is no new one")]
+    /// The sequence number did not increase.
+    #[error("replayed sequence number {0}")]
     Replay(u32),
-    /// It has no authentication trailer, and one is asked for.
+    /// The required HMAC trailer is missing.
     #[error("no authentication trailer")]
     Unsigned,
-    /// Behind it an authentication trailer of a key that is not here.
-    #[error("authentication key {0} is not known")]
+    /// The HMAC key id is not configured.
+    #[error("unknown authentication key {0}")]
     Key(u8),
-    /// By its authentication trailer it is so many seconds old, or of a time that is yet to come.
-    #[error("its clock is {0} s behind ours")]
+    /// The HMAC timestamp is outside the window. The value is its age in seconds, negative if it is in the future.
+    #[error("the sender's clock is {0} s behind the local clock")]
     Clock(i32),
-    /// Another cluster on the LAN has our VRID, and both can have their addresses.
-    #[error("it lists none of our addresses")]
+    /// The sender probably belongs to another cluster with the same VRID.
+    #[error("advertisement lists none of our addresses")]
     DisjointAddresses,
-    /// Version 2: most likely another cluster on the LAN with our VRID.
-    #[error("password is wrong")]
+    /// The VRRPv2 password differs from the configured one.
+    #[error("wrong password")]
     Password,
-    /// Version 2: not our interval (RFC 3768 section 7.1). Version 3: zero.
-    #[error("advertisement interval is {0:?}")]
+    /// The interval differs from the configured one (VRRPv2, RFC 3768 section 7.1) or is zero (VRRPv3).
+    #[error("unexpected advertisement interval {0:?}")]
     Interval(Duration),
 }
 
 impl Discard {
-    /// A short, stable name, for a counter's label.
+    /// A stable name for use as a metric label.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Ttl(_) => "ttl",
@@ -153,7 +152,7 @@ impl Discard {
             Self::Unsigned => "unsigned",
             Self::Key(_) => "key",
             Self::Clock(_) => "clock",
-            Self::DisjointAddresses => "strange",
+            Self::DisjointAddresses => "disjoint_addresses",
             Self::Short(_) => "short",
             Self::Length { .. } => "length",
             Self::Empty => "empty",
@@ -168,13 +167,13 @@ impl Discard {
     }
 }
 
-/// The virtual router a packet is for, to find the [`Format`] that judges it.
+/// Reads the VRID without validation, in order to select the [`AdvertCodec`].
 pub fn vrid(message: &[u8]) -> Option<u8> {
     message.get(1).copied()
 }
 
 impl AdvertCodec {
-    /// Our advert with `priority`, sent from `source` to `destination` (the pseudo-header holds both).
+    /// Encodes an advertisement. The IP addresses are needed for the checksum.
     pub fn encode(&self, priority: u8, source: IpAddr, destination: IpAddr) -> Vec<u8> {
         let addresses = &self.addresses[..self.addresses.len().min(MAX_ADDRESSES)];
         let count = u8::try_from(addresses.len()).unwrap_or(u8::MAX);
@@ -190,7 +189,7 @@ impl AdvertCodec {
                 IpAddr::V6(address) => message.extend(address.octets()),
             }
         }
-        let form = match (self.version, self.family) {
+        let mode = match (self.version, self.family) {
             (Version::V2, _) => {
                 message.extend(auth_data(&self.auth));
                 ChecksumMode::Plain
@@ -198,29 +197,37 @@ impl AdvertCodec {
             (Version::V3, Family::V4) => self.checksum,
             (Version::V3, Family::V6) => ChecksumMode::Pseudo,
         };
-        let sum = checksum::compute(form, &message, source, destination);
+        let sum = checksum::compute(mode, &message, source, destination);
         message[6..8].copy_from_slice(&sum.to_be_bytes());
         message
     }
 
-    /// Whether an advert may come with this header.
+    /// Validates the addresses and the TTL.
     ///
     /// # Errors
-    /// Why none does.
+    /// The reason to discard the packet.
     pub fn validate_header(&self, header: &IpHeader) -> Result<(), Discard> {
         match &self.unicast {
-            Some(unicast) => unicast.validate_header(header),
+            Some(_) if header.destination.is_multicast() => Err(Discard::Destination),
+            Some(unicast) => match unicast.peers.iter().find(|peer| peer.address == header.source) {
+                None if unicast.check_source => Err(Discard::Source),
+                Some(peer) if !(peer.min_ttl..=peer.max_ttl).contains(&header.ttl) => Err(Discard::Ttl(header.ttl)),
+                Some(_) | None => Ok(()),
+            },
             None if header.ttl != TTL => Err(Discard::Ttl(header.ttl)),
             None if !header.destination.is_multicast() => Err(Discard::Destination),
             None => Ok(()),
         }
     }
 
-    /// Judges an IP payload. The checks of RFC 9568 section 7.1 and RFC 3768 section 7.1; those that need a sound
-    /// message come after the checksum, so that damage is not reported as a wrong password.
+    /// Decodes an IP payload and validates it according to section 7.1 of RFC 9568 and RFC 3768.
+    ///
+    /// # Errors
+    /// The reason to discard the packet. The checksum is verified before the password and the interval, so that
+    /// corruption is not reported as a configuration mismatch.
     pub fn decode(&self, message: &[u8], header: &IpHeader) -> Result<Advert, Discard> {
         self.validate_header(header)?;
-        let Some((fixed, rest)) = message.split_first_chunk::<FIXED>() else {
+        let Some((fixed, rest)) = message.split_first_chunk::<HEADER_LEN>() else {
             return Err(Discard::Short(message.len()));
         };
         let [kind, vrid, priority, count, high, low, ..] = *fixed;
@@ -233,22 +240,22 @@ impl AdvertCodec {
         if vrid != self.vrid {
             return Err(Discard::Vrid(vrid));
         }
-        let each = match self.family {
+        let address_len = match self.family {
             Family::V4 => size_of::<Ipv4Addr>(),
             Family::V6 => size_of::<Ipv6Addr>(),
         };
-        let list = each * usize::from(count);
-        let tail = match self.version {
-            Version::V2 => AUTH_DATA,
+        let list_len = address_len * usize::from(count);
+        let tail_len = match self.version {
+            Version::V2 => AUTH_DATA_LEN,
             Version::V3 => 0,
         };
-        if rest.len() != list + tail {
-            return Err(Discard::Length { expected: FIXED + list + tail, actual: message.len() });
+        if rest.len() != list_len + tail_len {
+            return Err(Discard::Length { expected: HEADER_LEN + list_len + tail_len, actual: message.len() });
         }
         if count == 0 && self.version == Version::V3 && !self.addresses.is_empty() {
             return Err(Discard::Empty);
         }
-        let (list, tail) = rest.split_at(list);
+        let (list, tail) = rest.split_at(list_len);
         let (interval, checksum) = match self.version {
             Version::V2 => (self.check_v2(message, high, low, tail)?, ChecksumMode::Plain),
             Version::V3 => check_v3(message, header, u16::from_be_bytes([high & 0x0f, low]))?,
@@ -260,9 +267,9 @@ impl AdvertCodec {
         Ok(Advert { priority, interval, addresses, checksum })
     }
 
-    /// Whether the sender has our VIPs, in whatever order.
+    /// Whether `advert` lists exactly the configured VIPs, in any order.
     pub fn has_same_addresses(&self, advert: &Advert) -> bool {
-        lists::same_addresses(&self.addresses, &advert.addresses)
+        address_lists::same_addresses(&self.addresses, &advert.addresses)
     }
 
     fn check_v2(&self, message: &[u8], auth: u8, interval: u8, data: &[u8]) -> Result<Duration, Discard> {
@@ -285,15 +292,15 @@ impl AdvertCodec {
 }
 
 fn check_v3(message: &[u8], header: &IpHeader, centiseconds: u16) -> Result<(Duration, ChecksumMode), Discard> {
-    let Some(form) = checksum::verify(message, header.source, header.destination) else {
+    let Some(mode) = checksum::verify(message, header.source, header.destination) else {
         return Err(Discard::Checksum);
     };
     let interval = Duration::from_millis(10) * u32::from(centiseconds);
-    // No router can keep to it, and a timer made of it would always be over.
+    // A zero interval would make the master down timer expire immediately.
     if interval.is_zero() {
         return Err(Discard::Interval(interval));
     }
-    Ok((interval, form))
+    Ok((interval, mode))
 }
 
 fn auth_type(auth: &Auth) -> u8 {
@@ -304,10 +311,10 @@ fn auth_type(auth: &Auth) -> u8 {
     }
 }
 
-fn auth_data(auth: &Auth) -> [u8; AUTH_DATA] {
+fn auth_data(auth: &Auth) -> [u8; AUTH_DATA_LEN] {
     match auth {
-        // The digest stands in the header.
-        Auth::None | Auth::Ah(_) => [0; AUTH_DATA],
+        // AH carries its digest in its own header.
+        Auth::None | Auth::Ah(_) => [0; AUTH_DATA_LEN],
         Auth::Pass(password) => *password.bytes(),
     }
 }

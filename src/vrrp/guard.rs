@@ -1,35 +1,37 @@
-//! A virtual router whose election is somebody else's: keepalived elects, on this host and untouched, and this machine
-//! only says what that means for the lease.
+//! Guard mode: an unmodified keepalived on this host runs the election, and hamesh adds the lease.
 //!
-//! While keepalived is MASTER here, this node wants the lease; while it is not, it does not. Two keepaliveds behind shut
-//! gates do not hear each other and are both MASTER, so whose priority is higher is for the mesh to decide and to preempt
-//! by. Where a gate is open adverts pass, and keepalived's own election settles the rest.
+//! The node requests the lease exactly while keepalived is MASTER. A closed gate blocks advertisements, so several
+//! keepalived processes can be MASTER at once; the cluster then chooses by priority. Once a gate opens, advertisements
+//! pass and the other processes return to BACKUP.
 //!
-//! It speaks [`router`](super::router)'s grammar and never advertises: that is keepalived's. It announces, because what
-//! keepalived announced at its shut gate was dropped.
+//! [`Guard`] uses the events and actions of [`Router`], but never advertises. It does announce the VIPs, because the
+//! closed gate dropped keepalived's own announcements.
 
-use super::router::{Action, Event, ExternalMaster, Parameters, Router, BackupState, State, Status};
+use super::router::{Action, BackupState, Event, ExternalMaster, Parameters, Router, State, Status};
 use super::schedule::Schedule;
 use hamesh_fencing::clock::LeaseInstant;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// keepalived has the timers.
-const BACKUP: State = State::Backup { master_down_deadline: LeaseInstant::from_parts(Duration::MAX, Duration::MAX), substate: BackupState::StartupDelay };
-/// What is said of a router is said by keepalived.
+/// The deadline never expires, because keepalived runs the master down timer.
+const BACKUP: State = State::Backup {
+    master_down_deadline: LeaseInstant::from_parts(Duration::MAX, Duration::MAX),
+    substate: BackupState::StartupDelay,
+};
+/// Sending priority 0 is left to keepalived.
 const FAULT: State = State::Fault { resign_pending: false };
 
-/// Whose election a virtual router is.
+/// The state machine of a VRRP instance, in either mode.
 #[derive(Clone, Debug)]
 pub enum Election {
-    /// Ours.
+    /// hamesh runs the election.
     Native(Router),
-    /// That of the keepalived on this host.
+    /// The local keepalived runs the election.
     Keepalived(Guard),
 }
 
 impl Election {
-    /// Decides; touches nothing.
+    /// Processes an event and returns the actions to perform, in order.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         match self {
             Self::Native(router) => router.handle(now, event),
@@ -45,7 +47,7 @@ impl Election {
         }
     }
 
-    /// Where the machine is.
+    /// The current state.
     pub fn state(&self) -> State {
         match self {
             Self::Native(router) => router.state(),
@@ -53,7 +55,7 @@ impl Election {
         }
     }
 
-    /// What to tell a person.
+    /// The current state and counters.
     pub fn status(&self) -> Status {
         match self {
             Self::Native(router) => router.status(),
@@ -61,7 +63,7 @@ impl Election {
         }
     }
 
-    /// As [`Router::speak_from`].
+    /// See [`Router::set_source`].
     pub fn speak_from(&mut self, source: IpAddr) {
         match self {
             Self::Native(router) => router.set_source(source),
@@ -69,7 +71,7 @@ impl Election {
         }
     }
 
-    /// As [`Router::reconfigure`].
+    /// See [`Router::reconfigure`].
     pub fn reconfigure(&mut self, parameters: Parameters) {
         match self {
             Self::Native(router) => router.reconfigure(parameters),
@@ -77,15 +79,15 @@ impl Election {
         }
     }
 
-    /// As [`Router::stand_alone`]; a guard is never asked to.
-    pub fn stand_alone(&mut self, now: LeaseInstant, alone: bool) {
+    /// See [`Router::set_unfenced`]. Has no effect in guard mode.
+    pub fn stand_alone(&mut self, now: LeaseInstant, unfenced: bool) {
         match self {
-            Self::Native(router) => router.set_unfenced(now, alone),
+            Self::Native(router) => router.set_unfenced(now, unfenced),
             Self::Keepalived(_) => {}
         }
     }
 
-    /// As [`Router::set_priority`].
+    /// See [`Router::set_priority`].
     pub fn set_priority(&mut self, priority: u8) {
         match self {
             Self::Native(router) => router.set_priority(priority),
@@ -93,7 +95,7 @@ impl Election {
         }
     }
 
-    /// As [`Router::join_in`]; a guard delays nothing.
+    /// See [`Router::skip_startup_delay`]. Has no effect in guard mode.
     pub fn join_in(&mut self) {
         match self {
             Self::Native(router) => router.skip_startup_delay(),
@@ -101,88 +103,82 @@ impl Election {
         }
     }
 
-    /// As [`Router::count_on`]; a guard counts nothing.
-    pub fn count_on(&mut self, before: &Status) {
+    /// See [`Router::inherit_counters`]. Has no effect in guard mode.
+    pub fn count_on(&mut self, previous: &Status) {
         match self {
-            Self::Native(router) => router.inherit_counters(before),
+            Self::Native(router) => router.inherit_counters(previous),
             Self::Keepalived(_) => {}
         }
     }
 }
 
-/// The guard of one virtual router.
+/// The guard mode state machine of one virtual router.
 #[derive(Clone, Debug)]
 pub struct Guard {
     parameters: Parameters,
     state: State,
-    /// What keepalived said last of itself.
-    elected: bool,
-    heard: u64,
-    foreign: Option<ExternalMaster>,
+    keepalived_is_master: bool,
+    received: u64,
+    external_master: Option<ExternalMaster>,
 }
 
 impl Guard {
-    /// One that has not started.
+    /// Creates a guard in INIT.
     pub fn new(parameters: Parameters) -> Self {
-        Self { parameters, state: State::Init, elected: false, heard: 0, foreign: None }
+        Self { parameters, state: State::Init, keepalived_is_master: false, received: 0, external_master: None }
     }
 
     fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
-        if let Event::KeepalivedMaster(elected) = event {
-            self.elected = elected;
+        if let Event::KeepalivedMaster(keepalived_is_master) = event {
+            self.keepalived_is_master = keepalived_is_master;
         }
         if let Event::AdvertisementReceived { advert, source, member } = &event {
-            self.heard += 1;
+            self.received += 1;
             if advert.priority > 0 && !member && *source != self.parameters.source {
                 let (source, priority) = (*source, advert.priority);
-                // keepalived may obey it; no guard is behind it.
-                self.foreign = Some(ExternalMaster { source, priority, accepted: true, received_at: now });
+                // keepalived does not apply `legacy_peers`, so it may accept any sender.
+                self.external_master = Some(ExternalMaster { source, priority, accepted: true, received_at: now });
             }
         }
-        let (next, actions) = self.step(now, &event);
+        let (next, actions) = self.transition(now, &event);
         self.state = next;
         actions
     }
 
-    #[rustfmt::skip] // a table: the columns are the point
-    fn step(&self, now: LeaseInstant, event: &Event) -> (State, Vec<Action>) {
+    fn transition(&self, now: LeaseInstant, event: &Event) -> (State, Vec<Action>) {
         use {Action::*, Event as E, State::*};
+        let garp = &self.parameters.timing.garp;
         match (self.state, event) {
-            // Claiming, as a router: the lease is known to be ours, and keepalived has not been asked yet.
-            (Init, E::Start { resumed: true })                 => (Claiming, vec![RequestLease]),
-            (Init, E::Start { resumed: false }) | (Fault { .. }, E::LinkUp)
-                                                               => self.begin(),
-            (Backup { .. }, E::KeepalivedMaster(true))                  => (Claiming, vec![RequestLease]),
-            (Claiming | Master(_), E::KeepalivedMaster(false))          => (BACKUP, vec![WithdrawRequest]),
-            (Claiming, E::Granted)                             => self.announce(now, Schedule::start(now, &self.parameters.timing.garp)),
-            // The grant and our refusal have crossed.
-            (Init | Backup { .. } | Fault { .. }, E::Granted)         => (self.state, vec![ReleaseLease]),
-            (Master(schedule), E::Tick)                        => self.announce(now, schedule),
-            (Master(mut schedule), E::Announce)                => {
-                let garp = &self.parameters.timing.garp;
+            // Keep the resumed lease until keepalived's state is known.
+            (Init, E::Start { resumed: true }) => (Claiming, vec![RequestLease]),
+            (Init, E::Start { resumed: false }) | (Fault { .. }, E::LinkUp) => self.start(),
+            (Backup { .. }, E::KeepalivedMaster(true)) => (Claiming, vec![RequestLease]),
+            (Claiming | Master(_), E::KeepalivedMaster(false)) => (BACKUP, vec![WithdrawRequest]),
+            (Claiming, E::Granted) => self.announce(now, Schedule::start(now, garp)),
+            // The grant raced with the withdrawal of the request.
+            (Init | Backup { .. } | Fault { .. }, E::Granted) => (self.state, vec![ReleaseLease]),
+            (Master(schedule), E::Tick) => self.announce(now, schedule),
+            (Master(mut schedule), E::Announce) => {
                 schedule.announce_soon(now, garp.repeat, garp.delay);
                 self.announce(now, schedule)
             }
-            // keepalived is MASTER still, behind the shut gate.
-            (Master(_), E::Revoked)                            => (Claiming, vec![]),
-            (Claiming | Master(_), E::LinkDown)                => (FAULT, vec![WithdrawRequest]),
-            (Backup { .. }, E::LinkDown)                       => (FAULT, vec![]),
-            (Claiming | Master(_), E::Stop)                    => (Init, vec![WithdrawRequest]),
-            (Backup { .. } | Fault { .. }, E::Stop)                   => (Init, vec![]),
+            // keepalived is still MASTER behind the closed gate.
+            (Master(_), E::Revoked) => (Claiming, vec![]),
+            (Claiming | Master(_), E::LinkDown) => (FAULT, vec![WithdrawRequest]),
+            (Backup { .. }, E::LinkDown) => (FAULT, vec![]),
+            (Claiming | Master(_), E::Stop) => (Init, vec![WithdrawRequest]),
+            (Backup { .. } | Fault { .. }, E::Stop) => (Init, vec![]),
 
-            // Nothing to do.
-            (_, E::HolderConfirmed { .. })
-            | (Init, E::Tick | E::AdvertisementReceived { .. } | E::Revoked | E::LinkDown | E::LinkUp | E::Stop | E::Announce | E::KeepalivedMaster(_))
-            | (Backup { .. }, E::Start { .. } | E::Tick | E::AdvertisementReceived { .. } | E::Revoked | E::LinkUp | E::Announce | E::KeepalivedMaster(false))
-            | (Claiming, E::Start { .. } | E::Tick | E::AdvertisementReceived { .. } | E::Revoked | E::LinkUp | E::Announce | E::KeepalivedMaster(true))
-            | (Master(_), E::Start { .. } | E::AdvertisementReceived { .. } | E::Granted | E::LinkUp | E::KeepalivedMaster(true))
-            | (Fault { .. }, E::Start { .. } | E::Tick | E::AdvertisementReceived { .. } | E::Revoked | E::LinkDown | E::Announce | E::KeepalivedMaster(_))
-                                                               => (self.state, vec![]),
+            (_, E::Start { .. } | E::Tick | E::Revoked | E::LinkUp | E::Announce | E::KeepalivedMaster(_))
+            | (_, E::AdvertisementReceived { .. } | E::HolderConfirmed { .. })
+            | (Init, E::LinkDown | E::Stop)
+            | (Master(_), E::Granted)
+            | (Fault { .. }, E::LinkDown) => (self.state, vec![]),
         }
     }
 
-    fn begin(&self) -> (State, Vec<Action>) {
-        if self.elected { (State::Claiming, vec![Action::RequestLease]) } else { (BACKUP, vec![]) }
+    fn start(&self) -> (State, Vec<Action>) {
+        if self.keepalived_is_master { (State::Claiming, vec![Action::RequestLease]) } else { (BACKUP, vec![]) }
     }
 
     fn announce(&self, now: LeaseInstant, mut schedule: Schedule) -> (State, Vec<Action>) {
@@ -199,9 +195,18 @@ impl Guard {
 
     fn status(&self) -> Status {
         let candidate = matches!(self.state, State::Claiming | State::Master(_));
-        let Self { state, heard, foreign, .. } = *self;
+        let Self { state, received, external_master, .. } = *self;
         let preempts = self.parameters.preempt;
-        Status { state, candidate, preempts, preempt_delay_pending: false, sent: 0, received: heard, ignored: 0, external_master: foreign }
+        Status {
+            state,
+            candidate,
+            preempts,
+            preempt_delay_pending: false,
+            sent: 0,
+            received,
+            ignored: 0,
+            external_master,
+        }
     }
 }
 
@@ -212,7 +217,7 @@ mod tests {
     use crate::vrrp::checksum::ChecksumMode;
     use crate::vrrp::timing::Timing;
     use crate::vrrp::{LegacyPeers, Version};
-    use Action::{Announce, WithdrawRequest, RequestLease, ReleaseLease};
+    use Action::{Announce, ReleaseLease, RequestLease, WithdrawRequest};
 
     fn at(millis: u64) -> LeaseInstant {
         LeaseInstant::default() + Duration::from_millis(millis)
@@ -233,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_is_wanted_while_keepalived_is_master_and_no_longer() {
+    fn lease_is_requested_only_while_keepalived_is_master() {
         let mut guard = started();
         assert_eq!(guard.handle(at(0), Event::KeepalivedMaster(false)), []);
         assert_eq!(guard.handle(at(1), Event::KeepalivedMaster(true)), [RequestLease]);
@@ -246,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_master_never_advertises_and_announces_as_a_router_does() {
+    fn master_announces_but_never_advertises() {
         let mut guard = started();
         guard.handle(at(0), Event::KeepalivedMaster(true));
         let mut actions: Vec<(u64, Action)> =
@@ -258,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_moves_leaves_a_candidate_and_a_link_that_was_down_one_again() {
+    fn candidacy_survives_revocation_and_returns_after_link_up() {
         let mut guard = started();
         guard.handle(at(0), Event::KeepalivedMaster(true));
         guard.handle(at(0), Event::Granted);
@@ -270,14 +275,18 @@ mod tests {
     }
 
     #[test]
-    fn what_others_advertise_moves_nothing_and_a_stranger_is_shown() {
+    fn external_advert_is_reported_without_state_change() {
         let mut guard = started();
         guard.handle(at(0), Event::KeepalivedMaster(true));
         guard.handle(at(0), Event::Granted);
         let before = guard.status().state;
         for member in [true, false] {
-            let advert =
-                Advert { priority: 255, interval: Duration::from_secs(1), addresses: vec![], checksum: ChecksumMode::Pseudo };
+            let advert = Advert {
+                priority: 255,
+                interval: Duration::from_secs(1),
+                addresses: vec![],
+                checksum: ChecksumMode::Pseudo,
+            };
             let source = IpAddr::from([10, 77, 0, 99]);
             assert_eq!(guard.handle(at(1), Event::AdvertisementReceived { advert, source, member }), []);
             assert_eq!(guard.status().external_master.is_some(), !member);

@@ -6,14 +6,13 @@
 //!
 //! Timeouts are counted in rounds of probes, so a stalled process does not mistake its own delay for packet loss.
 
+use crate::model::address::Mac;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
-
-type Mac = [u8; 6];
 
 /// The length of a round. Rounds follow each other without a pause while a result is pending.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(100);
@@ -199,7 +198,11 @@ impl ReachabilityMonitor {
         // A holder behind a router never replies to probes.
         let adverts_only = !holder.ever_replied && advert_within(group.advert_interval * 3);
         if self.is_silent() {
-            return if adverts_only && !self.expects_replies() { LanReachability::AdvertsOnly } else { LanReachability::Isolated };
+            return if adverts_only && !self.expects_replies() {
+                LanReachability::AdvertsOnly
+            } else {
+                LanReachability::Isolated
+            };
         }
         if !holder.is_unreachable() {
             return if holder.is_reachable() { LanReachability::Holder } else { LanReachability::Unknown };

@@ -1,111 +1,129 @@
-//! The virtual router: when we want to be MASTER, and what we then say.
+//! The state machine of a virtual router (RFC 9568 section 6.4), extended with a lease.
 //!
-//! The lease decides who *may* be MASTER; two members never are at once, so a member's advert never moves a MASTER.
-//! This machine decides when to *want* the lease, and serves routers outside the mesh by the rules of RFC 9568
-//! section 6.4: it leaves them the addresses while one of higher priority holds them, and yields to one that claims.
-//!
-//! Only valid adverts come in here ([`super::advert`] discards the rest), so nothing else can move a timer.
-
-mod weighing;
+//! A router requests the lease where the RFC would enter MASTER, and enters MASTER when the lease is granted. Between
+//! cluster members the lease decides, so a member's advertisement never displaces a MASTER. External routers, such as
+//! keepalived hosts, are treated according to the RFC.
 
 use super::advert::Advert;
+use super::protocol::{LegacyPeers, OWNER_PRIORITY, Version};
 use super::schedule::{Due, Schedule};
 use super::timing::Timing;
-use super::{LegacyPeers, OWNER_PRIORITY, Version};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::ConfirmedHolder;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
-use weighing::Input;
 
-/// The longest interval we follow, in our own ones. Version 3 lets a BACKUP adopt the MASTER's interval, so a single
-/// forged advert of 40.95 s would keep the addresses dark for two minutes.
-const LONGEST_FOLLOWED: u32 = 3;
-/// Ours may be far shorter than what others are content with: a second is what everybody has who says nothing.
-const FOLLOWED_ANYWAY: Duration = Duration::from_secs(3);
+/// A BACKUP adopts the MASTER's interval up to this multiple of its own. Without a limit, one forged advertisement
+/// with an interval of 40.95 s would delay failover by two minutes.
+const MAX_INTERVAL_FACTOR: u32 = 3;
+/// Intervals up to this value are always adopted, so that a fast router can follow one with the default of 1 s.
+const MIN_INTERVAL_LIMIT: Duration = Duration::from_secs(3);
 
-/// What a router is configured with.
+/// The configuration of a [`Router`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameters {
-    /// The protocol's version.
+    /// The VRRP version.
     pub version: Version,
-    /// 1 to 255.
+    /// The effective priority, 1 to 255.
     pub priority: u8,
-    /// Between two of our adverts.
+    /// The advertisement interval.
     pub interval: Duration,
-    /// False: whoever is MASTER outside the mesh stays it, whatever its priority.
+    /// Whether to take over from a MASTER with a lower priority.
     pub preempt: bool,
-    /// Who outside the mesh is obeyed.
+    /// The external routers that take part in the election.
     pub legacy_peers: LegacyPeers,
-    /// The address our adverts come from, over IPv6 a link-local one; it breaks ties.
+    /// The source address of advertisements, link-local for IPv6. It breaks ties between equal priorities.
     pub source: IpAddr,
-    /// Its delays, and its bursts of announcements.
+    /// The delays and announcement settings.
     pub timing: Timing,
 }
 
-/// The states of RFC 9568 section 6.3 in keepalived's words, FAULT, and CLAIMING.
+/// The states of RFC 9568 section 6.3, plus CLAIMING and keepalived's FAULT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// Not started, or stopped.
     Init,
-    /// Another is MASTER, or may be.
+    /// Monitoring the MASTER.
     Backup {
-        /// When silence proves that nobody is.
+        /// The expiry of the master down timer (`Active_Down_Timer` in RFC 9568), or the end of the startup delay.
         master_down_deadline: LeaseInstant,
-        /// What that means for the lease.
+        /// Determines whether the lease is requested.
         substate: BackupState,
     },
-    /// It is our turn by VRRP; the lease is not granted yet.
+    /// Elected by VRRP and waiting for the lease.
     Claiming,
-    /// The lease is ours and the addresses are up.
+    /// Holding the lease and serving the VIPs.
     Master(Schedule),
-    /// The link is down, or something else forbids it here.
+    /// Ineligible, for example because the link or a tracked object is down.
     Fault {
-        /// It was MASTER, and says that it is none any more as soon as nothing answers here: peers may be heard yet.
+        /// The router was MASTER, and sends priority 0 once it has stopped serving the VIPs.
         resign_pending: bool,
     },
 }
 
+/// A [`State`] without its timers, for status output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+#[expect(missing_docs, reason = "the variants are those of `State`")]
+pub enum StateKind {
+    Init,
+    Backup,
+    Claiming,
+    Master,
+    Fault,
+}
+
 impl State {
-    /// Whether [`Event::MemberHolds`] could make this router a candidate.
+    /// The state without its timers.
+    pub fn kind(self) -> StateKind {
+        match self {
+            Self::Init => StateKind::Init,
+            Self::Backup { .. } => StateKind::Backup,
+            Self::Claiming => StateKind::Claiming,
+            Self::Master(_) => StateKind::Master,
+            Self::Fault { .. } => StateKind::Fault,
+        }
+    }
+
+    /// Whether [`Event::HolderConfirmed`] could make this router a candidate.
     pub fn awaits_member(self) -> bool {
         matches!(self, Self::Backup { substate: BackupState::Listening | BackupState::Following(_), .. })
     }
 }
 
-/// What a BACKUP waits for.
+/// The substates of BACKUP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupState {
-    /// Its startup delay runs: whatever it hears, and whatever it does not.
+    /// The startup delay is running. Advertisements are ignored.
     StartupDelay,
-    /// It has just started: a router outside the mesh would be heard first. A member that is heard instead shows that
-    /// there is none to wait for.
+    /// Waiting to learn whether an external router is MASTER. An advertisement from a member ends the wait early.
     Listening,
-    /// Behind this router outside the mesh, until it is silent, whatever members say. Gossip may tell later that it is
-    /// a member too: then it is one that is heard.
+    /// The external router at this address is MASTER. The lease is not requested until that router times out, or
+    /// gossip identifies it as a member.
     Following(IpAddr),
-    /// It wants the lease, to take over from a member the moment the lease is free.
+    /// The lease is requested, so that this router can take over as soon as it is free.
     Candidate,
 }
 
-/// What happens to a virtual router.
+/// An input to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// hamesh starts. A link that is down is told right after.
+    /// The instance starts. If its link is down, [`Event::LinkDown`] must follow.
     Start {
-        /// The lease of the last run still lives and its gate was found: go on as if nothing had happened.
+        /// The lease and gate of the previous process are still valid, so the election is skipped.
         resumed: bool,
     },
-    /// [`Router::next_deadline`] has come.
+    /// [`Router::next_deadline`] was reached.
     Tick,
-    /// A valid advert for our VRID, not our own.
+    /// A valid advertisement for this VRID arrived.
     AdvertisementReceived {
-        /// What it says.
+        /// The advertisement.
         advert: Advert,
-        /// Who says it.
+        /// The source address.
         source: IpAddr,
-        /// Whether that is a member of the mesh.
+        /// Whether the sender is a cluster member.
         member: bool,
     },
     /// A voter has confirmed that a member holds the lease. This replaces the member's next advertisement.
@@ -115,184 +133,210 @@ pub enum Event {
         /// The source address of its advertisements, if known.
         source: Option<IpAddr>,
     },
-    /// The lease is held and the claim's kernel steps are done. A grant that comes while [`Status::candidate`] is
-    /// false is better given back before any step: here it can only be answered with [`Action::Yield`].
+    /// The lease is held and the VIPs are active. A router that is not a [candidate](Status::candidate) responds with
+    /// [`Action::ReleaseLease`].
     Granted,
-    /// The addresses are unclaimed: the lease ended, moved, or a step failed.
+    /// The VIPs are no longer served, because the lease ended or a kernel operation failed.
     Revoked,
-    /// The interface lost its carrier, its address, or is gone; or something else forbids the router here.
+    /// The instance became ineligible, for example because its interface lost carrier or its address.
     LinkDown,
-    /// Nothing of that is so any more.
+    /// The instance is eligible again.
     LinkUp,
-    /// hamesh ends. Best sent after [`Event::Revoked`].
+    /// The instance stops. Should follow [`Event::Revoked`].
     Stop,
-    /// Hosts may hold an outdated entry: the LAN healed, a silent member is heard again.
+    /// Neighbour caches may be stale, for example after a partition has healed.
     Announce,
-    /// The keepalived on this host is MASTER, or is not. It says nothing to a router that elects for itself.
+    /// Whether the local keepalived is MASTER. Used only in guard mode.
     KeepalivedMaster(bool),
 }
 
-/// What to do, in order.
+/// An output of the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Be a candidate for the lease from now on. Again, when told again.
+    /// Become a candidate for the lease. Repeated when [`Status::preempts`] changes.
     RequestLease,
-    /// Be none from now on.
+    /// Stop being a candidate.
     WithdrawRequest,
-    /// Unclaim and release the lease, if it is held; answer with [`Event::Revoked`].
+    /// Stop serving the VIPs and release the lease if it is held, then send [`Event::Revoked`].
     ReleaseLease,
-    /// Send an advert with our priority.
+    /// Send an advertisement with the current priority.
     SendAdvert,
-    /// Send an advert with priority 0: the addresses are free, do not wait for silence.
+    /// Send an advertisement with priority 0, so that a BACKUP takes over without waiting for its timeout.
     Resign,
-    /// Send a burst of so many rounds of gratuitous ARP or neighbour advertisements for every address.
+    /// Send this many rounds of gratuitous ARP or unsolicited neighbour advertisements for every VIP.
     Announce(u8),
 }
 
-/// A claim from outside the mesh.
+/// A router outside the cluster that advertised itself as MASTER.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExternalMaster {
-    /// Who.
+    /// The source address of the advertisement.
     pub source: IpAddr,
-    /// Its priority.
+    /// The advertised priority.
     pub priority: u8,
-    /// False: the configuration does not name it, so it changes nothing.
+    /// False if `legacy_peers` excludes the router from the election.
     pub accepted: bool,
-    /// Its last advert.
+    /// The arrival time of the advertisement.
     pub received_at: LeaseInstant,
 }
 
-/// What to tell a person.
+/// A snapshot of a router's state and counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Where the machine is.
+    /// The current state.
     pub state: State,
-    /// Whether we want the lease, or use it.
+    /// Whether the router requests or holds the lease.
     pub candidate: bool,
-    /// Whether a living MASTER of lower priority is to make room for us now.
+    /// Whether the router would now take over from a MASTER with a lower priority.
     pub preempts: bool,
-    /// It does not, only because it has met none yet that its `preempt_delay` would begin with.
+    /// Whether preemption is held back by a `preempt_delay` that has not started yet.
     pub preempt_delay_pending: bool,
-    /// Adverts sent, priority 0 included.
+    /// Advertisements sent, including those with priority 0.
     pub sent: u64,
-    /// Valid adverts heard.
+    /// Valid advertisements received.
     pub received: u64,
-    /// Those of them that came from a router nobody told us to obey.
+    /// Valid advertisements that were ignored because of their source address.
     pub ignored: u64,
-    /// The last claim of a router outside the mesh.
+    /// The most recent external MASTER.
     pub external_master: Option<ExternalMaster>,
 }
 
-/// A virtual router.
+/// The state machine of one virtual router.
 #[derive(Clone, Debug)]
 pub struct Router {
     parameters: Parameters,
     state: State,
-    /// Nothing but VRRP says who may be MASTER here.
-    alone: bool,
-    /// The end of the startup delay.
-    begins_at: LeaseInstant,
+    /// See [`Self::set_unfenced`].
+    unfenced: bool,
+    startup_deadline: LeaseInstant,
     /// Since when no advertisement has been missed or ignored.
     listening_since: LeaseInstant,
-    patience: Patience,
+    preempt_delay: PreemptDelay,
     sent: u64,
-    heard: u64,
-    strangers: u64,
-    foreign: Option<ExternalMaster>,
+    received: u64,
+    ignored: u64,
+    external_master: Option<ExternalMaster>,
 }
 
-/// How long a BACKUP still leaves a MASTER of lower priority alone.
+/// The `preempt_delay` timer of a BACKUP. It starts with the first advertisement that has a lower priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Patience {
-    /// There was none yet.
-    Unasked,
-    /// Its `preempt_delay`, from the first advert on.
-    Until(LeaseInstant),
-    /// No longer.
-    Over,
+enum PreemptDelay {
+    NotStarted,
+    Running(LeaseInstant),
+    Expired,
+}
+
+/// An [`Event`] with advertisements classified by sender and priority. The fields are the sender's advertisement
+/// interval and source address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Input {
+    Start,
+    Resume,
+    Tick,
+    Granted,
+    Revoked,
+    LinkDown,
+    LinkUp,
+    Stop,
+    Announce,
+    /// A member is MASTER.
+    Member(Duration, IpAddr),
+    /// A member holds the lease, and no external router has taken over from it.
+    HolderConfirmed,
+    /// A member sent priority 0.
+    MemberResigned(Duration, IpAddr),
+    /// An external MASTER takes precedence over this router.
+    Higher(Duration, IpAddr),
+    /// This router takes precedence over an external MASTER.
+    Lower(Duration, IpAddr),
+    /// An external router sent priority 0.
+    Resigned(Duration),
+    /// The event does not affect the election.
+    Ignored,
 }
 
 impl Router {
-    /// A router that has not started.
+    /// Creates a router in INIT.
     pub fn new(parameters: Parameters) -> Self {
-        let begins_at = LeaseInstant::default();
-        let (state, patience) = (State::Init, Patience::Unasked);
+        let startup_deadline = LeaseInstant::default();
+        let (state, preempt_delay) = (State::Init, PreemptDelay::NotStarted);
         Self {
             parameters,
             state,
-            alone: false,
-            begins_at,
-            listening_since: begins_at,
-            patience,
+            unfenced: false,
+            startup_deadline,
+            listening_since: startup_deadline,
+            preempt_delay,
             sent: 0,
-            heard: 0,
-            strangers: 0,
-            foreign: None,
+            received: 0,
+            ignored: 0,
+            external_master: None,
         }
     }
 
-    /// The address our adverts come from has changed.
+    /// Changes the source address of advertisements.
     pub fn set_source(&mut self, source: IpAddr) {
         self.parameters.source = source;
     }
 
-    /// Goes by other parameters from now on, in the state that it is in. Timers that run keep their ends.
+    /// Replaces the parameters. The state and running timers are unaffected.
     pub fn reconfigure(&mut self, parameters: Parameters) {
         self.parameters = parameters;
     }
 
-    /// From now on this is its priority, 1 to 255; what runs is not begun anew.
+    /// Changes the priority, 1 to 255. Running timers are unaffected.
     pub fn set_priority(&mut self, priority: u8) {
         self.parameters.priority = priority;
     }
 
-    /// Goes on counting adverts where one before it has stopped.
-    pub fn inherit_counters(&mut self, before: &Status) {
-        (self.sent, self.heard) = (before.sent, before.received);
+    /// Continues the advertisement counters of the router that this one replaces.
+    pub fn inherit_counters(&mut self, previous: &Status) {
+        (self.sent, self.received) = (previous.sent, previous.received);
     }
 
-    /// It begins in a daemon that has run before: `startup_delay` is one of that one's start.
+    /// Disables `startup_delay`, for an instance that is added to a running daemon.
     pub fn skip_startup_delay(&mut self) {
         self.parameters.timing.startup_delay = Duration::ZERO;
     }
 
-    /// From now on nothing but VRRP says who may be MASTER here, or a lease does again. Whoever else is MASTER keeps the
-    /// addresses then, whatever its priority and whoever it is: it may have a lease. So it listens first, for as long as it takes
-    /// to miss one.
-    pub fn set_unfenced(&mut self, now: LeaseInstant, alone: bool) {
+    /// Enters or leaves unfenced mode (`quorum_loss = "vrrp"`), in which VRRP alone elects the MASTER.
+    ///
+    /// Any other MASTER may hold a lease, so an unfenced router yields to it regardless of priority. Entering the mode
+    /// restarts the master down timer in order to detect such a MASTER.
+    pub fn set_unfenced(&mut self, now: LeaseInstant, unfenced: bool) {
         use BackupState::{Candidate, Following, Listening};
-        self.alone = alone;
-        if alone
+        self.unfenced = unfenced;
+        if unfenced
             && matches!(
                 self.state,
                 State::Claiming | State::Backup { substate: Listening | Following(_) | Candidate, .. }
             )
         {
-            self.state = self.behind(now, self.parameters.interval, Candidate);
+            self.state = self.backup(now, self.parameters.interval, Candidate);
         }
     }
 
-    /// Decides; touches nothing.
+    /// Processes an event and returns the actions to perform, in order.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
-        let before = self.wish();
-        let input = self.weigh(now, event);
+        let before = self.requested_preemption();
+        let input = self.classify(now, event);
         if input == Input::Start {
             let Timing { startup_delay, delay_after_boot, .. } = self.parameters.timing;
-            // The clock that counts suspend counts from the boot on.
-            self.begins_at = now + startup_delay.max(delay_after_boot.saturating_sub(now.to_parts().0));
+            // The clock that includes suspend is the system uptime.
+            self.startup_deadline = now + startup_delay.max(delay_after_boot.saturating_sub(now.to_parts().0));
         }
-        let (next, mut actions) = self.step(now, input);
+        let (next, mut actions) = self.transition(now, input);
         if next.awaits_member() && !self.state.awaits_member() {
             self.listening_since = now;
         }
         self.state = next;
         if !matches!(self.state, State::Backup { .. }) {
-            self.patience = Patience::Unasked;
-        } else if matches!(self.patience, Patience::Until(over) if now.reached(over)) {
-            self.patience = Patience::Over;
+            self.preempt_delay = PreemptDelay::NotStarted;
+        } else if matches!(self.preempt_delay, PreemptDelay::Running(deadline) if now.reached(deadline)) {
+            self.preempt_delay = PreemptDelay::Expired;
         }
-        // A wish that was told before is told with this.
-        let after = self.wish();
+        // The lease request includes the preemption flag, so repeat it when the flag changes.
+        let after = self.requested_preemption();
         if before.is_some() && after.is_some() && before != after && !actions.contains(&Action::RequestLease) {
             actions.push(Action::RequestLease);
         }
@@ -304,200 +348,277 @@ impl Router {
     /// When [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         match self.state {
-            State::Backup { master_down_deadline: down_at, .. } => match self.patience {
-                Patience::Until(over) => Some(over.earlier(down_at)),
-                Patience::Unasked | Patience::Over => Some(down_at),
+            State::Backup { master_down_deadline, .. } => match self.preempt_delay {
+                PreemptDelay::Running(deadline) => Some(deadline.earlier(master_down_deadline)),
+                PreemptDelay::NotStarted | PreemptDelay::Expired => Some(master_down_deadline),
             },
             State::Master(schedule) => Some(schedule.next_deadline()),
             State::Init | State::Claiming | State::Fault { .. } => None,
         }
     }
 
-    /// Where the machine is.
+    /// The current state.
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// What to tell a person.
+    /// The current state and counters.
     pub fn status(&self) -> Status {
-        let Self { state, sent, heard, strangers, foreign, .. } = *self;
+        let Self { state, sent, received, ignored, external_master, .. } = *self;
         let (candidate, preempts) = (self.is_candidate(), self.preempts());
-        let unasked = !preempts && self.parameters.preempt && self.patience == Patience::Unasked;
-        Status { state, candidate, preempts, preempt_delay_pending: unasked, sent, received: heard, ignored: strangers, external_master: foreign }
+        let preempt_delay_pending =
+            !preempts && self.parameters.preempt && self.preempt_delay == PreemptDelay::NotStarted;
+        Status { state, candidate, preempts, preempt_delay_pending, sent, received, ignored, external_master }
     }
 
     fn is_candidate(&self) -> bool {
         match self.state {
-            State::Backup { substate: stance, .. } => stance == BackupState::Candidate,
+            State::Backup { substate, .. } => substate == BackupState::Candidate,
             State::Claiming | State::Master(_) => true,
             State::Init | State::Fault { .. } => false,
         }
     }
 
-    /// Whether it preempts, where it is a candidate.
-    fn wish(&self) -> Option<bool> {
+    /// The preemption flag of the lease request, or `None` if there is no request.
+    fn requested_preemption(&self) -> Option<bool> {
         self.is_candidate().then(|| self.preempts())
     }
 
     fn preempts(&self) -> bool {
         if self.parameters.priority == OWNER_PRIORITY {
-            // Whatever it is told (RFC 9568 section 6.1).
+            // The address owner always preempts (RFC 9568 section 6.1).
             return true;
         }
-        let waits = self.patience != Patience::Over && !self.parameters.timing.preempt_delay.is_zero();
-        // Silence has proved that nobody is MASTER, where it is not BACKUP.
-        self.parameters.preempt && !(waits && matches!(self.state, State::Backup { .. }))
+        let delayed = self.preempt_delay != PreemptDelay::Expired && !self.parameters.timing.preempt_delay.is_zero();
+        // The delay protects a running MASTER, so it applies only in BACKUP.
+        self.parameters.preempt && !(delayed && matches!(self.state, State::Backup { .. }))
     }
 
-    /// What an advert of a MASTER makes of our patience with lower ones.
-    fn meet(&mut self, now: LeaseInstant, lower: bool) {
+    /// Starts the preempt delay on an advertisement with a lower priority, and resets it on any other.
+    fn update_preempt_delay(&mut self, now: LeaseInstant, lower: bool) {
         let delay = self.parameters.timing.preempt_delay;
-        self.patience = match (lower, self.patience) {
-            (false, _) => Patience::Unasked,
-            (true, Patience::Unasked) if !delay.is_zero() => Patience::Until(now + delay),
-            (true, patience) => patience,
+        self.preempt_delay = match (lower, self.preempt_delay) {
+            (false, _) => PreemptDelay::NotStarted,
+            (true, PreemptDelay::NotStarted) if !delay.is_zero() => PreemptDelay::Running(now + delay),
+            (true, preempt_delay) => preempt_delay,
         };
     }
 
-    #[rustfmt::skip] // a table: the columns are the point
-    fn step(&self, now: LeaseInstant, input: Input) -> (State, Vec<Action>) {
-        use {Action::*, Input as I, BackupState::*, State::*};
-        match (self.state, input) {
-            (Init, I::Start) | (Fault { .. }, I::LinkUp)       => self.begin(now),
-            // Claiming, not BACKUP: the lease is known to be ours, only the grant has to be heard.
-            (Init, I::Resume)                                  => (Claiming, vec![RequestLease]),
-
-            (Backup { master_down_deadline: down_at, substate: StartupDelay }, I::Tick) if now.reached(down_at)
-                                                               => self.begin(now),
-            (Backup { master_down_deadline: down_at, .. }, I::Tick) if now.reached(down_at)
-                                                               => (Claiming, vec![RequestLease]),
-            (Backup { master_down_deadline: down_at, substate: Listening | Following(_) }, I::MemberHolds)
-                                                               => (Backup { master_down_deadline: down_at, substate: Candidate }, vec![RequestLease]),
-            (Backup { substate: Listening, .. }, I::Member(every, _)) => (self.behind(now, every, Candidate), vec![RequestLease]),
-            (Backup { substate: Following(whom), .. }, I::Member(every, from)) if whom == from
-                                                               => (self.behind(now, every, Candidate), vec![RequestLease]),
-            (Backup { substate: Candidate, .. }, I::Member(every, _)) => (self.behind(now, every, Candidate), vec![]),
-            (Backup { substate: Listening, .. }, I::MemberResigned(every, _))
-                                                               => (self.soon(now, every, Candidate), vec![RequestLease]),
-            (Backup { substate: Following(whom), .. }, I::MemberResigned(every, from)) if whom == from
-                                                               => (self.soon(now, every, Candidate), vec![RequestLease]),
-            (Backup { substate: Candidate, .. }, I::MemberResigned(every, _))
-                                                               => (self.soon(now, every, Candidate), vec![]),
-            (Backup { substate: Candidate, .. }, I::Higher(every, from))
-                                                               => (self.behind(now, every, Following(from)), vec![WithdrawRequest]),
-            (Backup { substate: Candidate, .. }, I::Lower(every, from)) if !self.preempts()
-                                                               => (self.behind(now, every, Following(from)), vec![WithdrawRequest]),
-            (Backup { substate: Listening | Following(_), .. }, I::Higher(every, from))
-                                                               => (self.behind(now, every, Following(from)), vec![]),
-            (Backup { substate: Listening | Following(_), .. }, I::Lower(every, from)) if !self.preempts()
-                                                               => (self.behind(now, every, Following(from)), vec![]),
-            (Backup { substate: stance @ (Listening | Following(_) | Candidate), .. }, I::Resigned(every))
-                                                               => (self.soon(now, every, stance), vec![]),
-
-            (Claiming, I::Member(every, _))                    => (self.behind(now, every, Candidate), vec![]),
-            (Claiming, I::Higher(every, from))                 => (self.behind(now, every, Following(from)), vec![WithdrawRequest]),
-            (Claiming, I::Lower(every, from)) if !self.preempts()
-                                                               => (self.behind(now, every, Following(from)), vec![WithdrawRequest]),
-            (Backup { substate: Candidate, .. } | Claiming, I::Granted)
-                                                               => self.advance(now, Schedule::start(now, &self.parameters.timing.garp)),
-            // The grant and our refusal have crossed.
-            (Init | Fault { .. } | Backup { substate: StartupDelay | Listening | Following(_), .. }, I::Granted)
-                                                               => (self.state, vec![ReleaseLease]),
-
-            (Master(schedule), I::Tick)                        => self.advance(now, schedule),
-            (Master(schedule), I::Lower(..) | I::Announce | I::Resigned(_) | I::MemberResigned(..))
-                                                               => self.answer(now, schedule, input),
-            // No priority 0: the one we yield to would have to answer it (keepalived sends none either).
-            (Master(_), I::Higher(every, from)) if self.parameters.timing.higher_prio_send_advert
-                                                               => (self.behind(now, every, Following(from)), vec![SendAdvert, WithdrawRequest, ReleaseLease]),
-            (Master(_), I::Higher(every, from))                => (self.behind(now, every, Following(from)), vec![WithdrawRequest, ReleaseLease]),
-            (Master(_), I::Revoked)                            => (self.behind(now, self.parameters.interval, Candidate), vec![Resign]),
-            (Master(_), I::LinkDown)                           => (Fault { resign_pending: true }, vec![WithdrawRequest, ReleaseLease]),
-            (Fault { resign_pending: true }, I::Revoked)              => (Fault { resign_pending: false }, vec![Resign]),
-            // Let go before you tell: a peer may answer for the addresses as soon as it hears the Resign.
-            (Master(_), I::Stop)                               => (Init, vec![WithdrawRequest, ReleaseLease, Resign]),
-
-            (Backup { substate: Candidate, .. } | Claiming, I::LinkDown) => (Fault { resign_pending: false }, vec![WithdrawRequest]),
-            (Backup { substate: Candidate, .. } | Claiming, I::Stop)
-                                                               => (Init, vec![WithdrawRequest]),
-            (Backup { substate: StartupDelay | Listening | Following(_), .. }, I::LinkDown)
-                                                               => (Fault { resign_pending: false }, vec![]),
-            (Backup { substate: StartupDelay | Listening | Following(_), .. } | Fault { .. }, I::Stop)
-                                                               => (Init, vec![]),
-
-            // Nothing to do.
-            (_, I::MemberHolds)
-            | (Init, I::Tick | I::Revoked | I::LinkDown | I::LinkUp | I::Stop | I::Announce | I::Member(..)
-                | I::MemberResigned(..) | I::Higher(..) | I::Lower(..) | I::Resigned(_) | I::Stranger)
-            | (Backup { .. }, I::Start | I::Resume | I::Tick | I::Revoked | I::LinkUp | I::Announce | I::Lower(..) | I::Stranger)
-            | (Backup { substate: StartupDelay | Following(_), .. }, I::Member(..) | I::MemberResigned(..))
-            | (Backup { substate: StartupDelay, .. }, I::Higher(..) | I::Resigned(_))
-            | (Claiming, I::Start | I::Resume | I::Tick | I::Revoked | I::LinkUp | I::Announce | I::MemberResigned(..)
-                | I::Lower(..) | I::Resigned(_) | I::Stranger)
-            | (Master(_), I::Start | I::Resume | I::Granted | I::LinkUp | I::Member(..) | I::Stranger)
-            | (Fault { resign_pending: false }, I::Revoked) | (Fault { .. }, I::Start | I::Resume | I::Tick | I::LinkDown | I::Announce | I::Member(..)
-                | I::MemberResigned(..) | I::Higher(..) | I::Lower(..) | I::Resigned(_) | I::Stranger)
-                                                               => (self.state, vec![]),
+    fn classify(&mut self, now: LeaseInstant, event: Event) -> Input {
+        match event {
+            Event::Start { resumed: false } => Input::Start,
+            Event::Start { resumed: true } => Input::Resume,
+            Event::Tick => Input::Tick,
+            Event::Granted => Input::Granted,
+            Event::Revoked => Input::Revoked,
+            Event::LinkDown => Input::LinkDown,
+            Event::LinkUp => Input::LinkUp,
+            Event::Stop => Input::Stop,
+            Event::Announce => Input::Announce,
+            Event::HolderConfirmed { holder, source } if self.is_last_master(now, holder, source) => {
+                Input::HolderConfirmed
+            }
+            Event::HolderConfirmed { .. } | Event::KeepalivedMaster(_) => Input::Ignored,
+            Event::AdvertisementReceived { advert, source, member } => {
+                self.received += 1;
+                let lower = self.is_lower(&advert, source);
+                match (member, advert.priority) {
+                    _ if self.unfenced => self.classify_unfenced(now, &advert, source, member),
+                    (true, 0) => Input::MemberResigned(advert.interval, source),
+                    (true, 1..) => {
+                        self.update_preempt_delay(now, lower);
+                        Input::Member(advert.interval, source)
+                    }
+                    (false, _) => self.classify_external(now, &advert, source),
+                }
+            }
         }
     }
 
-    /// Listens for a router outside the mesh first, unless nobody there could keep us from being MASTER.
-    fn begin(&self, now: LeaseInstant) -> (State, Vec<Action>) {
-        if !now.reached(self.begins_at) {
-            return (State::Backup { master_down_deadline: self.begins_at, substate: BackupState::StartupDelay }, vec![]);
+    /// Whether no other router can have become MASTER after `holder`.
+    fn is_last_master(&self, now: LeaseInstant, holder: ConfirmedHolder, source: Option<IpAddr>) -> bool {
+        if self.unfenced || holder.age > now.since(self.listening_since) {
+            return false;
+        }
+        let State::Backup { substate: BackupState::Following(master), .. } = self.state else { return true };
+        match source {
+            Some(source) => source == master,
+            // The advertisement arrived before gossip delivered the holder's address.
+            None => self.external_master.is_some_and(|last| {
+                last.source == master
+                    && Some(last.priority) == holder.priority
+                    && holder.age <= now.since(last.received_at)
+            }),
+        }
+    }
+
+    /// Whether this router takes precedence over the sender. With equal priorities, a BACKUP does not preempt
+    /// (RFC 9568 section 6.4.2), and of two MASTERs the higher address wins (section 6.4.3).
+    fn is_lower(&self, advert: &Advert, source: IpAddr) -> bool {
+        let Parameters { priority, source: local, .. } = self.parameters;
+        advert.priority < priority
+            || advert.priority == priority && source < local && matches!(self.state, State::Master(_))
+    }
+
+    fn classify_unfenced(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr, member: bool) -> Input {
+        match advert.priority {
+            _ if source == self.parameters.source => Input::Ignored,
+            0 => Input::Resigned(advert.interval),
+            priority => {
+                if !member {
+                    self.external_master = Some(ExternalMaster { source, priority, accepted: true, received_at: now });
+                }
+                Input::Higher(advert.interval, source)
+            }
+        }
+    }
+
+    fn classify_external(&mut self, now: LeaseInstant, advert: &Advert, source: IpAddr) -> Input {
+        let accepted = self.parameters.legacy_peers.accepts(source);
+        if advert.priority > 0 {
+            self.external_master =
+                Some(ExternalMaster { source, priority: advert.priority, accepted, received_at: now });
+        }
+        // A packet with the local source address was looped back or forged.
+        if !accepted || source == self.parameters.source {
+            self.ignored += 1;
+            return Input::Ignored;
+        }
+        if advert.priority == 0 {
+            return Input::Resigned(advert.interval);
+        }
+        let lower = self.is_lower(advert, source);
+        self.update_preempt_delay(now, lower);
+        if lower { Input::Lower(advert.interval, source) } else { Input::Higher(advert.interval, source) }
+    }
+
+    /// Returns the next state and the actions. The tests list every pair of state and event as a table.
+    fn transition(&self, now: LeaseInstant, input: Input) -> (State, Vec<Action>) {
+        use {Action::*, BackupState::*, Input as I, State::*};
+        let timing = &self.parameters.timing;
+        let withdraw = || if self.is_candidate() { vec![WithdrawRequest] } else { vec![] };
+        let request = || if self.is_candidate() { vec![] } else { vec![RequestLease] };
+        let unchanged = (self.state, vec![]);
+        match (self.state, input) {
+            (Init, I::Start) | (Fault { .. }, I::LinkUp) => self.start(now),
+            (Init, I::Resume) => (Claiming, vec![RequestLease]),
+
+            (Backup { master_down_deadline, .. }, I::Tick) if !now.reached(master_down_deadline) => unchanged,
+            (Backup { substate: StartupDelay, .. }, I::Tick) => self.start(now),
+            (Backup { .. }, I::Tick) => (Claiming, vec![RequestLease]),
+            (Backup { substate: Candidate, .. } | Claiming, I::Granted) => {
+                self.send_due(now, Schedule::start(now, &timing.garp))
+            }
+            // The grant raced with the withdrawal of the request.
+            (Init | Backup { .. } | Fault { .. }, I::Granted) => (self.state, vec![ReleaseLease]),
+            (Backup { .. } | Claiming, I::LinkDown) => (Fault { resign_pending: false }, withdraw()),
+            (Backup { .. } | Claiming | Fault { .. }, I::Stop) => (Init, withdraw()),
+            (Backup { substate: StartupDelay, .. }, _) => unchanged,
+
+            // While an external router is MASTER, advertisements from members are ignored.
+            (Backup { substate: Following(master), .. }, I::Member(_, source) | I::MemberResigned(_, source))
+                if master != source =>
+            {
+                unchanged
+            }
+            (Backup { master_down_deadline, .. }, I::HolderConfirmed) => {
+                (Backup { master_down_deadline, substate: Candidate }, request())
+            }
+            (Backup { .. } | Claiming, I::Member(interval, _)) => (self.backup(now, interval, Candidate), request()),
+            (Backup { .. }, I::MemberResigned(interval, _)) => {
+                (self.backup_after_resign(now, interval, Candidate), request())
+            }
+            (Backup { .. } | Claiming, I::Lower(..)) if self.preempts() => unchanged,
+            (Backup { .. } | Claiming, I::Higher(interval, source) | I::Lower(interval, source)) => {
+                (self.backup(now, interval, Following(source)), withdraw())
+            }
+            (Backup { substate, .. }, I::Resigned(interval)) => {
+                (self.backup_after_resign(now, interval, substate), vec![])
+            }
+
+            (Master(schedule), I::Tick) => self.send_due(now, schedule),
+            (Master(schedule), I::Lower(..) | I::Announce | I::Resigned(_) | I::MemberResigned(..)) => {
+                self.respond(now, schedule, input)
+            }
+            // Like keepalived, yield without sending priority 0, to which the new MASTER would have to respond.
+            (Master(_), I::Higher(interval, source)) => {
+                let final_advert = timing.higher_prio_send_advert.then_some(SendAdvert);
+                let actions = final_advert.into_iter().chain([WithdrawRequest, ReleaseLease]).collect();
+                (self.backup(now, interval, Following(source)), actions)
+            }
+            (Master(_), I::Revoked) => (self.backup(now, self.parameters.interval, Candidate), vec![Resign]),
+            (Master(_), I::LinkDown) => (Fault { resign_pending: true }, vec![WithdrawRequest, ReleaseLease]),
+            (Fault { resign_pending: true }, I::Revoked) => (Fault { resign_pending: false }, vec![Resign]),
+            // Release first: a peer may serve the VIPs as soon as it receives priority 0.
+            (Master(_), I::Stop) => (Init, vec![WithdrawRequest, ReleaseLease, Resign]),
+
+            (Init | Fault { .. }, _)
+            | (_, I::Start | I::Resume | I::LinkUp | I::HolderConfirmed | I::Ignored)
+            | (Backup { .. } | Claiming, I::Revoked | I::Announce)
+            | (Claiming, I::Tick | I::MemberResigned(..) | I::Resigned(_))
+            | (Master(_), I::Granted | I::Member(..)) => unchanged,
+        }
+    }
+
+    /// Enters the election. The router listens first, unless no external router could take precedence.
+    fn start(&self, now: LeaseInstant) -> (State, Vec<Action>) {
+        if !now.reached(self.startup_deadline) {
+            return (
+                State::Backup { master_down_deadline: self.startup_deadline, substate: BackupState::StartupDelay },
+                vec![],
+            );
         }
         if self.parameters.priority == OWNER_PRIORITY || self.parameters.legacy_peers.is_empty() {
-            let waits = self.parameters.priority != OWNER_PRIORITY && !self.parameters.timing.preempt_delay.is_zero();
-            // It takes what is free, and a lower member is to be heard first, as the delay begins with it.
-            let candidate = self.behind(now, self.parameters.interval, BackupState::Candidate);
-            return (if waits { candidate } else { State::Claiming }, vec![Action::RequestLease]);
+            let delayed = self.parameters.priority != OWNER_PRIORITY && !self.parameters.timing.preempt_delay.is_zero();
+            // With a preempt delay, stay in BACKUP: that takes a free lease but does not displace its holder.
+            let candidate = self.backup(now, self.parameters.interval, BackupState::Candidate);
+            return (if delayed { candidate } else { State::Claiming }, vec![Action::RequestLease]);
         }
-        (self.behind(now, self.parameters.interval, BackupState::Listening), vec![])
+        (self.backup(now, self.parameters.interval, BackupState::Listening), vec![])
     }
 
-    /// BACKUP of a MASTER that advertises `every` so often.
-    fn behind(&self, now: LeaseInstant, every: Duration, stance: BackupState) -> State {
-        let every = self.followed(every);
-        let silence = every * u32::from(self.parameters.timing.down_timer_adverts);
-        State::Backup { master_down_deadline: now + silence + self.skew(every), substate: stance }
+    /// BACKUP with the timer set to the master down interval. `interval` is the MASTER's advertisement interval.
+    fn backup(&self, now: LeaseInstant, interval: Duration, substate: BackupState) -> State {
+        let interval = self.adopted_interval(interval);
+        let missed_adverts = interval * u32::from(self.parameters.timing.down_timer_adverts);
+        State::Backup { master_down_deadline: now + missed_adverts + self.skew_time(interval), substate }
     }
 
-    /// BACKUP of nobody, after a MASTER that advertised `every` so often: routers of higher priority come first.
-    fn soon(&self, now: LeaseInstant, every: Duration, stance: BackupState) -> State {
-        let every = self.followed(every);
-        State::Backup { master_down_deadline: now + self.skew(every), substate: stance }
+    /// BACKUP with the timer set to the skew time, so that the highest priority takes over first.
+    fn backup_after_resign(&self, now: LeaseInstant, interval: Duration, substate: BackupState) -> State {
+        let interval = self.adopted_interval(interval);
+        State::Backup { master_down_deadline: now + self.skew_time(interval), substate }
     }
 
-    /// What we adopt of a MASTER's interval.
-    fn followed(&self, every: Duration) -> Duration {
-        every.min((self.parameters.interval * LONGEST_FOLLOWED).max(FOLLOWED_ANYWAY))
+    fn adopted_interval(&self, interval: Duration) -> Duration {
+        interval.min((self.parameters.interval * MAX_INTERVAL_FACTOR).max(MIN_INTERVAL_LIMIT))
     }
 
-    /// Skew_Time of RFC 9568 section 6.1; RFC 3768 has a second in place of the interval.
-    fn skew(&self, every: Duration) -> Duration {
-        let whole = match self.parameters.version {
+    /// `Skew_Time` of RFC 9568 section 6.1. RFC 3768 scales one second instead of the interval.
+    fn skew_time(&self, interval: Duration) -> Duration {
+        let base = match self.parameters.version {
             Version::V2 => Duration::from_secs(1),
-            Version::V3 => every,
+            Version::V3 => interval,
         };
-        whole * (256 - u32::from(self.parameters.priority)) / 256
+        base * (256 - u32::from(self.parameters.priority)) / 256
     }
 
-    /// A claim beside ours gets an advert and a burst, one that ends an advert, a LAN that healed both.
-    fn answer(&self, now: LeaseInstant, mut schedule: Schedule, to: Input) -> (State, Vec<Action>) {
+    /// Reasserts MASTER with an advertisement, and with announcements if neighbour caches may be wrong.
+    fn respond(&self, now: LeaseInstant, mut schedule: Schedule, input: Input) -> (State, Vec<Action>) {
         let Timing { garp, lower_prio_no_advert, .. } = self.parameters.timing;
-        let lower = matches!(to, Input::Lower(..));
+        let lower = matches!(input, Input::Lower(..));
         if !(lower && lower_prio_no_advert) {
             schedule.advertise_soon(now);
         }
         if lower {
             schedule.announce_soon(now, garp.lower_prio_repeat, garp.lower_prio_delay);
-        } else if to == Input::Announce {
+        } else if input == Input::Announce {
             schedule.announce_soon(now, garp.repeat, garp.delay);
         }
-        self.advance(now, schedule)
+        self.send_due(now, schedule)
     }
 
-    fn advance(&self, now: LeaseInstant, mut schedule: Schedule) -> (State, Vec<Action>) {
+    fn send_due(&self, now: LeaseInstant, mut schedule: Schedule) -> (State, Vec<Action>) {
         let Due { advert, burst } = schedule.take_due(now, self.parameters.interval, &self.parameters.timing.garp);
         let actions = advert.then_some(Action::SendAdvert).into_iter().chain(burst.map(Action::Announce));
         (State::Master(schedule), actions.collect())
@@ -506,12 +627,18 @@ impl Router {
 
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.kind().fmt(f)
+    }
+}
+
+impl fmt::Display for StateKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Init => "INIT",
-            Self::Backup { .. } => "BACKUP",
+            Self::Backup => "BACKUP",
             Self::Claiming => "CLAIMING",
-            Self::Master(_) => "MASTER",
-            Self::Fault { .. } => "FAULT",
+            Self::Master => "MASTER",
+            Self::Fault => "FAULT",
         })
     }
 }

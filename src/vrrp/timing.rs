@@ -1,50 +1,49 @@
-//! When a router waits and how often it speaks, beside its interval: keepalived's options, by its names.
+//! Delays and announcement settings of a virtual router. The names follow keepalived's options.
 
 use std::time::Duration;
 
-/// What may differ between routers without confusing them, but for the first.
+/// The timing options other than the advertisement interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Intervals of silence, beside the skew, after which a MASTER is gone: 1 to 100, the same on every router. RFC 9568
-    /// section 6.1 has 3.
+    /// The number of missed advertisements after which the MASTER is considered down: 1 to 100, and the same on all
+    /// routers. RFC 9568 section 6.1 uses 3.
     pub down_timer_adverts: u8,
-    /// For so long after a start the router neither wants the addresses nor listens: a LAN that is not forwarding yet looks
-    /// like one without a MASTER. Up to 1000 s.
+    /// Delays the election after the daemon starts, by up to 1000 s. A switch port that is not forwarding yet cannot be
+    /// distinguished from a LAN without a MASTER.
     pub startup_delay: Duration,
-    /// The same until the machine has run for so long. Up to 1000 s.
+    /// Delays the election until the system uptime reaches this value, up to 1000 s.
     pub delay_after_boot: Duration,
-    /// How long a living MASTER of lower priority is left alone, from its first advert on. Up to 1000 s.
+    /// Delays preemption, counted from the first advertisement with a lower priority. Up to 1000 s.
     pub preempt_delay: Duration,
-    /// A MASTER that yields to a higher priority says a last word, from which switches learn where it was.
+    /// Whether a MASTER sends one more advertisement before it yields to a higher priority.
     pub higher_prio_send_advert: bool,
-    /// A MASTER does not answer an advert of lower priority with one; gratuitous ARP it sends all the same.
+    /// Suppresses the advertisement that a MASTER sends in response to a lower priority. Announcements are still sent.
     pub lower_prio_no_advert: bool,
     /// Gratuitous ARP, and unsolicited neighbour advertisements.
     pub garp: Garp,
 }
 
-/// Bursts of announcements: each address once a round.
+/// When to send bursts of announcements. A burst consists of rounds, and each round announces every VIP once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Garp {
-    /// Rounds at the claim, and again after `delay`.
+    /// The rounds per burst after entering MASTER.
     pub repeat: u8,
-    /// Between these two. Zero: there is no second.
+    /// The delay of the second burst after entering MASTER. Zero disables it.
     pub delay: Duration,
-    /// Between bursts without any cause: a host that learned a wrong address while we could not hear of it is dark no
-    /// longer than this. Zero: there are none.
+    /// The period of refresh bursts, which limits the lifetime of a wrong cache entry. Zero disables them.
     pub refresh: Duration,
-    /// Rounds of those.
+    /// The rounds per refresh burst.
     pub refresh_repeat: u8,
-    /// Rounds after an advert of lower priority, and again after `lower_prio_delay`. Zero: none.
+    /// The rounds per burst after receiving a lower priority. Zero disables these bursts.
     pub lower_prio_repeat: u8,
-    /// Between these two. Zero: there is no second.
+    /// The delay of the second burst after receiving a lower priority. Zero disables it.
     pub lower_prio_delay: Duration,
-    /// Between two announcements on one LAN, for switches that drop what comes faster. Zero: as fast as they go.
+    /// The minimum time between two announcements on an interface, for switches that limit the ARP rate.
     pub interval: Duration,
 }
 
 impl Default for Timing {
-    /// keepalived's.
+    /// keepalived's defaults.
     fn default() -> Self {
         Self {
             down_timer_adverts: 3,
@@ -59,7 +58,7 @@ impl Default for Timing {
 }
 
 impl Default for Garp {
-    /// keepalived's, but for the refresh, which it leaves off: after a healed split its clients stay dark.
+    /// keepalived's defaults, except that refresh is enabled, so that client caches recover after a partition.
     fn default() -> Self {
         let delay = Duration::from_secs(5);
         Self {

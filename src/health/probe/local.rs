@@ -80,7 +80,7 @@ fn number(path: &Path) -> io::Result<i64> {
     }
     let mut text = Vec::new();
     let read = file.take(NUMBER).read_to_end(&mut text);
-    Ok(read.ok().and_then(|_| track::number(&String::from_utf8_lossy(&text))).unwrap_or(0))
+    Ok(read.ok().and_then(|_| track::parse_file_value(&String::from_utf8_lossy(&text))).unwrap_or(0))
 }
 
 /// A process of this name, as [`commands`] has it.

@@ -1,8 +1,8 @@
 //! Strangers that answer for what this director is MASTER of.
 
 use super::{Director, Happened};
-use crate::net::arp::Mac;
-use crate::net::neighbour;
+use crate::model::address::Mac;
+use crate::vrrp::neighbour;
 use crate::node::served::Served;
 use crate::vrrp::router::{self, State};
 use hamesh_fencing::clock::LeaseInstant;
@@ -28,7 +28,7 @@ impl Director {
         let held = masters
             .flat_map(|served| served.vips.iter().map(move |vip| (served, vip.address)))
             .filter(|(served, address)| Family::of(*address) == served.config.family);
-        let turn = self.conflicts.next_probe(now, held.clone().count());
+        let turn = Some(fastrand::usize(..held.clone().count().max(10)));
         if let Some((served, address)) = turn.and_then(|turn| held.clone().nth(turn)) {
             self.hands.probe(served, &[address]);
         }
@@ -39,7 +39,7 @@ impl Director {
     }
 
     fn conflict(&mut self, now: LeaseInstant, group: GroupName, address: IpAddr, mac: Mac) {
-        if neighbour::is_local_mac(mac).unwrap_or(false) || !self.conflicts.record(now, &group, address, mac) {
+        if crate::kernel::socket::is_local_mac(mac).unwrap_or(false) || !self.conflicts.record(now, &group, address, mac) {
             return;
         }
         if self.conflicts.should_log(now, address, mac) {

@@ -2,7 +2,7 @@
 
 use super::{Director, Happened};
 use crate::vrrp::advert::{self, Discard, IpHeader};
-use crate::vrrp::lists::are_disjoint;
+use crate::vrrp::address_lists::are_disjoint;
 use crate::vrrp::{ah, router};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::Family;

@@ -1,7 +1,7 @@
 //! Connects each LAN's [`ReachabilityMonitor`] to its socket and its VIP groups.
 
 use super::Director;
-use crate::net::arp::Mac;
+use crate::model::address::Mac;
 use crate::node::lan::Member;
 use crate::node::lane::LaneOutput;
 use crate::node::lans::LanName;

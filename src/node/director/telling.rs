@@ -3,7 +3,7 @@
 use super::Director;
 use crate::node::lane::LaneOutput;
 use crate::node::served::Served;
-use crate::notify::{Notification, Subject, NotificationKind};
+use crate::model::event::{Event as Notification, Subject, EventKind};
 use crate::vrrp::router::State;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::GroupName;
@@ -22,7 +22,7 @@ impl Director {
             && served.lower.is_none_or(|told| now.since(told) >= served.config.interval * 9 / 10)
         {
             served.lower = Some(now);
-            say(served, NotificationKind::MasterRxLowerPri, &mut self.outputs);
+            say(served, EventKind::MasterRxLowerPri, &mut self.outputs);
         }
         let lease = served.lease.clone();
         if let Some(what) = state_to_tell(status.state) {
@@ -35,7 +35,7 @@ impl Director {
     pub(super) fn tell_fault(&mut self, lease: &GroupName) {
         for name in self.members(lease) {
             if let Some(served) = self.groups.get_mut(&name) {
-                tell(served, NotificationKind::Fault, &mut self.outputs);
+                tell(served, EventKind::Fault, &mut self.outputs);
             }
         }
         self.tell_sync(lease);
@@ -80,17 +80,17 @@ pub(super) fn is_news(served: &Served, state: State) -> bool {
 }
 
 /// What keepalived calls it. One that claims has no lease yet: it is BACKUP.
-pub(super) fn state_to_tell(state: State) -> Option<NotificationKind> {
+pub(super) fn state_to_tell(state: State) -> Option<EventKind> {
     match state {
         State::Init => None,
-        State::Backup { .. } | State::Claiming => Some(NotificationKind::Backup),
-        State::Master(_) => Some(NotificationKind::Master),
-        State::Fault { .. } => Some(NotificationKind::Fault),
+        State::Backup { .. } | State::Claiming => Some(EventKind::Backup),
+        State::Master(_) => Some(EventKind::Master),
+        State::Fault { .. } => Some(EventKind::Fault),
     }
 }
 
 /// Tells a state, once.
-pub(super) fn tell(served: &mut Served, what: NotificationKind, outputs: &mut Vec<LaneOutput>) {
+pub(super) fn tell(served: &mut Served, what: EventKind, outputs: &mut Vec<LaneOutput>) {
     if served.told != Some(what) {
         served.told = Some(what);
         say(served, what, outputs);
@@ -100,13 +100,13 @@ pub(super) fn tell(served: &mut Served, what: NotificationKind, outputs: &mut Ve
 pub(super) fn tell_priority(served: &Served, before: u8, outputs: &mut Vec<LaneOutput>) {
     match served.router.state() {
         _ if served.priority() == before => {}
-        State::Master(_) => say(served, NotificationKind::MasterPriority, outputs),
-        State::Backup { .. } | State::Claiming | State::Fault { .. } => say(served, NotificationKind::BackupPriority, outputs),
+        State::Master(_) => say(served, EventKind::MasterPriority, outputs),
+        State::Backup { .. } | State::Claiming | State::Fault { .. } => say(served, EventKind::BackupPriority, outputs),
         State::Init => {}
     }
 }
 
-fn say(served: &Served, what: NotificationKind, outputs: &mut Vec<LaneOutput>) {
+fn say(served: &Served, what: EventKind, outputs: &mut Vec<LaneOutput>) {
     let (object, token) = (Subject::Instance(served.name.clone()), served.token.map(crate::node::number));
     outputs.push(LaneOutput::Notice(Notification { subject: object, kind: what, priority: served.priority(), token }));
 }

@@ -11,8 +11,8 @@ use crate::node::lans::{self, Lans};
 use crate::node::reload::{self, Fresh, Turn};
 use crate::node::served::{Served, common};
 use crate::node::voice::beyond_family;
-use crate::notify::NotificationKind;
-use crate::track::TrackEffect;
+use crate::model::event::EventKind;
+use crate::model::track::TrackEffect;
 use crate::vrrp::router;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
@@ -180,7 +180,7 @@ impl Director {
             return self.serve_as(name, &wanted).await;
         }
         if let Some(mut gone) = self.groups.remove(name) {
-            tell(&mut gone, NotificationKind::Deleted, &mut self.outputs);
+            tell(&mut gone, EventKind::Deleted, &mut self.outputs);
         }
         self.effects.remove(name);
         self.alarms.set(name, None);

@@ -1,109 +1,109 @@
-//! Every demand of RFC 9568 and RFC 3768 that is one of a router's, by section, with the test that shows it.
+//! Maps each requirement of RFC 9568 and RFC 3768 to its test.
 //!
-//! Where we differ from RFC 3768 its successor does too: a MASTER answers a lower priority at once (RFC 9568 section 6.4.3), and
-//! another list of addresses is logged and not a reason to discard (section 7.1). Where we differ from both:
-//! - an owner is MASTER when it has the lease and not before, and nobody is while there is none; what another owner says is not
-//!   discarded, for one of the two is to yield;
-//! - an advert that lists none of our addresses is another cluster's with the same number, and discarded;
-//! - what is sent to the addresses is taken unless `accept = false`, as a director is nothing without that;
-//! - the virtual MAC is there with `virtual_mac = true`; priority 0 leaves with the interface's even then, for the device is shut;
-//! - over IPv4 the checksum that is sent is keepalived's unless `checksum = "plain"`, and both are taken;
-//! - a group without addresses advertises none, and takes such adverts;
-//! - proxy ARP (section 8.1.3) is the kernel's: to answer with the virtual MAC it has to be set on the device that has that;
-//! - over IPv6 a group may be without a link-local address, and neighbours are told that they are told by a router only by one;
-//! - gratuitous ARP has the broadcast address as its target's, as keepalived's has;
-//! - by unicast any TTL is taken unless `min_ttl` says otherwise;
-//! - an interval of more than 3 s, and of three of ours, is not followed: one forged advert would keep everybody waiting;
-//! - who else has an address is asked by the interface's MAC, over IPv6 too (section 8.2.2);
-//! - router advertisements (section 8.2.3) are not hamesh's: it sends none.
+//! Where the RFCs differ, hamesh follows RFC 9568: a MASTER responds to a lower priority immediately (section 6.4.3),
+//! and a different address list is logged instead of discarded (section 7.1). It deviates from both as follows:
+//! - Even the address owner needs the lease to enter MASTER. It processes advertisements from a second owner.
+//! - An advertisement that shares no address with the instance is discarded as a VRID collision.
+//! - `Accept_Mode` defaults to true, because a load balancer must accept packets sent to its VIPs.
+//! - The virtual MAC requires `virtual_mac = true`. Priority 0 is always sent from the interface's MAC, because the
+//!   gate of the virtual MAC device is already closed.
+//! - The IPv4 checksum includes a pseudo-header unless `checksum = "plain"` is set. Both modes are accepted.
+//! - An instance without addresses sends and accepts an empty address list.
+//! - Proxy ARP (section 8.1.3) is left to the kernel, and must be enabled on the virtual MAC device.
+//! - An IPv6 instance needs no link-local VIP. The Router flag is set only if the host forwards IPv6.
+//! - The target hardware address of gratuitous ARP is the broadcast address, as in keepalived.
+//! - Unicast accepts any TTL unless `min_ttl` is set.
+//! - The adopted interval is limited to 3 s or three local intervals, whichever is longer.
+//! - Conflict probes use the interface's MAC, also for IPv6 (section 8.2.2).
+//! - hamesh sends no router advertisements (section 8.2.3).
 
 use std::fs;
 use std::path::Path;
 
-/// The section of RFC 9568, that of RFC 3768, the demand, and where it is shown.
+/// The section of RFC 9568, the section of RFC 3768, the requirement, the file and the test.
 type Row = (&'static str, &'static str, &'static str, &'static str, &'static str);
 
-#[rustfmt::skip] // a table: the columns are the point
+#[rustfmt::skip]
 const TABLE: &[Row] = &[
-    ("5.1.1.1", "5.2.1", "adverts come from the primary IPv4 address of the interface", "src/net/lan_tests.rs", "an_advert_goes_out_as_keepalived_sends_it"),
-    ("5.1.1.2", "5.2.2", "they go to 224.0.0.18", "src/net/lan_tests.rs", "an_advert_goes_out_as_keepalived_sends_it"),
-    ("5.1.1.3", "5.2.3", "with the TTL 255; others are discarded", "src/vrrp/rfc_tests.rs", "a_ttl_other_than_255_is_discarded"),
-    ("5.1.1.4", "5.2.4", "as IP protocol 112", "src/net/lan_tests.rs", "an_advert_goes_out_as_keepalived_sends_it"),
-    ("5.1.2.1", "-", "over IPv6 they come from a link-local address", "src/kernel/tests.rs", "the_source_of_ipv6_adverts_is_a_proven_link_local_address_that_is_no_vip"),
-    ("5.1.2.2", "-", "and go to ff02::12", "src/net/lan_tests.rs", "an_advert_over_ipv6_goes_out_as_keepalived_sends_it"),
-    ("5.1.2.3", "-", "with the hop limit 255; others are discarded", "src/vrrp/rfc_tests.rs", "a_hop_limit_other_than_255_is_discarded"),
-    ("5.2.1", "5.3.1", "another version is discarded", "src/vrrp/rfc_tests.rs", "another_version_is_discarded"),
-    ("5.2.2", "5.3.2", "an unknown type is discarded", "src/vrrp/rfc_tests.rs", "an_unknown_type_is_discarded"),
+    ("5.1.1.1", "5.2.1", "the IPv4 source is the primary address of the interface", "src/kernel/socket/tests.rs", "ipv4_header_matches_keepalived"),
+    ("5.1.1.2", "5.2.2", "the IPv4 destination is 224.0.0.18", "src/kernel/socket/tests.rs", "ipv4_header_matches_keepalived"),
+    ("5.1.1.3", "5.2.3", "the TTL must be 255", "src/vrrp/rfc_tests.rs", "ttl_other_than_255_is_discarded"),
+    ("5.1.1.4", "5.2.4", "the IP protocol is 112", "src/kernel/socket/tests.rs", "ipv4_header_matches_keepalived"),
+    ("5.1.2.1", "-", "the IPv6 source is link-local", "src/kernel/tests.rs", "the_source_of_ipv6_adverts_is_a_proven_link_local_address_that_is_no_vip"),
+    ("5.1.2.2", "-", "the IPv6 destination is ff02::12", "src/kernel/socket/tests.rs", "ipv6_header_matches_keepalived"),
+    ("5.1.2.3", "-", "the hop limit must be 255", "src/vrrp/rfc_tests.rs", "hop_limit_other_than_255_is_discarded"),
+    ("5.2.1", "5.3.1", "the version must match", "src/vrrp/rfc_tests.rs", "wrong_version_is_discarded"),
+    ("5.2.2", "5.3.2", "an unknown type is discarded", "src/vrrp/rfc_tests.rs", "unknown_type_is_discarded"),
     ("5.2.3", "5.3.3", "the VRID is 1 to 255", "src/config/tests/cluster.rs", "what_is_wrong_with_a_group"),
-    ("5.2.4", "5.3.4", "the owner has the priority 255, backups 1 to 254", "src/config/tests/keepalived.rs", "what_is_wrong_with_a_value_is_said_at_the_value"),
-    ("5.2.5", "-", "an advert without addresses is ignored", "src/vrrp/rfc_tests.rs", "an_advert_without_addresses_is_ignored"),
-    ("5.2.6", "-", "reserved bits are sent as zero and ignored", "src/vrrp/rfc_tests.rs", "the_reserved_bits_are_sent_as_zero_and_ignored"),
-    ("5.2.8", "5.3.8", "over IPv4 the checksum is that of the message; another is discarded", "src/vrrp/rfc_tests.rs", "the_checksum_of_ipv4_covers_the_message_alone"),
-    ("5.2.8", "-", "over IPv6 it covers a pseudo-header", "src/vrrp/rfc_tests.rs", "the_checksum_of_ipv6_covers_a_pseudo_header"),
-    ("5.2.9", "-", "over IPv6 a link-local address that is not the first is told of", "src/config/tests/cluster.rs", "what_is_wrong_with_a_group_of_ipv6"),
-    ("-", "5.3.6", "another authentication type is discarded", "src/vrrp/rfc_tests.rs", "another_authentication_type_is_discarded"),
+    ("5.2.4", "5.3.4", "the owner has priority 255, other routers 1 to 254", "src/config/tests/keepalived.rs", "what_is_wrong_with_a_value_is_said_at_the_value"),
+    ("5.2.5", "-", "an empty address list is discarded", "src/vrrp/rfc_tests.rs", "empty_address_list_is_discarded"),
+    ("5.2.6", "-", "reserved bits are sent as zero and ignored", "src/vrrp/rfc_tests.rs", "reserved_bits_are_sent_as_zero_and_ignored"),
+    ("5.2.8", "5.3.8", "the IPv4 checksum covers only the message", "src/vrrp/rfc_tests.rs", "ipv4_checksum_covers_only_message"),
+    ("5.2.8", "-", "the IPv6 checksum covers a pseudo-header", "src/vrrp/rfc_tests.rs", "ipv6_checksum_covers_pseudo_header"),
+    ("5.2.9", "-", "the link-local IPv6 address comes first", "src/config/tests/cluster.rs", "what_is_wrong_with_a_group_of_ipv6"),
+    ("-", "5.3.6", "the authentication type must match", "src/vrrp/rfc_tests.rs", "wrong_authentication_type_is_discarded"),
     ("-", "5.3.10", "authentication data is sent as zero and ignored", "src/vrrp/rfc_tests.rs", "authentication_data_is_sent_as_zero_and_ignored"),
-    ("6.1", "6.1", "the skew and the master-down interval", "src/vrrp/router/tests.rs", "rfc_section_6_1_master_down_interval"),
-    ("6.1", "6.1", "an owner preempts whatever it is told", "src/vrrp/router/tests.rs", "an_owner_preempts_whatever_it_is_told"),
-    ("6.4.1", "6.4.1", "an owner is MASTER from the start", "src/vrrp/rfc_tests.rs", "the_owner_is_master_from_the_start"),
-    ("6.4.1", "6.4.1", "others begin as BACKUP", "src/vrrp/rfc_tests.rs", "others_start_as_backup_and_wait"),
-    ("6.4.2", "6.4.2", "a BACKUP answers neither ARP nor packets to an address", "fencing/src/gate/tests/traffic.rs", "a_shut_gate_lets_no_vip_answer"),
-    ("6.4.2", "-", "nor neighbour solicitations", "fencing/src/gate/tests/ipv6.rs", "a_shut_gate_lets_no_vip_answer_and_an_open_one_exactly_what_is_held"),
-    ("6.4.2", "6.4.2", "nor takes frames to the virtual MAC", "fencing/src/gate/tests/device.rs", "nothing_enters_a_virtual_mac_while_its_group_is_shut"),
-    ("6.4.2", "6.4.2", "it is MASTER when its timer fires: an advert, and announcements", "src/vrrp/rfc_tests.rs", "a_backup_takes_over_after_its_timer"),
-    ("6.4.2", "6.4.2", "priority 0 sets its timer to the skew", "src/vrrp/rfc_tests.rs", "priority_zero_sets_a_backups_timer_to_the_skew"),
-    ("6.4.2", "6.4.2", "its own priority and above start its timer anew", "src/vrrp/rfc_tests.rs", "a_backup_waits_behind_its_own_priority_and_above"),
-    ("6.4.2", "-", "with the interval of the other", "src/vrrp/rfc_tests.rs", "another_interval_of_version_3_is_adopted"),
-    ("6.4.2", "6.4.2", "lower ones are discarded", "src/vrrp/rfc_tests.rs", "a_backup_discards_a_lower_priority"),
-    ("6.4.2", "6.4.2", "unless it does not preempt", "src/vrrp/rfc_tests.rs", "a_backup_that_does_not_preempt_waits_behind_any_priority"),
-    ("6.4.2", "6.4.2", "one that stops is silent", "src/vrrp/rfc_tests.rs", "a_backup_that_stops_is_silent"),
-    ("6.4.3", "6.4.3", "a MASTER answers for the addresses", "fencing/src/gate/tests/traffic.rs", "an_open_gate_lets_exactly_what_is_held_answer"),
-    ("6.4.3", "6.4.3", "and advertises at its interval", "src/vrrp/rfc_tests.rs", "a_master_advertises_at_its_interval"),
-    ("6.4.3", "6.4.3", "one that stops sends priority 0", "src/vrrp/rfc_tests.rs", "a_master_that_stops_says_so_with_priority_zero"),
-    ("6.4.3", "6.4.3", "it answers priority 0 at once", "src/vrrp/rfc_tests.rs", "a_master_answers_priority_zero_at_once"),
-    ("6.4.3", "6.4.3", "yields to a higher priority", "src/vrrp/rfc_tests.rs", "a_master_yields_to_a_higher_priority"),
-    ("6.4.3", "6.4.3", "and to its own from a higher address", "src/vrrp/rfc_tests.rs", "a_master_yields_to_its_own_priority_from_a_higher_address"),
-    ("6.4.3", "-", "and waits by the interval of the other", "src/vrrp/rfc_tests.rs", "a_master_that_yields_waits_by_the_interval_of_the_other"),
-    ("6.4.3", "-", "it answers a lower priority at once", "src/vrrp/rfc_tests.rs", "a_master_answers_a_lower_priority_at_once"),
-    ("6.4.3", "-", "and its own from a lower address", "src/vrrp/rfc_tests.rs", "a_master_answers_its_own_priority_from_a_lower_address"),
-    ("6.4.3", "-", "and takes what is sent to them, unless it is told not to accept", "fencing/src/gate/tests/deaf.rs", "what_is_sent_to_it_is_dropped_and_it_is_told_where_it_is"),
-    ("6.4.3", "-", "neighbours find an address that takes nothing", "fencing/src/gate/tests/ipv6.rs", "neighbours_find_an_address_that_takes_nothing"),
-    ("6.4.3", "6.4.3", "what is sent on to others by the virtual MAC is forwarded", "fencing/src/gate/tests/device.rs", "nothing_enters_a_virtual_mac_while_its_group_is_shut"),
-    ("7.1", "7.1", "an incomplete advert is discarded", "src/vrrp/rfc_tests.rs", "an_incomplete_advert_is_discarded"),
-    ("7.1", "7.1", "a wrong checksum is", "src/vrrp/rfc_tests.rs", "a_wrong_checksum_is_discarded"),
-    ("7.1", "7.1", "another virtual router is", "src/vrrp/rfc_tests.rs", "another_virtual_router_is_not_ours"),
-    ("7.1", "7.1", "and one of another interface", "src/node/director/whose.rs", "a_virtual_router_is_that_of_its_interface"),
-    ("7.1", "7.1", "what an owner hears changes nothing, but for another owner", "src/vrrp/rfc_tests.rs", "an_owner_stays_master_beside_every_other_priority"),
-    ("-", "7.1", "another interval of version 2 is discarded", "src/vrrp/rfc_tests.rs", "another_interval_of_version_2_is_discarded"),
-    ("7.1", "-", "so is one of zero in version 3", "src/vrrp/advert/tests.rs", "every_reason_to_discard_is_told_apart"),
-    ("7.1", "-", "another list of addresses is not", "src/vrrp/rfc_tests.rs", "another_list_of_addresses_is_no_reason_to_discard"),
-    ("7.1", "7.1", "and what is discarded changes no state and no timer", "tests/e2e/interop/hostile.rs", "ensure_flood_is_ignored"),
-    ("7.2", "7.2", "every field is filled in", "src/vrrp/rfc_tests.rs", "what_is_sent_has_every_field"),
-    ("7.2", "7.2", "adverts have the virtual MAC: on the wire, where there is one", "tests/e2e/interop/election.rs", "check_advert_source_mac"),
-    ("7.3", "7.3", "which is 00-00-5e-00-01-VRID, for IPv6 02", "src/config/tests/cluster.rs", "a_group_with_a_virtual_mac_has_a_device_for_it"),
-    ("7.4", "-", "and no address is made of it", "src/kernel/tests.rs", "a_vip_of_ipv6_with_a_virtual_mac_reaches_who_has_a_link_local_address_alone"),
-    ("8.1.2", "8.2", "ARP is answered with the virtual MAC, not with the interface's", "tests/e2e/interop/vmac_addr.rs", "arp_uses_virtual_mac"),
-    ("8.1.2", "8.2", "announcements are gratuitous ARP", "src/net/lan_tests.rs", "an_announcement_is_that_of_keepalived"),
-    ("8.1.2", "8.2", "which wait until the virtual MAC has the addresses", "fencing/src/gate/tests/device.rs", "nothing_leaves_a_virtual_mac_while_its_group_is_shut"),
-    ("8.2.2", "-", "solicitations are answered with the virtual MAC", "tests/e2e/interop/election.rs", "check_neighbour_advertisements"),
-    ("8.2.2", "-", "and unsolicited neighbour advertisements", "src/net/lan_tests.rs", "an_announcement_is_that_of_keepalived"),
+    ("6.1", "6.1", "the skew time and master down interval follow the formula", "src/vrrp/router/tests.rs", "rfc_section_6_1_master_down_interval"),
+    ("6.1", "6.1", "the owner always preempts", "src/vrrp/router/tests.rs", "owner_always_preempts"),
+    ("6.4.1", "6.4.1", "the owner starts as MASTER", "src/vrrp/rfc_tests.rs", "owner_starts_as_master"),
+    ("6.4.1", "6.4.1", "other routers start as BACKUP", "src/vrrp/rfc_tests.rs", "non_owner_starts_as_backup"),
+    ("6.4.2", "6.4.2", "a BACKUP ignores ARP and IP packets for a VIP", "fencing/src/gate/tests/traffic.rs", "a_shut_gate_lets_no_vip_answer"),
+    ("6.4.2", "-", "a BACKUP ignores neighbour solicitations for a VIP", "fencing/src/gate/tests/ipv6.rs", "a_shut_gate_lets_no_vip_answer_and_an_open_one_exactly_what_is_held"),
+    ("6.4.2", "6.4.2", "a BACKUP discards frames sent to the virtual MAC", "fencing/src/gate/tests/device.rs", "nothing_enters_a_virtual_mac_while_its_group_is_shut"),
+    ("6.4.2", "6.4.2", "on timeout, a BACKUP advertises, announces and enters MASTER", "src/vrrp/rfc_tests.rs", "backup_takes_over_on_timeout"),
+    ("6.4.2", "6.4.2", "priority 0 sets the timer to the skew time", "src/vrrp/rfc_tests.rs", "priority_zero_sets_timer_to_skew_time"),
+    ("6.4.2", "6.4.2", "an equal or higher priority restarts the timer", "src/vrrp/rfc_tests.rs", "equal_or_higher_priority_restarts_timer"),
+    ("6.4.2", "-", "a BACKUP adopts the MASTER's interval", "src/vrrp/rfc_tests.rs", "v3_backup_adopts_master_interval"),
+    ("6.4.2", "6.4.2", "a BACKUP discards a lower priority", "src/vrrp/rfc_tests.rs", "backup_discards_lower_priority"),
+    ("6.4.2", "6.4.2", "without preemption, any priority restarts the timer", "src/vrrp/rfc_tests.rs", "any_priority_restarts_timer_without_preemption"),
+    ("6.4.2", "6.4.2", "a stopping BACKUP sends nothing", "src/vrrp/rfc_tests.rs", "stopping_backup_sends_nothing"),
+    ("6.4.3", "6.4.3", "a MASTER responds for the VIPs", "fencing/src/gate/tests/traffic.rs", "an_open_gate_lets_exactly_what_is_held_answer"),
+    ("6.4.3", "6.4.3", "a MASTER advertises periodically", "src/vrrp/rfc_tests.rs", "master_advertises_periodically"),
+    ("6.4.3", "6.4.3", "a stopping MASTER sends priority 0", "src/vrrp/rfc_tests.rs", "stopping_master_sends_priority_zero"),
+    ("6.4.3", "6.4.3", "a MASTER responds to priority 0 immediately", "src/vrrp/rfc_tests.rs", "master_responds_to_priority_zero"),
+    ("6.4.3", "6.4.3", "a MASTER yields to a higher priority", "src/vrrp/rfc_tests.rs", "master_yields_to_higher_priority"),
+    ("6.4.3", "6.4.3", "a MASTER yields to an equal priority from a higher address", "src/vrrp/rfc_tests.rs", "master_yields_to_equal_priority_from_higher_address"),
+    ("6.4.3", "-", "a yielding MASTER adopts the sender's interval", "src/vrrp/rfc_tests.rs", "yielding_master_adopts_sender_interval"),
+    ("6.4.3", "-", "a MASTER responds to a lower priority immediately", "src/vrrp/rfc_tests.rs", "master_responds_to_lower_priority"),
+    ("6.4.3", "-", "a MASTER responds to an equal priority from a lower address", "src/vrrp/rfc_tests.rs", "master_responds_to_equal_priority_from_lower_address"),
+    ("6.4.3", "-", "packets for a VIP are accepted only in Accept_Mode", "fencing/src/gate/tests/deaf.rs", "what_is_sent_to_it_is_dropped_and_it_is_told_where_it_is"),
+    ("6.4.3", "-", "neighbour discovery works without Accept_Mode", "fencing/src/gate/tests/ipv6.rs", "neighbours_find_an_address_that_takes_nothing"),
+    ("6.4.3", "6.4.3", "a MASTER forwards frames sent to the virtual MAC", "fencing/src/gate/tests/device.rs", "nothing_enters_a_virtual_mac_while_its_group_is_shut"),
+    ("7.1", "7.1", "a truncated packet is discarded", "src/vrrp/rfc_tests.rs", "truncated_advert_is_discarded"),
+    ("7.1", "7.1", "the checksum must be valid", "src/vrrp/rfc_tests.rs", "wrong_checksum_is_discarded"),
+    ("7.1", "7.1", "the VRID must match", "src/vrrp/rfc_tests.rs", "wrong_vrid_is_discarded"),
+    ("7.1", "7.1", "the VRID must be configured on the receiving interface", "src/node/director/whose.rs", "a_virtual_router_is_that_of_its_interface"),
+    ("7.1", "7.1", "the owner yields only to another owner", "src/vrrp/rfc_tests.rs", "owner_yields_only_to_another_owner"),
+    ("-", "7.1", "the VRRPv2 interval must match", "src/vrrp/rfc_tests.rs", "wrong_v2_interval_is_discarded"),
+    ("7.1", "-", "a VRRPv3 interval of zero is discarded", "src/vrrp/advert/tests.rs", "each_defect_has_its_own_discard_reason"),
+    ("7.1", "-", "a different address list is accepted", "src/vrrp/rfc_tests.rs", "different_address_list_is_accepted"),
+    ("7.1", "7.1", "a discarded packet changes no state and no timer", "tests/e2e/interop/hostile.rs", "ensure_flood_is_ignored"),
+    ("7.2", "7.2", "every field is filled in", "src/vrrp/rfc_tests.rs", "encoder_fills_every_field"),
+    ("7.2", "7.2", "advertisements are sent from the virtual MAC", "tests/e2e/interop/election.rs", "check_advert_source_mac"),
+    ("7.3", "7.3", "the virtual MAC is 00-00-5e-00-01-VRID, or -02-VRID for IPv6", "src/config/tests/cluster.rs", "a_group_with_a_virtual_mac_has_a_device_for_it"),
+    ("7.4", "-", "no IPv6 address is derived from the virtual MAC", "src/kernel/tests.rs", "a_vip_of_ipv6_with_a_virtual_mac_reaches_who_has_a_link_local_address_alone"),
+    ("8.1.2", "8.2", "ARP replies carry the virtual MAC", "tests/e2e/interop/vmac_addr.rs", "arp_uses_virtual_mac"),
+    ("8.1.2", "8.2", "IPv4 VIPs are announced by gratuitous ARP", "src/kernel/socket/tests.rs", "announcements_match_keepalived_captures"),
+    ("8.1.2", "8.2", "announcements wait until the virtual MAC is active", "fencing/src/gate/tests/device.rs", "nothing_leaves_a_virtual_mac_while_its_group_is_shut"),
+    ("8.2.2", "-", "solicited neighbour advertisements carry the virtual MAC", "tests/e2e/interop/election.rs", "check_neighbour_advertisements"),
+    ("8.2.2", "-", "IPv6 VIPs are announced by unsolicited neighbour advertisements", "src/kernel/socket/tests.rs", "announcements_match_keepalived_captures"),
 ];
 
 #[test]
-fn every_demand_has_its_test() {
+fn every_requirement_has_a_test() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    // The mutants are built of a copy that has this directory and little else.
+    // Mutation tests run on a partial copy of the source tree.
     if !root.join("src/kernel").exists() {
         return;
     }
-    for (new, old, demand, file, test) in TABLE {
+    for (rfc_9568, rfc_3768, requirement, file, test) in TABLE {
         let text = fs::read_to_string(root.join(file)).unwrap_or_default();
-        assert!(text.contains(&format!("fn {test}(")), "{new} / {old}, {demand}: no {test} in {file}");
+        assert!(text.contains(&format!("fn {test}(")), "{rfc_9568} / {rfc_3768}, {requirement}: no {test} in {file}");
     }
-    // And the other way round: what is tested beside this is in the table.
-    let here = fs::read_to_string(root.join("src/vrrp/rfc_tests.rs")).unwrap_or_default();
-    let tests = here.split("#[test]\nfn ").skip(1).filter_map(|rest| rest.split('(').next());
+    // Conversely, every test in the parent module must be listed.
+    let source = fs::read_to_string(root.join("src/vrrp/rfc_tests.rs")).unwrap_or_default();
+    let tests = source.split("#[test]\nfn ").skip(1).filter_map(|rest| rest.split('(').next());
     for test in tests {
-        assert!(TABLE.iter().any(|row| row.4 == test), "{test} is in no row");
+        assert!(TABLE.iter().any(|row| row.4 == test), "{test} is missing from the table");
     }
 }

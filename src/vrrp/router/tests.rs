@@ -1,18 +1,18 @@
-//! Every row of the table, the timers with times worked out by hand, and what no sequence of events may cause.
+//! The transition table, timer values and invariants of the router.
 
-mod standby;
-mod waiting;
+mod confirmed_holder;
+mod delays;
 
 use super::super::checksum::ChecksumMode;
-use super::Action::{Announce, WithdrawRequest, Resign, SendAdvert, RequestLease, ReleaseLease};
+use super::Action::{Announce, ReleaseLease, RequestLease, Resign, SendAdvert, WithdrawRequest};
 use super::*;
 use proptest::prelude::*;
 use std::net::Ipv4Addr;
 
-const US: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 12));
+const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 12));
 const PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 200));
-const LEGACY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 201));
-const BELOW: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 1));
+const EXTERNAL: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 201));
+const LOW_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 1));
 const SECOND: Duration = Duration::from_secs(1);
 
 fn at(millis: u64) -> LeaseInstant {
@@ -27,30 +27,30 @@ fn parameters() -> Parameters {
         interval: SECOND,
         preempt: true,
         legacy_peers,
-        source: US,
+        source: LOCAL,
         timing: Timing::default(),
     }
 }
 
-fn heard(priority: u8, source: IpAddr, member: bool) -> Event {
+fn advert(priority: u8, source: IpAddr, member: bool) -> Event {
     let addresses = vec![IpAddr::from([10, 77, 0, 100])];
     let advert = Advert { priority, interval: SECOND, addresses, checksum: ChecksumMode::Pseudo };
     Event::AdvertisementReceived { advert, source, member }
 }
 
-fn heard_every(interval: Duration) -> Event {
+fn advert_with_interval(interval: Duration) -> Event {
     let advert = Advert { priority: 200, interval, addresses: vec![], checksum: ChecksumMode::Pseudo };
     Event::AdvertisementReceived { advert, source: PEER, member: false }
 }
 
-/// A router brought into a state by events only, at 10 s; its next deadline is at 13.609 s, or 11 s for a MASTER.
+/// Drives a router into the named state at 10 s. Its next deadline is at 13.609 s in BACKUP and at 11 s in MASTER.
 fn router(state: &str, parameters: Parameters) -> Router {
     let mut parameters = parameters;
-    if state == "waiting" {
+    if state == "delayed" {
         parameters.timing.startup_delay = 5 * SECOND;
     }
     let mut router = Router::new(parameters);
-    let mut play = |events: &[Event]| {
+    let mut apply = |events: &[Event]| {
         for event in events {
             router.handle(at(10_000), event.clone());
         }
@@ -58,13 +58,13 @@ fn router(state: &str, parameters: Parameters) -> Router {
     let started = Event::Start { resumed: true };
     match state {
         "init" => {}
-        "waiting" | "listening" => play(&[Event::Start { resumed: false }]),
-        "following" => play(&[started, heard(200, LEGACY, false)]),
-        "standby" => play(&[started, heard(1, PEER, true)]),
-        "claiming" => play(&[started]),
-        "master" => play(&[started, Event::Granted]),
-        "falling" => play(&[started, Event::Granted, Event::LinkDown]),
-        "fault" => play(&[started, Event::LinkDown]),
+        "delayed" | "listening" => apply(&[Event::Start { resumed: false }]),
+        "following" => apply(&[started, advert(200, EXTERNAL, false)]),
+        "candidate" => apply(&[started, advert(1, PEER, true)]),
+        "claiming" => apply(&[started]),
+        "master" => apply(&[started, Event::Granted]),
+        "resigning" => apply(&[started, Event::Granted, Event::LinkDown]),
+        "fault" => apply(&[started, Event::LinkDown]),
         other => panic!("no state {other}"),
     }
     assert_eq!(name(&router), state);
@@ -74,13 +74,13 @@ fn router(state: &str, parameters: Parameters) -> Router {
 fn name(router: &Router) -> &'static str {
     match router.state {
         State::Init => "init",
-        State::Backup { substate: BackupState::StartupDelay, .. } => "waiting",
+        State::Backup { substate: BackupState::StartupDelay, .. } => "delayed",
         State::Backup { substate: BackupState::Listening, .. } => "listening",
         State::Backup { substate: BackupState::Following(_), .. } => "following",
-        State::Backup { substate: BackupState::Candidate, .. } => "standby",
+        State::Backup { substate: BackupState::Candidate, .. } => "candidate",
         State::Claiming => "claiming",
         State::Master(_) => "master",
-        State::Fault { resign_pending: true } => "falling",
+        State::Fault { resign_pending: true } => "resigning",
         State::Fault { resign_pending: false } => "fault",
     }
 }
@@ -96,110 +96,118 @@ fn event(name: &str) -> Event {
         "link up" => Event::LinkUp,
         "stop" => Event::Stop,
         "announce" => Event::Announce,
-        "member" => heard(1, PEER, true),
-        "member higher" => heard(255, PEER, true),
-        "member resigns" => heard(0, PEER, true),
-        "higher" => heard(101, BELOW, false),
-        "equal, above" => heard(100, PEER, false),
-        "equal, below" => heard(100, BELOW, false),
-        "lower" => heard(99, PEER, false),
-        "resigns" => heard(0, PEER, false),
-        "our address" => heard(255, US, false),
+        "member" => advert(1, PEER, true),
+        "member higher" => advert(255, PEER, true),
+        "member resigns" => advert(0, PEER, true),
+        "higher" => advert(101, LOW_ADDRESS, false),
+        "equal, above" => advert(100, PEER, false),
+        "equal, below" => advert(100, LOW_ADDRESS, false),
+        "lower" => advert(99, PEER, false),
+        "resigns" => advert(0, PEER, false),
+        "our address" => advert(255, LOCAL, false),
         other => panic!("no event {other}"),
     }
 }
 
-/// "." is the same state and no action; otherwise the next state ("." again for the same) and the actions.
+/// Each cell holds the next state ("." if unchanged), followed by the abbreviated actions.
 const TABLE: &str = "
-event          | init          | waiting   | listening     | following     | standby          | claiming         | master                    | fault     | falling
-start          | listening     | .         | .             | .             | .                | .                | .                         | .         | .
-resume         | claiming Want | .         | .             | .             | .                | .                | .                         | .         | .
-tick early     | .             | .         | .             | .             | .                | .                | .                         | .         | .
-tick due       | .             | listening | claiming Want | claiming Want | claiming Want    | .                | . SendAdvert Announce     | .         | .
-granted        | . Yield       | . Yield   | . Yield       | . Yield       | master SendAdvert Announce | master SendAdvert Announce | . | . Yield   | . Yield
-revoked        | .             | .         | .             | .             | .                | .                | standby Resign            | .         | fault Resign
-link down      | .             | fault     | fault         | fault         | fault Refuse     | fault Refuse     | falling Refuse Yield      | .         | .
-link up        | .             | .         | .             | .             | .                | .                | .                         | listening | listening
-stop           | .             | init      | init          | init          | init Refuse      | init Refuse      | init Refuse Yield Resign  | init      | init
-announce       | .             | .         | .             | .             | .                | .                | . SendAdvert Announce     | .         | .
-member         | .             | .         | standby Want  | .             | .                | standby          | .                         | .         | .
-member higher  | .             | .         | standby Want  | .             | .                | standby          | .                         | .         | .
-member resigns | .             | .         | standby Want  | .             | .                | .                | . SendAdvert              | .         | .
-higher         | .             | .         | following     | .             | following Refuse | following Refuse | following Refuse Yield    | .         | .
-equal, above   | .             | .         | following     | .             | following Refuse | following Refuse | following Refuse Yield    | .         | .
-equal, below   | .             | .         | following     | .             | following Refuse | following Refuse | . SendAdvert Announce     | .         | .
-lower          | .             | .         | .             | .             | .                | .                | . SendAdvert Announce     | .         | .
-resigns        | .             | .         | .             | .             | .                | .                | . SendAdvert              | .         | .
-our address    | .             | .         | .             | .             | .                | .                | .                         | .         | .
+event          | init             | delayed   | listening         | following        | candidate              | claiming               | master                       | fault     | resigning
+start          | listening        | .         | .                 | .                | .                      | .                      | .                            | .         | .
+resume         | claiming Request | .         | .                 | .                | .                      | .                      | .                            | .         | .
+tick early     | .                | .         | .                 | .                | .                      | .                      | .                            | .         | .
+tick due       | .                | listening | claiming Request  | claiming Request | claiming Request       | .                      | . Advert Announce            | .         | .
+granted        | . Release        | . Release | . Release         | . Release        | master Advert Announce | master Advert Announce | .                            | . Release | . Release
+revoked        | .                | .         | .                 | .                | .                      | .                      | candidate Resign             | .         | fault Resign
+link down      | .                | fault     | fault             | fault            | fault Withdraw         | fault Withdraw         | resigning Withdraw Release   | .         | .
+link up        | .                | .         | .                 | .                | .                      | .                      | .                            | listening | listening
+stop           | .                | init      | init              | init             | init Withdraw          | init Withdraw          | init Withdraw Release Resign | init      | init
+announce       | .                | .         | .                 | .                | .                      | .                      | . Advert Announce            | .         | .
+member         | .                | .         | candidate Request | .                | .                      | candidate              | .                            | .         | .
+member higher  | .                | .         | candidate Request | .                | .                      | candidate              | .                            | .         | .
+member resigns | .                | .         | candidate Request | .                | .                      | .                      | . Advert                     | .         | .
+higher         | .                | .         | following         | .                | following Withdraw     | following Withdraw     | following Withdraw Release   | .         | .
+equal, above   | .                | .         | following         | .                | following Withdraw     | following Withdraw     | following Withdraw Release   | .         | .
+equal, below   | .                | .         | following         | .                | following Withdraw     | following Withdraw     | . Advert Announce            | .         | .
+lower          | .                | .         | .                 | .                | .                      | .                      | . Advert Announce            | .         | .
+resigns        | .                | .         | .                 | .                | .                      | .                      | . Advert                     | .         | .
+our address    | .                | .         | .                 | .                | .                      | .                      | .                            | .         | .
 ";
 
 /// The rows that differ under nopreempt.
 const NOPREEMPT: &str = "
-event          | init          | listening     | following     | standby          | claiming         | master                    | fault     | falling
-lower          | .             | following     | .             | following Refuse | following Refuse | . SendAdvert Announce     | .         | .
+event | init | listening | following | candidate          | claiming           | master            | fault | resigning
+lower | .    | following | .         | following Withdraw | following Withdraw | . Advert Announce | .     | .
 ";
 
-fn walk(table: &str, parameters: &Parameters) -> usize {
+fn check_table(table: &str, parameters: &Parameters) -> usize {
     let mut lines = table.trim().lines().map(|line| line.split('|').map(str::trim).collect::<Vec<_>>());
     let states = lines.next().unwrap();
-    let mut rows = 0;
+    let mut cells = 0;
     for row in lines {
         for (state, cell) in states.iter().zip(&row).skip(1) {
             let mut router = router(state, parameters.clone());
-            // Past the gap behind an answer; only "tick due" is past a deadline too.
+            // Both times are past the response rate limit. Only "tick due" is also past the deadline.
             let now = if row[0] == "tick due" { at(20_000) } else { at(10_500) };
             let actions = router.handle(now, event(row[0]));
             let (next, expected) = cell.split_once(' ').unwrap_or((cell, ""));
             let next = if next == "." { state } else { next };
-            let word = |action: &Action| format!("{action:?}").replace("Announce(5)", "Announce");
-            let actions: Vec<_> = actions.iter().map(word).collect();
+            let abbreviate = |action: &Action| match action {
+                RequestLease => "Request",
+                WithdrawRequest => "Withdraw",
+                ReleaseLease => "Release",
+                SendAdvert => "Advert",
+                Resign => "Resign",
+                Announce(5) => "Announce",
+                Announce(rounds) => panic!("unexpected burst of {rounds} rounds"),
+            };
+            let actions: Vec<_> = actions.iter().map(abbreviate).collect();
             assert_eq!((name(&router), actions.join(" ").as_str()), (next, expected), "{} in {state}", row[0]);
-            rows += 1;
+            cells += 1;
         }
     }
-    rows
+    cells
 }
 
 #[test]
-fn every_state_meets_every_event() {
-    assert_eq!(walk(TABLE, &parameters()), 19 * 9);
-    walk(NOPREEMPT, &Parameters { preempt: false, ..parameters() });
+fn transitions_match_table() {
+    assert_eq!(check_table(TABLE, &parameters()), 19 * 9);
+    check_table(NOPREEMPT, &Parameters { preempt: false, ..parameters() });
 }
 
 #[test]
-fn with_members_only_a_foreign_claim_is_counted_and_moves_nothing() {
-    let only = Parameters { legacy_peers: LegacyPeers::Only(vec![]), ..parameters() };
-    for state in ["init", "standby", "claiming", "master", "fault"] {
-        let mut router = router(state, only.clone());
-        let (before, strangers) = (router.state, router.status().ignored);
-        assert_eq!(router.handle(at(10_500), heard(255, PEER, false)), []);
-        assert_eq!(router.handle(at(10_500), heard(0, PEER, false)), []);
+fn external_advert_is_only_counted_without_legacy_peers() {
+    let members_only = Parameters { legacy_peers: LegacyPeers::Only(vec![]), ..parameters() };
+    for state in ["init", "candidate", "claiming", "master", "fault"] {
+        let mut router = router(state, members_only.clone());
+        let (before, ignored) = (router.state, router.status().ignored);
+        assert_eq!(router.handle(at(10_500), advert(255, PEER, false)), []);
+        assert_eq!(router.handle(at(10_500), advert(0, PEER, false)), []);
         let status = router.status();
-        assert_eq!((status.state, status.ignored), (before, strangers + 2));
-        let foreign = ExternalMaster { source: PEER, priority: 255, accepted: false, received_at: at(10_500) };
-        assert_eq!(status.external_master, Some(foreign));
+        assert_eq!((status.state, status.ignored), (before, ignored + 2));
+        let external = ExternalMaster { source: PEER, priority: 255, accepted: false, received_at: at(10_500) };
+        assert_eq!(status.external_master, Some(external));
     }
 }
 
 #[test]
-fn a_listed_peer_is_obeyed_and_another_is_not() {
+fn only_listed_legacy_peer_is_accepted() {
     let listed = Parameters { legacy_peers: LegacyPeers::Only(vec![PEER]), ..parameters() };
     let mut router = router("master", listed);
-    assert_eq!(router.handle(at(10_500), heard(255, BELOW, false)), []);
-    assert_eq!(router.handle(at(10_500), heard(101, PEER, false)), [WithdrawRequest, ReleaseLease]);
+    assert_eq!(router.handle(at(10_500), advert(255, LOW_ADDRESS, false)), []);
+    assert_eq!(router.handle(at(10_500), advert(101, PEER, false)), [WithdrawRequest, ReleaseLease]);
 }
 
 #[test]
-fn who_need_not_listen_wants_the_lease_at_once() {
+fn owner_and_members_only_router_request_lease_at_start() {
     let start = Event::Start { resumed: false };
     let owner = Parameters { priority: 255, ..parameters() };
     assert_eq!(Router::new(owner).handle(at(0), start.clone()), [RequestLease]);
-    let only = Parameters { legacy_peers: LegacyPeers::Only(vec![]), ..parameters() };
-    assert_eq!(Router::new(only).handle(at(0), start.clone()), [RequestLease]);
+    let members_only = Parameters { legacy_peers: LegacyPeers::Only(vec![]), ..parameters() };
+    assert_eq!(Router::new(members_only).handle(at(0), start.clone()), [RequestLease]);
     assert_eq!(Router::new(parameters()).handle(at(0), start), []);
 }
 
-fn down_after(parameters: Parameters) -> Duration {
+fn master_down_interval(parameters: Parameters) -> Duration {
     let mut router = Router::new(parameters);
     router.handle(at(0), Event::Start { resumed: false });
     at(0).until(router.next_deadline().unwrap())
@@ -208,24 +216,24 @@ fn down_after(parameters: Parameters) -> Duration {
 #[test]
 fn rfc_section_6_1_master_down_interval() {
     // 3 x 1 s + (256 - 100) / 256 x 1 s
-    assert_eq!(down_after(parameters()), Duration::from_micros(3_609_375));
+    assert_eq!(master_down_interval(parameters()), Duration::from_micros(3_609_375));
     // 3 x 0.5 s + 156 / 256 x 0.5 s
     let half = Parameters { interval: SECOND / 2, ..parameters() };
-    assert_eq!(down_after(half), Duration::from_nanos(1_804_687_500));
-    // Version 2: the skew is of a second, whatever the interval: 3 x 4 s + 156 / 256 s
+    assert_eq!(master_down_interval(half), Duration::from_nanos(1_804_687_500));
+    // The VRRPv2 skew does not depend on the interval: 3 x 4 s + 156 / 256 s
     let v2 = Parameters { version: Version::V2, interval: 4 * SECOND, ..parameters() };
-    assert_eq!(down_after(v2), Duration::from_micros(12_609_375));
+    assert_eq!(master_down_interval(v2), Duration::from_micros(12_609_375));
     let first = Parameters { priority: 254, ..parameters() };
-    assert_eq!(down_after(first), Duration::from_nanos(3_007_812_500));
+    assert_eq!(master_down_interval(first), Duration::from_nanos(3_007_812_500));
 }
 
 #[test]
 fn rfc_section_6_4_2_priority_zero_sets_the_skew_time() {
-    for resigned in [heard(0, PEER, false), heard(0, PEER, true)] {
-        let mut router = router("standby", parameters());
+    for resigned in [advert(0, PEER, false), advert(0, PEER, true)] {
+        let mut router = router("candidate", parameters());
         router.handle(at(11_000), resigned.clone());
         assert_eq!(at(11_000).until(router.next_deadline().unwrap()), Duration::from_micros(609_375));
-        // Of the interval that was the MASTER's.
+        // The skew time scales with the MASTER's interval.
         let Event::AdvertisementReceived { mut advert, source, member } = resigned else { panic!("{resigned:?}") };
         advert.interval = Duration::from_millis(100);
         router.handle(at(11_001), Event::AdvertisementReceived { advert, source, member });
@@ -234,94 +242,94 @@ fn rfc_section_6_4_2_priority_zero_sets_the_skew_time() {
 }
 
 #[test]
-fn the_interval_of_the_master_is_adopted_up_to_three_of_our_own() {
-    for (theirs, waited_ms) in [(100, 360), (2_000, 7_218), (3_000, 10_828), (40_950, 10_828)] {
-        let mut router = router("standby", parameters());
-        assert_eq!(router.handle(at(0), heard_every(Duration::from_millis(theirs))), [WithdrawRequest]);
-        assert_eq!(at(0).until(router.next_deadline().unwrap()).as_millis(), waited_ms, "every {theirs} ms");
+fn adopted_interval_is_limited_to_three_local_intervals() {
+    for (interval_ms, waited_ms) in [(100, 360), (2_000, 7_218), (3_000, 10_828), (40_950, 10_828)] {
+        let mut router = router("candidate", parameters());
+        assert_eq!(router.handle(at(0), advert_with_interval(Duration::from_millis(interval_ms))), [WithdrawRequest]);
+        assert_eq!(at(0).until(router.next_deadline().unwrap()).as_millis(), waited_ms, "every {interval_ms} ms");
     }
 }
 
 #[test]
-fn beside_a_master_that_is_far_slower_nobody_claims_between_its_adverts() {
-    let often = Parameters { interval: Duration::from_millis(100), priority: 200, ..parameters() };
-    let mut router = router("standby", often);
-    for (theirs, waited_us) in [(1_000, 3_218_750), (40_950, 9_656_250)] {
-        router.handle(at(0), heard_every(Duration::from_millis(theirs)));
-        assert_eq!(at(0).until(router.next_deadline().unwrap()).as_micros(), waited_us, "every {theirs} ms");
+fn fast_backup_adopts_interval_of_slow_master() {
+    let fast = Parameters { interval: Duration::from_millis(100), priority: 200, ..parameters() };
+    let mut router = router("candidate", fast);
+    for (interval_ms, waited_us) in [(1_000, 3_218_750), (40_950, 9_656_250)] {
+        router.handle(at(0), advert_with_interval(Duration::from_millis(interval_ms)));
+        assert_eq!(at(0).until(router.next_deadline().unwrap()).as_micros(), waited_us, "every {interval_ms} ms");
     }
 }
 
 #[test]
-fn an_owner_preempts_whatever_it_is_told() {
+fn owner_always_preempts() {
     for delay in [0, 60] {
         let mut owner = Parameters { priority: OWNER_PRIORITY, preempt: false, ..parameters() };
         owner.timing.preempt_delay = delay * SECOND;
         let mut router = router("claiming", owner);
-        assert_eq!(router.handle(at(11_000), heard(100, LEGACY, false)), []);
+        assert_eq!(router.handle(at(11_000), advert(100, EXTERNAL, false)), []);
         assert!(router.status().preempts);
     }
 }
 
 #[test]
-fn a_discarded_lower_advert_does_not_put_off_the_takeover() {
+fn lower_priority_does_not_delay_takeover() {
     let mut router = router("listening", parameters());
     let before = router.next_deadline();
     for ms in (10_100..13_600).step_by(100) {
-        assert_eq!(router.handle(at(ms), heard(99, PEER, false)), []);
+        assert_eq!(router.handle(at(ms), advert(99, PEER, false)), []);
     }
     assert_eq!(router.next_deadline(), before);
     assert_eq!(router.handle(at(13_610), Event::Tick), [RequestLease]);
 }
 
 #[test]
-fn a_foreign_master_is_left_alone_until_its_silence_whatever_members_say() {
-    let mut router = router("standby", parameters());
-    assert_eq!(router.handle(at(11_000), heard(200, PEER, false)), [WithdrawRequest]);
-    assert_eq!(router.handle(at(12_000), heard(200, PEER, false)), [], "refused once");
+fn external_master_is_followed_until_timeout_despite_member_adverts() {
+    let mut router = router("candidate", parameters());
+    assert_eq!(router.handle(at(11_000), advert(200, PEER, false)), [WithdrawRequest]);
+    assert_eq!(router.handle(at(12_000), advert(200, PEER, false)), [], "the request is already withdrawn");
     for ms in [12_500, 13_500, 14_500, 15_500] {
-        assert_eq!(router.handle(at(ms), heard(50, BELOW, true)), []);
+        assert_eq!(router.handle(at(ms), advert(50, LOW_ADDRESS, true)), []);
     }
     assert_eq!(router.handle(at(15_609), Event::Tick), []);
     assert_eq!(router.handle(at(15_610), Event::Tick), [RequestLease]);
-    assert_eq!(router.handle(at(15_700), heard(50, BELOW, true)), []);
-    assert_eq!(name(&router), "standby", "behind a member, and a candidate");
+    assert_eq!(router.handle(at(15_700), advert(50, LOW_ADDRESS, true)), []);
+    assert_eq!(name(&router), "candidate");
 }
 
 #[test]
-fn a_member_that_starts_beside_a_master_of_the_mesh_wants_the_lease_at_once() {
+fn member_advert_ends_listening() {
     for priority in [50, 0] {
         let mut router = router("listening", parameters());
-        assert_eq!(router.handle(at(10_100), heard(priority, BELOW, true)), [RequestLease]);
+        assert_eq!(router.handle(at(10_100), advert(priority, LOW_ADDRESS, true)), [RequestLease]);
         assert_eq!(router.handle(at(10_200), Event::Granted), [SendAdvert, Announce(5)]);
     }
 }
 
 #[test]
-fn what_was_followed_and_turns_out_to_be_a_member_is_one() {
+fn lease_is_requested_when_followed_master_is_identified_as_member() {
     for priority in [50, 0] {
         let mut router = router("following", parameters());
-        assert_eq!(router.handle(at(10_100), heard(50, PEER, true)), [], "another member");
-        assert_eq!(router.handle(at(10_200), heard(priority, LEGACY, true)), [RequestLease]);
+        assert_eq!(router.handle(at(10_100), advert(50, PEER, true)), [], "another member");
+        assert_eq!(router.handle(at(10_200), advert(priority, EXTERNAL, true)), [RequestLease]);
     }
 }
 
-fn timed(change: impl FnOnce(&mut Timing)) -> Parameters {
+fn with_timing(change: impl FnOnce(&mut Timing)) -> Parameters {
     let mut parameters = parameters();
     change(&mut parameters.timing);
     parameters
 }
 
 #[test]
-fn a_master_yields_without_priority_zero_and_speaks_no_more() {
+fn yielding_master_sends_nothing() {
     let mut router = router("master", parameters());
-    assert_eq!(router.handle(at(10_100), heard(101, PEER, false)), [WithdrawRequest, ReleaseLease]);
+    assert_eq!(router.handle(at(10_100), advert(101, PEER, false)), [WithdrawRequest, ReleaseLease]);
     assert_eq!(router.handle(at(10_101), Event::Revoked), []);
     assert_eq!(router.handle(at(11_100), Event::Tick), []);
 }
 
 #[test]
-fn a_master_that_lost_its_lease_says_so_and_stays_a_candidate() {
+fn revoked_master_resigns_and_stays_candidate() {
     let mut router = router("master", parameters());
     assert_eq!(router.handle(at(10_100), Event::Revoked), [Resign]);
     assert!(router.status().candidate);
@@ -329,12 +337,12 @@ fn a_master_that_lost_its_lease_says_so_and_stays_a_candidate() {
 }
 
 #[test]
-fn a_flood_of_lower_adverts_gets_four_answers_a_second() {
+fn responses_to_flood_are_rate_limited() {
     let mut router = router("master", parameters());
     let mut sent = 0;
     let mut bursts = 0;
     for ms in 10_000..20_000 {
-        let mut actions = router.handle(at(ms), heard(1, PEER, false));
+        let mut actions = router.handle(at(ms), advert(1, PEER, false));
         actions.extend(router.handle(at(ms), Event::Tick));
         sent += actions.iter().filter(|action| **action == SendAdvert).count();
         bursts += actions.iter().filter(|action| matches!(action, Announce(_))).count();
@@ -345,7 +353,7 @@ fn a_flood_of_lower_adverts_gets_four_answers_a_second() {
 }
 
 #[test]
-fn a_master_is_silenced_by_nothing_it_hears() {
+fn flood_does_not_delay_periodic_adverts() {
     let mut router = router("master", parameters());
     let mut last = 10_000;
     for ms in 10_001..30_000 {
@@ -360,19 +368,23 @@ fn a_master_is_silenced_by_nothing_it_hears() {
 }
 
 #[test]
-fn states_are_called_what_operators_call_them() {
-    let names = ["init", "standby", "claiming", "master", "fault"].map(|s| router(s, parameters()).state.to_string());
+fn states_display_in_upper_case() {
+    let names = ["init", "candidate", "claiming", "master", "fault"].map(|s| router(s, parameters()).state.to_string());
     assert_eq!(names, ["INIT", "BACKUP", "CLAIMING", "MASTER", "FAULT"]);
 }
 
 fn any_event() -> impl Strategy<Value = Event> {
-    let source = prop_oneof![Just(US), Just(PEER), Just(BELOW)];
-    let heard = (any::<u8>(), 1..=4095u64, source, any::<bool>()).prop_map(|(priority, step, source, member)| {
+    let source = prop_oneof![Just(LOCAL), Just(PEER), Just(LOW_ADDRESS)];
+    let advert = (any::<u8>(), 1..=4095u64, source, any::<bool>()).prop_map(|(priority, step, source, member)| {
         let interval = Duration::from_millis(10 * step);
-        Event::AdvertisementReceived { advert: Advert { priority, interval, addresses: vec![], checksum: ChecksumMode::Plain }, source, member }
+        Event::AdvertisementReceived {
+            advert: Advert { priority, interval, addresses: vec![], checksum: ChecksumMode::Plain },
+            source,
+            member,
+        }
     });
     prop_oneof![
-        4 => heard,
+        4 => advert,
         4 => Just(Event::Tick),
         2 => Just(Event::Granted),
         1 => Just(Event::Revoked),
@@ -386,20 +398,20 @@ fn any_parameters() -> impl Strategy<Value = Parameters> {
         prop_oneof![Just(LegacyPeers::Any), Just(LegacyPeers::Only(vec![])), Just(LegacyPeers::Only(vec![PEER]))];
     let delays = (0..3u64, 0..3u64, any::<bool>(), any::<bool>());
     (any::<bool>(), 1..=255u8, 1..=255u64, any::<bool>(), peers, delays).prop_map(
-        |(new, priority, step, preempt, peers, (startup, patience, last_word, no_answer))| {
+        |(is_v3, priority, step, preempt, peers, (startup, preempt_delay, final_advert, no_response))| {
             let timing = Timing {
                 startup_delay: 10 * SECOND * u32::try_from(startup).unwrap(),
-                preempt_delay: 10 * SECOND * u32::try_from(patience).unwrap(),
-                higher_prio_send_advert: last_word,
-                lower_prio_no_advert: no_answer,
+                preempt_delay: 10 * SECOND * u32::try_from(preempt_delay).unwrap(),
+                higher_prio_send_advert: final_advert,
+                lower_prio_no_advert: no_response,
                 ..Timing::default()
             };
-            let (version, interval) = if new {
+            let (version, interval) = if is_v3 {
                 (Version::V3, Duration::from_millis(10 * step))
             } else {
                 (Version::V2, Duration::from_secs(step))
             };
-            Parameters { version, priority, interval, preempt, legacy_peers: peers, source: US, timing }
+            Parameters { version, priority, interval, preempt, legacy_peers: peers, source: LOCAL, timing }
         },
     )
 }
@@ -408,16 +420,16 @@ proptest! {
     #![proptest_config(crate::testing::proptest_config())]
 
     #[test]
-    fn whatever_happens_only_a_master_speaks(
+    fn only_master_with_lease_advertises(
         parameters in any_parameters(),
         events in prop::collection::vec((0..5_000u64, any_event()), 1..200),
     ) {
         let mut router = Router::new(parameters);
-        let (mut now, mut wanted, mut held) = (0, false, false);
-        for (passed, event) in events {
-            now += passed;
+        let (mut now, mut requested, mut held) = (0, false, false);
+        for (elapsed, event) in events {
+            now += elapsed;
             let before = router.status();
-            // The caller's side: what it holds by the lease, after the kernel's steps.
+            // Model the caller's view of the lease.
             held = (held || event == Event::Granted) && event != Event::Revoked;
             let actions = router.handle(at(now), event);
             let after = router.status();
@@ -425,31 +437,31 @@ proptest! {
             let is_master = matches!(after.state, State::Master(_));
             for action in &actions {
                 match action {
-                    RequestLease => wanted = true,
-                    WithdrawRequest => wanted = false,
+                    RequestLease => requested = true,
+                    WithdrawRequest => requested = false,
                     ReleaseLease => held = false,
-                    // A last word is one before it lets go.
+                    // `higher_prio_send_advert` sends while leaving MASTER, before the release.
                     SendAdvert => prop_assert!((is_master || was_master) && held),
                     Announce(_) => prop_assert!(is_master && held),
                     Resign => {
-                        let falls = before.state == State::Fault { resign_pending: true };
-                        prop_assert!((was_master || falls) && !is_master && !held);
+                        let resign_pending = before.state == State::Fault { resign_pending: true };
+                        prop_assert!((was_master || resign_pending) && !is_master && !held);
                     }
                 }
             }
-            prop_assert_eq!(wanted, after.candidate, "the caller's view of our candidacy is right");
+            prop_assert_eq!(requested, after.candidate, "the actions disagree with the status");
             prop_assert!(held || !is_master, "MASTER without a lease");
-            prop_assert!(is_master || !held, "a lease that nobody uses");
+            prop_assert!(is_master || !held, "lease held outside MASTER");
             if let Some(deadline) = router.next_deadline() {
                 let longest = router.parameters.interval * 13;
-                prop_assert!(at(now).until(deadline) <= longest.max(Duration::from_secs(60)), "a timer that never ends");
+                prop_assert!(at(now).until(deadline) <= longest.max(Duration::from_secs(60)), "deadline too far ahead");
             }
         }
     }
 }
 
 #[test]
-fn other_parameters_change_no_state_and_no_running_timer() {
+fn reconfiguration_keeps_state_and_timers() {
     let faster = Parameters { priority: 210, interval: SECOND / 2, ..parameters() };
     for state in ["init", "listening", "claiming", "master"] {
         let mut router = router(state, parameters());
@@ -464,42 +476,43 @@ fn other_parameters_change_no_state_and_no_running_timer() {
 }
 
 #[test]
-fn without_a_lease_whoever_is_master_keeps_the_addresses() {
-    // Nobody outside the mesh is obeyed: all are, whatever that list says.
-    let nobody = LegacyPeers::Only(vec![]);
-    for state in ["listening", "following", "standby", "claiming"] {
-        let legacy_peers = if state == "listening" || state == "following" { LegacyPeers::Any } else { nobody.clone() };
+fn unfenced_router_yields_to_any_master() {
+    // An unfenced router accepts all senders, even with an empty `legacy_peers`.
+    let no_peers = LegacyPeers::Only(vec![]);
+    for state in ["listening", "following", "candidate", "claiming"] {
+        let legacy_peers =
+            if state == "listening" || state == "following" { LegacyPeers::Any } else { no_peers.clone() };
         let mut router = router(state, Parameters { legacy_peers, ..parameters() });
         router.set_unfenced(at(10_000), true);
-        assert_eq!(router.next_deadline(), Some(at(13_000) + SECOND * 156 / 256), "{state}: it listens first");
+        assert_eq!(router.next_deadline(), Some(at(13_000) + SECOND * 156 / 256), "{state}: the timer restarts");
         assert_eq!(router.handle(at(13_609), Event::Tick), []);
         assert_eq!(router.handle(at(13_610), Event::Tick), [RequestLease]);
         assert_eq!(name(&router), "claiming");
     }
-    let parameters = Parameters { legacy_peers: nobody, ..parameters() };
+    let parameters = Parameters { legacy_peers: no_peers, ..parameters() };
     let mut router = router("master", parameters.clone());
     router.set_unfenced(at(10_000), true);
     assert_eq!(name(&router), "master");
-    assert_eq!(router.handle(at(10_050), heard(255, US, false)), [], "an echo");
-    assert_eq!(router.handle(at(10_100), heard(1, PEER, true)), [WithdrawRequest, ReleaseLease], "it may have a lease");
+    assert_eq!(router.handle(at(10_050), advert(255, LOCAL, false)), [], "an echo");
+    assert_eq!(
+        router.handle(at(10_100), advert(1, PEER, true)),
+        [WithdrawRequest, ReleaseLease],
+        "the sender may hold a lease"
+    );
     assert_eq!(name(&router), "following");
-    assert_eq!(router.status().external_master, None, "a member is nobody's stranger");
+    assert_eq!(router.status().external_master, None, "a member is not external");
     for tick in 1..20 {
-        router.handle(at(10_100 + tick * 1000), heard(1, if tick < 10 { PEER } else { LEGACY }, false));
-        assert_eq!(
-            router.handle(at(10_101 + tick * 1000), Event::Tick),
-            [],
-            "whoever it is, and for as long as it says so"
-        );
+        router.handle(at(10_100 + tick * 1000), advert(1, if tick < 10 { PEER } else { EXTERNAL }, false));
+        assert_eq!(router.handle(at(10_101 + tick * 1000), Event::Tick), [], "any MASTER is followed");
     }
-    assert_eq!(router.status().external_master.map(|foreign| foreign.source), Some(LEGACY));
+    assert_eq!(router.status().external_master.map(|external| external.source), Some(EXTERNAL));
     let mut router = self::router("following", Parameters { legacy_peers: LegacyPeers::Any, ..parameters.clone() });
     router.set_unfenced(at(10_000), true);
-    router.handle(at(10_100), heard(1, PEER, true));
+    router.handle(at(10_100), advert(1, PEER, true));
     router.set_unfenced(at(11_000), false);
-    assert_eq!(router.handle(at(11_100), heard(1, PEER, true)), [RequestLease], "one of the mesh again");
-    assert_eq!(name(&router), "standby");
-    for state in ["init", "waiting", "falling", "fault"] {
+    assert_eq!(router.handle(at(11_100), advert(1, PEER, true)), [RequestLease], "fenced again");
+    assert_eq!(name(&router), "candidate");
+    for state in ["init", "delayed", "resigning", "fault"] {
         let mut router = self::router(state, parameters.clone());
         router.set_unfenced(at(10_000), true);
         assert_eq!(name(&router), state);

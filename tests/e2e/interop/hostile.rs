@@ -374,7 +374,7 @@ impl Forger {
         // Valid packets, from a router that is not in `legacy_peers` or with the source address of a member.
         let stop = format.encode(0, from, to);
         forgeries.extend([valid.clone(), stop].map(|message| forge(VALID, from, to, 255, &message)));
-        forgeries.push(mutated("strange", &|message| message[8] ^= 1));
+        forgeries.push(mutated("disjoint_addresses", &|message| message[8] ^= 1));
         forgeries.push(forge(VALID, self.member, to, 255, &format.encode(255, self.member, to)));
         if !variant.ipv6 {
             let version = if variant.version == 2 { Version::V3 } else { Version::V2 };

@@ -5,11 +5,11 @@ use hamesh::model::ipvs::Scope;
 use hamesh::mesh::transport::Hello;
 use hamesh::mesh::join::JoinToken;
 use hamesh::mesh::join::{JoinResponse, JoinRequest};
-use hamesh::net::arp;
+use hamesh::vrrp::arp;
 use hamesh::mesh::pki::authority;
-use hamesh::net::ndp;
+use hamesh::vrrp::ndp;
 use hamesh::health::probe::{dns, ping, smtp};
-use hamesh::vrrp::lists::AddressLists;
+use hamesh::vrrp::address_lists::AddressLists;
 use hamesh::vrrp::{ah, hmac};
 use hamesh::{bfd, config, track};
 use hamesh_fencing::message::Message;
@@ -119,7 +119,7 @@ pub fn state_files(input: &[u8]) {
 
 /// The contents of a tracked file.
 pub fn track_file(input: &[u8]) {
-    consume(track::number(&String::from_utf8_lossy(input)));
+    consume(track::parse_file_value(&String::from_utf8_lossy(input)));
 }
 
 /// VRRP advertisements, both unchanged and with a correct checksum.

@@ -1,6 +1,6 @@
 //! BFD's sockets: ears for all that comes, and a voice for each session.
 
-use super::arrived::{PacketInfo, receive_v4, receive_v6};
+use crate::kernel::socket::packet_info::{PacketInfo, receive_v4, receive_v6};
 use crate::bfd::{MULTIHOP_PORT, PORT};
 use crate::config::bfd::BfdConfig;
 use hamesh_raft::command::Family;

@@ -1,0 +1,153 @@
+//! A packet socket for ARP (IPv4) or NDP (IPv6) on one interface.
+
+use super::sys;
+use crate::model::address::Mac;
+use crate::vrrp::neighbour::NeighbourMessage;
+use crate::vrrp::{arp, ndp};
+use hamesh_raft::command::Family;
+use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::{LinkAddr, SockaddrStorage, bind};
+use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsRawFd;
+
+/// Sends and receives ARP or NDP. Sending never blocks, and this host's own packets are not received.
+#[derive(Debug)]
+pub struct NeighbourSocket {
+    socket: Socket,
+    family: Family,
+}
+
+impl NeighbourSocket {
+    /// Opens a socket on `interface`.
+    ///
+    /// # Errors
+    /// `PermissionDenied` without CAP_NET_RAW; `NotFound` if the interface does not exist.
+    pub fn open(interface: &str, family: Family) -> io::Result<Self> {
+        let ethertype = match family {
+            Family::V4 => arp::ETHERTYPE,
+            Family::V6 => ndp::ETHERTYPE,
+        };
+        let protocol = Protocol::from(i32::from(ethertype.to_be()));
+        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), Some(protocol))?;
+        match family {
+            Family::V4 => {}
+            Family::V6 => socket.attach_filter(&ndp_filter())?,
+        }
+        // The address from getifaddrs(3) has protocol 0, so binding to it keeps the socket's protocol.
+        let address = link_address(interface)?.ok_or(io::ErrorKind::NotFound)?;
+        bind(socket.as_raw_fd(), &address)?;
+        Ok(Self { socket, family })
+    }
+
+    /// Sends a gratuitous ARP request or an unsolicited neighbour advertisement that maps `vip` to `mac`.
+    ///
+    /// # Errors
+    /// `ENOBUFS` if the gate is closed for the VIP or the queue is full; `InvalidInput` for the wrong address family.
+    /// Also fails if the interface is down or was removed.
+    pub fn announce(&self, mac: Mac, vip: IpAddr, is_router: bool) -> io::Result<()> {
+        match (self.family, vip) {
+            (Family::V4, IpAddr::V4(vip)) => self.send(&arp::gratuitous(mac, vip)),
+            (Family::V6, IpAddr::V6(vip)) => self.send(&ndp::announcement(mac, vip, is_router)),
+            (Family::V4 | Family::V6, _) => Err(io::ErrorKind::InvalidInput.into()),
+        }
+    }
+
+    /// Sends an ARP request or neighbour solicitation for `target`.
+    ///
+    /// # Errors
+    /// As [`NeighbourSocket::announce`].
+    pub fn probe(&self, mac: Mac, source: IpAddr, target: IpAddr) -> io::Result<()> {
+        match (self.family, source, target) {
+            (Family::V4, IpAddr::V4(source), IpAddr::V4(target)) => self.send(&arp::probe(mac, source, target)),
+            (Family::V6, IpAddr::V6(source), IpAddr::V6(target)) => self.send(&ndp::probe(mac, source, target)),
+            (Family::V4 | Family::V6, _, _) => Err(io::ErrorKind::InvalidInput.into()),
+        }
+    }
+
+    /// As [`NeighbourSocket::probe`], sent only to `destination`.
+    ///
+    /// # Errors
+    /// As [`NeighbourSocket::announce`].
+    pub fn probe_unicast(&self, mac: Mac, source: IpAddr, destination: Mac, target: IpAddr) -> io::Result<()> {
+        match (self.family, source, target) {
+            (Family::V4, IpAddr::V4(source), IpAddr::V4(to)) => {
+                self.send(&arp::unicast_probe(mac, source, destination, to))
+            }
+            (Family::V6, IpAddr::V6(source), IpAddr::V6(to)) => {
+                self.send(&ndp::unicast_probe(mac, source, destination, to))
+            }
+            (Family::V4 | Family::V6, _, _) => Err(io::ErrorKind::InvalidInput.into()),
+        }
+    }
+
+    fn send(&self, frame: &[u8]) -> io::Result<()> {
+        self.socket.send(frame).map(drop)
+    }
+
+    /// Waits for the next valid message.
+    ///
+    /// # Errors
+    /// Fails if the interface is down or was removed.
+    pub async fn receive(&self) -> io::Result<NeighbourMessage> {
+        loop {
+            match self.try_receive() {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sys::readable(&self.socket).await?,
+                message => return message,
+            }
+        }
+    }
+
+    /// Returns the next valid message without waiting.
+    ///
+    /// # Errors
+    /// `WouldBlock` if none is queued; otherwise as [`NeighbourSocket::receive`].
+    pub fn try_receive(&self) -> io::Result<NeighbourMessage> {
+        let mut frame = [0; 128];
+        loop {
+            let length = rustix::io::read(&self.socket, &mut frame[..])?;
+            let frame = &frame[..length];
+            let message = match self.family {
+                Family::V4 => arp::parse(frame),
+                Family::V6 => ndp::parse(frame),
+            };
+            if let Some(message) = message {
+                return Ok(message);
+            }
+        }
+    }
+}
+
+/// A BPF program that passes only NDP, so that load-balanced IPv6 traffic does not wake the receiver.
+fn ndp_filter() -> [SockFilter; 7] {
+    const LOAD_BYTE: u16 = 0x30;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    const NEXT_HEADER: u32 = 20;
+    const ICMP_TYPE: u32 = 54;
+    let instruction = SockFilter::new;
+    [
+        instruction(LOAD_BYTE, 0, 0, NEXT_HEADER),
+        instruction(JUMP_IF_EQUAL, 0, 4, ndp::PROTOCOL.into()),
+        instruction(LOAD_BYTE, 0, 0, ICMP_TYPE),
+        instruction(JUMP_IF_EQUAL, 1, 0, ndp::SOLICITATION.into()),
+        instruction(JUMP_IF_EQUAL, 0, 1, ndp::ADVERTISEMENT.into()),
+        instruction(RETURN, 0, 0, u32::MAX),
+        instruction(RETURN, 0, 0, 0),
+    ]
+}
+
+/// Whether `mac` belongs to an interface of this host.
+///
+/// # Errors
+/// Fails if the interfaces cannot be listed.
+pub fn is_local_mac(mac: Mac) -> io::Result<bool> {
+    let has_mac = |address: Option<&LinkAddr>| address.and_then(LinkAddr::addr) == Some(mac);
+    Ok(getifaddrs()?.any(|interface| has_mac(interface.address.as_ref().and_then(SockaddrStorage::as_link_addr))))
+}
+
+fn link_address(interface: &str) -> io::Result<Option<LinkAddr>> {
+    let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
+    Ok(entries.find_map(|entry| entry.address?.as_link_addr().copied()))
+}

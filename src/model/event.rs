@@ -1,0 +1,82 @@
+//! Events that the director reports to the rest of the daemon.
+
+use hamesh_fencing::clock::LeaseInstant;
+use std::fmt;
+
+/// A change of a VRRP instance or sync group on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    /// The instance or sync group that changed.
+    pub subject: Subject,
+    /// The change.
+    pub kind: EventKind,
+    /// The effective priority of an instance, 1 to 255. Always 0 for a sync group.
+    pub priority: u8,
+    /// The fencing token of this node's most recent lease for the subject, if it has held one.
+    pub token: Option<u64>,
+}
+
+/// Identifies a VRRP instance or sync group by name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Subject {
+    /// `[vip.NAME]`, or keepalived's `vrrp_instance`.
+    Instance(String),
+    /// `[sync.NAME]`, or keepalived's `vrrp_sync_group`.
+    SyncGroup(String),
+}
+
+/// The type of an [`Event`]. `Display` gives keepalived's name for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventKind {
+    /// The subject entered MASTER.
+    Master,
+    /// The subject entered BACKUP. CLAIMING is also reported as BACKUP.
+    Backup,
+    /// The subject entered FAULT.
+    Fault,
+    /// The daemon is stopping.
+    Stop,
+    /// A reload removed the subject.
+    Deleted,
+    /// A MASTER received an advertisement with a lower priority.
+    MasterRxLowerPri,
+    /// The priority of a MASTER changed.
+    MasterPriority,
+    /// The priority of a BACKUP changed.
+    BackupPriority,
+}
+
+impl EventKind {
+    /// Whether the event is a state transition.
+    pub fn is_transition(self) -> bool {
+        !matches!(self, Self::MasterRxLowerPri | Self::MasterPriority | Self::BackupPriority)
+    }
+}
+
+impl fmt::Display for EventKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Master => "MASTER",
+            Self::Backup => "BACKUP",
+            Self::Fault => "FAULT",
+            Self::Stop => "STOP",
+            Self::Deleted => "DELETED",
+            Self::MasterRxLowerPri => "MASTER_RX_LOWER_PRI",
+            Self::MasterPriority => "MASTER_PRIORITY",
+            Self::BackupPriority => "BACKUP_PRIORITY",
+        })
+    }
+}
+
+/// A change to this node's leases. The fallback of `quorum_loss = "vrrp"` counts as a lease with token 0.
+#[derive(Clone, Debug)]
+pub enum LeaseEvent {
+    /// The subject is held under this token.
+    Acquired(Subject, u64),
+    /// All leases are valid until this deadline.
+    Renewed(LeaseInstant),
+    /// The subject is no longer held.
+    Released(Subject),
+    /// No subject is held any longer.
+    ReleasedAll,
+}
