@@ -7,7 +7,7 @@ pub mod packet;
 mod session;
 pub mod socket;
 
-use crate::config::bfd::BfdConfig;
+use crate::config::BfdConfig;
 use hamesh_fencing::clock::LeaseInstant;
 use packet::{Discard, LENGTH, Packet, State};
 use serde::{Deserialize, Serialize};
@@ -19,8 +19,7 @@ use std::net::IpAddr;
 pub const PORT: u16 = 3784;
 /// The same over several hops (RFC 5883 section 5).
 pub const MULTIHOP_PORT: u16 = 4784;
-/// `max_hops` that lets every packet in, however far it has come.
-pub const ANY_HOPS: u8 = 255;
+use crate::config::ANY_HOPS;
 
 /// A datagram that came to [`PORT`] or [`MULTIHOP_PORT`].
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 use crate::kernel::socket::packet_info::{PacketInfo, receive_v4, receive_v6};
 use crate::bfd::{MULTIHOP_PORT, PORT};
-use crate::config::bfd::BfdConfig;
+use crate::config::BfdConfig;
 use hamesh_raft::command::Family;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{setsockopt, sockopt};

@@ -2,7 +2,7 @@
 
 use super::{Exit, Failure};
 use crate::config;
-use crate::config::check::Probe;
+use crate::config::Probe;
 use crate::node;
 use crate::kernel::process;
 use hamesh_fencing::gate::{Gate, GateError};

@@ -2,7 +2,7 @@
 
 use super::{Exit, Failure};
 use crate::admin::{InvitationAnswer, InvitationRequest, Order, OrderAnswer};
-use crate::config::profile::MAX_LEASE_TTL;
+use crate::config::MAX_LEASE_TTL;
 use crate::node::Picture;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;

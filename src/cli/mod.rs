@@ -85,7 +85,7 @@ enum Task {
         #[arg(long, default_value = "director")]
         role: RoleArg,
         /// How long it is good for.
-        #[arg(long, default_value = "1h", value_parser = config::parse_duration)]
+        #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
         ttl: Duration,
     },
     /// Make this node a member. Then `hamesh run` starts it.

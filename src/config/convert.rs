@@ -8,13 +8,12 @@ mod vip;
 
 use super::bfd::BfdConfig;
 use super::check::{Check, HttpProbe, Probe, RECORDS, SlowPolicy, VERSIONS, ConnectOptions};
-use super::diagnostic::{Diagnostic, ConfigErrors, ParseContext, Span, Severity, SourceFile};
+use super::diagnostic::{Diagnostic, ConfigErrors, ParseContext, Span, Severity};
 use super::ipvs::{IpvsConfig, IpvsSyncConfig};
 use super::service::RealServerConfig;
 use super::track::{UpDownDelays, TrackScript};
-use super::{Kind, ServiceConfig, forwarding, group, keepalived, kind, notify, service, unreadable};
+use super::{format::FileFormat, ServiceConfig, forwarding, keepalived, notify, service, validate};
 use crate::model::ipvs::{Forwarding, Granularity, ServiceKey};
-use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
 use std::time::Duration;
@@ -27,11 +26,8 @@ use vip::{show_group, show_sync};
 /// What is wrong with the file, or cannot be said in cluster.toml.
 pub fn convert(path: &Path, node: Option<&str>, id: Option<&str>) -> Result<String, ConfigErrors> {
     let log = ParseContext::default();
-    let source = match SourceFile::read(path) {
-        Ok(source) => source,
-        Err(error) => return unreadable(path, &error, log),
-    };
-    if !matches!(kind(&source.text), Kind::Keepalived) {
+    let Some(source) = log.open(path) else { return log.finish(|_| None) };
+    if FileFormat::detect(&source.text) != FileFormat::Keepalived {
         let error = Diagnostic::error(&Span::whole_file(&source), "this is no keepalived.conf, but a file of hamesh");
         log.report(error.help("there is nothing to convert: `hamesh config check` says whether it is well"));
         return log.finish(|_| None);
@@ -39,15 +35,7 @@ pub fn convert(path: &Path, node: Option<&str>, id: Option<&str>) -> Result<Stri
     let setting = keepalived::ParseOptions::new(id, false);
     // Whatever `id` is: that chooses lines of the file.
     let node = node.map_or_else(|| keepalived::ParseOptions::new(None, false).config_id.to_lowercase(), str::to_owned);
-    let (mut groups, services, scripts, (told, ipvs, syncs, (bfd, fixed, delays))) =
-        keepalived::read(&source, &setting, &log);
-    let syncs = super::sync::apply(syncs, &mut groups, &log);
-    group::check(&groups, None, &log);
-    group::check_mail(&groups, &told, &log);
-    super::ipvs::check(&ipvs, &groups, &log);
-    super::fixed::check(&fixed, &groups, &log);
-    let services = service::build(services, &groups, &told, &log);
-    let groups: BTreeMap<_, _> = groups.into_iter().filter_map(group::RawInstance::build).collect();
+    let validate::Validated { instances: groups, services, scripts, notify: told, ipvs, sync_groups: syncs, bfd, statics: fixed, interface_delays: delays, .. } = validate::validate(keepalived::parse(&source, &setting, &log), None, &log);
     log.finish(|notes| {
         let mut text = format!("# From {}.\n", path.display());
         for note in notes.iter().filter(|note| note.severity == Severity::Warning) {
@@ -184,7 +172,7 @@ fn show_service(name: &str, service: &ServiceConfig) -> String {
     if let Some(engine) = engine {
         line(format!("persistence_engine = {}", quoted(engine)));
     }
-    for (key, time) in [("drain", drain.unwrap_or_default()), ("slow_start", *slow_start)] {
+    for (key, time) in [("drain_timeout", drain.unwrap_or_default()), ("slow_start", *slow_start)] {
         if !time.is_zero() {
             line(format!("{key} = {}", seconds(time)));
         }
@@ -235,7 +223,7 @@ fn show_server(server: &RealServerConfig, common: Forwarding, same_checks: bool,
     if *inhibit_on_failure {
         part("inhibit_on_failure = true".to_owned());
     }
-    for (key, value) in [("upper", upper), ("lower", lower)] {
+    for (key, value) in [("upper_threshold", upper), ("lower_threshold", lower)] {
         if *value > 0 {
             part(format!("{key} = {value}"));
         }
@@ -262,7 +250,7 @@ fn show_ipvs(IpvsConfig { sync, timeouts, flush }: &IpvsConfig) -> String {
             sync += &value.map(|value| format!(", {key} = {value}")).unwrap_or_default();
         };
         part("vip", vip.as_ref().map(quoted));
-        part("longest", longest.map(|longest| longest.to_string()));
+        part("maxlen", longest.map(|longest| longest.to_string()));
         part("group", group.map(quoted));
         part("port", port.map(|port| port.to_string()));
         part("ttl", ttl.map(|ttl| ttl.to_string()));
@@ -297,7 +285,7 @@ fn show_check(Check { probe, connect: way, interval, retry_interval: again, time
             let reply = reply.as_ref().map_or_else(String::new, |reply| {
                 let begins = if reply.prefix.is_empty() { "true".to_owned() } else { quoted(&reply.prefix) };
                 let (least, most) = (reply.length.start(), reply.length.end());
-                format!(", reply = {begins}, reply_min = {least}, reply_max = {most}")
+                format!(", reply = {begins}, min_reply_length = {least}, max_reply_length = {most}")
             });
             format!("udp = {{ payload = {}{reply} }}", quoted(payload))
         }
@@ -320,16 +308,16 @@ fn show_check(Check { probe, connect: way, interval, retry_interval: again, time
         Probe::Bfd(name) => format!("bfd = {}", quoted(name)),
     };
     let mut text = format!("{{ {probe}{}", show_way(way));
-    for (key, duration) in [("interval", interval), ("again", again), ("timeout", timeout), ("warmup", warmup)] {
+    for (key, duration) in [("interval", interval), ("retry_interval", again), ("timeout", timeout), ("warmup", warmup)] {
         // Writing to a String does not fail.
         write!(text, ", {key} = {}", seconds(*duration)).unwrap_or_default();
     }
     let slow = match slow {
         None => String::new(),
         Some(SlowPolicy { threshold: after, weight_percent: 0 }) => format!(", slow = {}", seconds(*after)),
-        Some(SlowPolicy { threshold: after, weight_percent: percent }) => format!(", slow = {{ after = {}, percent = {percent} }}", seconds(*after)),
+        Some(SlowPolicy { threshold: after, weight_percent: percent }) => format!(", slow = {{ threshold = {}, weight_percent = {percent} }}", seconds(*after)),
     };
-    let loss = loss.map(|loss| format!(", loss = {{ of = {}, most = {} }}", loss.window, loss.max_failures)).unwrap_or_default();
+    let loss = loss.map(|loss| format!(", loss = {{ window = {}, max_failures = {} }}", loss.window, loss.max_failures)).unwrap_or_default();
     text + &format!(", fall = {fall}, rise = {rise}{slow}{loss} }}")
 }
 

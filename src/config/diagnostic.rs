@@ -1,73 +1,48 @@
-//! What is wrong with a configuration, and where: collected, never thrown, and shown the way rustc does.
+//! Collects configuration errors and warnings, and renders them in the style of rustc.
 
+use super::source::{Disk, FileSource, SourceFile};
 use annotate_snippets::{Annotation, AnnotationKind, Level, Origin, Renderer, Snippet};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A file that was read.
-#[derive(Debug, PartialEq, Eq)]
-pub struct SourceFile {
-    /// As it was named.
-    pub path: PathBuf,
-    /// Its whole text.
-    pub text: String,
-}
-
-impl SourceFile {
-    pub(super) fn read(path: &Path) -> std::io::Result<Arc<Self>> {
-        Ok(Arc::new(Self { path: path.to_owned(), text: decoded(&std::fs::read(path)?) }))
-    }
-
-    /// `path` as this file means it: relative to its own directory.
-    pub(super) fn resolve(&self, path: &str) -> PathBuf {
-        self.path.parent().unwrap_or(Path::new("")).join(path)
-    }
-}
-
-/// What is no UTF-8 is Latin-1: old files have it in their comments.
-pub(super) fn decoded(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for chunk in bytes.utf8_chunks() {
-        text += chunk.valid();
-        text.extend(chunk.invalid().iter().copied().map(char::from));
-    }
-    text
-}
-
-/// A place in a file; without a span, the file as a whole.
+/// A location in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The file.
     pub file: Arc<SourceFile>,
-    /// The bytes meant.
+    /// Byte offsets, or `None` for the whole file.
     pub range: Option<Range<usize>>,
 }
 
 impl Span {
-    pub(super) fn at(source: &Arc<SourceFile>, span: Range<usize>) -> Self {
-        Self { file: source.clone(), range: Some(span) }
+    pub(super) fn at(file: &Arc<SourceFile>, range: Range<usize>) -> Self {
+        Self { file: file.clone(), range: Some(range) }
     }
 
-    pub(super) fn whole_file(source: &Arc<SourceFile>) -> Self {
-        Self { file: source.clone(), range: None }
+    pub(super) fn whole_file(file: &Arc<SourceFile>) -> Self {
+        Self { file: file.clone(), range: None }
     }
 
-    /// Line and column of its beginning, from 1; the column counts characters.
+    pub(super) fn start(&self) -> Option<usize> {
+        self.range.as_ref().map(|range| range.start)
+    }
+
+    /// Returns the line and column of the start, both counted from 1. Columns count characters.
     pub fn line_column(&self) -> (usize, usize) {
-        let start = self.range.as_ref().map_or(0, |span| span.start);
-        let before = self.file.text.get(..start).unwrap_or_default();
+        let before = self.file.text.get(..self.start().unwrap_or(0)).unwrap_or_default();
         let line = before.rsplit('\n').next().unwrap_or_default();
         (before.matches('\n').count() + 1, line.chars().count() + 1)
     }
 }
 
-/// A value and where it stands.
+/// A value with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Spanned<T> {
+pub struct Spanned<T> {
     pub value: T,
     pub span: Span,
 }
@@ -78,38 +53,39 @@ impl<T> Spanned<T> {
     }
 }
 
-/// How bad it is.
+/// The consequence of a [`Diagnostic`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
-    /// Nothing starts with it.
+    /// The configuration is rejected.
     Error,
-    /// It works, and perhaps not as meant.
+    /// The configuration is accepted, but may not work as intended.
     Warning,
 }
 
-/// One thing to tell the operator. Its `Display` is the whole rendering, with the line it is about.
+/// An error or warning. `Display` renders it with an excerpt of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
-    /// How bad it is.
+    /// Error or warning.
     pub severity: Severity,
-    /// Where.
+    /// The location of the problem.
     pub span: Span,
-    /// What, in one sentence without a full stop.
+    /// One sentence without a full stop.
     pub message: String,
+    /// Printed next to the underlined span.
     label: Option<String>,
     pub(super) help: Option<String>,
-    /// Another place that has to do with it.
-    other: Option<(Span, String)>,
+    /// A second labelled location, such as an earlier definition.
+    related: Option<Spanned<String>>,
 }
 
 impl Diagnostic {
-    pub(super) fn error(place: &Span, message: impl Into<String>) -> Self {
-        let (place, message) = (place.clone(), message.into());
-        Self { severity: Severity::Error, span: place, message, label: None, help: None, other: None }
+    pub(super) fn error(span: &Span, message: impl Into<String>) -> Self {
+        let (span, message) = (span.clone(), message.into());
+        Self { severity: Severity::Error, span, message, label: None, help: None, related: None }
     }
 
-    pub(super) fn warning(place: &Span, message: impl Into<String>) -> Self {
-        Self { severity: Severity::Warning, ..Self::error(place, message) }
+    pub(super) fn warning(span: &Span, message: impl Into<String>) -> Self {
+        Self { severity: Severity::Warning, ..Self::error(span, message) }
     }
 
     pub(super) fn label(self, label: impl Into<String>) -> Self {
@@ -120,15 +96,15 @@ impl Diagnostic {
         Self { help: Some(help.into()), ..self }
     }
 
-    pub(super) fn did_you_mean(self, nearest: Option<&str>) -> Self {
-        match nearest {
-            Some(nearest) => self.help(format!("did you mean `{nearest}`?")),
+    pub(super) fn did_you_mean(self, suggestion: Option<&str>) -> Self {
+        match suggestion {
+            Some(suggestion) => self.help(format!("did you mean `{suggestion}`?")),
             None => self,
         }
     }
 
-    pub(super) fn related(self, other: &Span, label: impl Into<String>) -> Self {
-        Self { other: Some((other.clone(), label.into())), ..self }
+    pub(super) fn related(self, span: &Span, label: impl Into<String>) -> Self {
+        Self { related: Some(Spanned { value: label.into(), span: span.clone() }), ..self }
     }
 }
 
@@ -140,18 +116,19 @@ impl fmt::Display for Diagnostic {
         };
         let title = level.primary_title(self.message.as_str());
         let mut group = match &self.span.range {
-            Some(span) => {
-                let here = (span, AnnotationKind::Primary, self.label.as_deref());
-                let there = self.other.as_ref().and_then(|(place, label)| {
-                    Some((&place.file, (place.range.as_ref()?, AnnotationKind::Context, Some(label.as_str()))))
+            Some(range) => {
+                let primary = Underline { range, kind: AnnotationKind::Primary, label: self.label.as_deref() };
+                let related = self.related.as_ref().and_then(|Spanned { value: label, span }| {
+                    let range = span.range.as_ref()?;
+                    Some((&span.file, Underline { range, kind: AnnotationKind::Context, label: Some(label) }))
                 });
-                match there {
-                    Some((source, there)) if Arc::ptr_eq(source, &self.span.file) => {
-                        title.element(snippet(source, &[here, there]))
+                match related {
+                    Some((file, related)) if Arc::ptr_eq(file, &self.span.file) => {
+                        title.element(excerpt(file, &[primary, related]))
                     }
-                    there => title
-                        .element(snippet(&self.span.file, &[here]))
-                        .elements(there.map(|(source, there)| snippet(source, &[there]))),
+                    related => title
+                        .element(excerpt(&self.span.file, &[primary]))
+                        .elements(related.map(|(file, related)| excerpt(file, &[related]))),
                 }
             }
             None => title.element(Origin::path(self.span.file.path.to_string_lossy())),
@@ -163,30 +140,35 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// Bytes of a file, and what is said of them.
-type Mark<'a> = (&'a Range<usize>, AnnotationKind, Option<&'a str>);
-
-/// The lines from the first mark to the last. Whatever the renderer is given it goes through: a thousand warnings would cost a
-/// thousand times the file.
-fn snippet<'a>(source: &'a SourceFile, marks: &[Mark<'a>]) -> Snippet<'a, Annotation<'a>> {
-    let first = marks.iter().map(|(span, ..)| span.start).min().unwrap_or_default();
-    let last = marks.iter().map(|(span, ..)| span.end).max().unwrap_or_default();
-    let (before, from) = source.text.split_at(source.text[..first].rfind('\n').map_or(0, |end| end + 1));
-    let lines = from[last - before.len()..].find('\n').map_or(from, |end| &from[..last - before.len() + end]);
-    let lines = Snippet::source(lines).path(source.path.to_string_lossy()).line_start(before.matches('\n').count() + 1);
-    lines.annotations(
-        marks
-            .iter()
-            .map(|(span, kind, label)| kind.span(span.start - before.len()..span.end - before.len()).label(*label)),
-    )
+struct Underline<'a> {
+    range: &'a Range<usize>,
+    kind: AnnotationKind,
+    label: Option<&'a str>,
 }
 
-/// Everything that is wrong, in the order of the files.
+/// Extracts the lines from the first underline to the last. The renderer scans all its input, so passing it the whole
+/// file would be slow for large files with many warnings.
+fn excerpt<'a>(file: &'a SourceFile, underlines: &[Underline<'a>]) -> Snippet<'a, Annotation<'a>> {
+    let text = &file.text;
+    let first = underlines.iter().map(|underline| underline.range.start).min().unwrap_or_default();
+    let last = underlines.iter().map(|underline| underline.range.end).max().unwrap_or_default();
+    let start = text[..first].rfind('\n').map_or(0, |newline| newline + 1);
+    let end = text[last..].find('\n').map_or(text.len(), |newline| last + newline);
+    let annotations = underlines
+        .iter()
+        .map(|Underline { range, kind, label }| kind.span(range.start - start..range.end - start).label(*label));
+    Snippet::source(&text[start..end])
+        .path(file.path.to_string_lossy())
+        .line_start(text[..start].matches('\n').count() + 1)
+        .annotations(annotations)
+}
+
+/// All errors in a configuration, ordered by file and position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigErrors(Vec<Diagnostic>);
 
 impl ConfigErrors {
-    /// Each of them; there is at least one.
+    /// Iterates over the errors. There is at least one.
     pub fn iter(&self) -> std::slice::Iter<'_, Diagnostic> {
         self.0.iter()
     }
@@ -204,60 +186,95 @@ impl fmt::Display for ConfigErrors {
 
 impl std::error::Error for ConfigErrors {}
 
-/// Where diagnostics are collected while files are read.
-#[derive(Debug, Default)]
-pub(super) struct ParseContext(RefCell<Vec<Diagnostic>>, RefCell<BTreeMap<PathBuf, bool>>);
+/// Gives the parsers access to files, and collects their diagnostics.
+///
+/// A function that takes a context reports invalid input to it and returns `None` or a default, so parsing continues.
+pub struct ParseContext {
+    files: Box<dyn FileSource>,
+    diagnostics: RefCell<Vec<Diagnostic>>,
+    included: RefCell<BTreeMap<PathBuf, bool>>,
+}
 
-impl ParseContext {
-    pub fn report(&self, diagnostic: Diagnostic) {
-        self.0.borrow_mut().push(diagnostic);
-    }
-
-    /// A file is included, or what may name several, and says something or not.
-    pub fn record_include(&self, path: &Path, says_something: bool) {
-        self.1.borrow_mut().insert(path.to_owned(), says_something);
-    }
-
-    /// All of these.
-    pub fn included(&self) -> BTreeMap<PathBuf, bool> {
-        self.1.borrow().clone()
-    }
-
-    /// Whether there is more in it than anybody reads: a sequence repeats what is wrong in its line half a million times.
-    pub fn has_too_many_diagnostics(&self) -> bool {
-        self.0.borrow().len() > 1000
-    }
-
-    /// `value` with the warnings, or all errors.
-    pub fn finish<T>(self, value: impl FnOnce(Vec<Diagnostic>) -> Option<T>) -> Result<T, ConfigErrors> {
-        let mut all = self.0.into_inner();
-        // By file in the order of reading, then by position: the way a person goes through them.
-        let mut files: Vec<Arc<SourceFile>> = Vec::new();
-        for diagnostic in &all {
-            if !files.iter().any(|file| Arc::ptr_eq(file, &diagnostic.span.file)) {
-                files.push(diagnostic.span.file.clone());
-            }
-        }
-        all.sort_by_key(|diagnostic| {
-            let file = files.iter().position(|file| Arc::ptr_eq(file, &diagnostic.span.file));
-            (file, diagnostic.span.range.as_ref().map(|span| span.start))
-        });
-        // What is wrong in a line that a sequence repeats is said once.
-        all.dedup_by(|again, first| again.span == first.span && again.message == first.message);
-        let (errors, warnings): (Vec<_>, Vec<_>) = all.into_iter().partition(|d| d.severity == Severity::Error);
-        match value(warnings) {
-            Some(value) if errors.is_empty() => Ok(value),
-            Some(_) | None => Err(ConfigErrors(errors)),
-        }
+impl Default for ParseContext {
+    fn default() -> Self {
+        Self::new(Disk)
     }
 }
 
-/// The known word that a misspelled one was most likely meant to be.
-pub(super) fn closest_match<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+impl ParseContext {
+    pub fn new(files: impl FileSource + 'static) -> Self {
+        Self { files: Box::new(files), diagnostics: RefCell::default(), included: RefCell::default() }
+    }
+
+    pub fn files(&self) -> &dyn FileSource {
+        self.files.as_ref()
+    }
+
+    pub fn read(&self, path: &Path) -> io::Result<Arc<SourceFile>> {
+        Ok(Arc::new(SourceFile::decode(path, &self.files.read(path)?)))
+    }
+
+    /// Reads a top-level file, and reports an error if that fails.
+    pub fn open(&self, path: &Path) -> Option<Arc<SourceFile>> {
+        let span = Span::whole_file(&Arc::new(SourceFile::decode(path, &[])));
+        self.read(path).inspect_err(|error| self.error(&span, format!("cannot read the file: {error}"))).ok()
+    }
+
+    pub fn report(&self, diagnostic: Diagnostic) {
+        self.diagnostics.borrow_mut().push(diagnostic);
+    }
+
+    pub fn diagnostics(&self) -> Vec<Diagnostic> {
+        self.diagnostics.borrow().clone()
+    }
+
+    pub fn error(&self, span: &Span, message: impl Into<String>) {
+        self.report(Diagnostic::error(span, message));
+    }
+
+    pub fn warn(&self, span: &Span, message: impl Into<String>) {
+        self.report(Diagnostic::warning(span, message));
+    }
+
+    /// Records an included file or pattern, so that a reload can detect that it has become empty.
+    pub fn record_include(&self, path: &Path, has_content: bool) {
+        self.included.borrow_mut().insert(path.to_owned(), has_content);
+    }
+
+    pub fn included(&self) -> BTreeMap<PathBuf, bool> {
+        self.included.borrow().clone()
+    }
+
+    /// Returns true if parsing should stop. keepalived's `~SEQ` can repeat an invalid line half a million times.
+    pub fn has_too_many_diagnostics(&self) -> bool {
+        self.diagnostics.borrow().len() > 1000
+    }
+
+    /// Returns the errors if there are any, and otherwise the result of passing the warnings to `build`.
+    pub fn finish<T>(self, build: impl FnOnce(Vec<Diagnostic>) -> Option<T>) -> Result<T, ConfigErrors> {
+        let mut diagnostics = self.diagnostics.into_inner();
+        // Files are ordered by their first diagnostic.
+        let mut file_order = BTreeMap::new();
+        for (index, diagnostic) in diagnostics.iter().enumerate() {
+            file_order.entry(Arc::as_ptr(&diagnostic.span.file)).or_insert(index);
+        }
+        diagnostics.sort_by_key(|Diagnostic { span, .. }| (file_order[&Arc::as_ptr(&span.file)], span.start()));
+        // Report a line only once even if `~SEQ` repeats it.
+        diagnostics.dedup_by(|a, b| a.span == b.span && a.message == b.message);
+        let (errors, warnings): (Vec<_>, Vec<_>) = diagnostics.into_iter().partition(|d| d.severity == Severity::Error);
+        build(warnings).filter(|_| errors.is_empty()).ok_or(ConfigErrors(errors))
+    }
+}
+
+/// Returns the candidate that `word` is most likely a misspelling of.
+pub fn closest_match<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let (word, length) = (word.to_lowercase(), word.chars().count());
-    let most = length.max(3) / 3;
-    // One that is so much longer or shorter cannot be meant, and is not compared: a word may have 65,000 letters.
-    let alike = known.into_iter().filter(|known| known.chars().count().abs_diff(length) <= most);
-    let (distance, candidate) = alike.map(|known| (strsim::osa_distance(&word, &known.to_lowercase()), known)).min()?;
-    (distance <= most).then_some(candidate)
+    let max_distance = length.max(3) / 3;
+    // Compare lengths first, because the edit distance is expensive for very long words.
+    let (distance, closest) = candidates
+        .into_iter()
+        .filter(|candidate| candidate.chars().count().abs_diff(length) <= max_distance)
+        .map(|candidate| (strsim::osa_distance(&word, &candidate.to_lowercase()), candidate))
+        .min()?;
+    (distance <= max_distance).then_some(closest)
 }

@@ -1,11 +1,17 @@
-//! What operators write, and what they are told.
+//! Helpers for the configuration tests, and tests of loading `hamesh.toml` with the files that it refers to.
 
-use super::diagnostic::Severity;
+use super::diagnostic::ParseContext;
+use super::format::FileFormat;
 use super::*;
 use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::hmac::Mode;
 use crate::vrrp::{Auth, LegacyPeers, Password, Version};
 use hamesh_raft::command::{GroupDefinition, Family};
+use hamesh_raft::command::Role;
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -22,8 +28,8 @@ addresses = ["203.0.113.10/24"]
 "#;
 
 type Files<'a> = &'a [(&'a str, &'a str)];
-
-fn within<T>(files: Files<'_>, read: impl FnOnce(&Path) -> T) -> (T, String) {
+/// Writes `files` to a temporary directory. Returns the result of `read`, and the directory with a trailing slash.
+fn in_temp_dir<T>(files: Files<'_>, read: impl FnOnce(&Path) -> T) -> (T, String) {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in files {
         std::fs::write(dir.path().join(name), text).unwrap();
@@ -31,32 +37,32 @@ fn within<T>(files: Files<'_>, read: impl FnOnce(&Path) -> T) -> (T, String) {
     (read(dir.path()), format!("{}/", dir.path().display()))
 }
 
-fn loaded(files: Files<'_>) -> Config {
-    match within(files, |dir| load(&dir.join("hamesh.toml"))) {
+fn load_files(files: Files<'_>) -> Config {
+    match in_temp_dir(files, |dir| load(&dir.join("hamesh.toml"))) {
         (Ok(config), _) => config,
         (Err(errors), _) => panic!("{errors}"),
     }
 }
 
-/// What checking the first file says, as `file:line:column: message`, with the help behind a slash.
-fn faults(files: Files<'_>) -> String {
-    let (result, dir) = within(files, |dir| check(&dir.join(files[0].0), None));
-    let found = match result {
+/// Checks the first file. Returns one line per diagnostic: `file:line:column: message / help`.
+fn diagnostics(files: Files<'_>) -> String {
+    let (result, dir) = in_temp_dir(files, |dir| check(&dir.join(files[0].0), None));
+    let output = match result {
         Ok(warnings) => warnings,
         Err(errors) => errors.iter().cloned().collect(),
     };
     let mut text = String::new();
-    for Diagnostic { severity, span: place, message, help, .. } in &found {
-        let (line, column) = place.line_column();
+    for Diagnostic { severity, span, message, help, .. } in &output {
+        let (line, column) = span.line_column();
         let severity = if *severity == Severity::Warning { "warning: " } else { "" };
         let help = help.as_ref().map(|help| format!(" / {help}")).unwrap_or_default();
-        text += &format!("{}:{line}:{column}: {severity}{message}{help}\n", place.file.path.display());
+        text += &format!("{}:{line}:{column}: {severity}{message}{help}\n", span.file.path.display());
     }
     text.replace(&dir, "")
 }
 
 #[test]
-fn the_examples_in_deploy_are_right() {
+fn deploy_examples_are_valid() {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
     let config = load(&deploy.join("hamesh.toml")).unwrap();
     assert_eq!(config.node.name, "lb1");
@@ -75,7 +81,7 @@ fn the_examples_in_deploy_are_right() {
         track_primary: true,
         version: Version::V3,
         interval: Duration::from_secs(1),
-        addresses: vec![(IpAddr::from([203, 0, 113, 10]), 24)],
+        addresses: vec!["203.0.113.10/24".parse().unwrap()],
         excluded: Vec::new(),
         address_options: BTreeMap::new(),
         priority: Some(200),
@@ -92,7 +98,7 @@ fn the_examples_in_deploy_are_right() {
         timing: crate::vrrp::timing::Timing::default(),
         garp_group: None,
         track: Vec::new(),
-        notify: crate::config::notify::InstanceNotify::default(),
+        notify: InstanceNotify::default(),
         routing: crate::model::route::Routing::default(),
         sync_group: None,
         unfenced_after: None,
@@ -103,17 +109,17 @@ fn the_examples_in_deploy_are_right() {
 }
 
 #[test]
-fn the_examples_are_right_with_every_commented_line_too() {
-    let whole = |text: &str| {
+fn deploy_examples_are_valid_when_uncommented() {
+    let uncomment = |text: &str| {
         let uncommented = text.lines().map(|line| match line.strip_prefix("# ") {
             Some(code) if code.starts_with('[') || code.contains(" = ") => code,
             Some(_) | None => line,
         });
         uncommented.collect::<Vec<_>>().join("\n")
     };
-    let cluster = whole(include_str!("../../deploy/cluster.toml")).replace("version = 3", "version = 2");
+    let cluster = uncomment(include_str!("../../deploy/cluster.toml")).replace("version = 3", "version = 2");
     let cluster = cluster.replace("checksum = \"plain\"", "");
-    let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &cluster), ("web.pass", "hunter22\n")]);
+    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &cluster), ("web.pass", "hunter22\n")]);
     let web = &config.instances["web"];
     assert!(web.nopreempt);
     assert_eq!(web.auth, Auth::Pass(Password::truncated("hunter22")));
@@ -126,7 +132,7 @@ fn the_examples_are_right_with_every_commented_line_too() {
 }
 
 #[test]
-fn all_faults_of_all_files_are_shown_at_once_the_way_rustc_does() {
+fn errors_of_all_files_are_rendered_together() {
     let node = r#"[node]
 name = "LB_1"
 listn = "10.0.0.11:7112"
@@ -148,15 +154,15 @@ addresses = ["203.0.113.10/24"]
 profile = "defualt"
 "#;
     let files = [("hamesh.toml", node), ("cluster.toml", cluster)];
-    let (result, dir) = within(&files, |dir| load(&dir.join("hamesh.toml")));
-    let shown = result.unwrap_err().to_string().replace(&dir, "");
-    let expected = r#"error: `LB_1` cannot be the name of a node
+    let (result, dir) = in_temp_dir(&files, |dir| load(&dir.join("hamesh.toml")));
+    let rendered = result.unwrap_err().to_string().replace(&dir, "");
+    let expected = r#"error: invalid node name `LB_1`
  --> hamesh.toml:2:8
   |
 2 | name = "LB_1"
   |        ^^^^^^
   |
-  = help: it stands in certificates: up to 63 of a-z, 0-9 and `-`, which is neither first nor last
+  = help: use a DNS label: up to 63 of a-z, 0-9 and `-`, with no `-` at either end
 
 error: unknown key `node.listn`
  --> hamesh.toml:3:1
@@ -178,7 +184,7 @@ error: `vip.web.vrid` must be between 1 and 255
 3 | vrid = 300
   |        ^^^
 
-error: `203.0.113.10` is where this node's mesh listens
+error: `203.0.113.10` is both a VIP and this node's mesh address
  --> cluster.toml:4:14
   |
 4 | addresses = ["203.0.113.10/24", "2001:db8::1/64"]
@@ -187,32 +193,32 @@ error: `203.0.113.10` is where this node's mesh listens
  ::: hamesh.toml:4:10
   |
 4 | listen = "203.0.113.10:7112"
-  |          ------------------- the mesh
+  |          ------------------- the mesh address
   |
-  = help: let the mesh listen on an address that stays with the node
+  = help: set `node.listen` to an address that does not fail over
 
-error: `2001:db8::1` is of another family than the group's first address
+error: `2001:db8::1` has a different address family than the group
  --> cluster.toml:4:33
   |
 4 | addresses = ["203.0.113.10/24", "2001:db8::1/64"]
   |              -----------------  ^^^^^^^^^^^^^^^^
   |              |
-  |              the first
+  |              sets the family
   |
-  = help: make a group of its own for each family; both may have the same vrid
+  = help: use a separate group for each family; both may have the same vrid
 
 error: `203.0.113.10` is in two VIP groups
  --> cluster.toml:9:14
   |
 4 | addresses = ["203.0.113.10/24", "2001:db8::1/64"]
-  |              ----------------- `web` has it already
+  |              ----------------- first used by `web`
 ...
 9 | addresses = ["203.0.113.10/24"]
   |              ^^^^^^^^^^^^^^^^^
   |
-  = help: one lease decides who has an address: leave it in one of them
+  = help: only one lease can cover an address: remove it from one group
 
-error: `203.0.113.10` is where this node's mesh listens
+error: `203.0.113.10` is both a VIP and this node's mesh address
  --> cluster.toml:9:14
   |
 9 | addresses = ["203.0.113.10/24"]
@@ -221,9 +227,9 @@ error: `203.0.113.10` is where this node's mesh listens
  ::: hamesh.toml:4:10
   |
 4 | listen = "203.0.113.10:7112"
-  |          ------------------- the mesh
+  |          ------------------- the mesh address
   |
-  = help: let the mesh listen on an address that stays with the node
+  = help: set `node.listen` to an address that does not fail over
 
 error: `lease.profile` cannot be "defualt"
   --> cluster.toml:11:11
@@ -232,54 +238,54 @@ error: `lease.profile` cannot be "defualt"
    |           ^^^^^^^^^ one of "fast", "default", "vm", "wan"
    |
    = help: did you mean `default`?"#;
-    assert_eq!(shown, expected);
+    assert_eq!(rendered, expected);
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_named() {
+fn unreadable_file_is_named_in_error() {
     let error = load(Path::new("/nonexistent/hamesh.toml")).unwrap_err().to_string();
     let expected = "error: cannot read the file: No such file or directory (os error 2)\n--> /nonexistent/hamesh.toml";
     assert_eq!(error, expected);
-    let (result, dir) = within(&[("hamesh.toml", NODE)], |dir| load(&dir.join("hamesh.toml")));
+    let (result, dir) = in_temp_dir(&[("hamesh.toml", NODE)], |dir| load(&dir.join("hamesh.toml")));
     let text = result.unwrap_err().to_string().replace(&dir, "");
     assert!(text.starts_with("error: cannot read cluster.toml: No such file"), "{text}");
     assert!(text.contains("--> hamesh.toml:4:11"), "{text}");
 }
 
 #[test]
-fn a_node_that_joins_needs_no_cluster_file_yet() {
-    let (config, dir) = within(&[("hamesh.toml", NODE)], |dir| load_for_join(&dir.join("hamesh.toml")));
+fn joining_node_accepts_missing_cluster_file() {
+    let (config, dir) = in_temp_dir(&[("hamesh.toml", NODE)], |dir| load_for_join(&dir.join("hamesh.toml")));
     let config = config.unwrap();
     let file = ClusterFile { path: Path::new(&dir).join("cluster.toml"), text: None };
     assert_eq!(config.cluster_file, Some(file));
     assert!(config.instances.is_empty());
-    let there = [("hamesh.toml", NODE), ("cluster.toml", "[vip.web]\n")];
-    let (result, _) = within(&there, |dir| load_for_join(&dir.join("hamesh.toml")));
-    assert!(result.is_err(), "a file that is there is checked");
+    let files = [("hamesh.toml", NODE), ("cluster.toml", "[vip.web]\n")];
+    let (result, _) = in_temp_dir(&files, |dir| load_for_join(&dir.join("hamesh.toml")));
+    assert!(result.is_err(), "an existing file must be validated");
 }
 
 #[test]
-fn a_daemon_is_reached_while_somebody_edits_the_other_files() {
-    let there = [("hamesh.toml", NODE), ("cluster.toml", "[vip.web\n")];
-    let (own, _) = within(&there, |dir| load_node_settings(&dir.join("hamesh.toml")).unwrap());
-    assert_eq!((own.0.name.as_str(), own.1.socket.as_path()), ("lb1", Path::new("/run/hamesh/hamesh.sock")));
+fn node_settings_load_despite_invalid_cluster_file() {
+    let files = [("hamesh.toml", NODE), ("cluster.toml", "[vip.web\n")];
+    let (settings, _) = in_temp_dir(&files, |dir| load_node_settings(&dir.join("hamesh.toml")).unwrap());
+    assert_eq!((settings.0.name.as_str(), settings.1.socket.as_path()), ("lb1", Path::new("/run/hamesh/hamesh.sock")));
 }
 
 #[test]
-fn syntax_errors_are_shown_where_they_are() {
-    assert_eq!(faults(&[("hamesh.toml", "[node\nname = \"a\"\n")]), "hamesh.toml:1:6: unclosed table, expected `]`\n");
+fn syntax_errors_have_locations() {
+    assert_eq!(diagnostics(&[("hamesh.toml", "[node\nname = \"a\"\n")]), "hamesh.toml:1:6: unclosed table, expected `]`\n");
     assert_eq!(
-        faults(&[("hamesh.toml", NODE), ("cluster.toml", "[lease]\nprofile = vm\n")]),
+        diagnostics(&[("hamesh.toml", NODE), ("cluster.toml", "[lease]\nprofile = vm\n")]),
         "cluster.toml:2:11: string values must be quoted, expected literal string\n"
     );
-    assert_eq!(faults(&[("hamesh.toml", "")]), "hamesh.toml:1:1: section [node] is missing\n");
+    assert_eq!(diagnostics(&[("hamesh.toml", "")]), "hamesh.toml:1:1: section [node] is missing\n");
 }
 
 #[test]
-fn what_is_wrong_with_a_node() {
-    let node = |lines: &str| faults(&[("hamesh.toml", &format!("[node]\n{lines}\n")), ("c", WEB)]);
-    let fine = "name = \"w\"\nlisten = \"[fd00::1]:7112\"\nrole = \"witness\"\n";
-    assert_eq!(node(fine), "");
+fn invalid_node_settings_are_rejected() {
+    let node = |lines: &str| diagnostics(&[("hamesh.toml", &format!("[node]\n{lines}\n")), ("c", WEB)]);
+    let valid = "name = \"w\"\nlisten = \"[fd00::1]:7112\"\nrole = \"witness\"\n";
+    assert_eq!(node(valid), "");
     assert_eq!(
         node("role = \"witness\""),
         "hamesh.toml:1:2: `node` needs `name`\nhamesh.toml:1:2: `node` needs `listen`\n"
@@ -298,42 +304,41 @@ fn what_is_wrong_with_a_node() {
     );
     assert_eq!(
         listen("0.0.0.0:7112"),
-        "hamesh.toml:4:10: other nodes cannot reach `0.0.0.0` / name the address that they are to dial\n"
+        "hamesh.toml:4:10: other nodes cannot reach `0.0.0.0` / use the address that they should connect to\n"
     );
     assert_eq!(
         listen("10.0.0.1:65535"),
-        "hamesh.toml:4:10: `node.listen` cannot have port 65535 / the lease plane takes the next port: use 1 to 65534\n"
+        "hamesh.toml:4:10: `node.listen` cannot have port 65535 / lease traffic uses the next port: use 1 to 65534\n"
     );
-    let socket = format!("{fine}[admin]\nsocket = \"/{}\"\nmetrics = \"localhost\"", "x".repeat(107));
+    let socket = format!("{valid}[admin]\nsocket = \"/{}\"\nmetrics = \"localhost\"", "x".repeat(107));
     assert_eq!(
         node(&socket),
-        "hamesh.toml:6:10: a socket's path has 1 to 107 bytes, this one has 108\n\
+        "hamesh.toml:6:10: the socket path must have 1 to 107 bytes, but has 108\n\
          hamesh.toml:7:11: `admin.metrics` is not an address and port / for example \"127.0.0.1:9746\"\n"
     );
 }
 
 #[test]
-fn files_are_told_apart_by_their_content() {
-    for (text, node, cluster, keepalived) in [
-        ("# x\n[node]\nname = \"a\"\n", true, false, false),
-        ("node.name = \"a\"\n", true, false, false),
-        ("", true, false, false),
-        ("[lease]\n", false, true, false),
-        ("vip.web.vrid = 5\n", false, true, false),
-        ("! keepalived\nglobal_defs {\n}\n", false, false, true),
-        ("vrrp_instance a { state MASTER }\n", false, false, true),
-        ("$X=5\n", false, false, true),
+fn format_is_detected_from_contents() {
+    for (text, expected) in [
+        ("# x\n[node]\nname = \"a\"\n", FileFormat::Node),
+        ("node.name = \"a\"\n", FileFormat::Node),
+        ("", FileFormat::Node),
+        ("[lease]\n", FileFormat::Cluster),
+        ("vip.web.vrid = 5\n", FileFormat::Cluster),
+        ("! keepalived\nglobal_defs {\n}\n", FileFormat::Keepalived),
+        ("vrrp_instance a { state MASTER }\n", FileFormat::Keepalived),
+        ("$X=5\n", FileFormat::Keepalived),
     ] {
-        let kind = kind(text);
-        let found = (matches!(kind, Kind::Node), matches!(kind, Kind::Cluster), matches!(kind, Kind::Keepalived));
-        assert_eq!(found, (node, cluster, keepalived), "{text}");
+        assert_eq!(FileFormat::detect(text), expected, "{text}");
     }
 }
 
 mod bfd;
 mod cluster;
 mod convert;
-mod fixed;
+mod in_memory;
+mod statics;
 mod guard;
 mod keepalived;
 mod notify;

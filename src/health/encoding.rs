@@ -5,7 +5,7 @@
 //! here. Append a new field only if it differs from its default, to preserve existing identifiers.
 
 use super::Target;
-use crate::config::check::{Check, TlsFiles, HttpProbe, HttpVersion, LossPolicy, BodyPattern, Probe, UdpReply, SlowPolicy, ConnectOptions};
+use crate::config::{Check, TlsFiles, HttpProbe, HttpVersion, LossPolicy, BodyPattern, Probe, UdpReply, SlowPolicy, ConnectOptions};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
@@ -70,7 +70,7 @@ fn encode_duration(duration: Duration) -> (u64, u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::check::{DnsRecordType, TlsConfig};
+    use crate::config::{DnsRecordType, TlsConfig};
     use std::num::NonZeroU32;
 
     #[test]
@@ -120,7 +120,7 @@ mod tests {
             no_regex: None,
             tls: None,
         };
-        let mut tls = TlsConfig::new(Some("sni".into()), TlsFiles::default()).unwrap();
+        let mut tls = TlsConfig::load(Some("sni".into()), TlsFiles::default(), &crate::config::Disk).unwrap();
         tls.files = TlsFiles { ca: Some("/ca".into()), own: Some(("/crt".into(), "/key".into())) };
         let https = HttpProbe { host: Some("h".into()), tls: Some(tls), ..http(HttpVersion::Http11) };
         let matching =

@@ -1,7 +1,7 @@
 //! What a service wants in IPVS, given which of its servers are up and what people have ordered.
 
 use crate::config::ServiceConfig;
-use crate::config::service::{self, RealServerConfig};
+use crate::config::{self, RealServerConfig};
 use crate::model::ipvs;
 use crate::notify::ServiceChange;
 use hamesh_gossip::observation::TargetState;
@@ -219,7 +219,7 @@ fn of_service(name: &str, service: &ServiceConfig, up: bool, text: impl FnOnce()
 
 fn of_server(name: &str, service: &ServiceConfig, server: &RealServerConfig, up: bool, text: &str) -> ServiceChange {
     let script = if up { &server.notify_up } else { &server.notify_down };
-    let title = service::keepalived_endpoint(service.protocol, server.address.ip(), server.address.port());
+    let title = config::keepalived_endpoint(service.protocol, server.address.ip(), server.address.port());
     let mail = server.mail.then(|| text.to_owned());
     ServiceChange { service: service.keepalived_name(name), server: Some(title), up, script: script.clone(), mail }
 }

@@ -1,8 +1,8 @@
 //! One target, as this director sees it: answers in, an observation out. Times are those since the machine's start.
 
 use super::{CheckReport, CheckResult, WeightAdjustment};
-use crate::config::check::{Check, LossPolicy, Probe, SlowPolicy};
-use crate::config::service::RealServerConfig;
+use crate::config::{Check, LossPolicy, Probe, SlowPolicy};
+use crate::config::RealServerConfig;
 use hamesh_gossip::observation::{TargetState, TargetId, ObservedWeight};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -213,7 +213,7 @@ impl CheckState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::check::ConnectOptions;
+    use crate::config::ConnectOptions;
 
     fn at(millis: u64) -> Duration {
         Duration::from_millis(millis)

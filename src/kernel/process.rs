@@ -3,7 +3,7 @@
 //! Each script has its own process group, so a timeout also kills its children. A program that another user could
 //! replace is never run as root.
 
-use crate::config::track::TrackScript;
+use crate::config::TrackScript;
 use futures_util::future::join_all;
 use nix::unistd::{AccessFlags, Gid, Group, Uid, User, access};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};

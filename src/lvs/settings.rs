@@ -1,6 +1,6 @@
 //! Reconciles the IPVS settings that apply to all services: connection timeouts and sync daemons.
 
-use crate::config::ipvs::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
+use crate::config::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
 use crate::model::ipvs::{Endpoint, ServiceKey, Table};
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts, resync_connections};

@@ -9,7 +9,7 @@ use super::notify::NotifyHandle;
 use super::ports::OverMesh;
 use super::requests::{Reply, Request};
 use crate::config::Config;
-use crate::config::profile::MAX_LEASE_TTL;
+use crate::config::MAX_LEASE_TTL;
 use crate::health::HealthChecker;
 use crate::mesh::pki::authority::Authority;
 use crate::mesh::transport::MessageKind;

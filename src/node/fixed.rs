@@ -1,6 +1,6 @@
 //! What is static: put there before anything else, put back when somebody takes it away, and removed by a stop.
 
-use crate::config::fixed::{StaticConfig, FileInit};
+use crate::config::{StaticConfig, FileInit};
 use crate::kernel::KernelError;
 use crate::kernel::address::Addresses;
 use crate::kernel::link::{self, Links};

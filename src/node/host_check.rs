@@ -109,7 +109,7 @@ async fn check(
 
     let mut expected_devices = BTreeMap::new();
     for group in config.instances.values() {
-        for (vip, _) in group.all_addresses() {
+        for (vip, _) in group.all_addresses().map(|net| (net.addr(), net.prefix_len())) {
             let devices = group.macvlans().into_iter().map(|device| device.name).chain([group.interface_of(vip)]);
             expected_devices.insert(vip, devices.collect::<Vec<_>>());
         }

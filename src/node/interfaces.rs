@@ -5,7 +5,7 @@
 //! their order, but that a refresh waits for whatever else comes; it leaves out what is removed meanwhile.
 
 use super::director::Occurred;
-use crate::config::track::UpDownDelays;
+use crate::config::UpDownDelays;
 use crate::kernel::address::Addresses;
 use crate::model::address::{Interface, Vip};
 use crate::kernel::link::{self, LinkChange, Links, LinkMonitor};

@@ -63,7 +63,7 @@ pub(super) fn names(config: &Config) -> BTreeSet<LanName> {
     let of = |group: &InstanceConfig| {
         let of_address = |(address, _)| (group.interface_of(address).to_owned(), Family::of(address));
         let own = (group.interface.clone(), group.family);
-        group.all_addresses().map(of_address).chain([own]).collect::<BTreeSet<_>>()
+        group.all_addresses().map(|net| (net.addr(), net.prefix_len())).map(of_address).chain([own]).collect::<BTreeSet<_>>()
     };
     config.instances.values().flat_map(of).collect()
 }
@@ -104,7 +104,7 @@ pub(super) fn watched(config: &Config) -> BTreeSet<String> {
 
 /// Every VIP of `config`: nobody's own address.
 pub(super) fn vips(config: &Config) -> BTreeSet<IpAddr> {
-    config.instances.values().flat_map(|group| group.all_addresses().map(|(address, _)| address)).collect()
+    config.instances.values().flat_map(|group| group.all_addresses().map(|net| (net.addr(), net.prefix_len())).map(|(address, _)| address)).collect()
 }
 
 /// What is to be looked at for any of `configs`.

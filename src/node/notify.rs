@@ -2,7 +2,7 @@
 
 use super::lease_tracker::LeaseTracker;
 use crate::config::Config;
-use crate::config::notify::{ScriptCommand, FifoConfig, MailConfig, InstanceNotify, FifoTopic};
+use crate::config::{ScriptCommand, FifoConfig, MailConfig, InstanceNotify, FifoTopic};
 use crate::notify::mail::{self, Message};
 use crate::notify::{Action, ServiceChange, Event, Notifier, Queue, Run, TOKEN_VARIABLE, fifo};
 use crate::model::event::{Event as Notification, EventKind, Subject};

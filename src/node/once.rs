@@ -2,7 +2,7 @@
 
 use super::restart;
 use crate::config::Config;
-use crate::config::notify::LifecycleScript;
+use crate::config::LifecycleScript;
 use crate::kernel::process;
 use hamesh_fencing::record::RecordFile;
 

@@ -135,7 +135,7 @@ pub(crate) fn say_wishes(core: &Core, before: Option<&Config>) {
 fn wishes(config: &Config) -> BTreeMap<String, String> {
     let lease = BTreeMap::from([("ttl", encode_duration(config.lease.ttl))]);
     let groups = config.instances.iter().map(|(name, group)| {
-        let addresses: Vec<String> = group.addresses.iter().map(|(ip, prefix)| format!("{ip}/{prefix}")).collect();
+        let addresses: Vec<String> = group.addresses.iter().map(ToString::to_string).collect();
         let mut wishes = BTreeMap::from([
             ("vrid", group.vrid.to_string()),
             ("version", group.version.number().to_string()),
@@ -144,7 +144,7 @@ fn wishes(config: &Config) -> BTreeMap<String, String> {
         ]);
         wishes.extend(group.sync_group.iter().map(|sync| ("sync", sync.clone())));
         if !group.excluded.is_empty() {
-            let excluded: Vec<String> = group.excluded.iter().map(|(ip, prefix)| format!("{ip}/{prefix}")).collect();
+            let excluded: Vec<String> = group.excluded.iter().map(ToString::to_string).collect();
             wishes.insert("excluded_addresses", brief(excluded));
         }
         (format!("vip.{name}"), wishes)
@@ -196,7 +196,7 @@ pub(super) fn changed_while_held(core: &Core, fresh: &Config) -> Option<String> 
     let held: Vec<GroupName> = running.instances.keys().filter(|name| is_open(name) || is_ours(name)).cloned().collect();
     fn terms<'a>(config: &'a Config, name: &str) -> Option<impl PartialEq + use<'a>> {
         let (group, lease) = (config.instances.get(name)?, config.group_of(name).to_owned());
-        let places: BTreeMap<_, _> = group.all_addresses().map(|(address, _)| (address, group.interface_of(address))).collect();
+        let places: BTreeMap<_, _> = group.all_addresses().map(|net| (net.addr(), net.prefix_len())).map(|(address, _)| (address, group.interface_of(address))).collect();
         Some((router(group), group.definition(), places, group.priority.is_some(), config.instances_of(&lease), lease))
     }
     if !held.is_empty() && running.lease.ttl != fresh.lease.ttl {
@@ -325,8 +325,8 @@ impl Turn {
     pub(super) fn of(old: &Served, new: Option<&InstanceConfig>) -> Self {
         let Some(new) = new else { return Self::Ends };
         let is_elsewhere = |new: &InstanceConfig| {
-            let had = |address| old.config.all_addresses().any(|(had, _)| had == address);
-            new.all_addresses().any(|(at, _)| had(at) && new.interface_of(at) != old.config.interface_of(at))
+            let had = |address| old.config.all_addresses().map(|net| (net.addr(), net.prefix_len())).any(|(had, _)| had == address);
+            new.all_addresses().map(|net| (net.addr(), net.prefix_len())).any(|(at, _)| had(at) && new.interface_of(at) != old.config.interface_of(at))
         };
         if *new == old.config {
             Self::Stays
@@ -336,7 +336,7 @@ impl Turn {
             Self::Moves
         } else if new.definition() == old.definition {
             Self::Adapts
-        } else if new.all_addresses().any(|(address, _)| old.definition.addresses.contains(&address)) {
+        } else if new.all_addresses().map(|net| (net.addr(), net.prefix_len())).any(|(address, _)| old.definition.addresses.contains(&address)) {
             Self::Amends
         } else {
             Self::Moves

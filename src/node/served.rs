@@ -368,7 +368,7 @@ mod tests {
         let key = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&key, "k".repeat(32)).unwrap();
         let file = key.path().display();
-        let mut served = served(&format!("authentication = {{ hmac_files = {{ 1 = \"{file}\" }}, active = 1 }}"));
+        let mut served = served(&format!("authentication = {{ hmac_files = {{ 1 = \"{file}\" }}, active_key = 1 }}"));
         let (source, destination) = (IpAddr::from([10, 0, 0, 12]), served.config.multicast_group());
         let advert = served.format.encode(150, source, destination);
         let mut sender = served.trailers.clone().unwrap();
@@ -382,7 +382,7 @@ mod tests {
     #[test]
     fn a_source_that_the_interface_has_not_got_is_spoken_from_where_it_need_not() {
         for (needs, expected) in [(true, None), (false, Some(IpAddr::from([10, 99, 0, 11])))] {
-            let served = served(&format!("source = \"10.99.0.11\"\nneeds_source = {needs}"));
+            let served = served(&format!("source = \"10.99.0.11\"\ntrack_src_ip = {needs}"));
             assert_eq!(served.own_address(), expected);
         }
     }

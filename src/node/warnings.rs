@@ -7,7 +7,7 @@ use super::lan::Neighbours;
 use super::lane::{GateStatus, InterfaceStatus, LaneStatus};
 use super::reload::WISH;
 use crate::config::Config;
-use crate::config::service::RealServerConfig;
+use crate::config::RealServerConfig;
 use crate::model::ipvs::Forwarding;
 use crate::kernel::sysctl;
 use crate::mesh::wall_now;

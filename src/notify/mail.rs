@@ -1,6 +1,6 @@
 //! A short mail by SMTP (RFC 5321), as keepalived writes it: no encryption, no login, for the mail server of the house.
 
-use crate::config::notify::MailConfig;
+use crate::config::MailConfig;
 use crate::health::probe::smtp::expect;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::io::AsyncWriteExt;

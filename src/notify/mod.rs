@@ -10,7 +10,7 @@ pub mod mail;
 pub use crate::node::notify::NotifyHandle;
 
 use crate::model::event::{Event as Notification, EventKind, Subject};
-use crate::config::notify::*;
+use crate::config::*;
 use leases::RequiredLease;
 use mail::Message;
 use std::collections::{BTreeMap, VecDeque};

@@ -1,6 +1,6 @@
 //! Interfaces that flap: a change counts once it has lasted, keepalived's `interface_up_down_delays`.
 
-use crate::config::track::UpDownDelays;
+use crate::config::UpDownDelays;
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@
 pub mod debounce;
 
 use crate::config::InstanceConfig;
-use crate::config::track::{TrackProcess, TrackScript, Track, TrackTarget};
+use crate::config::{TrackProcess, TrackScript, Track, TrackTarget};
 use crate::vrrp::OWNER_PRIORITY;
 use debounce::Debounce;
 use hamesh_fencing::clock::LeaseInstant;

@@ -1,6 +1,6 @@
 use super::*;
 use crate::config::InstanceConfig;
-use crate::config::track::{ArgumentMatch, UpDownDelays};
+use crate::config::{ArgumentMatch, UpDownDelays};
 use crate::vrrp::{Auth, LegacyPeers, Version};
 use hamesh_raft::command::Family;
 use proptest::prelude::*;
@@ -17,7 +17,7 @@ fn group(priority: u8, track: Vec<Track>) -> BTreeMap<GroupName, InstanceConfig>
         track_primary: true,
         version: Version::V3,
         interval: Duration::from_secs(1),
-        addresses: vec![(IpAddr::from([192, 0, 2, 1]), 24)],
+        addresses: vec![ipnet::IpNet::new_assert(IpAddr::from([192, 0, 2, 1]), 24)],
         excluded: Vec::new(),
         address_options: BTreeMap::new(),
         priority: Some(priority),
@@ -34,7 +34,7 @@ fn group(priority: u8, track: Vec<Track>) -> BTreeMap<GroupName, InstanceConfig>
         timing: crate::vrrp::timing::Timing::default(),
         garp_group: None,
         track,
-        notify: crate::config::notify::InstanceNotify::default(),
+        notify: crate::config::InstanceNotify::default(),
         routing: crate::model::route::Routing::default(),
         sync_group: None,
         unfenced_after: None,

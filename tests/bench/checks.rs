@@ -4,8 +4,8 @@
 //! address, and one listener accepts for all of them.
 
 use anyhow::{Context, Result};
-use hamesh::config::check::{Check, HttpProbe, HttpVersion, Probe, ConnectOptions};
-use hamesh::config::service::{HealthConfig, RealServerConfig, ServiceConfig};
+use hamesh::config::{Check, HttpProbe, HttpVersion, Probe, ConnectOptions};
+use hamesh::config::{HealthConfig, RealServerConfig, ServiceConfig};
 use hamesh::health::{Action, Event, HealthMonitor, CheckResult};
 use hamesh::model::ipvs::{Forwarding, Protocol, SchedulerFlags, ServiceKey};
 use hamesh_fencing::clock::LeaseInstant;

@@ -4,7 +4,7 @@
 
 use super::checks::process_cpu_time;
 use anyhow::{Context, Result, ensure};
-use hamesh::config::service::HealthConfig;
+use hamesh::config::HealthConfig;
 use hamesh::health::{Action, CheckReport, Event, HealthMonitor, CheckResult, WeightAdjustment};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::{Gossip, INTERVAL, GossipTransport, live_facts};

@@ -57,9 +57,9 @@ pub(super) fn show_group(name: &str, group: &InstanceConfig, node: &str) -> Stri
     let mut line = |line: String| text += &(line + "\n");
     line(format!("version = {}", version.number()));
     line(format!("advertisement_interval = {}", seconds(*interval)));
-    line(format!("addresses = [{}]", list(addresses)));
+    line(format!("addresses = [{}]", list(&addresses.iter().map(|net| (net.addr(), net.prefix_len())).collect::<Vec<_>>())));
     if !excluded.is_empty() {
-        line(format!("excluded_addresses = [{}]", list(excluded)));
+        line(format!("excluded_addresses = [{}]", list(&excluded.iter().map(|net| (net.addr(), net.prefix_len())).collect::<Vec<_>>())));
     }
     if let Some(priority) = priority {
         line(format!("priority = {{ {} = {priority} }}", key(node)));
@@ -77,10 +77,10 @@ pub(super) fn show_group(name: &str, group: &InstanceConfig, node: &str) -> Stri
         line(format!("virtual_mac = {}", quoted(device)));
     }
     if *plain_adverts {
-        line("plain_adverts = true".to_owned());
+        line("vmac_xmit_base = true".to_owned());
     }
     if !needs_interface {
-        line("needs_interface = false".to_owned());
+        line("track_primary = false".to_owned());
     }
     notify::show_group(told, |text| quoted(text)).into_iter().for_each(&mut line);
     if let LegacyPeers::Only(peers) = legacy_peers {
@@ -90,7 +90,7 @@ pub(super) fn show_group(name: &str, group: &InstanceConfig, node: &str) -> Stri
         line(format!("source = {{ {} = {} }}", key(node), quoted(source)));
     }
     if !needs_source {
-        line("needs_source = false".to_owned());
+        line("track_src_ip = false".to_owned());
     }
     if let Some(unicast) = unicast {
         line(format!("unicast = {}", show_unicast(unicast)));
@@ -100,7 +100,7 @@ pub(super) fn show_group(name: &str, group: &InstanceConfig, node: &str) -> Stri
     }
     crate::config::timing::show(timing, seconds).into_iter().for_each(&mut line);
     if let Some(pace) = pace {
-        line(format!("pace = {}", quoted(pace)));
+        line(format!("garp_group = {}", quoted(pace)));
     }
     crate::config::route::show(routing, quoted).into_iter().for_each(&mut line);
     if !track.is_empty() {
@@ -150,9 +150,9 @@ fn show_process(process: &TrackProcess) -> String {
     let TrackProcess { command, arguments, min_count: least, max_count: most, delays: UpDownDelays { down, up } } = process;
     let command: Vec<_> = command.iter().map(quoted).collect();
     let arguments = ARGUMENTS.iter().find(|(_, these)| these == arguments).map_or("any", |(word, _)| word);
-    let most = most.map(|most| format!(", most = {most}")).unwrap_or_default();
+    let most = most.map(|most| format!(", max_count = {most}")).unwrap_or_default();
     format!(
-        "process = [{}], arguments = {}, least = {least}{most}, down_delay = {}, up_delay = {}",
+        "process = [{}], arguments = {}, min_count = {least}{most}, down_delay = {}, up_delay = {}",
         command.join(", "),
         quoted(arguments),
         seconds(*down),

@@ -28,7 +28,7 @@ pub(super) fn behind(
     syncs: &[sync::RawSyncGroup],
     log: &ParseContext,
 ) -> Option<Spanned<String>> {
-    let with = |ip: IpAddr| groups.iter().find(|group| group.all_addresses().any(|address| address.value.0 == ip));
+    let with = |ip: IpAddr| groups.iter().find(|group| group.all_addresses().any(|address| address.value.addr() == ip));
     let Some(first) = entrances.listen.first() else {
         let named =
             |sync: &sync::RawSyncGroup, group: &group::RawInstance| sync.instances.iter().any(|vip| vip.value == group.name.value);
@@ -66,7 +66,7 @@ pub(super) fn behind(
 
 /// keepalived serves such an address on every director, whoever has it.
 fn home_for(ip: IpAddr, groups: &[group::RawInstance]) -> String {
-    let alike = |group: &&group::RawInstance| group.all_addresses().any(|address| address.value.0.is_ipv4() == ip.is_ipv4());
+    let alike = |group: &&group::RawInstance| group.all_addresses().any(|address| address.value.addr().is_ipv4() == ip.is_ipv4());
     let help = "hamesh balances only behind an address that it holds";
     match groups.iter().find(alike).or(groups.first()) {
         Some(group) => format!(

@@ -5,7 +5,7 @@
 //!
 //! As in keepalived everything here is text: a definition is replaced where it is used, with what it means there.
 
-use super::super::diagnostic::{Diagnostic, ParseContext, Span, SourceFile};
+use super::super::diagnostic::{Diagnostic, ParseContext, Span}; use crate::config::SourceFile;
 use super::include::{self, Check};
 use super::rounds::{Rounds, is_name};
 use std::collections::{BTreeMap, BTreeSet};

@@ -55,7 +55,7 @@ pub(super) fn apply(groups: &[Group], drafts: &mut [group::RawInstance], log: &P
     for draft in drafts {
         let is_its = |group: &&Group| group.interfaces.iter().any(|interface| is_on(draft, interface));
         let Some(group) = groups.iter().find(is_its) else { continue };
-        let interval = if draft.family() == Some(Family::V6) { group.gna } else { group.garp };
+        let interval = if draft.family() == Family::V6 { group.gna } else { group.garp };
         draft.timing.garp.interval = interval.unwrap_or_default();
         let names: Vec<_> = group.interfaces.iter().map(|interface| interface.value.as_str()).collect();
         draft.garp_group = interval.filter(|interval| !interval.is_zero() && names.len() > 1).map(|_| names.join("+"));

@@ -84,8 +84,8 @@ fn place(arguments: Vec<Word>) -> Vec<Word> {
 /// Refuses what keepalived would have elsewhere than we look: a device of its own for addresses on other interfaces.
 pub(super) fn check(groups: &[RawInstance], log: &ParseContext) {
     for group in groups {
-        let by_itself = |ip| group.address_options.get(ip).is_some_and(|placing| placing.parent.is_some());
-        for Spanned { value: (ip, _), span: place } in group.all_addresses().filter(|address| by_itself(&address.value.0)) {
+        let by_itself = |ip| group.address_options.get(&ip).is_some_and(|placing| placing.parent.is_some());
+        for Spanned { value: net, span: place } in group.all_addresses().filter(|address| by_itself(address.value.addr())) { let ip = &net.addr();
             let error =
                 Diagnostic::error(place, format!("a guard does not look at the virtual MAC that `{ip}` has by itself"));
             log.report(error.help("take `use_vmac` from the address, or `use_vmac_addr` from its instance"));

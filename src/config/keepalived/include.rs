@@ -1,6 +1,6 @@
 //! `include`: which files a pattern names, and what is asked of them.
 
-use super::super::diagnostic::{Diagnostic, ParseContext, Span, SourceFile, decoded};
+use super::super::diagnostic::{Diagnostic, ParseContext, Span}; use crate::config::SourceFile;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -124,7 +124,7 @@ fn open(path: &Path) -> std::io::Result<String> {
     if bytes.len() as u64 > LARGEST {
         return Err(std::io::Error::other("it is too large"));
     }
-    Ok(decoded(&bytes))
+    Ok(SourceFile::decode(path, &bytes).text)
 }
 
 /// `a{b,c{d,e}}` as the shell has it: every alternative.

@@ -38,12 +38,12 @@ pub(super) struct Instance {
     pub(super) strict: Option<bool>,
     pub(super) accept: Option<bool>,
     pub(super) owner_ignores: Option<Spanned<bool>>,
-    pub(super) addresses: Vec<Spanned<(IpAddr, u8)>>,
+    pub(super) addresses: Vec<Spanned<ipnet::IpNet>>,
     /// It may have none of these.
     pub(super) bare: bool,
     /// There is one that is no address.
     pub(super) misread: bool,
-    pub(super) excluded: Vec<Spanned<(IpAddr, u8)>>,
+    pub(super) excluded: Vec<Spanned<ipnet::IpNet>>,
     pub(super) placings: BTreeMap<IpAddr, AddressOptions>,
     pub(super) virtual_mac: Option<Spanned<String>>,
     /// What is elsewhere has one as well.
@@ -183,7 +183,7 @@ impl Instance {
     /// keepalived's defaults, and what it makes of statements that contradict each other.
     fn complete(mut self, name: Spanned<String>, globals: &Globals, log: &ParseContext) -> group::RawInstance {
         // keepalived's globals are for IPv4.
-        let first = self.addresses.first().map(|first| first.value.0).or(self.unicast.first());
+        let first = self.addresses.first().map(|first| first.value.addr()).or(self.unicast.first());
         let six = first.is_some_and(|first| first.is_ipv6());
         let family = if six { Family::V6 } else { Family::V4 };
         self.place_macs(family);
@@ -290,7 +290,7 @@ impl Instance {
             notify: self.notify,
             routing: self.routing,
             sync_group: None,
-            unfenced_after: None,
+            unfenced_after: None, overrides: Default::default(),
             name,
         }
     }
@@ -347,18 +347,18 @@ impl Instance {
             match address::read(&located(line), other, log) {
                 Some((address, mut placing)) => {
                     // With keepalived this machine may begin connections from it, but from one of a host's length.
-                    if matches!(address.value, (IpAddr::V6(_), ..128)) {
+                    if matches!((address.value.addr(), address.value.prefix_len()), (IpAddr::V6(_), ..128)) {
                         placing.attributes.preferred.get_or_insert(true);
                     }
                     if let Some(word) = line.arguments.iter().find(|word| word.text == "use_vmac") {
                         if placing.device.is_some() {
-                            self.with_mac.insert(address.value.0);
+                            self.with_mac.insert(address.value.addr());
                         } else {
                             let warning = Diagnostic::warning(&word.place, "`use_vmac` of an address changes nothing");
                             log.report(warning.help("it is for one with `dev`, as in keepalived"));
                         }
                     }
-                    self.placings.insert(address.value.0, placing);
+                    self.placings.insert(address.value.addr(), placing);
                     list.push(address);
                 }
                 None => self.misread = true,

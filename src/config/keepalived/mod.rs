@@ -33,15 +33,10 @@ mod track_group;
 mod unicast;
 mod vmac;
 
-use super::IpvsConfig;
-use super::bfd::{Sessions, collect};
-use super::diagnostic::{Diagnostic, Spanned, ParseContext, Span, SourceFile, closest_match};
+use super::diagnostic::{Diagnostic, Spanned, ParseContext, Span, closest_match}; use crate::config::SourceFile;
 use super::duration;
 use super::fixed::StaticConfig;
 use super::group;
-use super::notify::NotifyConfig;
-use super::service;
-use super::track::{UpDownDelays, TrackScript};
 use crate::vrrp::Version;
 use crate::vrrp::checksum::ChecksumMode;
 pub(super) use expand::ParseOptions;
@@ -52,13 +47,8 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use syntax::{Statement, Word};
 
-/// Groups, services, the scripts that groups track, and [`More`].
-pub(super) type Parts = (Vec<group::RawInstance>, Vec<service::RawService>, BTreeMap<String, TrackScript>, More);
-/// Who is told of states, what IPVS does beside, what moves together, the sessions with neighbours, what does not move, and interfaces that flap.
-pub(super) type More = (NotifyConfig, IpvsConfig, Vec<super::sync::RawSyncGroup>, (Sessions, StaticConfig, BTreeMap<String, UpDownDelays>));
-
 /// What is in the file, perhaps with holes where something was wrong.
-pub(super) fn read(source: &Arc<SourceFile>, setting: &ParseOptions, log: &ParseContext) -> Parts {
+pub(super) fn parse(source: &Arc<SourceFile>, setting: &ParseOptions, log: &ParseContext) -> super::raw::RawConfig {
     const KNOWN: [&str; 17] = [
         "garp_group",
         "track_group",
@@ -95,7 +85,7 @@ pub(super) fn read(source: &Arc<SourceFile>, setting: &ParseOptions, log: &Parse
     let mut fixed = StaticConfig::default();
     let files = named("track_file").chain(named("vrrp_track_file"));
     let read: Vec<_> = named("bfd_instance").filter_map(|statement| bfd::read(statement, log)).collect();
-    let sessions = collect(read.iter().map(|(name, known)| (name.clone(), known.settings.clone())), log);
+    let sessions = read.iter().map(|(name, known)| super::raw::RawBfd::new(name.clone(), known.settings.clone())).collect();
     let things = track::Things {
         bfd: read.into_iter().map(|(name, known)| (name.value, known)).collect(),
         scripts: distinct(named("vrrp_script"), |statement| track::script(statement, user, log), log),
@@ -149,7 +139,7 @@ pub(super) fn read(source: &Arc<SourceFile>, setting: &ParseOptions, log: &Parse
     garp_group::apply(&paced, &mut groups, log);
     let scripts = scripts.into_iter().map(|(name, known)| (name, known.script)).collect();
     let ipvs = globals.ipvs.build(&groups);
-    (groups, services, scripts, (globals.notify.build(log), ipvs, syncs, (sessions, fixed, delays)))
+    super::raw::RawConfig { instances: groups, services, scripts, notify: globals.notify.build(log), ipvs, sync_groups: syncs, bfd: sessions, statics: fixed, interface_delays: delays, ..Default::default() }
 }
 
 /// All words of a line.

@@ -39,7 +39,7 @@ impl Instance {
             let error = Diagnostic::error(&name.span, format!("`{}` is strict, and has peers by unicast", name.value));
             log.report(error.help("keepalived does not start such an instance: take one of the two out"));
         }
-        let first = self.addresses.first().map(|first| first.value.0);
+        let first = self.addresses.first().map(|first| first.value.addr());
         if matches!(first, Some(IpAddr::V6(first)) if !first.is_unicast_link_local()) {
             bent("its first address should be link-local");
         }

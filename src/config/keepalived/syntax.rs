@@ -1,6 +1,6 @@
 //! The syntax of keepalived.conf: lines of words, some with a block in braces.
 
-use super::super::diagnostic::{Diagnostic, ParseContext, Span, SourceFile};
+use super::super::diagnostic::{Diagnostic, ParseContext, Span}; use crate::config::SourceFile;
 use super::expand::{Line, Lines, ParseOptions};
 use std::sync::Arc;
 

@@ -1,7 +1,6 @@
 //! The language: what is left of a file when its preprocessor and its quotes are done.
 
 use super::*;
-use crate::config::diagnostic::decoded;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
@@ -125,7 +124,7 @@ fn what_has_no_end_or_no_sense_is_refused_where_it_is_written() {
 
 #[test]
 fn an_old_comment_may_be_in_latin_1() {
-    assert_eq!(decoded(b"# B\xfcro, 5 \xe2\x82\xac\n"), "# B\u{fc}ro, 5 \u{20ac}\n");
+    assert_eq!(SourceFile::decode("x".as_ref(), b"# B\xfcro, 5 \xe2\x82\xac\n").text, "# B\u{fc}ro, 5 \u{20ac}\n");
 }
 
 #[test]

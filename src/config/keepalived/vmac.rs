@@ -23,12 +23,12 @@ impl Prefixes {
         let given = groups.iter().filter_map(|group| Some(group.virtual_mac.as_ref()?.value.clone()));
         let mut taken: Vec<String> = given.filter(|name| !name.is_empty()).collect();
         for group in groups {
-            let family = group.family().unwrap_or(Family::V4);
+            let family = group.family();
             let Some(vrid) = group.vrid.as_ref().map(|vrid| vrid.value) else { continue };
             if let Some(device) = group.virtual_mac.as_mut().filter(|device| device.value.is_empty()) {
                 device.value = free(own, vrid, family, &mut taken);
             }
-            let addresses: Vec<IpAddr> = group.all_addresses().map(|address| address.value.0).collect();
+            let addresses: Vec<IpAddr> = group.all_addresses().map(|address| address.value.addr()).collect();
             let mut made: BTreeMap<(String, Family), String> = BTreeMap::new();
             for address in addresses {
                 let Some(placing) = group.address_options.get_mut(&address) else { continue };

@@ -1,19 +1,16 @@
-//! `[bfd.NAME]`, and `bfd_instance`.
+//! BFD sessions, in both formats.
 
 use super::*;
-use crate::config::bfd::BfdConfig;
-use crate::config::check::Probe;
-use crate::config::track::{Track, TrackTarget};
 
 const SERVICE: &str = "[service.web]\nvip = \"web\"\nlisten = \"203.0.113.10:80\"\nforwarding = \"nat\"\nserver = [{ address = \"10.0.5.11:80\" }]\n";
 
 #[test]
-fn a_session_has_what_routers_have() {
+fn toml_session_is_parsed_with_defaults() {
     let text = format!(
         "{WEB}track = [{{ bfd = \"up\", weight = -20 }}]\n[bfd.up]\nneighbour = \"10.0.0.254\"\nsource = {{ lb1 = \"10.0.0.11\", lb2 = \"10.0.0.12\" }}\n\
          [bfd.far]\nneighbour = \"2001:db8::1\"\nmultihop = true\nmin_tx = \"50ms\"\nmultiplier = 5\n{SERVICE}check = {{ bfd = \"far\" }}\n"
     );
-    let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
+    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
     let interval = Duration::from_millis(300);
     let up = BfdConfig {
         neighbour: [10, 0, 0, 254].into(),
@@ -48,54 +45,55 @@ fn a_session_has_what_routers_have() {
 }
 
 #[test]
-fn a_link_local_neighbour_has_its_interface() {
+fn link_local_neighbour_keeps_its_interface() {
     let text = format!("{WEB}[bfd.up]\nneighbour = \"fe80::1%eth1\"\n[bfd.there]\nneighbour = \"fe80::1%eth2\"\n");
-    let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
-    let ends = |name: &str| (config.bfd[name].neighbour.to_string(), config.bfd[name].interface.clone());
-    assert_eq!(ends("up"), ("fe80::1".to_owned(), Some("eth1".to_owned())));
-    assert_eq!(ends("there"), ("fe80::1".to_owned(), Some("eth2".to_owned())));
+    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
+    let neighbour = |name: &str| (config.bfd[name].neighbour.to_string(), config.bfd[name].interface.clone());
+    assert_eq!(neighbour("up"), ("fe80::1".to_owned(), Some("eth1".to_owned())));
+    assert_eq!(neighbour("there"), ("fe80::1".to_owned(), Some("eth2".to_owned())));
 }
 
 #[test]
-fn what_is_wrong_with_a_session() {
-    let one = "[bfd.up]\nneighbour = \"10.0.0.254\"\n";
+fn invalid_toml_session_is_rejected() {
+    let session = "[bfd.up]\nneighbour = \"10.0.0.254\"\n";
     let cases = [
         ("[bfd.up]\n".to_owned(), "`bfd.up` needs `neighbour`"),
-        (format!("{one}min_tx = \"900us\"\n"), "`bfd.up.min_tx` is not a duration"),
-        (format!("{one}min_rx = \"0.5ms\"\n"), "`min_rx` must be between 1ms and 4294s"),
-        (format!("{one}idle_tx = \"999ms\"\n"), "`idle_tx` must be between 1s and 4294s"),
-        (format!("{one}multiplier = 0\n"), "`bfd.up.multiplier` must be between 1 and 255"),
-        (format!("{one}ttl = 0\n"), "`bfd.up.ttl` must be between 1 and 255"),
-        (format!("{one}ttl = 9\nmax_hops = 10\n"), "lets packets come over more hops than its ttl has"),
-        (format!("{one}source = \"2001:db8::9\"\n"), "a source of another family than its neighbour"),
-        (format!("{one}[bfd.twin]\nneighbour = \"10.0.0.254\"\n"), "`twin` and `up` are the same session"),
-        (format!("{one}echo = true\n"), "unknown key `bfd.up.echo`"),
-        ("[bfd.up]\nneighbour = \"fe80::1\"\n".to_owned(), "say on which interface, as in `fe80::1%eth0`"),
-        ("[bfd.up]\nneighbour = \"10.0.0.1%eth0\"\n".to_owned(), "leave out `%eth0`"),
-        ("[bfd.up]\nneighbour = \"fe80::1%\"\n".to_owned(), "`` is no name of an interface"),
-        ("[bfd.up]\nneighbour = \"fe80::1%eth0\"\nmultihop = true\n".to_owned(), "not several hops away"),
-        ("[bfd.up]\nneighbour = \"2001:db8::1\"\nsource = \"fe80::2\"\n".to_owned(), "and no link-local neighbour"),
-        (format!("{one}{SERVICE}check = {{ bfd = \"pu\" }}\n"), "there is no section [bfd.pu] / did you mean `up`?"),
+        (format!("{session}min_tx = \"900\"\n"), "`bfd.up.min_tx` is not a duration"),
+        (format!("{session}min_tx = \"900us\"\n"), "`min_tx` must be between 1ms and 4294s"),
+        (format!("{session}min_rx = \"0.5ms\"\n"), "`min_rx` must be between 1ms and 4294s"),
+        (format!("{session}idle_tx = \"999ms\"\n"), "`idle_tx` must be between 1s and 4294s"),
+        (format!("{session}multiplier = 0\n"), "`bfd.up.multiplier` must be between 1 and 255"),
+        (format!("{session}ttl = 0\n"), "`bfd.up.ttl` must be between 1 and 255"),
+        (format!("{session}ttl = 9\nmax_hops = 10\n"), "`max_hops` exceeds `ttl`"),
+        (format!("{session}source = \"2001:db8::9\"\n"), "the source and the neighbour have different address families"),
+        (format!("{session}[bfd.twin]\nneighbour = \"10.0.0.254\"\n"), "`twin`: `up` has the same endpoints"),
+        (format!("{session}echo = true\n"), "unknown key `bfd.up.echo`"),
+        ("[bfd.up]\nneighbour = \"fe80::1\"\n".to_owned(), "needs an interface, as in `fe80::1%eth0`"),
+        ("[bfd.up]\nneighbour = \"10.0.0.1%eth0\"\n".to_owned(), "remove `%eth0`"),
+        ("[bfd.up]\nneighbour = \"fe80::1%\"\n".to_owned(), "invalid interface name ``"),
+        ("[bfd.up]\nneighbour = \"fe80::1%eth0\"\nmultihop = true\n".to_owned(), "`multihop` cannot be used with a link-local neighbour"),
+        ("[bfd.up]\nneighbour = \"2001:db8::1\"\nsource = \"fe80::2\"\n".to_owned(), "a link-local source needs a link-local neighbour"),
+        (format!("{session}{SERVICE}check = {{ bfd = \"pu\" }}\n"), "there is no section [bfd.pu] / did you mean `up`?"),
     ];
-    for (text, fault) in cases {
-        let found = faults(&[("cluster.toml", &format!("{WEB}{text}"))]);
-        assert!(found.contains(fault), "{text}: {found}");
+    for (text, expected) in cases {
+        let output = diagnostics(&[("cluster.toml", &format!("{WEB}{text}"))]);
+        assert!(output.contains(expected), "{text}: {output}");
     }
-    let found = faults(&[("cluster.toml", &format!("{WEB}track = [{{ bfd = \"x\" }}]\n"))]);
-    assert!(found.contains("there is no section [bfd.x]"), "{found}");
+    let output = diagnostics(&[("cluster.toml", &format!("{WEB}track = [{{ bfd = \"x\" }}]\n"))]);
+    assert!(output.contains("there is no section [bfd.x]"), "{output}");
 }
 
 const INSTANCE: &str = "vrrp_instance v {\ninterface eth0\nvirtual_router_id 1\nvirtual_ipaddress {\n10.0.0.1/24\n}\n";
 const SERVER: &str = "virtual_server 10.0.0.1 80 {\nprotocol TCP\nreal_server 10.1.0.1 80 {\n";
 
 #[test]
-fn an_instance_has_keepaliveds_defaults() {
+fn keepalived_session_has_keepalived_defaults() {
     let text = format!(
         "bfd_instance six {{\nneighbor_ip 2001:db8::1\n}}\nbfd_instance four {{\nneighbour_ip 10.0.0.254\nmin_rx 3.312\nweight 7 reverse\n}}\n\
          {INSTANCE}track_bfd {{\nfour\nsix\n}}\n}}\n{SERVER}BFD_CHECK {{\nname six\n}}\n}}\n}}\n"
     );
     let node = "[node]\nname = \"lb1\"\nlisten = \"10.9.9.9:7112\"\nkeepalived_config = \"k.conf\"\n";
-    let config = loaded(&[("hamesh.toml", node), ("k.conf", &text)]);
+    let config = load_files(&[("hamesh.toml", node), ("k.conf", &text)]);
     let interval = Duration::from_millis(10);
     let four = BfdConfig {
         neighbour: [10, 0, 0, 254].into(),
@@ -120,7 +118,7 @@ fn an_instance_has_keepaliveds_defaults() {
 }
 
 #[test]
-fn what_is_wrong_with_an_instance() {
+fn invalid_keepalived_session_is_rejected() {
     let with = |lines: &str| format!("bfd_instance b {{\nneighbor_ip 10.0.0.9\n{lines}\n}}\n");
     let cases = [
         ("bfd_instance b {\nmin_rx 10\n}\n".to_owned(), "k.conf:1:14: `bfd_instance b` needs `neighbor_ip`"),
@@ -140,8 +138,8 @@ fn what_is_wrong_with_an_instance() {
         (with("") + INSTANCE + "}\n" + SERVER + "BFD_CHECK {\nname bb\n}\n}\n}\n", "there is no `bfd_instance bb`"),
         (with("") + INSTANCE + "}\n" + SERVER + "BFD_CHECK {\nalpha\n}\n}\n}\n", "`BFD_CHECK` needs `name`"),
     ];
-    for (text, fault) in cases {
-        let found = faults(&[("k.conf", &format!("! keepalived\n{text}").replacen("! keepalived\n", "", 1))]);
-        assert!(found.contains(fault), "{text}: {found}");
+    for (text, expected) in cases {
+        let output = diagnostics(&[("k.conf", &text)]);
+        assert!(output.contains(expected), "{text}: {output}");
     }
 }

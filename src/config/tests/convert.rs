@@ -152,16 +152,16 @@ fn what_is_converted_means_the_same() {
 #[test]
 fn passwords_stay_out_and_notes_come_along() {
     let (text, dir) =
-        within(&[("k.conf", EXAMPLES[1])], |dir| convert(&dir.join("k.conf"), Some("lb1"), None).unwrap());
+        in_temp_dir(&[("k.conf", EXAMPLES[1])], |dir| convert(&dir.join("k.conf"), Some("lb1"), None).unwrap());
     assert!(!text.contains("secret"), "{text}");
     assert!(text.contains("pass_file = \"old.one.pass\""), "{text}");
-    let (text, _) = within(&[("k.conf", EXAMPLES[3])], |dir| convert(&dir.join("k.conf"), None, None).unwrap());
+    let (text, _) = in_temp_dir(&[("k.conf", EXAMPLES[3])], |dir| convert(&dir.join("k.conf"), None, None).unwrap());
     assert!(text.contains("without `protocol` this is a UDP service, as in keepalived\n"), "{dir}: {text}");
 }
 
 #[test]
 fn only_a_keepalived_conf_is_converted() {
-    let convert = |text| within(&[("k.conf", text)], |dir| convert(&dir.join("k.conf"), None, None)).0;
+    let convert = |text| in_temp_dir(&[("k.conf", text)], |dir| convert(&dir.join("k.conf"), None, None)).0;
     let errors = convert(WEB).unwrap_err();
     assert_eq!((errors.iter().count(), errors.to_string().contains("no keepalived.conf")), (1, true), "{errors}");
     assert!(convert("! of = ours\nvrrp_instance v {\n interface eth0\n virtual_router_id 1\n virtual_ipaddress {\n 10.0.0.1\n }\n}\n").is_ok());
@@ -170,6 +170,6 @@ fn only_a_keepalived_conf_is_converted() {
 #[test]
 fn what_cluster_toml_cannot_say_is_not_lost_but_refused() {
     let (errors, _) =
-        within(&[("k.conf", "vrrp_track_bfd x { }")], |dir| convert(&dir.join("k.conf"), None, None).unwrap_err());
+        in_temp_dir(&[("k.conf", "vrrp_track_bfd x { }")], |dir| convert(&dir.join("k.conf"), None, None).unwrap_err());
     assert!(errors.to_string().contains("vrrp_track_bfd"), "{errors}");
 }

@@ -1,7 +1,7 @@
 //! A guard reads of keepalived.conf what a lease depends on, and leaves the rest to keepalived.
 
 use super::*;
-use crate::config::address::AddressOptions;
+use crate::config::AddressOptions;
 
 const GUARD: &str = r#"[node]
 name = "lb1"
@@ -65,11 +65,11 @@ virtual_server 198.51.100.1 80 {
 
 #[test]
 fn what_is_keepaliveds_own_business_is_not_read() {
-    let config = loaded(&[("hamesh.toml", GUARD), ("keepalived.conf", KEEPALIVED)]);
+    let config = load_files(&[("hamesh.toml", GUARD), ("keepalived.conf", KEEPALIVED)]);
     assert!(config.node.guard && config.services.is_empty() && config.scripts.is_empty());
     let web = &config.instances["web"];
     assert_eq!((web.vrid, web.priority, web.nopreempt, web.version), (51, Some(150), true, Version::V3));
-    assert_eq!(web.addresses, [10, 11].map(|last| (IpAddr::from([203, 0, 113, last]), 24)));
+    assert_eq!(web.addresses, [10, 11].map(|last| IpNet::new_assert(IpAddr::from([203, 0, 113, last]), 24)));
     let placing = AddressOptions { device: Some("eth2".to_owned()), untracked: true, ..AddressOptions::default() };
     assert_eq!(web.address_options, BTreeMap::from([([203, 0, 113, 11].into(), placing)]));
     assert_eq!(web.virtual_mac(), Some(("vrrp.51", [0, 0, 0x5e, 0, 1, 51])));
@@ -86,24 +86,24 @@ fn what_would_be_guarded_wrongly_is_refused() {
         ("    use_vmac_addr\n", "`203.0.113.11` has by itself"),
         ("    advert_int never\n", "advert_int"),
     ] {
-        let said = faults(&[("hamesh.toml", GUARD), ("keepalived.conf", &with(line))]);
+        let said = diagnostics(&[("hamesh.toml", GUARD), ("keepalived.conf", &with(line))]);
         assert!(said.contains(complaint) && !said.contains("warning"), "{said}");
     }
     let elsewhere = KEEPALIVED.replace("    no_such_keyword\n", "    net_namespace blue\n");
-    let said = faults(&[("hamesh.toml", GUARD), ("keepalived.conf", &elsewhere)]);
+    let said = diagnostics(&[("hamesh.toml", GUARD), ("keepalived.conf", &elsewhere)]);
     assert!(said.contains("net_namespace"), "{said}");
 }
 
 #[test]
 fn a_guard_has_a_keepalived_and_no_vips_of_its_own() {
-    let said = faults(&[("hamesh.toml", &GUARD.replace("keepalived_config", "cluster")), ("keepalived.conf", WEB)]);
-    assert!(said.contains("a guard is a director with a `keepalived_config`"), "{said}");
+    let said = diagnostics(&[("hamesh.toml", &GUARD.replace("keepalived_config", "cluster")), ("keepalived.conf", WEB)]);
+    assert!(said.contains("guard mode needs the role `director` and a `keepalived_config`"), "{said}");
     let both = format!("{GUARD}cluster = \"cluster.toml\"\n");
     let files = [("hamesh.toml", both.as_str()), ("keepalived.conf", KEEPALIVED), ("cluster.toml", WEB)];
-    let said = faults(&files);
-    assert!(said.contains("a guard holds no VIP but those of its keepalived"), "{said}");
+    let said = diagnostics(&files);
+    assert!(said.contains("guard mode does not support VIP groups in cluster.toml"), "{said}");
     let leases = [files[0], files[1], ("cluster.toml", "[lease]\nprofile = \"fast\"\n")];
-    assert_eq!(loaded(&leases).lease.ttl, Duration::from_millis(125));
+    assert_eq!(load_files(&leases).lease.ttl, Duration::from_millis(125));
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn devices_have_the_names_that_keepalived_gives_them() {
         )
     };
     let named = |instances: &[String]| {
-        let config = loaded(&[("hamesh.toml", GUARD), ("keepalived.conf", &instances.concat())]);
+        let config = load_files(&[("hamesh.toml", GUARD), ("keepalived.conf", &instances.concat())]);
         let devices = config.instances.values().filter_map(|group| group.virtual_mac.clone());
         devices.collect::<Vec<_>>()
     };

@@ -5,7 +5,7 @@ mod speaking;
 mod tracking;
 
 use super::*;
-use crate::config::address::AddressOptions;
+use crate::config::AddressOptions;
 use crate::model::address::{Label, AddressAttributes};
 
 const NODE: &str = "[node]\nname = \"lb1\"\nlisten = \"10.0.0.11:7112\"\nkeepalived_config = \"k.conf\"\n";
@@ -19,7 +19,7 @@ const INSTANCE: &str = "vrrp_instance VI_1 {
 ";
 
 fn read(text: &str) -> Config {
-    loaded(&[("hamesh.toml", NODE), ("k.conf", text)])
+    load_files(&[("hamesh.toml", NODE), ("k.conf", text)])
 }
 
 /// One group, and the warnings.
@@ -30,7 +30,7 @@ fn group(lines: &str) -> (InstanceConfig, Vec<String>) {
 
 /// Without the reasons why keywords are not served.
 fn refused(text: &str) -> String {
-    let faults = faults(&[("k.conf", text)]);
+    let faults = diagnostics(&[("k.conf", text)]);
     let cut = |line: &str| {
         let end = line
             .find("` is not supported by this version / ")
@@ -85,7 +85,7 @@ vrrp_instance VI_2 {
         track_primary: true,
         version: Version::V2,
         interval: Duration::from_secs(2),
-        addresses: vec![(IpAddr::from([192, 168, 200, 17]), 24), (IpAddr::from([192, 168, 200, 16]), 32)],
+        addresses: vec![IpNet::new_assert(IpAddr::from([192, 168, 200, 17]), 24), IpNet::new_assert(IpAddr::from([192, 168, 200, 16]), 32)],
         excluded: Vec::new(),
         address_options: BTreeMap::from([([192, 168, 200, 17].into(), AddressOptions { attributes: look, ..AddressOptions::default() })]),
         priority: Some(150),
@@ -102,7 +102,7 @@ vrrp_instance VI_2 {
         timing: crate::vrrp::timing::Timing::default(),
         garp_group: None,
         track: Vec::new(),
-        notify: crate::config::notify::InstanceNotify::default(),
+        notify: InstanceNotify::default(),
         routing: crate::model::route::Routing::default(),
         sync_group: None,
         unfenced_after: None,
@@ -111,7 +111,7 @@ vrrp_instance VI_2 {
         interface: "eth1".into(),
         version: Version::V3,
         interval: Duration::from_millis(500),
-        addresses: vec![(IpAddr::from([192, 168, 201, 1]), 24)],
+        addresses: vec![IpNet::new_assert(IpAddr::from([192, 168, 201, 1]), 24)],
         address_options: BTreeMap::new(),
         priority: Some(100),
         nopreempt: false,
@@ -235,7 +235,7 @@ vrrp_instance VI_1 {
          k.conf:19:9: there is no `bfd_instance chk`\n\
          k.conf:22:43: `10.0.0.100` cannot be at the other end of `10.0.0.100`\n\
          k.conf:23:23: unknown keyword `lable` / did you mean `label`?\n\
-         k.conf:24:9: `fd00::1` is of another family than the group's first address / make a group of its own for each family; both may have the same vrid\n"
+         k.conf:24:9: `fd00::1` has a different address family than the group / use a separate group for each family; both may have the same vrid\n"
     );
 }
 
@@ -244,8 +244,8 @@ fn words_of_an_address_that_change_nothing_are_said_and_passed_over() {
     let (given, warnings) = group(
         "virtual_ipaddress_excluded {\n10.0.0.101/24 brd 10.0.0.255 no_track label eth0:1 -nodad scope global\n}",
     );
-    assert_eq!(given.excluded, [([10, 0, 0, 101].into(), 24)]);
-    assert_eq!(warnings, ["`no_track` of `10.0.0.101` changes nothing", "`-nodad` changes nothing"]);
+    assert_eq!(given.excluded, [IpNet::new_assert([10, 0, 0, 101].into(), 24)]);
+    assert_eq!(warnings, ["`no_track` has no effect on `10.0.0.101`", "`-nodad` changes nothing"]);
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn an_address_may_be_on_another_interface() {
     assert_eq!(untracked.collect::<Vec<_>>(), ["10.1.0.2", "fd01::1"]);
     for (line, fault) in [
         ("10.1.0.1/31 brd +", "`+` is no broadcast address of `10.1.0.1/31`"),
-        ("10.1.0.1/24 dev eth/1", "`eth/1` cannot be the name of an interface"),
+        ("10.1.0.1/24 dev eth/1", "invalid interface name `eth/1`"),
         ("10.1.0.1/24 label sixteen-letters-", "`sixteen-letters-` is longer than the 15 bytes of a label"),
         ("10.1.0.1/24 preferred_lft x", "`x` is no number of seconds, and not `forever`"),
         ("10.1.0.1/24 dev", "`dev` needs a value"),
@@ -322,7 +322,7 @@ fn the_device_of_a_virtual_mac_is_no_other_interface() {
     let other =
         "vrrp_instance VI_2 {\ninterface eth1\nvirtual_router_id 1\nvirtual_ipaddress {\n10.0.0.8 dev vrrp.51\n}\n}\n";
     let found = refused(&format!("{INSTANCE}use_vmac\n}}\n{other}"));
-    assert!(found.contains("`vrrp.51` is an interface already"), "{found}");
+    assert!(found.contains("the interface name `vrrp.51` is already in use"), "{found}");
 }
 
 #[test]
@@ -359,7 +359,7 @@ fn what_is_wrong_with_a_value_is_said_at_the_value() {
         ("advert_int 1s", "12: `advert_int` is not a number of seconds: it has no number"),
         (
             "advert_int 256",
-            "12: an advertisement interval of 256s cannot be sent / VRRP version 2 takes whole seconds from 1s to 255s",
+            "12: invalid advertisement interval 256s / VRRP version 2 takes whole seconds from 1s to 255s",
         ),
         ("authentication", "1: `authentication` needs a block in braces"),
         ("authentication { auth_type PASS }", "1: `authentication` needs `auth_type` and `auth_pass`"),
@@ -367,7 +367,7 @@ fn what_is_wrong_with_a_value_is_said_at_the_value() {
         ("virtual_ipaddress { 10.0.0.1 dev }", "30: `dev` needs a value"),
         (
             "virtual_ipaddress { 10.0.0.100 }",
-            "21: `10.0.0.100` is listed twice / take it out on every router of the VRID: they compare their lists",
+            "21: `10.0.0.100` is listed twice / remove the duplicate on every router, because routers compare their address lists",
         ),
         ("interface \"eth0", "11: this quote is never closed"),
         (
@@ -439,7 +439,7 @@ fn definitions_and_conditions_make_up_instances_and_errors_point_through_them() 
 ";
     let config = read(text);
     assert_eq!(config.instances.keys().collect::<Vec<_>>(), ["VI_51", "VI_52"]);
-    assert_eq!(config.instances["VI_52"].addresses, [(IpAddr::from([10, 0, 0, 52]), 32)]);
+    assert_eq!(config.instances["VI_52"].addresses, [IpNet::new_assert(IpAddr::from([10, 0, 0, 52]), 32)]);
     let wrong = refused(
         "$PRIO=300\nvrrp_instance VI_1 {\n  interface eth0\n  virtual_router_id 1\n  priority ${PRIO}\n  virtual_ipaddress { 10.0.0.1 }\n}\n",
     );
@@ -453,13 +453,13 @@ proptest::proptest! {
     fn no_text_makes_either_parser_panic(text in "([a-z_ ]|[{}\\[\\]=\"'#!$@~.,0-9\n]|vrrp_instance |virtual_ipaddress |\\[vip.a\\]\n|é){0,80}") {
         let log = ParseContext::default();
         let source = Arc::new(SourceFile { path: "x".into(), text });
-        super::super::keepalived::read(
+        super::super::keepalived::parse(
             &source,
             &super::super::keepalived::ParseOptions { config_id: "lb1".to_owned(), guard: false },
             &log,
         );
-        super::super::cluster::read(&source, Some(super::super::cluster::Director { name: "lb1", rack: "r1" }), &log);
-        node::read(&source, &log);
+        toml::parse_cluster(&source, &log);
+        toml::parse_node(&source, &log);
         if let Err(errors) = log.finish(|_| None::<()>) {
             proptest::prop_assert!(errors.iter().all(|error| !error.to_string().is_empty()));
         }
@@ -495,7 +495,7 @@ fn conditional_lines_go_by_the_id_that_keepalived_is_given() {
     let text = format!("{INSTANCE}@high priority 200\n@low priority 50\n}}\n");
     let node = format!("{NODE}keepalived_id = \"low\"\n");
     let files = [("hamesh.toml", node.as_str()), ("k.conf", &text)];
-    assert_eq!(loaded(&files).instances["VI_1"].priority, Some(50));
+    assert_eq!(load_files(&files).instances["VI_1"].priority, Some(50));
 }
 
 #[test]
@@ -505,7 +505,7 @@ fn an_empty_file_is_no_configuration() {
         "[vip.web]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"10.0.0.9/24\"]\npriority = { lb1 = 100 }\n";
     for (text, is_wrong) in [("", true), ("\n \n", true), ("! nothing\n", false)] {
         let files = [("hamesh.toml", node.as_str()), ("c.toml", cluster), ("k.conf", text)];
-        let (config, _) = within(&files, |dir| load(&dir.join("hamesh.toml")));
+        let (config, _) = in_temp_dir(&files, |dir| load(&dir.join("hamesh.toml")));
         let said = config.map_or_else(|errors| errors.to_string(), |_| String::new());
         assert_eq!(said.contains("the file is empty"), is_wrong, "{text:?}: {said}");
     }
@@ -515,7 +515,7 @@ fn an_empty_file_is_no_configuration() {
 fn what_is_included_is_known_and_whether_it_says_something() {
     let text = format!("include {{a,b}}*\ninclude none\n{INSTANCE}}}\n");
     let files = [("hamesh.toml", NODE), ("k.conf", text.as_str()), ("a1", "! nothing\n"), ("a2", "\n")];
-    let included = loaded(&files).included;
+    let included = load_files(&files).included;
     let said: Vec<_> =
         included.iter().map(|(path, says)| (path.file_name().unwrap().to_str().unwrap(), *says)).collect();
     assert_eq!(said, [("a*", true), ("a1", true), ("a2", false), ("b*", false), ("none", false)]);

@@ -1,28 +1,27 @@
-//! `[notify]` and `vip.NAME.notify`, and what keepalived.conf says of it.
+//! Notify scripts, FIFOs and mail, in both formats.
 
 use super::*;
-use crate::config::notify::{ScriptCommand, FifoConfig, MailConfig, NotifyConfig, InstanceNotify, NotifyTrigger, LifecycleScript, FifoTopic};
 
 fn command(words: &[&str], user: Option<&str>) -> ScriptCommand {
     ScriptCommand { argv: words.iter().map(|word| (*word).to_owned()).collect(), user: user.map(str::to_owned) }
 }
 
 #[test]
-fn who_is_told() {
+fn toml_notifications_are_parsed() {
     let group = "notify = { master = { command = [\"/up\", \"a b\"], user = \"nobody\" }, any = { command = [\"/any\"] }, mail = true }\n";
-    let general = "[notify]\ntimeout = \"5s\"\nfifo = [{ path = \"pipe\" }]\nmail = { to = [\"root\"], server = \"mx\" }\n\
+    let global = "[notify]\ntimeout = \"5s\"\nfifo = [{ path = \"pipe\" }]\nmail = { to = [\"root\"], server = \"mx\" }\n\
          startup = { command = [\"/prepare\"] }\nshutdown = { command = [\"/tidy\", \"up\"], timeout = \"3s\" }\n";
-    let text = format!("{WEB}{group}{general}");
-    let (config, dir) = within(&[("hamesh.toml", NODE), ("cluster.toml", &text)], |dir| load(&dir.join("hamesh.toml")));
+    let text = format!("{WEB}{group}{global}");
+    let (config, dir) = in_temp_dir(&[("hamesh.toml", NODE), ("cluster.toml", &text)], |dir| load(&dir.join("hamesh.toml")));
     let config = config.unwrap();
     let scripts =
         [(NotifyTrigger::Master, command(&["/up", "a b"], Some("nobody"))), (NotifyTrigger::Any, command(&["/any"], None))];
     assert_eq!(config.instances["web"].notify, InstanceNotify { scripts: scripts.into(), priority_changes: false, mail: true });
     let mail = MailConfig { server: "mx:25".to_owned(), ..MailConfig::new(vec!["root".to_owned()]) };
     let fifos = vec![FifoConfig { path: PathBuf::from(dir).join("pipe"), user: None, topic: None, script: None }];
-    let once =
+    let lifecycle_script =
         |words: &[&str], seconds| Some(LifecycleScript { command: command(words, None), timeout: Duration::from_secs(seconds) });
-    let (startup, shutdown) = (once(&["/prepare"], 10), once(&["/tidy", "up"], 3));
+    let (startup, shutdown) = (lifecycle_script(&["/prepare"], 10), lifecycle_script(&["/tidy", "up"], 3));
     assert_eq!(
         config.notify,
         NotifyConfig { fifos, fifo_on_reload: false, mail: Some(mail), timeout: Duration::from_secs(5), startup, shutdown }
@@ -31,33 +30,33 @@ fn who_is_told() {
 }
 
 #[test]
-fn what_is_wrong_with_it() {
+fn invalid_toml_notifications_are_reported() {
     let cases = [
-        ("notify = { mail = true }\n", "the states of `web` are mailed to nobody"),
-        ("notify = { master = { command = [\"bin/up\"] } }\n", "a command begins with the absolute path of a program"),
+        ("notify = { mail = true }\n", "mail is enabled for `web`, but there are no recipients"),
+        ("notify = { master = { command = [\"bin/up\"] } }\n", "a command must start with an absolute path"),
         ("notify = { mastr = { command = [\"/up\"] } }\n", "unknown key `vip.web.notify.mastr`"),
         ("notify = { any = {} }\n", "`vip.web.notify.any` needs `command`"),
-        ("[notify]\nmail = { to = [] }\n", "`notify.mail` needs somebody to write to"),
-        ("[notify]\nmail = { to = [\"a>\"] }\n", "`a>` cannot stand in a mail"),
-        ("[notify]\ntimeout = \"1ms\"\n", "a script needs at least 10ms"),
+        ("[notify]\nmail = { to = [] }\n", "`notify.mail` needs a recipient"),
+        ("[notify]\nmail = { to = [\"a>\"] }\n", "invalid mail address or host name `a>`"),
+        ("[notify]\ntimeout = \"1ms\"\n", "`timeout` must be at least 10ms"),
         ("[notify]\nfifo = [{}]\n", "needs `path`"),
-        ("[notify]\nstartup = { command = [\"/x\"], timeout = \"1ms\" }\n", "a script needs at least 10ms"),
+        ("[notify]\nstartup = { command = [\"/x\"], timeout = \"1ms\" }\n", "`timeout` must be at least 10ms"),
         ("[notify]\nshutdown = { timeout = \"1s\" }\n", "`notify.shutdown` needs `command`"),
     ];
-    for (text, fault) in cases {
-        let found = faults(&[("cluster.toml", &format!("{WEB}{text}"))]);
-        assert!(found.contains(fault), "{text}: {found}");
+    for (text, expected) in cases {
+        let output = diagnostics(&[("cluster.toml", &format!("{WEB}{text}"))]);
+        assert!(output.contains(expected), "{text}: {output}");
     }
 }
 
 #[test]
-fn keepalived_conf_says_where_it_is_taken_differently() {
+fn keepalived_notification_problems_are_reported() {
     let instance = "vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 }\n";
     let cases = [
         ("", "notify_master /bin/up", "k.conf:6:2: warning: `notify_master` runs as hamesh does"),
         ("script_user root", "notify_master \"/bin/up > /x\"", "`>` needs a shell, and scripts are run without one"),
         ("script_user root", "notify_deleted", "`notify_deleted` without a script changes nothing"),
-        ("", "smtp_alert", "the states of `v` are mailed to nobody"),
+        ("", "smtp_alert", "mail is enabled for `v`, but there are no recipients"),
         ("vrrp_notify_fifo_script /bin/x", "", "there is no FIFO for this script to read"),
         ("notification_email {\n noc\n }", "", "k.conf:2:2: warning: no mail is sent without `smtp_server`"),
         ("smtp_server a b", "", "`smtp_server` has a port"),
@@ -69,30 +68,30 @@ fn keepalived_conf_says_where_it_is_taken_differently() {
         ),
         ("lvs_notify_fifo_script /bin/x", "", "there is no FIFO for this script to read"),
     ];
-    for (global, line, fault) in cases {
+    for (global, line, expected) in cases {
         let global =
             if global.is_empty() { "global_defs {\n".to_owned() } else { format!("global_defs {{\n {global}\n") };
-        let found = faults(&[("k.conf", &format!("{global}}}\n{instance} {line}\n}}\n"))]);
-        assert!(found.contains(fault), "{line}: {found}");
+        let output = diagnostics(&[("k.conf", &format!("{global}}}\n{instance} {line}\n}}\n"))]);
+        assert!(output.contains(expected), "{line}: {output}");
     }
 }
 
 #[test]
-fn of_two_scripts_keepalived_runs_the_first_and_a_fifo_has_an_owner() {
+fn first_notify_script_wins_and_fifos_have_owners() {
     let text = "global_defs {\n script_user root\n notify_fifo /all nobody daemon\n vrrp_notify_fifo /vrrp\n}\n\
          vrrp_instance v {\n interface eth0\n virtual_router_id 1\n virtual_ipaddress {\n 10.0.0.1/24\n }\n \
          notify_master /first\n notify_master /second\n}\n";
     let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
-    let config = loaded(&[("hamesh.toml", &node), ("k.conf", text)]);
+    let config = load_files(&[("hamesh.toml", &node), ("k.conf", text)]);
     assert_eq!(config.instances["v"].notify.scripts[&NotifyTrigger::Master].argv, ["/first"]);
-    let said: Vec<&str> = config.warnings.iter().map(|said| said.message.as_str()).collect();
-    assert_eq!(said, ["`notify_master` is given twice, the first one counts, as with keepalived"]);
+    let warnings: Vec<&str> = config.warnings.iter().map(|warning| warning.message.as_str()).collect();
+    assert_eq!(warnings, ["`notify_master` is given twice, the first one counts, as with keepalived"]);
     let owners: Vec<_> = config.notify.fifos.iter().map(|fifo| fifo.user.as_deref()).collect();
     assert_eq!(owners, [Some("nobody:daemon"), Some("root")]);
 }
 
 #[test]
-fn servers_are_mailed_about_unless_it_is_forbidden_and_services_when_it_is_said() {
+fn mail_defaults_to_on_for_servers_and_off_for_services() {
     let text = |global: &str, service: &str| {
         format!(
             "global_defs {{\n notification_email {{\n noc\n }}\n smtp_server ::1\n notify_fifo /all\n lvs_notify_fifo /lvs\n vrrp_notify_fifo /vrrp\n \
@@ -101,8 +100,8 @@ fn servers_are_mailed_about_unless_it_is_forbidden_and_services_when_it_is_said(
              real_server 10.0.1.2 80 {{\n }}\n}}\n"
         )
     };
-    // The service, the server that says nothing itself.
-    for (global, service, mailed) in [
+    // `expected` is for the service, and for the server without its own `smtp_alert`.
+    for (global, service, expected) in [
         ("", "", (false, true)),
         ("", "smtp_alert", (true, true)),
         ("smtp_alert", "", (true, true)),
@@ -110,21 +109,21 @@ fn servers_are_mailed_about_unless_it_is_forbidden_and_services_when_it_is_said(
     ] {
         let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
         let files = [("hamesh.toml", node.as_str()), ("k.conf", &text(global, service))];
-        let config = within(&files, |dir| load(&dir.join("hamesh.toml"))).0.unwrap();
-        let about: Vec<_> = config.notify.fifos.iter().map(|fifo| fifo.topic).collect();
-        assert_eq!(about, [None, Some(FifoTopic::Vips), Some(FifoTopic::Services)]);
+        let config = in_temp_dir(&files, |dir| load(&dir.join("hamesh.toml"))).0.unwrap();
+        let topics: Vec<_> = config.notify.fifos.iter().map(|fifo| fifo.topic).collect();
+        assert_eq!(topics, [None, Some(FifoTopic::Vips), Some(FifoTopic::Services)]);
         let service = config.services.values().next().unwrap();
         let servers: Vec<_> = service.servers.iter().map(|server| server.mail).collect();
         assert_eq!(
             (service.mail, servers.as_slice()),
-            (mailed.0, [false, mailed.1].as_slice()),
+            (expected.0, [false, expected.1].as_slice()),
             "{global} {service:?}"
         );
     }
 }
 
 #[test]
-fn scripts_run_with_the_group_that_is_named() {
+fn script_user_can_include_group() {
     let text = |globals: &str, line: &str| {
         format!(
             "global_defs {{\n{globals}\n}}\nvrrp_instance v {{\n interface eth0\n virtual_router_id 1\n {line}\n \
@@ -138,7 +137,7 @@ fn scripts_run_with_the_group_that_is_named() {
         ("script_user nobody adm", "notify_master /m root", "root"),
         ("", "notify_master \"/m x\" root daemon", "root:daemon"),
     ] {
-        let config = loaded(&[("hamesh.toml", &node), ("k.conf", &text(globals, line))]);
+        let config = load_files(&[("hamesh.toml", &node), ("k.conf", &text(globals, line))]);
         assert_eq!(
             config.instances["v"].notify.scripts[&NotifyTrigger::Master].user.as_deref(),
             Some(user),

@@ -1,24 +1,21 @@
-//! Routes and rules, line by line.
+//! The route and rule syntax.
 
 use super::*;
 use crate::config::diagnostic::Spanned;
-use crate::config::route::{named, numbered_rule as rule, route};
+use crate::config::syntax::{parse_route, parse_rule};
 
 fn words(text: &str) -> Vec<Spanned<String>> {
-    let source = Arc::new(SourceFile { path: "x".into(), text: String::new() });
-    text.split_whitespace().map(|word| Spanned { value: word.to_owned(), span: Span::whole_file(&source) }).collect()
+    let file = Arc::new(SourceFile { path: "x".into(), text: String::new() });
+    text.split_whitespace().map(|word| Spanned { value: word.to_owned(), span: Span::whole_file(&file) }).collect()
 }
 
-fn said(log: ParseContext) -> Vec<String> {
-    match log.finish(Some) {
-        Ok(warnings) => warnings.into_iter().map(|said| said.message).collect(),
-        Err(errors) => errors.iter().map(|said| said.message.clone()).collect(),
-    }
+fn messages(cx: ParseContext) -> Vec<String> {
+    cx.diagnostics().into_iter().map(|diagnostic| diagnostic.message).collect()
 }
 
 #[test]
-fn what_is_read_is_shown_in_the_words_of_ip() {
-    for (text, shown) in [
+fn routes_and_rules_round_trip_through_display() {
+    for (text, canonical) in [
         ("default via 10.0.0.1", "unicast 0.0.0.0/0 via 10.0.0.1"),
         ("default via fe80::1 dev eth0", "unicast ::/0 via fe80::1 dev eth0"),
         ("10.1.2.3/16 dev eth1 scope link table main", "unicast 10.1.0.0/16 dev eth1 scope 253"),
@@ -48,13 +45,13 @@ fn what_is_read_is_shown_in_the_words_of_ip() {
             "unicast 0.0.0.0/0 metric 7 nexthop via 10.0.0.1 weight 1 nexthop via 10.0.0.2 dev eth1 realms 0/7 weight 2 onlink",
         ),
     ] {
-        let log = ParseContext::default();
-        let read = route(&words(text), &log).unwrap();
-        assert_eq!(read.to_string(), shown);
-        assert_eq!(route(&words(shown), &log), Some(read));
-        assert!(said(log).is_empty());
+        let cx = ParseContext::default();
+        let parsed = parse_route(&words(text), &cx).unwrap();
+        assert_eq!(parsed.to_string(), canonical);
+        assert_eq!(parse_route(&words(canonical), &cx), Some(parsed));
+        assert!(messages(cx).is_empty());
     }
-    for (text, shown) in [
+    for (text, canonical) in [
         ("from 10.0.0.7/24 table 5 preference 9", "from 10.0.0.0/24 lookup 5 priority 9"),
         ("to 2001:db8::/32 dev eth0 lookup 5 priority 9", "from ::/0 to 2001:db8::/32 iif eth0 lookup 5 priority 9"),
         (
@@ -68,66 +65,68 @@ fn what_is_read_is_shown_in_the_words_of_ip() {
         ("inet6 nop priority 9", "from ::/0 nop priority 9"),
         ("not fwmark 16 blackhole priority 9", "not from 0.0.0.0/0 fwmark 0x10/0xffffffff blackhole priority 9"),
     ] {
-        let log = ParseContext::default();
-        let read = rule(&words(text), &log).unwrap();
-        assert_eq!(read.to_string(), shown);
-        assert_eq!(rule(&words(shown), &log), Some(read));
-        assert!(said(log).is_empty());
+        let cx = ParseContext::default();
+        let parsed = parse_rule(&words(text), None, &cx).unwrap();
+        assert_eq!(parsed.to_string(), canonical);
+        assert_eq!(parse_rule(&words(canonical), None, &cx), Some(parsed));
+        assert!(messages(cx).is_empty());
     }
 }
 
 #[test]
-fn what_is_wrong_is_said() {
-    for (text, wanted) in [
+fn invalid_routes_and_rules_are_rejected() {
+    for (text, expected) in [
         ("10.0.0.0/33 dev eth0", "`10.0.0.0/33` is not a network"),
         ("10.0.0.0/8", "a route needs `via`, `dev` or `nexthop`"),
         ("via 10.0.0.1", "a route needs a destination"),
-        ("10.0.0.0/8 via fe80::1", "`fe80::1` is of another family than the route's destination"),
+        ("10.0.0.0/8 via fe80::1", "`fe80::1` has a different address family than the route's destination"),
         ("10.0.0.0/8 via", "`via` needs a value"),
-        ("10.0.0.0/8 dev eth0 expires 14", "`expires` of a route is not supported by this version"),
+        ("10.0.0.0/8 dev eth0 expires 14", "unsupported route option `expires`"),
         ("10.0.0.0/8 dev eth0 mtu lock", "`mtu` needs a value"),
-        ("2001:db8::/32 dev eth0 realms 7", "`realms` are of IPv4"),
-        ("2001:db8::/32 nexthop dev eth0 realms 7", "`realms` are of IPv4"),
-        ("10.0.0.0/8 dev eth0 table x", "`x` is not the number of a table, nor a name in /etc/iproute2/rt_tables"),
-        ("10.0.0.0/8 via 10.0.0.1 nexthop dev eth0", "a route with `nexthop` has no other way"),
+        ("2001:db8::/32 dev eth0 realms 7", "`realms` is only valid for IPv4"),
+        ("2001:db8::/32 nexthop dev eth0 realms 7", "`realms` is only valid for IPv4"),
+        ("10.0.0.0/8 dev eth0 table x", "`x` is not a table number or a name in /etc/iproute2/rt_tables"),
+        ("10.0.0.0/8 via 10.0.0.1 nexthop dev eth0", "`nexthop` cannot follow `via`, `dev` or a route type"),
         ("10.0.0.0/8 nexthop via 10.0.0.1 weight 257", "`257` is not a weight from 1 to 256"),
     ] {
-        let log = ParseContext::default();
-        assert_eq!(route(&words(text), &log), None, "{text}");
-        assert_eq!(said(log), [wanted]);
+        let cx = ParseContext::default();
+        assert_eq!(parse_route(&words(text), &cx), None, "{text}");
+        assert_eq!(messages(cx), [expected]);
     }
-    for (text, wanted) in [
+    for (text, expected) in [
         ("from 10.0.0.0/8 lookup 5", "a rule needs a `priority` from 1 to 32765"),
-        ("from 10.0.0.0/8 priority 5", "a rule needs a table to look into"),
+        ("from 10.0.0.0/8 priority 5", "a rule needs a table or an action"),
         (
             "from 10.0.0.0/8 lookup 5 priority 5 realms x",
-            "`x` is not a realm or two, numbers or names in /etc/iproute2/rt_realms",
+            "`x` is not a realm number or a name in /etc/iproute2/rt_realms",
         ),
-        ("from 10.0.0.0/8 lookup 5 priority 5 expires 7", "`expires` of a rule is not supported by this version"),
+        ("from 10.0.0.0/8 lookup 5 priority 5 expires 7", "unsupported rule option `expires`"),
     ] {
-        let log = ParseContext::default();
-        assert_eq!(rule(&words(text), &log), None, "{text}");
-        assert_eq!(said(log), [wanted]);
+        let cx = ParseContext::default();
+        assert_eq!(parse_rule(&words(text), None, &cx), None, "{text}");
+        assert_eq!(messages(cx), [expected]);
     }
 }
 
 #[test]
-fn tables_have_the_names_that_ip_knows() {
+fn table_names_are_looked_up_in_rt_tables() {
     let names = "#\n255\tlocal\n 7  uplink # the other\n#8 off\n";
-    assert_eq!(named(names, "uplink"), Some(7));
-    assert_eq!(named(names, "off"), None);
+    let cx = ParseContext::new(MemoryFiles::from_iter([("/etc/iproute2/rt_tables", names)]));
+    let table = |name| Some(parse_route(&words(&format!("default dev eth0 table {name}")), &cx)?.table);
+    assert_eq!(table("uplink"), Some(7));
+    assert_eq!(table("off"), None);
 }
 
 #[test]
-fn rules_of_keepalived_without_a_priority_get_one_after_the_other() {
+fn keepalived_rules_get_descending_default_priorities() {
     let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
     let instance = "vrrp_instance v {\n interface eth0\n virtual_router_id 1\n virtual_rules {\n from 10.1.0.0/16 table 7\n \
                     to 10.2.0.0/16 table 7 priority 5\n from 10.3.0.0/16 table 7\n }\n virtual_ipaddress {\n 10.0.0.1/24\n }\n}\n";
-    let fixed = "static_rules {\n from 10.0.0.0/8 table 5\n}\n";
-    let config = loaded(&[("hamesh.toml", &node), ("k.conf", &format!("{fixed}{instance}"))]);
+    let static_rules = "static_rules {\n from 10.0.0.0/8 table 5\n}\n";
+    let config = load_files(&[("hamesh.toml", &node), ("k.conf", &format!("{static_rules}{instance}"))]);
     let priorities: Vec<_> = config.instances["v"].routing.rules.iter().map(|rule| rule.priority).collect();
     assert_eq!((config.statics.routing.rules[0].priority, &priorities[..]), (16_384, &[16_383, 5, 16_382][..]));
     assert!(
-        config.warnings.iter().any(|said| said.message == "a rule without a `priority` gets 16383, as by keepalived")
+        config.warnings.iter().any(|warning| warning.message == "a rule without a `priority` gets 16383, as by keepalived")
     );
 }

@@ -14,7 +14,7 @@ fn instance(lines: &str, address: &str) -> String {
 /// The group, and the warnings.
 fn read(globals: &str, lines: &str, address: &str) -> (InstanceConfig, Vec<String>) {
     let text = format!("global_defs {{\n{globals}\n}}\n{}", instance(lines, address));
-    let config = loaded(&[("hamesh.toml", NODE), ("k.conf", &text)]);
+    let config = load_files(&[("hamesh.toml", NODE), ("k.conf", &text)]);
     (config.instances["v"].clone(), config.warnings.iter().map(|warning| warning.message.clone()).collect())
 }
 
@@ -58,7 +58,7 @@ fn who_takes_what_is_sent_to_the_addresses() {
     }
     let toml = |lines: &str| {
         let text = format!("{WEB}{lines}");
-        loaded(&[("hamesh.toml", super::NODE), ("cluster.toml", &text)]).instances["web"].accepts_packets()
+        load_files(&[("hamesh.toml", super::NODE), ("cluster.toml", &text)]).instances["web"].accepts_packets()
     };
     assert!(toml("") && !toml("accept = false\n") && toml("accept = false\npriority = 255\n"));
 }
@@ -66,7 +66,7 @@ fn who_takes_what_is_sent_to_the_addresses() {
 #[test]
 fn services_behind_addresses_that_take_nothing_are_pointed_out() {
     let server = "virtual_server 10.0.0.1 80 {\nprotocol TCP\nreal_server 10.1.0.1 80 {\n}\n}\n";
-    let found = faults(&[("k.conf", &(instance("no_accept", "10.0.0.1") + server))]);
+    let found = diagnostics(&[("k.conf", &(instance("no_accept", "10.0.0.1") + server))]);
     assert!(found.contains("what is sent to the VIPs of `v` is dropped, and never balanced"), "{found}");
 }
 
@@ -88,7 +88,7 @@ fn an_owner_may_obey_nobody() {
 
 #[test]
 fn what_strict_mode_refuses_and_bends_over_ipv6() {
-    let found = faults(&[("k.conf", &instance("strict_mode\nunicast_peer {\n10.0.0.2\n}", "10.0.0.1"))]);
+    let found = diagnostics(&[("k.conf", &instance("strict_mode\nunicast_peer {\n10.0.0.2\n}", "10.0.0.1"))]);
     assert!(found.contains("`v` is strict, and has peers by unicast"), "{found}");
     let (six, warnings) = read("", "strict_mode\nversion 2", "2001:db8::1");
     assert_eq!(six.version, Version::V3);

@@ -1,7 +1,7 @@
 //! `track_group` and `garp_group` of keepalived.conf.
 
 use super::*;
-use crate::config::track::TrackTarget;
+use crate::config::TrackTarget;
 
 const NODE: &str = "[node]\nname = \"lb1\"\nlisten = \"10.0.0.11:7112\"\nkeepalived_config = \"k.conf\"\n";
 const GROUPS: &str = "track_group near {\ngroup {\na\nb\n}\n}\ntrack_group far {\ngroup {\nb\n}\n}\n\
@@ -14,9 +14,9 @@ fn instances_need_the_interfaces_of_what_is_static() {
         "{GROUPS}static_ipaddress {{\n10.2.0.1/24 dev eth2 track_group near\n10.1.0.9/24 track_group near dev eth1\n}}\n\
          static_routes {{\n10.5.0.0/16 via 10.3.0.2 dev eth3 track_group far\n}}\nstatic_rules {{\nfrom 10.5.0.0/16 iif eth4 lookup 5 priority 9 track_group far\n}}\n"
     );
-    let config = loaded(&[("hamesh.toml", NODE), ("k.conf", &text)]);
+    let config = load_files(&[("hamesh.toml", NODE), ("k.conf", &text)]);
     let tracked = |name: &str| {
-        let interface = |track: &crate::config::track::Track| {
+        let interface = |track: &Track| {
             let TrackTarget::Interface(name) = &track.target else { return format!("{:?}", track.target) };
             format!("{name} {}", track.weight)
         };
@@ -35,7 +35,7 @@ fn an_instance_needs_the_interfaces_of_its_routes_and_rules() {
             "vrrp_instance a {{\ninterface eth0\nuse_vmac\nvirtual_router_id 1\ntrack_interface {{\neth3 weight 5\n}}\n{lines}\n\
              virtual_ipaddress {{\n10.0.0.1/24\n}}\n}}\n"
         );
-        let config = loaded(&[("hamesh.toml", NODE), ("k.conf", &text)]);
+        let config = load_files(&[("hamesh.toml", NODE), ("k.conf", &text)]);
         assert!(config.warnings.iter().all(|said| said.message.contains("`priority`")), "{:?}", config.warnings);
         config.instances["a"].track.iter().map(|track| (track.target.clone(), track.weight)).collect::<Vec<_>>()
     };
@@ -59,7 +59,7 @@ fn what_is_wrong_with_them() {
         ("track_group x {\ngroup {\nc\n}\n}\n", "there is no `vrrp_instance c`"),
         ("track_group x {\ngruop {\na\n}\n}\n", "unknown keyword `gruop` / did you mean `group`?"),
     ] {
-        let found = faults(&[("k.conf", &format!("{GROUPS}{more}"))]);
+        let found = diagnostics(&[("k.conf", &format!("{GROUPS}{more}"))]);
         assert!(found.contains(fault), "{more}: {found}");
     }
 }
@@ -69,7 +69,7 @@ fn interfaces_of_one_garp_group_share_a_pace() {
     let text = format!(
         "{GROUPS}global_defs {{\nvrrp_garp_interval 0.5\n}}\ngarp_group {{\ngarp_interval 0.1\ninterfaces {{\neth0\neth1\n}}\n}}\n"
     );
-    let config = loaded(&[("hamesh.toml", NODE), ("k.conf", &text)]);
+    let config = load_files(&[("hamesh.toml", NODE), ("k.conf", &text)]);
     for name in ["a", "b"] {
         let group = &config.instances[name];
         assert_eq!(
@@ -78,7 +78,7 @@ fn interfaces_of_one_garp_group_share_a_pace() {
         );
     }
     let text = text.replace("garp_interval 0.1\ninterfaces {\neth0\neth1\n}", "gna_interval 0.1\ninterface eth0");
-    let config = loaded(&[("hamesh.toml", NODE), ("k.conf", &text)]);
+    let config = load_files(&[("hamesh.toml", NODE), ("k.conf", &text)]);
     let pace = |name: &str| (config.instances[name].timing.garp.interval, config.instances[name].garp_group.clone());
     assert_eq!(pace("a"), (Duration::ZERO, None), "its group has none for IPv4");
     assert_eq!(pace("b"), (Duration::from_millis(500), None), "that of `global_defs`");
@@ -87,7 +87,7 @@ fn interfaces_of_one_garp_group_share_a_pace() {
         ("garp_interval 1", "`garp_group` has no interfaces"),
         ("garp_interval 1\ninterface eth0\ninterface eth0", "`eth0` is in two of them"),
     ] {
-        let found = faults(&[("k.conf", &format!("{GROUPS}garp_group {{\n{block}\n}}\n"))]);
+        let found = diagnostics(&[("k.conf", &format!("{GROUPS}garp_group {{\n{block}\n}}\n"))]);
         assert!(found.contains(fault), "{block}: {found}");
     }
 }

@@ -6,7 +6,7 @@ use super::*;
 fn priorities_are_looked_up_by_node() {
     let load = |node: &str, priority: &str| {
         let cluster = format!("{WEB}{priority}\n");
-        let config = loaded(&[("hamesh.toml", node), ("cluster.toml", &cluster)]);
+        let config = load_files(&[("hamesh.toml", node), ("cluster.toml", &cluster)]);
         (config.instances["web"].priority, config.warnings.iter().map(|w| w.message.clone()).collect::<Vec<_>>())
     };
     assert_eq!(load(NODE, "priority = { lb1 = 200, lb2 = 150 }"), (Some(200), vec![]));
@@ -30,7 +30,7 @@ fn more_adverts_than_a_director_has_time_for() {
             format!("[vip.v{vrid}]\ninterface = \"eth0\"\nvrid = {vrid}\n{addresses}\n")
         };
         let cluster: String = (1..=groups).map(group).collect();
-        let config = loaded(&[("hamesh.toml", NODE), ("cluster.toml", &cluster)]);
+        let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &cluster)]);
         config.warnings.iter().map(|warning| warning.message.clone()).collect::<Vec<_>>()
     };
     assert_eq!(warnings(150), Vec::<String>::new());

@@ -1,7 +1,7 @@
 //! The health mesh for people: who sees what of a server, why, and what follows.
 
 use super::{HealthMonitor, Served, together, weighed};
-use crate::config::service::RealServerConfig;
+use crate::config::RealServerConfig;
 use crate::health::policy::ServicePolicy;
 use crate::health::watch::CheckState;
 use crate::health::{NodeNames, ObservationStatus, ServerStatus, ServiceStatus, word};

@@ -1,7 +1,7 @@
 //! Several directors' minds with a gossip between them that loses nothing, and servers that do as they are told.
 
 use super::*;
-use crate::config::check::{Check, SlowPolicy, ConnectOptions};
+use crate::config::{Check, SlowPolicy, ConnectOptions};
 use crate::health::{NodeNames, ObservationStatus, ServerStatus};
 use crate::model::ipvs::{Forwarding, Protocol, SchedulerFlags, ServiceKey};
 

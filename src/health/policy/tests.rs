@@ -1,8 +1,8 @@
 //! What IPVS is to have, and who is told of it.
 
 use super::*;
-use crate::config::check::{Check, Probe, ConnectOptions};
-use crate::config::notify::ScriptCommand;
+use crate::config::{Check, Probe, ConnectOptions};
+use crate::config::ScriptCommand;
 
 fn told(what: &str) -> ScriptCommand {
     ScriptCommand { argv: vec![what.to_owned()], user: None }

@@ -3,7 +3,7 @@
 use super::ProbeError;
 use super::socket::datagrams;
 use super::udp::refused;
-use crate::config::check::{DnsRecordType, ConnectOptions};
+use crate::config::{DnsRecordType, ConnectOptions};
 use std::net::SocketAddr;
 
 const HEADER: usize = 12;

@@ -2,7 +2,7 @@
 
 use super::socket::connect;
 use super::{ProbeError, words};
-use crate::config::check::{HttpProbe, HttpVersion, ConnectOptions};
+use crate::config::{HttpProbe, HttpVersion, ConnectOptions};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
@@ -30,7 +30,8 @@ pub(super) async fn get(address: SocketAddr, way: &ConnectOptions, http: &HttpPr
     let name = tls.server_name.clone().map_or(Ok(ServerName::from(address.ip())), ServerName::try_from);
     let name = name.map_err(|error| ProbeError::Skipped(format!("not asked: {error}")))?;
     // What TLS keeps is large, and most questions go without.
-    let secure = Box::pin(TlsConnector::from(tls.client()).connect(name, stream)).await;
+    let client = super::tls::client_config(tls).map_err(|error| ProbeError::Skipped(format!("TLS: {error}")))?;
+    let secure = Box::pin(TlsConnector::from(client).connect(name, stream)).await;
     Box::pin(ask(Lenient(secure.map_err(|error| format!("TLS: {}", words(error)))?), address, http)).await
 }
 

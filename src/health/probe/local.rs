@@ -2,7 +2,7 @@
 
 use super::ProbeError;
 use crate::kernel::process;
-use crate::config::track::{ArgumentMatch, TrackProcess};
+use crate::config::{ArgumentMatch, TrackProcess};
 use crate::health::WeightAdjustment;
 use crate::track;
 use std::collections::BTreeMap;
@@ -174,7 +174,7 @@ fn command_of(process: &Path, name: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::track::UpDownDelays;
+    use crate::config::UpDownDelays;
     use crate::testing::{TIMEOUT, wait_until};
 
     fn command(words: &[&str]) -> Vec<String> {

@@ -8,9 +8,10 @@ pub mod ping;
 // Scripts are run by `kernel::process`.
 pub mod smtp;
 mod socket;
+mod tls;
 mod udp;
 
-use crate::config::check::{Check, Probe};
+use crate::config::{Check, Probe};
 use crate::health::{CheckReport, CheckResult, WeightAdjustment};
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;

@@ -2,7 +2,7 @@
 
 use super::socket::{go, here, source};
 use super::{ProbeError, words};
-use crate::config::check::ConnectOptions;
+use crate::config::ConnectOptions;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::io::Error;
 use std::net::{IpAddr, SocketAddr};
@@ -73,7 +73,7 @@ fn checksum(bytes: &[u8]) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::check::{Check, Probe};
+    use crate::config::{Check, Probe};
     use crate::health::CheckResult;
     use crate::testing::TIMEOUT;
     use std::time::Duration;

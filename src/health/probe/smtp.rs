@@ -2,7 +2,7 @@
 
 use super::socket::connect;
 use super::{ProbeError, words};
-use crate::config::check::ConnectOptions;
+use crate::config::ConnectOptions;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

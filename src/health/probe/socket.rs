@@ -1,7 +1,7 @@
 //! Sockets that go the way of a check.
 
 use super::{ProbeError, words};
-use crate::config::check::ConnectOptions;
+use crate::config::ConnectOptions;
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Error, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

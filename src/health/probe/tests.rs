@@ -1,7 +1,7 @@
 //! Against servers on loopback, well-meaning and not.
 
 use super::*;
-use crate::config::check::{TlsFiles, HttpProbe, HttpVersion, BodyPattern, DnsRecordType, UdpReply, TlsConfig, ConnectOptions};
+use crate::config::{TlsFiles, HttpProbe, HttpVersion, BodyPattern, DnsRecordType, UdpReply, TlsConfig, ConnectOptions};
 use crate::testing::TIMEOUT;
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -347,7 +347,7 @@ async fn tls_takes_anybody_unless_it_is_to_verify() {
         std::fs::write(&other, secure(&[version]).await.1).unwrap();
         let with = async |name: Option<&str>, ca: Option<&std::path::Path>, answers: &str| {
             let files = TlsFiles { ca: ca.map(Into::into), own: None };
-            let tls = Some(TlsConfig::new(name.map(str::to_owned), files).unwrap());
+            let tls = Some(TlsConfig::load(name.map(str::to_owned), files, &crate::config::Disk).unwrap());
             let regex = Some(BodyPattern::new(&format!("^for {answers}$")).unwrap());
             ask(address, &Probe::Http(HttpProbe { tls, regex, ..get() }), TIMEOUT).await
         };
@@ -360,6 +360,6 @@ async fn tls_takes_anybody_unless_it_is_to_verify() {
         }
     }
     let plain = server(b"HTTP/1.1 200 OK\r\n\r\n", b"").await;
-    let tls = Some(TlsConfig::new(None, TlsFiles::default()).unwrap());
+    let tls = Some(TlsConfig::load(None, TlsFiles::default(), &crate::config::Disk).unwrap());
     assert!(ask(plain, &Probe::Http(HttpProbe { tls, ..get() }), TIMEOUT).await.unwrap_err().starts_with("TLS: "));
 }

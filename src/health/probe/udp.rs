@@ -2,7 +2,7 @@
 
 use super::socket::datagrams;
 use super::{ProbeError, words};
-use crate::config::check::{UdpReply, ConnectOptions};
+use crate::config::{UdpReply, ConnectOptions};
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 

@@ -3,7 +3,7 @@
 use crate::harness::TestCase;
 use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, anyhow, ensure};
-use hamesh::config::{self, check::Check};
+use hamesh::config::{self, Check};
 use hamesh::health::CheckResult;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::wait::{TIMEOUT, wait_for};

@@ -40,7 +40,7 @@ server = [
 check = { tcp = {}, interval = "500ms", timeout = "2s", fall = 2, rise = 1 }
 
 [notify]
-fifo = [{ path = "events.fifo", about = "services" }]
+fifo = [{ path = "events.fifo", topic = "services" }]
 "#;
 
 const ALL_UP: [&str; 4] = ["up"; 4];

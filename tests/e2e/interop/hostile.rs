@@ -87,7 +87,7 @@ fn trusted_peer_is_still_validated(dir: &Path) -> Result<()> {
 fn unsigned_adverts_are_discarded(dir: &Path) -> Result<()> {
     let key = dir.join("hmac.key");
     fs::write(&key, format!("hex:{}\n", "5a".repeat(32)))?;
-    let options = format!("authentication = {{ hmac_files = {{ 1 = \"{}\" }}, active = 1 }}\n", key.display());
+    let options = format!("authentication = {{ hmac_files = {{ 1 = \"{}\" }}, active_key = 1 }}\n", key.display());
     let fixture = Fixture::start(dir, Protocol::with_default_interval(V3), &options)?;
     let before = Counters::read(&fixture, 1)?;
     ensure_flood_is_ignored(&fixture, &[Forger::new(V3).advert(255, "unsigned")])?;

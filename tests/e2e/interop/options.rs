@@ -17,7 +17,7 @@ use std::time::Instant;
 
 /// Source addresses that no interface has.
 const UNASSIGNED_SOURCES: &str =
-    "source = { lb1 = \"10.99.0.11\", lb2 = \"10.99.0.12\", lb3 = \"10.99.0.13\" }\nneeds_source = false\n";
+    "source = { lb1 = \"10.99.0.11\", lb2 = \"10.99.0.12\", lb3 = \"10.99.0.13\" }\ntrack_src_ip = false\n";
 
 /// An option that changes the headers of advertisements.
 struct HeaderOption {
@@ -33,7 +33,7 @@ const HEADER_OPTIONS: [HeaderOption; 4] = [
     HeaderOption {
         test_name: "interop::vmac_xmit_base_advertises_from_interface_mac",
         variant: V3_VMAC,
-        hamesh: "plain_adverts = true\n",
+        hamesh: "vmac_xmit_base = true\n",
         keepalived: "vmac_xmit_base\n",
         forbidden: "vrrp && eth.src[0:5] == 00:00:5e:00:01",
     },

@@ -100,7 +100,7 @@ fn no_track_ignores_lost_address_device(dir: &Path) -> Result<()> {
 
 fn optional_advert_interface_down_keeps_vip(dir: &Path) -> Result<()> {
     let mut bed = start(network(dir)?)?;
-    bed.reload_all(&(config(&[vip_entry()]) + "needs_interface = false\n"))?;
+    bed.reload_all(&(config(&[vip_entry()]) + "track_primary = false\n"))?;
     let set_all = |bed: &Testbed, up| DIRECTORS.into_iter().try_for_each(|node| bed.host(node).set_link_up(LAN_NIC, up));
     let since = Instant::now();
     set_all(&bed, false)?;

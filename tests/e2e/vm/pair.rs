@@ -74,7 +74,7 @@ fn cluster_toml() -> String {
         listen = "10.5.0.100:9899"
         protocol = "sctp"
         forwarding = "nat"
-        server = [{ address = "10.5.0.12:9899", upper = 100, lower = 10 }]
+        server = [{ address = "10.5.0.12:9899", upper_threshold = 100, lower_threshold = 10 }]
     "#;
 
     let mut text =
@@ -82,7 +82,7 @@ fn cluster_toml() -> String {
     for family in [V4, V6] {
         text += &service_toml(family);
         text += &format!(
-            "sorry_server = \"{}\"\ndrain = \"{}s\"\n\
+            "sorry_server = \"{}\"\ndrain_timeout = \"{}s\"\n\
              check = {{ tcp = {{}}, interval = \"2s\", timeout = \"2s\", fall = 2, rise = 1 }}\n",
             socket_addr(WITNESS[family], PORT),
             DRAIN_TIME.as_secs()

@@ -7,7 +7,7 @@ use crate::clocks::Time;
 use crate::kernel::Gate;
 use crate::net::Net;
 use crate::node::{Node, UNFENCED};
-use hamesh::config::profile::LEASE_PROFILES;
+use hamesh::config::LEASE_PROFILES;
 use hamesh_raft::command::{GroupName, NodeId, SessionId, FencingToken};
 use hamesh_raft::state::State;
 use std::collections::BTreeMap;

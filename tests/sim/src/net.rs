@@ -6,7 +6,7 @@ use crate::lan::{Lan, Packet};
 use crate::liveness::persistent::PersistentFaults;
 use crate::queue::{Counts, Queue};
 use crate::raft::Rpc;
-use hamesh::config::profile::{LeaseProfile, LEASE_PROFILES};
+use hamesh::config::{LeaseProfile, LEASE_PROFILES};
 use hamesh_fencing::clock::{MAX_CLOSE_DELAY, LeaseInstant, promise_duration};
 use hamesh_fencing::holder::LeaseTiming;
 use hamesh_fencing::message::Message;

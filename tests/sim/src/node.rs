@@ -14,7 +14,7 @@ use crate::net::{Msg, Net, ProcessEvent};
 use crate::program::Program;
 use crate::raft::{Raft, Rpc};
 use alone::Solitude;
-use hamesh::config::profile::{LeaseProfile, RaftTiming};
+use hamesh::config::{LeaseProfile, RaftTiming};
 use hamesh::vrrp::router::Router;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor, LanReachability};

@@ -49,7 +49,7 @@ pub(super) fn http_get(
         if secure {
             let site = http.host.as_ref().map(|host| host.split(':').next().unwrap_or_default().to_owned());
             let name = sni_name.clone().or(site).filter(|_| sni || sni_name.is_some());
-            match TlsConfig::new(name, TlsFiles { ca: None, own: elsewhere.own.clone() }) {
+            match TlsConfig::load(name, TlsFiles { ca: None, own: elsewhere.own.clone() }, log.files()).map_err(|e| e.to_string()) {
                 Ok(tls) => http.tls = Some(tls),
                 Err(why) => log.report(Diagnostic::error(&url.keyword.place, why)),
             }

@@ -37,7 +37,7 @@ const BALANCED: &str = "virtual_server 10.0.0.100 443 {
 
 #[test]
 fn a_virtual_server_is_a_service_behind_the_instance_with_its_address() {
-    use crate::config::check::{Check, HttpProbe, HttpVersion, Probe, ConnectOptions};
+    use crate::config::{Check, HttpProbe, HttpVersion, Probe, ConnectOptions};
     use crate::model::ipvs::{Checksum, Forwarding, Protocol, Tunnel};
     let config = read(&format!("{BALANCED}{INSTANCE}}}\n"));
     assert_eq!(config.services.keys().collect::<Vec<_>>(), ["10.0.0.100:443/tcp"]);
@@ -99,7 +99,7 @@ fn an_answer_may_take_longer_than_the_time_between_two_checks_as_with_keepalived
 
 #[test]
 fn name_and_mail_servers_are_checked_with_keepaliveds_defaults() {
-    use crate::config::check::{Check, Probe, DnsRecordType, ConnectOptions};
+    use crate::config::{Check, Probe, DnsRecordType, ConnectOptions};
     let servers = "virtual_server 10.0.0.100 53 {
     delay_loop 6
     protocol UDP
@@ -140,9 +140,9 @@ fn name_and_mail_servers_are_checked_with_keepaliveds_defaults() {
 
 #[test]
 fn what_is_wrong_with_a_virtual_server() {
-    let faults = |text: &str| refused(&format!("{INSTANCE}}}\n{text}"));
+    let diagnostics = |text: &str| refused(&format!("{INSTANCE}}}\n{text}"));
     assert_eq!(
-        faults("virtual_server 10.0.0.101 80 {\n protocol TCP\n}\n"),
+        diagnostics("virtual_server 10.0.0.101 80 {\n protocol TCP\n}\n"),
         "k.conf:8:16: `10.0.0.101` is no virtual_ipaddress of a vrrp_instance / \
          hamesh balances only behind an address that it holds: add `10.0.0.101` to `virtual_ipaddress_excluded` of `VI_1`, whose \
          adverts stay the same\n"
@@ -163,7 +163,7 @@ fn what_is_wrong_with_a_virtual_server() {
     let synced = read(&format!("{marked}vrrp_sync_group all {{\n group {{\n VI_1\n VI_2\n }}\n}}\n"));
     assert_eq!(synced.services["fwmark 7"].vip, "VI_1", "they move together");
     assert_eq!(
-        faults(
+        diagnostics(
             "virtual_server group x {\n}\nvirtual_server_group y {\n 10.0.0.9-3 80\n 10.0.0.9/29 80\n 10.0.0.0/19\n 10.0.0.0/33\n}\n"
         ),
         "k.conf:8:22: there is no `virtual_server_group x` / did you mean `y`?\n\
@@ -173,7 +173,7 @@ fn what_is_wrong_with_a_virtual_server() {
          k.conf:14:2: `10.0.0.0/33` is no address, and no range or network of up to 4096 / for example 10.0.0.3-10, or 10.0.0.8/29, the network's own address\n"
     );
     assert_eq!(
-        faults(
+        diagnostics(
             "virtual_server 10.0.0.100 80 {
  lb_algo wrrr
  lb_kind TUN type gue
@@ -213,7 +213,7 @@ fn keepaliveds_own_defaults_of_a_virtual_server() {
 
 #[test]
 fn what_keepalived_takes_no_0_for_and_whose_word_counts() {
-    use crate::config::check::Probe;
+    use crate::config::Probe;
     let text = format!(
         "{INSTANCE}}}\nvirtual_server 10.0.0.100 80 {{\n protocol TCP\n weight 0\n retry 0\n alpha\n\
          real_server 10.0.0.11 80 {{\n TCP_CHECK {{\n alpha no\n }}\n }}\n\

@@ -107,7 +107,7 @@ fn unicast_and_the_source_of_adverts_are_keepaliveds() {
         ("unicast_peer { lb2 }", "`lb2` is not an address"),
         ("unicast_peer { 10.0.0.2 min_ttl x }", "`min_ttl` needs a number from 0 to 255"),
         ("unicast_peer { 10.0.0.2 min_tll 1 }", "unknown keyword `min_tll` / did you mean `min_ttl`?"),
-        ("unicast_peer { fe80::1 }", "`fe80::1` is of another family than the group's addresses"),
+        ("unicast_peer { fe80::1 }", "`fe80::1` has a different address family than the group"),
         ("unicast_peer { 10.0.0.100 }", "`10.0.0.100` is an address of the group itself"),
         ("unicast_src_ip x", "`x` is not an address"),
         ("unicast_fault_no_peer", "`unicast_fault_no_peer` forbids an instance without"),
@@ -148,7 +148,7 @@ fn a_trailer_has_keepaliveds_keys_and_window() {
     assert_eq!((both.auth, both.hmac.is_some()), (Auth::None, true));
     assert_eq!(warnings, ["`auth_hmac` is there too: this authentication is ignored, as by keepalived"]);
     for (lines, fault) in [
-        ("active_key 7".to_owned(), "there is no key 7"),
+        ("active_key 7".to_owned(), "the active key 7 is not defined"),
         (format!("key 7 {key}"), "`auth_hmac` needs `active_key`"),
         (format!("key 0 {key}"), "the number of a key is 1 to 255"),
         (format!("{one}\nkey 7 {key}"), "there are two keys 7"),

@@ -17,13 +17,13 @@ fn tracking(script: &str, instance: &str) -> String {
 
 #[test]
 fn scripts_and_interfaces_are_tracked_as_keepalived_does() {
-    use crate::config::track::{TrackScript, Track, TrackTarget};
+    use crate::config::{TrackScript, Track, TrackTarget};
     let text = tracking(
         &format!("global_defs {{\n enable_script_security\n script_user nobody\n}}\n{SCRIPT}"),
         "track_script {\nchk\n}\ntrack_interface {\neth0 weight 5\neth1\neth2 weight 30 reverse\n}",
     );
     let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
-    let config = loaded(&[("hamesh.toml", &node), ("k.conf", &text)]);
+    let config = load_files(&[("hamesh.toml", &node), ("k.conf", &text)]);
     let script = TrackScript {
         command: ["/usr/bin/test", "-e", "/run/a b"].map(str::to_owned).to_vec(),
         user: Some("nobody".to_owned()),
@@ -54,10 +54,10 @@ fn what_is_wrong_with_tracking() {
         ("vrrp_script x {\nscript \"/x\"\ninterval 0.001\n}\n", "", "`interval` is below 10 ms"),
     ];
     for (script, instance, fault) in cases {
-        let found = faults(&[("k.conf", &tracking(script, instance))]);
+        let found = diagnostics(&[("k.conf", &tracking(script, instance))]);
         assert!(found.contains(fault), "{instance} with {script}: {found}");
     }
-    let found = faults(&[("k.conf", &tracking("vrrp_script x {\nscript \"a | b\"\n}\n", "track_script {\nx\n}"))]);
+    let found = diagnostics(&[("k.conf", &tracking("vrrp_script x {\nscript \"a | b\"\n}\n", "track_script {\nx\n}"))]);
     assert!(!found.contains("there is no"), "one that is wrong is there: {found}");
 }
 

@@ -1,0 +1,27 @@
+//! Detects the format of a configuration file from its contents.
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileFormat {
+    /// `hamesh.toml`
+    Node,
+    /// `cluster.toml`
+    Cluster,
+    /// `keepalived.conf`
+    Keepalived,
+}
+
+impl FileFormat {
+    pub fn detect(text: &str) -> Self {
+        let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', '!']));
+        let Some(first) = lines.clone().next() else { return Self::Node };
+        // TOML starts with a section or an assignment. keepalived uses `=` only in preprocessor lines and in blocks.
+        let is_assignment = first.split('{').next().unwrap_or_default().contains('=');
+        if first.starts_with(['$', '@', '~']) || !(first.starts_with('[') || is_assignment) {
+            return Self::Keepalived;
+        }
+        let is_node_key = |line: &str| {
+            matches!(line.trim_start_matches('[').split(['.', ']', '=', ' ']).next(), Some("node" | "admin"))
+        };
+        if lines.any(is_node_key) { Self::Node } else { Self::Cluster }
+    }
+}

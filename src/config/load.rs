@@ -1,0 +1,158 @@
+//! Entry points that turn configuration files into a [`Config`].
+
+use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
+use super::format::FileFormat;
+use super::keepalived::{self, ParseOptions};
+use super::raw::RawConfig;
+use super::schema::{AdminConfig, ClusterFile, Config, NodeConfig};
+use super::select_node::select_node;
+use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
+use super::toml;
+use super::validate::{validate, validate_node};
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The parsed configuration of all nodes, including the contents of the key and certificate files that it refers to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterConfig {
+    raw: RawConfig,
+    file: Option<ClusterFile>,
+    /// Warnings from the parser. Validation warnings depend on the node.
+    warnings: Vec<Diagnostic>,
+}
+
+impl ClusterConfig {
+    /// Parses the `cluster.toml` at `path`. Fails on errors that do not depend on the node.
+    pub fn parse(files: impl FileSource + 'static, path: &Path) -> Result<Self, ConfigErrors> {
+        let cx = ParseContext::new(files);
+        let mut cluster = cx.open(path).map(|file| Self::from_file(&file, &cx)).unwrap_or_default();
+        cluster.warnings = cx.diagnostics();
+        validate(select_node(cluster.raw.clone(), None, &cx), None, &cx);
+        cx.finish(|_| Some(cluster))
+    }
+
+    /// Parses the text of a `cluster.toml` that refers to no other files. Performs no I/O.
+    pub fn from_toml(text: &str) -> Result<Self, ConfigErrors> {
+        let path = Path::new("cluster.toml");
+        Self::parse(MemoryFiles::from_iter([(path, text)]), path)
+    }
+
+    /// Returns the configuration of `node`, with default `[admin]` settings. Performs no I/O.
+    ///
+    /// Fails on errors that are specific to the node, such as a rack weight that moves its priority out of range.
+    pub fn resolve(&self, node: &NodeConfig) -> Result<Config, ConfigErrors> {
+        let cx = ParseContext::new(MemoryFiles::default());
+        // The node was not read from a file, so diagnostics have no line to point to.
+        let span = Span::whole_file(&Arc::new(SourceFile::decode(Path::new("hamesh.toml"), &[])));
+        let listen = Spanned { value: node.listen, span };
+        self.clone().into_config(Some(node.clone()), AdminConfig::default(), Some(&listen), cx)
+    }
+
+    fn from_file(file: &Arc<SourceFile>, cx: &ParseContext) -> Self {
+        let cluster_file = ClusterFile { path: file.path.clone(), text: Some(file.text.clone()) };
+        Self { raw: toml::parse_cluster(file, cx), file: Some(cluster_file), warnings: Vec::new() }
+    }
+
+    /// `node` is `None` if `[node]` is incomplete. Validation still runs, to report the remaining errors.
+    fn into_config(
+        self,
+        node: Option<NodeConfig>,
+        admin: AdminConfig,
+        listen: Option<&Spanned<SocketAddr>>,
+        cx: ParseContext,
+    ) -> Result<Config, ConfigErrors> {
+        self.warnings.into_iter().for_each(|warning| cx.report(warning));
+        let validated = validate(select_node(self.raw, node.as_ref(), &cx), listen, &cx);
+        let included = cx.included();
+        cx.finish(|warnings| {
+            Some(Config {
+                node: node?,
+                admin,
+                lease: validated.lease,
+                instances: validated.instances,
+                sync_groups: validated.sync_groups,
+                services: validated.services,
+                scripts: validated.scripts,
+                bfd: validated.bfd,
+                interface_delays: validated.interface_delays,
+                statics: validated.statics,
+                notify: validated.notify,
+                health: validated.health,
+                ipvs: validated.ipvs,
+                cluster_file: self.file,
+                included,
+                warnings,
+            })
+        })
+    }
+}
+
+/// Loads the `hamesh.toml` at `path` and the files that it refers to.
+pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
+    load_from(Disk, path)
+}
+
+/// Like [`load`], but reads from `files`.
+pub fn load_from(files: impl FileSource + 'static, path: &Path) -> Result<Config, ConfigErrors> {
+    load_node(path, false, ParseContext::new(files))
+}
+
+/// Like [`load`], but accepts a missing `cluster.toml`, which a joining node is about to receive.
+pub fn load_for_join(path: &Path) -> Result<Config, ConfigErrors> {
+    load_node(path, true, ParseContext::new(Disk))
+}
+
+/// Loads only `hamesh.toml`, so that the command line can reach the daemon while the other files are invalid.
+pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), ConfigErrors> {
+    let cx = ParseContext::new(Disk);
+    let node = cx.open(path).and_then(|file| toml::parse_node(&file, &cx));
+    cx.finish(|_| node.and_then(|node| Some((node.build()?, node.admin))))
+}
+
+/// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf` and returns the warnings.
+///
+/// `config_id` selects the `@ID` lines of a `keepalived.conf`, like `keepalived -i`. It defaults to the short host name.
+pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, ConfigErrors> {
+    let cx = ParseContext::new(Disk);
+    if let Some(file) = cx.open(path) {
+        let raw = match FileFormat::detect(&file.text) {
+            FileFormat::Node => return load(path).map(|config| config.warnings),
+            FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
+            FileFormat::Keepalived => keepalived::parse(&file, &ParseOptions::new(config_id, false), &cx),
+        };
+        validate(raw, None, &cx);
+    }
+    cx.finish(Some)
+}
+
+fn load_node(path: &Path, joining: bool, cx: ParseContext) -> Result<Config, ConfigErrors> {
+    let Some(node) = cx.open(path).and_then(|file| toml::parse_node(&file, &cx)) else { return cx.finish(|_| None) };
+    let report_unreadable = |path: &Spanned<PathBuf>, error: io::Error| {
+        cx.error(&path.span, format!("cannot read {}: {error}", path.value.display()));
+    };
+    validate_node(&node, &cx);
+    let mut cluster = ClusterConfig::default();
+    if let Some(path) = &node.cluster {
+        match cx.read(&path.value) {
+            Ok(file) => cluster = ClusterConfig::from_file(&file, &cx),
+            Err(error) if joining && error.kind() == ErrorKind::NotFound => {
+                cluster.file = Some(ClusterFile { path: path.value.clone(), text: None });
+            }
+            Err(error) => report_unreadable(path, error),
+        }
+    }
+    if let Some(instance) = cluster.raw.instances.first().filter(|_| node.guard) {
+        let error = Diagnostic::error(&instance.name.span, "guard mode does not support VIP groups in cluster.toml");
+        cx.report(error.help("keep only `[lease]` in cluster.toml"));
+    }
+    if let Some(path) = &node.keepalived_config {
+        let options = ParseOptions::new(node.keepalived_id.as_deref(), node.guard);
+        match cx.read(&path.value) {
+            Ok(file) => cluster.raw.merge(keepalived::parse(&file, &options, &cx), &path.span, &cx),
+            Err(error) => report_unreadable(path, error),
+        }
+    }
+    cluster.into_config(node.build(), node.admin, node.listen.as_ref(), cx)
+}

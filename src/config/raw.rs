@@ -1,0 +1,365 @@
+//! The output of both parsers, before validation.
+//!
+//! These types mirror the schema, which documents the fields, and add the source locations that validation needs.
+//! A required field is `None` if the parser has already reported it as missing or invalid.
+
+use super::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
+use super::schema::{
+    AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify, IpvsConfig, LeaseProfile,
+    NodeConfig, NotifyConfig, RealServerConfig, ScriptCommand, ServiceConfig, StaticConfig, Track, TrackScript,
+    TrackTarget, UpDownDelays,
+};
+use crate::model::ipvs::{Forwarding, Granularity, Protocol, SchedulerFlags, ServiceKey};
+use crate::model::route::Routing;
+use crate::vrrp::checksum::ChecksumMode;
+use crate::vrrp::timing::Timing;
+use crate::vrrp::unicast::Unicast;
+use crate::vrrp::{Auth, LegacyPeers, Version, hmac};
+use hamesh_raft::command::{Family, GroupName, Role};
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The contents of `hamesh.toml`.
+pub struct RawNode {
+    /// The location of `[node]`.
+    pub span: Span,
+    pub name: Option<String>,
+    pub rack: String,
+    pub role: Role,
+    pub listen: Option<Spanned<SocketAddr>>,
+    pub data_dir: PathBuf,
+    pub cluster: Option<Spanned<PathBuf>>,
+    pub keepalived_config: Option<Spanned<PathBuf>>,
+    pub keepalived_id: Option<String>,
+    pub guard: bool,
+    pub watchdog: Option<PathBuf>,
+    pub admin: AdminConfig,
+}
+
+impl RawNode {
+    pub fn build(&self) -> Option<NodeConfig> {
+        Some(NodeConfig {
+            name: self.name.clone()?,
+            rack: self.rack.clone(),
+            role: self.role,
+            listen: self.listen.as_ref()?.value,
+            data_dir: self.data_dir.clone(),
+            guard: self.guard,
+            watchdog: self.watchdog.clone(),
+        })
+    }
+}
+
+/// The contents of `cluster.toml`, `keepalived.conf` or both.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RawConfig {
+    pub lease: LeaseProfile,
+    pub health: HealthConfig,
+    pub instances: Vec<RawInstance>,
+    pub sync_groups: Vec<RawSyncGroup>,
+    pub services: Vec<RawService>,
+    pub scripts: BTreeMap<String, TrackScript>,
+    pub bfd: Vec<RawBfd>,
+    pub interface_delays: BTreeMap<String, UpDownDelays>,
+    pub statics: StaticConfig,
+    /// `[static.NODE]` sections, by node name.
+    pub node_statics: BTreeMap<String, StaticConfig>,
+    pub notify: NotifyConfig,
+    pub ipvs: IpvsConfig,
+}
+
+impl RawConfig {
+    /// Adds a `keepalived.conf` to a `cluster.toml`. Conflicts are reported at `span`.
+    pub fn merge(&mut self, other: Self, span: &Span, cx: &ParseContext) {
+        let report_conflict = |subject: &str, help: &str| {
+            let message = format!("{subject} is configured in both cluster.toml and keepalived.conf");
+            cx.report(Diagnostic::error(span, message).help(help));
+        };
+        for name in other.scripts.keys().filter(|name| self.scripts.contains_key(*name)) {
+            report_conflict(&format!("script `{name}`"), "rename one of them");
+        }
+        for RawBfd { name, .. } in &other.bfd {
+            if self.bfd.iter().any(|session| session.name.value == name.value) {
+                report_conflict(&format!("BFD session `{}`", name.value), "rename one of them");
+            }
+        }
+        if self.notify == NotifyConfig::default() {
+            self.notify = other.notify;
+        } else if other.notify != NotifyConfig::default() {
+            report_conflict("notification", "keep the global notification settings in one file");
+        }
+        if self.ipvs == IpvsConfig::default() {
+            self.ipvs = other.ipvs;
+        }
+        self.instances.extend(other.instances);
+        self.sync_groups.extend(other.sync_groups);
+        self.services.extend(other.services);
+        self.scripts.extend(other.scripts);
+        self.bfd.extend(other.bfd);
+        self.interface_delays.extend(other.interface_delays);
+        self.statics.extend(other.statics);
+    }
+}
+
+/// The settings of an instance that differ between nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeOverrides {
+    /// By node name.
+    pub priority: BTreeMap<String, u8>,
+    /// By node name.
+    pub source: BTreeMap<String, Spanned<IpAddr>>,
+    /// By rack name.
+    pub rack_weight: BTreeMap<String, Spanned<i16>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RawInstance {
+    pub name: Spanned<String>,
+    pub interface: Option<Spanned<String>>,
+    pub vrid: Option<Spanned<u8>>,
+    /// An empty string selects the default interface name.
+    pub virtual_mac: Option<Spanned<String>>,
+    pub vmac_xmit_base: Option<Span>,
+    pub track_primary: bool,
+    pub version: Version,
+    pub interval: Spanned<Duration>,
+    pub addresses: Vec<Spanned<IpNet>>,
+    pub excluded: Vec<Spanned<IpNet>>,
+    pub address_options: BTreeMap<IpAddr, AddressOptions>,
+    pub priority: Option<u8>,
+    pub accept: bool,
+    pub nopreempt: bool,
+    pub auth: Auth,
+    pub hmac: Option<hmac::Settings>,
+    pub checksum: ChecksumMode,
+    pub legacy_peers: LegacyPeers,
+    pub localnode: bool,
+    pub source: Option<Spanned<IpAddr>>,
+    pub track_src_ip: bool,
+    pub unicast: Option<Spanned<Unicast>>,
+    pub multicast: Option<Spanned<IpAddr>>,
+    pub timing: Timing,
+    pub garp_group: Option<String>,
+    pub track: Vec<Track>,
+    pub notify: InstanceNotify,
+    pub routing: Routing,
+    pub sync_group: Option<GroupName>,
+    pub unfenced_after: Option<Spanned<Duration>>,
+    pub overrides: NodeOverrides,
+}
+
+impl RawInstance {
+    /// Returns the advertised addresses, followed by the excluded ones.
+    pub fn all_addresses(&self) -> impl Iterator<Item = &Spanned<IpNet>> {
+        self.addresses.iter().chain(&self.excluded)
+    }
+
+    pub fn find_address(&self, ip: IpAddr) -> Option<&Spanned<IpNet>> {
+        self.all_addresses().find(|address| address.value.addr() == ip)
+    }
+
+    /// Returns the family of the first address, unicast peer or multicast group. The default is IPv4.
+    pub fn family(&self) -> Family {
+        let address = self.addresses.first().map(|first| first.value.addr());
+        let peer = self.unicast.as_ref().and_then(|unicast| Some(unicast.value.peers.first()?.address));
+        let multicast = self.multicast.as_ref().map(|group| group.value);
+        address.or(peer).or(multicast).map_or(Family::V4, Family::of)
+    }
+
+    /// Returns the name of the virtual MAC interface. The default is the same as in keepalived.
+    pub fn vmac_name(&self) -> Option<String> {
+        let name = &self.virtual_mac.as_ref()?.value;
+        if !name.is_empty() {
+            return Some(name.clone());
+        }
+        let prefix = if self.family() == Family::V6 { "vrrp6" } else { "vrrp" };
+        Some(format!("{prefix}.{}", self.vrid.as_ref()?.value))
+    }
+
+    /// Returns true for the instance's `interface` and for the virtual MAC interface on top of it.
+    fn is_primary_interface(&self, name: &str) -> bool {
+        self.interface.as_ref().is_some_and(|primary| primary.value == name)
+            || self.vmac_name().as_deref() == Some(name)
+    }
+
+    /// Returns the `dev` of an address, unless that is the primary interface.
+    pub fn secondary_interface(&self, address: IpAddr) -> Option<&String> {
+        self.address_options.get(&address)?.device.as_ref().filter(|device| !self.is_primary_interface(device))
+    }
+
+    /// Makes the instance enter FAULT while `interface` is down. The primary interface is left to `track_primary`.
+    pub fn require_interface(&mut self, interface: &str) {
+        if self.is_primary_interface(interface) {
+            return;
+        }
+        let required = Track { target: TrackTarget::Interface(interface.to_owned()), weight: 0, reverse: false };
+        match self.track.iter_mut().find(|track| track.target == required.target) {
+            Some(track) => *track = required,
+            None => self.track.push(required),
+        }
+    }
+
+    /// Drops the address options that have no effect, so that equivalent configurations compare equal.
+    fn effective_address_options(&self) -> BTreeMap<IpAddr, AddressOptions> {
+        let mut effective = self.address_options.clone();
+        effective.retain(|address, options| {
+            if self.secondary_interface(*address).is_none() {
+                *options = AddressOptions { attributes: options.attributes, ..AddressOptions::default() };
+            }
+            *options != AddressOptions::default()
+        });
+        effective
+    }
+
+    pub fn build(mut self) -> Option<(String, InstanceConfig)> {
+        let route_interfaces: Vec<String> = self.routing.tracked_interfaces().cloned().collect();
+        route_interfaces.iter().for_each(|interface| self.require_interface(interface));
+        let instance = InstanceConfig {
+            address_options: self.effective_address_options(),
+            vmac_xmit_base: self.vmac_xmit_base.is_some(),
+            track_primary: self.track_primary,
+            virtual_mac: self.vmac_name(),
+            family: self.family(),
+            interface: self.interface?.value,
+            vrid: self.vrid?.value,
+            version: self.version,
+            interval: self.interval.value,
+            addresses: self.addresses.into_iter().map(|address| address.value).collect(),
+            excluded: self.excluded.into_iter().map(|address| address.value).collect(),
+            priority: self.priority,
+            accept: self.accept,
+            nopreempt: self.nopreempt,
+            auth: self.auth,
+            hmac: self.hmac,
+            checksum: self.checksum,
+            legacy_peers: self.legacy_peers,
+            localnode: self.localnode,
+            source: self.source.map(|source| source.value),
+            track_src_ip: self.track_src_ip,
+            multicast: self.multicast.filter(|_| self.unicast.is_none()).map(|group| group.value),
+            unicast: self.unicast.map(|unicast| unicast.value),
+            timing: self.timing,
+            garp_group: self.garp_group,
+            track: self.track,
+            notify: self.notify,
+            routing: self.routing,
+            sync_group: self.sync_group,
+            unfenced_after: self.unfenced_after.map(|after| after.value),
+        };
+        Some((self.name.value, instance))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RawSyncGroup {
+    pub name: Spanned<String>,
+    pub instances: Vec<Spanned<String>>,
+    /// Tracked by every member, in addition to the member's own list.
+    pub track: Vec<Track>,
+    /// Whether the weights in the members' own lists apply (keepalived's `sync_group_tracking_weight`).
+    pub keep_instance_weights: bool,
+    pub notify: InstanceNotify,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RawBfd {
+    pub name: Spanned<String>,
+    pub config: BfdConfig,
+    /// Source addresses, by node name.
+    pub node_sources: BTreeMap<String, Spanned<IpAddr>>,
+}
+
+impl RawBfd {
+    pub fn new(name: Spanned<String>, config: BfdConfig) -> Self {
+        Self { name, config, node_sources: BTreeMap::new() }
+    }
+}
+
+/// A firewall mark and its address family. The family defaults to that of the real servers.
+pub type Mark = (NonZeroU32, Option<Family>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RawService {
+    pub name: Spanned<String>,
+    pub vip: Option<Spanned<String>>,
+    pub listen: Vec<Spanned<SocketAddr>>,
+    pub mark: Vec<Spanned<Mark>>,
+    pub protocol: Protocol,
+    pub scheduler: &'static str,
+    pub flags: SchedulerFlags,
+    pub one_packet: bool,
+    pub servers: Vec<Spanned<RealServerConfig>>,
+    pub persistence: Option<Duration>,
+    pub granularity: Option<Granularity>,
+    pub engine: Option<&'static str>,
+    pub drain: Option<Duration>,
+    pub slow_start: Duration,
+    pub quorum_up: Option<ScriptCommand>,
+    pub quorum_down: Option<ScriptCommand>,
+    pub mail: bool,
+    pub sorry_server: Option<Spanned<(SocketAddr, Forwarding)>>,
+    pub sorry_server_inhibit: bool,
+    pub omega: bool,
+    pub ha_suspend: bool,
+    pub quorum: u32,
+    pub hysteresis: u32,
+    pub min_up: usize,
+}
+
+impl RawService {
+    pub fn build(self, listen: Vec<ServiceKey>) -> Option<(String, ServiceConfig)> {
+        let service = ServiceConfig {
+            vip: self.vip?.value,
+            listen,
+            protocol: self.protocol,
+            scheduler: self.scheduler,
+            flags: self.flags,
+            one_packet: self.one_packet,
+            servers: self.servers.into_iter().map(|server| server.value).collect(),
+            persistence: self.persistence,
+            granularity: self.granularity,
+            engine: self.engine,
+            drain: self.drain,
+            slow_start: self.slow_start,
+            quorum_up: self.quorum_up,
+            quorum_down: self.quorum_down,
+            mail: self.mail,
+            sorry_server: self.sorry_server.map(|sorry| sorry.value),
+            sorry_server_inhibit: self.sorry_server_inhibit,
+            omega: self.omega,
+            ha_suspend: self.ha_suspend,
+            quorum: self.quorum,
+            hysteresis: self.hysteresis,
+            min_up: self.min_up,
+        };
+        Some((self.name.value, service))
+    }
+}
+
+/// Keeps the first of several servers with the same address, and reports the others as `diagnostic`.
+pub fn dedup_servers(
+    servers: impl Iterator<Item = Spanned<RealServerConfig>>,
+    diagnostic: impl Fn(&Span, String) -> Diagnostic,
+    cx: &ParseContext,
+) -> Vec<Spanned<RealServerConfig>> {
+    let mut addresses = BTreeSet::new();
+    let is_new = |server: &Spanned<RealServerConfig>| {
+        let address = server.value.address;
+        let is_new = addresses.insert(address);
+        if !is_new {
+            cx.report(diagnostic(&server.span, format!("server `{address}` is listed twice")));
+        }
+        is_new
+    };
+    servers.filter(is_new).collect()
+}
+
+/// Returns the port of a service, or `None` if it has several ports, the wildcard port 0 or a firewall mark.
+pub fn single_port(listen: &[Spanned<SocketAddr>], marks: &[Spanned<Mark>]) -> Option<u16> {
+    let port = listen.first().filter(|_| marks.is_empty())?.value.port();
+    (port > 0 && listen.iter().all(|address| address.value.port() == port)).then_some(port)
+}

@@ -1,0 +1,220 @@
+//! Health checks of real servers.
+
+use super::tls::TlsConfig;
+use regex::bytes::Regex;
+use std::net::IpAddr;
+use std::num::NonZeroU32;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The largest UDP payload over IPv4, in bytes.
+pub(crate) const MAX_REPLY_LENGTH: u16 = 65_507;
+
+/// A probe, its schedule, and the rules that turn its results into up or down.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Check {
+    /// The probe to run.
+    pub probe: Probe,
+    /// How the probe connects.
+    pub connect: ConnectOptions,
+    /// The interval between probes.
+    pub interval: Duration,
+    /// The interval while results contradict the server's current state. At most `interval`.
+    pub retry_interval: Duration,
+    /// A probe fails after this time. Probes never overlap, even if it exceeds `interval`.
+    pub timeout: Duration,
+    /// The first probes are spread over this time, unless the node holds the VIP.
+    pub warmup: Duration,
+    /// Consecutive failures that mark the server down, 1 to 100.
+    pub fall: u8,
+    /// Consecutive successes that mark the server up, 1 to 100.
+    pub rise: u8,
+    /// The handling of slow responses.
+    pub slow: Option<SlowPolicy>,
+    /// The handling of intermittent failures.
+    pub loss: Option<LossPolicy>,
+}
+
+/// The test that a check performs.
+#[expect(clippy::large_enum_variant, reason = "the large variant is the most common one")]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// Opens a TCP connection.
+    Tcp,
+    /// Sends an HTTP GET request.
+    Http(HttpProbe),
+    /// Sends a UDP datagram. ICMP port unreachable is a failure.
+    Udp {
+        /// The payload, which may be empty. `None` sends 32 random bytes.
+        payload: Option<Vec<u8>>,
+        /// The required reply. With `None`, the server need not reply.
+        reply: Option<UdpReply>,
+    },
+    /// Sends a DNS query over UDP. Any response without an error code is a success.
+    Dns {
+        /// The domain name to query. `.` is the root.
+        name: String,
+        /// The record type to query.
+        record: DnsRecordType,
+    },
+    /// Waits for the SMTP greeting, then sends HELO and QUIT.
+    Smtp {
+        /// The argument of HELO, in printable ASCII.
+        helo: String,
+    },
+    /// Sends an ICMP echo request (RFC 792, RFC 4443).
+    Ping,
+    /// Runs a local program. Exit status 0 is a success.
+    Script {
+        /// The program and its arguments. No shell is used.
+        command: Vec<String>,
+        /// The user to run as. Defaults to the daemon's user.
+        user: Option<String>,
+        /// If true, an exit status of 2 to 255 is also a success and sets the weight to the status minus 2.
+        dynamic: bool,
+    },
+    /// Reads a number from a local file. A missing number counts as 0.
+    File {
+        /// The file to read.
+        path: PathBuf,
+        /// Multiplied by the number and added to the server's weight. If 0, a non-zero number is a failure instead.
+        weight: i32,
+        /// Swaps success and failure. Only set if `weight` is 0.
+        reverse: bool,
+    },
+    /// Succeeds if a local process has this name.
+    Process(String),
+    /// Succeeds if the named BFD session is up. Changes apply immediately, regardless of the interval.
+    Bfd(String),
+}
+
+impl Probe {
+    /// Builds a file probe. `reverse` negates a non-zero weight.
+    pub(crate) fn file(path: PathBuf, (weight, reverse): (i32, bool)) -> Self {
+        Self::File { path, weight: if reverse { -weight } else { weight }, reverse: reverse && weight == 0 }
+    }
+}
+
+/// An HTTP request and the requirements on its response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HttpProbe {
+    /// The request path, starting with `/`.
+    pub path: String,
+    /// The `Host` header. Defaults to the server's address.
+    pub host: Option<String>,
+    /// The protocol version of the request.
+    pub version: HttpVersion,
+    /// The accepted status codes.
+    pub status: Vec<RangeInclusive<u16>>,
+    /// The expected MD5 of the body, as in keepalived. It detects changes and provides no security.
+    pub digest: Option<[u8; 16]>,
+    /// A pattern that must occur in the first 64 KiB of the body.
+    pub regex: Option<BodyPattern>,
+    /// A pattern that must not occur in the first 64 KiB of the body.
+    pub no_regex: Option<BodyPattern>,
+    /// Set for HTTPS.
+    pub tls: Option<TlsConfig>,
+}
+
+/// A version of HTTP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HttpVersion {
+    /// HTTP/1.0, without `Connection: close`.
+    Http10,
+    /// HTTP/1.0 with `Connection: close`; keepalived's `1.0C`.
+    Http10Close,
+    /// HTTP/1.1 with `Connection: close`.
+    Http11,
+}
+
+/// A regular expression in the syntax of the `regex` crate. Patterns compare by their source text.
+#[derive(Clone, Debug)]
+pub struct BodyPattern(Regex);
+
+impl BodyPattern {
+    /// Compiles a pattern.
+    pub fn new(text: &str) -> Result<Self, regex::Error> {
+        Regex::new(text).map(Self)
+    }
+
+    /// Returns true if the pattern occurs anywhere in `body`.
+    pub fn is_match(&self, body: &[u8]) -> bool {
+        self.0.is_match(body)
+    }
+
+    /// Returns the source text.
+    pub fn as_str(&self) -> &str {
+        self.0.as_str()
+    }
+}
+
+impl PartialEq for BodyPattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.as_str() == other.as_str()
+    }
+}
+
+impl Eq for BodyPattern {}
+
+/// The requirements on the reply to a UDP probe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UdpReply {
+    /// The first bytes, as upper-case hexadecimal digits. `X` matches any digit.
+    pub prefix: String,
+    /// The accepted lengths in bytes.
+    pub length: RangeInclusive<u16>,
+}
+
+/// A DNS record type (RFC 1035 section 3.2.2, RFC 3596, RFC 4034).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u16)]
+#[expect(missing_docs, reason = "the variants are standard DNS mnemonics")]
+pub enum DnsRecordType {
+    A = 1,
+    Ns = 2,
+    Cname = 5,
+    Soa = 6,
+    Mx = 15,
+    Txt = 16,
+    Aaaa = 28,
+    Rrsig = 46,
+    Dnskey = 48,
+}
+
+/// The socket options of a probe.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConnectOptions {
+    /// Replaces the server's address as the destination.
+    pub address: Option<IpAddr>,
+    /// Replaces the server's port as the destination.
+    pub port: Option<u16>,
+    /// The source address.
+    pub source: Option<IpAddr>,
+    /// The source port, or 0 for any. A probe is skipped if the port is still in use.
+    pub source_port: u16,
+    /// The interface to bind to.
+    pub interface: Option<String>,
+    /// The firewall mark of outgoing packets.
+    pub mark: Option<NonZeroU32>,
+    /// The time limit for establishing the connection. Defaults to [`Check::timeout`].
+    pub timeout: Option<Duration>,
+}
+
+/// Reduces a server's weight after [`Check::fall`] consecutive slow responses, until [`Check::rise`] fast ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SlowPolicy {
+    /// A response is slow if it takes longer than this.
+    pub threshold: Duration,
+    /// The percentage of the weight that remains, 1 to 99. With 0, slow responses count as failures.
+    pub weight_percent: u8,
+}
+
+/// Marks a server down if too many recent probes failed, consecutively or not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LossPolicy {
+    /// The number of recent probes to consider, 2 to 100. The policy applies once the window is full.
+    pub window: u8,
+    /// The number of failures to tolerate, 1 to `window - 1`.
+    pub max_failures: u8,
+}

@@ -1,0 +1,14 @@
+//! The types of a validated configuration, independent of the file format.
+
+mod bfd;
+mod check;
+mod instance;
+mod lease;
+mod node;
+mod notify;
+mod root;
+mod service;
+mod tls;
+mod track;
+
+pub use self::{bfd::*, check::*, instance::*, lease::*, node::*, notify::*, root::*, service::*, tls::*, track::*};

@@ -1,0 +1,129 @@
+//! Notification settings: scripts, FIFOs and mail.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The default of [`LifecycleScript::timeout`], as in keepalived.
+pub(crate) const LIFECYCLE_SCRIPT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The notification settings of an instance or sync group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InstanceNotify {
+    /// The script to run for each trigger.
+    pub scripts: BTreeMap<NotifyTrigger, ScriptCommand>,
+    /// Whether to write priority changes to the FIFOs.
+    pub priority_changes: bool,
+    /// Whether to send mail on state changes.
+    pub mail: bool,
+}
+
+/// An event that runs a notify script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NotifyTrigger {
+    /// The instance entered MASTER.
+    Master,
+    /// The instance entered BACKUP.
+    Backup,
+    /// The instance entered FAULT.
+    Fault,
+    /// The daemon is stopping.
+    Stop,
+    /// A reload removed the instance. Reported as FAULT if this trigger has no script.
+    Deleted,
+    /// The MASTER received an advertisement with a lower priority.
+    MasterRxLowerPri,
+    /// Any of the above. The script receives the same arguments as keepalived's `notify` script.
+    Any,
+}
+
+/// A program to run, without a shell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScriptCommand {
+    /// The program, as an absolute path or a name in `PATH`, and its arguments.
+    pub argv: Vec<String>,
+    /// The user to run as. Defaults to the daemon's user.
+    pub user: Option<String>,
+}
+
+/// The `[notify]` section.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NotifyConfig {
+    /// The FIFOs that receive one line per event.
+    pub fifos: Vec<FifoConfig>,
+    /// Whether a reload writes all current states to the FIFOs.
+    pub fifo_on_reload: bool,
+    /// Mail delivery, if enabled.
+    pub mail: Option<MailConfig>,
+    /// How long a script can delay the next one, at least 10 ms. A script that takes longer keeps running.
+    pub timeout: Duration,
+    /// Runs before the director starts.
+    pub startup: Option<LifecycleScript>,
+    /// Runs after the director has stopped.
+    pub shutdown: Option<LifecycleScript>,
+}
+
+impl Default for NotifyConfig {
+    fn default() -> Self {
+        let timeout = Duration::from_secs(60);
+        Self { fifos: Vec::new(), fifo_on_reload: false, mail: None, timeout, startup: None, shutdown: None }
+    }
+}
+
+/// A startup or shutdown script. The daemon waits for it to exit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LifecycleScript {
+    /// The program to run.
+    pub command: ScriptCommand,
+    /// The script is killed after this time, at least 10 ms.
+    pub timeout: Duration,
+}
+
+/// A named pipe that receives events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FifoConfig {
+    /// The FIFO is created if it does not exist.
+    pub path: PathBuf,
+    /// The owner of a newly created FIFO. Defaults to the user of `script`.
+    pub user: Option<String>,
+    /// The events to write. Defaults to all.
+    pub topic: Option<FifoTopic>,
+    /// A reader that the daemon starts, with `path` as its last argument.
+    pub script: Option<ScriptCommand>,
+}
+
+/// A category of FIFO events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FifoTopic {
+    /// State changes of instances and sync groups.
+    Vips,
+    /// State changes of virtual services and real servers.
+    Services,
+}
+
+/// Mail delivery over unencrypted SMTP, intended for a local relay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MailConfig {
+    /// The subject prefix. Defaults to the node name.
+    pub name: Option<String>,
+    /// The SMTP server, as `HOST:PORT`.
+    pub server: String,
+    /// The client name sent to the server. Defaults to the node name.
+    pub helo: Option<String>,
+    /// The sender. Defaults to `root@NODE`.
+    pub from: Option<String>,
+    /// One or more recipients.
+    pub to: Vec<String>,
+    /// The time limit for the whole SMTP session.
+    pub timeout: Duration,
+    /// Whether to send mail when an instance enters FAULT.
+    pub faults: bool,
+}
+
+impl MailConfig {
+    /// Returns keepalived's defaults with the given recipients.
+    pub(crate) fn new(to: Vec<String>) -> Self {
+        let server = "127.0.0.1:25".to_owned();
+        Self { name: None, server, helo: None, from: None, to, timeout: Duration::from_secs(30), faults: true }
+    }
+}

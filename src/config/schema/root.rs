@@ -1,0 +1,109 @@
+//! The top-level [`Config`] type.
+
+use super::bfd::BfdConfig;
+use super::instance::{InstanceConfig, SyncGroup};
+use super::lease::LeaseProfile;
+use super::node::{AdminConfig, NodeConfig, StaticConfig};
+use super::notify::NotifyConfig;
+use super::service::{HealthConfig, IpvsConfig, ServiceConfig};
+use super::track::{TrackScript, UpDownDelays};
+use crate::config::diagnostic::Diagnostic;
+use hamesh_raft::command::{GroupDefinition, GroupName};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The validated configuration of one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Config {
+    /// The node's identity and local settings.
+    pub node: NodeConfig,
+    /// The admin and metrics endpoints.
+    pub admin: AdminConfig,
+    /// Lease and Raft timing.
+    pub lease: LeaseProfile,
+    /// All VRRP instances, including those for which this node has no priority.
+    pub instances: BTreeMap<GroupName, InstanceConfig>,
+    /// Sets of instances that share a lease.
+    pub sync_groups: BTreeMap<GroupName, SyncGroup>,
+    /// IPVS virtual services.
+    pub services: BTreeMap<String, ServiceConfig>,
+    /// Scripts that instances can track.
+    pub scripts: BTreeMap<String, TrackScript>,
+    /// BFD sessions that instances and health checks can refer to.
+    pub bfd: BTreeMap<String, BfdConfig>,
+    /// Link state debouncing, by interface name.
+    pub interface_delays: BTreeMap<String, UpDownDelays>,
+    /// Addresses, routes and rules that do not fail over.
+    pub statics: StaticConfig,
+    /// Global notification settings.
+    pub notify: NotifyConfig,
+    /// How directors share health checks.
+    pub health: HealthConfig,
+    /// Global IPVS settings.
+    pub ipvs: IpvsConfig,
+    /// The `cluster.toml`, if the node uses one.
+    pub cluster_file: Option<ClusterFile>,
+    /// The files and patterns that `keepalived.conf` includes. The value is false if they are missing or empty.
+    pub included: BTreeMap<PathBuf, bool>,
+    /// Warnings from parsing and validation.
+    pub warnings: Vec<Diagnostic>,
+}
+
+impl Config {
+    /// Returns the definitions of all instances.
+    pub fn definitions(&self) -> Vec<GroupDefinition> {
+        self.instances.values().map(InstanceConfig::definition).collect()
+    }
+
+    /// Returns the addresses of all instances.
+    pub fn vips(&self) -> BTreeSet<IpAddr> {
+        self.instances.values().flat_map(InstanceConfig::all_addresses).map(|address| address.addr()).collect()
+    }
+
+    /// Returns an instance if this node has a priority for it.
+    pub fn local_instance(&self, name: &str) -> Option<&InstanceConfig> {
+        self.instances.get(name).filter(|instance| instance.priority.is_some())
+    }
+
+    /// Returns the name of the group whose lease covers `instance`. An unknown name is returned unchanged.
+    pub fn group_of<'a>(&'a self, instance: &'a str) -> &'a str {
+        self.instances.get(instance).map_or(instance, |config| config.group_name(instance))
+    }
+
+    /// Returns the sorted names of the instances that the lease of `group` covers.
+    pub fn instances_of(&self, group: &str) -> Vec<GroupName> {
+        match (self.sync_groups.get(group), self.instances.get(group)) {
+            (Some(sync_group), _) => sync_group.instances.clone(),
+            (None, Some(instance)) if instance.sync_group.is_none() => vec![group.to_owned()],
+            (None, _) => Vec::new(),
+        }
+    }
+
+    /// Returns `interface_delays`, extended to the macvlans on those interfaces.
+    ///
+    /// A macvlan goes down with its parent, so it inherits the down delay. It needs no up delay beyond the parent's.
+    pub fn link_delays(&self) -> BTreeMap<String, UpDownDelays> {
+        let inherited = self.instances.values().flat_map(InstanceConfig::macvlans).filter_map(|macvlan| {
+            let delays = UpDownDelays { up: Duration::ZERO, ..*self.interface_delays.get(macvlan.parent)? };
+            Some((macvlan.name.to_owned(), delays))
+        });
+        inherited.chain(self.interface_delays.clone()).collect()
+    }
+
+    /// Returns true if `instance` has virtual services or controls the IPVS sync daemon.
+    pub fn uses_ipvs(&self, instance: &str) -> bool {
+        let sync_instance = self.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_deref());
+        sync_instance == Some(instance) || self.services.values().any(|service| service.vip == instance)
+    }
+}
+
+/// The location and contents of `cluster.toml`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterFile {
+    /// The value of `node.cluster`.
+    pub path: PathBuf,
+    /// `None` if a joining node has not received the file yet.
+    pub text: Option<String>,
+}

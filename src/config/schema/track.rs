@@ -1,0 +1,114 @@
+//! Tracked conditions, which change an instance's priority or put it into FAULT.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The maximum up or down delay of an interface, as in keepalived.
+pub(crate) const MAX_INTERFACE_DELAY: Duration = Duration::from_secs(255);
+
+/// An entry in an instance's `track` list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Track {
+    /// The object to monitor.
+    pub target: TrackTarget,
+    /// With 0, the instance is in FAULT while the target is down. A positive weight is added to the priority while the
+    /// target is up, a negative one while it is down. For a file, the weight is multiplied by the file's value.
+    pub weight: i16,
+    /// Negates the weight. With weight 0, swaps up and down.
+    pub reverse: bool,
+}
+
+impl Track {
+    /// Applies keepalived's rules for instances that ignore weights: address owners and, by default, members of a sync
+    /// group. Returns `None` if keepalived drops the entry.
+    pub(crate) fn unweighted(self, is_owner: bool) -> Option<Self> {
+        match self.target {
+            _ if self.weight == 0 => Some(self),
+            // keepalived keeps these two weights, although it logs that it ignores an interface's.
+            TrackTarget::Process(_) => Some(self),
+            TrackTarget::Interface(_) => (!is_owner).then_some(self),
+            // A file with the default weight of 1 stays, and causes FAULT.
+            TrackTarget::File(_) => (self.weight == 1).then_some(Self { weight: 0, ..self }),
+            TrackTarget::Script(_) | TrackTarget::Bfd(_) => None,
+        }
+    }
+}
+
+/// An object that an instance can track.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TrackTarget {
+    /// An interface, which must be up and have a carrier.
+    Interface(String),
+    /// The name of a [`TrackScript`].
+    Script(String),
+    /// A file that contains a number. A missing or invalid file counts as 0. An empty file may be partly written, so it
+    /// counts as 0 only after 5 s.
+    File(PathBuf),
+    /// The name of a BFD session.
+    Bfd(String),
+    /// A set of local processes.
+    Process(TrackProcess),
+}
+
+/// A program that runs periodically. Exit status 0 is a success.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TrackScript {
+    /// The program, as an absolute path or a name in `PATH`, and its arguments. No shell is used.
+    pub command: Vec<String>,
+    /// The user to run as. Defaults to the daemon's user.
+    pub user: Option<String>,
+    /// The time between the starts of two runs, at least 10 ms.
+    pub interval: Duration,
+    /// A run that takes longer is killed and counts as a failure.
+    pub timeout: Duration,
+    /// Consecutive successes that mark the script up, at least 1.
+    pub rise: u32,
+    /// Consecutive failures that mark the script down, at least 1.
+    pub fall: u32,
+    /// Whether the script starts as down until it has succeeded `rise` times.
+    pub init_fail: bool,
+}
+
+/// A target that is up while the number of matching processes is within a range.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TrackProcess {
+    /// The process name or the path that it was started with, followed by arguments.
+    pub command: Vec<String>,
+    /// How the arguments are compared.
+    pub arguments: ArgumentMatch,
+    /// The minimum number of processes.
+    pub min_count: u32,
+    /// The maximum number of processes, if limited.
+    pub max_count: Option<u32>,
+    /// Debouncing of state changes.
+    pub delays: UpDownDelays,
+}
+
+impl fmt::Display for TrackProcess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.command.join(" "))
+    }
+}
+
+/// How a process's arguments are compared with the configured ones (keepalived's `param_match`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ArgumentMatch {
+    /// Arguments are ignored.
+    Any,
+    /// The arguments must be equal.
+    Exact,
+    /// Like `Partial`, but the last configured argument only has to be a prefix.
+    Initial,
+    /// The process may have further arguments after the configured ones.
+    Partial,
+}
+
+/// How long a state change of an interface or process must last before it takes effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UpDownDelays {
+    /// The delay of a change to down.
+    pub down: Duration,
+    /// The delay of a change to up.
+    pub up: Duration,
+}

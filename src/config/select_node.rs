@@ -1,0 +1,56 @@
+//! Selects one node's priorities, source addresses and static settings from a configuration shared by all nodes.
+
+use super::diagnostic::{Diagnostic, ParseContext};
+use super::raw::{RawConfig, RawInstance};
+use super::schema::{NodeConfig, StaticConfig};
+use crate::vrrp::OWNER_PRIORITY;
+use hamesh_raft::command::Role;
+
+/// Applies the values for `node`. For a witness or `None`, the result has no priorities and no static settings.
+pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseContext) -> RawConfig {
+    let Some(node) = node.filter(|node| node.role == Role::Director) else {
+        raw.instances.iter_mut().for_each(|instance| instance.priority = None);
+        raw.statics = StaticConfig::default();
+        return raw;
+    };
+    for instance in &mut raw.instances {
+        instance.priority = node_priority(instance, node, cx);
+        instance.source = instance.overrides.source.remove(&node.name).or(instance.source.take());
+    }
+    for session in &mut raw.bfd {
+        if let Some(source) = std::mem::take(&mut session.node_sources).get(&node.name) {
+            session.config.source = Some(source.value);
+        }
+    }
+    if let Some(mut statics) = raw.node_statics.remove(&node.name) {
+        statics.extend(raw.statics);
+        raw.statics = statics;
+    }
+    warn_missing_priorities(&raw.instances, &node.name, cx);
+    raw
+}
+
+/// Returns the node's priority plus the weight of its rack. An address owner keeps priority 255.
+fn node_priority(instance: &RawInstance, node: &NodeConfig, cx: &ParseContext) -> Option<u8> {
+    let priority = instance.overrides.priority.get(&node.name).copied().or(instance.priority)?;
+    let Some(weight) = instance.overrides.rack_weight.get(&node.rack).filter(|_| priority != OWNER_PRIORITY) else {
+        return Some(priority);
+    };
+    let sum = i16::from(priority) + weight.value;
+    u8::try_from(sum).ok().filter(|sum| (1..OWNER_PRIORITY).contains(sum)).or_else(|| {
+        let message = format!("the weight of rack `{}` changes this node's priority to {sum}", node.rack);
+        cx.report(Diagnostic::error(&weight.span, message).help("the result must be between 1 and 254"));
+        None
+    })
+}
+
+/// A missing priority may be a misspelled node name. It may also be intended, so one warning covers all instances.
+fn warn_missing_priorities(instances: &[RawInstance], node: &str, cx: &ParseContext) {
+    let mut missing = instances.iter().filter(|instance| instance.priority.is_none());
+    let Some(first) = missing.next() else { return };
+    let affected = match missing.count() {
+        0 => format!("`{}` and will never hold it", first.name.value),
+        more => format!("`{}` and {more} more, and will never hold them", first.name.value),
+    };
+    cx.warn(&first.name.span, format!("this node, `{node}`, has no priority for {affected}"));
+}

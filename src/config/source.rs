@@ -1,0 +1,137 @@
+//! Access to configuration files, on disk or in memory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Component, Path, PathBuf};
+
+const MAX_FILE_BYTES: u64 = 64 << 20;
+
+/// Provides configuration files and the includes, keys and certificates that they refer to.
+pub trait FileSource {
+    /// Reads a whole file.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// Returns the type of a file, or `None` if it does not exist. Follows symbolic links.
+    fn kind(&self, path: &Path) -> Option<FileKind>;
+    /// Lists the names in a directory, in any order. An unreadable directory counts as empty.
+    fn list(&self, directory: &Path) -> Vec<OsString>;
+    /// Returns a path that is equal for all spellings of the same file.
+    fn canonical(&self, path: &Path) -> PathBuf;
+}
+
+/// The file types that keepalived's `include` distinguishes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileKind {
+    /// A regular file without execute permission.
+    File,
+    /// A regular file with execute permission.
+    Executable,
+    /// A directory.
+    Directory,
+    /// A device, FIFO or socket.
+    Other,
+}
+
+/// The local file system. Files larger than 64 MiB are rejected.
+#[derive(Clone, Copy, Debug)]
+pub struct Disk;
+
+impl FileSource for Disk {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let length = File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+        if length as u64 > MAX_FILE_BYTES { Err(ErrorKind::FileTooLarge.into()) } else { Ok(bytes) }
+    }
+
+    fn kind(&self, path: &Path) -> Option<FileKind> {
+        Some(match path.metadata().ok()? {
+            metadata if metadata.is_dir() => FileKind::Directory,
+            metadata if !metadata.is_file() => FileKind::Other,
+            metadata if metadata.permissions().mode() & 0o111 != 0 => FileKind::Executable,
+            _ => FileKind::File,
+        })
+    }
+
+    fn list(&self, directory: &Path) -> Vec<OsString> {
+        fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.file_name()).collect()
+    }
+
+    fn canonical(&self, path: &Path) -> PathBuf {
+        path.canonicalize().unwrap_or_else(|_| path.to_owned())
+    }
+}
+
+/// An in-memory set of files, collected from `(path, contents)` pairs. The paths imply the directories.
+#[derive(Clone, Default)]
+pub struct MemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
+
+impl<P: AsRef<Path>, C: Into<Vec<u8>>> FromIterator<(P, C)> for MemoryFiles {
+    fn from_iter<I: IntoIterator<Item = (P, C)>>(files: I) -> Self {
+        Self(files.into_iter().map(|(path, contents)| (normalise(path.as_ref()), contents.into())).collect())
+    }
+}
+
+impl FileSource for MemoryFiles {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.0.get(&normalise(path)).cloned().ok_or_else(|| ErrorKind::NotFound.into())
+    }
+
+    fn kind(&self, path: &Path) -> Option<FileKind> {
+        if self.0.contains_key(&normalise(path)) {
+            return Some(FileKind::File);
+        }
+        (!self.list(path).is_empty()).then_some(FileKind::Directory)
+    }
+
+    fn list(&self, directory: &Path) -> Vec<OsString> {
+        let directory = normalise(directory);
+        let names: BTreeSet<_> =
+            self.0.keys().filter_map(|path| path.strip_prefix(&directory).ok()?.iter().next()).collect();
+        names.into_iter().map(OsString::from).collect()
+    }
+
+    fn canonical(&self, path: &Path) -> PathBuf {
+        normalise(path)
+    }
+}
+
+/// Removes `.` and `..` without accessing the file system.
+fn normalise(path: &Path) -> PathBuf {
+    let mut normalised = PathBuf::new();
+    for component in path.components().filter(|component| *component != Component::CurDir) {
+        if component == Component::ParentDir && normalised.file_name().is_some() {
+            normalised.pop();
+        } else {
+            normalised.push(component);
+        }
+    }
+    normalised
+}
+
+/// A configuration file that has been read.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SourceFile {
+    /// The path, as the operator wrote it.
+    pub path: PathBuf,
+    /// The contents.
+    pub text: String,
+}
+
+impl SourceFile {
+    /// Decodes UTF-8. Invalid bytes are read as Latin-1, which occurs in the comments of old files.
+    pub(super) fn decode(path: &Path, bytes: &[u8]) -> Self {
+        let mut text = String::new();
+        for chunk in bytes.utf8_chunks() {
+            text += chunk.valid();
+            text.extend(chunk.invalid().iter().copied().map(char::from));
+        }
+        Self { path: path.to_owned(), text }
+    }
+
+    /// Resolves `path` relative to this file's directory.
+    pub(super) fn resolve(&self, path: &str) -> PathBuf {
+        self.path.parent().unwrap_or(Path::new("")).join(path)
+    }
+}

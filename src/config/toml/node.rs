@@ -1,0 +1,76 @@
+//! Reads `hamesh.toml`.
+
+use super::reader::{Section, Value, parse_document};
+use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::config::raw::RawNode;
+use crate::config::schema::{AdminConfig, DEFAULT_DATA_DIR, DEFAULT_RACK};
+use crate::config::source::SourceFile;
+use hamesh_raft::command::Role;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// The size of `sun_path` without the terminating NUL.
+const MAX_SOCKET_PATH_LEN: usize = 107;
+/// The maximum length of a DNS label (RFC 1035 section 2.3.4).
+const MAX_NAME_LEN: usize = 63;
+const ROLES: [(&str, Role); 2] = [("director", Role::Director), ("witness", Role::Witness)];
+
+/// Returns `None` if the file has syntax errors or no `[node]` section.
+pub fn parse_node(file: &Arc<SourceFile>, cx: &ParseContext) -> Option<RawNode> {
+    let document = parse_document(file, cx)?;
+    Section::root(&document, file, cx).read(|root| {
+        let admin = root.read_section("admin", read_admin).unwrap_or_default();
+        root.required("node")?;
+        root.read_section("node", |node| RawNode {
+            span: node.span.clone(),
+            name: read_name(node),
+            rack: node.string("rack").unwrap_or_else(|| DEFAULT_RACK.into()),
+            role: node.choice("role", &ROLES).unwrap_or(Role::Director),
+            listen: read_listen(node),
+            data_dir: node.path("data_dir").unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
+            cluster: node.get("cluster").and_then(Value::path),
+            keepalived_config: node.get("keepalived_config").and_then(Value::path),
+            keepalived_id: node.string("keepalived_id"),
+            guard: node.flag("guard"),
+            watchdog: node.path("watchdog"),
+            admin,
+        })
+    })
+}
+
+fn read_admin(section: &Section<'_>) -> AdminConfig {
+    let metrics = section.get("metrics").and_then(|value| value.parse("an address and port", "127.0.0.1:9746"));
+    let mut admin = AdminConfig { metrics: metrics.map(|address| address.value), ..AdminConfig::default() };
+    if let Some(Spanned { value: path, span }) = section.get("socket").and_then(Value::string) {
+        if !(1..=MAX_SOCKET_PATH_LEN).contains(&path.len()) {
+            let message = format!("the socket path must have 1 to {MAX_SOCKET_PATH_LEN} bytes, but has {}", path.len());
+            section.cx.error(&span, message);
+        }
+        admin.socket = span.file.resolve(&path);
+    }
+    admin
+}
+
+fn read_name(section: &Section<'_>) -> Option<String> {
+    let Spanned { value: name, span } = section.required("name")?.string()?;
+    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    if !(1..=MAX_NAME_LEN).contains(&name.len()) || !name.chars().all(allowed) || name.trim_matches('-') != name {
+        let help = format!("use a DNS label: up to {MAX_NAME_LEN} of a-z, 0-9 and `-`, with no `-` at either end");
+        section.cx.report(Diagnostic::error(&span, format!("invalid node name `{name}`")).help(help));
+    }
+    Some(name)
+}
+
+fn read_listen(section: &Section<'_>) -> Option<Spanned<SocketAddr>> {
+    let listen = section.required("listen")?.parse::<SocketAddr>("an address and port", "10.0.0.11:7112")?;
+    let ip = listen.value.ip();
+    if ip.is_unspecified() || ip.is_multicast() {
+        let error = Diagnostic::error(&listen.span, format!("other nodes cannot reach `{ip}`"));
+        section.cx.report(error.help("use the address that they should connect to"));
+    }
+    if let port @ (0 | u16::MAX) = listen.value.port() {
+        let error = Diagnostic::error(&listen.span, format!("`node.listen` cannot have port {port}"));
+        section.cx.report(error.help("lease traffic uses the next port: use 1 to 65534"));
+    }
+    Some(listen)
+}

@@ -1,0 +1,269 @@
+//! Validates VRRP instances, individually and against each other.
+
+use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned, closest_match};
+use crate::config::raw::RawInstance;
+use crate::config::syntax::{is_interface_name, is_ipv6_link_local};
+use crate::vrrp::Version;
+use crate::vrrp::advert::MAX_ADDRESSES;
+use hamesh_raft::command::Family;
+use std::net::{IpAddr, SocketAddr};
+
+/// The lease thread uses at most half a CPU, and 10,000 advertisements per second take about a third of one.
+const MAX_ADVERTS_PER_SECOND: u128 = 15_000;
+
+pub fn validate(instances: &[RawInstance], listen: Option<&Spanned<SocketAddr>>, cx: &ParseContext) {
+    for (index, instance) in instances.iter().enumerate() {
+        let earlier = &instances[..index];
+        let Spanned { value: name, span } = &instance.name;
+        check_group_name(&instance.name, cx);
+        if let Some(other) = earlier.iter().find(|other| other.name.value == *name) {
+            let error = Diagnostic::error(span, format!("duplicate VIP group `{name}`"));
+            cx.report(error.related(&other.name.span, "first defined here"));
+        }
+        check_interface_and_vrid(instance, earlier, cx);
+        check_interval(instance, cx);
+        check_family(instance, cx);
+        check_router_addresses(instance, cx);
+        check_multicast(instance, cx);
+        check_addresses(instance, earlier, listen, cx);
+        if let (None, Some(span)) = (&instance.virtual_mac, &instance.vmac_xmit_base) {
+            cx.warn(span, "`vmac_xmit_base` has no effect without a virtual MAC");
+        }
+        if let (Some(delay), Some(sync_group)) = (&instance.unfenced_after, &instance.sync_group) {
+            let error = Diagnostic::error(&delay.span, "a member of a sync group cannot fall back to plain VRRP");
+            cx.report(error.help(format!("remove `quorum_loss`, or remove `{name}` from `{sync_group}`")));
+        }
+    }
+    check_macvlans(instances, cx);
+    check_advert_rate(instances, cx);
+}
+
+/// Returns the index of the named instance, or reports that it does not exist.
+pub fn find_instance(name: &Spanned<String>, instances: &[RawInstance], cx: &ParseContext) -> Option<usize> {
+    let names = instances.iter().map(|instance| instance.name.value.as_str());
+    let index = names.clone().position(|defined| defined == name.value);
+    if index.is_none() {
+        let error = Diagnostic::error(&name.span, format!("there is no VIP group `{}`", name.value));
+        cx.report(error.did_you_mean(closest_match(&name.value, names)));
+    }
+    index
+}
+
+/// Checks the name of an instance or sync group.
+pub fn check_group_name(Spanned { value: name, span }: &Spanned<String>, cx: &ParseContext) {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if !(1..=64).contains(&name.len()) || !name.chars().all(allowed) {
+        let error = Diagnostic::error(span, format!("invalid group name `{name}`"));
+        cx.report(error.help("use up to 64 letters, digits, `-`, `_` and `.`"));
+    }
+}
+
+/// An overloaded lease thread delays advertisements, and eventually renewals.
+fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
+    let intervals = instances.iter().filter(|instance| instance.priority.is_some()).map(|instance| &instance.interval);
+    let rate: u128 = intervals.clone().map(|interval| 1_000_000_000 / interval.value.as_nanos().max(1)).sum();
+    if let Some(shortest) = intervals.min_by_key(|interval| interval.value).filter(|_| rate > MAX_ADVERTS_PER_SECOND) {
+        let message = format!("{rate} advertisements per second may overload a director");
+        let help = format!("use longer intervals or fewer groups to stay below {MAX_ADVERTS_PER_SECOND}");
+        cx.report(Diagnostic::warning(&shortest.span, message).help(help));
+    }
+}
+
+fn check_interface_and_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
+    let Some(Spanned { value: name, span }) = &instance.interface else { return };
+    if !is_interface_name(name) {
+        cx.error(span, format!("invalid interface name `{name}`"));
+    }
+    let Some(vrid) = &instance.vrid else { return };
+    for other in earlier {
+        if let (Some(other_interface), Some(other_vrid)) = (&other.interface, &other.vrid)
+            && (other_vrid.value, &other_interface.value, other.family()) == (vrid.value, name, instance.family())
+        {
+            let error = Diagnostic::error(&vrid.span, format!("VRID {} is used twice on `{name}`", vrid.value));
+            return cx.report(error.related(&other_vrid.span, format!("first used by `{}`", other.name.value)));
+        }
+    }
+}
+
+/// A macvlan that hamesh will create. The family and VRID determine its MAC address.
+#[derive(PartialEq, Eq)]
+struct PlannedMacvlan<'a> {
+    name: String,
+    parent: &'a str,
+    family: Family,
+    vrid: u8,
+    instance: &'a str,
+}
+
+/// Lists the macvlans of `virtual_mac` and of `dev NAME@PARENT`. One that several addresses share is repeated.
+fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> {
+    let (Some(vrid), Some(interface)) = (&instance.vrid, &instance.interface) else { return Vec::new() };
+    let plan = |name, parent, family| PlannedMacvlan {
+        name,
+        parent,
+        family,
+        vrid: vrid.value,
+        instance: &instance.name.value,
+    };
+    let primary = instance
+        .virtual_mac
+        .iter()
+        .filter_map(|setting| Some((plan(instance.vmac_name()?, &interface.value, instance.family()), &setting.span)));
+    let secondary = instance.all_addresses().filter_map(|address| {
+        let ip = address.value.addr();
+        let parent = instance.address_options.get(&ip)?.parent.as_ref()?;
+        Some((plan(instance.secondary_interface(ip)?.clone(), parent, Family::of(ip)), &address.span))
+    });
+    primary.chain(secondary).collect()
+}
+
+fn check_macvlans(instances: &[RawInstance], cx: &ParseContext) {
+    const RENAME_HELP: &str = "choose another name with `virtual_mac = \"NAME\"` or `dev NAME@INTERFACE`";
+    let macvlans: Vec<_> = instances.iter().flat_map(planned_macvlans).collect();
+    for (index, (macvlan, span)) in macvlans.iter().enumerate() {
+        let PlannedMacvlan { ref name, parent, family, vrid, .. } = *macvlan;
+        if !is_interface_name(name) {
+            cx.error(span, format!("invalid interface name `{name}`"));
+        }
+        for (other, other_span) in macvlans[..index].iter().filter(|(other, _)| other != macvlan) {
+            let error = if other.name == *name {
+                Diagnostic::error(span, format!("two virtual MAC interfaces are named `{name}`")).help(RENAME_HELP)
+            } else if (other.parent, other.family, other.vrid) == (parent, family, vrid) {
+                Diagnostic::error(span, format!("the virtual MAC of VRID {vrid} is used twice on `{parent}`"))
+            } else {
+                continue;
+            };
+            cx.report(error.related(other_span, format!("first used by `{}`", other.instance)));
+        }
+        if let Some(other_span) = instances.iter().find_map(|instance| find_interface_use(instance, name)) {
+            let error = Diagnostic::error(span, format!("the interface name `{name}` is already in use"));
+            cx.report(error.related(other_span, "used here").help(RENAME_HELP));
+        }
+    }
+}
+
+/// Returns the location at which `instance` refers to `name` as an existing interface.
+fn find_interface_use<'a>(instance: &'a RawInstance, name: &str) -> Option<&'a Span> {
+    if let Some(interface) = instance.interface.as_ref().filter(|interface| interface.value == name) {
+        return Some(&interface.span);
+    }
+    instance.all_addresses().find_map(|address| {
+        let ip = address.value.addr();
+        let is_macvlan = instance.address_options.get(&ip)?.parent.is_some();
+        (!is_macvlan && instance.secondary_interface(ip)? == name).then_some(&address.span)
+    })
+}
+
+fn check_interval(instance: &RawInstance, cx: &ParseContext) {
+    let Spanned { value: interval, span } = &instance.interval;
+    let (help, is_valid) = match instance.version {
+        Version::V2 => (
+            "VRRP version 2 takes whole seconds from 1s to 255s",
+            interval.subsec_nanos() == 0 && (1..=255).contains(&interval.as_secs()),
+        ),
+        Version::V3 => (
+            "VRRP version 3 takes 10ms to 40.95s in steps of 10ms",
+            interval.as_nanos().is_multiple_of(10_000_000) && (10..=40_950).contains(&interval.as_millis()),
+        ),
+    };
+    if !is_valid {
+        cx.report(Diagnostic::error(span, format!("invalid advertisement interval {interval:?}")).help(help));
+    }
+}
+
+/// A virtual router has a single address family (RFC 9568 section 1.2).
+fn check_family(instance: &RawInstance, cx: &ParseContext) {
+    let family = instance.family();
+    if family == Family::V6 && instance.version == Version::V2 {
+        let span = instance.addresses.first().map_or(&instance.name.span, |first| &first.span);
+        cx.report(Diagnostic::error(span, "VRRP version 2 does not support IPv6").help("use version 3"));
+    }
+    let [first, others @ ..] = &instance.addresses[..] else { return };
+    for other in others.iter().filter(|other| Family::of(other.value.addr()) != family) {
+        let error = family_mismatch(other.value.addr(), &other.span).related(&first.span, "sets the family");
+        cx.report(error.help("use a separate group for each family; both may have the same vrid"));
+    }
+    if family == Family::V6
+        && !is_ipv6_link_local(first.value.addr())
+        && let Some(link_local) = others.iter().find(|other| is_ipv6_link_local(other.value.addr()))
+    {
+        let message = format!("the link-local address `{}` is not the group's first address", link_local.value.addr());
+        let help = "list it first on every router (RFC 9568 section 5.2.9)";
+        cx.report(Diagnostic::warning(&link_local.span, message).help(help));
+    }
+}
+
+fn family_mismatch(ip: IpAddr, span: &Span) -> Diagnostic {
+    Diagnostic::error(span, format!("`{ip}` has a different address family than the group"))
+}
+
+/// Checks the unicast peers and the source address.
+fn check_router_addresses(instance: &RawInstance, cx: &ParseContext) {
+    let peers = instance
+        .unicast
+        .iter()
+        .flat_map(|unicast| unicast.value.peers.iter().map(|peer| (peer.address, &unicast.span)));
+    for (ip, span) in peers.chain(instance.source.iter().map(|source| (source.value, &source.span))) {
+        if Family::of(ip) != instance.family() {
+            cx.report(family_mismatch(ip, span));
+        } else if instance.find_address(ip).is_some() {
+            let error = Diagnostic::error(span, format!("`{ip}` is a VIP of this group"));
+            cx.report(error.help("use the routers' own addresses"));
+        }
+    }
+}
+
+fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
+    let Some(Spanned { value: group, span }) = &instance.multicast else { return };
+    // Only IPv6 addresses have a scope field. Scope 2 is link-local (RFC 4291 section 2.7).
+    let has_wrong_scope = matches!(group, IpAddr::V6(group) if group.octets()[1] & 0x0f != 2);
+    if Family::of(*group) != instance.family() {
+        cx.report(family_mismatch(*group, span));
+    } else if !group.is_multicast() || has_wrong_scope {
+        let error = Diagnostic::error(span, format!("`{group}` is not a link-local multicast group"));
+        cx.report(error.help("for example 224.0.0.77 or ff02::77"));
+    }
+    if instance.unicast.is_some() {
+        cx.warn(span, "the multicast group has no effect with unicast peers");
+    }
+}
+
+fn check_addresses(
+    instance: &RawInstance,
+    earlier: &[RawInstance],
+    listen: Option<&Spanned<SocketAddr>>,
+    cx: &ParseContext,
+) {
+    for (index, Spanned { value: address, span }) in instance.all_addresses().enumerate() {
+        let ip = address.addr();
+        let untracked = instance.address_options.get(&ip).is_some_and(|options| options.untracked);
+        if untracked && instance.secondary_interface(ip).is_none() {
+            let warning = Diagnostic::warning(span, format!("`no_track` has no effect on `{ip}`"));
+            cx.report(warning.help("it only ignores failures of a separate `dev`; deleted VIPs are always restored"));
+        }
+        if let Some(first) = instance.all_addresses().take(index).find(|other| other.value.addr() == ip) {
+            let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
+            let help = "remove the duplicate on every router, because routers compare their address lists";
+            cx.report(error.related(&first.span, "first listed here").help(help));
+            continue;
+        }
+        if let Some((other, first)) = earlier.iter().find_map(|other| Some((other, other.find_address(ip)?))) {
+            let error = Diagnostic::error(span, format!("`{ip}` is in two VIP groups"));
+            let help = if is_ipv6_link_local(ip) {
+                "only one lease can cover an address: use a different one on each LAN, such as fe80::1:1 and fe80::1:2"
+            } else {
+                "only one lease can cover an address: remove it from one group"
+            };
+            cx.report(error.related(&first.span, format!("first used by `{}`", other.name.value)).help(help));
+        }
+        // A closed gate would block the mesh, so the node could never get the lease that opens it.
+        if let Some(listen) = listen.filter(|listen| listen.value.ip() == ip) {
+            let error = Diagnostic::error(span, format!("`{ip}` is both a VIP and this node's mesh address"));
+            let help = "set `node.listen` to an address that does not fail over";
+            cx.report(error.related(&listen.span, "the mesh address").help(help));
+        }
+    }
+    if let Some(excess) = instance.addresses.get(MAX_ADDRESSES) {
+        cx.error(&excess.span, format!("an advertisement holds at most {MAX_ADDRESSES} addresses"));
+    }
+}

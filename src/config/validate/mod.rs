@@ -1,0 +1,87 @@
+//! Checks the rules that apply to both file formats, and converts a [`RawConfig`] to schema types.
+
+mod bfd;
+mod instance;
+mod service;
+mod sync_group;
+
+use super::diagnostic::{Diagnostic, ParseContext, Spanned};
+use super::raw::{RawConfig, RawInstance, RawNode};
+use super::schema::{
+    BfdConfig, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig, StaticConfig,
+    SyncGroup, TrackScript, UpDownDelays,
+};
+use hamesh_raft::command::{GroupName, Role};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+/// The fields of `Config` that do not come from `hamesh.toml`. They are only valid if no error was reported.
+pub struct Validated {
+    pub lease: LeaseProfile,
+    pub health: HealthConfig,
+    pub instances: BTreeMap<GroupName, InstanceConfig>,
+    pub sync_groups: BTreeMap<GroupName, SyncGroup>,
+    pub services: BTreeMap<String, ServiceConfig>,
+    pub scripts: BTreeMap<String, TrackScript>,
+    pub bfd: BTreeMap<String, BfdConfig>,
+    pub interface_delays: BTreeMap<String, UpDownDelays>,
+    pub statics: StaticConfig,
+    pub notify: NotifyConfig,
+    pub ipvs: IpvsConfig,
+}
+
+/// `listen` is the node's mesh address, if known.
+pub fn validate(mut raw: RawConfig, listen: Option<&Spanned<SocketAddr>>, cx: &ParseContext) -> Validated {
+    let sync_groups = sync_group::validate(std::mem::take(&mut raw.sync_groups), &mut raw.instances, cx);
+    instance::validate(&raw.instances, listen, cx);
+    check_mail_recipients(&raw, cx);
+    check_ipvs_sync(&raw, cx);
+    check_static_addresses(&raw, cx);
+    let bfd = bfd::validate(raw.bfd, cx);
+    let services = service::validate(raw.services, &raw.instances, cx);
+    let instances = raw.instances.into_iter().filter_map(RawInstance::build).collect();
+    let RawConfig { lease, health, scripts, interface_delays, statics, notify, ipvs, .. } = raw;
+    Validated { lease, health, instances, sync_groups, services, scripts, bfd, interface_delays, statics, notify, ipvs }
+}
+
+/// Checks that a node refers to the files that its role requires.
+pub fn validate_node(node: &RawNode, cx: &ParseContext) {
+    if node.guard && (node.role == Role::Witness || node.keepalived_config.is_none()) {
+        let error = Diagnostic::error(&node.span, "guard mode needs the role `director` and a `keepalived_config`");
+        cx.report(error.help("use the file that the local keepalived is started with"));
+    } else if node.role == Role::Director && node.cluster.is_none() && node.keepalived_config.is_none() {
+        let error = Diagnostic::error(&node.span, "a director needs `cluster`, `keepalived_config` or both");
+        cx.report(error.help("for example cluster = \"/etc/hamesh/cluster.toml\""));
+    }
+}
+
+fn check_mail_recipients(raw: &RawConfig, cx: &ParseContext) {
+    if raw.notify.mail.is_some() {
+        return;
+    }
+    let instances = raw.instances.iter().filter(|instance| instance.notify.mail);
+    let services =
+        raw.services.iter().filter(|service| service.mail || service.servers.iter().any(|server| server.value.mail));
+    for name in instances.map(|instance| &instance.name).chain(services.map(|service| &service.name)) {
+        let message = format!("mail is enabled for `{}`, but there are no recipients", name.value);
+        let help = "set `notify.mail`, or `notification_email` and `smtp_server` in keepalived.conf";
+        cx.report(Diagnostic::warning(&name.span, message).help(help));
+    }
+}
+
+fn check_ipvs_sync(raw: &RawConfig, cx: &ParseContext) {
+    if let Some(name) = raw.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_ref())
+        && let Some(first) = raw.instances.first()
+        && !raw.instances.iter().any(|instance| instance.name.value == *name)
+    {
+        cx.error(&first.name.span, format!("IPVS connection sync refers to the unknown VIP group `{name}`"));
+    }
+}
+
+fn check_static_addresses(raw: &RawConfig, cx: &ParseContext) {
+    for ip in raw.statics.addresses.values().flatten().map(|entry| entry.address) {
+        if let Some(vip) = raw.instances.iter().find_map(|instance| instance.find_address(ip)) {
+            cx.error(&vip.span, format!("`{ip}` is a static address, and cannot be a VIP as well"));
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Validates virtual services and their references to VRRP instances.
+
+use super::instance::find_instance;
+use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
+use crate::config::raw::{Mark, RawInstance, RawService, single_port};
+use crate::config::schema::{Check, Probe, ServiceConfig};
+use crate::model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
+use hamesh_raft::command::Family;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+pub fn validate(
+    services: Vec<RawService>,
+    instances: &[RawInstance],
+    cx: &ParseContext,
+) -> BTreeMap<String, ServiceConfig> {
+    check_duplicates(&services, cx);
+    let validated = services.into_iter().filter_map(|service| {
+        let keys = service_keys(&service);
+        check_options(&service, cx);
+        check_servers(&service, cx);
+        check_families(&service, &keys, cx);
+        if keys.is_empty() {
+            return None;
+        }
+        check_instance(&service, &instances[find_instance(service.vip.as_ref()?, instances, cx)?], cx);
+        service.build(keys.into_iter().map(|key| key.value).collect())
+    });
+    validated.collect()
+}
+
+fn check_duplicates(services: &[RawService], cx: &ParseContext) {
+    let (mut names, mut first_uses) = (BTreeMap::new(), BTreeMap::new());
+    for (index, service) in services.iter().enumerate() {
+        let mut reported = false;
+        for Spanned { value: key, span } in service_keys(service) {
+            let (first_index, first_span) = first_uses.entry(key).or_insert_with(|| (index, span.clone()));
+            if *first_index != index {
+                reported = true;
+                let error = Diagnostic::error(&span, format!("`{key}` is already used by another service"));
+                cx.report(error.related(first_span, "first used here").help("merge the two services"));
+            }
+        }
+        let Spanned { value: name, span } = &service.name;
+        if let Some(other) = names.insert(name, span).filter(|_| !reported) {
+            let error = Diagnostic::error(span, format!("duplicate service `{name}`"));
+            cx.report(error.related(other, "also defined here"));
+        }
+    }
+}
+
+/// Returns an IPVS key for each listen address and firewall mark.
+fn service_keys(service: &RawService) -> Vec<Spanned<ServiceKey>> {
+    let default_family = default_mark_family(service);
+    let address_key = |address: SocketAddr| ServiceKey::Address(service.protocol, address.into());
+    let mark_key = |(mark, family): Mark| ServiceKey::Mark(mark, family.unwrap_or(default_family));
+    let addresses = service.listen.iter().map(|address| address.clone().map(address_key));
+    addresses.chain(service.mark.iter().map(|mark| mark.clone().map(mark_key))).collect()
+}
+
+/// Iterates over the real servers, followed by the sorry server.
+fn destinations(service: &RawService) -> impl Iterator<Item = (SocketAddr, Forwarding, &Span)> {
+    let servers = service.servers.iter().map(|server| (server.value.address, server.value.forwarding, &server.span));
+    servers.chain(service.sorry_server.iter().map(|sorry| (sorry.value.0, sorry.value.1, &sorry.span)))
+}
+
+/// Infers the family of firewall marks. Tunnelled servers are the last resort, because a tunnel can cross families.
+fn default_mark_family(service: &RawService) -> Family {
+    let untunnelled = destinations(service).find(|(_, forwarding, _)| !matches!(forwarding, Forwarding::Tunnel(_)));
+    untunnelled
+        .map(|(address, ..)| address)
+        .or_else(|| Some(service.listen.first()?.value))
+        // As in keepalived, IPv4 wins if the tunnelled servers are mixed.
+        .or_else(|| destinations(service).map(|(address, ..)| address).min_by_key(SocketAddr::is_ipv6))
+        .map_or(Family::V4, |address| Family::of(address.ip()))
+}
+
+fn check_options(service: &RawService, cx: &ParseContext) {
+    let RawService { quorum, hysteresis, min_up, .. } = *service;
+    let span = &service.name.span;
+    if hysteresis > 0 && hysteresis >= quorum {
+        cx.error(span, format!("`hysteresis` ({hysteresis}) must be less than `quorum` ({quorum})"));
+    }
+    let total_weight: u64 = service.servers.iter().map(|server| u64::from(server.value.weight)).sum();
+    if quorum > 1 && u64::from(quorum) > total_weight {
+        cx.warn(span, format!("`quorum` ({quorum}) exceeds the total weight of the servers ({total_weight})"));
+    }
+    let server_count = service.servers.len();
+    if min_up > 1 && min_up >= server_count {
+        cx.warn(span, format!("with `min_up` {min_up} and {server_count} servers, failed servers are never removed"));
+    }
+    if let Some(listen) = service.listen.iter().find(|listen| listen.value.port() == 0 && service.persistence.is_none())
+    {
+        cx.error(&listen.span, "a service on port 0 (all ports) needs `persistence`");
+    }
+    if service.one_packet && service.protocol != Protocol::Udp {
+        cx.error(span, "`one_packet` is only valid for UDP");
+    }
+}
+
+fn check_instance(service: &RawService, instance: &RawInstance, cx: &ParseContext) {
+    let Spanned { value: name, span } = &instance.name;
+    if !instance.accept {
+        let message = format!("this service receives no traffic: `{name}` drops packets sent to its VIPs");
+        let help = "enable `accept`, which is off by default in keepalived's strict mode";
+        cx.report(Diagnostic::warning(&service.name.span, message).related(span, "the VIP group").help(help));
+    }
+    for listen in service.listen.iter().filter(|listen| instance.find_address(listen.value.ip()).is_none()) {
+        let message = format!("`{}` is not an address of VIP group `{name}`", listen.value.ip());
+        cx.report(Diagnostic::error(&listen.span, message).related(span, "the VIP group"));
+    }
+}
+
+/// Rejects the combinations of IPv4 and IPv6 that IPVS does not support.
+fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &ParseContext) {
+    let key_of_other_family = |family| keys.iter().find(|key| key.value.family() != family);
+    let granularity_family = service.granularity.map(|granularity| match granularity {
+        Granularity::Netmask(_) => Family::V4,
+        Granularity::Prefix(_) => Family::V6,
+    });
+    if granularity_family.and_then(key_of_other_family).is_some() {
+        let message = "`persistence_granularity` must be a netmask for IPv4 and a prefix length for IPv6";
+        cx.report(Diagnostic::error(&service.name.span, message).help("use a separate service for each family"));
+    }
+    for (address, forwarding, span) in destinations(service) {
+        if !matches!(forwarding, Forwarding::Tunnel(_))
+            && let Some(key) = key_of_other_family(Family::of(address.ip()))
+        {
+            let message = format!("`{address}` has a different address family than `{}` and needs a tunnel", key.value);
+            cx.report(Diagnostic::error(span, message).related(&key.span, "the service"));
+        }
+    }
+}
+
+fn check_servers(service: &RawService, cx: &ParseContext) {
+    let service_port = single_port(&service.listen, &service.mark);
+    for (address, forwarding, span) in destinations(service) {
+        let ip = address.ip();
+        if ip.is_unspecified() || ip.is_multicast() {
+            cx.error(span, format!("invalid server address `{ip}`"));
+        }
+        if let Some(port) = service_port.filter(|port| forwarding != Forwarding::Nat && *port != address.port()) {
+            let message = format!("`{address}` would receive packets on port {port}: only `nat` can change the port");
+            let help = format!("write \"{}\"; a check has its own `port`", SocketAddr::new(ip, port));
+            cx.report(Diagnostic::error(span, message).help(help));
+        }
+    }
+    let needs_port = |probe: &Probe| {
+        matches!(probe, Probe::Tcp | Probe::Http(_) | Probe::Udp { .. } | Probe::Dns { .. } | Probe::Smtp { .. })
+    };
+    for Spanned { value: server, span } in &service.servers {
+        let port = |check: &Check| check.connect.port.unwrap_or(server.address.port());
+        if server.checks.iter().any(|check| needs_port(&check.probe) && port(check) == 0) {
+            let message = format!("a check of `{}` would connect to port 0", server.address);
+            cx.report(Diagnostic::warning(span, message).help("give the check a `port`"));
+        }
+    }
+}
