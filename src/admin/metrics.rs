@@ -93,7 +93,7 @@ fn measure(core: &Core) {
         }
         for server in &service.servers {
             let labels = [("service", service.name.clone()), ("server", server.address.to_string())];
-            gauge!("hamesh_server_up", &labels).set(flag(server.state != "down"));
+            gauge!("hamesh_server_up", &labels).set(flag(server.state.as_str() != "down"));
             let connections = server.connections.unwrap_or_default();
             gauge!("hamesh_server_active_connections", &labels).set(connections.active);
             gauge!("hamesh_server_inactive_connections", &labels).set(connections.inactive);

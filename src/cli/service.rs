@@ -15,7 +15,7 @@ pub(super) fn list(client: &Client, json: bool) -> Result<Exit, Failure> {
     }
     let mut lines = table(&["SERVICE", "VIP", "LISTEN", "PROTOCOL", "SCHEDULER", "UP", "SERVES"]);
     for service in &services {
-        let up = service.servers.iter().filter(|server| server.state != "down").count();
+        let up = service.servers.iter().filter(|server| server.state.as_str() != "down").count();
         lines.add_row([
             service.name.clone(),
             service.vip.clone(),
@@ -64,7 +64,7 @@ fn print(service: &ServiceStatus) {
         lines.add_row([
             address.to_string(),
             weight.to_string(),
-            order.as_ref().map_or_else(|| server.state.clone(), |order| format!("{}, {order}", server.state)),
+            order.as_ref().map_or_else(|| server.state.to_string(), |order| format!("{}, {order}", server.state)),
             now(|connections| connections.active).unwrap_or_default(),
             now(|connections| connections.inactive).unwrap_or_default(),
             response_ms.map(|ms| format!("{ms:.1} ms")).unwrap_or_default(),
@@ -87,7 +87,7 @@ fn seen(ObservationStatus { director, state: seen, weight, reason: why }: &Obser
 
 /// By whose word a server is what it is, and what this director finds wrong; nothing where all see it up.
 fn why(server: &ServerStatus) -> String {
-    let well = server.state == "up" && server.observations.iter().all(|one| one.state == "up");
+    let well = server.state.as_str() == "up" && server.observations.iter().all(|one| one.state.as_str() == "up");
     match &server.reason {
         why if well => why.clone().unwrap_or_default(),
         Some(why) => format!("{}: {why}", server.explanation),

@@ -1,14 +1,15 @@
 //! The thread that drives the [`HealthMonitor`]: it runs the probes, and connects the monitor to gossip and IPVS.
 
-use super::machine::{Action, Event, HealthMonitor};
+use super::monitor::{Action, Event, HealthMonitor};
 use super::probe;
-use super::{CheckReport, NodeNames, ServiceStatus};
+use super::status::{NodeNames, ServiceStatus};
+use super::target::{CheckReport, CheckResult};
 use crate::bfd::SessionStatus;
 use crate::config::Config;
 use crate::lvs::Lvs;
 use crate::notify::NotifyHandle;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gossip::observation::TargetId;
+use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_raft::ClusterView;
 use hamesh_raft::command::{GroupName, NodeId};
@@ -93,8 +94,7 @@ impl Driver {
         self.handles.bfd.mark_changed();
         self.apply_cluster_state().await;
         loop {
-            let delay =
-                Some(lock(&self.monitor).next_deadline()).map(|deadline| LeaseInstant::now().wait_time(deadline));
+            let delay = lock(&self.monitor).next_deadline().map(|deadline| LeaseInstant::now().wait_time(deadline));
             tokio::select! {
                 Some(result) = self.probes.join_next() => match result {
                     Ok((id, report)) => self.dispatch(Event::CheckCompleted(id, report)).await,
@@ -128,15 +128,16 @@ impl Driver {
         let groups = state.groups.keys().filter(|group| state.holder_node(group) == Some(self.handles.node));
         let held = groups.flat_map(|group| config.instances_of(group)).collect();
         self.dispatch(Event::Overrides(state.server_overrides.clone())).await;
-        self.dispatch(Event::HeldGroups(held)).await;
+        self.dispatch(Event::HeldInstances(held)).await;
     }
 
     async fn apply_bfd_state(&mut self) {
         let sessions = self.handles.bfd.borrow_and_update().clone();
-        for SessionStatus { name, up, reason, .. } in sessions {
-            let Some(up) = up else { continue };
-            self.dispatch(Event::BfdSession(name, if up { Ok(()) } else { Err(reason.unwrap_or_default()) })).await;
-        }
+        let results = sessions.into_iter().filter_map(|SessionStatus { name, up, reason, .. }| match up? {
+            true => Some((name, CheckResult::Up(WeightAdjustment::Configured))),
+            false => Some((name, CheckResult::Down(reason.unwrap_or_default()))),
+        });
+        self.dispatch(Event::BfdSessions(results.collect())).await;
     }
 
     async fn dispatch(&mut self, event: Event) {

@@ -4,22 +4,25 @@
 //! tags, so it does not depend on Rust names. The patterns list every field, so a new field causes a compile error
 //! here. Append a new field only if it differs from its default, to preserve existing identifiers.
 
-use super::Target;
-use crate::config::{Check, TlsFiles, HttpProbe, HttpVersion, LossPolicy, BodyPattern, Probe, UdpReply, SlowPolicy, ConnectOptions};
+use crate::config::{
+    BodyPattern, Check, ConnectOptions, HttpProbe, HttpVersion, LossPolicy, Probe, SlowPolicy, TlsFiles, UdpReply,
+};
 use serde_json::{Value, json};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 /// `source_index` distinguishes checks that differ only in their source address or port.
-pub(super) fn encode_target(Target { address, check }: &Target, source_index: usize) -> String {
-    let Check { probe, connect: way, interval, retry_interval: again, timeout, warmup: _, fall, rise, slow, loss } = check;
+pub(super) fn encode_target(address: SocketAddr, check: &Check, source_index: usize) -> String {
+    let Check { probe, connect, interval, retry_interval, timeout, warmup: _, fall, rise, slow, loss } = check;
     // The target's address already includes the destination overrides. The source differs between directors.
-    let ConnectOptions { address: _, port: _, source: _, source_port: _, interface, mark, timeout: connect } = way;
+    let ConnectOptions { address: _, port: _, source: _, source_port: _, interface, mark, timeout: connect_timeout } =
+        connect;
     json!([
         address.to_string(),
         encode_probe(probe),
-        [interface, mark, connect.map(encode_duration)],
-        [encode_duration(*interval), encode_duration(*again), encode_duration(*timeout)],
+        [interface, mark, connect_timeout.map(encode_duration)],
+        [encode_duration(*interval), encode_duration(*retry_interval), encode_duration(*timeout)],
         [fall, rise],
         slow.map(|SlowPolicy { threshold, weight_percent }| (encode_duration(threshold), weight_percent)),
         loss.map(|LossPolicy { window, max_failures }| (window, max_failures)),
@@ -33,7 +36,7 @@ fn encode_probe(probe: &Probe) -> Value {
         Probe::Tcp => json!(["tcp"]),
         Probe::Http(http) => encode_http(http),
         Probe::Udp { payload, reply } => {
-            let reply = reply.as_ref().map(|UdpReply { prefix: begins, length }| (begins, length.start(), length.end()));
+            let reply = reply.as_ref().map(|UdpReply { prefix, length }| (prefix, length.start(), length.end()));
             json!(["udp", payload, reply])
         }
         Probe::Dns { name, record } => json!(["dns", name, *record as u16]),
@@ -71,6 +74,7 @@ fn encode_duration(duration: Duration) -> (u64, u32) {
 mod tests {
     use super::*;
     use crate::config::{DnsRecordType, TlsConfig};
+    use crate::health::Target;
     use std::num::NonZeroU32;
 
     #[test]
@@ -90,12 +94,12 @@ mod tests {
         };
         let plain = Target { address: "10.0.0.1:80".parse().unwrap(), check: check.clone() };
         assert_eq!(
-            encode_target(&plain, 0),
+            encode_target(plain.address, &plain.check, 0),
             r#"["10.0.0.1:80",["tcp"],[null,null,null],[[2,0],[0,500000000],[1,0]],[3,2],null,null,0]"#
         );
         assert_eq!(plain.id(0).0, 0xB2B9_DB86_950A_1071);
 
-        let way = ConnectOptions {
+        let connect = ConnectOptions {
             source: "2001:db8::2".parse().ok(),
             source_port: 999,
             interface: Some("eth1".into()),
@@ -103,8 +107,12 @@ mod tests {
             timeout: Some(ms(250)),
             ..ConnectOptions::default()
         };
-        let (slow, loss) = (Some(SlowPolicy { threshold: ms(800), weight_percent: 40 }), Some(LossPolicy { window: 10, max_failures: 4 }));
-        let full = Target { address: "[2001:db8::1]:443".parse().unwrap(), check: Check { connect: way, slow, loss, ..check } };
+        let (slow, loss) = (
+            Some(SlowPolicy { threshold: ms(800), weight_percent: 40 }),
+            Some(LossPolicy { window: 10, max_failures: 4 }),
+        );
+        let full =
+            Target { address: "[2001:db8::1]:443".parse().unwrap(), check: Check { connect, slow, loss, ..check } };
         assert_eq!(full.id(1).0, 0x91D8_47B6_022E_0960);
     }
 
@@ -123,8 +131,11 @@ mod tests {
         let mut tls = TlsConfig::load(Some("sni".into()), TlsFiles::default(), &crate::config::Disk).unwrap();
         tls.files = TlsFiles { ca: Some("/ca".into()), own: Some(("/crt".into(), "/key".into())) };
         let https = HttpProbe { host: Some("h".into()), tls: Some(tls), ..http(HttpVersion::Http11) };
-        let matching =
-            HttpProbe { regex: BodyPattern::new("\"ü\\d").ok(), no_regex: BodyPattern::new("no").ok(), ..http(HttpVersion::Http10) };
+        let matching = HttpProbe {
+            regex: BodyPattern::new("\"ü\\d").ok(),
+            no_regex: BodyPattern::new("no").ok(),
+            ..http(HttpVersion::Http10)
+        };
         let digest = HttpProbe { digest: Some([1; 16]), ..http(HttpVersion::Http10Close) };
         let reply = Some(UdpReply { prefix: "0X".into(), length: 1..=9 });
         for (probe, expected) in [

@@ -1,4 +1,6 @@
-//! What a service wants in IPVS, given which of its servers are up and what people have ordered.
+//! Derives a service's IPVS entries and notifications from the health of its servers.
+//!
+//! This covers quorum, `min_up`, the sorry server, draining and slow start. Notification texts are keepalived's.
 
 use crate::config::ServiceConfig;
 use crate::config::{self, RealServerConfig};
@@ -10,250 +12,256 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Why what is well is told to be down.
-const SHUT: &str = "Shutting down";
-/// A weight that grows does so in so many steps.
-const STEPS: u32 = 20;
+const SHUTDOWN_REASON: &str = "Shutting down";
+const SLOW_START_STEPS: u32 = 20;
 
-/// What is known of a server.
+/// The current health and override of a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ServerInput {
-    /// `None` while nobody knows.
-    pub(super) seen: Option<TargetState>,
-    /// Its share, which a check may have changed.
+    /// `None` if no director has a result.
+    pub(super) state: Option<TargetState>,
+    /// The configured weight, adjusted by the checks.
     pub(super) weight: u32,
-    /// What people want of it.
-    pub(super) order: Option<RealServerOverride>,
+    pub(super) admin_override: Option<RealServerOverride>,
 }
 
-/// A service's memory: whether it has its quorum, and since when its servers are what they are.
-#[derive(Clone, Debug)]
+/// The state that a service keeps between evaluations. Times are relative to the start of the monitor.
+#[derive(Clone, Debug, Default)]
 pub(super) struct ServicePolicy {
-    /// `None` before the first look.
+    /// `None` before the first evaluation.
     quorum: Option<bool>,
-    /// Of its servers.
-    courses: BTreeMap<SocketAddr, Course>,
+    servers: BTreeMap<SocketAddr, ServerHistory>,
 }
 
-/// A server's past.
-#[derive(Clone, Copy, Debug)]
-struct Course {
+#[derive(Clone, Copy, Debug, Default)]
+struct ServerHistory {
     up: bool,
-    /// Somebody has looked at it.
-    seen: bool,
-    /// It came back, and its weight grows.
-    back: Option<Duration>,
-    /// It was ordered to drain.
-    drained: Option<Duration>,
+    has_result: bool,
+    /// When the server recovered or stopped draining. Slow start begins then.
+    restored_at: Option<Duration>,
+    draining_since: Option<Duration>,
 }
 
-/// What follows from a look.
 #[derive(Debug)]
-pub(super) struct Conclusion {
-    /// The service as IPVS is to have it, at each of its entrances.
+pub(super) struct Evaluation {
+    /// One IPVS service for each listen address or mark.
     pub(super) table: ipvs::Table,
-    /// What is to be told.
-    pub(super) told: Vec<ServiceChange>,
-    /// When time alone changes the table.
-    pub(super) next: Option<Duration>,
+    pub(super) changes: Vec<ServiceChange>,
+    /// The next slow-start step or drain timeout.
+    pub(super) deadline: Option<Duration>,
 }
 
 impl ServicePolicy {
-    pub(super) fn new() -> Self {
-        Self { quorum: None, courses: BTreeMap::new() }
-    }
-
-    /// What an earlier run has left in IPVS: until somebody sees a server it is what it was there.
-    pub(super) fn resume(&mut self, service: &ServiceConfig, left: &ipvs::Service) {
+    /// Infers the server states from the previous run's IPVS service. They apply until the checks have results.
+    pub(super) fn resume(&mut self, service: &ServiceConfig, programmed: &ipvs::Service) {
         for server in &service.servers {
-            let there = left.servers.get(&server.address.into());
-            let up = there.is_some_and(|there| there.weight > 0 || !server.inhibit_on_failure);
-            self.courses.insert(server.address, Course { up, seen: true, back: None, drained: None });
+            let entry = programmed.servers.get(&server.address.into());
+            let up = entry.is_some_and(|entry| entry.weight > 0 || !server.inhibit_on_failure);
+            self.servers.insert(server.address, ServerHistory { up, has_result: true, ..ServerHistory::default() });
         }
     }
 
-    /// Forgets the servers that the service does not have any more.
-    pub(super) fn keep(&mut self, service: &ServiceConfig) {
-        let has: BTreeSet<SocketAddr> = service.servers.iter().map(|server| server.address).collect();
-        self.courses.retain(|address, _| has.contains(address));
+    /// Discards the state of servers that are no longer in `service`.
+    pub(super) fn retain_servers(&mut self, service: &ServiceConfig) {
+        let addresses: BTreeSet<SocketAddr> = service.servers.iter().map(|server| server.address).collect();
+        self.servers.retain(|address, _| addresses.contains(address));
     }
 
-    /// Whether so much of the service is up that it serves.
     pub(super) fn has_quorum(&self) -> bool {
         self.quorum.unwrap_or(true)
     }
 
-    /// Whether a server is not served, as of the last look.
-    pub(super) fn is_out(&self, server: &RealServerConfig) -> bool {
-        self.courses.get(&server.address).is_some_and(|course| !course.up)
+    /// Whether the server was down at the latest evaluation.
+    pub(super) fn is_down(&self, server: &RealServerConfig) -> bool {
+        self.servers.get(&server.address).is_some_and(|history| !history.up)
     }
 
-    /// A server that nobody knows of is what it was; at first it is taken to be up, because it was not seen to fail, unless
-    /// it is `alpha`.
-    /// `looks` are at its servers, in their order; `now` is the time since the machine's start.
-    pub(super) fn conclude(&mut self, now: Duration, name: &str, service: &ServiceConfig, looks: &[ServerInput]) -> Conclusion {
-        let first = self.quorum.is_none();
-        let mut told = self.follow(now, name, service, looks);
-        let servers = || {
-            let known = service.servers.iter().zip(looks);
-            known.filter_map(|(server, look)| Some(((server, look), self.courses.get(&server.address)?)))
-        };
-        let in_service = || servers().filter(|((_, look), _)| !is_out(look));
-        let up = || in_service().filter_map(|((_, look), course)| course.up.then_some(look));
-        // Better to ask servers that look dead than none: when so many fail at once it is the look that is wrong.
-        let spared = up().count() < service.min_up;
-        let weight: u64 = up().map(|look| u64::from(full_weight(look))).sum();
-        let (quorum, hysteresis) = (u64::from(service.quorum), u64::from(service.hysteresis));
-        let before = self.has_quorum();
-        let has = spared || if before { weight + hysteresis >= quorum } else { weight >= quorum + hysteresis };
-        // As keepalived, which begins without one: what announces a service waits for this word.
-        let news = if first { has || service.sorry_server.is_some() } else { has != before };
-        if news {
-            let word = match (first, has) {
-                (true, true) => "Starting with quorum up",
-                (true, false) => "Starting with quorum down",
-                (false, true) => "Gained quorum",
-                (false, false) => "Lost quorum",
-            };
-            let bounds = if has { quorum + hysteresis } else { quorum.saturating_sub(hysteresis) };
-            told.push(of_service(name, service, has, || {
-                // So written whatever the bounds, as by keepalived.
-                format!("{word} {quorum}+{hysteresis}={bounds} <= {weight}")
-            }));
-        }
-        let mut wanted = BTreeMap::new();
-        let mut next: Option<Duration> = None;
-        let sorry = service.sorry_server.filter(|_| !has || service.sorry_server_inhibit);
-        // Whoever is new goes to the sorry server then, and of the others stay those with connections that go on.
-        let shut = sorry.is_some() && !has;
-        for ((server, look), course) in servers() {
-            let mut at = |time: Duration| next = Some(next.map_or(time, |next| next.min(time)));
-            let weight = match (look.order, course.drained, service.drain) {
-                (Some(RealServerOverride::Disable), ..) => continue,
-                // New ones of its clients would still come.
-                (_, Some(_), _)
-                    if !spared && !course.up && !server.inhibit_on_failure && service.persistence.is_some() =>
-                {
+    /// Evaluates the service. `inputs` are in the order of `service.servers`.
+    pub(super) fn evaluate(
+        &mut self,
+        now: Duration,
+        name: &str,
+        service: &ServiceConfig,
+        inputs: &[ServerInput],
+    ) -> Evaluation {
+        let mut changes = self.update_servers(now, name, service, inputs);
+        let servers = service.servers.iter().zip(inputs);
+        let available = servers.clone().filter(|(server, input)| !is_withdrawn(input) && !self.is_down(server));
+        // If this many servers fail at once, the check is probably broken, so all of them stay in the pool.
+        let fail_open = available.clone().count() < service.min_up;
+        let total_weight = available.map(|(_, input)| u64::from(full_weight(input))).sum();
+        changes.extend(self.update_quorum(name, service, total_weight, fail_open));
+        let use_sorry_server = service.sorry_server.is_some() && !self.has_quorum();
+
+        let mut pool = BTreeMap::new();
+        let mut deadline = None;
+        for (server, input) in servers {
+            let Some(history) = self.servers.get(&server.address) else { continue };
+            let failed = !history.up && !fail_open;
+            let (weight, next_change) = if input.admin_override == Some(RealServerOverride::Disable) {
+                continue;
+            } else if let Some(since) = history.draining_since {
+                let end = service.drain.map(|timeout| since + timeout);
+                // Persistence would keep sending clients to a failed server, even at weight 0.
+                let strands_clients = failed && !server.inhibit_on_failure && service.persistence.is_some();
+                if strands_clients || end.is_some_and(|end| now >= end) {
                     continue;
                 }
-                (_, Some(since), Some(time)) if now >= since + time => continue,
-                (_, Some(since), time) => {
-                    time.into_iter().for_each(|time| at(since + time));
-                    0
+                (0, end)
+            } else if failed || use_sorry_server {
+                if !server.inhibit_on_failure {
+                    continue;
                 }
-                (_, None, _) if (shut || !spared && !course.up) && server.inhibit_on_failure => 0,
-                (_, None, _) if shut || !spared && !course.up => continue,
-                (_, None, _) => match course.back.filter(|back| now < *back + service.slow_start) {
-                    Some(back) => {
-                        at(now + service.slow_start / STEPS);
-                        grown(full_weight(look), now.saturating_sub(back), service.slow_start)
-                    }
-                    None => full_weight(look),
-                },
+                (0, None)
+            } else if let Some(start) = history.restored_at.filter(|start| now < *start + service.slow_start) {
+                let weight = slow_start_weight(full_weight(input), now.saturating_sub(start), service.slow_start);
+                (weight, Some(now + service.slow_start / SLOW_START_STEPS))
+            } else {
+                (full_weight(input), None)
             };
-            let RealServerConfig { forwarding, upper_threshold: upper, lower_threshold: lower, .. } = *server;
-            wanted.insert(server.address.into(), ipvs::Server { forwarding, weight, upper_threshold: upper, lower_threshold: lower });
+            deadline = next_change.into_iter().chain(deadline).min();
+            let RealServerConfig { forwarding, upper_threshold, lower_threshold, .. } = *server;
+            pool.insert(server.address.into(), ipvs::Server { forwarding, weight, upper_threshold, lower_threshold });
         }
-        if let Some((sorry, forwarding)) = sorry {
-            let with = ipvs::Server::new(forwarding, u32::from(!has));
-            // It may be one of the others, which counts while there is a quorum.
-            let there = wanted.entry(sorry.into()).or_insert(with);
-            if !has {
-                *there = with;
+        if let Some((address, forwarding)) = service.sorry_server {
+            if use_sorry_server {
+                pool.insert(address.into(), ipvs::Server::new(forwarding, 1));
+            } else if service.sorry_server_inhibit {
+                // The sorry server may also be a regular server, which then keeps its weight.
+                pool.entry(address.into()).or_insert(ipvs::Server::new(forwarding, 0));
             }
         }
-        self.quorum = Some(has);
-        Conclusion { table: table(service, &wanted), told, next }
+        Evaluation { table: table(service, &pool), changes, deadline }
     }
 
-    /// What is told of a service that ends, as if all that is up went down.
-    pub(super) fn farewell(&self, name: &str, service: &ServiceConfig) -> Vec<ServiceChange> {
-        let quorum = self.has_quorum().then(|| of_service(name, service, false, || SHUT.to_owned()));
-        self.without(name, service, &[]).into_iter().chain(quorum).collect()
+    fn update_quorum(
+        &mut self,
+        name: &str,
+        service: &ServiceConfig,
+        weight: u64,
+        fail_open: bool,
+    ) -> Option<ServiceChange> {
+        let (quorum, hysteresis) = (u64::from(service.quorum), u64::from(service.hysteresis));
+        let (lower, upper) = (quorum.saturating_sub(hysteresis), quorum + hysteresis);
+        let up = fail_open || weight >= if self.has_quorum() { lower } else { upper };
+        // Like keepalived, report the initial quorum: scripts that announce the service wait for it.
+        let summary = match (self.quorum.replace(up), up) {
+            (None, true) => "Starting with quorum up",
+            (None, false) if service.sorry_server.is_some() => "Starting with quorum down",
+            (Some(false), true) => "Gained quorum",
+            (Some(true), false) => "Lost quorum",
+            _ => return None,
+        };
+        // keepalived prints `+` and `<=` in both directions.
+        let threshold = if up { upper } else { lower };
+        Some(quorum_change(name, service, up, || format!("{summary} {quorum}+{hysteresis}={threshold} <= {weight}")))
     }
 
-    /// The same of those of its servers that are not among `left`.
-    pub(super) fn without(&self, name: &str, service: &ServiceConfig, left: &[RealServerConfig]) -> Vec<ServiceChange> {
-        let is_up = |server: &&RealServerConfig| self.courses.get(&server.address).is_some_and(|course| course.up);
-        let goes = |server: &&RealServerConfig| !left.iter().any(|other| other.address == server.address);
-        let gone = service.servers.iter().filter(goes).filter(is_up);
-        gone.map(|server| of_server(name, service, server, false, SHUT)).collect()
+    /// Returns the "down" notifications for the healthy servers and the quorum of a service that ends.
+    pub(super) fn service_removed(&self, name: &str, service: &ServiceConfig) -> Vec<ServiceChange> {
+        let quorum = self.has_quorum().then(|| quorum_change(name, service, false, || SHUTDOWN_REASON.to_owned()));
+        self.servers_removed(name, service, &[]).into_iter().chain(quorum).collect()
     }
 
-    /// Takes down what has changed for each server, and returns what is to be told of it.
-    fn follow(&mut self, now: Duration, name: &str, service: &ServiceConfig, looks: &[ServerInput]) -> Vec<ServiceChange> {
-        let mut told = Vec::new();
-        for (server, look) in service.servers.iter().zip(looks) {
-            let seen = look.seen.map(|seen| seen == TargetState::Up);
-            let new = || Course { up: seen.unwrap_or(!server.alpha), seen: false, back: None, drained: None };
-            let course = self.courses.entry(server.address).or_insert_with(new);
-            // Where nothing is asked any more nothing is known to be wrong.
-            let up = seen.unwrap_or(if server.checks.is_empty() { !server.alpha } else { course.up });
-            let changes = up != course.up;
-            if changes {
-                course.up = up;
-                course.back = up.then_some(now);
+    /// Returns the "down" notifications for the healthy servers that are not in `remaining`.
+    pub(super) fn servers_removed(
+        &self,
+        name: &str,
+        service: &ServiceConfig,
+        remaining: &[RealServerConfig],
+    ) -> Vec<ServiceChange> {
+        let is_up = |server: &&RealServerConfig| self.servers.get(&server.address).is_some_and(|history| history.up);
+        let is_removed = |server: &&RealServerConfig| !remaining.iter().any(|other| other.address == server.address);
+        let removed = service.servers.iter().filter(is_removed).filter(is_up);
+        removed.map(|server| server_change(name, service, server, false, SHUTDOWN_REASON)).collect()
+    }
+
+    /// Updates the history of each server, and returns the notifications.
+    ///
+    /// A server without a result keeps its state. It starts as up, or as down if it has `alpha`.
+    fn update_servers(
+        &mut self,
+        now: Duration,
+        name: &str,
+        service: &ServiceConfig,
+        inputs: &[ServerInput],
+    ) -> Vec<ServiceChange> {
+        let mut changes = Vec::new();
+        for (server, input) in service.servers.iter().zip(inputs) {
+            let result = input.state.map(|state| state == TargetState::Up);
+            let initial = ServerHistory { up: result.unwrap_or(!server.alpha), ..ServerHistory::default() };
+            let history = self.servers.entry(server.address).or_insert(initial);
+            // A reload that removes all checks resets the server to its initial state.
+            let up = result.unwrap_or(if server.checks.is_empty() { !server.alpha } else { history.up });
+            let changed = up != history.up;
+            if changed {
+                history.up = up;
+                history.restored_at = up.then_some(now);
             }
-            // The first look tells of what is down, and of what was until then, as with keepalived.
-            let first = seen.is_some() && !course.seen;
-            course.seen |= seen.is_some();
-            if changes || first && (server.alpha || !up) {
+            // As in keepalived, the first result is reported if it is a failure or the server has `alpha`.
+            let first_result = result.is_some() && !history.has_result;
+            history.has_result |= result.is_some();
+            if changed || (first_result && (server.alpha || !up)) {
                 let text = if up { "CHECK succeed on service" } else { "CHECK failed on service" };
-                told.push(of_server(name, service, server, up, text));
+                changes.push(server_change(name, service, server, up, text));
             }
-            match (look.order == Some(RealServerOverride::Drain), course.drained) {
-                (true, None) => course.drained = Some(now),
-                (false, Some(_)) => (course.drained, course.back) = (None, Some(now)),
+            match (input.admin_override == Some(RealServerOverride::Drain), history.draining_since) {
+                (true, None) => history.draining_since = Some(now),
+                (false, Some(_)) => (history.draining_since, history.restored_at) = (None, Some(now)),
                 (true, Some(_)) | (false, None) => {}
             }
         }
-        told
+        changes
     }
 }
 
-fn of_service(name: &str, service: &ServiceConfig, up: bool, text: impl FnOnce() -> String) -> ServiceChange {
+fn quorum_change(name: &str, service: &ServiceConfig, up: bool, text: impl FnOnce() -> String) -> ServiceChange {
     let script = if up { &service.quorum_up } else { &service.quorum_down };
     let mail = service.mail.then(text);
     ServiceChange { service: service.keepalived_name(name), server: None, up, script: script.clone(), mail }
 }
 
-fn of_server(name: &str, service: &ServiceConfig, server: &RealServerConfig, up: bool, text: &str) -> ServiceChange {
+fn server_change(
+    name: &str,
+    service: &ServiceConfig,
+    server: &RealServerConfig,
+    up: bool,
+    text: &str,
+) -> ServiceChange {
     let script = if up { &server.notify_up } else { &server.notify_down };
     let title = config::keepalived_endpoint(service.protocol, server.address.ip(), server.address.port());
     let mail = server.mail.then(|| text.to_owned());
     ServiceChange { service: service.keepalived_name(name), server: Some(title), up, script: script.clone(), mail }
 }
 
-/// By somebody's order it is none that serves.
-fn is_out(look: &ServerInput) -> bool {
-    matches!(look.order, Some(RealServerOverride::Disable | RealServerOverride::Drain))
+fn is_withdrawn(input: &ServerInput) -> bool {
+    matches!(input.admin_override, Some(RealServerOverride::Disable | RealServerOverride::Drain))
 }
 
-fn full_weight(look: &ServerInput) -> u32 {
-    match look.order {
+fn full_weight(input: &ServerInput) -> u32 {
+    match input.admin_override {
         Some(RealServerOverride::Weight(weight)) => weight.min(ipvs::MAX_WEIGHT),
-        Some(RealServerOverride::Drain | RealServerOverride::Disable) | None => look.weight,
+        Some(RealServerOverride::Drain | RealServerOverride::Disable) | None => input.weight,
     }
 }
 
-/// The part of a weight that a server has so long after it came back; at least 1, unless it is 0.
-fn grown(weight: u32, elapsed: Duration, whole: Duration) -> u32 {
-    let part = u128::from(weight) * elapsed.as_nanos() / whole.as_nanos().max(1);
-    u32::try_from(part).unwrap_or(weight).max(1).min(weight)
+/// Ramps linearly from 1 to `weight` over `duration`.
+fn slow_start_weight(weight: u32, elapsed: Duration, duration: Duration) -> u32 {
+    let scaled = u128::from(weight) * elapsed.as_nanos() / duration.as_nanos().max(1);
+    u32::try_from(scaled).unwrap_or(weight).max(1).min(weight)
 }
 
 fn table(service: &ServiceConfig, servers: &BTreeMap<ipvs::Endpoint, ipvs::Server>) -> ipvs::Table {
-    let entrance = |key: &ipvs::ServiceKey| {
+    let entry = |key: &ipvs::ServiceKey| {
         let settings = settings(service, key.family());
         (*key, ipvs::Service { settings, servers: servers.clone() })
     };
-    service.listen.iter().map(entrance).collect()
+    service.listen.iter().map(entry).collect()
 }
 
-/// What IPVS is to do at an entrance of this family.
 fn settings(service: &ServiceConfig, family: Family) -> ipvs::Settings {
-    let finest = ipvs::Granularity::single_address(family);
-    let granularity = service.granularity.unwrap_or(finest);
+    let default = ipvs::Granularity::single_address(family);
+    let granularity = service.granularity.unwrap_or(default);
     let engine = service.engine.map(str::to_owned);
     let persistence = service.persistence.map(|timeout| ipvs::Persistence { timeout, granularity, engine });
     let (flags, one_packet) = (service.flags, service.one_packet);

@@ -1,130 +1,158 @@
-//! What the directors together conclude of a target.
+//! Combines check results across directors, and across the checks of one server.
 //!
-//! A director that watches a target itself goes by what it sees: it is the one whose packets get there, or do not. One that
-//! does not, as after a takeover, goes by the others, so that its first table is already right. What they say of
-//! each other's view is for people, and for [`Verdict::only_here`]: a director that alone cannot reach a server has a bad path,
-//! not a bad server.
+//! A director's own result always wins, because its own path to the server is the one that carries the traffic. The
+//! results of its peers apply while it has none, for example just after a failover.
 
-use hamesh_gossip::observation::{Observation, TargetState, ObservedWeight};
+use crate::model::ipvs::MAX_WEIGHT;
+use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
 use hamesh_raft::command::NodeId;
 use std::collections::BTreeMap;
 
-/// How many other directors see a target, how many of them see it down, and what it is to weigh by those that see it up.
+/// A summary of the peers' observations of one target.
+///
+/// Where a method takes `min_agreement` and fewer peers report, all of them must agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Opinions {
-    known: usize,
+pub(super) struct Tally {
+    total: usize,
     down: usize,
-    /// The weights that are not as configured: mostly none.
+    /// Only the weights that differ from the configured one.
     weights: BTreeMap<NodeId, ObservedWeight>,
 }
 
-impl Opinions {
-    /// Counts what one finds, or takes it out again.
-    pub(super) fn count(&mut self, node: NodeId, found: Observation, more: bool) {
-        let step = |count: &mut usize| *count = if more { *count + 1 } else { count.saturating_sub(1) };
-        step(&mut self.known);
-        if found.state == TargetState::Down {
-            step(&mut self.down);
-        }
-        if more && found.weight != ObservedWeight::default() {
-            self.weights.insert(node, found.weight);
-        } else {
-            self.weights.remove(&node);
-        }
-    }
-
-    /// The weight of which `agree` of them, or all if there are fewer, say that it is as little, or less. `makes` says what
-    /// each makes of the configured weight.
-    pub(super) fn weight(&self, agree: usize, makes: impl Fn(&ObservedWeight) -> u32) -> ObservedWeight {
-        let as_configured = self.known.saturating_sub(self.down + self.weights.len());
-        let mut weights: Vec<ObservedWeight> = self.weights.values().copied().collect();
-        if weights.is_empty() {
-            return ObservedWeight::default();
-        }
-        weights.extend(std::iter::repeat_n(ObservedWeight::default(), as_configured));
-        weights.sort_by_key(makes);
-        weights.get(agree.min(weights.len()).saturating_sub(1)).copied().unwrap_or_default()
-    }
-}
-
-/// A conclusion and where it comes from.
+/// The state of a target, taking all directors into account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Verdict {
-    /// What to go by; `None` while nobody knows.
-    pub(super) seen: Option<TargetState>,
-    /// The others would call it up, and this director sees it down.
-    pub(super) only_here: bool,
+    /// `None` until some director has a result.
+    pub(super) state: Option<TargetState>,
+    /// The target is down locally but up according to the peers, which points to a fault in the network path.
+    pub(super) fails_only_here: bool,
 }
 
-/// Of one target. `others` are the fresh observations; `agree` of them are needed to call it down, or all if there are fewer.
-pub(super) fn verdict(own: Option<TargetState>, others: &Opinions, agree: usize) -> Verdict {
-    let theirs = match others.known {
-        0 => None,
-        known if others.down >= agree.min(known) => Some(TargetState::Down),
-        _ => Some(TargetState::Up),
+impl Tally {
+    pub(super) const EMPTY: Self = Self { total: 0, down: 0, weights: BTreeMap::new() };
+
+    pub(super) fn add(&mut self, node: NodeId, observation: Observation) {
+        self.total += 1;
+        self.down += usize::from(observation.state == TargetState::Down);
+        if observation.weight != ObservedWeight::default() {
+            self.weights.insert(node, observation.weight);
+        }
+    }
+
+    /// Reverts an earlier [`Self::add`].
+    pub(super) fn remove(&mut self, node: NodeId, observation: Observation) {
+        self.total -= 1;
+        self.down -= usize::from(observation.state == TargetState::Down);
+        self.weights.remove(&node);
+    }
+
+    /// Without a `local` result, the target is down if `min_agreement` peers report it down.
+    pub(super) fn verdict(&self, local: Option<TargetState>, min_agreement: usize) -> Verdict {
+        let peers = match self.total {
+            0 => None,
+            total if self.down >= min_agreement.min(total) => Some(TargetState::Down),
+            _ => Some(TargetState::Up),
+        };
+        let fails_only_here = local == Some(TargetState::Down) && peers == Some(TargetState::Up);
+        Verdict { state: local.or(peers), fails_only_here }
+    }
+
+    /// Returns the n-th lowest reported weight, where n is `min_agreement`.
+    pub(super) fn agreed_weight(&self, configured: u32, min_agreement: usize) -> ObservedWeight {
+        if self.weights.is_empty() {
+            return ObservedWeight::default();
+        }
+        let unadjusted = self.total.saturating_sub(self.down + self.weights.len());
+        let mut weights: Vec<_> = self.weights.values().copied().collect();
+        weights.extend(std::iter::repeat_n(ObservedWeight::default(), unadjusted));
+        weights.sort_by_key(|weight| combine_weights(configured, &[*weight]));
+        weights.get(min_agreement.min(weights.len()).saturating_sub(1)).copied().unwrap_or_default()
+    }
+}
+
+/// A server is down if any check is down, and up if it has checks and all are up.
+pub(super) fn combine_states(states: impl Iterator<Item = Option<TargetState>>) -> Option<TargetState> {
+    let rank = |state: &Option<TargetState>| match state {
+        Some(TargetState::Down) => 0,
+        None => 1,
+        Some(TargetState::Up) => 2,
     };
-    Verdict { seen: own.or(theirs), only_here: own == Some(TargetState::Down) && theirs == Some(TargetState::Up) }
+    states.min_by_key(rank).flatten()
+}
+
+/// Adds the adjustments of all checks to the configured weight, as keepalived does, then applies the lowest
+/// slow-response percentage. The percentage never reduces a weight to 0.
+pub(super) fn combine_weights(configured: u32, weights: &[ObservedWeight]) -> u32 {
+    let deltas = weights.iter().map(|weight| match weight.adjustment {
+        WeightAdjustment::Relative(delta) => delta,
+        WeightAdjustment::Absolute(weight) => i64::from(weight) - i64::from(configured),
+        WeightAdjustment::Configured => 0,
+    });
+    // Peers can send arbitrary values.
+    let sum = deltas.fold(i64::from(configured), i64::saturating_add);
+    let weight = u32::try_from(sum.max(0)).unwrap_or(u32::MAX).min(MAX_WEIGHT);
+    let percent = weights.iter().map(|weight| weight.percent).min().unwrap_or(100);
+    u32::try_from(u64::from(weight) * u64::from(percent) / 100).unwrap_or(weight).max(1).min(weight)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_gossip::observation::WeightAdjustment;
 
-    /// `u` and `d` are what others see; of the result `!` is "only here".
-    fn of(own: &str, others: &str) -> String {
-        let seen = |c: char| if c == 'u' { TargetState::Up } else { TargetState::Down };
-        let mut opinions = Opinions::default();
-        for (node, other) in (1..).map(NodeId).zip(others.chars()) {
-            // Whoever is counted, taken out and counted again is counted once.
-            [true, false, true].iter().for_each(|more| opinions.count(node, seen(other).into(), *more));
+    /// Each letter is one director's result: `u` for up, `d` for down. `!` in the output means "fails only here".
+    fn verdict(local: &str, peers: &str) -> String {
+        let state = |c: char| if c == 'u' { TargetState::Up } else { TargetState::Down };
+        let mut tally = Tally::default();
+        for (node, peer) in (1..).map(NodeId).zip(peers.chars()) {
+            tally.add(node, state(peer).into());
+            tally.remove(node, state(peer).into());
+            tally.add(node, state(peer).into());
         }
-        let Verdict { seen, only_here } = verdict(own.chars().next().map(seen), &opinions, 2);
-        let seen = match seen {
+        let Verdict { state, fails_only_here } = tally.verdict(local.chars().next().map(state), 2);
+        let state = match state {
             None => "?",
             Some(TargetState::Up) => "u",
             Some(TargetState::Down) => "d",
         };
-        format!("{seen}{}", if only_here { "!" } else { "" })
+        format!("{state}{}", if fails_only_here { "!" } else { "" })
     }
 
     #[test]
-    fn own_eyes_first_then_the_others_in_agreement() {
-        assert_eq!(of("", ""), "?");
-        assert_eq!(of("", "u"), "u");
-        assert_eq!(of("", "d"), "d", "one is all there is");
-        assert_eq!(of("", "du"), "u", "one liar of two");
-        assert_eq!(of("", "ddu"), "d");
-        assert_eq!(of("u", "ddd"), "u", "it gets there");
-        assert_eq!(of("d", "uu"), "d!");
-        assert_eq!(of("d", "du"), "d!");
-        assert_eq!(of("d", "dd"), "d");
-        assert_eq!(of("d", ""), "d");
+    fn local_result_wins_and_peers_need_agreement() {
+        assert_eq!(verdict("", ""), "?");
+        assert_eq!(verdict("", "u"), "u");
+        assert_eq!(verdict("", "d"), "d", "a single peer decides");
+        assert_eq!(verdict("", "du"), "u", "one of two peers is not enough");
+        assert_eq!(verdict("", "ddu"), "d");
+        assert_eq!(verdict("u", "ddd"), "u", "the local result wins");
+        assert_eq!(verdict("d", "uu"), "d!");
+        assert_eq!(verdict("d", "du"), "d!");
+        assert_eq!(verdict("d", "dd"), "d");
+        assert_eq!(verdict("d", ""), "d");
     }
 
     #[test]
-    fn a_weight_is_what_enough_of_them_agree_on() {
+    fn reduced_weight_needs_agreement() {
         let agreed = |weights: &[Option<u32>]| {
-            let mut opinions = Opinions::default();
+            let mut tally = Tally::default();
             for (node, weight) in (1..).map(NodeId).zip(weights) {
-                let share = weight.map_or(WeightAdjustment::Configured, WeightAdjustment::Absolute);
-                opinions.count(node, Observation { state: TargetState::Up, weight: ObservedWeight { adjustment: share, percent: 100 } }, true);
+                let adjustment = weight.map_or(WeightAdjustment::Configured, WeightAdjustment::Absolute);
+                let weight = ObservedWeight { adjustment, percent: 100 };
+                tally.add(node, Observation { state: TargetState::Up, weight });
             }
-            opinions.count(NodeId(9), TargetState::Down.into(), true);
-            let makes = |weight: &ObservedWeight| if let WeightAdjustment::Absolute(weight) = weight.adjustment { weight } else { 10 };
-            makes(&opinions.weight(2, makes))
+            tally.add(NodeId(9), TargetState::Down.into());
+            combine_weights(10, &[tally.agreed_weight(10, 2)])
         };
         assert_eq!(agreed(&[]), 10);
-        assert_eq!(agreed(&[Some(3)]), 3, "one is all there is");
+        assert_eq!(agreed(&[Some(3)]), 3, "a single peer decides");
         assert_eq!(agreed(&[Some(3), Some(5)]), 5);
-        assert_eq!(agreed(&[Some(0), Some(5), Some(90)]), 5, "one that says less does not starve it");
+        assert_eq!(agreed(&[Some(0), Some(5), Some(90)]), 5, "a single low weight is ignored");
         assert_eq!(agreed(&[Some(3), None, None]), 10);
         assert_eq!(agreed(&[Some(90), Some(80), None]), 80);
-        let mut opinions = Opinions::default();
+        let mut tally = Tally::default();
         let weight = ObservedWeight { adjustment: WeightAdjustment::Absolute(3), percent: 100 };
-        for more in [true, false] {
-            opinions.count(NodeId(1), Observation { state: TargetState::Up, weight }, more);
-        }
-        assert_eq!(opinions, Opinions::default(), "what was said is taken back");
+        tally.add(NodeId(1), Observation { state: TargetState::Up, weight });
+        tally.remove(NodeId(1), Observation { state: TargetState::Up, weight });
+        assert_eq!(tally, Tally::EMPTY);
     }
 }

@@ -62,7 +62,7 @@ async fn run(core: Arc<Core>) {
                     Event::Read(path, number)
                 })),
                 Action::Count(process) => drop(looks.spawn(async move {
-                    let count = local::count(&process).await;
+                    let count = local::count(&process).await.map_err(|error| error.to_string());
                     Event::Counted(process, count)
                 })),
                 Action::Tell(group, effect) => {

@@ -30,7 +30,7 @@ async fn converse(mail: &MailConfig, node: &str, message: &Message) -> Result<()
     // Each address that it has.
     let mut stream = TcpStream::connect(&mail.server).await.map_err(words)?;
     let from = mail.from.clone().unwrap_or_else(|| format!("root@{node}"));
-    expect(&mut stream, "the greeting", 220).await?;
+    expect(&mut stream, "the greeting", 220).await.map_err(|error| error.to_string())?;
     let mut lines = vec![(format!("HELO {}", mail.helo.as_deref().unwrap_or(node)), 250)];
     lines.push((format!("MAIL FROM:<{from}>"), 250));
     lines.extend(mail.to.iter().map(|to| (format!("RCPT TO:<{to}>"), 250)));
@@ -40,7 +40,7 @@ async fn converse(mail: &MailConfig, node: &str, message: &Message) -> Result<()
     for (line, code) in lines {
         stream.write_all(format!("{line}\r\n").as_bytes()).await.map_err(words)?;
         let after = line.lines().next().unwrap_or_default();
-        expect(&mut stream, after, code).await.map_err(|error| format!("{}: {error}", mail.server))?;
+        expect(&mut stream, after, code).await.map_err(|error| error.to_string()).map_err(|error| format!("{}: {error}", mail.server))?;
     }
     Ok(())
 }

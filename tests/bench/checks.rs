@@ -121,7 +121,7 @@ async fn measure(rate: u32, probe: Probe, seconds: u64) -> Measurement {
             }
             None | Some(_) => {}
         }
-        let pause = LeaseInstant::now().until(health.next_deadline());
+        let pause = health.next_deadline().map_or(Duration::MAX, |deadline| LeaseInstant::now().until(deadline));
         event = tokio::select! {
             Some(Ok((id, answer))) = probes.join_next(), if !probes.is_empty() => {
                 completed += 1;

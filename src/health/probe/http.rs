@@ -1,8 +1,9 @@
-//! HTTP: one GET, and its answer's status and body.
+//! The HTTP and HTTPS probe: sends one GET request, and checks the status and the body.
 
-use super::socket::connect;
-use super::{ProbeError, words};
-use crate::config::{HttpProbe, HttpVersion, ConnectOptions};
+use super::error::ProbeError;
+use super::socket::connect_tcp;
+use super::tls::client_config;
+use crate::config::{ConnectOptions, HttpProbe, HttpVersion};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONNECTION, HOST, USER_AGENT};
@@ -16,30 +17,31 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 
-/// The longest head of an answer.
-const HEAD: usize = 16 << 10;
-/// How much of a body is looked at for a pattern.
-const LOOKED_AT: usize = 64 << 10;
-/// The longest body that a digest is made of. It is not kept.
-const LONGEST: usize = 16 << 20;
+const MAX_HEADER_LEN: usize = 16 << 10;
+/// Regular expressions are matched against this many bytes at the start of the body.
+const MAX_MATCH_LEN: usize = 64 << 10;
+/// The limit for computing a digest. The body is not buffered.
+const MAX_BODY_LEN: usize = 16 << 20;
 
-pub(super) async fn get(address: SocketAddr, way: &ConnectOptions, http: &HttpProbe) -> Result<(), ProbeError> {
-    let stream = connect(address, way).await?;
-    let Some(tls) = &http.tls else { return ask(Lenient(stream), address, http).await };
-    // Without a name none is asked for: an address is not sent.
+pub(super) async fn get(address: SocketAddr, options: &ConnectOptions, http: &HttpProbe) -> Result<(), ProbeError> {
+    let stream = connect_tcp(address, options).await?;
+    let Some(tls) = &http.tls else { return send_request(AbruptClose(stream), address, http).await };
+    // rustls sends no SNI for an IP address.
     let name = tls.server_name.clone().map_or(Ok(ServerName::from(address.ip())), ServerName::try_from);
-    let name = name.map_err(|error| ProbeError::Skipped(format!("not asked: {error}")))?;
-    // What TLS keeps is large, and most questions go without.
-    let client = super::tls::client_config(tls).map_err(|error| ProbeError::Skipped(format!("TLS: {error}")))?;
+    let name = name.map_err(ProbeError::skipped)?;
+    let client = client_config(tls).map_err(ProbeError::skipped)?;
+    // Boxing keeps the large TLS state out of the futures of all other probes.
     let secure = Box::pin(TlsConnector::from(client).connect(name, stream)).await;
-    Box::pin(ask(Lenient(secure.map_err(|error| format!("TLS: {}", words(error)))?), address, http)).await
+    let stream = secure.map_err(|error| ProbeError::Failed(format!("TLS: {}", ProbeError::from(error))))?;
+    Box::pin(send_request(AbruptClose(stream), address, http)).await
 }
 
-/// Many servers just end a connection, without TLS's word for it. What has a length is held to it all the same. This end says
-/// no more than the reset that closes the connection.
-struct Lenient<S>(S);
+/// A stream that neither requires nor performs a graceful shutdown.
+///
+/// Many servers omit TLS's `close_notify`. hyper still detects a truncated body if its length was declared.
+struct AbruptClose<S>(S);
 
-impl<S: AsyncRead + Unpin> AsyncRead for Lenient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AbruptClose<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let read = std::task::ready!(Pin::new(&mut self.0).poll_read(cx, buffer));
         Poll::Ready(read.or_else(|error| match error.kind() == io::ErrorKind::UnexpectedEof {
@@ -49,7 +51,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lenient<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Lenient<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AbruptClose<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }
@@ -63,10 +65,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Lenient<S> {
     }
 }
 
-async fn ask(stream: impl AsyncRead + AsyncWrite + Unpin, address: SocketAddr, http: &HttpProbe) -> Result<(), ProbeError> {
+async fn send_request(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    address: SocketAddr,
+    http: &HttpProbe,
+) -> Result<(), ProbeError> {
     let mut builder = hyper::client::conn::http1::Builder::new();
-    builder.max_buf_size(HEAD);
-    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(said)?;
+    builder.max_buf_size(MAX_HEADER_LEN);
+    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(http_error)?;
     let host = http.host.clone().unwrap_or_else(|| address.to_string());
     let request = Request::get(&http.path).header(HOST, host).header(USER_AGENT, "hamesh");
     let request = match http.version {
@@ -75,67 +81,63 @@ async fn ask(stream: impl AsyncRead + AsyncWrite + Unpin, address: SocketAddr, h
         HttpVersion::Http11 => request.header(CONNECTION, "close"),
     };
     let request = request.body(Empty::<Bytes>::new());
-    let request = request.map_err(|error| ProbeError::Skipped(format!("no request for {}: {error}", http.path)))?;
-    let answer = async { judge(sender.send_request(request).await.map_err(said)?, http).await };
-    // The connection is driven here, not in a task of its own: it ends with the question.
-    tokio::pin!(answer, connection);
+    let request =
+        request.map_err(|error| ProbeError::skipped(format!("invalid request for {}: {error}", http.path)))?;
+    let response = async { check_response(sender.send_request(request).await.map_err(http_error)?, http).await };
+    // The connection is polled here instead of in its own task, so it ends when the probe is cancelled.
+    tokio::pin!(response, connection);
     tokio::select! {
-        answer = &mut answer => answer,
+        response = &mut response => response,
         ended = &mut connection => match ended {
-            Ok(()) => answer.await,
-            Err(error) => Err(said(error)),
+            Ok(()) => response.await,
+            Err(error) => Err(http_error(error)),
         },
     }
-    .map_err(ProbeError::Failed)
 }
 
-async fn judge(answer: Response<Incoming>, http: &HttpProbe) -> Result<(), String> {
-    let code = answer.status().as_u16();
+async fn check_response(response: Response<Incoming>, http: &HttpProbe) -> Result<(), ProbeError> {
+    let code = response.status().as_u16();
     if !http.status.iter().any(|range| range.contains(&code)) {
-        return Err(format!("HTTP status {code}"));
+        return Err(ProbeError::Failed(format!("HTTP status {code}")));
     }
-    let (digest, patterns) = (&http.digest, http.regex.is_some() || http.no_regex.is_some());
-    if digest.is_none() && !patterns {
+    let (digest, has_patterns) = (&http.digest, http.regex.is_some() || http.no_regex.is_some());
+    if digest.is_none() && !has_patterns {
         return Ok(());
     }
-    let (mut body, mut sum, mut length, mut beginning) = (answer.into_body(), md5::Context::new(), 0, Vec::new());
+    let (mut body, mut hasher, mut length, mut prefix) = (response.into_body(), md5::Context::new(), 0, Vec::new());
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(said)?;
+        let frame = frame.map_err(http_error)?;
         let Some(data) = frame.data_ref() else { continue };
         length += data.len();
-        beginning.extend(data.iter().take(LOOKED_AT - beginning.len()));
+        prefix.extend(data.iter().take(MAX_MATCH_LEN - prefix.len()));
         if digest.is_some() {
-            sum.consume(data);
-        } else if beginning.len() == LOOKED_AT {
+            hasher.consume(data);
+        } else if prefix.len() == MAX_MATCH_LEN {
             break;
         }
-        if length > LONGEST {
-            return Err(format!("a body of more than {} MiB", LONGEST >> 20));
+        if length > MAX_BODY_LEN {
+            return Err(ProbeError::Failed(format!("the body exceeds {} MiB", MAX_BODY_LEN >> 20)));
         }
     }
     if let Some(digest) = digest {
-        let is = sum.finalize();
-        if is.0 != *digest {
-            return Err(format!("the digest is {is:x}"));
+        let actual = hasher.finalize();
+        if actual.0 != *digest {
+            return Err(ProbeError::Failed(format!("unexpected digest {actual:x}")));
         }
     }
-    if http.regex.as_ref().is_some_and(|pattern| !pattern.is_match(&beginning)) {
-        return Err("the body does not match".to_owned());
+    if http.regex.as_ref().is_some_and(|pattern| !pattern.is_match(&prefix)) {
+        return Err(ProbeError::failed("the body does not match"));
     }
-    if http.no_regex.as_ref().is_some_and(|pattern| pattern.is_match(&beginning)) {
-        return Err("the body matches what it must not".to_owned());
+    if http.no_regex.as_ref().is_some_and(|pattern| pattern.is_match(&prefix)) {
+        return Err(ProbeError::failed("the body matches a forbidden pattern"));
     }
     Ok(())
 }
 
-/// In words for people.
-fn said(error: hyper::Error) -> String {
+fn http_error(error: hyper::Error) -> ProbeError {
     if error.is_parse() || error.is_parse_too_large() {
-        return "no HTTP".to_owned();
+        return ProbeError::failed("invalid HTTP response");
     }
     let cause = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
-    match cause {
-        Some(cause) => words(io::Error::from(cause.kind())),
-        None => error.to_string(),
-    }
+    cause.map_or_else(|| ProbeError::failed(&error), |cause| ProbeError::failed(cause.kind()))
 }

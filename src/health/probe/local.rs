@@ -1,10 +1,9 @@
-//! What is asked of this machine about a server: a program, a file, a process.
+//! Probes that run on this host: scripts, files and processes.
 
-use super::ProbeError;
-use crate::kernel::process;
+use super::error::ProbeError;
 use crate::config::{ArgumentMatch, TrackProcess};
-use crate::health::WeightAdjustment;
-use crate::track;
+use crate::kernel::process;
+use hamesh_gossip::observation::WeightAdjustment;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -15,160 +14,167 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-/// The longest file that holds a number.
-const NUMBER: u64 = 64;
-/// What is read of a command line: one argument may be 128 KiB, and all of them megabytes (execve(2)).
-const COMMAND: u64 = 128 * 1024;
-/// Of a name.
-const NAME: u64 = 64;
-/// So much the kernel keeps of one (proc(5)).
-const KERNELS: usize = 15;
-/// The processes that are looked at: a machine that has more is in another kind of trouble, and a look must end.
-const PROCESSES: usize = 100_000;
+const MAX_FILE_LEN: u64 = 64;
+/// The kernel's limit for one argument. A whole command line can be several megabytes (execve(2)).
+const MAX_CMDLINE_LEN: u64 = 128 * 1024;
+const MAX_COMM_LEN: u64 = 64;
+/// The kernel truncates process names to this length (proc(5)).
+const TRUNCATED_COMM_LEN: usize = 15;
+/// Bounds the duration of a scan of /proc.
+const MAX_PROCESSES: usize = 100_000;
 
-/// 0 is up; where it is `dynamic`, 2 to 255 is up with a weight of so much less 2. One that cannot be started says nothing of the
-/// server.
+/// Exit status 0 is a success. With `dynamic`, so is a status from 2 to 255, which sets the weight to the status minus 2.
 pub(super) async fn script(
     command: &[String],
     user: Option<&str>,
-    patience: Duration,
+    time_limit: Duration,
     dynamic: bool,
 ) -> Result<WeightAdjustment, ProbeError> {
-    let running = process::start(command, user, &[], patience).await.map_err(|error| ProbeError::Skipped(error.to_string()))?;
-    let status = running.wait(patience).await.map_err(|error| error.to_string())?;
+    let running = process::start(command, user, &[], time_limit).await.map_err(ProbeError::skipped)?;
+    let status = running.wait(time_limit).await.map_err(ProbeError::failed)?;
     match status.code() {
         Some(0) => Ok(WeightAdjustment::Configured),
         Some(code @ 2..) if dynamic => Ok(WeightAdjustment::Absolute(u32::try_from(code - 2).unwrap_or(0))),
-        Some(_) | None => Err(status.to_string().into()),
+        Some(_) | None => Err(ProbeError::failed(status)),
     }
 }
 
-/// The number in it, times `weight`, is added to the server's; without a weight it must be 0, or with `reverse` it must not.
+/// Adds the number in the file, multiplied by `weight`, to the server's weight.
+///
+/// If `weight` is 0, the check fails unless the number is 0. `reverse` inverts that condition.
 pub(super) async fn file(path: &Path, weight: i32, reverse: bool) -> Result<WeightAdjustment, ProbeError> {
-    let path = path.to_owned();
-    // Nothing ends a read of a file system that is gone: the next one waits for it, and not on a thread.
-    let turn = turn(&path).lock_owned().await;
-    let read = spawn_blocking(move || {
-        let _turn = turn;
-        number(&path)
-    });
-    let number = read.await.map_err(io::Error::other).flatten();
-    let number = number.map_err(|error| ProbeError::Skipped(format!("not read: {error}")))?;
+    let file = path.to_owned();
+    let number = run_serialised(path, move || read_number(&file)).await.map_err(ProbeError::skipped)?;
     match (weight, number) {
         (0, number) if (number == 0) != reverse => Ok(WeightAdjustment::Configured),
-        (0, number) => Err(format!("the file says {number}").into()),
+        (0, number) => Err(ProbeError::Failed(format!("the file contains {number}"))),
         (weight, number) => Ok(WeightAdjustment::Relative(number.saturating_mul(weight.into()))),
     }
 }
 
-/// Whose it is to read a file: one at a time.
-fn turn(path: &Path) -> Arc<Mutex<()>> {
-    static TURNS: std::sync::Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>> = std::sync::Mutex::new(BTreeMap::new());
-    let mut turns = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
-    // Those that nobody waits for.
-    turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-    turns.entry(path.to_owned()).or_default().clone()
+/// Runs one blocking `read` at a time for each `path`.
+///
+/// A read from a dead NFS server or a hung process cannot be cancelled. Later reads wait without occupying a thread.
+async fn run_serialised<T: Send + 'static>(
+    path: &Path,
+    read: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let guard = path_lock(path).lock_owned().await;
+    let task = spawn_blocking(move || {
+        let _guard = guard;
+        read()
+    });
+    task.await?
 }
 
-/// 0 without a file, or without a number in it.
-fn number(path: &Path) -> io::Result<i64> {
-    // A FIFO is not waited for, and no terminal becomes ours.
+fn path_lock(path: &Path) -> Arc<Mutex<()>> {
+    static LOCKS: std::sync::Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>> = std::sync::Mutex::new(BTreeMap::new());
+    let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+    locks.entry(path.to_owned()).or_default().clone()
+}
+
+/// A missing file or invalid content counts as 0.
+fn read_number(path: &Path) -> io::Result<i64> {
+    // Opening must not block on a FIFO or acquire a controlling terminal.
     let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path);
     let Ok(file) = opened else { return Ok(0) };
     if !file.metadata()?.is_file() {
-        return Err(io::Error::other("no regular file"));
+        return Err(io::Error::other("not a regular file"));
     }
     let mut text = Vec::new();
-    let read = file.take(NUMBER).read_to_end(&mut text);
-    Ok(read.ok().and_then(|_| track::parse_file_value(&String::from_utf8_lossy(&text))).unwrap_or(0))
+    let read = file.take(MAX_FILE_LEN).read_to_end(&mut text);
+    Ok(read.ok().and_then(|_| parse_number(&String::from_utf8_lossy(&text))).unwrap_or(0))
 }
 
-/// A process of this name, as [`commands`] has it.
-pub(super) async fn process(name: &str) -> Result<(), ProbeError> {
-    let wanted = name.to_owned();
-    // A process that hangs in the kernel may hold up whoever reads its files: the next look waits, and not on a thread.
-    let turn = turn(format!("/proc/{name}").as_ref()).lock_owned().await;
-    let found = spawn_blocking(move || {
-        let _turn = turn;
-        runs(&wanted)
-    });
-    match found.await {
-        Ok(Ok(true)) => Ok(()),
-        Ok(Ok(false)) => Err(format!("no process {name} runs").into()),
-        Ok(Err(error)) => Err(ProbeError::Skipped(format!("processes cannot be listed: {error}"))),
-        Err(error) => Err(ProbeError::Skipped(format!("processes were not listed: {error}"))),
-    }
-}
-
-/// How many of its processes run.
+/// Parses the leading integer like keepalived, which uses strtol(3) with base 0: `1 maintenance` is 1, `0x1e` is 30.
 ///
-/// # Errors
-/// In words: they cannot be listed.
-pub(crate) async fn count(process: &TrackProcess) -> Result<u32, String> {
-    let process = process.clone();
-    let turn = turn(format!("/proc/{}", process.command[0]).as_ref()).lock_owned().await;
-    let counted = spawn_blocking(move || -> io::Result<u32> {
-        let _turn = turn;
-        let mut count = 0;
-        for command in commands(&process.command[0])? {
-            count += u32::from(has_arguments(&process, &command?));
-        }
-        Ok(count)
-    });
-    let counted = counted.await.map_err(io::Error::other).flatten();
-    counted.map_err(|error| format!("processes cannot be listed: {error}"))
+/// Returns `None` if there is no integer or it does not fit in an `i32`.
+pub fn parse_number(text: &str) -> Option<i64> {
+    let text = text.trim_start();
+    let (sign, digits) = match text.strip_prefix('-') {
+        Some(digits) => (-1, digits),
+        None => (1, text.strip_prefix('+').unwrap_or(text)),
+    };
+    let (base, digits) = match digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
+        Some(digits) => (16, digits),
+        None if digits.starts_with('0') => (8, digits),
+        None => (10, digits),
+    };
+    let end = digits.find(|c: char| !c.is_digit(base)).unwrap_or(digits.len());
+    let number = i64::from_str_radix(&digits[..end], base).ok()? * sign;
+    i32::try_from(number).ok().map(i64::from)
 }
 
-/// Whether a command line, program and all, has the arguments that are asked for.
+/// Succeeds if a process with this name is running.
+pub(super) async fn process(name: &str) -> Result<(), ProbeError> {
+    let found = scan_processes(name, |name| command_lines(name)?.next().transpose()).await?;
+    found.map(drop).ok_or_else(|| ProbeError::Failed(format!("process {name} is not running")))
+}
+
+/// Counts the running processes with the name and arguments of `process`.
+pub async fn count(process: &TrackProcess) -> Result<u32, ProbeError> {
+    let filter = process.clone();
+    let count = move |name: &str| command_lines(name)?.map(|line| Ok(u32::from(has_arguments(&filter, &line?)))).sum();
+    scan_processes(&process.command[0], count).await
+}
+
+async fn scan_processes<T: Send + 'static>(
+    name: &str,
+    scan: impl FnOnce(&str) -> io::Result<T> + Send + 'static,
+) -> Result<T, ProbeError> {
+    let (lock_key, name) = (format!("/proc/{name}"), name.to_owned());
+    let result = run_serialised(lock_key.as_ref(), move || scan(&name)).await;
+    result.map_err(|error| ProbeError::Skipped(format!("cannot list processes: {error}")))
+}
+
+/// `command` is a NUL-separated command line, starting with the program.
 fn has_arguments(process: &TrackProcess, command: &[u8]) -> bool {
-    let wanted = process.command[1..].iter().map(String::as_bytes);
-    let given: Vec<&[u8]> = command.strip_suffix(&[0]).unwrap_or(command).split(|byte| *byte == 0).skip(1).collect();
-    let wanted: Vec<&[u8]> = wanted.collect();
-    match (process.arguments, wanted.split_last()) {
+    let expected = process.command[1..].iter().map(String::as_bytes);
+    let actual: Vec<&[u8]> = command.strip_suffix(&[0]).unwrap_or(command).split(|byte| *byte == 0).skip(1).collect();
+    let expected: Vec<&[u8]> = expected.collect();
+    match (process.arguments, expected.split_last()) {
         (ArgumentMatch::Any, _) => true,
-        (ArgumentMatch::Exact, _) => given == wanted,
-        (ArgumentMatch::Partial, _) | (ArgumentMatch::Initial, None) => given.starts_with(&wanted),
+        (ArgumentMatch::Exact, _) => actual == expected,
+        (ArgumentMatch::Partial, _) | (ArgumentMatch::Initial, None) => actual.starts_with(&expected),
         (ArgumentMatch::Initial, Some((last, first))) => {
-            given.starts_with(first) && given.get(first.len()).is_some_and(|longer| longer.starts_with(last))
+            actual.starts_with(first) && actual.get(first.len()).is_some_and(|argument| argument.starts_with(last))
         }
     }
 }
 
-fn runs(name: &str) -> io::Result<bool> {
-    commands(name)?.next().transpose().map(|found| found.is_some())
-}
-
-/// The command lines of the processes of this name: what they were started as, or call themselves; or, without a path, what the kernel
-/// calls them, which is their program's file, also of a script. Of a long one the beginning.
-fn commands(name: &str) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>>> {
-    let numbered = |entry: &io::Result<fs::DirEntry>| {
-        let number = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
-        entry.as_ref().map_or(true, number)
+/// Returns the command lines of all processes called `name`, truncated to [`MAX_CMDLINE_LEN`].
+fn command_lines(name: &str) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>>> {
+    let is_process = |entry: &io::Result<fs::DirEntry>| {
+        let is_numeric = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
+        entry.as_ref().map_or(true, is_numeric)
     };
-    let all = fs::read_dir("/proc")?.filter(numbered).enumerate();
-    Ok(all.filter_map(move |(number, entry)| {
-        if number >= PROCESSES {
-            let why = format!("there are more than {PROCESSES}");
-            return (number == PROCESSES).then(|| Err(io::Error::other(why)));
+    let all = fs::read_dir("/proc")?.filter(is_process).enumerate();
+    Ok(all.filter_map(move |(index, entry)| {
+        if index >= MAX_PROCESSES {
+            let message = format!("there are more than {MAX_PROCESSES}");
+            return (index == MAX_PROCESSES).then(|| Err(io::Error::other(message)));
         }
-        entry.map(|entry| command_of(&entry.path(), name)).transpose()
+        entry.map(|entry| command_line_if_named(&entry.path(), name)).transpose()
     }))
 }
 
-/// The command line of a process, if it has this name.
-fn command_of(process: &Path, name: &str) -> Option<Vec<u8>> {
-    // One that has ended meanwhile has no files any more.
-    let read = |file: &str, most: u64| {
+/// `name` must equal `argv[0]`. A name without a slash may instead match `comm`, the program's or script's file name.
+fn command_line_if_named(process: &Path, name: &str) -> Option<Vec<u8>> {
+    // The process may have exited since the directory was listed.
+    let read = |file: &str, limit: u64| {
         let mut bytes = Vec::new();
         let opened = File::open(process.join(file));
-        let read = opened.and_then(|file| file.take(most).read_to_end(&mut bytes));
+        let read = opened.and_then(|file| file.take(limit).read_to_end(&mut bytes));
         if read.is_ok() { bytes } else { Vec::new() }
     };
-    let command = read("cmdline", COMMAND);
-    let kernels = || read("comm", NAME).trim_ascii_end() == &name.as_bytes()[..name.len().min(KERNELS)];
-    let is_it = command.split(|byte| *byte == 0).next() == Some(name.as_bytes()) || (!name.contains('/') && kernels());
+    let command = read("cmdline", MAX_CMDLINE_LEN);
+    let comm_matches =
+        || read("comm", MAX_COMM_LEN).trim_ascii_end() == &name.as_bytes()[..name.len().min(TRUNCATED_COMM_LEN)];
+    let matches =
+        command.split(|byte| *byte == 0).next() == Some(name.as_bytes()) || (!name.contains('/') && comm_matches());
     // A zombie has no command line.
-    (is_it && !command.is_empty()).then_some(command)
+    (matches && !command.is_empty()).then_some(command)
 }
 
 #[cfg(test)]
@@ -182,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dynamic_script_says_the_weight() {
+    async fn dynamic_script_sets_weight() {
         let run = async |code: &str, dynamic| {
             let command = command(&["/bin/sh", "-c", &format!("exit {code}")]);
             script(&command, None, TIMEOUT, dynamic).await.ok()
@@ -192,41 +198,44 @@ mod tests {
         assert_eq!(run("2", true).await, Some(WeightAdjustment::Absolute(0)));
         assert_eq!(run("255", true).await, Some(WeightAdjustment::Absolute(253)));
         assert_eq!(run("2", false).await, None);
-        let gone = script(&command(&["/no/such/script"]), None, TIMEOUT, false).await;
-        assert!(matches!(gone, Err(ProbeError::Skipped(_))), "it says nothing of the server: {gone:?}");
+        let missing = script(&command(&["/no/such/script"]), None, TIMEOUT, false).await;
+        assert!(matches!(missing, Err(ProbeError::Skipped(_))), "expected a skipped check, got {missing:?}");
     }
 
     #[tokio::test]
-    async fn a_file_adds_to_the_weight_or_takes_the_server_out() {
+    async fn file_adjusts_weight_or_fails_check() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("weight");
         assert_eq!(file(&path, 0, false).await, Ok(WeightAdjustment::Configured), "no file");
         assert_eq!(file(&path, 2, false).await, Ok(WeightAdjustment::Relative(0)));
         fs::write(&path, "-3\n").unwrap();
         assert_eq!(file(&path, 2, false).await, Ok(WeightAdjustment::Relative(-6)));
-        assert_eq!(file(&path, 0, false).await, Err(ProbeError::Failed("the file says -3".to_owned())));
+        assert_eq!(file(&path, 0, false).await, Err(ProbeError::Failed("the file contains -3".to_owned())));
         assert_eq!(file(&path, 0, true).await, Ok(WeightAdjustment::Configured));
         fs::write(&path, "0").unwrap();
-        assert_eq!(file(&path, 0, true).await, Err(ProbeError::Failed("the file says 0".to_owned())));
+        assert_eq!(file(&path, 0, true).await, Err(ProbeError::Failed("the file contains 0".to_owned())));
         fs::write(&path, b"4 f\xfcr Wartung").unwrap();
-        assert_eq!(file(&path, 1, false).await, Ok(WeightAdjustment::Relative(4)), "whatever follows, in whatever encoding");
+        assert_eq!(file(&path, 1, false).await, Ok(WeightAdjustment::Relative(4)), "trailing bytes are ignored");
         fs::write(&path, [b'9'; 1000]).unwrap();
         assert_eq!(file(&path, 1, false).await, Ok(WeightAdjustment::Relative(0)), "no number");
     }
 
     #[tokio::test]
-    async fn what_is_no_file_holds_nobody_up_and_one_read_waits_for_the_last() {
+    async fn special_files_are_skipped_and_reads_are_serialised() {
         let dir = tempfile::tempdir().unwrap();
         let fifo = dir.path().join("fifo");
         nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
         for path in [&*fifo, Path::new("/dev/zero")] {
-            assert_eq!(file(path, 0, false).await, Err(ProbeError::Skipped("not read: no regular file".to_owned())));
+            assert_eq!(
+                file(path, 0, false).await,
+                Err(ProbeError::Skipped("check skipped: not a regular file".to_owned()))
+            );
         }
-        // As long as the last read has not ended, a check begins none.
+        // A new read waits while the previous one holds the lock.
         let path = dir.path().join("weight");
-        let last = turn(&path).lock_owned().await;
-        let patience = Duration::from_millis(50);
-        assert!(tokio::time::timeout(patience, file(&path, 0, false)).await.is_err());
+        let last = path_lock(&path).lock_owned().await;
+        let time_limit = Duration::from_millis(50);
+        assert!(tokio::time::timeout(time_limit, file(&path, 0, false)).await.is_err());
         drop(last);
         assert_eq!(file(&path, 0, false).await, Ok(WeightAdjustment::Configured));
     }
@@ -249,8 +258,13 @@ mod tests {
             (&["sleep", second, "0", "1"], ArgumentMatch::Initial, 0),
             (&["bin/sleep", first, "0"], ArgumentMatch::Exact, 0),
         ] {
-            let process =
-                TrackProcess { command: command(words), arguments, min_count: 1, max_count: None, delays: UpDownDelays::default() };
+            let process = TrackProcess {
+                command: command(words),
+                arguments,
+                min_count: 1,
+                max_count: None,
+                delays: UpDownDelays::default(),
+            };
             // A process has no command line during execve(2).
             wait_until(&format!("{found} processes match {words:?} {arguments:?}"), async || {
                 count(&process).await == Ok(found)
@@ -264,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_is_found_by_its_name() {
+    async fn process_is_found_by_name() {
         let mut child = std::process::Command::new("/bin/sleep").arg("600").spawn().unwrap();
         wait_until("the process is found", async || process("sleep").await.is_ok()).await;
         child.kill().unwrap();
@@ -272,9 +286,9 @@ mod tests {
         assert!(process("no-such-program-anywhere").await.is_err());
     }
 
-    /// A tree like that of /proc, with files that have no end.
+    /// Uses an imitation of /proc.
     #[test]
-    fn no_more_of_a_process_is_read_than_there_is_use_for() {
+    fn proc_reads_are_bounded_and_match_either_name() {
         let dir = tempfile::tempdir().unwrap();
         let process = |name: &str| {
             let path = dir.path().join(name);
@@ -285,31 +299,31 @@ mod tests {
         for file in ["cmdline", "comm"] {
             std::os::unix::fs::symlink("/dev/zero", endless.join(file)).unwrap();
         }
-        assert_eq!(command_of(&endless, "sleep"), None);
+        assert_eq!(command_line_if_named(&endless, "sleep"), None);
         let long = process("2");
         let line = |length: u64| ["/bin/sleep".to_owned(), "x".repeat(usize::try_from(length).unwrap())].join("\0");
-        fs::write(long.join("cmdline"), line(COMMAND * 2)).unwrap();
-        let read = command_of(&long, "/bin/sleep").map(|command| command.len() as u64);
-        assert_eq!(read, Some(COMMAND));
-        // A script is no process of its shell.
+        fs::write(long.join("cmdline"), line(MAX_CMDLINE_LEN * 2)).unwrap();
+        let read = command_line_if_named(&long, "/bin/sleep").map(|command| command.len() as u64);
+        assert_eq!(read, Some(MAX_CMDLINE_LEN));
+        // For a script, `comm` holds the script's name and `argv[0]` the interpreter.
         fs::write(long.join("comm"), "a-name-of-more-than-15-bytes\n"[..15].to_owned() + "\n").unwrap();
-        assert!(command_of(&long, "a-name-of-more-than-15-bytes").is_some());
-        assert_eq!(command_of(&long, "sleep"), None);
-        assert_eq!(command_of(&process("3"), "sleep"), None, "it has ended meanwhile");
-        // One that calls itself something else.
+        assert!(command_line_if_named(&long, "a-name-of-more-than-15-bytes").is_some());
+        assert_eq!(command_line_if_named(&long, "sleep"), None);
+        assert_eq!(command_line_if_named(&process("3"), "sleep"), None, "the process has exited");
+        // A process that has changed its title.
         let titled = process("4");
         fs::write(titled.join("cmdline"), "nginx: master process nginx\0\0").unwrap();
         fs::write(titled.join("comm"), "nginx\n").unwrap();
         for name in ["nginx", "nginx: master process nginx"] {
-            assert!(command_of(&titled, name).is_some(), "{name}");
+            assert!(command_line_if_named(&titled, name).is_some(), "{name}");
         }
     }
 
     #[tokio::test]
-    async fn one_look_at_processes_waits_for_the_last() {
-        let last = turn(Path::new("/proc/sleep")).lock_owned().await;
-        let patience = Duration::from_millis(50);
-        assert!(tokio::time::timeout(patience, process("sleep")).await.is_err());
+    async fn process_scans_are_serialised() {
+        let last = path_lock(Path::new("/proc/sleep")).lock_owned().await;
+        let time_limit = Duration::from_millis(50);
+        assert!(tokio::time::timeout(time_limit, process("sleep")).await.is_err());
         drop(last);
         assert!(tokio::time::timeout(TIMEOUT, process("no-such-program")).await.is_ok());
     }

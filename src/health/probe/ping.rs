@@ -1,35 +1,34 @@
-//! An echo request, and the reply to it: ICMP (RFC 792) and ICMPv6 (RFC 4443).
+//! The ping probe: an echo request over ICMP (RFC 792) or ICMPv6 (RFC 4443).
 
-use super::socket::{go, here, source};
-use super::{ProbeError, words};
+use super::error::ProbeError;
+use super::socket::{set_interface_and_mark, source_address};
 use crate::config::ConnectOptions;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::io::Error;
 use std::net::{IpAddr, SocketAddr};
 use tokio::net::UdpSocket;
 
-/// Of the ICMP header.
-const HEADER: usize = 8;
-/// What comes back in the reply, and tells ours from others'.
-const PAYLOAD: usize = 16;
+const HEADER_LEN: usize = 8;
+/// The payload is random, which identifies the matching reply.
+const PAYLOAD_LEN: usize = 16;
 
-/// A raw socket, because the kernel's own kind for pings is shut by default (`net.ipv4.ping_group_range`). Connected, it hears
-/// `address` only.
-pub(super) async fn echo(address: IpAddr, way: &ConnectOptions) -> Result<(), ProbeError> {
-    // What can be connected, sent and received is the same for every kind of datagram.
-    let socket = open(address, way).and_then(|socket| UdpSocket::from_std(socket.into())).map_err(here)?;
-    socket.connect(SocketAddr::new(address, 0)).await.map_err(words)?;
-    let mut message = [0; HEADER + PAYLOAD];
+/// Uses a raw socket, because `net.ipv4.ping_group_range` disables ping sockets by default.
+pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<(), ProbeError> {
+    // `UdpSocket` can drive any connected datagram socket.
+    let socket =
+        open(address, options).and_then(|socket| UdpSocket::from_std(socket.into())).map_err(ProbeError::skipped)?;
+    socket.connect(SocketAddr::new(address, 0)).await?;
+    let mut message = [0; HEADER_LEN + PAYLOAD_LEN];
     message[4..].fill_with(|| fastrand::u8(..));
     message[0] = if address.is_ipv4() { 8 } else { 128 };
     if address.is_ipv4() {
         let sum = checksum(&message);
         message[2..4].copy_from_slice(&sum.to_be_bytes());
     }
-    socket.send(&message).await.map_err(words)?;
+    socket.send(&message).await?;
     loop {
         let mut buffer = [0; 512];
-        let length = socket.recv(&mut buffer).await.map_err(words)?;
+        let length = socket.recv(&mut buffer).await?;
         if is_reply(address.is_ipv6(), &message, &buffer[..length]) {
             return Ok(());
         }
@@ -37,36 +36,36 @@ pub(super) async fn echo(address: IpAddr, way: &ConnectOptions) -> Result<(), Pr
 }
 
 /// Whether a packet is the reply to a request.
-pub fn is_reply(six: bool, request: &[u8], packet: &[u8]) -> bool {
-    // Over IPv4 the kernel leaves the packet's own header, of four bytes times its low half byte, before it.
-    let (skip, reply) = match packet.first() {
-        Some(first) if !six => (usize::from(first & 0x0f) * 4, 0),
+pub fn is_reply(is_ipv6: bool, request: &[u8], packet: &[u8]) -> bool {
+    // Raw IPv4 sockets also deliver the IP header.
+    let (header_len, reply_type) = match packet.first() {
+        Some(first) if !is_ipv6 => (usize::from(first & 0x0f) * 4, 0),
         Some(_) => (0, 129),
         None => return false,
     };
-    let answer = packet.get(skip..).unwrap_or_default();
-    answer.first() == Some(&reply) && answer.get(4..).is_some_and(|answer| request.get(4..) == Some(answer))
+    let icmp = packet.get(header_len..).unwrap_or_default();
+    icmp.first() == Some(&reply_type) && icmp.get(4..).is_some_and(|icmp| request.get(4..) == Some(icmp))
 }
 
-fn open(address: IpAddr, way: &ConnectOptions) -> Result<Socket, Error> {
+fn open(address: IpAddr, options: &ConnectOptions) -> Result<Socket, Error> {
     let (domain, protocol) = match address {
         IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),
         IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
     };
     let socket = Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(protocol))?;
-    go(SockRef::from(&socket), way)?;
-    if way.source.is_some() {
-        socket.bind(&SocketAddr::new(source(address, way).ip(), 0).into())?;
+    set_interface_and_mark(SockRef::from(&socket), options)?;
+    if options.source.is_some() {
+        socket.bind(&SocketAddr::new(source_address(address, options).ip(), 0).into())?;
     }
     Ok(socket)
 }
 
-/// The Internet checksum (RFC 1071). For ICMPv6 the kernel makes it.
+/// The Internet checksum (RFC 1071). The kernel computes the ICMPv6 checksum itself.
 fn checksum(bytes: &[u8]) -> u16 {
     let words = bytes.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])));
     let sum: u32 = words.sum();
     let folded = (sum & 0xffff) + (sum >> 16);
-    // Twelve words: a second fold leaves 16 bits.
+    // The second fold adds the carry of the first.
     !u16::try_from((folded & 0xffff) + (folded >> 16)).unwrap_or(0)
 }
 
@@ -81,13 +80,13 @@ mod tests {
     /// The raw socket needs `CAP_NET_RAW`.
     #[test]
     #[ignore = "needs network namespaces"]
-    fn this_machine_answers_itself_and_an_address_of_nobody_does_not() {
+    fn loopback_replies_and_unused_address_times_out() {
         crate::kernel::tests::with_veth_pair(async |_| {
             let interval = Duration::from_secs(1);
-            let (way, timeout) = (ConnectOptions::default(), TIMEOUT);
+            let (options, timeout) = (ConnectOptions::default(), TIMEOUT);
             let check = Check {
                 probe: Probe::Ping,
-                connect: way,
+                connect: options,
                 interval,
                 retry_interval: interval,
                 timeout,
@@ -97,22 +96,25 @@ mod tests {
                 slow: None,
                 loss: None,
             };
-            let ask = async |ip: &str| super::super::run(SocketAddr::new(ip.parse().unwrap(), 0), &check).await.result;
+            let ping = async |ip: &str| super::super::run(SocketAddr::new(ip.parse().unwrap(), 0), &check).await.result;
             for own in ["127.0.0.1", "127.9.9.9", "::1"] {
-                assert!(matches!(ask(own).await, CheckResult::Up(_)), "{own}");
+                assert!(matches!(ping(own).await, CheckResult::Up(_)), "{own}");
             }
-            let elsewhere =
-                Check { connect: ConnectOptions { interface: Some("no-such-if".to_owned()), ..check.connect.clone() }, ..check.clone() };
-            let asked = super::super::run(SocketAddr::new("127.0.0.1".parse().unwrap(), 0), &elsewhere).await.result;
-            assert!(matches!(asked, CheckResult::Skipped(_)), "{asked:?}");
-            // It never leaves loopback, where nobody has the address.
-            let nobody = Check {
+            let missing_interface = Check {
+                connect: ConnectOptions { interface: Some("no-such-if".to_owned()), ..check.connect.clone() },
+                ..check.clone()
+            };
+            let result =
+                super::super::run(SocketAddr::new("127.0.0.1".parse().unwrap(), 0), &missing_interface).await.result;
+            assert!(matches!(result, CheckResult::Skipped(_)), "{result:?}");
+            // Binding to `lo` keeps the request on this host, where the address is unassigned.
+            let unanswered = Check {
                 timeout: Duration::from_millis(500),
                 connect: ConnectOptions { interface: Some("lo".to_owned()), ..check.connect.clone() },
                 ..check.clone()
             };
-            let asked = super::super::run(SocketAddr::new("192.0.2.1".parse().unwrap(), 0), &nobody).await.result;
-            assert_eq!(asked, CheckResult::Down("no answer within 500ms".to_owned()));
+            let result = super::super::run(SocketAddr::new("192.0.2.1".parse().unwrap(), 0), &unanswered).await.result;
+            assert_eq!(result, CheckResult::Down("no response within 500ms".to_owned()));
         });
     }
 }

@@ -1,45 +1,47 @@
-//! SMTP (RFC 5321): the greeting, HELO and QUIT.
+//! The SMTP probe (RFC 5321): reads the greeting, then sends HELO and QUIT.
 
-use super::socket::connect;
-use super::{ProbeError, words};
+use super::error::ProbeError;
+use super::socket::connect_tcp;
 use crate::config::ConnectOptions;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// The longest reply, all its lines together.
-const REPLY: usize = 4096;
+/// The limit in bytes for all lines of one reply.
+const MAX_REPLY_LEN: usize = 4096;
 
-pub(super) async fn greet(address: SocketAddr, way: &ConnectOptions, helo: &str) -> Result<(), ProbeError> {
-    let mut stream = connect(address, way).await?;
+pub(super) async fn greet(address: SocketAddr, options: &ConnectOptions, helo: &str) -> Result<(), ProbeError> {
+    let mut stream = connect_tcp(address, options).await?;
     expect(&mut stream, "the greeting", 220).await?;
-    stream.write_all(format!("HELO {helo}\r\n").as_bytes()).await.map_err(words)?;
+    stream.write_all(format!("HELO {helo}\r\n").as_bytes()).await?;
     expect(&mut stream, "HELO", 250).await?;
-    stream.write_all(b"QUIT\r\n").await.map_err(words)?;
-    Ok(expect(&mut stream, "QUIT", 221).await?)
+    stream.write_all(b"QUIT\r\n").await?;
+    expect(&mut stream, "QUIT", 221).await
 }
 
-/// Reads a reply, all its lines: its code has to be `code`.
-pub(crate) async fn expect(stream: &mut TcpStream, after: &str, code: u16) -> Result<(), String> {
+/// Reads a complete reply and checks its code. `stage` names the step in errors.
+pub(crate) async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<(), ProbeError> {
     let mut reply = Vec::new();
     loop {
-        let mut more = [0; 512];
-        let length = stream.read(&mut more).await.map_err(words)?;
+        let mut buffer = [0; 512];
+        let length = stream.read(&mut buffer).await?;
         if length == 0 {
-            return Err(format!("connection closed at {after}"));
+            return Err(ProbeError::Failed(format!("connection closed at {stage}")));
         }
-        reply.extend_from_slice(&more[..length]);
-        match parse_reply_code(&reply) {
-            Some(Some(said)) if said == code => return Ok(()),
-            Some(Some(said)) => return Err(format!("SMTP code {said} at {after}")),
-            Some(None) => return Err("no SMTP".to_owned()),
-            None if reply.len() > REPLY => return Err(format!("an endless reply at {after}")),
-            None => {}
-        }
+        reply.extend_from_slice(&buffer[..length]);
+        return Err(ProbeError::Failed(match parse_reply_code(&reply) {
+            Some(Some(code)) if code == expected => return Ok(()),
+            Some(Some(code)) => format!("SMTP code {code} at {stage}"),
+            Some(None) => "invalid SMTP reply".to_owned(),
+            None if reply.len() > MAX_REPLY_LEN => format!("SMTP reply too long at {stage}"),
+            None => continue,
+        }));
     }
 }
 
-/// The code of the last line, where no hyphen follows it; an inner `None` when a line has no code (RFC 5321 4.2.1).
+/// Returns the code of the last line of a reply (RFC 5321 section 4.2.1).
+///
+/// The result is `None` if the reply is incomplete, and `Some(None)` if a line has no code.
 pub fn parse_reply_code(reply: &[u8]) -> Option<Option<u16>> {
     for line in reply.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n")) {
         let code = line.get(..3).filter(|code| code.iter().all(u8::is_ascii_digit));
@@ -56,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_ends_with_the_first_line_that_no_other_follows() {
+    fn reply_ends_at_first_line_without_hyphen() {
         let replies: [(&[u8], _); 7] = [
             (b"220 a\r\n", Some(Some(220))),
             (b"220-a\r\n250 b\r\n", Some(Some(250))),

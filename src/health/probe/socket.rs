@@ -1,6 +1,6 @@
-//! Sockets that go the way of a check.
+//! Opens probe sockets with the source address, interface and firewall mark of a check.
 
-use super::{ProbeError, words};
+use super::error::ProbeError;
 use crate::config::ConnectOptions;
 use socket2::{Domain, SockRef, Socket, Type};
 use std::io::{Error, ErrorKind};
@@ -8,71 +8,61 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// A connection that is closed by a reset: a check leaves no TIME_WAIT behind, here or at the server.
-pub(super) async fn connect(address: SocketAddr, way: &ConnectOptions) -> Result<TcpStream, ProbeError> {
+/// Dropping the stream sends a reset, so neither side accumulates TIME_WAIT sockets.
+pub(super) async fn connect_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<TcpStream, ProbeError> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
-    let socket = socket.map_err(here)?;
+    let socket = socket.map_err(ProbeError::skipped)?;
     let prepare = || {
         socket.set_zero_linger()?;
-        go(SockRef::from(&socket), way)?;
-        if way.source.is_some() || way.source_port != 0 {
+        set_interface_and_mark(SockRef::from(&socket), options)?;
+        if options.source.is_some() || options.source_port != 0 {
             socket.set_reuseaddr(true)?;
-            socket.bind(source(address.ip(), way))?;
+            socket.bind(source_address(address.ip(), options))?;
         }
         Ok(())
     };
-    prepare().map_err(here)?;
+    prepare().map_err(ProbeError::skipped)?;
     let connected = socket.connect(address);
-    match way.timeout {
-        None => connected.await.map_err(failed),
-        Some(patience) => match timeout(patience, connected).await {
-            Ok(connected) => connected.map_err(failed),
-            Err(_) => Err(ProbeError::Failed(format!("no connection within {patience:?}"))),
+    match options.timeout {
+        None => connected.await.map_err(connect_error),
+        Some(time_limit) => match timeout(time_limit, connected).await {
+            Ok(connected) => connected.map_err(connect_error),
+            Err(_) => Err(ProbeError::Failed(format!("no connection within {time_limit:?}"))),
         },
     }
 }
 
-/// A socket that hears `address` only.
-pub(super) async fn datagrams(address: SocketAddr, way: &ConnectOptions) -> Result<UdpSocket, ProbeError> {
+pub(super) async fn connect_udp(address: SocketAddr, options: &ConnectOptions) -> Result<UdpSocket, ProbeError> {
     let open = || {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking().cloexec(), None)?;
-        // First: an address that is of a link alone is bound on its interface only.
-        go(SockRef::from(&socket), way)?;
-        socket.bind(&source(address.ip(), way).into())?;
+        // A link-local address can only be bound after the interface is set.
+        set_interface_and_mark(SockRef::from(&socket), options)?;
+        socket.bind(&source_address(address.ip(), options).into())?;
         UdpSocket::from_std(socket.into())
     };
-    let socket = open().map_err(here)?;
-    socket.connect(address).await.map_err(failed)?;
+    let socket = open().map_err(ProbeError::skipped)?;
+    socket.connect(address).await.map_err(connect_error)?;
     Ok(socket)
 }
 
-/// The interface and the mark.
-pub(super) fn go(socket: SockRef<'_>, way: &ConnectOptions) -> Result<(), Error> {
-    if let Some(interface) = &way.interface {
+pub(super) fn set_interface_and_mark(socket: SockRef<'_>, options: &ConnectOptions) -> Result<(), Error> {
+    if let Some(interface) = &options.interface {
         socket.bind_device(Some(interface.as_bytes()))?;
     }
-    way.mark.map_or(Ok(()), |mark| socket.set_mark(mark.get()))
+    options.mark.map_or(Ok(()), |mark| socket.set_mark(mark.get()))
 }
 
-/// Wherefrom an address is asked.
-pub(super) fn source(asked: IpAddr, way: &ConnectOptions) -> SocketAddr {
-    let any = match asked {
+/// The configured source, or the wildcard address of the destination's family.
+pub(super) fn source_address(destination: IpAddr, options: &ConnectOptions) -> SocketAddr {
+    let any = match destination {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
-    SocketAddr::new(way.source.unwrap_or(any), way.source_port)
+    SocketAddr::new(options.source.unwrap_or(any), options.source_port)
 }
 
-/// This machine has no socket for it.
-pub(super) fn here(error: Error) -> ProbeError {
-    ProbeError::Skipped(format!("not asked: {error}"))
-}
-
-/// A connection that did not come about; the source address that is missing or in use is not the server's fault.
-fn failed(error: Error) -> ProbeError {
-    if matches!(error.kind(), ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse) {
-        here(error)
-    } else {
-        ProbeError::Failed(words(error))
-    }
+/// A source address that is missing or in use is a local problem.
+fn connect_error(error: Error) -> ProbeError {
+    let is_local = matches!(error.kind(), ErrorKind::AddrNotAvailable | ErrorKind::AddrInUse);
+    if is_local { ProbeError::skipped(error) } else { error.into() }
 }

@@ -1,41 +1,43 @@
-//! A datagram, and what comes of it.
+//! The UDP probe.
 
-use super::socket::datagrams;
-use super::{ProbeError, words};
-use crate::config::{UdpReply, ConnectOptions};
+use super::error::ProbeError;
+use super::socket::connect_udp;
+use crate::config::{ConnectOptions, UdpReply};
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 
-/// Sends `payload` and waits for an answer, or for word that nobody listens. Without either it never ends.
+/// Sends `payload`, or 32 random bytes, and waits for a reply or an ICMP error. The caller applies the timeout.
 pub(super) async fn exchange(
     address: SocketAddr,
-    way: &ConnectOptions,
+    options: &ConnectOptions,
     payload: Option<&[u8]>,
     reply: Option<&UdpReply>,
 ) -> Result<(), ProbeError> {
-    let socket = datagrams(address, way).await?;
+    let socket = connect_udp(address, options).await?;
     let random: [u8; 32] = std::array::from_fn(|_| fastrand::u8(..));
-    socket.send(payload.unwrap_or(&random)).await.map_err(refused)?;
-    let mut answer = vec![0; usize::from(u16::MAX)];
-    let length = socket.recv(&mut answer).await.map_err(refused)?;
+    socket.send(payload.unwrap_or(&random)).await.map_err(udp_error)?;
+    let mut datagram = vec![0; usize::from(u16::MAX)];
+    let length = socket.recv(&mut datagram).await.map_err(udp_error)?;
     match reply {
-        Some(reply) if !is(reply, &answer[..length]) => Err(format!("another answer, of {length} bytes").into()),
+        Some(reply) if !matches_reply(reply, &datagram[..length]) => {
+            Err(ProbeError::Failed(format!("unexpected reply of {length} bytes")))
+        }
         Some(_) | None => Ok(()),
     }
 }
 
-fn is(reply: &UdpReply, answer: &[u8]) -> bool {
-    let digits = answer.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]);
+/// The prefix is hexadecimal, and `X` matches any digit.
+fn matches_reply(reply: &UdpReply, datagram: &[u8]) -> bool {
+    let digits = datagram.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]);
     let expected = reply.prefix.chars().map(|digit| digit.to_digit(16));
-    let fits = u16::try_from(answer.len()).is_ok_and(|length| reply.length.contains(&length));
-    fits && answer.len() * 2 >= reply.prefix.len()
-        && expected.zip(digits).all(|(digit, is)| digit.is_none_or(|digit| digit == u32::from(is)))
+    let fits = u16::try_from(datagram.len()).is_ok_and(|length| reply.length.contains(&length));
+    fits && datagram.len() * 2 >= reply.prefix.len()
+        && expected.zip(digits).all(|(digit, actual)| digit.is_none_or(|digit| digit == u32::from(actual)))
 }
 
-/// In words for people.
-pub(super) fn refused(error: Error) -> ProbeError {
-    let refused = error.kind() == ErrorKind::ConnectionRefused;
-    ProbeError::Failed(if refused { "port unreachable".to_owned() } else { words(error) })
+/// The kernel reports ICMP "port unreachable" as `ECONNREFUSED`.
+pub(super) fn udp_error(error: Error) -> ProbeError {
+    if error.kind() == ErrorKind::ConnectionRefused { ProbeError::failed("port unreachable") } else { error.into() }
 }
 
 #[cfg(test)]
@@ -43,14 +45,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_begins_as_it_must_and_has_its_length() {
-        let reply = |begins: &str, length| UdpReply { prefix: begins.to_owned(), length };
-        assert!(is(&reply("", 0..=255), b""));
-        assert!(is(&reply("706FX7", 0..=255), b"poggle"));
-        assert!(!is(&reply("706FX8", 0..=255), b"poggle"));
-        assert!(!is(&reply("706F", 0..=255), b"p"));
+    fn reply_must_match_prefix_and_length() {
+        let reply = |prefix: &str, length| UdpReply { prefix: prefix.to_owned(), length };
+        assert!(matches_reply(&reply("", 0..=255), b""));
+        assert!(matches_reply(&reply("706FX7", 0..=255), b"poggle"));
+        assert!(!matches_reply(&reply("706FX8", 0..=255), b"poggle"));
+        assert!(!matches_reply(&reply("706F", 0..=255), b"p"));
         assert!(
-            !is(&reply("70", 4..=5), b"pon") && is(&reply("70", 4..=5), b"pong") && !is(&reply("70", 4..=5), b"ponggg")
+            !matches_reply(&reply("70", 4..=5), b"pon")
+                && matches_reply(&reply("70", 4..=5), b"pong")
+                && !matches_reply(&reply("70", 4..=5), b"ponggg")
         );
     }
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The failure reason of a check that times out.
-const TIMED_OUT: &str = "no answer within";
+const TIMED_OUT: &str = "no response within";
 /// The timeout of a check that is expected to time out.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE: &str = "all is well\n";
@@ -95,7 +95,7 @@ const CHECKS: &[(&str, &str, &str)] = &[
     (
         "127.0.0.1:8080",
         r#"http = { path = "/page", digest = "0123456789abcdef0123456789abcdef" }"#,
-        "the digest is DIGEST",
+        "unexpected digest DIGEST",
     ),
     ("127.0.0.1:8080", r#"http = { path = "/moved" }"#, "HTTP status 301"),
     ("127.0.0.1:8080", r#"http = { path = "/moved", status = "200, 300-399" }"#, ""),
@@ -128,10 +128,10 @@ const CHECKS: &[(&str, &str, &str)] = &[
     ("127.0.0.1:5310", r#"dns = { name = "example.org", type = "NS" }"#, ""),
     ("127.0.0.1:5310", r#"dns = { name = "example.org", type = "MX" }"#, ""),
     ("127.0.0.1:5310", r#"dns = { name = "example.org", type = "TXT" }"#, ""),
-    ("127.0.0.1:5310", r#"dns = { name = "nobody.example.org", type = "A" }"#, "DNS says NXDOMAIN"),
-    ("127.0.0.1:5310", r#"dns = { name = "elsewhere.example.net", type = "A" }"#, "DNS says REFUSED"),
+    ("127.0.0.1:5310", r#"dns = { name = "nobody.example.org", type = "A" }"#, "DNS response code NXDOMAIN"),
+    ("127.0.0.1:5310", r#"dns = { name = "elsewhere.example.net", type = "A" }"#, "DNS response code REFUSED"),
     ("127.0.0.1:5300", r#"dns = { name = "www.example.org", type = "A" }"#, ""),
-    ("127.0.0.1:5300", r#"dns = { name = "mail.example.org", type = "MX" }"#, "DNS says NXDOMAIN"),
+    ("127.0.0.1:5300", r#"dns = { name = "mail.example.org", type = "MX" }"#, "DNS response code NXDOMAIN"),
     ("127.0.0.1:5301", "dns = {}", "port unreachable"),
     ("127.0.0.1:5310", r#"udp = { payload = "DNS_QUERY", reply = "abcd84XX" }"#, ""),
     ("127.0.0.1:5301", r#"udp = { payload = "DNS_QUERY" }"#, "port unreachable"),
@@ -145,7 +145,7 @@ const CHECKS: &[(&str, &str, &str)] = &[
     ("127.0.0.1:1", "ping = {}", ""),
     ("[::1]:1", "ping = {}", ""),
     ("127.0.0.1:1", r#"process = { name = "dnsmasq" }"#, ""),
-    ("127.0.0.1:1", r#"process = { name = "no-such-program" }"#, "no process no-such-program runs"),
+    ("127.0.0.1:1", r#"process = { name = "no-such-program" }"#, "process no-such-program is not running"),
 ];
 
 pub fn cases() -> Vec<TestCase> {

@@ -12,7 +12,7 @@ use crate::testbed::{
     DIRECTORS, FAILOVER_WINDOW, FifoReader, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network,
 };
 use anyhow::{Context, Result, ensure};
-use hamesh::health::{ObservationStatus, ServiceStatus};
+use hamesh::health::{ObservationStatus, ServerState, ServiceStatus};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
 use hamesh_lab::variant::VrrpVariant;
@@ -80,10 +80,10 @@ fn failed_server_is_removed_and_reported(dir: &Path) -> Result<()> {
     let refused = Some("connection refused");
     bed.wait_service(&DIRECTORS, "web", "the check results of all directors", |service| {
         let server = &service.servers[0];
-        let is_refused = |result: &&ObservationStatus| result.state == "down" && result.reason.as_deref() == refused;
+        let is_refused = |result: &&ObservationStatus| result.state == ServerState::Down && result.reason.as_deref() == refused;
         server.observations.iter().filter(is_refused).count() == DIRECTORS.len()
             && server.reason.as_deref() == refused
-            && server.explanation == "this director sees so itself"
+            && server.explanation == "checked by this director"
             && server.effective_weight.is_none()
     })?;
     ensure_contains(&bed.cluster.command(LB2, &["service", "list"])?, &["web", "10.77.0.100:80"])?;
@@ -144,7 +144,7 @@ fn backup_cut_from_servers_affects_only_itself(dir: &Path) -> Result<()> {
 
 fn drain_applies_on_every_director(dir: &Path) -> Result<()> {
     let (bed, _pool) = start(dir)?;
-    for (command, order) in [("drain", Some("drained by order")), ("enable", None)] {
+    for (command, order) in [("drain", Some("drained")), ("enable", None)] {
         bed.cluster.command(LB2, &["service", command, "web", "10.77.0.15:8002"])?;
         bed.wait_service(&DIRECTORS, "web", command, |service| service.servers[1].admin_override.as_deref() == order)?;
     }
@@ -169,7 +169,7 @@ fn reload_keeps_server_state(dir: &Path) -> Result<()> {
             let service = bed.service(director, "web")?;
             let applied = service.servers.len() == servers && service.servers[1].weight == weight;
             ensure!(applied, "the reload was not applied: {service:?}");
-            ensure!(service.servers[0].state == "down", "the reload reset the failed server: {service:?}");
+            ensure!(service.servers[0].state == ServerState::Down, "the reload reset the failed server: {service:?}");
             ensure!(bed.host(director).dir().join("other.fifo").exists(), "the reload did not create the FIFO");
         }
     }

@@ -143,7 +143,7 @@ fn wait_session(bed: &Testbed, directors: &[usize], name: &str, up: bool) -> Res
 }
 
 fn wait_server(bed: &Testbed, directors: &[usize], state: &str) -> Result<()> {
-    bed.wait_service(directors, "web", &format!("the server to be {state}"), |web| web.servers[0].state == state)
+    bed.wait_service(directors, "web", &format!("the server to be {state}"), |web| web.servers[0].state.as_str() == state)
 }
 
 fn wait_router_down(bed: &Testbed, directors: &[usize], cause: &str) -> Result<()> {

@@ -91,7 +91,7 @@ fn hung_script_times_out(dir: &Path) -> Result<()> {
     let marker = bed.host(LB1).dir().join("run/hang");
     fs::write(&marker, "")?;
     bed.topology.wait_owner("lb2")?;
-    bed.wait_state(LB1, "FAULT", &["killed: it took longer than 2s"])?;
+    bed.wait_state(LB1, "FAULT", &["killed after a timeout of 2s"])?;
     fs::remove_file(marker)?;
     bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()

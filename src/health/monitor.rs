@@ -1,0 +1,517 @@
+//! The state machine that schedules checks, shares their results and derives the desired IPVS services.
+
+use super::check_state::CheckState;
+use super::peers::{Facts, FailureReasons, HEARTBEAT_INTERVAL, HEARTBEAT_KEY, Peers};
+use super::policy::{Evaluation, ServerInput, ServicePolicy};
+use super::status::{NodeNames, ObservationStatus, ServerState, ServerStatus, ServiceStatus, describe_override};
+use super::target::{CheckReport, CheckResult, Target};
+use super::verdict::{Verdict, combine_states, combine_weights};
+use crate::config::Probe;
+use crate::config::RealServerConfig;
+use crate::config::{HealthConfig, ServiceConfig};
+use crate::model::ipvs::{DesiredServices, Table, TableStats};
+use crate::notify::ServiceChange;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_gossip::assignment::observers;
+use hamesh_gossip::observation::{self, Observation, ObservedWeight, TargetId, TargetState};
+use hamesh_raft::command::{GroupName, NodeId, RealServerOverride};
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The minimum time between evaluations caused by check results, so that simultaneous failures are batched.
+const EVALUATION_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of start times over which first probes are spread within their warm-up period.
+const WARMUP_SLOTS: u32 = 64;
+
+/// The administrator's overrides, by service name and real server.
+type Overrides = BTreeMap<(String, SocketAddr), RealServerOverride>;
+
+/// An input to the [`HealthMonitor`].
+#[derive(Clone, Debug)]
+pub enum Event {
+    /// The gossip facts of all live nodes.
+    Gossip(BTreeMap<NodeId, Arc<Facts>>),
+    /// A new configuration. Servers and checks that remain keep their state.
+    Configure(HealthConfig, BTreeMap<String, ServiceConfig>),
+    /// The VRRP instances whose VIPs this node holds.
+    HeldInstances(BTreeSet<GroupName>),
+    /// All overrides in effect.
+    Overrides(Overrides),
+    /// The result of each BFD session that has one, by session name.
+    BfdSessions(BTreeMap<String, CheckResult>),
+    /// The daemon is stopping. This only produces the notifications of services with `omega`.
+    Stop,
+    /// The result of [`Action::RunCheck`].
+    CheckCompleted(TargetId, CheckReport),
+    /// [`HealthMonitor::next_deadline`] has passed.
+    Tick,
+}
+
+/// An output of the [`HealthMonitor`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Probe the target, then send [`Event::CheckCompleted`].
+    RunCheck(TargetId, Arc<Target>),
+    /// Set a gossip key, or delete it if the value is `None`.
+    Publish(String, Option<String>),
+    /// Pass the desired services to the IPVS reconciler.
+    SetServices(Arc<DesiredServices>),
+    /// Report that a real server or a service's quorum went up or down.
+    Notify(ServiceChange),
+    /// Whether at least a quarter of an instance's targets fail only on this director. Sent on each change.
+    PathDegraded(GroupName, bool),
+}
+
+/// The health state of all services on one director.
+#[derive(Debug)]
+pub struct HealthMonitor {
+    /// All other times are relative to this instant.
+    started: LeaseInstant,
+    node: NodeId,
+    config: HealthConfig,
+    services: BTreeMap<String, ServiceEntry>,
+    targets: BTreeMap<TargetId, TargetEntry>,
+    /// Upcoming probes. An entry is stale if it differs from the target's [`CheckState::next_probe`].
+    schedule: BTreeSet<(Duration, TargetId)>,
+    peers: Peers,
+    bfd_sessions: BTreeMap<String, CheckResult>,
+    held: BTreeSet<GroupName>,
+    overrides: Overrides,
+    /// The next slow-start step or drain timeout.
+    policy_deadline: Option<Duration>,
+    needs_evaluation: bool,
+    last_evaluation: Duration,
+    assignment: Option<Assignment>,
+    heartbeat: u64,
+    next_heartbeat: Duration,
+    published: Facts,
+    desired: Option<Arc<DesiredServices>>,
+    degraded: BTreeSet<GroupName>,
+}
+
+#[derive(Debug)]
+struct ServiceEntry {
+    service: ServiceConfig,
+    policy: ServicePolicy,
+    /// The targets of each server, in the order of `service.servers`.
+    targets: Vec<Vec<TargetId>>,
+}
+
+#[derive(Debug)]
+struct TargetEntry {
+    target: Arc<Target>,
+    instances: BTreeSet<GroupName>,
+    /// Whether all services that use the target have `ha_suspend`.
+    holder_only: bool,
+    /// Present while this director probes the target.
+    check: Option<CheckState>,
+}
+
+/// The inputs that determine which targets this director probes.
+#[derive(Debug, PartialEq)]
+struct Assignment {
+    directors: BTreeSet<NodeId>,
+    /// All targets of these instances are probed here.
+    instances: BTreeSet<GroupName>,
+}
+
+/// One director's results for the targets of one server.
+#[derive(Default)]
+struct DirectorResults<'a> {
+    states: Vec<Option<TargetState>>,
+    weights: Vec<ObservedWeight>,
+    reason: Option<&'a str>,
+}
+
+impl DirectorResults<'_> {
+    fn state(&self) -> ServerState {
+        combine_states(self.states.iter().copied()).into()
+    }
+}
+
+impl HealthMonitor {
+    /// Creates the monitor of `node`. Checks start with the first event.
+    pub fn new(
+        now: LeaseInstant,
+        node: NodeId,
+        config: HealthConfig,
+        services: &BTreeMap<String, ServiceConfig>,
+    ) -> Self {
+        let mut monitor = Self {
+            started: now,
+            node,
+            config,
+            services: BTreeMap::new(),
+            targets: BTreeMap::new(),
+            schedule: BTreeSet::new(),
+            peers: Peers::default(),
+            bfd_sessions: BTreeMap::new(),
+            held: BTreeSet::new(),
+            overrides: Overrides::new(),
+            policy_deadline: None,
+            needs_evaluation: true,
+            last_evaluation: Duration::ZERO,
+            assignment: None,
+            heartbeat: 0,
+            next_heartbeat: Duration::ZERO,
+            published: Facts::new(),
+            desired: None,
+            degraded: BTreeSet::new(),
+        };
+        monitor.configure(config, services.clone());
+        monitor
+    }
+
+    /// Takes the initial server states from the IPVS table of the previous run.
+    pub fn resume(&mut self, table: &Table) {
+        for ServiceEntry { service, policy, .. } in self.services.values_mut() {
+            if let Some(programmed) = service.listen.iter().find_map(|key| table.get(key)) {
+                policy.resume(service, programmed);
+            }
+        }
+    }
+
+    /// Processes an event. The returned actions must be performed in order.
+    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
+        let now = now.since(self.started);
+        let mut actions = Vec::new();
+        let urgent = matches!(event, Event::Configure(..) | Event::HeldInstances(_) | Event::Overrides(_));
+        self.needs_evaluation |= match event {
+            Event::Gossip(mut nodes) => {
+                nodes.remove(&self.node);
+                self.peers.update(now, nodes)
+            }
+            Event::Configure(config, services) => {
+                // A monitor without services has had no ticks.
+                self.peers.expire(now);
+                actions.extend(self.configure(config, services).into_iter().map(Action::Notify));
+                true
+            }
+            Event::HeldInstances(held) => mem::replace(&mut self.held, held) != self.held,
+            Event::Overrides(overrides) => mem::replace(&mut self.overrides, overrides) != self.overrides,
+            Event::CheckCompleted(id, report) => self.record_result(now, id, report),
+            Event::BfdSessions(sessions) => self.update_bfd(now, sessions),
+            Event::Tick => self.peers.expire(now) || self.policy_deadline.is_some_and(|deadline| now >= deadline),
+            Event::Stop => {
+                let omega = self.services.iter().filter(|(_, entry)| entry.service.omega);
+                let changes = omega.flat_map(|(name, entry)| entry.policy.service_removed(name, &entry.service));
+                return changes.map(Action::Notify).collect();
+            }
+        };
+        let may_evaluate = urgent || self.desired.is_none() || now >= self.last_evaluation + EVALUATION_INTERVAL;
+        let evaluate = self.needs_evaluation && may_evaluate;
+        if evaluate {
+            (self.needs_evaluation, self.last_evaluation) = (false, now);
+            self.assign_targets(now);
+            self.evaluate_services(now, &mut actions);
+            self.update_degraded_paths(&mut actions);
+        }
+        if evaluate || now >= self.next_heartbeat {
+            self.publish(now, &mut actions);
+        }
+        self.start_due_checks(now, &mut actions);
+        actions
+    }
+
+    /// When the next [`Event::Tick`] is due. A monitor without services needs no periodic ticks.
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        let earliest_evaluation = self.last_evaluation + EVALUATION_INTERVAL;
+        let deadlines = [
+            self.schedule.first().map(|(due, _)| *due),
+            (!self.services.is_empty()).then_some(self.next_heartbeat),
+            self.policy_deadline.map(|deadline| deadline.max(earliest_evaluation)),
+            self.needs_evaluation.then_some(earliest_evaluation),
+        ];
+        Some(self.started + deadlines.into_iter().flatten().min()?)
+    }
+
+    /// Replaces the services, and returns the notifications for removed services and servers.
+    ///
+    /// A server whose check was modified keeps its state until the new check has a result.
+    fn configure(&mut self, config: HealthConfig, services: BTreeMap<String, ServiceConfig>) -> Vec<ServiceChange> {
+        let mut changes = Vec::new();
+        let (mut old_targets, mut old_services) = (mem::take(&mut self.targets), mem::take(&mut self.services));
+        let mut source_indices = BTreeMap::<TargetId, BTreeMap<_, usize>>::new();
+        for (name, service) in services {
+            let mut register = |target: Target| {
+                let indices = source_indices.entry(target.id(0)).or_default();
+                let (options, next_index) = (&target.check.connect, indices.len());
+                let id = target.id(*indices.entry((options.source, options.source_port)).or_insert(next_index));
+                let entry = self.targets.entry(id).or_insert_with(|| {
+                    let check = old_targets.remove(&id).and_then(|old| old.check);
+                    TargetEntry { target: Arc::new(target), instances: BTreeSet::new(), holder_only: true, check }
+                });
+                entry.instances.insert(service.vip.clone());
+                entry.holder_only &= service.ha_suspend;
+                id
+            };
+            let register_all = |server: &RealServerConfig| {
+                server.checks.iter().map(|check| register(Target::new(server.address, check))).collect()
+            };
+            let targets = service.servers.iter().map(register_all).collect();
+            let mut policy = old_services.remove(&name).map_or_else(ServicePolicy::default, |old| {
+                changes.extend(old.policy.servers_removed(&name, &old.service, &service.servers));
+                old.policy
+            });
+            policy.retain_servers(&service);
+            self.services.insert(name, ServiceEntry { service, policy, targets });
+        }
+        (self.config, self.assignment) = (config, None);
+        changes.extend(old_services.iter().flat_map(|(name, old)| old.policy.service_removed(name, &old.service)));
+        changes
+    }
+
+    /// Starts the checks that this director has become responsible for, and stops the others.
+    fn assign_targets(&mut self, now: Duration) {
+        // A director that gave up a VIP because of a degraded path keeps probing its targets. Otherwise the path would
+        // appear to have recovered, and the director would take the VIP back.
+        let instances = &self.held | &self.degraded;
+        let assignment = Assignment { directors: self.peers.nodes().chain([self.node]).collect(), instances };
+        if self.assignment.as_ref() == Some(&assignment) {
+            return;
+        }
+        for (slot, (id, entry)) in (0..WARMUP_SLOTS).cycle().zip(&mut self.targets) {
+            let held = !entry.instances.is_disjoint(&assignment.instances);
+            let is_observer = || observers(*id, &assignment.directors, self.config.observers).contains(&self.node);
+            let assigned = held || (!entry.holder_only && (entry.target.runs_on_every_director() || is_observer()));
+            if !assigned {
+                entry.check = None;
+            } else if entry.check.is_none() {
+                let first_probe = if held { now } else { now + entry.target.check.warmup * slot / WARMUP_SLOTS };
+                entry.check = Some(CheckState::new(&entry.target.check, first_probe));
+                self.schedule.insert((first_probe, *id));
+            }
+        }
+        self.assignment = Some(assignment);
+    }
+
+    fn evaluate_services(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        let mut desired = DesiredServices::new();
+        let mut services = mem::take(&mut self.services);
+        self.policy_deadline = None;
+        for (name, ServiceEntry { service, policy, targets }) in &mut services {
+            let servers = service.servers.iter().zip(targets);
+            let inputs: Vec<_> = servers.map(|(server, ids)| self.server_input(name, server, ids)).collect();
+            let Evaluation { table, changes, deadline } = policy.evaluate(now, name, service, &inputs);
+            actions.extend(changes.into_iter().map(Action::Notify));
+            self.policy_deadline = self.policy_deadline.into_iter().chain(deadline).min();
+            desired.entry(service.vip.clone()).or_default().extend(table);
+        }
+        self.services = services;
+        if self.desired.as_deref() != Some(&desired) {
+            actions.push(Action::SetServices(self.desired.insert(Arc::new(desired)).clone()));
+        }
+    }
+
+    fn update_degraded_paths(&mut self, actions: &mut Vec<Action>) {
+        let mut counts = BTreeMap::<&GroupName, (usize, usize)>::new();
+        for (id, entry) in &self.targets {
+            let fails_only_here = self.verdict(*id).fails_only_here;
+            for instance in &entry.instances {
+                let (total, failing) = counts.entry(instance).or_default();
+                *total += 1;
+                *failing += usize::from(fails_only_here);
+            }
+        }
+        counts.retain(|_, (total, failing)| *failing * 4 >= *total);
+        let degraded: BTreeSet<GroupName> = counts.into_keys().cloned().collect();
+        for instance in degraded.symmetric_difference(&self.degraded) {
+            // The target assignment depends on the degraded instances.
+            self.needs_evaluation = true;
+            actions.push(Action::PathDegraded(instance.clone(), degraded.contains(instance)));
+        }
+        self.degraded = degraded;
+    }
+
+    /// Gossips the keys that changed since the last call.
+    fn publish(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        if now >= self.next_heartbeat {
+            self.heartbeat += 1;
+            self.next_heartbeat = now + HEARTBEAT_INTERVAL;
+        }
+        let shared = self.targets.iter().filter(|(_, entry)| !entry.target.is_local());
+        let checks = shared.filter_map(|(id, entry)| Some((*id, entry.check.as_ref()?)));
+        let observations = checks
+            .clone()
+            .filter_map(|(id, check)| Some((id, Observation { state: check.state()?, weight: check.weight() })));
+        let mut facts = observation::encode(&observations.collect());
+        facts.extend(observation::encode_reasons(checks.filter_map(|(id, check)| Some((id, check.down_reason()?)))));
+        // A node without a heartbeat is not chosen as an observer.
+        if !self.services.is_empty() {
+            facts.insert(HEARTBEAT_KEY.to_owned(), self.heartbeat.to_string());
+        }
+        for key in self.published.keys().filter(|key| !facts.contains_key(*key)) {
+            actions.push(Action::Publish(key.clone(), None));
+        }
+        for (key, value) in facts.iter().filter(|(key, value)| self.published.get(*key) != Some(*value)) {
+            actions.push(Action::Publish(key.clone(), Some(value.clone())));
+        }
+        self.published = facts;
+    }
+
+    /// Records a result and schedules the next probe. Returns whether the services need to be evaluated.
+    fn record_result(&mut self, now: Duration, id: TargetId, report: CheckReport) -> bool {
+        let Some(check) = self.targets.get_mut(&id).and_then(|entry| entry.check.as_mut()) else { return false };
+        let changed = check.record(now, report);
+        self.schedule.extend(check.next_probe().map(|due| (due, id)));
+        changed
+    }
+
+    /// Applies changed BFD results immediately. Returns whether the services need to be evaluated.
+    fn update_bfd(&mut self, now: Duration, sessions: BTreeMap<String, CheckResult>) -> bool {
+        let mut changed = false;
+        for (id, entry) in &mut self.targets {
+            if let (Probe::Bfd(name), Some(check)) = (&entry.target.check.probe, &mut entry.check)
+                && let Some(result) = sessions.get(name)
+                && self.bfd_sessions.get(name) != Some(result)
+            {
+                check.start_probe(now);
+                changed |= check.record(now, CheckReport { result: result.clone(), elapsed: Duration::ZERO });
+                self.schedule.extend(check.next_probe().map(|due| (due, *id)));
+            }
+        }
+        self.bfd_sessions = sessions;
+        changed
+    }
+
+    fn start_due_checks(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        while let Some(&(due, id)) = self.schedule.first().filter(|(due, _)| *due <= now) {
+            self.schedule.pop_first();
+            let Some(entry) = self.targets.get_mut(&id) else { continue };
+            let Some(check) = entry.check.as_mut().filter(|check| check.next_probe() == Some(due)) else { continue };
+            check.start_probe(now);
+            if let Probe::Bfd(name) = &entry.target.check.probe {
+                let starting = || CheckResult::Skipped("the BFD session is starting".to_owned());
+                let result = self.bfd_sessions.get(name).cloned().unwrap_or_else(starting);
+                self.needs_evaluation |= self.record_result(now, id, CheckReport { result, elapsed: Duration::ZERO });
+            } else {
+                actions.push(Action::RunCheck(id, entry.target.clone()));
+            }
+        }
+    }
+
+    /// Combines the results for all targets of a server.
+    fn server_input(&self, service: &str, server: &RealServerConfig, ids: &[TargetId]) -> ServerInput {
+        let weights: Vec<_> = ids.iter().map(|id| self.target_weight(*id, server.weight)).collect();
+        // A script that no director can run must not keep the server's state unknown.
+        let states = ids.iter().filter_map(|id| match self.verdict(*id).state {
+            None if self.is_unrunnable_script(*id) => None,
+            state => Some(state),
+        });
+        ServerInput {
+            state: combine_states(states),
+            weight: combine_weights(server.weight, &weights),
+            admin_override: self.overrides.get(&(service.to_owned(), server.address)).copied(),
+        }
+    }
+
+    fn is_unrunnable_script(&self, id: TargetId) -> bool {
+        self.local_check(id).is_some_and(CheckState::was_always_skipped)
+            && self.targets.get(&id).is_some_and(|entry| matches!(entry.target.check.probe, Probe::Script { .. }))
+    }
+
+    fn local_check(&self, id: TargetId) -> Option<&CheckState> {
+        self.targets.get(&id)?.check.as_ref()
+    }
+
+    fn verdict(&self, id: TargetId) -> Verdict {
+        self.peers.tally(id).verdict(self.local_check(id).and_then(CheckState::state), self.config.min_agreement)
+    }
+
+    fn target_weight(&self, id: TargetId, configured: u32) -> ObservedWeight {
+        let local = self.local_check(id).filter(|check| check.state().is_some()).map(CheckState::weight);
+        local.unwrap_or_else(|| self.peers.tally(id).agreed_weight(configured, self.config.min_agreement))
+    }
+
+    /// Returns the state of all services, with their counters taken from `stats`.
+    pub fn status(&self, names: &NodeNames, stats: &TableStats) -> Vec<ServiceStatus> {
+        let reasons = self.peers.failure_reasons();
+        let service_status = |(name, ServiceEntry { service, policy, targets }): (&String, &ServiceEntry)| {
+            let desired = service.listen.first().and_then(|key| self.desired.as_ref()?.get(&service.vip)?.get(key));
+            let effective_weight = |address: SocketAddr| Some(desired?.servers.get(&address.into())?.weight);
+            let servers = service.servers.iter().zip(targets).map(|(server, ids)| {
+                let input = self.server_input(name, server, ids);
+                let results = self.results_by_director(ids, &reasons);
+                let checks = || ids.iter().filter_map(|id| self.local_check(*id));
+                let response_time = checks().filter_map(CheckState::response_time).max();
+                let observations = results.iter().map(|(node, results)| ObservationStatus {
+                    director: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
+                    state: results.state(),
+                    weight: (results.state() == ServerState::Up)
+                        .then(|| combine_weights(server.weight, &results.weights)),
+                    reason: results.reason.map(str::to_owned),
+                });
+                ServerStatus {
+                    address: server.address,
+                    weight: input.weight,
+                    state: input.state.or(policy.is_down(server).then_some(TargetState::Down)).into(),
+                    effective_weight: effective_weight(server.address),
+                    admin_override: input.admin_override.map(describe_override),
+                    explanation: self.explain_state(server, ids, &results),
+                    reason: checks().find_map(CheckState::last_error).map(str::to_owned),
+                    response_ms: response_time.map(|time| time.as_secs_f64() * 1000.0),
+                    connections: None,
+                    traffic: None,
+                    observations: observations.collect(),
+                }
+            });
+            let sorry_weight = service.sorry_server.and_then(|(address, _)| effective_weight(address));
+            ServiceStatus::new(name, service, policy.has_quorum(), sorry_weight, servers.collect(), stats)
+        };
+        self.services.iter().map(service_status).collect()
+    }
+
+    fn results_by_director<'a>(
+        &'a self,
+        ids: &[TargetId],
+        reasons: &FailureReasons<'a>,
+    ) -> BTreeMap<NodeId, DirectorResults<'a>> {
+        let mut directors = BTreeMap::<NodeId, DirectorResults<'a>>::new();
+        let mut add = |node, state, weight, reason| {
+            let results = directors.entry(node).or_default();
+            results.states.push(state);
+            results.weights.push(weight);
+            results.reason = results.reason.or(reason);
+        };
+        for id in ids {
+            for (node, Observation { state, weight }) in self.peers.observations(*id) {
+                add(node, Some(state), weight, reasons.get(&node).and_then(|reasons| reasons.get(id).copied()));
+            }
+            if let Some(check) = self.local_check(*id) {
+                add(self.node, check.state(), check.weight(), check.down_reason().or(check.last_error()));
+            }
+        }
+        directors
+    }
+
+    fn explain_state(
+        &self,
+        server: &RealServerConfig,
+        ids: &[TargetId],
+        results: &BTreeMap<NodeId, DirectorResults<'_>>,
+    ) -> String {
+        let peers = results.iter().filter(|(node, _)| **node != self.node).map(|(_, results)| results.state());
+        let (total, down) = (peers.clone().count(), peers.filter(|state| *state == ServerState::Down).count());
+        let (up, required) = (total - down, self.config.min_agreement.min(total));
+        match results.get(&self.node).map_or(ServerState::Unknown, DirectorResults::state) {
+            _ if server.checks.is_empty() => "no checks configured".to_owned(),
+            ServerState::Down if ids.iter().any(|id| self.verdict(*id).fails_only_here) => {
+                format!("down here, but up on {up} of {total} other directors: check the network path")
+            }
+            ServerState::Up if down > 0 => format!("up here, but down on {down} of {total} other directors"),
+            ServerState::Up | ServerState::Down => "checked by this director".to_owned(),
+            ServerState::Unknown if total == 0 => {
+                format!("no result yet: assumed {}", if server.alpha { "down" } else { "up" })
+            }
+            ServerState::Unknown => {
+                format!("no local result; down on {down} of {total} other directors ({required} required)")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,162 @@
+//! The status of services and real servers, as returned by the admin API.
+
+use crate::config::ServiceConfig;
+use crate::model::ipvs::{Connections, ServiceKey, TableStats, Traffic};
+use hamesh_gossip::observation::TargetState;
+use hamesh_raft::command::{NodeId, RealServerOverride};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+
+/// The display names of the cluster's nodes.
+pub type NodeNames = BTreeMap<NodeId, String>;
+
+/// The status of a virtual service.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ServiceStatus {
+    /// As in `[service.NAME]`.
+    pub name: String,
+    /// The VRRP instance that the service belongs to.
+    pub vip: String,
+    /// A comma-separated list of its addresses and ports, or firewall marks.
+    pub listen: String,
+    /// `tcp`, `udp` or `sctp`.
+    pub protocol: String,
+    /// The IPVS scheduler.
+    pub scheduler: String,
+    /// Whether the weights of the healthy servers reach the service's quorum.
+    pub quorum: bool,
+    /// The IPVS counters, if the service is programmed on this node.
+    pub traffic: Option<Traffic>,
+    /// The weight of the sorry server while it is in the pool.
+    pub sorry_server_weight: Option<u32>,
+    /// The real servers, in configuration order.
+    pub servers: Vec<ServerStatus>,
+}
+
+/// The status of a real server within one service.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ServerStatus {
+    /// The address and port.
+    pub address: SocketAddr,
+    /// The configured weight, adjusted by the checks.
+    pub weight: u32,
+    /// The combined result of all checks.
+    pub state: ServerState,
+    /// The weight for IPVS after overrides and slow start, or `None` if the server is out of the pool.
+    pub effective_weight: Option<u32>,
+    /// A description of the administrator's override.
+    #[serde(rename = "override")]
+    pub admin_override: Option<String>,
+    /// Explains which directors' results determine `state`.
+    pub explanation: String,
+    /// The error from this director's latest probe.
+    pub reason: Option<String>,
+    /// The response time of the latest successful probe. With several checks, the longest.
+    pub response_ms: Option<f64>,
+    /// The current connections, if the server is programmed on this node.
+    pub connections: Option<Connections>,
+    /// The IPVS counters, if the server is programmed on this node.
+    pub traffic: Option<Traffic>,
+    /// The results of each director that checks the server.
+    pub observations: Vec<ObservationStatus>,
+}
+
+/// One director's result for a real server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObservationStatus {
+    /// The director's name.
+    pub director: String,
+    /// The combined result of its checks.
+    pub state: ServerState,
+    /// The weight that its checks yield, if the server is up.
+    pub weight: Option<u32>,
+    /// The error that took the server down.
+    pub reason: Option<String>,
+}
+
+/// The health of a real server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServerState {
+    /// All checks pass.
+    Up,
+    /// A check fails, or an `alpha` server has not passed yet.
+    Down,
+    /// The server has no checks or no result yet. It stays in the pool.
+    Unknown,
+}
+
+impl ServerState {
+    /// The name used in JSON and on the command line.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Down => "down",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+impl fmt::Display for ServerState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl From<Option<TargetState>> for ServerState {
+    fn from(state: Option<TargetState>) -> Self {
+        match state {
+            Some(TargetState::Up) => Self::Up,
+            Some(TargetState::Down) => Self::Down,
+            None => Self::Unknown,
+        }
+    }
+}
+
+impl ServiceStatus {
+    /// Sums the counters of the service and its `servers` over all listen addresses and marks.
+    pub(super) fn new(
+        name: &str,
+        service: &ServiceConfig,
+        quorum: bool,
+        sorry_server_weight: Option<u32>,
+        mut servers: Vec<ServerStatus>,
+        stats: &TableStats,
+    ) -> Self {
+        let mut total: Option<Traffic> = None;
+        for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
+            *total.get_or_insert_default() += stats.traffic;
+            for server in &mut servers {
+                if let Some((connections, traffic)) = stats.servers.get(&server.address.into()) {
+                    *server.connections.get_or_insert_default() += *connections;
+                    *server.traffic.get_or_insert_default() += *traffic;
+                }
+            }
+        }
+        let listen = service.listen.iter().map(|key| match key {
+            ServiceKey::Address(_, endpoint) => endpoint.to_string(),
+            ServiceKey::Mark(mark, _) => format!("fwmark {mark}"),
+        });
+        Self {
+            name: name.to_owned(),
+            vip: service.vip.clone(),
+            listen: listen.collect::<Vec<_>>().join(", "),
+            protocol: service.protocol.to_string().to_lowercase(),
+            scheduler: service.scheduler.to_owned(),
+            quorum,
+            traffic: total,
+            sorry_server_weight,
+            servers,
+        }
+    }
+}
+
+pub(super) fn describe_override(admin_override: RealServerOverride) -> String {
+    match admin_override {
+        RealServerOverride::Weight(weight) => format!("weight set to {weight}"),
+        RealServerOverride::Drain => "drained".to_owned(),
+        RealServerOverride::Disable => "disabled".to_owned(),
+    }
+}
