@@ -1,53 +1,42 @@
-//! The settings of the kernel that VIPs need.
+//! The sysctl settings that VIPs need. Errors include the equivalent `sysctl -w` command.
 
-use super::KernelError;
+use super::error::KernelError;
 use hamesh_raft::command::Family;
 use std::fs;
 use std::io;
 
-/// Lets the other addresses of a network stay when its first one is removed: without it, removing one VIP removes every
-/// VIP of the same network that was added later.
-///
-/// # Errors
-/// Names the file under `/proc/sys` and what to do by hand.
+/// Keeps the other addresses of an IPv4 network when its primary address is removed. By default, removing one VIP also
+/// removes all VIPs in the same network that were added later.
 pub fn promote_secondaries(interface: &str) -> Result<(), KernelError> {
     set(&format!("net/ipv4/conf/{interface}/promote_secondaries"), "1")
 }
 
-/// Lets an interface answer ARP for its own addresses only. Without it, the parent of a virtual MAC answers for the VIPs
-/// too, with its own MAC.
-///
-/// # Errors
-/// As [`promote_secondaries`].
+/// Answers ARP requests only for the interface's own addresses. Otherwise the parent of a virtual MAC interface would
+/// also answer for the VIPs, with the wrong MAC address.
 pub fn restrict_arp_replies(interface: &str) -> Result<(), KernelError> {
     set(&format!("net/ipv4/conf/{interface}/arp_ignore"), "1")
 }
 
-/// Lets an interface ask by ARP in the name of its own addresses only. A host that answers clients from a VIP that is on
-/// no interface would ask in the VIP's name, which the gate does not let out.
-///
-/// # Errors
-/// As [`promote_secondaries`].
+/// Uses only the interface's own addresses as the sender of ARP requests. Otherwise a reply from a VIP would trigger a
+/// request with the VIP as sender, which a closed gate drops.
 pub fn restrict_arp_source(interface: &str) -> Result<(), KernelError> {
     set(&format!("net/ipv4/conf/{interface}/arp_announce"), "2")
 }
 
-/// Prepares the device of a virtual MAC on `parent`. It takes what comes from networks behind that, and answers for its own addresses
-/// only. It has IPv6 where `parent` has, and gives itself a link-local address: without it nobody behind a VIP could be asked for a MAC.
-///
-/// # Errors
-/// As [`promote_secondaries`].
+/// Configures a virtual MAC interface. If `parent` has IPv6, it gets the link-local address that neighbour discovery
+/// needs.
 pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelError> {
-    // Loose: the greater of this and `all` counts, so 0 would not do where `all` is strict.
+    // Loose mode. The kernel uses the maximum of this and `all`, so 0 would not override a strict `all`.
     set(&format!("net/ipv4/conf/{interface}/rp_filter"), "2")?;
     restrict_arp_replies(interface)?;
     promote_secondaries(interface)?;
-    // A kernel without IPv6 gives itself none.
+    // The file is missing if the kernel has no IPv6.
     if let Ok(disabled) = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{parent}/disable_ipv6")) {
         if disabled.trim() == "0" {
             set(&format!("net/ipv6/conf/{interface}/disable_ipv6"), "0")?;
         }
-        // A random one: that of the MAC would be the same on every router. At once, for nobody hears a shut device.
+        // Use a random address, because one derived from the virtual MAC would be the same on every router.
+        // Duplicate address detection cannot work behind a closed gate.
         for (name, value) in [("accept_ra", "0"), ("accept_dad", "0"), ("dad_transmits", "0"), ("addr_gen_mode", "3")] {
             set(&format!("net/ipv6/conf/{interface}/{name}"), value)?;
         }
@@ -55,13 +44,10 @@ pub fn prepare_virtual_mac(parent: &str, interface: &str) -> Result<(), KernelEr
     Ok(())
 }
 
-/// Lets an interface forward what its parent does: new ones are as `default` says, whatever the parent was told.
-///
-/// # Errors
-/// As [`promote_secondaries`].
+/// Copies the forwarding settings of `parent`. A new interface inherits them from `default` instead.
 pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError> {
     for family in ["ipv4", "ipv6"] {
-        // A kernel may be without one of the families.
+        // The kernel may lack one of the families.
         if let Ok(forwards) = fs::read_to_string(format!("/proc/sys/net/{family}/conf/{parent}/forwarding")) {
             set(&format!("net/{family}/conf/{interface}/forwarding"), forwards.trim())?;
         }
@@ -69,7 +55,7 @@ pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError>
     Ok(())
 }
 
-/// Whether this machine forwards packets. A family that it does not have is none that is missed.
+/// Whether this host forwards packets. Also true if the setting cannot be read, to avoid false warnings.
 pub fn is_forwarding_enabled(family: Family) -> bool {
     let name = match family {
         Family::V4 => "ipv4/ip_forward",
@@ -78,7 +64,7 @@ pub fn is_forwarding_enabled(family: Family) -> bool {
     fs::read_to_string(format!("/proc/sys/net/{name}")).map_or(true, |value| value.trim() != "0")
 }
 
-/// In a container /proc/sys may be read-only, and the setting right.
+/// Writes only if the value differs, because /proc/sys may be read-only in a container.
 fn set(name: &str, value: &str) -> Result<(), KernelError> {
     let path = format!("/proc/sys/{name}");
     let failed = |source: io::Error| {

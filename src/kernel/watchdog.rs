@@ -1,7 +1,6 @@
-//! The kernel's watchdog (Documentation/watchdog/watchdog-api.rst): opened, it resets the machine when nobody writes to it for its
-//! timeout, which is the driver's (softdog: `soft_margin`, 60 s).
+//! The watchdog device (Linux's `Documentation/watchdog/watchdog-api.rst`), a last resort against a partly hung host.
 //!
-//! It is the last line behind the gate, against what neither the gate nor a process can end: a machine that half hangs.
+//! Once opened, it resets the machine unless it is written to within the driver's timeout, 60 s for softdog.
 
 use hamesh_fencing::clock::LeaseInstant;
 use std::fs::{File, OpenOptions};
@@ -9,50 +8,44 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
-/// Between two meals. The shortest timeout of a driver is a second.
-const EVERY: Duration = Duration::from_millis(500);
-/// Before it is closed: the next close is no crash (the "magic close").
-const MAGIC: &[u8] = b"V";
+/// Half of the shortest timeout that a driver can have.
+const FEED_INTERVAL: Duration = Duration::from_millis(500);
+/// Writing this before closing the device stops the timer.
+const MAGIC_CLOSE: &[u8] = b"V";
 
-/// A watchdog that runs. Dropped it goes on: only [`Self::disarm`] ends it.
+/// A running watchdog. Dropping it leaves the timer running; use [`Self::disarm`] to stop it.
 #[derive(Debug)]
 pub struct Watchdog {
     device: File,
-    fed: Option<LeaseInstant>,
+    last_fed: Option<LeaseInstant>,
     failing: bool,
 }
 
 impl Watchdog {
-    /// Opens the device, which starts it.
-    ///
-    /// # Errors
-    /// There is none, or another process has it.
+    /// Opens the device, which starts the timer. Fails if the device is missing or in use.
     pub fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self { device: OpenOptions::new().write(true).open(path)?, fed: None, failing: false })
+        Ok(Self { device: OpenOptions::new().write(true).open(path)?, last_fed: None, failing: false })
     }
 
-    /// Says that there is progress. Called as often as one likes.
+    /// Restarts the timer, unless that was done within the last 500 ms.
     pub fn feed(&mut self, now: LeaseInstant) {
-        if self.fed.is_some_and(|at| now.since(at) < EVERY) {
+        if self.last_fed.is_some_and(|at| now.since(at) < FEED_INTERVAL) {
             return;
         }
-        self.fed = Some(now);
+        self.last_fed = Some(now);
         match self.device.write_all(b"\0") {
             Ok(()) => self.failing = false,
             Err(error) if !self.failing => {
                 self.failing = true;
-                tracing::error!(%error, "the watchdog is not fed: it will reset this machine");
+                tracing::error!(%error, "cannot feed the watchdog; it will reset this machine");
             }
             Err(_) => {}
         }
     }
 
-    /// Stops it, where the driver lets it be stopped (`nowayout` does not).
-    ///
-    /// # Errors
-    /// It was not told, and goes on.
+    /// Stops the timer, unless the driver was loaded with `nowayout`.
     pub fn disarm(mut self) -> io::Result<()> {
-        self.device.write_all(MAGIC)
+        self.device.write_all(MAGIC_CLOSE)
     }
 }
 
@@ -65,12 +58,12 @@ mod tests {
     }
 
     #[test]
-    fn it_is_fed_twice_a_second_and_disarmed_by_a_letter() {
+    fn feeds_are_rate_limited_and_disarm_writes_magic_close() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watchdog");
         std::fs::write(&path, "").unwrap();
         let mut watchdog = Watchdog::open(&path).unwrap();
-        assert_eq!(std::fs::read(&path).unwrap(), b"", "opening starts it; there is no progress yet");
+        assert_eq!(std::fs::read(&path).unwrap(), b"", "opening does not feed the watchdog");
         (0..=200).for_each(|tick| watchdog.feed(at(10_000 + tick * 10)));
         assert_eq!(std::fs::read(&path).unwrap(), b"\0\0\0\0\0");
         watchdog.disarm().unwrap();
@@ -78,18 +71,18 @@ mod tests {
     }
 
     #[test]
-    fn dropped_it_goes_on() {
+    fn drop_does_not_disarm() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watchdog");
         std::fs::write(&path, "").unwrap();
         let mut watchdog = Watchdog::open(&path).unwrap();
         watchdog.feed(at(0));
         drop(watchdog);
-        assert_eq!(std::fs::read(&path).unwrap(), b"\0", "a crash is no reason to stop it");
+        assert_eq!(std::fs::read(&path).unwrap(), b"\0", "a crash must leave the timer running");
     }
 
     #[test]
-    fn a_device_that_is_not_there_is_not_made() {
+    fn missing_device_is_not_created() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watchdog");
         assert_eq!(Watchdog::open(&path).unwrap_err().kind(), io::ErrorKind::NotFound);

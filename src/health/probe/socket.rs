@@ -12,7 +12,7 @@ use tokio::time::timeout;
 pub(super) async fn connect_tcp(address: SocketAddr, options: &ConnectOptions) -> Result<TcpStream, ProbeError> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     let socket = socket.map_err(ProbeError::skipped)?;
-    let prepare = || {
+    let prepare = || -> Result<(), Error> {
         socket.set_zero_linger()?;
         set_interface_and_mark(SockRef::from(&socket), options)?;
         if options.source.is_some() || options.source_port != 0 {

@@ -1,16 +1,16 @@
-//! Netlink attributes: length, kind, value, padded to four bytes; numbers in the machine's byte order where not said otherwise.
+//! Encodes and decodes netlink attributes. Integers use native byte order, except in the `be16` methods.
 
 use netlink_packet_core::{NLA_F_NESTED, NLA_HEADER_SIZE, NLA_TYPE_MASK};
 use std::collections::BTreeMap;
 use std::io;
 
-/// Attributes to be sent.
+/// Builds the attributes of a request.
 #[derive(Debug, Default)]
 pub(super) struct Writer(Vec<u8>);
 
 impl Writer {
     pub(super) fn put(&mut self, kind: u16, value: &[u8]) {
-        // Nothing that is put is longer than a few hundred bytes.
+        // IPVS attributes have at most a few hundred bytes.
         let length = u16::try_from(NLA_HEADER_SIZE + value.len()).unwrap_or(u16::MAX);
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
@@ -26,7 +26,6 @@ impl Writer {
         self.put(kind, &value.to_ne_bytes());
     }
 
-    /// In network byte order.
     pub(super) fn be16(&mut self, kind: u16, value: u16) {
         self.put(kind, &value.to_be_bytes());
     }
@@ -35,7 +34,7 @@ impl Writer {
         self.put(kind, &value.to_ne_bytes());
     }
 
-    /// With a closing zero.
+    /// Writes a NUL-terminated string.
     pub(super) fn text(&mut self, kind: u16, value: &str) {
         self.put(kind, &[value.as_bytes(), &[0]].concat());
     }
@@ -51,7 +50,7 @@ impl Writer {
     }
 }
 
-/// Attributes that were received. One that is too short for what is asked of it is an error, as a missing one is.
+/// The attributes of a reply. The getters fail if an attribute is missing or too short.
 #[derive(Debug)]
 pub(super) struct Attributes<'a>(BTreeMap<u16, &'a [u8]>);
 
@@ -89,7 +88,6 @@ impl<'a> Attributes<'a> {
         Ok(u16::from_ne_bytes(self.array(kind)?))
     }
 
-    /// In network byte order.
     pub(super) fn be16(&self, kind: u16) -> io::Result<u16> {
         Ok(u16::from_be_bytes(self.array(kind)?))
     }
@@ -102,7 +100,7 @@ impl<'a> Attributes<'a> {
         Ok(u64::from_ne_bytes(self.array(kind)?))
     }
 
-    /// Up to the closing zero.
+    /// Reads a NUL-terminated string.
     pub(super) fn text(&self, kind: u16) -> io::Result<String> {
         let bytes = self.get(kind)?.split(|byte| *byte == 0).next().unwrap_or_default();
         Ok(String::from_utf8_lossy(bytes).into_owned())
@@ -114,5 +112,5 @@ impl<'a> Attributes<'a> {
 }
 
 fn missing(kind: u16) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the kernel's answer has no whole attribute {kind}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("netlink attribute {kind} is missing or truncated"))
 }

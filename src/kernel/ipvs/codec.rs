@@ -1,7 +1,7 @@
-//! The table's parts as attributes: `include/uapi/linux/ip_vs.h` and `ip_vs_ctl.c` of Linux.
+//! Converts IPVS objects to and from netlink attributes, as defined in Linux's `include/uapi/linux/ip_vs.h`.
 
 use super::attribute::{Attributes, Writer};
-use super::{SyncDaemon, SyncRole};
+use super::settings::{SyncDaemon, SyncRole};
 use crate::model::ipvs::{
     Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol, SchedulerFlags, Server,
     ServiceKey, Settings, Traffic, Tunnel,
@@ -109,19 +109,19 @@ mod flag {
 const CHECKSUM: u16 = 1;
 const REMOTE_CHECKSUM: u16 = 2;
 
-/// `IP_VS_CONN_F_*`, the forwarding of them.
+/// The forwarding methods in `IP_VS_CONN_F_*`.
 const NAT: u32 = 0;
 const TUNNEL: u32 = 2;
 const DIRECT: u32 = 3;
-const FORWARDINGS: u32 = 7;
+const FWD_MASK: u32 = 7;
 
 /// `IP_VS_CONN_F_TUNNEL_TYPE_*`.
 const IPIP: u8 = 0;
 const GUE: u8 = 1;
 const GRE: u8 = 2;
 
-/// A change as a command and its attributes.
-pub(super) fn change(change: &Change) -> (u8, Writer) {
+/// Returns the command number and its attributes.
+pub(super) fn encode_change(change: &Change) -> (u8, Writer) {
     let mut writer = Writer::default();
     let service = |writer: &mut Writer, key: &ServiceKey, settings: Option<&Settings>| {
         writer.nested(attribute::SERVICE, |inner| {
@@ -131,9 +131,9 @@ pub(super) fn change(change: &Change) -> (u8, Writer) {
             }
         });
     };
-    let server = |writer: &mut Writer, at: &Endpoint, server: Option<&Server>| {
+    let server = |writer: &mut Writer, endpoint: &Endpoint, server: Option<&Server>| {
         writer.nested(attribute::DEST, |inner| {
-            put_endpoint(inner, at);
+            put_endpoint(inner, endpoint);
             if let Some(server) = server {
                 put_server(inner, server);
             }
@@ -152,45 +152,43 @@ pub(super) fn change(change: &Change) -> (u8, Writer) {
             service(&mut writer, key, None);
             command::DEL_SERVICE
         }
-        Change::AddServer(key, at, new) => {
+        Change::AddServer(key, endpoint, new) => {
             service(&mut writer, key, None);
-            server(&mut writer, at, Some(new));
+            server(&mut writer, endpoint, Some(new));
             command::NEW_DEST
         }
-        Change::SetServer(key, at, new) => {
+        Change::SetServer(key, endpoint, new) => {
             service(&mut writer, key, None);
-            server(&mut writer, at, Some(new));
+            server(&mut writer, endpoint, Some(new));
             command::SET_DEST
         }
-        Change::RemoveServer(key, at) => {
+        Change::RemoveServer(key, endpoint) => {
             service(&mut writer, key, None);
-            server(&mut writer, at, None);
+            server(&mut writer, endpoint, None);
             command::DEL_DEST
         }
     };
     (command, writer)
 }
 
-/// The question for the servers of a service.
-pub(super) fn servers_of(key: &ServiceKey) -> Writer {
+pub(super) fn encode_server_query(key: &ServiceKey) -> Writer {
     let mut writer = Writer::default();
     writer.nested(attribute::SERVICE, |inner| put_key(inner, key));
     writer
 }
 
-/// A service of a dump.
-pub(super) fn service(bytes: &[u8]) -> io::Result<(ServiceKey, Settings, Traffic)> {
+pub(super) fn decode_service(bytes: &[u8]) -> io::Result<(ServiceKey, Settings, Traffic)> {
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::SERVICE)?;
     let family = get_family(&attributes, service::AF)?;
     let key = match attributes.has(service::FWMARK).then(|| attributes.u32(service::FWMARK)).transpose()? {
-        Some(mark) => ServiceKey::Mark(NonZeroU32::new(mark).ok_or_else(|| strange("the mark 0"))?, family),
+        Some(mark) => ServiceKey::Mark(NonZeroU32::new(mark).ok_or_else(|| unsupported("firewall mark 0"))?, family),
         None => {
             let protocol = match libc::c_int::from(attributes.u16(service::PROTOCOL)?) {
                 libc::IPPROTO_TCP => Protocol::Tcp,
                 libc::IPPROTO_UDP => Protocol::Udp,
                 libc::IPPROTO_SCTP => Protocol::Sctp,
-                number => return Err(strange(&format!("protocol {number}"))),
+                number => return Err(unsupported(&format!("protocol {number}"))),
             };
             let ip = get_ip(&attributes, service::ADDR, family)?;
             ServiceKey::Address(protocol, Endpoint { ip, port: attributes.be16(service::PORT)? })
@@ -199,14 +197,14 @@ pub(super) fn service(bytes: &[u8]) -> io::Result<(ServiceKey, Settings, Traffic
     Ok((key, get_settings(&attributes, family)?, get_traffic(&attributes.nested(service::STATS64)?)?))
 }
 
-/// A server of a dump, of a service of `family`.
-pub(super) fn server(bytes: &[u8], family: Family) -> io::Result<(Endpoint, Server, Connections, Traffic)> {
+/// `family` is the address family of the server's service.
+pub(super) fn decode_server(bytes: &[u8], family: Family) -> io::Result<(Endpoint, Server, Connections, Traffic)> {
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::DEST)?;
-    // Kernels before 3.18 do not say it: then it is the service's.
-    let said = attributes.has(dest::ADDR_FAMILY);
-    let family = if said { get_family(&attributes, dest::ADDR_FAMILY)? } else { family };
-    let at = Endpoint { ip: get_ip(&attributes, dest::ADDR, family)?, port: attributes.be16(dest::PORT)? };
+    // Before Linux 3.18, a server always has the family of its service.
+    let has_family = attributes.has(dest::ADDR_FAMILY);
+    let family = if has_family { get_family(&attributes, dest::ADDR_FAMILY)? } else { family };
+    let endpoint = Endpoint { ip: get_ip(&attributes, dest::ADDR, family)?, port: attributes.be16(dest::PORT)? };
     let server = Server {
         forwarding: get_forwarding(&attributes)?,
         weight: attributes.u32(dest::WEIGHT)?,
@@ -218,46 +216,44 @@ pub(super) fn server(bytes: &[u8], family: Family) -> io::Result<(Endpoint, Serv
         inactive: attributes.u32(dest::INACT_CONNS)?,
         persistent: attributes.u32(dest::PERSIST_CONNS)?,
     };
-    Ok((at, server, connections, get_traffic(&attributes.nested(dest::STATS64)?)?))
+    Ok((endpoint, server, connections, get_traffic(&attributes.nested(dest::STATS64)?)?))
 }
 
-/// A synchronization daemon to be started.
-pub(super) fn put_sync_daemon(wanted: &SyncDaemon) -> Writer {
+pub(super) fn encode_sync_daemon(settings: &SyncDaemon) -> Writer {
     let mut writer = Writer::default();
     writer.nested(attribute::DAEMON, |inner| {
-        inner.u32(daemon::STATE, state(wanted.role));
-        inner.text(daemon::MCAST_IFN, &wanted.interface);
-        inner.u32(daemon::SYNC_ID, wanted.id.into());
-        // These are for Linux 4.3 and later; without them every kernel has its own.
-        wanted.maxlen.into_iter().for_each(|longest| inner.u16(daemon::SYNC_MAXLEN, longest));
-        match wanted.group {
+        inner.u32(daemon::STATE, role_number(settings.role));
+        inner.text(daemon::MCAST_IFN, &settings.interface);
+        inner.u32(daemon::SYNC_ID, settings.id.into());
+        // The remaining attributes are optional, and require Linux 4.3.
+        settings.maxlen.into_iter().for_each(|maxlen| inner.u16(daemon::SYNC_MAXLEN, maxlen));
+        match settings.group {
             Some(IpAddr::V4(group)) => inner.put(daemon::MCAST_GROUP, &group.octets()),
             Some(IpAddr::V6(group)) => inner.put(daemon::MCAST_GROUP6, &group.octets()),
             None => {}
         }
-        wanted.port.into_iter().for_each(|port| inner.u16(daemon::MCAST_PORT, port));
-        wanted.ttl.into_iter().for_each(|ttl| inner.u8(daemon::MCAST_TTL, ttl));
+        settings.port.into_iter().for_each(|port| inner.u16(daemon::MCAST_PORT, port));
+        settings.ttl.into_iter().for_each(|ttl| inner.u8(daemon::MCAST_TTL, ttl));
     });
     writer
 }
 
-/// A synchronization daemon to be stopped.
-pub(super) fn put_sync_role(role: SyncRole) -> Writer {
+/// The role is enough to identify a daemon to stop.
+pub(super) fn encode_sync_role(role: SyncRole) -> Writer {
     let mut writer = Writer::default();
-    writer.nested(attribute::DAEMON, |inner| inner.u32(daemon::STATE, state(role)));
+    writer.nested(attribute::DAEMON, |inner| inner.u32(daemon::STATE, role_number(role)));
     writer
 }
 
-/// A synchronization daemon of a dump.
-pub(super) fn sync_daemon(bytes: &[u8]) -> io::Result<SyncDaemon> {
+pub(super) fn decode_sync_daemon(bytes: &[u8]) -> io::Result<SyncDaemon> {
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::DAEMON)?;
     let role = match attributes.u32(daemon::STATE)? {
         daemon::MASTER => SyncRole::Master,
         daemon::BACKUP => SyncRole::Backup,
-        other => return Err(strange(&format!("synchronization state {other}"))),
+        other => return Err(unsupported(&format!("sync daemon state {other}"))),
     };
-    let id = u8::try_from(attributes.u32(daemon::SYNC_ID)?).map_err(|_| strange("a synchronization id above 255"))?;
+    let id = u8::try_from(attributes.u32(daemon::SYNC_ID)?).map_err(|_| unsupported("sync ID above 255"))?;
     let has = |kind| Some(kind).filter(|kind| attributes.has(*kind));
     let group = match (has(daemon::MCAST_GROUP), has(daemon::MCAST_GROUP6)) {
         (Some(kind), _) => Some(IpAddr::from(attributes.array::<4>(kind)?)),
@@ -275,7 +271,7 @@ pub(super) fn sync_daemon(bytes: &[u8]) -> io::Result<SyncDaemon> {
     })
 }
 
-fn state(role: SyncRole) -> u32 {
+fn role_number(role: SyncRole) -> u32 {
     match role {
         SyncRole::Master => daemon::MASTER,
         SyncRole::Backup => daemon::BACKUP,
@@ -283,7 +279,7 @@ fn state(role: SyncRole) -> u32 {
 }
 
 fn put_key(writer: &mut Writer, key: &ServiceKey) {
-    writer.u16(service::AF, number(key.family()));
+    writer.u16(service::AF, family_number(key.family()));
     match key {
         ServiceKey::Address(protocol, endpoint) => {
             let protocol = match protocol {
@@ -310,7 +306,7 @@ fn put_settings(writer: &mut Writer, family: Family, settings: &Settings) {
     ];
     let bits: u32 = bits.iter().filter(|(set, _)| *set).map(|(_, bit)| bit).sum();
     writer.text(service::SCHED_NAME, scheduler);
-    // `struct ip_vs_flags`: the flags, and which of them are meant.
+    // `struct ip_vs_flags`: the values, followed by the mask of flags to change.
     writer.put(service::FLAGS, &[bits.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat());
     let seconds = persistence.as_ref().map_or(0, |p| u32::try_from(p.timeout.as_secs()).unwrap_or(u32::MAX));
     writer.u32(service::TIMEOUT, seconds);
@@ -331,7 +327,7 @@ fn get_settings(attributes: &Attributes<'_>, family: Family) -> io::Result<Setti
             Family::V4 => Granularity::Netmask(Ipv4Addr::from(attributes.array::<4>(service::NETMASK)?)),
             Family::V6 => {
                 let bits = u8::try_from(attributes.u32(service::NETMASK)?);
-                Granularity::Prefix(bits.map_err(|_| strange("a prefix above 255"))?)
+                Granularity::Prefix(bits.map_err(|_| unsupported("prefix length above 255"))?)
             }
         };
         let timeout = Duration::from_secs(attributes.u32(service::TIMEOUT)?.into());
@@ -348,10 +344,10 @@ fn get_settings(attributes: &Attributes<'_>, family: Family) -> io::Result<Setti
     })
 }
 
-fn put_endpoint(writer: &mut Writer, at: &Endpoint) {
-    writer.u16(dest::ADDR_FAMILY, number(at.family()));
-    writer.put(dest::ADDR, &octets(at.ip));
-    writer.be16(dest::PORT, at.port);
+fn put_endpoint(writer: &mut Writer, endpoint: &Endpoint) {
+    writer.u16(dest::ADDR_FAMILY, family_number(endpoint.family()));
+    writer.put(dest::ADDR, &octets(endpoint.ip));
+    writer.be16(dest::PORT, endpoint.port);
 }
 
 fn put_server(writer: &mut Writer, server: &Server) {
@@ -386,12 +382,12 @@ fn put_server(writer: &mut Writer, server: &Server) {
 }
 
 fn get_forwarding(attributes: &Attributes<'_>) -> io::Result<Forwarding> {
-    let method = attributes.u32(dest::FWD_METHOD)? & FORWARDINGS;
+    let method = attributes.u32(dest::FWD_METHOD)? & FWD_MASK;
     Ok(match method {
         NAT => Forwarding::Nat,
         DIRECT => Forwarding::Direct,
         TUNNEL => {
-            // Kernels before 5.2 have no other.
+            // Before Linux 5.2, IPIP is the only tunnel type.
             let kind = if attributes.has(dest::TUN_TYPE) { attributes.u8(dest::TUN_TYPE)? } else { IPIP };
             let flags = if attributes.has(dest::TUN_FLAGS) { attributes.u16(dest::TUN_FLAGS)? } else { 0 };
             let checksum = match (flags & REMOTE_CHECKSUM != 0, flags & CHECKSUM != 0) {
@@ -403,7 +399,7 @@ fn get_forwarding(attributes: &Attributes<'_>) -> io::Result<Forwarding> {
                 IPIP => Tunnel::Ipip,
                 GUE => Tunnel::Gue { port: attributes.be16(dest::TUN_PORT)?, checksum },
                 GRE => Tunnel::Gre { checksum },
-                other => return Err(strange(&format!("tunnel type {other}"))),
+                other => return Err(unsupported(&format!("tunnel type {other}"))),
             })
         }
         other => Forwarding::Other(u8::try_from(other).unwrap_or(u8::MAX)),
@@ -420,22 +416,21 @@ fn get_traffic(attributes: &Attributes<'_>) -> io::Result<Traffic> {
     })
 }
 
-/// `AF_INET` and `AF_INET6`.
-const INET: u16 = 2;
-const INET6: u16 = 10;
+const AF_INET: u16 = 2;
+const AF_INET6: u16 = 10;
 
-fn number(family: Family) -> u16 {
+fn family_number(family: Family) -> u16 {
     match family {
-        Family::V4 => INET,
-        Family::V6 => INET6,
+        Family::V4 => AF_INET,
+        Family::V6 => AF_INET6,
     }
 }
 
 fn get_family(attributes: &Attributes<'_>, kind: u16) -> io::Result<Family> {
     match attributes.u16(kind)? {
-        INET => Ok(Family::V4),
-        INET6 => Ok(Family::V6),
-        other => Err(strange(&format!("address family {other}"))),
+        AF_INET => Ok(Family::V4),
+        AF_INET6 => Ok(Family::V6),
+        other => Err(unsupported(&format!("address family {other}"))),
     }
 }
 
@@ -457,6 +452,6 @@ fn get_ip(attributes: &Attributes<'_>, kind: u16, family: Family) -> io::Result<
     })
 }
 
-fn strange(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the kernel's answer has {what}, which hamesh does not know"))
+fn unsupported(value: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("unsupported value in IPVS reply: {value}"))
 }

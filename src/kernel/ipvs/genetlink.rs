@@ -1,7 +1,7 @@
-//! Requests over generic netlink, many in one call.
+//! A generic netlink socket that can send many requests in one system call.
 //!
-//! The kernel works inside `sendmsg`: when it is back, everything is done and every answer lies in the receive queue, or,
-//! of a dump, comes with the next `recvmsg`. So nothing here waits.
+//! The kernel handles requests inside `sendmsg`, and continues a dump inside `recvmsg`. Replies are therefore always
+//! available immediately, and the socket is never polled.
 
 use super::attribute::{Attributes, Writer};
 use netlink_packet_core::{
@@ -13,16 +13,15 @@ use rustix::net::sockopt;
 use std::convert::Infallible;
 use std::io;
 
-/// `GENL_ID_CTRL`, `CTRL_CMD_GETFAMILY` and its attributes: whom to ask what number a family has.
-const CONTROL: u16 = 16;
-const GET_FAMILY: u8 = 3;
-const FAMILY_ID: u16 = 1;
-const FAMILY_NAME: u16 = 2;
+const GENL_ID_CTRL: u16 = 16;
+const CTRL_CMD_GETFAMILY: u8 = 3;
+const CTRL_ATTR_FAMILY_ID: u16 = 1;
+const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 
-/// Room for the requests of one call, and for a refusal of each.
-const BUFFER: usize = 4 << 20;
+/// Large enough for one batch of requests, or an error reply to each.
+const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 
-/// A request, or an answer.
+/// A request or reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Message {
     pub(super) family: u16,
@@ -31,8 +30,8 @@ pub(super) struct Message {
     pub(super) attributes: Vec<u8>,
 }
 
-/// `struct genlmsghdr`.
-const HEADER: usize = 4;
+/// The size of `struct genlmsghdr`.
+const HEADER_LEN: usize = 4;
 
 impl NetlinkSerializable for Message {
     fn message_type(&self) -> u16 {
@@ -40,12 +39,12 @@ impl NetlinkSerializable for Message {
     }
 
     fn buffer_len(&self) -> usize {
-        HEADER + self.attributes.len()
+        HEADER_LEN + self.attributes.len()
     }
 
     fn serialize(&self, buffer: &mut [u8]) {
-        buffer[..HEADER].copy_from_slice(&[self.command, self.version, 0, 0]);
-        buffer[HEADER..].copy_from_slice(&self.attributes);
+        buffer[..HEADER_LEN].copy_from_slice(&[self.command, self.version, 0, 0]);
+        buffer[HEADER_LEN..].copy_from_slice(&self.attributes);
     }
 }
 
@@ -53,114 +52,105 @@ impl NetlinkDeserializable for Message {
     type Error = Infallible;
 
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Infallible> {
-        let (start, attributes) = payload.split_at(HEADER.min(payload.len()));
+        let (start, attributes) = payload.split_at(HEADER_LEN.min(payload.len()));
         let [command, version] = start.first_chunk().copied().unwrap_or_default();
         Ok(Self { family: header.message_type, command, version, attributes: attributes.to_vec() })
     }
 }
 
-/// A family's socket.
+/// A socket for one generic netlink family.
 #[derive(Debug)]
-pub(super) struct Family {
+pub(super) struct GenlSocket {
     socket: Socket,
-    id: u16,
+    family_id: u16,
     version: u8,
     sequence: u32,
 }
 
-impl Family {
-    /// Asks the kernel for a family; it loads the module that has it, if it can.
-    ///
-    /// # Errors
-    /// `NotFound` where there is none.
+impl GenlSocket {
+    /// Resolves the family `name`, which also loads its kernel module. Fails with `NotFound` if it does not exist.
     pub(super) fn open(name: &str, version: u8) -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_GENERIC)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         socket.set_non_blocking(true)?;
-        // Answers without a copy of the question, so that the receive queue never overflows.
+        // Error replies omit the request, so that they fit in the receive buffer.
         socket.set_cap_ack(true)?;
-        // Past the machine's limit, where we may.
-        if sockopt::set_socket_send_buffer_size_force(&socket, BUFFER).is_err() {
-            sockopt::set_socket_send_buffer_size(&socket, BUFFER)?;
+        // With CAP_NET_ADMIN, the buffers can exceed `wmem_max` and `rmem_max`.
+        if sockopt::set_socket_send_buffer_size_force(&socket, SOCKET_BUFFER_SIZE).is_err() {
+            sockopt::set_socket_send_buffer_size(&socket, SOCKET_BUFFER_SIZE)?;
         }
-        if sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER).is_err() {
-            sockopt::set_socket_recv_buffer_size(&socket, BUFFER)?;
+        if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_SIZE).is_err() {
+            sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_SIZE)?;
         }
-        let mut family = Self { socket, id: CONTROL, version: 1, sequence: 0 };
+        let mut socket = Self { socket, family_id: GENL_ID_CTRL, version: 1, sequence: 0 };
         let mut writer = Writer::default();
-        writer.text(FAMILY_NAME, name);
-        let answer = family.ask(GET_FAMILY, writer)?;
-        family.id = Attributes::parse(&answer.attributes)?.u16(FAMILY_ID)?;
-        family.version = version;
-        Ok(family)
+        writer.text(CTRL_ATTR_FAMILY_NAME, name);
+        let reply = socket.query(CTRL_CMD_GETFAMILY, writer)?;
+        socket.family_id = Attributes::parse(&reply.attributes)?.u16(CTRL_ATTR_FAMILY_ID)?;
+        socket.version = version;
+        Ok(socket)
     }
 
-    /// Does all of `requests`, each a command and its attributes, in their order, and returns the places of those that the
-    /// kernel refused, and why.
+    /// Sends `requests`, each a command with its attributes. Returns the index and error of each rejected request.
     ///
     /// # Errors
-    /// The kernel was not reached; what of the requests it has done is then unknown.
-    pub(super) fn all(&mut self, requests: Vec<(u8, Writer)>) -> io::Result<Vec<(usize, io::Error)>> {
+    /// A socket error. Any number of the requests may have been executed.
+    pub(super) fn execute_batch(&mut self, requests: Vec<(u8, Writer)>) -> io::Result<Vec<(usize, io::Error)>> {
         let count = requests.len();
         if count == 0 {
             return Ok(Vec::new());
         }
         let first = self.sequence.wrapping_add(1);
         let mut bytes = Vec::new();
-        for (place, (command, attributes)) in requests.into_iter().enumerate() {
-            let ack = if place + 1 == count { NLM_F_ACK } else { 0 };
-            self.put(&mut bytes, command, attributes, ack);
+        for (index, (command, attributes)) in requests.into_iter().enumerate() {
+            let ack = if index + 1 == count { NLM_F_ACK } else { 0 };
+            self.append_request(&mut bytes, command, attributes, ack);
         }
         self.socket.send(&bytes, 0)?;
-        let (mut refused, mut ended) = (Vec::new(), false);
-        for answer in self.answers()? {
-            let place = usize::try_from(answer.header.sequence_number.wrapping_sub(first)).unwrap_or(usize::MAX);
-            let NetlinkPayload::Error(error) = answer.payload else { continue };
-            ended |= place + 1 == count;
+        let (mut failures, mut complete) = (Vec::new(), false);
+        for reply in self.receive_all()? {
+            let index = usize::try_from(reply.header.sequence_number.wrapping_sub(first)).unwrap_or(usize::MAX);
+            let NetlinkPayload::Error(error) = reply.payload else { continue };
+            complete |= index + 1 == count;
             if let Some(code) = error.code {
-                refused.push((place, io::Error::from_raw_os_error(-code.get())));
+                failures.push((index, io::Error::from_raw_os_error(-code.get())));
             }
         }
-        if ended { Ok(refused) } else { Err(io::Error::other("the kernel did not answer the last of its requests")) }
+        if complete { Ok(failures) } else { Err(io::Error::other("no netlink acknowledgement for the last request")) }
     }
 
-    /// The one answer to a question.
-    ///
-    /// # Errors
-    /// The kernel refused it, or was not reached.
-    pub(super) fn ask(&mut self, command: u8, attributes: Writer) -> io::Result<Message> {
+    /// Sends a request that has a single reply.
+    pub(super) fn query(&mut self, command: u8, attributes: Writer) -> io::Result<Message> {
         let mut bytes = Vec::new();
-        self.put(&mut bytes, command, attributes, 0);
+        self.append_request(&mut bytes, command, attributes, 0);
         self.socket.send(&bytes, 0)?;
-        let answers = self.objects()?;
-        answers.into_iter().next().ok_or_else(|| io::Error::other("the kernel did not answer"))
+        let replies = self.receive_messages()?;
+        replies.into_iter().next().ok_or_else(|| io::Error::other("no netlink reply"))
     }
 
-    /// All the objects that a question asks for.
-    ///
-    /// # Errors
-    /// The kernel refused it, or was not reached.
+    /// Sends a dump request and returns all replies.
     pub(super) fn dump(&mut self, command: u8, attributes: Writer) -> io::Result<Vec<Message>> {
         let mut bytes = Vec::new();
-        self.put(&mut bytes, command, attributes, NLM_F_DUMP);
+        self.append_request(&mut bytes, command, attributes, NLM_F_DUMP);
         self.socket.send(&bytes, 0)?;
-        self.objects()
+        self.receive_messages()
     }
 
-    fn objects(&mut self) -> io::Result<Vec<Message>> {
-        let object = |answer: NetlinkMessage<Message>| match answer.payload {
+    fn receive_messages(&mut self) -> io::Result<Vec<Message>> {
+        let payload = |reply: NetlinkMessage<Message>| match reply.payload {
             NetlinkPayload::InnerMessage(message) => Some(Ok(message)),
             NetlinkPayload::Error(error) => error.code.map(|code| Err(io::Error::from_raw_os_error(-code.get()))),
-            NetlinkPayload::Overrun(_) => Some(Err(io::Error::other("the kernel lost an answer"))),
+            NetlinkPayload::Overrun(_) => Some(Err(io::Error::other("netlink receive buffer overrun"))),
             NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => None,
         };
-        self.answers()?.into_iter().filter_map(object).collect()
+        self.receive_all()?.into_iter().filter_map(payload).collect()
     }
 
-    fn put(&mut self, bytes: &mut Vec<u8>, command: u8, attributes: Writer, flags: u16) {
+    fn append_request(&mut self, bytes: &mut Vec<u8>, command: u8, attributes: Writer, flags: u16) {
         self.sequence = self.sequence.wrapping_add(1);
-        let message = Message { family: self.id, command, version: self.version, attributes: attributes.finish() };
+        let message =
+            Message { family: self.family_id, command, version: self.version, attributes: attributes.finish() };
         let mut message = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(message));
         message.header.flags = NLM_F_REQUEST | flags;
         message.header.sequence_number = self.sequence;
@@ -170,21 +160,21 @@ impl Family {
         message.serialize(&mut bytes[start..]);
     }
 
-    /// Everything that lies in the receive queue.
-    fn answers(&mut self) -> io::Result<Vec<NetlinkMessage<Message>>> {
-        let mut answers = Vec::new();
+    /// Reads until the receive queue is empty.
+    fn receive_all(&mut self) -> io::Result<Vec<NetlinkMessage<Message>>> {
+        let mut replies = Vec::new();
         loop {
             let datagram = match self.socket.recv_from_full() {
                 Ok((datagram, _)) => datagram,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(answers),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(replies),
                 Err(error) => return Err(error),
             };
             let mut rest = &datagram[..];
             while !rest.is_empty() {
-                let answer = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;
-                let length = usize::try_from(answer.header.length).unwrap_or(rest.len()).next_multiple_of(4);
+                let reply = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;
+                let length = usize::try_from(reply.header.length).unwrap_or(rest.len()).next_multiple_of(4);
                 rest = rest.get(length..).unwrap_or_default();
-                answers.push(answer);
+                replies.push(reply);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The codec alone; the kernel's own part of the conversation is in `tests/e2e/vm`, where there is an IPVS.
+//! Tests of the codec. The tests against a real IPVS are in `tests/e2e/vm`.
 
 use super::attribute::{Attributes, Writer};
 use super::codec;
@@ -6,9 +6,9 @@ use crate::model::ipvs::tests::{endpoint, keyed, server};
 use crate::model::ipvs::{Change, Connections, Protocol, ServiceKey, Settings, Traffic};
 use proptest::prelude::*;
 
-/// What the kernel adds to a service or a server in a dump.
-fn as_dumped(change: &Change, counts: &[u8]) -> Vec<u8> {
-    let (_, writer) = codec::change(change);
+/// Encodes the service or server in `change` as the kernel would dump it, with `counters` appended.
+fn as_dumped(change: &Change, counters: &[u8]) -> Vec<u8> {
+    let (_, writer) = codec::encode_change(change);
     let sent = writer.finish();
     let attributes = Attributes::parse(&sent).unwrap();
     let mut dumped = Writer::default();
@@ -16,11 +16,11 @@ fn as_dumped(change: &Change, counts: &[u8]) -> Vec<u8> {
         Ok(_) => (2, attributes.get(2).unwrap()),
         Err(_) => (1, attributes.get(1).unwrap()),
     };
-    dumped.put(kind, &[inner, counts].concat());
+    dumped.put(kind, &[inner, counters].concat());
     dumped.finish()
 }
 
-fn counts(connections: bool) -> Vec<u8> {
+fn counters(connections: bool) -> Vec<u8> {
     let mut writer = Writer::default();
     if connections {
         writer.u32(7, 70);
@@ -42,37 +42,37 @@ proptest! {
     #![proptest_config(crate::testing::proptest_config())]
 
     #[test]
-    fn a_service_comes_back_as_it_was_sent((key, settings) in keyed()) {
-        let dumped = as_dumped(&Change::AddService(key, settings.clone()), &counts(false));
-        prop_assert_eq!(codec::service(&dumped).unwrap(), (key, settings, TRAFFIC));
+    fn service_round_trips((key, settings) in keyed()) {
+        let dumped = as_dumped(&Change::AddService(key, settings.clone()), &counters(false));
+        prop_assert_eq!(codec::decode_service(&dumped).unwrap(), (key, settings, TRAFFIC));
     }
 
     #[test]
-    fn a_server_comes_back_as_it_was_sent((key, _) in keyed(), at in endpoint(), server in server()) {
-        let dumped = as_dumped(&Change::AddServer(key, at, server), &counts(true));
+    fn server_round_trips((key, _) in keyed(), endpoint in endpoint(), server in server()) {
+        let dumped = as_dumped(&Change::AddServer(key, endpoint, server), &counters(true));
         let connections = Connections { active: 70, inactive: 80, persistent: 90 };
-        prop_assert_eq!(codec::server(&dumped, key.family()).unwrap(), (at, server, connections, TRAFFIC));
+        prop_assert_eq!(codec::decode_server(&dumped, key.family()).unwrap(), (endpoint, server, connections, TRAFFIC));
     }
 
     #[test]
-    fn whatever_an_answer_holds_it_is_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let answer = |kind| {
+    fn arbitrary_reply_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        let reply = |kind| {
             let mut writer = Writer::default();
             writer.put(kind, &bytes);
             writer.finish()
         };
-        codec::service(&answer(1)).ok();
-        codec::server(&answer(2), hamesh_raft::command::Family::V4).ok();
-        codec::sync_daemon(&answer(3)).ok();
-        codec::service(&bytes).ok();
+        codec::decode_service(&reply(1)).ok();
+        codec::decode_server(&reply(2), hamesh_raft::command::Family::V4).ok();
+        codec::decode_sync_daemon(&reply(3)).ok();
+        codec::decode_service(&bytes).ok();
     }
 }
 
-/// As `include/uapi/linux/ip_vs.h` lays it out.
+/// The expected bytes follow `include/uapi/linux/ip_vs.h`.
 #[test]
-fn a_service_has_the_bytes_of_the_kernels_header() {
+fn service_encoding_matches_kernel_header() {
     let key = ServiceKey::Address(Protocol::Tcp, "10.1.2.3:80".parse::<std::net::SocketAddr>().unwrap().into());
-    let (command, writer) = codec::change(&Change::AddService(key, Settings::new("rr")));
+    let (command, writer) = codec::encode_change(&Change::AddService(key, Settings::new("rr")));
     assert_eq!(command, 1);
     if cfg!(target_endian = "big") {
         return;

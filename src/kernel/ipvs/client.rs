@@ -1,0 +1,165 @@
+//! The IPVS commands.
+
+use super::attribute::{Attributes, Writer};
+use super::codec::{self, attribute as attributes, command};
+use super::genetlink::{self, GenlSocket};
+use super::settings::{SyncDaemon, SyncRole, Timeouts};
+use crate::kernel::error::KernelError;
+use crate::model::ipvs::{
+    Change, Connections, Endpoint, Scope, Server, Service, ServiceKey, ServiceStats, Settings, Table, TableStats,
+    Traffic,
+};
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+/// The number of changes per system call. This amortises the call, and still completes within milliseconds.
+pub const BATCH_SIZE: usize = 256;
+
+/// A client for the IPVS table of the network namespace in which it was opened.
+///
+/// All methods block. They fail if the kernel rejects a request or its reply cannot be decoded.
+#[derive(Debug)]
+pub struct Ipvs(GenlSocket);
+
+impl Ipvs {
+    /// Opens the netlink socket. Fails with `NotFound` if the kernel has no IPVS.
+    pub fn open() -> Result<Self, KernelError> {
+        GenlSocket::open("IPVS", 1).map(Self).map_err(|error| KernelError::new("open IPVS", error))
+    }
+
+    /// Lists all services, without their servers.
+    pub fn services(&mut self) -> Result<Vec<(ServiceKey, Settings, Traffic)>, KernelError> {
+        let services = self.0.dump(command::GET_SERVICE, Writer::default());
+        let services =
+            services.and_then(|all| all.iter().map(|message| codec::decode_service(&message.attributes)).collect());
+        services.map_err(|error| KernelError::new("list IPVS services", error))
+    }
+
+    /// Lists the servers of a service. The list is empty if the service does not exist.
+    pub fn servers(&mut self, key: &ServiceKey) -> Result<Vec<(Endpoint, Server, Connections, Traffic)>, KernelError> {
+        let servers = self.0.dump(command::GET_DEST, codec::encode_server_query(key));
+        let decode = |message: &genetlink::Message| codec::decode_server(&message.attributes, key.family());
+        let servers = servers.and_then(|all| all.iter().map(decode).collect());
+        servers.map_err(|error| KernelError::new(format!("list the servers of IPVS service {key}"), error))
+    }
+
+    /// Reads the services in `scope`, with their servers.
+    pub fn table(&mut self, scope: &Scope) -> Result<Table, KernelError> {
+        Ok(self.table_with_stats(scope, || true)?.map(|(table, _)| table).unwrap_or_default())
+    }
+
+    /// Like [`Self::table`], with statistics. Calls `should_continue` before each service, and returns `None` if it
+    /// is false.
+    pub fn table_with_stats(
+        &mut self,
+        scope: &Scope,
+        mut should_continue: impl FnMut() -> bool,
+    ) -> Result<Option<(Table, TableStats)>, KernelError> {
+        let (mut table, mut stats) = (Table::new(), TableStats::new());
+        for (key, settings, traffic) in self.services()?.into_iter().filter(|(key, ..)| scope.contains(key)) {
+            if !should_continue() {
+                return Ok(None);
+            }
+            let mut service = Service { settings, servers: BTreeMap::new() };
+            let mut service_stats = ServiceStats { traffic, servers: BTreeMap::new() };
+            for (endpoint, server, connections, traffic) in self.servers(&key)? {
+                service.servers.insert(endpoint, server);
+                service_stats.servers.insert(endpoint, (connections, traffic));
+            }
+            table.insert(key, service);
+            stats.insert(key, service_stats);
+        }
+        Ok(Some((table, stats)))
+    }
+
+    /// Applies `changes` in order and returns the errors. A failed change does not stop later ones.
+    pub fn apply(&mut self, changes: &[Change]) -> Vec<KernelError> {
+        let mut failures = Vec::new();
+        for batch in changes.chunks(BATCH_SIZE) {
+            match self.0.execute_batch(batch.iter().map(codec::encode_change).collect()) {
+                Ok(errors) => failures.extend(errors.into_iter().map(|(index, error)| match batch.get(index) {
+                    Some(change) => KernelError::new(change, error),
+                    None => KernelError::new("change IPVS", error),
+                })),
+                Err(error) => failures.push(KernelError::new("change IPVS", error)),
+            }
+        }
+        failures
+    }
+
+    /// Loads a scheduler's kernel module by adding and removing a service with an unused firewall mark.
+    pub fn load_scheduler(&mut self, scheduler: &str) -> Result<(), KernelError> {
+        let placeholder = ServiceKey::Mark(NonZeroU32::MAX, hamesh_raft::command::Family::V4);
+        for change in [Change::AddService(placeholder, Settings::new(scheduler)), Change::RemoveService(placeholder)] {
+            if let Some(error) = self.apply(&[change]).into_iter().next() {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes all services, including those of other programs.
+    pub fn flush(&mut self) -> Result<(), KernelError> {
+        self.execute(command::FLUSH, Writer::default(), "flush IPVS")
+    }
+
+    /// Reads the connection timeouts.
+    pub fn timeouts(&mut self) -> Result<Timeouts, KernelError> {
+        let read = |message: genetlink::Message| {
+            let attributes = Attributes::parse(&message.attributes)?;
+            let seconds = |kind| Ok::<_, std::io::Error>(Duration::from_secs(attributes.u32(kind)?.into()));
+            Ok(Timeouts {
+                tcp: seconds(attributes::TIMEOUT_TCP)?,
+                tcp_fin: seconds(attributes::TIMEOUT_TCP_FIN)?,
+                udp: seconds(attributes::TIMEOUT_UDP)?,
+            })
+        };
+        let reply = self.0.query(command::GET_CONFIG, Writer::default()).and_then(read);
+        reply.map_err(|error| KernelError::new("read IPVS timeouts", error))
+    }
+
+    /// Sets the connection timeouts. A value of zero leaves that timeout unchanged.
+    pub fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), KernelError> {
+        let mut writer = Writer::default();
+        let all = [
+            (attributes::TIMEOUT_TCP, timeouts.tcp),
+            (attributes::TIMEOUT_TCP_FIN, timeouts.tcp_fin),
+            (attributes::TIMEOUT_UDP, timeouts.udp),
+        ];
+        for (kind, timeout) in all {
+            writer.u32(kind, u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX));
+        }
+        self.execute(command::SET_CONFIG, writer, "set IPVS timeouts")
+    }
+
+    /// Lists the running sync daemons.
+    pub fn sync_daemons(&mut self) -> Result<Vec<SyncDaemon>, KernelError> {
+        let daemons = self.0.dump(command::GET_DAEMON, Writer::default());
+        let daemons =
+            daemons.and_then(|all| all.iter().map(|message| codec::decode_sync_daemon(&message.attributes)).collect());
+        daemons.map_err(|error| KernelError::new("list IPVS sync daemons", error))
+    }
+
+    /// Starts a sync daemon. Fails with `AlreadyExists` if one with the same role is running.
+    pub fn start_sync(&mut self, daemon: &SyncDaemon) -> Result<(), KernelError> {
+        let operation = format!("start the IPVS sync daemon ({:?}) on {}", daemon.role, daemon.interface);
+        self.execute(command::NEW_DAEMON, codec::encode_sync_daemon(daemon), &operation)
+    }
+
+    /// Stops the sync daemon with this role, if it is running.
+    pub fn stop_sync(&mut self, role: SyncRole) -> Result<(), KernelError> {
+        let operation = format!("stop the IPVS sync daemon ({role:?})");
+        let result = self.execute(command::DEL_DAEMON, codec::encode_sync_role(role), &operation);
+        result.or_else(|error| error.ignore(&[libc::ESRCH]))
+    }
+
+    fn execute(&mut self, command: u8, attributes: Writer, operation: &str) -> Result<(), KernelError> {
+        match self.0.execute_batch(vec![(command, attributes)]) {
+            Ok(failures) => {
+                failures.into_iter().next().map_or(Ok(()), |(_, error)| Err(KernelError::new(operation, error)))
+            }
+            Err(error) => Err(KernelError::new(operation, error)),
+        }
+    }
+}

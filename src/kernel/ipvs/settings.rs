@@ -1,0 +1,43 @@
+//! IPVS settings that apply to a whole network namespace.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The idle timeouts of connection entries, in whole seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timeouts {
+    /// An established TCP connection; 900 s by default.
+    pub tcp: Duration,
+    /// A TCP connection after its FIN; 120 s by default.
+    pub tcp_fin: Duration,
+    /// UDP; 300 s by default.
+    pub udp: Duration,
+}
+
+/// The direction in which a sync daemon transfers connection entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SyncRole {
+    /// Sends this director's connections.
+    Master,
+    /// Receives the connections of other directors.
+    Backup,
+}
+
+/// A kernel thread that synchronises connections between directors. A namespace can have one for each role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SyncDaemon {
+    /// Whether it sends or receives.
+    pub role: SyncRole,
+    /// The interface for the multicast messages.
+    pub interface: String,
+    /// The sync ID. A backup accepts only messages with its ID, or all messages if its ID is 0.
+    pub id: u8,
+    /// The maximum payload in bytes. The default depends on the interface's MTU.
+    pub maxlen: Option<u16>,
+    /// The multicast group; 224.0.0.81 by default.
+    pub group: Option<IpAddr>,
+    /// The UDP port; 8848 by default.
+    pub port: Option<u16>,
+    /// The multicast TTL; 1 by default.
+    pub ttl: Option<u8>,
+}
