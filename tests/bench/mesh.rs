@@ -83,7 +83,7 @@ async fn run_director(
     let mut facts = gossip.facts();
     let mut events = vec![Event::Tick];
     if me == NodeId(1) {
-        events.push(Event::HeldGroups(["web".to_owned()].into()));
+        events.push(Event::HeldInstances(["web".to_owned()].into()));
     }
     loop {
         while let Some(event) = events.pop() {
@@ -114,7 +114,7 @@ async fn run_director(
                 }
             }
         }
-        let pause = LeaseInstant::now().wait_time(health.next_deadline());
+        let pause = health.next_deadline().map_or(Duration::MAX, |deadline| LeaseInstant::now().wait_time(deadline));
         events.push(tokio::select! {
             changed = facts.changed() => {
                 if changed.is_err() {

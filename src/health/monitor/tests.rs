@@ -553,7 +553,7 @@ fn bfd_result_applies_immediately_without_probe() {
         for action in monitor.handle(at(millis), event) {
             match action {
                 Action::SetServices(desired) => {
-                    pool_size = desired["web"].values().map(|table| table.servers.len()).sum()
+                    pool_size = desired["web"].values().map(|table| table.servers.len()).sum();
                 }
                 Action::RunCheck(..) => panic!("a BFD check must not run a probe"),
                 Action::Publish(..) | Action::Notify(_) | Action::PathDegraded(..) => {}

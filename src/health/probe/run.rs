@@ -19,7 +19,7 @@ pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
             Probe::Tcp => socket::connect_tcp(address, options).await.map(drop)?,
             Probe::Http(http) => http::get(address, options, http).await?,
             Probe::Udp { payload, reply } => {
-                udp::exchange(address, options, payload.as_deref(), reply.as_ref()).await?
+                udp::exchange(address, options, payload.as_deref(), reply.as_ref()).await?;
             }
             Probe::Dns { name, record } => dns::query(address, options, name, *record).await?,
             Probe::Smtp { helo } => smtp::greet(address, options, helo).await?,
