@@ -103,7 +103,7 @@ impl CheckState {
         self.probe_started = Some(now);
     }
 
-    /// Records a result. Returns whether the state, the weight or [`Self::was_always_skipped`] changed.
+    /// Records a result. Returns true if the state or the weight changed, or if the very first probe was skipped.
     pub(super) fn record(&mut self, now: Duration, report: CheckReport) -> bool {
         let (state, weight) = (self.state(), self.weight());
         let slow = self.slow.filter(|slow| report.elapsed > slow.threshold);

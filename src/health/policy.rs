@@ -2,8 +2,7 @@
 //!
 //! This covers quorum, `min_up`, the sorry server, draining and slow start. Notification texts are keepalived's.
 
-use crate::config::ServiceConfig;
-use crate::config::{self, RealServerConfig};
+use crate::config::{self, RealServerConfig, ServiceConfig};
 use crate::model::ipvs;
 use crate::notify::ServiceChange;
 use hamesh_gossip::observation::TargetState;

@@ -142,7 +142,7 @@ impl Addresses {
         result
     }
 
-    /// Removes those `addresses` that [`Self::add_static`] added. Does nothing before Linux 5.18, which cannot mark them.
+    /// Removes those `addresses` that [`Self::add_static`] added. Before Linux 5.18 they are unmarked, and stay.
     pub async fn remove_static(&self, interface: &Interface, addresses: &[Vip]) -> Result<(), KernelError> {
         let marker = AddressAttribute::Protocol(AddressProtocol::Other(STATIC_PROTOCOL));
         let messages = self.dump(interface).await?;

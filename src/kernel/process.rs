@@ -311,7 +311,7 @@ mod tests {
         }
     }
 
-    /// Starts a shell that handles SIGTERM with `trap` and waits for a child. Returns once the child runs, with its pid.
+    /// Starts a shell that handles SIGTERM with `trap` and waits for a child. Also returns the running child's pid.
     async fn start_hung_script(trap: &str) -> (RunningCommand, u32) {
         let file = tempfile::NamedTempFile::new().unwrap();
         let line = format!("trap '{trap}' TERM; sleep 600 & echo $! > {}; wait", file.path().display());

@@ -84,7 +84,8 @@ impl Ownership {
         }
         self.scope = scope;
         if let Err(error) = self.write() {
-            tracing::error!(%error, file = %self.file.display(), "cannot save IPVS state; a crash may leave stale services");
+            let file = self.file.display();
+            tracing::error!(%error, %file, "cannot save IPVS state; a crash may leave stale services");
         }
     }
 

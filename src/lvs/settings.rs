@@ -1,9 +1,9 @@
 //! Reconciles the IPVS settings that apply to all services: connection timeouts and sync daemons.
 
 use crate::config::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
-use crate::model::ipvs::{Endpoint, ServiceKey, Table};
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts, resync_connections};
+use crate::model::ipvs::{Endpoint, ServiceKey, Table};
 use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::{Builder, JoinHandle};

@@ -198,9 +198,7 @@ impl Route {
 
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            action, to, tos, via, device, hops, source, table, metric, scope, onlink, preference, ..
-        } = self;
+        let Self { action, to, tos, via, device, hops, source, table, metric, scope, onlink, preference, .. } = self;
         let Self { metrics, locked, congestion, congestion_locked, realms, untracked, .. } = self;
         write!(f, "{action} {to}")?;
         if *tos > 0 {
@@ -334,16 +332,7 @@ impl fmt::Display for Rule {
             ..
         } = self;
         let Self {
-            tunnel,
-            l3mdev,
-            suppress_length,
-            suppress_group,
-            realms,
-            action,
-            table,
-            priority,
-            untracked,
-            ..
+            tunnel, l3mdev, suppress_length, suppress_group, realms, action, table, priority, untracked, ..
         } = self;
         let all = if *family == Family::V4 { "0.0.0.0/0" } else { "::/0" };
         let from = from.map_or_else(|| all.to_owned(), |from| from.to_string());

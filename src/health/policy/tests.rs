@@ -1,6 +1,5 @@
 use super::*;
-use crate::config::{Check, ConnectOptions, Probe};
-use crate::config::ScriptCommand;
+use crate::config::{Check, ConnectOptions, Probe, ScriptCommand};
 
 fn script(name: &str) -> ScriptCommand {
     ScriptCommand { argv: vec![name.to_owned()], user: None }

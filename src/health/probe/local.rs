@@ -23,7 +23,7 @@ const TRUNCATED_COMM_LEN: usize = 15;
 /// Bounds the duration of a scan of /proc.
 const MAX_PROCESSES: usize = 100_000;
 
-/// Exit status 0 is a success. With `dynamic`, so is a status from 2 to 255, which sets the weight to the status minus 2.
+/// Exit status 0 is a success. With `dynamic`, statuses 2 to 255 also succeed and set the weight to 0 to 253.
 pub(super) async fn script(
     command: &[String],
     user: Option<&str>,

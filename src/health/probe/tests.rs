@@ -1,10 +1,10 @@
 //! Runs the probes against well-behaved and hostile servers on the loopback interface.
 
 use super::run;
-use crate::config::{Disk, 
-    BodyPattern, ConnectOptions, DnsRecordType, HttpProbe, HttpVersion, TlsConfig, TlsFiles, UdpReply,
+use crate::config::{
+    BodyPattern, Check, ConnectOptions, Disk, DnsRecordType, HttpProbe, HttpVersion, Probe, TlsConfig, TlsFiles,
+    UdpReply,
 };
-use crate::config::{Check, Probe};
 use crate::health::CheckResult;
 use crate::testing::TIMEOUT;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -367,7 +367,7 @@ async fn tls_server(versions: &[&'static rustls::SupportedProtocolVersion]) -> (
             let acceptor = acceptor.clone();
             tokio::spawn(async move {
                 let Ok(mut stream) = acceptor.accept(stream).await else { return };
-                let sni = stream.get_ref().1.server_name().unwrap_or("nobody").to_owned();
+                let sni = stream.get_ref().1.server_name().unwrap_or("no-sni").to_owned();
                 let mut request = [0; 1024];
                 assert!(stream.read(&mut request).await.unwrap_or(0) <= request.len());
                 // Sends neither Content-Length nor close_notify.
@@ -393,7 +393,7 @@ async fn tls_verifies_certificate_only_with_ca() {
             let regex = Some(BodyPattern::new(&format!("^for {expected_sni}$")).unwrap());
             check(address, &Probe::Http(HttpProbe { tls, regex, ..get() }), TIMEOUT).await
         };
-        assert_eq!(with(None, None, "nobody").await, Ok(()));
+        assert_eq!(with(None, None, "no-sni").await, Ok(()));
         assert_eq!(with(Some("www.example.org"), None, "www.example.org").await, Ok(()), "the name is not verified");
         assert_eq!(with(Some("lb.example.org"), Some(&ca), "lb.example.org").await, Ok(()));
         for (name, ca) in [(Some("www.example.org"), &ca), (None, &ca), (Some("lb.example.org"), &other)] {
