@@ -130,7 +130,7 @@ impl Prepared {
             let outlet = outlets.into_iter().flatten().next();
             let Some(mut served) = Served::new(name, &config, &lans, outlet) else { continue };
             if restart::is_restarted_in_place() {
-                served.router.join_in();
+                served.router.skip_startup_delay();
             }
             // What goes on is not interrupted.
             served.fault &= !keeps(name);

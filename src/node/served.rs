@@ -164,14 +164,14 @@ impl Served {
     pub(super) fn follow(&mut self, before: &Self) {
         self.be_short(before.short);
         self.discarded.clone_from(&before.discarded);
-        self.router.count_on(&before.router.status());
+        self.router.inherit_counters(&before.router.status());
     }
 
     /// Its interface is so now.
     pub(super) fn see(&mut self, link: &Link) {
         self.link = link.clone();
         if let Some(source) = self.own_address() {
-            self.router.speak_from(source);
+            self.router.set_source(source);
             self.spoke_from = Some(source);
         }
         self.settle();

@@ -64,7 +64,7 @@ impl Election {
     }
 
     /// See [`Router::set_source`].
-    pub fn speak_from(&mut self, source: IpAddr) {
+    pub fn set_source(&mut self, source: IpAddr) {
         match self {
             Self::Native(router) => router.set_source(source),
             Self::Keepalived(guard) => guard.parameters.source = source,
@@ -80,7 +80,7 @@ impl Election {
     }
 
     /// See [`Router::set_unfenced`]. Has no effect in guard mode.
-    pub fn stand_alone(&mut self, now: LeaseInstant, unfenced: bool) {
+    pub fn set_unfenced(&mut self, now: LeaseInstant, unfenced: bool) {
         match self {
             Self::Native(router) => router.set_unfenced(now, unfenced),
             Self::Keepalived(_) => {}
@@ -96,7 +96,7 @@ impl Election {
     }
 
     /// See [`Router::skip_startup_delay`]. Has no effect in guard mode.
-    pub fn join_in(&mut self) {
+    pub fn skip_startup_delay(&mut self) {
         match self {
             Self::Native(router) => router.skip_startup_delay(),
             Self::Keepalived(_) => {}
@@ -104,7 +104,7 @@ impl Election {
     }
 
     /// See [`Router::inherit_counters`]. Has no effect in guard mode.
-    pub fn count_on(&mut self, previous: &Status) {
+    pub fn inherit_counters(&mut self, previous: &Status) {
         match self {
             Self::Native(router) => router.inherit_counters(previous),
             Self::Keepalived(_) => {}

@@ -219,6 +219,11 @@ impl ReachabilityMonitor {
         }
     }
 
+    /// Whether every peer currently replies to probes.
+    pub fn reaches_all_peers(&self) -> bool {
+        self.peers.values().all(PeerState::is_reachable)
+    }
+
     fn is_silent(&self) -> bool {
         self.silent_rounds >= FAILURE_ROUNDS
     }

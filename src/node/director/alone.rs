@@ -94,7 +94,7 @@ impl Director {
                 tracing::error!(group = %name, "no member is heard: from now on by VRRP alone (quorum_loss = \"vrrp\"). \
                     Another director that does not hear this one may be MASTER too");
                 self.solitude.silence.keep(true);
-                served.router.stand_alone(now, true);
+                served.router.set_unfenced(now, true);
                 self.queue.push_back(Happened::Router(name.clone(), router::Event::Tick));
             }
         }
@@ -123,7 +123,7 @@ impl Director {
         for name in std::mem::take(&mut self.solitude.unfenced) {
             tracing::warn!(group = %name, "members are heard: by lease again");
             if let Some(served) = self.groups.get_mut(&name) {
-                served.router.stand_alone(now, false);
+                served.router.set_unfenced(now, false);
                 // It may have become a candidate without a word to the mesh.
                 let lease = served.lease.clone();
                 self.want(&lease);

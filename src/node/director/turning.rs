@@ -215,7 +215,7 @@ impl Director {
                 // A device with a virtual MAC is made, and spoken through, as where its interface has just come.
                 let served = Served::new(name, &self.config, &self.lans, None);
                 let Some(mut served) = served else { return };
-                served.router.join_in();
+                served.router.skip_startup_delay();
                 served.members = self.neighbours.members(name);
                 if let Some(before) = self.groups.get(name) {
                     served.follow(before);
