@@ -14,6 +14,7 @@ pub mod bfd;
 pub mod cli;
 pub mod cluster;
 pub mod config;
+pub mod director;
 pub mod health;
 pub mod kernel;
 pub mod mesh;

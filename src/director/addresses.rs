@@ -1,0 +1,243 @@
+//! Keeps the host's addresses and routes in step with the claimed instances.
+//!
+//! Addresses have a finite lifetime and are refreshed while the lease is renewed, so they expire after a crash. Removal
+//! happens behind the closed gate. A handover therefore does not wait for it, and a failed removal is simply retried.
+
+use super::action::{Action, AddressSet, HostError, Operation, OperationId, Placement};
+use super::context::{Context, earliest};
+use super::instance::Instance;
+use crate::model::address::{Interface, Vip};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::GroupName;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Safe with any lease, because the kernel layer adds one second to each lifetime.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// Addresses normally live for one lease, because any process can flush the gate of a killed daemon. Refreshing
+/// thousands that often is expensive, so behind a persistent gate the lifetime grows with their number.
+const LIFETIME_PER_ADDRESS: Duration = Duration::from_millis(15);
+const MAX_LIFETIME: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Limits how long a new claim waits behind removals.
+const MAX_CONCURRENT_REMOVALS: usize = 32;
+
+pub(super) struct Addresses {
+    lease_duration: Duration,
+    persistent_gate: bool,
+    installed: BTreeMap<GroupName, AddressSet>,
+    removals: Vec<Removal>,
+    /// Interfaces on which another process may have deleted an address.
+    unverified: BTreeSet<String>,
+    /// The first renewal after this instant refreshes the addresses.
+    refresh_after: LeaseInstant,
+    /// The shortest lifetime assigned since the last refresh.
+    shortest_lifetime: Duration,
+    refresh: Option<OperationId>,
+}
+
+struct Removal {
+    instance: GroupName,
+    set: AddressSet,
+    operation: Option<OperationId>,
+    retry_at: Option<LeaseInstant>,
+    error: Option<HostError>,
+}
+
+impl Addresses {
+    pub(super) fn new(lease_duration: Duration, persistent_gate: bool) -> Self {
+        Self {
+            lease_duration,
+            persistent_gate,
+            installed: BTreeMap::new(),
+            removals: Vec::new(),
+            unverified: BTreeSet::new(),
+            refresh_after: LeaseInstant::default(),
+            shortest_lifetime: Duration::MAX,
+            refresh: None,
+        }
+    }
+
+    /// Takes responsibility for addresses that the previous process has added.
+    pub(super) fn adopt(&mut self, instance: &Instance) {
+        self.installed.insert(instance.name().clone(), instance.address_set());
+    }
+
+    pub(super) fn add<'a>(&mut self, cx: &mut Context, instances: impl Iterator<Item = &'a Instance>) -> OperationId {
+        let mut all = AddressSet::default();
+        for instance in instances {
+            let set = instance.address_set();
+            self.installed.insert(instance.name().clone(), set.clone());
+            all.placements.extend(set.placements);
+            all.routing.extend(set.routing);
+        }
+        cx.start(Operation::AddAddresses(all, self.assign_lifetime(cx)))
+    }
+
+    pub(super) fn remove(&mut self, name: &str) {
+        if let Some(set) = self.installed.remove(name) {
+            self.queue_removal(name, set);
+        }
+    }
+
+    /// Applies a changed configuration or attachment, if the instance is installed. New addresses are added before old
+    /// ones are removed.
+    pub(super) fn update(&mut self, cx: &mut Context, instance: &Instance) {
+        let new = instance.address_set();
+        let Some(installed) = self.installed.get_mut(instance.name()).filter(|old| **old != new) else { return };
+        let old = std::mem::replace(installed, new.clone());
+
+        // The kernel cannot change the prefix or peer of an IPv6 address, and rejects a second route to a destination.
+        let mut conflicting = old.clone();
+        retain_addresses(&mut conflicting, |interface, old| {
+            let differs = |new: &Vip| (new.prefix_len, new.attributes.peer) != (old.prefix_len, old.attributes.peer);
+            old.address.is_ipv6() && find(&new, interface, old).is_some_and(differs)
+        });
+        // Deleting an address silently clears the source of its routes, so in that case all routes are replaced.
+        if conflicting.placements.is_empty() {
+            subtract(&mut conflicting, &new);
+        }
+        if conflicting != AddressSet::default() {
+            cx.start(Operation::RemoveAddresses(conflicting));
+        }
+        cx.start(Operation::AddAddresses(new, self.assign_lifetime(cx)));
+        self.queue_removal(instance.name(), old);
+    }
+
+    fn queue_removal(&mut self, name: &str, set: AddressSet) {
+        if !self.removals.iter().any(|queued| queued.operation.is_none() && queued.set == set) {
+            self.removals.push(Removal {
+                instance: name.to_owned(),
+                set,
+                operation: None,
+                retry_at: None,
+                error: None,
+            });
+        }
+    }
+
+    /// Returns the lifetime for addresses that are set now, and schedules a refresh before it ends.
+    fn assign_lifetime(&mut self, cx: &Context) -> Duration {
+        let count = if self.persistent_gate { self.installed.values().map(count_addresses).sum() } else { 0 };
+        let scaled = LIFETIME_PER_ADDRESS.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+        let lifetime = scaled.min(MAX_LIFETIME).max(self.lease_duration);
+        self.shortest_lifetime = self.shortest_lifetime.min(lifetime);
+        self.refresh_after = self.refresh_after.earlier(cx.now() + (lifetime / 2).max(MIN_REFRESH_INTERVAL));
+        lifetime
+    }
+
+    /// Refreshes the addresses if that is due. `after_gap` is true if the gate had expired, which also aborts a refresh.
+    pub(super) fn on_renewed(&mut self, cx: &mut Context, after_gap: bool) {
+        if after_gap {
+            self.refresh_after = cx.now();
+        }
+        if self.installed.is_empty() || self.refresh.is_some() || !cx.now().reached(self.refresh_after) {
+            return;
+        }
+        let lifetime = self.assign_lifetime(cx);
+        let placements = self.installed.values().flat_map(|set| set.placements.clone()).collect();
+        self.refresh = Some(cx.start(Operation::RefreshAddresses(placements, lifetime)));
+        self.refresh_after = cx.now() + (self.shortest_lifetime / 2).max(MIN_REFRESH_INTERVAL);
+        self.shortest_lifetime = lifetime;
+    }
+
+    /// Schedules a check that the addresses on `interface`, and all routes, still exist.
+    pub(super) fn verify(&mut self, interface: String) {
+        self.unverified.insert(interface);
+    }
+
+    pub(super) fn on_completed(&mut self, cx: &Context, id: OperationId, result: &Result<(), HostError>) {
+        self.refresh.take_if(|refresh| *refresh == id);
+        let Some(position) = self.removals.iter().position(|removal| removal.operation == Some(id)) else { return };
+        let mut removal = self.removals.remove(position);
+        if let Err(error) = result {
+            if removal.error.replace(error.clone()).is_none() {
+                tracing::error!(instance = %removal.instance, %error, "address removal failed; retrying");
+            }
+            self.removals.push(Removal { operation: None, retry_at: Some(cx.now() + RETRY_INTERVAL), ..removal });
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        earliest(self.removals.iter().map(|removal| removal.retry_at))
+    }
+
+    pub(super) fn poll(&mut self, cx: &mut Context) {
+        if !self.unverified.is_empty() {
+            self.restore(cx);
+        }
+        let mut running = self.removals.iter().filter(|removal| removal.operation.is_some()).count();
+        self.removals.retain_mut(|removal| {
+            cx.take_expired(&mut removal.retry_at);
+            if removal.operation.is_some() || removal.retry_at.is_some() || running >= MAX_CONCURRENT_REMOVALS {
+                return true;
+            }
+            // Any instance may have claimed some of the addresses since the removal was queued.
+            self.installed.values().for_each(|in_use| subtract(&mut removal.set, in_use));
+            if removal.set == AddressSet::default() {
+                return false;
+            }
+            removal.operation = Some(cx.start(Operation::RemoveAddresses(removal.set.clone())));
+            running += 1;
+            true
+        });
+    }
+
+    fn restore(&mut self, cx: &mut Context) {
+        let unverified = std::mem::take(&mut self.unverified);
+        // One entry per interface, because each entry costs an address dump.
+        let mut merged = BTreeMap::new();
+        for Placement { interface, vips } in self.installed.values().flat_map(|set| &set.placements) {
+            if unverified.contains(&interface.name) {
+                let empty = || Placement { interface: interface.clone(), vips: Vec::new() };
+                merged.entry(interface.index).or_insert_with(empty).vips.extend(vips);
+            }
+        }
+        // The kernel sends no event when it drops a route together with the address that reached its gateway.
+        let routing = self.installed.values().flat_map(|set| set.routing.clone()).collect();
+        let set = AddressSet { placements: merged.into_values().collect(), routing };
+        if set != AddressSet::default() {
+            cx.emit(Action::RestoreAddresses(set, self.assign_lifetime(cx)));
+        }
+    }
+
+    /// Retries the failed removals immediately.
+    pub(super) fn retry_removals(&mut self) {
+        self.removals.iter_mut().for_each(|removal| (removal.retry_at, removal.error) = (None, None));
+    }
+
+    /// The result of the queued removals, or `None` until each has been attempted.
+    pub(super) fn removal_result(&self) -> Option<Result<(), HostError>> {
+        let errors: Option<Vec<_>> = self.removals.iter().map(|removal| removal.error.clone()).collect();
+        Some(errors?.pop().map_or(Ok(()), Err))
+    }
+
+    pub(super) fn failed_removals(&self, name: &str) -> usize {
+        let failed = self.removals.iter().filter(|removal| removal.error.is_some() && removal.instance == name);
+        failed.map(|removal| count_addresses(&removal.set)).sum()
+    }
+}
+
+fn count_addresses(set: &AddressSet) -> usize {
+    set.placements.iter().map(|placement| placement.vips.len()).sum()
+}
+
+fn find<'a>(set: &'a AddressSet, interface: &Interface, vip: &Vip) -> Option<&'a Vip> {
+    let placement = set.placements.iter().find(|placement| placement.interface.index == interface.index)?;
+    placement.vips.iter().find(|other| other.is_same_address(vip))
+}
+
+fn retain_addresses(set: &mut AddressSet, keep: impl Fn(&Interface, &Vip) -> bool) {
+    set.placements.retain_mut(|Placement { interface, vips }| {
+        vips.retain(|vip| keep(interface, vip));
+        !vips.is_empty()
+    });
+}
+
+fn subtract(set: &mut AddressSet, other: &AddressSet) {
+    retain_addresses(set, |interface, vip| find(other, interface, vip).is_none());
+    set.routing.retain_mut(|routing| {
+        other.routing.iter().for_each(|other| *routing = routing.without(other));
+        !routing.is_empty()
+    });
+}

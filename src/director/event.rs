@@ -1,0 +1,88 @@
+//! The inputs of the director.
+
+use super::action::{HostError, OperationId, SuspectedConflict};
+use super::peer_links::PeerLinks;
+use crate::config::Config;
+use crate::model::address::Mac;
+use crate::model::link::Link;
+use crate::model::track::TrackEffect;
+use crate::vrrp::advert::IpHeader;
+use crate::vrrp::reachability::ProbeTargets;
+use hamesh_fencing::gate::ObservedAdvertisement;
+use hamesh_fencing::message::Message;
+use hamesh_raft::command::{Family, GroupName, NodeId};
+use hamesh_raft::membership::Membership;
+use hamesh_raft::state::State;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Identifies a LAN by interface name and address family.
+pub type LanId = (String, Family);
+
+/// An input to the director.
+#[derive(Clone, Debug)]
+pub enum Event {
+    /// The director's deadline has been reached.
+    Tick,
+    /// An operation has finished.
+    Completed(OperationId, Result<(), HostError>),
+
+    /// The last applied log index, the replicated state at that index, and the effective membership.
+    Applied(u64, Arc<State>, Membership),
+    /// A lease message for the holder. While the mesh is suspended, all lease messages are delivered here.
+    Message(NodeId, Message),
+    /// True if this node is not the leader and has no connection to any member.
+    Isolated(bool),
+    /// The gossiped link states of all live directors.
+    Peers(PeerLinks),
+
+    /// A VRRP packet has arrived.
+    Packet(VrrpPacket),
+    /// An ARP or NDP packet has arrived.
+    Neighbour(NeighbourPacket),
+    /// The state of a watched interface, or `None` if it does not exist. Also sent, with an unchanged state, after an
+    /// address or route has been deleted.
+    Link(String, Option<Link>),
+    /// Another host answers for a VIP.
+    Conflict(SuspectedConflict),
+    /// The hosts to probe when no director replies.
+    ProbeTargets(BTreeMap<LanId, ProbeTargets>),
+    /// The recent advertisements of the guarded keepalived.
+    KeepalivedAdverts(Vec<ObservedAdvertisement>),
+
+    /// The combined result of an instance's trackers.
+    Track(GroupName, TrackEffect),
+    /// True if this director reaches far fewer of an instance's real servers than other directors do.
+    PathDegraded(GroupName, bool),
+    /// Switch to this configuration.
+    Reload(Arc<Config>),
+    /// Hand over all groups and clean up the host.
+    Stop,
+}
+
+/// A received VRRP packet, not yet validated.
+#[derive(Clone, Debug)]
+pub struct VrrpPacket {
+    /// The incoming interface.
+    pub interface: Arc<str>,
+    /// Its addresses and TTL.
+    pub header: IpHeader,
+    /// The raw IP header, if the payload starts with an authentication header that covers it.
+    pub ah_ip_header: Option<Vec<u8>>,
+    /// The IP payload.
+    pub payload: Vec<u8>,
+}
+
+/// A received ARP or NDP packet that maps `address` to `mac`.
+#[derive(Clone, Debug)]
+pub struct NeighbourPacket {
+    /// The incoming interface.
+    pub interface: String,
+    /// The address that the sender claims.
+    pub address: IpAddr,
+    /// The sender's MAC address.
+    pub mac: Mac,
+    /// The destination, if the packet is a reply.
+    pub reply_to: Option<IpAddr>,
+}

@@ -1,0 +1,47 @@
+//! Derives groups from a configuration. A group is the unit of a lease: a sync group, or an instance outside any.
+
+use crate::config::{Config, InstanceConfig};
+use hamesh_fencing::record::LeaseRecord;
+use hamesh_raft::command::{GateId, GroupDefinition, GroupName};
+use std::net::IpAddr;
+
+/// The instances of `group` that have a priority on this node, in configuration order.
+pub(super) fn local_instances(config: &Config, group: &str) -> Vec<GroupName> {
+    let mut names = config.instances_of(group);
+    names.retain(|name| config.local_instance(name).is_some());
+    names
+}
+
+/// The definition under which this node requests the lease of `group`, or `None` if it is not a candidate.
+pub fn lease_definition(config: &Config, group: &str) -> Option<GroupDefinition> {
+    merge_definitions(
+        config.instances_of(group).iter().filter_map(|name| Some(config.local_instance(name)?.definition())),
+    )
+}
+
+/// Combines the family and VRID of the first instance with the addresses of all.
+pub(super) fn merge_definitions(definitions: impl IntoIterator<Item = GroupDefinition>) -> Option<GroupDefinition> {
+    let mut definitions = definitions.into_iter();
+    let mut merged = definitions.next()?;
+    merged.addresses.extend(definitions.flat_map(|definition| definition.addresses));
+    merged.addresses.sort_unstable();
+    Some(merged)
+}
+
+/// The VIPs for which this node is also a real server.
+pub fn localnode_addresses(config: &Config) -> Vec<IpAddr> {
+    let instances = config.instances.values().filter(|instance| instance.localnode && instance.priority.is_some());
+    instances.flat_map(|instance| instance.definition().addresses).collect()
+}
+
+/// Decides whether a new process may resume the session in `record`, behind the existing gate `gate`.
+///
+/// Returns the definitions of the recorded groups' instances. The caller must check that the gate holds nothing else,
+/// because the director can only close addresses that are in its configuration.
+pub fn resumable(config: &Config, record: &LeaseRecord, gate: GateId) -> Option<Vec<GroupDefinition>> {
+    let groups: Vec<_> = record.grants.iter().map(|(group, _)| config.instances_of(group)).collect();
+    if record.gate != gate || record.ttl != config.lease.ttl || groups.iter().any(Vec::is_empty) {
+        return None;
+    }
+    groups.iter().flatten().map(|name| config.local_instance(name).map(InstanceConfig::definition)).collect()
+}

@@ -1,0 +1,439 @@
+//! One VRRP instance: its router state machine, effective priority and notifications.
+
+use super::action::{Action, AddressSet};
+use super::adverts::AdvertChannel;
+use super::attachment::Attachment;
+use super::context::Context;
+use super::event::VrrpPacket;
+use super::groups::local_instances;
+use super::links::Links;
+use super::status::InstanceStatus;
+use crate::config::{Config, InstanceConfig};
+use crate::model::event::{Event, EventKind, Subject};
+use crate::model::link::Link;
+use crate::model::track::TrackEffect;
+use crate::vrrp::OWNER_PRIORITY;
+use crate::vrrp::address_lists::{AddressLists, are_disjoint};
+use crate::vrrp::advert::Discard;
+use crate::vrrp::guard::{Election, Guard};
+use crate::vrrp::log_limiter::{LogLimiter, RecentSenders};
+use crate::vrrp::router::{self, ExternalMaster, Parameters, Router, State};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::gate::ObservedAdvertisement;
+use hamesh_raft::command::{Family, FencingToken, GroupDefinition, GroupName};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+pub(super) struct Instance {
+    name: GroupName,
+    config: InstanceConfig,
+    definition: GroupDefinition,
+    /// The instances of its group when it was created, including itself.
+    group_members: Vec<GroupName>,
+    router: Election,
+    adverts: AdvertChannel,
+    attachment: Attachment,
+    /// Allows a final priority-0 advertisement after the primary address has been removed.
+    last_source: Option<IpAddr>,
+    tracking: Tracking,
+    /// The availability of its group as last passed to the router, or `None` before the router has started.
+    available: Option<bool>,
+    /// The token of the latest claim.
+    token: Option<FencingToken>,
+    notified_state: Option<EventKind>,
+    received: ReceiveHistory,
+}
+
+/// The inputs to the effective priority.
+struct Tracking {
+    priority: u8,
+    fault: bool,
+    /// True until the trackers have a first result. The instance is then in FAULT, but that is not notified.
+    pending: bool,
+    path_degraded: bool,
+}
+
+#[derive(Default)]
+struct ReceiveHistory {
+    last_member_advert: Option<LeaseInstant>,
+    last_lower_priority_notification: Option<LeaseInstant>,
+    discard_counts: BTreeMap<&'static str, u64>,
+    recent_discards: RecentSenders<Discard>,
+    foreign_masters: RecentSenders<ExternalMaster>,
+    log_limiter: LogLimiter<(IpAddr, &'static str)>,
+}
+
+/// The state that a new instance inherits.
+#[derive(Default)]
+pub(super) struct Inherited {
+    /// The previous process held the lease, and the gate is still open.
+    pub(super) resumed: bool,
+    pub(super) skip_startup_delay: bool,
+    pub(super) address_lists: Option<AddressLists>,
+    /// The instance of the same name before a reload.
+    pub(super) replaced: Option<Instance>,
+}
+
+/// The consequences of a router event beyond the instance itself.
+#[derive(Default)]
+pub(super) struct RouterEffects {
+    pub(super) campaign: bool,
+    pub(super) resign: bool,
+    /// A router outside the cluster advertised, and this instance remains MASTER.
+    pub(super) defended: bool,
+    /// The router now waits for evidence of the current MASTER.
+    pub(super) started_listening: bool,
+}
+
+impl Instance {
+    /// Returns `None` if the instance has no priority on this node.
+    pub(super) fn new(cx: &Context, name: &str, node: &Config, links: &Links, inherited: Inherited) -> Option<Self> {
+        let config = node.local_instance(name)?;
+        let attachment = Attachment::new(config, node.node.guard, links, &Link::absent(&config.interface));
+        let parameters = router_parameters(config, attachment.primary_address)?;
+        let pending = !config.track.is_empty() && !inherited.resumed;
+        let mut instance = Self {
+            name: name.to_owned(),
+            config: config.clone(),
+            definition: config.definition(),
+            group_members: local_instances(node, config.group_name(name)),
+            tracking: Tracking { priority: parameters.priority, fault: pending, pending, path_degraded: false },
+            router: if node.node.guard {
+                Election::Keepalived(Guard::new(parameters))
+            } else {
+                Election::Native(Router::new(parameters))
+            },
+            adverts: AdvertChannel::new(cx, config, inherited.address_lists),
+            last_source: attachment.primary_address,
+            attachment,
+            available: None,
+            token: None,
+            notified_state: None,
+            received: ReceiveHistory::default(),
+        };
+        if inherited.skip_startup_delay {
+            instance.router.skip_startup_delay();
+        }
+        if let Some(replaced) = inherited.replaced {
+            instance.tracking.path_degraded = replaced.tracking.path_degraded;
+            instance.router.set_priority(instance.priority());
+            instance.router.inherit_counters(&replaced.router.status());
+            instance.received.discard_counts = replaced.received.discard_counts;
+        }
+        Some(instance)
+    }
+
+    /// Applies a configuration for the same virtual router. The VRRP state is kept.
+    pub(super) fn reconfigure(&mut self, cx: &mut Context, config: InstanceConfig) {
+        let Some(parameters) = router_parameters(&config, self.last_source) else { return };
+        if config.track.is_empty() || config.priority != self.config.priority {
+            self.tracking.priority = parameters.priority;
+        }
+        if config.track.is_empty() {
+            (self.tracking.fault, self.tracking.pending) = (false, false);
+        }
+        self.router.reconfigure(Parameters { priority: self.priority(), ..parameters });
+        self.adverts.reconfigure(cx, &config);
+        self.received.log_limiter.reset();
+        (self.definition, self.config) = (config.definition(), config);
+        cx.push_router_event(&self.name, router::Event::Announce);
+    }
+
+    pub(super) fn name(&self) -> &GroupName {
+        &self.name
+    }
+
+    /// The name of its lease: the sync group, or else the instance itself.
+    pub(super) fn group(&self) -> &str {
+        self.config.group_name(&self.name)
+    }
+
+    pub(super) fn group_members(&self) -> &[GroupName] {
+        &self.group_members
+    }
+
+    pub(super) fn config(&self) -> &InstanceConfig {
+        &self.config
+    }
+
+    pub(super) fn definition(&self) -> &GroupDefinition {
+        &self.definition
+    }
+
+    pub(super) fn router(&self) -> &Election {
+        &self.router
+    }
+
+    pub(super) fn attachment(&self) -> &Attachment {
+        &self.attachment
+    }
+
+    pub(super) fn address_lists(&self) -> &AddressLists {
+        self.adverts.address_lists()
+    }
+
+    pub(super) fn last_member_advert(&self) -> Option<LeaseInstant> {
+        self.received.last_member_advert
+    }
+
+    pub(super) fn is_master(&self) -> bool {
+        matches!(self.router.state(), State::Master(_))
+    }
+
+    fn is_guard(&self) -> bool {
+        matches!(self.router, Election::Keepalived(_))
+    }
+
+    /// The addresses and routes that the host needs while the instance is MASTER.
+    pub(super) fn address_set(&self) -> AddressSet {
+        let routing = Some(self.config.routing.clone()).filter(|routing| !routing.is_empty());
+        AddressSet { placements: self.attachment.placements(), routing: routing.into_iter().collect() }
+    }
+
+    pub(super) fn begin_claim(&mut self, token: FencingToken) {
+        (self.token, self.received.last_member_advert) = (Some(token), None);
+    }
+
+    pub(super) fn set_unfenced(&mut self, cx: &mut Context, unfenced: bool) {
+        self.router.set_unfenced(cx.now(), unfenced);
+        cx.push_router_event(&self.name, router::Event::Tick);
+    }
+
+    /// Returns true if the attachment has changed.
+    pub(super) fn update_links(&mut self, cx: &mut Context, links: &Links) -> bool {
+        let attachment = Attachment::new(&self.config, self.is_guard(), links, &self.attachment.link);
+        if let Some(source) = attachment.primary_address {
+            self.router.set_source(source);
+            self.last_source = Some(source);
+        }
+        if attachment.is_up() && attachment.mac_differs_from(&self.attachment) {
+            cx.push_router_event(&self.name, router::Event::Announce);
+        }
+        std::mem::replace(&mut self.attachment, attachment) != self.attachment
+    }
+
+    /// The reason why this instance puts its group into FAULT, if it does.
+    pub(super) fn fault_reason(&self) -> Option<&'static str> {
+        if self.attachment.is_up() { self.tracking.fault.then_some("tracker") } else { Some("link_down") }
+    }
+
+    pub(super) fn is_available(&self) -> bool {
+        self.available == Some(true)
+    }
+
+    /// Returns the previous value, which is `None` the first time.
+    pub(super) fn set_available(&mut self, available: bool) -> Option<bool> {
+        self.available.replace(available)
+    }
+
+    /// The advertised priority. The address owner always uses 255 (RFC 9568 section 5.2.4).
+    pub(super) fn priority(&self) -> u8 {
+        let Tracking { priority, path_degraded, .. } = self.tracking;
+        if path_degraded && priority != OWNER_PRIORITY { 1 } else { priority }
+    }
+
+    /// The priority as a candidate for the lease. With 0 the leader moves the lease even if no candidate preempts.
+    pub(super) fn candidate_priority(&self) -> u8 {
+        if self.tracking.path_degraded { 0 } else { self.priority() }
+    }
+
+    pub(super) fn is_tracking_pending(&self) -> bool {
+        self.tracking.pending
+    }
+
+    pub(super) fn set_path_degraded(&mut self, cx: &mut Context, degraded: bool) {
+        self.update_tracking(cx, |tracking| tracking.path_degraded = degraded);
+    }
+
+    pub(super) fn apply_track_effect(&mut self, cx: &mut Context, effect: TrackEffect) {
+        // A provisional result must not lower the priority of a resumed MASTER.
+        if self.config.track.is_empty() || (matches!(effect, TrackEffect::Provisional(_)) && !self.tracking.pending) {
+            return;
+        }
+        self.update_tracking(cx, |tracking| {
+            (tracking.fault, tracking.pending) = (effect == TrackEffect::Fault, false);
+            if let TrackEffect::Priority(priority) | TrackEffect::Provisional(priority) = effect {
+                tracking.priority = priority;
+            }
+        });
+        tracing::info!(instance = %self.name, priority = self.priority(), fault = self.tracking.fault, "tracking result applied");
+    }
+
+    fn update_tracking(&mut self, cx: &mut Context, update: impl FnOnce(&mut Tracking)) {
+        let previous = self.priority();
+        update(&mut self.tracking);
+        self.router.set_priority(self.priority());
+        if self.priority() != previous && self.router.state() != State::Init {
+            let kind = if self.is_master() { EventKind::MasterPriority } else { EventKind::BackupPriority };
+            self.notify(cx, kind);
+        }
+    }
+
+    /// Adopts the state and priority of the guarded keepalived. Returns true if the priority has changed.
+    pub(super) fn follow_keepalived(&mut self, cx: &mut Context, adverts: &[ObservedAdvertisement]) -> bool {
+        let config = &self.config;
+        let own = adverts.iter().filter(|advert| {
+            (advert.family, advert.vrid) == (config.family, config.vrid)
+                && (advert.device == config.interface || Some(&advert.device) == config.virtual_mac.as_ref())
+        });
+        // The extra interval lets another keepalived become MASTER before this host stops serving.
+        let timeout = config.interval * (u32::from(config.timing.down_timer_adverts) + 1);
+        let master = own.min_by_key(|advert| advert.age).filter(|advert| advert.age < timeout && advert.priority > 0);
+        cx.push_router_event(&self.name, router::Event::KeepalivedMaster(master.is_some()));
+        let previous = self.tracking.priority;
+        self.tracking.priority = master.map(|advert| advert.priority).or(config.priority).unwrap_or(previous);
+        self.router.set_priority(self.priority());
+        self.tracking.priority != previous
+    }
+
+    /// Validates a packet and queues it for the router. Returns true if it has a new address list to save.
+    pub(super) fn receive(&mut self, cx: &mut Context, packet: &VrrpPacket, member: bool) -> bool {
+        let (now, source) = (cx.now(), packet.header.source);
+        let decoded = self.adverts.decode(cx, &self.config, packet).and_then(|advert| {
+            // Yielding to a router that has none of the VIPs would leave them without an owner.
+            let unrelated = !member && are_disjoint(&self.definition.addresses, &advert.addresses);
+            if unrelated { Err(Discard::DisjointAddresses) } else { Ok(advert) }
+        });
+        let advert = match decoded {
+            Ok(advert) => advert,
+            Err(reason) => {
+                *self.received.discard_counts.entry(reason.name()).or_default() += 1;
+                self.received.recent_discards.record(now, source, reason);
+                if self.received.log_limiter.allow(now, (source, reason.name())) {
+                    tracing::warn!(instance = %self.name, %source, reason = reason.name(), "VRRP packet discarded");
+                }
+                return false;
+            }
+        };
+        // RFC 9568 section 7.1 only requires a mismatch to be logged.
+        if !self.adverts.has_same_addresses(&advert) && self.received.log_limiter.allow(now, (source, "address_list")) {
+            tracing::warn!(instance = %self.name, %source, received = ?advert.addresses, configured = ?self.config.addresses,
+                "advertisement has a different address list");
+        }
+        // A guarded keepalived may use another source address than the one its guard gossips.
+        if member || self.is_guard() {
+            self.received.last_member_advert = Some(now);
+        }
+        let learned = !member && self.config.legacy_peers.accepts(source) && self.adverts.learn_addresses(cx, &advert);
+        cx.push_router_event(&self.name, router::Event::AdvertisementReceived { advert, source, member });
+        learned
+    }
+
+    /// Runs the router and sends its packets.
+    pub(super) fn handle(&mut self, cx: &mut Context, event: router::Event) -> RouterEffects {
+        let external_source = if let router::Event::AdvertisementReceived { advert, source, member: false } = &event {
+            (advert.priority > 0).then_some(*source)
+        } else {
+            None
+        };
+        let (before, was_master) = (self.router.state(), self.is_master());
+        let actions = self.router.handle(cx.now(), event);
+        let after = self.router.state();
+        if notification_kind(before) != notification_kind(after) {
+            tracing::info!(instance = %self.name, from = %before, to = %after, "VRRP state changed");
+        }
+        let started_listening = after.awaits_member() && !before.awaits_member();
+        let mut effects = RouterEffects { started_listening, ..RouterEffects::default() };
+        if let Some(source) = external_source {
+            self.record_external_master(cx, source, was_master);
+            effects.defended = was_master && self.is_master();
+        }
+        for action in actions {
+            match action {
+                router::Action::RequestLease => effects.campaign = true,
+                router::Action::WithdrawRequest | router::Action::ReleaseLease => effects.resign = true,
+                router::Action::SendAdvert => self.advertise(cx, self.attachment.primary_address, self.priority()),
+                router::Action::Resign => self.advertise(cx, self.last_source, 0),
+                router::Action::Announce(rounds) => {
+                    for announcement in self.attachment.announcements(&self.config, rounds) {
+                        cx.emit(Action::Announce(announcement));
+                    }
+                }
+            }
+        }
+        effects
+    }
+
+    fn advertise(&mut self, cx: &mut Context, source: Option<IpAddr>, priority: u8) {
+        if let Some(source) = source.filter(|_| self.attachment.link.up) {
+            self.adverts.send(cx, &self.config, source, priority);
+        }
+    }
+
+    fn record_external_master(&mut self, cx: &mut Context, source: IpAddr, was_master: bool) {
+        let Some(external) = self.router.status().external_master.filter(|external| external.source == source) else {
+            return;
+        };
+        let now = cx.now();
+        self.received.foreign_masters.record(now, source, external);
+        if was_master && self.received.log_limiter.allow(now, (source, "second_master")) {
+            tracing::warn!(instance = %self.name, %source, "a router outside the cluster also advertises as MASTER");
+        }
+        // A flood causes about one notification per advertisement interval.
+        let last = self.received.last_lower_priority_notification;
+        let due = last.is_none_or(|last| now.since(last) >= self.config.interval * 9 / 10);
+        if was_master && self.is_master() && external.accepted && due {
+            self.received.last_lower_priority_notification = Some(now);
+            self.notify(cx, EventKind::MasterRxLowerPri);
+        }
+    }
+
+    pub(super) fn notified_state(&self) -> Option<EventKind> {
+        self.notified_state
+    }
+
+    pub(super) fn has_unnotified_state(&self) -> bool {
+        notification_kind(self.router.state()) != self.notified_state
+    }
+
+    pub(super) fn notify_state(&mut self, cx: &mut Context) {
+        if let Some(kind) = notification_kind(self.router.state())
+            && self.notified_state.replace(kind) != Some(kind)
+        {
+            self.notify(cx, kind);
+        }
+    }
+
+    pub(super) fn notify(&self, cx: &mut Context, kind: EventKind) {
+        self.notify_for(cx, Subject::Instance(self.name.clone()), kind, self.priority());
+    }
+
+    pub(super) fn notify_for(&self, cx: &mut Context, subject: Subject, kind: EventKind, priority: u8) {
+        let token = self.token.map(FencingToken::as_u64);
+        cx.emit(Action::Notify(Event { subject, kind, priority, token }));
+    }
+
+    /// The status, without the fields that depend on other parts of the director.
+    pub(super) fn status(&self) -> InstanceStatus {
+        InstanceStatus {
+            vrrp: self.router.status(),
+            interface: self.attachment.status,
+            unavailable_interfaces: self.attachment.unavailable.clone(),
+            discard_counts: self.received.discard_counts.clone(),
+            recent_discards: self.received.recent_discards.clone(),
+            foreign_masters: self.received.foreign_masters.clone(),
+            gate_open: false,
+            unfenced: false,
+            conflict: None,
+            failed_removals: 0,
+        }
+    }
+}
+
+/// keepalived has no CLAIMING state, so scripts see it as BACKUP.
+fn notification_kind(state: State) -> Option<EventKind> {
+    match state {
+        State::Init => None,
+        State::Backup { .. } | State::Claiming => Some(EventKind::Backup),
+        State::Master(_) => Some(EventKind::Master),
+        State::Fault { .. } => Some(EventKind::Fault),
+    }
+}
+
+/// An instance without a source address is in FAULT, so the unspecified address is never sent.
+fn router_parameters(config: &InstanceConfig, source: Option<IpAddr>) -> Option<Parameters> {
+    config.router_parameters(source.unwrap_or(match config.family {
+        Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
+        Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
+    }))
+}

@@ -1,0 +1,402 @@
+//! All VRRP instances of a director, and the rules that tie the instances of a group together.
+//!
+//! A group is a candidate for its lease only while all of its routers are. If one instance has a fault, all enter FAULT.
+
+use super::action::Action;
+use super::context::Context;
+use super::event::VrrpPacket;
+use super::groups::{lease_definition, local_instances};
+use super::instance::{Inherited, Instance, RouterEffects};
+use super::links::Links;
+use super::peer_links::PeerLinks;
+use super::timer_queue::TimerQueue;
+use crate::config::{Config, InstanceConfig};
+use crate::model::event::{EventKind, Subject};
+use crate::model::track::TrackEffect;
+use crate::vrrp::address_lists::AddressLists;
+use crate::vrrp::{advert, ah, router};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::gate::ObservedAdvertisement;
+use hamesh_fencing::holder;
+use hamesh_raft::command::{Family, FencingToken, GroupName};
+use hamesh_raft::state::Candidate;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Limits the writes that a peer with a changing address list can cause.
+const SAVE_DELAY: Duration = Duration::from_millis(50);
+
+pub(super) struct Instances {
+    /// The latest configuration. During a reload, instances keep their previous one until their lease allows the change.
+    config: Arc<Config>,
+    instances: BTreeMap<GroupName, Instance>,
+    index: InstanceIndex,
+    timers: TimerQueue,
+    /// Instances that must not request their lease until they have been reconfigured.
+    retiring: BTreeSet<GroupName>,
+    /// Includes instances that a reload has yet to create.
+    track_effects: BTreeMap<GroupName, TrackEffect>,
+    notified_sync_states: BTreeMap<GroupName, EventKind>,
+    notifications_muted: bool,
+    save_at: Option<LeaseInstant>,
+    changed: bool,
+}
+
+#[derive(Default)]
+struct InstanceIndex {
+    by_group: BTreeMap<GroupName, Vec<GroupName>>,
+    by_interface: BTreeMap<String, BTreeSet<GroupName>>,
+    by_vrid: BTreeMap<String, BTreeMap<(Family, u8), GroupName>>,
+    /// Only the VIPs on each instance's primary interface.
+    by_vip: BTreeMap<String, BTreeMap<IpAddr, GroupName>>,
+    unfenced_after: Vec<(GroupName, Duration)>,
+}
+
+impl InstanceIndex {
+    fn new(instances: &BTreeMap<GroupName, Instance>) -> Self {
+        let mut index = Self::default();
+        let mut instances: Vec<_> = instances.iter().collect();
+        // The first instance of a group determines the VRID of its lease.
+        instances
+            .sort_by_cached_key(|(name, instance)| instance.group_members().iter().position(|member| member == *name));
+        for (name, instance) in instances {
+            let config = instance.config();
+            index.by_group.entry(instance.group().to_owned()).or_default().push(name.clone());
+            for interface in config.macvlans().iter().map(|device| device.name).chain(config.required_interfaces()) {
+                index.by_interface.entry(interface.to_owned()).or_default().insert(name.clone());
+            }
+            index
+                .by_vrid
+                .entry(config.interface.clone())
+                .or_default()
+                .insert((config.family, config.vrid), name.clone());
+            let vips = config.addresses_on(&config.interface).map(|vip| (vip.address, name.clone()));
+            index.by_vip.entry(config.interface.clone()).or_default().extend(vips);
+            index.unfenced_after.extend(config.unfenced_after.map(|delay| (name.clone(), delay)));
+        }
+        index
+    }
+}
+
+impl Instances {
+    pub(super) fn start(
+        cx: &mut Context,
+        config: Arc<Config>,
+        links: &Links,
+        is_resumed: impl Fn(&str) -> bool,
+        skip_startup_delay: bool,
+        mut saved_lists: BTreeMap<GroupName, AddressLists>,
+    ) -> Self {
+        let instances = config.instances.keys().filter_map(|name| {
+            let (resumed, address_lists) = (is_resumed(config.group_of(name)), saved_lists.remove(name));
+            let inherited = Inherited { resumed, skip_startup_delay, address_lists, replaced: None };
+            Some((name.clone(), Instance::new(cx, name, &config, links, inherited)?))
+        });
+        let instances = instances.collect();
+        let mut this = Self {
+            config,
+            index: InstanceIndex::new(&instances),
+            instances,
+            timers: TimerQueue::default(),
+            retiring: BTreeSet::new(),
+            track_effects: BTreeMap::new(),
+            notified_sync_states: BTreeMap::new(),
+            notifications_muted: false,
+            save_at: Some(cx.now()),
+            changed: true,
+        };
+        for group in this.index.by_group.clone().keys() {
+            this.update_availability(cx, group, is_resumed(group));
+        }
+        this
+    }
+
+    pub(super) fn config(&self) -> &Arc<Config> {
+        &self.config
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Instance> {
+        self.instances.get(name)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Instance> {
+        self.instances.values()
+    }
+
+    pub(super) fn in_group(&self, group: &str) -> impl Iterator<Item = &Instance> + use<'_> {
+        self.index.by_group.get(group).into_iter().flatten().filter_map(|name| self.get(name))
+    }
+
+    pub(super) fn names_in_group(&self, group: &str) -> Vec<GroupName> {
+        self.index.by_group.get(group).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn with_vip(&self, interface: &str, address: IpAddr) -> Option<&Instance> {
+        self.get(self.index.by_vip.get(interface)?.get(&address)?)
+    }
+
+    /// The instances with `quorum_loss = "vrrp"`, and their delays.
+    pub(super) fn unfenced_after(&self) -> &[(GroupName, Duration)] {
+        &self.index.unfenced_after
+    }
+
+    /// Returns true if an instance's configuration, attachment or availability has changed since the last call.
+    pub(super) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.changed)
+    }
+
+    pub(super) fn next_deadlines(&self) -> [Option<LeaseInstant>; 2] {
+        [self.timers.next_deadline(), self.save_at]
+    }
+
+    pub(super) fn poll_timers(&mut self, cx: &mut Context) {
+        for name in self.timers.take_expired(cx.now()) {
+            cx.push_router_event(&name, router::Event::Tick);
+        }
+        if cx.take_expired(&mut self.save_at) {
+            let lists = self.iter().map(|instance| (instance.name().clone(), instance.address_lists().clone()));
+            cx.emit(Action::SaveAddressLists(lists.collect()));
+        }
+    }
+
+    pub(super) fn receive(&mut self, cx: &mut Context, packet: &VrrpPacket, peers: &PeerLinks) {
+        let source = packet.header.source;
+        let vrid =
+            if packet.ah_ip_header.is_some() { ah::vrid(&packet.payload) } else { advert::vrid(&packet.payload) };
+        let name = vrid.and_then(|vrid| self.index.by_vrid.get(&*packet.interface)?.get(&(Family::of(source), vrid)));
+        let Some(instance) = name.and_then(|name| self.instances.get_mut(name)) else { return };
+        let member = peers.of_instance(instance.name()).any(|(_, peer)| peer.address == Some(source));
+        if instance.receive(cx, packet, member) {
+            self.save_at.get_or_insert(cx.now() + SAVE_DELAY);
+        }
+    }
+
+    /// Runs one router and applies the result to its group.
+    pub(super) fn handle(&mut self, cx: &mut Context, name: &str, event: router::Event) -> RouterEffects {
+        let Some(instance) = self.instances.get_mut(name) else { return RouterEffects::default() };
+        // A resumed instance is about to be MASTER again, and an unavailable one is about to enter FAULT.
+        let transient = matches!(event, router::Event::Start { resumed } if resumed || !instance.is_available());
+        let effects = instance.handle(cx, event);
+        self.timers.set(name, instance.router().next_deadline());
+        let notify = instance.has_unnotified_state() && !transient;
+        if !(notify || effects.campaign || effects.resign || effects.defended) {
+            return effects;
+        }
+        let group = instance.group().to_owned();
+        if notify {
+            self.notify_state(cx, name, &group);
+        }
+        if effects.defended {
+            // The other router may have announced the whole sync group before it yielded.
+            for other in self.in_group(&group).filter(|other| other.name() != name) {
+                cx.push_router_event(other.name(), router::Event::Announce);
+            }
+        }
+        if effects.resign {
+            cx.push_holder_event(holder::Event::Resign(group));
+        } else if effects.campaign {
+            self.campaign(cx, &group);
+        }
+        effects
+    }
+
+    /// Queues an event for every router of `group`.
+    pub(super) fn broadcast(&self, cx: &mut Context, group: &str, event: &router::Event) {
+        self.in_group(group).for_each(|instance| cx.push_router_event(instance.name(), event.clone()));
+    }
+
+    /// Requests the group's lease, or updates the request, if all of its instances are candidates.
+    pub(super) fn campaign(&self, cx: &mut Context, group: &str) {
+        let routers = || self.in_group(group).map(|instance| instance.router().status());
+        let names = self.names_in_group(group);
+        if routers().all(|router| router.candidate)
+            && !names.iter().any(|name| self.retiring.contains(name))
+            && names == local_instances(&self.config, group)
+            && let Some(definition) = lease_definition(&self.config, group)
+            && let Some(priority) = self.in_group(group).map(Instance::candidate_priority).min()
+        {
+            let preempt = routers().any(|router| router.preempts)
+                && routers().all(|router| router.preempts || router.preempt_delay_pending);
+            cx.push_holder_event(holder::Event::Campaign(
+                group.to_owned(),
+                Candidate { definition, priority, preempt },
+            ));
+        }
+    }
+
+    /// Moves the group's routers into or out of FAULT, and starts the new ones.
+    fn update_availability(&mut self, cx: &mut Context, group: &str, resumed: bool) {
+        let fault = self.in_group(group).find_map(|instance| Some((instance.name().clone(), instance.fault_reason()?)));
+        for name in self.names_in_group(group) {
+            let Some(instance) = self.instances.get_mut(&name) else { continue };
+            match (instance.set_available(fault.is_none()), &fault) {
+                (Some(true), None) | (Some(false), Some(_)) => continue,
+                (Some(false), None) => cx.push_router_event(&name, router::Event::LinkUp),
+                (Some(true), Some((origin, reason))) => {
+                    tracing::info!(instance = %name, %reason, %origin, "instance is entering FAULT");
+                    cx.push_router_event(&name, router::Event::LinkDown);
+                }
+                (None, _) => {
+                    self.handle(cx, &name, router::Event::Start { resumed });
+                    if fault.is_some() {
+                        self.handle(cx, &name, router::Event::LinkDown);
+                    }
+                }
+            }
+            self.changed = true;
+        }
+    }
+
+    /// Propagates a change of one instance to the rest of its group and to the holder.
+    fn update_group_of(&mut self, cx: &mut Context, name: &str) {
+        let Some(group) = self.get(name).map(|instance| instance.group().to_owned()) else { return };
+        self.update_availability(cx, &group, false);
+        if self.in_group(&group).all(Instance::is_available) {
+            self.campaign(cx, &group);
+        }
+    }
+
+    /// Applies the new state of an interface. Returns the instances whose attachment has changed.
+    pub(super) fn update_link(&mut self, cx: &mut Context, interface: &str, links: &Links) -> BTreeSet<GroupName> {
+        let mut names = self.index.by_interface.get(interface).cloned().unwrap_or_default();
+        names.retain(|name| self.instances.get_mut(name).is_some_and(|instance| instance.update_links(cx, links)));
+        for name in &names {
+            self.update_group_of(cx, name);
+            self.changed = true;
+        }
+        names
+    }
+
+    pub(super) fn set_track_effect(&mut self, cx: &mut Context, name: &str, effect: TrackEffect) {
+        self.track_effects.insert(name.to_owned(), effect);
+        let Some(instance) = self.instances.get_mut(name) else { return };
+        let (was_pending, group) = (instance.is_tracking_pending(), instance.group().to_owned());
+        instance.apply_track_effect(cx, effect);
+        self.update_group_of(cx, name);
+        if was_pending && !self.in_group(&group).any(Instance::is_available) {
+            // The routers are already in FAULT, so no state change will trigger the notification.
+            self.names_in_group(&group).iter().for_each(|name| self.notify_state(cx, name, &group));
+        }
+    }
+
+    pub(super) fn set_path_degraded(&mut self, cx: &mut Context, name: &str, degraded: bool) {
+        if let Some(instance) = self.instances.get_mut(name) {
+            instance.set_path_degraded(cx, degraded);
+            self.update_group_of(cx, name);
+        }
+    }
+
+    pub(super) fn follow_keepalived(&mut self, cx: &mut Context, adverts: &[ObservedAdvertisement]) {
+        let mut changed = BTreeSet::new();
+        for instance in self.instances.values_mut() {
+            if instance.follow_keepalived(cx, adverts) {
+                changed.insert(instance.group().to_owned());
+            }
+        }
+        changed.iter().for_each(|group| self.campaign(cx, group));
+    }
+
+    pub(super) fn begin_claim(&mut self, group: &str, token: FencingToken) {
+        for name in self.names_in_group(group) {
+            self.instances.entry(name).and_modify(|instance| instance.begin_claim(token));
+        }
+    }
+
+    pub(super) fn set_unfenced(&mut self, cx: &mut Context, name: &str, unfenced: bool) {
+        if let Some(instance) = self.instances.get_mut(name) {
+            instance.set_unfenced(cx, unfenced);
+        }
+    }
+
+    /// Suppresses state notifications. During a shutdown, scripts receive only STOP.
+    pub(super) fn mute_notifications(&mut self) {
+        self.notifications_muted = true;
+    }
+
+    /// Notifies the state of an instance, and that of its sync group once all members agree.
+    fn notify_state(&mut self, cx: &mut Context, name: &str, group: &str) {
+        if self.notifications_muted || self.in_group(group).any(Instance::is_tracking_pending) {
+            return;
+        }
+        self.instances.entry(name.to_owned()).and_modify(|instance| instance.notify_state(cx));
+        if let Some(instance) = self.instances.get(name).filter(|instance| instance.config().sync_group.is_some())
+            && let Some(kind) = instance.notified_state()
+            && self.in_group(group).all(|other| other.notified_state() == Some(kind))
+            && self.notified_sync_states.insert(group.to_owned(), kind) != Some(kind)
+        {
+            instance.notify_for(cx, Subject::SyncGroup(group.to_owned()), kind, 0);
+        }
+    }
+
+    /// Sets the configuration that the following methods move the instances to. Returns the previous one.
+    pub(super) fn set_config(&mut self, config: Arc<Config>) -> Arc<Config> {
+        self.track_effects.retain(|name, _| config.local_instance(name).is_some_and(|config| !config.track.is_empty()));
+        self.changed = true;
+        std::mem::replace(&mut self.config, config)
+    }
+
+    /// Gives up the instance's lease until [`Self::finish_update`].
+    pub(super) fn retire(&mut self, cx: &mut Context, name: &str) {
+        self.retiring.insert(name.to_owned());
+        if let Some(instance) = self.get(name) {
+            cx.push_holder_event(holder::Event::Resign(instance.group().to_owned()));
+        }
+    }
+
+    pub(super) fn retiring(&self) -> &BTreeSet<GroupName> {
+        &self.retiring
+    }
+
+    /// Reconfigures an instance in place. [`Self::finish_update`] must follow.
+    pub(super) fn reconfigure(&mut self, cx: &mut Context, name: &str, config: InstanceConfig) {
+        if let Some(instance) = self.instances.get_mut(name) {
+            instance.reconfigure(cx, config);
+        }
+    }
+
+    /// Creates, replaces or deletes an instance according to the configuration. [`Self::finish_update`] must follow.
+    pub(super) fn replace(&mut self, cx: &mut Context, name: &str, links: &Links) {
+        let replaced = self.instances.remove(name);
+        self.timers.set(name, None);
+        if let Some(deleted) = replaced.as_ref().filter(|_| self.config.local_instance(name).is_none()) {
+            deleted.notify(cx, EventKind::Deleted);
+        }
+        // A legacy peer of the same virtual router may still need the lists that were learned from it.
+        let address_lists = replaced.as_ref().and_then(|old| {
+            let same_router = self.config.local_instance(name)?.definition() == *old.definition();
+            same_router.then(|| old.address_lists().clone())
+        });
+        let inherited = Inherited { resumed: false, skip_startup_delay: true, address_lists, replaced };
+        if let Some(instance) = Instance::new(cx, name, &self.config, links, inherited) {
+            self.instances.insert(name.to_owned(), instance);
+        }
+    }
+
+    /// Attaches and starts the instances that have been reconfigured or replaced.
+    pub(super) fn finish_update(
+        &mut self,
+        cx: &mut Context,
+        names: &[GroupName],
+        links: &Links,
+        is_claimed: impl Fn(&str) -> bool,
+    ) {
+        self.index = InstanceIndex::new(&self.instances);
+        self.notified_sync_states.retain(|group, _| self.index.by_group.contains_key(group));
+        (self.changed, self.save_at) = (true, Some(cx.now()));
+        for name in names {
+            self.retiring.remove(name);
+            let Some(instance) = self.instances.get_mut(name) else { continue };
+            instance.update_links(cx, links);
+            match self.track_effects.get(name) {
+                Some(&TrackEffect::Provisional(priority)) if !is_claimed(instance.group()) => {
+                    instance.apply_track_effect(cx, TrackEffect::Priority(priority));
+                }
+                Some(&effect) => instance.apply_track_effect(cx, effect),
+                None => {}
+            }
+        }
+        names.iter().for_each(|name| self.update_group_of(cx, name));
+    }
+}

@@ -1,0 +1,280 @@
+//! Network interfaces: their state, and the steps that make one usable.
+//!
+//! A virtual MAC device is created, attached to the gate, and only then brought up. In any other order its first
+//! packet could teach switches a MAC address that belongs to the current MASTER. Other interfaces skip the first step.
+//! An interface that reappears with another index starts over.
+
+use super::action::{Action, FenceOp, HostError, LinkSpec, LinkWatchSet, Operation, OperationId};
+use super::context::{Context, earliest};
+use crate::config::{Config, InstanceConfig, TrackTarget};
+use crate::model::link::Link;
+use crate::vrrp::Auth;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::Family;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct Links {
+    entries: BTreeMap<String, Entry>,
+    watched: LinkWatchSet,
+    next_poll: Option<LeaseInstant>,
+}
+
+#[derive(Default)]
+struct Entry {
+    spec: LinkSpec,
+    /// True once the link monitor has reported whether the interface exists.
+    reported: bool,
+    link: Option<Link>,
+    /// Stays true while the sockets are replaced for a new `spec`.
+    usable: bool,
+    /// True for a virtual MAC device that is no longer configured.
+    obsolete: bool,
+    stage: Stage,
+    retry_at: Option<LeaseInstant>,
+    error: Option<HostError>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Idle,
+    Creating(OperationId),
+    /// Waiting for the link monitor to report the new device.
+    Created,
+    AttachingGate,
+    Opening(OperationId),
+    Open,
+    Deleting(OperationId),
+}
+
+impl Entry {
+    fn restart(&mut self) {
+        (self.stage, self.retry_at, self.error) = (Stage::Idle, None, None);
+    }
+
+    fn fail(&mut self, now: LeaseInstant, name: &str, error: &HostError) {
+        if self.error.replace(error.clone()).is_none() {
+            tracing::error!(interface = name, %error, "interface change failed; retrying");
+        }
+        (self.stage, self.retry_at) = (Stage::Idle, Some(now + RETRY_INTERVAL));
+    }
+}
+
+impl Links {
+    /// `open` lists the interfaces that the caller has already set up according to [`link_specs`].
+    pub(super) fn new(cx: &mut Context, config: &Config, open: Vec<Link>) -> Self {
+        let mut links = Self::default();
+        links.require(cx, &[config], config.instances.values());
+        for link in open {
+            if let Some(entry) = links.entries.get_mut(&link.interface.name) {
+                (entry.link, entry.reported, entry.usable, entry.stage) = (Some(link), true, true, Stage::Open);
+            }
+        }
+        links
+    }
+
+    /// The interface, if it exists, is attached to the gate and has sockets.
+    pub(super) fn usable(&self, name: &str) -> Option<&Link> {
+        self.entries.get(name).filter(|entry| entry.usable)?.link.as_ref()
+    }
+
+    /// Sets the required interfaces: those that `configs` expect to exist, and the virtual MAC devices of `running`.
+    pub(super) fn require<'a>(
+        &mut self,
+        cx: &mut Context,
+        configs: &[&'a Config],
+        running: impl Iterator<Item = &'a InstanceConfig>,
+    ) {
+        let guard_mode = configs.iter().any(|config| config.node.guard);
+        let configured = || configs.iter().flat_map(|config| config.instances.values());
+        let mut specs = specs_of(configured(), guard_mode);
+        specs.retain(|_, spec| spec.vmac.is_none());
+        specs.extend(specs_of(running, guard_mode).into_iter().filter(|(_, spec)| spec.vmac.is_some()));
+
+        let tracked = configured()
+            .flat_map(|instance| &instance.track)
+            .filter_map(|track| if let TrackTarget::Interface(name) = &track.target { Some(name) } else { None });
+        let watched = LinkWatchSet {
+            names: specs.keys().chain(tracked).cloned().collect(),
+            vips: configs.iter().flat_map(|config| config.vips()).collect(),
+            delays: configs.iter().flat_map(|config| config.link_delays()).collect(),
+        };
+        self.set_specs(cx, specs);
+        if watched != self.watched || self.entries.values().any(|entry| !entry.reported) {
+            self.watched = watched.clone();
+            cx.emit(Action::WatchLinks(watched));
+        }
+    }
+
+    /// Closes all sockets and deletes all virtual MAC devices.
+    pub(super) fn release_all(&mut self, cx: &mut Context) {
+        self.set_specs(cx, BTreeMap::new());
+    }
+
+    fn set_specs(&mut self, cx: &mut Context, specs: BTreeMap<String, LinkSpec>) {
+        self.entries.retain(|name, entry| {
+            if !specs.contains_key(name) && !entry.obsolete {
+                cx.emit(Action::CloseSockets(name.clone()));
+                (entry.obsolete, entry.usable) = (true, false);
+                entry.restart();
+            }
+            !entry.obsolete || entry.spec.vmac.is_some()
+        });
+        for (name, spec) in specs {
+            let entry = self.entries.entry(name).or_default();
+            if entry.obsolete || entry.spec.vmac != spec.vmac {
+                *entry = Entry { spec, ..Entry::default() };
+            } else if entry.spec != spec {
+                entry.spec = spec;
+                entry.restart();
+            }
+        }
+        self.next_poll = Some(cx.now());
+    }
+
+    /// Records a report from the link monitor.
+    pub(super) fn update(&mut self, cx: &mut Context, name: &str, link: Option<Link>) {
+        let Some(entry) = self.entries.get_mut(name).filter(|entry| !entry.obsolete) else { return };
+        let index = |link: &Option<Link>| link.as_ref().map(|link| link.interface.index);
+        let removed = entry.link.is_some() && index(&entry.link) != index(&link);
+        if removed || entry.stage != Stage::Open {
+            self.next_poll = Some(cx.now());
+        }
+        (entry.link, entry.reported) = (link, true);
+        if !removed {
+            return;
+        }
+        for (other, entry) in self.entries.iter_mut().filter(|(_, entry)| !entry.obsolete) {
+            if other == name || entry.spec.vmac.as_ref().is_some_and(|(parent, _)| parent == name) {
+                cx.emit(Action::CloseSockets(other.clone()));
+                entry.usable = false;
+                entry.restart();
+            }
+        }
+        cx.fence(FenceOp::RefreshInterfaces);
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        self.next_poll
+    }
+
+    /// Starts the next step for each interface that is not waiting for the kernel or for a retry.
+    pub(super) fn poll(&mut self, cx: &mut Context) {
+        if !cx.take_expired(&mut self.next_poll) {
+            return;
+        }
+        let waiting = self.entries.iter().filter(|(_, entry)| matches!(entry.stage, Stage::Idle | Stage::Created));
+        let parent_of = |entry: &Entry| Some(self.usable(&entry.spec.vmac.as_ref()?.0)?.interface.clone());
+        let waiting: Vec<_> = waiting.map(|(name, entry)| (name.clone(), parent_of(entry))).collect();
+        for (name, parent) in waiting {
+            let Some(entry) = self.entries.get_mut(&name) else { continue };
+            cx.take_expired(&mut entry.retry_at);
+            if entry.stage == Stage::Created && entry.link.is_some() {
+                (entry.stage, entry.retry_at) = (Stage::AttachingGate, None);
+            } else if entry.retry_at.is_none() {
+                entry.stage = match (&entry.spec.vmac, parent) {
+                    _ if entry.obsolete => Stage::Deleting(cx.start(Operation::DeleteVmac(name))),
+                    (&Some((_, mac)), Some(parent)) => {
+                        Stage::Creating(cx.start(Operation::CreateVmac { name, parent, mac }))
+                    }
+                    (None, _) if entry.link.is_some() => Stage::AttachingGate,
+                    _ => Stage::Idle,
+                };
+            }
+        }
+        if self.entries.values().any(|entry| entry.stage == Stage::AttachingGate) {
+            cx.fence(FenceOp::RefreshInterfaces);
+        }
+        self.next_poll = earliest(self.entries.values().map(|entry| entry.retry_at));
+    }
+
+    pub(super) fn on_gate_refreshed(&mut self, cx: &mut Context, result: &Result<(), HostError>) {
+        for (name, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.stage == Stage::AttachingGate) {
+            if let Err(error) = result {
+                entry.fail(cx.now(), name, error);
+                self.next_poll = Some(cx.now());
+            } else if let Some(link) = &entry.link {
+                entry.stage = Stage::Opening(cx.start(Operation::OpenLink(link.interface.clone(), entry.spec.clone())));
+            }
+        }
+    }
+
+    /// Returns the name of the interface if it has become usable.
+    pub(super) fn on_completed(
+        &mut self,
+        cx: &Context,
+        id: OperationId,
+        result: &Result<(), HostError>,
+    ) -> Option<String> {
+        let stages = [Stage::Creating(id), Stage::Opening(id), Stage::Deleting(id)];
+        let (name, entry) = self.entries.iter_mut().find(|(_, entry)| stages.contains(&entry.stage))?;
+        let name = name.clone();
+        self.next_poll = Some(cx.now());
+        if let Err(error) = result {
+            entry.fail(cx.now(), &name, error);
+        } else if entry.stage == Stage::Creating(id) {
+            // The device may be deleted again before the link monitor sees it.
+            (entry.stage, entry.retry_at) = (Stage::Created, Some(cx.now() + RETRY_INTERVAL));
+        } else if entry.stage == Stage::Deleting(id) {
+            self.entries.remove(&name);
+        } else {
+            tracing::info!(interface = name, "sockets opened");
+            (entry.stage, entry.usable, entry.error) = (Stage::Open, true, None);
+            return Some(name);
+        }
+        None
+    }
+
+    /// The result of opening those interfaces of `config` that exist, or `None` while that is in progress.
+    pub(super) fn open_result(&self, config: &Config) -> Option<Result<(), HostError>> {
+        let names = config.instances.values().flat_map(InstanceConfig::required_interfaces);
+        let entries = names.filter_map(|name| self.entries.get(name));
+        outcome(entries.filter(|entry| !entry.reported || (entry.link.is_some() && entry.stage != Stage::Open)))
+    }
+
+    /// The result of deleting the obsolete virtual MAC devices, or `None` while that is in progress.
+    pub(super) fn delete_result(&self) -> Option<Result<(), HostError>> {
+        outcome(self.entries.values().filter(|entry| entry.obsolete))
+    }
+}
+
+fn outcome<'a>(mut unfinished: impl Iterator<Item = &'a Entry>) -> Option<Result<(), HostError>> {
+    unfinished.next().map_or(Some(Ok(())), |entry| entry.error.clone().map(Err))
+}
+
+/// The interfaces that `config` needs, by name.
+pub fn link_specs(config: &Config) -> BTreeMap<String, LinkSpec> {
+    specs_of(config.instances.values(), config.node.guard)
+}
+
+fn specs_of<'a>(instances: impl Iterator<Item = &'a InstanceConfig>, guard_mode: bool) -> BTreeMap<String, LinkSpec> {
+    let mut specs: BTreeMap<&str, LinkSpec> = BTreeMap::new();
+    for instance in instances {
+        for name in instance.required_interfaces() {
+            specs.entry(name).or_default();
+        }
+        if instance.priority.is_none() {
+            continue;
+        }
+        // In guard mode keepalived creates the devices.
+        for device in instance.macvlans().into_iter().filter(|_| !guard_mode) {
+            specs.entry(device.name).or_default().vmac = Some((device.parent.to_owned(), device.mac));
+        }
+        let families_on = |name| instance.addresses_on(name).map(|vip| Family::of(vip.address));
+        for name in instance.secondary_interfaces() {
+            specs.entry(name).or_default().families.extend(families_on(name));
+        }
+        for name in instance.virtual_mac.iter().filter(|_| !guard_mode).chain([&instance.interface]) {
+            let spec = specs.entry(name).or_default();
+            spec.families.extend(families_on(&instance.interface).chain([instance.family]));
+            spec.multicast_groups.insert(instance.multicast_group());
+            spec.ah |= matches!(instance.auth, Auth::Ah(_));
+            spec.localnode |= instance.localnode && *name == instance.interface;
+        }
+    }
+    specs.into_iter().map(|(name, spec)| (name.to_owned(), spec)).collect()
+}

@@ -1,0 +1,516 @@
+//! The director: decides which VIPs this node serves, and in which order the host is changed.
+//!
+//! [`Director`] connects the VRRP routers to the lease holder. It performs no I/O and reads no clock. The daemon drives
+//! it from `failover`, and the simulator drives the same code against a model of the kernel.
+//!
+//! This file only dispatches between the parts. Start reading at `activation.rs`, the claim and release sequence.
+
+mod action;
+mod activation;
+mod addresses;
+mod adverts;
+mod attachment;
+mod conflicts;
+mod context;
+mod event;
+mod gate_options;
+mod groups;
+mod instance;
+mod instances;
+mod leases;
+mod links;
+mod peer_links;
+mod peers;
+mod reconfiguration;
+mod shutdown;
+mod status;
+#[cfg(test)]
+mod tests;
+mod timer_queue;
+mod unfenced;
+
+pub use action::{
+    Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec, LinkWatchSet, Operation,
+    OperationId, Placement, ReloadError, SuspectedConflict,
+};
+pub use event::{Event, LanId, NeighbourPacket, VrrpPacket};
+pub use groups::{lease_definition, localnode_addresses, resumable};
+pub use leases::ActionSequence;
+pub use links::link_specs;
+pub use peer_links::{PeerLinkState, PeerLinks};
+pub use reconfiguration::InstanceChange;
+pub use status::{ClaimError, DirectorStatus, DirectorWarning, InstanceStatus, InterfaceStatus};
+pub use unfenced::UNFENCED_TOKEN;
+
+use crate::config::Config;
+use crate::model::link::Link;
+use crate::vrrp::address_lists::AddressLists;
+use crate::vrrp::router;
+use activation::{Activations, ReleaseOutcome};
+use addresses::Addresses;
+use conflicts::Conflicts;
+use context::{Context, earliest};
+use gate_options::GateOptions;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::holder::{self, Holder, LeaseTiming};
+use hamesh_fencing::message::Message;
+use hamesh_fencing::record::LeaseRecord;
+use hamesh_raft::command::{GroupDefinition, GroupName, NodeId};
+use hamesh_raft::state::State;
+use instances::Instances;
+use leases::Leases;
+use links::Links;
+use peers::Peers;
+use reconfiguration::{Parts, Reconfiguration};
+use shutdown::Shutdown;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use unfenced::UnfencedMode;
+
+/// The number of router events per round. This bounds how long VRRP traffic can delay a renewal.
+const ROUTER_BATCH: usize = 256;
+/// How often a guard reads keepalived's advertisements from the gate, which has no notification for them.
+const KEEPALIVED_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The initial state of a director. The gate must already guard `config`.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    /// Identifies the node, the process and the gate.
+    pub identity: holder::Identity,
+    /// The timing of new sessions.
+    pub timing: LeaseTiming,
+    /// The configuration.
+    pub config: Arc<Config>,
+    /// The session to resume; see [`resumable`]. The addresses and services of all other groups must be gone.
+    pub resumed: Option<LeaseRecord>,
+    /// The definitions that are open in an adopted gate.
+    pub open_definitions: Vec<GroupDefinition>,
+    /// True if other processes cannot change the gate.
+    pub persistent_gate: bool,
+    /// The interfaces that are already set up according to [`link_specs`].
+    pub links: Vec<Link>,
+    /// The last [`Action::SaveAddressLists`] of the previous process.
+    pub address_lists: BTreeMap<GroupName, AddressLists>,
+    /// True after a restart in place.
+    pub skip_startup_delay: bool,
+}
+
+/// The state machine of one director.
+///
+/// Queue inputs with [`Self::handle_event`], then call [`Self::poll_action`] until it returns `None`. Send
+/// [`Event::Tick`] at [`Self::next_deadline`].
+pub struct Director {
+    node: NodeId,
+    cluster: Arc<State>,
+    isolated: bool,
+    inputs: VecDeque<Event>,
+    phase: Phase,
+    cx: Context,
+    poll_keepalived_at: Option<LeaseInstant>,
+
+    instances: Instances,
+    leases: Leases,
+    activations: Activations,
+    addresses: Addresses,
+    links: Links,
+    peers: Peers,
+    conflicts: Conflicts,
+    gate_options: GateOptions,
+    reconfiguration: Reconfiguration,
+    unfenced: UnfencedMode,
+    shutdown: Option<Shutdown>,
+}
+
+/// The director works in rounds, each of which runs these phases in order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Idle,
+    Inputs,
+    Holder,
+    OpenGate,
+    Routers { budget: usize },
+    Maintenance,
+}
+
+impl Director {
+    /// Starts the VRRP instances. `unix_time` is the wall clock, as the time since the Unix epoch.
+    pub fn new(now: LeaseInstant, unix_time: Duration, setup: Setup) -> Self {
+        let Setup { identity, timing, config, resumed, .. } = setup;
+        let mut cx = Context::default();
+        cx.set_time(now, unix_time);
+        let grants: BTreeMap<_, _> = resumed.iter().flat_map(|record| record.grants.clone()).collect();
+        let holder = match resumed {
+            Some(record) => Holder::resume(now, identity, timing.renew_interval, record),
+            None => Holder::new(identity, timing),
+        };
+        let links = Links::new(&mut cx, &config, setup.links);
+        let is_resumed = |group: &str| grants.contains_key(group);
+        let instances =
+            Instances::start(&mut cx, config, &links, is_resumed, setup.skip_startup_delay, setup.address_lists);
+        let mut addresses = Addresses::new(timing.ttl, setup.persistent_gate);
+        let mut activations = Activations::default();
+        for (group, token) in &grants {
+            activations.resume(&instances, &mut addresses, group, *token, &setup.open_definitions);
+        }
+        Self {
+            node: identity.node,
+            cluster: Arc::default(),
+            isolated: false,
+            inputs: VecDeque::new(),
+            phase: Phase::Inputs,
+            poll_keepalived_at: instances.config().node.guard.then_some(now),
+            leases: Leases::new(&cx, holder),
+            cx,
+            instances,
+            activations,
+            addresses,
+            links,
+            peers: Peers::new(identity.node),
+            conflicts: Conflicts::default(),
+            gate_options: GateOptions::default(),
+            reconfiguration: Reconfiguration::default(),
+            unfenced: UnfencedMode::default(),
+            shutdown: None,
+        }
+    }
+
+    /// Queues an input for [`Self::poll_action`].
+    pub fn handle_event(&mut self, event: Event) {
+        self.inputs.push_back(event);
+    }
+
+    /// Processes queued work until there is an action, or returns `None` when idle. Read the clock anew for each call.
+    pub fn poll_action(&mut self, now: LeaseInstant, unix_time: Duration) -> Option<Action> {
+        self.cx.set_time(now, unix_time);
+        // A step runs only after all earlier actions, so it always sees the results of their fence operations.
+        while !self.cx.has_actions() && !self.is_idle() {
+            self.phase = self.step();
+        }
+        self.cx.pop_action()
+    }
+
+    /// Reports the result of an [`Action::Fence`].
+    pub fn complete_fence(
+        &mut self,
+        now: LeaseInstant,
+        unix_time: Duration,
+        op: FenceOp,
+        result: Result<(), HostError>,
+    ) {
+        self.cx.set_time(now, unix_time);
+        let Self { cx, instances, leases, activations, addresses, unfenced, .. } = self;
+        match op {
+            FenceOp::WriteRecord(_) => leases.on_record_written(cx, result),
+            FenceOp::Arm(deadline) => activations.on_armed(cx, instances, addresses, deadline, result),
+            FenceOp::Open(holds) => {
+                holds.into_iter().for_each(|hold| activations.on_opened(cx, instances, hold, &result));
+            }
+            FenceOp::Close(hold) => match activations.on_closed(cx, instances, addresses, &hold, &result) {
+                outcome if hold.token == UNFENCED_TOKEN => unfenced.on_released(cx, instances, activations, outcome),
+                ReleaseOutcome::Released => cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token)),
+                ReleaseOutcome::ClaimFailed => cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token)),
+                ReleaseOutcome::CloseFailed => leases.on_close_failed(cx),
+            },
+            FenceOp::CloseAll if unfenced.is_active() => unfenced.on_gate_closed(cx, instances, result),
+            FenceOp::CloseAll => leases.on_gate_closed(cx, result),
+            FenceOp::Amend { after, .. } => {
+                if result.is_err() {
+                    leases.on_close_failed(cx);
+                }
+                self.reconfigure(|reload, parts| reload.on_amended(parts, &after, &result));
+            }
+            FenceOp::Configure(_) => self.reconfigure(|reload, parts| reload.on_gate_configured(parts, result)),
+            FenceOp::RefreshInterfaces => self.links.on_gate_refreshed(cx, &result),
+            FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => self.gate_options.on_written(cx, result),
+        }
+    }
+
+    /// When to send [`Event::Tick`]. Valid after [`Self::poll_action`] has returned `None`.
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        let timers = [
+            self.leases.holder_deadline(),
+            self.leases.query_deadline(),
+            self.addresses.next_deadline(),
+            self.links.next_deadline(),
+            self.peers.next_deadline(),
+            self.gate_options.next_deadline(),
+            self.reconfiguration.next_deadline(),
+            self.unfenced.next_deadline(),
+            self.poll_keepalived_at,
+        ];
+        let timers = timers.into_iter().chain(self.instances.next_deadlines()).chain(self.conflicts.next_deadlines());
+        earliest(timers).filter(|_| self.shutdown != Some(Shutdown::Finished))
+    }
+
+    /// When the lease next needs attention. A caller that limits its CPU use must still poll by then.
+    pub fn lease_deadline(&self) -> Option<LeaseInstant> {
+        let busy = !self.inputs.is_empty() || self.cx.has_holder_events() || self.phase == Phase::Holder;
+        if busy && !self.is_idle() { Some(self.cx.now()) } else { self.leases.holder_deadline() }
+    }
+
+    /// The lease holder, for inspection.
+    pub fn holder(&self) -> &Holder {
+        self.leases.holder()
+    }
+
+    /// Takes a snapshot. The cost is linear in the number of instances.
+    pub fn status(&self, now: LeaseInstant) -> DirectorStatus {
+        let lease = self.holder().status(now);
+        let lease_valid = lease.remaining.is_some_and(|remaining| !remaining.is_zero());
+        let instances = self.instances.iter().map(|instance| {
+            let (name, open) = (instance.name(), self.activations.is_open(instance.group()));
+            let unfenced = open && self.unfenced.instances().contains(name);
+            let status = InstanceStatus {
+                gate_open: unfenced || (open && lease_valid),
+                unfenced,
+                conflict: self.conflicts.last_conflict(name),
+                failed_removals: self.addresses.failed_removals(name),
+                ..instance.status()
+            };
+            (name.clone(), status)
+        });
+        let mut warnings = self.activations.warnings(now, &self.instances);
+        warnings.extend(self.reconfiguration.warnings(self.instances.config(), &self.cluster));
+        DirectorStatus {
+            session: lease.sid,
+            lease_remaining: lease.remaining,
+            instances: instances.collect(),
+            warnings,
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        let has_work = !self.inputs.is_empty() || self.cx.has_holder_events() || self.cx.has_router_events();
+        (self.phase == Phase::Idle && !has_work) || self.shutdown == Some(Shutdown::Finished)
+    }
+
+    /// Does one unit of work and returns the next phase.
+    fn step(&mut self) -> Phase {
+        match self.phase {
+            Phase::Idle | Phase::Inputs => {
+                if let Some(event) = self.inputs.pop_front() {
+                    self.dispatch(event);
+                    return Phase::Inputs;
+                }
+                self.leases.run_batch(&mut self.cx);
+                Phase::Holder
+            }
+            Phase::Holder => {
+                if let Some(action) = self.leases.next_action() {
+                    self.perform(action);
+                    return Phase::Holder;
+                }
+                let resigned = self.leases.take_resigned();
+                for group in if self.shutdown.is_some() { self.activations.groups() } else { resigned } {
+                    self.activations.cancel_claim(&mut self.cx, &self.instances, &group);
+                }
+                Phase::OpenGate
+            }
+            Phase::OpenGate => {
+                self.activations.open_ready(&mut self.cx, &self.instances);
+                self.instances.poll_timers(&mut self.cx);
+                Phase::Routers { budget: ROUTER_BATCH }
+            }
+            Phase::Routers { budget: 0 } => Phase::Maintenance,
+            Phase::Routers { budget } => {
+                let Some((name, event)) = self.cx.pop_router_event() else { return Phase::Maintenance };
+                self.run_router(&name, event);
+                Phase::Routers { budget: budget - 1 }
+            }
+            Phase::Maintenance => {
+                // Each task can create work for the others, so they repeat until none has an action.
+                for task in [Self::poll_host, Self::poll_reload, Self::poll_unfenced, Self::poll_lan] {
+                    task(self);
+                    if self.cx.has_actions() {
+                        return Phase::Maintenance;
+                    }
+                }
+                Phase::Idle
+            }
+        }
+    }
+
+    fn dispatch(&mut self, event: Event) {
+        let Self { cx, instances, activations, addresses, peers, unfenced, .. } = self;
+        match event {
+            Event::Tick => {}
+            Event::Completed(id, result) => {
+                activations.on_completed(cx, instances, addresses, id, &result);
+                addresses.on_completed(cx, id, &result);
+                self.reconfiguration.on_completed(cx, id, &result);
+                if let Some(shutdown) = &mut self.shutdown {
+                    shutdown.on_completed(id);
+                }
+                if let Some(interface) = self.links.on_completed(cx, id, &result) {
+                    self.on_link_changed(interface);
+                }
+            }
+            Event::Applied(index, state, membership) => {
+                unfenced.on_contact(cx, instances, activations);
+                if !self.cluster.members.keys().eq(state.members.keys()) {
+                    peers.forget_removed_nodes(&state);
+                    self.gate_options.invalidate(cx);
+                }
+                peers.invalidate();
+                self.leases.schedule_holder_query(cx);
+                self.cluster = state.clone();
+                cx.push_holder_event(holder::Event::Applied(index, state, membership));
+            }
+            Event::Message(from, message) => self.on_message(from, message),
+            Event::Isolated(isolated) => {
+                self.isolated = isolated;
+                if !isolated {
+                    unfenced.on_contact(cx, instances, activations);
+                }
+            }
+            Event::Peers(links) => {
+                peers.update(cx, links, &self.cluster);
+                self.gate_options.invalidate(cx);
+            }
+            Event::Packet(packet) => instances.receive(cx, &packet, peers.links()),
+            Event::Neighbour(packet) => {
+                self.conflicts.receive(cx, instances, peers, &packet);
+                peers.receive(packet);
+            }
+            Event::Link(interface, link) => {
+                self.links.update(cx, &interface, link);
+                self.on_link_changed(interface);
+            }
+            Event::Conflict(conflict) => self.conflicts.defend(cx, conflict),
+            Event::ProbeTargets(targets) => peers.set_probe_targets(targets),
+            Event::KeepalivedAdverts(adverts) => instances.follow_keepalived(cx, &adverts),
+            Event::Track(name, effect) => instances.set_track_effect(cx, &name, effect),
+            Event::PathDegraded(name, degraded) => instances.set_path_degraded(cx, &name, degraded),
+            Event::Reload(config) => self.reconfiguration.request(cx, config),
+            Event::Stop => {
+                self.shutdown.get_or_insert(Shutdown::HandingOver);
+                instances.mute_notifications();
+                unfenced.on_contact(cx, instances, activations);
+                cx.push_holder_event(holder::Event::Stop);
+            }
+        }
+    }
+
+    fn on_message(&mut self, from: NodeId, message: Message) {
+        let Self { cx, instances, .. } = self;
+        if self.unfenced.is_active() {
+            // The message is dropped. Its sender retries after the gate has been closed.
+            if from != self.node {
+                self.unfenced.on_contact(cx, instances, &mut self.activations);
+            }
+            return;
+        }
+        match message {
+            Message::Ack(ack) => cx.push_holder_event(holder::Event::AckReceived(from, ack)),
+            Message::TransferReady(token) => cx.push_holder_event(holder::Event::TransferReady(from, token)),
+            Message::SessionReport(report) => self.leases.confirm_holders(cx, instances, self.peers.links(), &report),
+            Message::Renew(_) | Message::SessionQuery(_) | Message::Relay(_) => {}
+        }
+    }
+
+    fn on_link_changed(&mut self, interface: String) {
+        let changed = self.instances.update_link(&mut self.cx, &interface, &self.links);
+        for instance in changed.iter().filter_map(|name| self.instances.get(name)) {
+            self.addresses.update(&mut self.cx, instance);
+        }
+        self.addresses.verify(interface);
+    }
+
+    fn perform(&mut self, action: holder::Action) {
+        let Self { cx, instances, activations, addresses, .. } = self;
+        match action {
+            holder::Action::SendRenew(voters, renew) => cx.emit(Action::Send(voters, Message::Renew(renew))),
+            holder::Action::Relay(voters, proposals) => cx.emit(Action::Send(voters, Message::Relay(proposals))),
+            holder::Action::SendTransferReady(successor, token) => {
+                cx.emit(Action::Send([successor].into(), Message::TransferReady(token)));
+            }
+            holder::Action::Propose(command) => cx.emit(Action::Propose(command)),
+            holder::Action::WriteRecord(record) => cx.fence(FenceOp::WriteRecord(record)),
+            holder::Action::Arm(deadline) => Activations::arm(cx, deadline),
+            holder::Action::Claim(group, token, granted) => {
+                activations.claim(cx, instances, addresses, &group, token, &granted);
+            }
+            holder::Action::Amend(group, _, allowed) => {
+                self.reconfigure(|reload, parts| reload.amend(parts, &group, &allowed));
+            }
+            holder::Action::Unclaim(group, token) => activations.release(cx, instances, &group, token),
+            holder::Action::CloseGate => {
+                if !activations.groups().is_empty() {
+                    tracing::warn!("lease lost: no quorum renewed it in time, or the leader revoked it");
+                }
+                activations.close_all(cx);
+            }
+            holder::Action::Stopped => {
+                self.shutdown = Some(Shutdown::after_handover(cx, addresses, instances.config().node.guard));
+            }
+        }
+    }
+
+    fn run_router(&mut self, name: &str, event: router::Event) {
+        let Self { cx, instances, .. } = self;
+        if matches!(event, router::Event::Granted) {
+            self.conflicts.start_probing(cx);
+        }
+        let effects = instances.handle(cx, name, event);
+        if effects.resign {
+            self.unfenced.release(cx, instances, &mut self.activations, name);
+        }
+        if effects.started_listening {
+            self.leases.schedule_holder_query(cx);
+        }
+    }
+
+    fn poll_host(&mut self) {
+        // Queued holder events may complete a handover, which is more urgent than removing addresses.
+        if !self.cx.has_holder_events() {
+            self.addresses.poll(&mut self.cx);
+        }
+        self.links.poll(&mut self.cx);
+    }
+
+    fn poll_reload(&mut self) {
+        if let Some(shutdown) = &mut self.shutdown {
+            self.reconfiguration.stop(&mut self.cx);
+            shutdown.poll(&mut self.cx, &self.addresses, &mut self.links);
+        } else if !self.cx.has_holder_events() {
+            self.reconfigure(Reconfiguration::poll);
+        }
+    }
+
+    fn poll_unfenced(&mut self) {
+        let Self { cx, instances, activations, unfenced, .. } = self;
+        let in_service =
+            self.shutdown.is_none() && self.cluster.members.get(&self.node).is_some_and(|member| !member.drained);
+        if self.isolated && in_service && self.leases.holder().is_between_sessions() {
+            let reloading = self.reconfiguration.has_requests() || !instances.retiring().is_empty();
+            unfenced.on_isolated(cx, instances, reloading);
+        } else {
+            unfenced.on_contact(cx, instances, activations);
+        }
+        unfenced.poll(cx, instances, activations, &mut self.addresses);
+    }
+
+    fn poll_lan(&mut self) {
+        let Self { cx, instances, peers, .. } = self;
+        if instances.take_changed() {
+            peers.invalidate();
+            self.gate_options.invalidate(cx);
+            self.leases.schedule_holder_query(cx);
+        }
+        self.gate_options.poll(cx, instances, peers);
+        self.leases.poll_holder_query(cx, instances, self.unfenced.is_active());
+        peers.poll(cx, instances, &self.cluster);
+        self.conflicts.poll(cx, instances);
+        if cx.take_expired(&mut self.poll_keepalived_at) {
+            self.poll_keepalived_at = Some(cx.now() + KEEPALIVED_POLL_INTERVAL);
+            cx.emit(Action::PollKeepalived);
+        }
+    }
+
+    fn reconfigure(&mut self, step: impl FnOnce(&mut Reconfiguration, &mut Parts<'_>)) {
+        let Self { cx, instances, links, addresses, activations, unfenced, .. } = self;
+        let holder = self.leases.holder();
+        step(&mut self.reconfiguration, &mut Parts { cx, holder, instances, links, addresses, activations, unfenced });
+    }
+}

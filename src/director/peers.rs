@@ -1,0 +1,207 @@
+//! Probes the other directors on each LAN, and publishes this director's link states.
+
+use super::action::Action;
+use super::context::{Context, earliest};
+use super::event::{LanId, NeighbourPacket};
+use super::instance::Instance;
+use super::instances::Instances;
+use super::peer_links::{PeerLinkState, PeerLinks};
+use crate::model::address::Mac;
+use crate::vrrp::reachability::{PeerPort, ProbeTargets, ReachabilityMonitor, StandbyView};
+use crate::vrrp::router;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::LanReachability;
+use hamesh_raft::command::{Family, GroupName, NodeId};
+use hamesh_raft::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// Publishing visits every instance, so a burst of changes is coalesced for the longer of these two intervals.
+const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
+const PUBLISH_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(400);
+
+pub(super) struct Peers {
+    node: NodeId,
+    links: PeerLinks,
+    lans: BTreeMap<LanId, Lan>,
+    /// A VIP can move, so it is neither the source nor the target of a probe.
+    vips: BTreeSet<IpAddr>,
+    published: BTreeMap<GroupName, PeerLinkState>,
+    /// True if `published` may be out of date.
+    stale: bool,
+    next_publication: LeaseInstant,
+}
+
+#[derive(Default)]
+struct Lan {
+    monitor: ReachabilityMonitor,
+    source: Option<IpAddr>,
+    mac: Option<Mac>,
+    /// True if all peers were reachable after the last round. Reports do not change while that lasts.
+    healthy: bool,
+}
+
+impl Peers {
+    pub(super) fn new(node: NodeId) -> Self {
+        let (links, lans, vips, published, next_publication) = Default::default();
+        Self { node, links, lans, vips, published, stale: true, next_publication }
+    }
+
+    pub(super) fn links(&self) -> &PeerLinks {
+        &self.links
+    }
+
+    fn others(&self, instance: &Instance) -> impl Iterator<Item = (NodeId, &PeerLinkState)> + use<'_> {
+        self.links.of_instance(instance.name()).filter(|(node, _)| *node != self.node)
+    }
+
+    /// The MAC addresses from which other directors send on the instance's LAN, including the virtual MAC.
+    pub(super) fn director_macs(&self, instance: &Instance) -> impl Iterator<Item = Mac> + use<'_> {
+        self.others(instance)
+            .filter_map(|(_, peer)| peer.mac)
+            .chain(instance.config().virtual_mac().map(|(_, mac)| mac))
+    }
+
+    pub(super) fn update(&mut self, cx: &mut Context, links: PeerLinks, state: &State) {
+        for name in links.groups.keys() {
+            let was_cut_off = |node| self.links.get(name, node).is_some_and(|old| !old.reaches_holder());
+            // Hosts near a director that has been reconnected may have outdated neighbour entries.
+            if links.of_instance(name).any(|(node, new)| node != self.node && new.reaches_holder() && was_cut_off(node))
+            {
+                cx.push_router_event(name, router::Event::Announce);
+            }
+        }
+        self.links = links.with_addresses_from(&self.links);
+        self.forget_removed_nodes(state);
+    }
+
+    pub(super) fn forget_removed_nodes(&mut self, state: &State) {
+        self.links.groups.values_mut().for_each(|peers| peers.retain(|node, _| !state.was_removed(*node)));
+        self.invalidate();
+    }
+
+    /// Call this when an instance or the holder of a group may have changed.
+    pub(super) fn invalidate(&mut self) {
+        self.stale = true;
+    }
+
+    pub(super) fn set_probe_targets(&mut self, targets: BTreeMap<LanId, ProbeTargets>) {
+        for (id, targets) in targets {
+            self.lans.entry(id).or_default().monitor.set_targets(targets);
+        }
+    }
+
+    pub(super) fn receive(&mut self, NeighbourPacket { interface, address, mac, reply_to }: NeighbourPacket) {
+        if !self.vips.contains(&address)
+            && let Some(lan) = self.lans.get_mut(&(interface, Family::of(address)))
+        {
+            let is_reply = reply_to.is_some() && reply_to == lan.source;
+            lan.monitor.receive(address, mac, is_reply);
+            self.stale |= is_reply && !lan.healthy;
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        let rounds = self.lans.values().map(|lan| lan.monitor.next_deadline());
+        earliest(rounds.chain([self.stale.then_some(self.next_publication)]))
+    }
+
+    pub(super) fn poll(&mut self, cx: &mut Context, instances: &Instances, state: &State) {
+        self.send_probes(cx);
+        if self.stale && cx.now().reached(self.next_publication) {
+            self.update_monitors(instances, state);
+            self.publish(cx, instances, state);
+            let count = u32::try_from(self.published.len()).unwrap_or(u32::MAX);
+            self.next_publication = cx.now() + MIN_PUBLISH_INTERVAL.max(PUBLISH_INTERVAL_PER_INSTANCE * count);
+            self.stale = false;
+            self.send_probes(cx);
+        }
+    }
+
+    fn send_probes(&mut self, cx: &mut Context) {
+        for ((interface, _), lan) in &mut self.lans {
+            if lan.monitor.next_deadline().is_some_and(|deadline| cx.now().reached(deadline)) {
+                for target in lan.monitor.poll(cx.now()).into_iter().filter(|probe| !self.vips.contains(&probe.address))
+                {
+                    if let (Some(mac), Some(source)) = (lan.mac, lan.source) {
+                        cx.emit(Action::Probe { interface: interface.clone(), mac, source, target });
+                    }
+                }
+                let was_healthy = std::mem::replace(&mut lan.healthy, lan.monitor.reaches_all_peers());
+                self.stale |= !(was_healthy && lan.healthy);
+            }
+            if lan.monitor.take_scan_request() {
+                cx.emit(Action::ScanNeighbours);
+            }
+        }
+    }
+
+    /// Derives each LAN's source address and peers from its instances.
+    fn update_monitors(&mut self, instances: &Instances, state: &State) {
+        self.vips = instances.config().vips();
+        let is_fixed = |address: &IpAddr| !self.vips.contains(address);
+        let mut lans: BTreeMap<LanId, (Lan, BTreeMap<_, _>)> = BTreeMap::new();
+        for instance in instances.iter() {
+            let (lan, peers) = lans.entry(lan_id(instance)).or_default();
+            lan.source = lan.source.or(instance.attachment().probe_address.filter(is_fixed));
+            lan.mac = instance.attachment().link.mac;
+            for (node, peer) in self.others(instance).filter(|(_, peer)| peer.address.is_some()) {
+                peers.insert(PeerPort { node, mac: peer.mac }, peer.probe_address.or(peer.address).filter(is_fixed));
+            }
+            if let Some(holder) = self.remote_holder(instance, state) {
+                peers.entry(holder).or_default();
+            }
+        }
+        let mut previous = std::mem::take(&mut self.lans);
+        for (id, (lan, peers)) in lans {
+            let mut monitor = previous.remove(&id).unwrap_or_default().monitor;
+            monitor.set_peers(&peers);
+            self.lans.insert(id, Lan { healthy: monitor.reaches_all_peers(), monitor, ..lan });
+        }
+    }
+
+    fn publish(&mut self, cx: &mut Context, instances: &Instances, state: &State) {
+        for (name, _) in self.published.extract_if(.., |name, _| instances.get(name).is_none()) {
+            cx.emit(Action::Publish(name, None));
+        }
+        for instance in instances.iter() {
+            let attachment = instance.attachment();
+            let current = PeerLinkState {
+                interface: instance.config().interface.clone(),
+                up: instance.is_available(),
+                address: attachment.primary_address,
+                probe_address: attachment.probe_address.filter(|address| Some(*address) != attachment.primary_address),
+                mac: attachment.link.mac,
+                reachability: self.reachability(cx.now(), instance, state),
+                lease: instance.config().sync_group.clone(),
+            };
+            if self.published.get(instance.name()) != Some(&current) {
+                self.published.insert(instance.name().clone(), current.clone());
+                cx.emit(Action::Publish(instance.name().clone(), Some(current)));
+            }
+        }
+    }
+
+    fn reachability(&self, now: LeaseInstant, instance: &Instance, state: &State) -> LanReachability {
+        let Some(lan) = self.lans.get(&lan_id(instance)) else { return LanReachability::Unknown };
+        let Some(holder) = self.remote_holder(instance, state) else { return lan.monitor.own_report() };
+        let standbys = self.others(instance).filter(|(node, peer)| peer.up && *node != holder.node);
+        lan.monitor.standby_report(StandbyView {
+            holder,
+            standbys: &standbys.map(|(node, peer)| PeerPort { node, mac: peer.mac }).collect::<Vec<_>>(),
+            advert_age: instance.last_member_advert().map(|received| now.since(received)),
+            advert_interval: instance.config().interval,
+        })
+    }
+
+    /// The holder of the instance's group, unless it is this node.
+    fn remote_holder(&self, instance: &Instance, state: &State) -> Option<PeerPort> {
+        let node = state.holder_node(instance.group()).filter(|holder| *holder != self.node)?;
+        Some(PeerPort { node, mac: self.links.get(instance.name(), node).and_then(|peer| peer.mac) })
+    }
+}
+
+fn lan_id(instance: &Instance) -> LanId {
+    (instance.config().interface.clone(), instance.config().family)
+}

@@ -1,0 +1,374 @@
+//! Applies a new configuration to a running director.
+//!
+//! 1. Open the sockets of the new configuration, and extend the gate to guard both configurations. A failure up to this
+//!    point rejects the reload.
+//! 2. Change each instance according to its [`InstanceChange`]. Some changes wait until the lease has been released.
+//! 3. Once the old addresses and devices are gone, restrict the gate to the new configuration.
+
+use super::action::{Action, FenceOp, Hold, HostError, Operation, OperationId, ReloadError};
+use super::activation::Activations;
+use super::addresses::Addresses;
+use super::context::{Context, earliest};
+use super::groups::{local_instances, localnode_addresses, merge_definitions};
+use super::instance::Instance;
+use super::instances::Instances;
+use super::links::Links;
+use super::status::DirectorWarning;
+use super::unfenced::UnfencedMode;
+use crate::config::{Config, InstanceConfig};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::holder::Holder;
+use hamesh_raft::command::{Family, GroupDefinition, GroupName};
+use hamesh_raft::state::State;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Limits step 1, including the wait for the previous reload.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How a reload affects an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InstanceChange {
+    /// The configuration is identical.
+    Unchanged,
+    /// The change does not affect the lease, and applies immediately.
+    InPlace,
+    /// Addresses are added or removed. The lease is kept, and the other addresses are not interrupted.
+    Amend,
+    /// All addresses change, or one moves to another interface. The lease is released first.
+    Readdress,
+    /// The virtual router, its virtual MAC or its group changes. The lease is released and the router restarts.
+    Replace,
+}
+
+impl InstanceChange {
+    /// Compares two configurations of one instance.
+    pub fn between(old: &InstanceConfig, new: &InstanceConfig) -> Self {
+        fn identity(config: &InstanceConfig) -> impl PartialEq {
+            // The virtual MAC device needs a socket for each family before it can announce an address.
+            let dual_stack_vmac = config.virtual_mac.is_some()
+                && config.addresses_on(&config.interface).any(|vip| Family::of(vip.address) != config.family);
+            (&config.interface, config.family, config.vrid, config.macvlans(), dual_stack_vmac, &config.sync_group)
+        }
+        if old == new {
+            return Self::Unchanged;
+        }
+        let (before, after) = (old.definition().addresses, new.definition().addresses);
+        let mut kept = after.iter().filter(|address| before.binary_search(address).is_ok());
+        if identity(old) != identity(new) {
+            Self::Replace
+        } else if kept.clone().any(|address| old.interface_of(*address) != new.interface_of(*address)) {
+            Self::Readdress
+        } else if before == after {
+            Self::InPlace
+        } else if kept.next().is_some() {
+            Self::Amend
+        } else {
+            Self::Readdress
+        }
+    }
+
+    /// Compares a running instance with `config`. Creation and deletion count as [`Self::Replace`].
+    fn of(instances: &Instances, name: &str, config: &Config) -> Self {
+        match (instances.get(name), config.local_instance(name)) {
+            (Some(old), Some(new)) if old.group_members() == local_instances(config, old.group()) => {
+                Self::between(old.config(), new)
+            }
+            (None, None) => Self::Unchanged,
+            _ => Self::Replace,
+        }
+    }
+}
+
+/// The parts of the director that a reload acts on.
+pub(super) struct Parts<'a> {
+    pub(super) cx: &'a mut Context,
+    pub(super) holder: &'a Holder,
+    pub(super) instances: &'a mut Instances,
+    pub(super) links: &'a mut Links,
+    pub(super) addresses: &'a mut Addresses,
+    pub(super) activations: &'a mut Activations,
+    pub(super) unfenced: &'a mut UnfencedMode,
+}
+
+#[derive(Default)]
+pub(super) struct Reconfiguration {
+    requests: VecDeque<Request>,
+    stage: Stage,
+    /// Instances that run with a subset of their configured addresses until the cluster grants the rest.
+    amending: BTreeSet<GroupName>,
+    local_routes_update: Option<OperationId>,
+    update_local_routes_at: Option<LeaseInstant>,
+}
+
+struct Request {
+    config: Arc<Config>,
+    deadline: LeaseInstant,
+}
+
+#[derive(Default)]
+enum Stage {
+    #[default]
+    Idle,
+    /// Step 1, for this new configuration.
+    Preparing(Arc<Config>),
+    /// Step 2. The gate still guards this old configuration.
+    Draining(Arc<Config>),
+}
+
+impl Reconfiguration {
+    pub(super) fn request(&mut self, cx: &Context, config: Arc<Config>) {
+        self.requests.push_back(Request { config, deadline: cx.now() + PREPARE_TIMEOUT });
+    }
+
+    pub(super) fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    /// Rejects all requests and abandons the reload in progress.
+    pub(super) fn stop(&mut self, cx: &mut Context) {
+        for _ in std::mem::take(self).requests {
+            cx.emit(Action::ReloadFinished(Err(ReloadError::Stopping)));
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
+        earliest([self.requests.front().map(|request| request.deadline), self.update_local_routes_at])
+    }
+
+    /// Takes the next step. The holder must have no queued events, so that its claims are up to date.
+    pub(super) fn poll(&mut self, parts: &mut Parts<'_>) {
+        if parts.cx.take_expired(&mut self.update_local_routes_at) {
+            let addresses = localnode_addresses(parts.instances.config());
+            self.local_routes_update = Some(parts.cx.start(Operation::SetLocalRoutes(addresses)));
+        }
+        let waiting = parts.instances.retiring().union(&self.amending);
+        let released: Vec<_> = waiting.filter(|name| is_released(parts, name)).cloned().collect();
+        if !released.is_empty() {
+            self.update_instances(parts, &released);
+        }
+        if matches!(self.stage, Stage::Draining(_)) && self.is_drained(parts) {
+            self.set_stage(parts, Stage::Idle);
+            parts.cx.fence(FenceOp::Configure(vec![parts.instances.config().clone()]));
+        } else if !parts.cx.has_holder_events()
+            && let Err(error) = self.prepare(parts)
+        {
+            self.reject(parts, error);
+        }
+    }
+
+    /// Step 1.
+    fn prepare(&mut self, parts: &mut Parts<'_>) -> Result<(), ReloadError> {
+        let Some(request) = self.requests.front() else { return Ok(()) };
+        let (config, timed_out) = (request.config.clone(), parts.cx.now().reached(request.deadline));
+        match self.stage {
+            Stage::Draining(_) if timed_out => return Err(ReloadError::CleanupPending),
+            Stage::Draining(_) => return Ok(()),
+            Stage::Idle | Stage::Preparing(_) if timed_out => return Err(ReloadError::Timeout),
+            Stage::Idle => self.set_stage(parts, Stage::Preparing(config.clone())),
+            Stage::Preparing(_) => {}
+        }
+        let Some(opened) = parts.links.open_result(&config) else { return Ok(()) };
+        opened.map_err(ReloadError::Host)?;
+        let changes =
+            |name: &GroupName| InstanceChange::of(parts.instances, name, &config) != InstanceChange::Unchanged;
+        if parts.unfenced.instances().iter().any(changes) {
+            // Step 2 releases groups through the holder, which does not know about these.
+            parts.unfenced.leave(parts.cx, parts.instances, parts.activations);
+        } else {
+            parts.cx.fence(FenceOp::Configure(vec![parts.instances.config().clone(), config]));
+        }
+        Ok(())
+    }
+
+    fn reject(&mut self, parts: &mut Parts<'_>, error: ReloadError) {
+        if matches!(self.stage, Stage::Preparing(_)) {
+            self.set_stage(parts, Stage::Idle);
+        }
+        self.requests.pop_front();
+        parts.cx.emit(Action::ReloadFinished(Err(error)));
+    }
+
+    pub(super) fn on_gate_configured(&mut self, parts: &mut Parts<'_>, result: Result<(), HostError>) {
+        match (&self.stage, result) {
+            (Stage::Preparing(config), Ok(())) => self.apply(parts, &config.clone()),
+            (Stage::Preparing(_), Err(error)) => self.reject(parts, ReloadError::Host(error)),
+            (_, Err(error)) => tracing::warn!(%error, "the gate blocks the removed addresses until the next reload"),
+            (_, Ok(())) => {}
+        }
+    }
+
+    /// Step 2.
+    fn apply(&mut self, parts: &mut Parts<'_>, config: &Arc<Config>) {
+        let previous = parts.instances.set_config(config.clone());
+        for instance in parts.instances.iter() {
+            let has_services = config.uses_ipvs(instance.name());
+            if has_services != previous.uses_ipvs(instance.name()) {
+                parts.activations.update_services(parts.cx, instance, has_services);
+            }
+        }
+        if localnode_addresses(&previous) != localnode_addresses(config) {
+            self.update_local_routes_at = Some(parts.cx.now());
+        }
+        self.stage = Stage::Draining(previous);
+
+        let mut immediate = Vec::new();
+        let names: BTreeSet<_> =
+            parts.instances.iter().map(Instance::name).chain(config.instances.keys()).cloned().collect();
+        for name in names {
+            let group = config.group_of(&name);
+            match InstanceChange::of(parts.instances, &name, config) {
+                InstanceChange::Unchanged if !self.amending.contains(&name) => {}
+                InstanceChange::Unchanged | InstanceChange::InPlace => immediate.push(name),
+                InstanceChange::Amend | InstanceChange::Readdress if !parts.holder.has_claim(group) => {
+                    immediate.push(name);
+                }
+                InstanceChange::Amend if parts.activations.active_hold(parts.instances, group).is_some() => {
+                    self.amending.insert(name);
+                }
+                InstanceChange::Amend | InstanceChange::Readdress | InstanceChange::Replace => {
+                    parts.instances.retire(parts.cx, &name);
+                }
+            }
+        }
+        self.update_instances(parts, &immediate);
+        let amended: BTreeSet<_> = self.amending.iter().map(|name| config.group_of(name).to_owned()).collect();
+        for group in amended {
+            let hold = parts.activations.active_hold(parts.instances, &group);
+            if let Some(open) = hold.and_then(|hold| merge_definitions(hold.definitions)) {
+                self.amend(parts, &group, &open);
+            }
+        }
+        self.requests.pop_front();
+        parts.cx.emit(Action::ReloadFinished(Ok(())));
+    }
+
+    /// Gives the instances their full new configuration.
+    fn update_instances(&mut self, parts: &mut Parts<'_>, names: &[GroupName]) {
+        let config = parts.instances.config().clone();
+        for name in names {
+            self.amending.remove(name);
+            match config.local_instance(name) {
+                Some(new) if InstanceChange::of(parts.instances, name, &config) != InstanceChange::Replace => {
+                    parts.instances.reconfigure(parts.cx, name, new.clone());
+                }
+                Some(_) | None => parts.instances.replace(parts.cx, name, parts.links),
+            }
+        }
+        self.require_links(parts);
+        finish_update(parts, names);
+    }
+
+    /// Changes an active group to those of its configured addresses that are in `allowed`. The gate changes first.
+    pub(super) fn amend(&mut self, parts: &mut Parts<'_>, group: &str, allowed: &GroupDefinition) {
+        let Some(hold) = parts.activations.active_hold(parts.instances, group) else { return };
+        let names = parts.instances.names_in_group(group);
+        if names.iter().any(|name| parts.instances.retiring().contains(name)) {
+            // The whole group is about to be released.
+            return names.iter().for_each(|name| parts.instances.retire(parts.cx, name));
+        }
+        let configs = names.iter().filter_map(|name| parts.instances.config().local_instance(name));
+        let definitions = configs.map(|config| config.restricted_to(allowed).definition()).collect();
+        let (before, after) = (hold.definitions, Hold { definitions, ..hold });
+        if before == after.definitions {
+            self.on_amended(parts, &after, &Ok(()));
+        } else {
+            parts.cx.fence(FenceOp::Amend { before, after });
+        }
+    }
+
+    pub(super) fn on_amended(&mut self, parts: &mut Parts<'_>, hold: &Hold, result: &Result<(), HostError>) {
+        let names = parts.instances.names_in_group(&hold.group);
+        if let Err(error) = result {
+            tracing::error!(group = %hold.group, %error, "cannot change the gate's addresses; letting the lease expire");
+            return names.iter().for_each(|name| parts.instances.retire(parts.cx, name));
+        }
+        let mut changed = Vec::new();
+        for (name, open) in names.into_iter().zip(&hold.definitions) {
+            let Some(running) = parts.instances.get(&name).map(Instance::config) else { continue };
+            let Some(target) = parts.instances.config().local_instance(&name) else { continue };
+            let mut next = target.restricted_to(open);
+            if next == *target {
+                self.amending.remove(&name);
+            } else {
+                // A new route may need an address that has not been granted yet.
+                next.routing = running.routing.clone();
+                self.amending.insert(name.clone());
+            }
+            if next != *running {
+                tracing::info!(instance = %name, addresses = ?open.addresses, "addresses amended");
+                parts.instances.reconfigure(parts.cx, &name, next);
+                changed.push(name);
+            }
+        }
+        if !changed.is_empty() {
+            finish_update(parts, &changed);
+        }
+        parts.instances.campaign(parts.cx, &hold.group);
+    }
+
+    pub(super) fn on_completed(&mut self, cx: &Context, id: OperationId, result: &Result<(), HostError>) {
+        if self.local_routes_update.take_if(|update| *update == id).is_some()
+            && let Err(error) = result
+        {
+            tracing::error!(%error, "cannot update the routes for `localnode`; retrying");
+            self.update_local_routes_at = Some(cx.now() + RETRY_INTERVAL);
+        }
+    }
+
+    /// The condition for step 3: nothing on the host would answer for the old configuration without the gate.
+    fn is_drained(&self, parts: &Parts<'_>) -> bool {
+        parts.instances.retiring().is_empty()
+            && matches!(parts.addresses.removal_result(), Some(Ok(())))
+            && matches!(parts.links.delete_result(), Some(Ok(())))
+            && self.local_routes_update.is_none()
+            && self.update_local_routes_at.is_none()
+    }
+
+    fn set_stage(&mut self, parts: &mut Parts<'_>, stage: Stage) {
+        self.stage = stage;
+        self.require_links(parts);
+    }
+
+    fn require_links(&self, parts: &mut Parts<'_>) {
+        let current = parts.instances.config();
+        let configs: &[&Config] = match &self.stage {
+            Stage::Idle => &[current],
+            Stage::Preparing(other) | Stage::Draining(other) => &[other, current],
+        };
+        parts.links.require(parts.cx, configs, parts.instances.iter().map(Instance::config));
+    }
+
+    pub(super) fn warnings(&self, config: &Config, state: &State) -> Vec<DirectorWarning> {
+        let mut warnings = Vec::new();
+        let holders = std::cell::LazyCell::new(|| state.held_addresses());
+        for name in &self.amending {
+            for address in config.local_instance(name).into_iter().flat_map(|config| config.definition().addresses) {
+                if let Some(&holder) = holders.get(&address).filter(|holder| **holder != config.group_of(name)) {
+                    warnings.push(DirectorWarning::AddressInUse {
+                        address,
+                        instance: name.clone(),
+                        holder: holder.clone(),
+                    });
+                }
+            }
+        }
+        warnings
+    }
+}
+
+/// True if neither the old nor the new group of the instance is claimed, and its router has processed the release.
+fn is_released(parts: &Parts<'_>, name: &str) -> bool {
+    let old_group = parts.instances.get(name).map(Instance::group);
+    let mut groups = old_group.into_iter().chain([parts.instances.config().group_of(name)]);
+    !groups.any(|group| parts.holder.has_claim(group)) && !parts.cx.has_router_events_for(name)
+}
+
+fn finish_update(parts: &mut Parts<'_>, names: &[GroupName]) {
+    parts.instances.finish_update(parts.cx, names, parts.links, |group| parts.holder.has_claim(group));
+    for instance in names.iter().filter_map(|name| parts.instances.get(name)) {
+        parts.addresses.update(parts.cx, instance);
+    }
+}

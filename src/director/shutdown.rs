@@ -1,0 +1,62 @@
+//! Cleans up the host at a stop. The gate may be removed only after everything that could answer for a VIP.
+
+use super::action::{Action, HostError, Operation, OperationId};
+use super::addresses::Addresses;
+use super::context::Context;
+use super::links::Links;
+
+/// The stages of a stop, in order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shutdown {
+    HandingOver,
+    StoppingIpvs(OperationId),
+    RemovingAddresses,
+    DeletingDevices,
+    Finished,
+}
+
+impl Shutdown {
+    /// The stage that follows once the holder has released all groups.
+    pub(super) fn after_handover(cx: &mut Context, addresses: &mut Addresses, guard_mode: bool) -> Self {
+        if guard_mode {
+            tracing::info!("gate left closed because keepalived may be MASTER; `hamesh guard --off` removes it");
+            cx.emit(Action::Stopped { remove_gate: false });
+            return Self::Finished;
+        }
+        addresses.retry_removals();
+        Self::StoppingIpvs(cx.start(Operation::ShutDownIpvs))
+    }
+
+    pub(super) fn on_completed(&mut self, id: OperationId) {
+        if *self == Self::StoppingIpvs(id) {
+            *self = Self::RemovingAddresses;
+        }
+    }
+
+    pub(super) fn poll(&mut self, cx: &mut Context, addresses: &Addresses, links: &mut Links) {
+        // A router may still need its socket for a priority-0 advertisement.
+        if *self == Self::RemovingAddresses && !cx.has_router_events() {
+            match addresses.removal_result() {
+                Some(Ok(())) => {
+                    links.release_all(cx);
+                    *self = Self::DeletingDevices;
+                }
+                Some(failed) => self.finish(cx, &failed),
+                None => {}
+            }
+        }
+        if *self == Self::DeletingDevices
+            && let Some(result) = links.delete_result()
+        {
+            self.finish(cx, &result);
+        }
+    }
+
+    fn finish(&mut self, cx: &mut Context, result: &Result<(), HostError>) {
+        if let Err(error) = result {
+            tracing::error!(%error, "cleanup failed and the gate still blocks the VIPs; run `hamesh guard --off`");
+        }
+        cx.emit(Action::Stopped { remove_gate: result.is_ok() });
+        *self = Self::Finished;
+    }
+}

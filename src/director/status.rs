@@ -1,0 +1,95 @@
+//! A snapshot of the director for `hamesh status` and the metrics.
+
+use super::action::HostError;
+use crate::vrrp::advert::Discard;
+use crate::vrrp::conflict::Conflict;
+use crate::vrrp::log_limiter::RecentSenders;
+use crate::vrrp::router::{self, ExternalMaster};
+use hamesh_raft::command::{GroupName, SessionId};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The state of a director.
+#[derive(Clone, Debug, Default)]
+pub struct DirectorStatus {
+    /// The current lease session.
+    pub session: Option<SessionId>,
+    /// The time until the lease expires, once a quorum has acknowledged it.
+    pub lease_remaining: Option<Duration>,
+    /// The VRRP instances that have a priority on this node.
+    pub instances: BTreeMap<GroupName, InstanceStatus>,
+    /// Problems that need an operator's attention.
+    pub warnings: Vec<DirectorWarning>,
+}
+
+/// The state of one VRRP instance.
+#[derive(Clone, Debug)]
+pub struct InstanceStatus {
+    /// The VRRP state and counters.
+    pub vrrp: router::Status,
+    /// True if the gate passes the instance's traffic.
+    pub gate_open: bool,
+    /// True if the instance is served without a lease.
+    pub unfenced: bool,
+    /// The state of its primary interface.
+    pub interface: InterfaceStatus,
+    /// Tracked secondary interfaces that are down or missing.
+    pub unavailable_interfaces: Vec<String>,
+    /// Discarded packets by reason.
+    pub discard_counts: BTreeMap<&'static str, u64>,
+    /// The senders of recently discarded packets.
+    pub recent_discards: RecentSenders<Discard>,
+    /// Routers outside the cluster that recently advertised as MASTER.
+    pub foreign_masters: RecentSenders<ExternalMaster>,
+    /// The last address conflict.
+    pub conflict: Option<Conflict>,
+    /// The number of addresses whose removal has failed and is being retried.
+    pub failed_removals: usize,
+}
+
+/// The state of an instance's primary interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InterfaceStatus {
+    /// The interface is usable.
+    Up,
+    /// The interface has no carrier or no source address.
+    Down,
+    /// The interface or the virtual MAC device does not exist.
+    Absent,
+}
+
+/// A problem in the director.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum DirectorWarning {
+    /// The last renewal did not reach the kernel.
+    #[error("cannot extend the gate's deadline: {0}. hamesh retries at the next renewal")]
+    ArmFailed(HostError),
+    /// A recent claim of this group failed.
+    #[error("{0} could not be claimed here: {1}. hamesh will retry")]
+    ClaimFailed(GroupName, ClaimError),
+    /// A reload has moved an address between groups, and the old group still holds it.
+    #[error(
+        "{address} of vip.{instance} is held as vip.{holder}. vip.{instance} cannot serve that address or fail over \
+         until it is released: reload the node that holds vip.{holder}"
+    )]
+    AddressInUse {
+        /// The address.
+        address: IpAddr,
+        /// The instance that is waiting for it.
+        instance: GroupName,
+        /// The group that holds it.
+        holder: GroupName,
+    },
+}
+
+/// Why a granted group could not be brought up.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ClaimError {
+    /// The configuration changed after the grant.
+    #[error("the granted addresses differ from this node's configuration")]
+    DefinitionMismatch,
+    /// The kernel rejected a step.
+    #[error(transparent)]
+    Host(HostError),
+}

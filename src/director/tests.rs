@@ -1,0 +1,403 @@
+//! Tests of a director in a one-node cluster. The simulator covers larger clusters and random faults.
+
+use super::*;
+use crate::config::{ClusterConfig, MemoryFiles, NodeConfig};
+use crate::model::address::Interface;
+use crate::model::event::{EventKind, Subject};
+use crate::model::track::TrackEffect;
+use crate::vrrp::advert::IpHeader;
+use hamesh_fencing::message::Ack;
+use hamesh_raft::command::{
+    ClusterEpoch, ClusterId, Command, FencingToken, GateId, Leadership, NewMember, Role, SessionId,
+};
+use hamesh_raft::membership::Membership;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+const NODE: NodeId = NodeId(1);
+const SECOND: Duration = Duration::from_secs(1);
+const UNIX_TIME: Duration = Duration::from_secs(1_800_000_000);
+const SYNC: &str = "[sync.both]\nvips = [\"a\", \"b\"]\n";
+
+fn address(host: u8) -> IpAddr {
+    IpAddr::from([10, 0, 0, host])
+}
+
+fn vip(name: &str, vrid: u8, hosts: &[u8]) -> String {
+    let addresses: Vec<_> = hosts.iter().map(|host| format!("{}/24", address(*host))).collect();
+    format!("[vip.{name}]\ninterface = \"eth0\"\nvrid = {vrid}\naddresses = {addresses:?}\n")
+}
+
+fn config(cluster: &str) -> Arc<Config> {
+    let files =
+        MemoryFiles::from_iter([("/cluster.toml", cluster), ("/password", "secret"), ("/key", &"k".repeat(32))]);
+    let node = NodeConfig::new("lb1", "10.1.0.1:7112".parse().unwrap());
+    Arc::new(ClusterConfig::parse(files, "/cluster.toml".as_ref()).unwrap().resolve(&node).unwrap())
+}
+
+fn link(name: &str, index: u32) -> Link {
+    let (interface, primary) = (Interface { index, name: name.to_owned() }, Ipv4Addr::new(10, 0, 0, 250));
+    Link {
+        interface,
+        mac: Some([2; 6]),
+        up: true,
+        primary_v4: Some(primary),
+        own_addresses: vec![primary.into()],
+        ..Link::absent(name)
+    }
+}
+
+/// The variant name of an action, or of its operation or command.
+fn label(action: &Action) -> String {
+    let text = format!("{action:?}");
+    let mut words = text.split(|character: char| !character.is_alphabetic());
+    words.find(|word| !["", "Fence", "Start", "OperationId", "Propose"].contains(word)).unwrap().to_owned()
+}
+
+/// Completes operations, acknowledges renewals and grants free groups immediately.
+struct Fixture {
+    director: Director,
+    now: LeaseInstant,
+    state: State,
+    index: u64,
+    actions: Vec<Action>,
+    assigned: BTreeSet<IpAddr>,
+    /// Operations with this label fail.
+    failing: &'static str,
+    /// Operations with this label do not complete.
+    hanging: &'static str,
+}
+
+impl Fixture {
+    fn new(cluster: &str) -> Self {
+        let setup = Setup {
+            identity: holder::Identity { node: NODE, incarnation: 1, process: 1, gate: GateId(1) },
+            timing: LeaseTiming { ttl: SECOND, promise: SECOND * 2, renew_interval: SECOND / 5 },
+            config: config(cluster),
+            resumed: None,
+            open_definitions: Vec::new(),
+            persistent_gate: true,
+            links: vec![link("eth0", 2)],
+            address_lists: BTreeMap::new(),
+            skip_startup_delay: false,
+        };
+        let (now, address) = (LeaseInstant::default() + SECOND, setup.config.node.listen);
+        let (state, index, actions, assigned, failing, hanging) = Default::default();
+        let mut fixture = Self {
+            director: Director::new(now, UNIX_TIME, setup),
+            now,
+            state,
+            index,
+            actions,
+            assigned,
+            failing,
+            hanging,
+        };
+        let first_member =
+            NewMember { name: "lb1".into(), role: Role::Director, rack: "a".into(), address, key: [0; 32] };
+        let epoch = ClusterEpoch { counter: 1, id: 1 };
+        fixture.commit(&Command::Bootstrap { cluster: ClusterId(1), name: "test".into(), epoch, first_member });
+        fixture.commit(&Command::Register { node: NODE, incarnation: 1, rack: "a".into(), address });
+        fixture
+    }
+
+    fn running(cluster: &str) -> Self {
+        let mut fixture = Self::new(cluster);
+        fixture.send(Event::Tick);
+        fixture
+    }
+
+    fn membership() -> Membership {
+        Membership { voter_sets: vec![[NODE].into()], ..Membership::default() }
+    }
+
+    fn commit(&mut self, command: &Command) {
+        self.index += 1;
+        self.state.apply(self.index, Leadership { term: 1, node: NODE }, command);
+        self.director.handle_event(Event::Applied(self.index, Arc::new(self.state.clone()), Self::membership()));
+    }
+
+    /// Delivers an event and records the actions of the following six seconds.
+    fn send(&mut self, mut event: Event) {
+        self.actions.clear();
+        let end = self.now + SECOND * 6;
+        while !self.now.reached(end) {
+            self.director.handle_event(std::mem::replace(&mut event, Event::Tick));
+            while let Some(action) = self.director.poll_action(self.now, UNIX_TIME) {
+                self.actions.push(action.clone());
+                self.perform(action);
+            }
+            self.now = self.director.next_deadline().unwrap_or(end).later(self.now + Duration::from_millis(1));
+        }
+    }
+
+    fn perform(&mut self, action: Action) {
+        let label = label(&action);
+        let result = if label == self.failing { Err(HostError::new("injected")) } else { Ok(()) };
+        let addresses =
+            |set: AddressSet| set.placements.into_iter().flat_map(|placement| placement.vips).map(|vip| vip.address);
+        #[expect(clippy::wildcard_enum_match_arm, reason = "other actions are only recorded")]
+        match action {
+            Action::Fence(op) => self.director.complete_fence(self.now, UNIX_TIME, op, result),
+            Action::Start(id, operation) if label != self.hanging => {
+                match operation {
+                    _ if result.is_err() => {}
+                    Operation::AddAddresses(set, _) => self.assigned.extend(addresses(set)),
+                    Operation::RemoveAddresses(set) => self.assigned = &self.assigned - &addresses(set).collect(),
+                    Operation::CreateVmac { name, .. } => {
+                        self.director.handle_event(Event::Link(name.clone(), Some(link(&name, 9))));
+                    }
+                    _ => {}
+                }
+                self.director.handle_event(Event::Completed(id, result));
+            }
+            Action::Send(_, Message::Renew(renew)) => {
+                let ack =
+                    Ack { sid: renew.sid, seq: renew.seq, process: renew.process, membership: Self::membership() };
+                self.director.handle_event(Event::Message(NODE, Message::Ack(ack)));
+            }
+            Action::Propose(command) => {
+                self.commit(&command);
+                let free = self.state.groups.iter().filter(|(_, group)| group.holder.is_none());
+                let grants =
+                    free.filter_map(|(name, group)| Some((name.clone(), *group.candidates.keys().next()?))).collect();
+                self.commit(&Command::Grant { grants });
+            }
+            _ => {}
+        }
+    }
+
+    fn count(&self, wanted: &str) -> usize {
+        self.actions.iter().filter(|action| label(action) == wanted).count()
+    }
+
+    /// Asserts the order in which each of these actions first occurred.
+    #[track_caller]
+    fn assert_order(&self, expected: &[&str]) {
+        let mut seen = BTreeSet::new();
+        let labels =
+            self.actions.iter().map(label).filter(|label| expected.contains(&&**label) && seen.insert(label.clone()));
+        assert_eq!(labels.collect::<Vec<_>>(), expected);
+    }
+
+    fn reload(&mut self, cluster: &str) -> Result<(), ReloadError> {
+        self.send(Event::Reload(config(cluster)));
+        self.actions
+            .iter()
+            .find_map(|action| if let Action::ReloadFinished(result) = action { Some(result.clone()) } else { None })
+            .unwrap()
+    }
+
+    fn status(&self, name: &str) -> InstanceStatus {
+        self.director.status(self.now).instances[name].clone()
+    }
+
+    fn last_advert(&self) -> Option<Advertisement> {
+        self.actions
+            .iter()
+            .rev()
+            .find_map(|action| if let Action::Advertise(advert) = action { Some(advert.clone()) } else { None })
+    }
+
+    fn notifications(&self, subject: &Subject) -> Vec<EventKind> {
+        let events = self
+            .actions
+            .iter()
+            .filter_map(|action| if let Action::Notify(event) = action { Some(event) } else { None });
+        events.filter(|event| event.subject == *subject).map(|event| event.kind).collect()
+    }
+}
+
+fn with_service() -> String {
+    vip("a", 1, &[1])
+        + "[service.web]\nvip = \"a\"\nlisten = \"10.0.0.1:80\"\n[[service.web.server]]\naddress = \"10.0.0.99:80\"\n"
+}
+
+fn link_down() -> Event {
+    Event::Link("eth0".into(), Some(Link { up: false, ..link("eth0", 2) }))
+}
+
+#[test]
+fn gate_opens_last_and_closes_first() {
+    let mut test = Fixture::running(&with_service());
+    test.assert_order(&["WriteRecord", "EnableServices", "AddAddresses", "Open", "Advertise", "Announce"]);
+    test.send(link_down());
+    test.assert_order(&["Close", "DisableServices", "WriteRecord", "Release", "RemoveAddresses"]);
+}
+
+#[test]
+fn link_failure_cancels_a_hung_claim() {
+    for hanging in ["EnableServices", "AddAddresses"] {
+        let mut test = Fixture { hanging, ..Fixture::new(&with_service()) };
+        test.send(Event::Tick);
+        let Some(&Action::Start(id, _)) = test.actions.iter().find(|action| label(action) == hanging) else {
+            panic!("no claim")
+        };
+        assert!(test.count("Arm") > 5, "renewals continue");
+        test.send(link_down());
+        test.assert_order(&["Close", "Release"]);
+        test.send(Event::Completed(id, Ok(())));
+        assert_eq!((test.count("AddAddresses"), test.count("Open")), (0, 0));
+    }
+}
+
+#[test]
+fn failed_close_lets_the_lease_expire() {
+    let mut test = Fixture { failing: "Close", ..Fixture::running(&vip("a", 1, &[1])) };
+    test.send(link_down());
+    test.assert_order(&["Close", "CloseAll", "OpenSession", "Arm"]);
+    assert_eq!(test.count("Release"), 0);
+}
+
+#[test]
+fn retried_removal_spares_an_address_that_another_group_has_claimed() {
+    let mut test = Fixture { failing: "RemoveAddresses", ..Fixture::running(&vip("a", 1, &[1, 2])) };
+    test.reload(&vip("b", 2, &[2])).unwrap();
+    assert!((2..=13).contains(&test.count("RemoveAddresses")), "retries are paced");
+    assert_eq!(test.count("Configure"), 1, "the old address stays guarded");
+    assert!(matches!(test.reload(&vip("b", 2, &[3])), Err(ReloadError::CleanupPending)));
+    test.failing = "";
+    test.send(Event::Tick);
+    test.assert_order(&["RemoveAddresses", "Configure"]);
+    assert_eq!(test.assigned, [address(2)].into());
+}
+
+#[test]
+fn address_moves_within_a_sync_group_without_a_release() {
+    let mut test = Fixture::running(&(vip("a", 1, &[1]) + &vip("b", 2, &[2, 3, 4]) + SYNC));
+    test.reload(&(vip("a", 1, &[1, 3, 5]) + &vip("b", 2, &[2]) + SYNC)).unwrap();
+    assert_eq!(test.count("Close"), 0);
+    assert_eq!(test.assigned, [1, 2, 3, 5].map(address).into());
+}
+
+#[test]
+fn reload_joins_and_splits_a_sync_group() {
+    let separate = vip("a", 1, &[1]) + &vip("b", 2, &[2]);
+    let mut test = Fixture::running(&separate);
+    for (cluster, groups) in [(separate.clone() + SYNC, vec!["both"]), (separate, vec!["a", "b"])] {
+        test.reload(&cluster).unwrap();
+        test.assert_order(&["Close", "Release", "Open"]);
+        assert_eq!(test.director.activations.groups(), groups);
+        assert!(test.status("a").gate_open && test.status("b").gate_open);
+    }
+}
+
+#[test]
+fn reload_enables_ah_and_localnode_without_a_release() {
+    let plain = vip("a", 1, &[1]) + "version = 2\n";
+    let mut test = Fixture::running(&plain);
+    test.reload(&(plain + "localnode = true\nauthentication = { ah_file = \"/password\" }\n")).unwrap();
+    test.assert_order(&["OpenLink", "Configure", "SetLocalRoutes"]);
+    assert_eq!(test.count("Close"), 0);
+    assert!(test.last_advert().unwrap().ah);
+}
+
+#[test]
+fn failed_preparation_keeps_the_running_configuration() {
+    for failing in ["OpenLink", "Configure"] {
+        let mut test = Fixture { failing, ..Fixture::running(&vip("a", 1, &[1])) };
+        assert!(matches!(test.reload(&(vip("a", 2, &[2]) + "localnode = true\n")), Err(ReloadError::Host(_))));
+        assert!(test.status("a").gate_open);
+        assert_eq!(test.assigned, [address(1)].into());
+    }
+}
+
+#[test]
+fn vmac_is_gated_before_it_is_brought_up_and_deleted_before_the_gate() {
+    let mut test = Fixture::running(&(vip("a", 1, &[1]) + "virtual_mac = true\n"));
+    test.assert_order(&["CreateVmac", "RefreshInterfaces", "OpenLink", "Open"]);
+    assert_eq!(test.last_advert().unwrap().interface, "vrrp.1");
+    test.send(Event::Stop);
+    test.assert_order(&["Close", "RemoveAddresses", "DeleteVmac", "Stopped"]);
+    assert_eq!(test.last_advert().unwrap().interface, "eth0");
+}
+
+#[test]
+fn stop_keeps_the_gate_while_an_address_remains() {
+    for (failing, expected) in [("", true), ("RemoveAddresses", false)] {
+        let mut test = Fixture { failing, ..Fixture::running(&vip("a", 1, &[1])) };
+        test.send(Event::Stop);
+        assert!(matches!(test.actions.last(), Some(Action::Stopped { remove_gate }) if *remove_gate == expected));
+    }
+}
+
+#[test]
+fn sync_group_is_not_notified_before_the_first_tracking_result() {
+    let mut test = Fixture::running(&(vip("a", 1, &[1]) + "track = [{ file = \"/f\" }]\n" + &vip("b", 2, &[2]) + SYNC));
+    assert_eq!(test.count("Notify"), 0);
+    let up = [EventKind::Backup, EventKind::Master];
+    for (effect, expected) in [(TrackEffect::Fault, &[EventKind::Fault][..]), (TrackEffect::Priority(100), &up)] {
+        test.send(Event::Track("a".into(), effect));
+        assert_eq!(test.notifications(&Subject::Instance("b".into())), expected);
+        assert_eq!(test.notifications(&Subject::SyncGroup("both".into())), expected);
+    }
+}
+
+#[test]
+fn degraded_path_lowers_the_priority_except_for_the_owner() {
+    for (configured, degraded) in [(150, 1), (255, 255)] {
+        let mut test = Fixture::running(&format!("{}priority = {configured}\n", vip("a", 1, &[1])));
+        assert_eq!(test.last_advert().unwrap().bytes[2], configured);
+        test.send(Event::PathDegraded("a".into(), true));
+        assert_eq!(test.last_advert().unwrap().bytes[2], degraded);
+    }
+}
+
+#[test]
+fn unassigned_source_address_is_used_unless_it_is_tracked() {
+    for (tracked, expected) in [(true, None), (false, Some(address(77)))] {
+        let test =
+            Fixture::running(&format!("{}source = \"10.0.0.77\"\ntrack_src_ip = {tracked}\n", vip("a", 1, &[1])));
+        assert_eq!(test.last_advert().map(|advert| advert.header.source), expected);
+    }
+}
+
+#[test]
+fn misdirected_copy_does_not_use_up_the_sequence_number() {
+    let cluster = vip("a", 1, &[1]) + "authentication = { hmac_files = { 1 = \"/key\" }, active_key = 1 }\n";
+    let sent =
+        Fixture::running(&(cluster.clone() + "source = \"10.0.0.77\"\ntrack_src_ip = false\n")).last_advert().unwrap();
+    let mut test = Fixture::running(&cluster);
+    let mut receive = |interface: &str, ttl| {
+        let (header, payload) = (IpHeader { ttl, ..sent.header }, sent.bytes.clone());
+        test.send(Event::Packet(VrrpPacket { interface: interface.into(), header, ah_ip_header: None, payload }));
+        (test.status("a").vrrp.received, Vec::from_iter(test.status("a").discard_counts.into_keys()))
+    };
+    assert_eq!(receive("eth1", 255), (0, vec![]));
+    assert_eq!(receive("eth0", 254), (0, vec!["ttl"]));
+    assert_eq!(receive("eth0", 255), (1, vec!["ttl"]));
+    assert_eq!(receive("eth0", 255), (1, vec!["replay", "ttl"]));
+}
+
+#[test]
+fn conflict_probes_cover_all_vips_at_a_bounded_rate() {
+    for (count, per_second) in [(1, 2), (5, 10), (100, 20)] {
+        let mut test = Fixture::running(&vip("a", 1, &Vec::from_iter(1..=count)));
+        test.send(Event::Tick);
+        let targets = test
+            .actions
+            .iter()
+            .filter_map(|action| if let Action::Probe { target, .. } = action { Some(target.address) } else { None });
+        assert_eq!(targets.collect::<BTreeSet<_>>(), test.assigned);
+        assert!(test.count("Probe").abs_diff(per_second * 6) <= 1, "{count} addresses");
+    }
+}
+
+/// Releasing a group that has no instances would close nothing, while another node is granted its addresses.
+#[test]
+fn session_is_resumed_only_if_its_groups_are_still_configured() {
+    let separate = vip("a", 1, &[1]) + &vip("b", 2, &[2]);
+    let joined = separate.clone() + SYNC;
+    let resumed = |cluster: &str, groups: &[&str]| {
+        let grants = groups.iter().map(|group| ((*group).to_owned(), FencingToken { epoch: 1, index: 7 })).collect();
+        let record =
+            LeaseRecord { sid: SessionId(1), ttl: SECOND, promise: SECOND, gate: GateId(1), grants, applied: 7 };
+        assert_eq!(resumable(&config(cluster), &record, GateId(2)), None);
+        resumable(&config(cluster), &record, GateId(1)).map(|definitions| definitions.len())
+    };
+    assert_eq!(
+        [resumed(&separate, &["a"]), resumed(&separate, &["a", "b"]), resumed(&joined, &["both"])],
+        [1, 2, 2].map(Some)
+    );
+    assert_eq!([resumed(&joined, &["a"]), resumed(&separate, &["both"]), resumed(&separate, &["a", "c"])], [None; 3]);
+}
