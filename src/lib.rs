@@ -15,6 +15,7 @@ pub mod cli;
 pub mod cluster;
 pub mod config;
 pub mod director;
+pub mod failover;
 pub mod health;
 pub mod kernel;
 pub mod mesh;

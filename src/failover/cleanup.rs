@@ -1,0 +1,54 @@
+//! Removes the gate, together with the kernel state that would serve a VIP without it.
+
+use super::error::FailoverError;
+use crate::kernel::link;
+use crate::lvs;
+use hamesh_fencing::gate::{self, Gate, GateConfig};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use tokio::runtime::Builder;
+
+/// The last step of a clean stop, after addresses and services have been removed. Blocks.
+pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
+    delete_nat_mappings(&gate.addresses())?;
+    Ok(gate.remove()?)
+}
+
+/// Removes the gate of a daemon that no longer runs, after its addresses and NAT mappings.
+///
+/// If `data_dir` is given, the daemon's IPVS services and virtual MAC devices are removed too. Pass `None` if they may
+/// belong to a guarded keepalived.
+///
+/// # Errors
+/// A daemon is running, or the kernel rejected a step. The gate then stays in place.
+pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
+    let mut ruleset = Gate::acquire()?;
+    let mut released = BTreeSet::from_iter(ruleset.stale_addresses(&[])?);
+    let devices = ruleset.stale_devices(&GateConfig::default())?;
+    let runtime = Builder::new_current_thread().enable_io().build().map_err(FailoverError::io("create a runtime"))?;
+    runtime.block_on(async {
+        let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
+        // This also finds the addresses of a gate that has been flushed.
+        released.extend(addresses.added_by_hamesh().await?);
+        let vips = Vec::from_iter(released.iter().copied());
+        addresses.remove_everywhere(&vips).await?;
+        if let Some(data_dir) = data_dir {
+            lvs::remove_stale_services(data_dir)?;
+            for device in &devices {
+                links.remove(device).await?;
+            }
+        } else {
+            // keepalived is MASTER for the remaining addresses, and keeps their connections.
+            for (_, assigned) in addresses.find_everywhere(&vips).await? {
+                released.remove(&assigned.vip.address);
+            }
+        }
+        delete_nat_mappings(&released)
+    })?;
+    Ok(ruleset.remove()?)
+}
+
+fn delete_nat_mappings(vips: &BTreeSet<IpAddr>) -> Result<(), FailoverError> {
+    gate::delete_nat_mappings(vips).map(drop).map_err(FailoverError::io("delete the NAT mappings of the VIPs"))
+}

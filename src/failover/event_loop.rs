@@ -1,0 +1,251 @@
+//! The main loop of the lease thread. It sleeps until an input arrives or a state machine's deadline is reached.
+
+use super::error::FailoverError;
+use super::executor::Executor;
+use super::fence::GateStatus;
+use super::lease_service::LeaseService;
+use super::wiring::ClusterHandles;
+use crate::config::Config;
+use crate::director::{DirectorStatus, Event, ReloadError};
+use crate::kernel::watchdog::Watchdog;
+use crate::mesh::transport::{ConnectionTiming, Datagram, LeaseEndpoint, PeerConnectivity};
+use futures_util::future::OptionFuture;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::gate::Gate;
+use hamesh_fencing::grantor::{self, LogProgress};
+use hamesh_raft::command::{GroupName, NodeId};
+use hamesh_raft::{ClusterView, RaftStatus, ReplicationStatus};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::sleep;
+
+/// The longest sleep while a watchdog has to be fed.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A request from another thread.
+pub(super) enum Command {
+    Event(Event),
+    Reload(Arc<Config>, oneshot::Sender<Result<(), ReloadError>>),
+    Status(oneshot::Sender<FailoverStatus>),
+    AttachWatchdog(Watchdog),
+    /// Stops the director. The voter and the grantor keep running.
+    Stop(oneshot::Sender<Option<Gate>>),
+}
+
+/// A snapshot of the lease thread.
+#[derive(Clone, Debug, Default)]
+pub struct FailoverStatus {
+    /// The director. Empty on a witness.
+    pub director: DirectorStatus,
+    /// The gate. `None` on a witness.
+    pub gate: Option<GateStatus>,
+    /// The members that are connected on the lease port.
+    pub lease_peers: BTreeSet<NodeId>,
+    /// For each group and node: the number of recent lease losses, and the remaining hold-down time.
+    pub losses: BTreeMap<(GroupName, NodeId), (u32, Duration)>,
+    /// The VRRP packets dropped because the receive queue was full.
+    pub dropped_adverts: u64,
+    /// The ARP and NDP packets dropped because the receive queue was full.
+    pub dropped_neighbour_packets: u64,
+}
+
+pub(super) struct EventLoop {
+    leases: LeaseService,
+    /// `None` on a witness.
+    executor: Option<Executor>,
+    watchdog: Option<Watchdog>,
+    commands: mpsc::UnboundedReceiver<Command>,
+    datagrams: mpsc::Receiver<Datagram>,
+    view: watch::Receiver<ClusterView>,
+    raft_status: watch::Receiver<RaftStatus>,
+    replication: watch::Receiver<ReplicationStatus>,
+    mesh_connectivity: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
+    lease_connectivity: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
+    lease_peers: watch::Sender<BTreeSet<NodeId>>,
+    /// Each new view costs a pass over all groups. During a burst of log entries, views get half of the thread's time.
+    next_view_at: LeaseInstant,
+}
+
+impl EventLoop {
+    /// Binds the lease port.
+    pub(super) fn new(
+        handles: ClusterHandles,
+        executor: Option<Executor>,
+        commands: mpsc::UnboundedReceiver<Command>,
+        lease_peers: watch::Sender<BTreeSet<NodeId>>,
+    ) -> Result<Self, FailoverError> {
+        let listen = handles.config.borrow().node.listen;
+        let (endpoint, datagrams) =
+            LeaseEndpoint::bind(listen, handles.identity.clone(), handles.incarnation, ConnectionTiming::LEASE)?;
+        Ok(Self {
+            lease_connectivity: endpoint.connectivity(),
+            leases: LeaseService::new(endpoint, &handles),
+            executor,
+            watchdog: None,
+            commands,
+            datagrams,
+            view: handles.raft.view(),
+            raft_status: handles.raft.status(),
+            replication: handles.raft.replication(),
+            mesh_connectivity: handles.mesh.connectivity(),
+            lease_peers,
+            next_view_at: LeaseInstant::default(),
+        })
+    }
+
+    /// Runs until all handles have been dropped.
+    pub(super) async fn run(mut self) {
+        self.on_view();
+        self.on_raft_status();
+        loop {
+            self.do_work();
+            if self.timeout(LeaseInstant::now()) == Some(Duration::ZERO) {
+                // The QUIC endpoint and the packet readers are tasks of this thread.
+                tokio::task::yield_now().await;
+            }
+            let now = LeaseInstant::now();
+            let timeout = self.timeout(now);
+            tokio::select! {
+                biased;
+                Some(datagram) = self.datagrams.recv() => self.on_datagram(&datagram),
+                Ok(()) = self.raft_status.changed() => self.on_raft_status(),
+                Ok(()) = self.view.changed(), if now.reached(self.next_view_at) => self.on_view(),
+                Ok(()) = self.replication.changed() => self.on_replication(),
+                Ok(()) = self.mesh_connectivity.changed() => self.on_connectivity(),
+                Ok(()) = self.lease_connectivity.changed() => self.on_connectivity(),
+                command = self.commands.recv() => match command {
+                    Some(command) => self.on_command(command),
+                    None => return,
+                },
+                Some(()) = OptionFuture::from(self.executor.as_mut().map(Executor::receive)) => {}
+                () = std::future::ready(()), if timeout == Some(Duration::ZERO) => {}
+                () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {}
+            }
+        }
+    }
+
+    fn do_work(&mut self) {
+        while let Ok(datagram) = self.datagrams.try_recv() {
+            self.on_datagram(&datagram);
+        }
+        while let Ok(command) = self.commands.try_recv() {
+            self.on_command(command);
+        }
+        self.leases.poll_timer(LeaseInstant::now());
+        if let Some(executor) = &mut self.executor {
+            executor.run_slice(&self.leases);
+        }
+        if !self.is_gate_stuck()
+            && let Some(watchdog) = &mut self.watchdog
+        {
+            watchdog.feed(LeaseInstant::now());
+        }
+    }
+
+    fn timeout(&self, now: LeaseInstant) -> Option<Duration> {
+        let timeouts = [
+            self.leases.next_deadline().map(|deadline| now.until(deadline)),
+            self.executor.as_ref().and_then(|executor| executor.timeout(now)),
+            Some(now.until(self.next_view_at)).filter(|remaining| !remaining.is_zero()),
+            self.watchdog.as_ref().map(|_| WATCHDOG_INTERVAL),
+        ];
+        timeouts.into_iter().flatten().min()
+    }
+
+    /// True if a session has ended and the gate could not be closed. The watchdog is then left to reset the machine.
+    fn is_gate_stuck(&self) -> bool {
+        self.executor.as_ref().is_some_and(|executor| executor.director().holder().is_closing_gate())
+    }
+
+    fn send_to_director(&mut self, event: Event) {
+        if let Some(executor) = &mut self.executor {
+            executor.handle_event(event);
+        }
+    }
+
+    fn on_datagram(&mut self, datagram: &Datagram) {
+        if let Some(message) = self.leases.receive(datagram) {
+            self.send_to_director(Event::Message(datagram.from, message));
+        }
+    }
+
+    fn on_view(&mut self) {
+        let started = LeaseInstant::now();
+        let view = self.view.borrow_and_update().clone();
+        self.leases.apply(&view);
+        self.send_to_director(Event::Applied(view.applied, view.state, view.effective));
+        self.do_work();
+        self.next_view_at = started + LeaseInstant::now().since(started) * 2;
+    }
+
+    fn on_raft_status(&mut self) {
+        let leadership = self.raft_status.borrow_and_update().leading;
+        // The grantor must have the state that a new leader has applied before it acts as that leader.
+        if self.view.has_changed().unwrap_or(false) {
+            self.on_view();
+        }
+        self.leases.run_grantor(grantor::Event::LeadershipChanged(leadership));
+        self.on_replication();
+        self.on_connectivity();
+    }
+
+    fn on_replication(&mut self) {
+        let ReplicationStatus { last_log_index, applied, matched, mut responsive } =
+            self.replication.borrow_and_update().clone();
+        responsive.insert(self.leases.node());
+        self.leases.run_grantor(grantor::Event::ReachableNodes(responsive));
+        self.leases.run_grantor(grantor::Event::Progress(LogProgress { appended: last_log_index, applied, matched }));
+    }
+
+    fn on_connectivity(&mut self) {
+        let connected = PeerConnectivity::connected_peers(&self.lease_connectivity.borrow());
+        self.lease_peers.send_if_modified(|peers| std::mem::replace(peers, connected) != *peers);
+        let has_connection = [&self.mesh_connectivity, &self.lease_connectivity]
+            .iter()
+            .any(|port| port.borrow().values().any(|peer| peer.outgoing.is_some() || peer.incoming.is_some()));
+        let is_leader = self.raft_status.borrow().leading.is_some();
+        self.send_to_director(Event::Isolated(!has_connection && !is_leader));
+    }
+
+    fn on_command(&mut self, command: Command) {
+        match command {
+            Command::Event(event) => {
+                if let Event::Peers(links) = &event {
+                    self.leases.run_grantor(grantor::Event::LanReports(links.lan_reports()));
+                }
+                self.send_to_director(event);
+            }
+            Command::Reload(config, reply) => match &mut self.executor {
+                Some(executor) => executor.reload(config, reply),
+                None => drop(reply.send(Ok(()))),
+            },
+            Command::Status(reply) => drop(reply.send(self.status())),
+            Command::AttachWatchdog(watchdog) => self.watchdog = Some(watchdog),
+            Command::Stop(reply) => {
+                if !self.is_gate_stuck()
+                    && let Some(Err(error)) = self.watchdog.take().map(Watchdog::disarm)
+                {
+                    tracing::error!(%error, "cannot disarm the watchdog; it will reset this machine");
+                }
+                match &mut self.executor {
+                    Some(executor) => executor.stop(reply),
+                    None => drop(reply.send(None)),
+                }
+            }
+        }
+    }
+
+    fn status(&self) -> FailoverStatus {
+        let (now, executor) = (LeaseInstant::now(), self.executor.as_ref());
+        FailoverStatus {
+            director: executor.map(|executor| executor.director().status(now)).unwrap_or_default(),
+            gate: executor.map(Executor::gate_status),
+            lease_peers: self.lease_peers.borrow().clone(),
+            losses: self.leases.losses(now),
+            dropped_adverts: executor.map_or(0, |executor| executor.packets().dropped_adverts()),
+            dropped_neighbour_packets: executor.map_or(0, |executor| executor.packets().dropped_neighbour_packets()),
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Polls the director and performs its actions.
+
+use super::announcer::Announcer;
+use super::cpu_budget::CpuBudget;
+use super::error::FailoverError;
+use super::fault_injection::kill_point;
+use super::fence::{Fence, GateStatus};
+use super::lease_service::LeaseService;
+use super::netlink::{Netlink, Request, Response};
+use super::recovery::{self, AddressListFile, PreparedHost};
+use super::rx::PacketQueues;
+use super::sockets::LinkSockets;
+use super::tx::Transmitter;
+use super::wiring::ClusterHandles;
+use crate::config::Config;
+use crate::director::{Action, Director, Event, FenceOp, Operation, OperationId, PeerLinkState, ReloadError, Setup};
+use crate::lvs::Lvs;
+use crate::mesh::wall_now;
+use crate::model::event::LeaseEvent;
+use crate::notify::NotifyHandle;
+use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
+use hamesh_fencing::gate::Gate;
+use hamesh_fencing::holder::{Identity, LeaseTiming};
+use hamesh_raft::command::GroupName;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+
+/// The director yields after this long, so that lease messages can be sent and received.
+const TIME_SLICE: Duration = Duration::from_millis(5);
+/// Announcements get this much time even if the director has used the whole slice.
+const MIN_ANNOUNCE_SLICE: Duration = Duration::from_millis(1);
+
+/// The consumers of the director's output outside the lease thread. Sending to them never blocks.
+pub(super) struct Outputs {
+    pub(super) lvs: Lvs,
+    pub(super) lease_events: std::sync::mpsc::Sender<LeaseEvent>,
+    pub(super) link_states: mpsc::UnboundedSender<(GroupName, Option<PeerLinkState>)>,
+    pub(super) interface_states: watch::Sender<BTreeMap<String, bool>>,
+    pub(super) scan_requests: Arc<Notify>,
+}
+
+pub(super) struct Executor {
+    director: Director,
+    /// True if the last time slice ended before the director was idle.
+    preempted: bool,
+    budget: CpuBudget,
+    fence: Fence,
+    netlink: Netlink,
+    response_sender: mpsc::UnboundedSender<Response>,
+    responses: mpsc::UnboundedReceiver<Response>,
+    packets: PacketQueues,
+    readers: BTreeMap<String, JoinSet<()>>,
+    /// The latest [`Operation::OpenLink`] of each interface. Sockets from any other are discarded.
+    opening: BTreeMap<String, OperationId>,
+    transmitter: Transmitter,
+    announcer: Announcer,
+    address_list_file: AddressListFile,
+    outputs: Outputs,
+    notify: NotifyHandle,
+    reload_replies: VecDeque<oneshot::Sender<Result<(), ReloadError>>>,
+    stop_reply: Option<oneshot::Sender<Option<Gate>>>,
+}
+
+impl Executor {
+    pub(super) fn new(
+        host: PreparedHost,
+        config: Arc<Config>,
+        restarted_in_place: bool,
+        handles: &ClusterHandles,
+        outputs: Outputs,
+    ) -> Result<Self, FailoverError> {
+        let (response_sender, responses) = mpsc::unbounded_channel();
+        let netlink = Netlink::start(config.node.guard, response_sender.clone(), outputs.interface_states.clone());
+        let (ttl, gate) = (config.lease.ttl, host.gate.as_ref());
+        let setup = Setup {
+            identity: Identity {
+                node: handles.node,
+                incarnation: handles.incarnation,
+                process: u64::from_be_bytes(recovery::random_bytes()?),
+                gate: recovery::gate_id(gate.map(Gate::id))?,
+            },
+            timing: LeaseTiming {
+                ttl,
+                promise: promise_duration(ttl, MAX_CLOSE_DELAY),
+                renew_interval: config.lease.renew,
+            },
+            config,
+            resumed: host.resumed,
+            open_definitions: gate.map(|gate| gate.held().to_vec()).unwrap_or_default(),
+            persistent_gate: gate.is_some_and(Gate::is_persistent),
+            links: host.links.iter().map(|(link, _)| link.clone()).collect(),
+            address_lists: host.address_list_file.read(),
+            skip_startup_delay: restarted_in_place,
+        };
+        let mut executor = Self {
+            director: Director::new(LeaseInstant::now(), wall_now(), setup),
+            preempted: true,
+            budget: CpuBudget::default(),
+            fence: Fence::new(host.gate, host.record_file).map_err(FailoverError::io("monitor the gate"))?,
+            netlink: netlink.map_err(FailoverError::io("start the netlink thread"))?,
+            response_sender,
+            responses,
+            packets: PacketQueues::default(),
+            readers: BTreeMap::new(),
+            opening: BTreeMap::new(),
+            transmitter: Transmitter::default(),
+            announcer: Announcer::default(),
+            address_list_file: host.address_list_file,
+            outputs,
+            notify: handles.notify.clone(),
+            reload_replies: VecDeque::new(),
+            stop_reply: None,
+        };
+        for (link, sockets) in host.links {
+            executor.replace_sockets(link.interface.name, Some(sockets));
+        }
+        Ok(executor)
+    }
+
+    pub(super) fn director(&self) -> &Director {
+        &self.director
+    }
+
+    pub(super) fn gate_status(&self) -> GateStatus {
+        self.fence.status()
+    }
+
+    pub(super) fn packets(&self) -> &PacketQueues {
+        &self.packets
+    }
+
+    pub(super) fn handle_event(&mut self, event: Event) {
+        self.director.handle_event(event);
+    }
+
+    pub(super) fn reload(&mut self, config: Arc<Config>, reply: oneshot::Sender<Result<(), ReloadError>>) {
+        self.reload_replies.push_back(reply);
+        self.handle_event(Event::Reload(config));
+    }
+
+    /// `reply` receives the gate if it is to be removed. Removal blocks, and the voter must keep running.
+    pub(super) fn stop(&mut self, reply: oneshot::Sender<Option<Gate>>) {
+        self.stop_reply = Some(reply);
+        self.handle_event(Event::Stop);
+    }
+
+    /// The time until [`Self::run_slice`] has work to do. The CPU budget can postpone all work except on the lease.
+    pub(super) fn timeout(&self, now: LeaseInstant) -> Option<Duration> {
+        let director = if self.preempted { Some(now) } else { self.director.next_deadline() };
+        let work = director.into_iter().chain(self.announcer.next_deadline()).map(|deadline| now.until(deadline)).min();
+        let pause = self.budget.required_pause(now);
+        // Packets may arrive during a pause, so its end is a deadline too.
+        let work = if pause.is_zero() { work } else { Some(pause) };
+        work.into_iter().chain(self.director.lease_deadline().map(|deadline| now.until(deadline))).min()
+    }
+
+    /// Waits for one input from the kernel or the LAN. Cancel safe.
+    pub(super) async fn receive(&mut self) {
+        let throttled = !self.budget.required_pause(LeaseInstant::now()).is_zero();
+        tokio::select! {
+            biased;
+            () = self.fence.maintain() => {}
+            Some(response) = self.responses.recv() => self.handle_response(response),
+            Some(packet) = self.packets.recv(), if !throttled => self.director.handle_event(packet),
+        }
+    }
+
+    fn handle_response(&mut self, response: Response) {
+        match response {
+            Response::Event(event) => self.director.handle_event(event),
+            Response::Opened(id, name, sockets) if self.opening.get(&name) == Some(&id) => {
+                self.replace_sockets(name, Some(sockets));
+            }
+            Response::Opened(_, _, sockets) => sockets.close(),
+        }
+    }
+
+    /// Runs the director for at most one time slice.
+    pub(super) fn run_slice(&mut self, leases: &LeaseService) {
+        while let Ok(response) = self.responses.try_recv() {
+            self.handle_response(response);
+        }
+        let started = LeaseInstant::now();
+        let is_due =
+            |now: LeaseInstant, deadline: Option<LeaseInstant>| deadline.is_some_and(|deadline| now.reached(deadline));
+        if !self.budget.required_pause(started).is_zero() && !is_due(started, self.director.lease_deadline()) {
+            return;
+        }
+        self.packets.take_batch().for_each(|packet| self.director.handle_event(packet));
+        if is_due(started, self.director.next_deadline()) {
+            self.director.handle_event(Event::Tick);
+        }
+        let (mut now, end) = (started, started + TIME_SLICE);
+        self.preempted = false;
+        while !self.preempted
+            && let Some(action) = self.director.poll_action(now, wall_now())
+        {
+            self.perform(action, leases);
+            now = LeaseInstant::now();
+            self.preempted = now.reached(end);
+        }
+        self.transmitter.flush();
+
+        // Pending lease work may be a release, and an address that is being released must not be announced.
+        let end = end.later(now + MIN_ANNOUNCE_SLICE);
+        while is_due(now, self.announcer.next_deadline())
+            && !now.reached(end)
+            && !is_due(now, self.director.lease_deadline())
+        {
+            self.announcer.poll(now, |burst, address| {
+                self.fence.may_announce(address) && self.transmitter.announce(burst, address)
+            });
+            now = LeaseInstant::now();
+        }
+        self.budget.charge(started, LeaseInstant::now());
+    }
+
+    fn perform(&mut self, action: Action, leases: &LeaseService) {
+        if !matches!(action, Action::Advertise(_) | Action::Announce(_)) {
+            self.transmitter.flush();
+        }
+        match action {
+            Action::Fence(op) => {
+                let result = self.fence.apply(&op);
+                if let (FenceOp::Arm(deadline), Ok(())) = (&op, &result) {
+                    self.netlink.set_lease_deadline(*deadline);
+                }
+                self.director.complete_fence(LeaseInstant::now(), wall_now(), op, result);
+            }
+            Action::Start(id, operation) => self.start(id, operation),
+            Action::DisableServices(instances) => {
+                instances.into_iter().for_each(|instance| self.outputs.lvs.disable(instance));
+                kill_point("release", 3);
+            }
+            Action::RestoreAddresses(set, lifetime) => self.netlink.send(Request::Restore(set, lifetime)),
+            Action::WatchLinks(set) => self.netlink.watch_links(set),
+            Action::CloseSockets(interface) => self.replace_sockets(interface, None),
+            Action::Advertise(advertisement) => self.transmitter.advertise(advertisement),
+            Action::Announce(announcement) => self.announcer.push(announcement),
+            Action::Probe { interface, mac, source, target } => self.transmitter.probe(&interface, mac, source, target),
+            Action::VerifyConflict(suspect) => self.netlink.send(Request::VerifyConflict(suspect)),
+            Action::ScanNeighbours => self.outputs.scan_requests.notify_one(),
+            Action::PollKeepalived => {
+                if let Some(adverts) = self.fence.keepalived_adverts() {
+                    self.handle_event(Event::KeepalivedAdverts(adverts));
+                }
+            }
+            Action::Send(recipients, message) => {
+                if let Some(reply) = leases.send(&recipients, &message) {
+                    self.handle_event(Event::Message(leases.node(), reply));
+                }
+            }
+            Action::Propose(command) => leases.propose(None, command),
+            Action::Publish(instance, state) => drop(self.outputs.link_states.send((instance, state))),
+            Action::SuspendMesh(suspended) => leases.suspend_mesh(suspended),
+            Action::Notify(event) => self.notify.send(event),
+            Action::LeaseChanged(event) => drop(self.outputs.lease_events.send(event)),
+            Action::SaveAddressLists(lists) => self.address_list_file.write(&lists),
+            Action::ReloadFinished(result) => drop(self.reload_replies.pop_front().map(|reply| reply.send(result))),
+            Action::Stopped { remove_gate } => {
+                if let Some(reply) = self.stop_reply.take() {
+                    reply.send(if remove_gate { self.fence.take_gate() } else { None }).ok();
+                }
+            }
+        }
+    }
+
+    fn start(&mut self, id: OperationId, operation: Operation) {
+        let lvs = self.outputs.lvs.clone();
+        match &operation {
+            Operation::EnableServices(instances) => return self.complete_after(id, lvs.enable(instances.clone())),
+            Operation::ShutDownIpvs => return self.complete_after(id, async move { lvs.shut_down().await }),
+            Operation::AddAddresses(..) => kill_point("claim", 1),
+            Operation::OpenLink(interface, _) => drop(self.opening.insert(interface.name.clone(), id)),
+            Operation::RemoveAddresses(_)
+            | Operation::RefreshAddresses(..)
+            | Operation::SetLocalRoutes(_)
+            | Operation::CreateVmac { .. }
+            | Operation::DeleteVmac(_) => {}
+        }
+        self.netlink.send(Request::Perform(id, operation));
+    }
+
+    fn complete_after(&self, id: OperationId, operation: impl Future<Output = ()> + Send + 'static) {
+        let responses = self.response_sender.clone();
+        tokio::spawn(async move {
+            operation.await;
+            responses.send(Response::Event(Event::Completed(id, Ok(())))).ok();
+        });
+    }
+
+    fn replace_sockets(&mut self, interface: String, sockets: Option<LinkSockets>) {
+        self.opening.remove(&interface);
+        let mut old_readers = self.readers.remove(&interface).unwrap_or_default();
+        if let Some(sockets) = &sockets {
+            self.readers.insert(interface.clone(), self.packets.spawn_readers(&interface, sockets));
+        }
+        if let Some(old) = self.transmitter.replace_sockets(interface, sockets) {
+            tokio::spawn(async move {
+                old_readers.shutdown().await;
+                old.close();
+            });
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Applies [`FenceOp`]s to the gate and the lease record, and keeps the gate intact between them.
+
+use super::fault_injection::kill_point;
+use crate::config::{Config, InstanceConfig};
+use crate::director::{FenceOp, HostError};
+use crate::kernel::socket::register_descriptor;
+use crate::lvs;
+use crate::mesh::transport::lease_address;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::gate::{Gate, GateConfig, GateError, ObservedAdvertisement, RulesetMonitor};
+use hamesh_fencing::record::RecordFile;
+use hamesh_raft::command::GroupDefinition;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+use tokio::io::unix::AsyncFd;
+use tokio::time::{Instant, sleep_until};
+
+const REPAIR_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The capabilities of a director's gate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GateStatus {
+    /// The gate is installed.
+    Enabled {
+        /// Other processes cannot change it (Linux 6.9).
+        persistent: bool,
+        /// It also filters gratuitous ARP and neighbour advertisements (Linux 5.16).
+        filters_packet_sockets: bool,
+    },
+    /// Fault injection has disabled the gate.
+    Disabled,
+}
+
+pub(super) struct Fence {
+    /// `None` after a clean stop, or if fault injection has disabled the gate.
+    gate: Option<MonitoredGate>,
+    status: GateStatus,
+    record: RecordFile,
+    armed_until: LeaseInstant,
+}
+
+struct MonitoredGate {
+    gate: Gate,
+    wall_clock_set: AsyncFd<OwnedFd>,
+    /// `None` if other processes cannot change the gate.
+    ruleset: Option<(RulesetMonitor, AsyncFd<OwnedFd>)>,
+    repair_at: Option<Instant>,
+}
+
+impl Fence {
+    pub(super) fn new(gate: Option<Gate>, record: RecordFile) -> io::Result<Self> {
+        let status = gate.as_ref().map_or(GateStatus::Disabled, |gate| GateStatus::Enabled {
+            persistent: gate.is_persistent(),
+            filters_packet_sockets: gate.fences_packet_sockets(),
+        });
+        Ok(Self {
+            gate: gate.map(MonitoredGate::new).transpose()?,
+            status,
+            record,
+            armed_until: LeaseInstant::default(),
+        })
+    }
+
+    pub(super) fn status(&self) -> GateStatus {
+        self.status
+    }
+
+    pub(super) fn apply(&mut self, op: &FenceOp) -> Result<(), HostError> {
+        match op {
+            FenceOp::WriteRecord(record) => {
+                kill_point("record", 1);
+                self.record.write(record.as_ref()).map_err(HostError::new)?;
+                kill_point("record", 2);
+            }
+            FenceOp::Arm(deadline) => {
+                self.update(|gate| match gate.arm(*deadline) {
+                    // A stall during the update has closed the gate, but the lease may still be valid. Waiting for the
+                    // next renewal would turn that stall into an outage.
+                    Err(GateError::Late) => gate.arm(*deadline),
+                    result => result,
+                })?;
+                self.armed_until = *deadline;
+            }
+            FenceOp::Open(holds) => {
+                let definitions: Vec<_> = holds.iter().flat_map(|hold| hold.definitions.clone()).collect();
+                kill_point("claim", 2);
+                self.update(|gate| gate.hold(&definitions))?;
+                kill_point("claim", 3);
+            }
+            FenceOp::Close(hold) => {
+                kill_point("release", 1);
+                self.update(|gate| gate.release(&hold.definitions))?;
+                kill_point("release", 2);
+            }
+            FenceOp::CloseAll => self.update(Gate::close)?,
+            FenceOp::Amend { before, after } => self.update(|gate| gate.amend(before, &after.definitions))?,
+            FenceOp::Configure(configs) => {
+                let configs: Vec<&Config> = configs.iter().map(AsRef::as_ref).collect();
+                let definitions: Vec<_> = configs.iter().flat_map(|config| config.definitions()).collect();
+                self.update(|gate| gate.reconfigure(&definitions, &gate_config(&configs)))?;
+            }
+            FenceOp::RefreshInterfaces => self.update(Gate::interfaces_changed)?,
+            FenceOp::SetNoAccept(addresses) => self.update(|gate| gate.set_no_accept(addresses))?,
+            FenceOp::SetLocalnode(addresses, directors) => {
+                self.update(|gate| gate.set_localnode(addresses, directors))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn update(&mut self, change: impl FnOnce(&mut Gate) -> Result<(), GateError>) -> Result<(), HostError> {
+        self.gate.as_mut().map_or(Ok(()), |monitored| change(&mut monitored.gate).map_err(HostError::new))
+    }
+
+    /// Before Linux 5.16 the gate does not see announcements, so the lease is checked here before each one.
+    pub(super) fn may_announce(&self, address: IpAddr) -> bool {
+        match &self.gate {
+            Some(MonitoredGate { gate, .. }) => {
+                gate.fences_packet_sockets() || is_open(gate.held(), self.armed_until, LeaseInstant::now(), address)
+            }
+            None => self.status == GateStatus::Disabled,
+        }
+    }
+
+    pub(super) fn keepalived_adverts(&mut self) -> Option<Vec<ObservedAdvertisement>> {
+        let adverts = self.gate.as_mut()?.gate.observed_advertisements();
+        adverts.inspect_err(|error| tracing::warn!(%error, "cannot read keepalived's advertisements")).ok()
+    }
+
+    pub(super) fn take_gate(&mut self) -> Option<Gate> {
+        self.gate.take().map(|monitored| monitored.gate)
+    }
+
+    /// Waits for one external change that affects the gate, and handles it. Cancel safe.
+    pub(super) async fn maintain(&mut self) {
+        let Some(MonitoredGate { gate, wall_clock_set, ruleset, repair_at }) = &mut self.gate else {
+            return std::future::pending().await;
+        };
+        let ruleset_event = async {
+            let (monitor, descriptor) = ruleset.as_mut()?;
+            descriptor.readable().await.ok()?.clear_ready();
+            Some(monitor)
+        };
+        tokio::select! {
+            Ok(mut ready) = wall_clock_set.readable() => {
+                ready.clear_ready();
+                if let Err(error) = gate.rearm_wall_clock() {
+                    tracing::warn!(%error, "cannot rearm the gate after a wall clock step");
+                }
+            }
+            Some(monitor) = ruleset_event, if repair_at.is_none() => {
+                if monitor.drain(gate) {
+                    *repair_at = repair(gate);
+                }
+            }
+            () = sleep_until(repair_at.unwrap_or_else(Instant::now)), if repair_at.is_some() => *repair_at = repair(gate),
+        }
+    }
+}
+
+impl MonitoredGate {
+    fn new(gate: Gate) -> io::Result<Self> {
+        let subscribe = || {
+            let monitor = RulesetMonitor::new()?;
+            register_descriptor(monitor.as_fd().try_clone_to_owned()?).map(|descriptor| (monitor, descriptor))
+        };
+        Ok(Self {
+            wall_clock_set: register_descriptor(gate.wall_clock().try_clone_to_owned()?)?,
+            ruleset: (!gate.is_persistent()).then(subscribe).transpose()?,
+            // The ruleset may have changed before the subscription.
+            repair_at: Some(Instant::now()),
+            gate,
+        })
+    }
+}
+
+/// Rewrites the gate if another process has changed it. After a failure, returns the time of the next attempt.
+fn repair(gate: &mut Gate) -> Option<Instant> {
+    let result = match gate.is_intact() {
+        Ok(true) => return None,
+        Ok(false) => gate.repair(),
+        Err(error) => Err(error),
+    };
+    match result {
+        Ok(()) => tracing::warn!("gate restored after another process changed the nftables ruleset"),
+        Err(GateError::Late) => tracing::warn!("gate restored; it stays closed until the next renewal"),
+        Err(error) => {
+            tracing::error!(%error, "cannot restore the gate; retrying");
+            return Some(Instant::now() + REPAIR_RETRY_INTERVAL);
+        }
+    }
+    None
+}
+
+fn is_open(held: &[GroupDefinition], deadline: LeaseInstant, now: LeaseInstant, address: IpAddr) -> bool {
+    !now.reached(deadline) && held.iter().any(|group| group.addresses.contains(&address))
+}
+
+/// The interfaces, endpoints and marks that the gate needs in order to guard all of `configs`.
+pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
+    let guard_mode = configs.iter().any(|config| config.node.guard);
+    let instances = || configs.iter().flat_map(|config| config.instances.values());
+    let interfaces: BTreeSet<_> = instances().flat_map(InstanceConfig::required_interfaces).collect();
+    let marks = configs.iter().filter(|_| !guard_mode).flat_map(|config| lvs::scope(config).marks);
+    let virtual_macs = instances().filter(|instance| instance.priority.is_some()).flat_map(|instance| {
+        instance.macvlans().into_iter().map(|device| (instance.definition(), device.name.to_owned()))
+    });
+    GateConfig {
+        mesh_endpoints: configs
+            .iter()
+            .flat_map(|config| [config.node.listen, lease_address(config.node.listen)])
+            .collect(),
+        service_marks: marks.map(|(mark, _)| mark.get()).collect(),
+        vrrp_interfaces: interfaces.into_iter().map(str::to_owned).collect(),
+        virtual_macs: virtual_macs.collect(),
+        guard_mode,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_raft::command::Family;
+
+    #[test]
+    fn only_held_addresses_are_announced_and_only_until_the_deadline() {
+        let [vip, released] = [10, 11].map(|host| IpAddr::from([10, 9, 0, host]));
+        let held = [GroupDefinition { family: Family::V4, vrid: 1, addresses: vec![vip] }];
+        let now = LeaseInstant::default();
+        let deadline = now + Duration::from_secs(1);
+        assert!(is_open(&held, deadline, now, vip));
+        assert!(!is_open(&[], deadline, now, vip));
+        assert!(!is_open(&held, deadline, now, released));
+        assert!(!is_open(&held, deadline, deadline, vip));
+    }
+}

@@ -1,0 +1,224 @@
+//! Starts the lease thread, and provides the handle through which other threads control it.
+
+use super::cleanup::remove_own_gate;
+use super::error::FailoverError;
+use super::event_loop::{Command, EventLoop, FailoverStatus};
+use super::executor::{Executor, Outputs};
+use super::probe_targets::Scanner;
+use super::recovery::prepare_host;
+use super::wiring::ClusterHandles;
+use crate::config::Config;
+use crate::director::{Event, PeerLinkState, PeerLinks};
+use crate::kernel::realtime;
+use crate::kernel::watchdog::Watchdog;
+use crate::lvs::Lvs;
+use crate::model::event::LeaseEvent;
+use crate::model::track::TrackEffect;
+use hamesh_gossip::{Gossip, live_facts};
+use hamesh_raft::command::{GroupName, NodeId, Role};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Builder;
+use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+
+/// Limits the handover and the removal of services and addresses at a stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// If the lease thread does not respond within this time, the previous snapshot is returned.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Snapshots are at least this far apart, plus the second value per instance, so that clients cannot load the thread.
+const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(5);
+const STATUS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(50);
+
+/// Starts the lease thread. On a director, also installs or adopts the gate and removes the previous run's state.
+///
+/// Call this before anything slow, such as opening the Raft log.
+///
+/// # Errors
+/// The gate, the lease record, IPVS or an interface could not be set up.
+pub async fn recover(
+    config: Arc<Config>,
+    lvs: Lvs,
+    lease_events: std::sync::mpsc::Sender<LeaseEvent>,
+    restarted_in_place: bool,
+) -> Result<Recovered, FailoverError> {
+    let (commands, command_receiver) = mpsc::unbounded_channel();
+    let (link_state_sender, link_states) = mpsc::unbounded_channel();
+    let (interface_states, lease_peers, scan_requests) =
+        (watch::Sender::default(), watch::Sender::default(), Arc::default());
+    let failover = Failover {
+        commands,
+        interface_states: interface_states.subscribe(),
+        lease_peers: lease_peers.subscribe(),
+        last_status: Arc::new(Mutex::new((Instant::now(), Arc::default()))),
+    };
+    let outputs = Outputs {
+        lvs,
+        lease_events,
+        link_states: link_state_sender,
+        interface_states,
+        scan_requests: Arc::clone(&scan_requests),
+    };
+    let ((prepared_sender, prepared), (exit_sender, exit)) = (oneshot::channel(), oneshot::channel());
+    let run = async move || {
+        let host = match config.node.role {
+            Role::Director => Some(prepare_host(&config, &outputs.lvs).await?),
+            Role::Witness => None,
+        };
+        let (handles_sender, handles) = oneshot::channel();
+        prepared_sender.send(handles_sender).ok();
+        let Ok(handles) = handles.await else { return Ok(()) };
+        let executor =
+            host.map(|host| Executor::new(host, config, restarted_in_place, &handles, outputs)).transpose()?;
+        EventLoop::new(handles, executor, command_receiver, lease_peers)?.run().await;
+        Ok(())
+    };
+    let thread = std::thread::Builder::new().name("lease".to_owned()).spawn(move || {
+        realtime::enable(realtime::LEASE_THREAD_PRIORITY);
+        let runtime = Builder::new_current_thread()
+            .max_blocking_threads(1)
+            .enable_all()
+            .build()
+            .map_err(FailoverError::io("create a runtime"));
+        if let Err(error) = runtime.and_then(|runtime| runtime.block_on(run())) {
+            exit_sender.send(error).ok();
+        }
+    });
+    thread.map_err(FailoverError::io("start the lease thread"))?;
+    match prepared.await {
+        Ok(handles) => Ok(Recovered { failover, handles, exit, link_states, scan_requests }),
+        Err(_) => Err(exit.await.unwrap_or(FailoverError::Stopped)),
+    }
+}
+
+/// A lease thread that has prepared the host and is waiting for Raft to start.
+pub struct Recovered {
+    failover: Failover,
+    handles: oneshot::Sender<ClusterHandles>,
+    exit: oneshot::Receiver<FailoverError>,
+    link_states: mpsc::UnboundedReceiver<(GroupName, Option<PeerLinkState>)>,
+    scan_requests: Arc<Notify>,
+}
+
+impl Recovered {
+    /// Starts the event loop, and its gossip tasks on the current runtime. The future resolves if the thread exits.
+    pub fn start(self, handles: ClusterHandles) -> (Failover, impl Future<Output = FailoverError>) {
+        let failover = self.failover.clone();
+        let scanner = Scanner::new(handles.node, handles.config.clone(), handles.gossip.clone());
+        tokio::spawn(scanner.run(self.scan_requests, move |targets| failover.send_event(Event::ProbeTargets(targets))));
+        tokio::spawn(publish_link_states(handles.gossip.clone(), self.link_states));
+        tokio::spawn(forward_peer_links(handles.gossip.clone(), self.failover.clone()));
+        self.handles.send(handles).ok();
+        (self.failover, async move { self.exit.await.unwrap_or(FailoverError::Stopped) })
+    }
+}
+
+async fn publish_link_states(gossip: Gossip, mut updates: mpsc::UnboundedReceiver<(GroupName, Option<PeerLinkState>)>) {
+    while let Some((instance, state)) = updates.recv().await {
+        let key = format!("{}{instance}", PeerLinkState::KEY_PREFIX);
+        match state.and_then(|state| serde_json::to_string(&state).ok()) {
+            Some(value) => gossip.set_fact(key, value),
+            None => gossip.remove_fact(key),
+        }
+    }
+}
+
+async fn forward_peer_links(gossip: Gossip, failover: Failover) {
+    let (mut facts, mut parsed, mut forwarded) = (gossip.facts(), BTreeMap::new(), PeerLinks::default());
+    facts.mark_changed();
+    while facts.changed().await.is_ok() {
+        let live = live_facts(&facts.borrow_and_update());
+        if live == parsed {
+            continue;
+        }
+        let links = PeerLinks::from_gossip(live.iter().map(|(node, values)| (*node, &**values)));
+        if links != forwarded {
+            failover.send_event(Event::Peers(links.clone()));
+        }
+        (parsed, forwarded) = (live, links);
+    }
+}
+
+/// Controls the lease thread. The thread shares no lock with the callers of these methods.
+#[derive(Clone)]
+pub struct Failover {
+    commands: mpsc::UnboundedSender<Command>,
+    interface_states: watch::Receiver<BTreeMap<String, bool>>,
+    lease_peers: watch::Receiver<BTreeSet<NodeId>>,
+    /// The latest snapshot, and when it was requested.
+    last_status: Arc<Mutex<(Instant, Arc<FailoverStatus>)>>,
+}
+
+impl Failover {
+    /// Switches the director to `config`. Instances that have to release their lease first change afterwards.
+    ///
+    /// # Errors
+    /// The director rejected the configuration, and keeps the previous one.
+    pub async fn reload(&self, config: Arc<Config>) -> Result<(), FailoverError> {
+        Ok(self.request(|reply| Command::Reload(config, reply)).await??)
+    }
+
+    /// Returns a snapshot that is newer than this call. Concurrent callers share one.
+    pub async fn status(&self) -> Arc<FailoverStatus> {
+        let called_at = Instant::now();
+        let (requested_at, status) = &mut *self.last_status.lock().await;
+        if *requested_at <= called_at {
+            let instances = u32::try_from(status.director.instances.len()).unwrap_or(u32::MAX);
+            sleep_until(*requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances).await;
+            *requested_at = Instant::now();
+            if let Ok(Ok(snapshot)) = timeout(STATUS_TIMEOUT, self.request(Command::Status)).await {
+                *status = Arc::new(snapshot);
+            }
+        }
+        status.clone()
+    }
+
+    /// Reports the combined result of an instance's trackers.
+    pub fn set_track_effect(&self, instance: GroupName, effect: TrackEffect) {
+        self.send_event(Event::Track(instance, effect));
+    }
+
+    /// Reports whether this director reaches far fewer of an instance's real servers than other directors do.
+    pub fn set_path_degraded(&self, instance: GroupName, degraded: bool) {
+        self.send_event(Event::PathDegraded(instance, degraded));
+    }
+
+    /// Whether each used or tracked interface is up, after its configured delays. A missing interface is down.
+    pub fn interface_states(&self) -> watch::Receiver<BTreeMap<String, bool>> {
+        self.interface_states.clone()
+    }
+
+    /// The members that are connected on the lease port.
+    pub fn lease_peers(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.lease_peers.clone()
+    }
+
+    /// Makes the lease thread feed `watchdog` for as long as the thread runs and can close the gate.
+    pub fn attach_watchdog(&self, watchdog: Watchdog) {
+        self.commands.send(Command::AttachWatchdog(watchdog)).ok();
+    }
+
+    /// Hands over all groups, cleans up the host and removes the gate. Failures are logged.
+    pub async fn stop(&self) {
+        let result = match timeout(STOP_TIMEOUT, self.request(Command::Stop)).await {
+            Ok(Ok(Some(gate))) => tokio::task::block_in_place(|| remove_own_gate(gate)),
+            Ok(result) => result.map(drop),
+            Err(elapsed) => Err(FailoverError::io("release the VIPs")(elapsed.into())),
+        };
+        if let Err(error) = result {
+            tracing::error!(%error, "cleanup failed and the gate still blocks the VIPs; run `hamesh guard --off`");
+        }
+    }
+
+    fn send_event(&self, event: Event) {
+        // If the thread has exited, the daemon is already stopping.
+        self.commands.send(Command::Event(event)).ok();
+    }
+
+    async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, FailoverError> {
+        let (reply, response) = oneshot::channel();
+        self.commands.send(command(reply)).ok();
+        response.await.map_err(|_| FailoverError::Stopped)
+    }
+}

@@ -1,0 +1,36 @@
+//! Runs the [director](crate::director), the voter and the grantor against the real kernel and network.
+//!
+//! The lease thread has real-time priority, and handles everything that a renewal or an advertisement depends on. It
+//! never waits for a disk, for route netlink or for a status request. The netlink thread changes addresses, routes and
+//! devices on its behalf, and monitors the interfaces.
+
+mod announcer;
+mod cleanup;
+mod cpu_budget;
+mod error;
+mod event_loop;
+mod executor;
+mod fault_injection;
+mod fence;
+mod handle;
+mod lease_service;
+mod link_monitor;
+mod netlink;
+mod preflight;
+mod probe_targets;
+mod recovery;
+mod rx;
+mod sockets;
+mod static_network;
+mod tx;
+mod wiring;
+
+pub use cleanup::remove_gate;
+pub use error::FailoverError;
+pub use event_loop::FailoverStatus;
+pub use fence::GateStatus;
+pub use handle::{Failover, Recovered, recover};
+pub use preflight::check_no_other_master;
+pub use recovery::close_gate;
+pub use static_network::StaticNetwork;
+pub use wiring::ClusterHandles;

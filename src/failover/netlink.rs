@@ -1,0 +1,379 @@
+//! The netlink thread: performs the director's address, route and device operations in order.
+//!
+//! Refreshing thousands of addresses takes longer than a claim may wait, so a refresh advances only while no other
+//! request is queued.
+
+use super::error::FailoverError;
+use super::link_monitor;
+use super::sockets::LinkSockets;
+use crate::director::{
+    AddressSet, Event, HostError, LinkWatchSet, Operation, OperationId, Placement, SuspectedConflict,
+};
+use crate::kernel::address::Addresses;
+use crate::kernel::link::{self, LinkMonitor, Links};
+use crate::kernel::routing::Routes;
+use crate::kernel::socket::is_local_mac;
+use crate::kernel::{KernelError, realtime};
+use crate::model::link::Link;
+use hamesh_fencing::clock::LeaseInstant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{mpsc, watch};
+
+pub(super) enum Request {
+    Perform(OperationId, Operation),
+    Restore(AddressSet, Duration),
+    VerifyConflict(SuspectedConflict),
+}
+
+pub(super) enum Response {
+    Event(Event),
+    /// Precedes the completion of an [`Operation::OpenLink`].
+    Opened(OperationId, String, LinkSockets),
+}
+
+/// The handle of the thread. No method waits for the kernel, and no request is dropped.
+pub(super) struct Netlink {
+    requests: mpsc::UnboundedSender<Request>,
+    watched: watch::Sender<LinkWatchSet>,
+    lease_deadline: watch::Sender<LeaseInstant>,
+}
+
+impl Netlink {
+    /// Starts the thread. It registers new sockets with the caller's runtime, and publishes whether each watched
+    /// interface is up in `interface_states`.
+    pub(super) fn start(
+        guard_mode: bool,
+        responses: mpsc::UnboundedSender<Response>,
+        interface_states: watch::Sender<BTreeMap<String, bool>>,
+    ) -> io::Result<Self> {
+        let lease_runtime = Handle::current();
+        let (ready, started) = std::sync::mpsc::channel();
+        std::thread::Builder::new().name("netlink".to_owned()).spawn(move || {
+            realtime::enable(realtime::NETLINK_THREAD_PRIORITY);
+            let run = async {
+                let (handle, worker) = Worker::new(guard_mode, lease_runtime, responses.clone())?;
+                let watched = handle.watched.subscribe();
+                let report = move |name: String, link: Option<Link>| {
+                    let up = link.as_ref().is_some_and(|link| link.up);
+                    interface_states.send_if_modified(|states| {
+                        let changed = states.insert(name.clone(), up) != Some(up);
+                        if states.len() > watched.borrow().names.len() {
+                            states.retain(|name, _| watched.borrow().names.contains(name));
+                        }
+                        changed
+                    });
+                    responses.send(Response::Event(Event::Link(name, link))).ok();
+                };
+                // A netlink socket supports one dump at a time, so the monitor has its own.
+                tokio::spawn(link_monitor::run(
+                    LinkMonitor::start()?,
+                    link::connect()?.0,
+                    handle.watched.subscribe(),
+                    report,
+                ));
+                ready.send(Ok(handle)).ok();
+                worker.run().await;
+                Ok(())
+            };
+            if let Err(error) =
+                Builder::new_current_thread().enable_all().build().and_then(|runtime| runtime.block_on(run))
+            {
+                ready.send(Err(error)).ok();
+            }
+        })?;
+        started.recv().map_err(io::Error::other)?
+    }
+
+    pub(super) fn send(&self, request: Request) {
+        // The thread runs until this handle is dropped.
+        self.requests.send(request).ok();
+    }
+
+    pub(super) fn watch_links(&self, set: LinkWatchSet) {
+        self.watched.send_replace(set);
+    }
+
+    /// Addresses are refreshed and restored only before this deadline.
+    pub(super) fn set_lease_deadline(&self, deadline: LeaseInstant) {
+        self.lease_deadline.send_replace(deadline);
+    }
+}
+
+struct Worker {
+    requests: mpsc::UnboundedReceiver<Request>,
+    responses: mpsc::UnboundedSender<Response>,
+    lease_deadline: watch::Receiver<LeaseInstant>,
+    lease_runtime: Handle,
+    guard_mode: bool,
+    links: Links,
+    addresses: Addresses,
+    refresh: Refresh,
+}
+
+impl Worker {
+    fn new(
+        guard_mode: bool,
+        lease_runtime: Handle,
+        responses: mpsc::UnboundedSender<Response>,
+    ) -> io::Result<(Netlink, Self)> {
+        let ((links, addresses), (sender, requests)) = (link::connect()?, mpsc::unbounded_channel());
+        let handle =
+            Netlink { requests: sender, watched: watch::Sender::default(), lease_deadline: watch::Sender::default() };
+        let (lease_deadline, refresh) = (handle.lease_deadline.subscribe(), Refresh::default());
+        Ok((handle, Self { requests, responses, lease_deadline, lease_runtime, guard_mode, links, addresses, refresh }))
+    }
+
+    async fn run(mut self) {
+        loop {
+            if self.requests.is_empty()
+                && let Some(Placement { interface, vips }) = self.refresh.remaining.pop()
+            {
+                if self.is_lease_valid()
+                    && let Err(error) = self.addresses.set(&interface, &vips, self.refresh.lifetime).await
+                {
+                    tracing::error!(%error, "address refresh failed");
+                }
+                continue;
+            }
+            match self.requests.recv().await {
+                Some(Request::Perform(id, operation)) => {
+                    let result = self.perform(id, operation).await.map_err(HostError::new);
+                    self.responses.send(Response::Event(Event::Completed(id, result))).ok();
+                }
+                Some(Request::Restore(set, lifetime)) if self.is_lease_valid() => {
+                    for placement in &set.placements {
+                        if let Err(error) = self.restore(placement.clone(), lifetime).await {
+                            tracing::error!(%error, "cannot restore deleted addresses");
+                        }
+                    }
+                    self.add_routes(&set).await;
+                }
+                Some(Request::VerifyConflict(suspect)) if !is_local_mac(suspect.mac).unwrap_or(false) => {
+                    self.responses.send(Response::Event(Event::Conflict(suspect))).ok();
+                }
+                Some(Request::Restore(..) | Request::VerifyConflict(_)) => {}
+                None => return,
+            }
+        }
+    }
+
+    fn is_lease_valid(&self) -> bool {
+        !LeaseInstant::now().reached(*self.lease_deadline.borrow())
+    }
+
+    async fn perform(&mut self, id: OperationId, operation: Operation) -> Result<(), FailoverError> {
+        match operation {
+            Operation::AddAddresses(set, lifetime) => {
+                for Placement { interface, vips } in &set.placements {
+                    let added = self.addresses.set(interface, vips, lifetime).await;
+                    added.inspect_err(|error| tracing::warn!(%error, "addresses not added"))?;
+                }
+                self.add_routes(&set).await;
+            }
+            Operation::RemoveAddresses(set) => {
+                let mut result = Ok(());
+                for routing in &set.routing {
+                    result = result.and(Routes::new(self.links.clone()).remove(routing).await);
+                }
+                for placement in &set.placements {
+                    self.refresh.exclude(placement);
+                    result = result.and(self.addresses.remove(&placement.interface, &placement.vips).await);
+                }
+                result?;
+            }
+            Operation::RefreshAddresses(placements, lifetime) => self.refresh.restart(placements, lifetime),
+            Operation::SetLocalRoutes(addresses) => self.links.local_routes().set(&addresses).await?,
+            Operation::CreateVmac { name, parent, mac } => drop(self.links.ensure_macvlan(&name, &parent, mac).await?),
+            Operation::DeleteVmac(name) => self.links.remove(&name).await?,
+            Operation::OpenLink(interface, spec) => {
+                if spec.vmac.is_some() {
+                    self.links.set_up(&interface).await?;
+                }
+                let _runtime = self.lease_runtime.enter();
+                let sockets = LinkSockets::open(&interface, &spec, self.guard_mode)?;
+                self.responses.send(Response::Opened(id, interface.name, sockets)).ok();
+            }
+            // The executor sends these to the IPVS thread.
+            Operation::EnableServices(_) | Operation::ShutDownIpvs => {}
+        }
+        Ok(())
+    }
+
+    /// A rejected route does not fail the claim. Other directors would probably reject it too, leaving the VIP unserved.
+    async fn add_routes(&self, set: &AddressSet) {
+        for routing in &set.routing {
+            if let Err(error) = Routes::new(self.links.clone()).set(routing).await {
+                tracing::error!(%error, "route or rule not added");
+            }
+        }
+    }
+
+    async fn restore(
+        &self,
+        Placement { interface, mut vips }: Placement,
+        lifetime: Duration,
+    ) -> Result<(), KernelError> {
+        let assigned: BTreeSet<_> =
+            self.addresses.list(&interface).await?.iter().map(|address| address.vip.identity()).collect();
+        vips.retain(|vip| !assigned.contains(&vip.identity()));
+        let Some(first) = vips.first() else { return Ok(()) };
+        tracing::warn!(interface = interface.name, count = vips.len(), %first, "restoring deleted addresses");
+        self.addresses.set(&interface, &vips, lifetime).await
+    }
+}
+
+/// A refresh in progress.
+#[derive(Default)]
+struct Refresh {
+    /// Processed from the end.
+    remaining: Vec<Placement>,
+    lifetime: Duration,
+}
+
+impl Refresh {
+    /// Continues where an unfinished refresh stopped, so that the last addresses cannot starve.
+    fn restart(&mut self, mut placements: Vec<Placement>, lifetime: Duration) {
+        if let Some(next) = placements.iter().position(|placement| Some(placement) == self.remaining.last()) {
+            placements.rotate_left(next + 1);
+        }
+        *self = Self { remaining: placements, lifetime };
+    }
+
+    /// Keeps the refresh from adding addresses again after their removal.
+    fn exclude(&mut self, removed: &Placement) {
+        for placement in self.remaining.iter_mut().filter(|placement| placement.interface == removed.interface) {
+            placement.vips.retain(|vip| !removed.vips.iter().any(|other| other.is_same_address(vip)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::address::AssignedAddress;
+    use crate::kernel::tests::{LONG_LIFETIME, ip, with_veth_pair};
+    use crate::model::address::{Interface, Vip};
+    use crate::testing::wait_until;
+    use std::net::Ipv4Addr;
+    use std::thread;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// One placement for each of `count` addresses.
+    fn placements(interface: &Interface, count: u32) -> Vec<Placement> {
+        let vips = (0..count).map(|number| Vip::new(Ipv4Addr::from(0x0a09_0100 + number).into(), 32));
+        vips.map(|vip| Placement { interface: interface.clone(), vips: vec![vip] }).collect()
+    }
+
+    struct Fixture {
+        netlink: Netlink,
+        responses: mpsc::UnboundedReceiver<Response>,
+        eth0: Interface,
+    }
+
+    /// Runs the worker on the test's thread, so that it only advances while the test awaits.
+    fn with_worker(test: impl AsyncFnOnce(Fixture) + Send + 'static) {
+        with_veth_pair(async |_| {
+            let (sender, responses) = mpsc::unbounded_channel();
+            let (netlink, worker) = Worker::new(false, Handle::current(), sender).unwrap();
+            let eth0 = worker.links.get("eth0", &[]).await.unwrap().unwrap().interface;
+            netlink.set_lease_deadline(LeaseInstant::now() + LONG_LIFETIME);
+            tokio::select! {
+                () = worker.run() => panic!("the worker stopped"),
+                () = test(Fixture { netlink, responses, eth0 }) => {}
+            }
+        });
+    }
+
+    impl Fixture {
+        fn set(&self, count: u32) -> AddressSet {
+            AddressSet { placements: placements(&self.eth0, count), routing: Vec::new() }
+        }
+
+        async fn perform(&mut self, operation: Operation) {
+            self.netlink.send(Request::Perform(OperationId(0), operation));
+            assert!(matches!(self.responses.recv().await, Some(Response::Event(Event::Completed(_, Ok(()))))));
+        }
+
+        async fn start_refresh(&mut self, count: u32) {
+            self.perform(Operation::RefreshAddresses(placements(&self.eth0, count), 2 * LONG_LIFETIME)).await;
+        }
+
+        /// Blocks the worker while it lists the test's addresses.
+        fn assigned(&self) -> Vec<AssignedAddress> {
+            let list = async { link::connect().unwrap().1.list(&self.eth0).await.unwrap() };
+            let run = || Builder::new_current_thread().enable_all().build().unwrap().block_on(list);
+            let all = thread::scope(|scope| scope.spawn(run).join().unwrap());
+            all.into_iter().filter(|address| address.vip.prefix_len == 32).collect()
+        }
+
+        fn count_refreshed(&self) -> usize {
+            self.assigned().iter().filter(|address| address.lifetime > Some(LONG_LIFETIME * 3 / 2)).count()
+        }
+    }
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn deleted_address_is_restored() {
+        with_worker(async |mut test| {
+            test.perform(Operation::AddAddresses(test.set(3), LONG_LIFETIME)).await;
+            ip("addr del 10.9.1.1/32 dev eth0");
+            test.netlink.send(Request::Restore(test.set(3), LONG_LIFETIME));
+            wait_until("the address is restored", async || test.assigned().len() == 3).await;
+        });
+    }
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn expired_lease_prevents_refresh_and_restore() {
+        with_worker(async |mut test| {
+            test.netlink.set_lease_deadline(LeaseInstant::now());
+            test.start_refresh(1).await;
+            test.netlink.send(Request::Restore(test.set(1), LONG_LIFETIME));
+            test.perform(Operation::RemoveAddresses(test.set(0))).await;
+            assert!(test.assigned().is_empty());
+        });
+    }
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn long_refresh_continues_across_renewals() {
+        with_worker(async |mut test| {
+            test.perform(Operation::AddAddresses(test.set(4000), LONG_LIFETIME)).await;
+            let first_deadline = LeaseInstant::now() + SECOND;
+            test.netlink.set_lease_deadline(first_deadline);
+            test.start_refresh(4000).await;
+            test.netlink.set_lease_deadline(LeaseInstant::now() + LONG_LIFETIME);
+            thread::sleep(LeaseInstant::now().until(first_deadline) + SECOND / 100);
+            wait_until("all addresses are refreshed", async || test.count_refreshed() == 4000).await;
+        });
+    }
+
+    #[test]
+    #[ignore = "needs network namespaces"]
+    fn removal_overtakes_a_refresh_and_is_not_undone() {
+        with_worker(async |mut test| {
+            test.perform(Operation::AddAddresses(test.set(1000), LONG_LIFETIME)).await;
+            test.start_refresh(1000).await;
+            test.perform(Operation::RemoveAddresses(test.set(1))).await;
+            assert!(test.count_refreshed() < 999, "the removal waited for the refresh");
+            wait_until("the other addresses are refreshed", async || test.count_refreshed() == 999).await;
+            test.perform(Operation::RemoveAddresses(test.set(0))).await;
+            assert_eq!(test.assigned().len(), 999);
+        });
+    }
+
+    #[test]
+    fn restarted_refresh_continues_at_the_same_address() {
+        let all = placements(&Interface { index: 1, name: "eth0".to_owned() }, 4);
+        let mut refresh = Refresh::default();
+        refresh.restart(all.clone(), SECOND);
+        assert_eq!(refresh.remaining, all);
+        refresh.remaining.truncate(2);
+        refresh.restart(all.clone(), SECOND);
+        assert_eq!(refresh.remaining, [&all[2..], &all[..2]].concat());
+    }
+}

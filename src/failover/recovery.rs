@@ -1,0 +1,228 @@
+//! Prepares the host for a director, and deals with the state that a previous process has left.
+//!
+//! If the lease record matches the existing gate and the configuration, the new process adopts the gate and resumes the
+//! session, and traffic is not interrupted. Otherwise it closes the gate and removes the old addresses and services. It
+//! keeps the gate's identifier, which lets its first session supersede the old one without waiting for it to expire.
+
+use super::error::FailoverError;
+use super::fence::gate_config;
+use super::sockets::LinkSockets;
+use super::{fault_injection, static_network};
+use crate::config::Config;
+use crate::director::{self, link_specs, localnode_addresses};
+use crate::kernel::address::Addresses;
+use crate::kernel::link::{self, Links};
+use crate::kernel::routing::Routes;
+use crate::lvs::Lvs;
+use crate::mesh::pki::authority;
+use crate::model::address::Interface;
+use crate::model::link::Link;
+use crate::vrrp::address_lists::AddressLists;
+use hamesh_fencing::gate::{Gate, GateError, LockedRuleset};
+use hamesh_fencing::record::{LeaseRecord, RecordFile};
+use hamesh_raft::codec;
+use hamesh_raft::command::{GateId, GroupName};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+/// A child of a killed daemon holds the gate's lock between its fork and its exec.
+const LOCK_RETRIES: u32 = 20;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_ADDRESS_LIST_FILE_LEN: usize = 64 << 20;
+
+/// A host on which a director can start.
+pub(super) struct PreparedHost {
+    /// `None` if fault injection has disabled the gate.
+    pub(super) gate: Option<Gate>,
+    pub(super) resumed: Option<LeaseRecord>,
+    pub(super) record_file: RecordFile,
+    pub(super) address_list_file: AddressListFile,
+    pub(super) links: Vec<(Link, LinkSockets)>,
+}
+
+pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedHost, FailoverError> {
+    let directory = config.admin.socket.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(directory).map_err(FailoverError::io(format_args!("create {}", directory.display())))?;
+    let record_file = RecordFile::in_directory(directory);
+    let record = record_file.read().map_err(FailoverError::io("read the lease record"))?;
+    let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
+
+    // A static address may be the primary address of an interface. `StaticNetwork` logs and retries the failures.
+    static_network::add_missing(&config.statics, &links, &addresses).await;
+    config.statics.files.iter().for_each(|(path, init)| static_network::initialize_file(path, init));
+
+    let (specs, vips) = (link_specs(config), Vec::from_iter(config.vips()));
+    let mut existing = BTreeMap::new();
+    for (name, _) in specs.iter().filter(|(_, spec)| spec.vmac.is_none()) {
+        existing.extend(links.get(name, &vips).await?.map(|link| (name.as_str(), link)));
+    }
+    for (name, spec) in &specs {
+        if let Some((parent, mac)) = &spec.vmac
+            && let Some(parent) = existing.get(parent.as_str())
+        {
+            let interface = links.ensure_macvlan(name, &parent.interface, *mac).await?;
+            let (mac, forwards_ipv6) = (Some(*mac), parent.forwards_ipv6);
+            existing.insert(name, Link { interface, mac, up: true, forwards_ipv6, ..Link::absent(name) });
+        }
+    }
+
+    let (gate, resumed) = if fault_injection::gate_disabled() {
+        tracing::error!("gate disabled by fault injection");
+        (None, None)
+    } else {
+        let (gate, resumed) = take_over_gate(config, record, &links, &addresses).await?;
+        (Some(if config.node.guard { require_egress_hook(gate)? } else { gate }), resumed)
+    };
+    match &resumed {
+        Some(record) => tracing::info!(session = %record.sid, groups = record.grants.len(), "resuming the session"),
+        None => record_file.write(None).map_err(FailoverError::io("delete the lease record"))?,
+    }
+    let grants = resumed.iter().flat_map(|record| &record.grants);
+    let kept: BTreeSet<_> = grants.flat_map(|(group, _)| config.instances_of(group)).collect();
+    links.local_routes().set(&localnode_addresses(config)).await?;
+    lvs.start(config, kept.clone())?;
+
+    let mut routing = config.statics.routing.clone();
+    let mut stale: BTreeMap<&str, BTreeSet<IpAddr>> = BTreeMap::new();
+    for (name, instance) in &config.instances {
+        if kept.contains(name) {
+            routing.routes.extend(instance.routing.routes.iter().cloned());
+            routing.rules.extend(instance.routing.rules.iter().cloned());
+        } else if !config.node.guard {
+            for interface in instance.macvlans().iter().map(|device| device.name).chain(instance.required_interfaces())
+            {
+                stale.entry(interface).or_default().extend(instance.definition().addresses);
+            }
+        }
+    }
+    let mut open_links = Vec::new();
+    for (name, link) in existing {
+        if let Some(stale) = stale.get(name) {
+            remove_stale_addresses(&addresses, &link.interface, stale).await?;
+        }
+        // A virtual MAC device must not send anything before the gate is in place.
+        if specs[name].vmac.is_some() {
+            links.set_up(&link.interface).await?;
+        }
+        let sockets = LinkSockets::open(&link.interface, &specs[name], config.node.guard)?;
+        open_links.push((link, sockets));
+    }
+    Routes::new(links).remove_all_except(&routing).await?;
+    let address_list_file = AddressListFile(directory.join("address-lists"));
+    Ok(PreparedHost { gate, resumed, record_file, address_list_file, links: open_links })
+}
+
+/// Adopts the existing gate and returns its record if the session can be resumed. Otherwise installs a closed gate.
+async fn take_over_gate(
+    config: &Config,
+    record: Option<LeaseRecord>,
+    links: &Links,
+    addresses: &Addresses,
+) -> Result<(Gate, Option<LeaseRecord>), FailoverError> {
+    let (definitions, gate_config) = (config.definitions(), gate_config(&[config]));
+    let mut ruleset = lock_ruleset().await?;
+    // The new gate will not guard addresses and devices that are no longer configured, so they are removed first.
+    if !config.node.guard {
+        let stale = ruleset.stale_addresses(&definitions)?;
+        if !stale.is_empty() {
+            tracing::info!(addresses = ?stale, "removing addresses that are no longer configured");
+            addresses.remove_everywhere(&stale).await?;
+        }
+        for device in ruleset.stale_devices(&gate_config)? {
+            tracing::info!(device, "removing a virtual MAC device that is no longer configured");
+            links.remove(&device).await?;
+        }
+    }
+    let id = gate_id(ruleset.existing_gate())?;
+    if let Some(record) = record
+        && let Some(recorded) = director::resumable(config, &record, id)
+        && ruleset.holds_only(&recorded, &gate_config)?
+    {
+        match ruleset.adopt(&definitions, &gate_config) {
+            Ok(gate) => return Ok((gate, Some(record))),
+            Err(error) => tracing::warn!(%error, "cannot adopt the existing gate; closing it"),
+        }
+        ruleset = lock_ruleset().await?;
+    }
+    Ok((ruleset.install(id, &definitions, &gate_config)?, None))
+}
+
+/// Installs a closed gate before keepalived starts. A guard that starts later takes the gate over.
+///
+/// Returns false, and changes nothing, if a running daemon already owns the gate.
+///
+/// # Errors
+/// The kernel rejected the gate, or is too old for guard mode.
+pub fn close_gate(config: &Config) -> Result<bool, FailoverError> {
+    let ruleset = match Gate::acquire() {
+        Err(GateError::Locked | GateError::Owned(_)) => return Ok(false),
+        ruleset => ruleset?,
+    };
+    let id = gate_id(ruleset.existing_gate())?;
+    require_egress_hook(ruleset.install(id, &config.definitions(), &gate_config(&[config]))?)?;
+    Ok(true)
+}
+
+fn require_egress_hook(gate: Gate) -> Result<Gate, FailoverError> {
+    if gate.fences_packet_sockets() {
+        return Ok(gate);
+    }
+    gate.remove()?;
+    Err(FailoverError::GuardUnsupported)
+}
+
+/// Returns the existing identifier, or else a random one.
+pub(super) fn gate_id(existing: Option<GateId>) -> Result<GateId, FailoverError> {
+    Ok(existing.unwrap_or(GateId(u128::from_be_bytes(random_bytes()?))))
+}
+
+pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], FailoverError> {
+    authority::random().map_err(io::Error::other).map_err(FailoverError::io("generate an identifier"))
+}
+
+async fn lock_ruleset() -> Result<LockedRuleset, GateError> {
+    for _ in 0..LOCK_RETRIES {
+        match Gate::acquire() {
+            Err(GateError::Locked | GateError::Owned(_)) => tokio::time::sleep(LOCK_RETRY_INTERVAL).await,
+            result => return result,
+        }
+    }
+    Gate::acquire()
+}
+
+async fn remove_stale_addresses(
+    addresses: &Addresses,
+    interface: &Interface,
+    stale: &BTreeSet<IpAddr>,
+) -> Result<(), FailoverError> {
+    let assigned = addresses.list(interface).await?.into_iter().map(|address| address.vip);
+    let vips: Vec<_> = assigned.filter(|vip| stale.contains(&vip.address)).collect();
+    if let Some(first) = vips.first() {
+        tracing::info!(interface = interface.name, count = vips.len(), %first, "removing addresses of the previous run");
+        addresses.remove(interface, &vips).await?;
+    }
+    Ok(())
+}
+
+/// Preserves the address lists of legacy peers across a restart. Like the lease record, the file is in `/run`.
+pub(super) struct AddressListFile(PathBuf);
+
+impl AddressListFile {
+    /// A missing or damaged file counts as empty. The lists are then learned again from advertisements.
+    pub(super) fn read(&self) -> BTreeMap<GroupName, AddressLists> {
+        fs::read(&self.0)
+            .ok()
+            .and_then(|bytes| codec::decode(&bytes, MAX_ADDRESS_LIST_FILE_LEN).ok())
+            .unwrap_or_default()
+    }
+
+    pub(super) fn write(&self, lists: &BTreeMap<GroupName, AddressLists>) {
+        let temporary = self.0.with_extension("new");
+        if let Err(error) = fs::write(&temporary, codec::encode(lists)).and_then(|()| fs::rename(&temporary, &self.0)) {
+            tracing::warn!(path = %self.0.display(), %error, "cannot save the peers' address lists");
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Receives VRRP, ARP and NDP packets.
+//!
+//! Advertisements have a queue of their own, so an ARP flood cannot displace them. A full queue drops and counts packets.
+
+use super::sockets::LinkSockets;
+use crate::director::{Event, NeighbourPacket, VrrpPacket};
+use crate::kernel::socket::{NeighbourSocket, VrrpSocket};
+use crate::vrrp::advert::IpHeader;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+/// Holds one advertisement from each of a thousand instances.
+const QUEUE_CAPACITY: usize = 1024;
+/// The most packets that the director takes from each queue at a time.
+const PACKET_BATCH: usize = 64;
+const MAX_PACKET_LEN: usize = 65_535;
+/// A reader pauses for this long when its socket is empty, so that consecutive packets share a wake-up.
+const ADVERT_BATCH_WINDOW: Duration = Duration::from_millis(1);
+const NEIGHBOUR_BATCH_WINDOW: Duration = Duration::from_millis(10);
+/// A reader that gets this many packets within twice [`FLOOD_PAUSE`] pauses, and lets the kernel drop the excess.
+const FLOOD_THRESHOLD: u32 = 256;
+const FLOOD_PAUSE: Duration = Duration::from_millis(1);
+/// Every read fails while an interface is down.
+const ERROR_PAUSE: Duration = Duration::from_millis(200);
+
+/// The received packets of all interfaces.
+#[derive(Default)]
+pub(super) struct PacketQueues {
+    adverts: Queue,
+    neighbours: Queue,
+}
+
+struct Queue {
+    sender: mpsc::Sender<Event>,
+    receiver: mpsc::Receiver<Event>,
+    dropped: Arc<AtomicU64>,
+}
+
+impl Default for Queue {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        Self { sender, receiver, dropped: Arc::default() }
+    }
+}
+
+impl PacketQueues {
+    /// Starts one task per receiving socket. Dropping the result stops them.
+    pub(super) fn spawn_readers(&self, interface: &str, sockets: &LinkSockets) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        if sockets.send_only {
+            return tasks;
+        }
+        for socket in sockets.vrrp.values() {
+            tasks.spawn(Reader::new(interface, &self.adverts).read_adverts(socket.clone(), false));
+        }
+        if let Some(socket) = &sockets.ah {
+            tasks.spawn(Reader::new(interface, &self.adverts).read_adverts(socket.clone(), true));
+        }
+        for socket in sockets.neighbour.values() {
+            tasks.spawn(Reader::new(interface, &self.neighbours).read_neighbours(socket.clone()));
+        }
+        tasks
+    }
+
+    pub(super) async fn recv(&mut self) -> Option<Event> {
+        tokio::select! {
+            biased;
+            packet = self.adverts.receiver.recv() => packet,
+            packet = self.neighbours.receiver.recv() => packet,
+        }
+    }
+
+    pub(super) fn take_batch(&mut self) -> impl Iterator<Item = Event> {
+        let queues = [&mut self.adverts, &mut self.neighbours].into_iter();
+        queues.flat_map(|queue| std::iter::from_fn(|| queue.receiver.try_recv().ok()).take(PACKET_BATCH))
+    }
+
+    pub(super) fn dropped_adverts(&self) -> u64 {
+        self.adverts.dropped.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn dropped_neighbour_packets(&self) -> u64 {
+        self.neighbours.dropped.load(Ordering::Relaxed)
+    }
+}
+
+struct Reader {
+    interface: Arc<str>,
+    sender: mpsc::Sender<Event>,
+    dropped: Arc<AtomicU64>,
+    window_start: Instant,
+    packets_in_window: u32,
+}
+
+impl Reader {
+    fn new(interface: &str, queue: &Queue) -> Self {
+        let (sender, dropped) = (queue.sender.clone(), queue.dropped.clone());
+        Self { interface: interface.into(), sender, dropped, window_start: Instant::now(), packets_in_window: 0 }
+    }
+
+    async fn read_adverts(mut self, socket: Arc<VrrpSocket>, ah: bool) {
+        let mut buffer = vec![0; MAX_PACKET_LEN];
+        loop {
+            let received = match socket.try_receive(&mut buffer) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    sleep(ADVERT_BATCH_WINDOW).await;
+                    socket.receive(&mut buffer).await
+                }
+                received => received,
+            };
+            let packet = received.map(|packet| VrrpPacket {
+                interface: self.interface.clone(),
+                header: IpHeader { source: packet.source, destination: packet.destination, ttl: packet.ttl },
+                ah_ip_header: ah.then(|| packet.header.to_vec()),
+                payload: packet.payload.to_vec(),
+            });
+            self.enqueue(packet.map(Event::Packet)).await;
+        }
+    }
+
+    async fn read_neighbours(mut self, socket: Arc<NeighbourSocket>) {
+        loop {
+            let received = match socket.try_receive() {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    sleep(NEIGHBOUR_BATCH_WINDOW).await;
+                    socket.receive().await
+                }
+                received => received,
+            };
+            let packet = received.map(|message| NeighbourPacket {
+                interface: self.interface.to_string(),
+                address: message.claimed,
+                mac: message.mac,
+                reply_to: message.reply_to,
+            });
+            self.enqueue(packet.map(Event::Neighbour)).await;
+        }
+    }
+
+    async fn enqueue(&mut self, packet: io::Result<Event>) {
+        match packet.map(|packet| self.sender.try_send(packet).is_ok()) {
+            Ok(true) => {}
+            Ok(false) => drop(self.dropped.fetch_add(1, Ordering::Relaxed)),
+            Err(error) => {
+                if error.kind() != ErrorKind::NetworkDown {
+                    tracing::warn!(interface = %self.interface, %error, "cannot receive packets");
+                }
+                sleep(ERROR_PAUSE).await;
+            }
+        }
+        self.packets_in_window += 1;
+        if self.packets_in_window == FLOOD_THRESHOLD {
+            if self.window_start.elapsed() < FLOOD_PAUSE * 2 {
+                sleep(FLOOD_PAUSE).await;
+            }
+            (self.window_start, self.packets_in_window) = (Instant::now(), 0);
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Maintains the addresses, routes and rules of `[static]`, which do not depend on a lease.
+
+use super::error::FailoverError;
+use crate::config::{FileInit, StaticConfig};
+use crate::kernel::KernelError;
+use crate::kernel::address::Addresses;
+use crate::kernel::link::{self, LinkMonitor, Links};
+use crate::kernel::routing::Routes;
+use futures_util::FutureExt;
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// Netlink events within this time cause a single check.
+const EVENT_BATCH_WINDOW: Duration = Duration::from_millis(100);
+/// After a failure. The link monitor does not report every change that could fix it.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Restores static addresses and routes when they are deleted, or when their interface appears.
+pub struct StaticNetwork {
+    config: StaticConfig,
+    task: JoinSet<()>,
+}
+
+impl StaticNetwork {
+    /// Starts maintaining `config` on the current runtime.
+    pub fn start(config: &StaticConfig) -> Self {
+        let mut task = JoinSet::new();
+        if !config.is_empty() {
+            let maintain = maintain(config.clone());
+            task.spawn(async {
+                if let Err(error) = maintain.await {
+                    tracing::error!(%error, "cannot monitor the static addresses and routes");
+                }
+            });
+        }
+        Self { config: config.clone(), task }
+    }
+
+    /// Switches to `config`, and removes the entries that it no longer contains. Failures are logged.
+    pub async fn update(&mut self, config: &StaticConfig) {
+        if *config == self.config {
+            return;
+        }
+        self.task.shutdown().await;
+        for (path, init) in config.files.iter().filter(|(path, init)| self.config.files.get(*path) != Some(init)) {
+            initialize_file(path, init);
+        }
+        if let Err(error) = remove_obsolete(&self.config, config).await {
+            tracing::error!(%error, "cannot remove a static address or route");
+        }
+        *self = Self::start(config);
+    }
+
+    /// Removes all entries that hamesh has added.
+    pub async fn remove(&mut self) {
+        self.update(&StaticConfig::default()).await;
+    }
+}
+
+/// Writes the initial value of a tracked file.
+pub(super) fn initialize_file(path: &Path, init: &FileInit) {
+    let mut options = OpenOptions::new();
+    // Another user may have put a symbolic link or a FIFO at the path.
+    options.write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
+    options.create(true).truncate(true).create_new(!init.overwrite);
+    if let Err(error) = options.open(path).and_then(|mut file| writeln!(file, "{}", init.initial_value))
+        && error.kind() != ErrorKind::AlreadyExists
+    {
+        tracing::error!(path = %path.display(), %error, "cannot initialize a tracked file");
+    }
+}
+
+/// Adds the entries that are missing, and returns all failures.
+pub(super) async fn add_missing(config: &StaticConfig, links: &Links, addresses: &Addresses) -> Vec<FailoverError> {
+    let mut errors = Vec::new();
+    for (name, vips) in &config.addresses {
+        let added = async {
+            let absent =
+                || FailoverError::io(format!("find interface {name}"))(io::Error::from_raw_os_error(libc::ENODEV));
+            let link = links.get(name, &[]).await?.ok_or_else(absent)?;
+            Ok::<_, FailoverError>(addresses.add_static(&link.interface, vips).await?)
+        };
+        errors.extend(added.await.err());
+    }
+    errors.extend(Routes::new(links.clone()).set(&config.routing).await.err().map(KernelError::into));
+    errors
+}
+
+async fn maintain(config: StaticConfig) -> io::Result<()> {
+    let (mut monitor, (links, addresses)) = (LinkMonitor::start()?, link::connect()?);
+    let mut logged = Vec::new();
+    loop {
+        let errors: Vec<_> = add_missing(&config, &links, &addresses).await.iter().map(ToString::to_string).collect();
+        for error in errors.iter().filter(|error| !logged.contains(*error)) {
+            tracing::warn!(%error, "static address or route not added; retrying");
+        }
+        logged = errors;
+        let limit = if logged.is_empty() { Duration::MAX } else { RETRY_INTERVAL };
+        if let Ok(None) = timeout(limit, monitor.next()).await {
+            return Err(ErrorKind::BrokenPipe.into());
+        }
+        sleep(EVENT_BATCH_WINDOW).await;
+        while let Some(Some(_)) = monitor.next().now_or_never() {}
+    }
+}
+
+/// Attempts every removal, and returns the first failure.
+async fn remove_obsolete(old: &StaticConfig, new: &StaticConfig) -> Result<(), FailoverError> {
+    let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
+    let mut result = Routes::new(links.clone()).remove(&old.routing.without(&new.routing)).await;
+    for (name, vips) in &old.addresses {
+        let mut obsolete = vips.clone();
+        obsolete.retain(|vip| new.addresses.get(name).is_none_or(|kept| !kept.contains(vip)));
+        if let Ok(Some(link)) = links.get(name, &[]).await {
+            result = result.and(addresses.remove_static(&link.interface, &obsolete).await);
+        }
+    }
+    Ok(result?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn tracked_file_is_overwritten_only_on_request_and_never_through_a_link() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        fs::write(path("kept"), "9\n").unwrap();
+        fs::write(path("replaced"), "-77777\n").unwrap();
+        std::os::unix::fs::symlink(path("kept"), path("link")).unwrap();
+        for (name, initial_value, overwrite) in
+            [("new", 0, false), ("kept", 5, false), ("replaced", -5, true), ("link", 1, true)]
+        {
+            initialize_file(&path(name), &FileInit { initial_value, overwrite });
+        }
+        let contents = ["new", "kept", "replaced"].map(|name| fs::read_to_string(path(name)).unwrap());
+        assert_eq!(contents, ["0\n", "9\n", "-5\n"]);
+    }
+}
