@@ -1,6 +1,8 @@
 //! Helpers shared by the unit tests.
 
+use crate::config::{self, ClusterConfig, NodeConfig};
 use proptest::test_runner::{Config, FileFailurePersistence};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Limits the wait for an event that must happen.
@@ -19,4 +21,10 @@ pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut
 pub(crate) fn proptest_config() -> Config {
     let seeds = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/proptest-regressions.txt");
     Config::with_failure_persistence(FileFailurePersistence::Direct(seeds))
+}
+
+/// Parses the text of a `cluster.toml` for the director `lb1`.
+pub(crate) fn resolve_config(cluster: &str) -> Arc<config::Config> {
+    let node = NodeConfig::new("lb1", ([10, 0, 0, 1], 7112).into());
+    Arc::new(ClusterConfig::from_toml(cluster).unwrap().resolve(&node).unwrap())
 }

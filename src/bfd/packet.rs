@@ -1,40 +1,47 @@
 //! The control packet (RFC 5880 section 4.1), without authentication: 24 bytes.
 
+use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::time::Duration;
 
 /// The length of a packet without an authentication section.
-pub const LENGTH: usize = 24;
-/// The same with the shortest one.
-const LEAST_AUTHENTICATED: u8 = 26;
+pub const PACKET_LEN: usize = 24;
+const MIN_AUTHENTICATED_LEN: u8 = 26;
 const VERSION: u8 = 1;
 
-/// `Sta`: the state of a session, as its end sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The state of a session at one end (RFC 5880 section 6.2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
-    /// Held down by order.
+    /// Administratively disabled.
     AdminDown,
-    /// The other end is not heard, or has just been.
+    /// Failed or just created.
     Down,
-    /// The other end is heard, and does not hear us yet as far as is known.
+    /// Packets are received, but the remote system has not confirmed the other direction.
     Init,
-    /// Both ends hear each other.
+    /// Both directions work.
     Up,
 }
 
-/// `Diag`: why a session went down last. Those above 8 are reserved.
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+/// `Diag`: the reason for the last state change. Values above 8 are reserved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Diagnostic(pub u8);
 
 impl Diagnostic {
-    /// Nothing was wrong.
+    /// No Diagnostic.
     pub const NONE: Self = Self(0);
-    /// Nothing was heard for the detection time.
+    /// Control Detection Time Expired.
     pub const EXPIRED: Self = Self(1);
-    /// The other end said that it went down.
-    pub const NEIGHBOUR_SAID_SO: Self = Self(3);
+    /// Neighbor Signaled Session Down.
+    pub const NEIGHBOUR_DOWN: Self = Self(3);
 
-    /// For people, in the RFC's words.
-    pub fn words(self) -> &'static str {
+    /// The name of the code in RFC 5880 section 4.1.
+    pub fn description(self) -> &'static str {
         match self.0 {
             0 => "no diagnostic",
             1 => "control detection time expired",
@@ -53,32 +60,32 @@ impl Diagnostic {
 /// A control packet. Intervals are whole microseconds, up to 4294 s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Packet {
-    /// `Diag`.
+    /// The reason for the sender's last state change.
     pub diagnostic: Diagnostic,
-    /// `Sta`.
+    /// The sender's session state.
     pub state: State,
-    /// The sender asks for an answer with [`Packet::is_final`].
+    /// The Poll bit, which requests a packet with the Final bit.
     pub poll: bool,
-    /// The answer to a poll.
+    /// The Final bit.
     pub is_final: bool,
-    /// The sender wants no periodic packets while both ends are up.
+    /// The Demand bit, which stops periodic packets to the sender while the session is Up.
     pub demand: bool,
-    /// `Detect Mult`: so many of the sender's packets may be lost; not 0.
+    /// `Detect Mult`: the receiver's detection time in transmit intervals. Not 0.
     pub multiplier: u8,
-    /// `My Discriminator`: the sender's name for the session; not 0.
+    /// The sender's identifier for the session. Not 0.
     pub my_discriminator: u32,
-    /// `Your Discriminator`: the receiver's name for it, 0 when the sender does not know it.
+    /// The receiver's identifier for the session, or 0 if unknown.
     pub your_discriminator: u32,
-    /// `Desired Min TX Interval`: the sender would send as often.
+    /// `Desired Min TX Interval`.
     pub min_tx: Duration,
-    /// `Required Min RX Interval`: the sender can take packets as often; 0: none at all.
+    /// `Required Min RX Interval`. Zero stops periodic packets to the sender.
     pub min_rx: Duration,
 }
 
-/// Why a datagram is no packet for us (RFC 5880 section 6.8.6).
+/// The reason for discarding a received packet (RFC 5880 section 6.8.6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Discard {
-    /// It is shorter than a packet, or than it says.
+    /// The `Length` field is below the minimum or exceeds the datagram.
     Short,
     /// Not version 1.
     Version,
@@ -87,22 +94,22 @@ pub enum Discard {
     /// `Multipoint` is set.
     Multipoint,
     /// `My Discriminator` is 0.
-    Nameless,
-    /// `Your Discriminator` is 0 in a state that knows it.
-    Unknowing,
-    /// It is authenticated, and no session here is.
+    MyDiscriminator,
+    /// `Your Discriminator` is 0 in state Init or Up.
+    YourDiscriminator,
+    /// The packet uses authentication, which is not supported.
     Authenticated,
-    /// No session here has such a name or such a neighbour.
-    Stranger,
-    /// It has come further than the session lets it (RFC 5881 section 5).
-    Far,
+    /// No session matches the discriminator or the addresses.
+    NoSession,
+    /// The TTL shows more hops than the session allows (RFC 5881 section 5).
+    Ttl,
 }
 
 impl Packet {
-    /// Reads a datagram, by the rules of RFC 5880 section 6.8.6 that need no session. What follows a packet is not looked at.
+    /// Parses a UDP payload, ignoring trailing bytes.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// The first failed check of RFC 5880 section 6.8.6, among those that need no session.
     pub fn parse(bytes: &[u8]) -> Result<Self, Discard> {
         let [first, flags, multiplier, length, rest @ ..] = bytes else { return Err(Discard::Short) };
         let flag = |bit: u8| flags & bit != 0;
@@ -110,8 +117,8 @@ impl Packet {
         if first >> 5 != VERSION {
             return Err(Discard::Version);
         }
-        let least = if authenticated { LEAST_AUTHENTICATED } else { 24 };
-        if *length < least || usize::from(*length) > bytes.len() {
+        let min_len = if authenticated { MIN_AUTHENTICATED_LEN } else { 24 };
+        if *length < min_len || usize::from(*length) > bytes.len() {
             return Err(Discard::Short);
         }
         if *multiplier == 0 {
@@ -120,8 +127,10 @@ impl Packet {
         if flag(0x01) {
             return Err(Discard::Multipoint);
         }
-        // The last is the interval of echoes, which nobody here sends.
-        let ([mine, yours, min_tx, min_rx, ..], _) = rest.as_chunks::<4>() else { return Err(Discard::Short) };
+        // `Required Min Echo RX Interval` is ignored, because the echo function is not supported.
+        let ([my_discriminator, your_discriminator, min_tx, min_rx, ..], _) = rest.as_chunks::<4>() else {
+            return Err(Discard::Short);
+        };
         let micros = |word: &[u8; 4]| Duration::from_micros(u32::from_be_bytes(*word).into());
         let packet = Self {
             diagnostic: Diagnostic(first & 0x1f),
@@ -135,22 +144,22 @@ impl Packet {
             is_final: flag(0x10),
             demand: flag(0x02),
             multiplier: *multiplier,
-            my_discriminator: u32::from_be_bytes(*mine),
-            your_discriminator: u32::from_be_bytes(*yours),
+            my_discriminator: u32::from_be_bytes(*my_discriminator),
+            your_discriminator: u32::from_be_bytes(*your_discriminator),
             min_tx: micros(min_tx),
             min_rx: micros(min_rx),
         };
         if packet.my_discriminator == 0 {
-            return Err(Discard::Nameless);
+            return Err(Discard::MyDiscriminator);
         }
         if packet.your_discriminator == 0 && matches!(packet.state, State::Init | State::Up) {
-            return Err(Discard::Unknowing);
+            return Err(Discard::YourDiscriminator);
         }
         if authenticated { Err(Discard::Authenticated) } else { Ok(packet) }
     }
 
-    /// As it is sent. An interval beyond 4294 s is cut to that.
-    pub fn to_bytes(&self) -> [u8; LENGTH] {
+    /// Encodes the packet. Intervals saturate at 4294 s.
+    pub fn to_bytes(&self) -> [u8; PACKET_LEN] {
         let state = match self.state {
             State::AdminDown => 0,
             State::Down => 1,
@@ -160,11 +169,11 @@ impl Packet {
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
         let flags = state << 6 | flag(self.poll, 0x20) | flag(self.is_final, 0x10) | flag(self.demand, 0x02);
         let micros = |interval: Duration| u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);
-        let mut bytes = [0; LENGTH];
+        let mut bytes = [0; PACKET_LEN];
         bytes[..4].copy_from_slice(&[VERSION << 5 | self.diagnostic.0 & 0x1f, flags, self.multiplier, 24]);
         let words = [self.my_discriminator, self.your_discriminator, micros(self.min_tx), micros(self.min_rx)];
-        for (place, word) in bytes[4..20].chunks_exact_mut(4).zip(words) {
-            place.copy_from_slice(&word.to_be_bytes());
+        for (field, word) in bytes[4..20].chunks_exact_mut(4).zip(words) {
+            field.copy_from_slice(&word.to_be_bytes());
         }
         bytes
     }
@@ -175,10 +184,11 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// What keepalived 2.2.7 sends first, and its answer to a poll; and FRR 8.4.4, up and polling. Taken off the wire.
-    const DOWN: [u8; LENGTH] = *b"\x20\x40\x05\x18\x1a\x69\x02\xc1\0\0\0\0\x00\x0f\x42\x40\0\0\x27\x10\0\0\0\0";
-    const FINAL: [u8; LENGTH] = *b"\x20\xd0\x05\x18\x1a\x69\x02\xc1\x05\x27\x6a\x14\0\0\x27\x10\0\0\x27\x10\0\0\0\0";
-    const POLL: [u8; LENGTH] =
+    // `DOWN` and `FINAL` were captured from keepalived 2.2.7, and `POLL` from FRR 8.4.4.
+    const DOWN: [u8; PACKET_LEN] = *b"\x20\x40\x05\x18\x1a\x69\x02\xc1\0\0\0\0\x00\x0f\x42\x40\0\0\x27\x10\0\0\0\0";
+    const FINAL: [u8; PACKET_LEN] =
+        *b"\x20\xd0\x05\x18\x1a\x69\x02\xc1\x05\x27\x6a\x14\0\0\x27\x10\0\0\x27\x10\0\0\0\0";
+    const POLL: [u8; PACKET_LEN] =
         *b"\x20\xe0\x03\x18\x05\x27\x6a\x14\x1a\x69\x02\xc1\0\x04\x93\xe0\0\x04\x93\xe0\0\0\xc3\x50";
 
     fn packet() -> Packet {
@@ -197,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_bytes() {
+    fn packets_match_captures() {
         assert_eq!(Packet::parse(&DOWN), Ok(packet()));
         assert_eq!(packet().to_bytes(), DOWN);
         let interval = Duration::from_millis(10);
@@ -215,32 +225,32 @@ mod tests {
             ..up
         };
         assert_eq!(Packet::parse(&POLL), Ok(frr));
-        // But for the interval of echoes.
+        // The echo interval is not preserved.
         assert_eq!(frr.to_bytes()[..20], POLL[..20]);
     }
 
     #[test]
-    fn what_is_no_packet() {
-        let with = |at: usize, byte: u8| {
+    fn malformed_packets_are_discarded() {
+        let parse_with = |offset: usize, byte: u8| {
             let mut bytes = DOWN;
-            bytes[at] = byte;
+            bytes[offset] = byte;
             Packet::parse(&bytes).map(drop)
         };
         assert_eq!(Packet::parse(&DOWN[..23]), Err(Discard::Short));
         assert_eq!(Packet::parse(&[]), Err(Discard::Short));
-        assert_eq!(with(0, 0x00), Err(Discard::Version));
-        assert_eq!(with(0, 0x40), Err(Discard::Version));
-        assert_eq!(with(1, 0x41), Err(Discard::Multipoint));
-        assert_eq!(with(1, 0x80), Err(Discard::Unknowing), "Init");
-        assert_eq!(with(1, 0xc0), Err(Discard::Unknowing), "Up");
-        assert_eq!(with(1, 0x00), Ok(()), "AdminDown");
-        assert_eq!(with(1, 0x44), Err(Discard::Short), "with authentication it is longer");
-        assert_eq!(with(2, 0), Err(Discard::Multiplier));
-        assert_eq!(with(3, 23), Err(Discard::Short));
-        assert_eq!(with(3, 25), Err(Discard::Short), "longer than what came");
-        let mut nameless = DOWN;
-        nameless[4..8].fill(0);
-        assert_eq!(Packet::parse(&nameless), Err(Discard::Nameless));
+        assert_eq!(parse_with(0, 0x00), Err(Discard::Version));
+        assert_eq!(parse_with(0, 0x40), Err(Discard::Version));
+        assert_eq!(parse_with(1, 0x41), Err(Discard::Multipoint));
+        assert_eq!(parse_with(1, 0x80), Err(Discard::YourDiscriminator), "Init");
+        assert_eq!(parse_with(1, 0xc0), Err(Discard::YourDiscriminator), "Up");
+        assert_eq!(parse_with(1, 0x00), Ok(()), "AdminDown");
+        assert_eq!(parse_with(1, 0x44), Err(Discard::Short), "no room for the authentication section");
+        assert_eq!(parse_with(2, 0), Err(Discard::Multiplier));
+        assert_eq!(parse_with(3, 23), Err(Discard::Short));
+        assert_eq!(parse_with(3, 25), Err(Discard::Short), "the length exceeds the datagram");
+        let mut zero_discriminator = DOWN;
+        zero_discriminator[4..8].fill(0);
+        assert_eq!(Packet::parse(&zero_discriminator), Err(Discard::MyDiscriminator));
         let mut authenticated = [DOWN.as_slice(), &[1, 5, 1, b'a', b'b']].concat();
         (authenticated[1], authenticated[3]) = (0x44, 29);
         assert_eq!(Packet::parse(&authenticated), Err(Discard::Authenticated));
@@ -251,20 +261,20 @@ mod tests {
         #![proptest_config(crate::testing::proptest_config())]
 
         #[test]
-        fn whatever_comes_is_judged_and_what_is_taken_comes_back(bytes in prop::collection::vec(any::<u8>(), 0..40), like in any::<bool>()) {
+        fn accepted_packet_round_trips(bytes in prop::collection::vec(any::<u8>(), 0..40), fix_header in any::<bool>()) {
             let mut bytes = bytes;
-            if let (true, [first, _, multiplier, length, ..]) = (like, bytes.as_mut_slice()) {
+            if let (true, [first, _, multiplier, length, ..]) = (fix_header, bytes.as_mut_slice()) {
                 (*first, *length) = (0x20 | *first & 0x1f, 24);
                 *multiplier = (*multiplier).max(1);
             }
             if let Ok(packet) = Packet::parse(&bytes) {
                 prop_assert_eq!(Packet::parse(&packet.to_bytes()), Ok(packet));
-                // All but the "control plane independent" bit, the length of one that is padded, and the interval of echoes.
-                let again = packet.to_bytes();
-                prop_assert_eq!(again[0], bytes[0]);
-                prop_assert_eq!(again[1], bytes[1] & !0x08);
-                prop_assert_eq!(again[2], bytes[2]);
-                prop_assert_eq!(&again[4..20], &bytes[4..20]);
+                // The Control Plane Independent bit, the length and the echo interval are not preserved.
+                let encoded = packet.to_bytes();
+                prop_assert_eq!(encoded[0], bytes[0]);
+                prop_assert_eq!(encoded[1], bytes[1] & !0x08);
+                prop_assert_eq!(encoded[2], bytes[2]);
+                prop_assert_eq!(&encoded[4..20], &bytes[4..20]);
             }
         }
     }

@@ -1,53 +1,56 @@
-//! One session, in asynchronous mode (RFC 5880 section 6): packets and time in, packets and a state out.
+//! The state machine of one BFD session in asynchronous mode (RFC 5880 section 6).
 
-use super::BfdConfig;
 use super::packet::{Diagnostic, Packet, State};
+use crate::config::BfdConfig;
 use fastrand::Rng;
 use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
-/// A neighbour that was never heard is down after this; both ends of one that lives need a few packets, one a second.
-const FIRST: Duration = Duration::from_secs(3);
+/// The time that a new session has to come Up, at one packet per second, before its path is reported as down.
+const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
-/// What happens to a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
-    /// A packet for this session came.
-    Heard(Packet),
-    /// [`Session::next_deadline`] has come.
+    Received(Packet),
+    /// [`Session::next_deadline`] was reached.
     Tick,
 }
 
 /// A session with one neighbour.
 #[derive(Debug)]
 pub(super) struct Session {
-    settings: BfdConfig,
+    config: BfdConfig,
     rng: Rng,
-    /// `bfd.LocalDiscr`: unique among the sessions of this node, not 0.
-    pub mine: u32,
+    /// `bfd.LocalDiscr`: non-zero and unique on this node.
+    discriminator: u32,
     state: State,
     diagnostic: Diagnostic,
-    /// What the neighbour said last.
     remote: Remote,
-    /// A poll sequence goes on: the neighbour has not confirmed what is sent now.
+    /// Whether a Poll Sequence is in progress (section 6.5).
     polling: bool,
-    /// What was sent last, but for a poll and its answer.
-    sent: Option<Packet>,
-    /// The next one is due one `interval`, less the jitter, after that one.
-    next: LeaseInstant,
-    interval: Duration,
-    /// Nothing heard until then is silence. `None` when there is nothing to lose.
-    expires: Option<LeaseInstant>,
-    /// What those who go by it were told.
-    told: Option<bool>,
-    /// It has only begun, or its neighbour has ended it by order: not until then is it called down.
-    first: Option<LeaseInstant>,
+    /// The intervals before a reload. They limit the timers until the Poll Sequence ends (section 6.8.3).
+    previous_intervals: Option<Intervals>,
+    /// The last packet sent, without the Poll and Final bits.
+    last_sent: Option<Packet>,
+    next_tx: LeaseInstant,
+    tx_interval: Duration,
+    detection_deadline: Option<LeaseInstant>,
+    path_up: Option<bool>,
+    /// The path is not reported as down before this time.
+    grace_deadline: Option<LeaseInstant>,
 }
 
 #[derive(Clone, Copy, Debug)]
+struct Intervals {
+    min_tx: Duration,
+    min_rx: Duration,
+}
+
+/// The values from the most recently received packet.
+#[derive(Clone, Copy, Debug)]
 struct Remote {
-    /// `bfd.RemoteDiscr`; 0: not known.
-    name: u32,
+    /// `bfd.RemoteDiscr`, or 0 if unknown.
+    discriminator: u32,
     state: State,
     demand: bool,
     multiplier: u8,
@@ -56,38 +59,56 @@ struct Remote {
 }
 
 impl Session {
-    pub fn new(now: LeaseInstant, settings: BfdConfig, mine: u32, seed: u64) -> Self {
+    pub fn new(now: LeaseInstant, config: BfdConfig, discriminator: u32, seed: u64) -> Self {
         let remote = Remote {
-            name: 0,
+            discriminator: 0,
             state: State::Down,
             demand: false,
             multiplier: 0,
             min_tx: Duration::ZERO,
-            // As the RFC has it at the start.
+            // The initial value required by section 6.8.1.
             min_rx: Duration::from_micros(1),
         };
         Self {
-            settings,
+            config,
             rng: Rng::with_seed(seed),
-            mine,
+            discriminator,
             state: State::Down,
             diagnostic: Diagnostic::NONE,
             remote,
             polling: false,
-            sent: None,
-            next: now,
-            interval: Duration::ZERO,
-            expires: None,
-            told: None,
-            first: Some(now + FIRST),
+            previous_intervals: None,
+            last_sent: None,
+            next_tx: now,
+            tx_interval: Duration::ZERO,
+            detection_deadline: None,
+            path_up: None,
+            grace_deadline: Some(now + STARTUP_GRACE),
         }
     }
 
-    /// What is to be sent.
-    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Packet> {
-        let answers = match event {
-            Event::Heard(packet) => {
-                self.heard(now, packet);
+    /// Applies new settings for the same endpoints, without leaving the current state.
+    pub fn reconfigure(&mut self, now: LeaseInstant, config: BfdConfig) {
+        if config == self.config {
+            return;
+        }
+        if self.state == State::Up {
+            self.previous_intervals = Some(self.effective_intervals());
+            self.polling = true;
+        }
+        // The remote system may slow down as soon as it receives a longer `min_rx`.
+        let detection_time = self.detection_time();
+        self.config = config;
+        let extension = self.detection_time().saturating_sub(detection_time);
+        self.detection_deadline = self.detection_deadline.map(|deadline| deadline + extension);
+        self.next_tx = now;
+    }
+
+    /// Processes an event and returns the packet to send, if any.
+    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Option<Packet> {
+        let must_reply = match event {
+            Event::Received(packet) => {
+                self.receive(now, packet);
                 packet.poll
             }
             Event::Tick => {
@@ -95,119 +116,149 @@ impl Session {
                 false
             }
         };
-        let interval = self.min_tx().max(self.remote.min_rx);
-        let shorter = interval < self.interval;
-        // A change is said without delay (section 6.8.7), an answer to a poll too.
-        let changed = self.sent.is_some_and(|sent| sent != self.packet(false, false));
-        let periodic = self.may_send() && (changed || now.reached(self.next));
-        if answers || periodic {
-            // Never both (section 6.5).
-            let packet = self.packet(self.polling && !answers, answers);
-            self.sent = Some(Packet { poll: false, is_final: false, ..packet });
-            self.interval = interval;
-            self.next = now + self.jittered();
-            self.conclude(now);
-            return vec![packet];
+        self.update_path_state(now);
+        let tx_interval = self.effective_intervals().min_tx.max(self.remote.min_rx);
+        let shorter = tx_interval < self.tx_interval;
+        // Changed contents and replies to a poll are sent immediately (section 6.8.7).
+        let changed = self.last_sent.is_some_and(|last_sent| last_sent != self.packet(false, false));
+        let periodic = self.may_send() && (changed || now.reached(self.next_tx));
+        if must_reply || periodic {
+            // A packet must not have both the Poll and the Final bit (section 6.5).
+            let packet = self.packet(self.polling && !must_reply, must_reply);
+            self.last_sent = Some(Packet { poll: false, is_final: false, ..packet });
+            self.tx_interval = tx_interval;
+            self.next_tx = now + self.jittered_interval();
+            return Some(packet);
         }
         if shorter {
-            // It counts for the packet that is waiting already (section 6.8.7).
-            self.interval = interval;
-            self.next = self.next.earlier(now + self.jittered());
+            // A shorter interval also applies to the packet that is already scheduled (section 6.8.3).
+            self.tx_interval = tx_interval;
+            self.next_tx = self.next_tx.earlier(now + self.jittered_interval());
         }
-        self.conclude(now);
-        Vec::new()
+        None
     }
 
     /// When [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        let next = self.may_send().then_some(self.next);
-        [self.first, next, self.expires].into_iter().flatten().reduce(LeaseInstant::earlier)
+        let next_tx = self.may_send().then_some(self.next_tx);
+        [self.grace_deadline, next_tx, self.detection_deadline].into_iter().flatten().reduce(LeaseInstant::earlier)
     }
 
-    /// Up or down for those who go by it; `None` while it is not known.
-    pub fn told(&self) -> Option<bool> {
-        self.told
+    /// Whether trackers and health checks should treat the path as up. `None` until there is a first result.
+    pub fn path_up(&self) -> Option<bool> {
+        self.path_up
     }
 
-    /// The states of both ends, the neighbour's as it said, and why this end went down last.
-    pub fn ends(&self) -> (State, State, Diagnostic) {
-        (self.state, self.remote.state, self.diagnostic)
+    pub fn config(&self) -> &BfdConfig {
+        &self.config
     }
 
-    /// So long a silence is one too long; zero while there is no neighbour.
-    pub fn detection(&self) -> Duration {
-        // Section 6.8.4.
-        self.settings.min_rx.max(self.remote.min_tx) * u32::from(self.remote.multiplier)
+    pub fn discriminator(&self) -> u32 {
+        self.discriminator
     }
 
-    /// Section 6.8.6, from the point on where the session is known.
-    fn heard(&mut self, now: LeaseInstant, packet: Packet) {
-        let was = self.state;
+    pub fn state(&self) -> State {
+        self.state
+    }
+
+    /// The reason why the session is not Up.
+    pub fn down_reason(&self) -> Option<&'static str> {
+        match (self.state, self.remote.state) {
+            (State::Up, _) => None,
+            (_, State::AdminDown) => Some("neighbour is administratively down"),
+            (State::Down, _) if self.diagnostic == Diagnostic::NONE => Some("no packet received yet"),
+            (..) => Some(self.diagnostic.description()),
+        }
+    }
+
+    /// The detection time of section 6.8.4. Zero before the first packet.
+    pub fn detection_time(&self) -> Duration {
+        self.effective_intervals().min_rx.max(self.remote.min_tx) * u32::from(self.remote.multiplier)
+    }
+
+    /// Sending more slowly and timing out sooner are safe only after the remote system has confirmed the change.
+    fn effective_intervals(&self) -> Intervals {
+        let configured = Intervals { min_tx: self.min_tx(), min_rx: self.config.min_rx };
+        self.previous_intervals.map_or(configured, |previous| Intervals {
+            min_tx: configured.min_tx.min(previous.min_tx),
+            min_rx: configured.min_rx.max(previous.min_rx),
+        })
+    }
+
+    /// Applies the steps of section 6.8.6 that follow the session lookup.
+    fn receive(&mut self, now: LeaseInstant, packet: Packet) {
+        let previous = self.state;
         let Packet { state, demand, multiplier, min_tx, min_rx, .. } = packet;
-        self.remote = Remote { name: packet.my_discriminator, state, demand, multiplier, min_tx, min_rx };
-        self.state = next(was, state);
-        match (was, self.state) {
-            (State::Init | State::Up, State::Down) => self.diagnostic = Diagnostic::NEIGHBOUR_SAID_SO,
+        self.remote = Remote { discriminator: packet.my_discriminator, state, demand, multiplier, min_tx, min_rx };
+        self.state = next_state(previous, state);
+        match (previous, self.state) {
+            (State::Init | State::Up, State::Down) => self.diagnostic = Diagnostic::NEIGHBOUR_DOWN,
             (_, State::Init | State::Up) => self.diagnostic = Diagnostic::NONE,
             (_, State::AdminDown | State::Down) => {}
         }
-        self.polling = match (was, self.state) {
+        self.polling = match (previous, self.state) {
             (State::Up, State::Up) => self.polling && !packet.is_final,
-            // What is sent as the least interval changes now (section 6.8.3).
-            (_, State::Up) => self.settings.min_tx != self.idle(),
+            // Changing from the idle interval to `min_tx` requires a Poll Sequence (section 6.8.3).
+            (_, State::Up) => self.config.min_tx != self.idle_tx(),
             (..) => false,
         };
-        self.expires = Some(now + self.detection());
+        self.previous_intervals.take_if(|_| !self.polling);
+        self.detection_deadline = Some(now + self.detection_time());
     }
 
-    /// Nothing was heard for the detection time.
+    /// Takes the session Down if the detection time has passed.
     fn expire(&mut self, now: LeaseInstant) {
-        if self.expires.is_none_or(|end| !now.reached(end)) {
+        if self.detection_deadline.is_none_or(|deadline| !now.reached(deadline)) {
             return;
         }
-        self.expires = None;
-        // The neighbour may be another one when it is heard again (section 6.8.1).
-        (self.remote.name, self.remote.demand) = (0, false);
+        self.detection_deadline = None;
+        self.previous_intervals = None;
+        // The remote system may return with a new discriminator (section 6.8.1).
+        (self.remote.discriminator, self.remote.demand) = (0, false);
         if matches!(self.state, State::Init | State::Up) {
             (self.state, self.diagnostic, self.polling) = (State::Down, Diagnostic::EXPIRED, false);
             self.remote.state = State::Down;
         }
     }
 
-    /// A neighbour that ends its session by order says nothing of the path (RFC 5882 section 3.2): it counts as before.
-    fn conclude(&mut self, now: LeaseInstant) {
+    /// AdminDown at the remote system is not a path failure (RFC 5882 section 3.2), so it keeps the previous result.
+    fn update_path_state(&mut self, now: LeaseInstant) {
         match (self.state, self.remote.state) {
-            (State::Up, _) => (self.told, self.first) = (Some(true), None),
-            // Once it is back, it has as long to come up as at the start.
-            (State::AdminDown | State::Down, State::AdminDown) if self.told.is_some() => self.first = Some(now + FIRST),
-            (State::AdminDown | State::Down | State::Init, _) if self.first.is_none_or(|first| now.reached(first)) => {
-                (self.told, self.first) = (Some(false), None);
+            (State::Up, _) => (self.path_up, self.grace_deadline) = (Some(true), None),
+            // Allow a full grace period after the remote system leaves AdminDown.
+            (State::AdminDown | State::Down, State::AdminDown) if self.path_up.is_some() => {
+                self.grace_deadline = Some(now + STARTUP_GRACE)
+            }
+            (State::AdminDown | State::Down | State::Init, _)
+                if self.grace_deadline.is_none_or(|grace_deadline| now.reached(grace_deadline)) =>
+            {
+                (self.path_up, self.grace_deadline) = (Some(false), None);
             }
             (State::AdminDown | State::Down | State::Init, _) => {}
         }
     }
 
-    /// Section 6.8.7: who waits for the other sends nothing to nobody, and who is asked not to send does not.
+    /// Whether section 6.8.7 permits periodic packets.
     fn may_send(&self) -> bool {
-        let waits = self.settings.passive && self.remote.name == 0;
-        let demanded = self.remote.demand && self.state == State::Up && self.remote.state == State::Up;
-        !waits && !self.remote.min_rx.is_zero() && (!demanded || self.polling)
+        let awaits_remote = self.config.passive && self.remote.discriminator == 0;
+        let demand_mode = self.remote.demand && self.state == State::Up && self.remote.state == State::Up;
+        !awaits_remote && !self.remote.min_rx.is_zero() && (!demand_mode || self.polling)
     }
 
-    /// Not below a second until the session is up (section 6.8.3).
+    /// `bfd.DesiredMinTxInterval`, which is at least one second unless the session is Up (section 6.8.3).
     fn min_tx(&self) -> Duration {
-        if self.state == State::Up { self.settings.min_tx } else { self.idle() }
+        if self.state == State::Up { self.config.min_tx } else { self.idle_tx() }
     }
 
-    fn idle(&self) -> Duration {
-        self.settings.idle_tx.max(self.settings.min_tx)
+    fn idle_tx(&self) -> Duration {
+        self.config.idle_tx.max(self.config.min_tx)
     }
 
-    /// 75 to 100 percent of the interval, and no more than 90 where one lost packet is one too many (section 6.8.7).
-    fn jittered(&mut self) -> Duration {
-        let least = if self.settings.multiplier == 1 { 10_000 } else { 0 };
-        let off = self.rng.u32(least..=25_000);
-        self.interval.saturating_sub(self.interval * off / 100_000)
+    /// Returns 75 to 100 % of the transmit interval, or 75 to 90 % if the multiplier is 1 (section 6.8.7).
+    fn jittered_interval(&mut self) -> Duration {
+        let min_jitter = if self.config.multiplier == 1 { 10_000 } else { 0 };
+        let jitter = self.rng.u32(min_jitter..=25_000);
+        self.tx_interval.saturating_sub(self.tx_interval * jitter / 100_000)
     }
 
     fn packet(&self, poll: bool, is_final: bool) -> Packet {
@@ -217,18 +268,18 @@ impl Session {
             poll,
             is_final,
             demand: false,
-            multiplier: self.settings.multiplier,
-            my_discriminator: self.mine,
-            your_discriminator: self.remote.name,
+            multiplier: self.config.multiplier,
+            my_discriminator: self.discriminator,
+            your_discriminator: self.remote.discriminator,
             min_tx: self.min_tx(),
-            min_rx: self.settings.min_rx,
+            min_rx: self.config.min_rx,
         }
     }
 }
 
-/// The state machine of section 6.2, with the rules of section 6.8.6: the state of this end when the other says `remote`.
-pub(super) fn next(own: State, remote: State) -> State {
-    match (own, remote) {
+/// The local state after receiving a packet with state `remote` (sections 6.2 and 6.8.6).
+pub(super) fn next_state(local: State, remote: State) -> State {
+    match (local, remote) {
         (State::AdminDown, State::AdminDown | State::Down | State::Init | State::Up) => State::AdminDown,
         (State::Down, State::Down) => State::Init,
         (State::Down | State::Init, State::Init) | (State::Init, State::Up) => State::Up,

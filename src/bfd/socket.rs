@@ -1,118 +1,109 @@
-//! BFD's sockets: ears for all that comes, and a voice for each session.
+//! The UDP sockets for BFD: one receiving socket per port and address family, and one sending socket per session.
 
-use crate::kernel::socket::packet_info::{PacketInfo, receive_v4, receive_v6};
-use crate::bfd::{MULTIHOP_PORT, PORT};
+use super::session_table::same_endpoints;
 use crate::config::BfdConfig;
-use hamesh_raft::command::Family;
+use crate::kernel::socket::packet_info::{PacketInfo, receive_v4, receive_v6};
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use tokio::io::Interest;
+use tokio::net::UdpSocket;
 
-/// Where packets come from (RFC 5881 section 4).
-const SOURCES: RangeInclusive<u16> = 49_152..=65_535;
-/// So many of them are tried.
-const TRIES: usize = 64;
-/// Internetwork control (CS6), as routers send.
-const CLASS: u32 = 0xc0;
+/// RFC 5881 section 4.
+const SINGLE_HOP_PORT: u16 = 3784;
+/// RFC 5883 section 5.
+const MULTIHOP_PORT: u16 = 4784;
+/// RFC 5881 section 4.
+const SOURCE_PORTS: RangeInclusive<u16> = 49_152..=65_535;
+const MAX_BIND_ATTEMPTS: usize = 64;
+/// DSCP CS6 (network control).
+const TRAFFIC_CLASS: u32 = 0xc0;
 
-/// The socket at one of the ports, for one family.
-#[derive(Debug)]
-pub struct Ear {
-    /// Whether it is [`MULTIHOP_PORT`].
-    pub multihop: bool,
-    socket: tokio::net::UdpSocket,
+/// The wildcard address and port on which the packets of a session arrive.
+pub(super) fn listen_address(config: &BfdConfig) -> SocketAddr {
+    let ip = if config.neighbour.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    SocketAddr::new(ip, if config.multihop { MULTIHOP_PORT } else { SINGLE_HOP_PORT })
 }
 
-impl Ear {
-    /// Takes the port on every address.
-    ///
-    /// # Errors
-    /// Somebody else has it; the kernel has no such family.
-    pub fn bind(family: Family, multihop: bool) -> io::Result<UdpSocket> {
-        let (domain, any): (_, IpAddr) = match family {
-            Family::V4 => (Domain::IPV4, Ipv4Addr::UNSPECIFIED.into()),
-            Family::V6 => (Domain::IPV6, Ipv6Addr::UNSPECIFIED.into()),
-        };
-        let socket = Socket::new(domain, Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
-        match family {
-            Family::V4 => {
-                setsockopt(&socket, sockopt::Ipv4RecvTtl, &true)?;
-                setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?;
-            }
-            Family::V6 => {
-                socket.set_only_v6(true)?;
-                setsockopt(&socket, sockopt::Ipv6RecvHopLimit, &true)?;
-                setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
-            }
+/// Receives the packets of all sessions with the same [`listen_address`].
+#[derive(Debug)]
+pub(super) struct RxSocket {
+    address: SocketAddr,
+    socket: UdpSocket,
+}
+
+impl RxSocket {
+    /// Binds a socket and registers it with the current tokio runtime.
+    pub fn bind(address: SocketAddr) -> io::Result<Self> {
+        let socket = udp_socket(address)?;
+        if address.is_ipv4() {
+            setsockopt(&socket, sockopt::Ipv4RecvTtl, &true)?;
+            setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?;
+        } else {
+            setsockopt(&socket, sockopt::Ipv6RecvHopLimit, &true)?;
+            setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
         }
-        let port = if multihop { MULTIHOP_PORT } else { PORT };
-        socket.bind(&SocketAddr::new(any, port).into())?;
-        Ok(socket.into())
+        socket.bind(&address.into())?;
+        Ok(Self { address, socket: UdpSocket::from_std(socket.into())? })
     }
 
-    /// Listens, in a tokio runtime.
-    ///
-    /// # Errors
-    /// Outside of one.
-    pub fn listen(socket: UdpSocket, multihop: bool) -> io::Result<Self> {
-        Ok(Self { multihop, socket: tokio::net::UdpSocket::from_std(socket)? })
+    pub fn is_multihop(&self) -> bool {
+        self.address.port() == MULTIHOP_PORT
     }
 
-    /// Waits until something may have come.
-    pub async fn ready(&self) {
-        // A socket with an error says it when it is read.
+    pub async fn readable(&self) {
+        // The next read reports any error.
         self.socket.readable().await.ok();
     }
 
-    /// What has come already. What is longer than the buffer is cut.
-    ///
-    /// # Errors
-    /// `WouldBlock`: nothing more. The socket's.
+    /// Receives one datagram without waiting, as [`receive_v4`] does.
     pub fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Option<PacketInfo>> {
-        let six = self.socket.local_addr()?.is_ipv6();
         self.socket.try_io(Interest::READABLE, || {
-            if six { receive_v6(&self.socket, buffer) } else { receive_v4(&self.socket, buffer) }
+            if self.address.is_ipv4() { receive_v4(&self.socket, buffer) } else { receive_v6(&self.socket, buffer) }
         })
     }
 }
 
-/// What speaks for one session. Its port stays the same (RFC 5881 section 4).
+/// Sends the packets of one session from a constant source port (RFC 5881 section 4).
 #[derive(Debug)]
-pub struct Voice {
-    to: SocketAddr,
-    /// Where a link-local neighbour is.
-    interface: Option<String>,
-    source: Option<IpAddr>,
-    ttl: u8,
-    socket: Option<UdpSocket>,
-    /// The last packet was not sent: that is said once.
+pub(super) struct TxSocket {
+    config: BfdConfig,
+    destination: SocketAddr,
+    /// Opened on demand, because the source address or the interface may not exist yet.
+    socket: Option<Socket>,
+    /// Whether the last send failed. Only the first of consecutive failures is logged.
     failed: bool,
 }
 
-impl Voice {
-    /// Of a session; it is opened when it is first needed, and again where that fails: an address or an interface may come
-    /// later.
-    #[must_use]
-    pub fn new(settings: &BfdConfig) -> Self {
-        let port = if settings.multihop { MULTIHOP_PORT } else { PORT };
-        let BfdConfig { neighbour, source, ttl, .. } = *settings;
-        let (to, interface) = (SocketAddr::new(neighbour, port), settings.interface.clone());
-        Self { to, interface, source, ttl, socket: None, failed: false }
+impl TxSocket {
+    pub fn new(config: &BfdConfig) -> Self {
+        let destination = SocketAddr::new(config.neighbour, listen_address(config).port());
+        Self { config: config.clone(), destination, socket: None, failed: false }
     }
 
-    /// Sends at once, or not at all: the next packet is not far.
-    pub fn send(&mut self, name: &str, packet: &[u8]) {
+    /// Applies new settings, keeping the source port if the endpoints are unchanged.
+    pub fn reconfigure(&mut self, config: &BfdConfig) {
+        if same_endpoints(&self.config, config)
+            && self.socket.iter().all(|socket| set_ip_options(socket, config).is_ok())
+        {
+            self.config = config.clone();
+        } else {
+            *self = Self::new(config);
+        }
+    }
+
+    /// Sends without blocking. A packet that cannot be sent is dropped.
+    pub fn send(&mut self, session: &str, packet: &[u8]) {
         let result = self.try_send(packet);
         if let Err(error) = &result {
             if !self.failed {
-                tracing::warn!(session = name, %error, "a BFD packet could not be sent");
+                tracing::warn!(session, %error, "cannot send BFD packet");
             }
-            if self.interface.is_some() {
-                // It may be made anew, and is another one then.
+            if self.config.interface.is_some() {
+                // The interface may have been re-created with a new index.
                 self.socket = None;
             }
         }
@@ -120,106 +111,98 @@ impl Voice {
     }
 
     fn try_send(&mut self, packet: &[u8]) -> io::Result<()> {
-        let socket = match &mut self.socket {
-            Some(socket) => socket,
-            closed => {
-                if let (Some(name), SocketAddr::V6(to)) = (&self.interface, &mut self.to) {
-                    to.set_scope_id(if_nametoindex(name.as_str())?);
-                }
-                closed.insert(open(self.to, self.source, self.ttl)?)
+        let socket = self.socket.take().map_or_else(|| self.open(), Ok)?;
+        self.socket.insert(socket).send_to(packet, &self.destination.into()).map(drop)
+    }
+
+    fn open(&mut self) -> io::Result<Socket> {
+        let mut source = SocketAddr::new(self.config.source.unwrap_or(listen_address(&self.config).ip()), 0);
+        if let (Some(interface), SocketAddr::V6(source), SocketAddr::V6(destination)) =
+            (&self.config.interface, &mut source, &mut self.destination)
+        {
+            source.set_scope_id(if_nametoindex(interface.as_str())?);
+            destination.set_scope_id(source.scope_id());
+        }
+        let socket = udp_socket(self.destination)?;
+        set_ip_options(&socket, &self.config)?;
+        for _ in 0..MAX_BIND_ATTEMPTS {
+            source.set_port(fastrand::u16(SOURCE_PORTS));
+            match socket.bind(&source.into()) {
+                Err(error) if error.kind() == ErrorKind::AddrInUse => {}
+                result => return result.map(|()| socket),
             }
-        };
-        socket.send_to(packet, self.to).map(drop)
+        }
+        Err(ErrorKind::AddrInUse.into())
     }
 }
 
-fn open(to: SocketAddr, source: Option<IpAddr>, ttl: u8) -> io::Result<UdpSocket> {
-    let (domain, any): (_, IpAddr) = match to {
-        SocketAddr::V4(_) => (Domain::IPV4, Ipv4Addr::UNSPECIFIED.into()),
-        SocketAddr::V6(_) => (Domain::IPV6, Ipv6Addr::UNSPECIFIED.into()),
-    };
-    let socket = Socket::new(domain, Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
-    if to.is_ipv4() {
-        socket.set_ttl_v4(ttl.into())?;
-        socket.set_tos_v4(CLASS)?;
-    } else {
+fn udp_socket(address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
+    if address.is_ipv6() {
         socket.set_only_v6(true)?;
-        socket.set_unicast_hops_v6(ttl.into())?;
-        socket.set_tclass_v6(CLASS)?;
     }
-    let mut tries = 1;
-    loop {
-        let mut from = SocketAddr::new(source.unwrap_or(any), fastrand::u16(SOURCES));
-        if let (SocketAddr::V6(from), SocketAddr::V6(to)) = (&mut from, to) {
-            from.set_scope_id(to.scope_id());
-        }
-        match socket.bind(&from.into()) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && tries < TRIES => tries += 1,
-            bound => break bound?,
-        }
+    Ok(socket)
+}
+
+fn set_ip_options(socket: &Socket, config: &BfdConfig) -> io::Result<()> {
+    if config.neighbour.is_ipv4() {
+        socket.set_ttl_v4(config.ttl.into())?;
+        socket.set_tos_v4(TRAFFIC_CLASS)
+    } else {
+        socket.set_unicast_hops_v6(config.ttl.into())?;
+        socket.set_tclass_v6(TRAFFIC_CLASS)
     }
-    Ok(socket.into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::net::IpAddr;
     use std::time::Duration;
 
-    fn settings(neighbour: IpAddr, source: IpAddr) -> BfdConfig {
-        let second = Duration::from_secs(1);
-        BfdConfig {
-            neighbour,
-            interface: None,
-            source: Some(source),
-            min_tx: second,
-            min_rx: second,
-            idle_tx: second,
-            multiplier: 3,
-            passive: false,
-            ttl: 255,
-            max_hops: 0,
-            multihop: true,
-        }
+    fn config(neighbour: IpAddr, source: IpAddr) -> BfdConfig {
+        let defaults = crate::bfd::tests::config(0, Duration::from_secs(1), 3);
+        BfdConfig { neighbour, source: Some(source), multihop: true, ..defaults }
     }
 
     /// The BFD port is fixed, so this test needs its own loopback interface.
     #[test]
     #[ignore = "needs network namespaces"]
-    fn what_is_said_is_heard_with_its_ends_and_its_ttl() {
+    fn datagram_arrives_with_addresses_and_ttl() {
         crate::kernel::tests::with_veth_pair(async |_| {
-            for (family, there, here) in [(Family::V4, "127.0.0.1", "127.0.0.7"), (Family::V6, "::1", "::1")] {
-                let (there, here): (IpAddr, IpAddr) = (there.parse().unwrap(), here.parse().unwrap());
-                let ear = Ear::listen(Ear::bind(family, true).unwrap(), true).unwrap();
-                let mut voice = Voice::new(&settings(there, here));
-                voice.send("test", b"twelve bytes");
+            for (neighbour, source) in [("127.0.0.1", "127.0.0.7"), ("::1", "::1")] {
+                let (neighbour, source): (IpAddr, IpAddr) = (neighbour.parse().unwrap(), source.parse().unwrap());
+                let address = listen_address(&config(neighbour, source));
+                let receiver = RxSocket::bind(address).unwrap();
+                let mut sender = TxSocket::new(&config(neighbour, source));
+                sender.send("test", b"twelve bytes");
                 let mut buffer = [0; 64];
-                let heard = loop {
-                    ear.ready().await;
-                    match ear.try_receive(&mut buffer) {
-                        Ok(heard) => break heard,
+                let info = loop {
+                    receiver.readable().await;
+                    match receiver.try_receive(&mut buffer) {
+                        Ok(info) => break info,
                         Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
                     }
                 };
                 assert_eq!(
-                    heard,
-                    Some(PacketInfo { source: here, destination: there, ttl: 255, interface: 1, length: 12 })
+                    info,
+                    Some(PacketInfo { source, destination: neighbour, ttl: 255, interface: 1, length: 12 })
                 );
-                let port = voice.socket.unwrap().local_addr().unwrap().port();
-                assert!(SOURCES.contains(&port), "{port}");
-                let taken = Ear::bind(family, true).unwrap_err();
-                assert_eq!(taken.kind(), ErrorKind::AddrInUse);
+                let port = sender.socket.unwrap().local_addr().unwrap().as_socket().unwrap().port();
+                assert!(SOURCE_PORTS.contains(&port), "{port}");
+                let error = RxSocket::bind(address).unwrap_err();
+                assert_eq!(error.kind(), ErrorKind::AddrInUse);
             }
         });
     }
 
     #[test]
-    fn an_address_that_is_not_there_is_tried_again() {
-        let mut voice = Voice::new(&settings([127, 0, 0, 1].into(), [192, 0, 2, 1].into()));
-        voice.send("test", b"x");
-        assert!(voice.failed && voice.socket.is_none());
-        voice.source = None;
-        voice.send("test", b"x");
-        assert!(!voice.failed);
+    fn failed_bind_is_retried_on_next_send() {
+        let mut sender = TxSocket::new(&config([127, 0, 0, 1].into(), [192, 0, 2, 1].into()));
+        sender.send("test", b"x");
+        assert!(sender.failed && sender.socket.is_none());
+        sender.config.source = None;
+        sender.send("test", b"x");
+        assert!(!sender.failed);
     }
 }

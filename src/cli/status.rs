@@ -77,7 +77,7 @@ fn print(picture: &Picture) {
             sessions.add_row([
                 session.name.clone(),
                 session.neighbour.to_string(),
-                session.state.clone(),
+                session.state.to_string(),
                 format!("{} ms", session.detection_ms),
                 session.reason.clone().unwrap_or_default(),
             ]);

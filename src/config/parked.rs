@@ -163,7 +163,7 @@ pub fn show(notify: &NotifyConfig, quoted: fn(&str) -> String, seconds: fn(Durat
             text += &format!("{key} = {{ {}, timeout = {} }}\n", show_words(command, quoted), seconds(*timeout));
         }
     }
-    if let Some(MailConfig { name, server, helo, from, to, timeout, faults }) = mail {
+    if let Some(MailConfig { name, server, helo, from, to, timeout, faults, .. }) = mail {
         let to: Vec<_> = to.iter().map(|to| quoted(to)).collect();
         text += &format!("mail = {{ to = [{}], server = {}", to.join(", "), quoted(server));
         for (key, value) in [("name", name), ("helo", helo), ("from", from)] {

@@ -1,11 +1,10 @@
 //! What every task of a running node shares, and the way of a command into the log.
 
 use crate::lvs::Lvs;
-use super::bfd::Board;
 use super::director::Silence;
 use super::host_check::Finding;
 use super::lane::{LaneInput, LaneStatus};
-use super::notify::NotifyHandle;
+use crate::notify::NotifyHandle;
 use super::ports::OverMesh;
 use super::requests::{Reply, Request};
 use crate::config::Config;
@@ -15,7 +14,6 @@ use crate::mesh::pki::authority::Authority;
 use crate::mesh::transport::MessageKind;
 use crate::mesh::pki::identity::Identity;
 use crate::mesh::transport::Mesh;
-use crate::track::Tracker;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_gossip::Gossip;
 use hamesh_raft::codec;
@@ -57,8 +55,8 @@ pub(crate) struct Core {
     /// The lease thread takes this lock: clone the `Arc` and release it.
     pub(crate) lane_status: Arc<Mutex<Arc<LaneStatus>>>,
     pub(crate) health: std::sync::OnceLock<HealthChecker>,
-    pub(crate) tracks: Mutex<Tracker>,
-    pub(crate) bfd: Board,
+    pub(crate) tracks: crate::track::TrackHandle,
+    pub(crate) bfd: crate::bfd::Bfd,
     pub(crate) host_findings: watch::Sender<BTreeSet<Finding>>,
     pub(crate) notices: NotifyHandle,
     pub(crate) balance: Lvs,

@@ -15,8 +15,7 @@ use super::flight::{InFlightGuard, InFlightProposals};
 use super::lane::{Lane, LaneInput, LaneOutput, LaneStatus};
 use super::lease_tracker::LeaseTracker;
 use super::members;
-use super::notify::NotifyHandle;
-use super::once;
+use crate::notify::NotifyHandle;
 use super::pace::Pace;
 use super::ports::{Notes, OverMesh};
 use super::prepare::Prepared;
@@ -34,7 +33,6 @@ use crate::mesh::transport::LeaseEndpoint;
 use crate::mesh::transport::Mesh;
 use crate::mesh::transport::PeerConnectivity;
 use crate::mesh::transport::ConnectionTiming;
-use crate::track::Tracker;
 use anyhow::{Context, anyhow, bail};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::Grantor;
@@ -144,9 +142,9 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
     if director && !config.node.guard {
         beside::refuse_another(&config).await?;
     }
-    if director && once::begins(&config) {
+    if director && crate::notify::is_cold_start(&config, restart::is_restarted_in_place()) {
         tokio::select! {
-            () = once::run("startup", config.notify.startup.as_ref()) => {}
+            () = crate::notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
             _ = signals.ends.term.recv() => return Ok(None),
             _ = signals.ends.int.recv() => return Ok(None),
         }
@@ -220,15 +218,16 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         silence: silence.clone(),
     };
     let authority = Mutex::new(identity.authority.clone());
-    let notices = NotifyHandle::start(&config, lease_tracker)?;
-    let tracks = Tracker::new(started, &config.instances, &config.scripts);
-    let bfd = super::bfd::start(&config)?;
+    let notices = NotifyHandle::start(&config, lease_tracker.take())?;
+    let (current, effects) = (watch::Sender::new(config.clone()), lane_in.clone());
+    let bfd = crate::bfd::Bfd::start(&config.bfd)?;
+    let tracks = crate::track::start(crate::track::TrackInputs { config: current.subscribe(), interfaces: watch::channel(BTreeMap::new()).1, bfd: bfd.status(), report: Box::new(move |group, effect| drop(effects.try_send(LaneInput::Weigh(group, effect)))) })?;
     let core = Arc::new(Core {
         me,
         incarnation,
         silence,
         file,
-        current: watch::Sender::new(config),
+        current,
         reloading: tokio::sync::Mutex::new(()),
         restart: tokio::sync::Notify::new(),
         identity,
@@ -239,7 +238,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         lane: lane_in,
         lane_status,
         health: std::sync::OnceLock::new(),
-        tracks: Mutex::new(tracks),
+        tracks,
         bfd,
         host_findings: watch::Sender::default(),
         notices,
@@ -272,13 +271,13 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
             config: core.current.subscribe(),
             view: core.raft.view(),
             gossip: core.gossip.clone(),
-            bfd: core.bfd.clone(),
+            bfd: core.bfd.status(),
             lvs: core.balance.clone(),
             notifications: core.notices.clone(),
             on_path_degraded: Box::new(move |group, degraded| drop(lane.try_send(LaneInput::Short(group, degraded)))),
         })?;
         checks = Some(core.health.get_or_init(|| checker));
-        super::track::start(core.clone())?;
+        
         super::host_check::start(core.current.subscribe(), core.host_findings.clone())?;
         still = Some(tokio::spawn(super::fixed::keep(core.config().statics.clone())));
     }
@@ -305,7 +304,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         {
             still.abort();
             super::fixed::hand_on(&core.config().statics, &next.statics).await;
-            core.notices.tell_of_gone(&core.config(), &next);
+            core.notices.send_deleted(&core.config(), &next);
         }
         core.notices.finish(false).await;
         members::leave_leadership(&core).await;
@@ -352,7 +351,7 @@ async fn node(file: PathBuf, config: Config, ipvs: IpvsMode, mut signals: Signal
         tracing::debug!("the lane has ended");
     }
     if director {
-        once::run("shutdown", core.config().notify.shutdown.as_ref()).await;
+        crate::notify::run_lifecycle_script("shutdown", core.config().notify.shutdown.as_ref()).await;
     }
     stop.map(|_| None)
 }

@@ -13,7 +13,6 @@
 mod address_change;
 mod announce;
 mod beside;
-mod bfd;
 mod certificate;
 mod claim;
 mod cleanup;
@@ -33,8 +32,6 @@ mod lans;
 mod lease_tracker;
 mod members;
 mod memory;
-pub(crate) mod notify;
-mod once;
 mod outbox;
 mod pace;
 mod ports;
@@ -50,7 +47,6 @@ mod served;
 mod service;
 mod signals;
 mod status;
-mod track;
 mod voice;
 mod warnings;
 

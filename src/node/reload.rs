@@ -7,7 +7,7 @@ use super::core::{Core, lock};
 use super::director::Occurred;
 use super::lane::LaneInput;
 use super::lans::{self, LanName};
-use super::notify;
+use crate::notify;
 use super::served::{Served, configured};
 use super::voice::other_family;
 use crate::config::{self, Config, Macvlan, InstanceConfig};
@@ -62,7 +62,7 @@ async fn changed(core: &Core) -> Result<String, String> {
     if let Some(gone) = gone(&running, &fresh) {
         return Err(format!("{gone} now. Is it half a write? One that is to say nothing says so in a comment"));
     }
-    let fifos = notify::open(&fresh).map_err(|error| error.to_string())?;
+    let fifos = notify::open_fifos(&fresh).map_err(|error| error.to_string())?;
     let made = made_at_start(&running, &fresh);
     if !made.is_empty() {
         let made = made.join(", ");
@@ -72,7 +72,7 @@ async fn changed(core: &Core) -> Result<String, String> {
                  node first"
             ));
         }
-        super::bfd::can_listen(&running, &fresh).map_err(|error| format!("{error:#}"))?;
+        core.bfd.prepare(&fresh.bfd).map_err(anyhow::Error::from).map_err(|error| format!("{error:#}"))?;
         super::restart::rehearse(&core.file).await?;
     }
     if running.node.role == Role::Director {

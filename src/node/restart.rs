@@ -72,7 +72,7 @@ pub(super) async fn may_replace(core: &Core) -> Result<(), String> {
         UdpSocket::bind(address).map_err(|error| format!("node.listen cannot be {}: {error}", fresh.node.listen))?;
     }
     let doors = admin::can_serve(&running.admin, &fresh.admin);
-    doors.and_then(|()| super::bfd::can_listen(&running, &fresh)).map_err(|error| format!("{error:#}"))?;
+    doors.and_then(|()| core.bfd.prepare(&fresh.bfd).map_err(anyhow::Error::from)).map_err(|error| format!("{error:#}"))?;
     match reload::changed_while_held(core, &fresh) {
         Some(what) => Err(format!("{what} has changed: reload first, or hand over by `systemctl restart hamesh`")),
         None => Ok(()),

@@ -215,7 +215,7 @@ impl Core {
             nodes: nodes.collect(),
             vips: vips.collect(),
             services: self.services(state),
-            bfd: self.bfd.borrow().clone(),
+            bfd: self.bfd.status().borrow().clone(),
             warnings: self.warnings(state, &lane, &reachable, &voting, quorum),
         }
     }
@@ -283,7 +283,7 @@ impl Core {
             unfenced: local.is_some_and(|local| local.unfenced),
             addresses: described.map(|d| d.addresses.iter().map(ToString::to_string).collect()).unwrap_or_default(),
             vrid: described.map(|d| d.vrid),
-            track: lock(&self.tracks).status(group),
+            track: self.tracks.status(group),
             candidates,
         }
     }

@@ -1,7 +1,7 @@
 //! What a person should look at, each with what to do next.
 
 use super::certificate;
-use super::core::{Core, lock};
+use super::core::Core;
 use super::daemon::RAFT_STOPPED;
 use super::lan::Neighbours;
 use super::lane::{GateStatus, InterfaceStatus, LaneStatus};
@@ -155,7 +155,7 @@ impl Core {
                     "vip.{group}: the interface {name} of some of its addresses is down or not there: FAULT here until it is up"
                 ));
             }
-            for track in lock(&self.tracks).status(group).into_iter().filter(|track| track.fault || track.priority_delta < 0) {
+            for track in self.tracks.status(group).into_iter().filter(|track| track.fault || track.priority_delta < 0) {
                 let why = track.reason.map(|why| format!(" ({why})")).unwrap_or_default();
                 let effect = if track.fault { "FAULT".to_owned() } else { track.priority_delta.to_string() };
                 warnings.push(format!("vip.{group}: {} is {}{why}: {effect} here", track.object, track.state));

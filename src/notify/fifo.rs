@@ -1,58 +1,73 @@
-//! A named pipe that lines are written into. Nobody has to read it: the kernel keeps some 64 KiB of lines, and what does not fit is
-//! not waited for.
+//! Notification FIFOs. The kernel buffers about 64 KiB for a slow or absent reader, and further lines are dropped.
 
-use std::fs::{File, OpenOptions};
+use crate::config::{Config, FifoConfig, FifoTopic};
+use crate::kernel::process::find_user;
+use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-/// A FIFO, open.
+/// A FIFO could not be created or opened.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot open notification FIFO {path}: {cause}")]
+pub struct FifoError {
+    path: PathBuf,
+    cause: io::Error,
+}
+
+/// Opens all configured FIFOs, so that a reload can fail before it changes anything.
+///
+/// # Errors
+/// The first FIFO that cannot be opened.
+pub fn open_fifos(config: &Config) -> Result<Vec<Fifo>, FifoError> {
+    config.notify.fifos.iter().map(Fifo::open).collect()
+}
+
+/// An open notification FIFO.
 #[derive(Debug)]
 pub struct Fifo {
-    path: PathBuf,
+    config: FifoConfig,
     pipe: File,
-    lost: u64,
+    dropped_lines: u64,
 }
 
 impl Fifo {
-    /// Makes it where it is not there, for root or `owner` alone, and opens it.
-    ///
-    /// # Errors
-    /// The system's, or there is something else of that name; it names the path.
-    pub fn open(path: &Path, owner: Option<u32>) -> io::Result<Self> {
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-        match nix::unistd::mkfifo(path, nix::sys::stat::Mode::from_bits_truncate(0o600)) {
-            Ok(()) => std::os::unix::fs::lchown(path, owner, None).map_err(named)?,
-            Err(nix::errno::Errno::EEXIST) => {}
-            Err(error) => return Err(named(error.into())),
-        }
-        // For reading too: so there is a reader, and a line may wait for another one.
-        let flags = libc::O_NONBLOCK | libc::O_NOFOLLOW;
-        let pipe = OpenOptions::new().read(true).write(true).custom_flags(flags).open(path).map_err(named)?;
-        if !pipe.metadata().map_err(named)?.file_type().is_fifo() {
-            return Err(named(io::Error::new(ErrorKind::AlreadyExists, "it is no FIFO")));
-        }
-        Ok(Self { path: path.to_owned(), pipe, lost: 0 })
+    /// Opens the FIFO. A missing one is created with mode 0600, owned by its configured user or that of its reader.
+    pub(super) fn open(config: &FifoConfig) -> Result<Self, FifoError> {
+        let pipe = open_pipe(config).map_err(|cause| FifoError { path: config.path.clone(), cause })?;
+        Ok(Self { config: config.clone(), pipe, dropped_lines: 0 })
     }
 
-    /// How many lines were not written.
-    pub fn lost(&self) -> u64 {
-        self.lost
+    /// Writes `line` without blocking, if the FIFO is configured for `topic`.
+    pub(super) fn write(&mut self, topic: FifoTopic, line: &str) {
+        // A line is shorter than PIPE_BUF, so the write is atomic.
+        if self.config.topic.is_none_or(|wanted| wanted == topic)
+            && let Err(error) = self.pipe.write_all(line.as_bytes())
+        {
+            self.dropped_lines += 1;
+            // Without a reader every write fails, so log with exponential backoff.
+            if self.dropped_lines.is_power_of_two() {
+                let path = self.config.path.display();
+                tracing::warn!(%path, %error, total = self.dropped_lines, "FIFO line dropped; check the reader");
+            }
+        }
     }
+}
 
-    /// Writes a line, at once or not at all.
-    ///
-    /// # Errors
-    /// In words for people, and how many lines were lost so far.
-    pub fn write(&mut self, line: &str) -> Result<(), String> {
-        // A line is shorter than PIPE_BUF: the kernel takes the whole of it or nothing.
-        self.pipe.write_all(line.as_bytes()).map_err(|error| {
-            self.lost += 1;
-            let why =
-                if error.kind() == ErrorKind::WouldBlock { "nobody reads it".to_owned() } else { error.to_string() };
-            format!("{}: {why}; {} lines are lost", self.path.display(), self.lost)
-        })
+fn open_pipe(FifoConfig { path, user, script, .. }: &FifoConfig) -> io::Result<File> {
+    let user = user.as_deref().or_else(|| script.as_ref()?.user.as_deref());
+    let owner = user.map(find_user).transpose().map_err(io::Error::other)?.map(|(uid, _)| uid.as_raw());
+    match nix::unistd::mkfifo(path, nix::sys::stat::Mode::from_bits_truncate(0o600)) {
+        Ok(()) => std::os::unix::fs::lchown(path, owner, None)?,
+        Err(nix::errno::Errno::EEXIST) => {}
+        Err(error) => return Err(error.into()),
     }
+    // Holding the read end too makes the kernel keep the lines until the real reader starts.
+    let pipe = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path)?;
+    if !pipe.metadata()?.file_type().is_fifo() {
+        return Err(io::Error::new(ErrorKind::AlreadyExists, "the file exists and is not a FIFO"));
+    }
+    Ok(pipe)
 }
 
 #[cfg(test)]
@@ -60,39 +75,47 @@ mod tests {
     use super::*;
     use std::io::Read;
 
+    const LINE: &str = "INSTANCE \"a\" MASTER 100\n";
+
+    fn config(dir: &tempfile::TempDir) -> FifoConfig {
+        FifoConfig { path: dir.path().join("fifo"), user: None, topic: None, script: None }
+    }
+
     #[test]
     #[ignore = "needs root"]
     fn fifo_of_another_user_is_reopened_as_root() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("fifo");
+        let dir = tempfile::tempdir().unwrap();
         for _ in 0..2 {
-            let mut fifo = Fifo::open(&path, Some(65534)).expect("nobody's");
-            fifo.write("INSTANCE \"a\" MASTER 100\n").expect("there is room");
+            let mut fifo = Fifo::open(&FifoConfig { user: Some("nobody".to_owned()), ..config(&dir) }).unwrap();
+            fifo.write(FifoTopic::Vips, LINE);
+            assert_eq!(fifo.dropped_lines, 0);
         }
     }
 
     #[test]
-    fn lines_wait_for_a_reader_and_what_does_not_fit_is_lost_at_once() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("fifo");
-        let mut fifo = Fifo::open(&path, None).expect("made");
-        fifo.write("INSTANCE \"a\" MASTER 100\n").expect("there is room");
+    fn full_fifo_keeps_old_lines_and_drops_new_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut fifo = Fifo::open(&config(&dir)).unwrap();
+        fifo.write(FifoTopic::Vips, LINE);
         let long = "x".repeat(4000) + "\n";
-        let why = (0..1000).find_map(|_| fifo.write(&long).err()).expect("it is full some day");
-        assert!(why.contains("nobody reads it; 1 lines are lost"), "{why}");
-        let mut again = Fifo::open(&path, None).expect("it is there already");
-        let mut first = [0; 24];
-        again.pipe.read_exact(&mut first).expect("the first line is kept");
-        assert_eq!(&first, b"INSTANCE \"a\" MASTER 100\n");
+        for _ in 0..1000 {
+            if fifo.dropped_lines == 0 {
+                fifo.write(FifoTopic::Vips, &long);
+            }
+        }
+        assert_eq!(fifo.dropped_lines, 1);
+        let mut first = [0; LINE.len()];
+        Fifo::open(&config(&dir)).unwrap().pipe.read_exact(&mut first).unwrap();
+        assert_eq!(first, LINE.as_bytes());
     }
 
     #[test]
-    fn nothing_else_is_written_to() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("file");
-        std::fs::write(&path, "kept").expect("written");
-        let error = Fifo::open(&path, None).expect_err("a regular file");
-        assert!(error.to_string().contains("it is no FIFO"), "{error}");
-        assert_eq!(std::fs::read_to_string(&path).expect("there"), "kept");
+    fn regular_file_is_rejected_and_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(&dir);
+        std::fs::write(&config.path, "kept").unwrap();
+        let error = Fifo::open(&config).unwrap_err();
+        assert!(error.to_string().contains("is not a FIFO"), "{error}");
+        assert_eq!(std::fs::read_to_string(&config.path).unwrap(), "kept");
     }
 }

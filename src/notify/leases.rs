@@ -1,21 +1,74 @@
-//! Decides whether the lease behind a MASTER notification is still valid. No I/O.
+//! Checks that the lease behind a MASTER notification is still valid when the notification is delivered.
+//!
+//! The lease thread appends [`LeaseEvent`]s to an unbounded channel, so it never waits for the notification thread. It
+//! reports a release before another node can learn of it, and the channel is drained before each check.
 
 use crate::model::event::{LeaseEvent, Subject};
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How often an overdue lease is checked again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// Limits the length of the channel while there are no notifications.
+const DRAIN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The lease that this node must hold when a notification is delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequiredLease {
-    /// The VIP group or sync group.
-    pub object: Subject,
+    pub subject: Subject,
     /// The fencing token at the time of the event. `None` matches no lease.
     pub token: Option<u64>,
 }
 
+/// The receiving end of the channel, shared by the tasks of the notification thread.
+#[derive(Clone)]
+pub struct LeaseTracker(Arc<Mutex<Reader>>);
+
+struct Reader {
+    events: mpsc::Receiver<LeaseEvent>,
+    table: LeaseTable,
+}
+
+impl LeaseTracker {
+    pub fn new(events: mpsc::Receiver<LeaseEvent>) -> Self {
+        Self(Arc::new(Mutex::new(Reader { events, table: LeaseTable::default() })))
+    }
+
+    /// Whether a notification that requires `lease` may be delivered now. Waits while the lease is overdue.
+    pub async fn permits(&self, lease: Option<&RequiredLease>) -> bool {
+        let Some(lease) = lease else { return true };
+        loop {
+            let validity = self.drain().table.check(LeaseInstant::now(), lease);
+            match validity {
+                Validity::Valid => return true,
+                Validity::Ended => return false,
+                Validity::Overdue => sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    pub async fn drain_periodically(self) {
+        loop {
+            sleep(DRAIN_INTERVAL).await;
+            drop(self.drain());
+        }
+    }
+
+    fn drain(&self) -> MutexGuard<'_, Reader> {
+        let mut reader = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        while let Ok(event) = reader.events.try_recv() {
+            reader.table.apply(event);
+        }
+        reader
+    }
+}
+
 /// The result of [`LeaseTable::check`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Validity {
+enum Validity {
     /// Deliver the notification now.
     Valid,
     /// Discard the notification.
@@ -27,25 +80,23 @@ pub enum Validity {
 
 /// The leases of this node, according to the events applied so far.
 #[derive(Debug, Default)]
-pub struct LeaseTable {
+struct LeaseTable {
     tokens: BTreeMap<Subject, u64>,
     deadline: LeaseInstant,
 }
 
 impl LeaseTable {
-    /// Applies the next event.
-    pub fn apply(&mut self, event: LeaseEvent) {
+    fn apply(&mut self, event: LeaseEvent) {
         match event {
-            LeaseEvent::Acquired(object, token) => drop(self.tokens.insert(object, token)),
+            LeaseEvent::Acquired(subject, token) => drop(self.tokens.insert(subject, token)),
             LeaseEvent::Renewed(deadline) => self.deadline = deadline,
-            LeaseEvent::Released(object) => drop(self.tokens.remove(&object)),
+            LeaseEvent::Released(subject) => drop(self.tokens.remove(&subject)),
             LeaseEvent::ReleasedAll => *self = Self::default(),
         }
     }
 
-    /// Checks the token and the deadline of `lease`.
-    pub fn check(&self, now: LeaseInstant, lease: &RequiredLease) -> Validity {
-        if self.tokens.get(&lease.object).is_none_or(|token| Some(*token) != lease.token) {
+    fn check(&self, now: LeaseInstant, lease: &RequiredLease) -> Validity {
+        if self.tokens.get(&lease.subject).is_none_or(|token| Some(*token) != lease.token) {
             Validity::Ended
         } else if now.reached(self.deadline) {
             Validity::Overdue
@@ -81,7 +132,7 @@ mod tests {
             for event in [Renewed(at(1000)), Acquired(web(), 33)].into_iter().chain(events.clone()) {
                 table.apply(event);
             }
-            let lease = RequiredLease { object: web(), token: Some(33) };
+            let lease = RequiredLease { subject: web(), token: Some(33) };
             assert_eq!(table.check(now, &lease), expected, "{events:?} at {now:?}");
         }
     }

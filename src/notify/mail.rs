@@ -1,178 +1,160 @@
-//! A short mail by SMTP (RFC 5321), as keepalived writes it: no encryption, no login, for the mail server of the house.
+//! Delivers mail notifications by SMTP, optionally with STARTTLS and authentication.
 
-use crate::config::MailConfig;
-use crate::health::probe::smtp::expect;
-use std::time::{SystemTime, UNIX_EPOCH};
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use super::notifier::Mail;
+use crate::config::{MailConfig, MailLogin};
+use lettre::message::header::{ContentType, HeaderName, HeaderValue};
+use lettre::transport::smtp::client::{Certificate, Tls, TlsParameters, TlsParametersBuilder};
+use lettre::transport::smtp::extension::ClientId;
+use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
+use std::path::PathBuf;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// What is written.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
-    /// One line.
-    pub subject: String,
-    /// The text.
-    pub body: String,
+#[derive(Debug, thiserror::Error)]
+enum MailError {
+    #[error("the server is not of the form HOST:PORT")]
+    Server,
+    #[error("invalid address {0}: {1}")]
+    Address(String, lettre::address::AddressError),
+    #[error("cannot read password file {0}: {1}")]
+    PasswordFile(PathBuf, std::io::Error),
+    #[error(transparent)]
+    Message(#[from] lettre::error::Error),
+    #[error(transparent)]
+    Smtp(#[from] lettre::transport::smtp::Error),
+    #[error("timed out")]
+    Timeout,
 }
 
-/// Sends a message from the node of this name.
-///
-/// # Errors
-/// In words for people: who refused what, or that the time was over.
-pub async fn send(mail: &MailConfig, node: &str, message: &Message) -> Result<(), String> {
-    let dialogue = timeout(mail.timeout, converse(mail, node, message)).await;
-    dialogue.unwrap_or_else(|_| Err(format!("{} took longer than {:?}", mail.server, mail.timeout)))
-}
-
-async fn converse(mail: &MailConfig, node: &str, message: &Message) -> Result<(), String> {
-    let words = |error: std::io::Error| format!("{}: {error}", mail.server);
-    // Each address that it has.
-    let mut stream = TcpStream::connect(&mail.server).await.map_err(words)?;
-    let from = mail.from.clone().unwrap_or_else(|| format!("root@{node}"));
-    expect(&mut stream, "the greeting", 220).await.map_err(|error| error.to_string())?;
-    let mut lines = vec![(format!("HELO {}", mail.helo.as_deref().unwrap_or(node)), 250)];
-    lines.push((format!("MAIL FROM:<{from}>"), 250));
-    lines.extend(mail.to.iter().map(|to| (format!("RCPT TO:<{to}>"), 250)));
-    lines.push(("DATA".to_owned(), 354));
-    lines.push((text(&from, &mail.to, message, SystemTime::now()), 250));
-    lines.push(("QUIT".to_owned(), 221));
-    for (line, code) in lines {
-        stream.write_all(format!("{line}\r\n").as_bytes()).await.map_err(words)?;
-        let after = line.lines().next().unwrap_or_default();
-        expect(&mut stream, after, code).await.map_err(|error| error.to_string()).map_err(|error| format!("{}: {error}", mail.server))?;
+/// Sends the queued mail in order until the queue is closed. A failed delivery is logged and not retried.
+pub(super) async fn deliver_queue(config: MailConfig, node: String, mut queue: mpsc::Receiver<Mail>) {
+    while let Some(mail) = queue.recv().await {
+        let result = timeout(config.timeout, send(&config, &node, &mail, None)).await;
+        if let Err(error) = result.unwrap_or(Err(MailError::Timeout)) {
+            tracing::warn!(server = config.server, subject = mail.subject, %error, "cannot send mail");
+        }
     }
+}
+
+/// Sends one message. STARTTLS trusts the system's root certificates and `extra_root`.
+async fn send(config: &MailConfig, node: &str, mail: &Mail, extra_root: Option<Certificate>) -> Result<(), MailError> {
+    let (host, port) = config.server.rsplit_once(':').ok_or(MailError::Server)?;
+    let host = host.trim_matches(['[', ']']);
+    let mut transport = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(host)
+        .port(port.parse().map_err(|_| MailError::Server)?)
+        .hello_name(ClientId::Domain(config.helo.as_deref().unwrap_or(node).to_owned()));
+    if config.starttls {
+        let tls = TlsParameters::builder(host.to_owned());
+        let tls = extra_root.into_iter().fold(tls, TlsParametersBuilder::add_root_certificate);
+        transport = transport.tls(Tls::Required(tls.build()?));
+    }
+    if let Some(MailLogin { username, password_file }) = &config.login {
+        let password = tokio::fs::read_to_string(password_file)
+            .await
+            .map_err(|error| MailError::PasswordFile(password_file.clone(), error))?;
+        transport = transport.credentials((username, password.trim_end_matches(['\r', '\n'])).into());
+    }
+    transport.build::<Tokio1Executor>().send(build_message(config, node, mail)?).await?;
     Ok(())
 }
 
-/// Headers (RFC 5322) and body, up to the final dot.
-fn text(from: &str, to: &[String], message: &Message, at: SystemTime) -> String {
-    let subject: String = message.subject.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-    let mut text = format!(
-        "Date: {}\r\nFrom: {from}\r\nSubject: {subject}\r\nX-Mailer: hamesh\r\nTo: {}\r\n\r\n",
-        date(at),
-        to.join(", ")
-    );
-    for line in message.body.lines() {
-        // A dot alone would end it.
-        let dot = if line.starts_with('.') { "." } else { "" };
-        text += &format!("{dot}{line}\r\n");
+fn build_message(config: &MailConfig, node: &str, mail: &Mail) -> Result<Message, MailError> {
+    let mut message = Message::builder()
+        .from(parse_address(config.from.as_deref().unwrap_or("root"), node)?.into())
+        .subject(mail.subject.replace(char::is_control, " "))
+        .raw_header(HeaderValue::new(HeaderName::new_from_ascii_str("X-Mailer"), "hamesh".to_owned()));
+    for recipient in &config.to {
+        message = message.to(parse_address(recipient, "localhost")?.into());
     }
-    text + "."
+    Ok(message.header(ContentType::TEXT_PLAIN).body(mail.body.clone())?)
 }
 
-/// `Sat, 28 Nov 2026 17:00:00 +0000`.
-fn date(at: SystemTime) -> String {
-    const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
-    const MONTHS: [(&str, u64); 12] = [
-        ("Jan", 31),
-        ("Feb", 28),
-        ("Mar", 31),
-        ("Apr", 30),
-        ("May", 31),
-        ("Jun", 30),
-        ("Jul", 31),
-        ("Aug", 31),
-        ("Sep", 30),
-        ("Oct", 31),
-        ("Nov", 30),
-        ("Dec", 31),
-    ];
-    let seconds = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let (mut day, clock) = (seconds / 86_400, seconds % 86_400);
-    let weekday = usize::try_from(day % 7).ok().and_then(|day| DAYS.get(day)).unwrap_or(&"Thu");
-    let is_leap = |year: u64| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    let mut year = 1970;
-    while day >= 365 + u64::from(is_leap(year)) {
-        day -= 365 + u64::from(is_leap(year));
-        year += 1;
-    }
-    let mut month = "Dec";
-    for (name, days) in MONTHS {
-        let days = days + u64::from(name == "Feb" && is_leap(year));
-        if day < days {
-            month = name;
-            break;
-        }
-        day -= days;
-    }
-    let (hour, minute, second) = (clock / 3600, clock / 60 % 60, clock % 60);
-    format!("{weekday}, {:02} {month} {year} {hour:02}:{minute:02}:{second:02} +0000", day + 1)
+/// keepalived configurations often give only a user name, but SMTP requires a domain.
+fn parse_address(text: &str, default_domain: &str) -> Result<Address, MailError> {
+    let (user, domain) = text.rsplit_once('@').unwrap_or((text, default_domain));
+    Address::new(user, domain).map_err(|error| MailError::Address(text.to_owned(), error))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
-    use tokio::io::{AsyncBufReadExt, BufReader};
+    use rustls_pki_types::PrivateKeyDer;
+    use std::sync::Arc;
+    use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
     use tokio::net::TcpListener;
 
-    #[test]
-    fn dates_are_those_of_mail() {
-        let at = |seconds| date(UNIX_EPOCH + Duration::from_secs(seconds));
-        assert_eq!(at(0), "Thu, 01 Jan 1970 00:00:00 +0000");
-        assert_eq!(at(951_827_696), "Tue, 29 Feb 2000 12:34:56 +0000");
-        assert_eq!(at(1_795_885_199), "Sat, 28 Nov 2026 16:59:59 +0000");
-        assert_eq!(at(1_798_761_599), "Thu, 31 Dec 2026 23:59:59 +0000");
+    fn config(recipients: &[&str]) -> MailConfig {
+        MailConfig::new(recipients.iter().map(ToString::to_string).collect())
     }
 
-    /// A server that answers as told, line by line; returns what it heard.
-    async fn serve(listener: TcpListener, refuse: &str) -> Vec<String> {
-        let (stream, _) = listener.accept().await.expect("a client");
-        let (reading, mut writing) = stream.into_split();
-        let mut lines = BufReader::new(reading).lines();
-        writing.write_all(b"220 there\r\n").await.expect("sent");
-        let (mut heard, mut data) = (Vec::new(), false);
+    /// Acts as an SMTP server until STARTTLS or the end of the connection, and returns the received lines.
+    async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, offer_tls: bool) -> Vec<String> {
+        let mut lines = BufReader::new(stream).lines();
+        let (mut received, mut in_data) = (Vec::new(), false);
         while let Ok(Some(line)) = lines.next_line().await {
-            let answer = match line.as_str() {
-                "." => "250 queued",
-                "DATA" => "354 go on",
-                "QUIT" => "221 bye",
-                line if line.starts_with(refuse) => "550 no",
-                _ => "250 well",
+            let reply = match line.as_str() {
+                "." => "250 queued\r\n",
+                _ if in_data => "",
+                "EHLO lb1" if offer_tls => "250-relay\r\n250 STARTTLS\r\n",
+                "EHLO lb1" => "250-relay\r\n250 AUTH PLAIN\r\n",
+                "STARTTLS" => "220 ready\r\n",
+                "RCPT TO:<unknown@x.org>" => "550 no such user\r\n",
+                "DATA" => "354 continue\r\n",
+                "QUIT" => "221 bye\r\n",
+                _ => "250 OK\r\n",
             };
-            if !data || line == "." {
-                writing.write_all(format!("{answer}\r\n").as_bytes()).await.expect("sent");
+            lines.get_mut().write_all(reply.as_bytes()).await.unwrap();
+            in_data = (in_data || line == "DATA") && line != ".";
+            received.push(line.clone());
+            if line == "STARTTLS" {
+                break;
             }
-            data = (data || line == "DATA") && line != ".";
-            heard.push(line);
         }
-        heard
+        received
     }
 
-    async fn mailed(refuse: &'static str) -> (Result<(), String>, Vec<String>) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let mut mail = MailConfig {
-            name: None,
-            server: listener.local_addr().expect("bound").to_string(),
-            helo: None,
-            from: None,
-            to: vec!["a@x.org".to_owned(), "b@x.org".to_owned()],
-            timeout: Duration::from_secs(20),
-            faults: true,
+    /// Sends a message to a local server. With `offer_tls`, only the lines received inside TLS are returned.
+    async fn send_to_server(mut config: MailConfig, offer_tls: bool) -> (Result<(), MailError>, Vec<String>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        config.server = listener.local_addr().unwrap().to_string();
+        let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let root = Certificate::from_der(identity.cert.der().to_vec()).unwrap();
+        let server = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(b"220 relay\r\n").await.unwrap();
+            let plaintext = serve(&mut stream, offer_tls).await;
+            if !offer_tls {
+                return plaintext;
+            }
+            assert_eq!(plaintext, ["EHLO lb1", "STARTTLS"]);
+            let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
+            let tls = rustls::ServerConfig::builder().with_no_client_auth();
+            let tls = Arc::new(tls.with_single_cert(vec![identity.cert.der().clone()], key).unwrap());
+            serve(tokio_rustls::TlsAcceptor::from(tls).accept(stream).await.unwrap(), false).await
         };
-        mail.helo = Some("here".to_owned());
-        let server = tokio::spawn(serve(listener, refuse));
-        let message = Message { subject: "[lb1] s\r\nBcc: x".to_owned(), body: "one\n.\ntwo".to_owned() };
-        let sent = send(&mail, "lb1", &message).await;
-        (sent, server.await.expect("it ends"))
+        let mail = Mail { subject: "[lb1] s\r\nBcc: x".to_owned(), body: "one\n.\ntwo".to_owned() };
+        let exchange = async { tokio::join!(send(&config, "lb1", &mail, Some(root)), server) };
+        timeout(crate::testing::TIMEOUT, exchange).await.unwrap()
     }
 
     #[tokio::test]
-    async fn a_mail_is_sent_and_nothing_in_it_ends_it_or_adds_a_header() {
-        let (sent, mut heard) = mailed("nothing").await;
-        assert_eq!(sent, Ok(()));
-        heard.retain(|line| !line.starts_with("Date: "));
+    async fn content_cannot_add_headers_or_end_the_message() {
+        let config = MailConfig { helo: Some("here".to_owned()), ..config(&["a@x.org", "noc"]) };
+        let (result, mut received) = send_to_server(config, false).await;
+        result.unwrap();
+        assert_eq!(received.extract_if(.., |line| line.starts_with("Date: ")).count(), 1);
         let expected = [
-            "HELO here",
+            "EHLO here",
             "MAIL FROM:<root@lb1>",
             "RCPT TO:<a@x.org>",
-            "RCPT TO:<b@x.org>",
+            "RCPT TO:<noc@localhost>",
             "DATA",
             "From: root@lb1",
             "Subject: [lb1] s  Bcc: x",
             "X-Mailer: hamesh",
-            "To: a@x.org, b@x.org",
+            "To: a@x.org, noc@localhost",
+            "Content-Type: text/plain; charset=utf-8",
+            "Content-Transfer-Encoding: 7bit",
             "",
             "one",
             "..",
@@ -180,14 +162,29 @@ mod tests {
             ".",
             "QUIT",
         ];
-        assert_eq!(heard, expected);
+        assert_eq!(received, expected);
     }
 
     #[tokio::test]
-    async fn a_refusal_is_said() {
-        let (sent, heard) = mailed("RCPT TO:<b").await;
-        let why = sent.expect_err("one recipient is refused");
-        assert!(why.ends_with("SMTP code 550 at RCPT TO:<b@x.org>"), "{why}");
-        assert_eq!(heard.last().map(String::as_str), Some("RCPT TO:<b@x.org>"));
+    async fn rejected_recipient_fails_delivery() {
+        let (result, received) = send_to_server(config(&["a@x.org", "unknown@x.org"]), false).await;
+        assert_eq!(result.unwrap_err().to_string(), "permanent error (550): no such user");
+        assert_eq!(received[3..], ["RCPT TO:<unknown@x.org>", "QUIT"]);
+    }
+
+    #[tokio::test]
+    async fn password_is_sent_only_after_starttls() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "secret\n").unwrap();
+        let login = Some(MailLogin { username: "user".to_owned(), password_file: file.path().to_owned() });
+        let config = MailConfig { starttls: true, login, ..config(&["a@x.org"]) };
+
+        let (result, received) = send_to_server(config.clone(), true).await;
+        result.unwrap();
+        assert_eq!(received[..3], ["EHLO lb1", "AUTH PLAIN AHVzZXIAc2VjcmV0", "MAIL FROM:<root@lb1>"]);
+
+        let (result, received) = send_to_server(config, false).await;
+        assert!(result.is_err());
+        assert_eq!(received, ["EHLO lb1"]);
     }
 }

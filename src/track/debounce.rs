@@ -1,59 +1,59 @@
-//! Interfaces that flap: a change counts once it has lasted, keepalived's `interface_up_down_delays`.
+//! Delays up and down transitions, so that short flaps are ignored (keepalived's `interface_up_down_delays`).
 
 use crate::config::UpDownDelays;
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
 
-/// What is made of what interfaces say.
+/// Debounces the states of named objects, such as interfaces.
 #[derive(Debug, Default)]
 pub struct Debounce {
     delays: BTreeMap<String, UpDownDelays>,
-    links: BTreeMap<String, Known>,
+    links: BTreeMap<String, LinkState>,
 }
 
 #[derive(Debug)]
-struct Known {
-    /// What counts.
+struct LinkState {
+    /// The debounced state.
     up: bool,
-    /// It says otherwise, and counts so from then on.
-    turns: Option<LeaseInstant>,
+    /// When the opposite state takes effect, if it persists.
+    pending_until: Option<LeaseInstant>,
 }
 
 impl Debounce {
-    /// With the delays of the interfaces that have some.
+    /// Creates a debouncer. Objects without an entry in `delays` change state immediately.
     pub fn new(delays: &BTreeMap<String, UpDownDelays>) -> Self {
         Self { delays: delays.clone(), links: BTreeMap::new() }
     }
 
-    /// With what was seen `before`, so that what is in its delay goes on.
-    pub fn with_state_of(mut self, before: Self) -> Self {
-        self.links = before.links.into_iter().filter(|(name, _)| self.delays.contains_key(name)).collect();
+    /// Takes over the states and running delays of `previous`, for a reload.
+    pub fn with_state_of(mut self, previous: Self) -> Self {
+        self.links = previous.links.into_iter().filter(|(name, _)| self.delays.contains_key(name)).collect();
         self
     }
 
-    /// Whether an interface counts as up that is, or is not. What is seen first counts at once.
+    /// Records the observed state and returns the debounced one. The first observation takes effect immediately.
     pub fn update(&mut self, now: LeaseInstant, name: &str, up: bool) -> bool {
         let Some(delays) = self.delays.get(name) else { return up };
-        let known = self.links.entry(name.to_owned()).or_insert(Known { up, turns: None });
-        if known.up == up {
-            known.turns = None;
+        let link = self.links.entry(name.to_owned()).or_insert(LinkState { up, pending_until: None });
+        if link.up == up {
+            link.pending_until = None;
             return up;
         }
         let delay = if up { delays.up } else { delays.down };
-        if now.reached(*known.turns.get_or_insert(now + delay)) {
-            *known = Known { up, turns: None };
+        if now.reached(*link.pending_until.get_or_insert(now + delay)) {
+            *link = LinkState { up, pending_until: None };
         }
-        known.up
+        link.up
     }
 
-    /// It is not there at all: that counts at once.
+    /// Forgets an object that no longer exists.
     pub fn remove(&mut self, name: &str) {
         self.links.remove(name);
     }
 
-    /// When to look again, though nothing has been told.
+    /// When a delay ends. The caller must then call [`Self::update`] again.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        self.links.values().filter_map(|known| known.turns).reduce(LeaseInstant::earlier)
+        self.links.values().filter_map(|link| link.pending_until).reduce(LeaseInstant::earlier)
     }
 }
 
@@ -63,24 +63,24 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_change_counts_once_it_has_lasted() {
+    fn change_takes_effect_after_its_delay() {
         let seconds = Duration::from_secs;
         let delays = UpDownDelays { down: seconds(2), up: seconds(3) };
         let mut debounce = Debounce::new(&BTreeMap::from([("eth0".to_owned(), delays)]));
         let mut at = |second, name: &str, up| {
-            let counts = debounce.update(LeaseInstant::default() + seconds(second), name, up);
-            (counts, debounce.next_deadline().map(|due| due.since(LeaseInstant::default()).as_secs()))
+            let debounced = debounce.update(LeaseInstant::default() + seconds(second), name, up);
+            (debounced, debounce.next_deadline().map(|deadline| deadline.since(LeaseInstant::default()).as_secs()))
         };
-        assert_eq!(at(0, "eth0", true), (true, None), "what is seen first");
+        assert_eq!(at(0, "eth0", true), (true, None), "first observation");
         assert_eq!(at(1, "eth0", false), (true, Some(3)));
-        assert_eq!(at(2, "eth0", true), (true, None), "it was back in time");
+        assert_eq!(at(2, "eth0", true), (true, None), "recovered within the delay");
         assert_eq!(at(4, "eth0", false), (true, Some(6)));
-        assert_eq!(at(5, "eth0", false), (true, Some(6)), "seen again, no later");
+        assert_eq!(at(5, "eth0", false), (true, Some(6)), "a repeated observation keeps the deadline");
         assert_eq!(at(6, "eth0", false), (false, None));
         assert_eq!(at(7, "eth0", true), (false, Some(10)));
         assert_eq!(at(10, "eth0", true), (true, None));
-        assert_eq!(at(11, "eth1", false), (false, None), "one without delays");
+        assert_eq!(at(11, "eth1", false), (false, None), "no delay configured");
         debounce.remove("eth0");
-        assert!(!debounce.update(LeaseInstant::default() + seconds(12), "eth0", false), "made anew, without carrier");
+        assert!(!debounce.update(LeaseInstant::default() + seconds(12), "eth0", false), "re-created without carrier");
     }
 }

@@ -118,12 +118,35 @@ pub struct MailConfig {
     pub timeout: Duration,
     /// Whether to send mail when an instance enters FAULT.
     pub faults: bool,
+    /// Whether to require STARTTLS with a trusted certificate.
+    pub starttls: bool,
+    /// The credentials for SMTP AUTH. Requires `starttls`.
+    pub login: Option<MailLogin>,
+}
+
+/// The credentials for an SMTP server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MailLogin {
+    /// The account name.
+    pub username: String,
+    /// The file that holds the password. It is read for each message.
+    pub password_file: PathBuf,
 }
 
 impl MailConfig {
     /// Returns keepalived's defaults with the given recipients.
     pub(crate) fn new(to: Vec<String>) -> Self {
         let server = "127.0.0.1:25".to_owned();
-        Self { name: None, server, helo: None, from: None, to, timeout: Duration::from_secs(30), faults: true }
+        Self {
+            name: None,
+            server,
+            helo: None,
+            from: None,
+            to,
+            timeout: Duration::from_secs(30),
+            faults: true,
+            starttls: false,
+            login: None,
+        }
     }
 }

@@ -30,6 +30,14 @@ fn toml_notifications_are_parsed() {
 }
 
 #[test]
+fn mail_login_is_parsed() {
+    let text = "[notify.mail]\nto = ['a']\nstarttls = true\nusername = 'u'\npassword_file = '/p'\n";
+    let mail = crate::testing::resolve_config(text).notify.mail.clone().unwrap();
+    assert!(mail.starttls);
+    assert_eq!(mail.login, Some(MailLogin { username: "u".to_owned(), password_file: "/p".into() }));
+}
+
+#[test]
 fn invalid_toml_notifications_are_reported() {
     let cases = [
         ("notify = { mail = true }\n", "mail is enabled for `web`, but there are no recipients"),
@@ -38,6 +46,8 @@ fn invalid_toml_notifications_are_reported() {
         ("notify = { any = {} }\n", "`vip.web.notify.any` needs `command`"),
         ("[notify]\nmail = { to = [] }\n", "`notify.mail` needs a recipient"),
         ("[notify]\nmail = { to = [\"a>\"] }\n", "invalid mail address or host name `a>`"),
+        ("[notify.mail]\nto = ['a']\nusername = 'u'\npassword_file = 'p'\n", "SMTP authentication needs"),
+        ("[notify.mail]\nto = ['a']\nusername = 'u'\nstarttls = true\n", "SMTP authentication needs"),
         ("[notify]\ntimeout = \"1ms\"\n", "`timeout` must be at least 10ms"),
         ("[notify]\nfifo = [{}]\n", "needs `path`"),
         ("[notify]\nstartup = { command = [\"/x\"], timeout = \"1ms\" }\n", "`timeout` must be at least 10ms"),

@@ -3,7 +3,8 @@
 use super::reader::{Section, Value};
 use crate::config::diagnostic::{Diagnostic, Spanned};
 use crate::config::schema::{
-    FifoConfig, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig, NotifyConfig, ScriptCommand,
+    FifoConfig, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig, MailLogin, NotifyConfig,
+    ScriptCommand,
 };
 use crate::config::syntax::{self, FIFO_TOPICS, NOTIFY_TRIGGERS};
 use std::time::Duration;
@@ -88,6 +89,17 @@ fn read_mail(section: &Section<'_>) -> MailConfig {
         cx.error(&name.span, "`notify.mail.name` cannot contain control characters");
     }
     let server = section.get("server").and_then(read_word);
+    let starttls = section.boolean("starttls").unwrap_or(default.starttls);
+    let login = match ["username", "password_file"].map(|key| section.get(key).and_then(Value::string)) {
+        [None, None] => None,
+        [Some(username), Some(path)] if starttls => {
+            Some(MailLogin { username: username.value, password_file: path.span.file.resolve(&path.value) })
+        }
+        [Some(key), _] | [_, Some(key)] => {
+            cx.error(&key.span, "SMTP authentication needs `username`, `password_file` and `starttls = true`");
+            None
+        }
+    };
     MailConfig {
         name: name.map(|name| name.value),
         server: server.map_or(default.server, |server| syntax::smtp_server_address(&server, None)),
@@ -95,6 +107,8 @@ fn read_mail(section: &Section<'_>) -> MailConfig {
         from: section.get("from").and_then(read_word),
         timeout: section.duration("timeout").unwrap_or(default.timeout),
         faults: section.boolean("faults").unwrap_or(default.faults),
+        starttls,
+        login,
         ..default
     }
 }

@@ -34,7 +34,7 @@ pub struct Validated {
 pub fn validate(mut raw: RawConfig, listen: Option<&Spanned<SocketAddr>>, cx: &ParseContext) -> Validated {
     let sync_groups = sync_group::validate(std::mem::take(&mut raw.sync_groups), &mut raw.instances, cx);
     instance::validate(&raw.instances, listen, cx);
-    check_mail_recipients(&raw, cx);
+    check_mail_delivery(&raw, cx);
     check_ipvs_sync(&raw, cx);
     check_static_addresses(&raw, cx);
     let bfd = bfd::validate(raw.bfd, cx);
@@ -55,17 +55,19 @@ pub fn validate_node(node: &RawNode, cx: &ParseContext) {
     }
 }
 
-fn check_mail_recipients(raw: &RawConfig, cx: &ParseContext) {
-    if raw.notify.mail.is_some() {
-        return;
-    }
+fn check_mail_delivery(raw: &RawConfig, cx: &ParseContext) {
     let instances = raw.instances.iter().filter(|instance| instance.notify.mail);
     let services =
         raw.services.iter().filter(|service| service.mail || service.servers.iter().any(|server| server.value.mail));
     for name in instances.map(|instance| &instance.name).chain(services.map(|service| &service.name)) {
-        let message = format!("mail is enabled for `{}`, but there are no recipients", name.value);
-        let help = "set `notify.mail`, or `notification_email` and `smtp_server` in keepalived.conf";
-        cx.report(Diagnostic::warning(&name.span, message).help(help));
+        if raw.notify.mail.is_none() {
+            let message = format!("mail is enabled for `{}`, but there are no recipients", name.value);
+            let help = "set `notify.mail`, or `notification_email` and `smtp_server` in keepalived.conf";
+            cx.report(Diagnostic::warning(&name.span, message).help(help));
+        } else if !cfg!(feature = "mail") {
+            let message = format!("mail is enabled for `{}`, but hamesh was built without mail support", name.value);
+            cx.report(Diagnostic::error(&name.span, message).help("disable mail, or build with `--features mail`"));
+        }
     }
 }
 

@@ -327,4 +327,24 @@ mod tests {
         drop(last);
         assert!(tokio::time::timeout(TIMEOUT, process("no-such-program")).await.is_ok());
     }
+
+    #[test]
+    fn leading_number_is_parsed_like_strtol() {
+        for (text, expected) in [
+            ("5\n", Some(5)),
+            (" -12", Some(-12)),
+            ("+3", Some(3)),
+            ("1 maintenance", Some(1)),
+            ("0x1e", Some(30)),
+            ("010", Some(8)),
+            ("0", Some(0)),
+            ("2147483647", Some(2_147_483_647)),
+            ("2147483648", None),
+            ("99999999999999999999", None),
+            ("off", None),
+            ("", None),
+        ] {
+            assert_eq!(parse_number(text), expected, "{text}");
+        }
+    }
 }

@@ -20,7 +20,7 @@ pub(super) async fn greet(address: SocketAddr, options: &ConnectOptions, helo: &
 }
 
 /// Reads a complete reply and checks its code. `stage` names the step in errors.
-pub(crate) async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<(), ProbeError> {
+async fn expect(stream: &mut TcpStream, stage: &str, expected: u16) -> Result<(), ProbeError> {
     let mut reply = Vec::new();
     loop {
         let mut buffer = [0; 512];

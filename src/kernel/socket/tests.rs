@@ -1,11 +1,11 @@
 //! Tests of the frames and sockets. Each socket test runs in its own pair of network namespaces.
 
 use super::{Encapsulation, NeighbourSocket, ReceivedPacket, VrrpSocket};
-use crate::model::address::Interface;
 use crate::kernel::link::connect;
-use crate::model::link::Link;
 use crate::kernel::tests::{VethPair, ip, with_veth_pair};
+use crate::model::address::Interface;
 use crate::model::address::Mac;
+use crate::model::link::Link;
 use crate::testing::TIMEOUT;
 use crate::vrrp::advert::IpHeader;
 use crate::vrrp::ah::AhAuthenticator;

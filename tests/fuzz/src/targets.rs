@@ -11,7 +11,7 @@ use hamesh::vrrp::ndp;
 use hamesh::health::probe::{dns, ping, smtp};
 use hamesh::vrrp::address_lists::AddressLists;
 use hamesh::vrrp::{ah, hmac};
-use hamesh::{bfd, config, track};
+use hamesh::{bfd, config};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_gossip::observation;
@@ -119,7 +119,7 @@ pub fn state_files(input: &[u8]) {
 
 /// The contents of a tracked file.
 pub fn track_file(input: &[u8]) {
-    consume(track::parse_file_value(&String::from_utf8_lossy(input)));
+    consume(hamesh::health::probe::local::parse_number(&String::from_utf8_lossy(input)));
 }
 
 /// VRRP advertisements, both unchanged and with a correct checksum.

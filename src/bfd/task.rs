@@ -1,0 +1,167 @@
+//! The BFD thread, which connects the sessions to their sockets and publishes their status.
+
+use super::session_table::{Datagram, SessionStatus, SessionTable, Transmit};
+use super::socket::{RxSocket, TxSocket, listen_address};
+use crate::config::BfdConfig;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use hamesh_fencing::clock::LeaseInstant;
+use nix::net::if_::if_indextoname;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// The number of datagrams read from one socket before timers and other sockets are handled.
+const RECEIVE_BATCH: usize = 64;
+
+/// BFD could not be started or reconfigured.
+#[derive(Debug, thiserror::Error)]
+pub enum BfdError {
+    /// A BFD port is unavailable.
+    #[error("cannot listen for BFD on {0}: {1}; check for another BFD daemon on this host")]
+    Bind(SocketAddr, io::Error),
+    /// The thread or its runtime cannot be created.
+    #[error("cannot start the BFD thread: {0}")]
+    Start(io::Error),
+}
+
+/// A set of sessions whose ports are already bound. Dropping it releases the ports that are not in use.
+#[derive(Clone, Debug, Default)]
+pub struct BfdSetup {
+    sessions: BTreeMap<String, BfdConfig>,
+    sockets: BTreeMap<SocketAddr, Arc<RxSocket>>,
+}
+
+/// A handle to the BFD thread, which exits when the last handle is dropped.
+#[derive(Clone, Debug)]
+pub struct Bfd {
+    runtime: Handle,
+    setup: watch::Sender<BfdSetup>,
+    status: watch::Receiver<Vec<SessionStatus>>,
+}
+
+impl Bfd {
+    /// Starts the thread. Without sessions it holds no port and never wakes up.
+    ///
+    /// # Errors
+    /// A port is unavailable, or the thread cannot be started.
+    pub fn start(sessions: &BTreeMap<String, BfdConfig>) -> Result<Self, BfdError> {
+        let seed = crate::mesh::pki::authority::random().map_err(|error| BfdError::Start(io::Error::other(error)))?;
+        let (setup, setups) = watch::channel(BfdSetup::default());
+        let (publisher, status) = watch::channel(Vec::new());
+        let runtime = Builder::new_current_thread().enable_all().build().map_err(BfdError::Start)?;
+        let bfd = Self { runtime: runtime.handle().clone(), setup, status };
+        let task = move || runtime.block_on(run(SessionTable::new(u64::from_ne_bytes(seed)), setups, publisher));
+        std::thread::Builder::new().name("bfd".to_owned()).spawn(task).map_err(BfdError::Start)?;
+        bfd.apply(bfd.prepare(sessions)?);
+        Ok(bfd)
+    }
+
+    /// Binds any additional ports that `sessions` need, without affecting the running sessions.
+    ///
+    /// # Errors
+    /// A port is unavailable.
+    pub fn prepare(&self, sessions: &BTreeMap<String, BfdConfig>) -> Result<BfdSetup, BfdError> {
+        let _runtime = self.runtime.enter();
+        let mut sockets = BTreeMap::new();
+        for address in sessions.values().map(listen_address).collect::<BTreeSet<_>>() {
+            let socket = match self.setup.borrow().sockets.get(&address) {
+                Some(socket) => socket.clone(),
+                None => Arc::new(RxSocket::bind(address).map_err(|error| BfdError::Bind(address, error))?),
+            };
+            sockets.insert(address, socket);
+        }
+        Ok(BfdSetup { sessions: sessions.clone(), sockets })
+    }
+
+    /// Switches to a prepared set of sessions. A session stays up unless its name or endpoints change.
+    pub fn apply(&self, setup: BfdSetup) {
+        self.setup.send_replace(setup);
+    }
+
+    /// Subscribes to the status of all sessions.
+    pub fn status(&self) -> watch::Receiver<Vec<SessionStatus>> {
+        self.status.clone()
+    }
+}
+
+async fn run(
+    mut sessions: SessionTable,
+    mut setups: watch::Receiver<BfdSetup>,
+    publisher: watch::Sender<Vec<SessionStatus>>,
+) {
+    let mut senders = BTreeMap::<String, TxSocket>::new();
+    loop {
+        let setup = setups.borrow_and_update().clone();
+        sessions.configure(LeaseInstant::now(), &setup.sessions);
+        senders.retain(|name, _| setup.sessions.contains_key(name));
+        for (name, config) in &setup.sessions {
+            senders.entry(name.clone()).or_insert_with(|| TxSocket::new(config)).reconfigure(config);
+        }
+        loop {
+            let mut transmits = Vec::new();
+            // Read queued packets before the timers, so that a delay of this thread does not time out a session.
+            for socket in setup.sockets.values() {
+                receive_batch(socket, &mut sessions, &mut transmits);
+            }
+            transmits.extend(sessions.tick(LeaseInstant::now()));
+            for Transmit { session, packet } in transmits {
+                if let Some(sender) = senders.get_mut(&session) {
+                    sender.send(&session, &packet);
+                }
+            }
+            publish(sessions.status(), &publisher);
+            let timeout = sessions.next_deadline().map(|deadline| LeaseInstant::now().until(deadline));
+            let mut readable: FuturesUnordered<_> = setup.sockets.values().map(|socket| socket.readable()).collect();
+            tokio::select! {
+                Some(()) = readable.next() => {}
+                () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {}
+                changed = setups.changed() => if changed.is_ok() { break } else { return },
+            }
+        }
+    }
+}
+
+fn receive_batch(socket: &RxSocket, sessions: &mut SessionTable, transmits: &mut Vec<Transmit>) {
+    let mut buffer = [0; 256];
+    for _ in 0..RECEIVE_BATCH {
+        let info = match socket.try_receive(&mut buffer) {
+            Ok(Some(info)) => info,
+            Ok(None) => continue,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+            Err(error) => {
+                tracing::debug!(%error, "cannot receive BFD packet");
+                continue;
+            }
+        };
+        let is_link_local = matches!(info.source, IpAddr::V6(source) if source.is_unicast_link_local());
+        let interface = is_link_local.then(|| if_indextoname(info.interface).ok()).flatten();
+        let datagram = Datagram {
+            multihop: socket.is_multihop(),
+            source: info.source,
+            interface: interface.as_ref().and_then(|name| name.to_str().ok()),
+            destination: info.destination,
+            ttl: info.ttl,
+            payload: &buffer[..info.length],
+        };
+        match sessions.receive(LeaseInstant::now(), &datagram) {
+            Ok(reply) => transmits.extend(reply),
+            Err(reason) => tracing::debug!(source = %info.source, ?reason, "BFD packet discarded"),
+        }
+    }
+}
+
+fn publish(current: Vec<SessionStatus>, publisher: &watch::Sender<Vec<SessionStatus>>) {
+    if *publisher.borrow() == current {
+        return;
+    }
+    let previous = publisher.send_replace(current.clone());
+    for SessionStatus { name, state, up, reason, .. } in current {
+        if up.is_some() && !previous.iter().any(|old| old.name == name && old.up == up) {
+            tracing::info!(session = name, %state, reason, "BFD session changed state");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The tracking thread, which supplies the [`Tracker`] with results and performs its actions.
+
+use super::files::FileWatcher;
+use super::tracker::{Action, Event, TrackStatus, Tracker};
+use crate::bfd::SessionStatus;
+use crate::config::{Config, TrackTarget};
+use crate::health::probe::local;
+use crate::kernel::process;
+use crate::model::track::TrackEffect;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::GroupName;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::runtime::Builder;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+
+/// The connections of the tracking thread to the rest of the daemon.
+pub struct TrackInputs {
+    /// The current configuration. The thread exits when the sender is dropped.
+    pub config: watch::Receiver<Arc<Config>>,
+    /// Whether each interface is up, after debouncing. An interface without an entry has no known state yet.
+    pub interfaces: watch::Receiver<BTreeMap<String, bool>>,
+    /// The status of the BFD sessions.
+    pub bfd: watch::Receiver<Vec<SessionStatus>>,
+    /// Called when the effect on an instance changes, and again after each reload.
+    pub report: Box<dyn Fn(GroupName, TrackEffect) + Send>,
+}
+
+/// Reads the status of tracked objects. The default handle tracks nothing.
+#[derive(Clone, Debug, Default)]
+pub struct TrackHandle(Arc<Mutex<Tracker>>);
+
+impl TrackHandle {
+    /// The objects that `instance` tracks.
+    pub fn status(&self, instance: &str) -> Vec<TrackStatus> {
+        self.lock().status(instance)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Tracker> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Starts the tracking thread. It sets no timer while nothing is tracked.
+///
+/// # Errors
+/// The thread or its runtime cannot be created.
+pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
+    let config = inputs.config.borrow_and_update().clone();
+    let tracker = Tracker::new(LeaseInstant::now(), &config.instances, &config.scripts);
+    let handle = TrackHandle(Arc::new(Mutex::new(tracker)));
+    let task = TrackTask { inputs, tracker: handle.clone(), checks: JoinSet::new(), script_runs: BTreeMap::new() };
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    std::thread::Builder::new().name("track".to_owned()).spawn(move || runtime.block_on(task.run()))?;
+    Ok(handle)
+}
+
+struct TrackTask {
+    inputs: TrackInputs,
+    tracker: TrackHandle,
+    /// Script runs and process counts in progress.
+    checks: JoinSet<Event>,
+    /// The latest run of each script. A reload can change a script while it runs; the old result is then ignored.
+    script_runs: BTreeMap<String, AbortHandle>,
+}
+
+impl TrackTask {
+    async fn run(mut self) {
+        let mut files = self.watch_targets();
+        self.handle(Event::Tick);
+        loop {
+            let timeout = self.tracker.lock().next_deadline().map(|deadline| LeaseInstant::now().wait_time(deadline));
+            tokio::select! {
+                Some(result) = self.checks.join_next_with_id() => match result {
+                    Ok((id, Event::ScriptFinished(name, _))) if self.script_runs[&name].id() != id => {}
+                    Ok((_, event)) => self.handle(event),
+                    Err(error) if error.is_cancelled() => {}
+                    Err(error) => tracing::error!(%error, "tracking task failed"),
+                },
+                Some((path, result)) = files.next() => self.handle(Event::FileRead(path, result)),
+                Ok(()) = self.inputs.interfaces.changed() => {
+                    let interfaces = self.inputs.interfaces.borrow_and_update().clone();
+                    interfaces.into_iter().for_each(|(name, up)| self.handle(Event::Interface(name, up)));
+                }
+                Ok(()) = self.inputs.bfd.changed() => {
+                    let sessions = self.inputs.bfd.borrow_and_update().clone();
+                    for SessionStatus { name, up, reason, .. } in sessions {
+                        let Some(up) = up else { continue };
+                        self.handle(Event::Bfd { name, up, reason });
+                    }
+                }
+                changed = self.inputs.config.changed() => {
+                    let Ok(()) = changed else { return };
+                    self.reconfigure();
+                    files = self.watch_targets();
+                }
+                () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => self.handle(Event::Tick),
+            }
+        }
+    }
+
+    fn reconfigure(&mut self) {
+        let config = self.inputs.config.borrow_and_update().clone();
+        let actions = self.tracker.lock().reconfigure(LeaseInstant::now(), &config.instances, &config.scripts);
+        self.perform(actions);
+    }
+
+    /// Has the current state of every interface, BFD session and file delivered, for objects that are newly tracked.
+    fn watch_targets(&mut self) -> FileWatcher {
+        self.inputs.interfaces.mark_changed();
+        self.inputs.bfd.mark_changed();
+        let path = |target: &TrackTarget| if let TrackTarget::File(path) = target { Some(path.clone()) } else { None };
+        FileWatcher::start(self.tracker.lock().targets().filter_map(path).collect())
+    }
+
+    fn handle(&mut self, event: Event) {
+        let actions = self.tracker.lock().handle(LeaseInstant::now(), event);
+        self.perform(actions);
+    }
+
+    fn perform(&mut self, actions: Vec<Action>) {
+        for action in actions {
+            match action {
+                Action::RunScript(name, script) => {
+                    let key = name.clone();
+                    let run =
+                        self.checks.spawn(async move { Event::ScriptFinished(name, process::run(&script).await) });
+                    if let Some(previous) = self.script_runs.insert(key, run) {
+                        previous.abort();
+                    }
+                }
+                Action::CountProcesses(process) => {
+                    self.checks.spawn(async move {
+                        let count = local::count(&process).await;
+                        Event::ProcessesCounted(process, count)
+                    });
+                }
+                Action::Report(instance, effect) => {
+                    for TrackStatus { object, state, priority_delta, fault, reason } in self.tracker.status(&instance) {
+                        tracing::info!(%instance, object, %state, priority_delta, fault, reason, "tracked object");
+                    }
+                    (self.inputs.report)(instance, effect);
+                }
+            }
+        }
+    }
+}

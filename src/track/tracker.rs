@@ -1,0 +1,367 @@
+//! Combines the states of tracked objects into a priority or FAULT for each VRRP instance, without I/O.
+
+use super::debounce::Debounce;
+use super::files::FileError;
+use crate::config::{InstanceConfig, Track, TrackProcess, TrackScript, TrackTarget};
+use crate::health::probe::ProbeError;
+use crate::kernel::process::ProcessError;
+use crate::model::track::TrackEffect;
+use crate::vrrp::OWNER_PRIORITY;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::GroupName;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// An empty file keeps its previous value for this long, because a writer truncates it first.
+const EMPTY_FILE_GRACE: Duration = Duration::from_secs(5);
+/// The limit on a file's contribution to the priority. As in keepalived, a larger reduction causes FAULT.
+const MAX_PRIORITY_DELTA: i64 = 253;
+
+#[derive(Debug)]
+pub(super) enum Event {
+    ScriptFinished(String, Result<(), ProcessError>),
+    /// The value is `None` if the file is empty.
+    FileRead(PathBuf, Result<Option<i64>, FileError>),
+    /// Whether the interface is up and has carrier.
+    Interface(String, bool),
+    Bfd {
+        name: String,
+        up: bool,
+        reason: Option<String>,
+    },
+    ProcessesCounted(TrackProcess, Result<u32, ProbeError>),
+    /// [`Tracker::next_deadline`] was reached.
+    Tick,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Run the script, then send [`Event::ScriptFinished`].
+    RunScript(String, TrackScript),
+    /// Count the matching processes, then send [`Event::ProcessesCounted`].
+    CountProcesses(TrackProcess),
+    /// Pass the new effect to the director.
+    Report(GroupName, TrackEffect),
+}
+
+/// The state of a tracked object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TrackState {
+    /// There is no result yet.
+    Unknown,
+    /// The object is up.
+    Up,
+    /// The object is down.
+    Down,
+    /// The value of a tracked file.
+    #[serde(untagged)]
+    Value(i64),
+}
+
+impl fmt::Display for TrackState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unknown => f.pad("unknown"),
+            Self::Up => f.pad("up"),
+            Self::Down => f.pad("down"),
+            Self::Value(value) => value.fmt(f),
+        }
+    }
+}
+
+/// A tracked object and its effect on one instance.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrackStatus {
+    /// The type and name, such as `script web` or `interface eth1`.
+    pub object: String,
+    /// The current state.
+    pub state: TrackState,
+    /// The amount that the object currently adds to the priority.
+    pub priority_delta: i64,
+    /// Whether the object puts the instance into FAULT.
+    pub fault: bool,
+    /// The reason for the most recent failure.
+    pub reason: Option<String>,
+}
+
+/// The tracked objects of all local instances. Timers are stored as offsets from `started`.
+#[derive(Debug, Default)]
+pub(super) struct Tracker {
+    started: LeaseInstant,
+    instances: BTreeMap<GroupName, TrackingInstance>,
+    targets: BTreeMap<TrackTarget, TargetState>,
+    scripts: BTreeMap<String, ScriptState>,
+    process_debounce: Debounce,
+    next_process_poll: Option<Duration>,
+}
+
+#[derive(Debug)]
+struct TrackingInstance {
+    base_priority: u8,
+    tracks: Vec<Track>,
+    reported: Option<TrackEffect>,
+}
+
+#[derive(Debug, Default)]
+struct TargetState {
+    /// The value of a file; otherwise 1 for up and 0 for down. `None` before the first result.
+    value: Option<i64>,
+    /// The value comes from `init_fail`, and the script has not finished a run yet.
+    assumed: bool,
+    reason: Option<String>,
+    empty_since: Option<LeaseInstant>,
+}
+
+#[derive(Debug)]
+struct ScriptState {
+    config: TrackScript,
+    /// Consecutive results that differ from the current state, counted towards `rise` or `fall`.
+    streak: u32,
+    next_run: Duration,
+    running: bool,
+}
+
+impl Tracker {
+    pub fn new(
+        now: LeaseInstant,
+        instances: &BTreeMap<GroupName, InstanceConfig>,
+        scripts: &BTreeMap<String, TrackScript>,
+    ) -> Self {
+        let mut tracker = Self { started: now, ..Self::default() };
+        for (name, config) in instances.iter().filter(|(_, config)| !config.track.is_empty()) {
+            let Some(base_priority) = config.priority else { continue };
+            let instance = TrackingInstance { base_priority, tracks: config.track.clone(), reported: None };
+            tracker.instances.insert(name.clone(), instance);
+            tracker.targets.extend(config.track.iter().map(|track| (track.target.clone(), TargetState::default())));
+        }
+        let mut delays = BTreeMap::new();
+        for (target, state) in &mut tracker.targets {
+            match target {
+                TrackTarget::Interface(_) | TrackTarget::Bfd(_) | TrackTarget::File(_) => {}
+                TrackTarget::Process(process) => {
+                    tracker.next_process_poll = Some(Duration::ZERO);
+                    delays.insert(debounce_key(process), process.delays);
+                }
+                TrackTarget::Script(name) => {
+                    let Some(config) = scripts.get(name).cloned() else { continue };
+                    if config.init_fail {
+                        (state.value, state.assumed) = (Some(0), true);
+                        state.reason = Some("no successful run yet".to_owned());
+                    }
+                    let script = ScriptState { config, streak: 0, next_run: Duration::ZERO, running: false };
+                    tracker.scripts.insert(name.clone(), script);
+                }
+            }
+        }
+        Self { process_debounce: Debounce::new(&delays), ..tracker }
+    }
+
+    /// Replaces the configuration and reports all known effects again. Objects that are still tracked keep their state.
+    pub fn reconfigure(
+        &mut self,
+        now: LeaseInstant,
+        instances: &BTreeMap<GroupName, InstanceConfig>,
+        scripts: &BTreeMap<String, TrackScript>,
+    ) -> Vec<Action> {
+        let previous = std::mem::replace(self, Self::new(self.started, instances, scripts));
+        self.process_debounce = std::mem::take(&mut self.process_debounce).with_state_of(previous.process_debounce);
+        for (target, state) in previous.targets {
+            self.targets.entry(target).and_modify(|new| *new = state);
+        }
+        for (name, script) in previous.scripts {
+            if let Some(new) = self.scripts.get_mut(&name).filter(|new| new.config == script.config) {
+                *new = script;
+            }
+        }
+        self.handle(now, Event::Tick)
+    }
+
+    pub fn targets(&self) -> impl Iterator<Item = &TrackTarget> {
+        self.targets.keys()
+    }
+
+    /// Processes an event. Events for objects that are not tracked are ignored.
+    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
+        match event {
+            Event::ScriptFinished(name, result) => self.record_script_result(name, result),
+            Event::FileRead(path, result) => {
+                let file = TrackTarget::File(path);
+                match result {
+                    Ok(None) if self.is_within_empty_grace(now, &file) => {}
+                    Ok(value) => self.record(&file, value.unwrap_or(0), None),
+                    Err(error) => self.record(&file, 0, Some(error.to_string())),
+                }
+            }
+            Event::Interface(name, up) => {
+                self.record(
+                    &TrackTarget::Interface(name),
+                    up.into(),
+                    (!up).then(|| "link down or no carrier".to_owned()),
+                );
+            }
+            Event::Bfd { name, up, reason } => self.record(&TrackTarget::Bfd(name), up.into(), reason.filter(|_| !up)),
+            Event::ProcessesCounted(process, Ok(count)) => self.record_process_count(now, process, count),
+            // A failure to list processes leaves the state unchanged.
+            Event::ProcessesCounted(process, Err(error)) => {
+                if let Some(state) = self.targets.get_mut(&TrackTarget::Process(process)) {
+                    state.reason = Some(error.to_string());
+                }
+            }
+            Event::Tick => {}
+        }
+        let mut actions = Vec::new();
+        for (name, instance) in &mut self.instances {
+            if let Some(effect) = instance.effect(&self.targets)
+                && instance.reported.replace(effect) != Some(effect)
+            {
+                actions.push(Action::Report(name.clone(), effect));
+            }
+        }
+        self.start_due_checks(now.since(self.started), &mut actions);
+        actions
+    }
+
+    /// When [`Event::Tick`] is due.
+    pub fn next_deadline(&self) -> Option<LeaseInstant> {
+        let runs = self.scripts.values().filter(|script| !script.running).map(|script| script.next_run);
+        runs.chain(self.next_process_poll).min().map(|offset| self.started + offset)
+    }
+
+    pub fn status(&self, instance: &str) -> Vec<TrackStatus> {
+        let status = |track: &Track| {
+            let state = &self.targets[&track.target];
+            let delta = state.value.map_or(Some(0), |value| priority_delta(track, value));
+            TrackStatus {
+                object: match &track.target {
+                    TrackTarget::Interface(name) => format!("interface {name}"),
+                    TrackTarget::Script(name) => format!("script {name}"),
+                    TrackTarget::File(path) => format!("file {}", path.display()),
+                    TrackTarget::Bfd(name) => format!("bfd {name}"),
+                    TrackTarget::Process(process) => format!("process {process}"),
+                },
+                state: match (&track.target, state.value) {
+                    (_, None) => TrackState::Unknown,
+                    (TrackTarget::File(_), Some(value)) => TrackState::Value(value),
+                    (_, Some(0)) => TrackState::Down,
+                    (_, Some(_)) => TrackState::Up,
+                },
+                priority_delta: delta.unwrap_or(0),
+                fault: delta.is_none(),
+                reason: state.reason.clone(),
+            }
+        };
+        self.instances.get(instance).into_iter().flat_map(|instance| &instance.tracks).map(status).collect()
+    }
+
+    fn record(&mut self, target: &TrackTarget, value: i64, reason: Option<String>) {
+        if let Some(state) = self.targets.get_mut(target) {
+            *state = TargetState { value: Some(value), reason, ..TargetState::default() };
+        }
+    }
+
+    fn record_process_count(&mut self, now: LeaseInstant, process: TrackProcess, count: u32) {
+        let in_range = count >= process.min_count && process.max_count.is_none_or(|max| count <= max);
+        let up = self.process_debounce.update(now, &debounce_key(&process), in_range);
+        let reason = (!up).then(|| match process.max_count {
+            Some(max) => format!("{count} running, expected {} to {max}", process.min_count),
+            None => format!("{count} running, expected at least {}", process.min_count),
+        });
+        self.record(&TrackTarget::Process(process), up.into(), reason);
+    }
+
+    /// The first result sets the state. Later changes need `rise` or `fall` consecutive results.
+    fn record_script_result(&mut self, name: String, result: Result<(), ProcessError>) {
+        let Some(script) = self.scripts.get_mut(&name) else { return };
+        let state = self.targets.entry(TrackTarget::Script(name)).or_default();
+        (script.running, state.assumed) = (false, false);
+        let (value, threshold) = if result.is_ok() { (1, script.config.rise) } else { (0, script.config.fall) };
+        script.streak += 1;
+        if state.value.is_none_or(|current| current == value) || script.streak >= threshold {
+            (state.value, script.streak) = (Some(value), 0);
+        }
+        // While the script is rising, keep the reason for its last failure.
+        if result.is_err() || state.value == Some(1) {
+            state.reason = result.err().map(|error| error.to_string());
+        }
+    }
+
+    /// Starts [`EMPTY_FILE_GRACE`] if necessary, and returns whether it is still running.
+    fn is_within_empty_grace(&mut self, now: LeaseInstant, file: &TrackTarget) -> bool {
+        let state = self.targets.get_mut(file).filter(|state| state.value.is_some_and(|value| value != 0));
+        state.is_some_and(|state| now.since(*state.empty_since.get_or_insert(now)) < EMPTY_FILE_GRACE)
+    }
+
+    /// Runs of one script never overlap, and missed runs are skipped.
+    fn start_due_checks(&mut self, elapsed: Duration, actions: &mut Vec<Action>) {
+        for (name, script) in
+            self.scripts.iter_mut().filter(|(_, script)| !script.running && script.next_run <= elapsed)
+        {
+            (script.running, script.next_run) = (true, elapsed + script.config.interval);
+            actions.push(Action::RunScript(name.clone(), script.config.clone()));
+        }
+        if self.next_process_poll.is_some_and(|due| due <= elapsed) {
+            self.next_process_poll = Some(elapsed + PROCESS_POLL_INTERVAL);
+            for target in self.targets.keys() {
+                if let TrackTarget::Process(process) = target {
+                    actions.push(Action::CountProcesses(process.clone()));
+                }
+            }
+        }
+    }
+}
+
+impl TrackingInstance {
+    /// Returns `None` while a required first result is missing, unless another object has already caused FAULT.
+    fn effect(&self, targets: &BTreeMap<TrackTarget, TargetState>) -> Option<TrackEffect> {
+        let mut priority = i64::from(self.base_priority);
+        let (mut incomplete, mut provisional, mut assumed_fault) = (false, false, false);
+        for track in &self.tracks {
+            let state = &targets[&track.target];
+            match (state.value, &track.target) {
+                (Some(value), _) => match priority_delta(track, value) {
+                    Some(delta) => priority += delta,
+                    None if state.assumed => assumed_fault = true,
+                    None => return Some(TrackEffect::Fault),
+                },
+                // As in keepalived, a weighted script starts without effect, and a weighted BFD session starts down.
+                (None, TrackTarget::Script(_)) if track.weight != 0 => provisional = true,
+                (None, TrackTarget::Bfd(_)) if track.weight != 0 => {
+                    priority += priority_delta(track, 0).unwrap_or(0);
+                    provisional = true;
+                }
+                (None, _) => incomplete = true,
+            }
+        }
+        let priority = match self.base_priority {
+            OWNER_PRIORITY => OWNER_PRIORITY,
+            _ => u8::try_from(priority.clamp(1, 254)).unwrap_or(1),
+        };
+        let effect = if provisional { TrackEffect::Provisional(priority) } else { TrackEffect::Priority(priority) };
+        (!incomplete).then_some(if assumed_fault { TrackEffect::Fault } else { effect })
+    }
+}
+
+fn debounce_key(process: &TrackProcess) -> String {
+    format!("{process:?}")
+}
+
+/// The amount that `track` adds to the priority when its object has `value`, or `None` for FAULT.
+pub(super) fn priority_delta(track: &Track, value: i64) -> Option<i64> {
+    let weight = i64::from(track.weight) * if track.reverse { -1 } else { 1 };
+    let up = value != 0;
+    match (&track.target, track.weight) {
+        (TrackTarget::File(_), 0) => ((value == 0) != track.reverse).then_some(0),
+        (TrackTarget::File(_), _) => {
+            let delta = value.saturating_mul(weight);
+            (delta >= -MAX_PRIORITY_DELTA).then_some(delta.min(MAX_PRIORITY_DELTA))
+        }
+        (_, 0) => (up != track.reverse).then_some(0),
+        (_, 1..) => Some(if up { weight } else { 0 }),
+        (_, ..0) => Some(if up { 0 } else { weight }),
+    }
+}
