@@ -27,9 +27,6 @@ pub enum Action {
     Start(OperationId, Operation),
     /// Remove the IPVS services of these instances.
     DisableServices(Vec<GroupName>),
-    /// Add any of these addresses and routes that are missing, unless the lease has expired. Ordered like an
-    /// [`Operation`].
-    RestoreAddresses(AddressSet, Duration),
     /// Report the state of each of these interfaces with `Event::Link`, now and after every change.
     WatchLinks(LinkWatchSet),
     /// Close the sockets on this interface.
@@ -141,6 +138,8 @@ pub enum Operation {
     RemoveAddresses(AddressSet),
     /// Extend the lifetime of these addresses in the background, for as long as the lease is valid.
     RefreshAddresses(Vec<Placement>, Duration),
+    /// Add any of these addresses and routes that are missing, unless the lease has expired.
+    RestoreAddresses(AddressSet, Duration),
     /// Replace the local routes that make this host a real server for other directors.
     SetLocalRoutes(Vec<IpAddr>),
     /// Create a virtual MAC device, unless it exists. A new device is down.
@@ -203,6 +202,12 @@ pub struct AddressSet {
     pub placements: Vec<Placement>,
     /// The routes and rules, one entry per instance that has any.
     pub routing: Vec<Routing>,
+}
+
+impl AddressSet {
+    pub(super) fn is_empty(&self) -> bool {
+        self.placements.is_empty() && self.routing.is_empty()
+    }
 }
 
 /// The sockets and settings that an interface needs.

@@ -3,7 +3,7 @@
 //! Addresses have a finite lifetime and are refreshed while the lease is renewed, so they expire after a crash. Removal
 //! happens behind the closed gate. A handover therefore does not wait for it, and a failed removal is simply retried.
 
-use super::action::{Action, AddressSet, HostError, Operation, OperationId, Placement};
+use super::action::{AddressSet, HostError, Operation, OperationId, Placement};
 use super::context::{Context, earliest};
 use super::instance::Instance;
 use crate::model::address::{Interface, Vip};
@@ -34,6 +34,7 @@ pub(super) struct Addresses {
     /// The shortest lifetime assigned since the last refresh.
     shortest_lifetime: Duration,
     refresh: Option<OperationId>,
+    restore: Option<OperationId>,
 }
 
 struct Removal {
@@ -55,6 +56,7 @@ impl Addresses {
             refresh_after: LeaseInstant::default(),
             shortest_lifetime: Duration::MAX,
             refresh: None,
+            restore: None,
         }
     }
 
@@ -85,7 +87,7 @@ impl Addresses {
     pub(super) fn update(&mut self, cx: &mut Context, instance: &Instance) {
         let new = instance.address_set();
         let Some(installed) = self.installed.get_mut(instance.name()).filter(|old| **old != new) else { return };
-        let old = std::mem::replace(installed, new.clone());
+        let mut old = std::mem::replace(installed, new.clone());
 
         // The kernel cannot change the prefix or peer of an IPv6 address, and rejects a second route to a destination.
         let mut conflicting = old.clone();
@@ -97,22 +99,27 @@ impl Addresses {
         if conflicting.placements.is_empty() {
             subtract(&mut conflicting, &new);
         }
-        if conflicting != AddressSet::default() {
+        if !conflicting.is_empty() {
             cx.start(Operation::RemoveAddresses(conflicting));
         }
+        subtract(&mut old, &new);
         cx.start(Operation::AddAddresses(new, self.assign_lifetime(cx)));
         self.queue_removal(instance.name(), old);
     }
 
-    fn queue_removal(&mut self, name: &str, set: AddressSet) {
-        if !self.removals.iter().any(|queued| queued.operation.is_none() && queued.set == set) {
-            self.removals.push(Removal {
-                instance: name.to_owned(),
-                set,
-                operation: None,
-                retry_at: None,
-                error: None,
-            });
+    fn queue_removal(&mut self, name: &str, AddressSet { placements, routing }: AddressSet) {
+        // Routes are queued separately, because only a remaining address has to stay behind the gate.
+        for set in [AddressSet { routing, placements: Vec::new() }, AddressSet { placements, routing: Vec::new() }] {
+            let is_retrying = |queued: &Removal| queued.retry_at.is_some() && queued.set == set;
+            if !set.is_empty() && !self.removals.iter().any(is_retrying) {
+                self.removals.push(Removal {
+                    instance: name.to_owned(),
+                    set,
+                    operation: None,
+                    retry_at: None,
+                    error: None,
+                });
+            }
         }
     }
 
@@ -148,6 +155,7 @@ impl Addresses {
 
     pub(super) fn on_completed(&mut self, cx: &Context, id: OperationId, result: &Result<(), HostError>) {
         self.refresh.take_if(|refresh| *refresh == id);
+        self.restore.take_if(|restore| *restore == id);
         let Some(position) = self.removals.iter().position(|removal| removal.operation == Some(id)) else { return };
         let mut removal = self.removals.remove(position);
         if let Err(error) = result {
@@ -163,7 +171,7 @@ impl Addresses {
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context) {
-        if !self.unverified.is_empty() {
+        if !self.unverified.is_empty() && self.restore.is_none() {
             self.restore(cx);
         }
         let mut running = self.removals.iter().filter(|removal| removal.operation.is_some()).count();
@@ -174,7 +182,7 @@ impl Addresses {
             }
             // Any instance may have claimed some of the addresses since the removal was queued.
             self.installed.values().for_each(|in_use| subtract(&mut removal.set, in_use));
-            if removal.set == AddressSet::default() {
+            if removal.set.is_empty() {
                 return false;
             }
             removal.operation = Some(cx.start(Operation::RemoveAddresses(removal.set.clone())));
@@ -196,8 +204,8 @@ impl Addresses {
         // The kernel sends no event when it drops a route together with the address that reached its gateway.
         let routing = self.installed.values().flat_map(|set| set.routing.clone()).collect();
         let set = AddressSet { placements: merged.into_values().collect(), routing };
-        if set != AddressSet::default() {
-            cx.emit(Action::RestoreAddresses(set, self.assign_lifetime(cx)));
+        if !set.is_empty() {
+            self.restore = Some(cx.start(Operation::RestoreAddresses(set, self.assign_lifetime(cx))));
         }
     }
 
@@ -206,10 +214,11 @@ impl Addresses {
         self.removals.iter_mut().for_each(|removal| (removal.retry_at, removal.error) = (None, None));
     }
 
-    /// The result of the queued removals, or `None` until each has been attempted.
+    /// The result of removing the addresses, or `None` until each queued removal has been attempted.
     pub(super) fn removal_result(&self) -> Option<Result<(), HostError>> {
-        let errors: Option<Vec<_>> = self.removals.iter().map(|removal| removal.error.clone()).collect();
-        Some(errors?.pop().map_or(Ok(()), Err))
+        let addresses = self.removals.iter().find(|removal| !removal.set.placements.is_empty());
+        let result = addresses.and_then(|removal| removal.error.clone()).map_or(Ok(()), Err);
+        self.removals.iter().all(|removal| removal.error.is_some()).then_some(result)
     }
 
     pub(super) fn failed_removals(&self, name: &str) -> usize {

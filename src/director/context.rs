@@ -96,8 +96,8 @@ impl Context {
         !self.router_events.is_empty()
     }
 
-    pub(super) fn has_router_events_for(&self, instance: &str) -> bool {
-        self.router_events.iter().any(|(name, _)| name == instance)
+    pub(super) fn busy_routers(&self) -> impl Iterator<Item = &GroupName> {
+        self.router_events.iter().map(|(name, _)| name)
     }
 
     pub(super) fn pop_router_event(&mut self) -> Option<(GroupName, router::Event)> {

@@ -51,6 +51,8 @@ struct Tracking {
     /// True until the trackers have a first result. The instance is then in FAULT, but that is not notified.
     pending: bool,
     path_degraded: bool,
+    /// Whether the guarded keepalived is MASTER, once that is known.
+    keepalived_master: Option<bool>,
 }
 
 #[derive(Default)]
@@ -97,7 +99,13 @@ impl Instance {
             config: config.clone(),
             definition: config.definition(),
             group_members: local_instances(node, config.group_name(name)),
-            tracking: Tracking { priority: parameters.priority, fault: pending, pending, path_degraded: false },
+            tracking: Tracking {
+                priority: parameters.priority,
+                fault: pending,
+                pending,
+                path_degraded: false,
+                keepalived_master: None,
+            },
             router: if node.node.guard {
                 Election::Keepalived(Guard::new(parameters))
             } else {
@@ -279,7 +287,9 @@ impl Instance {
         // The extra interval lets another keepalived become MASTER before this host stops serving.
         let timeout = config.interval * (u32::from(config.timing.down_timer_adverts) + 1);
         let master = own.min_by_key(|advert| advert.age).filter(|advert| advert.age < timeout && advert.priority > 0);
-        cx.push_router_event(&self.name, router::Event::KeepalivedMaster(master.is_some()));
+        if self.tracking.keepalived_master.replace(master.is_some()) != Some(master.is_some()) {
+            cx.push_router_event(&self.name, router::Event::KeepalivedMaster(master.is_some()));
+        }
         let previous = self.tracking.priority;
         self.tracking.priority = master.map(|advert| advert.priority).or(config.priority).unwrap_or(previous);
         self.router.set_priority(self.priority());

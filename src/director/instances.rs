@@ -7,6 +7,7 @@ use super::context::Context;
 use super::event::VrrpPacket;
 use super::groups::{lease_definition, local_instances};
 use super::instance::{Inherited, Instance, RouterEffects};
+use super::instance_index::{InstanceIndex, Key};
 use super::links::Links;
 use super::peer_links::PeerLinks;
 use super::timer_queue::TimerQueue;
@@ -27,6 +28,8 @@ use std::time::Duration;
 
 /// Limits the writes that a peer with a changing address list can cause.
 const SAVE_DELAY: Duration = Duration::from_millis(50);
+const MIN_PASS_INTERVAL: Duration = Duration::from_millis(50);
+const PASS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(400);
 
 pub(super) struct Instances {
     /// The latest configuration. During a reload, instances keep their previous one until their lease allows the change.
@@ -42,42 +45,6 @@ pub(super) struct Instances {
     notifications_muted: bool,
     save_at: Option<LeaseInstant>,
     changed: bool,
-}
-
-#[derive(Default)]
-struct InstanceIndex {
-    by_group: BTreeMap<GroupName, Vec<GroupName>>,
-    by_interface: BTreeMap<String, BTreeSet<GroupName>>,
-    by_vrid: BTreeMap<String, BTreeMap<(Family, u8), GroupName>>,
-    /// Only the VIPs on each instance's primary interface.
-    by_vip: BTreeMap<String, BTreeMap<IpAddr, GroupName>>,
-    unfenced_after: Vec<(GroupName, Duration)>,
-}
-
-impl InstanceIndex {
-    fn new(instances: &BTreeMap<GroupName, Instance>) -> Self {
-        let mut index = Self::default();
-        let mut instances: Vec<_> = instances.iter().collect();
-        // The first instance of a group determines the VRID of its lease.
-        instances
-            .sort_by_cached_key(|(name, instance)| instance.group_members().iter().position(|member| member == *name));
-        for (name, instance) in instances {
-            let config = instance.config();
-            index.by_group.entry(instance.group().to_owned()).or_default().push(name.clone());
-            for interface in config.macvlans().iter().map(|device| device.name).chain(config.required_interfaces()) {
-                index.by_interface.entry(interface.to_owned()).or_default().insert(name.clone());
-            }
-            index
-                .by_vrid
-                .entry(config.interface.clone())
-                .or_default()
-                .insert((config.family, config.vrid), name.clone());
-            let vips = config.addresses_on(&config.interface).map(|vip| (vip.address, name.clone()));
-            index.by_vip.entry(config.interface.clone()).or_default().extend(vips);
-            index.unfenced_after.extend(config.unfenced_after.map(|delay| (name.clone(), delay)));
-        }
-        index
-    }
 }
 
 impl Instances {
@@ -97,7 +64,7 @@ impl Instances {
         let instances = instances.collect();
         let mut this = Self {
             config,
-            index: InstanceIndex::new(&instances),
+            index: InstanceIndex::default(),
             instances,
             timers: TimerQueue::default(),
             retiring: BTreeSet::new(),
@@ -107,7 +74,8 @@ impl Instances {
             save_at: Some(cx.now()),
             changed: true,
         };
-        for group in this.index.by_group.clone().keys() {
+        this.instances.values().for_each(|instance| this.index.insert(instance));
+        for group in &BTreeSet::from_iter(this.iter().map(|instance| instance.group().to_owned())) {
             this.update_availability(cx, group, is_resumed(group));
         }
         this
@@ -126,20 +94,25 @@ impl Instances {
     }
 
     pub(super) fn in_group(&self, group: &str) -> impl Iterator<Item = &Instance> + use<'_> {
-        self.index.by_group.get(group).into_iter().flatten().filter_map(|name| self.get(name))
+        self.index.in_group(group).iter().filter_map(|name| self.get(name))
     }
 
     pub(super) fn names_in_group(&self, group: &str) -> Vec<GroupName> {
-        self.index.by_group.get(group).cloned().unwrap_or_default()
+        self.index.in_group(group).to_vec()
     }
 
     pub(super) fn with_vip(&self, interface: &str, address: IpAddr) -> Option<&Instance> {
-        self.get(self.index.by_vip.get(interface)?.get(&address)?)
+        self.get(self.index.find(interface, Key::Vip(address))?)
     }
 
     /// The instances with `quorum_loss = "vrrp"`, and their delays.
-    pub(super) fn unfenced_after(&self) -> &[(GroupName, Duration)] {
-        &self.index.unfenced_after
+    pub(super) fn unfenced_after(&self) -> &BTreeMap<GroupName, Duration> {
+        self.index.unfenced_after()
+    }
+
+    /// The minimum time between two runs of a task that visits every instance.
+    pub(super) fn min_pass_interval(&self) -> Duration {
+        MIN_PASS_INTERVAL.max(PASS_INTERVAL_PER_INSTANCE * u32::try_from(self.instances.len()).unwrap_or(u32::MAX))
     }
 
     /// Returns true if an instance's configuration, attachment or availability has changed since the last call.
@@ -165,7 +138,7 @@ impl Instances {
         let source = packet.header.source;
         let vrid =
             if packet.ah_ip_header.is_some() { ah::vrid(&packet.payload) } else { advert::vrid(&packet.payload) };
-        let name = vrid.and_then(|vrid| self.index.by_vrid.get(&*packet.interface)?.get(&(Family::of(source), vrid)));
+        let name = vrid.and_then(|vrid| self.index.find(&packet.interface, Key::Vrid(Family::of(source), vrid)));
         let Some(instance) = name.and_then(|name| self.instances.get_mut(name)) else { return };
         let member = peers.of_instance(instance.name()).any(|(_, peer)| peer.address == Some(source));
         if instance.receive(cx, packet, member) {
@@ -249,23 +222,26 @@ impl Instances {
         }
     }
 
-    /// Propagates a change of one instance to the rest of its group and to the holder.
-    fn update_group_of(&mut self, cx: &mut Context, name: &str) {
-        let Some(group) = self.get(name).map(|instance| instance.group().to_owned()) else { return };
-        self.update_availability(cx, &group, false);
-        if self.in_group(&group).all(Instance::is_available) {
-            self.campaign(cx, &group);
+    /// Propagates changes of a group's instances to its routers and to the holder.
+    pub(super) fn update_group(&mut self, cx: &mut Context, group: &str) {
+        self.update_availability(cx, group, false);
+        if self.in_group(group).all(Instance::is_available) {
+            self.campaign(cx, group);
         }
+    }
+
+    fn update_groups_of<'a>(&mut self, cx: &mut Context, names: impl IntoIterator<Item = &'a GroupName>) {
+        let groups: BTreeSet<_> =
+            names.into_iter().filter_map(|name| Some(self.get(name)?.group().to_owned())).collect();
+        groups.iter().for_each(|group| self.update_group(cx, group));
     }
 
     /// Applies the new state of an interface. Returns the instances whose attachment has changed.
     pub(super) fn update_link(&mut self, cx: &mut Context, interface: &str, links: &Links) -> BTreeSet<GroupName> {
-        let mut names = self.index.by_interface.get(interface).cloned().unwrap_or_default();
+        let mut names = self.index.users_of(interface);
         names.retain(|name| self.instances.get_mut(name).is_some_and(|instance| instance.update_links(cx, links)));
-        for name in &names {
-            self.update_group_of(cx, name);
-            self.changed = true;
-        }
+        self.update_groups_of(cx, &names);
+        self.changed |= !names.is_empty();
         names
     }
 
@@ -274,7 +250,7 @@ impl Instances {
         let Some(instance) = self.instances.get_mut(name) else { return };
         let (was_pending, group) = (instance.is_tracking_pending(), instance.group().to_owned());
         instance.apply_track_effect(cx, effect);
-        self.update_group_of(cx, name);
+        self.update_group(cx, &group);
         if was_pending && !self.in_group(&group).any(Instance::is_available) {
             // The routers are already in FAULT, so no state change will trigger the notification.
             self.names_in_group(&group).iter().for_each(|name| self.notify_state(cx, name, &group));
@@ -284,7 +260,8 @@ impl Instances {
     pub(super) fn set_path_degraded(&mut self, cx: &mut Context, name: &str, degraded: bool) {
         if let Some(instance) = self.instances.get_mut(name) {
             instance.set_path_degraded(cx, degraded);
-            self.update_group_of(cx, name);
+            let group = instance.group().to_owned();
+            self.update_group(cx, &group);
         }
     }
 
@@ -352,7 +329,9 @@ impl Instances {
     /// Reconfigures an instance in place. [`Self::finish_update`] must follow.
     pub(super) fn reconfigure(&mut self, cx: &mut Context, name: &str, config: InstanceConfig) {
         if let Some(instance) = self.instances.get_mut(name) {
+            self.index.remove(instance);
             instance.reconfigure(cx, config);
+            self.index.insert(instance);
         }
     }
 
@@ -360,8 +339,12 @@ impl Instances {
     pub(super) fn replace(&mut self, cx: &mut Context, name: &str, links: &Links) {
         let replaced = self.instances.remove(name);
         self.timers.set(name, None);
-        if let Some(deleted) = replaced.as_ref().filter(|_| self.config.local_instance(name).is_none()) {
-            deleted.notify(cx, EventKind::Deleted);
+        if let Some(old) = &replaced {
+            self.index.remove(old);
+            self.notified_sync_states.remove(old.group());
+            if self.config.local_instance(name).is_none() {
+                old.notify(cx, EventKind::Deleted);
+            }
         }
         // A legacy peer of the same virtual router may still need the lists that were learned from it.
         let address_lists = replaced.as_ref().and_then(|old| {
@@ -370,6 +353,7 @@ impl Instances {
         });
         let inherited = Inherited { resumed: false, skip_startup_delay: true, address_lists, replaced };
         if let Some(instance) = Instance::new(cx, name, &self.config, links, inherited) {
+            self.index.insert(&instance);
             self.instances.insert(name.to_owned(), instance);
         }
     }
@@ -382,8 +366,6 @@ impl Instances {
         links: &Links,
         is_claimed: impl Fn(&str) -> bool,
     ) {
-        self.index = InstanceIndex::new(&self.instances);
-        self.notified_sync_states.retain(|group, _| self.index.by_group.contains_key(group));
         (self.changed, self.save_at) = (true, Some(cx.now()));
         for name in names {
             self.retiring.remove(name);
@@ -397,6 +379,6 @@ impl Instances {
                 None => {}
             }
         }
-        names.iter().for_each(|name| self.update_group_of(cx, name));
+        self.update_groups_of(cx, names);
     }
 }

@@ -20,6 +20,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Links {
     entries: BTreeMap<String, Entry>,
     watched: LinkWatchSet,
+    /// True if the gate is still attached to an interface that has been removed.
+    gate_stale: bool,
     next_poll: Option<LeaseInstant>,
 }
 
@@ -148,6 +150,7 @@ impl Links {
         if !removed {
             return;
         }
+        self.gate_stale |= entry.usable;
         for (other, entry) in self.entries.iter_mut().filter(|(_, entry)| !entry.obsolete) {
             if other == name || entry.spec.vmac.as_ref().is_some_and(|(parent, _)| parent == name) {
                 cx.emit(Action::CloseSockets(other.clone()));
@@ -155,7 +158,6 @@ impl Links {
                 entry.restart();
             }
         }
-        cx.fence(FenceOp::RefreshInterfaces);
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
@@ -186,7 +188,9 @@ impl Links {
                 };
             }
         }
-        if self.entries.values().any(|entry| entry.stage == Stage::AttachingGate) {
+        if std::mem::take(&mut self.gate_stale)
+            || self.entries.values().any(|entry| entry.stage == Stage::AttachingGate)
+        {
             cx.fence(FenceOp::RefreshInterfaces);
         }
         self.next_poll = earliest(self.entries.values().map(|entry| entry.retry_at));

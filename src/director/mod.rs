@@ -16,6 +16,7 @@ mod event;
 mod gate_options;
 mod groups;
 mod instance;
+mod instance_index;
 mod instances;
 mod leases;
 mod links;
@@ -70,8 +71,6 @@ use unfenced::UnfencedMode;
 
 /// The number of router events per round. This bounds how long VRRP traffic can delay a renewal.
 const ROUTER_BATCH: usize = 256;
-/// How often a guard reads keepalived's advertisements from the gate, which has no notification for them.
-const KEEPALIVED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The initial state of a director. The gate must already guard `config`.
 #[derive(Clone, Debug)]
@@ -107,6 +106,7 @@ pub struct Director {
     inputs: VecDeque<Event>,
     phase: Phase,
     cx: Context,
+    /// A guard has to poll, because the gate has no notification for the advertisements that it records.
     poll_keepalived_at: Option<LeaseInstant>,
 
     instances: Instances,
@@ -245,7 +245,8 @@ impl Director {
 
     /// When the lease next needs attention. A caller that limits its CPU use must still poll by then.
     pub fn lease_deadline(&self) -> Option<LeaseInstant> {
-        let busy = !self.inputs.is_empty() || self.cx.has_holder_events() || self.phase == Phase::Holder;
+        let is_urgent = |event: &Event| !matches!(event, Event::Tick | Event::Packet(_) | Event::Neighbour(_));
+        let busy = self.inputs.iter().any(is_urgent) || self.cx.has_holder_events() || self.phase == Phase::Holder;
         if busy && !self.is_idle() { Some(self.cx.now()) } else { self.leases.holder_deadline() }
     }
 
@@ -503,7 +504,7 @@ impl Director {
         peers.poll(cx, instances, &self.cluster);
         self.conflicts.poll(cx, instances);
         if cx.take_expired(&mut self.poll_keepalived_at) {
-            self.poll_keepalived_at = Some(cx.now() + KEEPALIVED_POLL_INTERVAL);
+            self.poll_keepalived_at = Some(cx.now() + instances.min_pass_interval());
             cx.emit(Action::PollKeepalived);
         }
     }

@@ -15,11 +15,6 @@ use hamesh_raft::command::{Family, GroupName, NodeId};
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
-
-/// Publishing visits every instance, so a burst of changes is coalesced for the longer of these two intervals.
-const MIN_PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-const PUBLISH_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(400);
 
 pub(super) struct Peers {
     node: NodeId,
@@ -112,8 +107,8 @@ impl Peers {
         if self.stale && cx.now().reached(self.next_publication) {
             self.update_monitors(instances, state);
             self.publish(cx, instances, state);
-            let count = u32::try_from(self.published.len()).unwrap_or(u32::MAX);
-            self.next_publication = cx.now() + MIN_PUBLISH_INTERVAL.max(PUBLISH_INTERVAL_PER_INSTANCE * count);
+
+            self.next_publication = cx.now() + instances.min_pass_interval();
             self.stale = false;
             self.send_probes(cx);
         }

@@ -20,6 +20,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::Holder;
 use hamesh_raft::command::{Family, GroupDefinition, GroupName};
 use hamesh_raft::state::State;
+use std::cell::LazyCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,7 +146,12 @@ impl Reconfiguration {
             self.local_routes_update = Some(parts.cx.start(Operation::SetLocalRoutes(addresses)));
         }
         let waiting = parts.instances.retiring().union(&self.amending);
-        let released: Vec<_> = waiting.filter(|name| is_released(parts, name)).cloned().collect();
+        let released: Vec<_> = {
+            let busy_groups = LazyCell::new(|| {
+                parts.cx.busy_routers().filter_map(|name| Some(parts.instances.get(name)?.group())).collect()
+            });
+            waiting.filter(|name| is_released(parts, &busy_groups, name)).cloned().collect()
+        };
         if !released.is_empty() {
             self.update_instances(parts, &released);
         }
@@ -248,6 +254,8 @@ impl Reconfiguration {
     /// Gives the instances their full new configuration.
     fn update_instances(&mut self, parts: &mut Parts<'_>, names: &[GroupName]) {
         let config = parts.instances.config().clone();
+        let old_groups: BTreeSet<_> =
+            names.iter().filter_map(|name| Some(parts.instances.get(name)?.group().to_owned())).collect();
         for name in names {
             self.amending.remove(name);
             match config.local_instance(name) {
@@ -259,6 +267,8 @@ impl Reconfiguration {
         }
         self.require_links(parts);
         finish_update(parts, names);
+        // An instance that has left a sync group may have kept the remaining ones from requesting the lease.
+        old_groups.iter().for_each(|group| parts.instances.update_group(parts.cx, group));
     }
 
     /// Changes an active group to those of its configured addresses that are in `allowed`. The gate changes first.
@@ -343,7 +353,7 @@ impl Reconfiguration {
 
     pub(super) fn warnings(&self, config: &Config, state: &State) -> Vec<DirectorWarning> {
         let mut warnings = Vec::new();
-        let holders = std::cell::LazyCell::new(|| state.held_addresses());
+        let holders = LazyCell::new(|| state.held_addresses());
         for name in &self.amending {
             for address in config.local_instance(name).into_iter().flat_map(|config| config.definition().addresses) {
                 if let Some(&holder) = holders.get(&address).filter(|holder| **holder != config.group_of(name)) {
@@ -359,11 +369,11 @@ impl Reconfiguration {
     }
 }
 
-/// True if neither the old nor the new group of the instance is claimed, and its router has processed the release.
-fn is_released(parts: &Parts<'_>, name: &str) -> bool {
+/// True if neither the old nor the new group of the instance is claimed, and their routers have no queued events.
+fn is_released(parts: &Parts<'_>, busy_groups: &BTreeSet<&str>, name: &str) -> bool {
     let old_group = parts.instances.get(name).map(Instance::group);
     let mut groups = old_group.into_iter().chain([parts.instances.config().group_of(name)]);
-    !groups.any(|group| parts.holder.has_claim(group)) && !parts.cx.has_router_events_for(name)
+    !groups.any(|group| parts.holder.has_claim(group) || busy_groups.contains(group))
 }
 
 fn finish_update(parts: &mut Parts<'_>, names: &[GroupName]) {

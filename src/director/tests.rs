@@ -210,7 +210,8 @@ impl Fixture {
 
 fn with_service() -> String {
     vip("a", 1, &[1])
-        + "[service.web]\nvip = \"a\"\nlisten = \"10.0.0.1:80\"\n[[service.web.server]]\naddress = \"10.0.0.99:80\"\n"
+        + "[service.web]\nvip = \"a\"\nlisten = \"10.0.0.1:80\"\nforwarding = \"direct\"\n"
+        + "[[service.web.server]]\naddress = \"10.0.0.99:80\"\n"
 }
 
 fn link_down() -> Event {
@@ -245,6 +246,7 @@ fn link_failure_cancels_a_hung_claim() {
 fn failed_close_lets_the_lease_expire() {
     let mut test = Fixture { failing: "Close", ..Fixture::running(&vip("a", 1, &[1])) };
     test.send(link_down());
+    test.actions.drain(..test.actions.iter().position(|action| label(action) == "Close").unwrap());
     test.assert_order(&["Close", "CloseAll", "OpenSession", "Arm"]);
     assert_eq!(test.count("Release"), 0);
 }

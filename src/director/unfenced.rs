@@ -64,8 +64,8 @@ impl UnfencedMode {
         if postpone || self.leaving {
             return;
         }
-        let waiting = instances.unfenced_after().iter().filter(|(name, _)| !self.instances.contains(name));
-        for (name, delay) in waiting.cloned().collect::<Vec<_>>() {
+        let waiting = instances.unfenced_after().iter().filter(|(name, _)| !self.instances.contains(*name));
+        for (name, delay) in waiting.map(|(name, delay)| (name.clone(), *delay)).collect::<Vec<_>>() {
             if isolated_for < delay {
                 self.enter_at = earliest([self.enter_at, Some(cx.now() + (delay - isolated_for))]);
                 continue;

@@ -235,7 +235,6 @@ impl Executor {
                 instances.into_iter().for_each(|instance| self.outputs.lvs.disable(instance));
                 kill_point("release", 3);
             }
-            Action::RestoreAddresses(set, lifetime) => self.netlink.send(Request::Restore(set, lifetime)),
             Action::WatchLinks(set) => self.netlink.watch_links(set),
             Action::CloseSockets(interface) => self.replace_sockets(interface, None),
             Action::Advertise(advertisement) => self.transmitter.advertise(advertisement),
@@ -277,6 +276,7 @@ impl Executor {
             Operation::OpenLink(interface, _) => drop(self.opening.insert(interface.name.clone(), id)),
             Operation::RemoveAddresses(_)
             | Operation::RefreshAddresses(..)
+            | Operation::RestoreAddresses(..)
             | Operation::SetLocalRoutes(_)
             | Operation::CreateVmac { .. }
             | Operation::DeleteVmac(_) => {}

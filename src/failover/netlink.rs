@@ -24,7 +24,6 @@ use tokio::sync::{mpsc, watch};
 
 pub(super) enum Request {
     Perform(OperationId, Operation),
-    Restore(AddressSet, Duration),
     VerifyConflict(SuspectedConflict),
 }
 
@@ -143,18 +142,10 @@ impl Worker {
                     let result = self.perform(id, operation).await.map_err(HostError::new);
                     self.responses.send(Response::Event(Event::Completed(id, result))).ok();
                 }
-                Some(Request::Restore(set, lifetime)) if self.is_lease_valid() => {
-                    for placement in &set.placements {
-                        if let Err(error) = self.restore(placement.clone(), lifetime).await {
-                            tracing::error!(%error, "cannot restore deleted addresses");
-                        }
-                    }
-                    self.add_routes(&set).await;
-                }
                 Some(Request::VerifyConflict(suspect)) if !is_local_mac(suspect.mac).unwrap_or(false) => {
                     self.responses.send(Response::Event(Event::Conflict(suspect))).ok();
                 }
-                Some(Request::Restore(..) | Request::VerifyConflict(_)) => {}
+                Some(Request::VerifyConflict(_)) => {}
                 None => return,
             }
         }
@@ -185,6 +176,15 @@ impl Worker {
                 result?;
             }
             Operation::RefreshAddresses(placements, lifetime) => self.refresh.restart(placements, lifetime),
+            Operation::RestoreAddresses(..) if !self.is_lease_valid() => {}
+            Operation::RestoreAddresses(set, lifetime) => {
+                for placement in &set.placements {
+                    if let Err(error) = self.restore(placement.clone(), lifetime).await {
+                        tracing::error!(%error, "cannot restore deleted addresses");
+                    }
+                }
+                self.add_routes(&set).await;
+            }
             Operation::SetLocalRoutes(addresses) => self.links.local_routes().set(&addresses).await?,
             Operation::CreateVmac { name, parent, mac } => drop(self.links.ensure_macvlan(&name, &parent, mac).await?),
             Operation::DeleteVmac(name) => self.links.remove(&name).await?,
@@ -321,8 +321,8 @@ mod tests {
         with_worker(async |mut test| {
             test.perform(Operation::AddAddresses(test.set(3), LONG_LIFETIME)).await;
             ip("addr del 10.9.1.1/32 dev eth0");
-            test.netlink.send(Request::Restore(test.set(3), LONG_LIFETIME));
-            wait_until("the address is restored", async || test.assigned().len() == 3).await;
+            test.perform(Operation::RestoreAddresses(test.set(3), LONG_LIFETIME)).await;
+            assert_eq!(test.assigned().len(), 3);
         });
     }
 
@@ -332,8 +332,7 @@ mod tests {
         with_worker(async |mut test| {
             test.netlink.set_lease_deadline(LeaseInstant::now());
             test.start_refresh(1).await;
-            test.netlink.send(Request::Restore(test.set(1), LONG_LIFETIME));
-            test.perform(Operation::RemoveAddresses(test.set(0))).await;
+            test.perform(Operation::RestoreAddresses(test.set(1), LONG_LIFETIME)).await;
             assert!(test.assigned().is_empty());
         });
     }

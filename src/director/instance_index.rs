@@ -1,0 +1,98 @@
+//! Finds VRRP instances by group, interface, VRID and address.
+
+use super::instance::Instance;
+use crate::config::InstanceConfig;
+use hamesh_raft::command::{Family, GroupName};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+#[derive(Default)]
+pub(super) struct InstanceIndex {
+    groups: BTreeMap<GroupName, Vec<GroupName>>,
+    interfaces: BTreeMap<String, InterfaceIndex>,
+    unfenced_after: BTreeMap<GroupName, Duration>,
+}
+
+#[derive(Default)]
+struct InterfaceIndex {
+    users: BTreeSet<GroupName>,
+    /// Only for instances whose primary interface this is. During a reload, the newer of two claimants wins.
+    owners: BTreeMap<Key, GroupName>,
+}
+
+/// The field of a received packet that identifies an instance.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Key {
+    Vrid(Family, u8),
+    Vip(IpAddr),
+}
+
+impl InstanceIndex {
+    pub(super) fn insert(&mut self, instance: &Instance) {
+        let (name, config) = (instance.name(), instance.config());
+        let members = self.groups.entry(instance.group().to_owned()).or_default();
+        // The order matters, because the first instance determines the VRID of the group's lease.
+        let predecessors: BTreeSet<_> = instance.group_members().iter().take_while(|member| *member != name).collect();
+        members.insert(
+            members.iter().rposition(|member| predecessors.contains(member)).map_or(0, |last| last + 1),
+            name.clone(),
+        );
+        for interface in interfaces(config) {
+            self.interfaces.entry(interface.to_owned()).or_default().users.insert(name.clone());
+        }
+        self.interfaces
+            .entry(config.interface.clone())
+            .or_default()
+            .owners
+            .extend(keys(config).map(|key| (key, name.clone())));
+        self.unfenced_after.extend(config.unfenced_after.map(|delay| (name.clone(), delay)));
+    }
+
+    pub(super) fn remove(&mut self, instance: &Instance) {
+        let (name, config) = (instance.name(), instance.config());
+        if let Some((group, mut members)) = self.groups.remove_entry(instance.group()) {
+            members.retain(|member| member != name);
+            self.groups.extend((!members.is_empty()).then_some((group, members)));
+        }
+        for interface in interfaces(config) {
+            let Some((interface, mut index)) = self.interfaces.remove_entry(interface) else { continue };
+            index.users.remove(name);
+            for key in keys(config) {
+                if index.owners.get(&key) == Some(name) {
+                    index.owners.remove(&key);
+                }
+            }
+            self.interfaces.extend((!index.users.is_empty()).then_some((interface, index)));
+        }
+        self.unfenced_after.remove(name);
+    }
+
+    pub(super) fn in_group(&self, group: &str) -> &[GroupName] {
+        self.groups.get(group).map_or(&[], Vec::as_slice)
+    }
+
+    /// The instances that depend on an interface.
+    pub(super) fn users_of(&self, interface: &str) -> BTreeSet<GroupName> {
+        self.interfaces.get(interface).map(|index| index.users.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn find(&self, interface: &str, key: Key) -> Option<&GroupName> {
+        self.interfaces.get(interface)?.owners.get(&key)
+    }
+
+    pub(super) fn unfenced_after(&self) -> &BTreeMap<GroupName, Duration> {
+        &self.unfenced_after
+    }
+}
+
+fn interfaces(config: &InstanceConfig) -> impl Iterator<Item = &str> {
+    config.macvlans().into_iter().map(|device| device.name).chain(config.required_interfaces())
+}
+
+fn keys(config: &InstanceConfig) -> impl Iterator<Item = Key> {
+    config
+        .addresses_on(&config.interface)
+        .map(|vip| Key::Vip(vip.address))
+        .chain([Key::Vrid(config.family, config.vrid)])
+}
