@@ -211,7 +211,9 @@ impl Reconfiguration {
         let previous = parts.instances.set_config(config.clone());
         for instance in parts.instances.iter() {
             let has_services = config.uses_ipvs(instance.name());
-            if has_services != previous.uses_ipvs(instance.name()) {
+            // IPVS does not start until the first service is configured.
+            let had_services = previous.uses_ipvs(instance.name()) && !previous.services.is_empty();
+            if has_services != had_services {
                 parts.activations.update_services(parts.cx, instance, has_services);
             }
         }
