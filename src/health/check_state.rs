@@ -165,21 +165,17 @@ impl CheckState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{ConnectOptions, Probe};
+    use crate::config::Probe;
+    use crate::health::fixtures;
 
     fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
     }
 
     fn check() -> CheckState {
-        let (interval, timeout) = (Duration::from_secs(2), Duration::from_secs(1));
-        let retry_interval = Duration::from_millis(500);
-        let (probe, connect, warmup) = (Probe::Tcp, ConnectOptions::default(), interval);
-        let (slow, loss) = (Some(SlowPolicy { threshold: ms(800), weight_percent: 0 }), None);
-        CheckState::new(
-            &Check { probe, connect, interval, retry_interval, timeout, warmup, fall: 3, rise: 2, slow, loss },
-            ms(0),
-        )
+        let slow = Some(SlowPolicy { threshold: ms(800), weight_percent: 0 });
+        let check = Check { interval: ms(2_000), retry_interval: ms(500), slow, ..fixtures::check(Probe::Tcp) };
+        CheckState::new(&check, ms(0))
     }
 
     fn success() -> CheckReport {

@@ -9,6 +9,8 @@
 mod check_state;
 mod checker;
 mod encoding;
+#[cfg(test)]
+mod fixtures;
 mod monitor;
 mod peers;
 mod policy;

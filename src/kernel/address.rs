@@ -39,7 +39,7 @@ pub struct AssignedAddress {
     pub lifetime: Option<Duration>,
 }
 
-/// A netlink client for addresses. Methods that take a list try every address, then return the first error.
+/// A netlink client for addresses. On one interface, a failure for one address does not stop the others.
 #[derive(Clone, Debug)]
 pub struct Addresses(Handle);
 

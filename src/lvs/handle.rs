@@ -164,6 +164,7 @@ impl Lvs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::{ClusterConfig, NodeConfig};
     use crate::testing::TIMEOUT;
     use futures_util::FutureExt;
     use futures_util::future::BoxFuture;
@@ -224,7 +225,7 @@ mod tests {
 
     #[tokio::test]
     async fn disabled_ipvs_starts_no_thread_and_delays_no_claim() {
-        let config = crate::node::configured(
+        let cluster = ClusterConfig::from_toml(
             r#"
         [vip.web]
         interface = "eth0"
@@ -237,6 +238,7 @@ mod tests {
         server = [{ address = "10.0.5.11:80" }]
         "#,
         );
+        let config = cluster.unwrap().resolve(&NodeConfig::new("lb1", ([10, 0, 0, 1], 7112).into())).unwrap();
         let lvs = Lvs::new(IpvsMode::Disabled);
         lvs.start(&config, BTreeSet::new()).unwrap();
         assert!(lvs.0.commands.get().is_none());

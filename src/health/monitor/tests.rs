@@ -1,9 +1,8 @@
 //! Runs several monitors with lossless gossip against simulated real servers.
 
 use super::*;
-use crate::config::{Check, ConnectOptions, SlowPolicy};
-use crate::health::WeightAdjustment;
-use crate::model::ipvs::{Forwarding, Protocol, SchedulerFlags, ServiceKey};
+use crate::config::{Check, SlowPolicy};
+use crate::health::{WeightAdjustment, fixtures};
 use std::net::IpAddr;
 
 const STEP: Duration = Duration::from_millis(50);
@@ -11,47 +10,8 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// One service, `web`, whose servers are probed every second with `fall = 3` and `rise = 2`.
 fn services(servers: u8, min_up: usize) -> BTreeMap<String, ServiceConfig> {
-    let (interval, timeout) = (Duration::from_secs(1), Duration::from_secs(1));
-    let (probe, connect, retry_interval, warmup) = (Probe::Tcp, ConnectOptions::default(), interval, interval);
-    let check =
-        Check { probe, connect, interval, retry_interval, timeout, warmup, fall: 3, rise: 2, slow: None, loss: None };
-    let server = |n| RealServerConfig {
-        address: ([10, 0, 5, n], 80).into(),
-        weight: 1,
-        forwarding: Forwarding::Nat,
-        checks: vec![check.clone()],
-        inhibit_on_failure: false,
-        upper_threshold: 0,
-        lower_threshold: 0,
-        alpha: false,
-        notify_up: None,
-        notify_down: None,
-        mail: false,
-    };
-    let service = ServiceConfig {
-        vip: "web".to_owned(),
-        listen: vec![ServiceKey::Address(Protocol::Tcp, SocketAddr::from(([203, 0, 113, 10], 80)).into())],
-        protocol: Protocol::Tcp,
-        scheduler: "rr",
-        flags: SchedulerFlags::default(),
-        one_packet: false,
-        granularity: None,
-        engine: None,
-        drain: Some(10 * SECOND),
-        slow_start: Duration::ZERO,
-        quorum_up: None,
-        quorum_down: None,
-        mail: false,
-        servers: (1..=servers).map(server).collect(),
-        persistence: None,
-        sorry_server: None,
-        sorry_server_inhibit: false,
-        omega: false,
-        ha_suspend: false,
-        quorum: 1,
-        hysteresis: 0,
-        min_up,
-    };
+    let mut service = ServiceConfig { drain: Some(10 * SECOND), min_up, ..fixtures::service(servers) };
+    service.servers.iter_mut().for_each(|server| server.checks.push(fixtures::check(Probe::Tcp)));
     BTreeMap::from([("web".to_owned(), service)])
 }
 
@@ -151,11 +111,7 @@ impl Cluster {
     /// The weight of a server in the table of a director.
     fn weight(&self, node: u64, server: u8) -> Option<u32> {
         let table = self.desired[&NodeId(node)]["web"].values().next().unwrap();
-        table
-            .servers
-            .iter()
-            .find(|(endpoint, _)| endpoint.ip == IpAddr::from([10, 0, 5, server]))
-            .map(|(_, server)| server.weight)
+        Some(table.servers.get(&SocketAddr::from(([10, 0, 5, server], 80)).into())?.weight)
     }
 
     /// Servers are numbered from 1.
@@ -269,10 +225,10 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
         });
         checks.collect::<BTreeMap<_, _>>()
     };
-    let (here, there) = (probes([1, 2]), probes([3, 4]));
-    assert_eq!(here.keys().map(|source| source.unwrap().to_string()).collect::<Vec<_>>(), ["10.0.0.1", "10.0.0.2"]);
-    assert!(here.values().eq(there.values()) && here.values().collect::<BTreeSet<_>>().len() == 2);
-    assert_eq!(probes([5, 5]).values().collect::<Vec<_>>(), [&here[&Some([10, 0, 0, 1].into())]]);
+    let (lb1, lb2) = (probes([1, 2]), probes([3, 4]));
+    assert_eq!(lb1.keys().map(|source| source.unwrap().to_string()).collect::<Vec<_>>(), ["10.0.0.1", "10.0.0.2"]);
+    assert!(lb1.values().eq(lb2.values()) && lb1.values().collect::<BTreeSet<_>>().len() == 2);
+    assert_eq!(probes([5, 5]).values().collect::<Vec<_>>(), [&lb1[&Some([10, 0, 0, 1].into())]]);
 }
 
 #[test]
@@ -342,13 +298,8 @@ fn weight_adjustments_reach_non_observers() {
     assert_eq!([tables(1), tables(2), tables(3), tables(5)], [[7; 8], [10; 8], [10; 8], [40; 8]]);
     assert_eq!(tables(4), [0, 9, 9, 9, 9, 9, 9, 9], "only the holder uses its own lower weight");
     assert!((2..=8).filter(|node| !cluster.is_observer(*node, 1)).count() >= 4, "most directors are not observers");
-    assert!(
-        cluster
-            .server_status(8, 4)
-            .observations
-            .iter()
-            .any(|observation| observation.director == "lb1" && observation.weight == Some(0))
-    );
+    let observations = cluster.server_status(8, 4).observations;
+    assert!(observations.iter().any(|observation| observation.director == "lb1" && observation.weight == Some(0)));
     // Changing and removing the adjustment are both gossiped.
     cluster.adjustment = |_, _| WeightAdjustment::Absolute(3);
     cluster.run_for(2 * SECOND, |_, _| true);
@@ -428,10 +379,7 @@ fn drained_server_is_removed_after_timeout() {
 }
 
 /// Reloads while server 2 is down. Returns the pool size immediately afterwards and once the checks have run.
-fn pool_sizes_after_reload(
-    change: impl Fn(&mut ServiceConfig),
-    responds: impl Fn(NodeId, u8) -> bool + Copy,
-) -> [usize; 2] {
+fn reload(change: impl Fn(&mut ServiceConfig), responds: impl Fn(NodeId, u8) -> bool + Copy) -> [usize; 2] {
     let mut cluster = Cluster::new(3, 4, 0);
     cluster.run_for(8 * SECOND, |_, server| server != 2);
     assert_eq!(cluster.pool_size(1), 3);
@@ -452,11 +400,8 @@ fn pool_sizes_after_reload(
         let up = (1..=4).any(|n| address.ip() == IpAddr::from([10, 0, 5, n]) && responds(NodeId(1), n));
         let result =
             if up { CheckResult::Up(WeightAdjustment::Configured) } else { CheckResult::Down("refused".to_owned()) };
-        cluster.event(
-            NodeId(1),
-            Event::CheckCompleted(id, CheckReport { result, elapsed: cluster.response_time }),
-            &responds,
-        );
+        let report = CheckReport { result, elapsed: cluster.response_time };
+        cluster.event(NodeId(1), Event::CheckCompleted(id, report), &responds);
     }
     cluster.run_for(8 * SECOND, responds);
     [immediately, cluster.pool_size(1)]
@@ -467,22 +412,18 @@ fn reload_preserves_server_state() {
     let second_down = |_: NodeId, server: u8| server != 2;
     let set_interval =
         |service: &mut ServiceConfig, server: usize, interval| service.servers[server].checks[0].interval = interval;
-    assert_eq!(pool_sizes_after_reload(|service| service.quorum = 2, second_down), [3, 3]);
+    assert_eq!(reload(|service| service.quorum = 2, second_down), [3, 3]);
+    assert_eq!(reload(|service| set_interval(service, 1, SECOND / 2), second_down), [3, 3], "stays down");
+    assert_eq!(reload(|service| set_interval(service, 1, SECOND / 2), |_, _| true), [3, 4]);
     assert_eq!(
-        pool_sizes_after_reload(|service| set_interval(service, 1, SECOND / 2), second_down),
-        [3, 3],
-        "stays down"
-    );
-    assert_eq!(pool_sizes_after_reload(|service| set_interval(service, 1, SECOND / 2), |_, _| true), [3, 4]);
-    assert_eq!(
-        pool_sizes_after_reload(|service| set_interval(service, 0, SECOND / 2), |_, _| false),
+        reload(|service| set_interval(service, 0, SECOND / 2), |_, _| false),
         [3, 0],
         "stays up until the new check fails"
     );
-    assert_eq!(pool_sizes_after_reload(|service| drop(service.servers.remove(1)), second_down), [3, 3]);
-    assert_eq!(pool_sizes_after_reload(|service| drop(service.servers.remove(0)), second_down), [2, 2]);
+    assert_eq!(reload(|service| drop(service.servers.remove(1)), second_down), [3, 3]);
+    assert_eq!(reload(|service| drop(service.servers.remove(0)), second_down), [2, 2]);
     assert_eq!(
-        pool_sizes_after_reload(|service| service.servers[1].checks.clear(), second_down),
+        reload(|service| service.servers[1].checks.clear(), second_down),
         [4, 4],
         "a server without checks is up"
     );

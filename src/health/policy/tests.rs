@@ -1,5 +1,6 @@
 use super::*;
-use crate::config::{Check, ConnectOptions, Probe, ScriptCommand};
+use crate::config::{Probe, ScriptCommand};
+use crate::health::fixtures;
 
 fn script(name: &str) -> ScriptCommand {
     ScriptCommand { argv: vec![name.to_owned()], user: None }
@@ -7,46 +8,18 @@ fn script(name: &str) -> ScriptCommand {
 
 /// Three servers of weight 1, 2 and 3.
 fn service() -> ServiceConfig {
-    let server = |n| RealServerConfig {
-        address: ([10, 0, 5, n], 80).into(),
-        weight: u32::from(n),
-        forwarding: ipvs::Forwarding::Nat,
-        checks: Vec::new(),
-        inhibit_on_failure: false,
-        upper_threshold: 0,
-        lower_threshold: 0,
-        alpha: false,
-        notify_up: Some(script("up")),
-        notify_down: Some(script("down")),
-        mail: n == 1,
-    };
-    ServiceConfig {
-        vip: "web".to_owned(),
-        listen: vec![ipvs::ServiceKey::Address(
-            ipvs::Protocol::Tcp,
-            ipvs::Endpoint { ip: [203, 0, 113, 10].into(), port: 80 },
-        )],
-        protocol: ipvs::Protocol::Tcp,
-        scheduler: "wrr",
-        flags: ipvs::SchedulerFlags::default(),
-        one_packet: false,
-        granularity: None,
-        engine: None,
-        drain: None,
-        slow_start: Duration::ZERO,
+    let mut service = ServiceConfig {
         quorum_up: Some(script("quorum")),
         quorum_down: Some(script("no quorum")),
         mail: true,
-        servers: (1..=3).map(server).collect(),
-        persistence: None,
         sorry_server: Some((([10, 0, 5, 9], 80).into(), ipvs::Forwarding::Nat)),
-        sorry_server_inhibit: false,
-        omega: false,
-        ha_suspend: false,
-        quorum: 1,
-        hysteresis: 0,
-        min_up: 0,
+        ..fixtures::service(3)
+    };
+    for (weight, server) in (1..).zip(&mut service.servers) {
+        (server.weight, server.mail) = (weight, weight == 1);
+        (server.notify_up, server.notify_down) = (Some(script("up")), Some(script("down")));
     }
+    service
 }
 
 /// Returns the pool while the servers in `down` are down.
@@ -99,11 +72,7 @@ fn resumed_state_applies_until_first_result() {
     let states = [Some(TargetState::Up), Some(TargetState::Down), Some(TargetState::Up)];
     let programmed = before.evaluate(Duration::ZERO, "web", &service, &inputs(states)).table;
     service.servers[0].alpha = true;
-    let (probe, connect, interval) = (Probe::Tcp, ConnectOptions::default(), Duration::from_secs(1));
-    let [retry_interval, timeout, warmup] = [interval; 3];
-    let check =
-        Check { probe, connect, interval, retry_interval, timeout, warmup, fall: 1, rise: 1, slow: None, loss: None };
-    service.servers.iter_mut().for_each(|server| server.checks.push(check.clone()));
+    service.servers.iter_mut().for_each(|server| server.checks.push(fixtures::check(Probe::Tcp)));
     let mut policy = ServicePolicy::default();
     policy.resume(&service, &programmed[&key]);
     let Evaluation { table, changes, .. } = policy.evaluate(Duration::ZERO, "web", &service, &inputs([None; 3]));

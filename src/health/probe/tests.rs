@@ -5,7 +5,7 @@ use crate::config::{
     BodyPattern, Check, ConnectOptions, Disk, DnsRecordType, HttpProbe, HttpVersion, Probe, TlsConfig, TlsFiles,
     UdpReply,
 };
-use crate::health::CheckResult;
+use crate::health::{CheckResult, fixtures};
 use crate::testing::TIMEOUT;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -36,20 +36,7 @@ async fn check_with(
     options: &ConnectOptions,
     timeout: Duration,
 ) -> Result<(), String> {
-    let interval = Duration::from_secs(10);
-    let (probe, options, retry_interval, warmup) = (probe.clone(), options.clone(), interval, interval);
-    let check = Check {
-        probe,
-        connect: options,
-        interval,
-        retry_interval,
-        timeout,
-        warmup,
-        fall: 1,
-        rise: 1,
-        slow: None,
-        loss: None,
-    };
+    let check = Check { connect: options.clone(), timeout, ..fixtures::check(probe.clone()) };
     let result = tokio::time::timeout(timeout + TIMEOUT, run(address, &check)).await;
     match result.expect("the check ignored its timeout").result {
         CheckResult::Up(_) => Ok(()),
@@ -121,20 +108,7 @@ async fn http_status_must_be_in_range() {
 /// Thousands of these futures are allocated and moved every second.
 #[test]
 fn probe_future_is_small() {
-    let (interval, timeout) = (Duration::from_secs(1), TIMEOUT);
-    let (probe, options, retry_interval, warmup) = (http(), ConnectOptions::default(), interval, interval);
-    let check = Check {
-        probe,
-        connect: options,
-        interval,
-        retry_interval,
-        timeout,
-        warmup,
-        fall: 1,
-        rise: 1,
-        slow: None,
-        loss: None,
-    };
+    let check = fixtures::check(http());
     let size = size_of_val(&run((Ipv4Addr::LOCALHOST, 80).into(), &check));
     assert!(size <= 4096, "{size} bytes");
 }
@@ -404,4 +378,22 @@ async fn tls_verifies_certificate_only_with_ca() {
     let plain = server(b"HTTP/1.1 200 OK\r\n\r\n", b"").await;
     let tls = Some(TlsConfig::load(None, TlsFiles::default(), &Disk).unwrap());
     assert!(check(plain, &Probe::Http(HttpProbe { tls, ..get() }), TIMEOUT).await.unwrap_err().starts_with("TLS: "));
+}
+
+/// The raw socket needs `CAP_NET_RAW`.
+#[test]
+#[ignore = "needs network namespaces"]
+fn ping_succeeds_on_loopback_and_times_out_on_unused_address() {
+    crate::kernel::tests::with_veth_pair(async |_| {
+        let ping = async |ip: &str, interface: Option<&str>, timeout| {
+            let options = ConnectOptions { interface: interface.map(str::to_owned), ..ConnectOptions::default() };
+            check_with(SocketAddr::new(ip.parse().unwrap(), 0), &Probe::Ping, &options, timeout).await
+        };
+        for ip in ["127.0.0.1", "127.9.9.9", "::1"] {
+            assert_eq!(ping(ip, None, TIMEOUT).await, Ok(()), "{ip}");
+        }
+        assert!(ping("127.0.0.1", Some("no-such-if"), TIMEOUT).await.unwrap_err().starts_with("skipped: "));
+        // Binding to `lo` keeps the request on this host, where the address is unassigned.
+        assert_eq!(ping("192.0.2.1", Some("lo"), SHORT_TIMEOUT).await, Err("no response within 500ms".to_owned()));
+    });
 }

@@ -155,11 +155,8 @@ impl Ipvs {
     }
 
     fn execute(&mut self, command: u8, attributes: Writer, operation: &str) -> Result<(), KernelError> {
-        match self.0.execute_batch(vec![(command, attributes)]) {
-            Ok(failures) => {
-                failures.into_iter().next().map_or(Ok(()), |(_, error)| Err(KernelError::new(operation, error)))
-            }
-            Err(error) => Err(KernelError::new(operation, error)),
-        }
+        let failed = |error| KernelError::new(operation, error);
+        let mut failures = self.0.execute_batch(vec![(command, attributes)]).map_err(failed)?;
+        failures.pop().map_or(Ok(()), |(_, error)| Err(failed(error)))
     }
 }

@@ -123,50 +123,27 @@ const GRE: u8 = 2;
 /// Returns the command number and its attributes.
 pub(super) fn encode_change(change: &Change) -> (u8, Writer) {
     let mut writer = Writer::default();
-    let service = |writer: &mut Writer, key: &ServiceKey, settings: Option<&Settings>| {
-        writer.nested(attribute::SERVICE, |inner| {
-            put_key(inner, key);
-            if let Some(settings) = settings {
-                put_settings(inner, key.family(), settings);
-            }
-        });
-    };
-    let server = |writer: &mut Writer, endpoint: &Endpoint, server: Option<&Server>| {
+    writer.nested(attribute::SERVICE, |inner| {
+        put_key(inner, change.key());
+        if let Change::AddService(key, settings) | Change::SetService(key, settings) = change {
+            put_settings(inner, key.family(), settings);
+        }
+    });
+    if let Change::AddServer(_, endpoint, server) | Change::SetServer(_, endpoint, server) = change {
         writer.nested(attribute::DEST, |inner| {
             put_endpoint(inner, endpoint);
-            if let Some(server) = server {
-                put_server(inner, server);
-            }
+            put_server(inner, server);
         });
-    };
+    } else if let Change::RemoveServer(_, endpoint) = change {
+        writer.nested(attribute::DEST, |inner| put_endpoint(inner, endpoint));
+    }
     let command = match change {
-        Change::AddService(key, settings) => {
-            service(&mut writer, key, Some(settings));
-            command::NEW_SERVICE
-        }
-        Change::SetService(key, settings) => {
-            service(&mut writer, key, Some(settings));
-            command::SET_SERVICE
-        }
-        Change::RemoveService(key) => {
-            service(&mut writer, key, None);
-            command::DEL_SERVICE
-        }
-        Change::AddServer(key, endpoint, new) => {
-            service(&mut writer, key, None);
-            server(&mut writer, endpoint, Some(new));
-            command::NEW_DEST
-        }
-        Change::SetServer(key, endpoint, new) => {
-            service(&mut writer, key, None);
-            server(&mut writer, endpoint, Some(new));
-            command::SET_DEST
-        }
-        Change::RemoveServer(key, endpoint) => {
-            service(&mut writer, key, None);
-            server(&mut writer, endpoint, None);
-            command::DEL_DEST
-        }
+        Change::AddService(..) => command::NEW_SERVICE,
+        Change::SetService(..) => command::SET_SERVICE,
+        Change::RemoveService(_) => command::DEL_SERVICE,
+        Change::AddServer(..) => command::NEW_DEST,
+        Change::SetServer(..) => command::SET_DEST,
+        Change::RemoveServer(..) => command::DEL_DEST,
     };
     (command, writer)
 }
