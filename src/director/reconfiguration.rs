@@ -212,8 +212,7 @@ impl Reconfiguration {
         for instance in parts.instances.iter() {
             let has_services = config.uses_ipvs(instance.name());
             // IPVS does not start until the first service is configured.
-            let had_services = previous.uses_ipvs(instance.name()) && !previous.services.is_empty();
-            if has_services != had_services {
+            if has_services != previous.uses_ipvs(instance.name()) || (has_services && previous.services.is_empty()) {
                 parts.activations.update_services(parts.cx, instance, has_services);
             }
         }
