@@ -214,8 +214,8 @@ impl Demo<'_> {
             self.fleet.start(*node)?;
         }
         let settled = self.wait_failback();
-        let is_director = self.topology.observer.first_reply(lost, |name| self.topology.director_index(name).is_some());
-        let note = match (&settled, is_director) {
+        let first_reply = self.topology.observer.first_reply(lost, |name| self.topology.director_index(name).is_some());
+        let note = match (&settled, first_reply) {
             (Ok(_), Some(at)) => format!("hamesh serves again after {}", milliseconds(at - lost)),
             (Ok(_) | Err(_), _) => self.record_no_recovery(),
         };
