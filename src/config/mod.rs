@@ -17,8 +17,6 @@ mod diagnostic;
 mod format;
 mod keepalived;
 mod load;
-mod parked;
-use parked::*;
 mod raw;
 mod schema;
 mod select_node;

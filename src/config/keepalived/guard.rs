@@ -1,94 +1,65 @@
-//! The part of the file that a guard reads: keepalived serves it, all of it, so what a lease and an announcement do not
-//! depend on is keepalived's alone.
+//! Reduces `keepalived.conf` to the statements that guard mode needs.
+//!
+//! In guard mode keepalived runs the whole configuration, and hamesh only fences and announces the VIPs. Other
+//! statements are dropped before they are interpreted, so they may use features that hamesh lacks.
 
-use super::group::RawInstance;
-use super::syntax::{Statement, Word};
-use super::{timing, unicast};
-use crate::config::diagnostic::{Diagnostic, Spanned, ParseContext};
+use super::keywords::KeywordSet;
+use super::lexer::{Statement, Word};
+use super::{timing, vrrp};
+use crate::config::diagnostic::{Diagnostic, ParseContext};
+use crate::config::raw::RawInstance;
 
-/// Of `global_defs`, beside its defaults for announcements.
-const GLOBAL: [&str; 8] = [
-    "vrrp_strict",
-    "vrrp_mcast_group4",
-    "vrrp_mcast_group6",
-    "vrrp_version",
-    "v3_checksum_as_v2",
-    "vrrp_check_unicast_src",
-    "vmac_prefix",
-    // What would have it elsewhere than we look: it is refused.
-    "net_namespace",
-];
+// `net_namespace` and `use_ipvlan` are kept so that they are rejected: they would hide the VIPs from the guard.
+const GLOBAL_KEYWORDS: KeywordSet = KeywordSet(
+    "vrrp_strict vrrp_mcast_group4 vrrp_mcast_group6 vrrp_version v3_checksum_as_v2 vrrp_check_unicast_src vmac_prefix
+     net_namespace",
+);
+const INSTANCE_KEYWORDS: KeywordSet = KeywordSet(
+    "strict_mode dont_track_primary use_vmac use_vmac_addr state interface virtual_router_id priority advert_int
+     version vrrp_version authentication virtual_ipaddress virtual_ipaddress_excluded preempt nopreempt
+     v3_checksum_as_v2 no_virtual_ipaddress use_ipvlan",
+);
 
-/// Of `vrrp_instance`, beside its announcements and its unicast.
-const INSTANCE: [&str; 19] = [
-    "strict_mode",
-    "dont_track_primary",
-    "use_vmac",
-    "use_vmac_addr",
-    "state",
-    "interface",
-    "virtual_router_id",
-    "priority",
-    "advert_int",
-    "version",
-    "vrrp_version",
-    "authentication",
-    "virtual_ipaddress",
-    "virtual_ipaddress_excluded",
-    "preempt",
-    "nopreempt",
-    "v3_checksum_as_v2",
-    // As above.
-    "no_virtual_ipaddress",
-    "use_ipvlan",
-];
-
-/// What of the file there is to read.
-pub(super) fn part(file: Vec<Statement>) -> Vec<Statement> {
-    let of = |mut statement: Statement| {
-        let (known, more): (&[&str], &[&[&str]]) = match statement.keyword.text.as_str() {
-            "global_defs" => (&GLOBAL, &[&timing::GLOBAL]),
-            "vrrp_instance" => (&INSTANCE, &[&timing::INSTANCE, &unicast::KNOWN]),
-            "garp_group" => return Some(statement),
-            "vrrp_sync_group" => (&["group"], &[]),
-            _ => return None,
+/// Removes the statements and address options that affect neither leases nor announcements.
+pub(super) fn retain_relevant(statements: &mut Vec<Statement>) {
+    statements.retain_mut(|statement| {
+        let relevant: &[KeywordSet] = match statement.keyword() {
+            "global_defs" => &[GLOBAL_KEYWORDS, timing::GLOBAL_KEYWORDS],
+            "vrrp_instance" => &[INSTANCE_KEYWORDS, timing::INSTANCE_KEYWORDS, vrrp::TRANSPORT_KEYWORDS],
+            "vrrp_sync_group" => &[KeywordSet("group")],
+            keyword => return keyword == "garp_group",
         };
         if let Some(block) = &mut statement.block {
-            block.retain(|line| {
-                known.iter().chain(more.iter().copied().flatten()).any(|word| *word == line.keyword.text)
-            });
-            let lists = block.iter_mut().filter(|line| line.keyword.text.starts_with("virtual_ipaddress"));
+            block.retain(|line| relevant.iter().any(|set| set.contains(line.keyword())));
+            let lists = block.iter_mut().filter(|line| line.keyword().starts_with("virtual_ipaddress"));
             for address in lists.filter_map(|list| list.block.as_mut()).flatten() {
-                address.arguments = place(std::mem::take(&mut address.arguments));
+                retain_interface_options(&mut address.arguments);
             }
         }
-        Some(statement)
-    };
-    file.into_iter().filter_map(of).collect()
+        true
+    });
 }
 
-/// Where an address is, and whether keepalived needs that interface; what else it is given is for keepalived's eyes.
-fn place(arguments: Vec<Word>) -> Vec<Word> {
-    let mut kept = Vec::new();
-    let mut words = arguments.into_iter();
-    while let Some(word) = words.next() {
-        match word.text.as_str() {
-            "dev" => kept.extend([word].into_iter().chain(words.next())),
-            "no_track" | "use_vmac" => kept.push(word),
-            _ => {}
-        }
-    }
-    kept
+/// Keeps `dev NAME`, `no_track` and `use_vmac`.
+fn retain_interface_options(options: &mut Vec<Word>) {
+    let mut follows_dev = false;
+    options.retain(|word| {
+        let keep = follows_dev || matches!(word.value.as_str(), "dev" | "no_track" | "use_vmac");
+        follows_dev = !follows_dev && word.value == "dev";
+        keep
+    });
 }
 
-/// Refuses what keepalived would have elsewhere than we look: a device of its own for addresses on other interfaces.
-pub(super) fn check(groups: &[RawInstance], log: &ParseContext) {
-    for group in groups {
-        let by_itself = |ip| group.address_options.get(&ip).is_some_and(|placing| placing.parent.is_some());
-        for Spanned { value: net, span: place } in group.all_addresses().filter(|address| by_itself(address.value.addr())) { let ip = &net.addr();
-            let error =
-                Diagnostic::error(place, format!("a guard does not look at the virtual MAC that `{ip}` has by itself"));
-            log.report(error.help("take `use_vmac` from the address, or `use_vmac_addr` from its instance"));
+/// Rejects addresses with their own virtual MAC interface, which the guard does not monitor.
+pub(super) fn reject_address_vmacs(instances: &[RawInstance], cx: &ParseContext) {
+    for instance in instances {
+        for address in instance.all_addresses() {
+            let ip = address.value.addr();
+            if instance.address_options.get(&ip).is_some_and(|options| options.parent.is_some()) {
+                let message = format!("guard mode does not support a separate virtual MAC for `{ip}`");
+                let help = "remove `use_vmac` from the address, or `use_vmac_addr` from its instance";
+                cx.report(Diagnostic::error(&address.span, message).help(help));
+            }
         }
     }
 }

@@ -124,18 +124,18 @@ fn invalid_keepalived_session_is_rejected() {
         ("bfd_instance b {\nmin_rx 10\n}\n".to_owned(), "k.conf:1:14: `bfd_instance b` needs `neighbor_ip`"),
         (with("min_rx 0.9"), "k.conf:3:8: `min_rx` must be between 1ms and 4294s"),
         (with("idle_tx 900"), "k.conf:3:9: `idle_tx` must be between 1s and 4294s"),
-        (with("min_tx ten"), "k.conf:3:8: `min_tx` is not a number of milliseconds"),
+        (with("min_tx ten"), "k.conf:3:8: `min_tx` must be a number of milliseconds"),
         (with("multiplier 256"), "k.conf:3:12: `multiplier` must be between 1 and 255"),
         (with("max_hops 256"), "k.conf:3:10: `max_hops` must be between -1 and 255"),
-        (with("weight 255"), "k.conf:3:8: `weight` must be between -253 and 253"),
+        (with("weight 255"), "k.conf:3:8: `weight` must be between -254 and 254"),
         (with("minrx 10"), "k.conf:3:1: unknown keyword `minrx` / did you mean `min_rx`?"),
-        (with("") + INSTANCE + "track_bfd {\nc\n}\n}\n", "there is no `bfd_instance c`"),
+        (with("") + INSTANCE + "track_bfd {\nc\n}\n}\n", "`bfd_instance c` is not defined"),
         (with("checker") + INSTANCE + "track_bfd {\nb\n}\n}\n", "`bfd_instance b` is for checkers only"),
         (
             with("vrrp") + INSTANCE + "}\n" + SERVER + "BFD_CHECK {\nname b\n}\n}\n}\n",
             "`bfd_instance b` is for VRRP only",
         ),
-        (with("") + INSTANCE + "}\n" + SERVER + "BFD_CHECK {\nname bb\n}\n}\n}\n", "there is no `bfd_instance bb`"),
+        (with("") + INSTANCE + "}\n" + SERVER + "BFD_CHECK {\nname bb\n}\n}\n}\n", "`bfd_instance bb` is not defined"),
         (with("") + INSTANCE + "}\n" + SERVER + "BFD_CHECK {\nalpha\n}\n}\n}\n", "`BFD_CHECK` needs `name`"),
     ];
     for (text, expected) in cases {

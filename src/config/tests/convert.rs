@@ -1,19 +1,19 @@
-//! A keepalived.conf, and the cluster.toml made of it, are the same to us.
+//! Conversion from `keepalived.conf` to `cluster.toml`.
 
 use super::*;
 
-/// Files after the features of keepalived's own examples, as far as this version serves them.
+/// Configurations that together use the supported keepalived features.
 const EXAMPLES: &[&str] = &[
-    // The plainest.
+    // A minimal instance.
     "vrrp_instance VI_1 {\n state MASTER\n interface eth0\n virtual_router_id 51\n priority 100\n advert_int 1\n \
      virtual_ipaddress {\n 192.168.200.16\n 192.168.200.17/24\n }\n}\n",
-    // A password, no preemption, times of version 3, both families, plain checksums.
+    // A password, `nopreempt`, a sub-second interval, both families and the plain checksum.
     "global_defs {\n router_id x\n vrrp_version 3\n v3_checksum_as_v2\n}\n\
      vrrp_instance old.one { interface eth0\n version 2\n virtual_router_id 1\n advert_int 2\n nopreempt\n \
      authentication { auth_type PASS\n auth_pass secret\n }\n virtual_ipaddress { 10.0.0.1/24 } }\n\
      vrrp_instance new { interface eth0\n virtual_router_id 2\n advert_int 0.25\n priority 7\n virtual_ipaddress { 10.0.0.2/24 } }\n\
      vrrp_instance six { interface eth0\n virtual_router_id 2\n virtual_ipaddress { fe80::1/64\n 2001:db8::2/64 } }\n",
-    // Servers with checks of both kinds and weights.
+    // Real servers with weights, forwarding methods, and HTTP and TCP checks.
     "vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 } }\n\
      virtual_server 10.0.0.1 80 {\n delay_loop 6\n lb_algo wrr\n lb_kind NAT\n protocol TCP\n persistence_timeout 50\n \
      quorum 3\n hysteresis 1\n virtualhost www\n sorry_server 10.1.0.9 80\n sorry_server_inhibit\n omega\n ha_suspend\n\
@@ -22,13 +22,13 @@ const EXAMPLES: &[&str] = &[
      real_server 10.1.0.2 8080 {\n inhibit_on_failure\n TCP_CHECK { connect_timeout 3 } }\n\
      real_server 10.1.0.3 80 {\n lvs_method DR\n }\n real_server 10.1.0.4 80 {\n lvs_method TUN type gue port 6080 remcsum\n }\n \
      real_server 10.1.0.5 80 {\n lvs_method TUN type gre csum\n } }\n",
-    // The same check for all; UDP by keepalived's default; tunnels; an IPv6 service; a timeout beyond its interval.
+    // UDP by default, tunnels, an IPv6 service, and a timeout longer than the interval.
     "vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 } }\n\
      vrrp_instance w { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 2001:db8::2/64 } }\n\
      virtual_server 10.0.0.1 53 {\n delay_loop 2\n lvs_method TUN\n real_server 10.1.0.1 53 { TCP_CHECK { } }\n \
      real_server 10.1.0.2 53 { DNS_CHECK {\n type A\n name x.org\n } }\n real_server 10.1.0.3 53 { SMTP_CHECK { } } }\n\
      virtual_server 2001:db8::2 443 {\n protocol TCP\n persistence_timeout\n inhibit_on_failure\n real_server 2001:db8:1::1 443 { } }\n",
-    // Every checker with all that it knows.
+    // Checkers with all their options.
     "global_defs { script_user root\n }\nSSL { ca /etc/x.pem\n }\nvrrp_track_file load { file /run/load\n weight -2\n init_file -3 overwrite\n }\n\
      vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 } }\n\
      virtual_server 10.0.0.1 443 {\n protocol TCP\n delay_loop 5\n warmup 2\n real_server 10.1.0.1 443 {\n virtualhost www.x.org\n \
@@ -42,7 +42,7 @@ const EXAMPLES: &[&str] = &[
      alpha\n quorum_up \"/bin/echo up\"\n quorum_down /bin/false\n lvs_sched mh\n mh-port\n flag-3\n persistence_timeout 9\n \
      persistence_granularity 255.255.255.0\n persistence_engine sip\n real_server 10.1.0.2 443 {\n notify_up \"/bin/echo a b\"\n \
      notify_down /bin/echo\n UDP_CHECK { }\n HTTP_GET { url { path /\n } }\n SMTP_CHECK { host { connect_port 2525\n }\n host { connect_ip 10.1.0.3\n } } } }\n",
-    // Ranges, marks, every port, and the directors' common matters.
+    // Address ranges, firewall marks, port 0 and global IPVS settings.
     "global_defs {\n lvs_sync_daemon eth1 inst v id 9 maxlen 1400 port 8850 ttl 2 group 224.0.0.82\n \
      lvs_timeouts tcp 900 udp 30\n lvs_flush\n lvs_flush_on_stop VS\n }\n\
      vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.3\n 10.0.0.4\n 10.0.0.5 } }\n\
@@ -53,7 +53,7 @@ const EXAMPLES: &[&str] = &[
      virtual_server fwmark 11 {\n ip_family inet6\n lvs_method TUN\n real_server 10.1.0.1 { } }\n\
      virtual_server fwmark 7 {\n real_server 10.1.0.1 { TCP_CHECK { connect_port 22\n } } }\n\
      virtual_server 10.0.0.4 {\n protocol UDP\n real_server 10.1.0.1 { } }\n",
-    // What is tracked.
+    // Tracked scripts and interfaces.
     "global_defs {\n script_user root\n enable_script_security\n}\n\
      vrrp_script chk {\n script \"/bin/test -e '/run/a b'\"\n interval 2\n timeout 1\n rise 3\n fall 2\n weight -20\n init_fail\n}\n\
      vrrp_script plain { script \"killall -0 haproxy\" }\n\
@@ -61,49 +61,49 @@ const EXAMPLES: &[&str] = &[
      vrrp_instance w { interface eth0\n virtual_router_id 2\n track_script { plain }\n virtual_ipaddress { 10.0.0.2/24 } }\n\
      vrrp_instance v { interface eth0\n virtual_router_id 1\n track_interface { eth1 weight 5 }\n track_script { chk\n plain }\n \
      use_vmac\n vmac_xmit_base\n dont_track_primary\n virtual_ipaddress { 10.0.0.1/24 } }\n",
-    // Who is told.
+    // Notifications.
     "global_defs {\n router_id \"R 1\"\n notification_email {\n a@x.org\n b@x.org\n }\n notification_email_from k@x.org\n smtp_server ::1 2525\n \
      smtp_connect_timeout 5\n smtp_helo_name me\n no_email_faults\n smtp_alert\n vrrp_notify_fifo /run/f\n notify_fifo /run/g\n \
      script_user root\n startup_script \"/bin/echo a 'b c'\" nobody\n startup_script_timeout 7\n shutdown_script /bin/true\n vrrp_notify_fifo_script \"/usr/bin/reader -x 'a b'\" nobody\n vrrp_notify_priority_changes on\n fifo_write_vrrp_states_on_reload\n}\n\
      vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 }\n notify_master \"/bin/up 1 2\" nobody\n \
      notify_backup /bin/down\n notify_fault /bin/fault\n notify_stop /bin/stop\n notify_deleted /bin/gone\n notify_master_rx_lower_pri /bin/rx\n notify \"/bin/any x\"\n }\n\
      vrrp_instance w { interface eth0\n virtual_router_id 2\n virtual_ipaddress { 10.0.0.2/24 }\n smtp_alert off\n notify_priority_changes no\n }\n",
-    // Delays and bursts.
+    // Timers and gratuitous ARP.
     "garp_group {\n garp_interval 0.02\n gna_interval 0.01\n interface eth0\n interfaces {\n eth1\n eth2\n }\n }\nglobal_defs {\n vrrp_garp_interval 0.0005\n vrrp_startup_delay 3\n vrrp_garp_master_refresh 0\n}\n\
      vrrp_instance v { interface eth0\n virtual_router_id 1\n preempt_delay 4.5\n down_timer_adverts 6\n lower_prio_no_advert\n \
      higher_prio_send_advert\n garp_lower_prio_repeat 0\n virtual_ipaddress { 10.0.0.1/24 } }\n",
-    // Unicast, and an authentication header.
+    // Unicast, AH and HMAC.
     "vrrp_instance v { interface eth0\n virtual_router_id 1\n unicast_src_ip 10.0.0.11\n unicast_ttl 9\n unicast_peer {\n 10.0.0.12\n \
      10.0.0.13 min_ttl 3 max_ttl 250\n }\n virtual_ipaddress { 10.0.0.1/24 } }\n\
      vrrp_instance old.one { interface eth0\n virtual_router_id 2\n mcast_src_ip 10.0.0.11\n mcast_dst_ip 224.0.0.77\n authentication { auth_type AH\n \
      auth_pass secret\n }\n virtual_ipaddress { 10.0.0.2/24 } }\n\
      vrrp_instance six { version 3\n interface eth0\n virtual_router_id 2\n virtual_ipaddress_excluded { 10.0.9.1/24 }\n unicast_peer { 2001:db8::12 }\n \
      auth_hmac { key 3 hex:000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n active_key 3\n mode permissive\n }\n virtual_ipaddress { 2001:db8::2/64 } }\n",
-    // What moves together, and what it tracks.
+    // A sync group, and tracked files and processes.
     "vrrp_track_file busy { file /run/busy\n weight -254\n init_file\n }\n\
      vrrp_sync_group pair { group {\n a\n b\n }\n track_file { busy\n }\n notify_master \"/bin/up 1\" nobody\n }\n\
      vrrp_track_process cache { process varnishd -f \"/etc/a b\"\n param_match initial\n quorum 2\n quorum_max 9\n delay 1.5\n weight -7\n }\n\
      vrrp_instance b { interface eth0\n virtual_router_id 1\n track_process { cache\n }\n track_interface { eth5\n }\n virtual_ipaddress { 10.0.0.1/24 } }\n\
      vrrp_instance a { interface eth1\n virtual_router_id 1\n virtual_ipaddress { 10.1.0.1/24 } }\n",
-    // Sessions with neighbours, and who goes by them.
+    // BFD sessions for tracking and for checks.
     "bfd_instance up.1 { neighbour_ip 10.0.0.254\n source_ip 10.0.0.11\n min_rx 3.312\n min_tx 50\n idle_tx 1500\n multiplier 4\n passive\n \
      max_hops 2\n weight -30 reverse\n }\n\
      bfd_instance near { neighbor_ip fe80::1%eth4\n }\nbfd_instance six { neighbor_ip 2001:db8::1\n multihop\n max_hops -1\n }\nbfd_instance pool { neighbor_ip 10.1.0.1\n ttl 200\n checker\n }\n\
      vrrp_instance v { interface eth0\n virtual_router_id 1\n track_bfd { up.1\n six weight 9\n }\n virtual_ipaddress { 10.0.0.1/24 } }\n\
      virtual_server 10.0.0.1 80 {\n real_server 10.1.0.1 80 { BFD_CHECK { name pool\n alpha\n } }\n real_server 10.1.0.2 80 { BFD_CHECK { name six\n } } }\n",
-    // Addresses on other interfaces, and what is said of them.
+    // Addresses with options, on other interfaces.
     "vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 label eth0:1\n 10.1.0.1/24 brd + dev eth1 scope link }\n \
      virtual_ipaddress_excluded {\n 2001:db8::1/64 dev eth2 no_track preferred_lft 0 autojoin\n }\n }\n",
-    // Some of them with virtual MACs, and one end of a link.
+    // Separate virtual MACs and point-to-point addresses.
     "global_defs {\n vmac_addr_prefix vip\n }\nvrrp_instance v { interface eth0\n virtual_router_id 1\n use_vmac\n use_vmac_addr\n \
      virtual_ipaddress { 10.0.0.1/24\n 10.1.0.1/24 dev eth1 no_track }\n virtual_ipaddress_excluded {\n 2001:db8::1/64\n \
      10.2.0.1 peer 10.2.0.2 dev ppp0\n 10.3.0.1 peer 10.3.0.2/24 dev ppp1\n }\n }\n\
      vrrp_instance w { interface eth0\n virtual_router_id 2\n lvs_sync_daemon_interface eth1\n virtual_ipaddress { 10.0.0.2/24 dev eth0 use_vmac\n } }\n",
-    // Strict ones, and whom an owner hears.
+    // Strict mode and an address owner.
     "global_defs {\n vrrp_strict\n vrrp_mcast_group4 224.0.0.78\n }\nvrrp_instance v { interface eth0\n virtual_router_id 1\n priority 120\n virtual_ipaddress { 10.0.0.1/24 } }\n\
      vrrp_instance w { interface eth1\n virtual_router_id 1\n state MASTER\n virtual_ipaddress { 10.1.0.1/24 } }\n\
      vrrp_instance x { interface eth2\n virtual_router_id 1\n strict_mode off\n no_accept\n virtual_ipaddress { 10.2.0.1/24 } }\n",
-    // One whose address is moved by a script.
+    // An instance without addresses.
     "vrrp_instance v { interface eth0\n virtual_router_id 1\n no_virtual_ipaddress\n unicast_peer { 10.0.0.12\n } }\n",
     // Routes and rules.
     "vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 }\n virtual_routes {\n \
@@ -112,17 +112,17 @@ const EXAMPLES: &[&str] = &[
      blackhole 10.7.1.9/16\n default6 dev eth5\n 2001:db8:5::/48 via inet6 fe80::1 dev eth0\n }\n virtual_rules {\n \
      from 10.0.0.0/24 lookup 100 priority 500\n not to 10.8.0.0/16 fwmark 0x10/0xff iif eth0 oif eth1 priority 501 prohibit\n \
      inet6 from all lookup main order 502\n from 10.9.0.0/16 table 9 realms 3 order 503\n } }\n",
-    // What does not move.
+    // Static entries and interface delays.
     "interface_up_down_delays {\n eth0 1.5\n eth5 2 0\n }\nglobal_defs {\n default_interface eth3\n }\nstatic_ipaddress {\n 10.5.0.1/24 label eth3:1 track_group near\n 2001:db8:5::1/64 dev eth4\n }\n\
      track_group near {\n group {\n v\n }\n }\nstatic_routes {\n 10.6.0.0/16 via 10.5.0.254 dev eth6 track_group near\n }\nstatic_rules {\n from 10.5.0.0/24 lookup 100 priority 500\n }\n\
      vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 } }\n",
-    // The language.
+    // The preprocessor.
     "$VI= \\\n vrrp_instance vi_${N} { \\\n interface eth0 \\\n virtual_router_id ${N} \\\n @nobody priority 1 \\\n \
      virtual_ipaddress { 10.0.${N}.1 } \\\n }\n~SEQ(N,1,9) $VI\n",
 ];
 
 #[test]
-fn what_is_converted_means_the_same() {
+fn converted_file_loads_to_the_same_configuration() {
     for text in EXAMPLES {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
@@ -150,7 +150,7 @@ fn what_is_converted_means_the_same() {
 }
 
 #[test]
-fn passwords_stay_out_and_notes_come_along() {
+fn output_omits_passwords_and_includes_warnings() {
     let (text, dir) =
         in_temp_dir(&[("k.conf", EXAMPLES[1])], |dir| convert(&dir.join("k.conf"), Some("lb1"), None).unwrap());
     assert!(!text.contains("secret"), "{text}");
@@ -160,15 +160,15 @@ fn passwords_stay_out_and_notes_come_along() {
 }
 
 #[test]
-fn only_a_keepalived_conf_is_converted() {
+fn toml_input_is_rejected() {
     let convert = |text| in_temp_dir(&[("k.conf", text)], |dir| convert(&dir.join("k.conf"), None, None)).0;
     let errors = convert(WEB).unwrap_err();
-    assert_eq!((errors.iter().count(), errors.to_string().contains("no keepalived.conf")), (1, true), "{errors}");
+    assert_eq!((errors.iter().count(), errors.to_string().contains("not a keepalived.conf")), (1, true), "{errors}");
     assert!(convert("! of = ours\nvrrp_instance v {\n interface eth0\n virtual_router_id 1\n virtual_ipaddress {\n 10.0.0.1\n }\n}\n").is_ok());
 }
 
 #[test]
-fn what_cluster_toml_cannot_say_is_not_lost_but_refused() {
+fn unknown_keyword_fails_the_conversion() {
     let (errors, _) =
         in_temp_dir(&[("k.conf", "vrrp_track_bfd x { }")], |dir| convert(&dir.join("k.conf"), None, None).unwrap_err());
     assert!(errors.to_string().contains("vrrp_track_bfd"), "{errors}");

@@ -63,20 +63,20 @@ fn invalid_toml_notifications_are_reported() {
 fn keepalived_notification_problems_are_reported() {
     let instance = "vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 }\n";
     let cases = [
-        ("", "notify_master /bin/up", "k.conf:6:2: warning: `notify_master` runs as hamesh does"),
-        ("script_user root", "notify_master \"/bin/up > /x\"", "`>` needs a shell, and scripts are run without one"),
-        ("script_user root", "notify_deleted", "`notify_deleted` without a script changes nothing"),
+        ("", "notify_master /bin/up", "k.conf:6:2: warning: `notify_master` runs as the daemon's user"),
+        ("script_user root", "notify_master \"/bin/up > /x\"", "`>` needs a shell, but scripts run without one"),
+        ("script_user root", "notify_deleted", "`notify_deleted` has no effect without a script"),
         ("", "smtp_alert", "mail is enabled for `v`, but there are no recipients"),
-        ("vrrp_notify_fifo_script /bin/x", "", "there is no FIFO for this script to read"),
+        ("vrrp_notify_fifo_script /bin/x", "", "no FIFO is configured for this script"),
         ("notification_email {\n noc\n }", "", "k.conf:2:2: warning: no mail is sent without `smtp_server`"),
-        ("smtp_server a b", "", "`smtp_server` has a port"),
-        ("startup_script_timeout 5", "", "there is no `startup_script` for this timeout"),
+        ("smtp_server a b", "", "`b` is not a port"),
+        ("startup_script_timeout 5", "", "`startup_script_timeout` needs `startup_script`"),
         (
             "script_user root\nshutdown_script /x\nshutdown_script_timeout 1001",
             "",
-            "`shutdown_script_timeout` is between 1 and 1000 seconds",
+            "`shutdown_script_timeout` must be between 1 and 1000",
         ),
-        ("lvs_notify_fifo_script /bin/x", "", "there is no FIFO for this script to read"),
+        ("lvs_notify_fifo_script /bin/x", "", "no FIFO is configured for this script"),
     ];
     for (global, line, expected) in cases {
         let global =
@@ -95,7 +95,7 @@ fn first_notify_script_wins_and_fifos_have_owners() {
     let config = load_files(&[("hamesh.toml", &node), ("k.conf", text)]);
     assert_eq!(config.instances["v"].notify.scripts[&NotifyTrigger::Master].argv, ["/first"]);
     let warnings: Vec<&str> = config.warnings.iter().map(|warning| warning.message.as_str()).collect();
-    assert_eq!(warnings, ["`notify_master` is given twice, the first one counts, as with keepalived"]);
+    assert_eq!(warnings, ["duplicate `notify_master`; the first is used, as in keepalived"]);
     let owners: Vec<_> = config.notify.fifos.iter().map(|fifo| fifo.user.as_deref()).collect();
     assert_eq!(owners, [Some("nobody:daemon"), Some("root")]);
 }

@@ -29,7 +29,7 @@ fn server_port_matches_service_port_unless_nat() {
     let addresses = |service: &ServiceConfig| service.servers.iter().map(|s| s.address.to_string()).collect::<Vec<_>>();
     assert_eq!(addresses(service), ["10.1.0.1:80", "10.1.0.2:80", "10.1.0.3:8080"]);
     assert_eq!(service.sorry_server.map(|sorry| sorry.0.to_string()).as_deref(), Some("10.1.0.9:80"));
-    assert_eq!(warnings, ["only NAT changes a port: that of `10.1.0.2:8080` is 80, as with keepalived"]);
+    assert_eq!(warnings, ["only NAT can translate ports, so `10.1.0.2:8080` uses port 80, as in keepalived"]);
     let (marked, warnings) = load_keepalived(&format!("virtual_server fwmark 1 {{\n {servers} }}\n"));
     assert_eq!(addresses(&marked["fwmark 1"]), ["10.1.0.1:0", "10.1.0.2:8080", "10.1.0.3:8080"], "checks use these ports");
     assert_eq!(warnings, Vec::<String>::new());
@@ -57,12 +57,12 @@ fn invalid_values_are_corrected_only_in_keepalived_format() {
     assert_eq!(
         warnings,
         [
-            "`ops` is for UDP: it is ignored, as by keepalived",
-            "a quorum of 9 cannot be: it is 3, as with keepalived",
-            "a hysteresis of 3 does not let a quorum of 3 be lost: it is 2, as with keepalived",
-            "a `url` without `path` is ignored, as by keepalived",
-            "server `10.1.0.1:80` is listed twice: the first counts, as with keepalived",
-            "a `url` without `path` is ignored, as by keepalived",
+            "`ops` has no effect unless the protocol is UDP, as in keepalived",
+            "`quorum` is changed from 9 to 3, as in keepalived",
+            "`hysteresis` is reduced from 3 to 2, as in keepalived",
+            "a `url` without `path` is ignored, as in keepalived",
+            "server `10.1.0.1:80` is listed twice; the first is used, as in keepalived",
+            "a `url` without `path` is ignored, as in keepalived",
         ]
     );
     let (services, warnings) =
@@ -71,8 +71,8 @@ fn invalid_values_are_corrected_only_in_keepalived_format() {
     assert_eq!(
         warnings,
         [
-            "a quorum of 0 cannot be: it is 1, as with keepalived",
-            "`HTTP_GET` without a `url` asks nothing, as with keepalived",
+            "`quorum` is changed from 0 to 1, as in keepalived",
+            "`HTTP_GET` without a `url` is ignored, as in keepalived",
         ]
     );
     let extra = "server = [{ address = \"10.0.0.1:80\" }, { address = \"10.0.0.1:80\" }]\nquorum = 2\nhysteresis = 2\none_packet = true\n";
@@ -158,7 +158,7 @@ fn fwmark_service_supports_one_packet_scheduling() {
 #[test]
 fn certificate_or_key_alone_warns() {
     let warnings = |lines: &str| load_keepalived(&format!("SSL {{\n {lines} }}\n")).1;
-    let expected = "`certificate` and `key` are shown together, or neither: give the other one too";
+    let expected = "a client certificate is used only if both `certificate` and `key` are set";
     assert_eq!(warnings("certificate /etc/x.pem\n"), [expected]);
     assert_eq!(warnings("key /etc/x.key\n"), [expected]);
     assert_eq!(warnings("key /etc/x.key\n certificate /etc/x.pem\n"), Vec::<String>::new());
@@ -176,7 +176,7 @@ fn fwmark_family_is_inferred_from_servers() {
     assert_eq!(family(ipv6_server), Family::V6);
     assert_eq!(family(&format!("{tunnelled}{ipv6_server}")), Family::V6, "tunnelled servers do not decide the family");
     assert_eq!(family(&format!("lvs_method TUN\n {ipv6_server}")), Family::V6);
-    assert_eq!(family(&format!("lvs_method TUN\n {tunnelled}{ipv6_server}")), Family::V4, "as with keepalived");
+    assert_eq!(family(&format!("lvs_method TUN\n {tunnelled}{ipv6_server}")), Family::V4, "as in keepalived");
     assert_eq!(family(&format!("ip_family inet6\n {tunnelled}")), Family::V6);
     let one = |family, server| format!("virtual_server fwmark 7 {{\n ip_family {family}\n {server} }}\n");
     let (both, _) = load_keepalived(&(one("inet", "real_server 10.1.0.1 { }\n") + &one("inet6", ipv6_server)));
@@ -271,7 +271,7 @@ fn empty_listen_lists_and_duplicate_server_groups_are_rejected() {
     let group = |lines: &str| format!("virtual_server_group g {{\n{lines}}}\n");
     assert_eq!(check_keepalived(&group("")), "k.conf:6:22: `virtual_server_group g` is empty\n");
     let twice = group("10.0.0.1 80\n") + &group("10.0.0.2 80\n");
-    assert_eq!(check_keepalived(&twice), "k.conf:9:22: there are two `virtual_server_group g`\n");
+    assert_eq!(check_keepalived(&twice), "k.conf:9:22: duplicate `virtual_server_group g`\n");
     for key in ["listen", "mark"] {
         let service = format!("[service.s]\nvip = \"web\"\n{key} = []\nforwarding = \"nat\"\nserver = []\n");
         let column = key.len() + 4;
@@ -311,6 +311,6 @@ fn unsupported_regex_option_is_rejected_with_help() {
     assert_eq!(check_option("no_auto_capture"), "");
     assert_eq!(
         check_option("firstline"),
-        "k.conf:10:25: `firstline` is not supported by this version / of a `regex`: write what it is to match without this option\n"
+        "k.conf:10:25: `firstline` is not supported / rewrite the `regex` without this option\n"
     );
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const BALANCED: &str = "virtual_server 10.0.0.100 443 {
+const VIRTUAL_SERVER: &str = "virtual_server 10.0.0.100 443 {
     delay_loop 6
     lvs_sched wrr
     lvs_method DR
@@ -36,10 +36,9 @@ const BALANCED: &str = "virtual_server 10.0.0.100 443 {
 ";
 
 #[test]
-fn a_virtual_server_is_a_service_behind_the_instance_with_its_address() {
-    use crate::config::{Check, HttpProbe, HttpVersion, Probe, ConnectOptions};
+fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
     use crate::model::ipvs::{Checksum, Forwarding, Protocol, Tunnel};
-    let config = read(&format!("{BALANCED}{INSTANCE}}}\n"));
+    let config = load_text(&format!("{VIRTUAL_SERVER}{INSTANCE}}}\n"));
     assert_eq!(config.services.keys().collect::<Vec<_>>(), ["10.0.0.100:443/tcp"]);
     let service = &config.services["10.0.0.100:443/tcp"];
     assert_eq!((service.vip.as_str(), service.protocol, service.scheduler), ("VI_1", Protocol::Tcp, "wrr"));
@@ -59,25 +58,45 @@ fn a_virtual_server_is_a_service_behind_the_instance_with_its_address() {
         no_regex: None,
         tls: None,
     });
-    // The connection and the answer have 3 s each.
-    let (interval, again, timeout) = (Duration::from_secs(6), Duration::from_secs(3), Duration::from_secs(6));
-    let (way, warmup) = (ConnectOptions::default(), interval);
-    let connects = ConnectOptions { timeout: Some(Duration::from_secs(3)), ..ConnectOptions::default() };
-    let check =
-        Check { probe, connect: connects, interval, retry_interval: again, timeout, warmup, fall: 3, rise: 1, slow: None, loss: None };
+    // The connection and the response have 3 s each.
+    let (interval, retry_interval, timeout) = (Duration::from_secs(6), Duration::from_secs(3), Duration::from_secs(6));
+    let (connect, warmup) = (ConnectOptions::default(), interval);
+    let with_timeout = ConnectOptions { timeout: Some(Duration::from_secs(3)), ..ConnectOptions::default() };
+    let check = Check {
+        probe,
+        connect: with_timeout,
+        interval,
+        retry_interval,
+        timeout,
+        warmup,
+        fall: 3,
+        rise: 1,
+        slow: None,
+        loss: None,
+    };
     assert_eq!(first.checks, [check]);
     let tunnel = Forwarding::Tunnel(Tunnel::Gue { port: 5555, checksum: Checksum::Full });
     assert_eq!((second.weight, second.forwarding), (1, tunnel));
-    let (again, timeout) = (Duration::from_millis(500), Duration::from_secs(1));
-    let check =
-        Check { probe: Probe::Tcp, connect: way, interval, retry_interval: again, timeout, warmup, fall: 2, rise: 1, slow: None, loss: None };
+    let (retry_interval, timeout) = (Duration::from_millis(500), Duration::from_secs(1));
+    let check = Check {
+        probe: Probe::Tcp,
+        connect,
+        interval,
+        retry_interval,
+        timeout,
+        warmup,
+        fall: 2,
+        rise: 1,
+        slow: None,
+        loss: None,
+    };
     assert_eq!(second.checks, [check]);
     assert_eq!((third.weight, third.checks.len()), (0, 0), "not checked, as in keepalived");
     assert_eq!(config.warnings, []);
 }
 
 #[test]
-fn an_answer_may_take_longer_than_the_time_between_two_checks_as_with_keepalived() {
+fn check_timeout_may_exceed_the_interval() {
     let servers = "virtual_server 10.0.0.100 80 {
     delay_loop 2
     protocol TCP
@@ -88,7 +107,7 @@ fn an_answer_may_take_longer_than_the_time_between_two_checks_as_with_keepalived
     real_server 10.0.5.14 80 { SSL_GET { url { path / } } }
 }
 ";
-    let config = read(&format!("{servers}{INSTANCE}}}\n"));
+    let config = load_text(&format!("{servers}{INSTANCE}}}\n"));
     let servers = &config.services["10.0.0.100:80/tcp"].servers;
     let times = servers.iter().map(|server| {
         let check = &server.checks[0];
@@ -98,8 +117,7 @@ fn an_answer_may_take_longer_than_the_time_between_two_checks_as_with_keepalived
 }
 
 #[test]
-fn name_and_mail_servers_are_checked_with_keepaliveds_defaults() {
-    use crate::config::{Check, Probe, DnsRecordType, ConnectOptions};
+fn dns_and_smtp_checks_have_keepalived_defaults() {
     let servers = "virtual_server 10.0.0.100 53 {
     delay_loop 6
     protocol UDP
@@ -109,15 +127,15 @@ fn name_and_mail_servers_are_checked_with_keepaliveds_defaults() {
         connect_timeout 2 } }
 }
 ";
-    let config = read(&format!("{servers}{INSTANCE}}}\n"));
+    let config = load_text(&format!("{servers}{INSTANCE}}}\n"));
     let servers = &config.services["10.0.0.100:53/udp"].servers;
     let interval = Duration::from_secs(6);
     let dns = Probe::Dns { name: "example.org".to_owned(), record: DnsRecordType::A };
     let timeout = Duration::from_secs(5);
-    let (way, warmup) = (ConnectOptions::default(), interval);
+    let (connect, warmup) = (ConnectOptions::default(), interval);
     let check = Check {
         probe: dns,
-        connect: way.clone(),
+        connect: connect.clone(),
         interval,
         retry_interval: interval,
         timeout,
@@ -129,51 +147,59 @@ fn name_and_mail_servers_are_checked_with_keepaliveds_defaults() {
     };
     assert_eq!(servers[0].checks, [check]);
     let smtp = Probe::Smtp { helo: "lb.example.org".to_owned() };
-    // The connection, the greeting and two answers have 2 s each.
-    let (again, timeout) = (Duration::from_secs(1), Duration::from_secs(8));
-    let way = ConnectOptions { timeout: Some(Duration::from_secs(2)), ..way };
+    // The connection, the greeting and two replies have 2 s each.
+    let (retry_interval, timeout) = (Duration::from_secs(1), Duration::from_secs(8));
+    let connect = ConnectOptions { timeout: Some(Duration::from_secs(2)), ..connect };
     assert_eq!(
         servers[1].checks,
-        [Check { probe: smtp, connect: way, interval, retry_interval: again, timeout, warmup, fall: 2, rise: 1, slow: None, loss: None }]
+        [Check {
+            probe: smtp,
+            connect,
+            interval,
+            retry_interval,
+            timeout,
+            warmup,
+            fall: 2,
+            rise: 1,
+            slow: None,
+            loss: None
+        }]
     );
 }
 
 #[test]
-fn what_is_wrong_with_a_virtual_server() {
-    let diagnostics = |text: &str| refused(&format!("{INSTANCE}}}\n{text}"));
+fn invalid_virtual_servers_are_rejected() {
+    let errors_with_instance = |text: &str| errors(&format!("{INSTANCE}}}\n{text}"));
     assert_eq!(
-        diagnostics("virtual_server 10.0.0.101 80 {\n protocol TCP\n}\n"),
-        "k.conf:8:16: `10.0.0.101` is no virtual_ipaddress of a vrrp_instance / \
-         hamesh balances only behind an address that it holds: add `10.0.0.101` to `virtual_ipaddress_excluded` of `VI_1`, whose \
-         adverts stay the same\n"
+        errors_with_instance("virtual_server 10.0.0.101 80 {\n protocol TCP\n}\n"),
+        "k.conf:8:16: `10.0.0.101` is not a VIP of any `vrrp_instance` / \
+         add it to `virtual_ipaddress_excluded` of `VI_1`; advertisements will not change\n"
     );
     assert_eq!(
-        refused("virtual_server 10.0.0.101 80 {\n protocol TCP\n}\nvirtual_server fwmark 7 {\n protocol TCP\n}\n"),
-        "k.conf:1:16: `10.0.0.101` is no virtual_ipaddress of a vrrp_instance / \
-         hamesh balances only behind an address that it holds: give it to a vrrp_instance\n\
-         k.conf:4:23: there is no vrrp_instance that marked packets could go with / \
-         say it in cluster.toml, with `mark` and `vip` of a service; instances that are all in one vrrp_sync_group move together, and \
-         then it does not matter\n"
+        errors("virtual_server 10.0.0.101 80 {\n protocol TCP\n}\nvirtual_server fwmark 7 {\n protocol TCP\n}\n"),
+        "k.conf:1:16: `10.0.0.101` is not a VIP of any `vrrp_instance` / add a `vrrp_instance` with this address\n\
+         k.conf:4:23: a `fwmark` service needs a `vrrp_instance` / \
+         put all instances in one `vrrp_sync_group`, or define the service in cluster.toml\n"
     );
     let other = INSTANCE.replace("VI_1", "VI_2").replace("virtual_router_id 51", "virtual_router_id 52");
     let two = format!("{INSTANCE}}}\n{}}}\n", other.replace("10.0.0.100", "10.0.0.110"));
     let marked = format!("{two}virtual_server fwmark 7 {{\n protocol TCP\n}}\n");
-    let said = refused(&marked);
-    assert!(said.contains("which vrrp_instance marked packets go with is not clear: `VI_1` or `VI_2`"), "{said}");
-    let synced = read(&format!("{marked}vrrp_sync_group all {{\n group {{\n VI_1\n VI_2\n }}\n}}\n"));
-    assert_eq!(synced.services["fwmark 7"].vip, "VI_1", "they move together");
+    let report = errors(&marked);
+    assert!(report.contains("the instance of this `fwmark` service is ambiguous: `VI_1` or `VI_2`"), "{report}");
+    let synced = load_text(&format!("{marked}vrrp_sync_group all {{\n group {{\n VI_1\n VI_2\n }}\n}}\n"));
+    assert_eq!(synced.services["fwmark 7"].vip, "VI_1", "the instances fail over together");
     assert_eq!(
-        diagnostics(
+        errors_with_instance(
             "virtual_server group x {\n}\nvirtual_server_group y {\n 10.0.0.9-3 80\n 10.0.0.9/29 80\n 10.0.0.0/19\n 10.0.0.0/33\n}\n"
         ),
-        "k.conf:8:22: there is no `virtual_server_group x` / did you mean `y`?\n\
-         k.conf:11:2: `10.0.0.9-3` is no address, and no range or network of up to 4096 / for example 10.0.0.3-10, or 10.0.0.8/29, the network's own address\n\
-         k.conf:12:2: `10.0.0.9/29` is no address, and no range or network of up to 4096 / for example 10.0.0.3-10, or 10.0.0.8/29, the network's own address\n\
-         k.conf:13:2: `10.0.0.0/19` is no address, and no range or network of up to 4096 / for example 10.0.0.3-10, or 10.0.0.8/29, the network's own address\n\
-         k.conf:14:2: `10.0.0.0/33` is no address, and no range or network of up to 4096 / for example 10.0.0.3-10, or 10.0.0.8/29, the network's own address\n"
+        "k.conf:8:22: `virtual_server_group x` is not defined / did you mean `y`?\n\
+         k.conf:11:2: invalid address range `10.0.0.9-3` / use the form 10.0.0.3-10 or 10.0.0.8/29, with at most 4096 addresses\n\
+         k.conf:12:2: invalid address range `10.0.0.9/29` / use the form 10.0.0.3-10 or 10.0.0.8/29, with at most 4096 addresses\n\
+         k.conf:13:2: invalid address range `10.0.0.0/19` / use the form 10.0.0.3-10 or 10.0.0.8/29, with at most 4096 addresses\n\
+         k.conf:14:2: invalid address range `10.0.0.0/33` / use the form 10.0.0.3-10 or 10.0.0.8/29, with at most 4096 addresses\n"
     );
     assert_eq!(
-        diagnostics(
+        errors_with_instance(
             "virtual_server 10.0.0.100 80 {
  lb_algo wrrr
  lb_kind TUN type gue
@@ -192,19 +218,19 @@ fn what_is_wrong_with_a_virtual_server() {
 }
 "
         ),
-        "k.conf:9:10: `lb_algo` is one of rr, wrr, lc, wlc, lblc, lblcr, dh, sh, mh, sed, nq, fo, ovf, twos / did you mean `wrr`?\n\
-         k.conf:10:10: a tunnel is `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`\n\
+        "k.conf:9:10: `lb_algo` must be one of rr, wrr, lc, wlc, lblc, lblcr, dh, sh, mh, sed, nq, fo, ovf, twos / did you mean `wrr`?\n\
+         k.conf:10:10: expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`\n\
          k.conf:11:2: unknown keyword `protokol` / did you mean `protocol`?\n\
-         k.conf:12:2: `rs_init_notifies` is not supported by this version\n\
+         k.conf:12:2: `rs_init_notifies` is not supported\n\
          k.conf:15:10: `weight` must be between 0 and 2147483647\n\
          k.conf:17:15: unknown keyword `connect_porc` / did you mean `connect_port`?\n\
-         k.conf:21:16: `99` is no range of HTTP status codes / for example 200 or 200-299\n"
+         k.conf:21:16: `99` is not an HTTP status code or range / for example 200 or 200-299\n"
     );
 }
 
 #[test]
-fn keepaliveds_own_defaults_of_a_virtual_server() {
-    let config = read(&format!("{INSTANCE}}}\nvirtual_server 10.0.0.100 53 {{\n persistence_timeout\n}}\n"));
+fn virtual_server_has_keepalived_defaults() {
+    let config = load_text(&format!("{INSTANCE}}}\nvirtual_server 10.0.0.100 53 {{\n persistence_timeout\n}}\n"));
     let service = &config.services["10.0.0.100:53/udp"];
     assert_eq!((service.scheduler, service.persistence), ("wlc", Some(Duration::from_secs(360))));
     let warnings: Vec<&str> = config.warnings.iter().map(|warning| warning.message.as_str()).collect();
@@ -212,20 +238,20 @@ fn keepaliveds_own_defaults_of_a_virtual_server() {
 }
 
 #[test]
-fn what_keepalived_takes_no_0_for_and_whose_word_counts() {
-    use crate::config::Probe;
+fn zero_is_ignored_in_virtual_server_and_checker_options_override() {
     let text = format!(
         "{INSTANCE}}}\nvirtual_server 10.0.0.100 80 {{\n protocol TCP\n weight 0\n retry 0\n alpha\n\
          real_server 10.0.0.11 80 {{\n TCP_CHECK {{\n alpha no\n }}\n }}\n\
          real_server 10.0.0.12 80 {{\n HTTP_GET {{\n retry 0\n url {{\n path /\n regex \"a|b\"\n regex_min_offset 10\n }}\n }}\n }}\n}}\n"
     );
-    let config = read(&text);
+    let config = load_text(&text);
     let servers = &config.services["10.0.0.100:80/tcp"].servers;
     assert_eq!([servers[0].weight, servers[1].weight], [1, 1]);
     assert_eq!([servers[0].alpha, servers[1].alpha], [false, true]);
     assert_eq!([servers[0].checks[0].fall, servers[1].checks[0].fall], [2, 1]);
     let Probe::Http(http) = &servers[1].checks[0].probe else { panic!() };
     assert!(format!("{http:?}").contains("(?:a|b)"), "{http:?}");
-    let said = config.warnings.iter().filter(|warning| warning.message.contains("0` does not count here")).count();
-    assert_eq!(said, 2);
+    let ignored_zeros =
+        config.warnings.iter().filter(|warning| warning.message.contains("0` is ignored in this block")).count();
+    assert_eq!(ignored_zeros, 2);
 }

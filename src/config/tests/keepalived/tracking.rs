@@ -1,4 +1,4 @@
-//! Scripts and interfaces that are tracked, and what follows for the priority.
+//! Tracked scripts, interfaces and files, and their weights.
 
 use super::*;
 
@@ -10,20 +10,18 @@ const SCRIPT: &str = "vrrp_script chk {
 }
 ";
 
-fn tracking(script: &str, instance: &str) -> String {
+fn config_text(script: &str, instance: &str) -> String {
     let vip = "interface eth0\nvirtual_router_id 51\nvirtual_ipaddress { 10.0.0.100 }";
     format!("{script}vrrp_instance VI_1 {{\n{vip}\n{instance}\n}}\n")
 }
 
 #[test]
-fn scripts_and_interfaces_are_tracked_as_keepalived_does() {
-    use crate::config::{TrackScript, Track, TrackTarget};
-    let text = tracking(
+fn tracked_scripts_and_interfaces_have_keepalived_defaults() {
+    let text = config_text(
         &format!("global_defs {{\n enable_script_security\n script_user nobody\n}}\n{SCRIPT}"),
         "track_script {\nchk\n}\ntrack_interface {\neth0 weight 5\neth1\neth2 weight 30 reverse\n}",
     );
-    let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
-    let config = load_files(&[("hamesh.toml", &node), ("k.conf", &text)]);
+    let config = load_text(&text);
     let script = TrackScript {
         command: ["/usr/bin/test", "-e", "/run/a b"].map(str::to_owned).to_vec(),
         user: Some("nobody".to_owned()),
@@ -34,7 +32,7 @@ fn scripts_and_interfaces_are_tracked_as_keepalived_does() {
         init_fail: false,
     };
     assert_eq!(config.scripts, BTreeMap::from([("chk".to_owned(), script)]));
-    let track = |what, weight, reverse| Track { target: what, weight, reverse };
+    let track = |target, weight, reverse| Track { target, weight, reverse };
     let expected = [
         track(TrackTarget::Script("chk".to_owned()), -20, false),
         track(TrackTarget::Interface("eth1".to_owned()), 0, false),
@@ -44,56 +42,62 @@ fn scripts_and_interfaces_are_tracked_as_keepalived_does() {
 }
 
 #[test]
-fn what_is_wrong_with_tracking() {
+fn invalid_tracking_is_rejected() {
     let cases = [
-        (SCRIPT, "track_script {\nchek\n}", "there is no `vrrp_script chek` / did you mean `chk`?"),
-        (SCRIPT, "track_script {\nchk weight 300\n}", "`weight` must be between -253 and 253"),
+        (SCRIPT, "track_script {\nchek\n}", "`vrrp_script chek` is not defined / did you mean `chk`?"),
+        (SCRIPT, "track_script {\nchk weight 300\n}", "`weight` must be between -254 and 254"),
         (SCRIPT, "track_script {\nchk wieght 3\n}", "unknown keyword `wieght` / did you mean `weight`?"),
         ("vrrp_script x {\n}\n", "", "`vrrp_script x` needs `script`"),
-        ("vrrp_script x {\nscript \"a | b\"\n}\n", "", "`|` needs a shell, and scripts are run without one"),
-        ("vrrp_script x {\nscript \"/x\"\ninterval 0.001\n}\n", "", "`interval` is below 10 ms"),
+        ("vrrp_script x {\nscript \"a | b\"\n}\n", "", "`|` needs a shell, but scripts run without one"),
+        ("vrrp_script x {\nscript \"/x\"\ninterval 0.001\n}\n", "", "`interval` must be at least 10ms"),
     ];
-    for (script, instance, fault) in cases {
-        let found = diagnostics(&[("k.conf", &tracking(script, instance))]);
-        assert!(found.contains(fault), "{instance} with {script}: {found}");
+    for (script, instance, expected) in cases {
+        let report = diagnostics(&[("k.conf", &config_text(script, instance))]);
+        assert!(report.contains(expected), "{instance} with {script}: {report}");
     }
-    let found = diagnostics(&[("k.conf", &tracking("vrrp_script x {\nscript \"a | b\"\n}\n", "track_script {\nx\n}"))]);
-    assert!(!found.contains("there is no"), "one that is wrong is there: {found}");
+    let report =
+        diagnostics(&[("k.conf", &config_text("vrrp_script x {\nscript \"a | b\"\n}\n", "track_script {\nx\n}"))]);
+    assert!(!report.contains("is not defined"), "an invalid script still counts as defined: {report}");
 }
 
 #[test]
-fn what_stands_below_its_instance_counts_and_that_is_said() {
+fn script_defined_after_its_use_is_tracked_with_a_warning() {
     let instance = format!("{INSTANCE}track_script {{\ns\n}}\n}}\n");
     let script = "vrrp_script s {\nscript \"/bin/sh -c \\\"echo \\\\\\\"a b\\\\\\\"\\\"\"\nuser root\n}\n";
     let warned = |text: &str| {
-        let config = read(text);
+        let config = load_text(text);
         assert_eq!(config.instances["VI_1"].track.len(), 1);
-        assert_eq!(config.scripts["s"].command, ["/bin/sh", "-c", "echo \"a b\""], "unescaped twice, as by keepalived");
-        config.warnings.iter().any(|warning| warning.message.starts_with("`s` counts here. keepalived went without it"))
+        assert_eq!(config.scripts["s"].command, ["/bin/sh", "-c", "echo \"a b\""], "unescaped twice, as in keepalived");
+        config.warnings.iter().any(|warning| warning.message.starts_with("`s` is defined after its use"))
     };
     assert!(warned(&format!("{instance}{script}")));
     assert!(!warned(&format!("{script}{instance}")));
 }
 
 #[test]
-fn a_weight_of_its_own_keeps_the_direction_of_the_script() {
+fn overriding_a_weight_keeps_reverse() {
     let script = "vrrp_script s {\nscript /bin/true\nuser root\nweight 20 reverse\n}\n";
     for (line, weight, reverse) in
         [("s", 20, true), ("s weight 30", 30, true), ("s weight 30 noreverse", 30, false), ("s weight 0", 0, true)]
     {
-        let config = read(&format!("{script}{INSTANCE}track_script {{\n{line}\n}}\n}}\n"));
+        let config = load_text(&format!("{script}{INSTANCE}track_script {{\n{line}\n}}\n}}\n"));
         let [track] = &config.instances["VI_1"].track[..] else { panic!("{line}") };
         assert_eq!((track.weight, track.reverse), (weight, reverse), "{line}");
     }
 }
 
 #[test]
-fn an_owner_tracks_what_means_fault_and_nothing_else() {
+fn address_owner_keeps_only_unweighted_tracks() {
     let files = "track_file f {\nfile /f\n}\ntrack_file g {\nfile /g\nweight 2\n}\n";
     let lists = "priority 255\ntrack_interface {\neth1\neth2 weight 5\n}\ntrack_file {\nf\ng\n}\n";
-    let config = read(&format!("{files}{INSTANCE}{lists}}}\n"));
-    let shown: Vec<_> =
+    let config = load_text(&format!("{files}{INSTANCE}{lists}}}\n"));
+    let tracks: Vec<_> =
         config.instances["VI_1"].track.iter().map(|track| format!("{:?} {}", track.target, track.weight)).collect();
-    assert_eq!(shown, ["Interface(\"eth1\") 0", "File(\"/f\") 0"]);
-    assert!(config.warnings.iter().any(|said| said.message.starts_with("what is tracked changes no priority of 255")));
+    assert_eq!(tracks, ["Interface(\"eth1\") 0", "File(\"/f\") 0"]);
+    assert!(
+        config
+            .warnings
+            .iter()
+            .any(|warning| warning.message.starts_with("tracking weights have no effect with priority 255"))
+    );
 }

@@ -1,0 +1,131 @@
+//! A TOML table builder. Unlike the `toml` serialiser, it keeps nested tables inline and supports comments.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// A value that can be written as TOML.
+pub(super) trait ToToml {
+    /// Returns the TOML text, or `None` to omit the key.
+    fn to_toml(&self) -> Option<String>;
+}
+
+/// Entries of the form `key = value`, in insertion order.
+#[derive(Default, PartialEq)]
+pub(super) struct Table(Vec<String>);
+
+impl Table {
+    pub fn with(key: &str, value: impl ToToml) -> Self {
+        Self::default().set(key, value)
+    }
+
+    /// Adds an entry, unless `value` is `None`.
+    pub fn set(mut self, key: &str, value: impl ToToml) -> Self {
+        self.0.extend(value.to_toml().map(|value| format!("{} = {value}", quote_key(key))));
+        self
+    }
+
+    /// Adds an entry, unless `value` equals `default`.
+    pub fn set_unless<T: ToToml + PartialEq>(self, key: &str, value: T, default: T) -> Self {
+        self.set(key, (value != default).then_some(value))
+    }
+
+    /// Adds an entry, unless `value` is false, zero or empty.
+    pub fn optional<T: ToToml + PartialEq + Default>(self, key: &str, value: T) -> Self {
+        self.set_unless(key, value, T::default())
+    }
+
+    /// Adds a single value, an array of several values, or nothing if there are none.
+    pub fn one_or_many<T: ToToml>(self, key: &str, values: Vec<T>) -> Self {
+        if values.len() > 1 { self.set(key, values) } else { self.set(key, values.first()) }
+    }
+
+    /// Adds an array with one element per line.
+    pub fn rows(mut self, key: &str, rows: impl Iterator<Item = Self>) -> Self {
+        let rows: String = rows.filter_map(|row| row.to_toml()).map(|row| format!("    {row},\n")).collect();
+        self.0.push(format!("{key} = [\n{rows}]"));
+        self
+    }
+
+    /// Adds a comment line. The table must be written with [`Table::section`].
+    pub fn comment(mut self, text: &str) -> Self {
+        self.0.push(format!("# {text}"));
+        self
+    }
+
+    pub fn append(mut self, other: Self) -> Self {
+        self.0.extend(other.0);
+        self
+    }
+
+    /// Writes the table under a `[dotted.header]`. An empty table produces no text.
+    pub fn section(&self, header: &[&str]) -> String {
+        let header: Vec<_> = header.iter().copied().map(quote_key).collect();
+        if self.0.is_empty() { String::new() } else { format!("\n[{}]\n{}\n", header.join("."), self.0.join("\n")) }
+    }
+}
+
+/// Writes one `[kind.NAME]` section per item.
+pub(super) fn sections<T>(kind: &str, items: &BTreeMap<String, T>, table: impl Fn(&str, &T) -> Table) -> String {
+    items.iter().map(|(name, item)| table(name, item).section(&[kind, name])).collect()
+}
+
+pub(super) fn array<T, U>(items: impl IntoIterator<Item = T>, convert: impl Fn(T) -> U) -> Vec<U> {
+    items.into_iter().map(convert).collect()
+}
+
+/// Returns the name under which `choices` lists `value`.
+pub(super) fn name_of<T: PartialEq>(choices: &[(&'static str, T)], value: T) -> &'static str {
+    choices.iter().find(|(_, choice)| *choice == value).map_or("", |(name, _)| name)
+}
+
+fn quote(text: impl ToString) -> String {
+    toml::Value::String(text.to_string()).to_string()
+}
+
+fn quote_key(key: &str) -> String {
+    let bare = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
+    if bare { key.to_owned() } else { quote(key) }
+}
+
+/// Implements [`ToToml`] for each listed type with the function after the arrow.
+macro_rules! to_toml_with {
+    ($($type:ty),+ => $format:expr) => {$(
+        impl ToToml for $type {
+            fn to_toml(&self) -> Option<String> {
+                Some($format(self))
+            }
+        }
+    )+};
+}
+
+to_toml_with!(bool, u8, u16, u32, i16, i32, i64, NonZeroU32 => ToString::to_string);
+to_toml_with!(&str, String, IpAddr, SocketAddr => quote);
+to_toml_with!(PathBuf => |path: &Self| quote(path.display()));
+to_toml_with!(Duration => |duration: &Self| quote(humantime::format_duration(*duration)));
+
+impl ToToml for Table {
+    fn to_toml(&self) -> Option<String> {
+        Some(if self.0.is_empty() { "{}".to_owned() } else { format!("{{ {} }}", self.0.join(", ")) })
+    }
+}
+
+impl<T: ToToml> ToToml for Vec<T> {
+    fn to_toml(&self) -> Option<String> {
+        Some(format!("[{}]", self.iter().filter_map(T::to_toml).collect::<Vec<_>>().join(", ")))
+    }
+}
+
+impl<T: ToToml> ToToml for Option<T> {
+    fn to_toml(&self) -> Option<String> {
+        self.as_ref()?.to_toml()
+    }
+}
+
+impl<T: ToToml> ToToml for &T {
+    fn to_toml(&self) -> Option<String> {
+        T::to_toml(self)
+    }
+}

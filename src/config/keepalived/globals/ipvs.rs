@@ -1,0 +1,101 @@
+//! The IPVS keywords of `global_defs`: connection synchronisation, timeouts and flushing.
+
+use crate::config::diagnostic::ParseContext;
+use crate::config::keepalived::keywords::KeywordSet;
+use crate::config::keepalived::lexer::{Statement, with_keyword};
+use crate::config::keepalived::value;
+use crate::config::raw::RawInstance;
+use crate::config::schema::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
+use std::time::Duration;
+
+pub(super) const KEYWORDS: KeywordSet = KeywordSet("lvs_sync_daemon lvs_timeouts lvs_flush lvs_flush_on_stop");
+
+#[derive(Default)]
+pub struct IpvsOptions {
+    config: IpvsConfig,
+    /// The explicit `id` of `lvs_sync_daemon`.
+    sync_id: Option<u8>,
+}
+
+impl IpvsOptions {
+    /// Parses a line with one of [`KEYWORDS`].
+    pub(super) fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
+        match line.keyword() {
+            "lvs_flush" => self.config.flush = value::flag(line, cx),
+            "lvs_timeouts" => self.config.timeouts = parse_timeouts(line, cx),
+            "lvs_sync_daemon" => self.parse_sync_daemon(line, cx),
+            // `lvs_flush_on_stop`: hamesh always removes its own services when it stops, and never any others.
+            _ => {}
+        }
+    }
+
+    /// Applies the deprecated `lvs_sync_daemon_interface` of an instance, unless a sync daemon is already configured.
+    pub(super) fn parse_instance(&mut self, instance: &Statement, cx: &ParseContext) {
+        for line in with_keyword(instance.children(), "lvs_sync_daemon_interface") {
+            if let (Some(interface), Some(name)) = (value::string(line, cx), instance.arguments.first()) {
+                self.config.sync.get_or_insert(default_sync(interface, Some(name.value.clone())));
+            }
+        }
+    }
+
+    /// The sync ID defaults to the VRID of the sync daemon's instance.
+    pub fn build(mut self, instances: &[RawInstance]) -> IpvsConfig {
+        if let Some(sync) = &mut self.config.sync {
+            let instance = instances.iter().find(|instance| sync.vip.as_ref() == Some(&instance.name.value));
+            sync.id = self.sync_id.or_else(|| Some(instance?.vrid.as_ref()?.value)).unwrap_or(0);
+        }
+        self.config
+    }
+
+    /// Parses `INTERFACE [[inst] INSTANCE] [[id] N] [maxlen N] [port N] [ttl N] [group IP]`.
+    fn parse_sync_daemon(&mut self, line: &Statement, cx: &ParseContext) {
+        let mut words = line.arguments.iter();
+        let Some(interface) = words.next() else {
+            return cx.error(line.span(), "`lvs_sync_daemon` needs an interface");
+        };
+        let sync = self.config.sync.insert(default_sync(interface.value.clone(), None));
+        self.sync_id = None;
+        while let Some(word) = words.next() {
+            let (option, value) = match word.value.as_str() {
+                option @ ("inst" | "id" | "maxlen" | "port" | "ttl" | "group") => {
+                    (option, words.next().map_or("", |word| word.value.as_str()))
+                }
+                // The older syntax gives the instance and the ID by position.
+                value => (if sync.vip.is_none() { "inst" } else { "id" }, value),
+            };
+            let valid = match option {
+                "inst" => {
+                    sync.vip = Some(value.to_owned()).filter(|name| !name.is_empty());
+                    sync.vip.is_some()
+                }
+                "id" => value.parse().map(|id| self.sync_id = Some(id)).is_ok(),
+                "maxlen" => value.parse().map(|maxlen| sync.maxlen = Some(maxlen)).is_ok(),
+                "port" => value.parse().map(|port| sync.port = Some(port)).is_ok(),
+                "ttl" => value.parse().map(|ttl| sync.ttl = Some(ttl)).is_ok(),
+                _ => value.parse().map(|group| sync.group = Some(group)).is_ok(),
+            };
+            if !valid {
+                cx.error(&word.span, format!("missing or invalid value for `{option}`"));
+            }
+        }
+    }
+}
+
+fn default_sync(interface: String, vip: Option<String>) -> IpvsSyncConfig {
+    IpvsSyncConfig { interface, vip, id: 0, maxlen: None, group: None, port: None, ttl: None }
+}
+
+/// Parses `[tcp N] [tcpfin N] [udp N]`.
+fn parse_timeouts(line: &Statement, cx: &ParseContext) -> IpvsTimeouts {
+    let mut timeouts = IpvsTimeouts::default();
+    for pair in line.arguments.chunks(2) {
+        let timeout = pair.get(1).and_then(|word| word.value.parse().ok()).map(Duration::from_secs);
+        match (pair[0].value.as_str(), timeout) {
+            ("tcp", Some(timeout)) => timeouts.tcp = timeout,
+            ("tcpfin", Some(timeout)) => timeouts.tcp_fin = timeout,
+            ("udp", Some(timeout)) => timeouts.udp = timeout,
+            _ => cx.error(&pair[0].span, "expected `tcp`, `tcpfin` or `udp`, followed by whole seconds"),
+        }
+    }
+    timeouts
+}

@@ -1,0 +1,97 @@
+//! The `global_defs` block: node-wide settings, and defaults for instances, scripts and virtual servers.
+
+mod ipvs;
+mod notify;
+
+use super::keywords::{KeywordSet, report_unexpected};
+use super::lexer::{Statement, with_keyword};
+use super::timing::{self, TimingOptions};
+use super::{command, value};
+use crate::config::diagnostic::{ParseContext, Spanned};
+use crate::vrrp::Version;
+use hamesh_raft::command::Family;
+use nix::unistd::User;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+const KEYWORDS: KeywordSet = KeywordSet(
+    "vrrp_strict vrrp_owner_ignore_adverts vrrp_mcast_group4 vrrp_mcast_group6 vmac_prefix vmac_addr_prefix
+     default_interface dynamic_interfaces vrrp_check_unicast_src vrrp_version v3_checksum_as_v2
+     vrrp_skip_check_adv_addr enable_script_security script_user",
+);
+
+/// The merged contents of all `global_defs` blocks. Fields are named after their keywords.
+#[derive(Default)]
+pub(super) struct Globals {
+    pub vrrp_version: Option<Version>,
+    pub v3_checksum_as_v2: bool,
+    pub default_interface: Option<String>,
+    pub vmac_prefix: Option<String>,
+    pub vmac_addr_prefix: Option<String>,
+    pub check_unicast_src: bool,
+    pub strict: bool,
+    pub owner_ignore_adverts: bool,
+    pub mcast_groups: BTreeMap<Family, Spanned<IpAddr>>,
+    pub timing: TimingOptions,
+    pub notify: notify::NotifyOptions,
+    pub ipvs: ipvs::IpvsOptions,
+    script_user: Option<String>,
+}
+
+impl Globals {
+    pub fn parse(statements: &[Statement], cx: &ParseContext) -> Self {
+        let script_user = User::from_name("keepalived_script").ok().flatten().map(|user| user.name);
+        let mut globals = Self { script_user, ..Self::default() };
+        for line in with_keyword(statements, "global_defs").flat_map(|block| block.require_block(cx)) {
+            globals.parse_line(line, cx);
+        }
+        for instance in with_keyword(statements, "vrrp_instance") {
+            globals.ipvs.parse_instance(instance, cx);
+        }
+        globals
+    }
+
+    /// The default user for scripts: `script_user`, or else `keepalived_script` if that user exists.
+    pub fn script_user(&self) -> Option<&str> {
+        self.script_user.as_deref()
+    }
+
+    fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
+        match line.keyword() {
+            "vrrp_version" => self.vrrp_version = value::vrrp_version(line, cx),
+            "v3_checksum_as_v2" => self.v3_checksum_as_v2 = value::flag(line, cx),
+            "default_interface" => self.default_interface = value::string(line, cx),
+            "vmac_prefix" => self.vmac_prefix = value::string(line, cx),
+            "vmac_addr_prefix" => self.vmac_addr_prefix = value::string(line, cx),
+            "script_user" => self.script_user = command::parse_user(line, cx),
+            "vrrp_mcast_group4" => self.parse_mcast_group(line, Family::V4, cx),
+            "vrrp_mcast_group6" => self.parse_mcast_group(line, Family::V6, cx),
+            "vrrp_strict" => self.strict = value::flag(line, cx),
+            "vrrp_owner_ignore_adverts" => self.owner_ignore_adverts = value::flag(line, cx),
+            "vrrp_check_unicast_src" => self.check_unicast_src = value::flag(line, cx),
+            // hamesh always behaves as if these were set.
+            "vrrp_skip_check_adv_addr" | "enable_script_security" | "dynamic_interfaces" => {}
+            keyword if ipvs::KEYWORDS.contains(keyword) => self.ipvs.parse_line(line, cx),
+            keyword if timing::GLOBAL_KEYWORDS.contains(keyword) => self.timing.parse_line(line, cx),
+            // As in keepalived, these scripts use only a `script_user` that precedes them.
+            keyword if notify::KEYWORDS.contains(keyword) => {
+                self.notify.parse_line(line, self.script_user.as_deref(), cx);
+            }
+            _ => {
+                let expected = [KEYWORDS, timing::GLOBAL_KEYWORDS, ipvs::KEYWORDS, notify::KEYWORDS];
+                return report_unexpected(&line.head, &expected, cx);
+            }
+        }
+        if line.keyword() != "notification_email" {
+            line.forbid_block(cx);
+        }
+    }
+
+    fn parse_mcast_group(&mut self, line: &Statement, family: Family, cx: &ParseContext) {
+        let Some(group) = value::ip_address(line, cx) else { return };
+        if Family::of(group.value) != family {
+            cx.error(&group.span, format!("`{}` has the wrong address family for `{}`", group.value, line.keyword()));
+        }
+        self.mcast_groups.insert(family, group);
+    }
+}

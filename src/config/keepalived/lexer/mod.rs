@@ -1,0 +1,13 @@
+//! Turns the text of `keepalived.conf` into statements, in three stages: [`preprocessor`], [`token`], [`statement`].
+
+mod glob;
+mod include;
+mod preprocessor;
+mod repetition;
+mod statement;
+#[cfg(test)]
+mod tests;
+mod token;
+
+pub(super) use statement::{Statement, parse, with_keyword};
+pub(super) use token::{Word, decode_escape};

@@ -1,0 +1,95 @@
+//! The `~SEQ`, `~SEQx` and `~LST` directives, which repeat a line with different parameter values.
+
+/// An iterator that yields the parameter names and values of each iteration.
+pub(super) enum Repetition {
+    Sequence { name: String, next: Option<i64>, step: i64, end: i64, hexadecimal: bool },
+    List { names: Vec<String>, rows: std::vec::IntoIter<Vec<String>> },
+}
+
+impl Repetition {
+    /// Parses a directive without its closing parenthesis. Returns `None` if it is malformed or would not terminate.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (kind, arguments) = text.split_once('(')?;
+        match kind.trim_end() {
+            "~SEQ" => parse_sequence(arguments, false),
+            "~SEQx" => parse_sequence(arguments, true),
+            "~LST" => parse_list(arguments),
+            _ => None,
+        }
+    }
+}
+
+impl Iterator for Repetition {
+    type Item = Vec<(String, String)>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        match self {
+            Self::Sequence { name, next, step, end, hexadecimal } => {
+                let value = next.filter(|value| if *step > 0 { *value <= *end } else { *value >= *end })?;
+                *next = value.checked_add(*step);
+                let text = if *hexadecimal { format!("{value:x}") } else { value.to_string() };
+                Some(vec![(name.clone(), text)])
+            }
+            Self::List { names, rows } => {
+                let values = rows.next()?.into_iter().chain(std::iter::repeat(String::new()));
+                Some(names.iter().cloned().zip(values).collect())
+            }
+        }
+    }
+}
+
+/// Parses `NAME, [START, [STEP,]] END`. As in strtol(3), the prefix `0x` means hexadecimal and `0` means octal.
+fn parse_sequence(arguments: &str, hexadecimal: bool) -> Option<Repetition> {
+    let mut parts = arguments.split(',').map(str::trim);
+    let name = parts.next().filter(|name| is_parameter_name(name))?.to_owned();
+    let number = |text: &str| {
+        let (sign, digits) = text.strip_prefix('-').map_or((1, text), |digits| (-1, digits));
+        let value = match digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
+            Some(digits) => i64::from_str_radix(digits, 16),
+            None => i64::from_str_radix(digits, if digits.starts_with('0') { 8 } else { 10 }),
+        };
+        value.ok().map(|value| sign * value)
+    };
+    let numbers: Option<Vec<i64>> = parts.map(number).collect();
+    let direction = |start: i64, end: i64| if end < start { -1 } else { 1 };
+    let (start, step, end) = match numbers?.as_slice() {
+        [end] => (direction(0, *end), direction(0, *end), *end),
+        [start, end] => (*start, direction(*start, *end), *end),
+        [start, step, end] => (*start, *step, *end),
+        _ => return None,
+    };
+    let terminates = if step > 0 { start <= end } else { start >= end };
+    (step != 0 && terminates).then_some(Repetition::Sequence { name, next: Some(start), step, end, hexadecimal })
+}
+
+/// Parses `NAME, VALUE, ...` or `{NAME, ...}, {VALUE, ...}, ...`.
+fn parse_list(arguments: &str) -> Option<Repetition> {
+    let mut parts: Vec<Vec<String>> = Vec::new();
+    let mut rest = arguments.trim();
+    while !rest.is_empty() {
+        let (part, after) = match rest.strip_prefix('{') {
+            Some(open) => {
+                let (part, after) = open.split_once('}')?;
+                let after = after.trim_start();
+                let after = if after.is_empty() { after } else { after.strip_prefix(',')? };
+                (part.split(',').map(|word| word.trim().to_owned()).collect(), after)
+            }
+            None => {
+                let (part, after) = rest.split_once(',').unwrap_or((rest, ""));
+                (vec![part.trim().to_owned()], after)
+            }
+        };
+        parts.push(part);
+        rest = after.trim_start();
+    }
+    let rows = parts.split_off(1.min(parts.len()));
+    let names = parts.pop().filter(|names| names.iter().all(|name| is_parameter_name(name)))?;
+    let valid = !rows.is_empty() && rows.iter().all(|values| values.len() <= names.len());
+    valid.then(|| Repetition::List { names, rows: rows.into_iter() })
+}
+
+pub(super) fn is_parameter_name(name: &str) -> bool {
+    name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+        && !name.starts_with(|c: char| c.is_ascii_digit())
+        && !name.is_empty()
+}

@@ -1,0 +1,175 @@
+//! The checker blocks of a `real_server`, such as `TCP_CHECK`, each with keepalived's defaults for its type.
+
+use super::check_options::CheckOptions;
+use super::http_check;
+use crate::config::diagnostic::{Diagnostic, ParseContext};
+use crate::config::keepalived::globals::Globals;
+use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
+use crate::config::keepalived::lexer::{Statement, Word};
+use crate::config::keepalived::trackers::{BfdUsers, Trackers, Weight};
+use crate::config::keepalived::{command, value};
+use crate::config::schema::{Check, DnsRecordType, MAX_REPLY_LENGTH, Probe, TlsFiles, UdpReply};
+use crate::config::syntax::{DNS_RECORD_TYPES, parse_domain, parse_helo_name, parse_payload, parse_reply_pattern};
+
+const MAX_UDP_PAYLOAD: u16 = 65_507;
+
+pub(super) const KEYWORDS: KeywordSet =
+    KeywordSet("TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK DNS_CHECK MISC_CHECK UDP_CHECK PING_CHECK FILE_CHECK BFD_CHECK");
+
+/// The top-level blocks that servers and checkers refer to.
+pub(super) struct Definitions<'a> {
+    pub globals: &'a Globals,
+    pub trackers: &'a Trackers,
+    /// The client certificate from the `SSL` block.
+    pub tls_files: TlsFiles,
+}
+
+/// Parses a block with one of [`KEYWORDS`]. HTTP and SMTP checkers may yield several checks, which must all pass.
+pub(super) fn parse(
+    block: &Statement,
+    options: CheckOptions,
+    definitions: &Definitions<'_>,
+    cx: &ParseContext,
+) -> Vec<Check> {
+    let check = match block.keyword() {
+        "TCP_CHECK" => Some(parse_basic(block, options, Probe::Tcp, cx)),
+        "PING_CHECK" => Some(parse_basic(block, options, Probe::Ping, cx)),
+        "DNS_CHECK" => parse_dns(block, options, cx),
+        "UDP_CHECK" => Some(parse_udp(block, options, cx)),
+        "MISC_CHECK" => parse_misc(block, options, definitions.globals, cx),
+        "BFD_CHECK" => parse_bfd(block, options, definitions.trackers, cx),
+        "FILE_CHECK" => parse_file(block, options, definitions.trackers, cx),
+        "SMTP_CHECK" => return parse_smtp(block, options, cx),
+        _ => return http_check::parse(block, options, &definitions.tls_files, cx),
+    };
+    check.into_iter().collect()
+}
+
+/// Parses a block that has only the shared options.
+fn parse_basic(block: &Statement, mut options: CheckOptions, probe: Probe, cx: &ParseContext) -> Check {
+    block.require_block(cx).iter().for_each(|line| options.parse_line(line, KeywordSet(""), cx));
+    options.build(probe)
+}
+
+/// Each deprecated `host` block becomes a separate check.
+fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Vec<Check> {
+    let mut helo = "smtpchecker.keepalived.org".to_owned();
+    let mut hosts = Vec::new();
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "helo_name" => helo = value::argument(line, cx).and_then(|name| parse_helo_name(name, cx)).unwrap_or(helo),
+            "host" => hosts.push(line),
+            _ => options.parse_line(line, KeywordSet("helo_name host"), cx),
+        }
+    }
+    let probe = Probe::Smtp { helo };
+    if hosts.is_empty() {
+        return vec![options.build(probe)];
+    }
+    hosts.into_iter().map(|host| parse_basic(host, options.clone(), probe.clone(), cx)).collect()
+}
+
+fn parse_dns(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Option<Check> {
+    let (mut name, mut record) = (Some(".".to_owned()), DnsRecordType::Soa);
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "type" => record = value::choice(line, &DNS_RECORD_TYPES, cx).unwrap_or(record),
+            "name" => name = value::argument(line, cx).and_then(|name| parse_domain(name, cx)),
+            _ => options.parse_line(line, KeywordSet("type name"), cx),
+        }
+    }
+    options.retry.get_or_insert(3);
+    options.delay_before_retry.get_or_insert(options.interval());
+    Some(options.build(Probe::Dns { name: name?, record }))
+}
+
+fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Check {
+    let (mut payload, mut prefix) = (None, None);
+    let (mut min_length, mut max_length) = (0, 255);
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "payload" => payload = join_hex(line, cx).and_then(|hex| parse_payload(&hex, cx)),
+            "require_reply" if line.arguments.is_empty() => prefix = Some(String::new()),
+            "require_reply" => prefix = join_hex(line, cx).and_then(|hex| parse_reply_pattern(&hex, cx)),
+            "min_reply_length" => min_length = value::number(line, 0..=MAX_UDP_PAYLOAD, cx).unwrap_or(min_length),
+            "max_reply_length" => max_length = value::number(line, 0..=MAX_UDP_PAYLOAD, cx).unwrap_or(max_length),
+            _ => options.parse_line(line, KeywordSet("payload require_reply min_reply_length max_reply_length"), cx),
+        }
+    }
+    let reply = prefix.map(|prefix| {
+        // Contrary to its manual, keepalived checks the length only if `require_reply` has a pattern.
+        let length = if prefix.is_empty() { 0..=MAX_REPLY_LENGTH } else { min_length..=max_length };
+        UdpReply { length, prefix }
+    });
+    options.build(Probe::Udp { payload, reply })
+}
+
+/// Joins groups of hexadecimal digits. A group's last byte may have a single digit: `123 4` becomes `120304`.
+fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
+    let Some(first) = line.arguments.first() else { return value::argument(line, cx) };
+    let groups = line.arguments.iter().flat_map(|word| word.value.split_whitespace());
+    let pad = |group: &str| match group.char_indices().next_back() {
+        Some((last, digit)) if !group.len().is_multiple_of(2) => format!("{}0{digit}", &group[..last]),
+        Some(_) | None => group.to_owned(),
+    };
+    Some(Word { value: groups.map(pad).collect(), span: first.span.clone() })
+}
+
+fn parse_misc(block: &Statement, mut options: CheckOptions, globals: &Globals, cx: &ParseContext) -> Option<Check> {
+    let (mut command, mut timeout, mut dynamic) = (None, None, false);
+    let mut user = globals.script_user().map(str::to_owned);
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "misc_path" => command = Some(command::parse_argv(line, cx)),
+            "misc_timeout" => timeout = value::positive_seconds(line, cx),
+            "misc_dynamic" => dynamic = value::flag(line, cx),
+            "user" => user = command::parse_user(line, cx),
+            _ => options.parse_line(line, KeywordSet("misc_path misc_timeout misc_dynamic user"), cx),
+        }
+    }
+    let command = value::require(command, "misc_path", block, cx).flatten()?;
+    options.retry.get_or_insert(0);
+    options.connect_timeout = timeout.or(Some(options.interval()));
+    Some(options.build(Probe::Script { command, user, dynamic }))
+}
+
+/// keepalived watches the file for changes. hamesh reads it once per `delay_loop`.
+fn parse_file(block: &Statement, mut options: CheckOptions, trackers: &Trackers, cx: &ParseContext) -> Option<Check> {
+    let (mut name, mut weight) = (None, None);
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "track_file" => name = value::argument(line, cx),
+            "weight" => weight = Weight::parse(line, i32::MAX, cx),
+            "dynamic" => {}
+            _ => options.parse_line(line, KeywordSet("track_file weight dynamic"), cx),
+        }
+    }
+    let name = value::require(name, "track_file", block, cx)?;
+    let file = value::lookup("track_file", &name, &trackers.files, cx)?;
+    let weight = weight.unwrap_or(file.weight);
+    options.retry.get_or_insert(0);
+    Some(options.build(Probe::file(file.object.clone(), (weight.value, weight.reverse))))
+}
+
+fn parse_bfd(block: &Statement, mut options: CheckOptions, trackers: &Trackers, cx: &ParseContext) -> Option<Check> {
+    const KEYWORDS: KeywordSet = KeywordSet("name alpha");
+    let mut name = None;
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "name" => name = value::argument(line, cx),
+            "alpha" => {} // parsed by `real_server`
+            _ => report_unexpected(&line.head, &[KEYWORDS], cx),
+        }
+        KEYWORDS.forbid_block(line, cx);
+    }
+    let name = value::require(name, "name", block, cx)?;
+    if value::lookup("bfd_instance", &name, &trackers.bfd, cx)?.object == BfdUsers::Vrrp {
+        let error = Diagnostic::error(&name.span, format!("`bfd_instance {}` is for VRRP only", name.value));
+        cx.report(error.help("add `checker` to it, or remove `vrrp`"));
+        return None;
+    }
+    // BFD has its own detection time, so retries would only delay the result.
+    options.retry = Some(0);
+    options.connect_timeout = Some(options.interval());
+    Some(options.build(Probe::Bfd(name.value)))
+}

@@ -1,0 +1,105 @@
+//! The timing and connection options that all checkers share.
+//!
+//! keepalived repeats a failed check `retry` times and accepts the first success, which gives `fall = retry + 1` and
+//! `rise = 1`. It applies `connect_timeout` to the connection and again to each later step. hamesh applies it to the
+//! connection, and limits the whole check to the sum of these timeouts.
+
+use crate::config::diagnostic::ParseContext;
+use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
+use crate::config::keepalived::lexer::Statement;
+use crate::config::keepalived::value;
+use crate::config::schema::{Check, ConnectOptions, Probe};
+use std::time::Duration;
+
+const DEFAULT_DELAY_LOOP: Duration = Duration::from_secs(60);
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Replaces `delay_before_retry 0`.
+const IMMEDIATE_RETRY_DELAY: Duration = Duration::from_millis(10);
+const MAX_RETRIES: u8 = 99;
+
+/// Valid in a virtual server, a real server and a checker.
+pub(super) const TIMING_KEYWORDS: KeywordSet = KeywordSet("delay_loop retry delay_before_retry connect_timeout warmup");
+/// Valid only in a checker.
+const CHECKER_KEYWORDS: KeywordSet =
+    KeywordSet("alpha connect_ip connect_port bindto bind_if bind_port fwmark nb_get_retry log_all_failures");
+
+/// Options that pass from a virtual server to its real servers, and from those to their checkers.
+#[derive(Clone, Default)]
+pub(super) struct CheckOptions {
+    pub retry: Option<u8>,
+    pub delay_before_retry: Option<Duration>,
+    pub connect_timeout: Option<Duration>,
+    pub virtualhost: Option<String>,
+    delay_loop: Option<Duration>,
+    warmup: Option<Duration>,
+    connect: ConnectOptions,
+}
+
+impl CheckOptions {
+    /// Parses a line with one of [`TIMING_KEYWORDS`]. Returns false for any other keyword.
+    pub fn parse_timing(&mut self, line: &Statement, cx: &ParseContext) -> bool {
+        match line.keyword() {
+            "delay_loop" => self.delay_loop = value::positive_seconds(line, cx),
+            "retry" => {
+                let retry = value::number_ignoring_zero(line, MAX_RETRIES.into(), cx);
+                self.retry = retry.and_then(|retry| retry.try_into().ok()).or(self.retry);
+            }
+            "delay_before_retry" => self.delay_before_retry = value::seconds(line, cx),
+            "connect_timeout" => self.connect_timeout = value::positive_seconds(line, cx),
+            "warmup" => self.warmup = value::seconds(line, cx),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Parses a line of a checker that has none of the checker's `specific` keywords.
+    pub fn parse_line(&mut self, line: &Statement, specific: KeywordSet, cx: &ParseContext) {
+        match line.keyword() {
+            "connect_ip" => self.connect.address = value::parse(line, "an IP address", cx),
+            "connect_port" => self.connect.port = value::parse(line, "a port", cx).filter(|port| *port > 0),
+            "bindto" => self.connect.source = value::parse(line, "an IP address", cx),
+            "bind_port" => self.connect.source_port = value::parse(line, "a port", cx).unwrap_or(0),
+            "bind_if" => self.connect.interface = value::string(line, cx),
+            "fwmark" => self.connect.mark = value::parse(line, "a non-zero firewall mark", cx),
+            // Only a checker may set 0 retries.
+            "nb_get_retry" | "retry" => self.retry = value::number(line, 0..=MAX_RETRIES, cx),
+            // `hamesh service show` always has the last failure, and `real_server` parses `alpha`.
+            "log_all_failures" | "alpha" => {}
+            _ if self.parse_timing(line, cx) => {}
+            _ => report_unexpected(&line.head, &[specific, TIMING_KEYWORDS, CHECKER_KEYWORDS], cx),
+        }
+        CHECKER_KEYWORDS.forbid_block(line, cx);
+    }
+
+    pub fn interval(&self) -> Duration {
+        self.delay_loop.unwrap_or(DEFAULT_DELAY_LOOP)
+    }
+
+    pub fn build(&self, probe: Probe) -> Check {
+        let steps_after_connect = if let Probe::Http(http) = &probe {
+            1 + u32::from(http.tls.is_some()) // response, TLS handshake
+        } else if matches!(probe, Probe::Smtp { .. }) {
+            3 // greeting, HELO, QUIT
+        } else {
+            0
+        };
+        let interval = self.interval();
+        let step_timeout = self.connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT);
+        let retry_delay = self.delay_before_retry.unwrap_or(Duration::from_secs(1));
+        Check {
+            probe,
+            connect: ConnectOptions {
+                timeout: (steps_after_connect > 0).then_some(step_timeout),
+                ..self.connect.clone()
+            },
+            interval,
+            retry_interval: interval.min(if retry_delay.is_zero() { IMMEDIATE_RETRY_DELAY } else { retry_delay }),
+            timeout: step_timeout * (1 + steps_after_connect),
+            warmup: self.warmup.unwrap_or(interval),
+            fall: self.retry.unwrap_or(1) + 1,
+            rise: 1,
+            slow: None,
+            loss: None,
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! The `real_server` block.
+
+use super::check::{self, Definitions};
+use super::check_options::{CheckOptions, TIMING_KEYWORDS};
+use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
+use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
+use crate::config::keepalived::{command, value};
+use crate::config::schema::{Probe, RealServerConfig};
+use crate::model::ipvs::{Checksum, Forwarding, MAX_WEIGHT, Tunnel};
+use std::net::SocketAddr;
+
+const MAX_THRESHOLD: u32 = 1_000_000_000;
+
+const KEYWORDS: KeywordSet = KeywordSet(
+    "weight lvs_method lb_kind uthreshold lthreshold inhibit_on_failure alpha notify_up notify_down smtp_alert
+     virtualhost",
+);
+
+/// The settings that a real server inherits from its virtual server and may override.
+#[derive(Clone)]
+pub(super) struct ServerDefaults {
+    pub weight: u32,
+    pub forwarding: Forwarding,
+    pub inhibit_on_failure: bool,
+    alpha: bool,
+    check: CheckOptions,
+}
+
+impl Default for ServerDefaults {
+    fn default() -> Self {
+        let check = CheckOptions::default();
+        Self { weight: 1, forwarding: Forwarding::Nat, inhibit_on_failure: false, alpha: false, check }
+    }
+}
+
+impl ServerDefaults {
+    /// Parses a keyword that has the same syntax in both blocks. Returns false for any other keyword.
+    pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) -> bool {
+        match line.keyword() {
+            "lvs_method" | "lb_kind" => self.forwarding = parse_forwarding(line, cx).unwrap_or(self.forwarding),
+            "alpha" => self.alpha = value::flag(line, cx),
+            "virtualhost" => self.check.virtualhost = value::string(line, cx),
+            _ => return self.check.parse_timing(line, cx),
+        }
+        true
+    }
+}
+
+/// Parses `real_server IP [PORT] { ... }`. `service_port` is set if the virtual server listens on exactly one port.
+pub(super) fn parse(
+    block: &Statement,
+    mut settings: ServerDefaults,
+    service_port: Option<u16>,
+    definitions: &Definitions<'_>,
+    cx: &ParseContext,
+) -> Option<Spanned<RealServerConfig>> {
+    let address = value::endpoint(block, cx)?;
+    let globals = definitions.globals;
+    let (mut notify_up, mut notify_down, mut mail) = (None, None, globals.notify.real_server_alert());
+    let (mut upper_threshold, mut lower_threshold) = (0, 0);
+    let mut checkers = Vec::new();
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "weight" => settings.weight = value::number(line, 0..=MAX_WEIGHT, cx).unwrap_or(settings.weight),
+            "inhibit_on_failure" => settings.inhibit_on_failure = value::flag(line, cx),
+            "notify_up" => notify_up = command::parse_with_user(line, globals.script_user(), cx),
+            "notify_down" => notify_down = command::parse_with_user(line, globals.script_user(), cx),
+            "smtp_alert" => mail = value::flag(line, cx),
+            "uthreshold" => upper_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
+            "lthreshold" => lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
+            keyword if check::KEYWORDS.contains(keyword) => checkers.push(line),
+            _ if settings.parse_line(line, cx) => {}
+            _ => report_unexpected(&line.head, &[KEYWORDS, TIMING_KEYWORDS, check::KEYWORDS], cx),
+        }
+        KEYWORDS.forbid_block(line, cx);
+    }
+    // Each checker may override `alpha`. The server starts as down if any checker has it.
+    let alpha = checkers.iter().any(|checker| {
+        with_keyword(checker.children(), "alpha").last().map_or(settings.alpha, |line| value::flag(line, cx))
+    });
+    let parse_checker = |checker| check::parse(checker, settings.check.clone(), definitions, cx);
+    let mut checks: Vec<_> = checkers.into_iter().flat_map(parse_checker).collect();
+
+    let configured_port = address.value.port();
+    let address = resolve_port(address, settings.forwarding, service_port, cx);
+    if configured_port > 0 && configured_port != address.value.port() {
+        // Traffic goes to the service's port, but checks still use the configured one.
+        for check in checks.iter_mut().filter(|check| uses_port(&check.probe)) {
+            check.connect.port.get_or_insert(configured_port);
+        }
+    }
+    Some(address.map(|address| RealServerConfig {
+        address,
+        weight: settings.weight,
+        forwarding: settings.forwarding,
+        inhibit_on_failure: settings.inhibit_on_failure,
+        upper_threshold,
+        lower_threshold: lower_threshold.min(upper_threshold),
+        alpha: alpha && !checks.is_empty(),
+        checks,
+        notify_up,
+        notify_down,
+        mail,
+    }))
+}
+
+fn uses_port(probe: &Probe) -> bool {
+    matches!(probe, Probe::Tcp | Probe::Http(_) | Probe::Smtp { .. } | Probe::Dns { .. } | Probe::Udp { .. })
+}
+
+/// Substitutes the service's port if the server has none, or if the forwarding method cannot translate ports.
+pub(super) fn resolve_port(
+    mut server: Spanned<SocketAddr>,
+    forwarding: Forwarding,
+    service_port: Option<u16>,
+    cx: &ParseContext,
+) -> Spanned<SocketAddr> {
+    let configured = server.value.port();
+    if let Some(port) = service_port.filter(|_| configured == 0 || forwarding != Forwarding::Nat) {
+        if configured != 0 && configured != port {
+            let message =
+                format!("only NAT can translate ports, so `{}` uses port {port}, as in keepalived", server.value);
+            cx.report(Diagnostic::warning(&server.span, message).help("use `connect_port` to check another port"));
+        }
+        server.value.set_port(port);
+    }
+    server
+}
+
+/// Parses `NAT`, `DR`, or `TUN` with its options.
+pub(super) fn parse_forwarding(line: &Statement, cx: &ParseContext) -> Option<Forwarding> {
+    let method = line.arguments.first().unwrap_or(&line.head);
+    let forwarding = match method.value.as_str() {
+        "NAT" => Forwarding::Nat,
+        "DR" => Forwarding::Direct,
+        "TUN" => {
+            let tunnel = parse_tunnel(&line.arguments[1..]);
+            if tunnel.is_none() {
+                cx.error(&method.span, "expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`");
+            }
+            return tunnel.map(Forwarding::Tunnel);
+        }
+        _ => {
+            cx.error(&method.span, format!("`{}` must be NAT, DR or TUN", line.keyword()));
+            return None;
+        }
+    };
+    if let Some(extra) = line.arguments.get(1) {
+        cx.error(&extra.span, format!("unexpected `{}` after `{}`", extra.value, method.value));
+    }
+    Some(forwarding)
+}
+
+fn parse_tunnel(options: &[Word]) -> Option<Tunnel> {
+    let (mut kind, mut port, mut checksum) = ("ipip", None, Checksum::None);
+    let mut words = options.iter().map(|word| word.value.as_str());
+    while let Some(word) = words.next() {
+        match word {
+            "type" => kind = words.next()?,
+            "port" => port = words.next().and_then(|port| port.parse().ok()).filter(|port| *port > 0),
+            "nocsum" => checksum = Checksum::None,
+            "csum" => checksum = Checksum::Full,
+            "remcsum" => checksum = Checksum::Remote,
+            _ => return None,
+        }
+    }
+    match (kind, port) {
+        ("ipip", None) => Some(Tunnel::Ipip),
+        ("gue", Some(port)) => Some(Tunnel::Gue { port, checksum }),
+        ("gre", None) if checksum != Checksum::Remote => Some(Tunnel::Gre { checksum }),
+        _ => None,
+    }
+}

@@ -1,0 +1,211 @@
+//! The `virtual_server` block.
+
+use super::addresses::ServiceAddresses;
+use super::check::Definitions;
+use super::check_options::TIMING_KEYWORDS;
+use super::real_server::{self, ServerDefaults, parse_forwarding, resolve_port};
+use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
+use crate::config::keepalived::globals::Globals;
+use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
+use crate::config::keepalived::lexer::{Statement, with_keyword};
+use crate::config::keepalived::{command, value};
+use crate::config::raw::{RawConfig, RawService, dedup_servers, single_port};
+use crate::config::schema::{RealServerConfig, ScriptCommand};
+use crate::config::syntax::{FAMILIES, PERSISTENCE_ENGINES, SCHEDULER_FLAGS, parse_granularity};
+use crate::model::ipvs::{Forwarding, Granularity, MAX_WEIGHT, Protocol, SCHEDULERS, SchedulerFlags};
+use hamesh_raft::command::Family;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+const DEFAULT_PERSISTENCE: Duration = Duration::from_secs(360);
+const MAX_QUORUM: u32 = 1_000_000_000;
+const PROTOCOLS: [(&str, Protocol); 3] = [("TCP", Protocol::Tcp), ("UDP", Protocol::Udp), ("SCTP", Protocol::Sctp)];
+
+const KEYWORDS: KeywordSet = KeywordSet(
+    "protocol ip_family lvs_sched lb_algo lvs_method lb_kind ops persistence_timeout persistence_granularity
+     persistence_engine quorum hysteresis quorum_up quorum_down sorry_server sorry_server_inhibit
+     sorry_server_lvs_method alpha omega ha_suspend smtp_alert weight inhibit_on_failure virtualhost real_server",
+);
+
+/// Parses the body of a `virtual_server`. The service gets a name such as `10.0.0.1:80/tcp` or `fwmark 7`.
+pub(super) fn parse(
+    block: &Statement,
+    mut addresses: ServiceAddresses,
+    definitions: &Definitions<'_>,
+    config: &RawConfig,
+    cx: &ParseContext,
+) -> RawService {
+    let mut options = ServiceOptions::default();
+    for line in block.require_block(cx).iter().filter(|line| line.keyword() != "real_server") {
+        options.parse_line(line, definitions.globals, cx);
+    }
+    let marks_only = addresses.listen.is_empty();
+    let protocol = options.resolve_protocol(block, marks_only, cx);
+    if marks_only && options.ip_family.is_some() {
+        addresses.marks.iter_mut().for_each(|mark| mark.value.1 = options.ip_family);
+    }
+    // A granularity implies persistence, and IPVS requires persistence for port 0.
+    if options.granularity.is_some() || addresses.listen.iter().any(|address| address.value.port() == 0) {
+        options.persistence.get_or_insert(DEFAULT_PERSISTENCE);
+    }
+
+    let port = single_port(&addresses.listen, &addresses.marks);
+    let servers = with_keyword(block.children(), "real_server")
+        .filter_map(|server| real_server::parse(server, options.defaults.clone(), port, definitions, cx));
+    let duplicate =
+        |span: &Span, message: String| Diagnostic::warning(span, message + "; the first is used, as in keepalived");
+    let servers = dedup_servers(servers, duplicate, cx);
+    let quorum = options.quorum.map_or(1, |quorum| limit_quorum(&quorum, &servers, cx));
+    let sorry_method = options.sorry_server_method.unwrap_or(options.defaults.forwarding);
+    let sorry_server = options.sorry_server.map(|address| resolve_port(address, sorry_method, port, cx));
+
+    if addresses.marks.is_empty() {
+        addresses.name.value += &format!("/{protocol}").to_lowercase();
+    } else if options.ip_family == Some(Family::V6) {
+        // One mark can have a separate service for each family.
+        addresses.name.value += " inet6";
+    }
+    RawService {
+        vip: addresses.find_instance(config, cx),
+        name: addresses.name,
+        listen: addresses.listen,
+        mark: addresses.marks,
+        protocol,
+        scheduler: options.scheduler.unwrap_or("wlc"),
+        flags: options.flags,
+        one_packet: options.ops.is_some(),
+        servers,
+        persistence: options.persistence,
+        granularity: options.granularity,
+        engine: options.engine,
+        drain: None,
+        slow_start: Duration::ZERO,
+        quorum_up: options.quorum_up,
+        quorum_down: options.quorum_down,
+        mail: options.smtp_alert.unwrap_or(definitions.globals.notify.virtual_server_alert()),
+        sorry_server: sorry_server.map(|server| server.map(|address| (address, sorry_method))),
+        sorry_server_inhibit: options.sorry_server_inhibit,
+        omega: options.omega,
+        ha_suspend: options.ha_suspend,
+        quorum,
+        hysteresis: options.hysteresis.map_or(0, |hysteresis| limit_hysteresis(&hysteresis, quorum, cx)),
+        min_up: 0,
+    }
+}
+
+/// The settings of one virtual server, before defaults are applied.
+#[derive(Default)]
+struct ServiceOptions {
+    protocol: Option<Protocol>,
+    ip_family: Option<Family>,
+    scheduler: Option<&'static str>,
+    flags: SchedulerFlags,
+    /// The position of `ops`, which enables one-packet scheduling.
+    ops: Option<Span>,
+    persistence: Option<Duration>,
+    granularity: Option<Granularity>,
+    engine: Option<&'static str>,
+    quorum: Option<Spanned<u32>>,
+    hysteresis: Option<Spanned<u32>>,
+    quorum_up: Option<ScriptCommand>,
+    quorum_down: Option<ScriptCommand>,
+    sorry_server: Option<Spanned<SocketAddr>>,
+    sorry_server_method: Option<Forwarding>,
+    sorry_server_inhibit: bool,
+    omega: bool,
+    ha_suspend: bool,
+    smtp_alert: Option<bool>,
+    defaults: ServerDefaults,
+}
+
+impl ServiceOptions {
+    fn parse_line(&mut self, line: &Statement, globals: &Globals, cx: &ParseContext) {
+        let defaults = &mut self.defaults;
+        match line.keyword() {
+            "protocol" => self.protocol = value::choice(line, &PROTOCOLS, cx),
+            "ip_family" => self.ip_family = value::choice(line, &FAMILIES, cx),
+            "lvs_sched" | "lb_algo" => self.scheduler = value::choice(line, &SCHEDULERS.map(|name| (name, name)), cx),
+            "ops" => self.ops = Some(line.span().clone()),
+            "persistence_timeout" => self.persistence = parse_persistence(line, cx).or(self.persistence),
+            "persistence_granularity" => {
+                self.granularity = value::argument(line, cx).and_then(|word| parse_granularity(&word, cx));
+            }
+            "persistence_engine" => self.engine = value::choice(line, &PERSISTENCE_ENGINES, cx),
+            "quorum" => self.quorum = value::spanned_number(line, 0..=MAX_QUORUM, cx),
+            "hysteresis" => self.hysteresis = value::spanned_number(line, 0..=MAX_QUORUM, cx),
+            "quorum_up" => self.quorum_up = command::parse_with_user(line, globals.script_user(), cx),
+            "quorum_down" => self.quorum_down = command::parse_with_user(line, globals.script_user(), cx),
+            "sorry_server" => self.sorry_server = value::endpoint(line, cx),
+            "sorry_server_lvs_method" => self.sorry_server_method = parse_forwarding(line, cx),
+            "sorry_server_inhibit" => self.sorry_server_inhibit = true,
+            "omega" => self.omega = value::flag(line, cx),
+            "ha_suspend" => self.ha_suspend = true,
+            "smtp_alert" => self.smtp_alert = Some(value::flag(line, cx)),
+            "weight" => defaults.weight = value::number_ignoring_zero(line, MAX_WEIGHT, cx).unwrap_or(defaults.weight),
+            "inhibit_on_failure" => defaults.inhibit_on_failure = true,
+            _ if defaults.parse_line(line, cx) => {}
+            keyword => match SCHEDULER_FLAGS.iter().find(|(name, _)| *name == keyword) {
+                Some((_, set_flag)) => set_flag(&mut self.flags),
+                None => report_unexpected(&line.head, &[KEYWORDS, TIMING_KEYWORDS], cx),
+            },
+        }
+        KEYWORDS.forbid_block(line, cx);
+    }
+
+    /// Returns the protocol, and discards `ops` unless the protocol is UDP.
+    fn resolve_protocol(&mut self, block: &Statement, marks_only: bool, cx: &ParseContext) -> Protocol {
+        let protocol = match self.protocol {
+            // A mark matches every protocol, so the choice matters only for `ops`.
+            _ if marks_only && self.ops.is_some() => Protocol::Udp,
+            Some(protocol) => protocol,
+            None if marks_only => Protocol::Tcp,
+            None => {
+                cx.warn(block.span(), "without `protocol` this is a UDP service, as in keepalived");
+                Protocol::Udp
+            }
+        };
+        if let Some(span) = self.ops.take_if(|_| protocol != Protocol::Udp) {
+            cx.warn(&span, "`ops` has no effect unless the protocol is UDP, as in keepalived");
+        }
+        protocol
+    }
+}
+
+fn parse_persistence(line: &Statement, cx: &ParseContext) -> Option<Duration> {
+    if line.arguments.is_empty() {
+        return Some(DEFAULT_PERSISTENCE);
+    }
+    if line.arguments.iter().any(|word| word.value == "0") {
+        let warning = Diagnostic::warning(line.span(), "`persistence_timeout 0` has no effect");
+        cx.report(warning.help("it does not enable persistence, as in keepalived"));
+        return None;
+    }
+    let timeout = value::positive_seconds(line, cx)?;
+    if timeout.subsec_nanos() != 0 {
+        cx.error(line.span(), "`persistence_timeout` must be whole seconds");
+    }
+    Some(timeout)
+}
+
+/// Limits the quorum to the total weight of the servers, so that it can be reached.
+fn limit_quorum(quorum: &Spanned<u32>, servers: &[Spanned<RealServerConfig>], cx: &ParseContext) -> u32 {
+    let total = servers.iter().map(|server| server.value.weight).fold(0, u32::saturating_add);
+    let limited = quorum.value.clamp(1, total.max(1));
+    if limited != quorum.value {
+        let message = format!("`quorum` is changed from {} to {limited}, as in keepalived", quorum.value);
+        let help = format!("it must be between 1 and the total weight of the real servers, which is {total}");
+        cx.report(Diagnostic::warning(&quorum.span, message).help(help));
+    }
+    limited
+}
+
+/// Keeps the hysteresis below the quorum, so that the quorum can be lost.
+fn limit_hysteresis(hysteresis: &Spanned<u32>, quorum: u32, cx: &ParseContext) -> u32 {
+    let limited = hysteresis.value.min(quorum - 1);
+    if limited != hysteresis.value {
+        let message = format!("`hysteresis` is reduced from {} to {limited}, as in keepalived", hysteresis.value);
+        let help = format!("it must be less than the quorum of {quorum}");
+        cx.report(Diagnostic::warning(&hysteresis.span, message).help(help));
+    }
+    limited
+}

@@ -1,0 +1,288 @@
+//! The named objects that instances and checks refer to: `vrrp_script`, `vrrp_track_process`, `track_file` and
+//! `bfd_instance`.
+
+use super::keywords::{KeywordSet, report_unexpected};
+use super::lexer::{Statement, Word, with_keyword};
+use super::{command, value};
+use crate::config::diagnostic::{Diagnostic, ParseContext};
+use crate::config::raw::{RawBfd, RawConfig};
+use crate::config::schema::{
+    ArgumentMatch, BFD_IDLE_TX, BFD_TTL, BfdConfig, FileInit, TrackProcess, TrackScript, UpDownDelays,
+};
+use crate::config::syntax::{BfdNeighbour, check_bfd_interval};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The largest magnitude of a weight that adjusts a VRRP priority.
+pub(super) const MAX_PRIORITY_WEIGHT: i32 = 254;
+
+const MIN_SCRIPT_INTERVAL: Duration = Duration::from_millis(10);
+const DEFAULT_BFD_INTERVAL: Duration = Duration::from_millis(10);
+const DEFAULT_BFD_MULTIPLIER: u8 = 5;
+/// keepalived's default for IPv6. RFC 5881 section 5 requires 255, so other implementations discard these packets.
+const DEFAULT_BFD_HOP_LIMIT: u8 = 64;
+
+/// The value of `weight N [reverse|noreverse]`.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Weight {
+    pub value: i32,
+    pub reverse: bool,
+}
+
+impl Weight {
+    /// Parses a `weight` line with a value in `-max..=max`.
+    pub fn parse(line: &Statement, max: i32, cx: &ParseContext) -> Option<Self> {
+        Self::default().overridden(&line.head, &line.arguments, max, cx)
+    }
+
+    /// Parses the `arguments` after the word `weight`. `reverse` keeps its value unless they specify it.
+    pub fn overridden(self, keyword: &Word, arguments: &[Word], max: i32, cx: &ParseContext) -> Option<Self> {
+        let (number, reverse) = match arguments {
+            [number] => (number, self.reverse),
+            [number, word] if word.value == "reverse" => (number, true),
+            [number, word] if word.value == "noreverse" => (number, false),
+            _ => {
+                cx.error(&keyword.span, "expected `weight N [reverse|noreverse]`");
+                return None;
+            }
+        };
+        let value = number.value.parse().ok().filter(|value| (-max..=max).contains(value));
+        if value.is_none() {
+            cx.error(&number.span, format!("`weight` must be between -{max} and {max}"));
+        }
+        Some(Self { value: value?, reverse })
+    }
+}
+
+/// A tracked object, and the weight that references to it inherit.
+pub(super) struct Tracker<T> {
+    pub object: T,
+    pub weight: Weight,
+}
+
+/// The subsystems that may refer to a BFD session.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BfdUsers {
+    Vrrp,
+    Checker,
+    Both,
+}
+
+/// All tracked objects, by name.
+pub(super) struct Trackers {
+    pub scripts: BTreeMap<String, Tracker<TrackScript>>,
+    pub processes: BTreeMap<String, Tracker<TrackProcess>>,
+    pub files: BTreeMap<String, Tracker<PathBuf>>,
+    pub bfd: BTreeMap<String, Tracker<BfdUsers>>,
+}
+
+impl Trackers {
+    /// Parses the definitions, and adds the scripts, BFD sessions and initial file contents to `config`.
+    pub fn parse(statements: &[Statement], user: Option<&str>, config: &mut RawConfig, cx: &ParseContext) -> Self {
+        let blocks = |keyword| with_keyword(statements, keyword);
+        let scripts = collect_named(blocks("vrrp_script"), cx, |name, block| Some(parse_script(name, block, user, cx)));
+        config.scripts = scripts.iter().map(|(name, script)| (name.clone(), script.object.clone())).collect();
+        let files = blocks("track_file").chain(blocks("vrrp_track_file"));
+        Self {
+            scripts,
+            processes: collect_named(blocks("vrrp_track_process"), cx, |_, block| parse_process(block, cx)),
+            files: collect_named(files, cx, |_, block| parse_file(block, config, cx)),
+            bfd: blocks("bfd_instance").filter_map(|block| parse_bfd(block, config, cx)).collect(),
+        }
+    }
+}
+
+/// Parses blocks of the form `KEYWORD NAME { ... }`, and keeps the first of each name.
+fn collect_named<'a, T>(
+    blocks: impl Iterator<Item = &'a Statement>,
+    cx: &ParseContext,
+    mut parse: impl FnMut(&Word, &Statement) -> Option<T>,
+) -> BTreeMap<String, T> {
+    let mut by_name = BTreeMap::new();
+    for block in blocks {
+        let Some(name) = value::argument(block, cx) else { continue };
+        let Some(parsed) = parse(&name, block) else { continue };
+        match by_name.entry(name.value) {
+            Entry::Vacant(entry) => drop(entry.insert(parsed)),
+            Entry::Occupied(first) => value::warn_duplicate(block, &format!("{} {}", block.keyword(), first.key()), cx),
+        }
+    }
+    by_name
+}
+
+/// Returns a script even after an error, so that references to it cause no further errors.
+fn parse_script(name: &Word, block: &Statement, user: Option<&str>, cx: &ParseContext) -> Tracker<TrackScript> {
+    const KEYWORDS: KeywordSet = KeywordSet("script interval timeout weight rise fall user init_fail");
+    let (mut command, mut user, mut weight) = (None, user.map(str::to_owned), Weight::default());
+    let (mut interval, mut timeout) = (Duration::from_secs(1), None);
+    let (mut rise, mut fall, mut init_fail) = (1, 1, false);
+    let count = |line| value::parse(line, "a whole number", cx).unwrap_or(1_u32).max(1);
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "script" => command = Some(command::parse_argv(line, cx)),
+            "interval" => interval = script_duration(line, cx).unwrap_or(interval),
+            "timeout" => timeout = script_duration(line, cx),
+            "weight" => weight = Weight::parse(line, MAX_PRIORITY_WEIGHT, cx).unwrap_or(weight),
+            "rise" => rise = count(line),
+            "fall" => fall = count(line),
+            "user" => user = command::parse_user(line, cx),
+            "init_fail" => init_fail = true,
+            _ => report_unexpected(&line.head, &[KEYWORDS], cx),
+        }
+        KEYWORDS.forbid_block(line, cx);
+    }
+    if user.is_none() {
+        let message = format!("`vrrp_script {}` runs as the daemon's user", name.value);
+        let help = "the user keepalived_script does not exist; set `user` or `script_user`";
+        cx.report(Diagnostic::warning(&name.span, message).help(help));
+    }
+    let command = value::require(command, "script", block, cx).flatten().unwrap_or_default();
+    let timeout = timeout.unwrap_or(interval);
+    Tracker { object: TrackScript { command, user, interval, timeout, rise, fall, init_fail }, weight }
+}
+
+/// Returns `None` for 0, which selects the default.
+fn script_duration(line: &Statement, cx: &ParseContext) -> Option<Duration> {
+    let duration = value::spanned_seconds(line, cx).filter(|duration| !duration.value.is_zero())?;
+    if duration.value < MIN_SCRIPT_INTERVAL {
+        cx.error(&duration.span, format!("`{}` must be at least {MIN_SCRIPT_INTERVAL:?}", line.keyword()));
+        return None;
+    }
+    Some(duration.value)
+}
+
+fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackProcess>> {
+    const KEYWORDS: KeywordSet =
+        KeywordSet("process param_match weight quorum quorum_max delay fork_delay terminate_delay full_command");
+    let (mut command, mut arguments, mut weight) = (Vec::new(), None, Weight::default());
+    let (mut min_count, mut max_count, mut delays) = (1, None, UpDownDelays::default());
+    for line in block.require_block(cx) {
+        let count = || value::parse::<u32>(line, "a whole number", cx);
+        let warn_conflict = || {
+            cx.warn(line.span(), "`quorum` exceeds `quorum_max`; this line is ignored, as in keepalived");
+        };
+        match line.keyword() {
+            // Unlike `script`, a quoted argument is not split further.
+            "process" => command = line.arguments.iter().map(|word| word.value.clone()).collect(),
+            "param_match" => match line.arguments.first().map(|word| word.value.as_str()) {
+                None => arguments = Some(ArgumentMatch::Exact),
+                Some("initial") => arguments = Some(ArgumentMatch::Initial),
+                Some("partial") => arguments = Some(ArgumentMatch::Partial),
+                Some(_) => cx.error(line.span(), "expected `param_match [initial|partial]`"),
+            },
+            "weight" => weight = Weight::parse(line, MAX_PRIORITY_WEIGHT, cx).unwrap_or(weight),
+            "quorum" => match count() {
+                Some(min) if max_count.is_some_and(|max| min > max) => warn_conflict(),
+                min => min_count = min.unwrap_or(min_count),
+            },
+            "quorum_max" => match count() {
+                // With the default quorum of 1, `quorum_max 0` means that the process must not run.
+                Some(max) if min_count > max.max(1) => warn_conflict(),
+                max => max_count = max.or(max_count),
+            },
+            "delay" => delays = value::seconds(line, cx).map_or(delays, |down| UpDownDelays { down, up: down }),
+            "fork_delay" => delays.up = value::seconds(line, cx).unwrap_or(delays.up),
+            "terminate_delay" => delays.down = value::seconds(line, cx).unwrap_or(delays.down),
+            // hamesh always matches both the short name and the full command.
+            "full_command" => {}
+            _ => report_unexpected(&line.head, &[KEYWORDS], cx),
+        }
+        KEYWORDS.forbid_block(line, cx);
+    }
+    value::require(command.first(), "process", block, cx)?;
+    let arguments = arguments.unwrap_or(if command.len() > 1 { ArgumentMatch::Exact } else { ArgumentMatch::Any });
+    let min_count = if max_count == Some(0) { 0 } else { min_count };
+    Some(Tracker { object: TrackProcess { command, arguments, min_count, max_count, delays }, weight })
+}
+
+fn parse_file(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> Option<Tracker<PathBuf>> {
+    let (mut path, mut weight, mut init) = (None, Weight { value: 1, reverse: false }, None);
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "file" => path = value::string(line, cx).map(PathBuf::from),
+            // The range is wide because `FILE_CHECK` applies the weight to a real server.
+            "weight" => weight = Weight::parse(line, i32::MAX, cx).unwrap_or(weight),
+            "init_file" => init = Some(parse_init_file(line, cx)),
+            _ => report_unexpected(&line.head, &[KeywordSet("file weight init_file")], cx),
+        }
+    }
+    let path = value::require(path, "file", block, cx)?;
+    config.statics.files.extend(init.map(|init| (path.clone(), init)));
+    Some(Tracker { object: path, weight })
+}
+
+fn parse_init_file(line: &Statement, cx: &ParseContext) -> FileInit {
+    let mut init = FileInit { initial_value: 0, overwrite: false };
+    for word in &line.arguments {
+        match word.value.parse() {
+            Ok(number) => init.initial_value = number,
+            Err(_) if word.value == "overwrite" => init.overwrite = true,
+            Err(_) => cx.error(&word.span, "expected `init_file [NUMBER] [overwrite]`"),
+        }
+    }
+    init
+}
+
+/// Adds the session to `config`, and returns its name and tracker.
+fn parse_bfd(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> Option<(String, Tracker<BfdUsers>)> {
+    const KEYWORDS: KeywordSet = KeywordSet(
+        "neighbor_ip neighbour_ip source_ip min_rx min_tx idle_tx multiplier passive ttl hoplimit max_hops multihop
+         weight vrrp checker",
+    );
+    let name = value::argument(block, cx)?;
+    let mut session = BfdConfig {
+        neighbour: [0; 4].into(),
+        interface: None,
+        source: None,
+        min_tx: DEFAULT_BFD_INTERVAL,
+        min_rx: DEFAULT_BFD_INTERVAL,
+        idle_tx: BFD_IDLE_TX,
+        multiplier: DEFAULT_BFD_MULTIPLIER,
+        passive: false,
+        ttl: BFD_TTL,
+        max_hops: 0,
+        multihop: false,
+    };
+    let (mut neighbour, mut ttl) = (None, None);
+    let (mut weight, mut vrrp, mut checker) = (Weight::default(), false, false);
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "neighbor_ip" | "neighbour_ip" => neighbour = value::parse(line, "an IP address", cx),
+            "source_ip" => session.source = value::parse(line, "an IP address", cx),
+            "min_rx" => session.min_rx = bfd_interval(line, cx).unwrap_or(session.min_rx),
+            "min_tx" => session.min_tx = bfd_interval(line, cx).unwrap_or(session.min_tx),
+            "idle_tx" => session.idle_tx = bfd_interval(line, cx).unwrap_or(session.idle_tx),
+            "multiplier" => session.multiplier = value::number(line, 1..=255, cx).unwrap_or(session.multiplier),
+            "passive" => session.passive = true,
+            "ttl" | "hoplimit" => ttl = value::number(line, 1..=255, cx),
+            // Both -1 and 255 disable the hop check.
+            "max_hops" => {
+                let hops = value::number(line, -1..=255, cx).unwrap_or(0);
+                session.max_hops = u8::try_from(hops).unwrap_or(u8::MAX);
+            }
+            "multihop" => session.multihop = value::flag(line, cx),
+            "weight" => weight = Weight::parse(line, MAX_PRIORITY_WEIGHT, cx).unwrap_or(weight),
+            "vrrp" => vrrp = true,
+            "checker" => checker = true,
+            _ => report_unexpected(&line.head, &[KEYWORDS], cx),
+        }
+        KEYWORDS.forbid_block(line, cx);
+    }
+    let BfdNeighbour { address, interface } = value::require(neighbour, "neighbor_ip", block, cx)?;
+    let ttl = ttl.unwrap_or(if address.is_ipv4() { BFD_TTL } else { DEFAULT_BFD_HOP_LIMIT });
+    config.bfd.push(RawBfd::new(name.clone(), BfdConfig { neighbour: address, interface, ttl, ..session }));
+    let users = match (vrrp, checker) {
+        (true, false) => BfdUsers::Vrrp,
+        (false, true) => BfdUsers::Checker,
+        _ => BfdUsers::Both,
+    };
+    Some((name.value, Tracker { object: users, weight }))
+}
+
+/// Parses decimal milliseconds.
+fn bfd_interval(line: &Statement, cx: &ParseContext) -> Option<Duration> {
+    let convert = |text: &str| Some(value::decimal_seconds(text)? / 1000);
+    check_bfd_interval(value::parse_with(line, "a number of milliseconds", cx, convert)?, line.keyword(), cx)
+}

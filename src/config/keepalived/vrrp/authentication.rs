@@ -1,0 +1,101 @@
+//! The `authentication` and `auth_hmac` blocks of an instance.
+
+use crate::config::diagnostic::{ParseContext, Span, Spanned};
+use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
+use crate::config::keepalived::lexer::Statement;
+use crate::config::keepalived::value;
+use crate::config::syntax::{
+    HMAC_MODES, HMAC_WINDOW_SECS, default_hmac_window, hmac_settings, parse_hmac_key, read_hmac_key,
+};
+use crate::vrrp::hmac::{Key, Mode, Settings};
+use crate::vrrp::{Auth, Password};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Parses `authentication { ... }`.
+pub(super) fn parse(block: &Statement, cx: &ParseContext) -> Option<Spanned<Auth>> {
+    const KEYWORDS: KeywordSet = KeywordSet("auth_type auth_pass");
+    let (mut auth_type, mut password) = (None, None);
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "auth_type" => auth_type = Some(line),
+            "auth_pass" => password = value::argument(line, cx),
+            _ => report_unexpected(&line.head, &[KEYWORDS], cx),
+        }
+        KEYWORDS.forbid_block(line, cx);
+    }
+    let (Some(auth_type), Some(password)) = (auth_type, password) else {
+        cx.error(block.span(), "`authentication` needs `auth_type` and `auth_pass`");
+        return None;
+    };
+    let is_ah = value::exact_choice(auth_type, &[("PASS", false), ("AH", true)], cx)?;
+    if password.value.len() > Password::MAX_LEN {
+        let message = format!("only the first {} bytes of `auth_pass` are used, as in keepalived", Password::MAX_LEN);
+        cx.warn(&password.span, message);
+    }
+    let password = Password::truncated(&password.value);
+    Some(block.spanned(if is_ah { Auth::Ah(password) } else { Auth::Pass(password) }))
+}
+
+/// The contents of `auth_hmac { ... }`, before defaults are applied.
+pub(super) struct HmacOptions {
+    span: Span,
+    keys: BTreeMap<u8, Key>,
+    active_key: Option<Spanned<u8>>,
+    mode: Mode,
+    time_window: Option<Duration>,
+    /// Set by `anti_replay monotonic`, which disables the time window.
+    monotonic: bool,
+}
+
+impl HmacOptions {
+    pub fn parse(block: &Statement, cx: &ParseContext) -> Self {
+        const KEYWORDS: KeywordSet = KeywordSet("key active_key anti_replay time_window mode");
+        const ANTI_REPLAY: [(&str, bool); 2] = [("time", false), ("monotonic", true)];
+        let (mut keys, mut active_key) = (BTreeMap::new(), None);
+        let (mut mode, mut time_window, mut monotonic) = (Mode::Enforce, None, false);
+        for line in block.require_block(cx) {
+            match line.keyword() {
+                "key" => parse_key(line, &mut keys, cx),
+                "active_key" => active_key = value::spanned_number(line, 1..=255, cx),
+                "anti_replay" => monotonic = value::exact_choice(line, &ANTI_REPLAY, cx).unwrap_or(monotonic),
+                "time_window" => time_window = value::number(line, HMAC_WINDOW_SECS, cx).map(Duration::from_secs),
+                "mode" => mode = value::exact_choice(line, &HMAC_MODES, cx).unwrap_or(mode),
+                _ => report_unexpected(&line.head, &[KEYWORDS], cx),
+            }
+            KEYWORDS.forbid_block(line, cx);
+        }
+        Self { span: block.span().clone(), keys, active_key, mode, time_window, monotonic }
+    }
+
+    /// Strict mode never accepts unsigned advertisements.
+    pub fn enforce_strict(&mut self, cx: &ParseContext) {
+        if std::mem::replace(&mut self.mode, Mode::Enforce) != Mode::Enforce {
+            cx.warn(&self.span, "strict mode always uses `mode enforce`, as in keepalived");
+        }
+    }
+
+    pub fn build(self, advert_interval: Duration, cx: &ParseContext) -> Option<Settings> {
+        if self.active_key.is_none() {
+            cx.error(&self.span, "`auth_hmac` needs `active_key`");
+        }
+        let window = self.time_window.unwrap_or_else(|| default_hmac_window(advert_interval));
+        hmac_settings(self.keys, self.active_key?, self.mode, (!self.monotonic).then_some(window), cx)
+    }
+}
+
+/// Parses `key ID TEXT|hex:DIGITS|file:PATH`.
+fn parse_key(line: &Statement, keys: &mut BTreeMap<u8, Key>, cx: &ParseContext) {
+    let [id, secret] = line.arguments.as_slice() else {
+        return cx.error(line.span(), "expected `key ID VALUE`");
+    };
+    let key = match secret.value.strip_prefix("file:") {
+        Some(path) => read_hmac_key(&secret.span.file.resolve(path), &secret.span, cx),
+        None => parse_hmac_key(&secret.value, &secret.span, cx),
+    };
+    match id.value.parse() {
+        Ok(0) | Err(_) => cx.error(&id.span, "the key ID must be between 1 and 255"),
+        Ok(id) if keys.contains_key(&id) => cx.error(line.span(), format!("duplicate key ID {id}")),
+        Ok(id) => keys.extend(key.map(|key| (id, key))),
+    }
+}

@@ -1,0 +1,83 @@
+//! The `virtual_routes` and `virtual_rules` of an instance, and the `static_*` blocks.
+
+use super::track_group::{self, TrackedEntry};
+use crate::config::diagnostic::{Diagnostic, ParseContext};
+use crate::config::keepalived::globals::Globals;
+use crate::config::keepalived::lexer::{Statement, Word};
+use crate::config::schema::StaticConfig;
+use crate::config::syntax::{is_ipv6_rule, parse_route, parse_rule, parse_static_address, warn_static_no_track};
+use crate::model::route::{Routing, Rule};
+
+const FIRST_DEFAULT_PRIORITY: u32 = 16_384;
+
+/// Parses rules and, like keepalived, gives descending priorities to those that have none.
+#[derive(Default)]
+pub(super) struct RuleParser {
+    assigned_ipv4: u32,
+    assigned_ipv6: u32,
+}
+
+impl RuleParser {
+    fn parse(&mut self, words: &[Word], cx: &ParseContext) -> Option<Rule> {
+        if words.iter().any(|word| matches!(word.value.as_str(), "priority" | "preference" | "order")) {
+            return parse_rule(words, None, cx);
+        }
+        let assigned = if is_ipv6_rule(words) { &mut self.assigned_ipv6 } else { &mut self.assigned_ipv4 };
+        let priority = FIRST_DEFAULT_PRIORITY.saturating_sub(*assigned);
+        *assigned += 1;
+        let message = format!("this rule has no `priority` and is assigned {priority}, as in keepalived");
+        let help = "set a priority, so that adding other rules does not change it";
+        cx.report(Diagnostic::warning(&words.first()?.span, message).help(help));
+        parse_rule(words, Some(priority), cx)
+    }
+}
+
+/// Parses `virtual_routes` or `virtual_rules`.
+pub(super) fn parse_virtual(block: &Statement, rules: &mut RuleParser, routing: &mut Routing, cx: &ParseContext) {
+    for line in block.require_block(cx) {
+        match block.keyword() {
+            "virtual_routes" => routing.routes.extend(parse_route(&line.words(), cx)),
+            _ => routing.rules.extend(rules.parse(&line.words(), cx)),
+        }
+        line.forbid_block(cx);
+    }
+}
+
+/// Parses `static_ipaddress`, `static_routes` or `static_rules`. Returns the entries that name a `track_group`.
+pub(super) fn parse_static(
+    block: &Statement,
+    globals: &Globals,
+    rules: &mut RuleParser,
+    statics: &mut StaticConfig,
+    cx: &ParseContext,
+) -> Vec<TrackedEntry> {
+    let default_interface = globals.default_interface.as_deref().unwrap_or("eth0");
+    let mut tracked = Vec::new();
+    for line in block.require_block(cx) {
+        line.forbid_block(cx);
+        let mut words = line.words();
+        let no_track = warn_static_no_track(&words, cx);
+        let group = track_group::take_option(&mut words, cx).filter(|_| !no_track);
+        let mut track = |interface| tracked.extend(group.clone().map(|group| TrackedEntry { group, interface }));
+        match block.keyword() {
+            "static_ipaddress" => {
+                let Some((interface, vip)) = parse_static_address(&words, Some(default_interface), cx) else {
+                    continue;
+                };
+                track(Some(interface.clone()));
+                statics.addresses.entry(interface).or_default().push(vip);
+            }
+            "static_routes" => {
+                let Some(route) = parse_route(&words, cx) else { continue };
+                track(route.device.clone());
+                statics.routing.routes.push(route);
+            }
+            _ => {
+                let Some(rule) = rules.parse(&words, cx) else { continue };
+                track(rule.iif.clone());
+                statics.routing.rules.push(rule);
+            }
+        }
+    }
+    tracked
+}

@@ -1,0 +1,45 @@
+//! The `vrrp_sync_group` block: instances that fail over together.
+
+use super::{notify, track};
+use crate::config::diagnostic::ParseContext;
+use crate::config::keepalived::globals::Globals;
+use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
+use crate::config::keepalived::lexer::Statement;
+use crate::config::keepalived::trackers::Trackers;
+use crate::config::keepalived::value;
+use crate::config::raw::RawSyncGroup;
+
+const KEYWORDS: KeywordSet = KeywordSet("group sync_group_tracking_weight global_tracking");
+
+/// Parses `vrrp_sync_group NAME { ... }`.
+pub(super) fn parse(
+    block: &Statement,
+    globals: &Globals,
+    trackers: &Trackers,
+    cx: &ParseContext,
+) -> Option<RawSyncGroup> {
+    let mut group = RawSyncGroup {
+        name: value::argument(block, cx)?,
+        instances: Vec::new(),
+        track: Vec::new(),
+        keep_instance_weights: false,
+        notify: globals.notify.instance_defaults(),
+    };
+    for line in block.require_block(cx) {
+        match line.keyword() {
+            "group" if !group.instances.is_empty() => value::warn_duplicate(line, "group", cx),
+            "group" => group.instances = value::names(line, cx),
+            "sync_group_tracking_weight" | "global_tracking" => {
+                group.keep_instance_weights = value::flag(line, cx);
+                line.forbid_block(cx);
+            }
+            keyword @ "notify_master_rx_lower_pri" => {
+                cx.error(line.span(), format!("`{keyword}` is valid only in `vrrp_instance`"));
+            }
+            keyword if track::KEYWORDS.contains(keyword) => track::parse_list(line, trackers, &mut group.track, cx),
+            keyword if notify::KEYWORDS.contains(keyword) => notify::parse_line(line, globals, &mut group.notify, cx),
+            _ => report_unexpected(&line.head, &[KEYWORDS, track::KEYWORDS, notify::KEYWORDS], cx),
+        }
+    }
+    Some(group)
+}

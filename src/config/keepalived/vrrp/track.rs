@@ -1,0 +1,120 @@
+//! The `track_*` lists of instances and sync groups, and `interface_up_down_delays`.
+
+use crate::config::diagnostic::{Diagnostic, ParseContext};
+use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
+use crate::config::keepalived::lexer::{Statement, Word};
+use crate::config::keepalived::trackers::{BfdUsers, MAX_PRIORITY_WEIGHT, Trackers, Weight};
+use crate::config::keepalived::value;
+use crate::config::schema::{MAX_INTERFACE_DELAY, Track, TrackTarget, UpDownDelays};
+
+pub(super) const KEYWORDS: KeywordSet = KeywordSet("track_interface track_script track_file track_process track_bfd");
+
+/// Parses a block with one of [`KEYWORDS`]. Its lines have the form `NAME [weight N [reverse|noreverse]]`.
+pub(super) fn parse_list(list: &Statement, trackers: &Trackers, tracks: &mut Vec<Track>, cx: &ParseContext) {
+    for line in list.require_block(cx) {
+        let Some((target, inherited)) = resolve(list.keyword(), &line.head, trackers, cx) else { continue };
+        let weight = match line.arguments.as_slice() {
+            [] => Some(inherited),
+            [word, rest @ ..] if word.value == "weight" => inherited.overridden(word, rest, MAX_PRIORITY_WEIGHT, cx),
+            [word, ..] => {
+                report_unexpected(word, &[KeywordSet("weight")], cx);
+                None
+            }
+        };
+        line.forbid_block(cx);
+        if tracks.iter().any(|track| track.target == target) {
+            value::warn_duplicate(line, line.keyword(), cx);
+        } else if let Some(Weight { value, reverse }) = weight {
+            // 253 already spans all priorities. Only for a file does 254 differ, because it can cause FAULT.
+            let max = if matches!(target, TrackTarget::File(_)) { MAX_PRIORITY_WEIGHT } else { 253 };
+            let weight = i16::try_from(value.clamp(-max, max)).expect("the weight was clamped");
+            tracks.push(Track { target, weight, reverse });
+        }
+    }
+}
+
+/// Returns the object that `name` refers to in the block `list`, and its default weight.
+fn resolve(list: &str, name: &Word, trackers: &Trackers, cx: &ParseContext) -> Option<(TrackTarget, Weight)> {
+    Some(match list {
+        "track_interface" => (TrackTarget::Interface(name.value.clone()), Weight::default()),
+        "track_script" => {
+            let script = value::lookup("vrrp_script", name, &trackers.scripts, cx)?;
+            (TrackTarget::Script(name.value.clone()), script.weight)
+        }
+        "track_process" => {
+            let process = value::lookup("vrrp_track_process", name, &trackers.processes, cx)?;
+            (TrackTarget::Process(process.object.clone()), process.weight)
+        }
+        "track_bfd" => {
+            let session = value::lookup("bfd_instance", name, &trackers.bfd, cx)?;
+            if session.object == BfdUsers::Checker {
+                let message = format!("`bfd_instance {}` is for checkers only", name.value);
+                cx.report(Diagnostic::error(&name.span, message).help("add `vrrp` to it, or remove `checker`"));
+                return None;
+            }
+            (TrackTarget::Bfd(name.value.clone()), session.weight)
+        }
+        _ => {
+            let file = value::lookup("track_file", name, &trackers.files, cx)?;
+            if file.weight.value.abs() > MAX_PRIORITY_WEIGHT {
+                let message = format!("the `weight` of `track_file {}` must be between -254 and 254", name.value);
+                cx.error(&name.span, message);
+                return None;
+            }
+            (TrackTarget::File(file.object.clone()), file.weight)
+        }
+    })
+}
+
+/// Warns about objects that are tracked before they are defined. keepalived ignores such references and hamesh does
+/// not, so a migration changes the behaviour.
+pub(super) fn warn_forward_references(statements: &[Statement], cx: &ParseContext) {
+    for (index, block) in statements.iter().enumerate() {
+        if !matches!(block.keyword(), "vrrp_instance" | "vrrp_sync_group") {
+            continue;
+        }
+        for list in block.children() {
+            let defining_keywords: &[&str] = match list.keyword() {
+                "track_script" => &["vrrp_script"],
+                "track_process" => &["vrrp_track_process"],
+                "track_bfd" => &["bfd_instance"],
+                "track_file" => &["track_file", "vrrp_track_file"],
+                _ => continue,
+            };
+            for reference in list.children() {
+                let name = reference.keyword();
+                let definition = statements.iter().position(|other| {
+                    defining_keywords.contains(&other.keyword())
+                        && other.arguments.iter().any(|word| word.value == name)
+                });
+                if let Some(definition) = definition.filter(|definition| *definition > index) {
+                    let message =
+                        format!("`{name}` is defined after its use: keepalived ignores it, but hamesh tracks it");
+                    let warning = Diagnostic::warning(reference.span(), message);
+                    cx.report(warning.related(statements[definition].span(), "defined here"));
+                }
+            }
+        }
+    }
+}
+
+/// Parses `interface_up_down_delays { INTERFACE DOWN [UP] ... }`. `UP` defaults to `DOWN`.
+pub(super) fn parse_interface_delays(block: &Statement, cx: &ParseContext) -> Vec<(String, UpDownDelays)> {
+    let parse_delay = |word: &Word| {
+        let delay = value::decimal_seconds(&word.value).filter(|delay| *delay <= MAX_INTERFACE_DELAY);
+        if delay.is_none() {
+            cx.error(&word.span, "an interface delay must be between 0 and 255 seconds");
+        }
+        delay
+    };
+    let parse_line = |line: &Statement| {
+        line.forbid_block(cx);
+        let ([down @ up] | [down, up]) = line.arguments.as_slice() else {
+            cx.error(line.span(), "expected `INTERFACE DOWN_DELAY [UP_DELAY]`");
+            return None;
+        };
+        let (down, up) = parse_delay(down).zip(parse_delay(up))?;
+        Some((line.keyword().to_owned(), UpDownDelays { down, up }))
+    };
+    block.require_block(cx).iter().filter_map(parse_line).collect()
+}
