@@ -105,7 +105,8 @@ fn mesh_bypasses_connection_tracking_only_after_source_nat_to_a_vip() {
     let lan = Lan::new();
     let _gate = populated_gate(&lan);
     let (mesh, other) = (bind(&lan.director, DIRECTOR, 7112), bind(&lan.director, DIRECTOR, 7114));
-    let source = |sender, port| transfer(sender, (CLIENT, port), &bind(&lan.client, CLIENT, port));
+    let receivers = [1, 2, 3].map(|port| bind(&lan.client, CLIENT, port));
+    let source = |sender, port| transfer(sender, (CLIENT, port), &receivers[usize::from(port) - 1]);
 
     nft(&lan.director, "table ip strict { chain c { type filter hook output priority 0; ct state untracked drop; }; }");
     assert_eq!(source(&mesh, 1), Some(DIRECTOR.into()));
