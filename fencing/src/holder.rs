@@ -1,7 +1,7 @@
 //! The director's side of the lease protocol.
 //!
-//! A [`Holder`] opens a session, renews its lease with a quorum of voters, and claims the VIP groups that the replicated
-//! state grants to the session. If the lease expires, the holder closes the gate and opens a new session.
+//! A [`Holder`] opens a session, renews its lease with a quorum of voters, and claims the VIP groups that the
+//! replicated state grants to the session. If the lease expires, the holder closes the gate and opens a new session.
 
 mod action;
 mod candidacy;
@@ -291,6 +291,8 @@ impl Holder {
                 let candidacies = self.candidacies.values().flat_map(Candidacy::timers);
                 now.next_expiry(stop.chain(self.claims.timers()).chain(candidacies))
             }
+            // A resumed session can be stopped before the applied state contains it.
+            Phase::Closing { sid, .. } if !self.state.sessions.contains_key(&sid) => Some(now),
             Phase::Closing { proposed_at, .. } => now.next_expiry(stop.chain([proposed_at + RETRY_INTERVAL])),
             Phase::Stopped => None,
         }

@@ -25,7 +25,7 @@ pub(super) enum Scope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Set {
     Addresses(Scope, Family),
-    /// The IPv6 addresses again, typed as raw bytes, because nft 1.0.6 has no name for the target of neighbour discovery.
+    /// The IPv6 addresses again, as raw bytes, because nft 1.0.6 has no name for the target of neighbour discovery.
     NdTargets(Scope),
     Vrids(Scope, Family),
     /// Devices with a virtual MAC.

@@ -55,8 +55,8 @@ impl Replication {
         self.progress = progress;
     }
 
-    /// Extends timeouts while commits are slow. A follower that is as slow as the quorum has not failed, and it may have
-    /// to finish one flush before it starts the next.
+    /// Extends timeouts while commits are slow. A follower that is as slow as the quorum has not failed, and it may
+    /// have to finish one flush before it starts the next.
     pub(super) fn allowance(&self, now: LeaseInstant) -> Duration {
         let pending = self.uncommitted.front().map_or(Duration::ZERO, |(_, appended)| now.since(*appended));
         self.commit_latency.max(pending) * 2

@@ -146,7 +146,7 @@ fn first_quorum_triggers_renewal_with_acted_index() {
     fixture.ack(at(5), sid, 2, &voters(1, &[1, 2, 3]));
     let actions = fixture.ack(at(5), sid, 3, &voters(1, &[1, 2, 3]));
     assert!(
-        matches!(actions.as_slice(), [Action::Arm(_), Action::SendRenew(_, renew)] if renew.acted_index == fixture.index),
+        matches!(&actions[..], [Action::Arm(_), Action::SendRenew(_, renew)] if renew.acted_index == fixture.index),
         "{actions:?}"
     );
 }

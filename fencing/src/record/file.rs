@@ -43,10 +43,13 @@ impl RecordFile {
             };
         };
         let temporary = self.path.with_extension("new");
-        fs::write(&temporary, codec::encode(record)).and_then(|()| fs::rename(&temporary, &self.path)).or_else(|error| {
-            tracing::warn!(path = %self.path.display(), %error, "cannot write the lease record: a restart will cause a failover");
-            self.write(None)
-        })
+        fs::write(&temporary, codec::encode(record)).and_then(|()| fs::rename(&temporary, &self.path)).or_else(
+            |error| {
+                let path = self.path.display();
+                tracing::warn!(%path, %error, "cannot write the lease record: a restart will cause a failover");
+                self.write(None)
+            },
+        )
     }
 }
 

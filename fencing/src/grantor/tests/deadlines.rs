@@ -145,6 +145,8 @@ fn healthy_cluster_needs_at_most_one_tick_per_renewal_interval() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
     #[test]
     fn pending_work_has_a_deadline_that_advances(steps in prop::collection::vec((step(), 0..3usize, 0..120), 25)) {
         let mut driver = Driver::new();

@@ -86,7 +86,11 @@ impl Driver {
             Step::FailFencing => self.handle(Event::FencingFailed),
             Step::Restart => {
                 let Some(record) = self.record.clone() else { return };
-                fixture.holder = Holder::resume(self.now, fixture.holder.identity, TIMING.renew_interval, record);
+                let (incarnation, address) = (fixture.holder.identity.incarnation + 1, (Ipv4Addr::LOCALHOST, 1).into());
+                let register = Command::Register { node: NODE, incarnation, rack: String::new(), address };
+                self.proposals.push(Action::Propose(register));
+                let identity = Identity { incarnation, ..fixture.holder.identity };
+                fixture.holder = Holder::resume(self.now, identity, TIMING.renew_interval, record);
                 self.operations.clear();
             }
             Step::Stop => self.handle(Event::Stop),
