@@ -261,8 +261,7 @@ mod tests {
         #![proptest_config(crate::testing::proptest_config())]
 
         #[test]
-        fn accepted_packet_round_trips(bytes in prop::collection::vec(any::<u8>(), 0..40), fix_header in any::<bool>()) {
-            let mut bytes = bytes;
+        fn accepted_packet_round_trips(mut bytes in prop::collection::vec(any::<u8>(), 0..40), fix_header: bool) {
             if let (true, [first, _, multiplier, length, ..]) = (fix_header, bytes.as_mut_slice()) {
                 (*first, *length) = (0x20 | *first & 0x1f, 24);
                 *multiplier = (*multiplier).max(1);

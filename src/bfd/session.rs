@@ -6,7 +6,7 @@ use fastrand::Rng;
 use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
-/// The time that a new session has to come Up, at one packet per second, before its path is reported as down.
+/// A new session that is not Up after this time reports its path as down. The handshake sends one packet per second.
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -227,7 +227,7 @@ impl Session {
             (State::Up, _) => (self.path_up, self.grace_deadline) = (Some(true), None),
             // Allow a full grace period after the remote system leaves AdminDown.
             (State::AdminDown | State::Down, State::AdminDown) if self.path_up.is_some() => {
-                self.grace_deadline = Some(now + STARTUP_GRACE)
+                self.grace_deadline = Some(now + STARTUP_GRACE);
             }
             (State::AdminDown | State::Down | State::Init, _)
                 if self.grace_deadline.is_none_or(|grace_deadline| now.reached(grace_deadline)) =>

@@ -236,7 +236,7 @@ mod tests {
     #[tokio::test]
     async fn script_past_timeout_keeps_running_and_unblocks_queue() {
         let dir = tempfile::tempdir().unwrap();
-        let log = dir.path().join("said");
+        let log = dir.path().join("log");
         fs::write(&log, "").unwrap();
         let run = |line: &str| format!("{{ command = [\"/bin/sh\", \"-c\", \"{line} >> {}\"] }}", log.display());
         let cluster = format!(

@@ -172,7 +172,7 @@ proptest! {
     #![proptest_config(crate::testing::proptest_config())]
 
     #[test]
-    fn scripts_of_one_subject_are_ordered_and_never_overlap(events in proptest::collection::vec(proptest::option::of(0u64..1000), 1..200)) {
+    fn scripts_are_ordered_and_never_overlap(events in prop::collection::vec(prop::option::of(0u64..1000), 1..200)) {
         let mut notifier = notifier(all_scripts());
         let (mut running, mut last, mut token) = (0, None, 0);
         for event in events {

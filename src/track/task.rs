@@ -107,7 +107,7 @@ impl TrackTask {
         self.perform(actions);
     }
 
-    /// Has the current state of every interface, BFD session and file delivered, for objects that are newly tracked.
+    /// Requests the current state of all interfaces, BFD sessions and files, because some may be newly tracked.
     fn watch_targets(&mut self) -> FileWatcher {
         self.inputs.interfaces.mark_changed();
         self.inputs.bfd.mark_changed();

@@ -38,12 +38,12 @@ pub struct ConflictDetector {
 }
 
 impl ConflictDetector {
-    /// Records that `mac` uses a VIP of `group`. Returns whether to announce the VIPs now.
-    pub fn record(&mut self, now: LeaseInstant, group: &GroupName, address: IpAddr, mac: [u8; 6]) -> bool {
-        let Some(conflict) = self.conflicts.get_mut(group) else {
+    /// Records that `mac` uses a VIP of `instance`. Returns whether to announce the VIPs now.
+    pub fn record(&mut self, now: LeaseInstant, instance: &GroupName, address: IpAddr, mac: [u8; 6]) -> bool {
+        let Some(conflict) = self.conflicts.get_mut(instance) else {
             let first =
                 Conflict { address, mac, last_seen: now, count: 1, announced_at: now, gap: INITIAL_DEFENCE_GAP };
-            self.conflicts.insert(group.clone(), first);
+            self.conflicts.insert(instance.clone(), first);
             return true;
         };
         let is_new = now.since(conflict.last_seen) > MAX_BURST_GAP;
@@ -62,9 +62,9 @@ impl ConflictDetector {
         self.log_limiter.allow(now, (address, mac))
     }
 
-    /// The most recent conflict for a VIP of `group`.
-    pub fn last_conflict(&self, group: &str) -> Option<Conflict> {
-        self.conflicts.get(group).copied()
+    /// The most recent conflict for a VIP of `instance`.
+    pub fn last_conflict(&self, instance: &str) -> Option<Conflict> {
+        self.conflicts.get(instance).copied()
     }
 }
 
