@@ -285,3 +285,98 @@ impl VoteHandover {
         action.filter(|_| cluster.is_leader && is_committed).map_or(HandoverStep::Wait(deadline), HandoverStep::Execute)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_raft::command::{GateId, SessionId};
+    use hamesh_raft::state::{Member, Session, State};
+    use std::sync::Arc;
+
+    fn at(millis: u64) -> LeaseInstant {
+        LeaseInstant::default() + Duration::from_millis(millis)
+    }
+
+    fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
+        ids.iter().copied().map(NodeId).collect()
+    }
+
+    /// A healthy cluster of directors, as seen from its leader, node 1.
+    fn cluster(size: u64, voters: &[u64]) -> ClusterSnapshot {
+        let mut state = State::default();
+        for node in (1..=size).map(NodeId) {
+            let member = Member {
+                name: node.to_string(),
+                role: Role::Director,
+                rack: String::new(),
+                address: ([10, 0, 0, 1], 7112).into(),
+                key: [0; 32],
+                incarnation: 1,
+                drained: false,
+            };
+            let (ttl, gate) = (Duration::from_secs(1), GateId(1));
+            let session = Session { node, incarnation: 1, attempt: 1, ttl, promise: ttl, gate, fenced: None };
+            state.members.insert(node, member);
+            state.sessions.insert(SessionId(node.0), session);
+        }
+        let peers: BTreeSet<NodeId> = (2..=size).map(NodeId).collect();
+        let mut view = ClusterView { state: Arc::new(state), ..ClusterView::default() };
+        view.effective.voter_sets = vec![nodes(voters)];
+        view.effective.learners = &peers - &nodes(voters);
+        view.membership = view.effective.clone();
+        ClusterSnapshot {
+            node: NodeId(1),
+            view,
+            is_leader: true,
+            last_log_index: 0,
+            reachable: peers.iter().map(|node| (*node, 0)).collect(),
+            responsive: peers.clone(),
+            mesh_peers: peers.clone(),
+            lease_peers: peers,
+        }
+    }
+
+    /// Follows the planner's deadlines until it acts or has no deadline left.
+    fn first_action(cluster: &ClusterSnapshot) -> Option<(LeaseInstant, Action)> {
+        let (mut planner, mut now) = (Planner::default(), at(0));
+        loop {
+            if let Some(action) = planner.poll_action(now, cluster) {
+                return Some((now, action));
+            }
+            now = planner.next_deadline()?;
+            assert!(!now.reached(at(60_000)), "the planner neither acts nor becomes idle");
+        }
+    }
+
+    #[test]
+    fn ready_learners_are_promoted_and_a_stable_cluster_is_idle() {
+        assert_eq!(first_action(&cluster(3, &[1])), Some((at(250), Action::ChangeVoters(nodes(&[1, 2, 3])))));
+        assert_eq!(first_action(&cluster(3, &[1, 2, 3])), None);
+    }
+
+    #[test]
+    fn voter_with_blocked_lease_port_is_replaced_after_timeout() {
+        let cluster = ClusterSnapshot { lease_peers: nodes(&[2, 4]), ..cluster(4, &[1, 2, 3]) };
+        assert_eq!(first_action(&cluster), Some((at(30_250), Action::ChangeVoters(nodes(&[1, 2, 4])))));
+    }
+
+    #[test]
+    fn leader_with_blocked_lease_port_yields_to_responsive_voter() {
+        let cluster = ClusterSnapshot { lease_peers: nodes(&[]), responsive: nodes(&[3]), ..cluster(3, &[1, 2, 3]) };
+        assert_eq!(first_action(&cluster), Some((at(5_250), Action::TransferLeadership(NodeId(3)))));
+    }
+
+    #[test]
+    fn sole_voter_hands_over_unless_its_successor_also_stops() {
+        use HandoverStep::{AwaitCaKey, Done, Execute, Wait};
+        let (mut handover, mut pair) = (VoteHandover::new(at(0)), cluster(2, &[1, 2]));
+        assert_eq!(handover.next_step(at(0), &cluster(2, &[1])), Execute(Action::ChangeVoters(nodes(&[1, 2]))));
+        assert_eq!(handover.next_step(at(0), &pair), AwaitCaKey(NodeId(2)));
+        assert_eq!(handover.next_step(at(0), &pair), Execute(Action::TransferLeadership(NodeId(2))));
+        assert_eq!(handover.clone().next_step(at(0), &cluster(2, &[2])), Done);
+
+        Arc::make_mut(&mut pair.view.state).sessions.clear();
+        assert_eq!(handover.next_step(at(0), &pair), Wait(at(500)));
+        assert_eq!(handover.next_step(at(500), &pair), Execute(Action::ChangeVoters(nodes(&[1]))));
+    }
+}
