@@ -1,19 +1,13 @@
-//! hamesh: a high-availability mesh of load-balancer directors.
+//! Failover for virtual IPs and load balancers: VRRP on the LAN, fenced by quorum leases.
 //!
-//! The floors, from the doors down; arrows go down only. Minds decide and touch nothing; hands act and decide nothing.
-//!
-//! | floor | modules | is |
-//! |---|---|---|
-//! | doors | [`cli`], [`admin`] | people and scrapers |
-//! | shell | [`node`] | tokio, tasks, the loop: wires minds to hands |
-//! | hands | [`kernel`], [`probe`], [`notify::fifo`], [`notify::mail`], `hamesh_fencing::gate`, `hamesh_raft::store` | sockets, netlink, checks, disk |
-//! | minds | [`vrrp`], [`bfd`], [`health`], [`track`], [`notify`], [`ipvs`], [`config`], `hamesh_fencing::{holder, voter, grantor}`, `hamesh_raft::state` | decide |
+//! `src/README.md` describes the architecture. The library exists for the binary and its tests, and has no stable API.
 
-pub mod admin;
+mod api;
 pub mod bfd;
 pub mod cli;
 pub mod cluster;
 pub mod config;
+mod daemon;
 pub mod director;
 pub mod failover;
 pub mod health;
@@ -21,7 +15,6 @@ pub mod kernel;
 pub mod mesh;
 pub mod lvs;
 pub mod model;
-pub mod node;
 pub mod notify;
 #[cfg(test)]
 mod testing;

@@ -1,19 +1,19 @@
-//! hamesh: see `hamesh --help`.
+//! The `hamesh` binary: both the daemon and its client.
 
 use std::panic;
 use std::process::{ExitCode, abort, exit};
 
 fn main() -> ExitCode {
-    // A half-dead process must not keep a VIP. Not by `panic = "abort"` in the profile: tests unwind, and the program that they start
-    // would bring every dependency a second time.
-    let show = panic::take_hook();
+    // A panic on any thread aborts, so that a partly failed daemon cannot keep a VIP. `panic = "abort"` is not used,
+    // because tests unwind and would need a second build of every dependency.
+    let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        // Whoever reads what a command prints may have read enough, as `head` has. The daemon prints nothing.
-        let why = info.payload().downcast_ref::<String>().map_or("", String::as_str);
-        if why.starts_with("failed printing to std") && why.contains("Broken pipe") {
+        // Exits quietly if the output is piped into a program such as `head`.
+        let message = info.payload().downcast_ref::<String>().map_or("", String::as_str);
+        if message.starts_with("failed printing to std") && message.contains("Broken pipe") {
             exit(1);
         }
-        show(info);
+        default_hook(info);
         abort();
     }));
     hamesh::cli::main()

@@ -1,68 +1,71 @@
-//! `hamesh guard`: the daemon beside a keepalived, and what its boot and its `vrrp_script` need.
+//! `hamesh guard`: guard mode, and its helpers for the boot unit and for keepalived's `vrrp_script`.
 
 use super::client::Client;
-use super::{Exit, Failure, run};
-use crate::config;
-use crate::node::{self, IpvsMode};
-use clap::Args;
-use std::path::Path;
+use super::exit::{ErrorCode, Failure};
+use super::options::ConfigOption;
+use crate::api::status::{Status, VipStatus};
+use crate::lvs::IpvsMode;
+use crate::{config, daemon, failover};
 
-/// Instead of the daemon; one of these.
-#[derive(Debug, Args)]
-#[group(multiple = false)]
-pub(super) struct Task {
-    /// Load the shut gate and return: before keepalived starts.
-    #[arg(long)]
-    shut: bool,
+#[derive(clap::Args)]
+pub struct GuardArgs {
+    #[command(flatten)]
+    config: ConfigOption,
+    /// Install a closed gate and exit. Run this at boot, before keepalived starts.
+    #[arg(long, group = "action")]
+    close: bool,
     /// Remove the VIP addresses and the gate that a stopped or killed daemon has left.
-    #[arg(long)]
+    #[arg(long, group = "action")]
     off: bool,
-    /// Exit with 0 if this host may hold the VIP, a group's name or an address: for a `vrrp_script`.
-    #[arg(long, value_name = "VIP")]
+    /// Exit with 0 if this node is eligible for a VIP, given by name or address. For use in a `vrrp_script`.
+    #[arg(long, group = "action", value_name = "VIP")]
     check: Option<String>,
 }
 
-pub(super) fn guard(file: &Path, task: &Task) -> Result<Exit, Failure> {
-    if task.off {
-        node::remove_gate(file)?;
-        println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
-        return Ok(Exit::Ok);
-    }
-    // keepalived goes on while somebody edits its file: a question about its VIPs does not depend on that.
-    let (own, admin) = config::load_node_settings(file)?;
-    if !own.guard {
-        let message = format!("{} does not say `guard = true` in [node]: this node is no guard", file.display());
-        return Err(Failure { message, exit: Exit::Failed });
-    }
-    match &task.check {
-        Some(vip) => check(&Client::new(admin.socket), vip),
-        None if task.shut => {
-            let shut = node::shut_gate(&config::load(file)?)?;
-            println!("{}", if shut { "the gate is shut" } else { "hamesh runs, and has the gate" });
-            Ok(Exit::Ok)
+impl GuardArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let file = &self.config.path;
+        // keepalived.conf is not loaded here, so that an error in it does not make `--check` fail.
+        let settings = config::load_node_settings(file);
+        if self.off {
+            let director = settings.ok().map(|(node, _)| node).filter(|node| !node.guard);
+            failover::remove_gate(director.as_ref().map(|node| node.data_dir.as_path()))?;
+            println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
+            return Ok(());
         }
-        None => run(file, IpvsMode::Enabled),
+        let (node, admin) = settings?;
+        if !node.guard {
+            return Err(format!("guard mode requires `guard = true` in [node] of {}", file.display()).into());
+        }
+        if let Some(vip) = &self.check {
+            check_eligible(&Client::new(admin.socket).status()?, vip)?;
+        } else if self.close {
+            let closed = failover::close_gate(&config::load(file)?)?;
+            println!("{}", if closed { "the gate is closed" } else { "a running daemon already controls the gate" });
+        } else {
+            daemon::run(file, IpvsMode::Enabled)?;
+        }
+        Ok(())
     }
 }
 
-/// Whoever is cut off from the quorum is granted nothing, nor is a node that is drained: its keepalived is not to be MASTER.
-fn check(client: &Client, vip: &str) -> Result<Exit, Failure> {
-    let picture = client.status()?;
-    let failed = |message: String, exit| Err(Failure { message, exit });
-    let has = |addresses: &[String]| addresses.iter().any(|address| address == vip);
-    let Some(known) = picture.vips.iter().find(|known| known.name == vip || has(&known.addresses)) else {
-        return failed(format!("there is no VIP {vip}"), Exit::NotFound);
+/// Fails if this node cannot be granted the lease, so that its keepalived does not become MASTER.
+fn check_eligible(status: &Status<String>, name_or_address: &str) -> Result<(), Failure> {
+    let has_address = |vip: &VipStatus| name_or_address.parse().is_ok_and(|address| vip.addresses.contains(&address));
+    let Some(vip) = status.vips.iter().find(|vip| vip.name == name_or_address || has_address(vip)) else {
+        return Err(Failure::new(ErrorCode::NotFound, format!("there is no VIP {name_or_address}")));
     };
-    if !picture.cluster.quorum {
-        return failed(format!("no quorum: {} cannot be leased", known.name), Exit::NoQuorum);
+    let (local, name) = (&status.node, &vip.name);
+    if !status.cluster.quorum {
+        return Err(Failure::new(ErrorCode::NoQuorum, format!("no quorum: {name} cannot be leased")));
     }
-    if picture.nodes.iter().any(|node| node.name == picture.node && node.drained) {
-        return failed(format!("{} is drained", picture.node), Exit::Refused);
+    if status.nodes.iter().any(|node| node.name == *local && node.drained) {
+        return Err(Failure::new(ErrorCode::Refused, format!("{local} is drained")));
     }
-    let own = known.candidates.iter().find(|candidate| candidate.node == picture.node);
-    if let Some(obstacle) = own.and_then(|own| own.obstacle.as_ref()) {
-        return failed(format!("{} cannot be granted {}: {obstacle}", picture.node, known.name), Exit::Refused);
+    let candidate = vip.candidates.iter().find(|candidate| candidate.node == *local);
+    if let Some(reason) = candidate.and_then(|candidate| candidate.ineligible_reason.as_ref()) {
+        return Err(Failure::new(ErrorCode::Refused, format!("{local} is not eligible for {name}: {reason}")));
     }
-    println!("{} may hold {}; {} does", picture.node, known.name, known.holder.as_deref().unwrap_or("nobody"));
-    Ok(Exit::Ok)
+    println!("{local} is eligible for {name}; current holder: {}", vip.holder.as_deref().unwrap_or("none"));
+    Ok(())
 }

@@ -1,98 +1,73 @@
-//! `hamesh log`: the committed history on a stopped node's disk, and every grant in it.
+//! `hamesh log`: replays the Raft log of a stopped node, and prints each entry with the grants that it causes.
 
-use super::{Exit, Failure};
-use crate::config;
-use crate::node::number;
-use hamesh_raft::command::{GroupName, NodeId, FencingToken};
+use super::exit::{ErrorCode, Failure};
+use super::options::ConfigOption;
+use crate::config::load_node_settings;
+use hamesh_raft::Store;
+use hamesh_raft::command::{FencingToken, GroupName, Leadership};
+use hamesh_raft::entry::{EntryPayload, LogEntry};
 use hamesh_raft::state::State;
-use hamesh_raft::{Store, EntryPayload};
-use serde::Serialize;
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::path::Path;
 
-/// A grant, as one line.
-#[derive(Serialize)]
-struct Grant {
-    index: u64,
-    group: GroupName,
-    token: u64,
-    session: u64,
-    node: Option<NodeId>,
-}
-
-/// An entry, as one line.
-#[derive(Serialize)]
-struct Line {
-    index: u64,
-    term: u64,
-    leader: NodeId,
-    entry: String,
-    outcome: String,
-}
-
-/// Prints the history. The daemon must be stopped: the disk is its own while it runs.
-pub(super) fn show(file: &Path, json: bool) -> Result<Exit, Failure> {
-    let (own, _) = config::load_node_settings(file)?;
-    // To open it would make one.
-    let there = own.data_dir.join(hamesh_raft::store::FILE).try_exists().map_err(|error| {
-        let denied = error.kind() == ErrorKind::PermissionDenied;
-        let exit = if denied { Exit::NotPermitted } else { Exit::Failed };
-        Failure { message: format!("the log in {} cannot be read: {error}", own.data_dir.display()), exit }
-    })?;
-    if !there {
-        return Err(anyhow::anyhow!("there is no log in {}", own.data_dir.display()).into());
-    }
-    let store = Store::open(&own.data_dir)?;
-    let (state, entries) = store.history();
-    let mut state = State::clone(&state);
-    let mut held = BTreeMap::new();
-    print_grants(0, &state, &mut held, json)?;
-    for entry in entries {
-        let (said, outcome) = match &entry.payload {
-            EntryPayload::Command(command) => {
-                let outcome = state.apply(entry.index, entry.leadership, command);
-                (format!("{command:?}"), format!("{outcome:?}"))
-            }
-            EntryPayload::Membership(membership) => (format!("voters {:?}", membership.voter_sets), String::new()),
-            EntryPayload::Blank => ("a leader begins".to_owned(), String::new()),
-        };
-        let line = Line { index: entry.index, term: entry.leadership.term, leader: entry.leadership.node, entry: said, outcome };
-        if json {
-            println!("{}", serde_json::to_string(&line)?);
-        } else {
-            println!(
-                "{:>6} {:>4} {:<4} {} {}",
-                line.index,
-                line.term,
-                line.leader.to_string(),
-                line.entry,
-                line.outcome
-            );
-        }
-        print_grants(entry.index, &state, &mut held, json)?;
-    }
-    Ok(Exit::Ok)
-}
-
-fn print_grants(
-    index: u64,
-    state: &State,
-    held: &mut BTreeMap<GroupName, FencingToken>,
+#[derive(clap::Args)]
+pub struct LogArgs {
+    #[command(flatten)]
+    config: ConfigOption,
+    /// Print one JSON object per line.
+    #[arg(long)]
     json: bool,
-) -> Result<(), serde_json::Error> {
-    for (group, known) in &state.groups {
-        let Some(holder) = known.holder.as_ref().filter(|holder| held.get(group) != Some(&holder.token)) else {
-            continue;
-        };
-        held.insert(group.clone(), holder.token);
-        let node = state.holder_node(group);
-        let (token, session) = (number(holder.token), holder.sid.0);
-        if json {
-            println!("{}", serde_json::to_string(&Grant { index, group: group.clone(), token, session, node })?);
-        } else {
-            println!("       granted {group} to {} with token {token}", holder.sid);
+}
+
+impl LogArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        let (node, _) = load_node_settings(&self.config.path)?;
+        // `Store::open` would create a missing log.
+        if let Err(error) = node.data_dir.join(hamesh_raft::store::FILE).metadata() {
+            let denied = error.kind() == ErrorKind::PermissionDenied;
+            let code = if denied { ErrorCode::NotPermitted } else { ErrorCode::Failed };
+            return Err(Failure::new(
+                code,
+                format!("cannot read the Raft log in {}: {error}", node.data_dir.display()),
+            ));
+        }
+        let (snapshot, entries) = Store::open(&node.data_dir)?.history();
+        let mut state = State::clone(&snapshot);
+        let mut printed = BTreeMap::new();
+        self.print_new_grants(0, &state, &mut printed);
+        for LogEntry { index, leadership, payload } in entries {
+            let (entry, outcome) = match &payload {
+                EntryPayload::Command(command) => {
+                    (format!("{command:?}"), format!("{:?}", state.apply(index, leadership, command)))
+                }
+                EntryPayload::Membership(membership) => (format!("voters {:?}", membership.voter_sets), String::new()),
+                EntryPayload::Blank => ("leader elected".to_owned(), String::new()),
+            };
+            let Leadership { term, node: leader } = leadership;
+            if self.json {
+                let line = json!({"index": index, "term": term, "leader": leader, "entry": entry, "outcome": outcome});
+                println!("{line}");
+            } else {
+                println!("{index:>6} {term:>4} {:<4} {entry} {outcome}", leader.to_string());
+            }
+            self.print_new_grants(index, &state, &mut printed);
+        }
+        Ok(())
+    }
+
+    fn print_new_grants(&self, index: u64, state: &State, printed: &mut BTreeMap<GroupName, FencingToken>) {
+        for group in state.groups.keys() {
+            let Some(grant) = state.holder(group).filter(|grant| printed.get(group) != Some(&grant.token)) else {
+                continue;
+            };
+            printed.insert(group.clone(), grant.token);
+            let (token, sid, node) = (grant.token.as_u64(), grant.sid, state.holder_node(group));
+            if self.json {
+                println!("{}", json!({"index": index, "group": group, "token": token, "session": sid.0, "node": node}));
+            } else {
+                println!("       granted {group} to {sid} with token {token}");
+            }
         }
     }
-    Ok(())
 }

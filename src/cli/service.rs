@@ -1,106 +1,145 @@
 //! `hamesh service`.
 
-use super::client::Client;
-use super::status::{table, yes};
-use super::{Exit, Failure};
-use crate::health::{ObservationStatus, ServerStatus, ServiceStatus};
-use crate::model::ipvs::{Connections, Traffic};
+use super::exit::{ErrorCode, Failure};
+use super::options::{DaemonOptions, QueryOptions};
+use super::table::{new_table, or_dash, yes_no};
+use crate::api::command::AdminCommand;
+use crate::api::command_handler::AdminError;
+use crate::health::{ObservationStatus, ServerState, ServerStatus, ServiceStatus};
+use crate::model::ipvs::{MAX_WEIGHT, Traffic};
+use hamesh_raft::command::RealServerOverride;
+use std::net::SocketAddr;
 
-/// Prints every service in a line.
-pub(super) fn list(client: &Client, json: bool) -> Result<Exit, Failure> {
-    let services = client.status()?.services;
-    if json {
-        println!("{}", serde_json::to_string_pretty(&services)?);
-        return Ok(Exit::Ok);
-    }
-    let mut lines = table(&["SERVICE", "VIP", "LISTEN", "PROTOCOL", "SCHEDULER", "UP", "SERVES"]);
-    for service in &services {
-        let up = service.servers.iter().filter(|server| server.state.as_str() != "down").count();
-        lines.add_row([
-            service.name.clone(),
-            service.vip.clone(),
-            service.listen.clone(),
-            service.protocol.clone(),
-            service.scheduler.clone(),
-            format!("{up} of {}", service.servers.len()),
-            yes(service.quorum),
-        ]);
-    }
-    println!("{lines}");
-    Ok(Exit::Ok)
+#[derive(clap::Subcommand)]
+pub enum ServiceCommand {
+    /// List the services and count their healthy servers.
+    List(QueryOptions),
+    /// Show the check results and connections of each server of a service.
+    Show {
+        /// The service, as in `[service.NAME]`.
+        name: String,
+        #[command(flatten)]
+        options: QueryOptions,
+    },
+    /// Override the weight of a server.
+    Weight {
+        #[command(flatten)]
+        server: ServerArgs,
+        /// The new weight. 0 stops new connections.
+        #[arg(value_parser = clap::value_parser!(u32).range(0..=i64::from(MAX_WEIGHT)))]
+        weight: u32,
+    },
+    /// Stop new connections to a server. Existing ones may finish within the service's `drain_timeout`.
+    Drain(ServerArgs),
+    /// Remove a server from the pool immediately.
+    Disable(ServerArgs),
+    /// Undo `weight`, `drain` or `disable`.
+    Enable(ServerArgs),
 }
 
-/// Prints the servers of one.
-pub(super) fn show(client: &Client, name: &str, json: bool) -> Result<Exit, Failure> {
-    let services = client.status()?.services;
+#[derive(clap::Args)]
+pub struct ServerArgs {
+    /// The service, as in `[service.NAME]`.
+    service: String,
+    /// The address and port of the real server.
+    server: SocketAddr,
+    #[command(flatten)]
+    daemon: DaemonOptions,
+}
+
+impl ServiceCommand {
+    pub fn run(self) -> Result<(), Failure> {
+        let (ServerArgs { service, server, daemon }, setting) = match self {
+            Self::List(options) => return list(&options),
+            Self::Show { name, options } => return show(&name, &options),
+            Self::Weight { server, weight } => (server, Some(RealServerOverride::Weight(weight))),
+            Self::Drain(server) => (server, Some(RealServerOverride::Drain)),
+            Self::Disable(server) => (server, Some(RealServerOverride::Disable)),
+            Self::Enable(server) => (server, None),
+        };
+        daemon.client()?.execute(&AdminCommand::OverrideServer { service, server, setting })
+    }
+}
+
+fn list(options: &QueryOptions) -> Result<(), Failure> {
+    let services = options.daemon.client()?.status()?.services;
+    if options.json {
+        println!("{}", serde_json::to_string_pretty(&services)?);
+        return Ok(());
+    }
+    let mut table = new_table(["SERVICE", "VIP", "LISTEN", "PROTOCOL", "SCHEDULER", "UP", "QUORUM"]);
+    for ServiceStatus { name, vip, listen, protocol, scheduler, quorum, servers, .. } in services {
+        let up = servers.iter().filter(|server| server.state != ServerState::Down).count();
+        table.add_row([name, vip, listen, protocol, scheduler, format!("{up} of {}", servers.len()), yes_no(quorum)]);
+    }
+    println!("{table}");
+    Ok(())
+}
+
+fn show(name: &str, options: &QueryOptions) -> Result<(), Failure> {
+    let services = options.daemon.client()?.status()?.services;
     let Some(service) = services.iter().find(|service| service.name == name) else {
-        let names: Vec<&str> = services.iter().map(|service| service.name.as_str()).collect();
-        let message = format!("there is no service `{name}`; there are: {}", names.join(", "));
-        return Err(Failure { message, exit: Exit::NotFound });
+        let names = services.iter().map(|service| &service.name);
+        return Err(Failure::new(ErrorCode::NotFound, AdminError::not_found("service", name, names)));
     };
-    if json {
+    if options.json {
         println!("{}", serde_json::to_string_pretty(service)?);
     } else {
-        print(service);
+        print_service(service);
     }
-    Ok(Exit::Ok)
+    Ok(())
 }
 
-fn print(service: &ServiceStatus) {
-    let ServiceStatus { name, vip, listen, protocol, scheduler, quorum, traffic, sorry_server_weight: sorry, servers } = service;
-    let serves = if *quorum { "has its quorum" } else { "HAS LOST ITS QUORUM" };
-    println!("service {name}   {protocol} {listen}   vip {vip}   {scheduler}   {serves}");
-    match traffic {
-        Some(traffic) => println!("served here, so far {}\n", counted(traffic)),
-        None => println!("not served here\n"),
+fn print_service(service: &ServiceStatus) {
+    let ServiceStatus { name, vip, listen, protocol, scheduler, .. } = service;
+    let quorum = if service.quorum { "server quorum met" } else { "SERVER QUORUM LOST" };
+    println!("service {name}   {protocol} {listen}   vip {vip}   {scheduler}   {quorum}");
+    match &service.traffic {
+        Some(traffic) => println!("active on this node: {}\n", format_traffic(traffic)),
+        None => println!("not active on this node\n"),
     }
-    if let Some(weight) = sorry {
-        println!("its sorry server is balanced to, with weight {weight}\n");
+    if let Some(weight) = service.sorry_server_weight {
+        println!("the sorry server is in use, with weight {weight}\n");
     }
-    let mut lines = table(&["SERVER", "WEIGHT", "STATE", "ACTIVE", "INACTIVE", "ANSWERS IN", "SEEN", "WHY"]);
-    for server in servers {
-        let ServerStatus { address, weight, admin_override: order, connections, response_ms, observations, .. } = server;
-        let now = |count: fn(&Connections) -> u32| connections.as_ref().map(|all| count(all).to_string());
-        lines.add_row([
+    let mut table = new_table(["SERVER", "WEIGHT", "STATE", "ACTIVE", "INACTIVE", "LATENCY", "OBSERVATIONS", "REASON"]);
+    for server in &service.servers {
+        let ServerStatus { address, weight, state, admin_override, connections, observations, .. } = server;
+        table.add_row([
             address.to_string(),
             weight.to_string(),
-            order.as_ref().map_or_else(|| server.state.to_string(), |order| format!("{}, {order}", server.state)),
-            now(|connections| connections.active).unwrap_or_default(),
-            now(|connections| connections.inactive).unwrap_or_default(),
-            response_ms.map(|ms| format!("{ms:.1} ms")).unwrap_or_default(),
-            observations.iter().map(|one| seen(one, *weight)).collect::<Vec<_>>().join(", "),
-            why(server),
+            admin_override.as_ref().map_or_else(|| state.to_string(), |setting| format!("{state}, {setting}")),
+            or_dash(connections.map(|connections| connections.active)),
+            or_dash(connections.map(|connections| connections.inactive)),
+            or_dash(server.response_ms.map(|ms| format!("{ms:.1} ms"))),
+            Vec::from_iter(observations.iter().map(|observation| format_observation(observation, *weight))).join(", "),
+            format_reason(server),
         ]);
     }
-    println!("{lines}");
+    println!("{table}");
 }
 
-/// What one director sees, with its reason, or with the weight that it finds where that is another one.
-fn seen(ObservationStatus { director, state: seen, weight, reason: why }: &ObservationStatus, agreed: u32) -> String {
-    let detail = match (why, weight) {
-        (Some(why), _) => format!(" ({why})"),
-        (None, Some(weight)) if *weight != agreed => format!(" (weight {weight})"),
-        (None, _) => String::new(),
-    };
-    format!("{director} {seen}{detail}")
+fn format_observation(observation: &ObservationStatus, agreed_weight: u32) -> String {
+    let ObservationStatus { director, state, weight, reason } = observation;
+    match (reason, weight) {
+        (Some(reason), _) => format!("{director} {state} ({reason})"),
+        (None, Some(weight)) if *weight != agreed_weight => format!("{director} {state} (weight {weight})"),
+        (None, _) => format!("{director} {state}"),
+    }
 }
 
-/// By whose word a server is what it is, and what this director finds wrong; nothing where all see it up.
-fn why(server: &ServerStatus) -> String {
-    let well = server.state.as_str() == "up" && server.observations.iter().all(|one| one.state.as_str() == "up");
+/// Shows the local check error. Also explains how the state was decided, unless all directors report the server as up.
+fn format_reason(server: &ServerStatus) -> String {
+    let all_up = server.observations.iter().all(|observation| observation.state == ServerState::Up);
     match &server.reason {
-        why if well => why.clone().unwrap_or_default(),
-        Some(why) => format!("{}: {why}", server.explanation),
+        reason if all_up && server.state == ServerState::Up => reason.clone().unwrap_or_default(),
+        Some(reason) => format!("{}: {reason}", server.explanation),
         None => server.explanation.clone(),
     }
 }
 
-/// In words: with direct and tunnel the answers do not come by, and there is nothing to say of them.
-fn counted(traffic: &Traffic) -> String {
+fn format_traffic(traffic: &Traffic) -> String {
     let Traffic { connections, packets_in, packets_out, bytes_in, bytes_out } = traffic;
-    let mut text = format!("{connections} connections, {packets_in} packets with {bytes_in} bytes from clients");
-    if *packets_out > 0 {
-        text += &format!(", {packets_out} with {bytes_out} to them");
-    }
-    text
+    let received = format!("{connections} connections, {packets_in} packets ({bytes_in} bytes) received");
+    // With direct routing and tunnelling, replies bypass the director.
+    if *packets_out == 0 { received } else { format!("{received}, {packets_out} packets ({bytes_out} bytes) sent") }
 }

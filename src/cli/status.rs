@@ -1,103 +1,98 @@
 //! `hamesh status`.
 
-use super::client::Client;
-use super::{Exit, Failure};
-use crate::node::Picture;
-use comfy_table::{Table, presets};
+use super::exit::{ErrorCode, Failure};
+use super::options::QueryOptions;
+use super::table::{new_table, or_dash, yes_no};
+use crate::api::status::{CandidateStatus, NodeStatus, Status, VipStatus};
+use crate::bfd::SessionStatus;
+use comfy_table::Table;
+use std::process::ExitCode;
 
-/// Prints the picture; the exit code says whether there is a quorum.
-pub(super) fn show(client: &Client, json: bool) -> Result<Exit, Failure> {
-    let picture = client.status()?;
-    if json {
-        println!("{}", serde_json::to_string_pretty(&picture)?);
+pub fn run(options: &QueryOptions) -> Result<ExitCode, Failure> {
+    let status = options.daemon.client()?.status()?;
+    if options.json {
+        println!("{}", serde_json::to_string_pretty(&status)?);
     } else {
-        print(&picture);
+        print_status(&status);
     }
-    Ok(if picture.cluster.quorum { Exit::Ok } else { Exit::NoQuorum })
+    Ok(if status.cluster.quorum { ExitCode::SUCCESS } else { ExitCode::from(ErrorCode::NoQuorum as u8) })
 }
 
-fn print(picture: &Picture) {
-    let cluster = &picture.cluster;
+fn print_status(status: &Status<String>) {
+    let Status { cluster, node, .. } = status;
     let quorum = if cluster.quorum { "quorum" } else { "NO QUORUM" };
     let leader = cluster.leader.as_deref().unwrap_or("none");
-    let guard = if picture.guard { ", the guard of its keepalived" } else { "" };
-    println!(
-        "cluster {}   {quorum}   leader {leader}   term {}   seen from {}{guard}",
-        cluster.name, cluster.term, picture.node
-    );
-    println!();
-    let mut nodes = table(&["NODE", "ROLE", "RACK", "ADDRESS", "REACHABLE", "VOTER", "VERSION", "INTERFACES", ""]);
-    for node in &picture.nodes {
-        let mark = if node.name == picture.node { "*" } else { "" };
-        nodes.add_row([
-            format!("{}{mark}", node.name),
-            node.role.clone(),
-            node.rack.clone(),
-            node.address.clone(),
-            yes(node.reachable),
-            yes(node.voter),
-            node.version.clone().unwrap_or_else(|| "-".to_owned()),
-            if node.interfaces.is_empty() { "-".to_owned() } else { node.interfaces.join(", ") },
-            node.why.clone().unwrap_or_default(),
-        ]);
+    let mode = if status.guard { " (guard mode)" } else { "" };
+    println!("cluster {}   {quorum}   leader {leader}   term {}   seen from {node}{mode}", cluster.name, cluster.term);
+    println!("\n{}\n\n{}", node_table(&status.nodes, node), vip_table(&status.vips));
+    if !status.bfd.is_empty() {
+        println!("\n{}", bfd_table(&status.bfd));
     }
-    println!("{nodes}");
-    println!();
-    let mut vips = table(&["VIP", "ADDRESSES", "VRID", "HOLDER", "TOKEN", "LEASE", "HERE", "GATE", "CANDIDATES"]);
-    for vip in &picture.vips {
-        let candidates = vip.candidates.iter().map(|candidate| {
-            let obstacle = candidate.obstacle.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
-            let held_back = match candidate.held_back_ms.div_ceil(1000) {
-                0 => String::new(),
-                seconds => format!(" (lost it {} times, does not ask for it for {seconds} s)", candidate.losses),
-            };
-            format!("{} {}{obstacle}{held_back}", candidate.node, candidate.priority)
-        });
-        vips.add_row([
-            vip.sync.as_ref().map_or_else(|| vip.name.clone(), |sync| format!("{} (in {sync})", vip.name)),
-            vip.addresses.join(" "),
-            vip.vrid.map_or_else(|| "-".to_owned(), |vrid| vrid.to_string()),
-            match (&vip.holder, &vip.pinned) {
-                (Some(holder), Some(pinned)) if holder == pinned => format!("{holder} (moved here)"),
-                (Some(holder), Some(pinned)) => format!("{holder} (to move to {pinned})"),
-                (Some(holder), None) => holder.clone(),
-                (None, Some(_) | None) => "nobody".to_owned(),
-            },
-            vip.token.map_or_else(|| "-".to_owned(), |token| token.to_string()),
-            vip.lease_remaining_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms")),
-            vip.state.clone(),
-            if vip.unfenced { format!("{}, NO LEASE", vip.gate) } else { vip.gate.clone() },
-            candidates.collect::<Vec<_>>().join(", "),
-        ]);
-    }
-    println!("{vips}");
-    if !picture.bfd.is_empty() {
-        let mut sessions = table(&["BFD", "NEIGHBOUR", "HERE", "DETECTION", ""]);
-        for session in &picture.bfd {
-            sessions.add_row([
-                session.name.clone(),
-                session.neighbour.to_string(),
-                session.state.to_string(),
-                format!("{} ms", session.detection_ms),
-                session.reason.clone().unwrap_or_default(),
-            ]);
-        }
-        println!("\n{sessions}");
-    }
-    if !picture.warnings.is_empty() {
-        println!("\nWARNINGS");
-        for warning in &picture.warnings {
-            println!("  {warning}");
-        }
+    if !status.warnings.is_empty() {
+        println!("\nWARNINGS\n  {}", status.warnings.join("\n  "));
     }
 }
 
-pub(super) fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(header.to_vec());
+fn node_table(nodes: &[NodeStatus], local: &str) -> Table {
+    let mut table = new_table(["NODE", "ROLE", "RACK", "ADDRESS", "REACHABLE", "VOTER", "VERSION", "INTERFACES", ""]);
+    for node in nodes {
+        table.add_row([
+            format!("{}{}", node.name, if node.name == local { "*" } else { "" }),
+            node.role.to_string(),
+            node.rack.clone(),
+            node.address.to_string(),
+            yes_no(node.reachable),
+            yes_no(node.voter),
+            or_dash(node.version.as_ref()),
+            if node.interfaces.is_empty() { "-".to_owned() } else { node.interfaces.join(", ") },
+            node.reason.clone().unwrap_or_default(),
+        ]);
+    }
     table
 }
 
-pub(super) fn yes(value: bool) -> String {
-    if value { "yes" } else { "no" }.to_owned()
+fn vip_table(vips: &[VipStatus]) -> Table {
+    let mut table = new_table(["VIP", "ADDRESSES", "VRID", "HOLDER", "TOKEN", "LEASE", "STATE", "GATE", "CANDIDATES"]);
+    for vip in vips {
+        table.add_row([
+            vip.sync.as_ref().map_or_else(|| vip.name.clone(), |sync| format!("{} (in {sync})", vip.name)),
+            Vec::from_iter(vip.addresses.iter().map(ToString::to_string)).join(" "),
+            or_dash(vip.vrid),
+            match (&vip.holder, &vip.pinned) {
+                (Some(holder), Some(pinned)) if holder == pinned => format!("{holder} (pinned)"),
+                (Some(holder), Some(pinned)) => format!("{holder} (moving to {pinned})"),
+                (Some(holder), None) => holder.clone(),
+                (None, _) => "none".to_owned(),
+            },
+            or_dash(vip.token),
+            or_dash(vip.lease_remaining_ms.map(|ms| format!("{ms} ms"))),
+            vip.state.to_string(),
+            format!("{}{}", vip.gate, if vip.unfenced { ", NO LEASE" } else { "" }),
+            Vec::from_iter(vip.candidates.iter().map(format_candidate)).join(", "),
+        ]);
+    }
+    table
+}
+
+fn format_candidate(candidate: &CandidateStatus) -> String {
+    let reason = candidate.ineligible_reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+    let hold_down = match candidate.hold_down_ms.div_ceil(1000) {
+        0 => String::new(),
+        seconds => format!(" (hold-down {seconds} s after {} losses)", candidate.losses),
+    };
+    format!("{} {}{reason}{hold_down}", candidate.node, candidate.priority)
+}
+
+fn bfd_table(sessions: &[SessionStatus]) -> Table {
+    let mut table = new_table(["BFD", "NEIGHBOUR", "STATE", "DETECTION", ""]);
+    for session in sessions {
+        table.add_row([
+            session.name.clone(),
+            session.neighbour.to_string(),
+            session.state.to_string(),
+            format!("{} ms", session.detection_ms),
+            session.reason.clone().unwrap_or_default(),
+        ]);
+    }
+    table
 }

@@ -1,3 +1,11 @@
-//! Cluster membership.
+//! This node's participation in the cluster: Raft proposals, requests between members, membership and certificates.
 
+pub(crate) mod admission;
+pub(crate) mod certificate;
+pub(crate) mod facts;
+pub(crate) mod log_observer;
 pub mod membership;
+pub(crate) mod proposer;
+pub(crate) mod registration;
+pub(crate) mod rpc;
+pub(crate) mod rpc_server;

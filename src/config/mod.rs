@@ -14,6 +14,7 @@
 
 mod convert;
 mod diagnostic;
+pub(crate) mod diff;
 mod format;
 mod keepalived;
 mod load;

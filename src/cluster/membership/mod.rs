@@ -1,3 +1,5 @@
-//! Cluster membership.
+//! Keeps Raft, the mesh and gossip in line with the list of members.
 
+pub(crate) mod manager;
+pub(crate) mod peer_list;
 pub mod planner;

@@ -290,7 +290,8 @@ impl VoteHandover {
 mod tests {
     use super::*;
     use hamesh_raft::command::{GateId, SessionId};
-    use hamesh_raft::state::{Member, Session, State};
+    use hamesh_raft::state::{Session, State};
+    use serde_json::json;
     use std::sync::Arc;
 
     fn at(millis: u64) -> LeaseInstant {
@@ -305,18 +306,13 @@ mod tests {
     fn cluster(size: u64, voters: &[u64]) -> ClusterSnapshot {
         let mut state = State::default();
         for node in (1..=size).map(NodeId) {
-            let member = Member {
-                name: node.to_string(),
-                role: Role::Director,
-                rack: String::new(),
-                address: ([10, 0, 0, 1], 7112).into(),
-                key: [0; 32],
-                incarnation: 1,
-                drained: false,
-            };
+            let member = json!({
+                "name": node.to_string(), "role": "director", "rack": "a", "address": "10.0.0.1:7112",
+                "key": vec![0; 32], "incarnation": 1, "attempt": 1, "drained": false,
+            });
             let (ttl, gate) = (Duration::from_secs(1), GateId(1));
             let session = Session { node, incarnation: 1, attempt: 1, ttl, promise: ttl, gate, fenced: None };
-            state.members.insert(node, member);
+            state.members.insert(node, serde_json::from_value(member).unwrap());
             state.sessions.insert(SessionId(node.0), session);
         }
         let peers: BTreeSet<NodeId> = (2..=size).map(NodeId).collect();

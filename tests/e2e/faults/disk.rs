@@ -258,10 +258,10 @@ fn damaged_store(fixture: &mut Fixture) -> Result<()> {
         expect_start_fails(fixture, "is corrupt")?;
 
         fs::write(&store, outdated)?;
-        expect_start_fails(fixture, "does not take this node")?;
+        expect_start_fails(fixture, "the cluster refused this node")?;
         // The refusal is recorded on disk. Otherwise repeated starts would reach an unused incarnation number.
         expect_start_fails(fixture, "an old copy of its disk")?;
-        fs::remove_file(disk.mount_point.join("outlived"))?;
+        fs::remove_file(disk.mount_point.join("refused"))?;
 
         fs::write(&store, &current)?;
         fixture.recover()

@@ -22,13 +22,13 @@ pub fn cases() -> Vec<TestCase> {
 
 /// Commits at least `count` log entries that affect no VIP, and returns the last applied index.
 pub fn append_entries(fixture: &Fixture, count: u32) -> Result<u64> {
-    const SHORT_INVITATION: &str = r#"{"role":"witness","ttl":{"secs":1,"nanos":0}}"#;
+    const CREATE_TOKEN: &str = r#"{"create_token":{"role":"witness","ttl":{"secs":1,"nanos":0}}}"#;
     let socket = fixture.cluster.socket(WITNESS);
     let write = || -> Result<()> {
         let mut connection = AdminConnection::open(&socket)?;
         for _ in 0..count.div_ceil(WRITERS) {
             let (code, body) = wait_for("a Raft leader", || {
-                let (code, body) = connection.request("POST", "/v1/invitations", SHORT_INVITATION)?;
+                let (code, body) = connection.request("POST", "/v1/commands", CREATE_TOKEN)?;
                 ensure!(code != 503, "{body}");
                 Ok((code, body))
             })?;

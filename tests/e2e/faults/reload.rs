@@ -1,5 +1,6 @@
 //! Configuration changes while the VIP is held.
 
+use super::admin::AdminConnection;
 use super::fixture::{Fixture, LB1, NODES, edit, extra_group, handover_scenario, long_lease_config};
 use crate::harness::{TestCase, report_latency};
 use anyhow::{Result, ensure};
@@ -73,7 +74,7 @@ fn invalid_files(fixture: &mut Fixture) -> Result<()> {
 
 fn expect_nothing_to_reload(fixture: &Fixture) -> Result<()> {
     let output = fixture.cluster.command(LB1, &["reload"])?;
-    ensure!(output.contains("nothing differs"), "the running configuration differed from the file: {output}");
+    ensure!(output.contains("no changes"), "the running configuration differed from the file: {output}");
     Ok(())
 }
 
@@ -91,14 +92,16 @@ fn changed_settings(fixture: &mut Fixture) -> Result<()> {
         expect_nothing_to_reload(fixture)?;
     }
 
-    // A reload applies these settings by restarting in place.
+    // A restart would close this connection.
+    let mut connection = AdminConnection::open(&fixture.cluster.socket(LB1))?;
     let with_static = format!(
         "{original}[interface.{LAN_NIC}]\ndown_delay = \"1s\"\n[static.lb1]\naddresses = [\"{STATIC} dev {LAN_NIC}\"]\n"
     );
     for (config, present) in [(&with_static, true), (&original, false)] {
         fixture.write_config(LB1, config)?;
-        fixture.cluster.restart_with(LB1, |cluster| cluster.command(LB1, &["reload"]).map(drop))?;
+        fixture.cluster.command(LB1, &["reload"])?;
         fixture.wait_address(LB1, STATIC, present)?;
+        ensure!(connection.request("GET", "/v1/status", "").is_ok(), "the reload restarted the daemon");
     }
     Ok(())
 }

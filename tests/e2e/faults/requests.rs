@@ -34,22 +34,25 @@ fn idle_metrics_clients(fixture: &mut Fixture) -> Result<()> {
 }
 
 fn invalid_requests(fixture: &mut Fixture) -> Result<()> {
-    let invitation = |secs: u64, nanos: u32| format!(r#"{{"role":"witness","ttl":{{"secs":{secs},"nanos":{nanos}}}}}"#);
-    let weight =
-        |weight: i64| format!(r#"{{"server":{{"service":"s","server":"10.0.0.1:80","order":{{"weight":{weight}}}}}}}"#);
-    for (path, body, expected, reason) in [
-        ("invitations", invitation(u64::MAX, 0), 422, "out of range"),
-        ("invitations", invitation(u64::MAX, u32::MAX), 422, "overflow"),
-        ("invitations", invitation(0, 0), 422, "out of range"),
-        ("invitations", format!(r#"{{"x":{}"#, "[".repeat(60_000)), 400, "JSON"),
-        ("orders", weight(1 << 31), 422, "out of range"),
-        ("orders", weight(-1), 422, "expected u32"),
-        ("orders", r#"{"move":{"vip":"\u0000","to":"lb1"}}"#.to_owned(), 404, "no VIP group"),
-        ("orders", r#"{"remove":{"node":""}}"#.to_owned(), 404, "no node"),
-        ("orders", " ".repeat((64 << 10) + 1), 413, "length limit"),
+    let token = |secs: u64, nanos: u32| {
+        format!(r#"{{"create_token":{{"role":"witness","ttl":{{"secs":{secs},"nanos":{nanos}}}}}}}"#)
+    };
+    let weight = |weight: i64| {
+        format!(r#"{{"override_server":{{"service":"s","server":"10.0.0.1:80","setting":{{"weight":{weight}}}}}}}"#)
+    };
+    for (body, expected, reason) in [
+        (token(u64::MAX, 0), 422, "out of range"),
+        (token(u64::MAX, u32::MAX), 422, "overflow"),
+        (token(0, 0), 422, "out of range"),
+        (format!(r#"{{"create_token":{{"x":{}"#, "[".repeat(60_000)), 400, "JSON"),
+        (weight(1 << 31), 422, "out of range"),
+        (weight(-1), 422, "expected u32"),
+        (r#"{"move_vip":{"vip":"\u0000","to":"lb1"}}"#.to_owned(), 404, "no VIP group"),
+        (r#"{"remove_node":{"node":""}}"#.to_owned(), 404, "no node"),
+        (" ".repeat((64 << 10) + 1), 413, "length limit"),
     ] {
         let mut connection = AdminConnection::open(&fixture.cluster.socket(LB1))?;
-        let (code, text) = connection.request("POST", &format!("/v1/{path}"), &body)?;
+        let (code, text) = connection.request("POST", "/v1/commands", &body)?;
         ensure!(code == expected && text.contains(reason), "the response to {body:.100} was {code}: {text}");
     }
     fixture.cluster.command(LB1, &["token", "--ttl", "8760h"]).map(drop)

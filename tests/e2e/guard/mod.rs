@@ -82,7 +82,7 @@ fn partition_and_crash_leave_one_owner(dir: &Path, variant: VrrpVariant) -> Resu
     let mut fixture = Fixture::configure(dir, variant, if variant == V3 { VIRTUAL_ROUTES } else { "" })?;
     fixture.boot()?;
     let status = fixture.cluster.command(0, &["status"])?;
-    ensure!(status.contains("the guard of its keepalived"), "the status does not show guard mode:\n{status}");
+    ensure!(status.contains("(guard mode)"), "the status does not show guard mode:\n{status}");
     fixture.ensure_partition_keeps_owner()?;
     fixture.crash_and_restart_keepalived()?;
     fixture.finish()
@@ -303,7 +303,7 @@ fn run_boot_unit(host: &Host) -> Result<()> {
     let bounding_set = format!("--bounding-set=-all,{capabilities}");
     let args: Vec<&str> = ["--no-new-privs", &bounding_set].into_iter().chain(command.split(' ')).collect();
     let output = run_on(host, "setpriv", &args)?;
-    ensure!(output.contains("the gate is shut"), "unexpected output of the boot unit: {output:?}");
+    ensure!(output.contains("the gate is closed"), "unexpected output of the boot unit: {output:?}");
     Ok(())
 }
 

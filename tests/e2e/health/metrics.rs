@@ -31,8 +31,8 @@ fn expected_series(bed: &Testbed) -> Result<BTreeMap<String, f64>> {
         let quorum = if service.quorum { 1.0 } else { 0.0 };
         series.insert(format!("hamesh_service_quorum{{{service_label}}}"), quorum);
         // Without IPVS every counter is zero.
-        for counter in ["connections", "packets_in", "packets_out", "bytes_in", "bytes_out"] {
-            series.insert(format!("hamesh_service_{counter}{{{service_label}}}"), 0.0);
+        for counter in ["connections", "received_packets", "sent_packets", "received_bytes", "sent_bytes"] {
+            series.insert(format!("hamesh_service_{counter}_total{{{service_label}}}"), 0.0);
         }
         for server in service.servers {
             let labels = format!("{service_label},server=\"{}\"", server.address);

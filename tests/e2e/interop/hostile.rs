@@ -64,7 +64,7 @@ fn flood_changes_nothing(dir: &Path, variant: VrrpVariant, options: &str, forger
     let before = Counters::read(&fixture, 0)?;
     let states = wait_steady_states(&fixture)?;
     RawSender::open(&fixture.topology, variant)?.send(&forgeries[0])?;
-    fixture.wait_warning("is discarded")?;
+    fixture.wait_warning("discarding advertisements")?;
     ensure_states_unchanged(&fixture, &states)?;
     ensure_flood_is_ignored(&fixture, forgeries)?;
     wait_for("every kind of packet to be counted", || {
@@ -206,7 +206,7 @@ impl Counters {
         let mut metrics = metrics(&fixture.topology.directors[node].host)?;
         metrics.retain(|name, _| name.contains(&format!("vip=\"{GROUP}\"")));
         let counter = |(name, value): (String, f64)| {
-            if name.starts_with("hamesh_vrrp_adverts_heard_total") {
+            if name.starts_with("hamesh_vrrp_adverts_received_total") {
                 return Some((VALID.to_owned(), value));
             }
             let reason = name.strip_prefix("hamesh_vrrp_discarded_total")?.split_once("reason=\"")?.1;

@@ -354,7 +354,7 @@ fn expired_certificate_is_renewed_only_on_voter(dir: &Path) -> Result<()> {
     let expired = wall_now() - Duration::from_secs(15);
     restart_with_certificate(cluster, learner, expired)?;
     cluster.wait(learner, "a warning about the certificate", |status| {
-        status.warnings.iter().any(|warning| warning.contains("certificate ended") && warning.contains("join"))
+        status.warnings.iter().any(|warning| warning.contains("certificate expired") && warning.contains("join"))
             && status.nodes.iter().filter(|node| node.reachable).count() <= 1
     })?;
     restart_with_certificate(cluster, learner, wall_now() + LIFETIME)?;

@@ -69,7 +69,7 @@ fn lost_address_device_causes_fault(dir: &Path) -> Result<()> {
     let host = bed.host(LB1);
     host.set_link_up(SECOND_NIC, false)?;
     bed.wait_failover("lb2", "failover after the device of an address goes down")?;
-    bed.wait_state(LB1, "FAULT", &[&format!("the interface {SECOND_NIC} of some of its addresses is down")])?;
+    bed.wait_state(LB1, "FAULT", &[&format!("secondary interface {SECOND_NIC} is down")])?;
     host.set_link_up(SECOND_NIC, true)?;
     bed.topology.wait_owner("lb1")?;
 

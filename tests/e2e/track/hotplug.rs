@@ -36,7 +36,7 @@ fn missing_interface_causes_fault(dir: &Path, variant: VrrpVariant) -> Result<()
     let delete = format!("link del {LAN_NIC}");
     ip(&topology.directors[LB1].host, &delete)?;
     let bed = Testbed::new(topology, "lb2", |topology| Cluster::form(topology, hamesh(), &base_config(variant), |_| {}))?;
-    bed.wait_state(LB1, "FAULT", &["its interface eth0 is not there"])?;
+    bed.wait_state(LB1, "FAULT", &["interface eth0 does not exist"])?;
     create_interface(&bed)?;
     wait_recovery(&bed, "the interface appears")?;
 

@@ -1,0 +1,258 @@
+//! Executes admin commands and waits for their effect.
+
+use super::command::AdminCommand;
+use crate::cluster::admission::Admission;
+use crate::cluster::proposer::{ProposalError, Proposer};
+use crate::config::Config;
+use crate::mesh::pki::authority::AuthorityError;
+use crate::mesh::wall_now;
+use crate::model::ipvs::MAX_WEIGHT;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use hamesh_raft::command::{Command, GroupName, NodeId, RealServerOverride, Role};
+use hamesh_raft::state::State;
+use hamesh_raft::{ClusterView, Raft, RaftStatus};
+use std::error::Error;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Allows for a leadership transfer, which can be deferred for five seconds.
+const BASE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(8);
+const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
+
+/// Requests a reload from the daemon, which replies with a summary of the changes.
+pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + Sync>>>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum AdminError {
+    #[error("there is no {kind} `{name}`; available: {}", available.join(", "))]
+    NotFound { kind: &'static str, name: String, available: Vec<String> },
+    #[error("token lifetime {0:?} is out of range; use more than 0s and at most {MAX_TOKEN_TTL_HOURS}h")]
+    TtlOutOfRange(Duration),
+    #[error("weight {0} is out of range; use 0 to {MAX_WEIGHT}")]
+    WeightOutOfRange(u32),
+    #[error("cannot create a join token: {0}")]
+    Token(#[from] AuthorityError),
+    #[error(transparent)]
+    Proposal(#[from] ProposalError),
+    #[error("reload rejected: {0}")]
+    ReloadRejected(Box<dyn Error + Send + Sync>),
+    #[error("the daemon is stopping or restarting")]
+    Stopping,
+    #[error("timed out moving {vip}: {reason}. See `hamesh status`")]
+    MoveTimedOut { vip: GroupName, reason: String },
+    #[error("{node} is marked as drained, but {reason}. See `hamesh status`")]
+    DrainTimedOut { node: String, reason: String },
+    #[error("{0} was removed, but the leader has not updated the voters yet. See `hamesh status`")]
+    RemovalTimedOut(String),
+}
+
+impl AdminError {
+    pub fn not_found(kind: &'static str, name: impl ToString, available: impl Iterator<Item: ToString>) -> Self {
+        Self::NotFound { kind, name: name.to_string(), available: available.map(|name| name.to_string()).collect() }
+    }
+}
+
+impl IntoResponse for AdminError {
+    fn into_response(self) -> Response {
+        let code = match self {
+            Self::NotFound { .. } => StatusCode::NOT_FOUND,
+            Self::TtlOutOfRange(_) | Self::WeightOutOfRange(_) | Self::ReloadRejected(_) => {
+                StatusCode::UNPROCESSABLE_ENTITY
+            }
+            Self::Proposal(ProposalError::Refused(_)) => StatusCode::CONFLICT,
+            Self::Proposal(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Token(_) | Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::MoveTimedOut { .. } | Self::DrainTimedOut { .. } | Self::RemovalTimedOut(_) => {
+                StatusCode::GATEWAY_TIMEOUT
+            }
+        };
+        (code, self.to_string()).into_response()
+    }
+}
+
+pub struct CommandHandler {
+    pub config: watch::Receiver<Arc<Config>>,
+    pub raft: Raft,
+    pub proposer: Proposer,
+    pub admission: Admission,
+    pub reloads: mpsc::Sender<ReloadRequest>,
+}
+
+impl CommandHandler {
+    /// Returns the text for the CLI to print.
+    pub async fn execute(&self, command: AdminCommand) -> Result<String, AdminError> {
+        tracing::info!(?command, "admin command received");
+        match command {
+            AdminCommand::CreateToken { role, ttl } => self.create_token(role, ttl).await,
+            AdminCommand::Reload => self.reload().await,
+            AdminCommand::MoveVip { vip, to } => self.move_vip(vip, &to).await,
+            AdminCommand::UnpinVip { vip } => {
+                self.propose(Command::Pin { group: self.find_group(&vip)?, node: None }).await?;
+                Ok(format!("{vip} is unpinned; priorities apply again"))
+            }
+            AdminCommand::DrainNode { node } => self.drain_node(node).await,
+            AdminCommand::UndrainNode { node } => {
+                self.propose(Command::Drain { node: self.find_node(&node)?, drained: false }).await?;
+                Ok(format!("{node} is back in service"))
+            }
+            AdminCommand::RemoveNode { node } => self.remove_node(node).await,
+            AdminCommand::OverrideServer { service, server, setting } => {
+                self.override_server(service, server, setting).await
+            }
+        }
+    }
+
+    async fn create_token(&self, role: Role, ttl: Duration) -> Result<String, AdminError> {
+        if ttl.is_zero() || ttl > Duration::from_hours(MAX_TOKEN_TTL_HOURS) {
+            return Err(AdminError::TtlOutOfRange(ttl));
+        }
+        let token = self.admission.generate_token(role)?;
+        let (id, secret_hash) = (token.invitation, token.secret_hash());
+        self.propose(Command::Invite { id, secret_hash, role, expires_at: wall_now() + ttl }).await?;
+        Ok(token.encode())
+    }
+
+    async fn reload(&self) -> Result<String, AdminError> {
+        let (request, reply) = oneshot::channel();
+        self.reloads.send(request).await.map_err(|_| AdminError::Stopping)?;
+        let changes = reply.await.map_err(|_| AdminError::Stopping)?.map_err(AdminError::ReloadRejected)?;
+        Ok(format!("reloaded: {changes}"))
+    }
+
+    async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {
+        let (node, group) = (self.find_node(to)?, self.find_group(&vip)?);
+        self.propose(Command::Pin { group: group.clone(), node: Some(node) }).await?;
+        if self.wait_until(|view, _| view.state.holder_node(&group) == Some(node)).await {
+            let suffix = if group == vip { String::new() } else { format!(", with the rest of sync group {group}") };
+            return Ok(format!("{vip} is on {to}{suffix}"));
+        }
+        let state = self.state();
+        let reason = match state.candidate_on(&group, node).map(|sid| state.ineligible_reason(&group, sid)) {
+            Some(Some(reason)) => reason.to_string(),
+            Some(None) => format!("{to} did not take over"),
+            None => format!("{to} is no longer a candidate"),
+        };
+        Err(AdminError::MoveTimedOut { vip, reason })
+    }
+
+    async fn drain_node(&self, name: String) -> Result<String, AdminError> {
+        let node = self.find_node(&name)?;
+        self.propose(Command::Drain { node, drained: true }).await?;
+        let is_drained = |view: &ClusterView, status: &RaftStatus| {
+            let voters = view.effective.voters();
+            let is_needed_for_quorum = voters.len() <= 2 && voters.contains(&node);
+            held_groups(&view.state, node).is_empty() && status.leader != Some(node) && !is_needed_for_quorum
+        };
+        if self.wait_until(is_drained).await {
+            return Ok(format!("{name} is drained: it holds no VIP and is not the leader"));
+        }
+        let held = held_groups(&self.state(), node).join(", ");
+        let reason = if held.is_empty() {
+            "it is still the leader or the only voter, because no other node is ready".to_owned()
+        } else if self.config.borrow().node.guard {
+            format!("it still holds {held}, because no other keepalived is MASTER. Stop keepalived on {name}")
+        } else {
+            format!("it still holds {held}, because no other node is eligible")
+        };
+        Err(AdminError::DrainTimedOut { node: name, reason })
+    }
+
+    async fn remove_node(&self, name: String) -> Result<String, AdminError> {
+        let node = self.find_node(&name)?;
+        if !self.proposer.is_running(node) {
+            // A node that has just failed keeps its session until its lease expires.
+            self.wait_until(|view, _| view.state.sessions.values().all(|session| session.node != node)).await;
+        }
+        let result = self.propose(Command::Remove { node }).await;
+        // A retry is refused if the first attempt succeeded and its reply was lost.
+        if self.state().members.contains_key(&node) {
+            result?;
+        }
+        if !self.wait_until(|view, _| !view.effective.members().contains(&node)).await {
+            return Err(AdminError::RemovalTimedOut(name));
+        }
+        Ok(format!("{name} was removed; its name and address can be reused"))
+    }
+
+    async fn override_server(
+        &self,
+        service: String,
+        server: SocketAddr,
+        setting: Option<RealServerOverride>,
+    ) -> Result<String, AdminError> {
+        let effect = match setting {
+            Some(RealServerOverride::Weight(weight)) if weight > MAX_WEIGHT => {
+                return Err(AdminError::WeightOutOfRange(weight));
+            }
+            Some(RealServerOverride::Weight(weight)) => &format!("has weight {weight}"),
+            Some(RealServerOverride::Drain) => "receives no new connections",
+            Some(RealServerOverride::Disable) => "is disabled",
+            None => "is enabled",
+        };
+        let config = self.config.borrow().clone();
+        let Some(servers) = config.services.get(&service).map(|service| &service.servers) else {
+            return Err(AdminError::not_found("service", service, config.services.keys()));
+        };
+        if !servers.iter().any(|known| known.address == server) {
+            return Err(AdminError::not_found("server", server, servers.iter().map(|known| known.address)));
+        }
+        let output = format!("server {server} of {service} {effect}");
+        self.propose(Command::OverrideRealServer { service, server, setting }).await?;
+        Ok(output)
+    }
+
+    /// Returns whether `condition` became true before the timeout.
+    async fn wait_until(&self, condition: impl Fn(&ClusterView, &RaftStatus) -> bool) -> bool {
+        let (mut views, mut statuses) = (self.raft.view(), self.raft.status());
+        let satisfied = async {
+            loop {
+                // A borrow blocks Raft, so the condition is evaluated on copies.
+                let view = views.borrow_and_update().clone();
+                let status = statuses.borrow_and_update().clone();
+                if condition(&view, &status) {
+                    return true;
+                }
+                tokio::select! {
+                    Ok(()) = views.changed() => {}
+                    Ok(()) = statuses.changed() => {}
+                    else => return false,
+                }
+            }
+        };
+        // Replacing a holder that cannot follow the log takes up to two lease durations.
+        let lease = self.state().sessions.values().map(|session| session.ttl).max().unwrap_or_default();
+        timeout(BASE_COMPLETION_TIMEOUT + lease * 2, satisfied).await.unwrap_or(false)
+    }
+
+    async fn propose(&self, command: Command) -> Result<(), ProposalError> {
+        self.proposer.propose(command, QUORUM_TIMEOUT).await.map(drop)
+    }
+
+    fn find_node(&self, name: &str) -> Result<NodeId, AdminError> {
+        let state = self.state();
+        let names = state.members.values().map(|member| &member.name);
+        state.member_named(name).ok_or_else(|| AdminError::not_found("node", name, names))
+    }
+
+    /// Resolves a member of a sync group to that group.
+    fn find_group(&self, name: &str) -> Result<GroupName, AdminError> {
+        let (state, group) = (self.state(), self.config.borrow().group_of(name).to_owned());
+        if !state.groups.contains_key(&group) {
+            return Err(AdminError::not_found("VIP group", name, state.groups.keys()));
+        }
+        Ok(group)
+    }
+
+    fn state(&self) -> Arc<State> {
+        self.raft.view().borrow().state.clone()
+    }
+}
+
+fn held_groups(state: &State, node: NodeId) -> Vec<&str> {
+    state.groups.keys().map(String::as_str).filter(|group| state.holder_node(group) == Some(node)).collect()
+}

@@ -1,0 +1,142 @@
+//! Detects host settings that bypass the gate or conflict with it.
+
+use crate::config::{Config, InstanceConfig};
+use crate::kernel::address::Addresses;
+use crate::kernel::link::Links;
+use hamesh_fencing::gate::{TABLE_NAME, flowtables, is_mesh_untracked};
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fmt, fs};
+use tokio::sync::watch;
+
+const MIN_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval is this many times the duration of a check, which grows with the number of addresses.
+const IDLE_RATIO: u32 = 200;
+/// The files that distributions load into nftables at boot.
+const FIREWALL_FILES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
+
+/// A setting that the operator should know about. `Display` gives the effect and the remedy.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Finding {
+    Flowtable { name: String },
+    IngressProgram { interface: String },
+    VipOnOtherDevice { vip: IpAddr, device: String },
+    SavedGate { file: &'static str },
+    MeshTranslated { port: u16 },
+    CheckFailed { cause: String },
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Flowtable { name } => write!(
+                f,
+                "connections in the nftables flowtable {name} are not fenced. Make sure that `flow add` skips \
+                 connections that are translated from or to a VIP"
+            ),
+            Self::IngressProgram { interface } => write!(
+                f,
+                "{interface} has an XDP program or a tc ingress filter. Packets that it redirects or answers are not \
+                 fenced. Make sure that it passes VIP traffic to the kernel unchanged"
+            ),
+            Self::VipOnOtherDevice { vip, device } => write!(
+                f,
+                "the VIP {vip} is also on {device}, so it is unreachable from this host and its containers while \
+                 another node holds it. Remove it from {device}, or give local clients another address"
+            ),
+            Self::SavedGate { file } => write!(
+                f,
+                "{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail. \
+                 Delete the tables named {TABLE_NAME} from that file"
+            ),
+            Self::MeshTranslated { port } => write!(
+                f,
+                "source NAT to a VIP has matched mesh packets, so they now bypass connection tracking. If peers are \
+                 unreachable, accept UDP ports {port}-{} in the firewall, in both directions and in any state",
+                port.saturating_add(1)
+            ),
+            Self::CheckFailed { cause } => {
+                write!(f, "cannot check this host for settings that bypass fencing: {cause}")
+            }
+        }
+    }
+}
+
+/// Checks the host periodically and logs each new finding. Makes blocking calls, so it needs its own thread.
+pub async fn run(
+    config: watch::Receiver<Arc<Config>>,
+    links: Links,
+    addresses: Addresses,
+    output: watch::Sender<BTreeSet<Finding>>,
+) {
+    while !output.is_closed() {
+        let (start, current) = (Instant::now(), config.borrow().clone());
+        let mut findings = BTreeSet::new();
+        if let Err(error) = check(&current, &links, &addresses, &mut findings).await {
+            findings.insert(Finding::CheckFailed { cause: error.to_string() });
+        }
+        let previous = output.send_replace(findings.clone());
+        for finding in findings.difference(&previous) {
+            tracing::warn!(%finding, "host setting affects fencing");
+        }
+        tokio::time::sleep((start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
+    }
+}
+
+async fn check(
+    config: &Config,
+    links: &Links,
+    addresses: &Addresses,
+    findings: &mut BTreeSet<Finding>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let is_saved = |file: &&str| fs::read_to_string(file).is_ok_and(|text| defines_gate(&text));
+    findings.extend(FIREWALL_FILES.into_iter().filter(is_saved).map(|file| Finding::SavedGate { file }));
+    findings.extend(flowtables()?.into_iter().map(|name| Finding::Flowtable { name }));
+    findings.extend(is_mesh_untracked()?.then_some(Finding::MeshTranslated { port: config.node.listen.port() }));
+    let interfaces: BTreeSet<&str> = config.instances.values().flat_map(InstanceConfig::required_interfaces).collect();
+    for interface in interfaces {
+        if links.has_ingress_program(interface).await? {
+            findings.insert(Finding::IngressProgram { interface: interface.to_owned() });
+        }
+    }
+
+    let mut expected_devices = BTreeMap::new();
+    for instance in config.instances.values() {
+        for vip in instance.all_addresses().map(|address| address.addr()) {
+            let devices = instance.macvlans().into_iter().map(|device| device.name).chain([instance.interface_of(vip)]);
+            expected_devices.insert(vip, devices.collect::<Vec<_>>());
+        }
+    }
+    let vips = Vec::from_iter(expected_devices.keys().copied());
+    for (index, assigned) in
+        addresses.find_everywhere(&vips).await?.into_iter().filter(|(_, assigned)| !assigned.added_by_hamesh)
+    {
+        let vip = assigned.vip.address;
+        // An error means that the device has just been deleted.
+        let Ok(device) = nix::net::if_::if_indextoname(index) else { continue };
+        let device = device.to_string_lossy().into_owned();
+        if !expected_devices[&vip].contains(&device.as_str()) {
+            findings.insert(Finding::VipOnOtherDevice { vip, device });
+        }
+    }
+    Ok(())
+}
+
+fn defines_gate(ruleset: &str) -> bool {
+    ruleset.lines().any(|line| matches!(Vec::from_iter(line.split_whitespace())[..], ["table", _, TABLE_NAME, "{", ..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_definition_of_the_gate_counts_as_a_saved_copy() {
+        assert!(defines_gate("flush ruleset\ntable inet hamesh { # progname hamesh\n}"));
+        assert!(!defines_gate("# table inet hamesh {\ntable inet hamesh_ports {\n}"));
+    }
+}

@@ -1,0 +1,148 @@
+//! The status snapshot behind `hamesh status` and the metrics. Its JSON field names are a stable interface.
+
+use super::warning::Warning;
+use crate::bfd::SessionStatus;
+use crate::failover::FailoverStatus;
+use crate::health::ServiceStatus;
+use crate::track::TrackStatus;
+use crate::vrrp::router::StateKind;
+use hamesh_raft::command::{Role, WallTime};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+/// The cluster as seen from one node. It is also available without a quorum, but may then be out of date.
+///
+/// Warnings are serialised as their messages, so clients deserialise a `Status<String>`.
+#[derive(Serialize, Deserialize)]
+pub struct Status<W = Warning> {
+    pub version: String,
+    /// The name of the local node.
+    pub node: String,
+    /// Whether the local node runs in guard mode.
+    pub guard: bool,
+    pub cluster: ClusterStatus,
+    pub nodes: Vec<NodeStatus>,
+    pub vips: Vec<VipStatus>,
+    pub services: Vec<ServiceStatus>,
+    pub bfd: Vec<SessionStatus>,
+    pub warnings: Vec<W>,
+    #[serde(skip)]
+    pub metrics: LocalMetrics,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ClusterStatus {
+    pub name: String,
+    pub id: String,
+    /// Starts at 1, and increases with each forced recovery.
+    pub epoch: u32,
+    /// Whether the local node reaches a quorum.
+    pub quorum: bool,
+    pub leader: Option<String>,
+    pub term: u64,
+    /// The index of the last log entry that the local node has applied.
+    pub applied: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct NodeStatus {
+    pub name: String,
+    pub id: u64,
+    pub role: Role,
+    pub rack: String,
+    pub address: SocketAddr,
+    /// Whether it is connected to the local node in both directions.
+    pub reachable: bool,
+    pub voter: bool,
+    pub drained: bool,
+    /// Why it is unreachable, or why it is not a voter.
+    pub reason: Option<String>,
+    pub version: Option<String>,
+    /// One entry per VRRP instance, such as `eth0 up 10.0.0.1 (web)`.
+    pub interfaces: Vec<String>,
+    /// Increases with each start of the node.
+    pub incarnation: u64,
+}
+
+/// A `[vip.NAME]` section, with the lease that covers it.
+#[derive(Serialize, Deserialize)]
+pub struct VipStatus {
+    pub name: String,
+    /// The sync group whose lease it shares.
+    pub sync: Option<String>,
+    pub state: VipState,
+    pub holder: Option<String>,
+    /// The target of `hamesh vip move`.
+    pub pinned: Option<String>,
+    /// The holder's fencing token.
+    pub token: Option<u64>,
+    /// The holder's session ID.
+    pub session: Option<u64>,
+    /// Known only on the holder.
+    pub lease_remaining_ms: Option<u128>,
+    pub gate: GateState,
+    /// Whether the local node serves it without a lease (`quorum_loss = "vrrp"`).
+    pub unfenced: bool,
+    pub addresses: Vec<IpAddr>,
+    pub vrid: Option<u8>,
+    /// The trackers on the local node.
+    pub track: Vec<TrackStatus>,
+    /// Highest priority first.
+    pub candidates: Vec<CandidateStatus>,
+}
+
+/// The state of a VRRP instance on the local node.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VipState {
+    #[serde(rename = "-")]
+    NotConfigured,
+    #[serde(untagged)]
+    Running(StateKind),
+}
+
+/// The state of the local node's gate for one VIP.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum GateState {
+    Open,
+    Closed,
+    /// Disabled by fault injection.
+    Off,
+    #[serde(rename = "-")]
+    NotConfigured,
+}
+
+impl fmt::Display for VipState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl fmt::Display for GateState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct CandidateStatus {
+    pub node: String,
+    /// Includes the adjustments from trackers.
+    pub priority: u8,
+    pub ineligible_reason: Option<String>,
+    /// The number of recent unplanned losses of this lease.
+    pub losses: u32,
+    /// The time until the candidate may preempt again after those losses.
+    pub hold_down_ms: u128,
+}
+
+/// Values that appear in the metrics but not in the JSON.
+#[derive(Default)]
+pub struct LocalMetrics {
+    pub node_certificate_expiry: WallTime,
+    pub ca_certificate_expiry: WallTime,
+    pub ipvs_repairs: u64,
+    pub failover: Arc<FailoverStatus>,
+}

@@ -1,0 +1,100 @@
+//! `hamesh config`.
+
+use super::exit::Failure;
+use crate::api::warning::forwarding_warnings;
+use crate::config::{self, Config, Probe};
+use crate::daemon::restart::is_upgrade_check;
+use crate::kernel::process::check_runnable;
+use hamesh_fencing::gate::{Gate, GateError};
+use hamesh_raft::command::Role;
+use nix::net::if_::if_nametoindex;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+#[derive(clap::Subcommand)]
+pub enum ConfigCommand {
+    /// Validate a hamesh.toml, cluster.toml or keepalived.conf.
+    Check(InputArgs),
+    /// Print a keepalived.conf as an equivalent cluster.toml.
+    Convert {
+        #[command(flatten)]
+        input: InputArgs,
+        /// The node that receives the file's priorities. Defaults to the short host name.
+        #[arg(long, value_name = "NAME")]
+        node: Option<String>,
+    },
+}
+
+#[derive(clap::Args)]
+pub struct InputArgs {
+    /// The file to read.
+    file: PathBuf,
+    /// Selects the `@` lines of a keepalived.conf, like `keepalived -i`. Defaults to the short host name.
+    #[arg(long, short)]
+    id: Option<String>,
+}
+
+impl ConfigCommand {
+    pub fn run(self) -> Result<(), Failure> {
+        match self {
+            Self::Check(InputArgs { file, id }) => check(&file, id.as_deref())?,
+            Self::Convert { input, node } => {
+                print!("{}", config::convert(&input.file, node.as_deref(), input.id.as_deref())?)
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check(file: &Path, id: Option<&str>) -> Result<(), Failure> {
+    // A daemon that validates an upgrade ignores warnings, so the slow host checks are skipped for it.
+    let check_host = !is_upgrade_check()?;
+    for warning in config::check(file, id)? {
+        println!("{warning}");
+    }
+    // `load` accepts only a hamesh.toml. Other files may be meant for another host.
+    if check_host
+        && let Ok(config) = config::load(file)
+        && config.node.role == Role::Director
+    {
+        print_host_warnings(&config);
+    }
+    println!("{}: ok", file.display());
+    Ok(())
+}
+
+fn print_host_warnings(config: &Config) {
+    for (name, instance) in config.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
+        // hamesh creates the macvlan devices, so only their parents must exist.
+        let macvlans = instance.macvlans();
+        let underlying = |name| macvlans.iter().find(|device| device.name == name).map_or(name, |device| device.parent);
+        let tracked = instance.secondary_interfaces().into_iter().filter(|name| !instance.is_untracked_interface(name));
+        let required: BTreeSet<&str> = tracked.map(underlying).chain([instance.interface.as_str()]).collect();
+        for interface in required.into_iter().filter(|interface| if_nametoindex(*interface).is_err()) {
+            println!("warning: vip.{name} will be in FAULT: interface {interface} does not exist");
+        }
+    }
+    for (name, script) in &config.scripts {
+        // keepalived ignores a script that it cannot run, so this failure can be new after a migration.
+        if let Err(error) = check_runnable(&script.command, script.user.as_deref()) {
+            println!("warning: track_script.{name} will fail: {error}");
+        }
+        if !config.node.guard && script.command.windows(2).any(|args| args == ["guard", "--check"]) {
+            println!("warning: track_script.{name} will fail: `guard --check` requires guard mode. Remove the script");
+        }
+    }
+    for (name, service) in &config.services {
+        let errors = service.servers.iter().flat_map(|server| server.checks.iter()).filter_map(|check| {
+            let Probe::Script { command, user, .. } = &check.probe else { return None };
+            check_runnable(command, user.as_deref()).err().map(|error| error.to_string())
+        });
+        for error in BTreeSet::from_iter(errors) {
+            println!("warning: service.{name} has a check script that cannot run: {error}");
+        }
+    }
+    forwarding_warnings(config).for_each(|warning| println!("warning: {warning}"));
+    // An unprivileged user cannot query nf_tables, and gets no warning.
+    if matches!(Gate::is_supported(), Ok(false)) {
+        println!("warning: {}", GateError::NoNfTables);
+    }
+}

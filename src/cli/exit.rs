@@ -1,0 +1,37 @@
+//! Exit codes, and the error type of all commands.
+
+use std::fmt::Display;
+use std::process::ExitCode;
+
+/// These values are a stable interface. clap exits with 2 on a usage error.
+#[derive(Clone, Copy)]
+pub enum ErrorCode {
+    Failed = 1,
+    DaemonUnreachable = 3,
+    NoQuorum = 4,
+    NotPermitted = 5,
+    NotFound = 6,
+    Refused = 7,
+}
+
+pub struct Failure {
+    code: ErrorCode,
+    message: String,
+}
+
+impl Failure {
+    pub fn new(code: ErrorCode, message: impl Display) -> Self {
+        Self { code, message: format!("{message:#}") }
+    }
+
+    pub fn report(self) -> ExitCode {
+        eprintln!("hamesh: {}", self.message);
+        ExitCode::from(self.code as u8)
+    }
+}
+
+impl<E: Display> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self::new(ErrorCode::Failed, error)
+    }
+}

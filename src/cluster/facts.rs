@@ -1,0 +1,94 @@
+//! The gossip facts that describe a node to operators: its version, its Raft failure and its configuration.
+
+use crate::config::Config;
+use crate::mesh::pki::authority::sha256;
+use hamesh_gossip::{Gossip, NodeFacts};
+use hamesh_raft::command::NodeId;
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub const VERSION_KEY: &str = "version";
+/// The value is the error that stopped Raft.
+pub const RAFT_ERROR_KEY: &str = "raft-error";
+/// Followed by a section name. The value is a JSON object of the settings that must be equal on all nodes.
+const CONFIG_PREFIX: &str = "config/";
+/// A longer list is replaced by its digest, so that it fits into a gossip message.
+const MAX_LISTED_ADDRESSES: usize = 255;
+
+/// The nodes that use each value of a setting.
+pub type NodesByValue = BTreeMap<String, Vec<NodeId>>;
+
+/// Publishes `config` for [`config_drift`], and deletes the sections that only `previous` had.
+pub fn publish_config(gossip: &Gossip, config: &Config, previous: Option<&Config>) {
+    let facts = encode_config(config);
+    for key in previous.map(encode_config).unwrap_or_default().into_keys().filter(|key| !facts.contains_key(key)) {
+        gossip.remove_fact(key);
+    }
+    for (key, value) in facts {
+        gossip.set_fact(key, value);
+    }
+}
+
+/// Returns the settings that differ between live nodes, by name.
+pub fn config_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<String, NodesByValue> {
+    let mut settings: BTreeMap<String, NodesByValue> = BTreeMap::new();
+    for (node, facts) in facts.iter().filter(|(_, facts)| facts.alive) {
+        for (key, json) in facts.values.iter() {
+            let Some(section) = key.strip_prefix(CONFIG_PREFIX) else { continue };
+            for (name, value) in serde_json::from_str::<BTreeMap<String, String>>(json).unwrap_or_default() {
+                settings.entry(format!("{section}.{name}")).or_default().entry(value).or_default().push(*node);
+            }
+        }
+    }
+    settings.retain(|_, values| values.len() > 1);
+    settings
+}
+
+/// Uses one fact per section, because the cost of a gossip round grows with the number of facts.
+fn encode_config(config: &Config) -> BTreeMap<String, String> {
+    let lease = BTreeMap::from([("ttl", encode_duration(config.lease.ttl))]);
+    let instances = config.instances.iter().map(|(name, instance)| {
+        let mut settings = BTreeMap::from([
+            ("vrid", instance.vrid.to_string()),
+            ("version", instance.version.number().to_string()),
+            ("advertisement_interval", encode_duration(instance.interval)),
+            ("addresses", encode_addresses(&instance.addresses)),
+        ]);
+        settings.extend(instance.sync_group.clone().map(|group| ("sync", group)));
+        if !instance.excluded.is_empty() {
+            settings.insert("excluded_addresses", encode_addresses(&instance.excluded));
+        }
+        (format!("vip.{name}"), settings)
+    });
+    let sections = instances.chain([("lease".to_owned(), lease)]);
+    sections.map(|(name, values)| (format!("{CONFIG_PREFIX}{name}"), serde_json::json!(values).to_string())).collect()
+}
+
+fn encode_addresses(addresses: &[IpNet]) -> String {
+    let text = Vec::from_iter(addresses.iter().map(IpNet::to_string)).join(" ");
+    if addresses.len() <= MAX_LISTED_ADDRESSES {
+        return text;
+    }
+    let [a, b, c, d, ..] = sha256(text.as_bytes());
+    format!("{} addresses (digest {:08x})", addresses.len(), u32::from_be_bytes([a, b, c, d]))
+}
+
+/// Nodes compare this text, so it must not change between versions.
+fn encode_duration(duration: Duration) -> String {
+    match (duration.as_secs(), duration.subsec_nanos()) {
+        (0, nanos) => format!("{}ms", f64::from(nanos) / 1e6),
+        _ => format!("{}s", duration.as_nanos() as f64 / 1e9),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gossiped_durations_match_golden_values() {
+        let encoded = [10_500, 200_000, 1_000_000, 1_140_000].map(Duration::from_micros).map(encode_duration);
+        assert_eq!(encoded, ["10.5ms", "200ms", "1s", "1.14s"]);
+    }
+}

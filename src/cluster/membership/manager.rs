@@ -1,0 +1,161 @@
+//! Runs the membership planner against Raft.
+
+use super::planner::{Action, ClusterSnapshot, HandoverStep, Planner, REACHABLE_WINDOW, VoteHandover};
+use crate::cluster::certificate::Certificates;
+use crate::mesh::transport::{Mesh, PeerConnectivity};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::NodeId;
+use hamesh_raft::{ClusterView, Raft, RaftStatus, ReplicationStatus};
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Batches bursts of log entries, and paces retries.
+const MIN_STEP_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Clone)]
+pub struct MembershipManager {
+    node: NodeId,
+    raft: Raft,
+    view: watch::Receiver<ClusterView>,
+    status: watch::Receiver<RaftStatus>,
+    replication: watch::Receiver<ReplicationStatus>,
+    connectivity: watch::Receiver<BTreeMap<NodeId, PeerConnectivity>>,
+    lease_peers: watch::Receiver<BTreeSet<NodeId>>,
+}
+
+impl MembershipManager {
+    pub fn new(node: NodeId, raft: Raft, mesh: &Mesh, lease_peers: watch::Receiver<BTreeSet<NodeId>>) -> Self {
+        let (view, status, replication) = (raft.view(), raft.status(), raft.replication());
+        Self { node, raft, view, status, replication, connectivity: mesh.connectivity(), lease_peers }
+    }
+
+    /// Adjusts learners, voters and leadership whenever this node is the leader. Never returns.
+    pub async fn run(mut self) {
+        let mut planner = Planner::default();
+        loop {
+            let cluster = self.snapshot();
+            match planner.poll_action(LeaseInstant::now(), &cluster) {
+                Some(action) => self.execute(&action, &cluster).await,
+                None => self.wait_for_change(planner.next_deadline()).await,
+            }
+            sleep(MIN_STEP_INTERVAL).await;
+        }
+    }
+
+    /// If this node is the only voter, waits briefly for another director to become ready.
+    pub async fn wait_for_successor(&mut self, handover: &VoteHandover) {
+        while let Some(deadline) = handover.successor_deadline(LeaseInstant::now(), &self.snapshot()) {
+            self.wait_for_change(Some(deadline)).await;
+        }
+    }
+
+    /// Runs `handover` to its end, and logs an error if the other members are left without a quorum.
+    pub async fn hand_over_vote(&mut self, mut handover: VoteHandover, certificates: &Certificates) {
+        loop {
+            let cluster = self.snapshot();
+            match handover.next_step(LeaseInstant::now(), &cluster) {
+                HandoverStep::Execute(action) => self.execute(&action, &cluster).await,
+                HandoverStep::AwaitCaKey(successor) => self.wait_for_ca_key(successor, certificates).await,
+                HandoverStep::Wait(deadline) => self.wait_for_change(Some(deadline)).await,
+                HandoverStep::Done => break,
+            }
+            sleep(MIN_STEP_INTERVAL).await;
+        }
+        let ClusterView { state, effective, .. } = self.view.borrow().clone();
+        let others: BTreeSet<NodeId> = state.members.keys().copied().filter(|node| *node != self.node).collect();
+        if effective.is_voter(self.node) && !others.is_empty() && !effective.is_quorum(&others) {
+            tracing::error!(
+                "cannot transfer the only vote: no other director is ready. The cluster has no quorum until this node \
+                 is started again"
+            );
+        }
+    }
+
+    /// Transfers leadership to another voter, if this node is the leader.
+    pub async fn resign(&mut self) {
+        let cluster = self.snapshot();
+        if let Some(action) = cluster.resignation() {
+            self.execute(&action, &cluster).await;
+        }
+    }
+
+    async fn wait_for_ca_key(&mut self, successor: NodeId, certificates: &Certificates) {
+        let copied = async {
+            while self.snapshot().is_eligible_successor(successor)
+                && certificates.request_ca_key(successor).await.is_none()
+            {
+                sleep(MIN_STEP_INTERVAL).await;
+            }
+        };
+        if certificates.authority().is_ok() && timeout(CHANGE_TIMEOUT, copied).await.is_err() {
+            tracing::warn!(%successor, "timed out waiting for the next voter to fetch the CA key");
+        }
+    }
+
+    fn snapshot(&mut self) -> ClusterSnapshot {
+        // The view is read after the status, so that it contains everything that a new leader has applied.
+        let is_leader = self.status.borrow_and_update().leading.is_some();
+        let view = self.view.borrow_and_update().clone();
+        let ReplicationStatus { last_log_index, matched: mut reachable, responsive, .. } =
+            self.replication.borrow_and_update().clone();
+        reachable.retain(|node, _| self.raft.responded_within(*node, REACHABLE_WINDOW));
+        let lease_peers = self.lease_peers.borrow_and_update().clone();
+        let connectivity = self.connectivity.borrow_and_update();
+        let connected = connectivity.iter().filter(|(_, peer)| peer.incoming.is_some() || peer.outgoing.is_some());
+        let mesh_peers = connected.map(|(node, _)| *node).collect();
+        ClusterSnapshot {
+            node: self.node,
+            view,
+            is_leader,
+            last_log_index,
+            reachable,
+            responsive,
+            mesh_peers,
+            lease_peers,
+        }
+    }
+
+    async fn wait_for_change(&mut self, deadline: Option<LeaseInstant>) {
+        tokio::select! {
+            Ok(()) = self.view.changed() => {}
+            Ok(()) = self.status.changed() => {}
+            Ok(()) = self.replication.changed() => {}
+            Ok(()) = self.connectivity.changed() => {}
+            Ok(()) = self.lease_peers.changed() => {}
+            () = sleep(deadline.map_or(Duration::MAX, |deadline| LeaseInstant::now().until(deadline))) => {}
+        }
+    }
+
+    async fn execute(&self, action: &Action, cluster: &ClusterSnapshot) {
+        tracing::info!(?action, "changing Raft membership");
+        if let Err(error) = self.try_execute(action, cluster).await {
+            tracing::warn!(?action, %error, "Raft membership change failed");
+        }
+    }
+
+    async fn try_execute(&self, action: &Action, cluster: &ClusterSnapshot) -> Result<(), Box<dyn Error>> {
+        let (raft, expected) = (&self.raft, &cluster.view.effective);
+        match action {
+            Action::AddLearner(node) => {
+                timeout(CHANGE_TIMEOUT, raft.add_learner(*node)).await??;
+            }
+            Action::RemoveLearner(node) => {
+                timeout(CHANGE_TIMEOUT, raft.remove_learner(*node, expected)).await??;
+            }
+            Action::ChangeVoters(voters) => {
+                timeout(CHANGE_TIMEOUT, raft.change_voters(voters.clone(), expected)).await??;
+            }
+            Action::TransferLeadership(node) => {
+                timeout(LEADERSHIP_TRANSFER_TIMEOUT, raft.transfer_leadership(*node)).await??;
+                let mut status = raft.status();
+                timeout(LEADERSHIP_TRANSFER_TIMEOUT, status.wait_for(|status| status.leading.is_none())).await??;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,112 @@
+//! Keeps the peer lists of the mesh and of gossip up to date.
+//!
+//! The list normally comes from the replicated state. A node that is new or was offline has an old state, which may not
+//! contain the current leader. It would refuse that leader and never catch up. A new node therefore starts with the
+//! list from its join response, and any node requests a newer list when an unknown peer connects.
+
+use crate::cluster::rpc::{MemberList, Reply, Request, RpcClient};
+use crate::mesh::peers;
+use crate::mesh::pki::identity::Peer;
+use crate::mesh::transport::{HandshakeRefusal, Mesh, PeerConnectivity};
+use hamesh_gossip::Gossip;
+use hamesh_raft::Raft;
+use hamesh_raft::command::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub async fn maintain(node: NodeId, raft: Raft, rpc: RpcClient, gossip: Gossip, at_join: BTreeMap<NodeId, Peer>) {
+    let (mut views, mut refusals) = (raft.view(), rpc.mesh.refused());
+    let mut received = MemberList { applied: 0, members: at_join };
+    let mut installed = BTreeMap::new();
+    let mut next_request = Instant::now();
+    loop {
+        let view = views.borrow_and_update().clone();
+        let local = MemberList { applied: view.applied, members: peers(&view.state) };
+        let members = &newer_list(node, &local, &received).members;
+        if *members != installed && !members.is_empty() {
+            rpc.mesh.set_members(members.clone());
+            gossip.set_members(members.keys().copied().collect());
+            installed.clone_from(members);
+        }
+        let has_unknown_peer = refusals.borrow_and_update().iter().any(|(peer, refusal)| {
+            matches!(refusal, HandshakeRefusal::Unknown(_))
+                && !installed.contains_key(peer)
+                && !view.state.was_removed(*peer)
+        });
+        tokio::select! {
+            Ok(()) = views.changed() => {}
+            Ok(()) = refusals.changed() => {}
+            () = sleep_until(next_request), if has_unknown_peer => {
+                next_request = Instant::now() + REQUEST_INTERVAL;
+                if let Some(list) = request_list(&rpc, local.applied.max(received.applied)).await {
+                    tracing::info!(members = list.members.len(), "received a newer member list");
+                    received = list;
+                }
+            }
+            else => return,
+        }
+    }
+}
+
+/// Makes Raft contact a peer as soon as it reconnects.
+pub async fn reset_backoff_on_reconnect(mesh: Mesh, raft: Raft) {
+    let mut connectivity = mesh.connectivity();
+    let mut previous = BTreeSet::new();
+    while connectivity.changed().await.is_ok() {
+        let connected = PeerConnectivity::connected_peers(&connectivity.borrow_and_update());
+        for node in connected.difference(&previous) {
+            raft.reset_backoff(*node);
+        }
+        previous = connected;
+    }
+}
+
+/// A local list without `node` predates that node's join.
+fn newer_list<'a>(node: NodeId, local: &'a MemberList, received: &'a MemberList) -> &'a MemberList {
+    if local.applied >= received.applied && local.members.contains_key(&node) { local } else { received }
+}
+
+async fn request_list(rpc: &RpcClient, newer_than: u64) -> Option<MemberList> {
+    let connectivity = rpc.mesh.connectivity().borrow().clone();
+    for (node, peer) in connectivity {
+        if peer.outgoing.is_some()
+            && let Ok(Reply::Members(list)) = rpc.request(node, &Request::Members, REQUEST_TIMEOUT).await
+            && list.applied > newer_than
+        {
+            return Some(list);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(applied: u64, nodes: &[u64]) -> MemberList {
+        let peer = Peer { address: ([10, 0, 0, 1], 7112).into(), key: [0; 32], incarnation: 1 };
+        MemberList { applied, members: nodes.iter().map(|node| (NodeId(*node), peer)).collect() }
+    }
+
+    #[test]
+    fn join_response_is_used_until_local_state_contains_the_node() {
+        let at_join = list(0, &[1, 2, 3, 4]);
+        for local in [list(0, &[]), list(2, &[1]), list(20, &[1, 2, 3])] {
+            assert_eq!(newer_list(NodeId(4), &local, &at_join), &at_join);
+        }
+        let local = list(21, &[1, 2, 4]);
+        assert_eq!(newer_list(NodeId(4), &local, &at_join), &local);
+    }
+
+    #[test]
+    fn received_list_is_used_until_local_state_catches_up() {
+        let received = list(50, &[1, 2, 3, 4, 5]);
+        assert_eq!(newer_list(NodeId(2), &list(30, &[1, 2]), &received), &received);
+        let local = list(50, &[2, 3, 4, 5]);
+        assert_eq!(newer_list(NodeId(2), &local, &received), &local);
+    }
+}

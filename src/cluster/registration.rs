@@ -1,0 +1,111 @@
+//! Records a starting node in the replicated state, and rejects clones of a running member.
+
+use super::proposer::{ProposalError, Proposer};
+use crate::config::NodeConfig;
+use crate::mesh::peers;
+use crate::mesh::pki::identity::{Identity, Peer};
+use crate::mesh::transport::{HandshakeRefusal, Mesh};
+use hamesh_raft::command::{Command, NewMember, NodeId};
+use hamesh_raft::entry::EntryPayload;
+use hamesh_raft::state::State;
+use hamesh_raft::{BootstrapError, ClusterView, ProposeError, Raft, Store};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How long a node with a new address probes its previous one.
+const PROBE_DURATION: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Writes the first log entries of a new cluster. It is safe to repeat this after a crash.
+pub async fn bootstrap(raft: &Raft, identity: &Identity, config: &NodeConfig) -> Result<(), ProposeError> {
+    if let Err(BootstrapError::Stopped(error)) = raft.bootstrap().await {
+        return Err(error.into());
+    }
+    let record = &identity.record;
+    let command = Command::Bootstrap {
+        cluster: record.cluster,
+        name: record.cluster_name.clone(),
+        epoch: record.epoch,
+        first_member: NewMember {
+            name: record.name.clone(),
+            role: record.role,
+            rack: config.rack.clone(),
+            address: config.listen,
+            key: identity.key.hash(),
+        },
+    };
+    while raft.view().borrow().state.cluster.is_none() {
+        match timeout(APPLY_TIMEOUT, raft.propose(command.clone())).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(ProposeError::NotLeader(_))) | Err(_) => sleep(ELECTION_POLL_INTERVAL).await,
+            Ok(Err(error)) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Registers this start of the node. Retries until the cluster accepts or refuses it.
+pub async fn register(
+    raft: &Raft,
+    proposer: &Proposer,
+    node: NodeId,
+    incarnation: u64,
+    config: &NodeConfig,
+) -> Result<(), ProposalError> {
+    let command = Command::Register { node, incarnation, rack: config.rack.clone(), address: config.listen };
+    let is_registered =
+        |view: &ClusterView| view.state.members.get(&node).is_some_and(|member| member.incarnation == incarnation);
+    let mut view = raft.view();
+    while !is_registered(&view.borrow()) {
+        match proposer.propose(command.clone(), Duration::from_secs(1)).await {
+            Ok(_) => break,
+            Err(refusal @ ProposalError::Refused(_)) => {
+                // A retry is also refused if an earlier attempt succeeded and its reply was lost.
+                if !matches!(timeout(APPLY_TIMEOUT, view.wait_for(is_registered)).await, Ok(Ok(_))) {
+                    return Err(refusal);
+                }
+            }
+            Err(error) => tracing::debug!(%error, "registration failed; retrying"),
+        }
+    }
+    tracing::info!(%node, incarnation, "node registered");
+    Ok(())
+}
+
+/// If `listen` is not the registered address, checks that this node is not still running there.
+///
+/// Must finish before Raft starts, because a clone of the only voter could grant itself leases.
+pub async fn check_address_change(
+    node: NodeId,
+    listen: SocketAddr,
+    store: &Store,
+    members_at_join: &BTreeMap<NodeId, Peer>,
+    mesh: &Mesh,
+) -> Result<(), HandshakeRefusal> {
+    let stored = stored_members(store);
+    let members = if stored.contains_key(&node) { &stored } else { members_at_join };
+    let Some(previous) = members.get(&node).map(|member| member.address).filter(|address| *address != listen) else {
+        return Ok(());
+    };
+    tracing::info!(%previous, %listen, "address changed; probing the previous address");
+    mesh.set_members(members.clone());
+    mesh.check_address_change(previous, PROBE_DURATION).await
+}
+
+fn stored_members(store: &Store) -> BTreeMap<NodeId, Peer> {
+    use Command::{Bootstrap, Invite, Join, Register, Remove};
+    let (snapshot, entries) = store.history();
+    let mut state = State::clone(&snapshot);
+    for entry in entries {
+        // Skips the lease entries, which would delay a daemon that resumes its lease.
+        if let EntryPayload::Command(command) = &entry.payload
+            && matches!(**command, Bootstrap { .. } | Invite { .. } | Join { .. } | Register { .. } | Remove { .. })
+        {
+            state.apply(entry.index, entry.leadership, command);
+        }
+    }
+    peers(&state)
+}

@@ -1,0 +1,120 @@
+//! Requests between members, and the client that sends them over the mesh.
+
+use crate::mesh::pki::identity::Peer;
+use crate::mesh::transport::{CallError, Mesh, MessageKind};
+use futures_util::future::BoxFuture;
+use hamesh_raft::command::{Command, NodeId, Outcome};
+use hamesh_raft::{RaftTransport, Unreachable, codec};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Proposes a command. A recipient that is not the leader forwards it.
+    Propose(Command),
+    /// Requests the CA's private key. Only voters receive it.
+    CaKey,
+    Members,
+    /// A certificate signing request (PKCS #10, DER) for the sender's registered key.
+    Certificate(Vec<u8>),
+    /// A proposal that a voter forwards for a member that cannot reach the leader.
+    Forwarded {
+        origin: NodeId,
+        command: Command,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Reply {
+    Applied {
+        index: u64,
+        outcome: Outcome,
+    },
+    /// Names the leader, if it is known.
+    NotLeader(Option<NodeId>),
+    /// In PEM format.
+    CaKey(String),
+    /// A permanent error.
+    Refused(String),
+    /// An error that a retry may resolve.
+    Failed(String),
+    Members(MemberList),
+    /// In DER format.
+    Certificate(Vec<u8>),
+}
+
+/// The members as of a log index.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberList {
+    pub applied: u64,
+    pub members: BTreeMap<NodeId, Peer>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RpcError {
+    #[error("mesh traffic is suspended while this node serves VIPs without a lease")]
+    Suspended,
+    #[error("the node is still starting")]
+    Starting,
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error("malformed reply: {0}")]
+    Decode(#[from] codec::DecodeError),
+    #[error("{0}")]
+    Remote(String),
+    #[error("unexpected message type")]
+    UnexpectedMessage,
+}
+
+#[derive(Clone)]
+pub struct RpcClient {
+    pub mesh: Mesh,
+    /// Set while this node serves VIPs without a lease. It must not contribute to a quorum during that time.
+    pub suspended: Arc<AtomicBool>,
+}
+
+impl RpcClient {
+    /// Returns [`Reply::Failed`] as [`RpcError::Remote`].
+    pub async fn request(&self, to: NodeId, request: &Request, timeout: Duration) -> Result<Reply, RpcError> {
+        let bytes = self.exchange(to, MessageKind::Request, codec::encode(request), timeout).await?;
+        let reply = codec::decode(&bytes, MAX_MESSAGE_BYTES)?;
+        if let Reply::Failed(reason) = reply { Err(RpcError::Remote(reason)) } else { Ok(reply) }
+    }
+
+    pub fn ensure_not_suspended(&self) -> Result<(), RpcError> {
+        if self.suspended.load(Ordering::SeqCst) { Err(RpcError::Suspended) } else { Ok(()) }
+    }
+
+    async fn exchange(
+        &self,
+        to: NodeId,
+        kind: MessageKind,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, RpcError> {
+        self.ensure_not_suspended()?;
+        let reply = self.mesh.call(to, kind, body, timeout).await;
+        self.ensure_not_suspended()?;
+        Ok(reply?)
+    }
+}
+
+impl RaftTransport for RpcClient {
+    fn call(
+        &self,
+        to: NodeId,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
+        let client = self.clone();
+        Box::pin(async move {
+            let reply = client.exchange(to, MessageKind::Raft, request, timeout).await;
+            reply.map_err(|error| Unreachable(error.to_string()))
+        })
+    }
+}

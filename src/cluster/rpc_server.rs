@@ -1,0 +1,95 @@
+//! Dispatches the messages that arrive over the mesh.
+
+use super::admission::Admission;
+use super::certificate::Certificates;
+use super::proposer::Proposer;
+use super::rpc::{MAX_MESSAGE_BYTES, MemberList, Reply, Request, RpcClient, RpcError};
+use crate::mesh::transport::{HandlerError, MeshHandler, MessageKind};
+use crate::mesh::{join, peers};
+use futures_util::future::BoxFuture;
+use hamesh_gossip::Gossip;
+use hamesh_raft::command::NodeId;
+use hamesh_raft::{Raft, codec};
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+/// Rejects all requests until [`Self::enable`] is called. The handlers need the mesh, which needs this server first.
+#[derive(Default)]
+pub struct RpcServer(OnceLock<Arc<RpcHandlers>>);
+
+pub struct RpcHandlers {
+    pub raft: Raft,
+    pub rpc: RpcClient,
+    pub gossip: Gossip,
+    pub proposer: Proposer,
+    pub certificates: Certificates,
+    pub admission: Admission,
+}
+
+impl RpcServer {
+    pub fn enable(&self, handlers: RpcHandlers) {
+        self.0.get_or_init(|| Arc::new(handlers));
+    }
+}
+
+impl MeshHandler for RpcServer {
+    fn handle_call(
+        &self,
+        from: NodeId,
+        kind: MessageKind,
+        body: Vec<u8>,
+    ) -> BoxFuture<'static, Result<Vec<u8>, HandlerError>> {
+        let handlers = self.0.get().cloned();
+        Box::pin(async move {
+            let handlers = handlers.ok_or(RpcError::Starting)?;
+            handlers.rpc.ensure_not_suspended()?;
+            match kind {
+                MessageKind::Raft => {
+                    let reply = handlers.raft.serve(from, body).await;
+                    // The suspension may have started while a vote was being written to disk.
+                    handlers.rpc.ensure_not_suspended()?;
+                    Ok(reply?)
+                }
+                MessageKind::Request => {
+                    let request = codec::decode(&body, MAX_MESSAGE_BYTES)?;
+                    let reply = handlers.handle_request(from, request).await;
+                    Ok(codec::encode(&reply.unwrap_or_else(|error| Reply::Failed(error.to_string()))))
+                }
+                MessageKind::Gossip => Err(RpcError::UnexpectedMessage.into()),
+            }
+        })
+    }
+
+    fn handle_message(&self, from: NodeId, kind: MessageKind, body: Vec<u8>) {
+        if let (MessageKind::Gossip, Some(handlers)) = (kind, self.0.get()) {
+            handlers.gossip.receive(from, body);
+        }
+    }
+
+    fn handle_join(&self, _from: SocketAddr, body: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+        let handlers = self.0.get().cloned();
+        Box::pin(async move {
+            match handlers {
+                Some(handlers) => join::handle_request(&body, &handlers.admission).await,
+                None => join::not_ready(&RpcError::Starting.to_string()),
+            }
+        })
+    }
+}
+
+impl RpcHandlers {
+    async fn handle_request(&self, from: NodeId, request: Request) -> Result<Reply, HandlerError> {
+        let view = self.raft.view().borrow().clone();
+        Ok(match request {
+            // Any voter can become the leader, so it is already trusted to act for other members.
+            Request::Forwarded { .. } | Request::CaKey if !view.membership.is_voter(from) => {
+                Reply::Failed(format!("{from} is not a voter"))
+            }
+            Request::Propose(command) => self.proposer.propose_or_forward(from, command).await?,
+            Request::Forwarded { origin, command } => self.proposer.propose_as_leader(origin, command).await?,
+            Request::CaKey => Reply::CaKey(self.certificates.authority()?.key_pem()),
+            Request::Members => Reply::Members(MemberList { applied: view.applied, members: peers(&view.state) }),
+            Request::Certificate(request) => Reply::Certificate(self.certificates.sign(from, &request)?.to_vec()),
+        })
+    }
+}

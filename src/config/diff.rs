@@ -1,0 +1,134 @@
+//! Compares the running configuration with a newly loaded one.
+
+use super::schema::Config;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// A summary lists at most this many names of one kind. Beyond that it gives a count.
+const MAX_LISTED_NAMES: usize = 8;
+
+/// Changed settings that a reload cannot apply, and the procedure that applies them.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DisruptiveChange {
+    #[error(
+        "{} cannot change after a node has joined. Undo the change, or stop the node, run `hamesh node remove`, erase \
+         its data directory and join it again",
+        .0.join(", ")
+    )]
+    NeedsRejoin(Vec<&'static str>),
+    /// After an exec, the new process could not take over the lease or the watchdog.
+    #[error("{} cannot change while hamesh runs. Stop hamesh and start it again", .0.join(", "))]
+    NeedsStop(Vec<&'static str>),
+    #[error("{} cannot be reloaded. Restart hamesh, or send SIGUSR2 to restart it in place", .0.join(", "))]
+    NeedsRestart(Vec<&'static str>),
+}
+
+/// Returns the most disruptive kind of change, or `None` if a reload can apply all changes.
+pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange> {
+    // Another data directory can contain an identity that matches the new name and role.
+    let same_identity = old.node.data_dir == new.node.data_dir;
+    let rejoin = changed_names([
+        ("node.name", same_identity && old.node.name != new.node.name),
+        ("node.role", same_identity && old.node.role != new.node.role),
+    ]);
+    let stop = changed_names([
+        ("node.data_dir", !same_identity),
+        ("node.guard", old.node.guard != new.node.guard),
+        ("node.watchdog", old.node.watchdog != new.node.watchdog),
+        ("the directory of admin.socket", old.admin.socket.parent() != new.admin.socket.parent()),
+    ]);
+    let restart = changed_names([
+        ("node.rack", old.node.rack != new.node.rack),
+        ("node.listen", old.node.listen != new.node.listen),
+        ("[admin]", old.admin != new.admin),
+        ("[lease]", old.lease != new.lease),
+        ("ipvs.flush", old.ipvs.flush != new.ipvs.flush),
+    ]);
+    if !rejoin.is_empty() {
+        Some(DisruptiveChange::NeedsRejoin(rejoin))
+    } else if !stop.is_empty() {
+        Some(DisruptiveChange::NeedsStop(stop))
+    } else {
+        (!restart.is_empty()).then_some(DisruptiveChange::NeedsRestart(restart))
+    }
+}
+
+/// Finds a file that had content and is now empty or missing.
+pub fn emptied_file<'a>(old: &Config, new: &'a Config) -> Option<&'a Path> {
+    let is_empty = |config: &Config| Some(config.cluster_file.as_ref()?.text.as_ref()?.trim().is_empty());
+    if is_empty(old) == Some(false) && is_empty(new) == Some(true) {
+        return new.cluster_file.as_ref().map(|file| file.path.as_path());
+    }
+    let empty_includes = new.included.iter().filter(|(_, has_content)| !**has_content);
+    empty_includes.map(|(path, _)| path.as_path()).find(|path| old.included.get(*path) == Some(&true))
+}
+
+/// Whether `instance` joins or leaves a sync group, or its sync group gains or loses a member.
+pub fn sync_group_changed(old: &Config, new: &Config, instance: &str) -> bool {
+    let group = old.group_of(instance);
+    let members = |config: &Config| config.sync_groups.get(group).map(|sync| sync.instances.clone());
+    group != new.group_of(instance) || members(old) != members(new)
+}
+
+/// Describes the reloadable changes, for example as `vip.web added, [notify] changed`.
+pub fn summary(old: &Config, new: &Config) -> String {
+    let sections = changed_names([
+        ("[ipvs]", old.ipvs != new.ipvs),
+        ("[notify]", old.notify != new.notify),
+        ("[health]", old.health != new.health),
+        ("[static]", old.statics != new.statics),
+    ]);
+    let changes = [
+        table_changes("vip", &old.instances, &new.instances),
+        table_changes("sync", &old.sync_groups, &new.sync_groups),
+        table_changes("service", &old.services, &new.services),
+        table_changes("track_script", &old.scripts, &new.scripts),
+        table_changes("bfd", &old.bfd, &new.bfd),
+        table_changes("interface", &old.interface_delays, &new.interface_delays),
+        sections.iter().map(|name| format!("{name} changed")).collect(),
+    ]
+    .concat();
+    if changes.is_empty() { "no changes".to_owned() } else { changes.join(", ") }
+}
+
+fn table_changes<T: PartialEq>(table: &str, old: &BTreeMap<String, T>, new: &BTreeMap<String, T>) -> Vec<String> {
+    let added = Vec::from_iter(new.keys().filter(|name| !old.contains_key(*name)));
+    let changed = Vec::from_iter(new.keys().filter(|name| old.get(*name).is_some_and(|entry| *entry != new[*name])));
+    let removed = Vec::from_iter(old.keys().filter(|name| !new.contains_key(*name)));
+    let describe = |names: Vec<&String>, verb| match names.len() {
+        0..=MAX_LISTED_NAMES => names.iter().map(|name| format!("{table}.{name} {verb}")).collect(),
+        count => vec![format!("{count} [{table}] entries {verb}")],
+    };
+    [describe(added, "added"), describe(changed, "changed"), describe(removed, "removed")].concat()
+}
+
+fn changed_names<const N: usize>(settings: [(&'static str, bool); N]) -> Vec<&'static str> {
+    settings.into_iter().filter_map(|(name, changed)| changed.then_some(name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ClusterConfig, NodeConfig};
+
+    fn config(name: &str, port: u16, extra: &str) -> Config {
+        let text = format!("[vip.web]\ninterface = 'eth0'\nvrid = 1\naddresses = ['203.0.113.10/24']\n{extra}");
+        ClusterConfig::from_toml(&text).unwrap().resolve(&NodeConfig::new(name, ([10, 0, 0, 1], port).into())).unwrap()
+    }
+
+    #[test]
+    fn renamed_node_needs_a_rejoin_instead_of_a_restart() {
+        let change = |name| disruptive_change(&config("lb1", 7112, ""), &config(name, 7200, ""));
+        assert_eq!(change("lb1"), Some(DisruptiveChange::NeedsRestart(vec!["node.listen"])));
+        assert_eq!(change("lb2"), Some(DisruptiveChange::NeedsRejoin(vec!["node.name"])));
+    }
+
+    #[test]
+    fn sync_groups_and_interface_delays_are_reloadable() {
+        let old = config("lb1", 7112, "");
+        let new = config("lb1", 7112, "[sync.all]\nvips = ['web']\n[interface.eth0]\ndown_delay = '1s'");
+        assert_eq!(disruptive_change(&old, &new), None);
+        assert_eq!(summary(&old, &new), "vip.web changed, sync.all added, interface.eth0 added");
+        assert!(sync_group_changed(&old, &new, "web") && !sync_group_changed(&new, &new, "web"));
+    }
+}

@@ -1,0 +1,144 @@
+//! Starts the mesh, Raft and gossip, and the background tasks of [`crate::cluster`].
+
+use super::{data_dir, restart};
+use crate::cluster::admission::Admission;
+use crate::cluster::certificate::Certificates;
+use crate::cluster::log_observer::VoterObserver;
+use crate::cluster::membership::peer_list;
+use crate::cluster::proposer::Proposer;
+use crate::cluster::rpc::RpcClient;
+use crate::cluster::rpc_server::{RpcHandlers, RpcServer};
+use crate::cluster::{facts, registration};
+use crate::config::Config;
+use crate::failover::ClusterHandles;
+use crate::mesh::pki::identity::{Identity, initial_members};
+use crate::mesh::transport::{ConnectionTiming, Mesh};
+use crate::notify::NotifyHandle;
+use anyhow::{Context, Result};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::Grantor;
+use hamesh_fencing::voter::Voter;
+use hamesh_gossip::Gossip;
+use hamesh_raft::Raft;
+use hamesh_raft::command::NodeId;
+use std::sync::{Arc, Mutex};
+use tokio::sync::{mpsc, watch};
+
+/// The components that make this node a member of the cluster.
+pub struct Cluster {
+    pub node: NodeId,
+    pub incarnation: u64,
+    pub identity: Arc<Identity>,
+    pub mesh: Mesh,
+    pub raft: Raft,
+    pub gossip: Gossip,
+    pub proposer: Proposer,
+    pub certificates: Certificates,
+    pub admission: Admission,
+    rpc: RpcClient,
+    voter: Arc<Mutex<Voter>>,
+    grantor: Arc<Mutex<Grantor>>,
+}
+
+impl Cluster {
+    /// `started` is the start of this process. The voter assumes that it made promises until then.
+    pub async fn start(
+        started: LeaseInstant,
+        identity: Arc<Identity>,
+        config_updates: watch::Receiver<Arc<Config>>,
+    ) -> Result<Self> {
+        let config = config_updates.borrow().clone();
+        let (node, listen, dir) = (identity.record.id, config.node.listen, &config.node.data_dir);
+        let store = data_dir::open_store(dir, node)?;
+        let incarnation = store.next_incarnation(fastrand::u16(..))?;
+
+        let server = Arc::new(RpcServer::default());
+        let mesh = Mesh::bind(listen, identity.clone(), incarnation, ConnectionTiming::MESH, server.clone())?;
+        let members_at_join = initial_members(dir)?;
+        mesh.set_members(members_at_join.clone());
+        // A restart in place has replaced the process at the previous address.
+        if !restart::is_restarted_in_place() {
+            let check = registration::check_address_change(node, listen, &store, &members_at_join, &mesh);
+            check.await.map_err(|refusal| data_dir::record_refusal(dir, refusal))?;
+        }
+
+        let rpc = RpcClient { mesh: mesh.clone(), suspended: Arc::default() };
+        let voter = Arc::new(Mutex::new(Voter::new(node, started)));
+        let grantor = Arc::new(Mutex::new(Grantor::new(started, config.lease.damping)));
+        let timing = hamesh_raft::Timing {
+            heartbeat: config.lease.raft.heartbeat,
+            election_min: config.lease.raft.election_min,
+            election_max: config.lease.raft.election_max,
+        };
+        let observer = Arc::new(VoterObserver(voter.clone()));
+        let raft = Raft::start(node, store, timing, Arc::new(rpc.clone()), observer).await?;
+
+        let members = raft.view().borrow().state.members.keys().copied().collect();
+        let (cluster_id, transport) = (identity.record.cluster.to_string(), Arc::new(mesh.clone()));
+        let gossip = Gossip::start(node, incarnation, &cluster_id, members, transport, hamesh_gossip::INTERVAL).await?;
+        gossip.set_fact(facts::VERSION_KEY, env!("CARGO_PKG_VERSION"));
+        facts::publish_config(&gossip, &config, None);
+
+        let proposer = Proposer::new(node, incarnation, raft.clone(), rpc.clone(), grantor.clone());
+        let certificates = Certificates::new(identity.clone(), dir.clone(), raft.clone(), rpc.clone());
+        let admission = Admission {
+            identity: identity.clone(),
+            config: config_updates,
+            raft: raft.clone(),
+            mesh: mesh.clone(),
+            proposer: proposer.clone(),
+            certificates: certificates.clone(),
+        };
+        server.enable(RpcHandlers {
+            raft: raft.clone(),
+            rpc: rpc.clone(),
+            gossip: gossip.clone(),
+            proposer: proposer.clone(),
+            certificates: certificates.clone(),
+            admission: admission.clone(),
+        });
+        if data_dir::needs_bootstrap(dir) {
+            registration::bootstrap(&raft, &identity, &config.node).await.context("cannot bootstrap the cluster")?;
+            data_dir::finish_bootstrap(dir)?;
+        }
+
+        tokio::spawn(peer_list::maintain(node, raft.clone(), rpc.clone(), gossip.clone(), members_at_join));
+        tokio::spawn(peer_list::reset_backoff_on_reconnect(mesh.clone(), raft.clone()));
+        tokio::spawn(certificates.clone().renew_when_due());
+        tokio::spawn(certificates.clone().fetch_ca_key_when_voter());
+        Ok(Self {
+            node,
+            incarnation,
+            identity,
+            mesh,
+            raft,
+            gossip,
+            proposer,
+            certificates,
+            admission,
+            rpc,
+            voter,
+            grantor,
+        })
+    }
+
+    /// Starts the task that submits the lease thread's proposals, and returns the handles for that thread.
+    pub fn connect_lease_thread(&self, config: watch::Receiver<Arc<Config>>, notify: NotifyHandle) -> ClusterHandles {
+        let (proposals, queue) = mpsc::unbounded_channel();
+        tokio::spawn(self.proposer.clone().serve_queue(queue));
+        ClusterHandles {
+            node: self.node,
+            incarnation: self.incarnation,
+            identity: self.identity.clone(),
+            voter: self.voter.clone(),
+            grantor: self.grantor.clone(),
+            raft: self.raft.clone(),
+            mesh: self.mesh.clone(),
+            gossip: self.gossip.clone(),
+            config,
+            mesh_suspended: self.rpc.suspended.clone(),
+            proposals,
+            notify,
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! The startup and shutdown sequences of the daemon.
+
+use super::cluster_setup::Cluster;
+use super::reload::Reloader;
+use super::signals::{ExitSignals, Signals, ignore_dump_requests};
+use super::{data_dir, logging, readiness, restart};
+use crate::api::command_handler::CommandHandler;
+use crate::api::host_check::{self, Finding};
+use crate::api::http::HttpServer;
+use crate::api::server::{AdminServer, serve_metrics};
+use crate::api::status_collector::StatusCollector;
+use crate::bfd::Bfd;
+use crate::cluster::facts::RAFT_ERROR_KEY;
+use crate::cluster::membership::manager::MembershipManager;
+use crate::cluster::membership::planner::VoteHandover;
+use crate::cluster::registration::register;
+use crate::config::{self, Config};
+use crate::failover::{self, Failover, FailoverError, StaticNetwork};
+use crate::health::{HealthChecker, HealthHandles};
+use crate::kernel::link;
+use crate::kernel::watchdog::Watchdog;
+use crate::lvs::{IpvsMode, Lvs};
+use crate::mesh::pki::identity::Identity;
+use crate::notify::{self, NotifyHandle};
+use crate::track::{self, TrackHandle, TrackInputs};
+use anyhow::{Context, Result, anyhow, bail};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::Raft;
+use hamesh_raft::command::Role;
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::{Builder, Handle};
+use tokio::signal::unix::Signal;
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+/// After Raft has failed, the daemon checks this often whether it still serves a VIP.
+const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs the daemon until it is stopped or fails. A restart in place does not return.
+pub fn run(config_file: &Path, ipvs: IpvsMode) -> Result<()> {
+    let log = logging::init();
+    let config = Arc::new(config::load(config_file)?);
+    // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
+    let Signals { mut exit, hangup, dump } = Signals::install()?;
+    restart::kill_inherited_children();
+    Raft::warm_up();
+    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    runtime.spawn(ignore_dump_requests(dump));
+    let result = runtime.block_on(run_node(config_file, config, ipvs, &mut exit, hangup));
+    // The daemon is not dropped, so that it renews its lease until the exec.
+    if let Ok(Some(_daemon)) = result {
+        drop(log);
+        bail!("cannot restart in place: {}. Start hamesh again", restart::exec(exit));
+    }
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+    result.map(drop)
+}
+
+/// Returns the running daemon if it is to be restarted in place.
+async fn run_node(
+    config_file: &Path,
+    config: Arc<Config>,
+    ipvs: IpvsMode,
+    signals: &mut ExitSignals,
+    hangup: Signal,
+) -> Result<Option<Daemon>> {
+    let identity = Arc::new(data_dir::load_identity(&config.node)?);
+    let is_director = config.node.role == Role::Director;
+    if is_director && !config.node.guard {
+        failover::check_no_other_master(&config).await?;
+    }
+    if is_director && notify::is_cold_start(&config, restart::is_restarted_in_place()) {
+        tokio::select! {
+            () = notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
+            () = signals.stop.recv() => return Ok(None),
+        }
+    }
+
+    let mut daemon = Daemon::start(config_file, config, identity, ipvs, hangup).await?;
+    let request = daemon.wait_for_exit(signals).await;
+    if let Ok(ExitRequest::RestartInPlace) = request {
+        daemon.prepare_exec().await;
+        return Ok(Some(daemon));
+    }
+    tracing::info!("stopping");
+    let handover = VoteHandover::new(LeaseInstant::now());
+    if request.is_ok() {
+        // The VIPs stay up here while the successor starts.
+        daemon.membership.wait_for_successor(&handover).await;
+    }
+    daemon.stop(handover).await;
+    request.map(|_| None)
+}
+
+enum ExitRequest {
+    Stop,
+    RestartInPlace,
+}
+
+/// The components that take part in a shutdown.
+struct Daemon {
+    config: watch::Receiver<Arc<Config>>,
+    cluster: Cluster,
+    membership: MembershipManager,
+    membership_task: JoinHandle<()>,
+    failover: Failover,
+    lease_thread_exit: JoinHandle<FailoverError>,
+    health: Option<HealthChecker>,
+    notify: NotifyHandle,
+    reloader: Arc<Reloader>,
+    reload_task: JoinHandle<()>,
+    admin: AdminServer,
+    _metrics: Option<HttpServer>,
+}
+
+impl Daemon {
+    async fn start(
+        config_file: &Path,
+        initial: Arc<Config>,
+        identity: Arc<Identity>,
+        ipvs: IpvsMode,
+        hangup: Signal,
+    ) -> Result<Self> {
+        let started = LeaseInstant::now();
+        let is_director = initial.node.role == Role::Director;
+        let (config_sender, config) = watch::channel(initial.clone());
+        let lvs = Lvs::new(ipvs);
+        if lvs.is_disabled() {
+            tracing::warn!("IPVS disabled by --no-ipvs");
+        }
+
+        // Recovery comes before any slow step, because a killed process may have left addresses and an open gate.
+        let (lease_sender, lease_events) = std::sync::mpsc::channel();
+        let in_place = restart::is_restarted_in_place();
+        let recovered = failover::recover(initial.clone(), lvs.clone(), lease_sender, in_place).await?;
+        let cluster = Cluster::start(started, identity, config.clone()).await?;
+        let notify = NotifyHandle::start(&initial, lease_events)?;
+        let bfd = Bfd::start(&initial.bfd)?;
+        let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone(), notify.clone()));
+        let membership =
+            MembershipManager::new(cluster.node, cluster.raft.clone(), &cluster.mesh, failover.lease_peers());
+
+        let (findings_sender, host_findings) = watch::channel(BTreeSet::new());
+        let (mut health, mut trackers) = (None, TrackHandle::default());
+        if is_director {
+            let director = failover.clone();
+            health = Some(HealthChecker::start(HealthHandles {
+                node: cluster.node,
+                config: config.clone(),
+                view: cluster.raft.view(),
+                gossip: cluster.gossip.clone(),
+                bfd: bfd.status(),
+                lvs: lvs.clone(),
+                notifications: notify.clone(),
+                on_path_degraded: Box::new(move |group, degraded| director.set_path_degraded(group, degraded)),
+            })?);
+            let director = failover.clone();
+            trackers = track::start(TrackInputs {
+                config: config.clone(),
+                interfaces: failover.interface_states(),
+                bfd: bfd.status(),
+                report: Box::new(move |group, effect| director.set_track_effect(group, effect)),
+            })?;
+            start_host_check(config.clone(), findings_sender).await?;
+        }
+
+        let collector = Arc::new(StatusCollector {
+            identity: cluster.identity.clone(),
+            config: config.clone(),
+            raft: cluster.raft.clone(),
+            mesh: cluster.mesh.clone(),
+            facts: cluster.gossip.facts(),
+            failover: failover.clone(),
+            lvs: lvs.clone(),
+            health: health.clone(),
+            trackers,
+            bfd: bfd.status(),
+            host_findings,
+        });
+        let (reloads, reload_requests) = mpsc::channel(1);
+        let commands = Arc::new(CommandHandler {
+            config: config.clone(),
+            raft: cluster.raft.clone(),
+            proposer: cluster.proposer.clone(),
+            admission: cluster.admission.clone(),
+            reloads,
+        });
+        let reloader = Arc::new(Reloader {
+            file: config_file.to_owned(),
+            config: config_sender,
+            node: cluster.node,
+            view: cluster.raft.view(),
+            gossip: cluster.gossip.clone(),
+            failover: failover.clone(),
+            lvs,
+            bfd,
+            notify: notify.clone(),
+            static_network: Mutex::new(is_director.then(|| StaticNetwork::start(&initial.statics))),
+        });
+
+        // Each server has its own thread, so that its clients delay neither Raft nor the other server.
+        let admin_thread = start_thread("admin").await?;
+        let admin = AdminServer::start(&admin_thread, &initial.admin.socket, collector.clone(), commands)?;
+        let metrics = match initial.admin.metrics {
+            Some(address) => Some(serve_metrics(&start_thread("metrics").await?, address, collector)?),
+            None => None,
+        };
+        // This must be the last fallible step: exiting with an armed watchdog would reset the machine.
+        if let Some(device) = &initial.node.watchdog {
+            failover.attach_watchdog(open_watchdog(device)?);
+        }
+        Ok(Self {
+            membership_task: tokio::spawn(membership.clone().run()),
+            lease_thread_exit: tokio::spawn(exited),
+            reload_task: admin_thread.spawn(reloader.clone().run(reload_requests, hangup)),
+            config,
+            cluster,
+            membership,
+            failover,
+            health,
+            notify,
+            reloader,
+            admin,
+            _metrics: metrics,
+        })
+    }
+
+    /// Registers the node and reports readiness, while waiting for a signal or a fatal error.
+    async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<ExitRequest> {
+        let Cluster { node, incarnation, ref raft, ref proposer, ref mesh, .. } = self.cluster;
+        let settings = self.config.borrow().node.clone();
+        let readiness = tokio::spawn(readiness::report(node, incarnation, raft.view(), self.failover.clone()));
+        let restart_accepted = async {
+            while signals.restart.recv().await.is_some() {
+                match restart::validate(&self.reloader).await {
+                    Ok(()) => return,
+                    Err(error) => tracing::error!(%error, "restart rejected; the daemon keeps running"),
+                }
+            }
+        };
+        let superseded = async { mesh.superseded().wait_for(Option::is_some).await.ok()?.clone() };
+        let request = tokio::select! {
+            () = signals.stop.recv() => Ok(ExitRequest::Stop),
+            () = restart_accepted => Ok(ExitRequest::RestartInPlace),
+            cause = wait_for_raft_failure(&self.cluster, &self.failover) => Err(anyhow!("Raft has stopped: {cause}")),
+            Ok(cause) = &mut self.lease_thread_exit => Err(anyhow!("lease thread exited: {cause}")),
+            Some(refusal) = superseded => Err(data_dir::record_refusal(&settings.data_dir, refusal)),
+            Err(refusal) = register(raft, proposer, node, incarnation, &settings) => Err(anyhow!(
+                "the cluster refused this node: {refusal}. If its disk was lost or restored from a backup, erase {} \
+                 and run `hamesh join` again",
+                settings.data_dir.display()
+            )),
+        };
+        readiness.abort();
+        request
+    }
+
+    /// Leaves the lease thread running. The next process resumes its lease as it would after a crash.
+    async fn prepare_exec(&mut self) {
+        tracing::info!("restarting in place");
+        // The next process cannot clean up objects that are no longer in its configuration.
+        if let Some(mut static_network) = self.stop_reloads().await
+            && let Ok(next) = config::load(&self.reloader.file)
+        {
+            static_network.update(&next.statics).await;
+            self.notify.send_deleted(&self.config.borrow(), &next);
+        }
+        self.notify.finish(false).await;
+        self.leave_mesh().await;
+    }
+
+    async fn stop(mut self, handover: VoteHandover) {
+        self.failover.stop().await;
+        let static_network = self.stop_reloads().await;
+        if let Some(health) = &self.health {
+            health.shutdown().await;
+        }
+        self.notify.finish(true).await;
+        if let Some(mut static_network) = static_network {
+            static_network.remove().await;
+        }
+        self.membership_task.abort();
+        self.membership.hand_over_vote(handover, &self.cluster.certificates).await;
+        self.leave_mesh().await;
+        self.cluster.raft.stop().await;
+        let config = self.config.borrow().clone();
+        if config.node.role == Role::Director {
+            notify::run_lifecycle_script("shutdown", config.notify.shutdown.as_ref()).await;
+        }
+    }
+
+    /// Waits for a reload that is being applied, and takes the static network over from the reloader.
+    async fn stop_reloads(&self) -> Option<StaticNetwork> {
+        let mut static_network = self.reloader.static_network.lock().await;
+        self.reload_task.abort();
+        static_network.take()
+    }
+
+    /// Spares the peers an election and a connection timeout.
+    async fn leave_mesh(&mut self) {
+        self.membership.resign().await;
+        self.admin.shut_down().await;
+        self.cluster.mesh.close().await;
+    }
+}
+
+/// Returns Raft's fatal error once this node serves no VIP. Renewals need no disk, so a failed disk moves no VIP.
+async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String {
+    let mut status = cluster.raft.status();
+    let cause = status.wait_for(|status| status.fatal.is_some()).await.ok().and_then(|status| status.fatal.clone());
+    let cause = cause.unwrap_or_else(|| "its task exited".to_owned());
+    cluster.gossip.set_fact(RAFT_ERROR_KEY, cause.clone());
+    tracing::error!(%cause, "Raft has stopped; this node keeps its VIPs but cannot vote. Check the disk and restart");
+    while failover.status().await.director.instances.values().any(|instance| instance.gate_open) {
+        sleep(HELD_VIP_POLL_INTERVAL).await;
+    }
+    cause
+}
+
+async fn start_host_check(
+    config: watch::Receiver<Arc<Config>>,
+    findings: watch::Sender<BTreeSet<Finding>>,
+) -> Result<()> {
+    let thread = start_thread("host-check").await?;
+    let _context = thread.enter();
+    let (links, addresses) = link::connect()?;
+    thread.spawn(host_check::run(config, links, addresses, findings));
+    Ok(())
+}
+
+fn open_watchdog(device: &Path) -> Result<Watchdog> {
+    let watchdog = Watchdog::open(device).with_context(|| {
+        format!("cannot open the watchdog {} (its driver must be loaded and the device unused)", device.display())
+    })?;
+    tracing::info!(device = %device.display(), "watchdog armed");
+    Ok(watchdog)
+}
+
+/// Starts a thread with its own runtime, which lasts as long as the process.
+async fn start_thread(name: &'static str) -> Result<Handle> {
+    let (sender, receiver) = oneshot::channel();
+    // The runtime is built on the new thread, because dropping it here after a failed spawn would panic.
+    let run = move || match Builder::new_current_thread().enable_all().thread_name(name).build() {
+        Ok(runtime) => {
+            sender.send(Ok(runtime.handle().clone())).ok();
+            runtime.block_on(pending::<()>());
+        }
+        Err(error) => drop(sender.send(Err(error))),
+    };
+    let context = || format!("cannot start the {name} thread");
+    std::thread::Builder::new().name(name.to_owned()).spawn(run).with_context(context)?;
+    receiver.await?.with_context(context)
+}

@@ -1,0 +1,136 @@
+//! Applies a changed configuration to the running daemon.
+//!
+//! All steps that can fail come first, so a rejected reload leaves the running configuration in effect.
+
+use crate::api::command_handler::ReloadRequest;
+use crate::bfd::{Bfd, BfdError};
+use crate::cluster::facts::publish_config;
+use crate::config::diff::{self, DisruptiveChange};
+use crate::config::{self, Config, ConfigErrors};
+use crate::failover::{Failover, FailoverError, StaticNetwork};
+use crate::lvs::{Lvs, LvsError};
+use crate::notify::{FifoError, NotifyHandle, open_fifos};
+use hamesh_gossip::Gossip;
+use hamesh_raft::ClusterView;
+use hamesh_raft::command::{GroupName, NodeId, Role};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::signal::unix::Signal;
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::task::{JoinError, spawn_blocking};
+
+#[derive(Debug, thiserror::Error)]
+enum ReloadError {
+    #[error(transparent)]
+    Invalid(#[from] ConfigErrors),
+    #[error(transparent)]
+    Disruptive(#[from] DisruptiveChange),
+    #[error("the new configuration has no VIP group; to give up all VIPs, drain or stop this node")]
+    NoGroups,
+    #[error("{0} is empty or missing and may be truncated; put a comment line in it if this is intended")]
+    EmptiedFile(PathBuf),
+    #[error("the sync group of vip.{0} cannot change while this node holds it; run `hamesh node drain` first")]
+    HeldSyncGroup(GroupName),
+    #[error(transparent)]
+    Fifo(#[from] FifoError),
+    #[error(transparent)]
+    Bfd(#[from] BfdError),
+    #[error(transparent)]
+    Lvs(#[from] LvsError),
+    #[error(transparent)]
+    Failover(#[from] FailoverError),
+    #[error("the daemon is stopping")]
+    Cancelled(#[from] JoinError),
+}
+
+pub struct Reloader {
+    pub file: PathBuf,
+    /// Publishes the configuration in effect.
+    pub config: watch::Sender<Arc<Config>>,
+    pub node: NodeId,
+    pub view: watch::Receiver<ClusterView>,
+    pub gossip: Gossip,
+    pub failover: Failover,
+    pub lvs: Lvs,
+    pub bfd: Bfd,
+    pub notify: NotifyHandle,
+    /// `None` on a witness. Locked while a reload is applied, so that a shutdown can wait for it.
+    pub static_network: Mutex<Option<StaticNetwork>>,
+}
+
+impl Reloader {
+    /// Handles `hamesh reload` and SIGHUP, one at a time.
+    pub async fn run(self: Arc<Self>, mut requests: mpsc::Receiver<ReloadRequest>, mut hangup: Signal) {
+        loop {
+            let client = tokio::select! {
+                Some(client) = requests.recv() => Some(client),
+                Some(()) = hangup.recv() => None,
+                else => return,
+            };
+            let result = self.reload().await;
+            match &result {
+                Ok(changes) => tracing::info!(changes, "configuration reloaded"),
+                Err(error) => tracing::error!(%error, "reload rejected; the running configuration stays in effect"),
+            }
+            if let Some(client) = client {
+                client.send(result.map_err(Into::into)).ok();
+            }
+        }
+    }
+
+    /// Returns a summary of the changes.
+    async fn reload(&self) -> Result<String, ReloadError> {
+        let file = self.file.clone();
+        let new = Arc::new(spawn_blocking(move || config::load(&file)).await??);
+        let old = self.config.borrow().clone();
+        self.validate(&old, &new).await?;
+        let fifos = open_fifos(&new)?;
+        let bfd_setup = self.bfd.prepare(&new.bfd)?;
+
+        let mut static_network = self.static_network.lock().await;
+        if new.node.role == Role::Director {
+            // Starts IPVS if this is the first configuration that needs it.
+            let (lvs, config) = (self.lvs.clone(), new.clone());
+            spawn_blocking(move || lvs.start(&config, BTreeSet::new())).await??;
+            let result = self.failover.reload(new.clone()).await;
+            self.lvs.configure(if result.is_ok() { &new } else { &old });
+            result?;
+        }
+        if let Some(static_network) = static_network.as_mut() {
+            static_network.update(&new.statics).await;
+        }
+        self.bfd.apply(bfd_setup);
+        // This follows the director's reload, so that removed instances still run their old notify scripts.
+        self.notify.reload(&new, fifos).await;
+        publish_config(&self.gossip, &new, Some(&old));
+        self.config.send_replace(new.clone());
+        Ok(diff::summary(&old, &new))
+    }
+
+    async fn validate(&self, old: &Config, new: &Config) -> Result<(), ReloadError> {
+        if let Some(change) = diff::disruptive_change(old, new) {
+            return Err(change.into());
+        }
+        if let Some(path) = diff::emptied_file(old, new) {
+            return Err(ReloadError::EmptiedFile(path.to_owned()));
+        }
+        if new.instances.is_empty() && !old.instances.is_empty() {
+            return Err(ReloadError::NoGroups);
+        }
+        // The instance would need a new lease, which would interrupt its traffic.
+        match self.held_instances(old).await.into_iter().find(|name| diff::sync_group_changed(old, new, name)) {
+            Some(name) => Err(ReloadError::HeldSyncGroup(name)),
+            None => Ok(()),
+        }
+    }
+
+    /// The instances that this node serves, or that it has been granted and is about to serve.
+    pub async fn held_instances(&self, config: &Config) -> Vec<GroupName> {
+        let status = self.failover.status().await;
+        let state = self.view.borrow().state.clone();
+        let is_served = |name: &str| status.director.instances.get(name).is_some_and(|instance| instance.gate_open);
+        let is_granted = |name: &str| state.holder_node(config.group_of(name)) == Some(self.node);
+        config.instances.keys().filter(|name| is_served(name) || is_granted(name)).cloned().collect()
+    }
+}

@@ -1,0 +1,161 @@
+//! Restart in place (SIGUSR2): the daemon executes the binary on disk and keeps its VIPs.
+//!
+//! The gate, the lease record and the addresses stay as they are, and the new process resumes them through crash
+//! recovery. With an exec, no time is lost to a service manager's restart delay.
+
+use super::reload::Reloader;
+use super::signals::ExitSignals;
+use crate::api::server::{ListenError, check_listeners};
+use crate::bfd::BfdError;
+use crate::config::diff::{self, DisruptiveChange};
+use crate::config::{self, Config, ConfigErrors};
+use crate::director::{InstanceChange, lease_definition};
+use crate::mesh::transport::lease_address;
+use hamesh_raft::codec;
+use hamesh_raft::command::GroupName;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+use std::net::{SocketAddr, UdpSocket};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::{Duration, Instant};
+use std::{env, fs, io, process, thread};
+use tokio::time::timeout;
+
+/// Set for the new process.
+const RESTARTED_VARIABLE: &str = "HAMESH_RESTARTED_IN_PLACE";
+/// Passes the daemon's data format version to the new binary's `config check`.
+const FORMAT_VARIABLE: &str = "HAMESH_FORMAT_VERSION";
+/// A binary that needs longer to check its configuration would not start within a lease either.
+const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// A killed script can be stuck in the kernel.
+const REAP_TIMEOUT: Duration = Duration::from_millis(100);
+
+#[derive(Debug, thiserror::Error)]
+pub enum RestartError {
+    #[error("cannot run {0}: {1}")]
+    Spawn(PathBuf, io::Error),
+    #[error("`hamesh config check` timed out after {CONFIG_CHECK_TIMEOUT:?}")]
+    CheckTimedOut,
+    #[error("`hamesh config check` failed ({status}): {stderr}")]
+    CheckFailed { status: ExitStatus, stderr: String },
+    #[error(
+        "the running daemon uses data format {0}, but this binary uses {current}. See Upgrading in \
+         deploy/docs/operations.md",
+        current = codec::VERSION
+    )]
+    IncompatibleFormat(String),
+    #[error(transparent)]
+    Invalid(#[from] ConfigErrors),
+    #[error(transparent)]
+    Disruptive(#[from] DisruptiveChange),
+    #[error("cannot bind node.listen {0}: {1}")]
+    Bind(SocketAddr, io::Error),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    #[error(transparent)]
+    Bfd(#[from] BfdError),
+    #[error("lease.ttl has changed while this node holds VIPs; use `systemctl restart hamesh`")]
+    LeaseTtlChanged,
+    #[error("vip.{0} has changed while this node holds it; reload first, or use `systemctl restart hamesh`")]
+    HeldInstanceChanged(GroupName),
+    #[error("vip.{0} is waiting for an address that another group still holds; retry later")]
+    AddressPending(GroupName),
+}
+
+/// Checks that the binary and the configuration on disk would start and resume this node's leases.
+pub(super) async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
+    validate_upgrade(&reloader.file).await?;
+    let new = config::load(&reloader.file)?;
+    let old = reloader.config.borrow().clone();
+    match diff::disruptive_change(&old, &new) {
+        None | Some(DisruptiveChange::NeedsRestart(_)) => {}
+        Some(change) => return Err(change.into()),
+    }
+    let endpoints = |config: &Config| [config.node.listen, lease_address(config.node.listen)];
+    for mut address in endpoints(&new) {
+        // This process has the port, so only the IP address can be tested.
+        if endpoints(&old).iter().any(|current| current.port() == address.port()) {
+            address.set_port(0);
+        }
+        UdpSocket::bind(address).map_err(|error| RestartError::Bind(new.node.listen, error))?;
+    }
+    check_listeners(&old.admin, &new.admin)?;
+    reloader.bfd.prepare(&new.bfd)?;
+
+    // A session is resumed as a whole, so one changed instance would end all of its leases.
+    let state = reloader.view.borrow().state.clone();
+    for name in reloader.held_instances(&old).await {
+        if old.lease.ttl != new.lease.ttl {
+            return Err(RestartError::LeaseTtlChanged);
+        }
+        let change = new.local_instance(&name).map(|instance| InstanceChange::between(&old.instances[&name], instance));
+        if !matches!(change, Some(InstanceChange::Unchanged | InstanceChange::InPlace))
+            || diff::sync_group_changed(&old, &new, &name)
+        {
+            return Err(RestartError::HeldInstanceChanged(name));
+        }
+        let group = new.group_of(&name);
+        if state.holder(group).is_some_and(|grant| Some(&grant.definition) != lease_definition(&new, group).as_ref()) {
+            return Err(RestartError::AddressPending(name));
+        }
+    }
+    Ok(())
+}
+
+/// Runs `hamesh config check` with the binary on disk.
+async fn validate_upgrade(config_file: &Path) -> Result<(), RestartError> {
+    let mut command = tokio::process::Command::new(binary());
+    command.args(["config", "check"]).arg(config_file).env(FORMAT_VARIABLE, codec::VERSION.to_string());
+    let output = timeout(CONFIG_CHECK_TIMEOUT, command.kill_on_drop(true).output())
+        .await
+        .map_err(|_| RestartError::CheckTimedOut)?
+        .map_err(|error| RestartError::Spawn(binary(), error))?;
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    if output.status.success() { Ok(()) } else { Err(RestartError::CheckFailed { status: output.status, stderr }) }
+}
+
+/// Whether a daemon started this process to validate an upgrade. Fails if their data formats differ.
+pub fn is_upgrade_check() -> Result<bool, RestartError> {
+    match env::var(FORMAT_VARIABLE) {
+        Ok(version) if version != codec::VERSION.to_string() => Err(RestartError::IncompatibleFormat(version)),
+        version => Ok(version.is_ok()),
+    }
+}
+
+/// Executes the original command line again. Returns only on failure.
+pub(super) fn exec(signals: ExitSignals) -> io::Error {
+    if let Err(error) = signals.block_for_exec() {
+        return error;
+    }
+    process::Command::new(binary()).args(env::args_os().skip(1)).env(RESTARTED_VARIABLE, "1").exec()
+}
+
+pub(super) fn is_restarted_in_place() -> bool {
+    env::var_os(RESTARTED_VARIABLE).is_some()
+}
+
+/// Kills and reaps scripts from before the exec, whose timeouts are no longer enforced. Call it before starting any.
+pub(super) fn kill_inherited_children() {
+    // As PID 1 of a container, this process also adopts unrelated orphans.
+    if !is_restarted_in_place() || process::id() == 1 {
+        return;
+    }
+    let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    let children: String = tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok()).collect();
+    let mut pids: Vec<Pid> = children.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect();
+    for pid in &pids {
+        // Each script is the leader of its own process group.
+        kill_process_group(*pid, Signal::KILL).ok();
+    }
+    let deadline = Instant::now() + REAP_TIMEOUT;
+    while !pids.is_empty() && Instant::now() < deadline {
+        pids.retain(|pid| matches!(waitid(WaitId::Pid(*pid), WaitIdOptions::EXITED | WaitIdOptions::NOHANG), Ok(None)));
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Uses `argv[0]`, because `/proc/self/exe` still refers to the old file after an upgrade.
+fn binary() -> PathBuf {
+    env::args_os().next().map_or_else(|| "hamesh".into(), PathBuf::from)
+}
