@@ -8,7 +8,7 @@ use crate::model::track::TrackEffect;
 use crate::vrrp::advert::IpHeader;
 use hamesh_fencing::message::Ack;
 use hamesh_raft::command::{
-    ClusterEpoch, ClusterId, Command, FencingToken, GateId, Leadership, NewMember, Role, SessionId,
+    ClusterEpoch, ClusterId, Command, Family, FencingToken, GateId, Leadership, NewMember, Role, SessionId,
 };
 use hamesh_raft::membership::Membership;
 use std::collections::BTreeSet;
@@ -369,6 +369,16 @@ fn misdirected_copy_does_not_use_up_the_sequence_number() {
     assert_eq!(receive("eth0", 254), (0, vec!["ttl"]));
     assert_eq!(receive("eth0", 255), (1, vec!["ttl"]));
     assert_eq!(receive("eth0", 255), (1, vec!["replay", "ttl"]));
+}
+
+#[test]
+fn vrid_is_scoped_to_its_interface_and_family() {
+    let test = Fixture::new(&(vip("a", 1, &[1]) + &vip("b", 1, &[2]).replace("eth0", "eth1")));
+    let mut index = instance_index::InstanceIndex::default();
+    test.director.instances.iter().for_each(|instance| index.insert(instance));
+    let lans = [("eth0", Family::V4), ("eth1", Family::V4), ("eth2", Family::V4), ("eth0", Family::V6)];
+    let found = lans.map(|(interface, family)| index.find(interface, instance_index::Key::Vrid(family, 1)).map(String::as_str));
+    assert_eq!(found, [Some("a"), Some("b"), None, None]);
 }
 
 #[test]

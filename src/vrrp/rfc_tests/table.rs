@@ -72,7 +72,7 @@ const TABLE: &[Row] = &[
     ("7.1", "7.1", "a truncated packet is discarded", "src/vrrp/rfc_tests.rs", "truncated_advert_is_discarded"),
     ("7.1", "7.1", "the checksum must be valid", "src/vrrp/rfc_tests.rs", "wrong_checksum_is_discarded"),
     ("7.1", "7.1", "the VRID must match", "src/vrrp/rfc_tests.rs", "wrong_vrid_is_discarded"),
-    ("7.1", "7.1", "the VRID must be configured on the receiving interface", "src/director/tests.rs", "misdirected_copy_does_not_use_up_the_sequence_number"),
+    ("7.1", "7.1", "the VRID must be configured on the receiving interface", "src/director/tests.rs", "vrid_is_scoped_to_its_interface_and_family"),
     ("7.1", "7.1", "the owner yields only to another owner", "src/vrrp/rfc_tests.rs", "owner_yields_only_to_another_owner"),
     ("-", "7.1", "the VRRPv2 interval must match", "src/vrrp/rfc_tests.rs", "wrong_v2_interval_is_discarded"),
     ("7.1", "-", "a VRRPv3 interval of zero is discarded", "src/vrrp/advert/tests.rs", "each_defect_has_its_own_discard_reason"),
