@@ -12,8 +12,8 @@ pub mod director;
 pub mod failover;
 pub mod health;
 pub mod kernel;
-pub mod mesh;
 pub mod lvs;
+pub mod mesh;
 pub mod model;
 pub mod notify;
 #[cfg(test)]

@@ -377,7 +377,8 @@ fn vrid_is_scoped_to_its_interface_and_family() {
     let mut index = instance_index::InstanceIndex::default();
     test.director.instances.iter().for_each(|instance| index.insert(instance));
     let lans = [("eth0", Family::V4), ("eth1", Family::V4), ("eth2", Family::V4), ("eth0", Family::V6)];
-    let found = lans.map(|(interface, family)| index.find(interface, instance_index::Key::Vrid(family, 1)).map(String::as_str));
+    let found =
+        lans.map(|(interface, family)| index.find(interface, instance_index::Key::Vrid(family, 1)).map(String::as_str));
     assert_eq!(found, [Some("a"), Some("b"), None, None]);
 }
 

@@ -4,9 +4,9 @@
 //! address, and one listener accepts for all of them.
 
 use anyhow::{Context, Result};
-use hamesh::config::{Check, HttpProbe, HttpVersion, Probe, ConnectOptions};
+use hamesh::config::{Check, ConnectOptions, HttpProbe, HttpVersion, Probe};
 use hamesh::config::{HealthConfig, RealServerConfig, ServiceConfig};
-use hamesh::health::{Action, Event, HealthMonitor, CheckResult};
+use hamesh::health::{Action, CheckResult, Event, HealthMonitor};
 use hamesh::model::ipvs::{Forwarding, Protocol, SchedulerFlags, ServiceKey};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::NodeId;

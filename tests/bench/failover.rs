@@ -4,8 +4,8 @@ use anyhow::{Context, Result};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Process;
 use hamesh_lab::keepalived;
-use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::topology::Topology;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::workdir::fresh_dir;
 use nix::sys::signal::Signal;
 use std::fs;
@@ -80,7 +80,14 @@ struct KeepalivedPair<'a> {
 impl KeepalivedPair<'_> {
     fn start(&mut self, number: usize) -> Result<()> {
         let (host, priority) = (&self.topology.directors[number].host, self.setting.priorities[number]);
-        let process = keepalived::start_with_interval(host, self.program, VrrpVariant::V3, priority, None, self.setting.interval)?;
+        let process = keepalived::start_with_interval(
+            host,
+            self.program,
+            VrrpVariant::V3,
+            priority,
+            None,
+            self.setting.interval,
+        )?;
         self.processes[number] = Some(process);
         Ok(())
     }

@@ -8,11 +8,11 @@
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::realtime;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::gate::{GateConfig, Gate};
+use hamesh_fencing::gate::{Gate, GateConfig};
 use hamesh_lab::gate_fixture::GateFixture;
 use hamesh_lab::host::Netns;
 use hamesh_lab::{VIP, VIP6};
-use hamesh_raft::command::{GroupDefinition, Family, GateId};
+use hamesh_raft::command::{Family, GateId, GroupDefinition};
 use rtnetlink::LinkVeth;
 use rustix::time::{ClockId, clock_gettime};
 use std::net::{IpAddr, Ipv6Addr};
@@ -187,8 +187,11 @@ fn measure_updates() -> Result<()> {
                 GroupDefinition { family: Family::V4, vrid: 51, addresses: v4.collect() },
                 GroupDefinition { family: Family::V6, vrid: 51, addresses: v6.map(IpAddr::V6).collect() },
             ];
-            let mut gate =
-                Gate::acquire()?.install(GateId(1), &groups, &GateConfig { vrrp_interfaces: names, ..GateConfig::default() })?;
+            let mut gate = Gate::acquire()?.install(
+                GateId(1),
+                &groups,
+                &GateConfig { vrrp_interfaces: names, ..GateConfig::default() },
+            )?;
             gate.hold(&groups)?;
             let mut times = Vec::new();
             for _ in 0..RENEWALS {

@@ -3,8 +3,8 @@
 
 use crate::single_node::{self, EXIT_TIMEOUT, STEP_TIMEOUT};
 use anyhow::{Context, Result, ensure};
-use hamesh::model::ipvs::{Endpoint, Forwarding, Protocol, Scope, Server, Service, ServiceKey, Settings, Table};
 use hamesh::kernel::ipvs::Ipvs;
+use hamesh::model::ipvs::{Endpoint, Forwarding, Protocol, Scope, Server, Service, ServiceKey, Settings, Table};
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
 use nix::sys::signal::Signal;
@@ -214,7 +214,8 @@ pub fn run(dir: &Path) -> Result<()> {
     let program = keepalived::program()?;
     println!("{SERVICES} services with {SERVERS} servers");
     let mut director = Director::new("keepalived", dir)?;
-    let keepalived = director.measure(|host| keepalived::run_with_lvs(host, &program)).context("measuring keepalived")?;
+    let keepalived =
+        director.measure(|host| keepalived::run_with_lvs(host, &program)).context("measuring keepalived")?;
     let mut director = Director::new("hamesh", dir)?;
     fs::write(director.config_path(), keepalived_conf(Weights { all: 1, one: 1 })?)?;
     single_node::init(&director.host)?;

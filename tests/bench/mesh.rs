@@ -5,9 +5,9 @@
 use super::checks::process_cpu_time;
 use anyhow::{Context, Result, ensure};
 use hamesh::config::HealthConfig;
-use hamesh::health::{Action, CheckReport, Event, HealthMonitor, CheckResult, WeightAdjustment};
+use hamesh::health::{Action, CheckReport, CheckResult, Event, HealthMonitor, WeightAdjustment};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_gossip::{Gossip, INTERVAL, GossipTransport, live_facts};
+use hamesh_gossip::{Gossip, GossipTransport, INTERVAL, live_facts};
 use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -91,8 +91,8 @@ async fn run_director(
                 match action {
                     Action::RunCheck(id, target) => {
                         let fails = server_index(target.address) == shared.failing.load(Ordering::Relaxed);
-                        let own =
-                            u32::try_from(server_index(target.address) % 253).map_or(WeightAdjustment::Configured, WeightAdjustment::Absolute);
+                        let own = u32::try_from(server_index(target.address) % 253)
+                            .map_or(WeightAdjustment::Configured, WeightAdjustment::Absolute);
                         let share = if shared.weights { own } else { WeightAdjustment::Configured };
                         let result = if fails { CheckResult::Down("no".to_owned()) } else { CheckResult::Up(share) };
                         events.push(Event::CheckCompleted(id, CheckReport { result, elapsed: Duration::ZERO }));

@@ -3,9 +3,9 @@
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::keepalived;
-use hamesh_lab::variant::{Auth, VrrpVariant};
 use hamesh_lab::observer::Observer;
 use hamesh_lab::topology::router_addresses;
+use hamesh_lab::variant::{Auth, VrrpVariant};
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::fs;

@@ -5,13 +5,13 @@ use crate::harness::{TestCase, hamesh, report_latency};
 pub use crate::testbed::{LB1, LB2, LB3};
 use crate::vrrp::{ensure_no_director_overlap, ensure_owned_since};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::{Cluster, WITNESS, cluster_toml};
 use hamesh_lab::GROUP;
+use hamesh_lab::cluster::{Cluster, WITNESS, cluster_toml};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
-use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::topology::{PRIORITIES, Topology};
 use hamesh_lab::switch::Fault;
+use hamesh_lab::topology::{PRIORITIES, Topology};
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
 use nix::mount::{MntFlags, umount2};
@@ -119,7 +119,11 @@ impl Fixture {
         let start = Instant::now();
         let result = scenario(&mut self).and_then(|()| {
             let end = Instant::now();
-            let outage = self.topology.observer.longest_gap(start, end).max(self.topology.clients[1].0.longest_outage(start, end));
+            let outage = self
+                .topology
+                .observer
+                .longest_gap(start, end)
+                .max(self.topology.clients[1].0.longest_outage(start, end));
             report_latency("longest outage", outage);
             self.recover().context("recovering after the fault")
         });
@@ -271,17 +275,29 @@ impl Fixture {
 
     /// Cuts `node` off the mesh network until the returned fault is dropped.
     pub fn isolate(&self, node: usize) -> Fault {
-        self.topology.mesh.cut(&[self.topology.mesh_port(node)], &self.topology.mesh_ports_except(node), FrameFilter::Any)
+        self.topology.mesh.cut(
+            &[self.topology.mesh_port(node)],
+            &self.topology.mesh_ports_except(node),
+            FrameFilter::Any,
+        )
     }
 
     /// Blocks one UDP port of `node` on the mesh network, in both directions.
     pub fn block_port(&self, node: usize, port: u16) -> Fault {
-        self.topology.mesh.cut(&[self.topology.mesh_port(node)], &self.topology.mesh_ports_except(node), FrameFilter::Udp(port))
+        self.topology.mesh.cut(
+            &[self.topology.mesh_port(node)],
+            &self.topology.mesh_ports_except(node),
+            FrameFilter::Udp(port),
+        )
     }
 
     /// Drops all LAN frames to and from `director`. Its carrier stays up.
     pub fn cut_lan(&self, director: usize) -> Fault {
-        self.topology.lan.cut(&[self.topology.directors[director].lan], &self.topology.lan_ports_except(director, &[]), FrameFilter::Any)
+        self.topology.lan.cut(
+            &[self.topology.directors[director].lan],
+            &self.topology.lan_ports_except(director, &[]),
+            FrameFilter::Any,
+        )
     }
 
     /// Reloads each director with [`default_config`] plus a tracked file of its own.

@@ -121,7 +121,11 @@ fn half_the_flows(fixture: &mut Fixture) -> Result<()> {
 /// With this delay a round trip takes as long as a Raft election timeout.
 fn unreliable_mesh(fixture: &mut Fixture) -> Result<()> {
     let ports = fixture.topology.mesh_ports();
-    let harms = [Impairment::Duplicate(50), Impairment::Corrupt(10), Impairment::Delay(Duration::from_millis(100), Duration::from_millis(300))];
+    let harms = [
+        Impairment::Duplicate(50),
+        Impairment::Corrupt(10),
+        Impairment::Delay(Duration::from_millis(100), Duration::from_millis(300)),
+    ];
     let faults = harms.map(|harm| fixture.topology.mesh.impair(&ports, &ports, FrameFilter::Any, harm));
     sleep(SOAK_DURATION);
     faults.into_iter().try_for_each(heal)
@@ -132,7 +136,8 @@ fn slow_links(fixture: &mut Fixture) -> Result<()> {
     // More than the link carries in one heartbeat interval, and too few for a snapshot.
     let last_index = append_entries(fixture, 400)?;
     let (mesh, ports) = (&fixture.topology.mesh, fixture.topology.mesh_ports());
-    let throttle = |port| mesh.impair(&[port], &ports, FrameFilter::Any, Impairment::Throttle(SLOW_LINK_BYTES_PER_SECOND));
+    let throttle =
+        |port| mesh.impair(&[port], &ports, FrameFilter::Any, Impairment::Throttle(SLOW_LINK_BYTES_PER_SECOND));
     let _throttles: Vec<Fault> = ports.iter().copied().map(throttle).collect();
     fixture.cluster.start(LB2, &[])?;
     fixture.cluster.wait(LB2, "the missing entries", |status| status.cluster.applied >= last_index)?;
@@ -142,7 +147,8 @@ fn slow_links(fixture: &mut Fixture) -> Result<()> {
 /// Larger frames are dropped silently, for established connections and for new handshakes.
 fn minimum_mtu(fixture: &mut Fixture) -> Result<()> {
     let ports = fixture.topology.mesh_ports();
-    let limit = fixture.topology.mesh.impair(&ports, &ports, FrameFilter::Any, Impairment::MaxFrameSize(MIN_MTU_FRAME_BYTES));
+    let limit =
+        fixture.topology.mesh.impair(&ports, &ports, FrameFilter::Any, Impairment::MaxFrameSize(MIN_MTU_FRAME_BYTES));
     fixture.cluster.kill(LB2)?;
     fixture.recover()?;
     sleep(FAULT_DURATION);

@@ -104,7 +104,11 @@ fn inject(fixture: &mut Fixture, kind: FaultKind, node: usize) -> Result<Option<
     match kind {
         Isolated => return Ok(Some(fixture.isolate(node))),
         CannotSend => {
-            return Ok(Some(topology.mesh.cut_one_way(&[topology.mesh_port(node)], &topology.mesh_ports_except(node), FrameFilter::Any)));
+            return Ok(Some(topology.mesh.cut_one_way(
+                &[topology.mesh_port(node)],
+                &topology.mesh_ports_except(node),
+                FrameFilter::Any,
+            )));
         }
         LossyMesh => return Ok(Some(topology.mesh.lossy(&topology.mesh_ports(), 300))),
         RaftPortBlocked => return Ok(Some(fixture.block_port(node, MESH_PORT))),

@@ -3,9 +3,9 @@
 use super::fixture::{DEFAULT_LEASE, Fixture, LB1, LB2, LB3, TRACK_FAULT, heal, scenario};
 use crate::harness::{TestCase, report_latency};
 use anyhow::Result;
+use hamesh_lab::GROUP;
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::{MESH_PORT, WITNESS};
-use hamesh_lab::GROUP;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::switch::Fault;
 use hamesh_lab::wait::{holds_for, wait_until};

@@ -3,8 +3,8 @@
 
 use super::admin::AdminConnection;
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::Cluster;
 use hamesh_lab::GROUP;
+use hamesh_lab::cluster::Cluster;
 use hamesh_lab::status::Status;
 use serde::Deserialize;
 use std::collections::HashMap;

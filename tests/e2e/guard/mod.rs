@@ -5,21 +5,21 @@
 
 use crate::harness::{TestCase, hamesh, report_latency};
 use crate::vrrp::{
-    self, TAKEOVER_ADVERTS, V2, V2_AH, V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, advert_int, variant_name,
+    self, TAKEOVER_ADVERTS, V2, V2_AH, V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, advert_int,
     ensure_no_director_overlap, ensure_owned_since, run_on, shortest_interval, stop_keepalived, unicast_options,
-    wait_adverts,
+    variant_name, wait_adverts,
 };
 use anyhow::{Context, Result, bail, ensure};
+use hamesh_lab::GROUP;
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::cluster::Cluster;
-use hamesh_lab::GROUP;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
-use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::observer::PROBE_INTERVAL;
-use hamesh_lab::topology::{Director, PRIORITIES, Topology, router_addresses};
 use hamesh_lab::switch::Fault;
+use hamesh_lab::topology::{Director, PRIORITIES, Topology, router_addresses};
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use std::fs::{self, Permissions};
 use std::ops::Range;
@@ -346,7 +346,8 @@ impl Fixture {
                 variant,
                 director.priority,
                 &interval,
-                &blocks(director), &(unicast + NO_GARP_REPEATS + options),
+                &blocks(director),
+                &(unicast + NO_GARP_REPEATS + options),
             )?;
         }
         let cluster = Cluster::configure_guards(&topology, hamesh())?;
@@ -463,7 +464,8 @@ impl Fixture {
         self.ensure_owner_stays(0, from).context("during the partition")?;
         drop(partition);
         self.wait_masters(&[0])?;
-        holds_for(LEASE_EXPIRY, || ensure_owned_since(&self.topology.observer, "lb1", from)).context("after the partition")
+        holds_for(LEASE_EXPIRY, || ensure_owned_since(&self.topology.observer, "lb1", from))
+            .context("after the partition")
     }
 
     fn crash_and_restart_keepalived(&mut self) -> Result<()> {

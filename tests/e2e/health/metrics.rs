@@ -36,7 +36,10 @@ fn expected_series(bed: &Testbed) -> Result<BTreeMap<String, f64>> {
         }
         for server in service.servers {
             let labels = format!("{service_label},server=\"{}\"", server.address);
-            series.insert(format!("hamesh_server_up{{{labels}}}"), if server.state == ServerState::Down { 0.0 } else { 1.0 });
+            series.insert(
+                format!("hamesh_server_up{{{labels}}}"),
+                if server.state == ServerState::Down { 0.0 } else { 1.0 },
+            );
             for counter in ["active_connections", "inactive_connections"] {
                 series.insert(format!("hamesh_server_{counter}{{{labels}}}"), 0.0);
             }

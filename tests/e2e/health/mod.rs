@@ -15,8 +15,8 @@ use anyhow::{Context, Result, ensure};
 use hamesh::health::{ObservationStatus, ServerState, ServiceStatus};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
-use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::switch::Fault;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{holds_for, wait_for};
 use socket2::{Domain, Socket, Type};
 use std::collections::BTreeMap;
@@ -80,7 +80,8 @@ fn failed_server_is_removed_and_reported(dir: &Path) -> Result<()> {
     let refused = Some("connection refused");
     bed.wait_service(&DIRECTORS, "web", "the check results of all directors", |service| {
         let server = &service.servers[0];
-        let is_refused = |result: &&ObservationStatus| result.state == ServerState::Down && result.reason.as_deref() == refused;
+        let is_refused =
+            |result: &&ObservationStatus| result.state == ServerState::Down && result.reason.as_deref() == refused;
         server.observations.iter().filter(is_refused).count() == DIRECTORS.len()
             && server.reason.as_deref() == refused
             && server.explanation == "checked by this director"

@@ -94,7 +94,8 @@ fn quorum_changes_with_hysteresis(dir: &Path) -> Result<()> {
     );
     let (bed, mut pool) = start_service(dir, &PORTS, &options)?;
     let wait_quorum = |quorum: bool| {
-        let condition = |service: &ServiceStatus| service.quorum == quorum && service.sorry_server_weight == (!quorum).then_some(1);
+        let condition =
+            |service: &ServiceStatus| service.quorum == quorum && service.sorry_server_weight == (!quorum).then_some(1);
         bed.wait_service(&DIRECTORS, SERVICE, &format!("quorum = {quorum}"), condition)
     };
     wait_quorum(true)?;

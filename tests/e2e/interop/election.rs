@@ -3,16 +3,16 @@
 use super::fixture::{Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol, check_capture, wait_sole_responder};
 use crate::harness::{TestCase, report_latency};
 use crate::vrrp::{
-    TAKEOVER_ADVERTS, V2, V2_AH, V2_PASSWORD, V3, V3_IPV6, V3_IPV6_VMAC, variant_name, is_director, run_on,
-    stop_keepalived, wait_adverts, wait_logged,
+    TAKEOVER_ADVERTS, V2, V2_AH, V2_PASSWORD, V3, V3_IPV6, V3_IPV6_VMAC, is_director, run_on, stop_keepalived,
+    variant_name, wait_adverts, wait_logged,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::frr::Frr;
 use hamesh_lab::host::Process;
-use hamesh_lab::variant::{Auth, VrrpVariant};
 use hamesh_lab::topology::PRIORITIES;
+use hamesh_lab::variant::{Auth, VrrpVariant};
 use hamesh_lab::wait::{wait_for, wait_until};
 use std::net::IpAddr;
 use std::path::Path;

@@ -9,9 +9,9 @@ use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::{Process, local_output};
 use hamesh_lab::keepalived;
-use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::observer::Observer;
 use hamesh_lab::topology::{PRIORITIES, Topology, router_addresses};
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use hamesh_lab::{ADVERT_SECONDS, VRID};
 use std::fs;
@@ -104,8 +104,16 @@ impl Fixture {
     /// Writes the peer's `keepalived.conf`, with extra instance `options`.
     pub fn configure_keepalived(&self, priority: u8, options: &str) -> Result<()> {
         let Protocol { variant, interval } = self.protocol;
-        let unicast = if variant.unicast { unicast_options(router_addresses(variant.ipv6).peer) } else { String::new() };
-        keepalived::write_config(&self.topology.peer, variant, priority, &advert_int(interval), "", &(unicast + options))
+        let unicast =
+            if variant.unicast { unicast_options(router_addresses(variant.ipv6).peer) } else { String::new() };
+        keepalived::write_config(
+            &self.topology.peer,
+            variant,
+            priority,
+            &advert_int(interval),
+            "",
+            &(unicast + options),
+        )
     }
 
     pub fn start_keepalived(&self, priority: u8, options: &str) -> Result<Process> {

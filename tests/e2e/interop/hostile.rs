@@ -4,7 +4,7 @@ use super::fixture::{Fixture, Protocol};
 use crate::harness::{TestCase, report_latency};
 use crate::vrrp::{
     DEFAULT_INTERVAL, TAKEOVER_ADVERTS, V2_AH, V2_PASSWORD, V3, V3_IPV6, V3_UNICAST, V3_VMAC, count_adverts,
-    variant_name, is_director,
+    is_director, variant_name,
 };
 use anyhow::{Context, Result, bail, ensure};
 use hamesh::vrrp::advert::AdvertCodec;
@@ -12,9 +12,9 @@ use hamesh::vrrp::ah::AhAuthenticator;
 use hamesh::vrrp::checksum::{self, ChecksumMode};
 use hamesh::vrrp::{self, Password, Version};
 use hamesh_lab::GROUP;
-use hamesh_lab::variant::{Auth, VrrpVariant};
 use hamesh_lab::metrics::metrics;
-use hamesh_lab::topology::{RouterAddresses, PRIORITIES, Topology, router_addresses};
+use hamesh_lab::topology::{PRIORITIES, RouterAddresses, Topology, router_addresses};
+use hamesh_lab::variant::{Auth, VrrpVariant};
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
 use hamesh_raft::command::Family;
@@ -295,7 +295,13 @@ fn ip_packet(source: IpAddr, to: IpAddr, ttl: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Applies `change` to a copy of a VRRP message and corrects its checksum.
-fn mutate(message: &[u8], source: IpAddr, to: IpAddr, form: ChecksumMode, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn mutate(
+    message: &[u8],
+    source: IpAddr,
+    to: IpAddr,
+    form: ChecksumMode,
+    change: impl FnOnce(&mut Vec<u8>),
+) -> Vec<u8> {
     let mut message = message.to_vec();
     change(&mut message);
     message[6..8].fill(0);

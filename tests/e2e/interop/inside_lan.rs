@@ -4,8 +4,8 @@ use super::fixture::wait_sole_responder;
 use anyhow::{Context, Result};
 use hamesh_lab::PREFIX;
 use hamesh_lab::observer::{Observer, PROBE_INTERVAL, observer};
-use hamesh_lab::topology::Topology;
 use hamesh_lab::switch::Switch;
+use hamesh_lab::topology::Topology;
 use std::net::Ipv4Addr;
 
 pub const INSIDE_NIC: &str = "inside";

@@ -6,13 +6,13 @@
 use super::fixture::{Fixture, HIGH_PRIORITY, LOW_PRIORITY, PEER, Protocol};
 use crate::harness::{TestCase, report_latency};
 use crate::vrrp::{
-    TAKEOVER_ADVERTS, V2, V3, count_adverts, variant_name, ensure_owned_since, wait_adverts, wait_logged,
+    TAKEOVER_ADVERTS, V2, V3, count_adverts, ensure_owned_since, variant_name, wait_adverts, wait_logged,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Process;
 use hamesh_lab::keepalived;
-use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::topology::PRIORITIES;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::wait_until;
 use nix::sys::signal::Signal;
 use std::fs;

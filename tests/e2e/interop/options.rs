@@ -9,8 +9,8 @@ use crate::vrrp::{
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::frame::FrameFilter;
-use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::topology::{PRIORITIES, Topology};
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, wait_until};
 use std::path::Path;
 use std::time::Instant;

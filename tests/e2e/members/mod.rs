@@ -6,17 +6,17 @@ use crate::harness::{TestCase, hamesh};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, bail, ensure};
 use hamesh::mesh::pki::authority::{LIFETIME, expires_at};
-use hamesh::mesh::wall_now;
 use hamesh::mesh::pki::identity::Identity;
-use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
+use hamesh::mesh::wall_now;
 use hamesh_lab::GROUP;
+use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
-use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::topology::Topology;
 use hamesh_lab::status::Status;
 use hamesh_lab::switch::Port;
+use hamesh_lab::topology::Topology;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use hamesh_lab::{MESH_NIC, PREFIX};
 use nix::sys::signal::Signal;
@@ -140,7 +140,8 @@ fn returning_node_finds_unknown_leader(dir: &Path) -> Result<()> {
 fn blocked_lease_port_prevents_voting(dir: &Path) -> Result<()> {
     let mut bed = start_founder(dir)?;
     let (cluster, topology) = (&mut bed.cluster, &bed.topology);
-    let firewall = topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports(), FrameFilter::Udp(MESH_PORT + 1));
+    let firewall =
+        topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports(), FrameFilter::Udp(MESH_PORT + 1));
     let token = |status: &Status| status.vip().and_then(|vip| vip.token);
     let before = token(&cluster.wait(LB1, "a lease", |status| token(status).is_some())?);
     for node in [LB2, LB3, WITNESS] {
@@ -224,7 +225,8 @@ fn pair_stopped_together_keeps_one_voter(dir: &Path) -> Result<()> {
         cluster.stop(successor)?;
         cluster.stop(voter)?;
 
-        let partition = bed.topology.mesh.cut(&[bed.topology.mesh_port(LB1)], &[bed.topology.mesh_port(LB2)], FrameFilter::Any);
+        let partition =
+            bed.topology.mesh.cut(&[bed.topology.mesh_port(LB1)], &[bed.topology.mesh_port(LB2)], FrameFilter::Any);
         cluster.start(LB1, &[])?;
         cluster.start(LB2, &[])?;
         voter = wait_for("one node to reach a quorum alone", || {
@@ -268,7 +270,8 @@ fn stopping_voter_waits_for_starting_successor(dir: &Path) -> Result<()> {
     let (cluster, topology) = (&mut bed.cluster, &bed.topology);
     cluster.stop(LB2)?;
     // Keeps lb2 from finishing its start until lb1 is stopping.
-    let firewall = topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Udp(MESH_PORT + 1));
+    let firewall =
+        topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Udp(MESH_PORT + 1));
     cluster.start(LB2, &[])?;
     cluster.wait(LB1, "lb2 to connect to the mesh port only", warns_about_lease_port)?;
     cluster.process(LB1)?.signal(Signal::SIGTERM)?;
@@ -416,7 +419,9 @@ socket = "{dir}/hamesh.sock"
 }
 
 fn start_founder(dir: &Path) -> Result<Testbed> {
-    Testbed::new(network(dir)?, "lb1", |topology| Cluster::bootstrap(topology, hamesh(), &base_config(VrrpVariant::V3), &mut |_| {}))
+    Testbed::new(network(dir)?, "lb1", |topology| {
+        Cluster::bootstrap(topology, hamesh(), &base_config(VrrpVariant::V3), &mut |_| {})
+    })
 }
 
 /// lb1 and lb2, with lb1 as the only voter.

@@ -9,8 +9,8 @@ use crate::testbed::{
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::host::Host;
 use hamesh_lab::keepalived;
-use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::topology::Topology;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX, VIP, VRID};
 use nix::sys::signal::Signal;

@@ -4,8 +4,8 @@ use super::{has_address, wait_address, wait_address_removed};
 use crate::harness::{TestCase, report_latency};
 use crate::testbed::{DIRECTORS, FAILOVER_WINDOW, LB1, LB2, Testbed, base_config, ensure_contains, ip, network};
 use anyhow::{Result, ensure};
-use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::topology::Topology;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{holds_for, wait_for};
 use hamesh_lab::{LAN_NIC, PREFIX, SECOND_NIC, VIP};
 use std::path::Path;
@@ -101,7 +101,8 @@ fn no_track_ignores_lost_address_device(dir: &Path) -> Result<()> {
 fn optional_advert_interface_down_keeps_vip(dir: &Path) -> Result<()> {
     let mut bed = start(network(dir)?)?;
     bed.reload_all(&(config(&[vip_entry()]) + "track_primary = false\n"))?;
-    let set_all = |bed: &Testbed, up| DIRECTORS.into_iter().try_for_each(|node| bed.host(node).set_link_up(LAN_NIC, up));
+    let set_all =
+        |bed: &Testbed, up| DIRECTORS.into_iter().try_for_each(|node| bed.host(node).set_link_up(LAN_NIC, up));
     let since = Instant::now();
     set_all(&bed, false)?;
     bed.ensure_keeps_vip("lb1", since)?;

@@ -7,8 +7,8 @@ use hamesh::bfd::SessionStatus;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::keepalived;
-use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::topology::{RouterAddresses, router_addresses};
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX6};
 use nix::unistd::User;
@@ -143,7 +143,9 @@ fn wait_session(bed: &Testbed, directors: &[usize], name: &str, up: bool) -> Res
 }
 
 fn wait_server(bed: &Testbed, directors: &[usize], state: &str) -> Result<()> {
-    bed.wait_service(directors, "web", &format!("the server to be {state}"), |web| web.servers[0].state.as_str() == state)
+    bed.wait_service(directors, "web", &format!("the server to be {state}"), |web| {
+        web.servers[0].state.as_str() == state
+    })
 }
 
 fn wait_router_down(bed: &Testbed, directors: &[usize], cause: &str) -> Result<()> {

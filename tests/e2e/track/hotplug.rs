@@ -5,8 +5,8 @@ use crate::harness::{TestCase, hamesh, report_latency};
 use crate::testbed::{LB1, Testbed, UPLINK, add_uplink, base_config, ensure_contains, ip, network};
 use anyhow::Result;
 use hamesh_lab::cluster::Cluster;
-use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::topology::router_addresses;
+use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::wait_for;
 use hamesh_lab::{LAN_NIC, PREFIX, VIP, VRID};
 use std::path::Path;
@@ -35,7 +35,8 @@ fn missing_interface_causes_fault(dir: &Path, variant: VrrpVariant) -> Result<()
     let topology = network(dir)?;
     let delete = format!("link del {LAN_NIC}");
     ip(&topology.directors[LB1].host, &delete)?;
-    let bed = Testbed::new(topology, "lb2", |topology| Cluster::form(topology, hamesh(), &base_config(variant), |_| {}))?;
+    let bed =
+        Testbed::new(topology, "lb2", |topology| Cluster::form(topology, hamesh(), &base_config(variant), |_| {}))?;
     bed.wait_state(LB1, "FAULT", &["interface eth0 does not exist"])?;
     create_interface(&bed)?;
     wait_recovery(&bed, "the interface appears")?;

@@ -2,11 +2,11 @@
 
 use super::network::{VIP, ip, parse_ip};
 use anyhow::{Context, Result, ensure};
+use hamesh::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts};
 use hamesh::model::ipvs::{
     Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, Scope, Server, Service, ServiceKey,
     Settings, Table, Tunnel, diff,
 };
-use hamesh::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts};
 use hamesh_lab::host::Host;
 use hamesh_raft::command::Family;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -6,10 +6,10 @@ use super::network::{
 };
 use super::table::{open_ipvs, service, sync_daemon, tcp_key, write_table};
 use anyhow::{Context, Result, ensure};
+use hamesh::kernel::ipvs::{Ipvs, SyncRole, resync_connections};
 use hamesh::model::ipvs::{
     Checksum, Forwarding, Granularity, Persistence, Protocol, Server, Service, ServiceKey, Table, Tunnel,
 };
-use hamesh::kernel::ipvs::{Ipvs, SyncRole, resync_connections};
 use hamesh_lab::host::Host;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
 use hamesh_raft::command::Family;

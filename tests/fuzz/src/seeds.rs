@@ -3,18 +3,18 @@
 use crate::targets::{CLUSTER, ECHO_REQUEST};
 use crate::vrrp;
 use hamesh::bfd::packet as bfd;
-use hamesh::model::ipvs::Scope;
-use hamesh::mesh::pki::authority::{self, Authority, PrivateKey};
 use hamesh::mesh::join::JoinToken;
-use hamesh::vrrp::{arp, ndp};
+use hamesh::mesh::pki::authority::{self, Authority, PrivateKey};
+use hamesh::model::ipvs::Scope;
 use hamesh::vrrp::address_lists::AddressLists;
-use hamesh::vrrp::{TTL, multicast_group, hmac};
-use hamesh_fencing::message::{SessionQuery, Message, Renew};
+use hamesh::vrrp::{TTL, hmac, multicast_group};
+use hamesh::vrrp::{arp, ndp};
+use hamesh_fencing::message::{Message, Renew, SessionQuery};
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_raft::command::{Command, Family, GateId, Leadership, NodeId, Role, SessionId, FencingToken};
+use hamesh_raft::command::{Command, Family, FencingToken, GateId, Leadership, NodeId, Role, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
-use hamesh_raft::{LogEntry, EntryPayload, codec};
+use hamesh_raft::{EntryPayload, LogEntry, codec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -46,9 +46,20 @@ pub fn bfd() -> Vec<Vec<u8>> {
         let interval = Duration::from_millis(300);
         let (diagnostic, poll, is_final, demand) = (bfd::Diagnostic::NONE, yours != 0, false, false);
         let (min_tx, min_rx) = (interval, interval);
-        bfd::Packet { diagnostic, state, poll, is_final, demand, multiplier: 3, my_discriminator: 9, your_discriminator: yours, min_tx, min_rx }
-            .to_bytes()
-            .to_vec()
+        bfd::Packet {
+            diagnostic,
+            state,
+            poll,
+            is_final,
+            demand,
+            multiplier: 3,
+            my_discriminator: 9,
+            your_discriminator: yours,
+            min_tx,
+            min_rx,
+        }
+        .to_bytes()
+        .to_vec()
     };
     vec![packet(bfd::State::Down, 0), packet(bfd::State::Up, 7)]
 }
@@ -123,7 +134,8 @@ pub fn mesh_message() -> Vec<Vec<u8>> {
 pub fn raft_log() -> Vec<Vec<u8>> {
     let entry = |what| codec::encode(&LogEntry { index: 70_000, leadership: Leadership::default(), payload: what });
     let drain = Command::Drain { node: NodeId(2), drained: true };
-    let payloads = [EntryPayload::Blank, EntryPayload::Command(drain.into()), EntryPayload::Membership(Membership::default())];
+    let payloads =
+        [EntryPayload::Blank, EntryPayload::Command(drain.into()), EntryPayload::Membership(Membership::default())];
     payloads.map(entry).into_iter().chain([codec::encode(&State::default())]).collect()
 }
 
@@ -164,7 +176,9 @@ pub fn vrrp_advert() -> Vec<Vec<u8>> {
 
 /// Authenticated packets, since the fuzzer cannot forge the digest.
 pub fn vrrp_ah() -> Vec<Vec<u8>> {
-    let (IpAddr::V4(from), IpAddr::V4(to)) = (vrrp::source(Family::V4), multicast_group(Family::V4)) else { unreachable!() };
+    let (IpAddr::V4(from), IpAddr::V4(to)) = (vrrp::source(Family::V4), multicast_group(Family::V4)) else {
+        unreachable!()
+    };
     let formats = vrrp::formats().into_iter().filter(|format| format.family == Family::V4);
     formats.map(|format| vrrp::authentication().sign(from, to, TTL, &vrrp::advert(&format))).collect()
 }

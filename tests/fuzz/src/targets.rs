@@ -1,15 +1,15 @@
 //! One function per fuzz target. No input may cause a panic or a hang.
 
 use crate::{sandbox, vrrp};
-use hamesh::model::ipvs::Scope;
-use hamesh::mesh::transport::Hello;
-use hamesh::mesh::join::JoinToken;
-use hamesh::mesh::join::{JoinResponse, JoinRequest};
-use hamesh::vrrp::arp;
-use hamesh::mesh::pki::authority;
-use hamesh::vrrp::ndp;
 use hamesh::health::probe::{dns, ping, smtp};
+use hamesh::mesh::join::JoinToken;
+use hamesh::mesh::join::{JoinRequest, JoinResponse};
+use hamesh::mesh::pki::authority;
+use hamesh::mesh::transport::Hello;
+use hamesh::model::ipvs::Scope;
 use hamesh::vrrp::address_lists::AddressLists;
+use hamesh::vrrp::arp;
+use hamesh::vrrp::ndp;
 use hamesh::vrrp::{ah, hmac};
 use hamesh::{bfd, config};
 use hamesh_fencing::message::Message;

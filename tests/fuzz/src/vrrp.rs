@@ -3,7 +3,7 @@
 use hamesh::vrrp::advert::{AdvertCodec, IpHeader};
 use hamesh::vrrp::ah::AhAuthenticator;
 use hamesh::vrrp::checksum::{self, ChecksumMode};
-use hamesh::vrrp::{Auth, Password, TTL, Version, multicast_group, hmac};
+use hamesh::vrrp::{Auth, Password, TTL, Version, hmac, multicast_group};
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
