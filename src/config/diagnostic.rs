@@ -177,8 +177,8 @@ impl ConfigErrors {
 impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, error) in self.0.iter().enumerate() {
-            let gap = if i == 0 { "" } else { "\n\n" };
-            write!(f, "{gap}{error}")?;
+            let separator = if i == 0 { "" } else { "\n\n" };
+            write!(f, "{separator}{error}")?;
         }
         Ok(())
     }
@@ -224,6 +224,7 @@ impl ParseContext {
         self.diagnostics.borrow_mut().push(diagnostic);
     }
 
+    /// Returns the diagnostics reported so far.
     pub fn diagnostics(&self) -> Vec<Diagnostic> {
         self.diagnostics.borrow().clone()
     }

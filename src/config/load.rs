@@ -113,7 +113,7 @@ pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), Conf
 
 /// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf` and returns the warnings.
 ///
-/// `config_id` selects the `@ID` lines of a `keepalived.conf`, like `keepalived -i`. It defaults to the short host name.
+/// `config_id` selects the `@ID` lines of a `keepalived.conf`, like `keepalived -i`. Default: the short host name.
 pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, ConfigErrors> {
     let cx = ParseContext::new(Disk);
     if let Some(file) = cx.open(path) {

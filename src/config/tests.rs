@@ -6,13 +6,13 @@ use super::*;
 use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::hmac::Mode;
 use crate::vrrp::{Auth, LegacyPeers, Password, Version};
-use hamesh_raft::command::{GroupDefinition, Family};
 use hamesh_raft::command::Role;
+use hamesh_raft::command::{Family, GroupDefinition};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::net::IpAddr;
 use std::time::Duration;
 
 const NODE: &str = r#"[node]
@@ -28,6 +28,7 @@ addresses = ["203.0.113.10/24"]
 "#;
 
 type Files<'a> = &'a [(&'a str, &'a str)];
+
 /// Writes `files` to a temporary directory. Returns the result of `read`, and the directory with a trailing slash.
 fn in_temp_dir<T>(files: Files<'_>, read: impl FnOnce(&Path) -> T) -> (T, String) {
     let dir = tempfile::tempdir().unwrap();
@@ -273,7 +274,10 @@ fn node_settings_load_despite_invalid_cluster_file() {
 
 #[test]
 fn syntax_errors_have_locations() {
-    assert_eq!(diagnostics(&[("hamesh.toml", "[node\nname = \"a\"\n")]), "hamesh.toml:1:6: unclosed table, expected `]`\n");
+    assert_eq!(
+        diagnostics(&[("hamesh.toml", "[node\nname = \"a\"\n")]),
+        "hamesh.toml:1:6: unclosed table, expected `]`\n"
+    );
     assert_eq!(
         diagnostics(&[("hamesh.toml", NODE), ("cluster.toml", "[lease]\nprofile = vm\n")]),
         "cluster.toml:2:11: string values must be quoted, expected literal string\n"
@@ -338,11 +342,11 @@ mod bfd;
 mod cluster;
 mod convert;
 mod in_memory;
-mod statics;
 mod keepalived;
 mod notify;
 mod route;
 mod service;
+mod statics;
 mod sync;
 mod track;
 mod warnings;

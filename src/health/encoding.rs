@@ -58,8 +58,8 @@ fn encode_http(HttpProbe { path, host, version, status, digest, regex, no_regex,
     let status: Vec<_> = status.iter().map(|range| (range.start(), range.end())).collect();
     let patterns = [regex, no_regex].map(|pattern| pattern.as_ref().map(BodyPattern::as_str));
     let tls = tls.as_ref().map(|tls| {
-        let TlsFiles { ca, own } = &tls.files;
-        let client = own.as_ref().map(|(certificate, key)| (certificate.to_string_lossy(), key.to_string_lossy()));
+        let TlsFiles { ca, client } = &tls.files;
+        let client = client.as_ref().map(|(certificate, key)| (certificate.to_string_lossy(), key.to_string_lossy()));
         json!([tls.server_name, ca.as_deref().map(Path::to_string_lossy), client])
     });
     json!(["http", path, host, version, status, digest, patterns, tls])
@@ -129,7 +129,7 @@ mod tests {
             tls: None,
         };
         let mut tls = TlsConfig::load(Some("sni".into()), TlsFiles::default(), &crate::config::Disk).unwrap();
-        tls.files = TlsFiles { ca: Some("/ca".into()), own: Some(("/crt".into(), "/key".into())) };
+        tls.files = TlsFiles { ca: Some("/ca".into()), client: Some(("/crt".into(), "/key".into())) };
         let https = HttpProbe { host: Some("h".into()), tls: Some(tls), ..http(HttpVersion::Http11) };
         let matching = HttpProbe {
             regex: BodyPattern::new("\"ü\\d").ok(),

@@ -140,7 +140,7 @@ fn http_probe(HttpProbe { path, host, version, status, digest, regex, no_regex, 
         .set("regex", regex.as_ref().map(|regex| regex.as_str()))
         .set("no_regex", no_regex.as_ref().map(|regex| regex.as_str()));
     let Some(tls) = tls else { return table };
-    let (certificate, key) = tls.files.own.clone().unzip();
+    let (certificate, key) = tls.files.client.clone().unzip();
     // An empty name disables SNI.
     table.set("sni", tls.server_name.as_deref().unwrap_or_default()).set("certificate", certificate).set("key", key)
 }

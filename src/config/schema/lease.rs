@@ -87,11 +87,11 @@ mod tests {
 
     #[test]
     fn custom_ttl_uses_slowest_raft_timing_that_fits() {
-        for (ttl, named) in
+        for (ttl, profile_index) in
             [(125, 0), (300, 0), (500, 0), (749, 0), (750, 1), (1000, 1), (1500, 2), (2000, 2), (3000, 3), (9000, 3)]
         {
             let profile = LeaseProfile::with_ttl(ttl * MS).unwrap();
-            assert_eq!(profile.raft, LEASE_PROFILES[named].1.raft, "{ttl} ms");
+            assert_eq!(profile.raft, LEASE_PROFILES[profile_index].1.raft, "{ttl} ms");
             assert_eq!(profile.renew, ttl * MS / 5);
         }
     }

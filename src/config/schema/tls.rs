@@ -26,7 +26,7 @@ pub struct TlsFiles {
     /// The trusted CA certificates. With `None`, the server's certificate is not verified.
     pub ca: Option<PathBuf>,
     /// The client certificate chain and its private key.
-    pub own: Option<(PathBuf, PathBuf)>,
+    pub client: Option<(PathBuf, PathBuf)>,
 }
 
 /// Certificates and keys in DER encoding.
@@ -68,7 +68,7 @@ impl TlsConfig {
             }
             material.roots = Some(roots);
         }
-        if let Some((chain_path, key_path)) = &files.own {
+        if let Some((chain_path, key_path)) = &files.client {
             let chain = read_certificates(chain_path, source)?;
             let key = source.read(key_path).map_err(pem::Error::Io).and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
             let key = key.map_err(|error| TlsError::PrivateKey(key_path.clone(), error))?;

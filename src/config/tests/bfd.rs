@@ -65,15 +65,27 @@ fn invalid_toml_session_is_rejected() {
         (format!("{session}multiplier = 0\n"), "`bfd.up.multiplier` must be between 1 and 255"),
         (format!("{session}ttl = 0\n"), "`bfd.up.ttl` must be between 1 and 255"),
         (format!("{session}ttl = 9\nmax_hops = 10\n"), "`max_hops` exceeds `ttl`"),
-        (format!("{session}source = \"2001:db8::9\"\n"), "the source and the neighbour have different address families"),
+        (
+            format!("{session}source = \"2001:db8::9\"\n"),
+            "the source and the neighbour have different address families",
+        ),
         (format!("{session}[bfd.twin]\nneighbour = \"10.0.0.254\"\n"), "`twin`: `up` has the same endpoints"),
         (format!("{session}echo = true\n"), "unknown key `bfd.up.echo`"),
         ("[bfd.up]\nneighbour = \"fe80::1\"\n".to_owned(), "needs an interface, as in `fe80::1%eth0`"),
         ("[bfd.up]\nneighbour = \"10.0.0.1%eth0\"\n".to_owned(), "remove `%eth0`"),
         ("[bfd.up]\nneighbour = \"fe80::1%\"\n".to_owned(), "invalid interface name ``"),
-        ("[bfd.up]\nneighbour = \"fe80::1%eth0\"\nmultihop = true\n".to_owned(), "`multihop` cannot be used with a link-local neighbour"),
-        ("[bfd.up]\nneighbour = \"2001:db8::1\"\nsource = \"fe80::2\"\n".to_owned(), "a link-local source needs a link-local neighbour"),
-        (format!("{session}{SERVICE}check = {{ bfd = \"pu\" }}\n"), "there is no section [bfd.pu] / did you mean `up`?"),
+        (
+            "[bfd.up]\nneighbour = \"fe80::1%eth0\"\nmultihop = true\n".to_owned(),
+            "`multihop` cannot be used with a link-local neighbour",
+        ),
+        (
+            "[bfd.up]\nneighbour = \"2001:db8::1\"\nsource = \"fe80::2\"\n".to_owned(),
+            "a link-local source needs a link-local neighbour",
+        ),
+        (
+            format!("{session}{SERVICE}check = {{ bfd = \"pu\" }}\n"),
+            "there is no section [bfd.pu] / did you mean `up`?",
+        ),
     ];
     for (text, expected) in cases {
         let output = diagnostics(&[("cluster.toml", &format!("{WEB}{text}"))]);

@@ -231,16 +231,23 @@ fn hmac_keys_are_read_from_files() {
     assert_eq!((other.mode, other.window), (Mode::ReceiveOnly, None));
     for (extra, expected) in [
         ("active_key = 3", "the active key 3 is not defined"),
-        ("active_key = 1, window = \"1.5s\"", "`window` must be 1s to 300s in whole seconds, or 0s to disable the clock check"),
+        (
+            "active_key = 1, window = \"1.5s\"",
+            "`window` must be 1s to 300s in whole seconds, or 0s to disable the clock check",
+        ),
         ("mode = \"enforce\"", "`vip.web.authentication` needs `active_key`"),
     ] {
         assert_eq!(check_with(extra).unwrap_err(), expected);
     }
-    let short = format!("{WEB}authentication = {{ hmac_files = {{ 0 = \"a\", 1 = \"a\", 2 = \"b\" }}, active_key = 1 }}\n");
+    let short =
+        format!("{WEB}authentication = {{ hmac_files = {{ 0 = \"a\", 1 = \"a\", 2 = \"b\" }}, active_key = 1 }}\n");
     let output = diagnostics(&[("cluster.toml", &short), ("a", "short"), ("b", "hex:0")]);
-    for expected in
-        ["a key ID must be between 1 and 255", "the key has 5 bytes: 32 to 64", "pairs of hexadecimal digits", "the active key 1 is not defined"]
-    {
+    for expected in [
+        "a key ID must be between 1 and 255",
+        "the key has 5 bytes: 32 to 64",
+        "pairs of hexadecimal digits",
+        "the active key 1 is not defined",
+    ] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
 }
@@ -278,7 +285,11 @@ fn rack_weight_is_added_to_priority() {
     {
         assert_eq!(priority(&format!("priority = 100\nrack_weight = {{ {weights} }}")), Ok(Some(sum)), "{weights}");
     }
-    assert_eq!(priority("priority = 255\nrack_weight = { r1 = -20 }"), Ok(Some(255)), "an address owner ignores rack weights");
+    assert_eq!(
+        priority("priority = 255\nrack_weight = { r1 = -20 }"),
+        Ok(Some(255)),
+        "an address owner ignores rack weights"
+    );
     assert_eq!(priority("priority = { lb2 = 100 }\nrack_weight = { r1 = 50 }"), Ok(None), "never a candidate");
     for (weight, sum) in [(155, 255), (-100, 0)] {
         let error = priority(&format!("priority = 100\nrack_weight = {{ r1 = {weight} }}")).unwrap_err();
@@ -398,10 +409,7 @@ fn invalid_ipv6_instance_is_reported() {
             "addresses = [\"2001:db8::10\", \"fe80::1\"]",
             "warning: the link-local address `fe80::1` is not the group's first address / list it first on every router (RFC 9568 section 5.2.9)",
         ),
-        (
-            "addresses = [\"2001:db8::10\"]\nversion = 2",
-            "VRRP version 2 does not support IPv6 / use version 3",
-        ),
+        ("addresses = [\"2001:db8::10\"]\nversion = 2", "VRRP version 2 does not support IPv6 / use version 3"),
         (
             "addresses = [\"2001:db8::10\"]\nchecksum = \"plain\"",
             "`checksum` only applies to VRRP version 3 over IPv4 / remove `checksum`",
@@ -472,7 +480,10 @@ check = { http = { path = "healthz", status = "600" }, timeout = "0s", fall = 0,
          cluster.toml:8:45: unknown key `service.s.forwarding.gre.port`\n"
     );
     let health = "[health]\nobservers = 1\nmin_agreement = 2\n";
-    assert_eq!(check_cluster(&format!("{WEB}{health}")), "cluster.toml:5:2: `min_agreement` (2) exceeds `observers` (1)\n");
+    assert_eq!(
+        check_cluster(&format!("{WEB}{health}")),
+        "cluster.toml:5:2: `min_agreement` (2) exceeds `observers` (1)\n"
+    );
     let moved = valid.replace("203.0.113.10:80", "203.0.113.11:80");
     assert_eq!(service(&moved), "cluster.toml:7:10: `203.0.113.11` is not an address of VIP group `web`\n");
     let check = format!("{valid}check = {{ interval = \"2s\" }}");

@@ -13,52 +13,53 @@ addresses = ["10.5.0.1/24 dev eth1 no_track"]
 "#;
 
 fn director(name: &str, rack: &str) -> NodeConfig {
-NodeConfig { rack: rack.into(), ..NodeConfig::new(name, "10.0.0.11:7112".parse().unwrap()) }
+    NodeConfig { rack: rack.into(), ..NodeConfig::new(name, "10.0.0.11:7112".parse().unwrap()) }
 }
 
 fn cluster() -> ClusterConfig {
-ClusterConfig::from_toml(&format!("{WEB}{PER_NODE}")).unwrap()
+    ClusterConfig::from_toml(&format!("{WEB}{PER_NODE}")).unwrap()
 }
 
 #[test]
 fn each_node_resolves_its_own_values() {
-let cluster = cluster();
-let resolve = |node| {
-let config = cluster.resolve(&node).unwrap();
-let web = &config.instances["web"];
-(web.priority, web.source, config.bfd["router"].source, config.statics.addresses.len())
-};
-let ip = |host| Some(IpAddr::from([10, 0, 0, host]));
-assert_eq!(resolve(director("lb1", "r1")), (Some(200), ip(1), None, 1));
-assert_eq!(resolve(director("lb2", "r2")), (Some(210), ip(2), ip(2), 0));
-assert_eq!(resolve(director("lb3", "r2")), (None, None, None, 0));
-assert_eq!(resolve(NodeConfig { role: Role::Witness, ..director("lb1", "r1") }), (None, None, None, 0));
+    let cluster = cluster();
+    let resolve = |node| {
+        let config = cluster.resolve(&node).unwrap();
+        let web = &config.instances["web"];
+        (web.priority, web.source, config.bfd["router"].source, config.statics.addresses.len())
+    };
+    let ip = |host| Some(IpAddr::from([10, 0, 0, host]));
+    assert_eq!(resolve(director("lb1", "r1")), (Some(200), ip(1), None, 1));
+    assert_eq!(resolve(director("lb2", "r2")), (Some(210), ip(2), ip(2), 0));
+    assert_eq!(resolve(director("lb3", "r2")), (None, None, None, 0));
+    assert_eq!(resolve(NodeConfig { role: Role::Witness, ..director("lb1", "r1") }), (None, None, None, 0));
 }
 
 #[test]
 fn resolve_matches_load_including_warnings() {
-let files = MemoryFiles::from_iter([("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{PER_NODE}"))]);
-let loaded = load_from(files, Path::new("hamesh.toml")).unwrap();
-assert_eq!(loaded.warnings.len(), 1);
-assert_eq!(cluster().resolve(&director("lb1", "default")), Ok(loaded));
+    let files = MemoryFiles::from_iter([("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{PER_NODE}"))]);
+    let loaded = load_from(files, Path::new("hamesh.toml")).unwrap();
+    assert_eq!(loaded.warnings.len(), 1);
+    assert_eq!(cluster().resolve(&director("lb1", "default")), Ok(loaded));
 }
 
 #[test]
 fn parse_reports_errors_that_affect_every_node() {
-let errors = ClusterConfig::from_toml(&format!("{WEB}{}", WEB.replace("web", "mail"))).unwrap_err();
-assert!(errors.to_string().contains("VRID 51 is used twice"), "{errors}");
+    let errors = ClusterConfig::from_toml(&format!("{WEB}{}", WEB.replace("web", "mail"))).unwrap_err();
+    assert!(errors.to_string().contains("VRID 51 is used twice"), "{errors}");
 }
 
 #[test]
 fn resolve_reports_errors_that_affect_one_node() {
-let errors = |node| cluster().resolve(&node).unwrap_err().to_string();
-assert!(errors(director("lb1", "r2")).contains("priority to 260"));
-assert!(errors(NodeConfig::new("lb1", "203.0.113.10:7112".parse().unwrap())).contains("mesh address"));
+    let errors = |node| cluster().resolve(&node).unwrap_err().to_string();
+    assert!(errors(director("lb1", "r2")).contains("priority to 260"));
+    assert!(errors(NodeConfig::new("lb1", "203.0.113.10:7112".parse().unwrap())).contains("mesh address"));
 }
 
 #[test]
 fn passwords_and_tls_material_are_read_from_the_source() {
-let text = format!(r#"{WEB}version = 2
+    let text = format!(
+        r#"{WEB}version = 2
 authentication.pass_file = "../secrets/web.pass"
 [service.web]
 vip = "web"
@@ -66,19 +67,27 @@ listen = "203.0.113.10:443"
 forwarding = "nat"
 server = [{{ address = "10.0.5.11:443" }}]
 check.https = {{ path = "/", ca = "cert.pem", certificate = "cert.pem", key = "key.pem" }}
-"#);
-let key = rcgen::KeyPair::generate().unwrap();
-let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
-let parse = |key: &rcgen::KeyPair| {
-let files = MemoryFiles::from_iter([("etc/cluster.toml", text.clone()), ("secrets/web.pass", "hunter22\n".into()), ("etc/cert.pem", certificate.pem()), ("etc/key.pem", key.serialize_pem())]);
-ClusterConfig::parse(files, Path::new("etc/cluster.toml"))
-};
-let config = parse(&key).unwrap().resolve(&director("lb1", "r1")).unwrap();
-assert_eq!(config.instances["web"].auth, Auth::Pass(Password::truncated("hunter22")));
-let Probe::Http(HttpProbe { tls: Some(tls), .. }) = &config.services["web"].servers[0].checks[0].probe else { panic!("expected an HTTPS probe") };
-assert_eq!(tls.material.roots, Some(vec![certificate.der().clone()]));
-assert_eq!(tls.material.client.as_ref().unwrap().1.secret_der(), key.serialized_der());
+"#
+    );
+    let key = rcgen::KeyPair::generate().unwrap();
+    let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+    let parse = |key: &rcgen::KeyPair| {
+        let files = MemoryFiles::from_iter([
+            ("etc/cluster.toml", text.clone()),
+            ("secrets/web.pass", "hunter22\n".into()),
+            ("etc/cert.pem", certificate.pem()),
+            ("etc/key.pem", key.serialize_pem()),
+        ]);
+        ClusterConfig::parse(files, Path::new("etc/cluster.toml"))
+    };
+    let config = parse(&key).unwrap().resolve(&director("lb1", "r1")).unwrap();
+    assert_eq!(config.instances["web"].auth, Auth::Pass(Password::truncated("hunter22")));
+    let Probe::Http(HttpProbe { tls: Some(tls), .. }) = &config.services["web"].servers[0].checks[0].probe else {
+        panic!("expected an HTTPS probe")
+    };
+    assert_eq!(tls.material.roots, Some(vec![certificate.der().clone()]));
+    assert_eq!(tls.material.client.as_ref().unwrap().1.secret_der(), key.serialized_der());
 
-let errors = parse(&rcgen::KeyPair::generate().unwrap()).unwrap_err();
-assert!(errors.to_string().contains("cannot use certificate etc/cert.pem with key etc/key.pem"), "{errors}");
+    let errors = parse(&rcgen::KeyPair::generate().unwrap()).unwrap_err();
+    assert!(errors.to_string().contains("cannot use certificate etc/cert.pem with key etc/key.pem"), "{errors}");
 }

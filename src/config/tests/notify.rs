@@ -12,19 +12,33 @@ fn toml_notifications_are_parsed() {
     let global = "[notify]\ntimeout = \"5s\"\nfifo = [{ path = \"pipe\" }]\nmail = { to = [\"root\"], server = \"mx\" }\n\
          startup = { command = [\"/prepare\"] }\nshutdown = { command = [\"/tidy\", \"up\"], timeout = \"3s\" }\n";
     let text = format!("{WEB}{group}{global}");
-    let (config, dir) = in_temp_dir(&[("hamesh.toml", NODE), ("cluster.toml", &text)], |dir| load(&dir.join("hamesh.toml")));
+    let (config, dir) =
+        in_temp_dir(&[("hamesh.toml", NODE), ("cluster.toml", &text)], |dir| load(&dir.join("hamesh.toml")));
     let config = config.unwrap();
-    let scripts =
-        [(NotifyTrigger::Master, command(&["/up", "a b"], Some("nobody"))), (NotifyTrigger::Any, command(&["/any"], None))];
-    assert_eq!(config.instances["web"].notify, InstanceNotify { scripts: scripts.into(), priority_changes: false, mail: true });
+    let scripts = [
+        (NotifyTrigger::Master, command(&["/up", "a b"], Some("nobody"))),
+        (NotifyTrigger::Any, command(&["/any"], None)),
+    ];
+    assert_eq!(
+        config.instances["web"].notify,
+        InstanceNotify { scripts: scripts.into(), priority_changes: false, mail: true }
+    );
     let mail = MailConfig { server: "mx:25".to_owned(), ..MailConfig::new(vec!["root".to_owned()]) };
     let fifos = vec![FifoConfig { path: PathBuf::from(dir).join("pipe"), user: None, topic: None, script: None }];
-    let lifecycle_script =
-        |words: &[&str], seconds| Some(LifecycleScript { command: command(words, None), timeout: Duration::from_secs(seconds) });
+    let lifecycle_script = |words: &[&str], seconds| {
+        Some(LifecycleScript { command: command(words, None), timeout: Duration::from_secs(seconds) })
+    };
     let (startup, shutdown) = (lifecycle_script(&["/prepare"], 10), lifecycle_script(&["/tidy", "up"], 3));
     assert_eq!(
         config.notify,
-        NotifyConfig { fifos, fifo_on_reload: false, mail: Some(mail), timeout: Duration::from_secs(5), startup, shutdown }
+        NotifyConfig {
+            fifos,
+            fifo_on_reload: false,
+            mail: Some(mail),
+            timeout: Duration::from_secs(5),
+            startup,
+            shutdown
+        }
     );
     assert!(config.warnings.is_empty());
 }

@@ -127,6 +127,9 @@ fn keepalived_rules_get_descending_default_priorities() {
     let priorities: Vec<_> = config.instances["v"].routing.rules.iter().map(|rule| rule.priority).collect();
     assert_eq!((config.statics.routing.rules[0].priority, &priorities[..]), (16_384, &[16_383, 5, 16_382][..]));
     assert!(
-        config.warnings.iter().any(|warning| warning.message == "this rule has no `priority` and is assigned 16383, as in keepalived")
+        config
+            .warnings
+            .iter()
+            .any(|warning| warning.message == "this rule has no `priority` and is assigned 16383, as in keepalived")
     );
 }

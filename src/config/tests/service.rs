@@ -31,7 +31,11 @@ fn server_port_matches_service_port_unless_nat() {
     assert_eq!(service.sorry_server.map(|sorry| sorry.0.to_string()).as_deref(), Some("10.1.0.9:80"));
     assert_eq!(warnings, ["only NAT can translate ports, so `10.1.0.2:8080` uses port 80, as in keepalived"]);
     let (marked, warnings) = load_keepalived(&format!("virtual_server fwmark 1 {{\n {servers} }}\n"));
-    assert_eq!(addresses(&marked["fwmark 1"]), ["10.1.0.1:0", "10.1.0.2:8080", "10.1.0.3:8080"], "checks use these ports");
+    assert_eq!(
+        addresses(&marked["fwmark 1"]),
+        ["10.1.0.1:0", "10.1.0.2:8080", "10.1.0.3:8080"],
+        "checks use these ports"
+    );
     assert_eq!(warnings, Vec::<String>::new());
     let service = |method: &str| {
         check_toml(&format!(
@@ -50,7 +54,8 @@ fn invalid_values_are_corrected_only_in_keepalived_format() {
     let checked = "HTTP_GET { url { status_code 200\n }\n url { path /\n } }";
     let server = format!("real_server 10.1.0.1 80 {{ weight 3\n {checked}\n }}\n");
     let lines = "protocol TCP\n ops\n quorum 9\n hysteresis 3\n";
-    let (services, warnings) = load_keepalived(&format!("virtual_server 10.0.0.1 80 {{\n {lines} {server} {server} }}\n"));
+    let (services, warnings) =
+        load_keepalived(&format!("virtual_server 10.0.0.1 80 {{\n {lines} {server} {server} }}\n"));
     let service = &services["10.0.0.1:80/tcp"];
     assert_eq!((service.quorum, service.hysteresis, service.one_packet, service.servers.len()), (3, 2, false, 1));
     assert_eq!(service.servers[0].checks.len(), 1);
@@ -65,8 +70,9 @@ fn invalid_values_are_corrected_only_in_keepalived_format() {
             "a `url` without `path` is ignored, as in keepalived",
         ]
     );
-    let (services, warnings) =
-        load_keepalived("virtual_server 10.0.0.1 80 {\n protocol TCP\n quorum 0\n real_server 10.1.0.1 { HTTP_GET { } } }\n");
+    let (services, warnings) = load_keepalived(
+        "virtual_server 10.0.0.1 80 {\n protocol TCP\n quorum 0\n real_server 10.1.0.1 { HTTP_GET { } } }\n",
+    );
     assert_eq!(services["10.0.0.1:80/tcp"].quorum, 1);
     assert_eq!(
         warnings,
@@ -95,7 +101,9 @@ fn unusable_servers_and_checks_are_reported() {
     let service =
         "[service.s]\nvip = \"web\"\nlisten = \"203.0.113.10:0\"\npersistence = \"5m\"\nforwarding = \"nat\"\n";
     let servers = |address: &str, extra: &str| {
-        check_toml(&format!("{service}server = [{{ address = \"10.0.0.1:0\" }}, {{ address = \"{address}\" }}]\n{extra}"))
+        check_toml(&format!(
+            "{service}server = [{{ address = \"10.0.0.1:0\" }}, {{ address = \"{address}\" }}]\n{extra}"
+        ))
     };
     assert_eq!(servers("10.0.0.2:0", "check = { tcp = {}, port = 80 }\nmin_up = 1\n"), "");
     assert_eq!(servers("0.0.0.0:0", ""), "cluster.toml:10:51: invalid server address `0.0.0.0`\n");
@@ -123,7 +131,9 @@ fn services_cannot_share_address_or_mark() {
     );
     let grouped = format!("virtual_server_group g {{\n 10.0.0.1-2 80\n 10.0.0.2 80\n}}\n{}", server("group g"));
     assert_eq!(check_keepalived(&grouped), "", "a service may repeat its own address");
-    assert!(check_keepalived(&(grouped + &server("10.0.0.2 80"))).contains("`TCP 10.0.0.2:80` is already used by another"));
+    assert!(
+        check_keepalived(&(grouped + &server("10.0.0.2 80"))).contains("`TCP 10.0.0.2:80` is already used by another")
+    );
     assert_eq!(twice("10.0.0.1 80", "10.0.0.1 443"), "");
     let service = |name: &str| {
         format!("[service.{name}]\nvip = \"web\"\nlisten = \"203.0.113.10:80\"\nforwarding = \"nat\"\nserver = []\n")
@@ -188,8 +198,9 @@ fn fwmark_family_is_inferred_from_servers() {
 
 #[test]
 fn unsupported_family_combinations_are_rejected() {
-    let server =
-        |listen: &str, lines: &str| check_keepalived(&format!("virtual_server {listen} {{\n protocol TCP\n {lines} }}\n"));
+    let server = |listen: &str, lines: &str| {
+        check_keepalived(&format!("virtual_server {listen} {{\n protocol TCP\n {lines} }}\n"))
+    };
     assert_eq!(
         server("10.0.0.1 80", "real_server 2001:db8:1::1 80 { }\n"),
         "k.conf:8:14: `[2001:db8:1::1]:80` has a different address family than `TCP 10.0.0.1:80` and needs a tunnel\n"
@@ -255,14 +266,18 @@ fn dns_check_supports_dnssec_record_types() {
         services["10.0.0.1:53/udp"].servers[0].checks[0].probe.clone()
     };
     let dns_probe = |record| Probe::Dns { name: ".".to_owned(), record };
-    assert_eq!((parse_probe("RRSIG"), parse_probe("DNSKEY")), (dns_probe(DnsRecordType::Rrsig), dns_probe(DnsRecordType::Dnskey)));
+    assert_eq!(
+        (parse_probe("RRSIG"), parse_probe("DNSKEY")),
+        (dns_probe(DnsRecordType::Rrsig), dns_probe(DnsRecordType::Dnskey))
+    );
     assert_eq!((DnsRecordType::Rrsig as u16, DnsRecordType::Dnskey as u16), (46, 48));
 }
 
 #[test]
 fn granularity_enables_persistence() {
     let lines = "protocol TCP\n persistence_granularity 255.255.255.0\n";
-    let (services, _) = load_keepalived(&format!("virtual_server 10.0.0.1 80 {{\n {lines} real_server 10.1.0.1 {{ }}\n }}\n"));
+    let (services, _) =
+        load_keepalived(&format!("virtual_server 10.0.0.1 80 {{\n {lines} real_server 10.1.0.1 {{ }}\n }}\n"));
     assert_eq!(services["10.0.0.1:80/tcp"].persistence, Some(Duration::from_secs(360)));
 }
 

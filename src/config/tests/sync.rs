@@ -56,7 +56,10 @@ fn invalid_membership_is_rejected() {
         ("[sync.edge]\nvips = []\n", "sync group `edge` has no members"),
         ("[sync.edge]\nvips = [\"a\", \"c\"]\n", "there is no VIP group `c`"),
         ("[sync.edge]\nvips = [\"a\", \"a\"]\n", "`a` is already a member of sync group `edge`"),
-        ("[sync.x]\nvips = [\"a\", \"b\"]\n[sync.y]\nvips = [\"alone\", \"b\"]\n", "`b` is already a member of sync group `x`"),
+        (
+            "[sync.x]\nvips = [\"a\", \"b\"]\n[sync.y]\nvips = [\"alone\", \"b\"]\n",
+            "`b` is already a member of sync group `x`",
+        ),
         ("[sync.alone]\nvips = [\"a\", \"b\"]\n", "`alone` has the same name as a VIP group outside it"),
     ] {
         let messages = load_toml(text).unwrap_err();

@@ -12,7 +12,8 @@ fn check_track(script: &str, track: &str) -> String {
 fn track_entries_are_parsed() {
     let list = r#"{ script = "check", weight = -20 }, { interface = "eth1" }, { file = "busy", reverse = true }"#;
     let text = format!("{WEB}track = [{list}]\n{SCRIPT}timeout = \"500ms\"\nrise = 2\nfall = 3\nuser = \"nobody\"\n");
-    let (config, dir) = in_temp_dir(&[("hamesh.toml", NODE), ("cluster.toml", &text)], |dir| load(&dir.join("hamesh.toml")));
+    let (config, dir) =
+        in_temp_dir(&[("hamesh.toml", NODE), ("cluster.toml", &text)], |dir| load(&dir.join("hamesh.toml")));
     let config = config.unwrap();
     let script = TrackScript {
         command: vec!["/bin/true".to_owned(), "a b".to_owned()],
@@ -79,7 +80,10 @@ fn process_and_file_tracking_are_parsed() {
     ];
     assert_eq!(targets, expected);
     let output = check_track("", "{ process = [], weight = 1 }, { process = \"x\", min_count = 3, max_count = 2 }");
-    assert!(output.contains("`process` needs a process name") && output.contains("`max_count` is less than `min_count`"), "{output}");
+    assert!(
+        output.contains("`process` needs a process name") && output.contains("`max_count` is less than `min_count`"),
+        "{output}"
+    );
 
     let instance = "vrrp_instance v {\ninterface eth0\nvirtual_router_id 1\nvirtual_ipaddress {\n10.0.0.1/24\n}\ntrack_process {\np\n}\n}\n";
     let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");

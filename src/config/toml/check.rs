@@ -145,7 +145,7 @@ fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
     if certificate.is_some() != key.is_some() {
         section.error("`certificate` and `key` must be set together");
     }
-    let files = TlsFiles { ca: section.path("ca"), own: certificate.zip(key) };
+    let files = TlsFiles { ca: section.path("ca"), client: certificate.zip(key) };
     TlsConfig::load(server_name, files, section.cx.files()).inspect_err(|error| section.error(error.to_string())).ok()
 }
 

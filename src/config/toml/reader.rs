@@ -123,7 +123,8 @@ impl<'a> Section<'a> {
             .collect()
     }
 
-    /// Calls `read`, then reports every key that it did not look up. `read` must therefore not return early.
+    /// Calls `read`, then reports every key that it did not look up as unknown. `read` must therefore look up all its
+    /// keys before it returns early, which is why required fields come last in struct literals.
     pub fn read<T>(self, read: impl FnOnce(&Self) -> T) -> T {
         let result = read(&self);
         let known_keys = self.known_keys.borrow();

@@ -362,7 +362,7 @@ async fn tls_verifies_certificate_only_with_ca() {
         std::fs::write(&ca, pem).unwrap();
         std::fs::write(&other, tls_server(&[version]).await.1).unwrap();
         let with = async |name: Option<&str>, ca: Option<&std::path::Path>, expected_sni: &str| {
-            let files = TlsFiles { ca: ca.map(Into::into), own: None };
+            let files = TlsFiles { ca: ca.map(Into::into), client: None };
             let tls = Some(TlsConfig::load(name.map(str::to_owned), files, &Disk).unwrap());
             let regex = Some(BodyPattern::new(&format!("^for {expected_sni}$")).unwrap());
             check(address, &Probe::Http(HttpProbe { tls, regex, ..get() }), TIMEOUT).await

@@ -150,7 +150,7 @@ impl RegexOptions {
 
 /// Returns the client certificate and key from the last `SSL` block that has both.
 pub(super) fn parse_ssl(statements: &[Statement], cx: &ParseContext) -> TlsFiles {
-    let mut files = TlsFiles { ca: None, own: None };
+    let mut files = TlsFiles { ca: None, client: None };
     for block in with_keyword(statements, "SSL") {
         let (mut certificate, mut key) = (None, None);
         for line in block.require_block(cx) {
@@ -166,7 +166,7 @@ pub(super) fn parse_ssl(statements: &[Statement], cx: &ParseContext) -> TlsFiles
             }
         }
         match (certificate, key) {
-            (Some(certificate), Some(key)) => files.own = Some((certificate.into(), key.into())),
+            (Some(certificate), Some(key)) => files.client = Some((certificate.into(), key.into())),
             (None, None) => {}
             _ => cx.warn(block.span(), "a client certificate is used only if both `certificate` and `key` are set"),
         }
