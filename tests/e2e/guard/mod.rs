@@ -141,7 +141,7 @@ fn run_beside_keepalived_is_refused(dir: &Path) -> Result<()> {
     fixture.cluster.stop(0)?;
     let file = fixture.host(0).dir().join("hamesh.toml");
     fs::write(&file, fs::read_to_string(&file)?.replace("guard = true", ""))?;
-    ensure_fails_with(fixture.cluster.command(0, &["run"]), "Stop the keepalived here first")?;
+    ensure_fails_with(fixture.cluster.command(0, &["run"]), "Stop keepalived first")?;
     ensure!(fixture.has_vip(0)?, "the refused start removed keepalived's VIP");
     ensure_no_director_overlap(&fixture.topology.observer, fixture.started)?;
 

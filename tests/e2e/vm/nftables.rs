@@ -20,8 +20,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const FLUSHES: usize = 5;
-/// Logged when the periodic check restores the gate, but not when a lease renewal does.
-const GATE_RESTORED: &str = "others have changed the rule set";
+/// Logged when an nftables event triggers a repair of the gate, but not when a lease renewal repairs it.
+const GATE_RESTORED: &str = "gate restored";
 
 pub fn flushed_gate_is_restored(dir: &Path) -> Result<()> {
     let network = Network::for_direct_routing(dir)?;
