@@ -39,7 +39,7 @@ impl ConfigCommand {
         match self {
             Self::Check(InputArgs { file, id }) => check(&file, id.as_deref())?,
             Self::Convert { input, node } => {
-                print!("{}", config::convert(&input.file, node.as_deref(), input.id.as_deref())?)
+                print!("{}", config::convert(&input.file, node.as_deref(), input.id.as_deref())?);
             }
         }
         Ok(())

@@ -15,12 +15,12 @@ pub enum DisruptiveChange {
          its data directory and join it again",
         .0.join(", ")
     )]
-    NeedsRejoin(Vec<&'static str>),
+    Rejoin(Vec<&'static str>),
     /// After an exec, the new process could not take over the lease or the watchdog.
     #[error("{} cannot change while hamesh runs. Stop hamesh and start it again", .0.join(", "))]
-    NeedsStop(Vec<&'static str>),
+    Stop(Vec<&'static str>),
     #[error("{} cannot be reloaded. Restart hamesh, or send SIGUSR2 to restart it in place", .0.join(", "))]
-    NeedsRestart(Vec<&'static str>),
+    Restart(Vec<&'static str>),
 }
 
 /// Returns the most disruptive kind of change, or `None` if a reload can apply all changes.
@@ -45,11 +45,11 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
         ("ipvs.flush", old.ipvs.flush != new.ipvs.flush),
     ]);
     if !rejoin.is_empty() {
-        Some(DisruptiveChange::NeedsRejoin(rejoin))
+        Some(DisruptiveChange::Rejoin(rejoin))
     } else if !stop.is_empty() {
-        Some(DisruptiveChange::NeedsStop(stop))
+        Some(DisruptiveChange::Stop(stop))
     } else {
-        (!restart.is_empty()).then_some(DisruptiveChange::NeedsRestart(restart))
+        (!restart.is_empty()).then_some(DisruptiveChange::Restart(restart))
     }
 }
 
@@ -119,8 +119,8 @@ mod tests {
     #[test]
     fn renamed_node_needs_a_rejoin_instead_of_a_restart() {
         let change = |name| disruptive_change(&config("lb1", 7112, ""), &config(name, 7200, ""));
-        assert_eq!(change("lb1"), Some(DisruptiveChange::NeedsRestart(vec!["node.listen"])));
-        assert_eq!(change("lb2"), Some(DisruptiveChange::NeedsRejoin(vec!["node.name"])));
+        assert_eq!(change("lb1"), Some(DisruptiveChange::Restart(vec!["node.listen"])));
+        assert_eq!(change("lb2"), Some(DisruptiveChange::Rejoin(vec!["node.name"])));
     }
 
     #[test]
