@@ -349,7 +349,7 @@ impl Grantor {
 
     /// Fills in the next holders of the groups that `command` frees. Call this on the leader before proposing.
     pub fn assign_successors(&self, command: Command) -> Command {
-        let any = |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
+        let best_standby = |candidates: &Candidates<'_, '_>, holder: &Grant| candidates.standbys(holder).next();
         match command {
             Command::Release { group, token, to } => {
                 // A successor may release the group before it has become the holder.
@@ -361,13 +361,15 @@ impl Grantor {
                 let to = to.filter(|sid| eligible.contains(sid)).or_else(next);
                 Command::Release { group, token, to }
             }
-            Command::CloseSession { sid, .. } => Command::CloseSession { sid, grants: self.successors(sid, any) },
+            Command::CloseSession { sid, .. } => {
+                Command::CloseSession { sid, grants: self.successors(sid, best_standby) }
+            }
             Command::PrepareTransfer { sid, successors } if successors.is_empty() => Command::PrepareTransfer {
                 sid,
                 successors: self.successors(sid, |candidates, holder| candidates.successors(holder).next()),
             },
             Command::Expire { sid, measured_by, .. } => {
-                Command::Expire { sid, measured_by, grants: self.successors(sid, any) }
+                Command::Expire { sid, measured_by, grants: self.successors(sid, best_standby) }
             }
             Command::Bootstrap { .. }
             | Command::Invite { .. }
@@ -387,12 +389,7 @@ impl Grantor {
         }
     }
 
-    /// How often `node` has recently lost `group` to a failure, and the remaining time until it may preempt again.
-    pub fn losses(&self, now: LeaseInstant, group: &str, node: NodeId) -> (u32, Duration) {
-        self.losses.get(now, group, node)
-    }
-
-    /// [`Self::losses`] for every group and node with a recent loss.
+    /// How often each node has recently lost each group to a failure, and the time until it may preempt again.
     pub fn all_losses(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
         self.losses.all(now)
     }

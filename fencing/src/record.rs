@@ -3,8 +3,103 @@
 //! A grant is added before it is claimed, and removed before its Release is sent. The whole record is removed before
 //! `OpenSession` and `CloseSession`. It therefore never lists a grant that a pending proposal gives up.
 
-mod contents;
-mod file;
+use hamesh_raft::codec;
+use hamesh_raft::command::{FencingToken, GateId, GroupName, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-pub use contents::LeaseRecord;
-pub use file::RecordFile;
+const MAX_RECORD_BYTES: usize = 1 << 20;
+
+/// The session and the grants that the next process may resume.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LeaseRecord {
+    /// The session.
+    pub sid: SessionId,
+    /// The session's lease duration.
+    pub ttl: Duration,
+    /// The session's promise duration.
+    pub promise: Duration,
+    /// The session can only be resumed with this gate.
+    pub gate: GateId,
+    /// The grants that may be resumed.
+    pub grants: BTreeSet<(GroupName, FencingToken)>,
+    /// The applied log index at the time of writing. An older state may list addresses that were since given up.
+    pub applied: u64,
+}
+
+/// The file of the lease record. It must be on a file system that a reboot clears, such as `/run`.
+#[derive(Clone, Debug, Hash)]
+pub struct RecordFile {
+    path: PathBuf,
+}
+
+impl RecordFile {
+    /// The record file in `directory`.
+    pub fn in_directory(directory: &Path) -> Self {
+        Self { path: directory.join("lease-record") }
+    }
+
+    /// Reads the record. A corrupt file counts as missing, so its session is not resumed.
+    pub fn read(&self) -> io::Result<Option<LeaseRecord>> {
+        match fs::read(&self.path) {
+            Ok(bytes) => Ok(codec::decode(&bytes, MAX_RECORD_BYTES).ok()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Replaces the record atomically, or removes it if `record` is `None`.
+    ///
+    /// If writing fails, the old record is removed instead. That is safe, because it only prevents a resume.
+    ///
+    /// # Errors
+    /// The old record could not be removed.
+    pub fn write(&self, record: Option<&LeaseRecord>) -> io::Result<()> {
+        let Some(record) = record else {
+            return match fs::remove_file(&self.path) {
+                Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+                Ok(()) | Err(_) => Ok(()),
+            };
+        };
+        let temporary = self.path.with_extension("new");
+        fs::write(&temporary, codec::encode(record)).and_then(|()| fs::rename(&temporary, &self.path)).or_else(
+            |error| {
+                let path = self.path.display();
+                tracing::warn!(%path, %error, "cannot write the lease record: a restart will cause a failover");
+                self.write(None)
+            },
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_write_removes_old_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RecordFile::in_directory(directory.path());
+        let second = Duration::from_secs(1);
+        let record = LeaseRecord {
+            sid: SessionId(1),
+            ttl: second,
+            promise: second,
+            gate: GateId(1),
+            grants: BTreeSet::new(),
+            applied: 1,
+        };
+        file.write(Some(&record)).unwrap();
+        assert_eq!(file.read().unwrap(), Some(record.clone()));
+        // Makes the write fail, as a full disk would.
+        fs::create_dir(directory.path().join("lease-record.new")).unwrap();
+        file.write(Some(&record)).unwrap();
+        assert_eq!(file.read().unwrap(), None);
+        drop(directory);
+        file.write(Some(&record)).unwrap();
+    }
+}

@@ -107,11 +107,6 @@ impl Voter {
         Vec::new()
     }
 
-    /// The latest membership in this voter's log.
-    pub fn effective_membership(&self) -> Option<&Membership> {
-        self.memberships.last()
-    }
-
     /// The activity of a session. `None` if the session is unknown or this node is not a voter.
     pub fn activity(&self, now: LeaseInstant, sid: SessionId) -> Option<SessionActivity> {
         let tracked = self.sessions.get(&sid)?;
@@ -189,7 +184,7 @@ impl Voter {
         match message {
             Message::Renew(renew) => self.promise(now, from, renew).map(Message::Ack),
             Message::SessionQuery(SessionQuery { sid, round }) => {
-                self.effective_membership().filter(|membership| membership.is_voter(self.node))?;
+                self.memberships.last().filter(|membership| membership.is_voter(self.node))?;
                 let activity = self.activity(now, *sid)?;
                 Some(Message::SessionReport(SessionReport { sid: *sid, round: *round, activity }))
             }

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use transport::{Incoming, TransportAdapter, address_of, node_at};
+use transport::{Incoming, SocketAdapter, TransportAdapter, address_of, node_at};
 
 /// The default duration of a gossip round.
 pub const INTERVAL: Duration = Duration::from_millis(200);
@@ -126,7 +126,7 @@ impl Gossip {
             // Stops chitchat from cloning all node states into a watch channel that is not used here.
             extra_liveness_predicate: Some(Box::new(|_| false)),
         };
-        let adapter = TransportAdapter::new(transport, incoming, interval);
+        let adapter = TransportAdapter(Mutex::new(Some(SocketAdapter { transport, incoming, max_age: interval })));
         let chitchat = spawn_chitchat(config, Vec::new(), &adapter).await.map_err(GossipError::Start)?;
         let shared =
             Arc::new(Shared { pending: Mutex::new(Pending { members, ..Pending::default() }), wake: Notify::new() });
@@ -235,13 +235,7 @@ impl Driver {
         drop(state);
         let is_alive = |node: &NodeId| facts.get(node).is_some_and(|facts| facts.alive);
         let missing = members.into_iter().filter(|node| *node != self.local && !is_alive(node)).collect();
-        self.output.send_if_modified(|published| {
-            let changed = *published != facts;
-            if changed {
-                *published = facts;
-            }
-            changed
-        });
+        self.output.send_if_modified(|published| std::mem::replace(published, facts) != *published);
         missing
     }
 
@@ -332,8 +326,8 @@ mod tests {
     async fn start_with_interval(bus: &Arc<Bus>, id: u64, incarnation: u64, interval: Duration) -> Arc<Gossip> {
         let me = NodeId(id);
         let members = [1, 2, 3].map(NodeId).into();
-        let wire = Arc::new(BusPort { me, bus: bus.clone() });
-        let gossip = Arc::new(Gossip::start(me, incarnation, "c", members, wire, interval).await.unwrap());
+        let transport = Arc::new(BusPort { me, bus: bus.clone() });
+        let gossip = Arc::new(Gossip::start(me, incarnation, "c", members, transport, interval).await.unwrap());
         let (inbox, mut messages) = mpsc::channel(64);
         bus.0.lock().unwrap().insert(me, inbox);
         let receiver = Arc::downgrade(&gossip);
@@ -422,9 +416,9 @@ mod tests {
             let mut facts = gossip.facts();
             timeout(within, facts.wait_for(|facts| !all(facts))).await.is_ok()
         };
-        let late = bus.0.lock().unwrap().remove(&NodeId(2)).unwrap();
+        let inbox = bus.0.lock().unwrap().remove(&NodeId(2)).unwrap();
         assert!(!suspects_any(&nodes[0], INTERVAL * 7).await, "suspicion after seven missed rounds");
-        bus.0.lock().unwrap().insert(NodeId(2), late);
+        bus.0.lock().unwrap().insert(NodeId(2), inbox);
         nodes[1].set_fact("k", "back");
         wait_until(&nodes[0], "node 2 reconnected", |facts| all(facts) && live_value(facts, 2, "k").is_some()).await;
         std::thread::sleep(INTERVAL * 15);

@@ -22,31 +22,19 @@ pub(crate) struct Incoming {
 }
 
 /// Provides the single socket that chitchat opens.
-pub(crate) struct TransportAdapter {
-    socket: Mutex<Option<SocketAdapter>>,
-}
+pub(crate) struct TransportAdapter(pub(crate) Mutex<Option<SocketAdapter>>);
 
-struct SocketAdapter {
-    transport: Arc<dyn GossipTransport>,
-    incoming: mpsc::Receiver<Incoming>,
+pub(crate) struct SocketAdapter {
+    pub(crate) transport: Arc<dyn GossipTransport>,
+    pub(crate) incoming: mpsc::Receiver<Incoming>,
     /// Older messages are dropped. Replying to them would resend data, which makes an overload worse.
-    max_age: Duration,
-}
-
-impl TransportAdapter {
-    pub(crate) fn new(
-        transport: Arc<dyn GossipTransport>,
-        incoming: mpsc::Receiver<Incoming>,
-        max_age: Duration,
-    ) -> Self {
-        Self { socket: Mutex::new(Some(SocketAdapter { transport, incoming, max_age })) }
-    }
+    pub(crate) max_age: Duration,
 }
 
 #[async_trait]
 impl Transport for TransportAdapter {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("socket already opened"))?))
     }
 }
@@ -94,9 +82,8 @@ pub(crate) fn address_of(node: NodeId) -> SocketAddr {
 /// The inverse of [`address_of`].
 pub(crate) fn node_at(address: SocketAddr) -> Option<NodeId> {
     let SocketAddr::V6(v6) = address else { return None };
-    let [a, b, c, d, e, f, g, h, id @ ..] = v6.ip().octets();
-    let prefix = u64::from_be_bytes([a, b, c, d, e, f, g, h]);
-    (prefix == PREFIX && v6.port() == 1).then(|| NodeId(u64::from_be_bytes(id)))
+    let node = NodeId(u64::from_be_bytes(*v6.ip().octets().last_chunk()?));
+    (address_of(node) == address).then_some(node)
 }
 
 #[cfg(test)]
@@ -113,10 +100,7 @@ mod tests {
     async fn stale_message_is_dropped() {
         let (inbox, incoming) = mpsc::channel(2);
         let max_age = Duration::from_secs(10);
-        let mut socket = TransportAdapter::new(Arc::new(NullTransport), incoming, max_age)
-            .open(address_of(NodeId(1)))
-            .await
-            .unwrap();
+        let mut socket = SocketAdapter { transport: Arc::new(NullTransport), incoming, max_age };
         let now = Instant::now();
         for (id, received_at) in [(2, now.checked_sub(2 * max_age).unwrap()), (3, now)] {
             let (from, bytes) = (NodeId(id), ChitchatMessage::BadCluster.serialize_to_vec());

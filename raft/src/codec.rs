@@ -17,25 +17,14 @@ pub const VERSION: u8 = 5;
 
 /// An error from [`decode`].
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum DecodeError {
-    /// The input has no version byte.
     #[error("empty input")]
     Empty,
-    /// The input was written by an incompatible version of hamesh.
     #[error("unsupported format version {found}, expected {VERSION}")]
-    Version {
-        /// The version byte of the input.
-        found: u8,
-    },
-    /// The input, or a length prefix in it, exceeds the limit.
+    Version { found: u8 },
     #[error("input of {length} bytes, or a length prefix in it, exceeds the limit of {limit}")]
-    TooLong {
-        /// The input length in bytes, including the version byte.
-        length: usize,
-        /// The maximum length in bytes.
-        limit: usize,
-    },
-    /// The input is not a valid encoding of the requested type.
+    TooLong { length: usize, limit: usize },
     #[error("malformed: {0}")]
     Malformed(Box<ErrorKind>),
 }
@@ -63,16 +52,9 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, Deco
         return Err(DecodeError::TooLong { length, limit });
     }
     let options = DefaultOptions::new().with_limit(body.len() as u64).reject_trailing_bytes();
-    options.deserialize(body).map_err(|error| match *error {
-        ErrorKind::SizeLimit => DecodeError::TooLong { length, limit },
-        ErrorKind::Io(_)
-        | ErrorKind::InvalidUtf8Encoding(_)
-        | ErrorKind::InvalidBoolEncoding(_)
-        | ErrorKind::InvalidCharEncoding
-        | ErrorKind::InvalidTagEncoding(_)
-        | ErrorKind::DeserializeAnyNotSupported
-        | ErrorKind::SequenceMustHaveLength
-        | ErrorKind::Custom(_) => DecodeError::Malformed(error),
+    options.deserialize(body).map_err(|error| {
+        let is_too_long = matches!(*error, ErrorKind::SizeLimit);
+        if is_too_long { DecodeError::TooLong { length, limit } } else { DecodeError::Malformed(error) }
     })
 }
 

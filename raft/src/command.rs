@@ -15,7 +15,7 @@ pub struct NodeId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
-/// The name of a VIP group, as in `[vip.NAME]`.
+/// The name of a VIP group: a sync group, or a VRRP instance outside any.
 pub type GroupName = String;
 
 /// Identifies a grant. The tokens of a VIP group only increase, also across restarts and forced recovery.
@@ -135,52 +135,45 @@ pub struct NewMember {
 
 /// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "fields are documented unless their name and type suffice")]
 pub enum Command {
     /// Creates the cluster with one member.
     Bootstrap {
-        /// The cluster ID.
         cluster: ClusterId,
         /// The display name of the cluster.
         name: String,
-        /// The initial epoch.
         epoch: ClusterEpoch,
         /// Receives node ID 1.
         first_member: NewMember,
     },
     /// Creates a single-use invitation.
     Invite {
-        /// The invitation ID.
         id: InvitationId,
         /// SHA-256 of the secret.
         secret_hash: [u8; 32],
         /// The role of the invited node.
         role: Role,
-        /// The expiry time.
         expires_at: WallTime,
     },
     /// Consumes an invitation and assigns a node ID.
     Join {
         /// The proposer has already verified the secret of this invitation.
         invitation: InvitationId,
-        /// The joining node.
         member: NewMember,
         /// The proposer's wall clock.
         at: WallTime,
     },
     /// Records a start of the daemon on a node.
     Register {
-        /// The node that started.
         node: NodeId,
         /// The node's start counter. Must be greater than the registered value.
         incarnation: u64,
-        /// The current rack.
         rack: String,
         /// The current address of the mesh endpoint.
         address: SocketAddr,
     },
     /// Opens a session, under which a director holds its leases.
     OpenSession {
-        /// The director.
         node: NodeId,
         /// Must equal the registered incarnation.
         incarnation: u64,
@@ -198,16 +191,13 @@ pub enum Command {
     },
     /// Ends a session that has stopped serving all its groups.
     CloseSession {
-        /// The session.
         sid: SessionId,
         /// The next holders of its groups.
         grants: Vec<(GroupName, SessionId)>,
     },
     /// Makes a session a candidate for a group, or updates its candidacy.
     DeclareCandidacy {
-        /// The session.
         sid: SessionId,
-        /// The group.
         group: GroupName,
         /// The group as configured on the candidate's node.
         definition: GroupDefinition,
@@ -217,17 +207,11 @@ pub enum Command {
         preempt: bool,
     },
     /// Ends a candidacy. A holder keeps the group until it releases it.
-    WithdrawCandidacy {
-        /// The session.
-        sid: SessionId,
-        /// The group.
-        group: GroupName,
-    },
+    WithdrawCandidacy { sid: SessionId, group: GroupName },
     /// Releases a group after its gate has closed, and withdraws the session's candidacy.
     ///
     /// If `to` is the holder itself, it remains a candidate and receives a new token.
     Release {
-        /// The group.
         group: GroupName,
         /// The grant that ends.
         token: FencingToken,
@@ -247,7 +231,6 @@ pub enum Command {
     ///
     /// The holder closes the gate for removed addresses before this command, and opens it for new ones afterwards.
     Amend {
-        /// The group.
         group: GroupName,
         /// Must equal [`crate::state::Grant::since`], so that a delayed or duplicate command has no effect.
         since: u64,
@@ -255,13 +238,9 @@ pub enum Command {
         definition: GroupDefinition,
     },
     /// Stops voters from acknowledging the renewals of a session.
-    Fence {
-        /// The session.
-        sid: SessionId,
-    },
+    Fence { sid: SessionId },
     /// Ends a fenced session whose lease has run out.
     Expire {
-        /// The session.
         sid: SessionId,
         /// The leadership that verified the expiry. The command is refused if another leadership appends it.
         measured_by: Leadership,
@@ -269,34 +248,21 @@ pub enum Command {
         grants: Vec<(GroupName, SessionId)>,
     },
     /// Grants a batch of groups that have no holder.
-    Grant {
-        /// The groups and their holders.
-        grants: Vec<(GroupName, SessionId)>,
-    },
+    Grant { grants: Vec<(GroupName, SessionId)> },
     /// Prefers a node for a group regardless of priorities, until the node is drained or its candidacy ends.
     Pin {
-        /// The group.
         group: GroupName,
         /// The preferred node, or `None` to unpin.
         node: Option<NodeId>,
     },
     /// Drains or undrains a node. A drained node receives no grants, and the leader moves its groups away.
-    Drain {
-        /// The node.
-        node: NodeId,
-        /// True to drain, false to undrain.
-        drained: bool,
-    },
+    Drain { node: NodeId, drained: bool },
     /// Removes a member permanently. Its name and address can be reused.
-    Remove {
-        /// The member.
-        node: NodeId,
-    },
+    Remove { node: NodeId },
     /// Sets or clears an operator's override for a real server.
     OverrideRealServer {
         /// The name of the service in the configuration.
         service: String,
-        /// The address of the real server.
         server: SocketAddr,
         /// The override, or `None` to clear it.
         setting: Option<RealServerOverride>,

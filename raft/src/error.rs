@@ -69,19 +69,12 @@ pub enum MembershipChangeError {
 
 /// An error from [`crate::Raft::serve`].
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum ServeError {
-    /// The request cannot be decoded.
     #[error("cannot decode the Raft request: {0}")]
     Malformed(DecodeError),
-    /// The request violates the protocol.
     #[error("invalid Raft request from {from}: {reason}")]
-    Refused {
-        /// The sender.
-        from: NodeId,
-        /// The violation.
-        reason: &'static str,
-    },
-    /// Raft has stopped.
+    Refused { from: NodeId, reason: &'static str },
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }

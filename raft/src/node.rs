@@ -19,7 +19,6 @@ use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use openraft::{ChangeMembers, EmptyNode, Precondition};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -68,7 +67,7 @@ impl Raft {
             let config = openraft_config(&timing).map_err(|error| StartError::Timing(error.to_string()))?;
             let notifier = Arc::new(LogNotifier::new(observer));
             let machine = StateMachine::restore(store.clone(), notifier.clone());
-            let log = LogStore::new(store.clone(), notifier.clone());
+            let log = LogStore { store: store.clone(), notifier: notifier.clone() };
             let inner = OpenRaft::new(me.0, Arc::new(config), ClientFactory { me, transport }, log, machine)
                 .await
                 .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
@@ -119,7 +118,7 @@ impl Raft {
             request.await.map_err(Stopped::from)?;
             let response = response.await.map_err(|_| Stopped("shut down during a proposal".into()))?;
             let written = response.map_err(write_error)?;
-            Ok(Applied { index: written.log_id.index, outcome: written.data.0 })
+            Ok(Applied { index: written.log_id.index, outcome: written.data })
         })
     }
 
@@ -132,7 +131,7 @@ impl Raft {
     pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<Applied, MembershipChangeError>> {
         Box::pin(async move {
             let written = self.inner.add_learner(node.0, EmptyNode::new(), false).await.map_err(change_error)?;
-            Ok(Applied { index: written.log_id.index, outcome: written.data.0 })
+            Ok(Applied { index: written.log_id.index, outcome: written.data })
         })
     }
 
@@ -174,7 +173,7 @@ impl Raft {
         Box::pin(async move {
             let ended = |_| MembershipChangeError::Propose(Stopped("the runtime is shutting down".into()).into());
             let written = change.await.map_err(ended)?.map_err(change_error)?;
-            Ok(Applied { index: written.log_id.index, outcome: written.data.0 })
+            Ok(Applied { index: written.log_id.index, outcome: written.data })
         })
     }
 
@@ -225,11 +224,5 @@ impl Raft {
             }
             self.store.close().await;
         })
-    }
-}
-
-impl fmt::Debug for Raft {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Raft").field("me", &self.me).finish_non_exhaustive()
     }
 }

@@ -24,7 +24,7 @@ pub trait LogObserver: Send + Sync + 'static {
 }
 
 /// This node's copy of the replicated state and the membership.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterView {
     /// The state after the entry at index `applied`.
     pub state: Arc<State>,

@@ -1,7 +1,7 @@
 //! Raft RPCs: the wire format, validation, the server side and the client side.
 
 use crate::adapter::{OpenRaft, TypeConfig, from_openraft, to_openraft};
-use crate::codec::{self, DecodeError};
+use crate::codec;
 use crate::command::NodeId;
 use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use crate::error::ServeError;
@@ -17,7 +17,6 @@ use openraft::raft::{
 };
 use openraft::{EmptyNode, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use serde::{Deserialize, Serialize};
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -207,6 +206,8 @@ fn vote_response(response: &VoteResponse<TypeConfig>) -> Response {
     }
 }
 
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+
 pub(crate) struct ClientFactory {
     pub(crate) me: NodeId,
     pub(crate) transport: Arc<dyn RaftTransport>,
@@ -231,39 +232,24 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
 }
 
 impl Client {
-    async fn call(
-        &self,
-        kind: RPCTypes,
-        request: Request,
-        option: &RPCOption,
-    ) -> Result<Response, RPCError<TypeConfig>> {
-        self.call_with_timeout(option.hard_ttl(), kind, request).await
-    }
-
-    async fn call_with_timeout(
-        &self,
-        timeout: Duration,
-        kind: RPCTypes,
-        request: Request,
-    ) -> Result<Response, RPCError<TypeConfig>> {
+    async fn call(&self, kind: RPCTypes, request: Request, timeout: Duration) -> RpcResult<Response> {
         let bytes = codec::encode(&request);
         // Do not rely on the transport to enforce the timeout.
         let result = tokio::time::timeout(timeout, self.transport.call(self.to, bytes, timeout)).await;
         let timed_out = Timeout { action: kind, id: self.me.0, target: self.to.0, timeout };
         let bytes = result.map_err(|_| timed_out)?.map_err(|error| openraft::error::Unreachable::new(&error))?;
-        codec::decode(&bytes, MAX_MESSAGE).map_err(|error| self.malformed_response(&error))
-    }
-
-    fn malformed_response(&self, error: &DecodeError) -> RPCError<TypeConfig> {
-        RPCError::Network(NetworkError::from_string(format!("cannot decode the response from {}: {error}", self.to)))
+        codec::decode(&bytes, MAX_MESSAGE).map_err(|error| {
+            let message = format!("cannot decode the response from {}: {error}", self.to);
+            RPCError::Network(NetworkError::from_string(message))
+        })
     }
 
     fn unexpected_response(&self) -> RPCError<TypeConfig> {
         RPCError::Network(NetworkError::from_string(format!("unexpected response from {}", self.to)))
     }
 
-    fn parse_vote_response(&self, response: Response) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let Response::Vote { vote, granted, last } = response else {
+    async fn request_vote(&self, request: Request, timeout: Duration) -> RpcResult<VoteResponse<TypeConfig>> {
+        let Response::Vote { vote, granted, last } = self.call(RPCTypes::Vote, request, timeout).await? else {
             return Err(self.unexpected_response());
         };
         Ok(VoteResponse::new(to_openraft::vote(vote), last.map(to_openraft::log_id), granted))
@@ -277,7 +263,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         mut rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         let from_start = rpc.prev_log_id.is_none();
         let is_complete = rpc.entries.len() <= self.max_entries;
         rpc.entries.truncate(self.max_entries);
@@ -290,7 +276,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         };
         let timeout = option.hard_ttl() * if sent > 0 { APPEND_TIMEOUT_HEARTBEATS } else { 1 };
         let started = Instant::now();
-        let response = self.call_with_timeout(timeout, RPCTypes::AppendEntries, request).await;
+        let response = self.call(RPCTypes::AppendEntries, request, timeout).await;
         if sent > 0 {
             self.max_entries = match &response {
                 // A partial batch is no evidence for a higher limit.
@@ -303,37 +289,31 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let Response::Append(appended) = response? else {
             return Err(self.unexpected_response());
         };
-        match appended {
-            AppendResult::Success if !is_complete => Ok(AppendEntriesResponse::PartialSuccess(last)),
-            AppendResult::Success => Ok(AppendEntriesResponse::Success),
-            AppendResult::Partial(matched) => {
-                Ok(AppendEntriesResponse::PartialSuccess(matched.map(to_openraft::log_id)))
-            }
+        Ok(match appended {
+            AppendResult::Success if !is_complete => AppendEntriesResponse::PartialSuccess(last),
+            AppendResult::Success => AppendEntriesResponse::Success,
+            AppendResult::Partial(matched) => AppendEntriesResponse::PartialSuccess(matched.map(to_openraft::log_id)),
             // A conflict at the start of the log is impossible, and would make openraft panic.
-            AppendResult::Conflict if from_start => Err(self.unexpected_response()),
-            AppendResult::Conflict => Ok(AppendEntriesResponse::Conflict),
-            AppendResult::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(to_openraft::vote(vote))),
-        }
+            AppendResult::Conflict if from_start => return Err(self.unexpected_response()),
+            AppendResult::Conflict => AppendEntriesResponse::Conflict,
+            AppendResult::HigherVote(vote) => AppendEntriesResponse::HigherVote(to_openraft::vote(vote)),
+        })
     }
 
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
         let (candidate, last) = (from_openraft::vote(&rpc.vote), rpc.last_log_id.as_ref().map(from_openraft::log_id));
         let request = Request::Vote { candidate, last, transfer: rpc.leadership_transfer };
-        self.parse_vote_response(self.call(RPCTypes::Vote, request, &option).await?)
+        self.request_vote(request, option.hard_ttl()).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         let (candidate, last) = (from_openraft::vote(&rpc.vote), rpc.last_log_id.as_ref().map(from_openraft::log_id));
         let request = Request::PreVote { candidate, last, transfer: rpc.leadership_transfer };
-        self.parse_vote_response(self.call(RPCTypes::Vote, request, &option).await?)
+        self.request_vote(request, option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -346,7 +326,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let snapshot = from_openraft::snapshot(&snapshot.meta, snapshot.snapshot);
         let request = Request::Snapshot { leader: from_openraft::vote(&vote), snapshot };
         let response = tokio::select! {
-            response = self.call(RPCTypes::InstallSnapshot, request, &option) => response?,
+            response = self.call(RPCTypes::InstallSnapshot, request, option.hard_ttl()) => response?,
             closed = cancel => return Err(closed.into()),
         };
         let Response::Snapshot { vote } = response else {
@@ -359,15 +339,14 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         rpc: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let request = Request::Transfer {
             leader: from_openraft::vote(rpc.from_leader()),
             to: NodeId(*rpc.to_node_id()),
             last: rpc.last_log_id().map(from_openraft::log_id),
         };
-        let Response::Transfer(transferred) = self.call(RPCTypes::TransferLeader, request, &option).await? else {
-            return Err(self.unexpected_response());
-        };
+        let response = self.call(RPCTypes::TransferLeader, request, option.hard_ttl()).await?;
+        let Response::Transfer(transferred) = response else { return Err(self.unexpected_response()) };
         Ok(match transferred {
             TransferResult::Done => Ok(()),
             TransferResult::VoteChanged { expected, actual } => Err(TransferLeaderError::VoteChanged {

@@ -148,22 +148,16 @@ impl State {
             Command::Bootstrap { cluster, name, epoch, first_member } => {
                 self.bootstrap(*cluster, name, *epoch, first_member)
             }
-            Command::Invite { id, secret_hash, role, expires_at } => self.invite(
-                *id,
-                Invitation { secret_hash: *secret_hash, role: *role, expires_at: *expires_at, used_by: None },
-            ),
+            &Command::Invite { id, secret_hash, role, expires_at } => {
+                self.invite(id, Invitation { secret_hash, role, expires_at, used_by: None })
+            }
             Command::Join { invitation, member, at } => self.join(*invitation, member, *at),
             Command::Register { node, incarnation, rack, address } => {
                 self.register(*node, *incarnation, rack, *address)
             }
-            Command::OpenSession { node, incarnation, attempt, ttl, promise, gate, closed_gate } => {
-                let (node, incarnation, attempt) = (*node, *incarnation, *attempt);
-                let (ttl, promise, gate) = (*ttl, *promise, *gate);
-                self.open_session(
-                    SessionId(index),
-                    Session { node, incarnation, attempt, ttl, promise, gate, fenced: None },
-                    *closed_gate,
-                )
+            &Command::OpenSession { node, incarnation, attempt, ttl, promise, gate, closed_gate } => {
+                let session = Session { node, incarnation, attempt, ttl, promise, gate, fenced: None };
+                self.open_session(SessionId(index), session, closed_gate)
             }
             Command::CloseSession { sid, grants } => {
                 self.end_session(*sid, index).map(|()| self.grant_if_possible(grants, index))
@@ -183,8 +177,14 @@ impl State {
             Command::Pin { group, node } => self.pin(group, *node),
             Command::Drain { node, drained } => self.drain(*node, *drained),
             Command::Remove { node } => self.remove(*node),
+            // Any service name is accepted, because the configuration is not part of the state.
             Command::OverrideRealServer { service, server, setting } => {
-                self.override_real_server(service, *server, *setting)
+                let key = (service.clone(), *server);
+                match setting {
+                    Some(setting) => self.server_overrides.insert(key, *setting),
+                    None => self.server_overrides.remove(&key),
+                };
+                Ok(Outcome::Done)
             }
         };
         result.unwrap_or_else(|error| Outcome::Refused(error.to_string()))
@@ -212,10 +212,11 @@ impl State {
 
     /// Returns the groups that `sid` holds.
     pub fn held_by(&self, sid: SessionId) -> impl Iterator<Item = (&GroupName, &Grant)> {
-        self.groups.iter().filter_map(move |(name, group)| match &group.holder {
-            Some(holder) if holder.sid == sid => Some((name, holder)),
-            Some(_) | None => None,
-        })
+        self.holders().filter(move |(_, holder)| holder.sid == sid)
+    }
+
+    fn holders(&self) -> impl Iterator<Item = (&GroupName, &Grant)> {
+        self.groups.iter().filter_map(|(name, group)| Some((name, group.holder.as_ref()?)))
     }
 
     /// Returns the newest session of `node` that is a candidate for `group`.
@@ -241,14 +242,13 @@ impl State {
 
     /// Maps each held address to its group. No address is held in two groups at once.
     pub fn held_addresses(&self) -> BTreeMap<IpAddr, &GroupName> {
-        let held = self.groups.iter().filter_map(|(name, group)| Some((name, group.holder.as_ref()?)));
-        held.flat_map(|(name, holder)| holder.definition.addresses.iter().map(move |address| (*address, name)))
+        self.holders()
+            .flat_map(|(name, holder)| holder.definition.addresses.iter().map(move |address| (*address, name)))
             .collect()
     }
 
     fn group_holding(&self, address: IpAddr) -> Option<&GroupName> {
-        let holds = |holder: &Grant| holder.definition.addresses.contains(&address);
-        self.groups.iter().find(|(_, group)| group.holder.as_ref().is_some_and(holds)).map(|(name, _)| name)
+        self.holders().find(|(_, holder)| holder.definition.addresses.contains(&address)).map(|(name, _)| name)
     }
 
     /// Returns the reason why `sid` could not be granted `group` even if it had no holder.
@@ -287,13 +287,9 @@ impl State {
     }
 
     fn invite(&mut self, id: InvitationId, invitation: Invitation) -> Result {
-        match self.invitations.get(&id) {
-            // A retry after a lost response.
-            Some(known) if *known == invitation => {}
-            Some(_) => return Err(CommandError::DuplicateInvitation),
-            None => drop(self.invitations.insert(id, invitation)),
-        }
-        Ok(Outcome::Done)
+        // An identical invitation is a retry after a lost response.
+        let stored = self.invitations.entry(id).or_insert_with(|| invitation.clone());
+        if *stored == invitation { Ok(Outcome::Done) } else { Err(CommandError::DuplicateInvitation) }
     }
 
     fn join(&mut self, id: InvitationId, member: &NewMember, at: WallTime) -> Result {
@@ -353,13 +349,8 @@ impl State {
             return Err(CommandError::InvalidLeaseTiming);
         }
         member.attempt = session.attempt;
-        let older: Vec<SessionId> = self
-            .sessions
-            .iter()
-            .filter(|(_, s)| s.node == session.node && Some(s.gate) == closed_gate)
-            .map(|(sid, _)| *sid)
-            .collect();
-        for old in older {
+        let superseded = self.sessions.iter().filter(|(_, s)| s.node == session.node && Some(s.gate) == closed_gate);
+        for old in superseded.map(|(sid, _)| *sid).collect::<Vec<_>>() {
             self.end_session(old, sid.0)?;
         }
         self.sessions.insert(sid, session);
@@ -454,13 +445,6 @@ impl State {
         result
     }
 
-    fn grant_one(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result {
-        match self.ineligible_reason(name, sid) {
-            Some(error) => Err(error),
-            None => self.set_holder(name, sid, index),
-        }
-    }
-
     /// The caller must check that `sid` is eligible.
     fn set_holder(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result {
         let token = self.token(index);
@@ -527,9 +511,9 @@ impl State {
         {
             remove_candidate(group, sid, session.node);
         }
-        if let Some(to) = to {
-            // If the next holder has become ineligible, the release still succeeds and the group stays free.
-            self.grant_one(name, to, index).ok();
+        // If the next holder has become ineligible, the release still succeeds and the group stays free.
+        if let Some(to) = to.filter(|to| self.ineligible_reason(name, *to).is_none()) {
+            self.set_holder(name, to, index).ok();
         }
         self.remove_empty_groups();
         Ok(Outcome::Done)
@@ -561,21 +545,6 @@ impl State {
                 Arc::make_mut(group).pinned = None;
             }
         }
-        Ok(Outcome::Done)
-    }
-
-    /// Accepts any service name, because the configuration is not part of the state.
-    fn override_real_server(
-        &mut self,
-        service: &str,
-        server: SocketAddr,
-        setting: Option<RealServerOverride>,
-    ) -> Result {
-        let key = (service.to_owned(), server);
-        match setting {
-            Some(setting) => self.server_overrides.insert(key, setting),
-            None => self.server_overrides.remove(&key),
-        };
         Ok(Outcome::Done)
     }
 

@@ -5,10 +5,9 @@
 
 use crate::command::{NodeId, Role};
 use crate::state::{Member, State};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-/// The maximum number of voters.
-pub const MAX_VOTERS: usize = 5;
+const MAX_VOTERS: usize = 5;
 
 /// Returns the voters after the next change, or `None` if no change is due.
 ///
@@ -94,11 +93,9 @@ pub fn sole_voter_successor(
 ) -> Option<NodeId> {
     let is_eligible = |node: &NodeId| {
         let has_session = state.sessions.values().any(|session| session.node == *node && session.fenced.is_none());
-        has_session
-            && state
-                .members
-                .get(node)
-                .is_some_and(|member| member.role == Role::Director && (!member.drained || is_witness(state, leader)))
+        let may_lead =
+            |member: &Member| member.role == Role::Director && (!member.drained || is_witness(state, leader));
+        has_session && state.members.get(node).is_some_and(may_lead)
     };
     ready.difference(failed).copied().find(|node| *node != leader && is_eligible(node))
 }
@@ -112,8 +109,7 @@ fn rebalance(
     failed: &BTreeSet<NodeId>,
     leader: NodeId,
 ) -> Option<BTreeSet<NodeId>> {
-    let counts = voters_per_rack(state, voters);
-    let count = |member: &Member| counts.get(&*member.rack).copied().unwrap_or(0);
+    let count = |member: &Member| voters_in_rack(state, voters, &member.rack);
     let promoted = best_learner(state, voters, ready, failed)?;
     let new = state.members.get(&promoted)?;
     let (demoted, old) = voters
@@ -139,12 +135,8 @@ pub fn learner_reason(state: &State, voters: &BTreeSet<NodeId>) -> String {
     }
 }
 
-fn voters_per_rack<'a>(state: &'a State, voters: &BTreeSet<NodeId>) -> BTreeMap<&'a str, usize> {
-    let mut counts = BTreeMap::new();
-    for member in voters.iter().filter_map(|node| state.members.get(node)) {
-        *counts.entry(&*member.rack).or_default() += 1;
-    }
-    counts
+fn voters_in_rack(state: &State, voters: &BTreeSet<NodeId>, rack: &str) -> usize {
+    voters.iter().filter_map(|node| state.members.get(node)).filter(|member| member.rack == rack).count()
 }
 
 /// Returns the ready learner whose rack has the fewest voters. Ties go to a witness, then to the lowest ID.
@@ -154,13 +146,10 @@ fn best_learner(
     ready: &BTreeSet<NodeId>,
     failed: &BTreeSet<NodeId>,
 ) -> Option<NodeId> {
-    let voters_per_rack = voters_per_rack(state, voters);
     let learners = ready.iter().filter(|node| !voters.contains(node) && !failed.contains(node));
     let members = learners.filter_map(|node| Some((*node, state.members.get(node)?)));
     members
-        .min_by_key(|(node, member)| {
-            (voters_per_rack.get(member.rack.as_str()).copied().unwrap_or(0), member.role != Role::Witness, *node)
-        })
+        .min_by_key(|(node, member)| (voters_in_rack(state, voters, &member.rack), member.role != Role::Witness, *node))
         .map(|(node, _)| node)
 }
 

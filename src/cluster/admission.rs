@@ -4,11 +4,11 @@ use super::certificate::Certificates;
 use super::proposer::Proposer;
 use super::rpc::RpcError;
 use crate::config::Config;
-use crate::mesh::join::{ClusterInfo, Invitation, InvitationUser, JoinToken, Leader, Registrar};
+use crate::mesh::join::{JoinToken, Leader, Registrar};
 use crate::mesh::pki::authority::{Authority, AuthorityError, KeyHash, sha256};
 use crate::mesh::pki::identity::Identity;
 use crate::mesh::transport::{ConnectError, HandlerError, Mesh};
-use crate::mesh::{peers, wall_now};
+use crate::mesh::wall_now;
 use futures_util::future::BoxFuture;
 use hamesh_raft::Raft;
 use hamesh_raft::command::{Command, InvitationId, NewMember, NodeId, Outcome, Role, WallTime};
@@ -41,13 +41,9 @@ impl Admission {
         addresses.truncate(MAX_TOKEN_ADDRESSES);
         // A witness must not vouch for a configuration, because the file can name scripts that run as root.
         let is_director = state.members.get(&record.id).map_or(record.role, |member| member.role) == Role::Director;
-        let text = self.cluster().cluster_toml;
+        let text = self.cluster_toml();
         let config_hash = (is_director && !text.is_empty()).then(|| sha256(text.as_bytes()));
         Ok(JoinToken { config_hash, ..JoinToken::generate(role, addresses, self.identity.pin()?)? })
-    }
-
-    fn state(&self) -> Arc<State> {
-        self.raft.view().borrow().state.clone()
     }
 }
 
@@ -62,26 +58,8 @@ impl Registrar for Admission {
         leader.map_or(Leader::Unknown, |member| Leader::Remote(member.address))
     }
 
-    fn invitation(&self, id: InvitationId) -> Option<Invitation> {
-        let state = self.state();
-        let invitation = state.invitations.get(&id)?;
-        Some(Invitation {
-            secret_hash: invitation.secret_hash,
-            role: invitation.role,
-            expires_at: invitation.expires_at,
-            used_by: invitation.used_by.map(|node| match state.members.get(&node) {
-                Some(member) => InvitationUser { name: member.name.clone(), key: member.key },
-                None => InvitationUser { name: "a node that was removed".to_owned(), key: [0; 32] },
-            }),
-        })
-    }
-
-    fn node_named(&self, name: &str) -> Option<NodeId> {
-        self.state().member_named(name)
-    }
-
-    fn name_at(&self, address: SocketAddr) -> Option<String> {
-        self.state().members.values().find(|member| member.address == address).map(|member| member.name.clone())
+    fn state(&self) -> Arc<State> {
+        self.raft.view().borrow().state.clone()
     }
 
     fn now(&self) -> WallTime {
@@ -108,14 +86,7 @@ impl Registrar for Admission {
         self.certificates.authority().ok()
     }
 
-    fn cluster(&self) -> ClusterInfo {
-        let (record, config) = (&self.identity.record, self.config.borrow().clone());
-        ClusterInfo {
-            id: record.cluster,
-            name: record.cluster_name.clone(),
-            epoch: record.epoch,
-            members: peers(&self.state()),
-            cluster_toml: config.cluster_file.as_ref().and_then(|file| file.text.clone()).unwrap_or_default(),
-        }
+    fn cluster_toml(&self) -> String {
+        self.config.borrow().cluster_file.as_ref().and_then(|file| file.text.clone()).unwrap_or_default()
     }
 }

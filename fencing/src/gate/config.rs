@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 pub struct GateConfig {
     /// The interfaces that send advertisements. Frames from packet sockets are fenced on them.
     pub vrrp_interfaces: Vec<String>,
-    /// The virtual MAC device of each group that has one. The whole device is fenced with its group.
+    /// The virtual MAC device of each instance that has one. The whole device is fenced with its instance.
     pub virtual_macs: Vec<(GroupDefinition, String)>,
     /// keepalived runs VRRP on this host. The gate then records its advertisements. keepalived also creates the virtual
     /// MAC devices, so packet sockets are only fenced on the parent interfaces.

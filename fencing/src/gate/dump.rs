@@ -125,9 +125,8 @@ pub(super) fn resources(socket: &mut NftSocket, scope: Scope) -> io::Result<Reso
             Family::V4 => <[u8; 4]>::try_from(&key[..]).ok().map(IpAddr::from),
             Family::V6 => <[u8; 16]>::try_from(&key[..]).ok().map(IpAddr::from),
         };
-        resources
-            .addresses
-            .extend(members(socket, Table::Inet, Set::Addresses(scope, family))?.iter().filter_map(address));
+        let keys = members(socket, Table::Inet, Set::Addresses(scope, family))?;
+        resources.addresses.extend(keys.iter().filter_map(address));
     }
     resources.devices =
         members(socket, Table::Inet, Set::Devices(scope))?.iter().filter_map(|key| device_name(key)).collect();

@@ -8,6 +8,7 @@ pub(super) const LOCK_GROUP: u16 = 7112;
 
 /// Why a gate operation failed. The gate is unchanged unless the variant states otherwise.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum GateError {
     /// Another process holds the lock.
     #[error("another hamesh director runs in this network namespace: NFLOG group {LOCK_GROUP} is in use")]
@@ -33,20 +34,10 @@ pub enum GateError {
     /// Only guarded addresses can be held.
     #[error("cannot open the gate for {0}: it is not a configured VIP")]
     Unguarded(IpAddr),
-    /// The kernel rejected a transaction.
+    /// The kernel rejected a transaction. `request` describes the first rejected part.
     #[error("the kernel rejected {request}: {source}")]
-    Rejected {
-        /// Describes the first rejected request.
-        request: String,
-        /// The kernel's error code.
-        source: io::Error,
-    },
+    Rejected { request: String, source: io::Error },
     /// A system call failed. A change may or may not have been committed.
     #[error("cannot {operation}: {source}")]
-    Io {
-        /// The attempted operation.
-        operation: &'static str,
-        /// The cause.
-        source: io::Error,
-    },
+    Io { operation: &'static str, source: io::Error },
 }

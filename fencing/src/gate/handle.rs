@@ -15,10 +15,10 @@ use hamesh_raft::command::{Family, GateId, GroupDefinition};
 use netlink_packet_netfilter::nftables::NfTablesMessageType;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
-use std::{fmt, io};
 
 /// The share of the remaining lease that the gate is armed for. NTP can slow the kernel's timers by 10.1 %, which
 /// leaves 1 % for [`max_arm_latency`].
@@ -30,6 +30,8 @@ const ARM_MARGIN: Duration = Duration::from_millis(20);
 const MAX_BACKWARD_STEP: Duration = Duration::from_secs(5);
 
 /// The exclusive handle to the gate of this network namespace. Dropping it leaves the rules in place.
+///
+/// Each [`GroupDefinition`] passed to it describes one VRRP instance, so a sync group takes several.
 ///
 /// Every method that returns a `Result` can fail with [`GateError::Rejected`] or [`GateError::Io`].
 pub struct Gate {
@@ -72,7 +74,23 @@ impl Gate {
     /// [`GateError::Locked`] or [`GateError::Owned`] if another director runs here. Retry for a while, because both
     /// also occur while the previous process is exiting or a child of it has not yet called `exec`.
     pub fn acquire() -> Result<LockedRuleset, GateError> {
-        LockedRuleset::acquire()
+        let mut socket = NftSocket::open_if_supported()
+            .map_err(|source| GateError::Io { operation: "open a netlink socket for nftables", source })?
+            .ok_or(GateError::NoNfTables)?;
+        let lock = Lock::take()?;
+        let mut tables = Vec::new();
+        let mut is_intact = true;
+        for table in Table::ALL {
+            let info = dump::table_info(&mut socket, table).map_err(read_error)?;
+            if let Some(port) = info.and_then(|info| info.owner) {
+                return Err(GateError::Owned(port));
+            }
+            is_intact &= dump::is_lease_chain_intact(&mut socket, table).map_err(read_error)?;
+            is_intact &= info.is_some_and(|info| info.id.is_some());
+            tables.extend(info);
+        }
+        let existing = tables.first().filter(|first| is_intact && tables.iter().all(|other| other.id == first.id));
+        Ok(LockedRuleset { socket, lock, existing: existing.copied() })
     }
 
     /// Whether the kernel has nf_tables. Needs `CAP_NET_ADMIN`.
@@ -427,12 +445,6 @@ fn read_error(source: io::Error) -> GateError {
     GateError::Io { operation: "read the nftables ruleset", source }
 }
 
-impl fmt::Debug for Gate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Gate").field("id", &self.id).field("held", &self.held).finish_non_exhaustive()
-    }
-}
-
 /// Exclusive access to the gate's tables, before the caller has decided to adopt, replace or remove them.
 pub struct LockedRuleset {
     socket: NftSocket,
@@ -441,26 +453,6 @@ pub struct LockedRuleset {
 }
 
 impl LockedRuleset {
-    fn acquire() -> Result<Self, GateError> {
-        let mut socket = NftSocket::open_if_supported()
-            .map_err(|source| GateError::Io { operation: "open a netlink socket for nftables", source })?
-            .ok_or(GateError::NoNfTables)?;
-        let lock = Lock::take()?;
-        let mut tables = Vec::new();
-        let mut is_intact = true;
-        for table in Table::ALL {
-            let info = dump::table_info(&mut socket, table).map_err(read_error)?;
-            if let Some(port) = info.and_then(|info| info.owner) {
-                return Err(GateError::Owned(port));
-            }
-            is_intact &= dump::is_lease_chain_intact(&mut socket, table).map_err(read_error)?;
-            is_intact &= info.is_some_and(|info| info.id.is_some());
-            tables.extend(info);
-        }
-        let existing = tables.first().filter(|first| is_intact && tables.iter().all(|other| other.id == first.id));
-        Ok(Self { socket, lock, existing: existing.copied() })
-    }
-
     /// The gate of an earlier process, if it is intact. Its held groups stay open until its lease expires.
     pub fn existing_gate(&self) -> Option<GateId> {
         self.existing?.id
@@ -602,10 +594,4 @@ pub(super) fn fallback_features(
         };
     }
     None
-}
-
-impl fmt::Debug for LockedRuleset {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LockedRuleset").field("existing_gate", &self.existing_gate()).finish_non_exhaustive()
-    }
 }

@@ -7,7 +7,7 @@ use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 use rustix::io::Errno;
 use socket2::{SockFilter, SockRef};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd};
 
 const NFNLGRP_NFTABLES: u32 = 7;
 /// The kernel ends the notifications of each transaction with this message, in a separate datagram.
@@ -77,11 +77,5 @@ fn attach_filter(socket: &Socket, ignored_port: u32) -> io::Result<()> {
 impl AsFd for RulesetMonitor {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
-    }
-}
-
-impl AsRawFd for RulesetMonitor {
-    fn as_raw_fd(&self) -> RawFd {
-        self.socket.as_raw_fd()
     }
 }

@@ -139,7 +139,8 @@ impl NftSocket {
 
         let mut acknowledged = false;
         let mut rejected = Vec::new();
-        for reply in self.receive_replies().map_err(CommitError::Io)? {
+        for reply in self.receive_all().map_err(CommitError::Io)? {
+            let reply = deserialize(&reply).map_err(CommitError::Io)?;
             let NetlinkPayload::Error(error) = reply.payload else { continue };
             let index = reply.header.sequence_number.wrapping_sub(begin);
             match error.code {
@@ -179,10 +180,7 @@ impl NftSocket {
         };
         let query = encode(family, 0, query.clone(), NLM_F_DUMP);
         for _ in 0..MAX_DUMP_ATTEMPTS {
-            let mut bytes = Vec::new();
-            self.append(&mut bytes, &query, 0);
-            self.socket.send(&bytes, 0)?;
-            let messages = self.receive_all()?;
+            let messages = self.query(&query)?;
             if !messages.iter().any(interrupted) {
                 return messages.iter().filter_map(|message| parse(message)).collect();
             }
@@ -192,11 +190,9 @@ impl NftSocket {
 
     /// The ruleset's generation. Every transaction that changes anything in the namespace increments it.
     pub(super) fn generation(&mut self) -> io::Result<u32> {
-        let mut bytes = Vec::new();
         let query = NfTablesMessage::GetGen(GenMessage { attributes: Vec::new() });
-        self.append(&mut bytes, &encode(NetfilterProtoFamily::Unspec, 0, query, 0), 0);
-        self.socket.send(&bytes, 0)?;
-        for reply in self.receive_replies()?.into_iter().filter_map(into_payload) {
+        let replies = self.query(&encode(NetfilterProtoFamily::Unspec, 0, query, 0))?;
+        for reply in replies.iter().filter_map(|reply| parse_message(reply)) {
             if let NfTablesMessage::NewGen(generation) = reply?
                 && let Some(GenAttribute::Id(id)) = generation.attributes.first()
             {
@@ -217,19 +213,22 @@ impl NftSocket {
         self.sequence
     }
 
-    fn receive_replies(&mut self) -> io::Result<Vec<NetlinkMessage<NetfilterMessage>>> {
-        self.receive_all()?.iter().map(|message| deserialize(message)).collect()
+    /// Sends one message outside a transaction, and returns the replies.
+    fn query(&mut self, message: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+        let mut bytes = Vec::new();
+        self.append(&mut bytes, message, 0);
+        self.socket.send(&bytes, 0)?;
+        self.receive_all()
     }
 
     fn receive_all(&mut self) -> io::Result<Vec<Vec<u8>>> {
         let mut messages = Vec::new();
         loop {
-            let datagram = match self.socket.recv_from_full() {
-                Ok((datagram, _)) => datagram,
+            match self.socket.recv_from_full() {
+                Ok((datagram, _)) => messages.extend(split_messages(&datagram)?),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(messages),
                 Err(error) => return Err(error),
-            };
-            messages.extend(split_messages(&datagram)?);
+            }
         }
     }
 }
@@ -248,7 +247,7 @@ pub(super) fn split_messages(mut datagram: &[u8]) -> io::Result<Vec<Vec<u8>>> {
 /// Sends one message with `NLM_F_ACK` outside a transaction, and returns the kernel's result.
 pub(super) fn request(socket: &Socket, message: &[u8]) -> io::Result<()> {
     socket.send(message, 0)?;
-    into_payload(deserialize(&socket.recv_from_full()?.0)?).transpose().map(drop)
+    parse_message(&socket.recv_from_full()?.0).transpose().map(drop)
 }
 
 /// Encodes a request without a sequence number.
@@ -282,10 +281,10 @@ pub(super) fn deserialize(message: &[u8]) -> io::Result<NetlinkMessage<Netfilter
 
 /// Parses an nf_tables reply. Returns `None` for an acknowledgement or the end of a dump.
 pub(super) fn parse_message(message: &[u8]) -> Option<io::Result<NfTablesMessage>> {
-    deserialize(message).map_or_else(|error| Some(Err(error)), into_payload)
-}
-
-fn into_payload(reply: NetlinkMessage<NetfilterMessage>) -> Option<io::Result<NfTablesMessage>> {
+    let reply = match deserialize(message) {
+        Ok(reply) => reply,
+        Err(error) => return Some(Err(error)),
+    };
     match reply.payload {
         NetlinkPayload::InnerMessage(NetfilterMessage { inner: NetfilterMessageInner::NfTables(message), .. }) => {
             Some(Ok(message))

@@ -15,13 +15,10 @@ pub(super) struct WallClock(OwnedFd);
 
 impl WallClock {
     pub(super) fn watch() -> Result<Self, GateError> {
-        let watch_error = |error: Errno| GateError::Io { operation: "watch the wall clock", source: error.into() };
         let timer = timerfd_create(TimerfdClockId::Realtime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)
             .map_err(watch_error)?;
-        let never = Itimerspec {
-            it_interval: Timespec { tv_sec: 0, tv_nsec: 0 },
-            it_value: Timespec { tv_sec: i64::MAX, tv_nsec: 0 },
-        };
+        let never =
+            Itimerspec { it_interval: Timespec::default(), it_value: Timespec { tv_sec: i64::MAX, tv_nsec: 0 } };
         timerfd_settime(&timer, TimerfdTimerFlags::ABSTIME | TimerfdTimerFlags::CANCEL_ON_SET, &never)
             .map_err(watch_error)?;
         Ok(Self(timer))
@@ -29,9 +26,8 @@ impl WallClock {
 
     /// The time since the Unix epoch.
     pub(super) fn now() -> Duration {
-        let time = clock_gettime(ClockId::Realtime);
         // A time before 1970 reads as zero, which keeps the gate closed.
-        Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
+        clock_gettime(ClockId::Realtime).try_into().unwrap_or_default()
     }
 
     /// Whether the clock has stepped since the last call.
@@ -39,11 +35,15 @@ impl WallClock {
         match rustix::io::read(&self.0, &mut [0; 8]) {
             Err(Errno::CANCELED) => Ok(true),
             Ok(_) | Err(Errno::AGAIN | Errno::INTR) => Ok(false),
-            Err(error) => Err(GateError::Io { operation: "watch the wall clock", source: error.into() }),
+            Err(error) => Err(watch_error(error)),
         }
     }
 
     pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
+}
+
+fn watch_error(errno: Errno) -> GateError {
+    GateError::Io { operation: "watch the wall clock", source: errno.into() }
 }

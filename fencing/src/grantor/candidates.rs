@@ -115,13 +115,13 @@ impl<'s> Candidates<'_, 's> {
             let matches = |node| self.reachability(node).is_some_and(|report| reports.contains(&report));
             standbys().filter(|(_, session, _)| matches(session.node)).map(|(sid, ..)| sid).collect()
         };
-        let unreached = reporting(&[LanReachability::Holder]).is_empty();
+        let no_standby_reaches_holder = reporting(&[LanReachability::Holder]).is_empty();
         let eligible = match self.reachability(self.state.holder_node(self.group)?) {
-            Some(LanReachability::Isolated) if unreached => {
+            Some(LanReachability::Isolated) if no_standby_reaches_holder => {
                 reporting(&[LanReachability::SomeHosts, LanReachability::Majority, LanReachability::AdvertsOnly])
             }
             // The report is also missing during a restart, which must not move a VIP between routed directors.
-            None if unreached => reporting(&[LanReachability::SomeHosts, LanReachability::Majority]),
+            None if no_standby_reaches_holder => reporting(&[LanReachability::SomeHosts, LanReachability::Majority]),
             Some(_) | None => {
                 Some(reporting(&[LanReachability::Majority])).filter(|side| side.len() * 2 > standbys().count() + 1)?
             }

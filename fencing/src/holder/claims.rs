@@ -366,8 +366,8 @@ impl Claims {
                 let is_ready = |node| self.ready_transfers.contains(&(node, successor.token));
                 claimed || state.holder_node(name).is_some_and(is_ready)
             });
-            let holder = group.holder.iter().chain(successor).find(|holder| holder.sid == sid)?;
-            Some((name, holder))
+            let grant = group.holder.iter().chain(successor).find(|grant| grant.sid == sid)?;
+            Some((name, grant))
         });
         grants.collect()
     }

@@ -491,7 +491,7 @@ fn successor_claims_after_transfer_ready_or_end_of_holders_session() {
         state.apply(fixture.index + 1, LEADERSHIP, &Command::CloseSession { sid: other, grants: Vec::new() });
         let event = Event::Applied(fixture.index + 1, Arc::new(state.clone()), voters(1, &[1, 2, 3]));
         let actions = holder.handle(at(50), event);
-        assert!(!actions.iter().any(|order| matches!(order, Action::Unclaim(..))), "{actions:?}");
+        assert!(!actions.iter().any(|action| matches!(action, Action::Unclaim(..))), "{actions:?}");
         assert_eq!(claims(&actions), holder.status(at(50)).held.is_empty());
     }
 }

@@ -51,17 +51,8 @@ fn voter(state: &State) -> Voter {
 
 fn renew(voter: &mut Voter, now: LeaseInstant) -> Option<Ack> {
     let message = Message::Renew(Renew { sid: SID, seq: 9, process: 5, acted_index: 3 });
-    match voter.handle(now, Event::Received(NODE, &message)).pop() {
-        Some(Action::Reply(Message::Ack(ack))) => Some(ack),
-        Some(Action::Reply(
-            Message::Renew(_)
-            | Message::SessionQuery(_)
-            | Message::TransferReady(_)
-            | Message::SessionReport(_)
-            | Message::Relay(_),
-        ))
-        | None => None,
-    }
+    let Action::Reply(reply) = voter.handle(now, Event::Received(NODE, &message)).pop()?;
+    if let Message::Ack(ack) = reply { Some(ack) } else { None }
 }
 
 #[test]

@@ -12,27 +12,21 @@ use std::io;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct LogStore {
-    store: Store,
-    notifier: Arc<LogNotifier>,
-}
-
-impl LogStore {
-    pub(crate) fn new(store: Store, notifier: Arc<LogNotifier>) -> Self {
-        Self { store, notifier }
-    }
+    pub(crate) store: Store,
+    pub(crate) notifier: Arc<LogNotifier>,
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<EntryOf<TypeConfig>>, io::Error> {
+    ) -> io::Result<Vec<EntryOf<TypeConfig>>> {
         Ok(self.store.entries(range).into_iter().map(to_openraft::entry).collect())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<VoteOf<TypeConfig>>, io::Error> {
+    async fn read_vote(&mut self) -> io::Result<Option<VoteOf<TypeConfig>>> {
         Ok(self.store.vote().map(to_openraft::vote))
     }
 }
@@ -40,7 +34,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let (purged, last) = self.store.log_bounds();
         Ok(LogState { last_purged_log_id: purged.map(to_openraft::log_id), last_log_id: last.map(to_openraft::log_id) })
     }
@@ -49,20 +43,20 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &VoteOf<TypeConfig>) -> Result<(), io::Error> {
+    async fn save_vote(&mut self, vote: &VoteOf<TypeConfig>) -> io::Result<()> {
         wait_for_flush(|done| self.store.save_vote(from_openraft::vote(vote), done)).await
     }
 
-    async fn save_committed(&mut self, committed: Option<LogIdOf<TypeConfig>>) -> Result<(), io::Error> {
+    async fn save_committed(&mut self, committed: Option<LogIdOf<TypeConfig>>) -> io::Result<()> {
         self.store.save_committed(committed.as_ref().map(from_openraft::log_id));
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogIdOf<TypeConfig>>, io::Error> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogIdOf<TypeConfig>>> {
         Ok(self.store.committed().map(to_openraft::log_id))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = EntryOf<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -84,7 +78,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.store.append(entries, Box::new(done))
     }
 
-    async fn truncate_after(&mut self, kept: Option<LogIdOf<TypeConfig>>) -> Result<(), io::Error> {
+    async fn truncate_after(&mut self, kept: Option<LogIdOf<TypeConfig>>) -> io::Result<()> {
         let from = kept.map_or(0, |kept| kept.index + 1);
         let generation = self.notifier.truncated(from);
         wait_for_flush(|done| self.store.truncate(from, done)).await?;
@@ -94,7 +88,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    async fn purge(&mut self, last: LogIdOf<TypeConfig>) -> Result<(), io::Error> {
+    async fn purge(&mut self, last: LogIdOf<TypeConfig>) -> io::Result<()> {
         wait_for_flush(|done| self.store.purge(from_openraft::log_id(&last), done)).await
     }
 }

@@ -3,7 +3,6 @@
 use crate::entry::{EntryPayload, LogEntry};
 use crate::membership::Membership;
 use crate::observer::{ClusterView, LogObserver};
-use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
@@ -94,12 +93,6 @@ impl LogNotifier {
     fn inner(&self) -> MutexGuard<'_, Inner> {
         // Keep reporting after a panic in the observer.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl fmt::Debug for LogNotifier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Herald").finish_non_exhaustive()
     }
 }
 

@@ -1,7 +1,7 @@
 //! openraft's state machine interface, implemented on [`State`].
 
 use super::notifier::LogNotifier;
-use super::types::{Reply, TypeConfig};
+use super::types::TypeConfig;
 use super::{from_openraft, to_openraft};
 use crate::command::Outcome;
 use crate::entry::{EntryPayload, LogEntry, Snapshot};
@@ -18,14 +18,12 @@ use std::sync::Arc;
 pub(crate) type OpenRaft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Applies committed entries in memory, and saves snapshots in the store.
-#[derive(Debug)]
 pub(crate) struct StateMachine {
     store: Store,
     notifier: Arc<LogNotifier>,
     current: Snapshot,
 }
 
-#[derive(Debug)]
 pub(crate) struct SnapshotBuilder {
     store: Store,
     snapshot: Snapshot,
@@ -84,13 +82,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = Arc<State>;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>), io::Error> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogIdOf<TypeConfig>>, StoredMembershipOf<TypeConfig>)> {
         Ok((self.current.last.map(to_openraft::log_id), to_openraft::stored_membership(&self.current.membership)))
     }
 
-    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
@@ -102,7 +98,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // Publish first, so that the view contains a proposal by the time it returns.
         self.publish();
         for (responder, outcome) in responses {
-            responder.send(Reply(outcome));
+            responder.send(outcome);
         }
         Ok(())
     }
@@ -111,11 +107,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         SnapshotBuilder { store: self.store.clone(), snapshot: self.current.clone() }
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMetaOf<TypeConfig>,
-        state: Arc<State>,
-    ) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<TypeConfig>, state: Arc<State>) -> io::Result<()> {
         let snapshot = from_openraft::snapshot(meta, state);
         wait_for_flush(|done| self.store.save_snapshot(Arc::new(snapshot.clone()), done)).await?;
         self.current = snapshot;
@@ -127,7 +119,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<TypeConfig, Arc<State>>>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, Arc<State>>>> {
         Ok(self.store.snapshot().as_deref().map(to_openraft::snapshot))
     }
 }
@@ -135,7 +127,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = Arc<State>;
 
-    async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, Arc<State>>, io::Error> {
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, Arc<State>>> {
         wait_for_flush(|done| self.store.save_snapshot(Arc::new(self.snapshot.clone()), done)).await?;
         Ok(to_openraft::snapshot(&self.snapshot))
     }

@@ -9,7 +9,7 @@ openraft::declare_raft_types!(
     /// Uses the default leader ID, (term, node), which allows successive leaders in one term.
     pub(crate) TypeConfig:
         D = Proposal,
-        R = Reply,
+        R = Outcome,
         NodeId = u64,
         Node = EmptyNode,
 );
@@ -18,17 +18,7 @@ openraft::declare_raft_types!(
 #[derive(Clone, Debug)]
 pub(crate) struct Proposal(pub(crate) Arc<Command>);
 
-/// The result of a [`Proposal`].
-#[derive(Clone, Debug)]
-pub(crate) struct Reply(pub(crate) Outcome);
-
 impl fmt::Display for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.0)
-    }
-}
-
-impl fmt::Display for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.0)
     }

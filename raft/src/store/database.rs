@@ -145,23 +145,19 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
     let corrupt_file = |error: &dyn std::fmt::Display| StoreError::corrupt(path, "file", error);
     let transaction = database.begin_read().map_err(|error| corrupt_file(&error))?;
     let meta = transaction.open_table(META).map_err(|error| corrupt_file(&error))?;
-    let get = |key: &str| match meta.get(key) {
-        Ok(value) => Ok(value.map(|value| value.value().to_vec())),
-        Err(error) => Err(StoreError::corrupt(path, key, error)),
-    };
     let mut contents = Contents {
-        vote: decode_record(path, VOTE, get(VOTE)?)?,
-        purged: decode_record(path, PURGED, get(PURGED)?)?,
-        committed: decode_record::<Option<LogId>>(path, COMMITTED, get(COMMITTED)?)?.flatten(),
-        incarnation: decode_record(path, INCARNATION, get(INCARNATION)?)?.unwrap_or(0),
-        snapshot: decode_record::<Snapshot>(path, SNAPSHOT, get(SNAPSHOT)?)?.map(Arc::new),
+        vote: read_meta(&meta, path, VOTE)?,
+        purged: read_meta(&meta, path, PURGED)?,
+        committed: read_meta::<Option<LogId>>(&meta, path, COMMITTED)?.flatten(),
+        incarnation: read_meta(&meta, path, INCARNATION)?.unwrap_or(0),
+        snapshot: read_meta::<Snapshot>(&meta, path, SNAPSHOT)?.map(Arc::new),
         ..Contents::default()
     };
     let log = transaction.open_table(LOG).map_err(|error| corrupt_file(&error))?;
     for item in log.iter().map_err(|error| corrupt_file(&error))? {
         let (index, value) = item.map_err(|error| corrupt_file(&error))?;
         let key = format!("log/{}", index.value());
-        let entry: LogEntry = decode(value.value(), MAX_RECORD_SIZE).map_err(|e| decode_error(path, &key, e))?;
+        let entry: LogEntry = decode_record(path, &key, value.value())?;
         if entry.index != index.value() {
             return Err(StoreError::corrupt(path, key, format!("the record contains entry {}", entry.index)));
         }
@@ -177,24 +173,22 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
     if let (Some(purged), Some((first, _))) = (contents.purged, contents.log.first_key_value())
         && *first != purged.index + 1
     {
-        return Err(StoreError::corrupt(
-            path,
-            PURGED,
-            format!("the log starts at {first}, but the last purged entry is {}", purged.index),
-        ));
+        let reason = format!("the log starts at {first}, but the last purged entry is {}", purged.index);
+        return Err(StoreError::corrupt(path, PURGED, reason));
     }
     Ok(contents)
 }
 
-fn decode_record<T: DeserializeOwned>(path: &Path, key: &str, bytes: Option<Vec<u8>>) -> Result<Option<T>, StoreError> {
-    bytes.map(|bytes| decode(&bytes, MAX_RECORD_SIZE).map_err(|error| decode_error(path, key, error))).transpose()
+type MetaTable = redb::ReadOnlyTable<&'static str, &'static [u8]>;
+
+fn read_meta<T: DeserializeOwned>(meta: &MetaTable, path: &Path, key: &str) -> Result<Option<T>, StoreError> {
+    let record = meta.get(key).map_err(|error| StoreError::corrupt(path, key, error))?;
+    record.map(|record| decode_record(path, key, record.value())).transpose()
 }
 
-fn decode_error(path: &Path, key: &str, error: DecodeError) -> StoreError {
-    match error {
-        DecodeError::Version { found } => StoreError::UnsupportedVersion { path: path.to_owned(), found },
-        DecodeError::Empty | DecodeError::TooLong { .. } | DecodeError::Malformed(_) => {
-            StoreError::corrupt(path, key, error)
-        }
+fn decode_record<T: DeserializeOwned>(path: &Path, key: &str, bytes: &[u8]) -> Result<T, StoreError> {
+    match decode(bytes, MAX_RECORD_SIZE) {
+        Err(DecodeError::Version { found }) => Err(StoreError::UnsupportedVersion { path: path.to_owned(), found }),
+        result => result.map_err(|error| StoreError::corrupt(path, key, error)),
     }
 }

@@ -71,13 +71,6 @@ impl Store {
         flushed.recv().map_err(|_| StoreError::Closed { path: self.inner.path.clone() })?.map(|()| next)
     }
 
-    /// Whether the store has no vote, entry or snapshot.
-    #[cfg(test)]
-    pub fn is_blank(&self) -> bool {
-        let contents = self.contents();
-        contents.vote.is_none() && contents.log.is_empty() && contents.purged.is_none() && contents.snapshot.is_none()
-    }
-
     /// Flushes the queued writes, closes the file and releases its lock.
     pub async fn close(&self) {
         self.inner.writer.close().await;
@@ -102,13 +95,9 @@ impl Store {
 
     /// Returns the entries in `range` that have not been purged.
     pub(crate) fn entries(&self, range: impl RangeBounds<u64>) -> Vec<LogEntry> {
-        let start = match range.start_bound() {
-            Bound::Included(first) => *first,
-            Bound::Excluded(before) => before.saturating_add(1),
-            Bound::Unbounded => 0,
-        };
         let contents = self.contents();
-        let found = contents.log.range(start..).map(|(_, entry)| entry);
+        // `BTreeMap::range` would panic if the end preceded the start.
+        let found = contents.log.range((range.start_bound().cloned(), Bound::Unbounded)).map(|(_, entry)| entry);
         found.take_while(|entry| range.contains(&entry.index)).cloned().collect()
     }
 

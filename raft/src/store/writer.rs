@@ -75,8 +75,7 @@ impl Drop for Writer {
 }
 
 fn run(database: Database, path: &Path, writes: &Receiver<Write>) {
-    let mut database = Some(database);
-    let mut failed: Option<StoreError> = None;
+    let mut result: Result<(), StoreError> = Ok(());
     // The commit index is saved with the next write that needs a flush.
     let mut committed = None;
     while let Ok(first) = writes.recv() {
@@ -88,29 +87,17 @@ fn run(database: Database, path: &Path, writes: &Receiver<Write>) {
                 committed = Some(*log_id);
             }
         }
-        if batch.iter().any(|write| !matches!(write, Write::Committed(_))) {
-            let result = match (&failed, &database) {
-                (Some(failure), _) => Err(failure.clone()),
-                (None, None) => Err(StoreError::Closed { path: path.to_owned() }),
-                (None, Some(database)) => commit(database, &batch, &mut committed)
-                    .map_err(|error| StoreError::WriteFailed { path: path.to_owned(), reason: error.to_string() }),
-            };
-            if let (Err(failure), None) = (&result, &failed) {
-                error!(error = %failure, "Raft store failed");
-                failed = Some(failure.clone());
-            }
-            if close.is_some() {
-                database = None; // Release the file lock before reporting `Close`.
-            }
-            for write in batch {
-                write.report(result.clone());
-            }
-        }
-        for write in after_close {
-            write.report(Err(StoreError::Closed { path: path.to_owned() }));
+        if result.is_ok() && batch.iter().any(|write| !matches!(write, Write::Committed(_))) {
+            result = commit(&database, &batch, &mut committed)
+                .map_err(|error| StoreError::WriteFailed { path: path.to_owned(), reason: error.to_string() })
+                .inspect_err(|error| error!(%error, "Raft store failed"));
         }
         if close.is_some() {
+            drop(database); // Release the file lock before reporting `Close`.
+            batch.into_iter().for_each(|write| write.report(result.clone()));
+            after_close.into_iter().for_each(|write| write.report(Err(StoreError::Closed { path: path.to_owned() })));
             return;
         }
+        batch.into_iter().for_each(|write| write.report(result.clone()));
     }
 }

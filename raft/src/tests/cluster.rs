@@ -25,7 +25,7 @@ async fn proposal_is_appended_then_applied_on_all_nodes() {
         let applied_at = position_of(&|event| matches!(event, Event::Applied(view) if view.applied >= applied.index));
         assert!(appended < applied_at, "{events:?}");
         let mut flushes =
-            events.iter().enumerate().filter(|(_, h)| matches!(h, Event::Flushed(i) if *i >= applied.index));
+            events.iter().enumerate().filter(|(_, event)| matches!(event, Event::Flushed(i) if *i >= applied.index));
         assert!(flushes.all(|(flush, _)| appended < flush), "flushed before it was appended: {events:?}");
         let entry = events.iter().find_map(|event| match event {
             Event::Appended(entries) => entries.iter().find(|entry| entry.index == applied.index),

@@ -123,13 +123,6 @@ struct Recorder {
     applied: Mutex<u64>,
 }
 
-impl PartialEq for ClusterView {
-    fn eq(&self, other: &Self) -> bool {
-        (&self.state, self.applied, &self.membership, &self.effective)
-            == (&other.state, other.applied, &other.membership, &other.effective)
-    }
-}
-
 impl Recorder {
     fn events(&self) -> Vec<Event> {
         self.events.lock().unwrap().clone()

@@ -16,7 +16,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TempStoreBuil
         // The suite writes logs that no real cluster produces, so the checks of `Recorder` would fail.
         let notifier = Arc::new(LogNotifier::new(Arc::new(super::NoopObserver)));
         let machine = StateMachine::restore(store.clone(), notifier.clone());
-        Ok((dir, LogStore::new(store, notifier), machine))
+        Ok((dir, LogStore { store, notifier }, machine))
     }
 }
 

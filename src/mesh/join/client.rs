@@ -114,13 +114,24 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     }
     let key = load_or_create_key(&joiner.data_dir)?;
     let missing_file = joiner.cluster_file.as_deref().filter(|file| !file.exists());
+    let request = JoinRequest {
+        invitation: token.invitation,
+        secret: token.secret,
+        csr: key.signing_request()?,
+        name: joiner.name.clone(),
+        role: joiner.role,
+        rack: joiner.rack.clone(),
+        listen: joiner.listen,
+        wall: wall_now(),
+        step: JoinStep::FetchConfig,
+    };
     let probe_listener = listen_for_probe(joiner.listen, &key)?;
     let result = async {
         let config = match missing_file.zip(token.config_hash) {
-            Some((file, hash)) => Some(fetch_config(token, joiner, &key, file, hash).await?),
+            Some((file, hash)) => Some(fetch_config(token, &request, file, hash).await?),
             None => None,
         };
-        request_admission(token, joiner, &key).await.map(|response| (config, response))
+        request_admission(token, &request).await.map(|response| (config, response))
     }
     .await;
     close_listener(probe_listener, joiner.listen).await;
@@ -139,20 +150,17 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
 /// Fetches the configuration with the given hash. The members are not trusted: a witness can impersonate any of them.
 async fn fetch_config(
     token: &JoinToken,
-    joiner: &Joiner,
-    key: &PrivateKey,
+    request: &JoinRequest,
     file: &Path,
     hash: [u8; 32],
 ) -> Result<String, JoinError> {
-    let client = client_config(token)?;
-    let request = build_request(JoinStep::FetchConfig, token, joiner, key)?;
     let mut queue: VecDeque<_> = token.addresses.iter().map(|address| (*address, 1)).collect();
     let (mut failure, mut unreachable) = (None, Vec::new());
     while let Some((address, attempt)) = queue.pop_front() {
         if attempt > 1 {
             sleep(RETRY_INTERVAL).await;
         }
-        match send_request(&client, address, &request).await {
+        match send_request(token, address, request).await {
             Ok(JoinResponse::Config(text)) if sha256(text.as_bytes()) == hash => return Ok(text),
             Ok(JoinResponse::Refused(JoinRefusal::UnknownInvitation | JoinRefusal::NotReady { .. }))
                 if attempt < FETCH_ATTEMPTS =>
@@ -166,30 +174,6 @@ async fn fetch_config(
         }
     }
     Err(failure.unwrap_or(JoinError::Unreachable(unreachable)))
-}
-
-fn client_config(token: &JoinToken) -> Result<quinn::ClientConfig, TlsError> {
-    let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
-    tls::pinned_client(Pin::Authority(token.pin), tls::ALPN_JOIN, transport)
-}
-
-fn build_request(
-    step: JoinStep,
-    token: &JoinToken,
-    joiner: &Joiner,
-    key: &PrivateKey,
-) -> Result<JoinRequest, JoinError> {
-    Ok(JoinRequest {
-        invitation: token.invitation,
-        secret: token.secret,
-        csr: key.signing_request()?,
-        name: joiner.name.clone(),
-        role: joiner.role,
-        rack: joiner.rack.clone(),
-        listen: joiner.listen,
-        wall: wall_now(),
-        step,
-    })
 }
 
 /// Accepts the leader's reachability probe on this node's mesh address.
@@ -226,12 +210,7 @@ async fn close_listener(probe_listener: Endpoint, listen: SocketAddr) {
 }
 
 /// Tries the token's addresses in order, and follows redirects to the leader.
-async fn request_admission(
-    token: &JoinToken,
-    joiner: &Joiner,
-    key: &PrivateKey,
-) -> Result<(SocketAddr, Admitted), JoinError> {
-    let client = client_config(token)?;
+async fn request_admission(token: &JoinToken, request: &JoinRequest) -> Result<(SocketAddr, Admitted), JoinError> {
     let mut queue: VecDeque<SocketAddr> = token.addresses.iter().copied().collect();
     let mut unreachable = Vec::new();
     let (mut last_refusal, mut contacted) = (None, BTreeSet::new());
@@ -241,8 +220,8 @@ async fn request_admission(
             // A redirect loop indicates that an election is in progress.
             sleep(RETRY_INTERVAL).await;
         }
-        let request = build_request(JoinStep::Admit, token, joiner, key)?;
-        match send_request(&client, address, &request).await {
+        let request = JoinRequest { wall: wall_now(), step: JoinStep::Admit, ..request.clone() };
+        match send_request(token, address, &request).await {
             Ok(JoinResponse::Admitted(admitted)) => return Ok((address, *admitted)),
             Ok(JoinResponse::NotLeader(leader)) => queue.push_front(leader),
             Ok(JoinResponse::Config(_)) => unreachable.push((address, "unexpected response".into())),
@@ -262,16 +241,18 @@ async fn request_admission(
 }
 
 async fn send_request(
-    client: &quinn::ClientConfig,
+    token: &JoinToken,
     address: SocketAddr,
     request: &JoinRequest,
 ) -> Result<JoinResponse, JoinError> {
+    let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
+    let client = tls::pinned_client(Pin::Authority(token.pin), tls::ALPN_JOIN, transport)?;
     // Use an ephemeral port. From the `listen` port, a stateful firewall would let the probe pass as a reply.
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let unreachable = |reason: String| JoinError::Unreachable(vec![(address, reason)]);
     let endpoint = Endpoint::client((any, 0).into()).map_err(|error| unreachable(error.to_string()))?;
     let connecting = endpoint
-        .connect_with(client.clone(), address, "member.hamesh.internal")
+        .connect_with(client, address, "member.hamesh.internal")
         .map_err(|error| unreachable(error.to_string()))?;
     let connection = match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
@@ -283,8 +264,7 @@ async fn send_request(
     };
     let exchange = async {
         let (mut send, mut recv) = connection.open_bi().await.map_err(quinn::WriteError::from)?;
-        frame::write(&mut send, JOIN_KIND, &codec::encode(request)).await?;
-        frame::finish(&mut send);
+        frame::write_last(&mut send, JOIN_KIND, &codec::encode(request)).await?;
         frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_RESPONSE_LIMIT)).await
     };
     let result = timeout(RESPONSE_TIMEOUT, exchange).await;

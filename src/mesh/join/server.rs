@@ -5,37 +5,15 @@
 
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep, MAX_CLOCK_SKEW};
 use crate::mesh::pki::authority::{Authority, KeyHash, request_key_hash, sha256};
-use crate::mesh::pki::identity::Peer;
+use crate::mesh::pki::identity::peers;
 use crate::mesh::transport::frame::JOIN_REQUEST_LIMIT;
 use crate::mesh::transport::{ConnectError, HandlerError};
 use futures_util::future::BoxFuture;
 use hamesh_raft::codec;
-use hamesh_raft::command::{ClusterEpoch, ClusterId, InvitationId, NewMember, NodeId, Role, WallTime};
-use std::collections::BTreeMap;
+use hamesh_raft::command::{InvitationId, NewMember, NodeId, WallTime};
+use hamesh_raft::state::State;
 use std::net::SocketAddr;
 use std::sync::Arc;
-
-/// An invitation from the replicated state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Invitation {
-    /// SHA-256 of the secret.
-    pub secret_hash: [u8; 32],
-    /// The role of the invited node.
-    pub role: Role,
-    /// The expiry time.
-    pub expires_at: WallTime,
-    /// The node that joined with this invitation.
-    pub used_by: Option<InvitationUser>,
-}
-
-/// The node that consumed an invitation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InvitationUser {
-    /// The node's name.
-    pub name: String,
-    /// SHA-256 of its key.
-    pub key: KeyHash,
-}
 
 /// The location of the Raft leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,31 +26,12 @@ pub enum Leader {
     Unknown,
 }
 
-/// The cluster details that a new member receives.
-#[derive(Clone, Debug)]
-pub struct ClusterInfo {
-    /// The cluster ID.
-    pub id: ClusterId,
-    /// The display name.
-    pub name: String,
-    /// The current epoch.
-    pub epoch: ClusterEpoch,
-    /// The current members.
-    pub members: BTreeMap<NodeId, Peer>,
-    /// The contents of cluster.toml.
-    pub cluster_toml: String,
-}
-
 /// Gives the join protocol access to the replicated state, the CA and the mesh.
 pub trait Registrar: Send + Sync {
     /// Locates the leader.
     fn leader(&self) -> Leader;
-    /// Looks up an invitation.
-    fn invitation(&self, id: InvitationId) -> Option<Invitation>;
-    /// Looks up a member by name.
-    fn node_named(&self, name: &str) -> Option<NodeId>;
-    /// Returns the name of the member with this mesh address.
-    fn name_at(&self, address: SocketAddr) -> Option<String>;
+    /// Returns the applied state.
+    fn state(&self) -> Arc<State>;
     /// Reads the wall clock.
     fn now(&self) -> WallTime;
     /// See [`crate::mesh::transport::Mesh::probe_joiner`].
@@ -86,8 +45,8 @@ pub trait Registrar: Send + Sync {
     ) -> BoxFuture<'_, Result<NodeId, HandlerError>>;
     /// Returns the CA if this node has its key.
     fn authority(&self) -> Option<Arc<Authority>>;
-    /// Returns the current cluster details.
-    fn cluster(&self) -> ClusterInfo;
+    /// Returns the contents of cluster.toml.
+    fn cluster_toml(&self) -> String;
 }
 
 /// Handles an encoded [`JoinRequest`] and returns the encoded [`JoinResponse`].
@@ -108,7 +67,7 @@ pub fn not_ready(reason: &str) -> Vec<u8> {
 pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResponse {
     if request.step == JoinStep::FetchConfig {
         return match check_invitation(request, registrar) {
-            Ok(_) => JoinResponse::Config(registrar.cluster().cluster_toml),
+            Ok(_) => JoinResponse::Config(registrar.cluster_toml()),
             Err(refusal) => JoinResponse::Refused(refusal),
         };
     }
@@ -139,23 +98,24 @@ pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResp
 
 /// Checks that the invitation admits the requesting node, and returns the hash of that node's key.
 fn check_invitation(request: &JoinRequest, registrar: &dyn Registrar) -> Result<KeyHash, JoinRefusal> {
+    let state = registrar.state();
     // Check the secret first, so that other refusals reveal nothing to uninvited clients.
-    let invitation = registrar
-        .invitation(request.invitation)
+    let invitation = state
+        .invitations
+        .get(&request.invitation)
         // Comparing hashes leaks no timing information about the secret.
         .filter(|invitation| invitation.secret_hash == sha256(&request.secret))
         .ok_or(JoinRefusal::UnknownInvitation)?;
     let key = request_key_hash(&request.csr).map_err(|error| JoinRefusal::BadRequest { reason: error.to_string() })?;
     let now = registrar.now();
-    match &invitation.used_by {
-        Some(used) if used.key != key => return Err(JoinRefusal::Used { by: used.name.clone() }),
-        Some(_) => {}
-        None => {
-            if now >= invitation.expires_at {
-                return Err(JoinRefusal::Expired { ago: now - invitation.expires_at });
-            }
-            check_name_and_address(request, registrar)?;
-        }
+    match invitation.used_by {
+        Some(node) => match state.members.get(&node) {
+            Some(member) if member.key == key => {}
+            Some(member) => return Err(JoinRefusal::Used { by: member.name.clone() }),
+            None => return Err(JoinRefusal::Used { by: "a node that was removed".into() }),
+        },
+        None if now >= invitation.expires_at => return Err(JoinRefusal::Expired { ago: now - invitation.expires_at }),
+        None => check_name_and_address(request, &state)?,
     }
     if request.role != invitation.role {
         return Err(JoinRefusal::WrongRole { invited: invitation.role, requested: request.role });
@@ -186,7 +146,8 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
     let node =
         registrar.propose(request.invitation, member, now).await.map_err(|error| not_ready(&error.to_string()))?;
     let certificate = authority.sign(&request.csr, node, now).map_err(|error| bad_request(error.to_string()))?;
-    let cluster = registrar.cluster();
+    let state = registrar.state();
+    let cluster = state.cluster.clone().ok_or_else(|| not_ready("it is still being created"))?;
     Ok(Admitted {
         node,
         certificate: certificate.to_vec(),
@@ -194,11 +155,11 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
         cluster: cluster.id,
         cluster_name: cluster.name,
         epoch: cluster.epoch,
-        members: cluster.members,
+        members: peers(&state),
     })
 }
 
-fn check_name_and_address(request: &JoinRequest, registrar: &dyn Registrar) -> Result<(), JoinRefusal> {
+fn check_name_and_address(request: &JoinRequest, state: &State) -> Result<(), JoinRefusal> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if request.name.is_empty() || request.name.len() > 63 || !request.name.chars().all(is_allowed) {
         return Err(JoinRefusal::BadRequest {
@@ -209,11 +170,11 @@ fn check_name_and_address(request: &JoinRequest, registrar: &dyn Registrar) -> R
         let reason = format!("`listen` is {}, but needs a specific address and a port from 1 to 65534", request.listen);
         return Err(JoinRefusal::BadRequest { reason });
     }
-    if let Some(node) = registrar.node_named(&request.name) {
+    if let Some(node) = state.member_named(&request.name) {
         return Err(JoinRefusal::NameInUse { name: request.name.clone(), node });
     }
-    if let Some(name) = registrar.name_at(request.listen) {
-        return Err(JoinRefusal::AddressInUse { address: request.listen, name });
+    if let Some(member) = state.members.values().find(|member| member.address == request.listen) {
+        return Err(JoinRefusal::AddressInUse { address: request.listen, name: member.name.clone() });
     }
     Ok(())
 }

@@ -8,7 +8,6 @@ use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use hamesh_raft::codec;
 use hamesh_raft::command::{InvitationId, Role};
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::SocketAddr;
 
@@ -47,15 +46,6 @@ pub enum JoinTokenError {
     Checksum,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Payload {
-    addresses: Vec<SocketAddr>,
-    pin: KeyHash,
-    invitation: InvitationId,
-    secret: [u8; 16],
-    config_hash: Option<[u8; 32]>,
-}
-
 const PREFIX: &str = "hm1";
 const MAX_PAYLOAD_LEN: usize = 4096;
 const CHECKSUM_LEN: usize = 4;
@@ -83,13 +73,7 @@ impl JoinToken {
 
     /// Returns the token as text.
     pub fn encode(&self) -> String {
-        let payload = codec::encode(&Payload {
-            addresses: self.addresses.clone(),
-            pin: self.pin,
-            invitation: self.invitation,
-            secret: self.secret,
-            config_hash: self.config_hash,
-        });
+        let payload = codec::encode(&(&self.addresses, self.pin, self.invitation, self.secret, self.config_hash));
         let mut bytes = u16::try_from(payload.len()).unwrap_or(u16::MAX).to_be_bytes().to_vec();
         bytes.extend(payload);
         let check = checksum(self.role, &bytes);
@@ -137,7 +121,7 @@ impl JoinToken {
         if rest.len() != expected_len || checksum(role, payload) != *check || ENGINE.encode(&bytes) != body {
             return Err(JoinTokenError::Checksum);
         }
-        let Payload { addresses, pin, invitation, secret, config_hash } =
+        let (addresses, pin, invitation, secret, config_hash) =
             codec::decode(payload.get(2..).unwrap_or_default(), MAX_PAYLOAD_LEN)
                 .map_err(|_| JoinTokenError::Checksum)?;
         Ok(Self { role, addresses, pin, invitation, secret, config_hash })

@@ -24,24 +24,16 @@ pub const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// An error while creating or parsing a key, signing request or certificate.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum AuthorityError {
-    /// Key generation, signing or parsing failed.
     #[error(transparent)]
     Rcgen(#[from] rcgen::Error),
-    /// The input has no valid PEM block of the expected type.
     #[error("{0}")]
     Pem(#[from] rustls_pki_types::pem::Error),
-    /// The certificate is malformed, or is not the expected one.
     #[error("invalid certificate: {0}")]
     Certificate(String),
-    /// The certificate does not identify exactly one node of this cluster.
     #[error("the certificate is for {found:?}, expected one node name under {cluster}")]
-    Name {
-        /// The subject alternative names.
-        found: Vec<String>,
-        /// The cluster's DNS domain.
-        cluster: String,
-    },
+    Name { found: Vec<String>, cluster: String },
 }
 
 /// The Ed25519 private key of a node or of the CA.
@@ -92,7 +84,7 @@ impl PrivateKey {
 
 impl fmt::Debug for PrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Key(..)")
+        f.write_str("PrivateKey(..)")
     }
 }
 
@@ -196,20 +188,19 @@ fn domain(cluster: ClusterId) -> String {
 
 /// Returns the node that a DER certificate identifies. It must have exactly one name, within `cluster`.
 pub fn node_of(certificate: &[u8], cluster: ClusterId) -> Result<NodeId, AuthorityError> {
-    let (_, parsed) = parse(certificate)?;
+    let parsed = parse(certificate)?;
     let names: Vec<String> = match parsed.subject_alternative_name() {
         Ok(Some(extension)) => extension.value.general_names.iter().map(name_text).collect(),
         Ok(None) | Err(_) => Vec::new(),
     };
-    let [name] = names.as_slice() else {
-        return Err(AuthorityError::Name { found: names, cluster: domain(cluster) });
-    };
-    name.strip_prefix('n')
-        .and_then(|rest| rest.strip_suffix(&format!(".{}", domain(cluster))))
-        .and_then(|id| id.parse().ok())
-        .map(NodeId)
-        .filter(|node| node_name(*node, cluster) == *name)
-        .ok_or_else(|| AuthorityError::Name { found: names.clone(), cluster: domain(cluster) })
+    if let [name] = names.as_slice()
+        && let Some((id, _)) = name.trim_start_matches('n').split_once('.')
+        && let Ok(node) = id.parse().map(NodeId)
+        && node_name(node, cluster) == *name
+    {
+        return Ok(node);
+    }
+    Err(AuthorityError::Name { found: names, cluster: domain(cluster) })
 }
 
 fn name_text(name: &GeneralName<'_>) -> String {
@@ -218,13 +209,13 @@ fn name_text(name: &GeneralName<'_>) -> String {
 
 /// Returns the expiry time of a DER certificate.
 pub fn expires_at(certificate: &[u8]) -> Result<WallTime, AuthorityError> {
-    let seconds = parse(certificate)?.1.validity().not_after.timestamp();
+    let seconds = parse(certificate)?.validity().not_after.timestamp();
     Ok(WallTime::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
 /// Returns the SHA-256 of the public key in a DER certificate.
 pub fn key_hash(certificate: &[u8]) -> Result<KeyHash, AuthorityError> {
-    Ok(sha256(parse(certificate)?.1.public_key().raw))
+    Ok(sha256(parse(certificate)?.public_key().raw))
 }
 
 /// Verifies a signing request (PKCS #10, DER) and returns the SHA-256 of its public key.
@@ -247,8 +238,8 @@ pub fn certificate_to_pem(certificate: &CertificateDer<'_>) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
-fn parse(certificate: &[u8]) -> Result<(&[u8], x509_parser::certificate::X509Certificate<'_>), AuthorityError> {
-    parse_x509_certificate(certificate).map_err(|error| AuthorityError::Certificate(error.to_string()))
+fn parse(certificate: &[u8]) -> Result<x509_parser::certificate::X509Certificate<'_>, AuthorityError> {
+    Ok(parse_x509_certificate(certificate).map_err(|error| AuthorityError::Certificate(error.to_string()))?.1)
 }
 
 /// Returns the SHA-256 digest of `bytes`.

@@ -88,43 +88,33 @@ impl RenewableCertificate {
     pub fn get(&self) -> CertificateDer<'static> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
-
-    fn set(&self, certificate: CertificateDer<'static>) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = certificate;
-    }
 }
 
 /// An error while loading or storing the identity.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the error messages describe the fields")]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum IdentityError {
-    /// Neither `init` nor `join` has completed.
     #[error(
         "this node has not joined a cluster ({} has no node.toml): run `hamesh init` to create one, or `hamesh join` \
          with the output of `hamesh token` from a member",
         .0.display()
 )]
     NotAMember(PathBuf),
-    /// `init` or `join` was run on a member.
     #[error(
         "{} already belongs to node {node} of cluster {cluster}: move the directory away to create a new node",
         .path.display()
 )]
     AlreadyAMember { path: PathBuf, node: NodeId, cluster: String },
-    /// A file operation failed.
     #[error("cannot {action} {}: {source}", .path.display())]
     File { action: &'static str, path: PathBuf, source: io::Error },
-    /// A private key has insecure permissions.
     #[error(
         "{} is accessible to other users (mode {mode:04o}): run `chmod 600` on it, and join as a new node if the key \
          may have leaked",
         .path.display()
 )]
     Exposed { path: PathBuf, mode: u32 },
-    /// A file has invalid contents.
     #[error("{}: {reason}; restore the file from a backup, or move the directory away and join again", .path.display())]
     Corrupt { path: PathBuf, reason: String },
-    /// A key or certificate operation failed.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
 }
@@ -174,7 +164,7 @@ impl Identity {
         let path = data_dir.join("node.pem");
         verify_own_certificate(&certificate, &self.record, &self.key, &path)?;
         write_atomically(&path, certificate_to_pem(&certificate).as_bytes(), 0o644)?;
-        self.certificate.set(certificate);
+        *self.certificate.0.write().unwrap_or_else(PoisonError::into_inner) = certificate;
         Ok(())
     }
 
@@ -243,12 +233,8 @@ pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> 
 
 /// Fails if `data_dir` already contains an identity.
 pub fn ensure_not_member(data_dir: &Path) -> Result<(), IdentityError> {
-    match read_record(data_dir)? {
-        Some(record) => {
-            Err(IdentityError::AlreadyAMember { path: data_dir.into(), node: record.id, cluster: record.cluster_name })
-        }
-        None => Ok(()),
-    }
+    let Some(record) = read_record(data_dir)? else { return Ok(()) };
+    Err(IdentityError::AlreadyAMember { path: data_dir.into(), node: record.id, cluster: record.cluster_name })
 }
 
 /// Replaces a file atomically and durably. The new file has the permission bits `mode`.
@@ -306,13 +292,11 @@ fn write_toml<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError>
 }
 
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
-    let path = path.to_owned();
-    move |source| IdentityError::File { action, path, source }
+    move |source| IdentityError::File { action, path: path.to_owned(), source }
 }
 
 fn corrupt<E: ToString>(path: &Path) -> impl Fn(E) -> IdentityError {
-    let path = path.to_owned();
-    move |reason| IdentityError::Corrupt { path: path.clone(), reason: reason.to_string() }
+    move |reason| IdentityError::Corrupt { path: path.to_owned(), reason: reason.to_string() }
 }
 
 /// The format of `node.toml`. Random IDs are hexadecimal strings because TOML integers have only 63 bits.

@@ -29,44 +29,29 @@ pub(crate) const ALPN_PROBE: &[u8] = b"hamesh-back/1";
 /// An invalid TLS or QUIC configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A certificate or key is invalid.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// rustls rejected the configuration.
     #[error(transparent)]
     Rustls(#[from] Error),
-    /// The client certificate verifier cannot be built.
     #[error(transparent)]
     Verifier(#[from] rustls::server::VerifierBuilderError),
-    /// The provider lacks QUIC's initial cipher.
     #[error(transparent)]
     Cipher(#[from] NoInitialCipherSuite),
-    /// The idle timeout exceeds QUIC's maximum.
     #[error("idle timeout out of range: {0}")]
     Idle(#[from] quinn::VarIntBoundsExceeded),
 }
 
-/// The clients that a server accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Clients {
-    /// Only clients with a certificate from the cluster's CA.
-    Members,
-    /// Also clients without a certificate. The caller must restrict them to [`ALPN_JOIN`].
-    MembersAndJoiners,
-}
-
 /// The server configuration of a member.
+///
+/// If `alpn` includes [`ALPN_JOIN`], clients need no certificate. The caller must restrict those without one to
+/// join requests.
 pub(crate) fn server(
     identity: &Arc<Identity>,
     alpn: &[&[u8]],
-    clients: Clients,
     transport: TransportConfig,
 ) -> Result<quinn::ServerConfig, TlsError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity)?), provider());
-    let verifier = match clients {
-        Clients::Members => verifier,
-        Clients::MembersAndJoiners => verifier.allow_unauthenticated(),
-    };
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(&identity.ca)?), provider());
+    let verifier = if alpn.contains(&ALPN_JOIN) { verifier.allow_unauthenticated() } else { verifier };
     let config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier.build()?)
@@ -82,7 +67,7 @@ pub(crate) fn client(
 ) -> Result<quinn::ClientConfig, TlsError> {
     let config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_root_certificates(roots(identity)?)
+        .with_root_certificates(roots(&identity.ca)?)
         .with_client_cert_resolver(ChainResolver::new(identity)?);
     quic_client(config, alpn, transport)
 }
@@ -105,7 +90,7 @@ pub(crate) fn pinned_client(
     let config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PinVerifier { pin, provider: provider() }))
+        .with_custom_certificate_verifier(Arc::new(pin))
         .with_no_client_auth();
     quic_client(config, alpn, transport)
 }
@@ -119,13 +104,7 @@ pub(crate) enum Pin {
     Key(KeyHash),
 }
 
-#[derive(Debug)]
-struct PinVerifier {
-    pin: Pin,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for PinVerifier {
+impl ServerCertVerifier for Pin {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -135,25 +114,20 @@ impl ServerCertVerifier for PinVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let pin_mismatch = || Error::InvalidCertificate(CertificateError::UnknownIssuer);
-        match self.pin {
-            Pin::Key(hash) => {
-                if key_hash(end_entity).map_err(|_| pin_mismatch())? != hash {
-                    return Err(pin_mismatch());
-                }
-            }
-            Pin::Authority(hash) => {
+        match *self {
+            Self::Key(hash) if key_hash(end_entity).is_ok_and(|found| found == hash) => {}
+            Self::Key(_) => return Err(pin_mismatch()),
+            Self::Authority(hash) => {
                 let ca = intermediates
                     .iter()
                     .find(|certificate| key_hash(certificate).is_ok_and(|found| found == hash))
                     .ok_or_else(pin_mismatch)?;
-                let mut roots = RootCertStore::empty();
-                roots.add(ca.clone())?;
                 verify_server_cert_signed_by_trust_anchor(
                     &ParsedCertificate::try_from(end_entity)?,
-                    &roots,
+                    &roots(ca)?,
                     intermediates,
                     now,
-                    self.provider.signature_verification_algorithms.all,
+                    provider().signature_verification_algorithms.all,
                 )?;
             }
         }
@@ -175,11 +149,11 @@ impl ServerCertVerifier for PinVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.provider.signature_verification_algorithms)
+        verify_tls13_signature(message, certificate, signature, &provider().signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
 }
 
@@ -187,9 +161,9 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn roots(identity: &Identity) -> Result<RootCertStore, TlsError> {
+fn roots(ca: &CertificateDer<'_>) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
-    roots.add(identity.ca.clone())?;
+    roots.add(ca.clone())?;
     Ok(roots)
 }
 

@@ -3,26 +3,48 @@
 use super::*;
 use crate::mesh::join::*;
 use crate::mesh::pki::authority::{KeyHash, key_hash, sha256};
-use crate::mesh::pki::identity::{IdentityError, initial_members};
-use hamesh_raft::command::{InvitationId, NewMember, WallTime};
+use crate::mesh::pki::identity::{IdentityError, initial_members, peers};
+use hamesh_raft::command::{Command, InvitationId, Leadership, NewMember, Outcome, WallTime};
+use hamesh_raft::state::State;
 use std::path::Path;
 use std::sync::OnceLock;
+
+const CLUSTER_TOML: &str = "[lease]\nprofile = \"default\"\n";
 
 /// A single-node cluster without Raft.
 struct FakeRegistrar {
     authority: Arc<Authority>,
-    info: ClusterInfo,
     mesh: OnceLock<Mesh>,
     state: Mutex<FakeState>,
 }
 
 struct FakeState {
     leader: Leader,
-    invitations: BTreeMap<InvitationId, Invitation>,
-    joined: BTreeMap<NodeId, (InvitationId, NewMember)>,
+    replicated: State,
     clock_ahead: Duration,
     /// Simulates a lost response: the join is applied, but the client cannot decode the result.
     corrupt_responses: bool,
+}
+
+impl FakeRegistrar {
+    fn new(authority: Arc<Authority>, leader: Leader) -> Arc<Self> {
+        let state =
+            FakeState { leader, replicated: State::default(), clock_ahead: Duration::ZERO, corrupt_responses: false };
+        Arc::new(Self { authority, mesh: OnceLock::new(), state: Mutex::new(state) })
+    }
+
+    fn apply(&self, command: &Command) -> Outcome {
+        self.state.lock().unwrap().replicated.apply(1, Leadership::default(), command)
+    }
+
+    /// The number of members besides the first.
+    fn joined(&self) -> usize {
+        self.state().members.len() - 1
+    }
+}
+
+fn director(name: &str, address: SocketAddr, key: KeyHash) -> NewMember {
+    NewMember { name: name.into(), role: Role::Director, rack: "r1".into(), address, key }
 }
 
 impl Registrar for FakeRegistrar {
@@ -30,19 +52,8 @@ impl Registrar for FakeRegistrar {
         self.state.lock().unwrap().leader
     }
 
-    fn invitation(&self, id: InvitationId) -> Option<Invitation> {
-        self.state.lock().unwrap().invitations.get(&id).cloned()
-    }
-
-    fn node_named(&self, name: &str) -> Option<NodeId> {
-        let state = self.state.lock().unwrap();
-        let matches_name =
-            |(node, (_, member)): (&NodeId, &(InvitationId, NewMember))| (member.name == name).then_some(*node);
-        if name == "lb1" { Some(NodeId(1)) } else { state.joined.iter().find_map(matches_name) }
-    }
-
-    fn name_at(&self, address: SocketAddr) -> Option<String> {
-        (self.info.members[&NodeId(1)].address == address).then(|| "lb1".into())
+    fn state(&self) -> Arc<State> {
+        Arc::new(self.state.lock().unwrap().replicated.clone())
     }
 
     fn now(&self) -> WallTime {
@@ -53,13 +64,14 @@ impl Registrar for FakeRegistrar {
         Box::pin(async move { self.mesh.get().unwrap().probe_joiner(address, key).await })
     }
 
-    fn propose(&self, id: InvitationId, member: NewMember, _: WallTime) -> BoxFuture<'_, Result<NodeId, HandlerError>> {
-        let mut state = self.state.lock().unwrap();
-        let again = state.joined.iter().find(|(_, (used, _))| *used == id).map(|(node, _)| *node);
-        let node = again.unwrap_or(NodeId(u64::try_from(state.joined.len()).unwrap() + 2));
-        let used = InvitationUser { name: member.name.clone(), key: member.key };
-        state.invitations.get_mut(&id).unwrap().used_by = Some(used);
-        state.joined.insert(node, (id, member));
+    fn propose(
+        &self,
+        id: InvitationId,
+        member: NewMember,
+        at: WallTime,
+    ) -> BoxFuture<'_, Result<NodeId, HandlerError>> {
+        let outcome = self.apply(&Command::Join { invitation: id, member, at });
+        let Outcome::Joined(node) = outcome else { panic!("{outcome:?}") };
         Box::pin(std::future::ready(Ok(node)))
     }
 
@@ -67,12 +79,8 @@ impl Registrar for FakeRegistrar {
         Some(self.authority.clone())
     }
 
-    fn cluster(&self) -> ClusterInfo {
-        let mut info = self.info.clone();
-        for (node, (_, member)) in &self.state.lock().unwrap().joined {
-            info.members.insert(*node, Peer { address: member.address, key: member.key, incarnation: 0 });
-        }
-        info
+    fn cluster_toml(&self) -> String {
+        CLUSTER_TOML.into()
     }
 }
 
@@ -94,8 +102,8 @@ impl MeshHandler for JoinHandler {
         let registrar = self.0.clone();
         Box::pin(async move {
             let response = handle_request(&body, &*registrar).await;
-            let state = registrar.state.lock().unwrap();
-            if state.corrupt_responses && !state.joined.is_empty() { b"?".to_vec() } else { response }
+            let corrupt = registrar.state.lock().unwrap().corrupt_responses;
+            if corrupt && registrar.joined() > 0 { b"?".to_vec() } else { response }
         })
     }
 }
@@ -118,27 +126,14 @@ impl Fixture {
     fn claiming_cluster(id: u128, other: Option<ClusterId>) -> Self {
         let cluster = TestCluster::new(id, 1);
         let pin = key_hash(cluster.authority.certificate()).unwrap();
-        let info = ClusterInfo {
-            id: other.unwrap_or(cluster.id),
-            name: "edge".into(),
-            epoch: cluster.epoch,
-            members: cluster.members.clone(),
-            cluster_toml: "[lease]\nprofile = \"default\"\n".into(),
-        };
-        let state = FakeState {
-            leader: Leader::Local,
-            invitations: BTreeMap::new(),
-            joined: BTreeMap::new(),
-            clock_ahead: Duration::ZERO,
-            corrupt_responses: false,
-        };
         let identity = cluster.identities[&NodeId(1)].clone();
         let listen = cluster.address(1);
-        let registrar = Arc::new(FakeRegistrar {
-            authority: Arc::new(cluster.authority),
-            info,
-            mesh: OnceLock::new(),
-            state: Mutex::new(state),
+        let registrar = FakeRegistrar::new(Arc::new(cluster.authority), Leader::Local);
+        registrar.apply(&Command::Bootstrap {
+            cluster: other.unwrap_or(cluster.id),
+            name: "edge".into(),
+            epoch: cluster.epoch,
+            first_member: director("lb1", listen, identity.key.hash()),
         });
         let mesh = Mesh::bind(listen, identity, 1, TEST_TIMING, Arc::new(JoinHandler(registrar.clone()))).unwrap();
         mesh.set_members(cluster.members);
@@ -149,9 +144,9 @@ impl Fixture {
     fn invite(&self, role: Role) -> JoinToken {
         let token = JoinToken::generate(role, vec![self.listen], self.pin).unwrap();
         let expires_at = wall_now() + Duration::from_secs(3600);
-        let entry = Invitation { secret_hash: token.secret_hash(), role, expires_at, used_by: None };
-        self.registrar.state.lock().unwrap().invitations.insert(token.invitation, entry);
-        JoinToken { config_hash: Some(sha256(self.registrar.info.cluster_toml.as_bytes())), ..token }
+        let (id, secret_hash) = (token.invitation, token.secret_hash());
+        self.registrar.apply(&Command::Invite { id, secret_hash, role, expires_at });
+        JoinToken { config_hash: Some(sha256(CLUSTER_TOML.as_bytes())), ..token }
     }
 
     fn joiner(&self, name: &str) -> Joiner {
@@ -167,9 +162,9 @@ impl Fixture {
 
     /// Asserts that the join fails and changes nothing on either side. Returns the error message.
     async fn refused(&self, token: &JoinToken, joiner: &Joiner) -> String {
-        let joined = self.registrar.state.lock().unwrap().joined.len();
+        let joined = self.registrar.joined();
         let message = join(token, joiner).await.unwrap_err().to_string();
-        assert_eq!(self.registrar.state.lock().unwrap().joined.len(), joined, "{message}");
+        assert_eq!(self.registrar.joined(), joined, "{message}");
         assert!(matches!(Identity::load(&joiner.data_dir), Err(IdentityError::NotAMember(_))), "{message}");
         assert!(!joiner.cluster_file.as_ref().unwrap().exists(), "{message}");
         let left: Vec<String> = files(&joiner.data_dir);
@@ -196,10 +191,7 @@ async fn joined_node_connects_to_mesh() {
     let joined = join(&JoinToken::parse(&token.encode()).unwrap(), &joiner).await.unwrap();
     assert_eq!(joined.record.id, NodeId(2));
     assert!(joined.copied_cluster_file);
-    assert_eq!(
-        std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(),
-        fixture.registrar.info.cluster_toml
-    );
+    assert_eq!(std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(), CLUSTER_TOML);
     let identity = Identity::load(&joiner.data_dir).unwrap();
     assert_eq!(identity.record, joined.record);
     assert!(identity.authority.is_none(), "the CA key stays on voters");
@@ -208,7 +200,7 @@ async fn joined_node_connects_to_mesh() {
     let echo = Arc::new(Echo::default());
     let mesh = Mesh::bind(joiner.listen, Arc::new(identity), 1, TEST_TIMING, echo).unwrap();
     mesh.set_members(joined.members);
-    fixture.mesh.set_members(fixture.registrar.cluster().members);
+    fixture.mesh.set_members(peers(&fixture.registrar.state()));
     wait_for_peers(mesh.connectivity(), "connected", all_connected).await;
     let again = join(&token, &joiner).await.unwrap_err().to_string();
     assert!(again.contains("belongs to node n2 of cluster edge"), "{again}");
@@ -242,12 +234,12 @@ async fn failed_join_reports_cause_and_changes_nothing() {
 
     let expired = fixture.invite(Role::Director);
     let ended = wall_now() - Duration::from_secs(750);
-    state(&|state| state.invitations.get_mut(&expired.invitation).unwrap().expires_at = ended);
+    state(&|state| state.replicated.invitations.get_mut(&expired.invitation).unwrap().expires_at = ended);
     assert!(fixture.refused(&expired, &joiner).await.contains("expired 12m 3"));
 
     let used = fixture.invite(Role::Director);
-    let by_other = Some(InvitationUser { name: "lb7".into(), key: [1; 32] });
-    state(&|state| state.invitations.get_mut(&used.invitation).unwrap().used_by.clone_from(&by_other));
+    let member = director("lb7", address(), [1; 32]);
+    fixture.registrar.apply(&Command::Join { invitation: used.invitation, member, at: wall_now() });
     assert!(fixture.refused(&used, &joiner).await.contains("already used by lb7"));
 
     let witness = fixture.invite(Role::Witness);
@@ -290,7 +282,7 @@ async fn token_is_not_sent_to_server_with_other_ca() {
     let misled = JoinToken { addresses: vec![impostor.listen, fixture.listen], ..token };
     let message = fixture.refused(&misled, &joiner).await;
     assert!(message.contains("does not match the token") && message.contains("was not sent"), "{message}");
-    assert!(impostor.registrar.state.lock().unwrap().joined.is_empty());
+    assert_eq!(impostor.registrar.joined(), 0);
     impostor.close().await;
     fixture.close().await;
 }
@@ -341,7 +333,7 @@ async fn unreachable_joiner_is_refused() {
         assert_eq!(address, listen);
         assert!(reason.contains(expected), "{reason}");
     }
-    assert!(fixture.registrar.state.lock().unwrap().joined.is_empty());
+    assert_eq!(fixture.registrar.joined(), 0);
     wrong.close(0u32.into(), b"");
     fixture.close().await;
 }
@@ -355,10 +347,10 @@ async fn retry_after_lost_response_keeps_node_id() {
     let lost = join(&token, &joiner).await.unwrap_err();
     assert!(matches!(lost, JoinError::ResponseLost { .. }), "{lost}");
     assert!(lost.to_string().contains("run the same command again"), "{lost}");
-    assert_eq!(fixture.registrar.state.lock().unwrap().joined.len(), 1);
+    assert_eq!(fixture.registrar.joined(), 1);
     fixture.registrar.state.lock().unwrap().corrupt_responses = false;
     assert_eq!(join(&token, &joiner).await.unwrap().record.id, NodeId(2));
-    assert_eq!(fixture.registrar.state.lock().unwrap().joined.len(), 1);
+    assert_eq!(fixture.registrar.joined(), 1);
     let other_joiner = fixture.joiner("lb3");
     assert!(fixture.refused(&token, &other_joiner).await.contains("already used by lb2"));
     fixture.close().await;
@@ -370,28 +362,18 @@ async fn follower_redirects_to_leader() {
     // A second member of the same cluster that does not lead.
     let key = PrivateKey::generate().unwrap();
     let certificate = fixture.registrar.authority.sign_own(&key, NodeId(9), wall_now()).unwrap();
+    let cluster = fixture.registrar.state().cluster.clone().unwrap();
     let record = NodeRecord {
         id: NodeId(9),
         name: "lb9".into(),
         role: Role::Director,
-        cluster: fixture.registrar.info.id,
-        cluster_name: "edge".into(),
-        epoch: fixture.registrar.info.epoch,
+        cluster: cluster.id,
+        cluster_name: cluster.name,
+        epoch: cluster.epoch,
     };
     let ca = fixture.registrar.authority.certificate().clone();
     let identity = Arc::new(Identity { record, key, certificate: certificate.into(), ca, authority: None });
-    let registrar = Arc::new(FakeRegistrar {
-        authority: fixture.registrar.authority.clone(),
-        info: fixture.registrar.info.clone(),
-        mesh: OnceLock::new(),
-        state: Mutex::new(FakeState {
-            leader: Leader::Remote(fixture.listen),
-            invitations: BTreeMap::new(),
-            joined: BTreeMap::new(),
-            clock_ahead: Duration::ZERO,
-            corrupt_responses: false,
-        }),
-    });
+    let registrar = FakeRegistrar::new(fixture.registrar.authority.clone(), Leader::Remote(fixture.listen));
     let listen = address();
     let follower = Mesh::bind(listen, identity, 1, TEST_TIMING, Arc::new(JoinHandler(registrar))).unwrap();
     let token = JoinToken { addresses: vec![listen], config_hash: None, ..fixture.invite(Role::Director) };

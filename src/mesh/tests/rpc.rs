@@ -34,16 +34,16 @@ async fn refusal(
     cluster: &TestCluster,
     intruder: Arc<Identity>,
     incarnation: u64,
-    expect_known: bool,
+    is_member: bool,
 ) -> (HandshakeRefusal, String) {
     let id = intruder.record.id;
     let (mesh, echo) = node(cluster, 1);
-    let mut theirs = cluster.members.clone();
-    theirs.insert(id, Peer { address: address(), key: intruder.key.hash(), incarnation: 0 });
+    let mut intruder_members = cluster.members.clone();
+    intruder_members.insert(id, Peer { address: address(), key: intruder.key.hash(), incarnation: 0 });
     let other_echo = Arc::new(Echo::default());
-    let listen = theirs[&id].address;
+    let listen = intruder_members[&id].address;
     let other = Mesh::bind(listen, intruder, incarnation, TEST_TIMING, other_echo.clone()).unwrap();
-    other.set_members(theirs);
+    other.set_members(intruder_members);
     let is_refused = |peers: &BTreeMap<NodeId, PeerConnectivity>| {
         let message = peers[&NodeId(1)].last_error.as_ref();
         message.is_some_and(|message| message.contains("refused by the peer"))
@@ -57,7 +57,7 @@ async fn refusal(
     let refused = mesh.refused().borrow()[&id].clone();
     assert!(message.contains(&refused.to_string()), "both sides report the same reason: {message} / {refused}");
     assert!(echo.received_nothing() && other_echo.received_nothing(), "no handler was called");
-    if expect_known {
+    if is_member {
         let known = mesh.connectivity();
         let has_error = |peers: &BTreeMap<NodeId, PeerConnectivity>| peers[&id].last_error.is_some();
         wait_for_peers(known, "the error is reported for the member", has_error).await;
@@ -451,11 +451,11 @@ async fn stalled_handshakes_do_not_block_members() {
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let name = authority::node_name(NodeId(1), cluster.id);
     let dial = || endpoint.connect_with(client.clone(), cluster.address(1), &name).unwrap();
-    let holding: Vec<_> = (0..64).map(|_| tokio::spawn(dial())).collect();
-    let held = || holding.iter().filter(|dial| dial.is_finished()).count();
-    wait_until("the unreserved slots are taken", async || held() >= 32).await;
+    let dials: Vec<_> = (0..64).map(|_| tokio::spawn(dial())).collect();
+    let connected = || dials.iter().filter(|dial| dial.is_finished()).count();
+    wait_until("the unreserved slots are taken", async || connected() >= 32).await;
     tokio::time::sleep(SECOND / 2).await;
-    assert_eq!(held(), 32, "the other half is reserved for members");
+    assert_eq!(connected(), 32, "the other half is reserved for members");
     let (member, _) = node(&cluster, 3);
     wait_for_peers(member.connectivity(), "the member connects", |peers| peers[&NodeId(1)].outgoing.is_some()).await;
     assert!(echo.received_nothing());
@@ -496,8 +496,8 @@ async fn gossip_runs_over_the_mesh() {
         let mesh = Mesh::bind(cluster.members[id].address, identity.clone(), 1, TEST_TIMING, handler.clone()).unwrap();
         mesh.set_members(cluster.members.clone());
         let members = cluster.members.keys().copied().collect();
-        let wire = Arc::new(mesh.clone());
-        let gossip = Gossip::start(*id, 1, "edge", members, wire, Duration::from_millis(100)).await.unwrap();
+        let transport = Arc::new(mesh.clone());
+        let gossip = Gossip::start(*id, 1, "edge", members, transport, Duration::from_millis(100)).await.unwrap();
         gossip.set_fact("h/1", id.to_string());
         assert!(handler.0.set(gossip).is_ok());
         nodes.push((mesh, handler));

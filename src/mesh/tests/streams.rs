@@ -9,7 +9,7 @@ async fn connected(cluster: &TestCluster, window: u32) -> (quinn::Connection, qu
     let (one, two) = (&cluster.identities[&NodeId(1)], &cluster.identities[&NodeId(2)]);
     let mut transport = quic::transport_config(&TEST_TIMING).unwrap();
     transport.stream_receive_window(window.into());
-    let server = tls::server(one, &[tls::ALPN_MEMBER], tls::Clients::Members, transport).unwrap();
+    let server = tls::server(one, &[tls::ALPN_MEMBER], transport).unwrap();
     let callee = quinn::Endpoint::server(server, "127.0.0.1:0".parse().unwrap()).unwrap();
     let transport = Arc::new(quic::transport_config(&TEST_TIMING).unwrap());
     let caller = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();

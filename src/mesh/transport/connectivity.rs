@@ -21,11 +21,6 @@ pub struct ConnectionTiming {
 }
 
 impl ConnectionTiming {
-    /// QUIC retransmits after 3, 9 and 21 times this estimate, so every attempt sends its packets at most four times.
-    pub(super) fn initial_rtt(&self) -> Duration {
-        self.connect_timeout / 30
-    }
-
     /// The timeouts of the mesh endpoint.
     pub const MESH: Self = Self {
         connect_timeout: Duration::from_millis(300),

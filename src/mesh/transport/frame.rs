@@ -99,9 +99,11 @@ pub(crate) async fn read(
     recv.read_exact(&mut header).await?;
     let [kind, length @ ..] = header;
     let len = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
-    let checked =
-        limit(kind).and_then(|limit| if len > limit { Err(FrameError::TooLong { len, limit }) } else { Ok(()) });
-    if let Err(error) = checked {
+    let error = match limit(kind) {
+        Ok(limit) => (len > limit).then_some(FrameError::TooLong { len, limit }),
+        Err(error) => Some(error),
+    };
+    if let Some(error) = error {
         // This fails only if the stream is already closed.
         recv.stop(STOP).ok();
         return Err(error);
@@ -123,7 +125,9 @@ pub(crate) async fn read_last(
     Ok(message)
 }
 
-/// Finishes the stream unless it is already closed.
-pub(crate) fn finish(send: &mut SendStream) {
+/// Like [`write()`], but also finishes the stream unless it is already closed.
+pub(crate) async fn write_last(send: &mut SendStream, kind: u8, body: &[u8]) -> Result<(), FrameError> {
+    let result = write(send, kind, body).await;
     send.finish().ok();
+    result
 }

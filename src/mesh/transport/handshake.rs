@@ -10,7 +10,7 @@ use crate::mesh::pki::identity::Peer;
 use hamesh_raft::codec;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, WallTime};
 use hamesh_raft::store::are_from_cloned_disks;
-use quinn::{Connection, RecvStream, SendStream, VarInt};
+use quinn::{Connection, RecvStream, VarInt};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -52,31 +52,25 @@ enum Response {
 
 /// The reason for refusing a connection. Both nodes report it; `expected` is the value of the refusing node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[expect(missing_docs, reason = "the error messages describe the fields")]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum HandshakeRefusal {
-    /// The ranges of protocol versions do not overlap.
     #[error("no common protocol version: expected {}-{}, found {}-{}", expected.0, expected.1, found.0, found.1)]
     Protocol { expected: (u16, u16), found: (u16, u16) },
-    /// The nodes belong to different clusters.
     #[error("cluster mismatch: expected {expected}, found {found}")]
     Cluster { expected: ClusterId, found: ClusterId },
-    /// One of the nodes was excluded by a forced recovery.
     #[error(
         "cluster epoch mismatch: expected {}:{:016x}, found {}:{:016x}; nodes excluded by a forced recovery must join \
          again",
         expected.counter, expected.id, found.counter, found.id
 )]
     Epoch { expected: ClusterEpoch, found: ClusterEpoch },
-    /// The node ID does not match the certificate.
     #[error("the node claims to be {hello}, but its certificate is for {certificate}")]
     Name { certificate: NodeId, hello: NodeId },
     /// The node was removed, or its join has not been replicated yet.
     #[error("{0} is not a member")]
     Unknown(NodeId),
-    /// The certificate has a member's name but another key.
     #[error("the key of {0} differs from its registered key")]
     Key(NodeId),
-    /// A newer or conflicting incarnation of the node is known.
     #[error("{node} has incarnation {found}, but {known} is known: it runs twice or from an old copy of its disk")]
     Stale { node: NodeId, found: u64, known: u64 },
     /// The certificate is missing, or does not identify a node of this cluster.
@@ -200,8 +194,7 @@ pub async fn initiate(
         Response::Refused(reason) => Err(HandshakeError::RefusedByPeer(reason)),
         Response::Accepted(hello) => match admit(&hello) {
             Ok(()) => {
-                frame::write(&mut send, CONFIRM, &[]).await?;
-                frame::finish(&mut send);
+                frame::write_last(&mut send, CONFIRM, &[]).await?;
                 Ok(hello)
             }
             Err(reason) => {
@@ -218,7 +211,7 @@ pub async fn accept<F: Future<Output = Result<(), HandshakeRefusal>>>(
     me: &Hello,
     admit: impl FnOnce(Hello) -> F,
 ) -> Result<Hello, HandshakeError> {
-    let (mut send, mut recv): (SendStream, RecvStream) = connection.accept_bi().await?;
+    let (mut send, mut recv) = connection.accept_bi().await?;
     let read = read(&mut recv, HELLO).await;
     if let Err(error @ HandshakeError::Malformed(_)) = &read {
         // A peer of another version cannot decode a response, but it can report the close reason.
@@ -226,16 +219,14 @@ pub async fn accept<F: Future<Output = Result<(), HandshakeRefusal>>>(
     }
     let hello: Hello = read?;
     if let Err(reason) = admit(hello).await {
-        frame::write(&mut send, RESPONSE, &codec::encode(&Response::Refused(reason.clone()))).await?;
-        frame::finish(&mut send);
+        frame::write_last(&mut send, RESPONSE, &codec::encode(&Response::Refused(reason.clone()))).await?;
         // Closing would discard the unsent response. The client closes once it has read it.
         if tokio::time::timeout(Duration::from_secs(1), connection.closed()).await.is_err() {
             connection.close(REFUSED, reason.to_string().as_bytes());
         }
         return Err(HandshakeError::Refused(reason));
     }
-    frame::write(&mut send, RESPONSE, &codec::encode(&Response::Accepted(*me))).await?;
-    frame::finish(&mut send);
+    frame::write_last(&mut send, RESPONSE, &codec::encode(&Response::Accepted(*me))).await?;
     frame::read_last(&mut recv, frame::only(CONFIRM, 0)).await?;
     Ok(hello)
 }
@@ -286,9 +277,9 @@ mod tests {
             Err(HandshakeRefusal::Stale { node: NodeId(2), found: 7, known: 8 })
         );
         // The same start count with another nonce.
-        let copies = Admission { seen: [(NodeId(2), 0x9_0007)].into(), ..self::admission() }
+        let cloned = Admission { seen: [(NodeId(2), 0x9_0007)].into(), ..self::admission() }
             .admit(CERTIFICATE, &Hello { incarnation: 0x9_0008, ..hello() });
-        assert_eq!(copies, Err(HandshakeRefusal::Stale { node: NodeId(2), found: 0x9_0008, known: 0x9_0007 }));
+        assert_eq!(cloned, Err(HandshakeRefusal::Stale { node: NodeId(2), found: 0x9_0008, known: 0x9_0007 }));
         admission.set_members([(NodeId(2), peer(9))].into());
         let stale = Err(HandshakeRefusal::Stale { node: NodeId(2), found: 8, known: 9 });
         assert_eq!(admission.admit(CERTIFICATE, &Hello { incarnation: 8, ..hello() }), stale);
@@ -317,8 +308,8 @@ mod tests {
         let third = PeerCertificate { node: NodeId(3), key: [2; 32] };
         assert_eq!(refusal(third, Hello { node: NodeId(3), ..hello() }), HandshakeRefusal::Unknown(NodeId(3)));
         let first = PeerCertificate { node: NodeId(1), key: [2; 32] };
-        let mirror = Hello { node: NodeId(1), ..hello() };
-        assert_eq!(refusal(first, mirror), HandshakeRefusal::Unknown(NodeId(1)), "a peer must not use this node's ID");
+        let own_id = Hello { node: NodeId(1), ..hello() };
+        assert_eq!(refusal(first, own_id), HandshakeRefusal::Unknown(NodeId(1)), "a peer must not use this node's ID");
         let key = PeerCertificate { node: NodeId(2), key: [3; 32] };
         assert_eq!(refusal(key, hello()), HandshakeRefusal::Key(NodeId(2)));
     }

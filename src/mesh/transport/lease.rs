@@ -15,7 +15,6 @@ use quinn::congestion::{Controller, ControllerFactory};
 use quinn::{Connection, TransportConfig};
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -40,14 +39,8 @@ pub struct Datagram {
 }
 
 /// The connection on which a datagram arrived.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct ReplyPath(Connection);
-
-impl fmt::Debug for ReplyPath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ReplyPath({})", self.0.stable_id())
-    }
-}
 
 /// A datagram could not be queued for sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -108,12 +101,10 @@ impl LeaseEndpoint {
         if bytes.len() > DATAGRAM_LIMIT {
             return Err(SendError::TooLong);
         }
-        via.0.send_datagram(bytes).map_err(|error| match error {
-            quinn::SendDatagramError::TooLarge => SendError::TooLong,
-            quinn::SendDatagramError::UnsupportedByPeer
-            | quinn::SendDatagramError::Disabled
-            | quinn::SendDatagramError::ConnectionLost(_) => SendError::NotConnected,
-        })
+        match via.0.send_datagram(bytes) {
+            Err(quinn::SendDatagramError::TooLarge) => Err(SendError::TooLong),
+            result => result.map_err(|_| SendError::NotConnected),
+        }
     }
 
     /// Watches the connections to the other members.

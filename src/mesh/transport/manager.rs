@@ -9,7 +9,7 @@ use super::quic::{self, describe};
 use crate::mesh::clock::wall_now;
 use crate::mesh::pki::authority::{KeyHash, node_name};
 use crate::mesh::pki::identity::{Identity, Peer};
-use crate::mesh::pki::tls::{self, Clients, TlsError};
+use crate::mesh::pki::tls::{self, TlsError};
 use futures_util::future::BoxFuture;
 use hamesh_raft::command::NodeId;
 use quinn::{Connection, Endpoint, TokioRuntime, TransportConfig, VarInt};
@@ -24,36 +24,26 @@ use tokio::time::{sleep, timeout};
 
 /// An error while opening an endpoint.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum BindError {
-    /// The UDP socket cannot be bound.
     #[error("cannot listen on {address}/udp: {source}: check `listen`, and that no other hamesh runs here")]
-    Socket {
-        /// The local address.
-        address: SocketAddr,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The TLS configuration is invalid.
+    Socket { address: SocketAddr, source: io::Error },
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
 
 /// A failed connection attempt.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum ConnectError {
-    /// The TLS configuration is invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The address is invalid, or the endpoint is closing.
     #[error("cannot connect: {0}")]
     Connect(#[from] quinn::ConnectError),
-    /// The QUIC connection failed.
     #[error("{}", describe(.0))]
     Connection(#[from] quinn::ConnectionError),
-    /// The membership handshake failed.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    /// The peer did not respond.
     #[error("timed out")]
     Timeout(#[from] tokio::time::error::Elapsed),
 }
@@ -153,8 +143,7 @@ impl ConnectionManager {
         options: EndpointOptions,
         handler: Arc<dyn ConnectionHandler>,
     ) -> Result<Arc<Self>, BindError> {
-        let clients = if options.alpn.len() > 1 { Clients::MembersAndJoiners } else { Clients::Members };
-        let server = tls::server(&identity, options.alpn, clients, (options.transport)(&options.timing)?)?;
+        let server = tls::server(&identity, options.alpn, (options.transport)(&options.timing)?)?;
         let alpn = options.alpn.first().copied().unwrap_or_default();
         let mut attempts = Vec::new();
         let mut timing = options.timing;
@@ -334,13 +323,11 @@ impl ConnectionManager {
                 self.superseded.send_replace(Some(reason.clone()));
                 Err(HandshakeError::RefusedByPeer(reason).into())
             }
-            Err(
-                error @ (HandshakeError::RefusedByPeer(_) | HandshakeError::Refused(_) | HandshakeError::Malformed(_)),
-            ) => Err(error.into()),
             // The connection's close reason is more specific than the stream error.
             Err(error @ (HandshakeError::Connection(_) | HandshakeError::Frame(_))) => {
                 Err(connection.close_reason().map_or_else(|| error.into(), ConnectError::Connection))
             }
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -394,13 +381,9 @@ impl ConnectionManager {
         if protocol.as_deref() != self.options.alpn.first().copied() {
             return Ok(Accepted::NonMember(connection));
         }
-        let certificate = match PeerCertificate::of(&connection, self.identity.record.cluster) {
-            Ok(certificate) => certificate,
-            Err(reason) => {
-                connection.close(handshake::REFUSED, reason.to_string().as_bytes());
-                return Err(HandshakeError::Refused(reason).into());
-            }
-        };
+        let certificate = PeerCertificate::of(&connection, self.identity.record.cluster)
+            .inspect_err(|reason| connection.close(handshake::REFUSED, reason.to_string().as_bytes()))
+            .map_err(HandshakeError::Refused)?;
         let source = connection.remote_address();
         let result =
             handshake::accept(&connection, &self.hello(), |hello| self.check_incoming(certificate, hello, source))

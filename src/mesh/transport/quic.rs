@@ -20,7 +20,8 @@ pub(crate) fn transport_config(timing: &ConnectionTiming) -> Result<TransportCon
     transport
         .max_idle_timeout(Some(IdleTimeout::try_from(timing.idle_timeout)?))
         .keep_alive_interval(Some(timing.keepalive))
-        .initial_rtt(timing.initial_rtt())
+        // QUIC retransmits after 3, 9 and 21 times this estimate, so an attempt sends its packets at most four times.
+        .initial_rtt(timing.connect_timeout / 30)
         // Every QUIC path carries 1200 bytes. MTU probes would saturate a slow link when all members connect at once.
         .mtu_discovery_config(None)
         .max_concurrent_bidi_streams(VarInt::from_u32(256))

@@ -240,8 +240,7 @@ pub(crate) async fn call_on(
     let send = &mut request.send;
     send.set_priority(kind.priority()).ok();
     // A peer that rejects the request stops the stream, and explains the reason in its response.
-    let sent = frame::write(send, kind.byte(), body).await;
-    frame::finish(send);
+    let sent = frame::write_last(send, kind.byte(), body).await;
     let response = frame::read_last(&mut recv, |status| match status {
         STATUS_OK | STATUS_ERROR => Ok(kind.limit()),
         other => Err(FrameError::Kind(other)),
@@ -256,9 +255,7 @@ pub(crate) async fn call_on(
 pub(crate) async fn send_on(connection: &Connection, kind: MessageKind, body: &[u8]) -> Result<(), FrameError> {
     let mut send = connection.open_uni().await.map_err(quinn::WriteError::from)?;
     send.set_priority(kind.priority()).ok();
-    frame::write(&mut send, kind.byte(), body).await?;
-    frame::finish(&mut send);
-    Ok(())
+    frame::write_last(&mut send, kind.byte(), body).await
 }
 
 struct StreamHandler {
@@ -319,13 +316,8 @@ pub(crate) async fn serve_member(member: NodeId, connection: &Connection, handle
             stream = connection.accept_uni() => {
                 let Ok(mut recv) = stream else { return };
                 tokio::spawn(async move {
-                    let limit = |kind| MessageKind::from_byte(kind).map(MessageKind::limit);
-                    match timeout(MESSAGE_TIMEOUT, frame::read_last(&mut recv, limit)).await {
-                        Ok(Ok((kind, body))) => {
-                            if let Ok(kind) = MessageKind::from_byte(kind) {
-                                handler.handle_message(member, kind, body);
-                            }
-                        }
+                    match timeout(MESSAGE_TIMEOUT, read_message(&mut recv)).await {
+                        Ok(Ok((kind, body))) => handler.handle_message(member, kind, body),
                         Ok(Err(error)) => tracing::debug!(%member, %error, "cannot receive mesh message"),
                         Err(_) => tracing::debug!(%member, "timed out receiving mesh message"),
                     }
@@ -335,9 +327,13 @@ pub(crate) async fn serve_member(member: NodeId, connection: &Connection, handle
     }
 }
 
+async fn read_message(recv: &mut RecvStream) -> Result<(MessageKind, Vec<u8>), FrameError> {
+    let (kind, body) = frame::read_last(recv, |kind| MessageKind::from_byte(kind).map(MessageKind::limit)).await?;
+    Ok((MessageKind::from_byte(kind)?, body))
+}
+
 async fn serve_call(member: NodeId, handler: Arc<dyn MeshHandler>, mut send: SendStream, mut recv: RecvStream) {
-    let read = frame::read_last(&mut recv, |kind| MessageKind::from_byte(kind).map(MessageKind::limit)).await;
-    let (status, response) = match read.and_then(|(kind, body)| Ok((MessageKind::from_byte(kind)?, body))) {
+    let (status, response) = match read_message(&mut recv).await {
         Ok((kind, body)) => {
             send.set_priority(kind.priority()).ok();
             match handler.handle_call(member, kind, body).await {
@@ -350,9 +346,8 @@ async fn serve_call(member: NodeId, handler: Arc<dyn MeshHandler>, mut send: Sen
         }
         Err(error) => (STATUS_ERROR, error.to_string().into_bytes()),
     };
-    match frame::write(&mut send, status, &response).await {
-        Ok(()) => frame::finish(&mut send),
-        Err(error) => tracing::debug!(%member, %error, "cannot send response"),
+    if let Err(error) = frame::write_last(&mut send, status, &response).await {
+        tracing::debug!(%member, %error, "cannot send response");
     }
 }
 
@@ -366,8 +361,7 @@ async fn write_join_response(send: &mut SendStream, response: &[u8]) -> Result<(
     if response.len() > JOIN_RESPONSE_LIMIT {
         return Err(FrameError::TooLong { len: response.len(), limit: JOIN_RESPONSE_LIMIT });
     }
-    frame::write(send, JOIN_KIND, response).await?;
-    frame::finish(send);
+    frame::write_last(send, JOIN_KIND, response).await?;
     // Wait for delivery, because closing the connection discards unsent data.
     send.stopped().await.ok();
     Ok(())

@@ -303,8 +303,7 @@ impl Lan {
 }
 
 pub fn clock(id: ClockId) -> Duration {
-    let time = clock_gettime(id);
-    Duration::new(time.tv_sec.try_into().unwrap(), time.tv_nsec.try_into().unwrap())
+    clock_gettime(id).try_into().unwrap()
 }
 
 /// A child process that operates a gate, so that tests can freeze or kill the gate's owner.
@@ -314,7 +313,7 @@ pub struct GateProcess {
 }
 
 /// Set in the environment of a [`GateProcess`].
-pub const CHILD_ENV: &str = "HAMESH_GATE_OBEDIENT";
+pub const CHILD_ENV: &str = "HAMESH_GATE_CHILD";
 
 impl GateProcess {
     pub fn start(host: &Host) -> Self {

@@ -125,9 +125,9 @@ fn child_process() {
         match (&words[..], &mut gate) {
             (["install"], gate) => *gate = Some(install()),
             (["hold"], Some(gate)) => gate.hold(&web()).unwrap(),
-            (["arm", boot, raw], Some(gate)) => {
+            (["arm", with_suspend, raw], Some(gate)) => {
                 let nanos = |text: &str| Duration::from_nanos(text.parse().unwrap());
-                if !try_arm(gate, LeaseInstant::from_parts(nanos(boot), nanos(raw))) {
+                if !try_arm(gate, LeaseInstant::from_parts(nanos(with_suspend), nanos(raw))) {
                     println!("> late");
                     continue;
                 }

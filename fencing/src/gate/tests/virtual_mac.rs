@@ -24,13 +24,12 @@ fn lan() -> Lan {
     lan
 }
 
+fn vmac_config() -> GateConfig {
+    GateConfig { virtual_macs: vec![(group(WEB, VIP), DEVICE.into())], ..config() }
+}
+
 fn gate(lan: &Lan) -> Gate {
-    let config = GateConfig {
-        vrrp_interfaces: vec!["eth0".into()],
-        virtual_macs: vec![(group(WEB, VIP), DEVICE.into())],
-        ..GateConfig::default()
-    };
-    lan.director.run(move || acquire().install(ID, &groups(), &config).unwrap())
+    lan.director.run(|| acquire().install(ID, &groups(), &vmac_config()).unwrap())
 }
 
 /// Generates several kinds of traffic on the device, and counts the frames that reach the client.
@@ -107,16 +106,11 @@ fn adoption_keeps_virtual_mac_open() {
     first.hold(&web()).unwrap();
     first.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     drop(first);
-    let with_device = || GateConfig {
-        vrrp_interfaces: vec!["eth0".into()],
-        virtual_macs: vec![(group(WEB, VIP), DEVICE.into())],
-        ..GateConfig::default()
-    };
     let gate = lan.director.run(move || {
         let mut ruleset = acquire();
-        assert!(ruleset.holds_only(&web(), &with_device()).unwrap());
+        assert!(ruleset.holds_only(&web(), &vmac_config()).unwrap());
         assert!(!ruleset.holds_only(&web(), &config()).unwrap(), "the device is no longer configured");
-        ruleset.adopt(&groups(), &with_device()).unwrap()
+        ruleset.adopt(&groups(), &vmac_config()).unwrap()
     });
     assert_eq!(gate.held(), web());
     assert_eq!(lan.arp_replies(VIP), 3);

@@ -48,7 +48,7 @@ impl Flapping {
     }
 
     fn losses(&self) -> (u32, Duration) {
-        self.fixture.grantor.losses(at(self.millis), "web", NodeId(3))
+        self.fixture.grantor.losses.get(at(self.millis), "web", NodeId(3))
     }
 }
 
@@ -99,7 +99,7 @@ fn pin_drain_and_preemption_are_not_losses() {
     assert_eq!(flapping.losses().0, 0, "pinned");
     flapping.fixture.append(Command::Pin { group: "web".to_owned(), node: None });
     flapping.transfer_to(2);
-    assert_eq!(flapping.fixture.grantor.losses(at(flapping.millis), "web", NodeId(1)).0, 0, "preempted");
+    assert_eq!(flapping.fixture.grantor.losses.get(at(flapping.millis), "web", NodeId(1)).0, 0, "preempted");
     flapping.fixture.append(Command::Drain { node: NodeId(3), drained: true });
     flapping.transfer_to(0);
     assert_eq!(flapping.losses().0, 0, "drained");

@@ -8,6 +8,13 @@ use std::sync::mpsc;
 
 const LEADERSHIP: Leadership = Leadership { term: 3, node: NodeId(2) };
 
+impl Store {
+    /// Whether the store has no vote, entry or snapshot.
+    pub(crate) fn is_blank(&self) -> bool {
+        self.vote().is_none() && self.log_bounds() == (None, None) && self.snapshot().is_none()
+    }
+}
+
 fn entry(index: u64) -> LogEntry {
     LogEntry {
         index,
