@@ -10,16 +10,17 @@ const MIN_AUTHENTICATED_LEN: u8 = 26;
 const VERSION: u8 = 1;
 
 /// The state of a session at one end (RFC 5880 section 6.2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
     /// Administratively disabled.
-    AdminDown,
+    AdminDown = 0,
     /// Failed or just created.
-    Down,
+    #[default]
+    Down = 1,
     /// Packets are received, but the remote system has not confirmed the other direction.
-    Init,
+    Init = 2,
     /// Both directions work.
-    Up,
+    Up = 3,
 }
 
 impl fmt::Display for State {
@@ -58,7 +59,7 @@ impl Diagnostic {
 }
 
 /// A control packet. Intervals are whole microseconds, up to 4294 s.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Packet {
     /// The reason for the sender's last state change.
     pub diagnostic: Diagnostic,
@@ -160,12 +161,7 @@ impl Packet {
 
     /// Encodes the packet. Intervals saturate at 4294 s.
     pub fn to_bytes(&self) -> [u8; PACKET_LEN] {
-        let state = match self.state {
-            State::AdminDown => 0,
-            State::Down => 1,
-            State::Init => 2,
-            State::Up => 3,
-        };
+        let state = self.state as u8;
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
         let flags = state << 6 | flag(self.poll, 0x20) | flag(self.is_final, 0x10) | flag(self.demand, 0x02);
         let micros = |interval: Duration| u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);

@@ -25,7 +25,8 @@ pub(super) struct Session {
     discriminator: u32,
     state: State,
     diagnostic: Diagnostic,
-    remote: Remote,
+    /// The most recently received packet. Its `my_discriminator` is `bfd.RemoteDiscr`, or 0 if unknown.
+    remote: Packet,
     /// Whether a Poll Sequence is in progress (section 6.5).
     polling: bool,
     /// The intervals before a reload. They limit the timers until the Poll Sequence ends (section 6.8.3).
@@ -46,29 +47,10 @@ struct Intervals {
     min_rx: Duration,
 }
 
-/// The values from the most recently received packet.
-#[derive(Clone, Copy, Debug)]
-struct Remote {
-    /// `bfd.RemoteDiscr`, or 0 if unknown.
-    discriminator: u32,
-    state: State,
-    demand: bool,
-    multiplier: u8,
-    min_tx: Duration,
-    min_rx: Duration,
-}
-
 impl Session {
     pub fn new(now: LeaseInstant, config: BfdConfig, discriminator: u32, seed: u64) -> Self {
-        let remote = Remote {
-            discriminator: 0,
-            state: State::Down,
-            demand: false,
-            multiplier: 0,
-            min_tx: Duration::ZERO,
-            // The initial value required by section 6.8.1.
-            min_rx: Duration::from_micros(1),
-        };
+        // The initial values required by section 6.8.1.
+        let remote = Packet { min_rx: Duration::from_micros(1), ..Packet::default() };
         Self {
             config,
             rng: Rng::with_seed(seed),
@@ -188,9 +170,8 @@ impl Session {
     /// Applies the steps of section 6.8.6 that follow the session lookup.
     fn receive(&mut self, now: LeaseInstant, packet: Packet) {
         let previous = self.state;
-        let Packet { state, demand, multiplier, min_tx, min_rx, .. } = packet;
-        self.remote = Remote { discriminator: packet.my_discriminator, state, demand, multiplier, min_tx, min_rx };
-        self.state = next_state(previous, state);
+        self.remote = packet;
+        self.state = next_state(previous, packet.state);
         match (previous, self.state) {
             (State::Init | State::Up, State::Down) => self.diagnostic = Diagnostic::NEIGHBOUR_DOWN,
             (_, State::Init | State::Up) => self.diagnostic = Diagnostic::NONE,
@@ -214,7 +195,7 @@ impl Session {
         self.detection_deadline = None;
         self.previous_intervals = None;
         // The remote system may return with a new discriminator (section 6.8.1).
-        (self.remote.discriminator, self.remote.demand) = (0, false);
+        (self.remote.my_discriminator, self.remote.demand) = (0, false);
         if matches!(self.state, State::Init | State::Up) {
             (self.state, self.diagnostic, self.polling) = (State::Down, Diagnostic::EXPIRED, false);
             self.remote.state = State::Down;
@@ -240,7 +221,7 @@ impl Session {
 
     /// Whether section 6.8.7 permits periodic packets.
     fn may_send(&self) -> bool {
-        let awaits_remote = self.config.passive && self.remote.discriminator == 0;
+        let awaits_remote = self.config.passive && self.remote.my_discriminator == 0;
         let demand_mode = self.remote.demand && self.state == State::Up && self.remote.state == State::Up;
         !awaits_remote && !self.remote.min_rx.is_zero() && (!demand_mode || self.polling)
     }
@@ -270,7 +251,7 @@ impl Session {
             demand: false,
             multiplier: self.config.multiplier,
             my_discriminator: self.discriminator,
-            your_discriminator: self.remote.discriminator,
+            your_discriminator: self.remote.my_discriminator,
             min_tx: self.min_tx(),
             min_rx: self.config.min_rx,
         }

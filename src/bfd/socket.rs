@@ -2,7 +2,7 @@
 
 use super::session_table::same_endpoints;
 use crate::config::BfdConfig;
-use crate::kernel::socket::packet_info::{PacketInfo, receive_v4, receive_v6};
+use crate::kernel::socket::packet_info::{self, PacketInfo};
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -59,11 +59,9 @@ impl RxSocket {
         self.socket.readable().await.ok();
     }
 
-    /// Receives one datagram without waiting, as [`receive_v4`] does.
+    /// Receives one datagram without waiting, as [`packet_info::receive`] does.
     pub fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Option<PacketInfo>> {
-        self.socket.try_io(Interest::READABLE, || {
-            if self.address.is_ipv4() { receive_v4(&self.socket, buffer) } else { receive_v6(&self.socket, buffer) }
-        })
+        self.socket.try_io(Interest::READABLE, || packet_info::receive(&self.socket, buffer))
     }
 }
 

@@ -3,6 +3,7 @@
 use super::session_table::{Datagram, SessionStatus, SessionTable, Transmit};
 use super::socket::{RxSocket, TxSocket, listen_address};
 use crate::config::BfdConfig;
+use crate::kernel::thread;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hamesh_fencing::clock::LeaseInstant;
 use nix::net::if_::if_indextoname;
@@ -10,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -45,25 +46,18 @@ pub struct Bfd {
 
 impl Bfd {
     /// Starts the thread. Without sessions it holds no port and never wakes up.
-    ///
-    /// # Errors
-    /// A port is unavailable, or the thread cannot be started.
     pub fn start(sessions: &BTreeMap<String, BfdConfig>) -> Result<Self, BfdError> {
         let seed = crate::mesh::pki::authority::random().map_err(|error| BfdError::Start(io::Error::other(error)))?;
         let (setup, setups) = watch::channel(BfdSetup::default());
         let (publisher, status) = watch::channel(Vec::new());
-        let runtime = Builder::new_current_thread().enable_all().build().map_err(BfdError::Start)?;
-        let bfd = Self { runtime: runtime.handle().clone(), setup, status };
-        let task = move || runtime.block_on(run(SessionTable::new(u64::from_ne_bytes(seed)), setups, publisher));
-        std::thread::Builder::new().name("bfd".to_owned()).spawn(task).map_err(BfdError::Start)?;
+        let table = SessionTable::new(u64::from_ne_bytes(seed));
+        let runtime = thread::spawn("bfd", move || run(table, setups, publisher)).map_err(BfdError::Start)?;
+        let bfd = Self { runtime, setup, status };
         bfd.apply(bfd.prepare(sessions)?);
         Ok(bfd)
     }
 
     /// Binds any additional ports that `sessions` need, without affecting the running sessions.
-    ///
-    /// # Errors
-    /// A port is unavailable.
     pub fn prepare(&self, sessions: &BTreeMap<String, BfdConfig>) -> Result<BfdSetup, BfdError> {
         let _runtime = self.runtime.enter();
         let mut sockets = BTreeMap::new();

@@ -15,7 +15,6 @@ use crate::model::track::TrackEffect;
 use crate::vrrp::OWNER_PRIORITY;
 use crate::vrrp::address_lists::{AddressLists, are_disjoint};
 use crate::vrrp::advert::Discard;
-use crate::vrrp::guard::{Election, Guard};
 use crate::vrrp::log_limiter::{LogLimiter, RecentSenders};
 use crate::vrrp::router::{self, ExternalMaster, Parameters, Router, State};
 use hamesh_fencing::clock::LeaseInstant;
@@ -30,7 +29,7 @@ pub(super) struct Instance {
     definition: GroupDefinition,
     /// The instances of its group when it was created, including itself.
     group_members: Vec<GroupName>,
-    router: Election,
+    router: Router,
     adverts: AdvertChannel,
     attachment: Attachment,
     /// Allows a final priority-0 advertisement after the primary address has been removed.
@@ -106,11 +105,7 @@ impl Instance {
                 path_degraded: false,
                 keepalived_master: None,
             },
-            router: if node.node.guard {
-                Election::Keepalived(Guard::new(parameters))
-            } else {
-                Election::Native(Router::new(parameters))
-            },
+            router: if node.node.guard { Router::new_guard(parameters) } else { Router::new(parameters) },
             adverts: AdvertChannel::new(cx, config, inherited.address_lists),
             last_source: attachment.primary_address,
             attachment,
@@ -168,7 +163,7 @@ impl Instance {
         &self.definition
     }
 
-    pub(super) fn router(&self) -> &Election {
+    pub(super) fn router(&self) -> &Router {
         &self.router
     }
 
@@ -189,7 +184,7 @@ impl Instance {
     }
 
     fn is_guard(&self) -> bool {
-        matches!(self.router, Election::Keepalived(_))
+        self.router.is_guard()
     }
 
     /// The addresses and routes that the host needs while the instance is MASTER.

@@ -185,7 +185,7 @@ impl Worker {
                 }
                 self.add_routes(&set).await;
             }
-            Operation::SetLocalRoutes(addresses) => self.links.local_routes().set(&addresses).await?,
+            Operation::SetLocalRoutes(addresses) => Routes::new(self.links.clone()).set_local(&addresses).await?,
             Operation::CreateVmac { name, parent, mac } => drop(self.links.ensure_macvlan(&name, &parent, mac).await?),
             Operation::DeleteVmac(name) => self.links.remove(&name).await?,
             Operation::OpenLink(interface, spec) => {

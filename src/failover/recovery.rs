@@ -82,7 +82,7 @@ pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedH
     }
     let grants = resumed.iter().flat_map(|record| &record.grants);
     let kept: BTreeSet<_> = grants.flat_map(|(group, _)| config.instances_of(group)).collect();
-    links.local_routes().set(&localnode_addresses(config)).await?;
+    Routes::new(links.clone()).set_local(&localnode_addresses(config)).await?;
     lvs.start(config, kept.clone())?;
 
     let mut routing = config.statics.routing.clone();

@@ -82,11 +82,7 @@ impl Transmitter {
 
     pub(super) fn probe(&self, interface: &str, mac: Mac, source: IpAddr, target: Probe) {
         let Some(socket) = self.neighbour_socket(interface, source) else { return };
-        let result = match target.mac {
-            Some(destination) => socket.probe_unicast(mac, source, destination, target.address),
-            None => socket.probe(mac, source, target.address),
-        };
-        if let Err(error) = result {
+        if let Err(error) = socket.probe(mac, source, target.mac, target.address) {
             tracing::debug!(interface, address = %target.address, %error, "probe not sent");
         }
     }

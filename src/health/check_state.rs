@@ -6,7 +6,7 @@ use hamesh_gossip::observation::{ObservedWeight, TargetState, WeightAdjustment};
 use std::time::Duration;
 
 /// The local state of one target. Times are relative to the start of the monitor.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct CheckState {
     interval: Duration,
     retry_interval: Duration,
@@ -34,26 +34,7 @@ pub(super) struct CheckState {
 impl CheckState {
     pub(super) fn new(check: &Check, first_probe: Duration) -> Self {
         let Check { interval, retry_interval, fall, rise, slow, loss, .. } = *check;
-        Self {
-            interval,
-            retry_interval,
-            fall,
-            rise,
-            state: None,
-            streak: 0,
-            probe_started: None,
-            next_probe: first_probe,
-            last_error: None,
-            down_reason: None,
-            adjustment: WeightAdjustment::Configured,
-            response_time: None,
-            slow,
-            is_slow: false,
-            slow_streak: 0,
-            loss,
-            history: 0,
-            result_count: 0,
-        }
+        Self { interval, retry_interval, fall, rise, slow, loss, next_probe: first_probe, ..Self::default() }
     }
 
     /// `None` until the first success, `fall` consecutive failures, or excessive loss.

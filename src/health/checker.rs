@@ -6,6 +6,7 @@ use super::status::{NodeNames, ServiceStatus};
 use super::target::{CheckReport, CheckResult};
 use crate::bfd::SessionStatus;
 use crate::config::Config;
+use crate::kernel::thread::{self, lock};
 use crate::lvs::Lvs;
 use crate::notify::NotifyHandle;
 use hamesh_fencing::clock::LeaseInstant;
@@ -14,9 +15,8 @@ use hamesh_gossip::{Gossip, live_facts};
 use hamesh_raft::ClusterView;
 use hamesh_raft::command::{GroupName, NodeId};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -60,10 +60,7 @@ impl HealthChecker {
         let (monitor, lvs) = (Arc::new(Mutex::new(monitor)), handles.lvs.clone());
         let (shutdown, shutdown_rx) = mpsc::channel(1);
         let driver = Driver { handles, monitor: monitor.clone(), probes: JoinSet::new() };
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        std::thread::Builder::new()
-            .name("checks".to_owned())
-            .spawn(move || runtime.block_on(driver.run(shutdown_rx)))?;
+        thread::spawn("checks", move || driver.run(shutdown_rx))?;
         Ok(Self { monitor, lvs, shutdown })
     }
 
@@ -162,8 +159,4 @@ impl Driver {
             }
         }
     }
-}
-
-fn lock(monitor: &Mutex<HealthMonitor>) -> MutexGuard<'_, HealthMonitor> {
-    monitor.lock().unwrap_or_else(PoisonError::into_inner)
 }

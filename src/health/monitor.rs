@@ -64,7 +64,7 @@ pub enum Action {
 }
 
 /// The health state of all services on one director.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct HealthMonitor {
     /// All other times are relative to this instant.
     started: LeaseInstant,
@@ -138,27 +138,7 @@ impl HealthMonitor {
         config: HealthConfig,
         services: &BTreeMap<String, ServiceConfig>,
     ) -> Self {
-        let mut monitor = Self {
-            started: now,
-            node,
-            config,
-            services: BTreeMap::new(),
-            targets: BTreeMap::new(),
-            schedule: BTreeSet::new(),
-            peers: Peers::default(),
-            bfd_sessions: BTreeMap::new(),
-            held: BTreeSet::new(),
-            overrides: Overrides::new(),
-            policy_deadline: None,
-            needs_evaluation: true,
-            last_evaluation: Duration::ZERO,
-            assignment: None,
-            heartbeat: 0,
-            next_heartbeat: Duration::ZERO,
-            published: Facts::new(),
-            desired: None,
-            degraded: BTreeSet::new(),
-        };
+        let mut monitor = Self { started: now, node, needs_evaluation: true, ..Self::default() };
         monitor.configure(config, services.clone());
         monitor
     }

@@ -6,7 +6,7 @@ use crate::config::{self, RealServerConfig, ServiceConfig};
 use crate::model::ipvs;
 use crate::notify::ServiceChange;
 use hamesh_gossip::observation::TargetState;
-use hamesh_raft::command::{Family, RealServerOverride};
+use hamesh_raft::command::RealServerOverride;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -252,19 +252,14 @@ fn slow_start_weight(weight: u32, elapsed: Duration, duration: Duration) -> u32 
 
 fn table(service: &ServiceConfig, servers: &BTreeMap<ipvs::Endpoint, ipvs::Server>) -> ipvs::Table {
     let entry = |key: &ipvs::ServiceKey| {
-        let settings = settings(service, key.family());
+        let granularity = service.granularity.unwrap_or(ipvs::Granularity::single_address(key.family()));
+        let engine = service.engine.map(str::to_owned);
+        let persistence = service.persistence.map(|timeout| ipvs::Persistence { timeout, granularity, engine });
+        let (flags, one_packet) = (service.flags, service.one_packet);
+        let settings = ipvs::Settings { scheduler: service.scheduler.to_owned(), flags, one_packet, persistence };
         (*key, ipvs::Service { settings, servers: servers.clone() })
     };
     service.listen.iter().map(entry).collect()
-}
-
-fn settings(service: &ServiceConfig, family: Family) -> ipvs::Settings {
-    let default = ipvs::Granularity::single_address(family);
-    let granularity = service.granularity.unwrap_or(default);
-    let engine = service.engine.map(str::to_owned);
-    let persistence = service.persistence.map(|timeout| ipvs::Persistence { timeout, granularity, engine });
-    let (flags, one_packet) = (service.flags, service.one_packet);
-    ipvs::Settings { scheduler: service.scheduler.to_owned(), flags, one_packet, persistence }
 }
 
 #[cfg(test)]

@@ -31,8 +31,6 @@ pub struct AssignedAddress {
     pub vip: Vip,
     /// Whether hamesh added it as a VIP. Always false before Linux 5.18.
     pub added_by_hamesh: bool,
-    /// Whether another address of the same network precedes it.
-    pub secondary: bool,
     /// False if IPv6 duplicate address detection is running or has failed.
     pub usable: bool,
     /// The remaining valid lifetime in whole seconds, or `None` for a permanent address.
@@ -41,20 +39,16 @@ pub struct AssignedAddress {
 
 /// A netlink client for addresses. On one interface, a failure for one address does not stop the others.
 #[derive(Clone, Debug)]
-pub struct Addresses(Handle);
+pub struct Addresses(pub(super) Handle);
 
 impl Addresses {
-    pub(super) fn new(handle: Handle) -> Self {
-        Self(handle)
-    }
-
     /// Adds or refreshes `vips`. Their lifetime is `ttl` rounded up to whole seconds, plus one second.
     pub async fn set(&self, interface: &Interface, vips: &[Vip], ttl: Duration) -> Result<(), KernelError> {
+        let seconds = u32::try_from(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0) + 1).unwrap_or(u32::MAX - 1);
         let send = |vip: &Vip| {
-            let mut message = message(interface.index, *vip);
-            message.attributes.extend(vip_attributes(vip, ttl));
-            message.attributes.extend(label_and_broadcast(vip));
-            let message = RouteNetlinkMessage::NewAddress(message);
+            // A VIP can move, so outgoing connections should not use it. IPv4 prefers a network's oldest address.
+            let preferred = if vip.attributes.preferred.unwrap_or(vip.address.is_ipv4()) { seconds } else { 0 };
+            let message = add_message(interface.index, *vip, VIP_PROTOCOL, Some(lifetimes(seconds, preferred)));
             request(&self.0, message, NLM_F_CREATE | NLM_F_REPLACE, format!("add {vip} to {}", interface.name))
         };
         join_all(vips.iter().map(send)).await.into_iter().collect()
@@ -125,17 +119,8 @@ impl Addresses {
         let assigned = self.list(interface).await?;
         let mut result = Ok(());
         for vip in addresses.iter().filter(|vip| !assigned.iter().any(|other| other.vip.is_same_address(vip))) {
-            let mut message = message(interface.index, *vip);
-            message.attributes.extend(label_and_broadcast(vip));
-            message.attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(STATIC_PROTOCOL)));
-            let flags = AddressFlags::Nodad | AddressFlags::from_bits_retain(vip.attributes.flags);
-            message.attributes.push(AddressAttribute::Flags(flags));
-            if vip.attributes.preferred == Some(false) {
-                let mut cache_info = CacheInfo::default();
-                (cache_info.ifa_valid, cache_info.ifa_preferred) = (u32::MAX, 0);
-                message.attributes.push(AddressAttribute::CacheInfo(cache_info));
-            }
-            let message = RouteNetlinkMessage::NewAddress(message);
+            let deprecated = (vip.attributes.preferred == Some(false)).then(|| lifetimes(u32::MAX, 0));
+            let message = add_message(interface.index, *vip, STATIC_PROTOCOL, deprecated);
             let operation = format!("add {vip} to {}", interface.name);
             result = result.and(request(&self.0, message, NLM_F_CREATE | NLM_F_EXCL, operation).await);
         }
@@ -185,24 +170,22 @@ fn message(index: u32, vip: Vip) -> AddressMessage {
     message
 }
 
-/// Not sent with a deletion, which would fail if the label differed.
-fn label_and_broadcast(vip: &Vip) -> Vec<AddressAttribute> {
-    let label = vip.attributes.label.map(|label| AddressAttribute::Label(label.to_string()));
-    label.into_iter().chain(vip.attributes.broadcast.map(AddressAttribute::Broadcast)).collect()
+/// Adds the options to [`message`]. A deletion omits them, because it would fail if the label differed.
+fn add_message(index: u32, vip: Vip, protocol: u8, lifetimes: Option<CacheInfo>) -> RouteNetlinkMessage {
+    let AddressAttributes { label, broadcast, flags, .. } = vip.attributes;
+    let mut message = message(index, vip);
+    message.attributes.extend(lifetimes.map(AddressAttribute::CacheInfo));
+    message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::from_bits_retain(flags)));
+    message.attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(protocol)));
+    message.attributes.extend(label.map(|label| AddressAttribute::Label(label.to_string())));
+    message.attributes.extend(broadcast.map(AddressAttribute::Broadcast));
+    RouteNetlinkMessage::NewAddress(message)
 }
 
-fn vip_attributes(vip: &Vip, ttl: Duration) -> [AddressAttribute; 3] {
-    let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0) + 1;
-    let seconds = u32::try_from(seconds).unwrap_or(u32::MAX - 1);
-    let mut cache_info = CacheInfo::default();
-    cache_info.ifa_valid = seconds;
-    // A VIP can move, so outgoing connections should not use it. IPv4 prefers a network's oldest address anyway.
-    cache_info.ifa_preferred = if vip.attributes.preferred.unwrap_or(vip.address.is_ipv4()) { seconds } else { 0 };
-    [
-        AddressAttribute::CacheInfo(cache_info),
-        AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::from_bits_retain(vip.attributes.flags)),
-        AddressAttribute::Protocol(AddressProtocol::Other(VIP_PROTOCOL)),
-    ]
+fn lifetimes(valid_seconds: u32, preferred_seconds: u32) -> CacheInfo {
+    let mut info = CacheInfo::default();
+    (info.ifa_valid, info.ifa_preferred) = (valid_seconds, preferred_seconds);
+    info
 }
 
 fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
@@ -224,7 +207,6 @@ fn parse_address(message: &AddressMessage) -> Option<AssignedAddress> {
     Some(AssignedAddress {
         vip: Vip { address: own, prefix_len: message.header.prefix_len, attributes },
         added_by_hamesh: has_vip_protocol(message),
-        secondary: message.header.flags.contains(AddressHeaderFlags::Secondary),
         usable: !message.header.flags.intersects(unusable),
         lifetime,
     })

@@ -2,7 +2,6 @@
 
 use super::address::{self, Addresses};
 use super::error::KernelError;
-use super::local_route::LocalRoutes;
 use super::netlink::{ROUTE_PROTOCOL, io_error};
 use super::sysctl;
 use crate::model::address::{Interface, Mac};
@@ -27,15 +26,10 @@ pub struct Links(Handle);
 pub fn connect() -> io::Result<(Links, Addresses)> {
     let (connection, handle, _) = new_connection()?;
     tokio::spawn(connection);
-    Ok((Links(handle.clone()), Addresses::new(handle)))
+    Ok((Links(handle.clone()), Addresses(handle)))
 }
 
 impl Links {
-    /// Returns a client for local routes that shares this connection.
-    pub fn local_routes(&self) -> LocalRoutes {
-        LocalRoutes::new(self.0.clone())
-    }
-
     /// Creates or reuses the macvlan `name` on `parent`. A new interface is down until [`Self::set_up`] is called.
     ///
     /// An existing VRRP macvlan is replaced if its parent, MAC address or mode differs. keepalived uses private mode,
@@ -106,11 +100,8 @@ impl Links {
         let failed = |error| KernelError::new(format_args!("list the ingress programs of {name}"), error);
         let Some(link) = self.find(name).await.map_err(failed)? else { return Ok(false) };
         let detached = LinkXdp::Attached(XdpAttached::None);
-        if link
-            .attributes
-            .iter()
-            .any(|attribute| matches!(attribute, LinkAttribute::Xdp(xdp) if !xdp.contains(&detached)))
-        {
+        let is_xdp = |nla: &LinkAttribute| matches!(nla, LinkAttribute::Xdp(xdp) if !xdp.contains(&detached));
+        if link.attributes.iter().any(is_xdp) {
             return Ok(true);
         }
         let filters = self.0.traffic_filter(link.header.index.cast_signed()).get().ingress().execute();
@@ -142,34 +133,24 @@ impl Links {
         });
         let up = message.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp);
         let interface = Interface { index: message.header.index, name: name.to_owned() };
-        let assigned = match Addresses::new(self.0.clone()).list(&interface).await {
+        let assigned = match Addresses(self.0.clone()).list(&interface).await {
             // The interface was deleted between the two requests.
             Err(error) if error.errno() == Some(libc::ENODEV) => return Ok(None),
             assigned => assigned?,
         };
-        let own = assigned
-            .iter()
-            .filter(|assigned| !assigned.added_by_hamesh && assigned.usable)
-            .map(|assigned| assigned.vip);
-        let own = own.filter(|own| !vips.contains(&own.address));
-        let networks = own.clone().filter(|own| own.address.is_ipv6()).map(|own| own.network()).collect();
-        let own: Vec<IpAddr> = own.map(|own| own.address).collect();
-        let primary_v4 = own.iter().find_map(|own| if let IpAddr::V4(own) = own { Some(*own) } else { None });
-        let link_local_v6 = own.iter().find_map(|own| match own {
-            IpAddr::V6(own) if own.is_unicast_link_local() => Some(*own),
-            IpAddr::V4(_) | IpAddr::V6(_) => None,
-        });
-        let forwards_ipv6 = forwards_ipv6(name);
-        Ok(Some(Link {
-            interface,
-            mac,
-            up,
-            primary_v4,
-            link_local_v6,
-            own_addresses: own,
-            ipv6_networks: networks,
-            forwards_ipv6,
-        }))
+        let mut link = Link { interface, mac, up, forwards_ipv6: forwards_ipv6(name), ..Link::default() };
+        for own in assigned.iter().filter(|own| own.usable && !own.added_by_hamesh && !vips.contains(&own.vip.address))
+        {
+            link.own_addresses.push(own.vip.address);
+            match own.vip.address {
+                IpAddr::V4(ip) => link.primary_v4 = link.primary_v4.or(Some(ip)),
+                IpAddr::V6(ip) => {
+                    link.link_local_v6 = link.link_local_v6.or(ip.is_unicast_link_local().then_some(ip));
+                    link.ipv6_networks.push(own.vip.network());
+                }
+            }
+        }
+        Ok(Some(link))
     }
 }
 

@@ -4,7 +4,6 @@ pub mod address;
 mod error;
 pub mod ipvs;
 pub mod link;
-pub mod local_route;
 pub mod neighbour;
 mod netlink;
 pub mod process;
@@ -15,6 +14,7 @@ pub mod socket;
 pub mod sysctl;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod thread;
 pub mod watchdog;
 
 pub use error::KernelError;

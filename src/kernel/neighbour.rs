@@ -65,9 +65,6 @@ pub struct NeighbourTables {
 
 impl NeighbourTables {
     /// Reads the tables.
-    ///
-    /// # Errors
-    /// A netlink dump failed.
     pub async fn read(links: &Links) -> Result<Self, KernelError> {
         let devices = links.handle().link().get().execute().map_ok(|link| (link.header.index, parse_device(&link)));
         let devices: BTreeMap<u32, Device> =

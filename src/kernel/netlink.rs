@@ -1,10 +1,10 @@
 //! Helpers for route netlink requests.
 
 use super::error::KernelError;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::StreamExt;
 use hamesh_raft::command::Family;
 use netlink_packet_core::{ErrorMessage, NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
-use netlink_packet_route::route::{RouteMessage, RouteProtocol};
+use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::Handle;
 use std::io;
@@ -28,15 +28,6 @@ pub(super) async fn request(
         }
     }
     Ok(())
-}
-
-/// Lists the routes marked with [`ROUTE_PROTOCOL`], in all tables.
-pub(super) async fn own_routes(handle: &Handle, family: Family) -> Result<Vec<RouteMessage>, KernelError> {
-    let mut query = RouteMessage::default();
-    query.header.address_family = address_family(family);
-    let routes = handle.route().get(query).execute();
-    let own = routes.try_filter(|route| std::future::ready(route.header.protocol == ROUTE_PROTOCOL));
-    own.try_collect().await.map_err(|error| KernelError::new("list routes", io_error(error)))
 }
 
 /// Converts an rtnetlink error, preserving its errno.

@@ -2,17 +2,24 @@
 
 use super::error::KernelError;
 use super::link::Links;
-use super::local_route::LOCAL_TABLE;
-use super::netlink::{ROUTE_PROTOCOL, io_error, own_routes, request};
+use super::netlink::{ROUTE_PROTOCOL, address_family, io_error, request};
 use super::route_message::{encode_route, encode_rule, route_matches, rule_matches};
-use crate::model::route::{Route, Routing, Rule};
+use crate::model::route::{Route, RouteAction, Routing, Rule};
 use futures_util::TryStreamExt;
 use hamesh_raft::command::Family;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::route::{RouteMessage, RouteScope};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope};
 use netlink_packet_route::rule::RuleAttribute;
 use rtnetlink::IpVersion;
+use std::net::IpAddr;
+
+/// `RT_TABLE_LOCAL`. Only [`Routes::set_local`] removes stale routes from it.
+const LOCAL_TABLE: u8 = 255;
+/// The index of `lo` in every network namespace.
+const LOOPBACK_IFINDEX: u32 = 1;
+/// Less preferred than the kernel's route for an assigned address, which has metric 0.
+const LOCAL_METRIC: u32 = 7112;
 
 /// A netlink client for routes and rules.
 #[derive(Clone, Debug)]
@@ -85,13 +92,41 @@ impl Routes {
                 }
             }
             for message in self.list_own(family).await? {
-                if !kept.routes.iter().any(|route| route_matches(route, &message)) {
+                if message.header.table != LOCAL_TABLE
+                    && !kept.routes.iter().any(|route| route_matches(route, &message))
+                {
                     tracing::info!(route = ?message, "removing stale route");
                     let operation = "remove a stale route".to_owned();
                     let removed = request(handle, RouteNetlinkMessage::DelRoute(message), 0, operation).await;
                     removed.or_else(|error| error.ignore(&[libc::ESRCH]))?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Adds a `local` route for each of `addresses`, and removes hamesh's other routes from that table.
+    ///
+    /// These routes let a director that is also a real server accept packets for a VIP held elsewhere.
+    pub async fn set_local(&self, addresses: &[IpAddr]) -> Result<(), KernelError> {
+        let handle = self.0.handle();
+        for family in [Family::V4, Family::V6] {
+            for route in self.list_own(family).await? {
+                let is_needed =
+                    addresses.iter().any(|ip| route.attributes.contains(&RouteAttribute::Destination((*ip).into())));
+                if route.header.table == LOCAL_TABLE && !is_needed {
+                    let operation = "remove a local route to a VIP".to_owned();
+                    request(handle, RouteNetlinkMessage::DelRoute(route), 0, operation).await?;
+                }
+            }
+        }
+        for &address in addresses {
+            let operation = format!("add local {address} dev lo");
+            let (table, metric) = (u32::from(LOCAL_TABLE), Some(LOCAL_METRIC));
+            let route = Route { action: RouteAction::Local, table, metric, ..Route::new(address.into()) };
+            let mut message = encode_route(&route, &self.0, &operation).await?;
+            message.attributes.push(RouteAttribute::Oif(LOOPBACK_IFINDEX));
+            request(handle, RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE, operation).await?;
         }
         Ok(())
     }
@@ -113,9 +148,10 @@ impl Routes {
     }
 
     async fn list_own(&self, family: Family) -> Result<Vec<RouteMessage>, KernelError> {
-        let mut routes = own_routes(self.0.handle(), family).await?;
-        // `LocalRoutes` manages that table.
-        routes.retain(|route| route.header.table != LOCAL_TABLE);
-        Ok(routes)
+        let mut query = RouteMessage::default();
+        query.header.address_family = address_family(family);
+        let routes = self.0.handle().route().get(query).execute();
+        let own = routes.try_filter(|route| std::future::ready(route.header.protocol == ROUTE_PROTOCOL));
+        own.try_collect().await.map_err(|error| KernelError::new("list routes", io_error(error)))
     }
 }

@@ -98,10 +98,8 @@ async fn ipv4_addresses(addresses: &Addresses, interface: &Interface) -> Vec<Vip
 #[ignore = "needs network namespaces"]
 fn remove_everywhere_removes_only_listed_vips() {
     with_veth_pair(async |_| {
-        let (links, addresses) = connect().unwrap();
-        let eth0 = links.get("eth0", &[]).await.unwrap().unwrap().interface;
+        let (links, addresses, eth0) = eth0().await;
         let lo = links.get("lo", &[]).await.unwrap().unwrap().interface;
-        let vip = |last| Vip::new(IpAddr::V4(Ipv4Addr::new(10, 9, 0, last)), 24);
         addresses.set(&eth0, &[vip(10), vip(11)], LONG_LIFETIME).await.unwrap();
         addresses.set(&lo, &[vip(12)], LONG_LIFETIME).await.unwrap();
         addresses.remove_everywhere(&[vip(1).address, vip(11).address, vip(12).address]).await.unwrap();
@@ -588,7 +586,7 @@ fn routes_and_rules_are_added_and_removed_without_touching_others_as_root() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn static_addresses_are_restored_and_foreign_ones_are_kept() {
-    with_veth_pair(async |_cable| {
+    with_veth_pair(async |_| {
         let (links, addresses, interface) = eth0().await;
         ip("addr add 10.9.0.8/24 dev eth0");
         let statics = [vip(7), vip(8)];

@@ -44,8 +44,7 @@ impl PendingClaims {
 
     /// Completes the claims whose milestone has been reached after `applied` changes.
     pub(super) fn complete(&mut self, applied: usize, milestones: &mut VecDeque<usize>) {
-        while milestones.front().is_some_and(|milestone| *milestone <= applied) {
-            milestones.pop_front();
+        while milestones.pop_front_if(|milestone| *milestone <= applied).is_some() {
             if let Some((_, done)) = self.0.pop_front() {
                 done.send(()).ok();
             }

@@ -2,14 +2,15 @@
 
 use super::ownership::{remove_stale_services, scope};
 use super::progress::Progress;
-use super::reconciler::{Command, IpvsStatus, LvsError, Reconciler, Setup, schedulers};
+use super::reconciler::{Command, IpvsStatus, LvsError, Reconciler, schedulers};
 use crate::config::Config;
+use crate::kernel::thread::lock;
 use crate::model::ipvs::{DesiredServices, Table};
 use futures_util::future::join_all;
 use hamesh_raft::command::GroupName;
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
@@ -74,8 +75,8 @@ impl Lvs {
         }
         let (command_tx, commands) = channel();
         let (ready_tx, ready) = channel();
-        let (setup, status, progress) = (Setup::new(config, resumed), self.0.status.clone(), self.0.progress.clone());
-        let run = move || match Reconciler::new(setup, commands, status, progress) {
+        let (config, status, progress) = (config.clone(), self.0.status.clone(), self.0.progress.clone());
+        let run = move || match Reconciler::new(config, resumed, commands, status, progress) {
             Ok(reconciler) => {
                 ready_tx.send(Ok(reconciler.programmed().clone())).ok();
                 reconciler.run();
@@ -84,7 +85,7 @@ impl Lvs {
         };
         std::thread::Builder::new().name("ipvs".to_owned()).spawn(run).map_err(LvsError::Thread)?;
         let services = ready.recv_timeout(STARTUP_TIMEOUT).map_err(|_| LvsError::StartupTimeout)??;
-        *self.0.resumed_services.lock().unwrap_or_else(PoisonError::into_inner) = services;
+        *lock(&self.0.resumed_services) = services;
         self.0.commands.set(command_tx).ok();
         Ok(())
     }
@@ -98,7 +99,7 @@ impl Lvs {
 
     /// Takes the services that were kept from the previous run. Later calls return an empty table.
     pub fn take_resumed_services(&self) -> Table {
-        std::mem::take(&mut self.0.resumed_services.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut lock(&self.0.resumed_services))
     }
 
     /// Replaces the desired services of all instances.
@@ -133,11 +134,6 @@ impl Lvs {
     /// Removes the services of `instance` in the background.
     pub fn disable(&self, instance: GroupName) {
         self.send(Command::Disable(instance));
-    }
-
-    /// Removes the services of all instances in the background.
-    pub fn disable_all(&self) {
-        self.send(Command::DisableAll);
     }
 
     /// Removes all services and stops the sync daemons. Waits for at most two seconds.

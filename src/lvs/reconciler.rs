@@ -65,27 +65,10 @@ pub struct IpvsStatus {
 pub(super) enum Command {
     Enable(GroupName, oneshot::Sender<()>),
     Disable(GroupName),
-    DisableAll,
     ShutDown(oneshot::Sender<()>),
     SetServices(Arc<DesiredServices>),
     Configure(Scope, IpvsConfig),
     LoadSchedulers(BTreeSet<&'static str>, Sender<Result<(), LvsError>>),
-}
-
-/// The part of the configuration that the thread needs to start.
-pub(super) struct Setup {
-    scope: Scope,
-    ownership: Ownership,
-    schedulers: BTreeSet<&'static str>,
-    settings: IpvsConfig,
-    resumed: BTreeSet<GroupName>,
-}
-
-impl Setup {
-    pub(super) fn new(config: &Config, resumed: BTreeSet<GroupName>) -> Self {
-        let ownership = Ownership::load(&config.node.data_dir);
-        Self { scope: scope(config), ownership, schedulers: schedulers(config), settings: config.ipvs.clone(), resumed }
-    }
 }
 
 pub(super) struct Reconciler {
@@ -108,26 +91,27 @@ pub(super) struct Reconciler {
 }
 
 impl Reconciler {
-    /// Opens IPVS and removes stale services.
+    /// Opens IPVS and removes stale services, except those of the `resumed` instances.
     pub(super) fn new(
-        setup: Setup,
+        config: Config,
+        resumed: BTreeSet<GroupName>,
         commands: Receiver<Command>,
         status: watch::Sender<IpvsStatus>,
         progress: Arc<Progress>,
     ) -> Result<Self, LvsError> {
-        let Setup { scope, mut ownership, schedulers, settings, resumed } = setup;
+        let (scope, mut ownership) = (scope(&config), Ownership::load(&config.node.data_dir));
         let mut ipvs = match Ipvs::open() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(LvsError::Unsupported),
             result => result?,
         };
         // A flush would interrupt the resumed services.
         if resumed.is_empty() {
-            if settings.flush {
+            if config.ipvs.flush {
                 ipvs.flush()?;
             }
-            load_schedulers(&mut ipvs, &schedulers)?;
+            load_schedulers(&mut ipvs, &schedulers(&config))?;
         }
-        let settings = GlobalSettings::new(&mut ipvs, &settings)?;
+        let settings = GlobalSettings::new(&mut ipvs, &config.ipvs)?;
         ownership.set_scope(&scope, &mut ipvs)?;
         let mut reconciler = Self {
             programmed: ipvs.table(&scope)?,
@@ -200,7 +184,6 @@ impl Reconciler {
                 self.claims.add(instance, done);
             }
             Command::Disable(instance) => drop(self.enabled.remove(&instance)),
-            Command::DisableAll => self.enabled.clear(),
             Command::ShutDown(done) => {
                 self.enabled.clear();
                 self.settings.stop_sync(&mut self.ipvs);

@@ -2,7 +2,7 @@
 
 use crate::config::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
 use crate::kernel::KernelError;
-use crate::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts, resync_connections};
+use crate::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, resync_connections};
 use crate::model::ipvs::{Endpoint, ServiceKey, Table};
 use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,18 +103,16 @@ impl GlobalSettings {
 
     /// Returns whether the kernel's timeouts had to be changed.
     fn apply_timeouts(&self, ipvs: &mut Ipvs) -> Result<bool, KernelError> {
-        let IpvsTimeouts { tcp, tcp_fin, udp } = self.timeouts;
-        let desired = Timeouts { tcp, tcp_fin, udp };
-        let differ = self.timeouts != IpvsTimeouts::default() && timeouts_differ(ipvs.timeouts()?, desired);
+        let differ = self.timeouts != IpvsTimeouts::default() && timeouts_differ(ipvs.timeouts()?, self.timeouts);
         if differ {
-            ipvs.set_timeouts(desired)?;
+            ipvs.set_timeouts(self.timeouts)?;
         }
         Ok(differ)
     }
 }
 
 /// A desired timeout of zero is not configured and matches any value.
-fn timeouts_differ(current: Timeouts, desired: Timeouts) -> bool {
+fn timeouts_differ(current: IpvsTimeouts, desired: IpvsTimeouts) -> bool {
     let pairs = [(current.tcp, desired.tcp), (current.tcp_fin, desired.tcp_fin), (current.udp, desired.udp)];
     pairs.into_iter().any(|(current, desired)| !desired.is_zero() && current != desired)
 }
@@ -198,7 +196,7 @@ mod tests {
     fn unconfigured_timeouts_are_ignored() {
         let timeouts = |tcp, udp| {
             let [tcp, tcp_fin, udp] = [tcp, 120, udp].map(Duration::from_secs);
-            Timeouts { tcp, tcp_fin, udp }
+            IpvsTimeouts { tcp, tcp_fin, udp }
         };
         assert!(!timeouts_differ(timeouts(900, 300), timeouts(900, 0)));
         assert!(timeouts_differ(timeouts(900, 300), timeouts(901, 0)));

@@ -126,7 +126,7 @@ impl fmt::Display for Vip {
 }
 
 /// Identifies a network interface.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interface {
     /// The interface's index.
     pub index: u32,

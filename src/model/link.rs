@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// A snapshot of a network interface. The address fields exclude VIPs.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
     /// Its index and name.
     pub interface: Interface,
@@ -29,17 +29,7 @@ pub struct Link {
 impl Link {
     /// The state of an interface that does not exist.
     pub fn absent(name: &str) -> Self {
-        let interface = Interface { index: 0, name: name.to_owned() };
-        Self {
-            interface,
-            mac: None,
-            up: false,
-            primary_v4: None,
-            link_local_v6: None,
-            own_addresses: Vec::new(),
-            ipv6_networks: Vec::new(),
-            forwards_ipv6: false,
-        }
+        Self { interface: Interface { index: 0, name: name.to_owned() }, ..Self::default() }
     }
 
     /// The source address of VRRP advertisements (RFC 9568 sections 5.1.1.1 and 5.1.2.1).

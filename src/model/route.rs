@@ -19,9 +19,10 @@ pub struct Realms {
 }
 
 /// The type of a route, or the action of a rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RouteAction {
     /// A unicast route, or a rule that looks up a table.
+    #[default]
     Forward,
     /// Drops packets silently.
     Blackhole,
@@ -92,7 +93,7 @@ impl fmt::Display for RouteAction {
 }
 
 /// A route.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Route {
     /// The route type.
     pub action: RouteAction,
@@ -173,67 +174,40 @@ impl Route {
     /// Creates a unicast route in the main table, without a next hop.
     #[must_use]
     pub fn new(to: IpNet) -> Self {
-        Self {
-            action: RouteAction::Forward,
-            to,
-            tos: 0,
-            via: None,
-            device: None,
-            hops: Vec::new(),
-            source: None,
-            table: MAIN_TABLE,
-            metric: None,
-            scope: None,
-            onlink: false,
-            metrics: BTreeMap::new(),
-            locked: BTreeSet::new(),
-            congestion: None,
-            congestion_locked: false,
-            realms: None,
-            preference: None,
-            untracked: false,
-        }
+        Self { to, table: MAIN_TABLE, ..Self::default() }
     }
 }
 
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { action, to, tos, via, device, hops, source, table, metric, scope, onlink, preference, .. } = self;
-        let Self { metrics, locked, congestion, congestion_locked, realms, untracked, .. } = self;
-        write!(f, "{action} {to}")?;
-        if *tos > 0 {
-            write!(f, " tos {tos}")?;
-        }
-        via.iter().try_for_each(|via| write!(f, " via {via}"))?;
-        device.iter().try_for_each(|device| write!(f, " dev {device}"))?;
-        source.iter().try_for_each(|source| write!(f, " src {source}"))?;
-        if *table != MAIN_TABLE {
-            write!(f, " table {table}")?;
-        }
-        metric.iter().try_for_each(|metric| write!(f, " metric {metric}"))?;
-        scope.iter().try_for_each(|scope| write!(f, " scope {scope}"))?;
-        realms.iter().try_for_each(|realms| write!(f, " realms {realms}"))?;
-        for (index, value) in metrics {
-            let lock = if locked.contains(index) { "lock " } else { "" };
+        write!(f, "{} {}", self.action, self.to)?;
+        write_option(f, "tos", (self.tos > 0).then_some(self.tos))?;
+        write_option(f, "via", self.via)?;
+        write_option(f, "dev", self.device.as_ref())?;
+        write_option(f, "src", self.source)?;
+        write_option(f, "table", (self.table != MAIN_TABLE).then_some(self.table))?;
+        write_option(f, "metric", self.metric)?;
+        write_option(f, "scope", self.scope)?;
+        write_option(f, "realms", self.realms)?;
+        for (index, value) in &self.metrics {
+            let lock = if self.locked.contains(index) { "lock " } else { "" };
             METRICS.get(*index).iter().try_for_each(|(keyword, _)| write!(f, " {keyword} {lock}{value}"))?;
         }
-        let lock = if *congestion_locked { "lock " } else { "" };
-        congestion.iter().try_for_each(|name| write!(f, " congctl {lock}{name}"))?;
-        let keyword = PREFERENCES.iter().find(|(_, number)| Some(*number) == *preference);
-        keyword.iter().try_for_each(|(keyword, _)| write!(f, " pref {keyword}"))?;
-        f.write_str(if *onlink { " onlink" } else { "" })?;
-        f.write_str(if *untracked { " no_track" } else { "" })?;
-        hops.iter().try_for_each(|hop| write!(f, " nexthop{hop}"))
+        write_option(f, if self.congestion_locked { "congctl lock" } else { "congctl" }, self.congestion.as_ref())?;
+        let preference = PREFERENCES.iter().find(|(_, number)| Some(*number) == self.preference);
+        write_option(f, "pref", preference.map(|(keyword, _)| keyword))?;
+        f.write_str(if self.onlink { " onlink" } else { "" })?;
+        f.write_str(if self.untracked { " no_track" } else { "" })?;
+        self.hops.iter().try_for_each(|hop| write!(f, " nexthop{hop}"))
     }
 }
 
 impl fmt::Display for NextHop {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { via, device, weight, onlink, realms } = self;
-        via.iter().try_for_each(|via| write!(f, " via {via}"))?;
-        device.iter().try_for_each(|device| write!(f, " dev {device}"))?;
-        realms.iter().try_for_each(|realms| write!(f, " realms {realms}"))?;
-        write!(f, " weight {weight}{}", if *onlink { " onlink" } else { "" })
+        write_option(f, "via", self.via)?;
+        write_option(f, "dev", self.device.as_ref())?;
+        write_option(f, "realms", self.realms)?;
+        write!(f, " weight {}{}", self.weight, if self.onlink { " onlink" } else { "" })
     }
 }
 
@@ -316,47 +290,31 @@ impl Rule {
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            family,
-            invert,
-            from,
-            to,
-            tos,
-            mark,
-            iif,
-            oif,
-            protocol,
-            source_ports,
-            destination_ports,
-            users,
-            ..
-        } = self;
-        let Self {
-            tunnel, l3mdev, suppress_length, suppress_group, realms, action, table, priority, untracked, ..
-        } = self;
-        let all = if *family == Family::V4 { "0.0.0.0/0" } else { "::/0" };
-        let from = from.map_or_else(|| all.to_owned(), |from| from.to_string());
-        write!(f, "{}from {from}", if *invert { "not " } else { "" })?;
-        to.iter().try_for_each(|to| write!(f, " to {to}"))?;
-        if *tos > 0 {
-            write!(f, " tos {tos}")?;
-        }
-        mark.iter().try_for_each(|(mark, mask)| write!(f, " fwmark {mark:#x}/{mask:#x}"))?;
-        iif.iter().try_for_each(|iif| write!(f, " iif {iif}"))?;
-        oif.iter().try_for_each(|oif| write!(f, " oif {oif}"))?;
-        protocol.iter().try_for_each(|number| write!(f, " ipproto {number}"))?;
-        source_ports.iter().try_for_each(|(first, last)| write!(f, " sport {first}-{last}"))?;
-        destination_ports.iter().try_for_each(|(first, last)| write!(f, " dport {first}-{last}"))?;
-        users.iter().try_for_each(|(first, last)| write!(f, " uidrange {first}-{last}"))?;
-        tunnel.iter().try_for_each(|id| write!(f, " tunnel-id {id}"))?;
-        match (action, l3mdev) {
+        let all = if self.family == Family::V4 { "0.0.0.0/0" } else { "::/0" };
+        let from = self.from.map_or_else(|| all.to_owned(), |from| from.to_string());
+        write!(f, "{}from {from}", if self.invert { "not " } else { "" })?;
+        write_option(f, "to", self.to)?;
+        write_option(f, "tos", (self.tos > 0).then_some(self.tos))?;
+        write_option(f, "fwmark", self.mark.map(|(mark, mask)| format!("{mark:#x}/{mask:#x}")))?;
+        write_option(f, "iif", self.iif.as_ref())?;
+        write_option(f, "oif", self.oif.as_ref())?;
+        write_option(f, "ipproto", self.protocol)?;
+        write_option(f, "sport", self.source_ports.map(|(first, last)| format!("{first}-{last}")))?;
+        write_option(f, "dport", self.destination_ports.map(|(first, last)| format!("{first}-{last}")))?;
+        write_option(f, "uidrange", self.users.map(|(first, last)| format!("{first}-{last}")))?;
+        write_option(f, "tunnel-id", self.tunnel)?;
+        match (self.action, self.l3mdev) {
             (RouteAction::Forward, true) => write!(f, " l3mdev")?,
-            (RouteAction::Forward, false) => write!(f, " lookup {table}")?,
-            _ => write!(f, " {action}")?,
+            (RouteAction::Forward, false) => write!(f, " lookup {}", self.table)?,
+            (action, _) => write!(f, " {action}")?,
         }
-        realms.iter().try_for_each(|realms| write!(f, " realms {realms}"))?;
-        suppress_length.iter().try_for_each(|length| write!(f, " suppress_prefixlength {length}"))?;
-        suppress_group.iter().try_for_each(|group| write!(f, " suppress_ifgroup {group}"))?;
-        write!(f, " priority {priority}{}", if *untracked { " no_track" } else { "" })
+        write_option(f, "realms", self.realms)?;
+        write_option(f, "suppress_prefixlength", self.suppress_length)?;
+        write_option(f, "suppress_ifgroup", self.suppress_group)?;
+        write!(f, " priority {}{}", self.priority, if self.untracked { " no_track" } else { "" })
     }
+}
+
+fn write_option(f: &mut fmt::Formatter<'_>, keyword: &str, value: Option<impl fmt::Display>) -> fmt::Result {
+    value.map_or(Ok(()), |value| write!(f, " {keyword} {value}"))
 }

@@ -16,9 +16,6 @@ pub struct FifoError {
 }
 
 /// Opens all configured FIFOs, so that a reload can fail before it changes anything.
-///
-/// # Errors
-/// The first FIFO that cannot be opened.
 pub fn open_fifos(config: &Config) -> Result<Vec<Fifo>, FifoError> {
     config.notify.fifos.iter().map(Fifo::open).collect()
 }

@@ -3,10 +3,11 @@
 //! The lease thread appends [`LeaseEvent`]s to an unbounded channel, so it never waits for the notification thread. It
 //! reports a release before another node can learn of it, and the channel is drained before each check.
 
+use crate::kernel::thread::lock;
 use crate::model::event::{LeaseEvent, Subject};
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -58,7 +59,7 @@ impl LeaseTracker {
     }
 
     fn drain(&self) -> MutexGuard<'_, Reader> {
-        let mut reader = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reader = lock(&self.0);
         while let Ok(event) = reader.events.try_recv() {
             reader.table.apply(event);
         }

@@ -6,12 +6,12 @@ use super::notifier::{Action, Input, Mail, Notifier, ServiceChange};
 use super::scripts::{STOP_GRACE, ScriptRunner};
 use crate::config::{Config, InstanceNotify, ScriptCommand};
 use crate::kernel::process::{self, RunningCommand};
+use crate::kernel::thread;
 use crate::model::event::{Event, EventKind, LeaseEvent, Subject};
 use hamesh_raft::command::GroupName;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -31,9 +31,6 @@ pub struct NotifyHandle(mpsc::Sender<Request>);
 
 impl NotifyHandle {
     /// Starts the thread. A FIFO that cannot be opened is logged and skipped, so that the VIPs are still served.
-    ///
-    /// # Errors
-    /// The thread or its runtime cannot be created.
     pub fn start(config: &Arc<Config>, lease_events: std::sync::mpsc::Receiver<LeaseEvent>) -> io::Result<Self> {
         let open = |fifo| Fifo::open(fifo).inspect_err(|error| tracing::error!(%error, "FIFO disabled")).ok();
         let leases = LeaseTracker::new(lease_events);
@@ -47,8 +44,7 @@ impl NotifyHandle {
             mail_queue: None,
         };
         let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        std::thread::Builder::new().name("notify".to_owned()).spawn(move || runtime.block_on(task.run(requests)))?;
+        thread::spawn("notify", move || task.run(requests))?;
         Ok(Self(sender))
     }
 
@@ -63,12 +59,8 @@ impl NotifyHandle {
     pub fn send_deleted(&self, current: &Config, next: &Config) {
         for (name, instance) in current.instances.iter().filter(|(name, _)| next.local_instance(name).is_none()) {
             if let Some(priority) = instance.priority {
-                self.send(Event {
-                    subject: Subject::Instance(name.clone()),
-                    kind: EventKind::Deleted,
-                    priority,
-                    token: None,
-                });
+                let subject = Subject::Instance(name.clone());
+                self.send(Event { subject, kind: EventKind::Deleted, priority, token: None });
             }
         }
     }

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct Debounce {
     delays: BTreeMap<String, UpDownDelays>,
-    links: BTreeMap<String, LinkState>,
+    objects: BTreeMap<String, ObjectState>,
 }
 
 #[derive(Debug)]
-struct LinkState {
+struct ObjectState {
     /// The debounced state.
     up: bool,
     /// When the opposite state takes effect, if it persists.
@@ -22,38 +22,38 @@ struct LinkState {
 impl Debounce {
     /// Creates a debouncer. Objects without an entry in `delays` change state immediately.
     pub fn new(delays: &BTreeMap<String, UpDownDelays>) -> Self {
-        Self { delays: delays.clone(), links: BTreeMap::new() }
+        Self { delays: delays.clone(), objects: BTreeMap::new() }
     }
 
     /// Takes over the states and running delays of `previous`, for a reload.
     pub fn with_state_of(mut self, previous: Self) -> Self {
-        self.links = previous.links.into_iter().filter(|(name, _)| self.delays.contains_key(name)).collect();
+        self.objects = previous.objects.into_iter().filter(|(name, _)| self.delays.contains_key(name)).collect();
         self
     }
 
     /// Records the observed state and returns the debounced one. The first observation takes effect immediately.
     pub fn update(&mut self, now: LeaseInstant, name: &str, up: bool) -> bool {
         let Some(delays) = self.delays.get(name) else { return up };
-        let link = self.links.entry(name.to_owned()).or_insert(LinkState { up, pending_until: None });
-        if link.up == up {
-            link.pending_until = None;
+        let object = self.objects.entry(name.to_owned()).or_insert(ObjectState { up, pending_until: None });
+        if object.up == up {
+            object.pending_until = None;
             return up;
         }
         let delay = if up { delays.up } else { delays.down };
-        if now.reached(*link.pending_until.get_or_insert(now + delay)) {
-            *link = LinkState { up, pending_until: None };
+        if now.reached(*object.pending_until.get_or_insert(now + delay)) {
+            *object = ObjectState { up, pending_until: None };
         }
-        link.up
+        object.up
     }
 
     /// Forgets an object that no longer exists.
     pub fn remove(&mut self, name: &str) {
-        self.links.remove(name);
+        self.objects.remove(name);
     }
 
     /// When a delay ends. The caller must then call [`Self::update`] again.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        self.links.values().filter_map(|link| link.pending_until).reduce(LeaseInstant::earlier)
+        self.objects.values().filter_map(|object| object.pending_until).reduce(LeaseInstant::earlier)
     }
 }
 

@@ -5,13 +5,12 @@ use super::tracker::{Action, Event, TrackStatus, Tracker};
 use crate::bfd::SessionStatus;
 use crate::config::{Config, TrackTarget};
 use crate::health::probe::local;
-use crate::kernel::process;
+use crate::kernel::{process, thread};
 use crate::model::track::TrackEffect;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::GroupName;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::runtime::Builder;
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
@@ -39,21 +38,17 @@ impl TrackHandle {
     }
 
     fn lock(&self) -> MutexGuard<'_, Tracker> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        thread::lock(&self.0)
     }
 }
 
 /// Starts the tracking thread. It sets no timer while nothing is tracked.
-///
-/// # Errors
-/// The thread or its runtime cannot be created.
 pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
     let config = inputs.config.borrow_and_update().clone();
     let tracker = Tracker::new(LeaseInstant::now(), &config.instances, &config.scripts);
     let handle = TrackHandle(Arc::new(Mutex::new(tracker)));
     let task = TrackTask { inputs, tracker: handle.clone(), checks: JoinSet::new(), script_runs: BTreeMap::new() };
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    std::thread::Builder::new().name("track".to_owned()).spawn(move || runtime.block_on(task.run()))?;
+    thread::spawn("track", move || task.run())?;
     Ok(handle)
 }
 

@@ -198,11 +198,8 @@ impl Tracker {
                 }
             }
             Event::Interface(name, up) => {
-                self.record(
-                    &TrackTarget::Interface(name),
-                    up.into(),
-                    (!up).then(|| "link down or no carrier".to_owned()),
-                );
+                let reason = (!up).then(|| "link down or no carrier".to_owned());
+                self.record(&TrackTarget::Interface(name), up.into(), reason);
             }
             Event::Bfd { name, up, reason } => self.record(&TrackTarget::Bfd(name), up.into(), reason.filter(|_| !up)),
             Event::ProcessesCounted(process, Ok(count)) => self.record_process_count(now, process, count),

@@ -49,11 +49,7 @@ impl AddressLists {
     }
 
     fn remember(&mut self, now: LeaseInstant, list: Vec<IpAddr>) -> bool {
-        let known = self
-            .alternates
-            .iter()
-            .position(|(_, other)| same_addresses(other, &list))
-            .map(|known| self.alternates.remove(known));
+        let known = self.alternates.extract_if(.., |(_, other)| same_addresses(other, &list)).next();
         self.alternates.insert(0, (now, list));
         self.alternates.truncate(MAX_ALTERNATES);
         known.is_none_or(|(since, _)| now.since(since) >= RETENTION)

@@ -18,9 +18,9 @@ use thiserror::Error;
 
 /// The only defined packet type (RFC 9568 section 5.2.2).
 const ADVERTISEMENT: u8 = 1;
-const HEADER_LEN: usize = 8;
+pub(super) const HEADER_LEN: usize = 8;
 /// VRRPv2 messages end with authentication data, even if it is unused (RFC 3768 section 5.3.10).
-const AUTH_DATA_LEN: usize = 8;
+pub(super) const AUTH_DATA_LEN: usize = 8;
 /// The largest value of the address count field.
 pub const MAX_ADDRESSES: usize = 255;
 
@@ -71,58 +71,41 @@ pub struct Advert {
 
 /// The reason for discarding a received packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Discard {
     /// The TTL or hop limit is not 255, or is outside the range configured for a unicast peer.
     #[error("unexpected TTL {0}")]
     Ttl(u8),
-    /// A unicast instance received multicast, or the reverse.
     #[error("unicast/multicast mismatch")]
     Destination,
-    /// The source address is not in the list of unicast peers.
     #[error("sender is not a configured unicast peer")]
     Source,
-    /// The packet is shorter than the fixed header.
     #[error("packet too short ({0} bytes)")]
     Short(usize),
-    /// The length does not match the address count.
     #[error("length is {actual} bytes, but the address count requires {expected}")]
-    Length {
-        /// The length implied by the address count.
-        expected: usize,
-        /// The received length.
-        actual: usize,
-    },
+    Length { expected: usize, actual: usize },
     /// A VRRPv3 advertisement has an address count of zero (RFC 9568 section 5.2.5).
     #[error("no addresses")]
     Empty,
-    /// The version differs from the configured one.
     #[error("unexpected VRRP version {0}")]
     Version(u8),
-    /// The type is not ADVERTISEMENT.
     #[error("unknown packet type {0}")]
     Type(u8),
-    /// The packet is for another virtual router.
     #[error("unexpected VRID {0}")]
     Vrid(u8),
-    /// The checksum is invalid in every permitted mode.
     #[error("invalid checksum")]
     Checksum,
-    /// The VRRPv2 authentication type differs from the configured one.
     #[error("unexpected authentication type {0}")]
     AuthType(u8),
-    /// A fixed field of the authentication header or HMAC trailer is invalid.
     #[error("authentication header or trailer is malformed")]
     AuthHeader,
     /// The keys differ or the packet was modified.
     #[error("invalid authentication digest")]
     Digest,
-    /// The sequence number did not increase.
     #[error("replayed sequence number {0}")]
     Replay(u32),
-    /// The required HMAC trailer is missing.
     #[error("no authentication trailer")]
     Unsigned,
-    /// The HMAC key id is not configured.
     #[error("unknown authentication key {0}")]
     Key(u8),
     /// The HMAC timestamp is outside the window. The value is its age in seconds, negative if it is in the future.
@@ -131,7 +114,6 @@ pub enum Discard {
     /// The sender probably belongs to another cluster with the same VRID.
     #[error("advertisement lists none of our addresses")]
     DisjointAddresses,
-    /// The VRRPv2 password differs from the configured one.
     #[error("wrong password")]
     Password,
     /// The interval differs from the configured one (VRRPv2, RFC 3768 section 7.1) or is zero (VRRPv3).
@@ -197,15 +179,11 @@ impl AdvertCodec {
             (Version::V3, Family::V4) => self.checksum,
             (Version::V3, Family::V6) => ChecksumMode::Pseudo,
         };
-        let sum = checksum::compute(mode, &message, source, destination);
-        message[6..8].copy_from_slice(&sum.to_be_bytes());
+        checksum::update(mode, &mut message, source, destination);
         message
     }
 
     /// Validates the addresses and the TTL.
-    ///
-    /// # Errors
-    /// The reason to discard the packet.
     pub fn validate_header(&self, header: &IpHeader) -> Result<(), Discard> {
         match &self.unicast {
             Some(_) if header.destination.is_multicast() => Err(Discard::Destination),
@@ -222,14 +200,11 @@ impl AdvertCodec {
 
     /// Decodes an IP payload and validates it according to section 7.1 of RFC 9568 and RFC 3768.
     ///
-    /// # Errors
-    /// The reason to discard the packet. The checksum is verified before the password and the interval, so that
-    /// corruption is not reported as a configuration mismatch.
+    /// The checksum is verified before the password and the interval, so that corruption is not reported as a
+    /// configuration mismatch.
     pub fn decode(&self, message: &[u8], header: &IpHeader) -> Result<Advert, Discard> {
         self.validate_header(header)?;
-        let Some((fixed, rest)) = message.split_first_chunk::<HEADER_LEN>() else {
-            return Err(Discard::Short(message.len()));
-        };
+        let (fixed, rest) = message.split_first_chunk::<HEADER_LEN>().ok_or(Discard::Short(message.len()))?;
         let [kind, vrid, priority, count, high, low, ..] = *fixed;
         if kind >> 4 != self.version.number() {
             return Err(Discard::Version(kind >> 4));
@@ -273,7 +248,7 @@ impl AdvertCodec {
     }
 
     fn check_v2(&self, message: &[u8], auth: u8, interval: u8, data: &[u8]) -> Result<Duration, Discard> {
-        if !checksum::is_plain(message) {
+        if checksum::plain(message) != 0 {
             return Err(Discard::Checksum);
         }
         if auth != auth_type(&self.auth) {
@@ -292,9 +267,7 @@ impl AdvertCodec {
 }
 
 fn check_v3(message: &[u8], header: &IpHeader, centiseconds: u16) -> Result<(Duration, ChecksumMode), Discard> {
-    let Some(mode) = checksum::verify(message, header.source, header.destination) else {
-        return Err(Discard::Checksum);
-    };
+    let mode = checksum::verify(message, header.source, header.destination).ok_or(Discard::Checksum)?;
     let interval = Duration::from_millis(10) * u32::from(centiseconds);
     // A zero interval would make the master down timer expire immediately.
     if interval.is_zero() {

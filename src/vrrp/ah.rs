@@ -78,13 +78,8 @@ impl AhAuthenticator {
     }
 
     /// Verifies the digest and sequence number, and returns the VRRP message. `ip` is the raw IPv4 header.
-    ///
-    /// # Errors
-    /// The reason to discard the packet.
     pub fn verify<'a>(&mut self, ip: &[u8], payload: &'a [u8], header: &IpHeader) -> Result<&'a [u8], Discard> {
-        let Some((ah, message)) = payload.split_first_chunk::<HEADER_LEN>() else {
-            return Err(Discard::Short(payload.len()));
-        };
+        let (ah, message) = payload.split_first_chunk::<HEADER_LEN>().ok_or(Discard::Short(payload.len()))?;
         let [next, words, _, _, i0, i1, i2, i3, s0, s1, s2, s3, digest @ ..] = *ah;
         let spi = IpAddr::from([i0, i1, i2, i3]);
         if (next, words) != (PROTOCOL, PAYLOAD_LEN_FIELD) || spi != header.source || ip.len() < IP_HEADER_LEN {
@@ -107,15 +102,9 @@ impl AhAuthenticator {
     /// keepalived treats the TTL as mutable only for unicast.
     fn digest(&self, ip: &[u8], payload: &[u8], unicast: bool) -> [u8; DIGEST_LEN] {
         let mut ip = ip.to_vec();
-        for (offset, byte) in ip.iter_mut().enumerate() {
-            let is_mutable = match offset {
-                1 | 6 | 7 | 10 | 11 => true,
-                8 => unicast,
-                _ => false,
-            };
-            if is_mutable {
-                *byte = 0;
-            }
+        // The type of service, flags, fragment offset, checksum and TTL.
+        for offset in [1_usize, 6, 7, 10, 11].into_iter().chain(unicast.then_some(8)) {
+            ip[offset] = 0;
         }
         let pad = |fill: u8| {
             let mut block = [fill; 64];
@@ -125,11 +114,7 @@ impl AhAuthenticator {
             block
         };
         let (before, after) = payload.split_at(HEADER_LEN - DIGEST_LEN);
-        let md5 = |parts: &[&[u8]]| {
-            let mut context = md5::Context::new();
-            parts.iter().for_each(|part| context.consume(part));
-            context.finalize().0
-        };
+        let md5 = |parts: &[&[u8]]| md5::compute(parts.concat()).0;
         let inner = md5(&[&pad(0x36), &ip, before, &[0; DIGEST_LEN], &after[DIGEST_LEN..]]);
         let outer = md5(&[&pad(0x5c), &inner]);
         let mut digest = [0; DIGEST_LEN];

@@ -33,22 +33,9 @@ pub fn unicast_probe(mac: Mac, source: Ipv4Addr, destination: Mac, target: Ipv4A
 
 fn request(mac: Mac, sender: Ipv4Addr, target_mac: Mac, target: Ipv4Addr) -> [u8; FRAME_LEN] {
     let mut frame = [0; FRAME_LEN];
-    let mut offset = 0;
-    let parts: [&[u8]; 9] = [
-        &BROADCAST,
-        &mac,
-        &ETHERTYPE.to_be_bytes(),
-        &ETHERNET_IPV4,
-        &REQUEST,
-        &mac,
-        &sender.octets(),
-        &target_mac,
-        &target.octets(),
-    ];
-    for part in parts {
-        frame[offset..offset + part.len()].copy_from_slice(part);
-        offset += part.len();
-    }
+    frame[..14].copy_from_slice(&[&BROADCAST[..], &mac, &ETHERTYPE.to_be_bytes()].concat());
+    let fields: [&[u8]; 6] = [&ETHERNET_IPV4, &REQUEST, &mac, &sender.octets(), &target_mac, &target.octets()];
+    frame[14..].copy_from_slice(&fields.concat());
     frame
 }
 

@@ -18,38 +18,37 @@ pub enum ChecksumMode {
 
 /// Computes the checksum of `message`, whose checksum field must be zero.
 pub fn compute(mode: ChecksumMode, message: &[u8], source: IpAddr, destination: IpAddr) -> u16 {
-    !sum(mode, message, source, destination)
+    match mode {
+        ChecksumMode::Plain => plain(message),
+        ChecksumMode::Pseudo => with_pseudo_header(PROTOCOL, message, source, destination),
+    }
 }
 
-/// Computes the checksum for another IP protocol, such as ICMPv6.
-pub fn with_pseudo_header(protocol: u8, message: &[u8], source: IpAddr, destination: IpAddr) -> u16 {
-    !pseudo_header_sum(protocol, message, source, destination)
+/// Replaces the checksum field of the VRRP `message`.
+pub(super) fn update(mode: ChecksumMode, message: &mut [u8], source: IpAddr, destination: IpAddr) {
+    message[6..8].fill(0);
+    let sum = compute(mode, message, source, destination);
+    message[6..8].copy_from_slice(&sum.to_be_bytes());
 }
 
 /// Returns the mode in which the checksum of `message` is valid, if any.
 pub fn verify(message: &[u8], source: IpAddr, destination: IpAddr) -> Option<ChecksumMode> {
     let modes: &[ChecksumMode] =
         if source.is_ipv4() { &[ChecksumMode::Pseudo, ChecksumMode::Plain] } else { &[ChecksumMode::Pseudo] };
-    modes.iter().copied().find(|&mode| sum(mode, message, source, destination) == u16::MAX)
+    modes.iter().copied().find(|&mode| compute(mode, message, source, destination) == 0)
 }
 
-/// Whether the checksum of `message` is valid without a pseudo-header.
-pub fn is_plain(message: &[u8]) -> bool {
-    words(message).fold(0, add) == u16::MAX
+/// Computes the checksum without a pseudo-header. The result is 0 if `message` includes a valid checksum.
+pub(crate) fn plain(message: &[u8]) -> u16 {
+    !words(message).fold(0, add)
 }
 
-fn sum(mode: ChecksumMode, message: &[u8], source: IpAddr, destination: IpAddr) -> u16 {
-    match mode {
-        ChecksumMode::Plain => words(message).fold(0, add),
-        ChecksumMode::Pseudo => pseudo_header_sum(PROTOCOL, message, source, destination),
-    }
-}
-
-fn pseudo_header_sum(protocol: u8, message: &[u8], source: IpAddr, destination: IpAddr) -> u16 {
+/// Computes the checksum with the pseudo-header for the IP `protocol`.
+pub(super) fn with_pseudo_header(protocol: u8, message: &[u8], source: IpAddr, destination: IpAddr) -> u16 {
     // The length fits in 16 bits, so the IPv4 and IPv6 pseudo-headers differ only in zero padding and address size.
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
     let body = [u16::from(protocol), length].into_iter().chain(words(message)).fold(0, add);
-    [source, destination].iter().fold(body, |sum, address| match address {
+    ![source, destination].iter().fold(body, |sum, address| match address {
         IpAddr::V4(address) => words(&address.octets()).fold(sum, add),
         IpAddr::V6(address) => words(&address.octets()).fold(sum, add),
     })
@@ -86,9 +85,7 @@ mod tests {
         let (a, b) = (IpAddr::from([192, 0, 2, 1]), super::super::multicast_group(Family::V4));
         let mut message = vec![0x31, 0x33, 100, 1, 0, 100, 0, 0, 192, 0, 2, 100];
         for mode in [ChecksumMode::Pseudo, ChecksumMode::Plain] {
-            message[6..8].fill(0);
-            let checksum = compute(mode, &message, a, b).to_be_bytes();
-            message[6..8].copy_from_slice(&checksum);
+            update(mode, &mut message, a, b);
             assert_eq!(verify(&message, a, b), Some(mode));
             message[7] ^= 1;
             assert_eq!(verify(&message, a, b), None);

@@ -4,13 +4,12 @@
 //! keepalived processes can be MASTER at once; the cluster then chooses by priority. Once a gate opens, advertisements
 //! pass and the other processes return to BACKUP.
 //!
-//! [`Guard`] uses the events and actions of [`Router`], but never advertises. It does announce the VIPs, because the
-//! closed gate dropped keepalived's own announcements.
+//! A router in guard mode never advertises. It does announce the VIPs, because the closed gate dropped keepalived's own
+//! announcements.
 
-use super::router::{Action, BackupState, Event, ExternalMaster, Parameters, Router, State, Status};
+use super::election::{Action, BackupState, Event, ExternalMaster, Parameters, State};
 use super::schedule::Schedule;
 use hamesh_fencing::clock::LeaseInstant;
-use std::net::IpAddr;
 use std::time::Duration;
 
 /// The deadline never expires, because keepalived runs the master down timer.
@@ -21,146 +20,51 @@ const BACKUP: State = State::Backup {
 /// Sending priority 0 is left to keepalived.
 const FAULT: State = State::Fault { resign_pending: false };
 
-/// The state machine of a VRRP instance, in either mode.
-#[derive(Clone, Debug)]
-pub enum Election {
-    /// hamesh runs the election.
-    Native(Router),
-    /// The local keepalived runs the election.
-    Keepalived(Guard),
-}
-
-impl Election {
-    /// Processes an event and returns the actions to perform, in order.
-    pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
-        match self {
-            Self::Native(router) => router.handle(now, event),
-            Self::Keepalived(guard) => guard.handle(now, event),
-        }
-    }
-
-    /// When [`Event::Tick`] is due.
-    pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        match self {
-            Self::Native(router) => router.next_deadline(),
-            Self::Keepalived(guard) => guard.next_deadline(),
-        }
-    }
-
-    /// The current state.
-    pub fn state(&self) -> State {
-        match self {
-            Self::Native(router) => router.state(),
-            Self::Keepalived(guard) => guard.state,
-        }
-    }
-
-    /// The current state and counters.
-    pub fn status(&self) -> Status {
-        match self {
-            Self::Native(router) => router.status(),
-            Self::Keepalived(guard) => guard.status(),
-        }
-    }
-
-    /// See [`Router::set_source`].
-    pub fn set_source(&mut self, source: IpAddr) {
-        match self {
-            Self::Native(router) => router.set_source(source),
-            Self::Keepalived(guard) => guard.parameters.source = source,
-        }
-    }
-
-    /// See [`Router::reconfigure`].
-    pub fn reconfigure(&mut self, parameters: Parameters) {
-        match self {
-            Self::Native(router) => router.reconfigure(parameters),
-            Self::Keepalived(guard) => guard.parameters = parameters,
-        }
-    }
-
-    /// See [`Router::set_unfenced`]. Has no effect in guard mode.
-    pub fn set_unfenced(&mut self, now: LeaseInstant, unfenced: bool) {
-        match self {
-            Self::Native(router) => router.set_unfenced(now, unfenced),
-            Self::Keepalived(_) => {}
-        }
-    }
-
-    /// See [`Router::set_priority`].
-    pub fn set_priority(&mut self, priority: u8) {
-        match self {
-            Self::Native(router) => router.set_priority(priority),
-            Self::Keepalived(guard) => guard.parameters.priority = priority,
-        }
-    }
-
-    /// See [`Router::skip_startup_delay`]. Has no effect in guard mode.
-    pub fn skip_startup_delay(&mut self) {
-        match self {
-            Self::Native(router) => router.skip_startup_delay(),
-            Self::Keepalived(_) => {}
-        }
-    }
-
-    /// See [`Router::inherit_counters`]. Has no effect in guard mode.
-    pub fn inherit_counters(&mut self, previous: &Status) {
-        match self {
-            Self::Native(router) => router.inherit_counters(previous),
-            Self::Keepalived(_) => {}
-        }
-    }
-}
-
-/// The guard mode state machine of one virtual router.
-#[derive(Clone, Debug)]
-pub struct Guard {
-    parameters: Parameters,
-    state: State,
+/// Follows the local keepalived for one virtual router.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Guard {
     keepalived_is_master: bool,
-    received: u64,
-    external_master: Option<ExternalMaster>,
 }
 
 impl Guard {
-    /// Creates a guard in INIT.
-    pub fn new(parameters: Parameters) -> Self {
-        Self { parameters, state: State::Init, keepalived_is_master: false, received: 0, external_master: None }
+    /// Returns the sender if `event` is an advertisement from an external MASTER.
+    pub(super) fn external_master(now: LeaseInstant, parameters: &Parameters, event: &Event) -> Option<ExternalMaster> {
+        let Event::AdvertisementReceived { advert, source, member: false } = event else { return None };
+        // keepalived does not apply `legacy_peers`, so it may accept any sender.
+        let sender = ExternalMaster { source: *source, priority: advert.priority, accepted: true, received_at: now };
+        (sender.priority > 0 && sender.source != parameters.source).then_some(sender)
     }
 
-    fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
-        if let Event::KeepalivedMaster(keepalived_is_master) = event {
-            self.keepalived_is_master = keepalived_is_master;
-        }
-        if let Event::AdvertisementReceived { advert, source, member } = &event {
-            self.received += 1;
-            if advert.priority > 0 && !member && *source != self.parameters.source {
-                let (source, priority) = (*source, advert.priority);
-                // keepalived does not apply `legacy_peers`, so it may accept any sender.
-                self.external_master = Some(ExternalMaster { source, priority, accepted: true, received_at: now });
-            }
-        }
-        let (next, actions) = self.transition(now, &event);
-        self.state = next;
-        actions
-    }
-
-    fn transition(&self, now: LeaseInstant, event: &Event) -> (State, Vec<Action>) {
+    /// Returns the next state and the actions.
+    pub(super) fn transition(
+        &mut self,
+        now: LeaseInstant,
+        parameters: &Parameters,
+        state: State,
+        event: &Event,
+    ) -> (State, Vec<Action>) {
         use {Action::*, Event as E, State::*};
-        let garp = &self.parameters.timing.garp;
-        match (self.state, event) {
+        if let E::KeepalivedMaster(is_master) = event {
+            self.keepalived_is_master = *is_master;
+        }
+        let garp = &parameters.timing.garp;
+        let announce = |mut schedule: Schedule| {
+            let due = schedule.take_due(now, parameters.interval, garp);
+            (Master(schedule), Vec::from_iter(due.burst.map(Announce)))
+        };
+        match (state, event) {
             // Keep the resumed lease until keepalived's state is known.
             (Init, E::Start { resumed: true }) => (Claiming, vec![RequestLease]),
             (Init, E::Start { resumed: false }) | (Fault { .. }, E::LinkUp) => self.start(),
             (Backup { .. }, E::KeepalivedMaster(true)) => (Claiming, vec![RequestLease]),
             (Claiming | Master(_), E::KeepalivedMaster(false)) => (BACKUP, vec![WithdrawRequest]),
-            (Claiming, E::Granted) => self.announce(now, Schedule::start(now, garp)),
+            (Claiming, E::Granted) => announce(Schedule::start(now, garp)),
             // The grant raced with the withdrawal of the request.
-            (Init | Backup { .. } | Fault { .. }, E::Granted) => (self.state, vec![ReleaseLease]),
-            (Master(schedule), E::Tick) => self.announce(now, schedule),
+            (Init | Backup { .. } | Fault { .. }, E::Granted) => (state, vec![ReleaseLease]),
+            (Master(schedule), E::Tick) => announce(schedule),
             (Master(mut schedule), E::Announce) => {
                 schedule.announce_soon(now, garp.repeat, garp.delay);
-                self.announce(now, schedule)
+                announce(schedule)
             }
             // keepalived is still MASTER behind the closed gate.
             (Master(_), E::Revoked) => (Claiming, vec![]),
@@ -173,40 +77,12 @@ impl Guard {
             | (_, E::AdvertisementReceived { .. } | E::HolderConfirmed { .. })
             | (Init, E::LinkDown | E::Stop)
             | (Master(_), E::Granted)
-            | (Fault { .. }, E::LinkDown) => (self.state, vec![]),
+            | (Fault { .. }, E::LinkDown) => (state, vec![]),
         }
     }
 
     fn start(&self) -> (State, Vec<Action>) {
         if self.keepalived_is_master { (State::Claiming, vec![Action::RequestLease]) } else { (BACKUP, vec![]) }
-    }
-
-    fn announce(&self, now: LeaseInstant, mut schedule: Schedule) -> (State, Vec<Action>) {
-        let due = schedule.take_due(now, self.parameters.interval, &self.parameters.timing.garp);
-        (State::Master(schedule), due.burst.map(Action::Announce).into_iter().collect())
-    }
-
-    fn next_deadline(&self) -> Option<LeaseInstant> {
-        match self.state {
-            State::Master(schedule) => Some(schedule.next_deadline()),
-            State::Init | State::Backup { .. } | State::Claiming | State::Fault { .. } => None,
-        }
-    }
-
-    fn status(&self) -> Status {
-        let candidate = matches!(self.state, State::Claiming | State::Master(_));
-        let Self { state, received, external_master, .. } = *self;
-        let preempts = self.parameters.preempt;
-        Status {
-            state,
-            candidate,
-            preempts,
-            preempt_delay_pending: false,
-            sent: 0,
-            received,
-            ignored: 0,
-            external_master,
-        }
     }
 }
 
@@ -215,16 +91,18 @@ mod tests {
     use super::*;
     use crate::vrrp::advert::Advert;
     use crate::vrrp::checksum::ChecksumMode;
+    use crate::vrrp::router::Router;
     use crate::vrrp::timing::Timing;
     use crate::vrrp::{LegacyPeers, Version};
     use Action::{Announce, ReleaseLease, RequestLease, WithdrawRequest};
+    use std::net::IpAddr;
 
     fn at(millis: u64) -> LeaseInstant {
         LeaseInstant::default() + Duration::from_millis(millis)
     }
 
-    fn started() -> Election {
-        let mut guard = Election::Keepalived(Guard::new(Parameters {
+    fn started() -> Router {
+        let mut guard = Router::new_guard(Parameters {
             version: Version::V3,
             priority: 150,
             interval: Duration::from_secs(1),
@@ -232,7 +110,7 @@ mod tests {
             legacy_peers: LegacyPeers::Any,
             source: IpAddr::from([10, 77, 0, 12]),
             timing: Timing::default(),
-        }));
+        });
         assert_eq!(guard.handle(at(0), Event::Start { resumed: false }), []);
         guard
     }

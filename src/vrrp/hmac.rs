@@ -10,7 +10,7 @@
 //! The seconds, fraction and counter form a 64-bit sequence number that follows the wall clock. A receiver rejects
 //! numbers that do not increase or that lie outside its time window.
 
-use super::advert::{Discard, IpHeader};
+use super::advert::{AUTH_DATA_LEN, Discard, HEADER_LEN, IpHeader};
 use super::checksum::{self, ChecksumMode};
 use ring::hmac::{self, Context, HMAC_SHA256};
 use std::borrow::Cow;
@@ -26,11 +26,7 @@ const TRAILER_TYPE: u8 = 1;
 const PREFIX_LEN: usize = 12;
 const DIGEST_LEN: usize = 16;
 const TRAILER_LEN: usize = PREFIX_LEN + DIGEST_LEN;
-/// The fixed VRRP header.
-const HEADER_LEN: usize = 8;
-const CHECKSUM_FIELD: RangeInclusive<usize> = 6..=7;
-/// The VRRPv2 authentication data that follows the addresses.
-const AUTH_DATA_LEN: usize = 8;
+const CHECKSUM_OFFSET: usize = 6;
 /// The size of the replay table. Only authenticated senders are entered.
 const MAX_SENDERS: usize = 16;
 
@@ -119,17 +115,12 @@ impl HmacAuthenticator {
         let digest = digest(&key, source, &message);
         message.extend(digest);
         if source.is_ipv6() {
-            message[CHECKSUM_FIELD].fill(0);
-            let sum = checksum::compute(ChecksumMode::Pseudo, &message, source, destination);
-            message[CHECKSUM_FIELD].copy_from_slice(&sum.to_be_bytes());
+            checksum::update(ChecksumMode::Pseudo, &mut message, source, destination);
         }
         message
     }
 
     /// Verifies the trailer and returns the advertisement without it.
-    ///
-    /// # Errors
-    /// The reason to discard the packet.
     pub fn verify<'a>(
         &mut self,
         now: Timestamp,
@@ -161,7 +152,12 @@ impl HmacAuthenticator {
             return Err(Discard::Checksum);
         }
         self.check_replay(now, header.source, sequence)?;
-        Ok(if header.source.is_ipv6() { Cow::Owned(with_own_checksum(advert, header)) } else { Cow::Borrowed(advert) })
+        let mut advert = Cow::Borrowed(advert);
+        if header.source.is_ipv6() {
+            // The received checksum includes the trailer.
+            checksum::update(ChecksumMode::Pseudo, advert.to_mut().as_mut_slice(), header.source, header.destination);
+        }
+        Ok(advert)
     }
 
     fn check_replay(&mut self, now: Timestamp, source: IpAddr, sequence: u64) -> Result<(), Discard> {
@@ -207,32 +203,17 @@ fn split_trailer(message: &[u8], is_ipv6: bool) -> Option<(&[u8], &[u8; TRAILER_
     Some((advert, trailer.try_into().ok()?))
 }
 
-/// Recomputes the checksum of an IPv6 advertisement after its trailer was removed.
-fn with_own_checksum(advert: &[u8], header: &IpHeader) -> Vec<u8> {
-    let mut advert = advert.to_vec();
-    advert[CHECKSUM_FIELD].fill(0);
-    let sum = checksum::compute(ChecksumMode::Pseudo, &advert, header.source, header.destination);
-    advert[CHECKSUM_FIELD].copy_from_slice(&sum.to_be_bytes());
-    advert
-}
-
 /// Computes the truncated HMAC. `message` ends just before the digest field.
 fn digest(Key(key): &Key, source: IpAddr, message: &[u8]) -> [u8; DIGEST_LEN] {
-    let [kind, vrid] = [message[0], message[1]];
+    let (version, vrid) = (message[0] >> 4, message[1]);
     let mut pseudo = [0; 20];
+    pseudo[..3].copy_from_slice(&[if source.is_ipv4() { 4 } else { 6 }, version, vrid]);
     match source {
-        IpAddr::V4(source) => {
-            pseudo[0] = 4;
-            pseudo[4..8].copy_from_slice(&source.octets());
-        }
-        IpAddr::V6(source) => {
-            pseudo[0] = 6;
-            pseudo[4..].copy_from_slice(&source.octets());
-        }
+        IpAddr::V4(source) => pseudo[4..8].copy_from_slice(&source.octets()),
+        IpAddr::V6(source) => pseudo[4..].copy_from_slice(&source.octets()),
     }
-    (pseudo[1], pseudo[2]) = (kind >> 4, vrid);
     let mut context = Context::with_key(&hmac::Key::new(HMAC_SHA256, key));
-    for part in [&pseudo[..], &message[..*CHECKSUM_FIELD.start()], &[0; 2], &message[HEADER_LEN..], &[0; DIGEST_LEN]] {
+    for part in [&pseudo[..], &message[..CHECKSUM_OFFSET], &[0; 2], &message[HEADER_LEN..], &[0; DIGEST_LEN]] {
         context.update(part);
     }
     let mut digest = [0; DIGEST_LEN];

@@ -12,6 +12,7 @@ pub mod ah;
 pub mod arp;
 pub mod checksum;
 pub mod conflict;
+mod election;
 pub mod guard;
 pub mod hmac;
 pub mod log_limiter;

@@ -82,17 +82,11 @@ pub fn parse(frame: &[u8]) -> Option<NeighbourMessage> {
         && frame[14] >> 4 == 6
         && (frame[20], frame[21]) == (PROTOCOL, HOP_LIMIT)
         && matches!(frame[ICMP_OFFSET], SOLICITATION | ADVERTISEMENT);
-    let source = Ipv6Addr::from(<[u8; 16]>::try_from(&frame[22..38]).ok()?);
-    let target = Ipv6Addr::from(<[u8; 16]>::try_from(&frame[ICMP_OFFSET + 8..]).ok()?);
-    let claimed = IpAddr::V6(if frame[ICMP_OFFSET] == ADVERTISEMENT { target } else { source });
+    let address_at = |offset: usize| frame[offset..].first_chunk::<16>().map(|octets| IpAddr::from(*octets));
+    let (sender, destination, target) = (address_at(22)?, address_at(38)?, address_at(ICMP_OFFSET + 8)?);
+    let is_advertisement = frame[ICMP_OFFSET] == ADVERTISEMENT;
+    let claimed = if is_advertisement { target } else { sender };
     let mac = frame[6..12].try_into().ok()?;
-    let destination = Ipv6Addr::from(<[u8; 16]>::try_from(&frame[38..54]).ok()?);
-    let reply_to =
-        (frame[ICMP_OFFSET] == ADVERTISEMENT && !destination.is_multicast()).then_some(IpAddr::V6(destination));
-    (is_ndp && !source.is_unspecified()).then_some(NeighbourMessage {
-        sender: IpAddr::V6(source),
-        claimed,
-        mac,
-        reply_to,
-    })
+    let reply_to = (is_advertisement && !destination.is_multicast()).then_some(destination);
+    (is_ndp && !sender.is_unspecified()).then_some(NeighbourMessage { sender, claimed, mac, reply_to })
 }

@@ -108,9 +108,6 @@ impl LegacyPeers {
 
     /// Whether all external routers are ignored.
     pub fn is_empty(&self) -> bool {
-        match self {
-            Self::Any => false,
-            Self::Only(peers) => peers.is_empty(),
-        }
+        matches!(self, Self::Only(peers) if peers.is_empty())
     }
 }

@@ -45,10 +45,8 @@ fn decode_modified(codec: &AdvertCodec, change: impl FnOnce(&mut Vec<u8>)) -> Re
     let (source, destination) = endpoints(codec);
     let mut message = codec.encode(150, source, destination);
     change(&mut message);
-    message[6..8].fill(0);
     let mode = if codec.family == Family::V6 { ChecksumMode::Pseudo } else { ChecksumMode::Plain };
-    let sum = checksum::compute(mode, &message, source, destination);
-    message[6..8].copy_from_slice(&sum.to_be_bytes());
+    checksum::update(mode, &mut message, source, destination);
     codec.decode(&message, &IpHeader { source, destination, ttl: 255 })
 }
 
@@ -57,11 +55,13 @@ fn with_ttl(codec: &AdvertCodec, ttl: u8) -> Result<Advert, Discard> {
     codec.decode(&codec.encode(150, source, destination), &IpHeader { source, destination, ttl })
 }
 
-fn router(priority: u8, version: Version) -> Router {
+fn parameters(priority: u8, version: Version) -> Parameters {
     let (legacy_peers, timing) = (LegacyPeers::Any, Timing::default());
-    let source = ip(50);
-    let mut router =
-        Router::new(Parameters { version, priority, interval: SECOND, preempt: true, legacy_peers, source, timing });
+    Parameters { version, priority, interval: SECOND, preempt: true, legacy_peers, source: ip(50), timing }
+}
+
+fn router(priority: u8, version: Version) -> Router {
+    let mut router = Router::new(parameters(priority, version));
     router.handle(at(0), Event::Start { resumed: false });
     router
 }
@@ -176,7 +176,7 @@ fn reserved_bits_are_sent_as_zero_and_ignored() {
 #[test]
 fn ipv4_checksum_covers_only_message() {
     let (source, destination) = endpoints(&codec(Version::V3));
-    assert!(checksum::is_plain(&codec(Version::V3).encode(150, source, destination)));
+    assert_eq!(checksum::plain(&codec(Version::V3).encode(150, source, destination)), 0);
 }
 
 /// RFC 9568 5.2.8.
@@ -184,7 +184,7 @@ fn ipv4_checksum_covers_only_message() {
 fn ipv6_checksum_covers_pseudo_header() {
     let (source, destination) = endpoints(&ipv6_codec());
     let message = ipv6_codec().encode(150, source, destination);
-    assert!(!checksum::is_plain(&message));
+    assert_ne!(checksum::plain(&message), 0);
     assert_eq!(checksum::verify(&message, source, destination), Some(ChecksumMode::Pseudo));
 }
 
@@ -253,16 +253,7 @@ fn different_address_list_is_accepted() {
 
 /// A router with priority 255, at ip(50).
 fn owner() -> Router {
-    let (legacy_peers, timing) = (LegacyPeers::Any, Timing::default());
-    Router::new(Parameters {
-        version: Version::V3,
-        priority: 255,
-        interval: SECOND,
-        preempt: true,
-        legacy_peers,
-        source: ip(50),
-        timing,
-    })
+    Router::new(parameters(255, Version::V3))
 }
 
 /// RFC 9568 6.4.1; RFC 3768 6.4.1.
@@ -319,16 +310,7 @@ fn backup_discards_lower_priority() {
 /// RFC 9568 6.4.2; RFC 3768 6.4.2.
 #[test]
 fn any_priority_restarts_timer_without_preemption() {
-    let (legacy_peers, timing) = (LegacyPeers::Any, Timing::default());
-    let mut router = Router::new(Parameters {
-        version: Version::V3,
-        priority: 100,
-        interval: SECOND,
-        preempt: false,
-        legacy_peers,
-        source: ip(50),
-        timing,
-    });
+    let mut router = Router::new(Parameters { preempt: false, ..parameters(100, Version::V3) });
     router.handle(at(0), Event::Start { resumed: false });
     router.handle(at(3_000), advert(1, 1, SECOND));
     assert_eq!(router.next_deadline(), Some(at(3_000) + Duration::from_micros(3_609_375)));

@@ -4,14 +4,15 @@
 //! cluster members the lease decides, so a member's advertisement never displaces a MASTER. External routers, such as
 //! keepalived hosts, are treated according to the RFC.
 
+pub use super::election::{Action, BackupState, Event, ExternalMaster, Parameters, State, StateKind, Status};
+
 use super::advert::Advert;
-use super::protocol::{LegacyPeers, OWNER_PRIORITY, Version};
+use super::guard::Guard;
+use super::protocol::{OWNER_PRIORITY, Version};
 use super::schedule::{Due, Schedule};
 use super::timing::Timing;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::ConfirmedHolder;
-use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -21,191 +22,13 @@ const MAX_INTERVAL_FACTOR: u32 = 3;
 /// Intervals up to this value are always adopted, so that a fast router can follow one with the default of 1 s.
 const MIN_INTERVAL_LIMIT: Duration = Duration::from_secs(3);
 
-/// The configuration of a [`Router`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Parameters {
-    /// The VRRP version.
-    pub version: Version,
-    /// The effective priority, 1 to 255.
-    pub priority: u8,
-    /// The advertisement interval.
-    pub interval: Duration,
-    /// Whether to take over from a MASTER with a lower priority.
-    pub preempt: bool,
-    /// The external routers that take part in the election.
-    pub legacy_peers: LegacyPeers,
-    /// The source address of advertisements, link-local for IPv6. It breaks ties between equal priorities.
-    pub source: IpAddr,
-    /// The delays and announcement settings.
-    pub timing: Timing,
-}
-
-/// The states of RFC 9568 section 6.3, plus CLAIMING and keepalived's FAULT.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    /// Not started, or stopped.
-    Init,
-    /// Monitoring the MASTER.
-    Backup {
-        /// The expiry of the master down timer (`Active_Down_Timer` in RFC 9568), or the end of the startup delay.
-        master_down_deadline: LeaseInstant,
-        /// Determines whether the lease is requested.
-        substate: BackupState,
-    },
-    /// Elected by VRRP and waiting for the lease.
-    Claiming,
-    /// Holding the lease and serving the VIPs.
-    Master(Schedule),
-    /// Ineligible, for example because the link or a tracked object is down.
-    Fault {
-        /// The router was MASTER, and sends priority 0 once it has stopped serving the VIPs.
-        resign_pending: bool,
-    },
-}
-
-/// A [`State`] without its timers, for status output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "UPPERCASE")]
-#[expect(missing_docs, reason = "the variants are those of `State`")]
-pub enum StateKind {
-    Init,
-    Backup,
-    Claiming,
-    Master,
-    Fault,
-}
-
-impl State {
-    /// The state without its timers.
-    pub fn kind(self) -> StateKind {
-        match self {
-            Self::Init => StateKind::Init,
-            Self::Backup { .. } => StateKind::Backup,
-            Self::Claiming => StateKind::Claiming,
-            Self::Master(_) => StateKind::Master,
-            Self::Fault { .. } => StateKind::Fault,
-        }
-    }
-
-    /// Whether [`Event::HolderConfirmed`] could make this router a candidate.
-    pub fn awaits_member(self) -> bool {
-        matches!(self, Self::Backup { substate: BackupState::Listening | BackupState::Following(_), .. })
-    }
-}
-
-/// The substates of BACKUP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BackupState {
-    /// The startup delay is running. Advertisements are ignored.
-    StartupDelay,
-    /// Waiting to learn whether an external router is MASTER. An advertisement from a member ends the wait early.
-    Listening,
-    /// The external router at this address is MASTER. The lease is not requested until that router times out, or
-    /// gossip identifies it as a member.
-    Following(IpAddr),
-    /// The lease is requested, so that this router can take over as soon as it is free.
-    Candidate,
-}
-
-/// An input to the state machine.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// The instance starts. If its link is down, [`Event::LinkDown`] must follow.
-    Start {
-        /// The lease and gate of the previous process are still valid, so the election is skipped.
-        resumed: bool,
-    },
-    /// [`Router::next_deadline`] was reached.
-    Tick,
-    /// A valid advertisement for this VRID arrived.
-    AdvertisementReceived {
-        /// The advertisement.
-        advert: Advert,
-        /// The source address.
-        source: IpAddr,
-        /// Whether the sender is a cluster member.
-        member: bool,
-    },
-    /// A voter has confirmed that a member holds the lease. This replaces the member's next advertisement.
-    HolderConfirmed {
-        /// The member.
-        holder: ConfirmedHolder,
-        /// The source address of its advertisements, if known.
-        source: Option<IpAddr>,
-    },
-    /// The lease is held and the VIPs are active. A router that is not a [candidate](Status::candidate) responds with
-    /// [`Action::ReleaseLease`].
-    Granted,
-    /// The VIPs are no longer served, because the lease ended or a kernel operation failed.
-    Revoked,
-    /// The instance became ineligible, for example because its interface lost carrier or its address.
-    LinkDown,
-    /// The instance is eligible again.
-    LinkUp,
-    /// The instance stops. Should follow [`Event::Revoked`].
-    Stop,
-    /// Neighbour caches may be stale, for example after a partition has healed.
-    Announce,
-    /// Whether the local keepalived is MASTER. Used only in guard mode.
-    KeepalivedMaster(bool),
-}
-
-/// An output of the state machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Become a candidate for the lease. Repeated when [`Status::preempts`] changes.
-    RequestLease,
-    /// Stop being a candidate.
-    WithdrawRequest,
-    /// Stop serving the VIPs and release the lease if it is held, then send [`Event::Revoked`].
-    ReleaseLease,
-    /// Send an advertisement with the current priority.
-    SendAdvert,
-    /// Send an advertisement with priority 0, so that a BACKUP takes over without waiting for its timeout.
-    Resign,
-    /// Send this many rounds of gratuitous ARP or unsolicited neighbour advertisements for every VIP.
-    Announce(u8),
-}
-
-/// A router outside the cluster that advertised itself as MASTER.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ExternalMaster {
-    /// The source address of the advertisement.
-    pub source: IpAddr,
-    /// The advertised priority.
-    pub priority: u8,
-    /// False if `legacy_peers` excludes the router from the election.
-    pub accepted: bool,
-    /// The arrival time of the advertisement.
-    pub received_at: LeaseInstant,
-}
-
-/// A snapshot of a router's state and counters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Status {
-    /// The current state.
-    pub state: State,
-    /// Whether the router requests or holds the lease.
-    pub candidate: bool,
-    /// Whether the router would now take over from a MASTER with a lower priority.
-    pub preempts: bool,
-    /// Whether preemption is held back by a `preempt_delay` that has not started yet.
-    pub preempt_delay_pending: bool,
-    /// Advertisements sent, including those with priority 0.
-    pub sent: u64,
-    /// Valid advertisements received.
-    pub received: u64,
-    /// Valid advertisements that were ignored because of their source address.
-    pub ignored: u64,
-    /// The most recent external MASTER.
-    pub external_master: Option<ExternalMaster>,
-}
-
 /// The state machine of one virtual router.
 #[derive(Clone, Debug)]
 pub struct Router {
     parameters: Parameters,
     state: State,
+    /// Replaces the election in [guard mode](super::guard).
+    guard: Option<Guard>,
     /// See [`Self::set_unfenced`].
     unfenced: bool,
     startup_deadline: LeaseInstant,
@@ -258,20 +81,29 @@ enum Input {
 impl Router {
     /// Creates a router in INIT.
     pub fn new(parameters: Parameters) -> Self {
-        let startup_deadline = LeaseInstant::default();
-        let (state, preempt_delay) = (State::Init, PreemptDelay::NotStarted);
         Self {
             parameters,
-            state,
+            state: State::Init,
+            guard: None,
             unfenced: false,
-            startup_deadline,
-            listening_since: startup_deadline,
-            preempt_delay,
+            startup_deadline: LeaseInstant::default(),
+            listening_since: LeaseInstant::default(),
+            preempt_delay: PreemptDelay::NotStarted,
             sent: 0,
             received: 0,
             ignored: 0,
             external_master: None,
         }
+    }
+
+    /// Creates a router in [guard mode](super::guard), in INIT.
+    pub fn new_guard(parameters: Parameters) -> Self {
+        Self { guard: Some(Guard::default()), ..Self::new(parameters) }
+    }
+
+    /// Whether the local keepalived runs the election.
+    pub fn is_guard(&self) -> bool {
+        self.guard.is_some()
     }
 
     /// Changes the source address of advertisements.
@@ -291,7 +123,9 @@ impl Router {
 
     /// Continues the advertisement counters of the router that this one replaces.
     pub fn inherit_counters(&mut self, previous: &Status) {
-        (self.sent, self.received) = (previous.sent, previous.received);
+        if !self.is_guard() {
+            (self.sent, self.received) = (previous.sent, previous.received);
+        }
     }
 
     /// Disables `startup_delay`, for an instance that is added to a running daemon.
@@ -302,22 +136,28 @@ impl Router {
     /// Enters or leaves unfenced mode (`quorum_loss = "vrrp"`), in which VRRP alone elects the MASTER.
     ///
     /// Any other MASTER may hold a lease, so an unfenced router yields to it regardless of priority. Entering the mode
-    /// restarts the master down timer in order to detect such a MASTER.
+    /// restarts the master down timer in order to detect such a MASTER. Has no effect in guard mode.
     pub fn set_unfenced(&mut self, now: LeaseInstant, unfenced: bool) {
         use BackupState::{Candidate, Following, Listening};
-        self.unfenced = unfenced;
-        if unfenced
-            && matches!(
-                self.state,
-                State::Claiming | State::Backup { substate: Listening | Following(_) | Candidate, .. }
-            )
-        {
+        self.unfenced = unfenced && !self.is_guard();
+        let is_electing = matches!(
+            self.state,
+            State::Claiming | State::Backup { substate: Listening | Following(_) | Candidate, .. }
+        );
+        if self.unfenced && is_electing {
             self.state = self.backup(now, self.parameters.interval, Candidate);
         }
     }
 
     /// Processes an event and returns the actions to perform, in order.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
+        if let Some(guard) = &mut self.guard {
+            self.received += u64::from(matches!(event, Event::AdvertisementReceived { .. }));
+            self.external_master = Guard::external_master(now, &self.parameters, &event).or(self.external_master);
+            let (next, actions) = guard.transition(now, &self.parameters, self.state, &event);
+            self.state = next;
+            return actions;
+        }
         let before = self.requested_preemption();
         let input = self.classify(now, event);
         if input == Input::Start {
@@ -348,6 +188,7 @@ impl Router {
     /// When [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         match self.state {
+            State::Backup { .. } if self.is_guard() => None,
             State::Backup { master_down_deadline, .. } => match self.preempt_delay {
                 PreemptDelay::Running(deadline) => Some(deadline.earlier(master_down_deadline)),
                 PreemptDelay::NotStarted | PreemptDelay::Expired => Some(master_down_deadline),
@@ -385,6 +226,9 @@ impl Router {
     }
 
     fn preempts(&self) -> bool {
+        if self.is_guard() {
+            return self.parameters.preempt;
+        }
         if self.parameters.priority == OWNER_PRIORITY {
             // The address owner always preempts (RFC 9568 section 6.1).
             return true;
@@ -563,10 +407,8 @@ impl Router {
     /// Enters the election. The router listens first, unless no external router could take precedence.
     fn start(&self, now: LeaseInstant) -> (State, Vec<Action>) {
         if !now.reached(self.startup_deadline) {
-            return (
-                State::Backup { master_down_deadline: self.startup_deadline, substate: BackupState::StartupDelay },
-                vec![],
-            );
+            let substate = BackupState::StartupDelay;
+            return (State::Backup { master_down_deadline: self.startup_deadline, substate }, vec![]);
         }
         if self.parameters.priority == OWNER_PRIORITY || self.parameters.legacy_peers.is_empty() {
             let delayed = self.parameters.priority != OWNER_PRIORITY && !self.parameters.timing.preempt_delay.is_zero();
@@ -622,24 +464,6 @@ impl Router {
         let Due { advert, burst } = schedule.take_due(now, self.parameters.interval, &self.parameters.timing.garp);
         let actions = advert.then_some(Action::SendAdvert).into_iter().chain(burst.map(Action::Announce));
         (State::Master(schedule), actions.collect())
-    }
-}
-
-impl fmt::Display for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.kind().fmt(f)
-    }
-}
-
-impl fmt::Display for StateKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Init => "INIT",
-            Self::Backup => "BACKUP",
-            Self::Claiming => "CLAIMING",
-            Self::Master => "MASTER",
-            Self::Fault => "FAULT",
-        })
     }
 }
 

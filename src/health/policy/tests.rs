@@ -1,6 +1,7 @@
 use super::*;
 use crate::config::{Probe, ScriptCommand};
 use crate::health::fixtures;
+use hamesh_raft::command::Family;
 
 fn script(name: &str) -> ScriptCommand {
     ScriptCommand { argv: vec![name.to_owned()], user: None }

@@ -2,14 +2,14 @@
 
 use super::error::ProbeError;
 use crate::config::{ArgumentMatch, TrackProcess};
-use crate::kernel::process;
+use crate::kernel::{process, thread};
 use hamesh_gossip::observation::WeightAdjustment;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -69,7 +69,7 @@ async fn run_serialised<T: Send + 'static>(
 
 fn path_lock(path: &Path) -> Arc<Mutex<()>> {
     static LOCKS: std::sync::Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>> = std::sync::Mutex::new(BTreeMap::new());
-    let mut locks = LOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut locks = thread::lock(&LOCKS);
     locks.retain(|_, lock| Arc::strong_count(lock) > 1);
     locks.entry(path.to_owned()).or_default().clone()
 }

@@ -3,6 +3,7 @@
 use super::error::ProbeError;
 use super::socket::{set_interface_and_mark, source_address};
 use crate::config::ConnectOptions;
+use crate::vrrp::checksum;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::io::Error;
 use std::net::{IpAddr, SocketAddr};
@@ -21,8 +22,9 @@ pub(super) async fn echo(address: IpAddr, options: &ConnectOptions) -> Result<()
     let mut message = [0; HEADER_LEN + PAYLOAD_LEN];
     message[4..].fill_with(|| fastrand::u8(..));
     message[0] = if address.is_ipv4() { 8 } else { 128 };
+    // The kernel computes the ICMPv6 checksum itself.
     if address.is_ipv4() {
-        let sum = checksum(&message);
+        let sum = checksum::plain(&message);
         message[2..4].copy_from_slice(&sum.to_be_bytes());
     }
     socket.send(&message).await?;
@@ -58,13 +60,4 @@ fn open(address: IpAddr, options: &ConnectOptions) -> Result<Socket, Error> {
         socket.bind(&SocketAddr::new(source_address(address, options).ip(), 0).into())?;
     }
     Ok(socket)
-}
-
-/// The Internet checksum (RFC 1071). The kernel computes the ICMPv6 checksum itself.
-fn checksum(bytes: &[u8]) -> u16 {
-    let words = bytes.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])));
-    let sum: u32 = words.sum();
-    let folded = (sum & 0xffff) + (sum >> 16);
-    // The second fold adds the carry of the first.
-    !u16::try_from((folded & 0xffff) + (folded >> 16)).unwrap_or(0)
 }

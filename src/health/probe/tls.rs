@@ -1,19 +1,20 @@
 //! The TLS client of HTTPS probes.
 
 use crate::config::{TlsConfig, TlsMaterial};
+use crate::kernel::thread::lock;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Avoids parsing the certificates and keys again for every probe.
 static CLIENT_CACHE: Mutex<Vec<(Arc<TlsMaterial>, Arc<ClientConfig>)>> = Mutex::new(Vec::new());
 
 /// Returns a TLS 1.2 and 1.3 client. It verifies the server only if a CA is configured.
 pub(super) fn client_config(tls: &TlsConfig) -> Result<Arc<ClientConfig>, rustls::Error> {
-    let mut cache = CLIENT_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cache = lock(&CLIENT_CACHE);
     if let Some((_, client)) = cache.iter().find(|(material, _)| *material == tls.material) {
         return Ok(client.clone());
     }

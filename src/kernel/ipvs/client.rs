@@ -3,7 +3,8 @@
 use super::attribute::{Attributes, Writer};
 use super::codec::{self, attribute as attributes, command};
 use super::genetlink::{self, GenlSocket};
-use super::settings::{SyncDaemon, SyncRole, Timeouts};
+use super::sync_daemon::{SyncDaemon, SyncRole};
+use crate::config::IpvsTimeouts;
 use crate::kernel::error::KernelError;
 use crate::model::ipvs::{
     Change, Connections, Endpoint, Scope, Server, Service, ServiceKey, ServiceStats, Settings, Table, TableStats,
@@ -30,17 +31,14 @@ impl Ipvs {
 
     /// Lists all services, without their servers.
     pub fn services(&mut self) -> Result<Vec<(ServiceKey, Settings, Traffic)>, KernelError> {
-        let services = self.0.dump(command::GET_SERVICE, Writer::default());
-        let services =
-            services.and_then(|all| all.iter().map(|message| codec::decode_service(&message.attributes)).collect());
+        let services = self.0.dump(command::GET_SERVICE, Writer::default(), codec::decode_service);
         services.map_err(|error| KernelError::new("list IPVS services", error))
     }
 
     /// Lists the servers of a service. The list is empty if the service does not exist.
     pub fn servers(&mut self, key: &ServiceKey) -> Result<Vec<(Endpoint, Server, Connections, Traffic)>, KernelError> {
-        let servers = self.0.dump(command::GET_DEST, codec::encode_server_query(key));
-        let decode = |message: &genetlink::Message| codec::decode_server(&message.attributes, key.family());
-        let servers = servers.and_then(|all| all.iter().map(decode).collect());
+        let decode = |bytes: &[u8]| codec::decode_server(bytes, key.family());
+        let servers = self.0.dump(command::GET_DEST, codec::encode_server_query(key), decode);
         servers.map_err(|error| KernelError::new(format!("list the servers of IPVS service {key}"), error))
     }
 
@@ -105,11 +103,11 @@ impl Ipvs {
     }
 
     /// Reads the connection timeouts.
-    pub fn timeouts(&mut self) -> Result<Timeouts, KernelError> {
+    pub fn timeouts(&mut self) -> Result<IpvsTimeouts, KernelError> {
         let read = |message: genetlink::Message| {
             let attributes = Attributes::parse(&message.attributes)?;
             let seconds = |kind| Ok::<_, std::io::Error>(Duration::from_secs(attributes.u32(kind)?.into()));
-            Ok(Timeouts {
+            Ok(IpvsTimeouts {
                 tcp: seconds(attributes::TIMEOUT_TCP)?,
                 tcp_fin: seconds(attributes::TIMEOUT_TCP_FIN)?,
                 udp: seconds(attributes::TIMEOUT_UDP)?,
@@ -120,24 +118,18 @@ impl Ipvs {
     }
 
     /// Sets the connection timeouts. A value of zero leaves that timeout unchanged.
-    pub fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), KernelError> {
+    pub fn set_timeouts(&mut self, timeouts: IpvsTimeouts) -> Result<(), KernelError> {
         let mut writer = Writer::default();
-        let all = [
-            (attributes::TIMEOUT_TCP, timeouts.tcp),
-            (attributes::TIMEOUT_TCP_FIN, timeouts.tcp_fin),
-            (attributes::TIMEOUT_UDP, timeouts.udp),
-        ];
-        for (kind, timeout) in all {
-            writer.u32(kind, u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX));
-        }
+        let seconds = |timeout: Duration| u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX);
+        writer.u32(attributes::TIMEOUT_TCP, seconds(timeouts.tcp));
+        writer.u32(attributes::TIMEOUT_TCP_FIN, seconds(timeouts.tcp_fin));
+        writer.u32(attributes::TIMEOUT_UDP, seconds(timeouts.udp));
         self.execute(command::SET_CONFIG, writer, "set IPVS timeouts")
     }
 
     /// Lists the running sync daemons.
     pub fn sync_daemons(&mut self) -> Result<Vec<SyncDaemon>, KernelError> {
-        let daemons = self.0.dump(command::GET_DAEMON, Writer::default());
-        let daemons =
-            daemons.and_then(|all| all.iter().map(|message| codec::decode_sync_daemon(&message.attributes)).collect());
+        let daemons = self.0.dump(command::GET_DAEMON, Writer::default(), codec::decode_sync_daemon);
         daemons.map_err(|error| KernelError::new("list IPVS sync daemons", error))
     }
 

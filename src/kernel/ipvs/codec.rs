@@ -1,7 +1,7 @@
 //! Converts IPVS objects to and from netlink attributes, as defined in Linux's `include/uapi/linux/ip_vs.h`.
 
 use super::attribute::{Attributes, Writer};
-use super::settings::{SyncDaemon, SyncRole};
+use super::sync_daemon::{SyncDaemon, SyncRole};
 use crate::model::ipvs::{
     Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol, SchedulerFlags, Server,
     ServiceKey, Settings, Traffic, Tunnel,
@@ -14,30 +14,30 @@ use std::time::Duration;
 
 /// `IPVS_CMD_*`.
 pub(super) mod command {
-    pub(in super::super) const NEW_SERVICE: u8 = 1;
-    pub(in super::super) const SET_SERVICE: u8 = 2;
-    pub(in super::super) const DEL_SERVICE: u8 = 3;
-    pub(in super::super) const GET_SERVICE: u8 = 4;
-    pub(in super::super) const NEW_DEST: u8 = 5;
-    pub(in super::super) const SET_DEST: u8 = 6;
-    pub(in super::super) const DEL_DEST: u8 = 7;
-    pub(in super::super) const GET_DEST: u8 = 8;
-    pub(in super::super) const NEW_DAEMON: u8 = 9;
-    pub(in super::super) const DEL_DAEMON: u8 = 10;
-    pub(in super::super) const GET_DAEMON: u8 = 11;
-    pub(in super::super) const SET_CONFIG: u8 = 12;
-    pub(in super::super) const GET_CONFIG: u8 = 13;
-    pub(in super::super) const FLUSH: u8 = 17;
+    pub const NEW_SERVICE: u8 = 1;
+    pub const SET_SERVICE: u8 = 2;
+    pub const DEL_SERVICE: u8 = 3;
+    pub const GET_SERVICE: u8 = 4;
+    pub const NEW_DEST: u8 = 5;
+    pub const SET_DEST: u8 = 6;
+    pub const DEL_DEST: u8 = 7;
+    pub const GET_DEST: u8 = 8;
+    pub const NEW_DAEMON: u8 = 9;
+    pub const DEL_DAEMON: u8 = 10;
+    pub const GET_DAEMON: u8 = 11;
+    pub const SET_CONFIG: u8 = 12;
+    pub const GET_CONFIG: u8 = 13;
+    pub const FLUSH: u8 = 17;
 }
 
 /// `IPVS_CMD_ATTR_*`.
 pub(super) mod attribute {
-    pub(in super::super) const SERVICE: u16 = 1;
-    pub(in super::super) const DEST: u16 = 2;
-    pub(in super::super) const DAEMON: u16 = 3;
-    pub(in super::super) const TIMEOUT_TCP: u16 = 4;
-    pub(in super::super) const TIMEOUT_TCP_FIN: u16 = 5;
-    pub(in super::super) const TIMEOUT_UDP: u16 = 6;
+    pub const SERVICE: u16 = 1;
+    pub const DEST: u16 = 2;
+    pub const DAEMON: u16 = 3;
+    pub const TIMEOUT_TCP: u16 = 4;
+    pub const TIMEOUT_TCP_FIN: u16 = 5;
+    pub const TIMEOUT_UDP: u16 = 6;
 }
 
 /// `IPVS_SVC_ATTR_*`.

@@ -5,7 +5,7 @@
 //! adding the servers, this module replays the entries to the local backup daemon. It uses version 1 of the sync
 //! protocol (`ip_vs_sync.c`), with a TTL of 0 so that the messages stay on this host.
 
-use super::settings::SyncDaemon;
+use super::sync_daemon::SyncDaemon;
 use crate::kernel::error::KernelError;
 use crate::model::ipvs::Endpoint;
 use socket2::{Domain, Protocol, Socket, Type};

@@ -122,22 +122,23 @@ impl GenlSocket {
 
     /// Sends a request that has a single reply.
     pub(super) fn query(&mut self, command: u8, attributes: Writer) -> io::Result<Message> {
-        let mut bytes = Vec::new();
-        self.append_request(&mut bytes, command, attributes, 0);
-        self.socket.send(&bytes, 0)?;
-        let replies = self.receive_messages()?;
-        replies.into_iter().next().ok_or_else(|| io::Error::other("no netlink reply"))
+        self.request(command, attributes, 0)?.into_iter().next().ok_or_else(|| io::Error::other("no netlink reply"))
     }
 
-    /// Sends a dump request and returns all replies.
-    pub(super) fn dump(&mut self, command: u8, attributes: Writer) -> io::Result<Vec<Message>> {
-        let mut bytes = Vec::new();
-        self.append_request(&mut bytes, command, attributes, NLM_F_DUMP);
-        self.socket.send(&bytes, 0)?;
-        self.receive_messages()
+    /// Sends a dump request and decodes the attributes of each reply.
+    pub(super) fn dump<T>(
+        &mut self,
+        command: u8,
+        attributes: Writer,
+        decode: impl Fn(&[u8]) -> io::Result<T>,
+    ) -> io::Result<Vec<T>> {
+        self.request(command, attributes, NLM_F_DUMP)?.iter().map(|reply| decode(&reply.attributes)).collect()
     }
 
-    fn receive_messages(&mut self) -> io::Result<Vec<Message>> {
+    fn request(&mut self, command: u8, attributes: Writer, flags: u16) -> io::Result<Vec<Message>> {
+        let mut bytes = Vec::new();
+        self.append_request(&mut bytes, command, attributes, flags);
+        self.socket.send(&bytes, 0)?;
         let payload = |reply: NetlinkMessage<Message>| match reply.payload {
             NetlinkPayload::InnerMessage(message) => Some(Ok(message)),
             NetlinkPayload::Error(error) => error.code.map(|code| Err(io::Error::from_raw_os_error(-code.get()))),

@@ -5,10 +5,10 @@ mod client;
 mod codec;
 mod connection_resync;
 mod genetlink;
-mod settings;
+mod sync_daemon;
 #[cfg(test)]
 mod tests;
 
 pub use client::{BATCH_SIZE, Ipvs};
 pub use connection_resync::resync_connections;
-pub use settings::{SyncDaemon, SyncRole, Timeouts};
+pub use sync_daemon::{SyncDaemon, SyncRole};

@@ -31,13 +31,13 @@ impl NeighbourSocket {
         };
         let protocol = Protocol::from(i32::from(ethertype.to_be()));
         let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), Some(protocol))?;
-        match family {
-            Family::V4 => {}
-            Family::V6 => socket.attach_filter(&ndp_filter())?,
+        if family == Family::V6 {
+            socket.attach_filter(&ndp_filter())?;
         }
         // The address from getifaddrs(3) has protocol 0, so binding to it keeps the socket's protocol.
-        let address = link_address(interface)?.ok_or(io::ErrorKind::NotFound)?;
-        bind(socket.as_raw_fd(), &address)?;
+        let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
+        let address = entries.find_map(|entry| entry.address?.as_link_addr().copied());
+        bind(socket.as_raw_fd(), &address.ok_or(io::ErrorKind::NotFound)?)?;
         Ok(Self { socket, family })
     }
 
@@ -54,31 +54,16 @@ impl NeighbourSocket {
         }
     }
 
-    /// Sends an ARP request or neighbour solicitation for `target`.
-    ///
-    /// # Errors
-    /// As [`NeighbourSocket::announce`].
-    pub fn probe(&self, mac: Mac, source: IpAddr, target: IpAddr) -> io::Result<()> {
-        match (self.family, source, target) {
-            (Family::V4, IpAddr::V4(source), IpAddr::V4(target)) => self.send(&arp::probe(mac, source, target)),
-            (Family::V6, IpAddr::V6(source), IpAddr::V6(target)) => self.send(&ndp::probe(mac, source, target)),
-            (Family::V4 | Family::V6, _, _) => Err(io::ErrorKind::InvalidInput.into()),
-        }
-    }
-
-    /// As [`NeighbourSocket::probe`], sent only to `destination`.
-    ///
-    /// # Errors
-    /// As [`NeighbourSocket::announce`].
-    pub fn probe_unicast(&self, mac: Mac, source: IpAddr, destination: Mac, target: IpAddr) -> io::Result<()> {
-        match (self.family, source, target) {
-            (Family::V4, IpAddr::V4(source), IpAddr::V4(to)) => {
-                self.send(&arp::unicast_probe(mac, source, destination, to))
-            }
-            (Family::V6, IpAddr::V6(source), IpAddr::V6(to)) => {
-                self.send(&ndp::unicast_probe(mac, source, destination, to))
-            }
-            (Family::V4 | Family::V6, _, _) => Err(io::ErrorKind::InvalidInput.into()),
+    /// Sends an ARP request or neighbour solicitation for `target`, to `destination` or else to the whole LAN.
+    /// Fails as [`Self::announce`] does.
+    pub fn probe(&self, mac: Mac, source: IpAddr, destination: Option<Mac>, target: IpAddr) -> io::Result<()> {
+        use IpAddr::{V4, V6};
+        match (self.family, source, target, destination) {
+            (Family::V4, V4(source), V4(target), None) => self.send(&arp::probe(mac, source, target)),
+            (Family::V6, V6(source), V6(target), None) => self.send(&ndp::probe(mac, source, target)),
+            (Family::V4, V4(source), V4(target), Some(to)) => self.send(&arp::unicast_probe(mac, source, to, target)),
+            (Family::V6, V6(source), V6(target), Some(to)) => self.send(&ndp::unicast_probe(mac, source, to, target)),
+            (Family::V4 | Family::V6, ..) => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 
@@ -86,10 +71,7 @@ impl NeighbourSocket {
         self.socket.send(frame).map(drop)
     }
 
-    /// Waits for the next valid message.
-    ///
-    /// # Errors
-    /// Fails if the interface is down or was removed.
+    /// Waits for the next valid message. Fails if the interface is down or was removed.
     pub async fn receive(&self) -> io::Result<NeighbourMessage> {
         loop {
             match self.try_receive() {
@@ -99,10 +81,7 @@ impl NeighbourSocket {
         }
     }
 
-    /// Returns the next valid message without waiting.
-    ///
-    /// # Errors
-    /// `WouldBlock` if none is queued; otherwise as [`NeighbourSocket::receive`].
+    /// As [`Self::receive`], but fails with `WouldBlock` instead of waiting.
     pub fn try_receive(&self) -> io::Result<NeighbourMessage> {
         let mut frame = [0; 128];
         loop {
@@ -139,15 +118,7 @@ fn ndp_filter() -> [SockFilter; 7] {
 }
 
 /// Whether `mac` belongs to an interface of this host.
-///
-/// # Errors
-/// Fails if the interfaces cannot be listed.
 pub fn is_local_mac(mac: Mac) -> io::Result<bool> {
     let has_mac = |address: Option<&LinkAddr>| address.and_then(LinkAddr::addr) == Some(mac);
     Ok(getifaddrs()?.any(|interface| has_mac(interface.address.as_ref().and_then(SockaddrStorage::as_link_addr))))
-}
-
-fn link_address(interface: &str) -> io::Result<Option<LinkAddr>> {
-    let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == interface);
-    Ok(entries.find_map(|entry| entry.address?.as_link_addr().copied()))
 }

@@ -104,7 +104,7 @@ fn arp_reaches_peer_and_is_not_looped_back() {
         let local = NeighbourSocket::open("eth0", Family::V4).unwrap();
         let peer = veth.on_peer(|| NeighbourSocket::open("eth0", Family::V4)).unwrap();
         local.announce(MAC, VIP.into(), false).unwrap();
-        local.probe(MAC, LOCAL.into(), PEER.into()).unwrap();
+        local.probe(MAC, LOCAL.into(), None, PEER.into()).unwrap();
         assert_eq!(
             peer.receive().await.unwrap(),
             NeighbourMessage { sender: VIP.into(), claimed: VIP.into(), mac: MAC, reply_to: None }
@@ -132,7 +132,7 @@ fn ndp_socket_receives_only_ndp() {
         sender.send_to(b"chatter", &all_nodes.into()).unwrap();
         let mac = eth0().await.mac.unwrap();
         local.announce(mac, VIP6.into(), false).unwrap();
-        local.probe(mac, source.into(), neighbour.into()).unwrap();
+        local.probe(mac, source.into(), None, neighbour.into()).unwrap();
         assert_eq!(
             peer.receive().await.unwrap(),
             NeighbourMessage { sender: VIP6.into(), claimed: VIP6.into(), mac, reply_to: None }
@@ -249,8 +249,7 @@ fn ah_packets_reach_only_the_ah_socket() {
         let mut buffer = [0; 128];
         for to in [crate::vrrp::MULTICAST_V4, PEER] {
             local.send_packet(to, &signer.sign(LOCAL, to, 255, b"an advert")).unwrap();
-            let ReceivedPacket { header, payload, source, destination, ttl, .. } =
-                peer.receive(&mut buffer).await.unwrap();
+            let ReceivedPacket { header, payload, source, destination, ttl } = peer.receive(&mut buffer).await.unwrap();
             let fields = IpHeader { source, destination, ttl };
             assert_eq!(fields, IpHeader { source: LOCAL.into(), destination: to.into(), ttl: 255 });
             assert_eq!(

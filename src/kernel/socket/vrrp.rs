@@ -1,9 +1,9 @@
 //! A raw VRRP socket for one interface, address family and IP protocol.
 
-use super::packet_info::{PacketInfo, receive_v6};
+use super::packet_info::{self, PacketInfo};
 use super::sys;
 use crate::model::address::Interface;
-use crate::vrrp::{MULTICAST_V4, MULTICAST_V6, PROTOCOL, TTL};
+use crate::vrrp::{PROTOCOL, TTL, ah, multicast_group};
 use hamesh_raft::command::Family;
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover, set_socket_recv_buffer_size_force};
@@ -27,15 +27,6 @@ pub enum Encapsulation {
     Ah,
 }
 
-impl Encapsulation {
-    fn protocol(self) -> Protocol {
-        match self {
-            Self::Plain => Protocol::from(i32::from(PROTOCOL)),
-            Self::Ah => Protocol::from(i32::from(crate::vrrp::ah::AH)),
-        }
-    }
-}
-
 /// A received IP packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceivedPacket<'a> {
@@ -49,8 +40,6 @@ pub struct ReceivedPacket<'a> {
     pub destination: IpAddr,
     /// The TTL or hop limit on arrival.
     pub ttl: u8,
-    /// The index of the receiving interface.
-    pub interface: u32,
 }
 
 /// Sends and receives advertisements. Sending never blocks, and this host's own multicast is not received.
@@ -67,28 +56,20 @@ impl VrrpSocket {
     /// # Errors
     /// Fails without CAP_NET_RAW and CAP_NET_ADMIN, or if the interface or address family is unavailable.
     pub fn open(interface: &Interface, family: Family, encapsulation: Encapsulation) -> io::Result<Self> {
-        let socket = open_raw(interface, family, encapsulation)?;
+        let this = Self::open_raw(interface, family, encapsulation)?;
+        let socket = &this.socket;
         match family {
-            Family::V4 => {
-                socket.join_multicast_v4_n(&MULTICAST_V4, &InterfaceIndexOrAddress::Index(interface.index))?;
-                socket.set_multicast_all_v4(false)?;
-                set_send_options_v4(&socket)?;
-                // AH authenticates the IP header, so the caller has to build it.
-                socket.set_header_included_v4(encapsulation == Encapsulation::Ah)?;
-            }
+            Family::V4 => socket.set_multicast_all_v4(false)?,
             Family::V6 => {
-                socket.join_multicast_v6(&MULTICAST_V6, interface.index)?;
-                setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
-                setsockopt(&socket, sockopt::Ipv6RecvHopLimit, &true)?;
-                set_send_options_v6(&socket)?;
+                setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true)?;
+                setsockopt(socket, sockopt::Ipv6RecvHopLimit, &true)?;
             }
         }
         // Exceeding net.core.rmem_max is not permitted in a user namespace.
-        set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES)
+        set_socket_recv_buffer_size_force(socket, RECEIVE_BUFFER_BYTES)
             .or_else(|_| socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES))?;
-        // Must follow IP_TOS, which overwrites the priority.
-        socket.set_priority(SOCKET_PRIORITY)?;
-        Ok(Self { socket, family, interface: interface.index })
+        this.join(multicast_group(family))?;
+        Ok(this)
     }
 
     /// Joins another multicast group. Joining a group twice is not an error.
@@ -108,22 +89,30 @@ impl VrrpSocket {
     }
 
     /// Opens a socket that sends from a virtual MAC device, using source addresses of the parent interface.
-    ///
-    /// # Errors
-    /// As [`VrrpSocket::open`].
     pub fn open_send_only(device: &Interface, family: Family, encapsulation: Encapsulation) -> io::Result<Self> {
-        let socket = open_raw(device, family, encapsulation)?;
+        let this = Self::open_raw(device, family, encapsulation)?;
+        // The socket is never read, so minimise the memory that incoming unicast can occupy.
+        this.socket.set_recv_buffer_size(0)?;
+        Ok(this)
+    }
+
+    fn open_raw(interface: &Interface, family: Family, encapsulation: Encapsulation) -> io::Result<Self> {
+        let is_ah = encapsulation == Encapsulation::Ah;
+        let domain = if family == Family::V4 { Domain::IPV4 } else { Domain::IPV6 };
+        let protocol = Protocol::from(i32::from(if is_ah { ah::AH } else { PROTOCOL }));
+        let socket = Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(protocol))?;
+        socket.bind_device(Some(interface.name.as_bytes()))?;
         match family {
             Family::V4 => {
                 set_send_options_v4(&socket)?;
-                socket.set_header_included_v4(encapsulation == Encapsulation::Ah)?;
+                // AH authenticates the IP header, so the caller has to build it.
+                socket.set_header_included_v4(is_ah)?;
             }
             Family::V6 => set_send_options_v6(&socket)?,
         }
-        // The socket is never read, so minimise the memory that incoming unicast can occupy.
-        socket.set_recv_buffer_size(0)?;
+        // Must follow IP_TOS, which overwrites the priority.
         socket.set_priority(SOCKET_PRIORITY)?;
-        Ok(Self { socket, family, interface: device.index })
+        Ok(Self { socket, family, interface: interface.index })
     }
 
     /// Sends `packets` in order until one fails, and returns the number sent.
@@ -155,10 +144,7 @@ impl VrrpSocket {
         sys::send_batch(&self.socket, &to, &control.concat(), packets)
     }
 
-    /// Sends a packet that includes its IPv4 header. The socket must use [`Encapsulation::Ah`].
-    ///
-    /// # Errors
-    /// As [`VrrpSocket::send`].
+    /// As [`Self::send`], for a packet that includes its IPv4 header. The socket must use [`Encapsulation::Ah`].
     pub fn send_packet(&self, destination: Ipv4Addr, packet: &[u8]) -> io::Result<()> {
         self.socket.send_to(packet, &SocketAddrV4::new(destination, 0).into())?;
         Ok(())
@@ -178,10 +164,7 @@ impl VrrpSocket {
         Ok(split_packet(buffer, header_len, info))
     }
 
-    /// Returns the next packet without waiting.
-    ///
-    /// # Errors
-    /// `WouldBlock` if none is queued; otherwise as [`VrrpSocket::receive`].
+    /// As [`Self::receive`], but fails with `WouldBlock` instead of waiting.
     pub fn try_receive<'a>(&self, buffer: &'a mut [u8]) -> io::Result<ReceivedPacket<'a>> {
         let (header_len, info) = self.read(buffer)?;
         Ok(split_packet(buffer, header_len, info))
@@ -206,7 +189,7 @@ impl VrrpSocket {
                 }
                 // Raw IPv6 sockets deliver the header fields as control messages.
                 Family::V6 => {
-                    if let Some(info) = receive_v6(&self.socket, buffer)? {
+                    if let Some(info) = packet_info::receive(&self.socket, buffer)? {
                         return Ok((0, info));
                     }
                 }
@@ -224,19 +207,9 @@ fn control_message(level: i32, (kind, data): (i32, &[u8])) -> Vec<u8> {
 }
 
 fn split_packet(buffer: &[u8], header: usize, info: PacketInfo) -> ReceivedPacket<'_> {
-    let PacketInfo { source, destination, ttl, interface, length } = info;
+    let PacketInfo { source, destination, ttl, length, .. } = info;
     let (header, payload) = buffer[..length].split_at(header);
-    ReceivedPacket { header, payload, source, destination, ttl, interface }
-}
-
-fn open_raw(interface: &Interface, family: Family, encapsulation: Encapsulation) -> io::Result<Socket> {
-    let domain = match family {
-        Family::V4 => Domain::IPV4,
-        Family::V6 => Domain::IPV6,
-    };
-    let socket = Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(encapsulation.protocol()))?;
-    socket.bind_device(Some(interface.name.as_bytes()))?;
-    Ok(socket)
+    ReceivedPacket { header, payload, source, destination, ttl }
 }
 
 fn set_send_options_v4(socket: &Socket) -> io::Result<()> {

@@ -66,33 +66,22 @@ impl Change {
 pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
     let obsolete = current.keys().filter(|key| !desired.contains_key(key));
     let mut changes: Vec<Change> = obsolete.map(|key| Change::RemoveService(*key)).collect();
-    for (key, service) in desired {
-        match current.get(key) {
-            Some(current) => diff_service(*key, current, service, &mut changes),
-            None => {
-                changes.push(Change::AddService(*key, service.settings.clone()));
-                changes.extend(
-                    service.servers.iter().map(|(endpoint, server)| Change::AddServer(*key, *endpoint, *server)),
-                );
-            }
+    for (&key, Service { settings, servers }) in desired {
+        match current.get(&key) {
+            None => changes.push(Change::AddService(key, settings.clone())),
+            Some(old) if old.settings != *settings => changes.push(Change::SetService(key, settings.clone())),
+            Some(_) => {}
         }
+        let no_servers = BTreeMap::new();
+        let existing = current.get(&key).map_or(&no_servers, |old| &old.servers);
+        let new = servers.iter().filter(|(endpoint, _)| !existing.contains_key(endpoint));
+        changes.extend(new.map(|(endpoint, server)| Change::AddServer(key, *endpoint, *server)));
+        let changed = servers.iter().filter(|(endpoint, new)| existing.get(endpoint).is_some_and(|old| old != *new));
+        changes.extend(changed.map(|(endpoint, server)| Change::SetServer(key, *endpoint, *server)));
+        let removed = existing.keys().filter(|endpoint| !servers.contains_key(endpoint));
+        changes.extend(removed.map(|endpoint| Change::RemoveServer(key, *endpoint)));
     }
     changes
-}
-
-fn diff_service(key: ServiceKey, current: &Service, desired: &Service, changes: &mut Vec<Change>) {
-    if current.settings != desired.settings {
-        changes.push(Change::SetService(key, desired.settings.clone()));
-    }
-    let new = desired.servers.iter().filter(|(endpoint, _)| !current.servers.contains_key(endpoint));
-    changes.extend(new.map(|(endpoint, server)| Change::AddServer(key, *endpoint, *server)));
-    let changed = desired
-        .servers
-        .iter()
-        .filter(|(endpoint, server)| current.servers.get(endpoint).is_some_and(|existing| existing != *server));
-    changes.extend(changed.map(|(endpoint, server)| Change::SetServer(key, *endpoint, *server)));
-    let removed = current.servers.keys().filter(|endpoint| !desired.servers.contains_key(endpoint));
-    changes.extend(removed.map(|endpoint| Change::RemoveServer(key, *endpoint)));
 }
 
 impl fmt::Display for Change {

@@ -117,9 +117,7 @@ fn ipv6_adverts_match_keepalived_captures() {
         );
     }
     let mut plain = one.encode(150, source, multicast_group(Family::V6));
-    plain[6..8].fill(0);
-    let sum = checksum::compute(ChecksumMode::Plain, &plain, source, multicast_group(Family::V6));
-    plain[6..8].copy_from_slice(&sum.to_be_bytes());
+    checksum::update(ChecksumMode::Plain, &mut plain, source, multicast_group(Family::V6));
     assert_eq!(one.decode(&plain, &header), Err(Discard::Checksum), "without the pseudo-header");
 }
 
@@ -180,18 +178,12 @@ fn empty_list_is_accepted_only_by_instance_without_addresses() {
     assert_eq!(v3(1000).decode(&advert, &HEADER), Err(Discard::Empty), "RFC 9568 section 5.2.5");
 }
 
-/// Repairs the checksum of a modified message, so that the later checks are reached.
-fn with_valid_checksum(mut message: Vec<u8>) -> Vec<u8> {
-    message[6..8].fill(0);
-    let sum = checksum::compute(ChecksumMode::Plain, &message, SOURCE, GROUP);
-    message[6..8].copy_from_slice(&sum.to_be_bytes());
-    message
-}
-
+/// Changes one byte and repairs the checksum, so that the later checks are reached.
 fn with_byte(codec: &AdvertCodec, offset: usize, to: u8) -> Vec<u8> {
     let mut message = codec.encode(150, SOURCE, GROUP);
     message[offset] = to;
-    with_valid_checksum(message)
+    checksum::update(ChecksumMode::Plain, &mut message, SOURCE, GROUP);
+    message
 }
 
 #[test]

@@ -5,7 +5,7 @@ const STANDBY: u8 = 3;
 const CLIENT: u8 = 31;
 const GUEST: u8 = 41;
 const STEP_MS: u64 = 10;
-/// Leaves 1.9 s of the default 2L + 1 s for gossip and the handover.
+/// A failover may take two lease durations plus 1 s. By default, this leaves 1.9 s for gossip and the handover.
 const DETECTION_MS: u64 = 1100;
 
 fn address(host: u8) -> IpAddr {
@@ -87,7 +87,7 @@ fn dead_port_is_detected_in_time_at_both_ends() {
 }
 
 #[test]
-fn director_that_cannot_send_reports_nobody_until_repaired() {
+fn director_that_cannot_send_is_isolated_until_repaired() {
     let mut director = Director { advert_age: Some(Duration::ZERO), ..Director::new(&[], &[CLIENT]) };
     assert_eq!(director.run(60_000, &[]), [LanReachability::Unknown, LanReachability::Isolated]);
     [HOLDER, CLIENT].into_iter().for_each(|host| director.monitor.receive(address(host), [host; 6], false));

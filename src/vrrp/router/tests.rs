@@ -6,6 +6,7 @@ mod delays;
 use super::super::checksum::ChecksumMode;
 use super::Action::{Announce, ReleaseLease, RequestLease, Resign, SendAdvert, WithdrawRequest};
 use super::*;
+use crate::vrrp::LegacyPeers;
 use proptest::prelude::*;
 use std::net::Ipv4Addr;
 

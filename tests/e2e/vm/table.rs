@@ -2,7 +2,8 @@
 
 use super::network::{VIP, ip, parse_ip};
 use anyhow::{Context, Result, ensure};
-use hamesh::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, Timeouts};
+use hamesh::config::IpvsTimeouts;
+use hamesh::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole};
 use hamesh::model::ipvs::{
     Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, Scope, Server, Service, ServiceKey,
     Settings, Table, Tunnel, diff,
@@ -276,7 +277,7 @@ pub fn rejected_change_is_reported_and_others_apply(dir: &Path) -> Result<()> {
 pub fn timeouts_and_sync_daemons_read_back_equal(dir: &Path) -> Result<()> {
     let (host, mut ipvs) = host_with_routes(dir)?;
     let seconds = Duration::from_secs;
-    let timeouts = Timeouts { tcp: seconds(800), tcp_fin: seconds(60), udp: seconds(200) };
+    let timeouts = IpvsTimeouts { tcp: seconds(800), tcp_fin: seconds(60), udp: seconds(200) };
     ipvs.set_timeouts(timeouts)?;
     ensure!(ipvs.timeouts()? == timeouts, "the timeouts are {:?}", ipvs.timeouts()?);
     let output = host.bash("ipvsadm -Ln --timeout")?;

@@ -1,18 +1,6 @@
-//! IPVS settings that apply to a whole network namespace.
+//! The settings of the IPVS connection sync daemons.
 
 use std::net::IpAddr;
-use std::time::Duration;
-
-/// The idle timeouts of connection entries, in whole seconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timeouts {
-    /// An established TCP connection; 900 s by default.
-    pub tcp: Duration,
-    /// A TCP connection after its FIN; 120 s by default.
-    pub tcp_fin: Duration,
-    /// UDP; 300 s by default.
-    pub udp: Duration,
-}
 
 /// The direction in which a sync daemon transfers connection entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

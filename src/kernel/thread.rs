@@ -1,0 +1,18 @@
+//! Starts worker threads, and locks the state that they share.
+
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::runtime::{Builder, Handle};
+
+/// Runs `task` on a new thread with its own single-threaded runtime. Both end when the task does.
+pub fn spawn<F: Future<Output = ()>>(name: &str, task: impl FnOnce() -> F + Send + 'static) -> io::Result<Handle> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(task()))?;
+    Ok(handle)
+}
+
+/// Locks `mutex`, ignoring poisoning.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
