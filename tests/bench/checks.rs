@@ -123,10 +123,10 @@ async fn measure(rate: u32, probe: Probe, seconds: u64) -> Measurement {
         }
         let pause = health.next_deadline().map_or(Duration::MAX, |deadline| LeaseInstant::now().until(deadline));
         event = tokio::select! {
-            Some(Ok((id, answer))) = probes.join_next(), if !probes.is_empty() => {
+            Some(Ok((id, report))) = probes.join_next(), if !probes.is_empty() => {
                 completed += 1;
-                failed += u64::from(!matches!(answer.result, CheckResult::Up(_)));
-                Event::CheckCompleted(id, answer)
+                failed += u64::from(!matches!(report.result, CheckResult::Up(_)));
+                Event::CheckCompleted(id, report)
             }
             () = tokio::time::sleep(pause) => Event::Tick,
         };

@@ -80,14 +80,8 @@ struct KeepalivedPair<'a> {
 impl KeepalivedPair<'_> {
     fn start(&mut self, number: usize) -> Result<()> {
         let (host, priority) = (&self.topology.directors[number].host, self.setting.priorities[number]);
-        let process = keepalived::start_with_interval(
-            host,
-            self.program,
-            VrrpVariant::V3,
-            priority,
-            None,
-            self.setting.interval,
-        )?;
+        let process =
+            keepalived::start_with_interval(host, self.program, VrrpVariant::V3, priority, self.setting.interval)?;
         self.processes[number] = Some(process);
         Ok(())
     }

@@ -27,7 +27,7 @@ pub struct Options {
     trials: usize,
     /// Number of trials that run in parallel
     #[arg(long, default_value_t = 8)]
-    lanes: usize,
+    workers: usize,
     /// Lease lengths in milliseconds
     #[arg(long, value_delimiter = ',', default_values_t = [125, 1000, 2000, 3000])]
     leases: Vec<u64>,
@@ -94,7 +94,7 @@ fn run_trial(gate: &mut GateFixture, lease: Duration, flush: bool) -> Result<Opt
 }
 
 pub fn run(options: &Options) -> Result<()> {
-    ensure!(options.trials > 0 && options.lanes > 0, "--trials and --lanes must be at least 1");
+    ensure!(options.trials > 0 && options.workers > 0, "--trials and --workers must be at least 1");
     println!("Last reply of a frozen process in ms, relative to its deadline and to the gate's programmed timeout");
     println!("({ARMED_PERCENT}% of the lease minus {ARMED_MARGIN:?}). Negative is earlier.\n");
     println!(
@@ -113,7 +113,7 @@ pub fn run(options: &Options) -> Result<()> {
 
 /// Prints one row, and returns the number of trials with a reply after the deadline.
 fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usize> {
-    let trials_per_worker = options.trials.div_ceil(options.lanes);
+    let trials_per_worker = options.trials.div_ceil(options.workers);
     let worker = move || -> Result<(Vec<Trial>, usize)> {
         let mut gate = GateFixture::start(vip)?;
         // Keeps the client's scheduling delays out of the results.
@@ -127,7 +127,7 @@ fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usiz
         Ok((trials, flushed))
     };
     let results: Vec<_> = thread::scope(|scope| {
-        let workers: Vec<_> = (0..options.lanes).map(|_| scope.spawn(worker)).collect();
+        let workers: Vec<_> = (0..options.workers).map(|_| scope.spawn(worker)).collect();
         workers
             .into_iter()
             .map(|worker| worker.join().map_err(|_| anyhow::anyhow!("a worker thread panicked"))?)
@@ -135,9 +135,9 @@ fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usiz
     });
     let (mut trials, mut flushed) = (Vec::new(), 0);
     for result in results {
-        let (some, times) = result?;
-        trials.extend(some);
-        flushed += times;
+        let (worker_trials, flushes) = result?;
+        trials.extend(worker_trials);
+        flushed += flushes;
     }
     let inconclusive = trials.iter().filter(|trial| trial.inconclusive).count();
     let sorted = |field: &dyn Fn(&Trial) -> i64| {

@@ -51,9 +51,9 @@ fn expected_table(weights: Weights) -> Table {
     for (n, endpoint) in (0..).zip(service_endpoints()) {
         let count = SERVERS / u32::from(SERVICES) + u32::from(n < SERVERS % u32::from(SERVICES));
         let server = |k: u32| {
-            let end = Endpoint { ip: Ipv4Addr::from_bits(next + k).into(), port: 80 };
+            let address = Endpoint { ip: Ipv4Addr::from_bits(next + k).into(), port: 80 };
             let weight = if n == u32::from(SERVICES / 2) && k == 0 { weights.one } else { weights.all };
-            (end, Server::new(Forwarding::Nat, weight))
+            (address, Server::new(Forwarding::Nat, weight))
         };
         let service = Service { settings: Settings::new("wrr"), servers: (0..count).map(server).collect() };
         next += count;
@@ -75,8 +75,8 @@ fn keepalived_conf(weights: Weights) -> Result<String> {
             "virtual_server {} {} {{\n  lvs_sched wrr\n  lvs_method NAT\n  protocol TCP",
             endpoint.ip, endpoint.port
         )?;
-        for (end, server) in service.servers {
-            writeln!(text, "  real_server {} {} {{\n    weight {}\n  }}", end.ip, end.port, server.weight)?;
+        for (address, server) in service.servers {
+            writeln!(text, "  real_server {} {} {{\n    weight {}\n  }}", address.ip, address.port, server.weight)?;
         }
         text += "}\n";
     }

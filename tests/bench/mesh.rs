@@ -53,17 +53,17 @@ struct Shared {
     weights: bool,
 }
 
-struct MemoryWire {
-    me: NodeId,
+struct MemoryTransport {
+    node: NodeId,
     shared: Arc<Shared>,
 }
 
-impl GossipTransport for MemoryWire {
+impl GossipTransport for MemoryTransport {
     fn send(&self, to: NodeId, bytes: Vec<u8>) {
         self.shared.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         let peer = lock(&self.shared.peers).get(&to).cloned();
         if let Some(peer) = peer {
-            peer.receive(self.me, bytes);
+            peer.receive(self.node, bytes);
         }
     }
 }
@@ -74,7 +74,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Mirrors the daemon's health thread. Publishes the number of servers in the director's table to `table`.
 async fn run_director(
-    me: NodeId,
+    node: NodeId,
     mut health: HealthMonitor,
     gossip: Arc<Gossip>,
     shared: Arc<Shared>,
@@ -82,7 +82,7 @@ async fn run_director(
 ) {
     let mut facts = gossip.facts();
     let mut events = vec![Event::Tick];
-    if me == NodeId(1) {
+    if node == NodeId(1) {
         events.push(Event::HeldInstances(["web".to_owned()].into()));
     }
     loop {
@@ -91,10 +91,14 @@ async fn run_director(
                 match action {
                     Action::RunCheck(id, target) => {
                         let fails = server_index(target.address) == shared.failing.load(Ordering::Relaxed);
-                        let own = u32::try_from(server_index(target.address) % 253)
+                        let dynamic = u32::try_from(server_index(target.address) % 253)
                             .map_or(WeightAdjustment::Configured, WeightAdjustment::Absolute);
-                        let share = if shared.weights { own } else { WeightAdjustment::Configured };
-                        let result = if fails { CheckResult::Down("no".to_owned()) } else { CheckResult::Up(share) };
+                        let weight = if shared.weights { dynamic } else { WeightAdjustment::Configured };
+                        let result = if fails {
+                            CheckResult::Down("simulated failure".to_owned())
+                        } else {
+                            CheckResult::Up(weight)
+                        };
                         events.push(Event::CheckCompleted(id, CheckReport { result, elapsed: Duration::ZERO }));
                     }
                     Action::Publish(key, value) => {
@@ -106,8 +110,8 @@ async fn run_director(
                             None => gossip.remove_fact(key),
                         }
                     }
-                    Action::SetServices(wanted) => {
-                        let size = wanted["web"].values().map(|service| service.servers.len()).sum();
+                    Action::SetServices(services) => {
+                        let size = services["web"].values().map(|service| service.servers.len()).sum();
                         table.send_replace(size);
                     }
                     Action::Notify(_) | Action::PathDegraded(..) => {}
@@ -152,13 +156,13 @@ async fn measure(options: &Options) -> Result<()> {
     let services = super::checks::services(options.targets);
     let nodes: BTreeSet<NodeId> = (1..=directors).map(NodeId).collect();
     let mut tables = Vec::new();
-    for me in nodes.iter().copied() {
-        let wire = Arc::new(MemoryWire { me, shared: shared.clone() });
-        let gossip = Arc::new(Gossip::start(me, 1, "bench", nodes.clone(), wire, INTERVAL).await?);
-        lock(&shared.peers).insert(me, gossip.clone());
-        let health = HealthMonitor::new(LeaseInstant::now(), me, HealthConfig::default(), &services);
+    for node in nodes.iter().copied() {
+        let transport = Arc::new(MemoryTransport { node, shared: shared.clone() });
+        let gossip = Arc::new(Gossip::start(node, 1, "bench", nodes.clone(), transport, INTERVAL).await?);
+        lock(&shared.peers).insert(node, gossip.clone());
+        let health = HealthMonitor::new(LeaseInstant::now(), node, HealthConfig::default(), &services);
         let (sender, table) = watch::channel(0);
-        tokio::spawn(run_director(me, health, gossip, shared.clone(), sender));
+        tokio::spawn(run_director(node, health, gossip, shared.clone(), sender));
         tables.push(table);
     }
     sleep(WARM_UP).await;

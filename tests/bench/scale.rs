@@ -128,7 +128,7 @@ fn measure(network: &Network, size: Size, seconds: u64, pair: &mut dyn Pair) -> 
     let adverts = network.capture_adverts(window, size)?;
     let after = pair.processes()?.map(Process::cpu_time);
     let memory = pair.processes()?.map(|process| process.resident_bytes() >> 20);
-    let cpu = [0, 1].map(|one| (after[one].saturating_sub(before[one])).as_secs_f64() / window.as_secs_f64());
+    let cpu = [0, 1].map(|node| after[node].saturating_sub(before[node]).as_secs_f64() / window.as_secs_f64());
     let owners = network.watch_owners()?;
     pair.kill_master()?;
     let timed_out = || format!("over {} s", SETTLE_TIMEOUT.as_secs());

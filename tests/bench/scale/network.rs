@@ -116,8 +116,8 @@ impl Network {
 
     /// The shortest intervals overload the machine, so the 125 ms lease of the profile `fast` would expire.
     pub fn cluster(&self, size: Size, profile: Option<&str>) -> Result<Cluster> {
-        let usual = if FAST_INTERVALS.contains(&size.interval) { "fast" } else { "default" };
-        let profile = profile.unwrap_or(usual);
+        let default_profile = if FAST_INTERVALS.contains(&size.interval) { "fast" } else { "default" };
+        let profile = profile.unwrap_or(default_profile);
         let mut toml = format!("[lease]\nprofile = \"{profile}\"\n");
         for (number, vrid) in size.all() {
             let addresses: Vec<String> = vips(number, vrid).map(|vip| format!("\"{vip}/32\"")).collect();
@@ -139,13 +139,13 @@ impl Network {
     pub fn keepalived(&self, number: usize, size: Size) -> Result<Process> {
         let program = keepalived::program()?;
         let mut text = "global_defs {\n vrrp_version 3\n}\n".to_owned();
-        for (on, vrid) in size.all() {
-            let addresses: String = vips(on, vrid).map(|vip| format!("  {vip}/32\n")).collect();
+        for (lan_number, vrid) in size.all() {
+            let addresses: String = vips(lan_number, vrid).map(|vip| format!("  {vip}/32\n")).collect();
             write!(
                 text,
-                "vrrp_instance v{on}-{vrid} {{\n state BACKUP\n interface {}\n virtual_router_id {vrid}\n priority {}\n \
+                "vrrp_instance v{lan_number}-{vrid} {{\n state BACKUP\n interface {}\n virtual_router_id {vrid}\n priority {}\n \
                  advert_int {}\n virtual_ipaddress {{\n{addresses} }}\n}}\n",
-                lan(on),
+                lan(lan_number),
                 PRIORITIES[number],
                 size.interval.as_secs_f64()
             )?;

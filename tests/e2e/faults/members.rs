@@ -32,7 +32,7 @@ pub fn append_entries(fixture: &Fixture, count: u32) -> Result<u64> {
                 ensure!(code != 503, "{body}");
                 Ok((code, body))
             })?;
-            ensure!(code == 200, "creating an invitation failed with {code}: {body}");
+            ensure!(code == 200, "creating a join token failed with {code}: {body}");
         }
         Ok(())
     };

@@ -121,12 +121,13 @@ fn half_the_flows(fixture: &mut Fixture) -> Result<()> {
 /// With this delay a round trip takes as long as a Raft election timeout.
 fn unreliable_mesh(fixture: &mut Fixture) -> Result<()> {
     let ports = fixture.topology.mesh_ports();
-    let harms = [
+    let impairments = [
         Impairment::Duplicate(50),
         Impairment::Corrupt(10),
         Impairment::Delay(Duration::from_millis(100), Duration::from_millis(300)),
     ];
-    let faults = harms.map(|harm| fixture.topology.mesh.impair(&ports, &ports, FrameFilter::Any, harm));
+    let faults =
+        impairments.map(|impairment| fixture.topology.mesh.impair(&ports, &ports, FrameFilter::Any, impairment));
     sleep(SOAK_DURATION);
     faults.into_iter().try_for_each(heal)
 }

@@ -53,7 +53,7 @@ pub fn cases() -> Vec<TestCase> {
 fn random_faults(fixture: &mut Fixture) -> Result<()> {
     fixture.add_trackers()?;
     let mut random = fastrand::Rng::with_seed(seed()?);
-    let mut judged = 0;
+    let mut quorum_rounds = 0;
     for round in 0..ROUNDS {
         // A round starts before the cluster has recovered from the previous one.
         let status = fixture.cluster.wait(WITNESS, "the admin socket", |_| true)?;
@@ -70,12 +70,12 @@ fn random_faults(fixture: &mut Fixture) -> Result<()> {
         }
         if has_quorum(fixture, &faults)? {
             wait_served(fixture, &faults).with_context(|| format!("round {round}, with {faults:?}"))?;
-            judged += 1;
+            quorum_rounds += 1;
         }
         faults.into_iter().try_for_each(|(kind, node)| repair(fixture, kind, node))?;
     }
-    println!("{judged} of {ROUNDS} rounds had a quorum");
-    ensure!(judged >= ROUNDS / 2, "only {judged} rounds had a quorum");
+    println!("{quorum_rounds} of {ROUNDS} rounds had a quorum");
+    ensure!(quorum_rounds >= ROUNDS / 2, "only {quorum_rounds} rounds had a quorum");
     Ok(())
 }
 

@@ -88,7 +88,7 @@ fn partition_and_crash_leave_one_owner(dir: &Path, variant: VrrpVariant) -> Resu
     fixture.finish()
 }
 
-/// Before Linux 6.9 any change of the ruleset makes hamesh rewrite the gate, which loses its record of advertisements.
+/// An unrelated table must not affect the gate or its record of keepalived's advertisements.
 fn firewall_change_keeps_owner(dir: &Path) -> Result<()> {
     let fixture = Fixture::booted(dir)?;
     let from = Instant::now();

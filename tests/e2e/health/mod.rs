@@ -145,9 +145,11 @@ fn backup_cut_from_servers_affects_only_itself(dir: &Path) -> Result<()> {
 
 fn drain_applies_on_every_director(dir: &Path) -> Result<()> {
     let (bed, _pool) = start(dir)?;
-    for (command, order) in [("drain", Some("drained")), ("enable", None)] {
+    for (command, setting) in [("drain", Some("drained")), ("enable", None)] {
         bed.cluster.command(LB2, &["service", command, "web", "10.77.0.15:8002"])?;
-        bed.wait_service(&DIRECTORS, "web", command, |service| service.servers[1].admin_override.as_deref() == order)?;
+        bed.wait_service(&DIRECTORS, "web", command, |service| {
+            service.servers[1].admin_override.as_deref() == setting
+        })?;
     }
     Ok(())
 }

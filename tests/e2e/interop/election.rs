@@ -27,9 +27,9 @@ const INVALID_VRRP: &str = "(vrrp || ah || ip.proto == 112 || ipv6.nxt == 112) &
 
 pub fn cases() -> Vec<TestCase> {
     let mut cases = Vec::new();
-    for (mac, unicast) in [(false, false), (true, false), (false, true), (true, true)] {
+    for (vmac, unicast) in [(false, false), (true, false), (false, true), (true, true)] {
         for base in [V3, V3_IPV6, V2, V2_PASSWORD, V2_AH] {
-            let variant = VrrpVariant { vmac: mac, unicast, ..base };
+            let variant = VrrpVariant { vmac, unicast, ..base };
             let name = format!("interop::keepalived_{}_elects_one_master", variant_name(variant));
             let case =
                 TestCase::new(name, move |dir| elects_one_master(dir, PeerKind::Keepalived, Protocol::fast(variant)))
@@ -37,10 +37,10 @@ pub fn cases() -> Vec<TestCase> {
             cases.push(if DEFAULT_TIER.contains(&variant) { case } else { case.full() });
         }
     }
-    // FRR always uses the virtual MAC, so `mac` only affects hamesh.
-    for mac in [false, true] {
+    // FRR always uses the virtual MAC, so `vmac` only affects hamesh.
+    for vmac in [false, true] {
         for base in [V3, V3_IPV6, V2] {
-            let protocol = Protocol::with_default_interval(VrrpVariant { vmac: mac, ..base });
+            let protocol = Protocol::with_default_interval(VrrpVariant { vmac, ..base });
             let name = format!("interop::frr_{}_elects_one_master", variant_name(protocol.variant));
             let case = TestCase::new(name, move |dir| elects_one_master(dir, PeerKind::Frr, protocol));
             cases.push(case.needs(&["vrrpd", "zebra", "tshark", "ip"]).needs_root().full());

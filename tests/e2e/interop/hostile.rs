@@ -299,13 +299,13 @@ fn mutate(
     message: &[u8],
     source: IpAddr,
     to: IpAddr,
-    form: ChecksumMode,
+    mode: ChecksumMode,
     change: impl FnOnce(&mut Vec<u8>),
 ) -> Vec<u8> {
     let mut message = message.to_vec();
     change(&mut message);
     message[6..8].fill(0);
-    let sum = checksum::compute(form, &message, source, to);
+    let sum = checksum::compute(mode, &message, source, to);
     message[6..8].copy_from_slice(&sum.to_be_bytes());
     message
 }
@@ -339,7 +339,7 @@ impl Forger {
         let (from, format) = (self.peer, advert_format(variant));
         let multicast = self.multicast;
         let to = if variant.unicast { self.master } else { multicast };
-        let form = if variant.version == 2 { ChecksumMode::Plain } else { ChecksumMode::Pseudo };
+        let mode = if variant.version == 2 { ChecksumMode::Plain } else { ChecksumMode::Pseudo };
         let valid = format.encode(255, from, to);
         let forge = |counter, source, to, ttl, message: &[u8]| Forgery {
             counter,
@@ -347,7 +347,7 @@ impl Forger {
             to,
         };
         let mutated = |counter, change: &dyn Fn(&mut Vec<u8>)| {
-            forge(counter, from, to, 255, &mutate(&valid, from, to, form, |message| change(message)))
+            forge(counter, from, to, 255, &mutate(&valid, from, to, mode, |message| change(message)))
         };
         if variant.auth == Auth::Ah {
             return self.ah_catalogue(&valid);
@@ -422,14 +422,14 @@ impl Forger {
     fn ah_catalogue(&self, message: &[u8]) -> Vec<Forgery> {
         let (from, multicast) = (self.peer, self.multicast);
         let (IpAddr::V4(source), IpAddr::V4(to)) = (from, multicast) else { return Vec::new() };
-        let seal = |key: &str| AhAuthenticator::new(Password::truncated(key), 0).sign(source, to, 255, message);
-        let mut header = seal(VrrpVariant::PASSWORD);
+        let sign = |key: &str| AhAuthenticator::new(Password::truncated(key), 0).sign(source, to, 255, message);
+        let mut header = sign(VrrpVariant::PASSWORD);
         header[24] ^= 1;
         let plain = ip_packet(from, multicast, 255, message);
         [
             ("auth_type", plain),
-            ("digest", seal("another")),
-            ("replay", seal(VrrpVariant::PASSWORD)),
+            ("digest", sign("another")),
+            ("replay", sign(VrrpVariant::PASSWORD)),
             ("auth_header", header),
         ]
         .map(|(counter, packet)| Forgery { counter, packet, to: multicast })

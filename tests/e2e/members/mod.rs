@@ -203,7 +203,7 @@ fn stopped_sole_voter_hands_over(dir: &Path) -> Result<()> {
     bed.cluster.wait(LB1, "lb2 to be unreachable", |status| !is_reachable(status, "lb2"))?;
     bed.cluster.command(LB1, &["node", "remove", "lb2"])?;
     let program = keepalived::program()?;
-    let _keepalived = keepalived::start(bed.host(LB2), &program, VrrpVariant::V3, 250, None)?;
+    let _keepalived = keepalived::start(bed.host(LB2), &program, VrrpVariant::V3, 250)?;
     bed.topology.wait_owner("lb2")
 }
 

@@ -58,7 +58,7 @@ pub fn guard_keeps_its_lease_across_flushes(dir: &Path) -> Result<()> {
     let network = Network::for_nat(dir)?;
     let host = &network.director;
     let program = keepalived::program()?;
-    let _keepalived = keepalived::start_with_interval(host, &program, VrrpVariant::V3, 100, None, ADVERT_INTERVAL)?;
+    let _keepalived = keepalived::start_with_interval(host, &program, VrrpVariant::V3, 100, ADVERT_INTERVAL)?;
     let options = format!("guard = true\nkeepalived_config = \"{}\"", keepalived::config_path(host).display());
     let daemon = Daemon::bootstrap(host, &options, &lease_toml())?;
 

@@ -154,7 +154,7 @@ pub fn restart_in_place_keeps_a_dead_server_out(dir: &Path) -> Result<()> {
 
 pub fn start_after_kill_removes_stale_services(dir: &Path) -> Result<()> {
     const FOREIGN_SERVICE: &str = "10.5.0.99:80";
-    // With its session record the daemon could resume the lease, and would then keep the services.
+    // With its lease record the daemon could resume the lease, and would then keep the services.
     let start_new_session = |daemon: &mut Daemon| {
         fs::remove_file(daemon.host.dir().join("run/lease-record"))?;
         daemon.start()

@@ -42,9 +42,9 @@ pub fn arp_ndp() -> Vec<Vec<u8>> {
 
 /// Control packets in the states Down and Up.
 pub fn bfd() -> Vec<Vec<u8>> {
-    let packet = |state, yours: u32| {
+    let packet = |state, your_discriminator: u32| {
         let interval = Duration::from_millis(300);
-        let (diagnostic, poll, is_final, demand) = (bfd::Diagnostic::NONE, yours != 0, false, false);
+        let (diagnostic, poll, is_final, demand) = (bfd::Diagnostic::NONE, your_discriminator != 0, false, false);
         let (min_tx, min_rx) = (interval, interval);
         bfd::Packet {
             diagnostic,
@@ -54,7 +54,7 @@ pub fn bfd() -> Vec<Vec<u8>> {
             demand,
             multiplier: 3,
             my_discriminator: 9,
-            your_discriminator: yours,
+            your_discriminator,
             min_tx,
             min_rx,
         }
@@ -132,7 +132,7 @@ pub fn mesh_message() -> Vec<Vec<u8>> {
 
 /// One log entry of each kind, and a snapshot.
 pub fn raft_log() -> Vec<Vec<u8>> {
-    let entry = |what| codec::encode(&LogEntry { index: 70_000, leadership: Leadership::default(), payload: what });
+    let entry = |payload| codec::encode(&LogEntry { index: 70_000, leadership: Leadership::default(), payload });
     let drain = Command::Drain { node: NodeId(2), drained: true };
     let payloads =
         [EntryPayload::Blank, EntryPayload::Command(drain.into()), EntryPayload::Membership(Membership::default())];
@@ -180,15 +180,15 @@ pub fn vrrp_ah() -> Vec<Vec<u8>> {
         unreachable!()
     };
     let formats = vrrp::formats().into_iter().filter(|format| format.family == Family::V4);
-    formats.map(|format| vrrp::authentication().sign(from, to, TTL, &vrrp::advert(&format))).collect()
+    formats.map(|format| vrrp::ah_authenticator().sign(from, to, TTL, &vrrp::advert(&format))).collect()
 }
 
 /// Each advertisement with and without a valid trailer.
 pub fn vrrp_hmac() -> Vec<Vec<u8>> {
     let seeds = vrrp::formats().into_iter().flat_map(|format| {
         let (advert, header) = (vrrp::advert(&format), vrrp::ip_header(format.family));
-        let mut trailers = vrrp::hmac_trailers(hmac::Mode::Enforce);
-        [trailers.sign(vrrp::hmac_clock(), advert.clone(), header.source, header.destination), advert]
+        let mut signer = vrrp::hmac_authenticator(hmac::Mode::Enforce);
+        [signer.sign(vrrp::hmac_clock(), advert.clone(), header.source, header.destination), advert]
     });
     seeds.collect()
 }

@@ -136,7 +136,7 @@ pub fn vrrp_advert(input: &[u8]) {
 /// IPv4 packets with a VRRPv2 authentication header.
 pub fn vrrp_ah(input: &[u8]) {
     let (ip, payload) = input.split_at(input.len().min(IPV4_HEADER_LEN));
-    consume(vrrp::authentication().verify(ip, payload, &vrrp::ip_header(Family::V4)));
+    consume(vrrp::ah_authenticator().verify(ip, payload, &vrrp::ip_header(Family::V4)));
     consume(ah::vrid(payload));
 }
 
@@ -144,7 +144,7 @@ pub fn vrrp_ah(input: &[u8]) {
 pub fn vrrp_hmac(input: &[u8]) {
     for family in Family::ALL {
         for mode in [hmac::Mode::Enforce, hmac::Mode::Permissive] {
-            consume(vrrp::hmac_trailers(mode).verify(vrrp::hmac_clock(), input, &vrrp::ip_header(family)));
+            consume(vrrp::hmac_authenticator(mode).verify(vrrp::hmac_clock(), input, &vrrp::ip_header(family)));
         }
     }
 }

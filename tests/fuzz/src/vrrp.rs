@@ -42,11 +42,11 @@ pub fn advert(format: &AdvertCodec) -> Vec<u8> {
     format.encode(100, source(format.family), multicast_group(format.family))
 }
 
-pub fn authentication() -> AhAuthenticator {
+pub fn ah_authenticator() -> AhAuthenticator {
     AhAuthenticator::new(Password::truncated("secret"), 0)
 }
 
-pub fn hmac_trailers(mode: hmac::Mode) -> hmac::HmacAuthenticator {
+pub fn hmac_authenticator(mode: hmac::Mode) -> hmac::HmacAuthenticator {
     let keys = BTreeMap::from([(1, hmac::Key(vec![7; 32]))]);
     hmac::HmacAuthenticator::new(hmac::Settings { keys, active: 1, mode, window: None })
 }

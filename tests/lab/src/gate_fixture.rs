@@ -24,7 +24,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 /// An executable that uses [`GateFixture`] must call [`run_child`] if this is its first argument.
-pub const CHILD_ARGUMENT: &str = "be-stopped";
+pub const CHILD_ARGUMENT: &str = "gate-process";
 
 /// The SCHED_FIFO priority of the daemon's lease thread.
 const LEASE_THREAD_PRIORITY: i32 = 20;

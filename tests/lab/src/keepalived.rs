@@ -7,7 +7,6 @@ use super::{ADVERT_SECONDS, LAN_NIC, VRID};
 use anyhow::{Context, Result};
 use std::ffi::OsString;
 use std::fs;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// Returns the path of the installed keepalived.
@@ -18,18 +17,12 @@ pub fn program() -> Result<PathBuf> {
     find_program("keepalived").context("keepalived is not installed")
 }
 
-/// Starts keepalived with one instance for the VIP. `source` sets `mcast_src_ip`.
+/// Starts keepalived with one instance for the VIP.
 ///
 /// # Errors
 /// The configuration cannot be written, or keepalived cannot be started.
-pub fn start(
-    host: &Host,
-    program: &Path,
-    variant: VrrpVariant,
-    priority: u8,
-    source: Option<IpAddr>,
-) -> Result<Process> {
-    start_with_interval(host, program, variant, priority, source, &ADVERT_SECONDS.to_string())
+pub fn start(host: &Host, program: &Path, variant: VrrpVariant, priority: u8) -> Result<Process> {
+    start_with_interval(host, program, variant, priority, &ADVERT_SECONDS.to_string())
 }
 
 /// Like [`start`], with `interval` as the value of `advert_int`.
@@ -41,7 +34,6 @@ pub fn start_with_interval(
     program: &Path,
     variant: VrrpVariant,
     priority: u8,
-    source: Option<IpAddr>,
     interval: &str,
 ) -> Result<Process> {
     let mut lines = String::new();
@@ -49,8 +41,6 @@ pub fn start_with_interval(
         let RouterAddresses { peer, directors } = router_addresses(variant.ipv6);
         let peers: String = directors.iter().map(|peer| format!("        {peer}\n")).collect();
         lines += &format!("    unicast_src_ip {peer}\n    unicast_peer {{\n{peers}    }}\n");
-    } else if let Some(source) = source {
-        lines += &format!("    mcast_src_ip {source}\n");
     }
     write_config(host, variant, priority, interval, "", &lines)?;
     run_vrrp_only(host, program)

@@ -35,7 +35,6 @@ pub struct NodeStatus {
     /// Whether the reporting node can reach the member.
     pub reachable: bool,
     /// Why the member is unreachable or cannot vote.
-    #[serde(default)]
     pub reason: Option<String>,
     /// Whether the member counts towards the quorum.
     pub voter: bool,
@@ -59,7 +58,6 @@ pub struct VipStatus {
     /// The state of the reporting node's gate, such as `open`.
     pub gate: String,
     /// Whether the reporting node serves the group without a lease.
-    #[serde(default)]
     pub unfenced: bool,
     /// The addresses in the lease, or the configured addresses if there is no lease.
     pub addresses: Vec<String>,

@@ -240,23 +240,10 @@ impl Topology {
             let (at, server) = client.last_reply();
             at.elapsed() < Duration::from_millis(50) && self.observer.owners().contains(&server)
         };
-        self.wait_stable(window, timeout, || self.clients.iter().all(|(client, _)| is_served(client)))
-    }
-
-    /// Like [`Self::wait_stable_service`], but ignores the clients. Their neighbour caches can be stale, because FRR
-    /// sends no gratuitous ARP after a partition, and keepalived too few after a flood.
-    ///
-    /// # Errors
-    /// There is no stable owner within `timeout`.
-    pub fn wait_stable_owner(&self, window: Duration, timeout: Duration) -> Result<String> {
-        self.wait_stable(window, timeout, || true)
-    }
-
-    fn wait_stable(&self, window: Duration, timeout: Duration, condition: impl Fn() -> bool) -> Result<String> {
         let deadline = Instant::now() + timeout;
         loop {
             if let Some(owner) = self.observer.stable_owner(window)
-                && condition()
+                && self.clients.iter().all(|(client, _)| is_served(client))
             {
                 return Ok(owner);
             }

@@ -33,7 +33,7 @@ impl Fleet {
     pub(super) fn keepalived(topology: &Topology, program: PathBuf) -> Result<Self> {
         let mut members = Vec::new();
         for director in &topology.directors {
-            let process = keepalived::start(&director.host, &program, VrrpVariant::V3, director.priority, None)?;
+            let process = keepalived::start(&director.host, &program, VrrpVariant::V3, director.priority)?;
             members.push(Member { host: director.host.clone(), priority: director.priority, process: Some(process) });
         }
         Ok(Self::Keepalived { program, members })
@@ -48,7 +48,7 @@ impl Fleet {
         let Self::Hamesh { keepalived: Some(program), peer, .. } = self else { return Ok(false) };
         match (running, peer.is_some()) {
             (true, false) => {
-                *peer = Some(keepalived::start(&topology.peer, program, VrrpVariant::V3, PEER_PRIORITY, None)?);
+                *peer = Some(keepalived::start(&topology.peer, program, VrrpVariant::V3, PEER_PRIORITY)?);
             }
             (false, true) => terminate(peer)?,
             (true, true) | (false, false) => {}
@@ -68,7 +68,7 @@ impl Fleet {
             Self::Hamesh { cluster, .. } => cluster.start(node, &[]),
             Self::Keepalived { program, members } => {
                 let Member { host, priority, process } = &mut members[node];
-                *process = Some(keepalived::start(host, program, VrrpVariant::V3, *priority, None)?);
+                *process = Some(keepalived::start(host, program, VrrpVariant::V3, *priority)?);
                 Ok(())
             }
         }

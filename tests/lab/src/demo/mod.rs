@@ -1,4 +1,4 @@
-//! `hamesh demo`: failover of a small cluster on this machine, in about a minute.
+//! `hamesh demo`: failover of a small cluster on this machine.
 //!
 //! The demo creates three directors, a witness, two clients and, if keepalived is installed, a keepalived peer, all in
 //! its own namespaces. It forms the cluster with the normal commands, injects faults and measures them on the wire.
