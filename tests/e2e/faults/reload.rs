@@ -1,10 +1,12 @@
 //! Configuration changes while the VIP is held.
 
 use super::admin::AdminConnection;
-use super::fixture::{Fixture, LB1, NODES, edit, extra_group, handover_scenario, long_lease_config};
+use super::fixture::{Fixture, LB1, LB2, LB3, NODES, edit, extra_group, handover_scenario, long_lease_config};
+use super::tokens::SYNC_GROUP;
 use crate::harness::{TestCase, report_latency};
 use anyhow::{Result, ensure};
 use hamesh_lab::GROUP;
+use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::status::VipStatus;
 use hamesh_lab::wait::{wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
@@ -26,14 +28,16 @@ pub fn cases() -> Vec<TestCase> {
         seamless_reload("added_and_removed_address_keep_the_lease", add_and_remove_address).full(),
         seamless_reload("address_moved_between_groups_keeps_the_lease", move_address).full(),
         handover_scenario("addresses_swapped_between_groups_are_served", swap_addresses).full(),
+        handover_scenario("standby_takes_over_sync_group_added_by_reload", add_sync_group).full(),
         handover_scenario("rolling_restart_with_new_address_hands_over", rolling_restart).full(),
     ]
 }
 
-/// A test in which the holder keeps serving, never resigns on the wire, and still advertises afterwards.
+/// A test in which the holder keeps serving, neither restarts nor resigns, and still advertises afterwards.
 fn seamless_reload(name: &str, change: fn(&mut Fixture) -> Result<()>) -> TestCase {
     handover_scenario(name, move |fixture| {
         let start = Instant::now();
+        let incarnation = fixture.cluster.incarnation(LB1)?;
         fixture.expect_undisturbed(change)?;
         let end = Instant::now();
         let adverts = wait_for("an advertisement after the reload", || {
@@ -42,6 +46,7 @@ fn seamless_reload(name: &str, change: fn(&mut Fixture) -> Result<()>) -> TestCa
             ensure!(adverts.last().is_some_and(|advert| advert.at > end), "none was sent");
             Ok(adverts)
         })?;
+        ensure!(fixture.cluster.incarnation(LB1)? == incarnation, "the reload restarted the daemon");
         let unexpected = adverts.iter().find(|advert| advert.host != "lb1" || advert.header.priority == 0);
         ensure!(unexpected.is_none(), "unexpected advertisement: {unexpected:?}");
         if let Some(spacing) = adverts.array_windows().map(|[first, second]| second.at - first.at).max() {
@@ -138,6 +143,33 @@ fn move_and_return(fixture: &Fixture, address: &str, in_main: &str, in_extra: &s
         fixture.wait_address(LB1, address, true)?;
         fixture.wait_healthy()?;
     }
+    Ok(())
+}
+
+/// The standbys reload. The holder rejects this change, so it is stopped instead.
+fn add_sync_group(fixture: &mut Fixture) -> Result<()> {
+    let incarnation = fixture.cluster.incarnation(LB2)?;
+    let separate = two_groups(&[FIRST], &[SECOND]);
+    // lb1 reloads first, so that no standby ever holds the extra group.
+    fixture.reload(LB1, &separate)?;
+    fixture.wait_address(LB1, SECOND, true)?;
+    fixture.reload_all(&separate)?;
+
+    let synced = format!("{separate}[sync.{SYNC_GROUP}]\nvips = {:?}\n", [GROUP, EXTRA_GROUP]);
+    fixture.expect_undisturbed(|fixture| {
+        [WITNESS, LB3, LB2].into_iter().try_for_each(|node| fixture.reload(node, &synced))?;
+        fixture.expect_owner_stays(LB1)
+    })?;
+    fixture.write_config(LB1, &synced)?;
+    fixture.cluster.stop(LB1)?;
+    fixture.wait_owner(LB2)?;
+    fixture.wait_address(LB2, SECOND, true)?;
+    fixture.cluster.wait(LB2, "both instances in MASTER under the sync group's lease", |status| {
+        let is_synced =
+            |vip: &VipStatus| vip.sync.as_deref() == Some(SYNC_GROUP) && vip.holder.as_deref() == Some("lb2");
+        status.vips.iter().filter(|vip| is_synced(vip) && vip.state == "MASTER").count() == 2
+    })?;
+    ensure!(fixture.cluster.incarnation(LB2)? == incarnation, "the reload restarted the daemon");
     Ok(())
 }
 

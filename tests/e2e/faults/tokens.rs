@@ -27,7 +27,7 @@ struct Sample {
 }
 
 /// A test that puts [`GROUP`] into a sync group must use this name, under which the log then records its grants.
-const SYNC_GROUP: &str = "edge";
+pub const SYNC_GROUP: &str = "edge";
 
 /// The samples from one run of one daemon, in order. Runs are kept apart because a restarted node replays its log.
 struct DaemonRun {

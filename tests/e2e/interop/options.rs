@@ -5,7 +5,7 @@ use super::fixture::{
 };
 use crate::harness::TestCase;
 use crate::vrrp::{
-    TAKEOVER_ADVERTS, V3, V3_IPV6, V3_VMAC, ensure_owned_since, is_director, stop_keepalived, wait_adverts,
+    TAKEOVER_ADVERTS, V2, V2_AH, V3, V3_IPV6, V3_VMAC, ensure_owned_since, is_director, stop_keepalived, wait_adverts,
 };
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::frame::FrameFilter;
@@ -71,6 +71,7 @@ pub fn cases() -> Vec<TestCase> {
             .needs(&["keepalived"]),
         TestCase::new("interop::address_owner_always_preempts", address_owner_always_preempts).needs(&["keepalived"]),
         TestCase::new("interop::no_accept_drops_traffic_to_vip", no_accept_drops_traffic_to_vip).needs(&["keepalived"]),
+        TestCase::new("interop::reload_enables_ah", reload_enables_ah).needs(&["keepalived"]),
     ];
     headers.into_iter().chain(others).map(TestCase::full).collect()
 }
@@ -156,6 +157,25 @@ fn address_owner_always_preempts(dir: &Path) -> Result<()> {
     fixture.ensure_stable_master(PEER, OWNER_PRIORITY)?;
     stop_keepalived(keepalived)?;
     fixture.topology.wait_owner("lb1")?;
+    fixture.finish()
+}
+
+/// keepalived stays BACKUP only if hamesh sends AH, and hamesh yields only if it receives AH.
+fn reload_enables_ah(dir: &Path) -> Result<()> {
+    let mut fixture = Fixture::start(dir, Protocol::fast(V2), "")?;
+    let incarnation = fixture.cluster.incarnation(0)?;
+    fixture.protocol = Protocol::fast(V2_AH);
+    fixture.reload_directors(&fixture.protocol.cluster_toml(&PRIORITIES, ""))?;
+
+    let keepalived = fixture.start_keepalived(LOW_PRIORITY, "")?;
+    fixture.ensure_stable_master("lb1", PRIORITIES[0])?;
+    stop_keepalived(keepalived)?;
+
+    let from = Instant::now();
+    let keepalived = fixture.start_keepalived(HIGH_PRIORITY, "")?;
+    fixture.wait_preemption(PEER, "lb1", from)?;
+    stop_keepalived(keepalived)?;
+    ensure!(fixture.cluster.incarnation(0)? == incarnation, "the reload restarted the daemon");
     fixture.finish()
 }
 

@@ -30,6 +30,9 @@ pub fn cases() -> Vec<TestCase> {
             .full()
             .needs(&["keepalived", "bfdd"])
             .needs_root(),
+        TestCase::new("track::reload_removes_and_adds_bfd_sessions", reload_removes_and_adds_bfd_sessions)
+            .full()
+            .needs(&["keepalived"]),
     ]
 }
 
@@ -74,6 +77,25 @@ fn bfd_recovers_when_frr_replaces_keepalived(dir: &Path) -> Result<()> {
     wait_session(&bed, &DIRECTORS, "router", true)?;
     wait_session(&bed, &DIRECTORS, "multihop", true)?;
     bed.topology.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
+
+fn reload_removes_and_adds_bfd_sessions(dir: &Path) -> Result<()> {
+    let (bed, mut keepalived) = start(dir)?;
+    let incarnation = bed.cluster.incarnation(LB1)?;
+    wait_session(&bed, &[LB2], "lb1", true)?;
+    bed.reload(LB1, &base_config(VrrpVariant::V3))?;
+    wait_session(&bed, &[LB2], "lb1", false)?;
+
+    bed.reload(LB1, &config())?;
+    wait_session(&bed, &[LB2], "lb1", true)?;
+    wait_session(&bed, &[LB1], "router", true)?;
+    bed.topology.wait_owner("lb1")?;
+    // The health check and the tracker must follow the new session.
+    keepalived.kill()?;
+    wait_server(&bed, &[LB1], "down")?;
+    bed.wait_state(LB1, "FAULT", &["bfd router is down"])?;
+    ensure!(bed.cluster.incarnation(LB1)? == incarnation, "a reload restarted the daemon");
     bed.ensure_never_two_owners()
 }
 

@@ -6,7 +6,7 @@ use super::daemon::{
 };
 use super::network::{
     Connection, DualStack, EXTRA_VIPS, Network, PORT, SECOND_DIRECTOR, SERVER_NAMES, SERVERS, TcpServer, V4, V6, VIP,
-    accept_vips, mark_packets, service_addr, socket_addr,
+    accept_vips, ip, mark_packets, service_addr, socket_addr,
 };
 use super::table::saved_rules;
 use super::{Check, checks, run_and_report};
@@ -189,6 +189,7 @@ pub fn services_follow_the_lease(dir: &Path) -> Result<()> {
         killed_holder_is_fenced,
         frozen_holder_is_fenced,
         localnode_backup_serves_only_forwarded_traffic,
+        reload_disables_and_enables_localnode,
         stop_removes_services_and_sync_daemon,
     ];
     steps.iter().try_for_each(|step| {
@@ -362,6 +363,21 @@ fn localnode_backup_serves_only_forwarded_traffic(pair: &mut Pair) -> Result<()>
         Ok(())
     })?;
     ensure!(!pair.network.serves_at_mac(&pair.lb2.host, LOCALNODE_VIP)?, "lb2 serves traffic that lb1 did not forward");
+    Ok(())
+}
+
+fn reload_disables_and_enables_localnode(pair: &mut Pair) -> Result<()> {
+    let incarnation = pair.lb2.status::<Status>()?.incarnation("lb2")?;
+    for enabled in [false, true] {
+        pair.lb2.reload(&cluster_toml().replace("localnode = true", &format!("localnode = {enabled}")))?;
+        wait_for(&format!("the routes for `localnode = {enabled}`"), || {
+            let routes = ip(&pair.lb2.host, "route show table all")?;
+            ensure!(routes.contains(&format!("local {LOCALNODE_VIP} ")) == enabled, "the routes are\n{routes}");
+            Ok(())
+        })?;
+    }
+    localnode_backup_serves_only_forwarded_traffic(pair)?;
+    ensure!(pair.lb2.status::<Status>()?.incarnation("lb2")? == incarnation, "a reload restarted the daemon");
     Ok(())
 }
 

@@ -273,13 +273,19 @@ impl Cluster {
     /// # Errors
     /// The error of `trigger`, or as [`Cluster::restart`].
     pub fn restart_with(&mut self, node: usize, trigger: impl FnOnce(&mut Self) -> Result<()>) -> Result<Duration> {
-        let name = self.name(node).to_owned();
-        let incarnation = move |status: &Status| status.nodes.iter().find(|n| n.name == name).map(|n| n.incarnation);
-        let before = incarnation(&self.status(node)?).context("the node is not a member")?;
+        let before = self.incarnation(node)?;
         let start = Instant::now();
         trigger(self)?;
-        self.wait(node, "a new incarnation", |status| incarnation(status) > Some(before))?;
+        self.wait(node, "a new incarnation", |status| status.incarnation(self.name(node)).ok() > Some(before))?;
         Ok(start.elapsed())
+    }
+
+    /// A node's incarnation, which increases with each start and each restart in place.
+    ///
+    /// # Errors
+    /// The status is unavailable, or the node is not a member.
+    pub fn incarnation(&self, node: usize) -> Result<u64> {
+        self.status(node)?.incarnation(self.name(node))
     }
 
     /// Kills the daemon with SIGKILL.

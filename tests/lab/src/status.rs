@@ -1,6 +1,7 @@
 //! The fields of `hamesh status --json` that tests use.
 
 use super::GROUP;
+use anyhow::{Context, Result};
 use serde::Deserialize;
 
 /// The status as one node reports it.
@@ -47,6 +48,8 @@ pub struct NodeStatus {
 pub struct VipStatus {
     /// The group's name.
     pub name: String,
+    /// The sync group whose lease it shares.
+    pub sync: Option<String>,
     /// The VRRP state of the reporting node.
     pub state: String,
     /// The holder's name.
@@ -73,6 +76,15 @@ pub struct CandidateStatus {
 }
 
 impl Status {
+    /// The incarnation of the member `name`.
+    ///
+    /// # Errors
+    /// There is no such member.
+    pub fn incarnation(&self, name: &str) -> Result<u64> {
+        let node = self.nodes.iter().find(|node| node.name == name);
+        Ok(node.with_context(|| format!("{name} is not a member"))?.incarnation)
+    }
+
     /// The status of the VIP group [`GROUP`].
     #[must_use]
     pub fn vip(&self) -> Option<&VipStatus> {
