@@ -1,6 +1,6 @@
 //! Collects configuration errors and warnings, and renders them in the style of rustc.
 
-use super::source::{Disk, FileSource, SourceFile};
+use super::source::{FileSource, SourceFile};
 use annotate_snippets::{Annotation, AnnotationKind, Level, Origin, Renderer, Snippet};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -96,11 +96,18 @@ impl Diagnostic {
         Self { help: Some(help.into()), ..self }
     }
 
-    pub(super) fn did_you_mean(self, suggestion: Option<&str>) -> Self {
-        match suggestion {
-            Some(suggestion) => self.help(format!("did you mean `{suggestion}`?")),
-            None => self,
-        }
+    /// Suggests the candidate that `word` is most likely a misspelling of, if there is one.
+    pub(super) fn did_you_mean<'a>(self, word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Self {
+        let (word, length) = (word.to_lowercase(), word.chars().count());
+        let max_distance = length.max(3) / 3;
+        // Compare lengths first, because the edit distance is expensive for very long words.
+        let closest = candidates
+            .into_iter()
+            .filter(|candidate| candidate.chars().count().abs_diff(length) <= max_distance)
+            .map(|candidate| (strsim::osa_distance(&word, &candidate.to_lowercase()), candidate))
+            .filter(|(distance, _)| *distance <= max_distance)
+            .min();
+        Self { help: closest.map(|(_, candidate)| format!("did you mean `{candidate}`?")), ..self }
     }
 
     pub(super) fn related(self, span: &Span, label: impl Into<String>) -> Self {
@@ -164,7 +171,8 @@ fn excerpt<'a>(file: &'a SourceFile, underlines: &[Underline<'a>]) -> Snippet<'a
 }
 
 /// All errors in a configuration, ordered by file and position.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n\n"))]
 pub struct ConfigErrors(Vec<Diagnostic>);
 
 impl ConfigErrors {
@@ -174,40 +182,18 @@ impl ConfigErrors {
     }
 }
 
-impl fmt::Display for ConfigErrors {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, error) in self.0.iter().enumerate() {
-            let separator = if i == 0 { "" } else { "\n\n" };
-            write!(f, "{separator}{error}")?;
-        }
-        Ok(())
-    }
-}
-
-impl std::error::Error for ConfigErrors {}
-
 /// Gives the parsers access to files, and collects their diagnostics.
 ///
 /// A function that takes a context reports invalid input to it and returns `None` or a default, so parsing continues.
 pub struct ParseContext {
-    files: Box<dyn FileSource>,
+    pub files: Box<dyn FileSource>,
     diagnostics: RefCell<Vec<Diagnostic>>,
     included: RefCell<BTreeMap<PathBuf, bool>>,
-}
-
-impl Default for ParseContext {
-    fn default() -> Self {
-        Self::new(Disk)
-    }
 }
 
 impl ParseContext {
     pub fn new(files: impl FileSource + 'static) -> Self {
         Self { files: Box::new(files), diagnostics: RefCell::default(), included: RefCell::default() }
-    }
-
-    pub fn files(&self) -> &dyn FileSource {
-        self.files.as_ref()
     }
 
     pub fn read(&self, path: &Path) -> io::Result<Arc<SourceFile>> {
@@ -231,6 +217,17 @@ impl ParseContext {
 
     pub fn error(&self, span: &Span, message: impl Into<String>) {
         self.report(Diagnostic::error(span, message));
+    }
+
+    /// Like [`Self::report`], but returns `None` for the caller to pass on.
+    pub fn reject<T>(&self, diagnostic: Diagnostic) -> Option<T> {
+        self.report(diagnostic);
+        None
+    }
+
+    /// Like [`Self::error`], but returns `None` for the caller to pass on.
+    pub fn fail<T>(&self, span: &Span, message: impl Into<String>) -> Option<T> {
+        self.reject(Diagnostic::error(span, message))
     }
 
     pub fn warn(&self, span: &Span, message: impl Into<String>) {
@@ -265,17 +262,4 @@ impl ParseContext {
         let (errors, warnings): (Vec<_>, Vec<_>) = diagnostics.into_iter().partition(|d| d.severity == Severity::Error);
         build(warnings).filter(|_| errors.is_empty()).ok_or(ConfigErrors(errors))
     }
-}
-
-/// Returns the candidate that `word` is most likely a misspelling of.
-pub fn closest_match<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let (word, length) = (word.to_lowercase(), word.chars().count());
-    let max_distance = length.max(3) / 3;
-    // Compare lengths first, because the edit distance is expensive for very long words.
-    let (distance, closest) = candidates
-        .into_iter()
-        .filter(|candidate| candidate.chars().count().abs_diff(length) <= max_distance)
-        .map(|candidate| (strsim::osa_distance(&word, &candidate.to_lowercase()), candidate))
-        .min()?;
-    (distance <= max_distance).then_some(closest)
 }

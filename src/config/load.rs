@@ -2,7 +2,7 @@
 
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span, Spanned};
 use super::format::FileFormat;
-use super::keepalived::{self, ParseOptions};
+use super::keepalived;
 use super::raw::RawConfig;
 use super::schema::{AdminConfig, ClusterFile, Config, NodeConfig};
 use super::select_node::select_node;
@@ -108,7 +108,7 @@ pub fn load_for_join(path: &Path) -> Result<Config, ConfigErrors> {
 pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), ConfigErrors> {
     let cx = ParseContext::new(Disk);
     let node = cx.open(path).and_then(|file| toml::parse_node(&file, &cx));
-    cx.finish(|_| node.and_then(|node| Some((node.build()?, node.admin))))
+    cx.finish(|_| node.and_then(|node| Some((node.config?, node.admin))))
 }
 
 /// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf` and returns the warnings.
@@ -120,7 +120,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
         let raw = match FileFormat::detect(&file.text) {
             FileFormat::Node => return load(path).map(|config| config.warnings),
             FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
-            FileFormat::Keepalived => keepalived::parse(&file, &ParseOptions::new(config_id, false), &cx),
+            FileFormat::Keepalived => keepalived::parse(&file, config_id, false, &cx),
         };
         validate(raw, None, &cx);
     }
@@ -148,11 +148,11 @@ fn load_node(path: &Path, joining: bool, cx: ParseContext) -> Result<Config, Con
         cx.report(error.help("keep only `[lease]` in cluster.toml"));
     }
     if let Some(path) = &node.keepalived_config {
-        let options = ParseOptions::new(node.keepalived_id.as_deref(), node.guard);
+        let config_id = node.keepalived_id.as_deref();
         match cx.read(&path.value) {
-            Ok(file) => cluster.raw.merge(keepalived::parse(&file, &options, &cx), &path.span, &cx),
+            Ok(file) => cluster.raw.merge(keepalived::parse(&file, config_id, node.guard, &cx), &path.span, &cx),
             Err(error) => report_unreadable(path, error),
         }
     }
-    cluster.into_config(node.build(), node.admin, node.listen.as_ref(), cx)
+    cluster.into_config(node.config, node.admin, node.listen.as_ref(), cx)
 }

@@ -6,10 +6,10 @@
 use super::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use super::schema::{
     AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify, IpvsConfig, LeaseProfile,
-    NodeConfig, NotifyConfig, RealServerConfig, ScriptCommand, ServiceConfig, StaticConfig, Track, TrackScript,
-    TrackTarget, UpDownDelays,
+    NodeConfig, NotifyConfig, RealServerConfig, ServiceConfig, StaticConfig, Track, TrackScript, TrackTarget,
+    UpDownDelays,
 };
-use crate::model::ipvs::{Forwarding, Granularity, Protocol, SchedulerFlags, ServiceKey};
+use crate::model::ipvs::{Forwarding, ServiceKey};
 use crate::model::route::Routing;
 use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::timing::Timing;
@@ -27,31 +27,15 @@ use std::time::Duration;
 pub struct RawNode {
     /// The location of `[node]`.
     pub span: Span,
-    pub name: Option<String>,
-    pub rack: String,
+    /// `None` without `name` or `listen`. The fields below are validated even then.
+    pub config: Option<NodeConfig>,
     pub role: Role,
     pub listen: Option<Spanned<SocketAddr>>,
-    pub data_dir: PathBuf,
     pub cluster: Option<Spanned<PathBuf>>,
     pub keepalived_config: Option<Spanned<PathBuf>>,
     pub keepalived_id: Option<String>,
     pub guard: bool,
-    pub watchdog: Option<PathBuf>,
     pub admin: AdminConfig,
-}
-
-impl RawNode {
-    pub fn build(&self) -> Option<NodeConfig> {
-        Some(NodeConfig {
-            name: self.name.clone()?,
-            rack: self.rack.clone(),
-            role: self.role,
-            listen: self.listen.as_ref()?.value,
-            data_dir: self.data_dir.clone(),
-            guard: self.guard,
-            watchdog: self.watchdog.clone(),
-        })
-    }
 }
 
 /// The contents of `cluster.toml`, `keepalived.conf` or both.
@@ -273,12 +257,6 @@ pub struct RawBfd {
     pub node_sources: BTreeMap<String, Spanned<IpAddr>>,
 }
 
-impl RawBfd {
-    pub fn new(name: Spanned<String>, config: BfdConfig) -> Self {
-        Self { name, config, node_sources: BTreeMap::new() }
-    }
-}
-
 /// A firewall mark and its address family. The family defaults to that of the real servers.
 pub type Mark = (NonZeroU32, Option<Family>);
 
@@ -288,55 +266,17 @@ pub struct RawService {
     pub vip: Option<Spanned<String>>,
     pub listen: Vec<Spanned<SocketAddr>>,
     pub mark: Vec<Spanned<Mark>>,
-    pub protocol: Protocol,
-    pub scheduler: &'static str,
-    pub flags: SchedulerFlags,
-    pub one_packet: bool,
     pub servers: Vec<Spanned<RealServerConfig>>,
-    pub persistence: Option<Duration>,
-    pub granularity: Option<Granularity>,
-    pub engine: Option<&'static str>,
-    pub drain: Option<Duration>,
-    pub slow_start: Duration,
-    pub quorum_up: Option<ScriptCommand>,
-    pub quorum_down: Option<ScriptCommand>,
-    pub mail: bool,
     pub sorry_server: Option<Spanned<(SocketAddr, Forwarding)>>,
-    pub sorry_server_inhibit: bool,
-    pub omega: bool,
-    pub ha_suspend: bool,
-    pub quorum: u32,
-    pub hysteresis: u32,
-    pub min_up: usize,
+    /// The settings that need no source location. [`Self::build`] fills in the others from the fields above.
+    pub config: ServiceConfig,
 }
 
 impl RawService {
     pub fn build(self, listen: Vec<ServiceKey>) -> Option<(String, ServiceConfig)> {
-        let service = ServiceConfig {
-            vip: self.vip?.value,
-            listen,
-            protocol: self.protocol,
-            scheduler: self.scheduler,
-            flags: self.flags,
-            one_packet: self.one_packet,
-            servers: self.servers.into_iter().map(|server| server.value).collect(),
-            persistence: self.persistence,
-            granularity: self.granularity,
-            engine: self.engine,
-            drain: self.drain,
-            slow_start: self.slow_start,
-            quorum_up: self.quorum_up,
-            quorum_down: self.quorum_down,
-            mail: self.mail,
-            sorry_server: self.sorry_server.map(|sorry| sorry.value),
-            sorry_server_inhibit: self.sorry_server_inhibit,
-            omega: self.omega,
-            ha_suspend: self.ha_suspend,
-            quorum: self.quorum,
-            hysteresis: self.hysteresis,
-            min_up: self.min_up,
-        };
-        Some((self.name.value, service))
+        let servers = self.servers.into_iter().map(|server| server.value).collect();
+        let sorry_server = self.sorry_server.map(|sorry| sorry.value);
+        Some((self.name.value, ServiceConfig { vip: self.vip?.value, listen, servers, sorry_server, ..self.config }))
     }
 }
 

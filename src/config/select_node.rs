@@ -39,8 +39,7 @@ fn node_priority(instance: &RawInstance, node: &NodeConfig, cx: &ParseContext) -
     let sum = i16::from(priority) + weight.value;
     u8::try_from(sum).ok().filter(|sum| (1..OWNER_PRIORITY).contains(sum)).or_else(|| {
         let message = format!("the weight of rack `{}` changes this node's priority to {sum}", node.rack);
-        cx.report(Diagnostic::error(&weight.span, message).help("the result must be between 1 and 254"));
-        None
+        cx.reject(Diagnostic::error(&weight.span, message).help("the result must be between 1 and 254"))
     })
 }
 

@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// Provides configuration files and the includes, keys and certificates that they refer to.
+/// Provides configuration files, the files that they refer to, and the host properties that `keepalived.conf` uses.
 pub trait FileSource {
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
@@ -19,6 +19,18 @@ pub trait FileSource {
     fn list(&self, directory: &Path) -> Vec<OsString>;
     /// Returns a path that is equal for all spellings of the same file.
     fn canonical(&self, path: &Path) -> PathBuf;
+    /// Returns the host name up to its first dot, which selects `@id` lines by default.
+    fn short_host_name(&self) -> String {
+        String::new()
+    }
+    /// Returns the value of `${_ENV NAME}`.
+    fn env_var(&self, _name: &str) -> Option<String> {
+        None
+    }
+    /// Returns true if the host has this user account.
+    fn user_exists(&self, _name: &str) -> bool {
+        false
+    }
 }
 
 /// The file types that keepalived's `include` distinguishes.
@@ -34,7 +46,7 @@ pub enum FileKind {
     Other,
 }
 
-/// The local file system. Files larger than 64 MiB are rejected.
+/// The local host and its file system. Files larger than 64 MiB are rejected.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk;
 
@@ -60,6 +72,18 @@ impl FileSource for Disk {
 
     fn canonical(&self, path: &Path) -> PathBuf {
         path.canonicalize().unwrap_or_else(|_| path.to_owned())
+    }
+
+    fn short_host_name(&self) -> String {
+        rustix::system::uname().nodename().to_string_lossy().split('.').next().unwrap_or_default().to_owned()
+    }
+
+    fn env_var(&self, name: &str) -> Option<String> {
+        std::env::var(name).ok()
+    }
+
+    fn user_exists(&self, name: &str) -> bool {
+        matches!(nix::unistd::User::from_name(name), Ok(Some(_)))
     }
 }
 

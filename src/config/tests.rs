@@ -6,8 +6,7 @@ use super::*;
 use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::hmac::Mode;
 use crate::vrrp::{Auth, LegacyPeers, Password, Version};
-use hamesh_raft::command::Role;
-use hamesh_raft::command::{Family, GroupDefinition};
+use hamesh_raft::command::{Family, GroupDefinition, Role};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,6 +42,17 @@ fn load_files(files: Files<'_>) -> Config {
         (Ok(config), _) => config,
         (Err(errors), _) => panic!("{errors}"),
     }
+}
+
+/// Loads a `cluster.toml` on the node `lb1`.
+fn load_cluster(text: &str) -> Config {
+    load_files(&[("hamesh.toml", NODE), ("cluster.toml", text)])
+}
+
+/// Loads a `keepalived.conf` on the node `lb1`.
+fn load_conf(text: &str) -> Config {
+    let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
+    load_files(&[("hamesh.toml", &node), ("k.conf", text)])
 }
 
 /// Checks the first file. Returns one line per diagnostic: `file:line:column: message / help`.

@@ -7,7 +7,8 @@ mod vrrp;
 
 use super::diagnostic::{ConfigErrors, Diagnostic, ParseContext, Span};
 use super::format::FileFormat;
-use super::keepalived::{self, ParseOptions};
+use super::keepalived;
+use super::source::Disk;
 use super::validate::{Validated, validate};
 use std::path::Path;
 use table::{Table, sections};
@@ -26,15 +27,15 @@ const INSTRUCTIONS: &str = "\
 /// # Errors
 /// The file cannot be read, is not a `keepalived.conf`, or is invalid.
 pub fn convert(path: &Path, node: Option<&str>, config_id: Option<&str>) -> Result<String, ConfigErrors> {
-    let cx = ParseContext::default();
+    let cx = ParseContext::new(Disk);
     let Some(file) = cx.open(path) else { return cx.finish(|_| None) };
     if FileFormat::detect(&file.text) != FileFormat::Keepalived {
         let error = Diagnostic::error(&Span::whole_file(&file), "this is a hamesh TOML file, not a keepalived.conf");
         cx.report(error.help("it needs no conversion; validate it with `hamesh config check`"));
         return cx.finish(|_| None);
     }
-    let node = node.map_or_else(|| keepalived::short_host_name().to_lowercase(), str::to_owned);
-    let config = validate(keepalived::parse(&file, &ParseOptions::new(config_id, false), &cx), None, &cx);
+    let node = node.map_or_else(|| cx.files.short_host_name().to_lowercase(), str::to_owned);
+    let config = validate(keepalived::parse(&file, config_id, false, &cx), None, &cx);
     cx.finish(|warnings| {
         let mut header = format!("# Converted from {}.\n", path.display());
         for Diagnostic { span, message, .. } in warnings {

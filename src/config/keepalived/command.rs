@@ -32,10 +32,7 @@ pub(super) fn parse_argv(line: &Statement, cx: &ParseContext) -> Option<Vec<Stri
 
 /// Parses a `script_user` or `user` line.
 pub(super) fn parse_user(line: &Statement, cx: &ParseContext) -> Option<String> {
-    if line.arguments.is_empty() {
-        cx.error(line.span(), format!("`{}` needs a user name", line.keyword()));
-    }
-    user_spec(&line.arguments)
+    user_spec(&line.arguments).or_else(|| cx.fail(line.span(), format!("`{}` needs a user name", line.keyword())))
 }
 
 /// Converts `USER [GROUP]` to `USER[:GROUP]`.
@@ -51,8 +48,7 @@ fn split_first_argument(line: &Statement, cx: &ParseContext) -> Option<Vec<Strin
     let command = line.arguments.first();
     let argv = command.map_or(Some(Vec::new()), |command| split(command, cx))?;
     if argv.is_empty() {
-        cx.error(&command.unwrap_or(&line.head).span, format!("`{}` needs a command", line.keyword()));
-        return None;
+        return cx.fail(&command.unwrap_or(&line.head).span, format!("`{}` needs a command", line.keyword()));
     }
     Some(argv)
 }
@@ -80,15 +76,13 @@ fn split(command: &Word, cx: &ParseContext) -> Option<Vec<String>> {
             (None, c) if SHELL_METACHARACTERS.contains(&c) && word.is_none() => {
                 let error =
                     Diagnostic::error(&command.span, format!("`{c}` needs a shell, but scripts run without one"));
-                cx.report(error.help("move the command into a script file, or use /bin/sh -c '...'"));
-                return None;
+                return cx.reject(error.help("move the command into a script file, or use /bin/sh -c '...'"));
             }
             (_, c) => word.get_or_insert_default().push(c),
         }
     }
     if quote.is_some() {
-        cx.error(&command.span, "unclosed quote in the command");
-        return None;
+        return cx.fail(&command.span, "unclosed quote in the command");
     }
     argv.extend(word);
     Some(argv)

@@ -1,7 +1,7 @@
 //! Diagnostics for unknown keywords, and the table of keepalived keywords that hamesh ignores or rejects.
 
 use super::lexer::{Statement, Word};
-use crate::config::diagnostic::{Diagnostic, ParseContext, closest_match};
+use crate::config::diagnostic::{Diagnostic, ParseContext};
 use Handling::{Ignored, Rejected};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -116,8 +116,8 @@ pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &Parse
         Some((Rejected, help)) => Diagnostic::error(span, format!("`{keyword}` is not supported")).help(*help),
         None => {
             let candidates = expected.iter().flat_map(|set| set.iter()).chain(BY_KEYWORD.keys().copied());
-            let suggestion = if cx.has_too_many_diagnostics() { None } else { closest_match(keyword, candidates) };
-            Diagnostic::error(span, format!("unknown keyword `{keyword}`")).did_you_mean(suggestion)
+            let error = Diagnostic::error(span, format!("unknown keyword `{keyword}`"));
+            if cx.has_too_many_diagnostics() { error } else { error.did_you_mean(keyword, candidates) }
         }
     });
 }

@@ -31,36 +31,19 @@ const KEYWORDS: KeywordSet = KeywordSet(
      static_routes static_rules",
 );
 
-/// The node's settings that affect parsing.
-#[derive(Clone, Debug)]
-pub(super) struct ParseOptions {
-    /// Selects `@id` lines, like keepalived's `--config-id`.
-    config_id: String,
-    /// Parse only the statements that guard mode needs.
-    guard: bool,
-}
-
-impl ParseOptions {
-    /// As in keepalived, `config_id` defaults to the short host name.
-    pub fn new(config_id: Option<&str>, guard: bool) -> Self {
-        Self { config_id: config_id.map_or_else(short_host_name, str::to_owned), guard }
-    }
-}
-
-/// Returns the host name up to its first dot.
-pub(super) fn short_host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().split('.').next().unwrap_or_default().to_owned()
-}
-
 /// Parses `file` and its includes. Invalid parts are reported to `cx` and omitted from the result.
-pub(super) fn parse(file: &Arc<SourceFile>, options: &ParseOptions, cx: &ParseContext) -> RawConfig {
+///
+/// `config_id` selects `@id` lines, like keepalived's `--config-id`, and defaults to the short host name. With
+/// `guard_mode`, only the statements that guard mode needs are parsed.
+pub(super) fn parse(file: &Arc<SourceFile>, config_id: Option<&str>, guard_mode: bool, cx: &ParseContext) -> RawConfig {
     if file.text.trim().is_empty() {
         // The loss would go unnoticed if cluster.toml also defines VIPs.
         let error = Diagnostic::error(&Span::at(file, 0..0), "the file is empty and may be truncated");
         cx.report(error.help("add a comment line if this is intended"));
     }
-    let mut statements = lexer::parse(file, &options.config_id, cx);
-    if options.guard {
+    let config_id = config_id.map_or_else(|| cx.files.short_host_name(), str::to_owned);
+    let mut statements = lexer::parse(file, &config_id, cx);
+    if guard_mode {
         guard::retain_relevant(&mut statements);
     }
     for statement in statements.iter().filter(|statement| !KEYWORDS.contains(statement.keyword())) {
@@ -72,7 +55,7 @@ pub(super) fn parse(file: &Arc<SourceFile>, options: &ParseOptions, cx: &ParseCo
     let globals = Globals::parse(&statements, cx);
     let trackers = Trackers::parse(&statements, globals.script_user(), &mut config, cx);
     vrrp::parse(&statements, &globals, &trackers, &mut config, cx);
-    if options.guard {
+    if guard_mode {
         guard::reject_address_vmacs(&config.instances, cx);
     }
     config.services = lvs::parse(&statements, &globals, &trackers, &config, cx);

@@ -22,50 +22,43 @@ pub(super) const INSTANCE_KEYWORDS: KeywordSet = KeywordSet(
      higher_prio_send_advert preempt_delay",
 );
 
-/// The timing keywords of `global_defs` or of one instance, before defaults are applied.
+/// The timing keywords of `global_defs`, or of one instance. An instance starts with a copy of the global options.
 #[derive(Clone, Default)]
 pub(super) struct TimingOptions {
     garp_master_delay: Option<Duration>,
     garp_master_repeat: Option<u8>,
     garp_master_refresh: Option<Duration>,
-    garp_master_refresh_repeat: Option<u8>,
     garp_lower_prio_delay: Option<Duration>,
     garp_lower_prio_repeat: Option<u8>,
     garp_extra_if: Option<Duration>,
-    garp_interval: Option<Duration>,
-    gna_interval: Option<Duration>,
+    gna_interval: Duration,
     min_garp: bool,
-    down_timer_adverts: Option<u8>,
-    lower_prio_no_advert: Option<bool>,
-    higher_prio_send_advert: Option<bool>,
-    startup_delay: Option<Duration>,
-    delay_after_boot: Option<Duration>,
+    /// The settings whose defaults depend on no other keyword.
+    timing: Timing,
     preempt_delay: Option<(Duration, Span)>,
 }
 
 impl TimingOptions {
     /// Parses a line with one of [`GLOBAL_KEYWORDS`] or [`INSTANCE_KEYWORDS`].
     pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
-        let keyword = line.keyword();
+        let (keyword, timing) = (line.keyword(), &mut self.timing);
         match keyword.strip_prefix("vrrp_").unwrap_or(keyword) {
             "garp_master_delay" => self.garp_master_delay = delay(line, cx),
             "garp_master_repeat" => self.garp_master_repeat = repeat_count(line, 1, cx),
             "garp_master_refresh" => self.garp_master_refresh = limited_delay(MAX_GARP_REFRESH, line, cx),
-            "garp_master_refresh_repeat" => self.garp_master_refresh_repeat = repeat_count(line, 1, cx),
+            "garp_master_refresh_repeat" => timing.garp.refresh_repeat = repeat_count(line, 1, cx).unwrap_or(1),
             "garp_lower_prio_delay" => self.garp_lower_prio_delay = delay(line, cx),
             "garp_lower_prio_repeat" => self.garp_lower_prio_repeat = repeat_count(line, 0, cx),
             "garp_extra_if" | "vmac_garp_intvl" => self.garp_extra_if = extra_interval(line, cx),
-            "garp_interval" => self.garp_interval = delay(line, cx),
-            "gna_interval" => self.gna_interval = delay(line, cx),
+            "garp_interval" => timing.garp.interval = delay(line, cx).unwrap_or_default(),
+            "gna_interval" => self.gna_interval = delay(line, cx).unwrap_or_default(),
             "min_garp" => self.min_garp = flag(line, cx),
             // keepalived raises 0 to 1.
-            "down_timer_adverts" => {
-                self.down_timer_adverts = value::number(line, 0..=100, cx).map(|count| count.max(1));
-            }
-            "lower_prio_no_advert" => self.lower_prio_no_advert = Some(flag(line, cx)),
-            "higher_prio_send_advert" => self.higher_prio_send_advert = Some(flag(line, cx)),
-            "startup_delay" => self.startup_delay = delay(line, cx),
-            "delay_after_boot" => self.delay_after_boot = delay(line, cx),
+            "down_timer_adverts" => timing.down_timer_adverts = value::number(line, 0..=100, cx).unwrap_or(1_u8).max(1),
+            "lower_prio_no_advert" => timing.lower_prio_no_advert = flag(line, cx),
+            "higher_prio_send_advert" => timing.higher_prio_send_advert = flag(line, cx),
+            "startup_delay" => timing.startup_delay = delay(line, cx).unwrap_or_default(),
+            "delay_after_boot" => timing.delay_after_boot = delay(line, cx).unwrap_or_default(),
             _ => self.preempt_delay = delay(line, cx).map(|delay| (delay, line.span().clone())),
         }
     }
@@ -82,61 +75,32 @@ impl TimingOptions {
         self.ignore_preempt_delay("in strict mode", cx);
         self.garp_lower_prio_repeat = Some(0);
         self.garp_lower_prio_delay = Some(Duration::ZERO);
-        self.down_timer_adverts = Some(Timing::default().down_timer_adverts);
-        self.lower_prio_no_advert = Some(true);
-        self.higher_prio_send_advert = Some(false);
+        self.timing.down_timer_adverts = Timing::default().down_timer_adverts;
+        self.timing.lower_prio_no_advert = true;
+        self.timing.higher_prio_send_advert = false;
     }
 
-    /// Combines an instance's options with `globals` and the defaults.
+    /// Applies the remaining defaults to an instance's options.
     pub fn build(self, globals: &Self, family: Family, has_secondary_interface: bool) -> Timing {
-        let default = Timing::default();
+        let mut garp = self.timing.garp;
         // `vrrp_min_garp` means a single GARP, without a second burst or refreshes.
-        let Garp { repeat, delay, refresh, .. } = if globals.min_garp {
-            Garp { repeat: 1, delay: Duration::ZERO, refresh: Duration::ZERO, ..default.garp }
-        } else {
-            default.garp
-        };
-        // The `lower_prio` settings default to the global `master` settings, not to those of the instance.
-        let global_repeat = globals.garp_master_repeat.unwrap_or(repeat);
-        let global_delay = globals.garp_master_delay.unwrap_or(delay);
-        let refresh = self.garp_master_refresh.or(globals.garp_master_refresh).unwrap_or(refresh);
-        // hamesh refreshes all addresses together, so the shorter of the two intervals applies.
-        let extra =
-            self.garp_extra_if.or(globals.garp_extra_if).filter(|extra| has_secondary_interface && !extra.is_zero());
-        let refresh = extra.filter(|extra| refresh.is_zero() || *extra < refresh).unwrap_or(refresh);
-        let interval = match family {
-            Family::V4 => globals.garp_interval,
-            Family::V6 => globals.gna_interval,
-        };
-        Timing {
-            down_timer_adverts: self
-                .down_timer_adverts
-                .or(globals.down_timer_adverts)
-                .unwrap_or(default.down_timer_adverts),
-            startup_delay: globals.startup_delay.unwrap_or_default(),
-            delay_after_boot: globals.delay_after_boot.unwrap_or_default(),
-            preempt_delay: self.preempt_delay.map(|(delay, _)| delay).unwrap_or_default(),
-            higher_prio_send_advert: self
-                .higher_prio_send_advert
-                .or(globals.higher_prio_send_advert)
-                .unwrap_or_default(),
-            lower_prio_no_advert: self.lower_prio_no_advert.or(globals.lower_prio_no_advert).unwrap_or_default(),
-            garp: Garp {
-                repeat: self.garp_master_repeat.unwrap_or(global_repeat),
-                delay: self.garp_master_delay.unwrap_or(global_delay),
-                refresh,
-                refresh_repeat: self
-                    .garp_master_refresh_repeat
-                    .or(globals.garp_master_refresh_repeat)
-                    .unwrap_or(default.garp.refresh_repeat),
-                lower_prio_repeat: self
-                    .garp_lower_prio_repeat
-                    .or(globals.garp_lower_prio_repeat)
-                    .unwrap_or(global_repeat),
-                lower_prio_delay: self.garp_lower_prio_delay.or(globals.garp_lower_prio_delay).unwrap_or(global_delay),
-                interval: interval.unwrap_or_default(),
-            },
+        if self.min_garp {
+            garp = Garp { repeat: 1, delay: Duration::ZERO, refresh: Duration::ZERO, ..garp };
         }
+        let refresh = self.garp_master_refresh.unwrap_or(garp.refresh);
+        let extra = self.garp_extra_if.filter(|extra| has_secondary_interface && !extra.is_zero());
+        let garp = Garp {
+            repeat: self.garp_master_repeat.unwrap_or(garp.repeat),
+            delay: self.garp_master_delay.unwrap_or(garp.delay),
+            // hamesh refreshes all addresses together, so the shorter of the two intervals applies.
+            refresh: extra.filter(|extra| refresh.is_zero() || *extra < refresh).unwrap_or(refresh),
+            // The `lower_prio` settings default to the global `master` settings, not to those of the instance.
+            lower_prio_repeat: self.garp_lower_prio_repeat.or(globals.garp_master_repeat).unwrap_or(garp.repeat),
+            lower_prio_delay: self.garp_lower_prio_delay.or(globals.garp_master_delay).unwrap_or(garp.delay),
+            interval: if family == Family::V6 { self.gna_interval } else { garp.interval },
+            ..garp
+        };
+        Timing { garp, preempt_delay: self.preempt_delay.map(|(delay, _)| delay).unwrap_or_default(), ..self.timing }
     }
 }
 

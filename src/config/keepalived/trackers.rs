@@ -43,16 +43,11 @@ impl Weight {
             [number] => (number, self.reverse),
             [number, word] if word.value == "reverse" => (number, true),
             [number, word] if word.value == "noreverse" => (number, false),
-            _ => {
-                cx.error(&keyword.span, "expected `weight N [reverse|noreverse]`");
-                return None;
-            }
+            _ => return cx.fail(&keyword.span, "expected `weight N [reverse|noreverse]`"),
         };
         let value = number.value.parse().ok().filter(|value| (-max..=max).contains(value));
-        if value.is_none() {
-            cx.error(&number.span, format!("`weight` must be between -{max} and {max}"));
-        }
-        Some(Self { value: value?, reverse })
+        let value = value.or_else(|| cx.fail(&number.span, format!("`weight` must be between -{max} and {max}")))?;
+        Some(Self { value, reverse })
     }
 }
 
@@ -147,8 +142,7 @@ fn parse_script(name: &Word, block: &Statement, user: Option<&str>, cx: &ParseCo
 fn script_duration(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let duration = value::spanned_seconds(line, cx).filter(|duration| !duration.value.is_zero())?;
     if duration.value < MIN_SCRIPT_INTERVAL {
-        cx.error(&duration.span, format!("`{}` must be at least {MIN_SCRIPT_INTERVAL:?}", line.keyword()));
-        return None;
+        return cx.fail(&duration.span, format!("`{}` must be at least {MIN_SCRIPT_INTERVAL:?}", line.keyword()));
     }
     Some(duration.value)
 }
@@ -272,7 +266,8 @@ fn parse_bfd(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> Op
     }
     let BfdNeighbour { address, interface } = value::require(neighbour, "neighbor_ip", block, cx)?;
     let ttl = ttl.unwrap_or(if address.is_ipv4() { BFD_TTL } else { DEFAULT_BFD_HOP_LIMIT });
-    config.bfd.push(RawBfd::new(name.clone(), BfdConfig { neighbour: address, interface, ttl, ..session }));
+    let session = BfdConfig { neighbour: address, interface, ttl, ..session };
+    config.bfd.push(RawBfd { name: name.clone(), config: session, node_sources: BTreeMap::new() });
     let users = match (vrrp, checker) {
         (true, false) => BfdUsers::Vrrp,
         (false, true) => BfdUsers::Checker,

@@ -1,7 +1,8 @@
 //! Parsers for the arguments of a statement. Those that take a context report an invalid value and return `None`.
 
 use super::lexer::{Statement, Word};
-use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned, closest_match};
+use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::config::syntax;
 use crate::vrrp::Version;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,11 +14,10 @@ use std::time::Duration;
 /// Returns the only argument.
 pub(super) fn argument(line: &Statement, cx: &ParseContext) -> Option<Word> {
     match line.arguments.as_slice() {
-        [word] => return Some(word.clone()),
-        [] => cx.error(line.span(), format!("`{}` needs a value", line.keyword())),
-        [_, extra, ..] => cx.error(&extra.span, format!("`{}` takes one value", line.keyword())),
+        [word] => Some(word.clone()),
+        [] => cx.fail(line.span(), format!("`{}` needs a value", line.keyword())),
+        [_, extra, ..] => cx.fail(&extra.span, format!("`{}` takes one value", line.keyword())),
     }
-    None
 }
 
 pub(super) fn string(line: &Statement, cx: &ParseContext) -> Option<String> {
@@ -32,10 +32,8 @@ pub(super) fn parse_with<T>(
     convert: impl FnOnce(&str) -> Option<T>,
 ) -> Option<Spanned<T>> {
     let word = argument(line, cx)?;
-    let value = convert(&word.value);
-    if value.is_none() {
-        cx.error(&word.span, format!("`{}` must be {expected}", line.keyword()));
-    }
+    let value =
+        convert(&word.value).or_else(|| cx.fail(&word.span, format!("`{}` must be {expected}", line.keyword())));
     Some(Spanned { value: value?, span: word.span })
 }
 
@@ -103,21 +101,15 @@ fn choose<T: Copy>(
     cx: &ParseContext,
 ) -> Option<T> {
     let word = argument(line, cx)?;
-    let found = choices.iter().find(|(name, _)| eq(name, &word.value));
-    if found.is_none() {
+    choices.iter().find(|(name, _)| eq(name, &word.value)).map(|(_, value)| *value).or_else(|| {
         let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
         let error = Diagnostic::error(&word.span, format!("`{}` must be one of {}", line.keyword(), names.join(", ")));
-        cx.report(error.did_you_mean(closest_match(&word.value, names)));
-    }
-    found.map(|(_, value)| *value)
+        cx.reject(error.did_you_mean(&word.value, names))
+    })
 }
 
 pub(super) fn vrrp_version(line: &Statement, cx: &ParseContext) -> Option<Version> {
-    let convert = |text: &str| match text {
-        "2" => Some(Version::V2),
-        "3" => Some(Version::V3),
-        _ => None,
-    };
+    let convert = |text: &str| syntax::lookup(&[("2", Version::V2), ("3", Version::V3)], text);
     Some(parse_with(line, "2 or 3", cx, convert)?.value)
 }
 
@@ -128,8 +120,7 @@ pub(super) fn ip_address(line: &Statement, cx: &ParseContext) -> Option<Spanned<
 /// Parses `IP [PORT]`. The port defaults to 0.
 pub(super) fn endpoint(line: &Statement, cx: &ParseContext) -> Option<Spanned<SocketAddr>> {
     let ([ip] | [ip, _]) = line.arguments.as_slice() else {
-        cx.error(line.span(), format!("`{}` takes an address and an optional port", line.keyword()));
-        return None;
+        return cx.fail(line.span(), format!("`{}` takes an address and an optional port", line.keyword()));
     };
     let address = parse_word(ip, "an IP address", cx)?;
     let port = line.arguments.get(1).map_or(Some(0), |port| parse_word(port, "a port", cx))?;
@@ -169,22 +160,18 @@ pub(super) fn lookup<'a, T>(
     defined: &'a BTreeMap<String, T>,
     cx: &ParseContext,
 ) -> Option<&'a T> {
-    let found = defined.get(&name.value);
-    if found.is_none() {
+    defined.get(&name.value).or_else(|| {
         let error = Diagnostic::error(&name.span, format!("`{keyword} {}` is not defined", name.value));
-        cx.report(error.did_you_mean(closest_match(&name.value, defined.keys().map(String::as_str))));
-    }
-    found
+        cx.reject(error.did_you_mean(&name.value, defined.keys().map(String::as_str)))
+    })
 }
 
 /// Passes `value` through. If it is `None`, reports that `block` lacks `keyword`.
 pub(super) fn require<T>(value: Option<T>, keyword: &str, block: &Statement, cx: &ParseContext) -> Option<T> {
-    match (&value, block.arguments.first()) {
-        (Some(_), _) => {}
-        (None, Some(name)) => cx.error(&name.span, format!("`{} {}` needs `{keyword}`", block.keyword(), name.value)),
-        (None, None) => cx.error(block.span(), format!("`{}` needs `{keyword}`", block.keyword())),
-    }
-    value
+    value.or_else(|| match block.arguments.first() {
+        Some(name) => cx.fail(&name.span, format!("`{} {}` needs `{keyword}`", block.keyword(), name.value)),
+        None => cx.fail(block.span(), format!("`{}` needs `{keyword}`", block.keyword())),
+    })
 }
 
 /// Warns that `line` is ignored because it repeats `item`.

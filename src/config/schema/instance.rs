@@ -194,11 +194,7 @@ impl InstanceConfig {
 
 /// 00-00-5e-00-01-VRID, or 00-00-5e-00-02-VRID for IPv6 (RFC 9568 section 7.3).
 fn virtual_mac(family: Family, vrid: u8) -> [u8; 6] {
-    let family = match family {
-        Family::V4 => 1,
-        Family::V6 => 2,
-    };
-    [0, 0, 0x5e, 0, family, vrid]
+    [0, 0, 0x5e, 0, if family == Family::V4 { 1 } else { 2 }, vrid]
 }
 
 /// The options that follow an address, as in `203.0.113.10/24 dev eth1 label eth1:1`.

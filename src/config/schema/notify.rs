@@ -101,8 +101,8 @@ pub enum FifoTopic {
     Services,
 }
 
-/// Mail delivery over unencrypted SMTP, intended for a local relay.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Mail delivery over SMTP.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MailConfig {
     /// The subject prefix. Defaults to the node name.
     pub name: Option<String>,
@@ -136,17 +136,6 @@ pub struct MailLogin {
 impl MailConfig {
     /// Returns keepalived's defaults with the given recipients.
     pub(crate) fn new(to: Vec<String>) -> Self {
-        let server = "127.0.0.1:25".to_owned();
-        Self {
-            name: None,
-            server,
-            helo: None,
-            from: None,
-            to,
-            timeout: Duration::from_secs(30),
-            faults: true,
-            starttls: false,
-            login: None,
-        }
+        Self { server: "127.0.0.1:25".into(), to, timeout: Duration::from_secs(30), faults: true, ..Self::default() }
     }
 }

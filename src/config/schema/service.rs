@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// A virtual service (`[service.NAME]`, keepalived's `virtual_server`).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceConfig {
     /// The instance that the service fails over with.
     pub vip: String,
@@ -98,6 +98,24 @@ pub struct RealServerConfig {
     pub mail: bool,
 }
 
+impl Default for RealServerConfig {
+    fn default() -> Self {
+        Self {
+            address: SocketAddr::from(([0, 0, 0, 0], 0)),
+            weight: 1,
+            forwarding: Forwarding::Nat,
+            checks: Vec::new(),
+            inhibit_on_failure: false,
+            upper_threshold: 0,
+            lower_threshold: 0,
+            alpha: false,
+            notify_up: None,
+            notify_down: None,
+            mail: false,
+        }
+    }
+}
+
 /// The `[health]` section, which controls how directors share check results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthConfig {
@@ -125,7 +143,7 @@ pub struct IpvsConfig {
 }
 
 /// Settings of the kernel's IPVS sync daemon, which replicates connections so that they survive a failover.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IpvsSyncConfig {
     /// The interface for sync messages.
     pub interface: String,

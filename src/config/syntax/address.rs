@@ -6,7 +6,7 @@
 //! ```
 
 use super::route::parse_scope;
-use super::value::{is_interface_name, parse_prefix};
+use super::value::{check_interface_name, parse_prefix};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::schema::AddressOptions;
 use crate::model::address::{FLAGS, Label, Vip};
@@ -21,11 +21,9 @@ pub fn parse_address(
 ) -> Option<(Spanned<IpNet>, AddressOptions)> {
     let mut words = words.iter();
     let first = words.next()?;
-    let mut address = parse_assignable(&first.value)
-        .inspect_err(|error| {
-            cx.report(Diagnostic::error(&first.span, error.to_string()).help("for example \"203.0.113.10/24\""));
-        })
-        .ok();
+    let help = "for example \"203.0.113.10/24\"";
+    let report = |error: &AddressError<'_>| cx.report(Diagnostic::error(&first.span, error.to_string()).help(help));
+    let mut address = parse_assignable(&first.value).inspect_err(report).ok();
     let mut options = AddressOptions::default();
     while let Some(keyword) = words.next() {
         match keyword.value.as_str() {
@@ -64,8 +62,7 @@ pub fn parse_static_address(
         cx.report(error.help(format!("use `dev {parent}`")));
     }
     let Some(interface) = options.device.or(default_interface.map(str::to_owned)) else {
-        cx.report(Diagnostic::error(&span, format!("`{}` needs an interface", words[0].value)).help(EXAMPLE));
-        return None;
+        return cx.reject(Diagnostic::error(&span, format!("`{}` needs an interface", words[0].value)).help(EXAMPLE));
     };
     Some((interface, Vip { attributes: options.attributes, ..net.into() }))
 }
@@ -116,9 +113,7 @@ fn set_option(
         ("dev", _) => {
             let (device, parent) =
                 text.split_once('@').map_or((text.as_str(), None), |(device, parent)| (device, Some(parent)));
-            for name in parent.into_iter().chain([device]).filter(|name| !is_interface_name(name)) {
-                cx.error(span, format!("invalid interface name `{name}`"));
-            }
+            parent.into_iter().chain([device]).for_each(|name| check_interface_name(name, span, cx));
             (options.device, options.parent) = (Some(device.to_owned()), parent.map(str::to_owned));
         }
         // Lifetimes are refreshed while the address is held, so any non-zero value means forever.

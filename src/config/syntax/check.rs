@@ -9,12 +9,10 @@ const MAX_PAYLOAD_BYTES: usize = 512;
 
 /// Parses a hexadecimal UDP payload.
 pub fn parse_payload(text: &Spanned<String>, cx: &ParseContext) -> Option<Vec<u8>> {
-    let payload = decode_hex(&text.value).filter(|bytes| bytes.len() <= MAX_PAYLOAD_BYTES);
-    if payload.is_none() {
+    decode_hex(&text.value).filter(|bytes| bytes.len() <= MAX_PAYLOAD_BYTES).or_else(|| {
         let message = format!("the payload must be up to {MAX_PAYLOAD_BYTES} pairs of hexadecimal digits");
-        cx.report(Diagnostic::error(&text.span, message).help("for example \"70696e67\""));
-    }
-    payload
+        cx.reject(Diagnostic::error(&text.span, message).help("for example \"70696e67\""))
+    })
 }
 
 /// Parses the expected start of a UDP reply. `X` matches any hexadecimal digit.
@@ -22,8 +20,7 @@ pub fn parse_reply_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<
     let pattern = text.value.to_ascii_uppercase();
     if decode_hex(&pattern.replace('X', "0")).is_none_or(|bytes| bytes.len() > MAX_PAYLOAD_BYTES) {
         let message = format!("the reply must be up to {MAX_PAYLOAD_BYTES} pairs of hexadecimal digits or X wildcards");
-        cx.report(Diagnostic::error(&text.span, message).help("for example \"706f6e67XXXX\""));
-        return None;
+        return cx.reject(Diagnostic::error(&text.span, message).help("for example \"706f6e67XXXX\""));
     }
     Some(pattern)
 }
@@ -44,8 +41,7 @@ pub fn parse_domain(text: Spanned<String>, cx: &ParseContext) -> Option<String> 
 pub fn parse_helo_name(text: Spanned<String>, cx: &ParseContext) -> Option<String> {
     if !(1..=255).contains(&text.value.len()) || !text.value.bytes().all(|byte| byte.is_ascii_graphic()) {
         let message = format!("invalid HELO name `{}`", text.value.escape_default());
-        cx.report(Diagnostic::error(&text.span, message).help("for example \"lb.example.org\""));
-        return None;
+        return cx.reject(Diagnostic::error(&text.span, message).help("for example \"lb.example.org\""));
     }
     Some(text.value)
 }
@@ -68,12 +64,10 @@ pub fn parse_status_range(text: &str) -> Option<RangeInclusive<u16>> {
 
 /// Parses an MD5 hash as `genhash` and `md5sum` print it.
 pub fn parse_digest(text: &Spanned<String>, cx: &ParseContext) -> Option<[u8; 16]> {
-    let digest = decode_hex(&text.value).and_then(|bytes| bytes.try_into().ok());
-    if digest.is_none() {
+    decode_hex(&text.value).and_then(|bytes| bytes.try_into().ok()).or_else(|| {
         let error = Diagnostic::error(&text.span, "the digest must be an MD5 hash of 32 hexadecimal digits");
-        cx.report(error.help("compute it with `curl -s URL | md5sum`"));
-    }
-    digest
+        cx.reject(error.help("compute it with `curl -s URL | md5sum`"))
+    })
 }
 
 pub fn parse_body_pattern(text: &Spanned<String>, cx: &ParseContext) -> Option<BodyPattern> {

@@ -26,15 +26,14 @@ pub fn hmac_settings(
     cx: &ParseContext,
 ) -> Option<Settings> {
     if !keys.contains_key(&active.value) {
-        cx.error(&active.span, format!("the active key {} is not defined", active.value));
-        return None;
+        return cx.fail(&active.span, format!("the active key {} is not defined", active.value));
     }
     Some(Settings { keys, active: active.value, mode, window })
 }
 
 /// Reads a key or password file, without trailing line breaks.
 pub fn read_secret(path: &Path, cx: &ParseContext) -> io::Result<String> {
-    let text = io::read_to_string(cx.files().read(path)?.as_slice())?;
+    let text = io::read_to_string(cx.files.read(path)?.as_slice())?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
@@ -46,8 +45,7 @@ pub fn read_hmac_key(path: &Path, span: &Span, cx: &ParseContext) -> Option<Key>
 /// Parses a key that is either literal text or `hex:` followed by hexadecimal digits.
 pub fn parse_hmac_key(text: &str, span: &Span, cx: &ParseContext) -> Option<Key> {
     let Some(key) = text.strip_prefix("hex:").map_or_else(|| Some(text.into()), decode_hex) else {
-        cx.error(span, "`hex:` must be followed by pairs of hexadecimal digits");
-        return None;
+        return cx.fail(span, "`hex:` must be followed by pairs of hexadecimal digits");
     };
     if !KEY_LEN.contains(&key.len()) {
         let message = format!("the key has {} bytes: {} to {} are needed", key.len(), KEY_LEN.start(), KEY_LEN.end());

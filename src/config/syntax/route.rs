@@ -1,6 +1,6 @@
 //! Routes and rules in the syntax of `ip route` and `ip rule`.
 
-use super::value::{is_interface_name, parse_prefix};
+use super::value::{is_interface_name, lookup, parse_prefix};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::model::route::{MAIN_TABLE, METRICS, NextHop, PREFERENCES, Realms, Route, RouteAction, Rule};
 use hamesh_raft::command::Family;
@@ -73,8 +73,7 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
                 let table = parser.value()?;
                 route.table = parse_table(table, cx)?;
                 if route.table == LOCAL_TABLE {
-                    cx.error(&table.span, "the table `local` is reserved for the kernel");
-                    return None;
+                    return cx.fail(&table.span, "the table `local` is reserved for the kernel");
                 }
             }
             "metric" | "priority" | "preference" => route.metric = Some(parser.number()?),
@@ -109,15 +108,13 @@ pub fn parse_route(words: &[Spanned<String>], cx: &ParseContext) -> Option<Route
         route.hops = vec![hop(route.via.take()), hop(second_gateway)];
     }
     let Some(destination) = destination else {
-        cx.report(Diagnostic::error(&words[0].span, "a route needs a destination").help(ROUTE_USAGE));
-        return None;
+        return cx.reject(Diagnostic::error(&words[0].span, "a route needs a destination").help(ROUTE_USAGE));
     };
     let default_family = if words.iter().any(|word| word.value == "inet6") { Family::V6 } else { Family::V4 };
     let family = route_addresses(&route).next().map_or(default_family, Family::of);
     route.to = parse_network(destination, family, cx)?;
     if let Some(message) = find_route_error(&route) {
-        cx.report(Diagnostic::error(&destination.span, message).help(ROUTE_USAGE));
-        return None;
+        return cx.reject(Diagnostic::error(&destination.span, message).help(ROUTE_USAGE));
     }
     Some(route)
 }
@@ -201,17 +198,14 @@ pub fn parse_rule(words: &[Spanned<String>], default_priority: Option<u32>, cx: 
     }
     let span = &words[0].span;
     if table.is_none() && rule.action == RouteAction::Forward && !rule.l3mdev {
-        cx.report(Diagnostic::error(span, "a rule needs a table or an action").help(RULE_USAGE));
-        return None;
+        return cx.reject(Diagnostic::error(span, "a rule needs a table or an action").help(RULE_USAGE));
     }
     // If the kernel chose the priority, hamesh could not identify the rule later.
     let Some(priority) = priority.filter(|priority| (1..32766).contains(priority)) else {
-        cx.report(Diagnostic::error(span, "a rule needs a `priority` from 1 to 32765").help(RULE_USAGE));
-        return None;
+        return cx.reject(Diagnostic::error(span, "a rule needs a `priority` from 1 to 32765").help(RULE_USAGE));
     };
     if matches!(rule.action, RouteAction::Goto(target) if target <= priority) {
-        cx.error(span, format!("the `goto` target must be greater than the rule's priority, {priority}"));
-        return None;
+        return cx.fail(span, format!("the `goto` target must be greater than the rule's priority, {priority}"));
     }
     Some(Rule { table: table.unwrap_or(0), priority, ..rule })
 }
@@ -247,10 +241,8 @@ impl<'a> OptionParser<'a> {
     fn value(&mut self) -> Option<&'a Spanned<String>> {
         // keepalived allows an address family before an address.
         self.skip(&["inet", "inet6"]);
-        if self.remaining.is_empty() {
-            self.cx.error(&self.keyword.span, format!("`{}` needs a value", self.keyword.value));
-        }
-        self.remaining.split_off_first()
+        let Spanned { value: keyword, span } = self.keyword;
+        self.remaining.split_off_first().or_else(|| self.cx.fail(span, format!("`{keyword}` needs a value")))
     }
 
     fn parse<T>(&mut self, expected: &str, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
@@ -311,8 +303,7 @@ impl<'a> OptionParser<'a> {
             "rule" => RULE_USAGE,
             _ => lookup(&UNSUPPORTED_ROUTE_OPTIONS, keyword).unwrap_or(ROUTE_USAGE),
         };
-        self.cx.report(Diagnostic::error(span, format!("unsupported {object} option `{keyword}`")).help(help));
-        None
+        self.cx.reject(Diagnostic::error(span, format!("unsupported {object} option `{keyword}`")).help(help))
     }
 }
 
@@ -323,15 +314,7 @@ fn parse_word<T>(
     cx: &ParseContext,
     parse: impl FnOnce(&str) -> Option<T>,
 ) -> Option<T> {
-    let parsed = parse(&word.value);
-    if parsed.is_none() {
-        cx.error(&word.span, format!("`{}` is not {expected}", word.value));
-    }
-    parsed
-}
-
-fn lookup<T: Copy>(table: &[(&str, T)], name: &str) -> Option<T> {
-    table.iter().find(|(key, _)| *key == name).map(|(_, value)| *value)
+    parse(&word.value).or_else(|| cx.fail(&word.span, format!("`{}` is not {expected}", word.value)))
 }
 
 /// Converts a route metric to the kernel's unit. Accepts a raw number, a time in `ms` or `s`, or a boolean.

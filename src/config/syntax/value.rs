@@ -1,6 +1,6 @@
 //! Single values: prefixes, names, durations and host addresses.
 
-use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::schema::BFD_IDLE_TX;
 use crate::model::ipvs::Granularity;
 use ipnet::IpNet;
@@ -32,6 +32,17 @@ pub fn is_interface_name(name: &str) -> bool {
     (1..=MAX_INTERFACE_NAME_LEN).contains(&name.len()) && name != "." && name != ".." && !name.contains(forbidden)
 }
 
+pub fn check_interface_name(name: &str, span: &Span, cx: &ParseContext) {
+    if !is_interface_name(name) {
+        cx.error(span, format!("invalid interface name `{name}`"));
+    }
+}
+
+/// Returns the value that a `(name, value)` table has for `name`.
+pub fn lookup<T: Copy>(table: &[(&str, T)], name: &str) -> Option<T> {
+    table.iter().find(|(key, _)| *key == name).map(|(_, value)| *value)
+}
+
 /// Decodes pairs of hexadecimal digits.
 pub(super) fn decode_hex(text: &str) -> Option<Vec<u8>> {
     let digits: Vec<u8> = text.chars().map(|c| u8::try_from(c.to_digit(16)?).ok()).collect::<Option<_>>()?;
@@ -41,8 +52,7 @@ pub(super) fn decode_hex(text: &str) -> Option<Vec<u8>> {
 /// Rejects a value of `key` that exceeds `max`.
 pub fn limit_duration(max: Duration, duration: Spanned<Duration>, key: &str, cx: &ParseContext) -> Option<Duration> {
     if duration.value > max {
-        cx.error(&duration.span, format!("`{key}` is longer than {max:?}"));
-        return None;
+        return cx.fail(&duration.span, format!("`{key}` is longer than {max:?}"));
     }
     Some(duration.value)
 }
@@ -51,8 +61,7 @@ pub fn limit_duration(max: Duration, duration: Spanned<Duration>, key: &str, cx:
 pub fn check_bfd_interval(interval: Spanned<Duration>, key: &str, cx: &ParseContext) -> Option<Duration> {
     let min = if key == "idle_tx" { BFD_IDLE_TX } else { Duration::from_millis(1) };
     if !(min..=MAX_BFD_INTERVAL).contains(&interval.value) {
-        cx.error(&interval.span, format!("`{key}` must be between {min:?} and {MAX_BFD_INTERVAL:?}"));
-        return None;
+        return cx.fail(&interval.span, format!("`{key}` must be between {min:?} and {MAX_BFD_INTERVAL:?}"));
     }
     Some(interval.value)
 }
@@ -76,11 +85,10 @@ impl FromStr for BfdNeighbour {
 pub fn parse_granularity(text: &Spanned<String>, cx: &ParseContext) -> Option<Granularity> {
     let mask = text.value.parse().ok().map(Granularity::Netmask);
     let prefix = text.value.parse().ok().filter(|prefix| (1..=128).contains(prefix)).map(Granularity::Prefix);
-    if mask.or(prefix).is_none() {
+    mask.or(prefix).or_else(|| {
         let message = format!("`{}` is neither a netmask nor the length of an IPv6 prefix", text.value);
-        cx.report(Diagnostic::error(&text.span, message).help("for example \"255.255.255.0\", or \"64\""));
-    }
-    mask.or(prefix)
+        cx.reject(Diagnostic::error(&text.span, message).help("for example \"255.255.255.0\", or \"64\""))
+    })
 }
 
 /// Normalises `HOST` or `HOST:PORT` to `HOST:PORT`. A separate `port`, as in keepalived, takes precedence.

@@ -10,7 +10,7 @@ fn toml_session_is_parsed_with_defaults() {
         "{WEB}track = [{{ bfd = \"up\", weight = -20 }}]\n[bfd.up]\nneighbour = \"10.0.0.254\"\nsource = {{ lb1 = \"10.0.0.11\", lb2 = \"10.0.0.12\" }}\n\
          [bfd.far]\nneighbour = \"2001:db8::1\"\nmultihop = true\nmin_tx = \"50ms\"\nmultiplier = 5\n{SERVICE}check = {{ bfd = \"far\" }}\n"
     );
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
+    let config = load_cluster(&text);
     let interval = Duration::from_millis(300);
     let up = BfdConfig {
         neighbour: [10, 0, 0, 254].into(),
@@ -47,7 +47,7 @@ fn toml_session_is_parsed_with_defaults() {
 #[test]
 fn link_local_neighbour_keeps_its_interface() {
     let text = format!("{WEB}[bfd.up]\nneighbour = \"fe80::1%eth1\"\n[bfd.there]\nneighbour = \"fe80::1%eth2\"\n");
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
+    let config = load_cluster(&text);
     let neighbour = |name: &str| (config.bfd[name].neighbour.to_string(), config.bfd[name].interface.clone());
     assert_eq!(neighbour("up"), ("fe80::1".to_owned(), Some("eth1".to_owned())));
     assert_eq!(neighbour("there"), ("fe80::1".to_owned(), Some("eth2".to_owned())));

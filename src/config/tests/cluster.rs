@@ -115,7 +115,7 @@ fn delays_and_garp_settings_are_parsed() {
     let second = Duration::from_secs(1);
     let lines = "down_timer_adverts = 5\nstartup_delay = \"10s\"\ndelay_after_boot = \"2m\"\npreempt_delay = \"1m\"\nhigher_prio_send_advert = true\n\
          lower_prio_no_advert = true\ngarp = { delay = \"1s\", repeat = 2, refresh = \"0s\", interval = \"5ms\" }\n";
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}"))]);
+    let config = load_cluster(&format!("{WEB}{lines}"));
     let garp = Garp { delay: second, repeat: 2, refresh: Duration::ZERO, lower_prio_delay: second, ..Garp::default() };
     let expected = Timing {
         down_timer_adverts: 5,
@@ -143,7 +143,7 @@ fn service_can_listen_on_excluded_address() {
     let lines = "excluded_addresses = [\"203.0.113.11/24\", \"2001:db8::11/64\"]\n";
     let service = "[service.dns]\nvip = \"web\"\nlisten = \"[2001:db8::11]:53\"\nprotocol = \"udp\"\nforwarding = \"nat\"\n\
          server = [{ address = \"[2001:db8::5]:53\" }]\n";
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}{service}"))]);
+    let config = load_cluster(&format!("{WEB}{lines}{service}"));
     let web = &config.instances["web"];
     assert_eq!((web.excluded.len(), web.advert_format().addresses.len(), web.definition().addresses.len()), (2, 1, 3));
     assert!(check_web_with("excluded_addresses = [\"203.0.113.10/24\"]").contains("`203.0.113.10` is listed twice"));
@@ -155,12 +155,12 @@ fn unicast_peers_and_source_are_parsed() {
     let ip = |last| IpAddr::from([10, 0, 0, last]);
     let lines = "source = { lb1 = \"10.0.0.1\", lb2 = \"10.0.0.2\" }\n\
          unicast = { peers = [\"10.0.0.1\", { address = \"10.0.0.2\", min_ttl = 254 }] }\n";
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}"))]);
+    let config = load_cluster(&format!("{WEB}{lines}"));
     let peers = [Peer::from(ip(1)), Peer { min_ttl: 254, ..Peer::from(ip(2)) }];
     let expected = Unicast { peers: peers.to_vec(), check_source: true, ttl: 255 };
     assert_eq!((config.instances["web"].source, &config.instances["web"].unicast), (Some(ip(1)), &Some(expected)));
     let lines = lines.replace("lb1", "lb3").replace("] }", "], check_source = false, ttl = 9 }");
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}"))]);
+    let config = load_cluster(&format!("{WEB}{lines}"));
     let unicast = config.instances["web"].unicast.clone().unwrap();
     assert_eq!((config.instances["web"].source, unicast.check_source, unicast.ttl), (None, false, 9));
     assert_eq!(
@@ -191,13 +191,13 @@ fn version_2_rejects_version_3_options() {
 
 #[test]
 fn password_is_read_from_file() {
-    let group = format!("{WEB}version = 2\nauthentication = {{ pass_file = \"pass\" }}\n");
-    let check_with = |pass: &str| diagnostics(&[("cluster.toml", group.as_str()), ("pass", pass)]);
+    let instance = format!("{WEB}version = 2\nauthentication = {{ pass_file = \"pass\" }}\n");
+    let check_with = |pass: &str| diagnostics(&[("cluster.toml", instance.as_str()), ("pass", pass)]);
     assert_eq!(check_with("hunter22\n"), "");
     assert_eq!(check_with("\n"), "cluster.toml:6:32: the password is empty\n");
     assert_eq!(check_with("hunter222"), "cluster.toml:6:32: the password has 9 bytes and VRRP sends only 8\n");
     assert_eq!(
-        diagnostics(&[("cluster.toml", group.as_str())]),
+        diagnostics(&[("cluster.toml", instance.as_str())]),
         "cluster.toml:6:32: cannot read the password: No such file or directory (os error 2)\n"
     );
     let inline = format!("{WEB}version = 2\nauthentication = {{ pass = \"hunter22\" }}\n");
@@ -206,7 +206,7 @@ fn password_is_read_from_file() {
         "cluster.toml:6:18: `authentication` needs either `pass_file`, `ah_file` or `hmac_files`\n\
          cluster.toml:6:20: unknown key `vip.web.authentication.pass`\n"
     );
-    let version_3 = group.replace("version = 2", "version = 3");
+    let version_3 = instance.replace("version = 2", "version = 3");
     assert_eq!(
         diagnostics(&[("cluster.toml", version_3.as_str()), ("pass", "x")]),
         "cluster.toml:6:18: VRRP version 3 has no authentication (RFC 9568 section 9) / \
@@ -217,9 +217,10 @@ fn password_is_read_from_file() {
 #[test]
 fn hmac_keys_are_read_from_files() {
     let check_with = |extra: &str| {
-        let group = format!("{WEB}authentication = {{ hmac_files = {{ 1 = \"a.key\", 2 = \"b.key\" }}, {extra} }}\n");
+        let instance =
+            format!("{WEB}authentication = {{ hmac_files = {{ 1 = \"a.key\", 2 = \"b.key\" }}, {extra} }}\n");
         let (plain, hex) = ("k".repeat(64), format!("hex:{}\n", "0f".repeat(32)));
-        let files = [("hamesh.toml", NODE), ("cluster.toml", &group), ("a.key", &plain), ("b.key", &hex)];
+        let files = [("hamesh.toml", NODE), ("cluster.toml", &instance), ("a.key", &plain), ("b.key", &hex)];
         let (result, _) = in_temp_dir(&files, |dir| load(&dir.join("hamesh.toml")));
         let hmac = result.map(|config| config.instances["web"].hmac.clone().unwrap());
         hmac.map_err(|errors| errors.iter().map(|error| error.message.clone()).collect::<Vec<_>>().join("; "))
@@ -302,7 +303,7 @@ fn rack_weight_is_added_to_priority() {
 #[test]
 fn vrrp_fallback_is_opt_in_with_bounded_delay() {
     let after = |lines: &str| {
-        let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}\n"))]);
+        let config = load_cluster(&format!("{WEB}{lines}\n"));
         config.instances["web"].unfenced_after
     };
     assert_eq!(after(""), None);
@@ -330,7 +331,7 @@ fn vrrp_fallback_is_opt_in_with_bounded_delay() {
 fn absent_and_empty_legacy_peers_differ() {
     let load = |peers: &str| {
         let cluster = format!("{WEB}{peers}\n");
-        load_files(&[("hamesh.toml", NODE), ("cluster.toml", &cluster)]).instances["web"].legacy_peers.clone()
+        load_cluster(&cluster).instances["web"].legacy_peers.clone()
     };
     assert_eq!(load(""), LegacyPeers::Any);
     assert_eq!(load("legacy_peers = []"), LegacyPeers::Only(vec![]));
@@ -339,7 +340,7 @@ fn absent_and_empty_legacy_peers_differ() {
 #[test]
 fn instance_converts_to_lease_and_vrrp_parameters() {
     let cluster = WEB.replace("[\"203.0.113.10/24\"]", "[\"203.0.113.12/24\", \"203.0.113.10\"]");
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{cluster}nopreempt = true\n"))]);
+    let config = load_cluster(&format!("{cluster}nopreempt = true\n"));
     let web = &config.instances["web"];
     let [low, high] = [IpAddr::from([203, 0, 113, 10]), IpAddr::from([203, 0, 113, 12])];
     assert_eq!(web.addresses, [IpNet::new_assert(high, 24), IpNet::new_assert(low, 32)]);
@@ -353,7 +354,7 @@ fn instance_converts_to_lease_and_vrrp_parameters() {
 fn ipv4_and_ipv6_instances_can_share_vrid() {
     let ipv6 = "[vip.web6]\ninterface = \"eth0\"\nvrid = 51\naddresses = [\"fe80::51/64\", \"2001:db8::10\"]\n\
                legacy_peers = [\"fe80::1\"]\n";
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{ipv6}"))]);
+    let config = load_cluster(&format!("{WEB}{ipv6}"));
     let web = &config.instances["web6"];
     assert_eq!((web.family, web.version), (Family::V6, Version::V3));
     let [link, global] = ["fe80::51", "2001:db8::10"].map(|address| address.parse::<IpAddr>().unwrap());
@@ -366,7 +367,7 @@ fn ipv4_and_ipv6_instances_can_share_vrid() {
 #[test]
 fn virtual_mac_gets_unique_interface() {
     let device = |lines: &str| {
-        let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{lines}"))]);
+        let config = load_cluster(&format!("{WEB}{lines}"));
         config.instances["web"].virtual_mac().map(|(device, mac)| (device.to_owned(), mac))
     };
     assert_eq!(device(""), None);

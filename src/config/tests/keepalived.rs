@@ -21,13 +21,9 @@ const INSTANCE: &str = "vrrp_instance VI_1 {
     }
 ";
 
-fn load_text(text: &str) -> Config {
-    load_files(&[("hamesh.toml", NODE), ("k.conf", text)])
-}
-
 /// Loads [`INSTANCE`] with `lines` appended. Returns the instance and the warnings.
 fn load_instance(lines: &str) -> (InstanceConfig, Vec<String>) {
-    let config = load_text(&format!("{INSTANCE}{lines}\n}}\n"));
+    let config = load_conf(&format!("{INSTANCE}{lines}\n}}\n"));
     (config.instances["VI_1"].clone(), config.warnings.iter().map(|w| w.message.clone()).collect())
 }
 
@@ -42,7 +38,7 @@ fn errors(text: &str) -> String {
 
 #[test]
 fn basic_instances_have_keepalived_defaults() {
-    let config = load_text(
+    let config = load_conf(
         r#"! Configuration File for keepalived
 global_defs {
    router_id "LVS_DEVEL"   # a comment
@@ -138,10 +134,10 @@ fn default_priority_depends_on_state() {
 #[test]
 fn global_defs_apply_to_preceding_instances() {
     let globals = "global_defs {\nvrrp_version 3\nv3_checksum_as_v2\n}\n";
-    let config = load_text(&format!("{INSTANCE}}}\n{globals}"));
-    let group = &config.instances["VI_1"];
-    assert_eq!((group.version, group.checksum), (Version::V3, ChecksumMode::Plain));
-    let config = load_text(&format!("{INSTANCE}version 2\n}}\n{globals}"));
+    let config = load_conf(&format!("{INSTANCE}}}\n{globals}"));
+    let instance = &config.instances["VI_1"];
+    assert_eq!((instance.version, instance.checksum), (Version::V3, ChecksumMode::Plain));
+    let config = load_conf(&format!("{INSTANCE}version 2\n}}\n{globals}"));
     assert_eq!(config.instances["VI_1"].version, Version::V2);
 }
 
@@ -159,13 +155,13 @@ fn contradictory_settings_are_adjusted_with_a_warning() {
         ("version 3\nadvert_int 0.014", 10),
         ("version 3\nadvert_int 99", 40_950),
     ] {
-        let (group, _) = load_instance(text);
-        assert_eq!(group.interval, Duration::from_millis(milliseconds), "{text}");
+        let (instance, _) = load_instance(text);
+        assert_eq!(instance.interval, Duration::from_millis(milliseconds), "{text}");
     }
     let many: String = (1..=90).map(|n| format!("fe80::{n:x}\n")).collect();
     let ipv6 =
         format!("vrrp_instance six {{\ninterface eth0\nvirtual_router_id 6\nvirtual_ipaddress {{\n{many}}}\n}}\n");
-    let config = load_text(&ipv6);
+    let config = load_conf(&ipv6);
     let ipv6_instance = &config.instances["six"];
     assert_eq!((ipv6_instance.addresses.len(), ipv6_instance.excluded.len()), (89, 1));
     let (cut, warnings) = load_instance("authentication {\nauth_type PASS\nauth_pass averylongpassword\n}");
@@ -195,7 +191,7 @@ fn contradictory_settings_are_adjusted_with_a_warning() {
 #[test]
 fn first_of_two_trackers_with_one_name_is_used() {
     let script = |weight| format!("vrrp_script s {{\nscript /bin/true\nweight {weight}\n}}\n");
-    let config = load_text(&(script(10) + &script(-20) + INSTANCE + "track_script {\ns\n}\n}"));
+    let config = load_conf(&(script(10) + &script(-20) + INSTANCE + "track_script {\ns\n}\n}"));
     assert_eq!(config.instances["VI_1"].track[0].weight, 10);
     assert!(config.warnings.iter().any(|warning| warning.message.contains("duplicate `vrrp_script s`")));
 }
@@ -340,8 +336,8 @@ fn vmac_names_use_vmac_prefix() {
     };
     let all = instance("a", "", "10.0.0.1/24") + &instance("b", "", "2001:db8::1/64");
     let named = |text: &str| {
-        let config = load_text(text);
-        config.instances.values().filter_map(|group| group.virtual_mac.clone()).collect::<Vec<_>>()
+        let config = load_conf(text);
+        config.instances.values().filter_map(|instance| instance.virtual_mac.clone()).collect::<Vec<_>>()
     };
     assert_eq!(named(&all), ["vrrp.51", "vrrp6.51"]);
     let globals = "global_defs {\nvmac_prefix vip\n}\n";
@@ -411,7 +407,7 @@ fn mistakes_that_keepalived_tolerates_are_warnings() {
     let text = format!(
         "{INSTANCE}}}\nvirtual_server 10.0.0.100 53 {{\n protocol UDP\n nat_mask 255.0.0.0\n persistence_timeout 0\n}}\n"
     );
-    let config = load_text(&text);
+    let config = load_conf(&text);
     assert_eq!(config.services["10.0.0.100:53/udp"].persistence, None);
     let warnings: Vec<_> = config.warnings.iter().map(|warning| warning.message.as_str()).collect();
     assert_eq!(warnings, ["`nat_mask` has no effect", "`persistence_timeout 0` has no effect"]);
@@ -443,7 +439,7 @@ fn parameters_generate_instances_and_errors_point_to_the_reference() {
             }
         ~SEQ(N, 51, 52) $VI
 ";
-    let config = load_text(text);
+    let config = load_conf(text);
     assert_eq!(config.instances.keys().collect::<Vec<_>>(), ["VI_51", "VI_52"]);
     assert_eq!(config.instances["VI_52"].addresses, ["10.0.0.52/32".parse().unwrap()]);
     let report = errors(
@@ -457,10 +453,10 @@ proptest::proptest! {
 
     #[test]
     fn parsers_never_panic(text in "([a-z_ ]|[{}\\[\\]=\"'#!$@~.,0-9\n]|vrrp_instance |virtual_ipaddress |\\[vip.a\\]\n|é){0,80}") {
-        use crate::config::keepalived::{ParseOptions, parse};
-        let cx = ParseContext::default();
+        use crate::config::keepalived::parse;
+        let cx = ParseContext::new(Disk);
         let file = Arc::new(SourceFile { path: "x".into(), text });
-        parse(&file, &ParseOptions::new(Some("lb1"), false), &cx);
+        parse(&file, Some("lb1"), false, &cx);
         toml::parse_cluster(&file, &cx);
         toml::parse_node(&file, &cx);
         if let Err(errors) = cx.finish(|_| None::<()>) {
@@ -482,12 +478,12 @@ fn excluded_addresses_are_leased_but_not_advertised() {
 #[test]
 fn instance_may_have_no_address() {
     let text = |line: &str| format!("vrrp_instance v {{\ninterface eth0\nvirtual_router_id 1\n{line}\n}}\n");
-    let load_text = |line: &str| load_text(&text(line)).instances["v"].clone();
-    let ipv4 = load_text("no_virtual_ipaddress");
+    let load_conf = |line: &str| load_conf(&text(line)).instances["v"].clone();
+    let ipv4 = load_conf("no_virtual_ipaddress");
     assert_eq!((ipv4.family, ipv4.version, ipv4.addresses.len()), (Family::V4, Version::V2, 0));
-    let ipv6 = load_text("no_virtual_ipaddress\nunicast_peer {\n2001:db8::2\n}");
+    let ipv6 = load_conf("no_virtual_ipaddress\nunicast_peer {\n2001:db8::2\n}");
     assert_eq!((ipv6.family, ipv6.version), (Family::V6, Version::V3));
-    assert_eq!(load_text("virtual_ipaddress {\n}").addresses.len(), 0, "keepalived only warns");
+    assert_eq!(load_conf("virtual_ipaddress {\n}").addresses.len(), 0, "keepalived only warns");
     assert!(
         errors(&text("no_virtual_ipaddress\nstrict_mode"))
             .contains("`v` is in strict mode: `virtual_ipaddress` is required")

@@ -8,10 +8,10 @@ fn command(words: &[&str], user: Option<&str>) -> ScriptCommand {
 
 #[test]
 fn toml_notifications_are_parsed() {
-    let group = "notify = { master = { command = [\"/up\", \"a b\"], user = \"nobody\" }, any = { command = [\"/any\"] }, mail = true }\n";
+    let instance = "notify = { master = { command = [\"/up\", \"a b\"], user = \"nobody\" }, any = { command = [\"/any\"] }, mail = true }\n";
     let global = "[notify]\ntimeout = \"5s\"\nfifo = [{ path = \"pipe\" }]\nmail = { to = [\"root\"], server = \"mx\" }\n\
          startup = { command = [\"/prepare\"] }\nshutdown = { command = [\"/tidy\", \"up\"], timeout = \"3s\" }\n";
-    let text = format!("{WEB}{group}{global}");
+    let text = format!("{WEB}{instance}{global}");
     let (config, dir) =
         in_temp_dir(&[("hamesh.toml", NODE), ("cluster.toml", &text)], |dir| load(&dir.join("hamesh.toml")));
     let config = config.unwrap();
@@ -105,8 +105,7 @@ fn first_notify_script_wins_and_fifos_have_owners() {
     let text = "global_defs {\n script_user root\n notify_fifo /all nobody daemon\n vrrp_notify_fifo /vrrp\n}\n\
          vrrp_instance v {\n interface eth0\n virtual_router_id 1\n virtual_ipaddress {\n 10.0.0.1/24\n }\n \
          notify_master /first\n notify_master /second\n}\n";
-    let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
-    let config = load_files(&[("hamesh.toml", &node), ("k.conf", text)]);
+    let config = load_conf(text);
     assert_eq!(config.instances["v"].notify.scripts[&NotifyTrigger::Master].argv, ["/first"]);
     let warnings: Vec<&str> = config.warnings.iter().map(|warning| warning.message.as_str()).collect();
     assert_eq!(warnings, ["duplicate `notify_master`; the first is used, as in keepalived"]);
@@ -131,9 +130,7 @@ fn mail_defaults_to_on_for_servers_and_off_for_services() {
         ("smtp_alert", "", (true, true)),
         ("smtp_alert\nsmtp_alert_checker off", "", (false, false)),
     ] {
-        let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
-        let files = [("hamesh.toml", node.as_str()), ("k.conf", &text(global, service))];
-        let config = in_temp_dir(&files, |dir| load(&dir.join("hamesh.toml"))).0.unwrap();
+        let config = load_conf(&text(global, service));
         let topics: Vec<_> = config.notify.fifos.iter().map(|fifo| fifo.topic).collect();
         assert_eq!(topics, [None, Some(FifoTopic::Vips), Some(FifoTopic::Services)]);
         let service = config.services.values().next().unwrap();
@@ -154,14 +151,13 @@ fn script_user_can_include_group() {
              virtual_ipaddress {{\n 10.0.0.1/24\n }}\n}}\n"
         )
     };
-    let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
     for (globals, line, user) in [
         ("script_user nobody", "notify_master /m", "nobody"),
         ("script_user nobody adm", "notify_master /m", "nobody:adm"),
         ("script_user nobody adm", "notify_master /m root", "root"),
         ("", "notify_master \"/m x\" root daemon", "root:daemon"),
     ] {
-        let config = load_files(&[("hamesh.toml", &node), ("k.conf", &text(globals, line))]);
+        let config = load_conf(&text(globals, line));
         assert_eq!(
             config.instances["v"].notify.scripts[&NotifyTrigger::Master].user.as_deref(),
             Some(user),

@@ -45,7 +45,7 @@ fn routes_and_rules_round_trip_through_display() {
             "unicast 0.0.0.0/0 metric 7 nexthop via 10.0.0.1 weight 1 nexthop via 10.0.0.2 dev eth1 realms 0/7 weight 2 onlink",
         ),
     ] {
-        let cx = ParseContext::default();
+        let cx = ParseContext::new(Disk);
         let parsed = parse_route(&words(text), &cx).unwrap();
         assert_eq!(parsed.to_string(), canonical);
         assert_eq!(parse_route(&words(canonical), &cx), Some(parsed));
@@ -65,7 +65,7 @@ fn routes_and_rules_round_trip_through_display() {
         ("inet6 nop priority 9", "from ::/0 nop priority 9"),
         ("not fwmark 16 blackhole priority 9", "not from 0.0.0.0/0 fwmark 0x10/0xffffffff blackhole priority 9"),
     ] {
-        let cx = ParseContext::default();
+        let cx = ParseContext::new(Disk);
         let parsed = parse_rule(&words(text), None, &cx).unwrap();
         assert_eq!(parsed.to_string(), canonical);
         assert_eq!(parse_rule(&words(canonical), None, &cx), Some(parsed));
@@ -89,7 +89,7 @@ fn invalid_routes_and_rules_are_rejected() {
         ("10.0.0.0/8 via 10.0.0.1 nexthop dev eth0", "`nexthop` cannot follow `via`, `dev` or a route type"),
         ("10.0.0.0/8 nexthop via 10.0.0.1 weight 257", "`257` is not a weight from 1 to 256"),
     ] {
-        let cx = ParseContext::default();
+        let cx = ParseContext::new(Disk);
         assert_eq!(parse_route(&words(text), &cx), None, "{text}");
         assert_eq!(messages(cx), [expected]);
     }
@@ -102,7 +102,7 @@ fn invalid_routes_and_rules_are_rejected() {
         ),
         ("from 10.0.0.0/8 lookup 5 priority 5 expires 7", "unsupported rule option `expires`"),
     ] {
-        let cx = ParseContext::default();
+        let cx = ParseContext::new(Disk);
         assert_eq!(parse_rule(&words(text), None, &cx), None, "{text}");
         assert_eq!(messages(cx), [expected]);
     }
@@ -119,11 +119,10 @@ fn table_names_are_looked_up_in_rt_tables() {
 
 #[test]
 fn keepalived_rules_get_descending_default_priorities() {
-    let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
     let instance = "vrrp_instance v {\n interface eth0\n virtual_router_id 1\n virtual_rules {\n from 10.1.0.0/16 table 7\n \
                     to 10.2.0.0/16 table 7 priority 5\n from 10.3.0.0/16 table 7\n }\n virtual_ipaddress {\n 10.0.0.1/24\n }\n}\n";
     let static_rules = "static_rules {\n from 10.0.0.0/8 table 5\n}\n";
-    let config = load_files(&[("hamesh.toml", &node), ("k.conf", &format!("{static_rules}{instance}"))]);
+    let config = load_conf(&format!("{static_rules}{instance}"));
     let priorities: Vec<_> = config.instances["v"].routing.rules.iter().map(|rule| rule.priority).collect();
     assert_eq!((config.statics.routing.rules[0].priority, &priorities[..]), (16_384, &[16_383, 5, 16_382][..]));
     assert!(

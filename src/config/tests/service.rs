@@ -7,8 +7,7 @@ const INSTANCE: &str = "vrrp_instance v { interface eth0\n virtual_router_id 1\n
 
 /// Returns the services and the warnings.
 fn load_keepalived(text: &str) -> (BTreeMap<String, ServiceConfig>, Vec<String>) {
-    let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
-    let config = load_files(&[("hamesh.toml", &node), ("k.conf", &format!("{INSTANCE}{text}"))]);
+    let config = load_conf(&format!("{INSTANCE}{text}"));
     (config.services, config.warnings.iter().map(|warning| warning.message.clone()).collect())
 }
 
@@ -113,6 +112,11 @@ fn unusable_servers_and_checks_are_reported() {
         "cluster.toml:5:10: warning: with `min_up` 2 and 2 servers, failed servers are never removed\n\
          cluster.toml:10:23: warning: a check of `10.0.0.1:0` would connect to port 0 / give the check a `port`\n"
     );
+}
+
+#[test]
+fn ipvs_sync_with_empty_interface_is_rejected() {
+    assert_eq!(check_toml("[ipvs.sync]\ninterface = ''\n"), "cluster.toml:6:13: invalid interface name ``\n");
 }
 
 #[test]
@@ -224,10 +228,9 @@ fn unsupported_family_combinations_are_rejected() {
 #[test]
 fn sync_daemon_id_defaults_to_vrid() {
     let sync_daemon = |words: &str| {
-        let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
         let instance = INSTANCE.replace("virtual_router_id 1", "virtual_router_id 51");
         let text = format!("global_defs {{\n lvs_sync_daemon eth1 {words}\n}}\n{instance}");
-        let sync = load_files(&[("hamesh.toml", &node), ("k.conf", &text)]).ipvs.sync.unwrap();
+        let sync = load_conf(&text).ipvs.sync.unwrap();
         (sync.vip.unwrap_or_default(), sync.id)
     };
     assert_eq!(sync_daemon("v"), ("v".to_owned(), 51));
@@ -246,7 +249,7 @@ fn toml_marks_accept_lists_and_families() {
         )
     };
     let read = |mark: &str| {
-        let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{}", service(mark)))]);
+        let config = load_cluster(&format!("{WEB}{}", service(mark)));
         config.services["s"].listen.clone()
     };
     let key = |mark: u32, family| ServiceKey::Mark(mark.try_into().unwrap(), family);

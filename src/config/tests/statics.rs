@@ -8,7 +8,7 @@ fn node_uses_only_its_own_section() {
         "{WEB}[static.lb2]\naddresses = [\"10.5.0.2/24 dev eth1\"]\n[static.lb1]\naddresses = [\"10.5.0.1/24 dev eth1\", \"10.5.1.1 dev eth1\"]\n\
          routes = [\"10.6.0.0/16 via 10.5.0.254\"]\nrules = [\"from 10.5.0.0/24 lookup 100 priority 500\"]\n"
     );
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
+    let config = load_cluster(&text);
     let addresses: Vec<String> = config.statics.addresses["eth1"].iter().map(ToString::to_string).collect();
     assert_eq!(addresses, ["10.5.0.1/24", "10.5.1.1/32"]);
     assert_eq!((config.statics.routing.routes.len(), config.statics.routing.rules.len()), (1, 1));

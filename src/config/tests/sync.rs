@@ -1,7 +1,7 @@
 //! Sync groups, in both formats.
 
 use super::*;
-use crate::config::keepalived::{ParseOptions, parse};
+use crate::config::keepalived::parse;
 use crate::config::validate::validate;
 
 const TOML: &str = "[vip.b]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"10.0.0.1/24\"]\n\
@@ -24,9 +24,9 @@ fn parse_keepalived(sync: &str) -> (Vec<InstanceConfig>, Vec<String>) {
 
 /// Returns the instances `b` and `a`, in that order, and the diagnostic messages.
 fn with_instances(instances: &str, sync: &str) -> (Vec<InstanceConfig>, Vec<String>) {
-    let cx = ParseContext::default();
+    let cx = ParseContext::new(Disk);
     let file = Arc::new(SourceFile { path: "k.conf".into(), text: format!("{instances}{sync}") });
-    let validated = validate(parse(&file, &ParseOptions::new(None, false), &cx), None, &cx);
+    let validated = validate(parse(&file, None, false, &cx), None, &cx);
     let messages = cx.diagnostics().into_iter().map(|diagnostic| diagnostic.message).collect();
     (validated.instances.into_values().rev().collect(), messages)
 }
@@ -43,10 +43,10 @@ fn members_share_lease_and_tracking() {
     assert_eq!(config.instances_of("alone"), ["alone"]);
     assert!(config.instances_of("nobody").is_empty());
     let tracked = Track { target: TrackTarget::Interface("eth9".to_owned()), weight: 0, reverse: false };
-    for (name, group) in &config.instances {
+    for (name, instance) in &config.instances {
         let is_member = name != "alone";
-        assert_eq!(group.track.contains(&tracked), is_member);
-        assert_eq!(group.notify.priority_changes, is_member);
+        assert_eq!(instance.track.contains(&tracked), is_member);
+        assert_eq!(instance.notify.priority_changes, is_member);
     }
 }
 
@@ -71,7 +71,7 @@ fn invalid_membership_is_rejected() {
 fn missing_priority_for_one_member_disables_all() {
     let text = "[sync.edge]\nvips = [\"a\", \"b\"]\n";
     let toml = TOML.replace("vrid = 2\n", "vrid = 2\npriority = { lb2 = 5 }\n") + text;
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &toml)]);
+    let config = load_cluster(&toml);
     assert_eq!(config.instances["a"].priority, None);
     assert_eq!(config.instances["b"].priority, None);
     assert!(config.instances["alone"].priority.is_some());
@@ -83,7 +83,10 @@ fn keepalived_ignores_member_weights_by_default() {
     let block = "vrrp_sync_group edge {\n group {\n a b\n }\n track_interface {\n eth9 weight 5\n }\n";
     let (instances, messages) = parse_keepalived(&format!("{block}}}\n"));
     let weights = |instances: &[InstanceConfig]| {
-        instances.iter().map(|group| group.track.iter().map(|track| track.weight).collect()).collect::<Vec<Vec<i16>>>()
+        instances
+            .iter()
+            .map(|instance| instance.track.iter().map(|track| track.weight).collect())
+            .collect::<Vec<Vec<i16>>>()
     };
     // As in keepalived, a weighted interface is kept and a weighted script is dropped.
     assert_eq!(weights(&instances), [vec![0, -10, 5], vec![5]]);
@@ -93,7 +96,7 @@ fn keepalived_ignores_member_weights_by_default() {
         assert_eq!(weights(&instances), [vec![-20, 0, -10, 5], vec![2, 5]]);
         assert!(messages.is_empty(), "{messages:?}");
     }
-    assert!(instances.iter().all(|group| group.sync_group.as_deref() == Some("edge")));
+    assert!(instances.iter().all(|instance| instance.sync_group.as_deref() == Some("edge")));
     let owner = INSTANCES.replace("virtual_router_id 2", "virtual_router_id 2\n priority 255");
     let (instances, messages) = with_instances(&owner, &format!("{block}}}\n"));
     assert_eq!(weights(&instances), [vec![0, -10, 0], vec![0]]);

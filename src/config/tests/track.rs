@@ -70,7 +70,7 @@ fn process_and_file_tracking_are_parsed() {
     };
     let list = "{ process = \"haproxy\", weight = -20 }, { process = [\"nginx\", \"-g\"], min_count = 2, max_count = 3, up_delay = \"1s\" }, \
                 { process = [\"x\", \"y\"], arguments = \"partial\", max_count = 0 }";
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}track = [{list}]\n"))]);
+    let config = load_cluster(&format!("{WEB}track = [{list}]\n"));
     let targets: Vec<_> = config.instances["web"].track.iter().map(|track| track.target.clone()).collect();
     let up = UpDownDelays { down: Duration::ZERO, up: second };
     let expected = [
@@ -86,10 +86,9 @@ fn process_and_file_tracking_are_parsed() {
     );
 
     let instance = "vrrp_instance v {\ninterface eth0\nvirtual_router_id 1\nvirtual_ipaddress {\n10.0.0.1/24\n}\ntrack_process {\np\n}\n}\n";
-    let node = NODE.replace("cluster = \"cluster.toml\"", "keepalived_config = \"k.conf\"");
     let parse_process = |lines: &str| {
         let text = format!("vrrp_track_process p {{\n{lines}\n}}\n{instance}");
-        let config = load_files(&[("hamesh.toml", &node), ("k.conf", &text)]);
+        let config = load_conf(&text);
         let [Track { target, weight, reverse }] = &config.instances["v"].track[..] else { panic!("{text}") };
         (target.clone(), *weight, *reverse)
     };
@@ -118,7 +117,7 @@ fn process_and_file_tracking_are_parsed() {
     // Boundary weights: with `0 reverse` the value 0 causes FAULT, and with -254 the value 1 does.
     for (setting, weight, reverse) in [("0 reverse", 0, true), ("-254", -254, false)] {
         let text = format!("track_file f {{\nfile /run/x\nweight {setting}\n}}\n{file}");
-        let config = load_files(&[("hamesh.toml", &node), ("k.conf", &text)]);
+        let config = load_conf(&text);
         let expected = Track { target: TrackTarget::File("/run/x".into()), weight, reverse };
         assert_eq!(config.instances["v"].track, [expected]);
     }
@@ -131,12 +130,12 @@ fn interface_delays_are_parsed_and_bounded() {
     let text = format!(
         "{WEB}[interface.eth0]\ndown_delay = \"500ms\"\n[interface.eth1]\ndown_delay = \"0s\"\nup_delay = \"3s\"\n"
     );
-    let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &text)]);
+    let config = load_cluster(&text);
     let half = Duration::from_millis(500);
     assert_eq!(config.interface_delays["eth0"], UpDownDelays { down: half, up: half });
     assert_eq!(config.interface_delays["eth1"], UpDownDelays { down: Duration::ZERO, up: Duration::from_secs(3) });
     let text = format!("{WEB}virtual_mac = true\n[interface.eth0]\ndown_delay = \"500ms\"\n");
-    let all = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &text)]).link_delays();
+    let all = load_cluster(&text).link_delays();
     let device = UpDownDelays { down: half, up: Duration::ZERO };
     assert_eq!((all.len(), all["vrrp.51"]), (2, device), "the macvlan inherits the down delay");
     let output = diagnostics(&[("cluster.toml", &format!("{WEB}[interface.eth0]\ndown_delay = \"256s\"\n"))]);

@@ -24,13 +24,13 @@ fn node_without_a_priority_gets_a_warning() {
 
 #[test]
 fn excessive_advertisement_rate_gets_a_warning() {
-    let warnings = |groups: u8| {
-        let group = |vrid: u8| {
+    let warnings = |count: u8| {
+        let instance = |vrid: u8| {
             let addresses = format!("addresses = [\"203.0.113.{vrid}/24\"]\nadvertisement_interval = \"10ms\"");
             format!("[vip.v{vrid}]\ninterface = \"eth0\"\nvrid = {vrid}\n{addresses}\n")
         };
-        let cluster: String = (1..=groups).map(group).collect();
-        let config = load_files(&[("hamesh.toml", NODE), ("cluster.toml", &cluster)]);
+        let cluster: String = (1..=count).map(instance).collect();
+        let config = load_cluster(&cluster);
         config.warnings.iter().map(|warning| warning.message.clone()).collect::<Vec<_>>()
     };
     assert_eq!(warnings(150), Vec::<String>::new());

@@ -128,11 +128,8 @@ fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<Probe> {
 fn read_status_ranges(section: &Section<'_>) -> Option<Vec<RangeInclusive<u16>>> {
     let Spanned { value: text, span } = section.get("status")?.string()?;
     let ranges: Option<Vec<_>> = text.split(',').map(|range| syntax::parse_status_range(range.trim())).collect();
-    if ranges.is_none() {
-        let error = Diagnostic::error(&span, format!("invalid HTTP status range `{text}`"));
-        section.cx.report(error.help("for example \"200-299\" or \"200, 204\""));
-    }
-    ranges
+    let error = || Diagnostic::error(&span, format!("invalid HTTP status range `{text}`"));
+    ranges.or_else(|| section.cx.reject(error().help("for example \"200-299\" or \"200, 204\"")))
 }
 
 fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
@@ -146,7 +143,9 @@ fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
         section.error("`certificate` and `key` must be set together");
     }
     let files = TlsFiles { ca: section.path("ca"), client: certificate.zip(key) };
-    TlsConfig::load(server_name, files, section.cx.files()).inspect_err(|error| section.error(error.to_string())).ok()
+    TlsConfig::load(server_name, files, section.cx.files.as_ref())
+        .inspect_err(|error| section.error(error.to_string()))
+        .ok()
 }
 
 fn read_udp(section: &Section<'_>) -> Option<Probe> {
@@ -187,5 +186,5 @@ fn read_script(section: &Section<'_>) -> Option<Probe> {
 fn read_file(section: &Section<'_>) -> Option<Probe> {
     let weight = section.integer("weight", -i32::MAX..=i32::MAX).unwrap_or(0);
     let reverse = section.flag("reverse");
-    Some(Probe::file(section.required("path")?.path()?.value, (weight, reverse)))
+    Some(Probe::file(section.required("path")?.path()?.value, weight, reverse))
 }

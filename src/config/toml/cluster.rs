@@ -2,7 +2,7 @@
 
 use super::instance::{read_instance, read_source, read_sync_group};
 use super::notify::read_global_notify;
-use super::reader::{Section, Value, parse_document};
+use super::reader::{Section, Value, read_document};
 use super::service::{read_health, read_ipvs, read_service};
 use super::track::{read_interface_delays, read_track_script};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
@@ -21,8 +21,7 @@ const DEFAULT_BFD_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Returns an empty configuration if the file has syntax errors.
 pub fn parse_cluster(file: &Arc<SourceFile>, cx: &ParseContext) -> RawConfig {
-    let Some(document) = parse_document(file, cx) else { return RawConfig::default() };
-    Section::root(&document, file, cx).read(|root| {
+    read_document(file, cx, |root| {
         // These sections are read first because the others refer to them.
         let globals = RawConfig {
             lease: root.read_section("lease", read_lease).unwrap_or_default(),
@@ -44,6 +43,7 @@ pub fn parse_cluster(file: &Arc<SourceFile>, cx: &ParseContext) -> RawConfig {
             ..globals
         }
     })
+    .unwrap_or_default()
 }
 
 fn read_lease(section: &Section<'_>) -> LeaseProfile {
@@ -59,9 +59,7 @@ fn read_lease(section: &Section<'_>) -> LeaseProfile {
             profile.value
         }
     };
-    let damping =
-        section.get("damping").and_then(|value| syntax::limit_duration(MAX_DELAY, value.duration()?, "damping", cx));
-    LeaseProfile { damping: damping.unwrap_or(lease.damping), ..lease }
+    LeaseProfile { damping: section.duration_up_to("damping", MAX_DELAY).unwrap_or(lease.damping), ..lease }
 }
 
 fn custom_lease(ttl: &Spanned<Duration>, cx: &ParseContext) -> LeaseProfile {

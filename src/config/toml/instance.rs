@@ -146,8 +146,7 @@ fn read_legacy_peers(section: &Section<'_>, family: Option<Family>) -> Option<Ve
             Some(_) | None => return Some(peer),
         };
         let error = Diagnostic::error(&span, format!("advertisements for this group cannot come from `{peer}`"));
-        section.cx.report(error.help(format!("use the {expected} that the peer sends from")));
-        None
+        section.cx.reject(error.help(format!("use the {expected} that the peer sends from")))
     };
     Some(section.get("legacy_peers")?.list()?.into_iter().filter_map(read_peer).collect())
 }
@@ -179,8 +178,7 @@ fn read_quorum_loss(section: &Section<'_>, lease_ttl: Duration) -> Option<Spanne
     let delay = section.get("quorum_loss_after").and_then(Value::duration);
     let Some(fallback) = fallback.filter(|fallback| fallback.value) else {
         let error = Diagnostic::error(&delay?.span, "`quorum_loss_after` has no effect without a `quorum_loss`");
-        section.cx.report(error.help("set quorum_loss = \"vrrp\", or remove it"));
-        return None;
+        return section.cx.reject(error.help("set quorum_loss = \"vrrp\", or remove it"));
     };
     let delay = delay.unwrap_or(Spanned { value: DEFAULT_QUORUM_LOSS_AFTER, span: fallback.span });
     // Fencing takes up to two lease durations. The third leaves time for an election.
@@ -213,8 +211,7 @@ fn read_password(section: &Section<'_>, version: Version) -> Option<Auth> {
         }
         Ok(password) => return Some(method(Password::truncated(&password))),
     };
-    section.cx.error(&path.span, message);
-    None
+    section.cx.fail(&path.span, message)
 }
 
 /// Reads `{ hmac_files = { 1 = "web.key" }, active_key = 1, mode = "enforce", window = "5s" }`.
@@ -234,8 +231,7 @@ fn read_hmac(section: &Section<'_>, files: Value<'_>, advert_interval: Duration)
     };
     let keys = files.entries()?.into_iter().filter_map(|(name, file)| {
         let Ok(id @ 1..) = name.value.parse::<u8>() else {
-            cx.error(&name.span, "a key ID must be between 1 and 255");
-            return None;
+            return cx.fail(&name.span, "a key ID must be between 1 and 255");
         };
         let path = file.path()?;
         Some((id, syntax::read_hmac_key(&path.value, &path.span, cx)?))
@@ -251,9 +247,9 @@ fn read_timing(section: &Section<'_>) -> Timing {
     let default = Timing::default();
     Timing {
         down_timer_adverts: section.integer("down_timer_adverts", 1..=100).unwrap_or(default.down_timer_adverts),
-        startup_delay: read_delay(section, "startup_delay", MAX_DELAY).unwrap_or(default.startup_delay),
-        delay_after_boot: read_delay(section, "delay_after_boot", MAX_DELAY).unwrap_or(default.delay_after_boot),
-        preempt_delay: read_delay(section, "preempt_delay", MAX_DELAY).unwrap_or(default.preempt_delay),
+        startup_delay: section.duration_up_to("startup_delay", MAX_DELAY).unwrap_or(default.startup_delay),
+        delay_after_boot: section.duration_up_to("delay_after_boot", MAX_DELAY).unwrap_or(default.delay_after_boot),
+        preempt_delay: section.duration_up_to("preempt_delay", MAX_DELAY).unwrap_or(default.preempt_delay),
         higher_prio_send_advert: section.flag("higher_prio_send_advert"),
         lower_prio_no_advert: section.flag("lower_prio_no_advert"),
         garp: section.read_table("garp", |table| Some(read_garp(table))).unwrap_or(default.garp),
@@ -263,18 +259,14 @@ fn read_timing(section: &Section<'_>) -> Timing {
 fn read_garp(section: &Section<'_>) -> Garp {
     let default = Garp::default();
     let repeat = section.integer("repeat", 1..=255).unwrap_or(default.repeat);
-    let delay = read_delay(section, "delay", MAX_DELAY).unwrap_or(default.delay);
+    let delay = section.duration_up_to("delay", MAX_DELAY).unwrap_or(default.delay);
     Garp {
         repeat,
         delay,
-        refresh: read_delay(section, "refresh", MAX_GARP_REFRESH).unwrap_or(default.refresh),
+        refresh: section.duration_up_to("refresh", MAX_GARP_REFRESH).unwrap_or(default.refresh),
         refresh_repeat: section.integer("refresh_repeat", 1..=255).unwrap_or(default.refresh_repeat),
         lower_prio_repeat: section.integer("lower_prio_repeat", 0..=255).unwrap_or(repeat),
-        lower_prio_delay: read_delay(section, "lower_prio_delay", MAX_DELAY).unwrap_or(delay),
-        interval: read_delay(section, "interval", MAX_DELAY).unwrap_or(default.interval),
+        lower_prio_delay: section.duration_up_to("lower_prio_delay", MAX_DELAY).unwrap_or(delay),
+        interval: section.duration_up_to("interval", MAX_DELAY).unwrap_or(default.interval),
     }
-}
-
-fn read_delay(section: &Section<'_>, key: &'static str, max: Duration) -> Option<Duration> {
-    syntax::limit_duration(max, section.get(key)?.duration()?, key, section.cx)
 }

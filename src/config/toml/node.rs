@@ -1,9 +1,9 @@
 //! Reads `hamesh.toml`.
 
-use super::reader::{Section, Value, parse_document};
+use super::reader::{Section, Value, read_document};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::raw::RawNode;
-use crate::config::schema::{AdminConfig, DEFAULT_DATA_DIR, DEFAULT_RACK};
+use crate::config::schema::{AdminConfig, DEFAULT_DATA_DIR, DEFAULT_RACK, NodeConfig};
 use crate::config::source::SourceFile;
 use hamesh_raft::command::Role;
 use std::net::SocketAddr;
@@ -17,25 +17,24 @@ const ROLES: [(&str, Role); 2] = [("director", Role::Director), ("witness", Role
 
 /// Returns `None` if the file has syntax errors or no `[node]` section.
 pub fn parse_node(file: &Arc<SourceFile>, cx: &ParseContext) -> Option<RawNode> {
-    let document = parse_document(file, cx)?;
-    Section::root(&document, file, cx).read(|root| {
+    read_document(file, cx, |root| {
         let admin = root.read_section("admin", read_admin).unwrap_or_default();
         root.required("node")?;
-        root.read_section("node", |node| RawNode {
-            span: node.span.clone(),
-            name: read_name(node),
-            rack: node.string("rack").unwrap_or_else(|| DEFAULT_RACK.into()),
-            role: node.choice("role", &ROLES).unwrap_or(Role::Director),
-            listen: read_listen(node),
-            data_dir: node.path("data_dir").unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
-            cluster: node.get("cluster").and_then(Value::path),
-            keepalived_config: node.get("keepalived_config").and_then(Value::path),
-            keepalived_id: node.string("keepalived_id"),
-            guard: node.flag("guard"),
-            watchdog: node.path("watchdog"),
-            admin,
-        })
-    })
+        root.read_section("node", |node| read_node(node, admin))
+    })?
+}
+
+fn read_node(node: &Section<'_>, admin: AdminConfig) -> RawNode {
+    let (name, listen) = (read_name(node), read_listen(node));
+    let rack = node.string("rack").unwrap_or_else(|| DEFAULT_RACK.into());
+    let role = node.choice("role", &ROLES).unwrap_or(Role::Director);
+    let data_dir = node.path("data_dir").unwrap_or_else(|| DEFAULT_DATA_DIR.into());
+    let (guard, watchdog) = (node.flag("guard"), node.path("watchdog"));
+    let required = name.zip(listen.as_ref().map(|listen| listen.value));
+    let config = required.map(|(name, listen)| NodeConfig { name, rack, role, listen, data_dir, guard, watchdog });
+    let [cluster, keepalived_config] = ["cluster", "keepalived_config"].map(|key| node.get(key)?.path());
+    let keepalived_id = node.string("keepalived_id");
+    RawNode { span: node.span.clone(), config, role, listen, cluster, keepalived_config, keepalived_id, guard, admin }
 }
 
 fn read_admin(section: &Section<'_>) -> AdminConfig {

@@ -40,8 +40,9 @@ pub fn read_command(section: &Section<'_>) -> Option<ScriptCommand> {
     // A relative path would depend on the daemon's working directory.
     if !argv.first().is_some_and(|program| program.starts_with('/') || !program.is_empty() && !program.contains('/')) {
         let error = Diagnostic::error(&span, "a command must start with an absolute path or a program in `PATH`");
-        section.cx.report(error.help("no shell is used; for example [\"/usr/bin/pgrep\", \"-x\", \"haproxy\"]"));
-        return None;
+        return section
+            .cx
+            .reject(error.help("no shell is used; for example [\"/usr/bin/pgrep\", \"-x\", \"haproxy\"]"));
     }
     Some(ScriptCommand { argv, user })
 }
@@ -96,8 +97,7 @@ fn read_mail(section: &Section<'_>) -> MailConfig {
             Some(MailLogin { username: username.value, password_file: path.span.file.resolve(&path.value) })
         }
         [Some(key), _] | [_, Some(key)] => {
-            cx.error(&key.span, "SMTP authentication needs `username`, `password_file` and `starttls = true`");
-            None
+            cx.fail(&key.span, "SMTP authentication needs `username`, `password_file` and `starttls = true`")
         }
     };
     MailConfig {

@@ -3,8 +3,9 @@
 //! An accessor reports an invalid value and returns `None`. A [`Section`] records the keys that were looked up, so
 //! that it can reject all others.
 
-use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned, closest_match};
+use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::source::SourceFile;
+use crate::config::syntax::{limit_duration, lookup};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -19,13 +20,15 @@ use toml::de::{DeTable, DeValue};
 const MAX_DURATION: Duration = Duration::from_nanos(u64::MAX);
 const MAX_DURATION_TEXT_LEN: usize = 24;
 
-/// Parses a TOML document. Returns `None` if it has syntax errors.
-pub fn parse_document<'a>(file: &'a Arc<SourceFile>, cx: &ParseContext) -> Option<DeTable<'a>> {
+/// Reads the root table of a TOML document with [`Section::read`]. Returns `None` if it has syntax errors.
+pub fn read_document<T>(file: &Arc<SourceFile>, cx: &ParseContext, read: impl FnOnce(&Section<'_>) -> T) -> Option<T> {
     let (table, errors) = DeTable::parse_recoverable(&file.text);
     for error in &errors {
         cx.error(&Span { file: file.clone(), range: error.span() }, error.message());
     }
-    errors.is_empty().then(|| table.into_inner())
+    let (table, span) = (table.into_inner(), Span::whole_file(file));
+    let root = Section { table: &table, name: String::new(), known_keys: RefCell::default(), span, cx };
+    errors.is_empty().then(|| root.read(read))
 }
 
 /// A TOML table.
@@ -39,26 +42,16 @@ pub struct Section<'a> {
 }
 
 impl<'a> Section<'a> {
-    pub fn root(table: &'a DeTable<'a>, file: &Arc<SourceFile>, cx: &'a ParseContext) -> Self {
-        Self { table, name: String::new(), known_keys: RefCell::default(), span: Span::whole_file(file), cx }
-    }
-
     pub fn get(&self, key: &'static str) -> Option<Value<'a>> {
         self.known_keys.borrow_mut().push(key);
         Some(self.child(key, self.table.get(key)?))
     }
 
     pub fn required(&self, key: &'static str) -> Option<Value<'a>> {
-        let value = self.get(key);
-        if value.is_none() {
-            let message = if self.name.is_empty() {
-                format!("section [{key}] is missing")
-            } else {
-                format!("`{}` needs `{key}`", self.name)
-            };
-            self.error(message);
-        }
-        value
+        self.get(key).or_else(|| match self.name.as_str() {
+            "" => self.cx.fail(&self.span, format!("section [{key}] is missing")),
+            name => self.cx.fail(&self.span, format!("`{name}` needs `{key}`")),
+        })
     }
 
     pub fn boolean(&self, key: &'static str) -> Option<bool> {
@@ -88,6 +81,10 @@ impl<'a> Section<'a> {
 
     pub fn duration(&self, key: &'static str) -> Option<Duration> {
         Some(self.get(key)?.duration()?.value)
+    }
+
+    pub fn duration_up_to(&self, key: &'static str, max: Duration) -> Option<Duration> {
+        limit_duration(max, self.get(key)?.duration()?, key, self.cx)
     }
 
     pub fn choice<T: Copy>(&self, key: &'static str, choices: &[(&'static str, T)]) -> Option<T> {
@@ -131,7 +128,7 @@ impl<'a> Section<'a> {
         for (key, value) in self.entries().iter().filter(|(key, _)| !known_keys.contains(&key.value.as_str())) {
             let kind = if value.is_table() && self.name.is_empty() { "section" } else { "key" };
             let error = Diagnostic::error(&key.span, format!("unknown {kind} `{}`", value.name));
-            self.cx.report(error.did_you_mean(closest_match(&key.value, known_keys.iter().copied())));
+            self.cx.report(error.did_you_mean(&key.value, known_keys.iter().copied()));
         }
         result
     }
@@ -252,7 +249,7 @@ impl<'a> Value<'a> {
         let number = i64::from_str_radix(integer.as_str(), integer.radix()).ok().and_then(|n| T::try_from(n).ok());
         match number.filter(|number| range.contains(number)) {
             Some(number) => self.accept(number),
-            None => self.reject(self.error(format!("must be between {} and {}", range.start(), range.end()))),
+            None => self.cx.reject(self.error(format!("must be between {} and {}", range.start(), range.end()))),
         }
     }
 
@@ -260,14 +257,14 @@ impl<'a> Value<'a> {
         let text = self.value.as_str().or_else(|| self.expected("a duration such as \"1s\" or \"200ms\""))?;
         // humantime panics on "18446744073709551615s 1000ms", where the carry overflows the seconds.
         if text.len() > MAX_DURATION_TEXT_LEN {
-            return self.reject(self.error("is too long"));
+            return self.cx.reject(self.error("is too long"));
         }
         match humantime::parse_duration(text) {
             Ok(duration) if duration <= MAX_DURATION => self.accept(duration),
-            Ok(_) => self.reject(self.error("is too long")),
+            Ok(_) => self.cx.reject(self.error("is too long")),
             Err(reason) => {
                 let error = self.error(format!("is not a duration: {reason}"));
-                self.reject(error.help("write \"1s\", \"200ms\", \"1.5s\" or \"2m\""))
+                self.cx.reject(error.help("write \"1s\", \"200ms\", \"1.5s\" or \"2m\""))
             }
         }
     }
@@ -275,30 +272,28 @@ impl<'a> Value<'a> {
     /// Parses a string with [`FromStr`]. `description` and `example` appear in the error.
     pub fn parse<T: FromStr>(self, description: &str, example: &str) -> Option<Spanned<T>> {
         let text = self.value.as_str().or_else(|| self.expected(&format!("{description} such as \"{example}\"")))?;
-        match text.parse() {
-            Ok(value) => self.accept(value),
-            Err(_) => {
-                self.reject(self.error(format!("is not {description}")).help(format!("for example \"{example}\"")))
-            }
+        if let Ok(value) = text.parse() {
+            return self.accept(value);
         }
+        self.cx.reject(self.error(format!("is not {description}")).help(format!("for example \"{example}\"")))
     }
 
     /// Looks a string up in a table of `(name, value)` pairs.
     pub fn choice<T: Copy>(self, choices: &[(&'static str, T)]) -> Option<Spanned<T>> {
         let text = self.value.as_str().or_else(|| self.expected("a string"))?;
-        if let Some((_, value)) = choices.iter().find(|(name, _)| *name == text) {
-            return self.accept(*value);
+        if let Some(value) = lookup(choices, text) {
+            return self.accept(value);
         }
         let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
         let error = self.error(format!("cannot be \"{text}\"")).label(format!("one of \"{}\"", names.join("\", \"")));
-        self.reject(error.did_you_mean(closest_match(text, names)))
+        self.cx.reject(error.did_you_mean(text, names))
     }
 
     /// Reports that the value has the wrong type.
     pub fn expected<T>(&self, description: &str) -> Option<T> {
         let found = self.value.type_str();
         let article = if found.starts_with(['a', 'i', 'o']) { "an" } else { "a" };
-        self.reject(self.error(format!("must be {description}")).label(format!("this is {article} {found}")))
+        self.cx.reject(self.error(format!("must be {description}")).label(format!("this is {article} {found}")))
     }
 
     /// Builds an error whose message starts with the value's key.
@@ -308,10 +303,5 @@ impl<'a> Value<'a> {
 
     fn accept<T>(self, value: T) -> Option<Spanned<T>> {
         Some(Spanned { value, span: self.span })
-    }
-
-    fn reject<T>(&self, error: Diagnostic) -> Option<T> {
-        self.cx.report(error);
-        None
     }
 }

@@ -5,9 +5,7 @@ use super::notify::read_command;
 use super::reader::{Section, Value};
 use crate::config::diagnostic::{Diagnostic, Spanned};
 use crate::config::raw::{Mark, RawBfd, RawService, dedup_servers};
-use crate::config::schema::{
-    Check, HealthConfig, IpvsConfig, IpvsSyncConfig, IpvsTimeouts, RealServerConfig, ScriptCommand,
-};
+use crate::config::schema::{HealthConfig, IpvsConfig, IpvsSyncConfig, IpvsTimeouts, RealServerConfig, ServiceConfig};
 use crate::config::syntax::{
     self, FAMILIES, FORWARDING_METHODS, PERSISTENCE_ENGINES, SCHEDULER_FLAGS, TUNNEL_CHECKSUMS,
 };
@@ -20,29 +18,10 @@ use std::time::Duration;
 const MAX_COUNT: u32 = 1_000_000_000;
 const PROTOCOLS: [(&str, Protocol); 3] = [("tcp", Protocol::Tcp), ("udp", Protocol::Udp), ("sctp", Protocol::Sctp)];
 
-/// The settings that real servers inherit from their service.
-struct ServerDefaults {
-    forwarding: Forwarding,
-    checks: Vec<Check>,
-    inhibit_on_failure: bool,
-    alpha: bool,
-    notify_up: Option<ScriptCommand>,
-    notify_down: Option<ScriptCommand>,
-    mail: bool,
-}
-
 pub fn read_service(name: Spanned<String>, section: &Section<'_>, sessions: &[RawBfd]) -> RawService {
     let cx = section.cx;
-    let defaults = ServerDefaults {
-        // The fallback only lets parsing continue after the error has been reported.
-        forwarding: section.required("forwarding").and_then(read_forwarding).unwrap_or(Forwarding::Nat),
-        checks: read_checks(section, sessions).unwrap_or_default(),
-        inhibit_on_failure: section.flag("inhibit_on_failure"),
-        alpha: section.flag("alpha"),
-        notify_up: section.read_table("notify_up", read_command),
-        notify_down: section.read_table("notify_down", read_command),
-        mail: section.flag("mail"),
-    };
+    section.required("forwarding");
+    let defaults = read_inherited(section, RealServerConfig::default(), sessions);
     let mut flags = SchedulerFlags::default();
     for set_flag in section.list("scheduler_flags").filter_map(|flag| flag.choice(&SCHEDULER_FLAGS)) {
         (set_flag.value)(&mut flags);
@@ -50,34 +29,32 @@ pub fn read_service(name: Spanned<String>, section: &Section<'_>, sessions: &[Ra
     let servers = section.required("server").and_then(Value::list).unwrap_or_default().into_iter();
     let servers = servers.filter_map(|server| server.read_table(|table| read_server(table, &defaults, sessions)));
     let sorry_server = section.get("sorry_server").and_then(|value| value.parse("an address and port", "10.0.5.99:80"));
-    RawService {
-        name,
-        vip: section.required("vip").and_then(Value::string),
-        listen: read_listen(section),
-        mark: section.get("mark").into_iter().flat_map(Value::one_or_more).flat_map(read_marks).collect(),
+    let sorry_server = sorry_server.map(|server| server.map(|address| (address, defaults.forwarding)));
+    let (vip, listen) = (section.required("vip").and_then(Value::string), read_listen(section));
+    let mark = section.get("mark").into_iter().flat_map(Value::one_or_more).flat_map(read_marks).collect();
+    let granularity = section.get("persistence_granularity").and_then(Value::string);
+    let config = ServiceConfig {
         protocol: section.choice("protocol", &PROTOCOLS).unwrap_or(Protocol::Tcp),
         scheduler: section.choice("scheduler", &SCHEDULERS.map(|name| (name, name))).unwrap_or("wlc"),
         flags,
         one_packet: section.flag("one_packet"),
-        servers: dedup_servers(servers, Diagnostic::error, cx),
         persistence: read_persistence(section),
-        granularity: section
-            .get("persistence_granularity")
-            .and_then(|value| syntax::parse_granularity(&value.string()?, cx)),
+        granularity: granularity.and_then(|text| syntax::parse_granularity(&text, cx)),
         engine: section.choice("persistence_engine", &PERSISTENCE_ENGINES),
         drain: section.duration("drain_timeout"),
         slow_start: section.duration("slow_start").unwrap_or_default(),
         quorum_up: section.read_table("quorum_up", read_command),
         quorum_down: section.read_table("quorum_down", read_command),
         mail: defaults.mail,
-        sorry_server: sorry_server.map(|server| server.map(|address| (address, defaults.forwarding))),
         sorry_server_inhibit: section.flag("sorry_server_inhibit"),
         omega: section.flag("omega"),
         ha_suspend: section.flag("ha_suspend"),
         quorum: section.integer("quorum", 1..=MAX_COUNT).unwrap_or(1),
         hysteresis: section.integer("hysteresis", 0..=MAX_COUNT).unwrap_or(0),
         min_up: section.integer("min_up", 0..=65_535).unwrap_or(0),
-    }
+        ..ServiceConfig::default()
+    };
+    RawService { name, vip, listen, mark, servers: dedup_servers(servers, Diagnostic::error, cx), sorry_server, config }
 }
 
 fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
@@ -103,7 +80,7 @@ fn read_marks(value: Value<'_>) -> Vec<Spanned<Mark>> {
 
 fn read_server(
     section: &Section<'_>,
-    defaults: &ServerDefaults,
+    defaults: &RealServerConfig,
     sessions: &[RawBfd],
 ) -> Option<Spanned<RealServerConfig>> {
     let address = section.required("address").and_then(|value| value.parse("an address and port", "10.0.5.11:80"));
@@ -112,20 +89,23 @@ fn read_server(
     if lower_threshold > upper_threshold {
         section.error(format!("`lower_threshold` ({lower_threshold}) exceeds `upper_threshold` ({upper_threshold})"));
     }
-    let server = RealServerConfig {
-        weight: section.integer("weight", 0..=MAX_WEIGHT).unwrap_or(1),
+    let weight = section.integer("weight", 0..=MAX_WEIGHT).unwrap_or(defaults.weight);
+    let inherited = read_inherited(section, defaults.clone(), sessions);
+    Some(address?.map(|address| RealServerConfig { address, weight, upper_threshold, lower_threshold, ..inherited }))
+}
+
+/// Reads the keys that a service sets for all its real servers, and that each server can override.
+fn read_inherited(section: &Section<'_>, defaults: RealServerConfig, sessions: &[RawBfd]) -> RealServerConfig {
+    RealServerConfig {
         forwarding: section.get("forwarding").and_then(read_forwarding).unwrap_or(defaults.forwarding),
-        checks: read_checks(section, sessions).unwrap_or_else(|| defaults.checks.clone()),
+        checks: read_checks(section, sessions).unwrap_or(defaults.checks),
         inhibit_on_failure: section.boolean("inhibit_on_failure").unwrap_or(defaults.inhibit_on_failure),
-        upper_threshold,
-        lower_threshold,
         alpha: section.boolean("alpha").unwrap_or(defaults.alpha),
-        notify_up: section.read_table("notify_up", read_command).or_else(|| defaults.notify_up.clone()),
-        notify_down: section.read_table("notify_down", read_command).or_else(|| defaults.notify_down.clone()),
+        notify_up: section.read_table("notify_up", read_command).or(defaults.notify_up),
+        notify_down: section.read_table("notify_down", read_command).or(defaults.notify_down),
         mail: section.boolean("mail").unwrap_or(defaults.mail),
-        address: address.as_ref()?.value,
-    };
-    Some(Spanned { value: server, span: address?.span })
+        ..defaults
+    }
 }
 
 /// Reads `"nat"`, `"direct"`, `"tunnel"`, `{ gue = { port = 6080, checksum = "full" } }` or `{ gre = {} }`.
@@ -143,8 +123,7 @@ fn read_forwarding(value: Value<'_>) -> Option<Forwarding> {
         }),
         (None, None) | (Some(_), Some(_)) => {
             let error = Diagnostic::error(&section.span, "a tunnel needs either `gue` or `gre`");
-            section.cx.report(error.help("for example { gue = { port = 6080 } }; IP in IP is \"tunnel\""));
-            None
+            section.cx.reject(error.help("for example { gue = { port = 6080 } }; IP in IP is \"tunnel\""))
         }
     });
     tunnel.map(Forwarding::Tunnel)
@@ -177,6 +156,7 @@ pub fn read_ipvs(section: &Section<'_>) -> IpvsConfig {
 }
 
 fn read_ipvs_sync(section: &Section<'_>) -> Option<IpvsSyncConfig> {
+    let check_name = |name: &Spanned<String>| syntax::check_interface_name(&name.value, &name.span, section.cx);
     Some(IpvsSyncConfig {
         vip: section.string("vip"),
         id: section.integer("id", 0..=255).unwrap_or(0),
@@ -184,7 +164,7 @@ fn read_ipvs_sync(section: &Section<'_>) -> Option<IpvsSyncConfig> {
         group: section.get("group").and_then(|group| Some(group.parse("a multicast address", "224.0.0.81")?.value)),
         port: section.integer("port", 1..=u16::MAX),
         ttl: section.integer("ttl", 1..=255),
-        interface: section.required("interface")?.string().filter(|name| !name.value.is_empty())?.value,
+        interface: section.required("interface")?.string().inspect(check_name)?.value,
     })
 }
 

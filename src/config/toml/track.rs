@@ -2,16 +2,16 @@
 
 use super::notify::{read_command, read_script_duration};
 use super::reader::{Section, Value};
-use crate::config::diagnostic::{Diagnostic, Spanned, closest_match};
+use crate::config::diagnostic::{Diagnostic, Spanned};
 use crate::config::raw::{RawBfd, RawConfig};
 use crate::config::schema::{
     ArgumentMatch, MAX_INTERFACE_DELAY, ScriptCommand, Track, TrackProcess, TrackScript, TrackTarget, UpDownDelays,
 };
-use crate::config::syntax::{self, ARGUMENT_MATCHES};
+use crate::config::syntax::ARGUMENT_MATCHES;
 use std::time::Duration;
 
 pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
-    let read_delay = |key| syntax::limit_duration(MAX_INTERFACE_DELAY, section.get(key)?.duration()?, key, section.cx);
+    let read_delay = |key| section.duration_up_to(key, MAX_INTERFACE_DELAY);
     let up = read_delay("up_delay");
     let down = section.required("down_delay").and(read_delay("down_delay"))?;
     Some(UpDownDelays { down, up: up.unwrap_or(down) })
@@ -76,7 +76,7 @@ fn read_reference<'a>(
     let Spanned { value: name, span } = section.get(key)?.string()?;
     if !defined.clone().any(|defined| *defined == name) {
         let error = Diagnostic::error(&span, format!("there is no section [{target_section}.{name}]"));
-        section.cx.report(error.did_you_mean(closest_match(&name, defined.map(String::as_str))));
+        section.cx.report(error.did_you_mean(&name, defined.map(String::as_str)));
     }
     Some(name)
 }

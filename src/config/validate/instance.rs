@@ -1,8 +1,8 @@
 //! Validates VRRP instances, individually and against each other.
 
-use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned, closest_match};
+use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::raw::RawInstance;
-use crate::config::syntax::{is_interface_name, is_ipv6_link_local};
+use crate::config::syntax::{check_interface_name, is_ipv6_link_local};
 use crate::vrrp::Version;
 use crate::vrrp::advert::MAX_ADDRESSES;
 use hamesh_raft::command::Family;
@@ -42,11 +42,8 @@ pub fn validate(instances: &[RawInstance], listen: Option<&Spanned<SocketAddr>>,
 pub fn find_instance(name: &Spanned<String>, instances: &[RawInstance], cx: &ParseContext) -> Option<usize> {
     let names = instances.iter().map(|instance| instance.name.value.as_str());
     let index = names.clone().position(|defined| defined == name.value);
-    if index.is_none() {
-        let error = Diagnostic::error(&name.span, format!("there is no VIP group `{}`", name.value));
-        cx.report(error.did_you_mean(closest_match(&name.value, names)));
-    }
-    index
+    let error = || Diagnostic::error(&name.span, format!("there is no VIP group `{}`", name.value));
+    index.or_else(|| cx.reject(error().did_you_mean(&name.value, names)))
 }
 
 /// Checks the name of an instance or sync group.
@@ -71,9 +68,7 @@ fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
 
 fn check_interface_and_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
     let Some(Spanned { value: name, span }) = &instance.interface else { return };
-    if !is_interface_name(name) {
-        cx.error(span, format!("invalid interface name `{name}`"));
-    }
+    check_interface_name(name, span, cx);
     let Some(vrid) = &instance.vrid else { return };
     for other in earlier {
         if let (Some(other_interface), Some(other_vrid)) = (&other.interface, &other.vrid)
@@ -98,13 +93,8 @@ struct PlannedMacvlan<'a> {
 /// Lists the macvlans of `virtual_mac` and of `dev NAME@PARENT`. One that several addresses share is repeated.
 fn planned_macvlans(instance: &RawInstance) -> Vec<(PlannedMacvlan<'_>, &Span)> {
     let (Some(vrid), Some(interface)) = (&instance.vrid, &instance.interface) else { return Vec::new() };
-    let plan = |name, parent, family| PlannedMacvlan {
-        name,
-        parent,
-        family,
-        vrid: vrid.value,
-        instance: &instance.name.value,
-    };
+    let (vrid, instance_name) = (vrid.value, instance.name.value.as_str());
+    let plan = |name, parent, family| PlannedMacvlan { name, parent, family, vrid, instance: instance_name };
     let primary = instance
         .virtual_mac
         .iter()
@@ -122,9 +112,7 @@ fn check_macvlans(instances: &[RawInstance], cx: &ParseContext) {
     let macvlans: Vec<_> = instances.iter().flat_map(planned_macvlans).collect();
     for (index, (macvlan, span)) in macvlans.iter().enumerate() {
         let PlannedMacvlan { ref name, parent, family, vrid, .. } = *macvlan;
-        if !is_interface_name(name) {
-            cx.error(span, format!("invalid interface name `{name}`"));
-        }
+        check_interface_name(name, span, cx);
         for (other, other_span) in macvlans[..index].iter().filter(|(other, _)| other != macvlan) {
             let error = if other.name == *name {
                 Diagnostic::error(span, format!("two virtual MAC interfaces are named `{name}`")).help(RENAME_HELP)

@@ -58,7 +58,7 @@ pub fn validate_node(node: &RawNode, cx: &ParseContext) {
 fn check_mail_delivery(raw: &RawConfig, cx: &ParseContext) {
     let instances = raw.instances.iter().filter(|instance| instance.notify.mail);
     let services =
-        raw.services.iter().filter(|service| service.mail || service.servers.iter().any(|server| server.value.mail));
+        raw.services.iter().filter(|raw| raw.config.mail || raw.servers.iter().any(|server| server.value.mail));
     for name in instances.map(|instance| &instance.name).chain(services.map(|service| &service.name)) {
         if raw.notify.mail.is_none() {
             let message = format!("mail is enabled for `{}`, but there are no recipients", name.value);

@@ -3,7 +3,7 @@
 use super::instance::find_instance;
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::raw::{Mark, RawInstance, RawService, single_port};
-use crate::config::schema::{Check, Probe, ServiceConfig};
+use crate::config::schema::{Check, ServiceConfig};
 use crate::model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ fn check_duplicates(services: &[RawService], cx: &ParseContext) {
 /// Returns an IPVS key for each listen address and firewall mark.
 fn service_keys(service: &RawService) -> Vec<Spanned<ServiceKey>> {
     let default_family = default_mark_family(service);
-    let address_key = |address: SocketAddr| ServiceKey::Address(service.protocol, address.into());
+    let address_key = |address: SocketAddr| ServiceKey::Address(service.config.protocol, address.into());
     let mark_key = |(mark, family): Mark| ServiceKey::Mark(mark, family.unwrap_or(default_family));
     let addresses = service.listen.iter().map(|address| address.clone().map(address_key));
     addresses.chain(service.mark.iter().map(|mark| mark.clone().map(mark_key))).collect()
@@ -76,7 +76,7 @@ fn default_mark_family(service: &RawService) -> Family {
 }
 
 fn check_options(service: &RawService, cx: &ParseContext) {
-    let RawService { quorum, hysteresis, min_up, .. } = *service;
+    let ServiceConfig { quorum, hysteresis, min_up, persistence, one_packet, protocol, .. } = service.config;
     let span = &service.name.span;
     if hysteresis > 0 && hysteresis >= quorum {
         cx.error(span, format!("`hysteresis` ({hysteresis}) must be less than `quorum` ({quorum})"));
@@ -89,11 +89,10 @@ fn check_options(service: &RawService, cx: &ParseContext) {
     if min_up > 1 && min_up >= server_count {
         cx.warn(span, format!("with `min_up` {min_up} and {server_count} servers, failed servers are never removed"));
     }
-    if let Some(listen) = service.listen.iter().find(|listen| listen.value.port() == 0 && service.persistence.is_none())
-    {
+    if let Some(listen) = service.listen.iter().find(|listen| listen.value.port() == 0 && persistence.is_none()) {
         cx.error(&listen.span, "a service on port 0 (all ports) needs `persistence`");
     }
-    if service.one_packet && service.protocol != Protocol::Udp {
+    if one_packet && protocol != Protocol::Udp {
         cx.error(span, "`one_packet` is only valid for UDP");
     }
 }
@@ -114,7 +113,7 @@ fn check_instance(service: &RawService, instance: &RawInstance, cx: &ParseContex
 /// Rejects the combinations of IPv4 and IPv6 that IPVS does not support.
 fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &ParseContext) {
     let key_of_other_family = |family| keys.iter().find(|key| key.value.family() != family);
-    let granularity_family = service.granularity.map(|granularity| match granularity {
+    let granularity_family = service.config.granularity.map(|granularity| match granularity {
         Granularity::Netmask(_) => Family::V4,
         Granularity::Prefix(_) => Family::V6,
     });
@@ -145,12 +144,9 @@ fn check_servers(service: &RawService, cx: &ParseContext) {
             cx.report(Diagnostic::error(span, message).help(help));
         }
     }
-    let needs_port = |probe: &Probe| {
-        matches!(probe, Probe::Tcp | Probe::Http(_) | Probe::Udp { .. } | Probe::Dns { .. } | Probe::Smtp { .. })
-    };
     for Spanned { value: server, span } in &service.servers {
         let port = |check: &Check| check.connect.port.unwrap_or(server.address.port());
-        if server.checks.iter().any(|check| needs_port(&check.probe) && port(check) == 0) {
+        if server.checks.iter().any(|check| check.probe.uses_port() && port(check) == 0) {
             let message = format!("a check of `{}` would connect to port 0", server.address);
             cx.report(Diagnostic::warning(span, message).help("give the check a `port`"));
         }

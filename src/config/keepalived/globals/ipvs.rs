@@ -33,7 +33,8 @@ impl IpvsOptions {
     pub(super) fn parse_instance(&mut self, instance: &Statement, cx: &ParseContext) {
         for line in with_keyword(instance.children(), "lvs_sync_daemon_interface") {
             if let (Some(interface), Some(name)) = (value::string(line, cx), instance.arguments.first()) {
-                self.config.sync.get_or_insert(default_sync(interface, Some(name.value.clone())));
+                let vip = Some(name.value.clone());
+                self.config.sync.get_or_insert(IpvsSyncConfig { interface, vip, ..IpvsSyncConfig::default() });
             }
         }
     }
@@ -50,10 +51,10 @@ impl IpvsOptions {
     /// Parses `INTERFACE [[inst] INSTANCE] [[id] N] [maxlen N] [port N] [ttl N] [group IP]`.
     fn parse_sync_daemon(&mut self, line: &Statement, cx: &ParseContext) {
         let mut words = line.arguments.iter();
-        let Some(interface) = words.next() else {
+        let Some(interface) = words.next().map(|word| word.value.clone()) else {
             return cx.error(line.span(), "`lvs_sync_daemon` needs an interface");
         };
-        let sync = self.config.sync.insert(default_sync(interface.value.clone(), None));
+        let sync = self.config.sync.insert(IpvsSyncConfig { interface, ..IpvsSyncConfig::default() });
         self.sync_id = None;
         while let Some(word) = words.next() {
             let (option, value) = match word.value.as_str() {
@@ -79,10 +80,6 @@ impl IpvsOptions {
             }
         }
     }
-}
-
-fn default_sync(interface: String, vip: Option<String>) -> IpvsSyncConfig {
-    IpvsSyncConfig { interface, vip, id: 0, maxlen: None, group: None, port: None, ttl: None }
 }
 
 /// Parses `[tcp N] [tcpfin N] [udp N]`.

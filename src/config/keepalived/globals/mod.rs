@@ -10,7 +10,6 @@ use super::{command, value};
 use crate::config::diagnostic::{ParseContext, Spanned};
 use crate::vrrp::Version;
 use hamesh_raft::command::Family;
-use nix::unistd::User;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -40,7 +39,7 @@ pub(super) struct Globals {
 
 impl Globals {
     pub fn parse(statements: &[Statement], cx: &ParseContext) -> Self {
-        let script_user = User::from_name("keepalived_script").ok().flatten().map(|user| user.name);
+        let script_user = cx.files.user_exists("keepalived_script").then(|| "keepalived_script".to_owned());
         let mut globals = Self { script_user, ..Self::default() };
         for line in with_keyword(statements, "global_defs").flat_map(|block| block.require_block(cx)) {
             globals.parse_line(line, cx);

@@ -181,18 +181,14 @@ fn parse_smtp_server(line: &Statement, cx: &ParseContext) -> Option<String> {
     let (host, port) = match line.arguments.as_slice() {
         [host] => (host, None),
         [host, port] => (host, Some(value::parse_word(port, "a port", cx)?)),
-        _ => {
-            cx.error(line.span(), "`smtp_server` takes an address and an optional port");
-            return None;
-        }
+        _ => return cx.fail(line.span(), "`smtp_server` takes an address and an optional port"),
     };
     Some(smtp_server_address(&smtp_word(host, cx)?, port))
 }
 
 fn smtp_word(word: &Word, cx: &ParseContext) -> Option<String> {
     if !is_smtp_word(&word.value) {
-        cx.error(&word.span, format!("`{}` is not a valid mail address or host name", word.value));
-        return None;
+        return cx.fail(&word.span, format!("`{}` is not a valid mail address or host name", word.value));
     }
     Some(word.value.clone())
 }

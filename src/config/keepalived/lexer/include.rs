@@ -51,10 +51,8 @@ impl IncludeChecks {
                 "wildcard_match" => self.wildcard_match = enabled,
                 "brace_match" => self.brace_match = enabled,
                 _ => {
-                    let error = Diagnostic::error(span, format!("unknown `include_check` option `{option}`"));
-                    cx.report(
-                        error.help("use readable, match, wildcard_match or brace_match, optionally after + or -"),
-                    );
+                    let help = "use readable, match, wildcard_match or brace_match, optionally after + or -";
+                    cx.report(Diagnostic::error(span, format!("unknown `include_check` option `{option}`")).help(help));
                 }
             }
         }
@@ -83,7 +81,7 @@ pub(super) fn read_matching(
 }
 
 fn find_matching(pattern: &str, checks: IncludeChecks, span: &Span, cx: &ParseContext) -> Vec<PathBuf> {
-    let is_kind = |path: &Path, kind| cx.files().kind(path) == Some(kind);
+    let is_kind = |path: &Path, kind| cx.files.kind(path) == Some(kind);
     let is_searchable = |directory: &Path| {
         let name = directory.to_string_lossy();
         name.is_empty() || has_wildcard(&name) || is_kind(directory, FileKind::Directory)
@@ -92,7 +90,7 @@ fn find_matching(pattern: &str, checks: IncludeChecks, span: &Span, cx: &ParseCo
     let (mut paths, mut any_missing) = (Vec::new(), false);
     for alternative in &alternatives {
         let resolved = span.file.resolve(alternative);
-        let matches = find_paths(&resolved, cx.files());
+        let matches = find_paths(&resolved, cx.files.as_ref());
         // A wildcard without matches in an existing directory does not count as missing.
         let missing = matches.is_empty() && !(has_wildcard(alternative) && resolved.parent().is_none_or(is_searchable));
         any_missing |= missing;
@@ -100,10 +98,8 @@ fn find_matching(pattern: &str, checks: IncludeChecks, span: &Span, cx: &ParseCo
         for path in skipped {
             let reason = if is_kind(&path, FileKind::Executable) { "executable" } else { "not a regular file" };
             let diagnostic = if checks.readable { Diagnostic::error } else { Diagnostic::warning };
-            cx.report(diagnostic(
-                span,
-                format!("{} is skipped because it is {reason}, as in keepalived", path.display()),
-            ));
+            let message = format!("{} is skipped because it is {reason}, as in keepalived", path.display());
+            cx.report(diagnostic(span, message));
             // Lets a reload detect that a previously included file is now skipped.
             cx.record_include(&path, false);
         }

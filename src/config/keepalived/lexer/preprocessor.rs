@@ -4,7 +4,7 @@
 //! keeps its source position for diagnostics. Substituted text has the position of the reference.
 
 use super::include::{self, IncludeChecks};
-use super::repetition::{Repetition, is_parameter_name};
+use super::repetition::{Repetition, is_parameter_name, parse_repetition};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span};
 use crate::config::source::SourceFile;
 use std::collections::{BTreeMap, BTreeSet};
@@ -183,18 +183,18 @@ impl<'a> Preprocessor<'a> {
             ("_INSTANCE", None) => Some(self.config_id.to_owned()),
             ("_HASH", None) => Some("#".to_owned()),
             ("_BANG", None) => Some("!".to_owned()),
-            ("_ENV", Some(variable)) => std::env::var(variable).ok(),
+            ("_ENV", Some(variable)) => self.cx.files.env_var(variable),
             ("_RANDOM", _) => {
                 if self.reported_names.insert(head.to_owned()) {
                     let message = "`_RANDOM` is not supported, because its value would change on every reload";
                     self.cx.report(Diagnostic::error(span, message).help("use a fixed value"));
                 }
-                None
+                return None;
             }
             (name, None) => self.definitions.get(name).cloned(),
             (_, Some(_)) => None,
         };
-        if value.is_none() && head != "_RANDOM" && self.reported_names.insert(name.to_owned()) {
+        if value.is_none() && self.reported_names.insert(name.to_owned()) {
             self.cx.warn(span, format!("undefined parameter `{name}` is left unexpanded, as in keepalived"));
         }
         value
@@ -204,30 +204,25 @@ impl<'a> Preprocessor<'a> {
     fn push_repetition(&mut self, mut line: Line) {
         let span = line.span(&line.text);
         let Some(close) = find_closing_parenthesis(&line.text) else {
-            self.cx.error(&span, "unclosed parenthesis");
-            return;
+            return self.cx.error(&span, "unclosed parenthesis");
         };
         let rest = Line { text: line.text.split_off(close + 1), ..line.clone() };
         line.text.pop();
         let span = line.span(&line.text);
         if self.substitute(&mut line).is_none() {
-            self.cx.error(&span, "the arguments of a sequence or list must expand to a single line");
-            return;
+            return self.cx.error(&span, "the arguments of a sequence or list must expand to a single line");
         }
         let text: String = line.text.iter().map(|ch| ch.c).collect();
-        match Repetition::parse(&text) {
+        let help = "use ~SEQ(NAME, START, STEP, END), ~LST(NAME, VALUE, ...) or ~LST({NAME, ...}, {VALUE, ...}, ...)";
+        match parse_repetition(&text) {
             Some(repetition) => self.inputs.push(Input::Repeat { repetition, rest }),
-            None => {
-                let help =
-                    "use ~SEQ(NAME, START, STEP, END), ~LST(NAME, VALUE, ...) or ~LST({NAME, ...}, {VALUE, ...}, ...)";
-                self.cx.report(Diagnostic::error(&span, "invalid sequence or list").help(help));
-            }
+            None => self.cx.report(Diagnostic::error(&span, "invalid sequence or list").help(help)),
         }
     }
 
     /// Whether `path` is in the chain of includes that leads to the current line.
     fn is_open(&self, path: &Path) -> bool {
-        let files = self.cx.files();
+        let files = self.cx.files.as_ref();
         // A file at offset 0 has only been queued by a pattern with several matches.
         self.inputs.iter().any(|input| {
     matches!(input, Input::File { file, offset: 1.., .. } if files.canonical(&file.path) == files.canonical(path))
@@ -401,17 +396,13 @@ fn find_reference(text: &[SourceChar], from: usize) -> Option<(std::ops::Range<u
         let ends = |ch: &SourceChar| {
             if braced { ch.c == '}' } else { ch.c.is_whitespace() || [',', ')'].contains(&ch.c) }
         };
-        let length = text[begin..].iter().position(ends);
-        let end = match length {
+        let end = match text[begin..].iter().position(ends) {
             Some(length) => begin + length,
             None if braced => return None,
             None => text.len(),
         };
         let name: String = text[begin..end].iter().map(|ch| ch.c).collect();
-        let mut words = name.split_whitespace();
-        let head = words.next()?;
-        let known = is_parameter_name(head) && (braced || words.next().is_none());
-        known.then_some((offset..end + usize::from(braced), name))
+        is_parameter_name(name.split_whitespace().next()?).then_some((offset..end + usize::from(braced), name))
     };
     (from..text.len()).filter(|offset| text[*offset].c == '$').find_map(find)
 }

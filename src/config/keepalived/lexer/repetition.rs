@@ -1,45 +1,21 @@
 //! The `~SEQ`, `~SEQx` and `~LST` directives, which repeat a line with different parameter values.
 
-/// An iterator that yields the parameter names and values of each iteration.
-pub(super) enum Repetition {
-    Sequence { name: String, next: Option<i64>, step: i64, end: i64, hexadecimal: bool },
-    List { names: Vec<String>, rows: std::vec::IntoIter<Vec<String>> },
-}
+/// Yields the parameter names and values of each iteration.
+pub(super) type Repetition = Box<dyn Iterator<Item = Vec<(String, String)>>>;
 
-impl Repetition {
-    /// Parses a directive without its closing parenthesis. Returns `None` if it is malformed or would not terminate.
-    pub fn parse(text: &str) -> Option<Self> {
-        let (kind, arguments) = text.split_once('(')?;
-        match kind.trim_end() {
-            "~SEQ" => parse_sequence(arguments, false),
-            "~SEQx" => parse_sequence(arguments, true),
-            "~LST" => parse_list(arguments),
-            _ => None,
-        }
-    }
-}
-
-impl Iterator for Repetition {
-    type Item = Vec<(String, String)>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        match self {
-            Self::Sequence { name, next, step, end, hexadecimal } => {
-                let value = next.filter(|value| if *step > 0 { *value <= *end } else { *value >= *end })?;
-                *next = value.checked_add(*step);
-                let text = if *hexadecimal { format!("{value:x}") } else { value.to_string() };
-                Some(vec![(name.clone(), text)])
-            }
-            Self::List { names, rows } => {
-                let values = rows.next()?.into_iter().chain(std::iter::repeat(String::new()));
-                Some(names.iter().cloned().zip(values).collect())
-            }
-        }
+/// Parses a directive without its closing parenthesis. Returns `None` if it is malformed or would not terminate.
+pub(super) fn parse_repetition(text: &str) -> Option<Repetition> {
+    let (kind, arguments) = text.split_once('(')?;
+    match kind.trim_end() {
+        "~SEQ" => parse_sequence(arguments, |value| value.to_string()),
+        "~SEQx" => parse_sequence(arguments, |value| format!("{value:x}")),
+        "~LST" => parse_list(arguments),
+        _ => None,
     }
 }
 
 /// Parses `NAME, [START, [STEP,]] END`. As in strtol(3), the prefix `0x` means hexadecimal and `0` means octal.
-fn parse_sequence(arguments: &str, hexadecimal: bool) -> Option<Repetition> {
+fn parse_sequence(arguments: &str, format: fn(i64) -> String) -> Option<Repetition> {
     let mut parts = arguments.split(',').map(str::trim);
     let name = parts.next().filter(|name| is_parameter_name(name))?.to_owned();
     let number = |text: &str| {
@@ -58,8 +34,10 @@ fn parse_sequence(arguments: &str, hexadecimal: bool) -> Option<Repetition> {
         [start, step, end] => (*start, *step, *end),
         _ => return None,
     };
-    let terminates = if step > 0 { start <= end } else { start >= end };
-    (step != 0 && terminates).then_some(Repetition::Sequence { name, next: Some(start), step, end, hexadecimal })
+    let in_range = move |value: &i64| if step > 0 { *value <= end } else { *value >= end };
+    let values = std::iter::successors(Some(start), move |value: &i64| value.checked_add(step)).take_while(in_range);
+    let repetition: Repetition = Box::new(values.map(move |value| vec![(name.clone(), format(value))]));
+    (step != 0 && in_range(&start)).then_some(repetition)
 }
 
 /// Parses `NAME, VALUE, ...` or `{NAME, ...}, {VALUE, ...}, ...`.
@@ -85,7 +63,9 @@ fn parse_list(arguments: &str) -> Option<Repetition> {
     let rows = parts.split_off(1.min(parts.len()));
     let names = parts.pop().filter(|names| names.iter().all(|name| is_parameter_name(name)))?;
     let valid = !rows.is_empty() && rows.iter().all(|values| values.len() <= names.len());
-    valid.then(|| Repetition::List { names, rows: rows.into_iter() })
+    let padded = rows.into_iter().map(|values| values.into_iter().chain(std::iter::repeat(String::new())));
+    let repetition: Repetition = Box::new(padded.map(move |values| Vec::from_iter(names.iter().cloned().zip(values))));
+    valid.then_some(repetition)
 }
 
 pub(super) fn is_parameter_name(name: &str) -> bool {

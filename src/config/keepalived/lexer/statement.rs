@@ -81,10 +81,6 @@ fn parse_block(
     depth: usize,
     cx: &ParseContext,
 ) -> Option<Vec<Statement>> {
-    let fail = |span: &Span, message: &str| {
-        cx.error(span, message);
-        None
-    };
     let mut statements: Vec<Statement> = Vec::new();
     let mut follows_word = false;
     while let Some(token) = tokens.next() {
@@ -95,13 +91,13 @@ fn parse_block(
             (Token::EndOfLine, _) => {}
             (Token::Open(span), Some(last)) if last.block.is_none() => {
                 if depth >= MAX_BLOCK_DEPTH {
-                    return fail(&span, "blocks are nested too deeply");
+                    return cx.fail(&span, "blocks are nested too deeply");
                 }
                 last.block = Some(parse_block(tokens, Some(&span), depth + 1, cx)?);
             }
-            (Token::Open(span), _) => return fail(&span, "expected a keyword before `{`"),
+            (Token::Open(span), _) => return cx.fail(&span, "expected a keyword before `{`"),
             (Token::Close(_), _) if opening_brace.is_some() => return Some(statements),
-            (Token::Close(span), _) => return fail(&span, "unmatched `}`"),
+            (Token::Close(span), _) => return cx.fail(&span, "unmatched `}`"),
         }
         follows_word = is_word;
     }

@@ -2,14 +2,14 @@
 
 use super::*;
 use crate::config::diagnostic::{Diagnostic, ParseContext};
-use crate::config::source::{MemoryFiles, SourceFile};
+use crate::config::source::{Disk, MemoryFiles, SourceFile};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
 /// Returns the statements as lines of `keyword|argument { ... }`, and the diagnostics with their positions.
 fn parse_in(directory: &Path, text: &str) -> (String, Vec<String>) {
-    let cx = ParseContext::default();
+    let cx = ParseContext::new(Disk);
     let file = Arc::new(SourceFile { path: directory.join("k.conf"), text: text.to_owned() });
     let rendered = render(&parse(&file, "lb1", &cx));
     let diagnostics = match cx.finish(Some) {
@@ -135,7 +135,14 @@ fn recursive_or_malformed_input_is_reported_at_its_source() {
 fn latin_1_comment_is_decoded() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, b"# B\xfcro, 5 \xe2\x82\xac\n").unwrap();
-    assert_eq!(ParseContext::default().read(file.path()).unwrap().text, "# B\u{fc}ro, 5 \u{20ac}\n");
+    assert_eq!(ParseContext::new(Disk).read(file.path()).unwrap().text, "# B\u{fc}ro, 5 \u{20ac}\n");
+}
+
+#[test]
+fn memory_source_has_no_environment() {
+    let cx = ParseContext::new(MemoryFiles::from_iter([("k.conf", "a ${_ENV CARGO_PKG_NAME}")]));
+    parse(&cx.read(Path::new("k.conf")).unwrap(), "lb1", &cx);
+    assert!(cx.diagnostics()[0].message.starts_with("undefined parameter `_ENV CARGO_PKG_NAME`"));
 }
 
 #[test]

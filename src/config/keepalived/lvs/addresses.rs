@@ -79,8 +79,7 @@ impl ServiceAddresses {
             None => "a `fwmark` service needs a `vrrp_instance`".to_owned(),
         };
         let help = "put all instances in one `vrrp_sync_group`, or define the service in cluster.toml";
-        cx.report(Diagnostic::error(&self.name.span, message).help(help));
-        None
+        cx.reject(Diagnostic::error(&self.name.span, message).help(help))
     }
 }
 

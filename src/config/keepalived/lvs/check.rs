@@ -11,8 +11,6 @@ use crate::config::keepalived::{command, value};
 use crate::config::schema::{Check, DnsRecordType, MAX_REPLY_LENGTH, Probe, TlsFiles, UdpReply};
 use crate::config::syntax::{DNS_RECORD_TYPES, parse_domain, parse_helo_name, parse_payload, parse_reply_pattern};
 
-const MAX_UDP_PAYLOAD: u16 = 65_507;
-
 pub(super) const KEYWORDS: KeywordSet =
     KeywordSet("TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK DNS_CHECK MISC_CHECK UDP_CHECK PING_CHECK FILE_CHECK BFD_CHECK");
 
@@ -91,8 +89,8 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
             "payload" => payload = join_hex(line, cx).and_then(|hex| parse_payload(&hex, cx)),
             "require_reply" if line.arguments.is_empty() => prefix = Some(String::new()),
             "require_reply" => prefix = join_hex(line, cx).and_then(|hex| parse_reply_pattern(&hex, cx)),
-            "min_reply_length" => min_length = value::number(line, 0..=MAX_UDP_PAYLOAD, cx).unwrap_or(min_length),
-            "max_reply_length" => max_length = value::number(line, 0..=MAX_UDP_PAYLOAD, cx).unwrap_or(max_length),
+            "min_reply_length" => min_length = value::number(line, 0..=MAX_REPLY_LENGTH, cx).unwrap_or(min_length),
+            "max_reply_length" => max_length = value::number(line, 0..=MAX_REPLY_LENGTH, cx).unwrap_or(max_length),
             _ => options.parse_line(line, KeywordSet("payload require_reply min_reply_length max_reply_length"), cx),
         }
     }
@@ -148,7 +146,7 @@ fn parse_file(block: &Statement, mut options: CheckOptions, trackers: &Trackers,
     let file = value::lookup("track_file", &name, &trackers.files, cx)?;
     let weight = weight.unwrap_or(file.weight);
     options.retry.get_or_insert(0);
-    Some(options.build(Probe::file(file.object.clone(), (weight.value, weight.reverse))))
+    Some(options.build(Probe::file(file.object.clone(), weight.value, weight.reverse)))
 }
 
 fn parse_bfd(block: &Statement, mut options: CheckOptions, trackers: &Trackers, cx: &ParseContext) -> Option<Check> {
@@ -165,8 +163,7 @@ fn parse_bfd(block: &Statement, mut options: CheckOptions, trackers: &Trackers, 
     let name = value::require(name, "name", block, cx)?;
     if value::lookup("bfd_instance", &name, &trackers.bfd, cx)?.object == BfdUsers::Vrrp {
         let error = Diagnostic::error(&name.span, format!("`bfd_instance {}` is for VRRP only", name.value));
-        cx.report(error.help("add `checker` to it, or remove `vrrp`"));
-        return None;
+        return cx.reject(error.help("add `checker` to it, or remove `vrrp`"));
     }
     // BFD has its own detection time, so retries would only delay the result.
     options.retry = Some(0);

@@ -44,7 +44,7 @@ pub(super) fn parse(
         if block.keyword() == "SSL_GET" {
             let host = http.host.as_ref().filter(|_| enable_sni).and_then(|host| host.split(':').next());
             let server_name = sni_name.as_deref().or(host).map(str::to_owned);
-            match TlsConfig::load(server_name, tls_files.clone(), cx.files()) {
+            match TlsConfig::load(server_name, tls_files.clone(), cx.files.as_ref()) {
                 Ok(tls) => http.tls = Some(tls),
                 Err(error) => cx.error(url.span(), error.to_string()),
             }
@@ -95,12 +95,8 @@ fn parse_url(
 }
 
 fn parse_status(word: &Word, cx: &ParseContext) -> Option<RangeInclusive<u16>> {
-    let range = parse_status_range(&word.value);
-    if range.is_none() {
-        let error = Diagnostic::error(&word.span, format!("`{}` is not an HTTP status code or range", word.value));
-        cx.report(error.help("for example 200 or 200-299"));
-    }
-    range
+    let error = || Diagnostic::error(&word.span, format!("`{}` is not an HTTP status code or range", word.value));
+    parse_status_range(&word.value).or_else(|| cx.reject(error().help("for example 200 or 200-299")))
 }
 
 /// PCRE2 options and offsets, which are translated into the syntax of the `regex` crate.

@@ -6,7 +6,7 @@ use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
 use crate::config::keepalived::{command, value};
-use crate::config::schema::{Probe, RealServerConfig};
+use crate::config::schema::RealServerConfig;
 use crate::model::ipvs::{Checksum, Forwarding, MAX_WEIGHT, Tunnel};
 use std::net::SocketAddr;
 
@@ -18,28 +18,19 @@ const KEYWORDS: KeywordSet = KeywordSet(
 );
 
 /// The settings that a real server inherits from its virtual server and may override.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct ServerDefaults {
-    pub weight: u32,
-    pub forwarding: Forwarding,
-    pub inhibit_on_failure: bool,
-    alpha: bool,
+    pub server: RealServerConfig,
     check: CheckOptions,
-}
-
-impl Default for ServerDefaults {
-    fn default() -> Self {
-        let check = CheckOptions::default();
-        Self { weight: 1, forwarding: Forwarding::Nat, inhibit_on_failure: false, alpha: false, check }
-    }
 }
 
 impl ServerDefaults {
     /// Parses a keyword that has the same syntax in both blocks. Returns false for any other keyword.
     pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) -> bool {
+        let server = &mut self.server;
         match line.keyword() {
-            "lvs_method" | "lb_kind" => self.forwarding = parse_forwarding(line, cx).unwrap_or(self.forwarding),
-            "alpha" => self.alpha = value::flag(line, cx),
+            "lvs_method" | "lb_kind" => server.forwarding = parse_forwarding(line, cx).unwrap_or(server.forwarding),
+            "alpha" => server.alpha = value::flag(line, cx),
             "virtualhost" => self.check.virtualhost = value::string(line, cx),
             _ => return self.check.parse_timing(line, cx),
         }
@@ -57,18 +48,18 @@ pub(super) fn parse(
 ) -> Option<Spanned<RealServerConfig>> {
     let address = value::endpoint(block, cx)?;
     let globals = definitions.globals;
-    let (mut notify_up, mut notify_down, mut mail) = (None, None, globals.notify.real_server_alert());
-    let (mut upper_threshold, mut lower_threshold) = (0, 0);
+    settings.server.mail = globals.notify.real_server_alert();
     let mut checkers = Vec::new();
     for line in block.require_block(cx) {
+        let server = &mut settings.server;
         match line.keyword() {
-            "weight" => settings.weight = value::number(line, 0..=MAX_WEIGHT, cx).unwrap_or(settings.weight),
-            "inhibit_on_failure" => settings.inhibit_on_failure = value::flag(line, cx),
-            "notify_up" => notify_up = command::parse_with_user(line, globals.script_user(), cx),
-            "notify_down" => notify_down = command::parse_with_user(line, globals.script_user(), cx),
-            "smtp_alert" => mail = value::flag(line, cx),
-            "uthreshold" => upper_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
-            "lthreshold" => lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
+            "weight" => server.weight = value::number(line, 0..=MAX_WEIGHT, cx).unwrap_or(server.weight),
+            "inhibit_on_failure" => server.inhibit_on_failure = value::flag(line, cx),
+            "notify_up" => server.notify_up = command::parse_with_user(line, globals.script_user(), cx),
+            "notify_down" => server.notify_down = command::parse_with_user(line, globals.script_user(), cx),
+            "smtp_alert" => server.mail = value::flag(line, cx),
+            "uthreshold" => server.upper_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
+            "lthreshold" => server.lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
             keyword if check::KEYWORDS.contains(keyword) => checkers.push(line),
             _ if settings.parse_line(line, cx) => {}
             _ => report_unexpected(&line.head, &[KEYWORDS, TIMING_KEYWORDS, check::KEYWORDS], cx),
@@ -77,36 +68,22 @@ pub(super) fn parse(
     }
     // Each checker may override `alpha`. The server starts as down if any checker has it.
     let alpha = checkers.iter().any(|checker| {
-        with_keyword(checker.children(), "alpha").last().map_or(settings.alpha, |line| value::flag(line, cx))
+        with_keyword(checker.children(), "alpha").last().map_or(settings.server.alpha, |line| value::flag(line, cx))
     });
     let parse_checker = |checker| check::parse(checker, settings.check.clone(), definitions, cx);
     let mut checks: Vec<_> = checkers.into_iter().flat_map(parse_checker).collect();
 
     let configured_port = address.value.port();
-    let address = resolve_port(address, settings.forwarding, service_port, cx);
+    let address = resolve_port(address, settings.server.forwarding, service_port, cx);
     if configured_port > 0 && configured_port != address.value.port() {
         // Traffic goes to the service's port, but checks still use the configured one.
-        for check in checks.iter_mut().filter(|check| uses_port(&check.probe)) {
+        for check in checks.iter_mut().filter(|check| check.probe.uses_port()) {
             check.connect.port.get_or_insert(configured_port);
         }
     }
-    Some(address.map(|address| RealServerConfig {
-        address,
-        weight: settings.weight,
-        forwarding: settings.forwarding,
-        inhibit_on_failure: settings.inhibit_on_failure,
-        upper_threshold,
-        lower_threshold: lower_threshold.min(upper_threshold),
-        alpha: alpha && !checks.is_empty(),
-        checks,
-        notify_up,
-        notify_down,
-        mail,
-    }))
-}
-
-fn uses_port(probe: &Probe) -> bool {
-    matches!(probe, Probe::Tcp | Probe::Http(_) | Probe::Smtp { .. } | Probe::Dns { .. } | Probe::Udp { .. })
+    let alpha = alpha && !checks.is_empty();
+    let lower_threshold = settings.server.lower_threshold.min(settings.server.upper_threshold);
+    Some(address.map(|address| RealServerConfig { address, lower_threshold, alpha, checks, ..settings.server }))
 }
 
 /// Substitutes the service's port if the server has none, or if the forwarding method cannot translate ports.
@@ -135,16 +112,12 @@ pub(super) fn parse_forwarding(line: &Statement, cx: &ParseContext) -> Option<Fo
         "NAT" => Forwarding::Nat,
         "DR" => Forwarding::Direct,
         "TUN" => {
-            let tunnel = parse_tunnel(&line.arguments[1..]);
-            if tunnel.is_none() {
-                cx.error(&method.span, "expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`");
-            }
-            return tunnel.map(Forwarding::Tunnel);
+            let syntax = "expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`";
+            return parse_tunnel(&line.arguments[1..])
+                .map(Forwarding::Tunnel)
+                .or_else(|| cx.fail(&method.span, syntax));
         }
-        _ => {
-            cx.error(&method.span, format!("`{}` must be NAT, DR or TUN", line.keyword()));
-            return None;
-        }
+        _ => return cx.fail(&method.span, format!("`{}` must be NAT, DR or TUN", line.keyword())),
     };
     if let Some(extra) = line.arguments.get(1) {
         cx.error(&extra.span, format!("unexpected `{}` after `{}`", extra.value, method.value));

@@ -10,9 +10,9 @@ use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, with_keyword};
 use crate::config::keepalived::{command, value};
 use crate::config::raw::{RawConfig, RawService, dedup_servers, single_port};
-use crate::config::schema::{RealServerConfig, ScriptCommand};
+use crate::config::schema::{RealServerConfig, ServiceConfig};
 use crate::config::syntax::{FAMILIES, PERSISTENCE_ENGINES, SCHEDULER_FLAGS, parse_granularity};
-use crate::model::ipvs::{Forwarding, Granularity, MAX_WEIGHT, Protocol, SCHEDULERS, SchedulerFlags};
+use crate::model::ipvs::{Forwarding, MAX_WEIGHT, Protocol, SCHEDULERS};
 use hamesh_raft::command::Family;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -36,6 +36,7 @@ pub(super) fn parse(
     cx: &ParseContext,
 ) -> RawService {
     let mut options = ServiceOptions::default();
+    options.config.mail = definitions.globals.notify.virtual_server_alert();
     for line in block.require_block(cx).iter().filter(|line| line.keyword() != "real_server") {
         options.parse_line(line, definitions.globals, cx);
     }
@@ -45,8 +46,8 @@ pub(super) fn parse(
         addresses.marks.iter_mut().for_each(|mark| mark.value.1 = options.ip_family);
     }
     // A granularity implies persistence, and IPVS requires persistence for port 0.
-    if options.granularity.is_some() || addresses.listen.iter().any(|address| address.value.port() == 0) {
-        options.persistence.get_or_insert(DEFAULT_PERSISTENCE);
+    if options.config.granularity.is_some() || addresses.listen.iter().any(|address| address.value.port() == 0) {
+        options.config.persistence.get_or_insert(DEFAULT_PERSISTENCE);
     }
 
     let port = single_port(&addresses.listen, &addresses.marks);
@@ -56,7 +57,9 @@ pub(super) fn parse(
         |span: &Span, message: String| Diagnostic::warning(span, message + "; the first is used, as in keepalived");
     let servers = dedup_servers(servers, duplicate, cx);
     let quorum = options.quorum.map_or(1, |quorum| limit_quorum(&quorum, &servers, cx));
-    let sorry_method = options.sorry_server_method.unwrap_or(options.defaults.forwarding);
+    let hysteresis = options.hysteresis.map_or(0, |hysteresis| limit_hysteresis(&hysteresis, quorum, cx));
+    let (scheduler, one_packet) = (options.scheduler.unwrap_or("wlc"), options.ops.is_some());
+    let sorry_method = options.sorry_server_method.unwrap_or(options.defaults.server.forwarding);
     let sorry_server = options.sorry_server.map(|address| resolve_port(address, sorry_method, port, cx));
 
     if addresses.marks.is_empty() {
@@ -70,26 +73,9 @@ pub(super) fn parse(
         name: addresses.name,
         listen: addresses.listen,
         mark: addresses.marks,
-        protocol,
-        scheduler: options.scheduler.unwrap_or("wlc"),
-        flags: options.flags,
-        one_packet: options.ops.is_some(),
         servers,
-        persistence: options.persistence,
-        granularity: options.granularity,
-        engine: options.engine,
-        drain: None,
-        slow_start: Duration::ZERO,
-        quorum_up: options.quorum_up,
-        quorum_down: options.quorum_down,
-        mail: options.smtp_alert.unwrap_or(definitions.globals.notify.virtual_server_alert()),
         sorry_server: sorry_server.map(|server| server.map(|address| (address, sorry_method))),
-        sorry_server_inhibit: options.sorry_server_inhibit,
-        omega: options.omega,
-        ha_suspend: options.ha_suspend,
-        quorum,
-        hysteresis: options.hysteresis.map_or(0, |hysteresis| limit_hysteresis(&hysteresis, quorum, cx)),
-        min_up: 0,
+        config: ServiceConfig { protocol, scheduler, one_packet, quorum, hysteresis, ..options.config },
     }
 }
 
@@ -99,53 +85,45 @@ struct ServiceOptions {
     protocol: Option<Protocol>,
     ip_family: Option<Family>,
     scheduler: Option<&'static str>,
-    flags: SchedulerFlags,
     /// The position of `ops`, which enables one-packet scheduling.
     ops: Option<Span>,
-    persistence: Option<Duration>,
-    granularity: Option<Granularity>,
-    engine: Option<&'static str>,
     quorum: Option<Spanned<u32>>,
     hysteresis: Option<Spanned<u32>>,
-    quorum_up: Option<ScriptCommand>,
-    quorum_down: Option<ScriptCommand>,
     sorry_server: Option<Spanned<SocketAddr>>,
     sorry_server_method: Option<Forwarding>,
-    sorry_server_inhibit: bool,
-    omega: bool,
-    ha_suspend: bool,
-    smtp_alert: Option<bool>,
+    /// The settings that need no further processing.
+    config: ServiceConfig,
     defaults: ServerDefaults,
 }
 
 impl ServiceOptions {
     fn parse_line(&mut self, line: &Statement, globals: &Globals, cx: &ParseContext) {
-        let defaults = &mut self.defaults;
+        let (config, server) = (&mut self.config, &mut self.defaults.server);
         match line.keyword() {
             "protocol" => self.protocol = value::choice(line, &PROTOCOLS, cx),
             "ip_family" => self.ip_family = value::choice(line, &FAMILIES, cx),
             "lvs_sched" | "lb_algo" => self.scheduler = value::choice(line, &SCHEDULERS.map(|name| (name, name)), cx),
             "ops" => self.ops = Some(line.span().clone()),
-            "persistence_timeout" => self.persistence = parse_persistence(line, cx).or(self.persistence),
+            "persistence_timeout" => config.persistence = parse_persistence(line, cx).or(config.persistence),
             "persistence_granularity" => {
-                self.granularity = value::argument(line, cx).and_then(|word| parse_granularity(&word, cx));
+                config.granularity = value::argument(line, cx).and_then(|word| parse_granularity(&word, cx));
             }
-            "persistence_engine" => self.engine = value::choice(line, &PERSISTENCE_ENGINES, cx),
+            "persistence_engine" => config.engine = value::choice(line, &PERSISTENCE_ENGINES, cx),
             "quorum" => self.quorum = value::spanned_number(line, 0..=MAX_QUORUM, cx),
             "hysteresis" => self.hysteresis = value::spanned_number(line, 0..=MAX_QUORUM, cx),
-            "quorum_up" => self.quorum_up = command::parse_with_user(line, globals.script_user(), cx),
-            "quorum_down" => self.quorum_down = command::parse_with_user(line, globals.script_user(), cx),
+            "quorum_up" => config.quorum_up = command::parse_with_user(line, globals.script_user(), cx),
+            "quorum_down" => config.quorum_down = command::parse_with_user(line, globals.script_user(), cx),
             "sorry_server" => self.sorry_server = value::endpoint(line, cx),
             "sorry_server_lvs_method" => self.sorry_server_method = parse_forwarding(line, cx),
-            "sorry_server_inhibit" => self.sorry_server_inhibit = true,
-            "omega" => self.omega = value::flag(line, cx),
-            "ha_suspend" => self.ha_suspend = true,
-            "smtp_alert" => self.smtp_alert = Some(value::flag(line, cx)),
-            "weight" => defaults.weight = value::number_ignoring_zero(line, MAX_WEIGHT, cx).unwrap_or(defaults.weight),
-            "inhibit_on_failure" => defaults.inhibit_on_failure = true,
-            _ if defaults.parse_line(line, cx) => {}
+            "sorry_server_inhibit" => config.sorry_server_inhibit = true,
+            "omega" => config.omega = value::flag(line, cx),
+            "ha_suspend" => config.ha_suspend = true,
+            "smtp_alert" => config.mail = value::flag(line, cx),
+            "weight" => server.weight = value::number_ignoring_zero(line, MAX_WEIGHT, cx).unwrap_or(server.weight),
+            "inhibit_on_failure" => server.inhibit_on_failure = true,
+            _ if self.defaults.parse_line(line, cx) => {}
             keyword => match SCHEDULER_FLAGS.iter().find(|(name, _)| *name == keyword) {
-                Some((_, set_flag)) => set_flag(&mut self.flags),
+                Some((_, set_flag)) => set_flag(&mut config.flags),
                 None => report_unexpected(&line.head, &[KEYWORDS, TIMING_KEYWORDS], cx),
             },
         }

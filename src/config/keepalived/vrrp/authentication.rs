@@ -25,8 +25,7 @@ pub(super) fn parse(block: &Statement, cx: &ParseContext) -> Option<Spanned<Auth
         KEYWORDS.forbid_block(line, cx);
     }
     let (Some(auth_type), Some(password)) = (auth_type, password) else {
-        cx.error(block.span(), "`authentication` needs `auth_type` and `auth_pass`");
-        return None;
+        return cx.fail(block.span(), "`authentication` needs `auth_type` and `auth_pass`");
     };
     let is_ah = value::exact_choice(auth_type, &[("PASS", false), ("AH", true)], cx)?;
     if password.value.len() > Password::MAX_LEN {
@@ -76,11 +75,9 @@ impl HmacOptions {
     }
 
     pub fn build(self, advert_interval: Duration, cx: &ParseContext) -> Option<Settings> {
-        if self.active_key.is_none() {
-            cx.error(&self.span, "`auth_hmac` needs `active_key`");
-        }
+        let active_key = self.active_key.or_else(|| cx.fail(&self.span, "`auth_hmac` needs `active_key`"))?;
         let window = self.time_window.unwrap_or_else(|| default_hmac_window(advert_interval));
-        hmac_settings(self.keys, self.active_key?, self.mode, (!self.monotonic).then_some(window), cx)
+        hmac_settings(self.keys, active_key, self.mode, (!self.monotonic).then_some(window), cx)
     }
 }
 

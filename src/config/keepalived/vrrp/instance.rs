@@ -50,7 +50,8 @@ pub(super) fn parse(
     cx: &ParseContext,
 ) -> Option<RawInstance> {
     let name = value::argument(block, cx)?;
-    let mut options = InstanceOptions { notify: globals.notify.instance_defaults(), ..InstanceOptions::default() };
+    let (notify, timing) = (globals.notify.instance_defaults(), globals.timing.clone());
+    let mut options = InstanceOptions { notify, timing, ..InstanceOptions::default() };
     let mut seen: BTreeMap<&str, &Span> = BTreeMap::new();
     for line in block.require_block(cx) {
         let keyword = line.keyword();

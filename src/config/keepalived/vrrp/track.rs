@@ -49,8 +49,7 @@ fn resolve(list: &str, name: &Word, trackers: &Trackers, cx: &ParseContext) -> O
             let session = value::lookup("bfd_instance", name, &trackers.bfd, cx)?;
             if session.object == BfdUsers::Checker {
                 let message = format!("`bfd_instance {}` is for checkers only", name.value);
-                cx.report(Diagnostic::error(&name.span, message).help("add `vrrp` to it, or remove `checker`"));
-                return None;
+                return cx.reject(Diagnostic::error(&name.span, message).help("add `vrrp` to it, or remove `checker`"));
             }
             (TrackTarget::Bfd(name.value.clone()), session.weight)
         }
@@ -58,8 +57,7 @@ fn resolve(list: &str, name: &Word, trackers: &Trackers, cx: &ParseContext) -> O
             let file = value::lookup("track_file", name, &trackers.files, cx)?;
             if file.weight.value.abs() > MAX_PRIORITY_WEIGHT {
                 let message = format!("the `weight` of `track_file {}` must be between -254 and 254", name.value);
-                cx.error(&name.span, message);
-                return None;
+                return cx.fail(&name.span, message);
             }
             (TrackTarget::File(file.object.clone()), file.weight)
         }
@@ -102,16 +100,12 @@ pub(super) fn warn_forward_references(statements: &[Statement], cx: &ParseContex
 pub(super) fn parse_interface_delays(block: &Statement, cx: &ParseContext) -> Vec<(String, UpDownDelays)> {
     let parse_delay = |word: &Word| {
         let delay = value::decimal_seconds(&word.value).filter(|delay| *delay <= MAX_INTERFACE_DELAY);
-        if delay.is_none() {
-            cx.error(&word.span, "an interface delay must be between 0 and 255 seconds");
-        }
-        delay
+        delay.or_else(|| cx.fail(&word.span, "an interface delay must be between 0 and 255 seconds"))
     };
     let parse_line = |line: &Statement| {
         line.forbid_block(cx);
         let ([down @ up] | [down, up]) = line.arguments.as_slice() else {
-            cx.error(line.span(), "expected `INTERFACE DOWN_DELAY [UP_DELAY]`");
-            return None;
+            return cx.fail(line.span(), "expected `INTERFACE DOWN_DELAY [UP_DELAY]`");
         };
         let (down, up) = parse_delay(down).zip(parse_delay(up))?;
         Some((line.keyword().to_owned(), UpDownDelays { down, up }))

@@ -18,8 +18,7 @@ pub(super) fn take_option(words: &mut Vec<Word>, cx: &ParseContext) -> Option<Wo
     let index = words.iter().position(|word| word.value == "track_group")?;
     let keyword = words.remove(index);
     if index == words.len() {
-        cx.error(&keyword.span, "`track_group` needs a value");
-        return None;
+        return cx.fail(&keyword.span, "`track_group` needs a value");
     }
     Some(words.remove(index))
 }

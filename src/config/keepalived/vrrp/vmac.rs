@@ -10,22 +10,18 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Parses `use_vmac [[name] NAME] [MAC] [netlink_notify_msg] [group GROUP]`, with the options in any order. Returns
 /// the interface name, or an empty name that [`assign_names`] replaces.
 pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Option<Word> {
-    let reject = |error| {
-        cx.report(error);
-        None
-    };
     let mut name = None;
     let mut words = line.arguments.iter();
     while let Some(word) = words.next() {
         let error = |message| Diagnostic::error(&word.span, message);
         match word.value.as_str() {
             "netlink_notify_msg" => cx.warn(&word.span, "`netlink_notify_msg` has no effect"),
-            "group" => return reject(error("an interface group is not supported")),
+            "group" => return cx.reject(error("an interface group is not supported")),
             text if text.contains(':') => {
                 let help = "remove it on every router with this VRID";
-                return reject(error("a custom virtual MAC address is not supported").help(help));
+                return cx.reject(error("a custom virtual MAC address is not supported").help(help));
             }
-            _ if name.is_some() => return reject(error("`use_vmac` takes one interface name")),
+            _ if name.is_some() => return cx.reject(error("`use_vmac` takes one interface name")),
             "name" => name = words.next().or(Some(word)),
             _ => name = Some(word),
         }

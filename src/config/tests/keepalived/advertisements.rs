@@ -3,7 +3,7 @@
 use super::*;
 
 fn timing(instance: &str, globals: &str) -> (crate::vrrp::timing::Timing, Vec<String>) {
-    let config = load_text(&format!("global_defs {{\n{globals}\n}}\n{INSTANCE}{instance}\n}}\n"));
+    let config = load_conf(&format!("global_defs {{\n{globals}\n}}\n{INSTANCE}{instance}\n}}\n"));
     (config.instances["VI_1"].timing, config.warnings.iter().map(|w| w.message.clone()).collect())
 }
 
@@ -97,7 +97,7 @@ fn unicast_and_source_settings_match_keepalived() {
     assert_eq!(bounded.source, None);
     let peer_block = "unicast_peer {\n10.0.0.2\n10.0.0.3\n}\n";
     assert!(load_instance(&format!("{peer_block}check_unicast_src")).0.unicast.unwrap().check_source);
-    let globally = load_text(&format!("global_defs {{\nvrrp_check_unicast_src\n}}\n{INSTANCE}{peer_block}}}\n"));
+    let globally = load_conf(&format!("global_defs {{\nvrrp_check_unicast_src\n}}\n{INSTANCE}{peer_block}}}\n"));
     assert_eq!(globally.instances["VI_1"].unicast, Some(Unicast { check_source: true, ..unicast }));
     assert_eq!(load_instance("mcast_src_ip 10.0.0.9").0.source, Some(ip(9)));
     let (without_peers, warnings) = load_instance("unicast_src_ip 10.0.0.1");
@@ -131,9 +131,9 @@ fn auth_hmac_is_parsed_and_validated() {
     let key = "0123456789abcdef0123456789abcdef";
     let one_key = format!("key 7 {key}\nactive_key 7");
     let hmac = |lines: &str| {
-        let (group, warnings) = load_instance(&format!("version 3\nauth_hmac {{\n{lines}\n}}"));
+        let (instance, warnings) = load_instance(&format!("version 3\nauth_hmac {{\n{lines}\n}}"));
         assert_eq!(warnings, Vec::<String>::new());
-        group.hmac.unwrap()
+        instance.hmac.unwrap()
     };
     let plain = hmac(&one_key);
     assert_eq!((plain.active, plain.mode, plain.window), (7, Mode::Enforce, Some(Duration::from_secs(5))));

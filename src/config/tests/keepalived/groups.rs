@@ -12,7 +12,7 @@ fn track_group_members_track_the_interfaces_of_static_entries() {
         "{GROUPS}static_ipaddress {{\n10.2.0.1/24 dev eth2 track_group near\n10.1.0.9/24 track_group near dev eth1\n}}\n\
          static_routes {{\n10.5.0.0/16 via 10.3.0.2 dev eth3 track_group far\n}}\nstatic_rules {{\nfrom 10.5.0.0/16 iif eth4 lookup 5 priority 9 track_group far\n}}\n"
     );
-    let config = load_files(&[("hamesh.toml", NODE), ("k.conf", &text)]);
+    let config = load_conf(&text);
     let tracked = |name: &str| {
         let interface = |track: &Track| {
             let TrackTarget::Interface(name) = &track.target else { return format!("{:?}", track.target) };
@@ -33,7 +33,7 @@ fn instance_tracks_the_interfaces_of_its_routes_and_rules() {
             "vrrp_instance a {{\ninterface eth0\nuse_vmac\nvirtual_router_id 1\ntrack_interface {{\neth3 weight 5\n}}\n{lines}\n\
              virtual_ipaddress {{\n10.0.0.1/24\n}}\n}}\n"
         );
-        let config = load_files(&[("hamesh.toml", NODE), ("k.conf", &text)]);
+        let config = load_conf(&text);
         assert!(config.warnings.iter().all(|warning| warning.message.contains("`priority`")), "{:?}", config.warnings);
         config.instances["a"].track.iter().map(|track| (track.target.clone(), track.weight)).collect::<Vec<_>>()
     };
@@ -70,16 +70,16 @@ fn garp_group_interfaces_share_a_rate_limit() {
     let text = format!(
         "{GROUPS}global_defs {{\nvrrp_garp_interval 0.5\n}}\ngarp_group {{\ngarp_interval 0.1\ninterfaces {{\neth0\neth1\n}}\n}}\n"
     );
-    let config = load_files(&[("hamesh.toml", NODE), ("k.conf", &text)]);
+    let config = load_conf(&text);
     for name in ["a", "b"] {
-        let group = &config.instances[name];
+        let instance = &config.instances[name];
         assert_eq!(
-            (group.timing.garp.interval, group.garp_group.as_deref()),
+            (instance.timing.garp.interval, instance.garp_group.as_deref()),
             (Duration::from_millis(100), Some("eth0+eth1"))
         );
     }
     let text = text.replace("garp_interval 0.1\ninterfaces {\neth0\neth1\n}", "gna_interval 0.1\ninterface eth0");
-    let config = load_files(&[("hamesh.toml", NODE), ("k.conf", &text)]);
+    let config = load_conf(&text);
     let rate_limit =
         |name: &str| (config.instances[name].timing.garp.interval, config.instances[name].garp_group.clone());
     assert_eq!(rate_limit("a"), (Duration::ZERO, None), "the group has no `garp_interval`");

@@ -124,7 +124,7 @@ fn vmac_names_match_keepalived() {
     };
     let named = |instances: &[String]| {
         let config = load_files(&[("hamesh.toml", GUARD), ("keepalived.conf", &instances.concat())]);
-        let devices = config.instances.values().filter_map(|group| group.virtual_mac.clone());
+        let devices = config.instances.values().filter_map(|instance| instance.virtual_mac.clone());
         devices.collect::<Vec<_>>()
     };
     let ipv6 = |name| instance(name, "eth0", "", "2001:db8::10");

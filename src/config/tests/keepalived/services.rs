@@ -38,7 +38,7 @@ const VIRTUAL_SERVER: &str = "virtual_server 10.0.0.100 443 {
 #[test]
 fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
     use crate::model::ipvs::{Checksum, Forwarding, Protocol, Tunnel};
-    let config = load_text(&format!("{VIRTUAL_SERVER}{INSTANCE}}}\n"));
+    let config = load_conf(&format!("{VIRTUAL_SERVER}{INSTANCE}}}\n"));
     assert_eq!(config.services.keys().collect::<Vec<_>>(), ["10.0.0.100:443/tcp"]);
     let service = &config.services["10.0.0.100:443/tcp"];
     assert_eq!((service.vip.as_str(), service.protocol, service.scheduler), ("VI_1", Protocol::Tcp, "wrr"));
@@ -107,7 +107,7 @@ fn check_timeout_may_exceed_the_interval() {
     real_server 10.0.5.14 80 { SSL_GET { url { path / } } }
 }
 ";
-    let config = load_text(&format!("{servers}{INSTANCE}}}\n"));
+    let config = load_conf(&format!("{servers}{INSTANCE}}}\n"));
     let servers = &config.services["10.0.0.100:80/tcp"].servers;
     let times = servers.iter().map(|server| {
         let check = &server.checks[0];
@@ -127,7 +127,7 @@ fn dns_and_smtp_checks_have_keepalived_defaults() {
         connect_timeout 2 } }
 }
 ";
-    let config = load_text(&format!("{servers}{INSTANCE}}}\n"));
+    let config = load_conf(&format!("{servers}{INSTANCE}}}\n"));
     let servers = &config.services["10.0.0.100:53/udp"].servers;
     let interval = Duration::from_secs(6);
     let dns = Probe::Dns { name: "example.org".to_owned(), record: DnsRecordType::A };
@@ -186,7 +186,7 @@ fn invalid_virtual_servers_are_rejected() {
     let marked = format!("{two}virtual_server fwmark 7 {{\n protocol TCP\n}}\n");
     let report = errors(&marked);
     assert!(report.contains("the instance of this `fwmark` service is ambiguous: `VI_1` or `VI_2`"), "{report}");
-    let synced = load_text(&format!("{marked}vrrp_sync_group all {{\n group {{\n VI_1\n VI_2\n }}\n}}\n"));
+    let synced = load_conf(&format!("{marked}vrrp_sync_group all {{\n group {{\n VI_1\n VI_2\n }}\n}}\n"));
     assert_eq!(synced.services["fwmark 7"].vip, "VI_1", "the instances fail over together");
     assert_eq!(
         errors_with_instance(
@@ -230,7 +230,7 @@ fn invalid_virtual_servers_are_rejected() {
 
 #[test]
 fn virtual_server_has_keepalived_defaults() {
-    let config = load_text(&format!("{INSTANCE}}}\nvirtual_server 10.0.0.100 53 {{\n persistence_timeout\n}}\n"));
+    let config = load_conf(&format!("{INSTANCE}}}\nvirtual_server 10.0.0.100 53 {{\n persistence_timeout\n}}\n"));
     let service = &config.services["10.0.0.100:53/udp"];
     assert_eq!((service.scheduler, service.persistence), ("wlc", Some(Duration::from_secs(360))));
     let warnings: Vec<&str> = config.warnings.iter().map(|warning| warning.message.as_str()).collect();
@@ -244,7 +244,7 @@ fn zero_is_ignored_in_virtual_server_and_checker_options_override() {
          real_server 10.0.0.11 80 {{\n TCP_CHECK {{\n alpha no\n }}\n }}\n\
          real_server 10.0.0.12 80 {{\n HTTP_GET {{\n retry 0\n url {{\n path /\n regex \"a|b\"\n regex_min_offset 10\n }}\n }}\n }}\n}}\n"
     );
-    let config = load_text(&text);
+    let config = load_conf(&text);
     let servers = &config.services["10.0.0.100:80/tcp"].servers;
     assert_eq!([servers[0].weight, servers[1].weight], [1, 1]);
     assert_eq!([servers[0].alpha, servers[1].alpha], [false, true]);

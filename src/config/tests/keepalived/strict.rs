@@ -12,7 +12,7 @@ fn instance(lines: &str, address: &str) -> String {
 /// Returns the instance and the warnings.
 fn load_with_globals(globals: &str, lines: &str, address: &str) -> (InstanceConfig, Vec<String>) {
     let text = format!("global_defs {{\n{globals}\n}}\n{}", instance(lines, address));
-    let config = load_files(&[("hamesh.toml", NODE), ("k.conf", &text)]);
+    let config = load_conf(&text);
     (config.instances["v"].clone(), config.warnings.iter().map(|warning| warning.message.clone()).collect())
 }
 
@@ -56,7 +56,7 @@ fn accept_mode_depends_on_strict_mode_version_and_priority() {
     }
     let toml = |lines: &str| {
         let text = format!("{WEB}{lines}");
-        load_files(&[("hamesh.toml", tests::NODE), ("cluster.toml", &text)]).instances["web"].accepts_packets()
+        load_cluster(&text).instances["web"].accepts_packets()
     };
     assert!(toml("") && !toml("accept = false\n") && toml("accept = false\npriority = 255\n"));
 }

@@ -21,7 +21,7 @@ fn tracked_scripts_and_interfaces_have_keepalived_defaults() {
         &format!("global_defs {{\n enable_script_security\n script_user nobody\n}}\n{SCRIPT}"),
         "track_script {\nchk\n}\ntrack_interface {\neth0 weight 5\neth1\neth2 weight 30 reverse\n}",
     );
-    let config = load_text(&text);
+    let config = load_conf(&text);
     let script = TrackScript {
         command: ["/usr/bin/test", "-e", "/run/a b"].map(str::to_owned).to_vec(),
         user: Some("nobody".to_owned()),
@@ -65,7 +65,7 @@ fn script_defined_after_its_use_is_tracked_with_a_warning() {
     let instance = format!("{INSTANCE}track_script {{\ns\n}}\n}}\n");
     let script = "vrrp_script s {\nscript \"/bin/sh -c \\\"echo \\\\\\\"a b\\\\\\\"\\\"\"\nuser root\n}\n";
     let warned = |text: &str| {
-        let config = load_text(text);
+        let config = load_conf(text);
         assert_eq!(config.instances["VI_1"].track.len(), 1);
         assert_eq!(config.scripts["s"].command, ["/bin/sh", "-c", "echo \"a b\""], "unescaped twice, as in keepalived");
         config.warnings.iter().any(|warning| warning.message.starts_with("`s` is defined after its use"))
@@ -80,7 +80,7 @@ fn overriding_a_weight_keeps_reverse() {
     for (line, weight, reverse) in
         [("s", 20, true), ("s weight 30", 30, true), ("s weight 30 noreverse", 30, false), ("s weight 0", 0, true)]
     {
-        let config = load_text(&format!("{script}{INSTANCE}track_script {{\n{line}\n}}\n}}\n"));
+        let config = load_conf(&format!("{script}{INSTANCE}track_script {{\n{line}\n}}\n}}\n"));
         let [track] = &config.instances["VI_1"].track[..] else { panic!("{line}") };
         assert_eq!((track.weight, track.reverse), (weight, reverse), "{line}");
     }
@@ -90,7 +90,7 @@ fn overriding_a_weight_keeps_reverse() {
 fn address_owner_keeps_only_unweighted_tracks() {
     let files = "track_file f {\nfile /f\n}\ntrack_file g {\nfile /g\nweight 2\n}\n";
     let lists = "priority 255\ntrack_interface {\neth1\neth2 weight 5\n}\ntrack_file {\nf\ng\n}\n";
-    let config = load_text(&format!("{files}{INSTANCE}{lists}}}\n"));
+    let config = load_conf(&format!("{files}{INSTANCE}{lists}}}\n"));
     let tracks: Vec<_> =
         config.instances["VI_1"].track.iter().map(|track| format!("{:?} {}", track.target, track.weight)).collect();
     assert_eq!(tracks, ["Interface(\"eth1\") 0", "File(\"/f\") 0"]);
