@@ -157,8 +157,8 @@ impl Claims {
     /// Whether the gate may be armed. Until the registration is applied, the log may still be replaying, so a resumed
     /// grant that is missing from `state` can be neither extended nor considered lost.
     pub(super) fn may_arm(&self, sid: SessionId, state: &State) -> bool {
-        self.registration_index.is_some()
-            || self.groups.iter().all(|(group, claim)| claim.is_granted(group, sid, state))
+        let mut open = self.groups.iter().filter(|(_, claim)| claim.step != Step::Releasing);
+        self.registration_index.is_some() || open.all(|(group, claim)| claim.is_granted(group, sid, state))
     }
 
     /// Whether the applied state is at least as new as the resumed record.
@@ -294,6 +294,9 @@ impl Claims {
             {
                 // A successor cannot amend the group until it has become the holder.
                 if state.holder(group) == Some(grant) {
+                    // The record's index must include an applied amendment, or the next process could compare its
+                    // configuration with the old addresses and release the group.
+                    record_changed |= claim.amendment.as_ref().is_some_and(|pending| pending.since != grant.since);
                     claims.extend(claim.amend(now, group, grant, target));
                     // After a crash, the next process must not resume an address that another group may hold by then.
                     let entry = (group.clone(), token);
