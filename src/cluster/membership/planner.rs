@@ -16,6 +16,8 @@ const REPLACE_AFTER: Duration = Duration::from_secs(30);
 const ACTION_DELAY: Duration = Duration::from_millis(250);
 /// The minimum time before a leader yields to a better placed voter.
 const MIN_LEADERSHIP: Duration = Duration::from_secs(5);
+/// The minimum time before a leader yields because its lease port is blocked. No VIP can fail over meanwhile.
+const MIN_BLOCKED_LEADERSHIP: Duration = Duration::from_secs(1);
 /// The time limit of each stage of a [`VoteHandover`].
 const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping sole voter waits for another director to connect. This delays the last stop of a cluster.
@@ -131,7 +133,8 @@ impl Planner {
             .filter(|node| !cluster.reachable.contains_key(node) || !cluster.lease_peers.contains(node))
             .map(|node| (node, self.unavailable_since.get(&node).copied().unwrap_or(now)))
             .collect();
-        let may_yield = now.since(leading_since) >= MIN_LEADERSHIP;
+        let min_leadership = if cluster.lease_peers.is_empty() { MIN_BLOCKED_LEADERSHIP } else { MIN_LEADERSHIP };
+        let may_yield = now.since(leading_since) >= min_leadership;
         // No event announces that an unresponsive follower has left the reachable window.
         let all_responsive = cluster.other_members().all(|node| cluster.responsive.contains(&node));
         let is_stable = may_yield && all_responsive && self.unavailable_since.is_empty();
@@ -359,7 +362,7 @@ mod tests {
     #[test]
     fn leader_with_blocked_lease_port_yields_to_responsive_voter() {
         let cluster = ClusterSnapshot { lease_peers: nodes(&[]), responsive: nodes(&[3]), ..cluster(3, &[1, 2, 3]) };
-        assert_eq!(first_action(&cluster), Some((at(5_250), Action::TransferLeadership(NodeId(3)))));
+        assert_eq!(first_action(&cluster), Some((at(1_250), Action::TransferLeadership(NodeId(3)))));
     }
 
     #[test]
