@@ -3,6 +3,7 @@
 use crate::config::{Config, InstanceConfig};
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_raft::command::{GateId, GroupDefinition, GroupName};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 /// The instances of `group` that have a priority on this node, in configuration order.
@@ -44,4 +45,19 @@ pub fn resumable(config: &Config, record: &LeaseRecord, gate: GateId) -> Option<
         return None;
     }
     groups.iter().flatten().map(|name| config.local_instance(name).map(InstanceConfig::definition)).collect()
+}
+
+/// The VIPs that the session in `record` keeps, each after the name of its device. A copy on another device belongs to
+/// an earlier configuration. The caller must remove it, because the director does not know about it.
+pub fn resumed_addresses<'a>(config: &'a Config, record: &LeaseRecord) -> BTreeSet<(&'a str, IpAddr)> {
+    let names = record.grants.iter().flat_map(|(group, _)| config.instances_of(group));
+    let mut addresses = BTreeSet::new();
+    for instance in names.filter_map(|name| config.local_instance(&name)) {
+        for address in instance.definition().addresses {
+            let interface = instance.interface_of(address);
+            let vmac = instance.virtual_mac.as_deref().filter(|_| interface == instance.interface);
+            addresses.insert((vmac.unwrap_or(interface), address));
+        }
+    }
+    addresses
 }

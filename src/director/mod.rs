@@ -35,7 +35,7 @@ pub use action::{
     OperationId, Placement, ReloadError, SuspectedConflict,
 };
 pub use event::{Event, LanId, NeighbourPacket, VrrpPacket};
-pub use groups::{lease_definition, localnode_addresses, resumable};
+pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses};
 pub use leases::ActionSequence;
 pub use links::link_specs;
 pub use peer_links::{PeerLinkState, PeerLinks};

@@ -10,7 +10,7 @@ use super::sockets::LinkSockets;
 use super::{fault_injection, static_network};
 use crate::config::Config;
 use crate::director::{self, link_specs, localnode_addresses};
-use crate::kernel::address::Addresses;
+use crate::kernel::address::{Addresses, AssignedAddress};
 use crate::kernel::link::{self, Links};
 use crate::kernel::routing::Routes;
 use crate::lvs::Lvs;
@@ -91,17 +91,24 @@ pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedH
         if kept.contains(name) {
             routing.routes.extend(instance.routing.routes.iter().cloned());
             routing.rules.extend(instance.routing.rules.iter().cloned());
-        } else if !config.node.guard {
+        } else {
             for interface in instance.macvlans().iter().map(|device| device.name).chain(instance.required_interfaces())
             {
                 stale.entry(interface).or_default().extend(instance.definition().addresses);
             }
         }
     }
+    let kept_addresses = resumed.as_ref().map(|record| director::resumed_addresses(config, record)).unwrap_or_default();
     let mut open_links = Vec::new();
     for (name, link) in existing {
-        if let Some(stale) = stale.get(name) {
-            remove_stale_addresses(&addresses, &link.interface, stale).await?;
+        let is_stale = |AssignedAddress { vip, lifetime, .. }: &AssignedAddress| {
+            // An earlier configuration may have put a VIP on this interface. A permanent copy is not from hamesh.
+            let is_ours = stale.get(name).is_some_and(|stale| stale.contains(&vip.address))
+                || (lifetime.is_some() && vips.binary_search(&vip.address).is_ok());
+            is_ours && !kept_addresses.contains(&(name, vip.address))
+        };
+        if !config.node.guard {
+            remove_stale_addresses(&addresses, &link.interface, is_stale).await?;
         }
         // A virtual MAC device must not send anything before the gate is in place.
         if specs[name].vmac.is_some() {
@@ -196,10 +203,10 @@ async fn lock_ruleset() -> Result<LockedRuleset, GateError> {
 async fn remove_stale_addresses(
     addresses: &Addresses,
     interface: &Interface,
-    stale: &BTreeSet<IpAddr>,
+    is_stale: impl Fn(&AssignedAddress) -> bool,
 ) -> Result<(), FailoverError> {
-    let assigned = addresses.list(interface).await?.into_iter().map(|address| address.vip);
-    let vips: Vec<_> = assigned.filter(|vip| stale.contains(&vip.address)).collect();
+    let assigned = addresses.list(interface).await?;
+    let vips: Vec<_> = assigned.into_iter().filter(is_stale).map(|address| address.vip).collect();
     if let Some(first) = vips.first() {
         tracing::info!(interface = interface.name, count = vips.len(), %first, "removing addresses of the previous run");
         addresses.remove(interface, &vips).await?;
