@@ -3,128 +3,126 @@
 use hamesh_fencing::clock::LeaseInstant;
 use std::time::Duration;
 
-/// True time since the beginning of the schedule; no node can read it.
+/// True time since the start of the schedule. No node can read it.
 pub type Time = Duration;
 
 pub const MILLION: u32 = 1_000_000;
-/// Far enough from the beginning of the wall clock to be set back by decades.
-const PRESENT: Duration = Duration::from_secs(56 * 365 * 24 * 3600);
-/// The most that NTP slews, forward or back.
-const SLEW: u32 = 80_000;
+/// Large enough for the wall clock to be set back by decades.
+const INITIAL_WALL_TIME: Duration = Duration::from_secs(56 * 365 * 24 * 3600);
+/// The largest NTP slew in either direction.
+const MAX_SLEW_PPM: u32 = 80_000;
 
-/// The clocks of one boot of one machine. Rates are in ticks per million true ones.
+/// The clocks of one machine since its last boot. Rates are in millionths of true time.
 #[derive(Clone, Debug)]
 pub struct Clocks {
-    crystal: u32,
-    /// The kernel's timers and the wall clock are slewed by NTP, `CLOCK_MONOTONIC_RAW` is not.
-    slewed: u32,
-    /// Since the machine had been awake for so long, when the kernel's timers had counted this.
+    raw_rate: u32,
+    /// The rate of kernel timers and the wall clock. NTP does not affect `CLOCK_MONOTONIC_RAW`.
+    slewed_rate: u32,
+    /// The time awake and the value of [`Self::jiffies`] when the slew last changed.
     slewed_since: (Duration, Duration),
-    /// What the wall clock says when the timers and the sleep say nothing.
-    wall0: Duration,
-    /// How often somebody has set the wall clock back.
-    set_back: u32,
-    boot0: Duration,
-    raw0: Duration,
-    slept: Duration,
-    asleep_since: Option<Time>,
+    wall_offset: Duration,
+    /// How many times the wall clock was set back.
+    backward_steps: u32,
+    boot_offset: Duration,
+    raw_offset: Duration,
+    past_suspend_time: Duration,
+    suspended_since: Option<Time>,
 }
 
 impl Clocks {
-    /// That drift by up to so many ppm.
-    pub fn any(rng: &mut fastrand::Rng, drift: u32) -> Self {
-        // The ends of the range are where the margins are thin.
-        let crystal = match rng.u8(0..4) {
+    /// Random clocks that drift by at most `drift` ppm.
+    pub fn random(rng: &mut fastrand::Rng, drift: u32) -> Self {
+        // Favour the extremes, where the safety margins are smallest.
+        let raw_rate = match rng.u8(0..4) {
             0 => MILLION - drift,
             1 => MILLION + drift,
             _ => rng.u32(MILLION - drift..=MILLION + drift),
         };
         Self {
-            crystal,
-            slewed: crystal + any_slew(rng) - SLEW,
+            raw_rate,
+            slewed_rate: raw_rate + random_slew(rng) - MAX_SLEW_PPM,
             slewed_since: (Duration::ZERO, Duration::ZERO),
-            wall0: PRESENT,
-            set_back: 0,
-            boot0: Duration::from_millis(rng.u64(0..1_000_000)),
-            raw0: Duration::from_millis(rng.u64(0..1_000_000)),
-            slept: Duration::ZERO,
-            asleep_since: None,
+            wall_offset: INITIAL_WALL_TIME,
+            backward_steps: 0,
+            boot_offset: Duration::from_millis(rng.u64(0..1_000_000)),
+            raw_offset: Duration::from_millis(rng.u64(0..1_000_000)),
+            past_suspend_time: Duration::ZERO,
+            suspended_since: None,
         }
     }
 
-    pub fn read(&self, t: Time) -> LeaseInstant {
-        let raw = scaled(self.awake(t), self.crystal);
-        LeaseInstant::from_parts(self.boot0 + raw + self.asleep(t), self.raw0 + raw)
+    pub fn read(&self, now: Time) -> LeaseInstant {
+        let raw = scaled(self.awake(now), self.raw_rate);
+        LeaseInstant::from_parts(self.boot_offset + raw + self.suspend_time(now), self.raw_offset + raw)
     }
 
-    /// What the kernel's own timers count: slewed, and still in suspend.
-    pub fn jiffies(&self, t: Time) -> Duration {
+    /// The clock of kernel timers. It is slewed, and stops during suspend.
+    pub fn jiffies(&self, now: Time) -> Duration {
         let (awake, counted) = self.slewed_since;
-        counted + scaled(self.awake(t).saturating_sub(awake), self.slewed)
+        counted + scaled(self.awake(now).saturating_sub(awake), self.slewed_rate)
     }
 
-    /// The wall clock, as far as `meta time` is concerned: slewed, and it counts suspend.
-    pub fn wall(&self, t: Time) -> Duration {
-        self.wall0 + self.jiffies(t) + self.asleep(t)
+    /// The clock of the nftables `meta time` match. It is slewed, and runs during suspend.
+    pub fn wall(&self, now: Time) -> Duration {
+        self.wall_offset + self.jiffies(now) + self.suspend_time(now)
     }
 
-    /// Somebody sets the wall clock, by as much forward or back.
-    pub fn set_wall(&mut self, forward: bool, by: Duration) {
-        self.set_back += u32::from(!forward);
-        self.wall0 = if forward { self.wall0 + by } else { self.wall0.saturating_sub(by) };
+    pub fn step_wall(&mut self, forward: bool, by: Duration) {
+        self.backward_steps += u32::from(!forward);
+        self.wall_offset = if forward { self.wall_offset + by } else { self.wall_offset.saturating_sub(by) };
     }
 
-    pub fn set_back(&self) -> u32 {
-        self.set_back
+    pub fn backward_steps(&self) -> u32 {
+        self.backward_steps
     }
 
-    /// NTP slews otherwise from now on.
-    pub fn slew(&mut self, rng: &mut fastrand::Rng, t: Time) {
-        self.slewed_since = (self.awake(t), self.jiffies(t));
-        self.slewed = self.crystal + any_slew(rng) - SLEW;
+    /// Changes the NTP slew to a random value.
+    pub fn slew(&mut self, rng: &mut fastrand::Rng, now: Time) {
+        self.slewed_since = (self.awake(now), self.jiffies(now));
+        self.slewed_rate = self.raw_rate + random_slew(rng) - MAX_SLEW_PPM;
     }
 
-    /// How far the crystal is off, in ppm.
+    /// The error of the hardware clock, in ppm.
     pub fn drift(&self) -> u32 {
-        self.crystal.abs_diff(MILLION)
+        self.raw_rate.abs_diff(MILLION)
     }
 
     pub fn is_slewed(&self) -> bool {
-        self.slewed != self.crystal
+        self.slewed_rate != self.raw_rate
     }
 
-    pub fn suspend(&mut self, t: Time) {
-        self.asleep_since.get_or_insert(t);
+    pub fn suspend(&mut self, now: Time) {
+        self.suspended_since.get_or_insert(now);
     }
 
-    pub fn resume(&mut self, t: Time) {
-        self.slept = self.asleep(t);
-        self.asleep_since = None;
+    pub fn resume(&mut self, now: Time) {
+        self.past_suspend_time = self.suspend_time(now);
+        self.suspended_since = None;
     }
 
     pub fn is_suspended(&self) -> bool {
-        self.asleep_since.is_some()
+        self.suspended_since.is_some()
     }
 
-    pub fn asleep(&self, t: Time) -> Duration {
-        self.slept + self.asleep_since.map_or(Duration::ZERO, |since| t.saturating_sub(since))
+    pub fn suspend_time(&self, now: Time) -> Duration {
+        self.past_suspend_time + self.suspended_since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
-    fn awake(&self, t: Time) -> Duration {
-        t.saturating_sub(self.asleep(t))
+    fn awake(&self, now: Time) -> Duration {
+        now.saturating_sub(self.suspend_time(now))
     }
 }
 
-fn any_slew(rng: &mut fastrand::Rng) -> u32 {
+fn random_slew(rng: &mut fastrand::Rng) -> u32 {
     match rng.u8(0..8) {
         0 | 1 => 0,
-        2 => rng.u32(0..2 * SLEW),
-        _ => SLEW,
+        2 => rng.u32(0..2 * MAX_SLEW_PPM),
+        _ => MAX_SLEW_PPM,
     }
 }
 
 fn scaled(span: Duration, rate: u32) -> Duration {
-    // A schedule takes seconds, so this is far from the end of 64 bits.
+    // This overflows only after five hours of simulated time.
     let nanos = u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
     Duration::from_nanos(nanos * u64::from(rate) / u64::from(MILLION))
 }

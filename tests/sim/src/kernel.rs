@@ -1,158 +1,169 @@
-//! A model of the gate in one network namespace: what the kernel keeps when the process is gone.
+//! A model of the interfaces, addresses and IPVS services of one network namespace.
 
-use crate::clocks::{Clocks, MILLION, Time};
-use hamesh_fencing::clock::{MAX_CLOSE_DELAY, LeaseInstant};
-use hamesh_fencing::record::LeaseRecord;
-use hamesh_raft::command::{GateId, GroupName, FencingToken};
-use std::collections::BTreeMap;
+use crate::clocks::Time;
+use crate::lan::{address_of, mac_of};
+use crate::settings::INTERFACES;
+use hamesh::director::{HostError, Operation, Placement};
+use hamesh::model::address::{Interface, Mac};
+use hamesh::model::link::Link;
+use hamesh_raft::command::{GroupName, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Which gate a schedule has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// As `nf_tables` does it: a relative element timeout and an absolute bound, both armed short.
-    Nftables,
-    /// The worst gate that keeps the promise made in Lg: shut just this long after the deadline. The real one's margin
-    /// would hide what is wrong with the protocol.
-    Latest(Duration),
+/// The daemon adds this to every address lifetime.
+const LIFETIME_MARGIN: Duration = Duration::from_secs(1);
+
+pub struct Kernel {
+    pub devices: BTreeMap<String, Device>,
+    /// The instances whose IPVS services are programmed.
+    pub services: BTreeSet<GroupName>,
+    /// The interfaces with changes that the link monitor has yet to report.
+    pub unreported: BTreeSet<String>,
+    node: NodeId,
+    last_index: u32,
 }
 
-/// One gate.
-#[derive(Clone, Debug)]
-pub struct Gate {
-    pub id: GateId,
-    kind: Kind,
-    /// The token is for the checks: a kernel knows none.
-    held: BTreeMap<GroupName, (FencingToken, Vec<IpAddr>)>,
-    until: Option<Until>,
-    /// S4: when it must be shut if its process does nothing any more.
-    at_latest: Time,
+#[derive(Default)]
+pub struct Device {
+    pub index: u32,
+    /// The parent and address of a virtual MAC device.
+    pub vmac: Option<(String, Mac)>,
+    pub up: bool,
+    /// Whether the gate filters the frames that this device sends.
+    pub gate_attached: bool,
+    pub has_sockets: bool,
+    /// Each VIP and the end of its lifetime. Expired ones stay listed, so that expiry cannot hide a missing removal.
+    pub addresses: BTreeMap<IpAddr, Time>,
 }
 
-/// The ends of the session's element.
-#[derive(Clone, Copy, Debug)]
-struct Until {
-    deadline: LeaseInstant,
-    jiffies: Duration,
-    wall: Duration,
-    /// How long the machine had slept until then.
-    asleep: Duration,
-    /// How often its wall clock had been set back.
-    set_back: u32,
-}
-
-/// An arming between the computation of the remainder and the kernel's having it.
-#[derive(Clone, Copy, Debug)]
-pub struct Arming {
-    pub computed: Time,
-    deadline: LeaseInstant,
-    remainder: Duration,
-    wall: Duration,
-}
-
-/// Taken off what is left, as by the real gate.
-const MARGIN: Duration = Duration::from_millis(20);
-
-impl Arming {
-    /// One that took longer is undone.
-    pub fn slowest(&self) -> Duration {
-        MARGIN / 2 + (self.remainder + MARGIN) / 89
-    }
-}
-
-impl Gate {
-    pub fn new(id: GateId, kind: Kind) -> Self {
-        Self { id, kind, held: BTreeMap::new(), until: None, at_latest: Time::ZERO }
+impl Kernel {
+    pub fn new(node: NodeId) -> Self {
+        let (devices, services, unreported) = Default::default();
+        let mut kernel = Self { devices, services, unreported, node, last_index: 0 };
+        INTERFACES.into_iter().for_each(|name| kernel.create_device(name, None));
+        kernel
     }
 
-    /// Computes how long the element may live; `None` when nothing is left.
-    pub fn compute(clocks: &Clocks, t: Time, deadline: LeaseInstant) -> Option<Arming> {
-        let left = clocks.read(t).until(deadline) * 89 / 100;
-        let remainder = left.checked_sub(MARGIN).filter(|left| !left.is_zero())?;
-        Some(Arming { computed: t, deadline, remainder, wall: clocks.wall(t) + remainder })
+    /// Does nothing if the device exists. A virtual MAC device is initially down.
+    pub fn create_device(&mut self, name: &str, vmac: Option<(String, Mac)>) {
+        if !self.devices.contains_key(name) {
+            self.last_index += 1;
+            let device = Device { index: self.last_index, up: vmac.is_none(), vmac, ..Device::default() };
+            self.devices.insert(name.to_owned(), device);
+            self.unreported.insert(name.to_owned());
+        }
     }
 
-    /// The kernel has it.
-    pub fn arm(&mut self, clocks: &Clocks, t: Time, arming: Arming) {
-        let Arming { deadline, remainder, wall, .. } = arming;
-        let (jiffies, asleep) = (clocks.jiffies(t) + remainder, clocks.asleep(t));
-        self.until = Some(Until { deadline, jiffies, wall, asleep, set_back: clocks.set_back() });
+    pub fn delete_device(&mut self, name: &str) {
+        for name in self.with_children(name) {
+            self.devices.remove(&name);
+            self.unreported.insert(name);
+        }
     }
 
-    /// For when it was armed last, if it is: what a process arms again once the wall clock was set.
-    pub fn deadline(&self) -> Option<LeaseInstant> {
-        self.until.map(|until| until.deadline)
+    pub fn set_up(&mut self, name: &str, up: bool) {
+        if let Some(device) = self.devices.get_mut(name).filter(|device| device.up != up) {
+            device.up = up;
+            self.unreported.extend(self.with_children(name));
+        }
     }
 
-    /// Whether the machine has slept since the arming: the element's timeout has not counted that.
-    pub fn has_slept(&self, clocks: &Clocks, t: Time) -> bool {
-        self.until.is_some_and(|until| until.asleep != clocks.asleep(t))
+    /// Deletes all VIPs, as another program might.
+    pub fn flush_addresses(&mut self) {
+        for (name, device) in self.devices.iter_mut().filter(|(_, device)| !device.addresses.is_empty()) {
+            device.addresses.clear();
+            self.unreported.insert(name.clone());
+        }
     }
 
-    /// Whether the wall clock was set back since the arming: the absolute end is later than it should be.
-    pub fn was_set_back(&self, clocks: &Clocks) -> bool {
-        self.until.is_some_and(|until| until.set_back != clocks.set_back())
+    pub fn attach_gate(&mut self) {
+        self.devices.values_mut().for_each(|device| device.gate_attached = true);
     }
 
-    pub fn disarm(&mut self) {
-        self.until = None;
+    fn with_children(&self, name: &str) -> Vec<String> {
+        let is_child = |device: &Device| device.vmac.as_ref().is_some_and(|(parent, _)| parent == name);
+        let affected = self.devices.iter().filter(|(other, device)| *other == name || is_child(device));
+        affected.map(|(name, _)| name.clone()).collect()
     }
 
-    pub fn hold(&mut self, group: GroupName, token: FencingToken, addresses: Vec<IpAddr>) {
-        self.held.insert(group, (token, addresses));
+    pub fn is_up(&self, name: &str) -> bool {
+        let parent_is_up = |device: &Device| device.vmac.as_ref().is_none_or(|(parent, _)| self.is_up(parent));
+        self.devices.get(name).is_some_and(|device| device.up && parent_is_up(device))
     }
 
-    /// Whether all that is held was recorded.
-    pub fn holds_only(&self, record: &LeaseRecord) -> bool {
-        self.held.iter().all(|(group, (token, _))| record.grants.contains(&(group.clone(), *token)))
+    /// Whether the process can send and receive on the interface.
+    pub fn is_usable(&self, name: &str) -> bool {
+        self.is_up(name) && self.devices[name].has_sockets
     }
 
-    /// How many groups are held.
-    pub fn holds(&self) -> usize {
-        self.held.len()
+    /// The interface as the link monitor reports it.
+    pub fn link(&self, name: &str) -> Option<Link> {
+        let device = self.devices.get(name)?;
+        let address = device.vmac.is_none().then(|| address_of(self.node));
+        Some(Link {
+            interface: Interface { index: device.index, name: name.to_owned() },
+            mac: Some(device.vmac.as_ref().map_or(mac_of(self.node), |(_, mac)| *mac)),
+            up: self.is_up(name),
+            primary_v4: address,
+            own_addresses: address.into_iter().map(IpAddr::V4).collect(),
+            ..Link::absent(name)
+        })
     }
 
-    pub fn unhold(&mut self, group: &str) {
-        self.held.remove(group);
+    pub fn addresses(&self) -> impl Iterator<Item = &IpAddr> {
+        self.devices.values().flat_map(|device| device.addresses.keys())
     }
 
-    pub fn shut(&mut self) {
-        self.disarm();
-        self.held.clear();
+    pub fn virtual_mac_devices(&self) -> impl Iterator<Item = &String> {
+        self.devices.iter().filter(|(_, device)| device.vmac.is_some()).map(|(name, _)| name)
     }
 
-    /// Its process, whose session has this L, runs.
-    pub fn served(&mut self, t: Time, ttl: Duration, drift: u32) {
-        let late = match self.kind {
-            Kind::Nftables => MAX_CLOSE_DELAY,
-            Kind::Latest(late) => late,
-        };
-        self.at_latest = t + (ttl + late) * (MILLION + 2 * drift) / MILLION;
+    pub fn has_valid_address(&self, address: &IpAddr, now: Time) -> bool {
+        self.devices.values().any(|device| device.addresses.get(address).is_some_and(|expiry| now < *expiry))
     }
 
-    /// S4: when the gate must be shut if its process does nothing any more.
-    pub fn at_latest(&self) -> Time {
-        self.at_latest
+    pub fn perform(&mut self, now: Time, operation: &Operation) -> Result<(), HostError> {
+        match operation {
+            Operation::EnableServices(instances) => self.services.extend(instances.iter().cloned()),
+            Operation::ShutDownIpvs => self.services.clear(),
+            Operation::AddAddresses(set, lifetime) | Operation::RestoreAddresses(set, lifetime) => {
+                self.add_addresses(&set.placements, now + *lifetime)?;
+            }
+            Operation::RefreshAddresses(placements, lifetime) => self.add_addresses(placements, now + *lifetime)?,
+            Operation::RemoveAddresses(set) => {
+                for Placement { interface, vips } in &set.placements {
+                    if let Ok(device) = self.device(interface) {
+                        device.addresses.retain(|address, _| vips.iter().all(|vip| vip.address != *address));
+                    }
+                }
+            }
+            Operation::SetLocalRoutes(_) => {}
+            Operation::CreateVmac { name, parent, mac } => {
+                self.device(parent)?;
+                self.create_device(name, Some((parent.name.clone(), *mac)));
+            }
+            Operation::DeleteVmac(name) => self.delete_device(name),
+            Operation::OpenLink(interface, spec) => {
+                self.device(interface)?.has_sockets = true;
+                if spec.vmac.is_some() {
+                    self.set_up(&interface.name, true);
+                }
+            }
+        }
+        Ok(())
     }
 
-    /// Whether anything answers now.
-    pub fn is_alive(&self, clocks: &Clocks, t: Time) -> bool {
-        !self.held.is_empty()
-            && !clocks.is_suspended()
-            && self.until.is_some_and(|until| match self.kind {
-                Kind::Nftables => clocks.jiffies(t) < until.jiffies && clocks.wall(t) < until.wall,
-                Kind::Latest(late) => !clocks.read(t).reached(until.deadline + late),
-            })
+    fn add_addresses(&mut self, placements: &[Placement], expiry: Time) -> Result<(), HostError> {
+        for Placement { interface, vips } in placements {
+            self.device(interface)?.addresses.extend(vips.iter().map(|vip| (vip.address, expiry + LIFETIME_MARGIN)));
+        }
+        Ok(())
     }
 
-    pub fn is_open(&self, clocks: &Clocks, t: Time, group: &str) -> bool {
-        self.held.contains_key(group) && self.is_alive(clocks, t)
-    }
-
-    /// What answers now, with the token it was claimed for.
-    pub fn open(&self, clocks: &Clocks, t: Time) -> impl Iterator<Item = (&GroupName, &(FencingToken, Vec<IpAddr>))> {
-        let open = self.is_alive(clocks, t);
-        self.held.iter().filter(move |_| open)
+    /// Fails if the interface has been deleted or re-created.
+    fn device(&mut self, interface: &Interface) -> Result<&mut Device, HostError> {
+        let device = self.devices.get_mut(&interface.name).filter(|device| device.index == interface.index);
+        device.ok_or_else(|| HostError::new("no such device"))
     }
 }

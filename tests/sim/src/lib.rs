@@ -1,32 +1,28 @@
-//! A deterministic simulator and a model checker for the lease protocol. See README.md.
+//! A deterministic simulator for the director and the lease protocol, and a model checker. See README.md.
 
 pub mod model;
 pub mod simulator;
 
 mod checks;
 mod clocks;
+mod coverage;
+mod environment;
+mod event;
+mod executor;
 mod faults;
-mod hands;
+mod gate;
+mod host;
+mod host_checks;
 mod kernel;
 mod lan;
 mod liveness;
 mod log;
-mod net;
 mod node;
-mod program;
+mod parallel;
+mod persistent_fault;
 mod queue;
 mod raft;
-mod voters;
+mod replica;
+mod settings;
+mod version;
 mod world;
-
-use std::num::NonZero;
-use std::thread;
-
-/// Runs `worker` on one thread per core, and waits for all of them.
-fn run_on_all_cores(worker: impl Fn() + Sync) {
-    thread::scope(|scope| {
-        for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
-            scope.spawn(&worker);
-        }
-    });
-}

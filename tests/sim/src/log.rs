@@ -1,4 +1,4 @@
-//! What a Raft log holds, and what of it survives a crash.
+//! The entries, snapshots and durable storage of the Raft model.
 
 use hamesh_raft::command::{Command, Leadership, NodeId};
 use hamesh_raft::membership::Membership;
@@ -6,32 +6,30 @@ use hamesh_raft::state::State;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// An entry of the log.
 #[derive(Debug)]
 pub struct Entry {
-    pub by: Leadership,
+    pub leadership: Leadership,
     pub payload: Payload,
 }
 
-/// What an entry says.
 #[derive(Clone, Debug)]
 pub enum Payload {
     Blank,
     Command(Command),
-    /// The halves and the learners.
+    /// The voter sets and the learners.
     Membership(Vec<BTreeSet<NodeId>>, BTreeSet<NodeId>),
 }
 
-/// The state up to an entry.
+/// The replicated state after the entry at `index`.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
     pub index: u64,
-    pub by: Leadership,
+    pub leadership: Leadership,
     pub state: Arc<State>,
     pub membership: Membership,
 }
 
-/// What survives a crash.
+/// The data that survives a crash.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     pub vote: Leadership,
@@ -40,12 +38,15 @@ pub struct Disk {
     pub log: Vec<Arc<Entry>>,
 }
 
-/// The membership that an entry brings into force.
+/// The membership in `entry`, if it is a membership change.
 pub fn membership_of(index: u64, entry: &Entry) -> Option<Membership> {
     match &entry.payload {
-        Payload::Membership(halves, learners) => {
-            Some(Membership { leadership: entry.by, index, voter_sets: halves.clone(), learners: learners.clone() })
-        }
+        Payload::Membership(voter_sets, learners) => Some(Membership {
+            leadership: entry.leadership,
+            index,
+            voter_sets: voter_sets.clone(),
+            learners: learners.clone(),
+        }),
         Payload::Blank | Payload::Command(_) => None,
     }
 }

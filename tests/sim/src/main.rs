@@ -6,7 +6,7 @@ use hamesh_sim::{model, simulator};
 use std::process::ExitCode;
 use std::time::Instant;
 
-/// Check the lease protocol by simulation or exhaustive search
+/// Check the director and the lease protocol by simulation or exhaustive search
 #[derive(Parser)]
 enum Command {
     /// Run random fault schedules
@@ -37,7 +37,8 @@ struct SimOptions {
     #[arg(long, value_name = "SEED", conflicts_with = "seed", default_value_t = 1)]
     from: u64,
     /// The maximum clock drift
-    #[arg(long, value_name = "PPM", default_value_t = MAX_DRIFT_PPM, value_parser = value_parser!(u32).range(..1_000_000))]
+    #[arg(long, value_name = "PPM", default_value_t = MAX_DRIFT_PPM)]
+    #[arg(value_parser = value_parser!(u32).range(..1_000_000))]
     drift: u32,
     /// Stop at the first violation
     #[arg(long)]

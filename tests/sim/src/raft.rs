@@ -1,10 +1,9 @@
-//! A small faithful Raft: what matters to leases is in it (order, truncation, unflushed application, snapshots, joint
-//! membership, two leaders in one term), and no leader lease or pre-vote hides a mistake.
-
-mod leader;
+//! A model of Raft, with the behaviour that affects leases: truncation, applying before flushing, snapshots, joint
+//! consensus, and two leaders in one term as in openraft. It omits leader leases and pre-vote, which could hide bugs.
 
 use crate::clocks::Time;
-use crate::log::{Disk, Entry, Snapshot, Payload, membership_of};
+use crate::log::{Disk, Entry, Payload, Snapshot, membership_of};
+use hamesh_fencing::grantor::LogProgress;
 use hamesh_raft::command::{Command, Leadership, NodeId, Outcome, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
@@ -12,29 +11,48 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-const SNAPSHOT_EVERY: u64 = 25;
-const BATCH: u64 = 20;
+const SNAPSHOT_INTERVAL: u64 = 25;
+const APPEND_BATCH: u64 = 20;
 
-/// What Raft nodes say to each other.
+/// A message between Raft nodes.
 #[derive(Clone, Debug)]
 pub enum Rpc {
-    RequestVote { by: Leadership, last: (Leadership, u64) },
+    RequestVote {
+        leadership: Leadership,
+        last: (Leadership, u64),
+    },
     Voted(Leadership),
     Rejected(Leadership),
-    Append { by: Leadership, prev: (Leadership, u64), entries: Vec<Arc<Entry>>, commit: u64 },
-    Matched { by: Leadership, index: u64 },
-    Mismatch { by: Leadership, last: u64 },
-    Install { by: Leadership, snapshot: Snapshot },
+    Append {
+        leadership: Leadership,
+        prev: (Leadership, u64),
+        entries: Vec<Arc<Entry>>,
+        commit: u64,
+    },
+    Matched {
+        leadership: Leadership,
+        index: u64,
+    },
+    Mismatch {
+        leadership: Leadership,
+        last: u64,
+    },
+    Install {
+        leadership: Leadership,
+        snapshot: Snapshot,
+    },
+    /// Transfers the leadership: the receiver starts an election immediately.
+    TimeoutNow(Leadership),
 }
 
-/// What a Raft node brings about, in order; the log's observers are told by it as by the real store.
+/// A message to send or a change of the log, in the order in which the real store reports them.
 #[derive(Debug)]
-pub enum Out {
+pub enum Output {
     Send(NodeId, Rpc),
     Appended(u64, Arc<Entry>),
     Truncated(u64),
     Flushed(u64),
-    /// Another session's time is over.
+    /// An `Expire` entry ended this session.
     Expired(SessionId, NodeId),
     Applied,
     Compacted,
@@ -46,10 +64,15 @@ pub enum Out {
 enum Role {
     Follower,
     Candidate(BTreeSet<NodeId>),
-    Leader { blank: u64, next: BTreeMap<NodeId, u64>, matched: BTreeMap<NodeId, u64>, heard: BTreeMap<NodeId, Time> },
+    Leader {
+        blank: u64,
+        next: BTreeMap<NodeId, u64>,
+        matched: BTreeMap<NodeId, u64>,
+        last_response: BTreeMap<NodeId, Time>,
+    },
 }
 
-/// One node of the group, in memory.
+/// The in-memory state of one node.
 #[derive(Debug)]
 pub struct Raft {
     me: NodeId,
@@ -59,31 +82,31 @@ pub struct Raft {
     base: (Leadership, u64),
     log: Vec<Arc<Entry>>,
     durable: u64,
-    /// Up to where the log is known to be the present leader's.
+    /// The log matches the current leader's up to this index.
     verified: u64,
     commit: u64,
     pub applied: u64,
     pub state: Arc<State>,
     pub membership: Arc<Membership>,
-    /// The membership in force: the last in the log.
+    /// The last membership in the log, committed or not.
     effective: Arc<Membership>,
     pub leader: Option<NodeId>,
     pub election_at: Time,
-    /// Between two heartbeats of this node as a leader.
+    /// The heartbeat interval.
     heartbeat: Duration,
-    beat_at: Time,
-    out: Vec<Out>,
+    heartbeat_at: Time,
+    outputs: Vec<Output>,
 }
 
 impl Raft {
-    /// Starts from what the disk has; announces it like the real store.
+    /// Loads the disk and reports its contents, as the real store does.
     pub fn start(me: NodeId, disk: &Disk, heartbeat: Duration, election_at: Time) -> Self {
-        let Snapshot { index, by, state, membership } = disk.snapshot.clone();
+        let Snapshot { index, leadership, state, membership } = disk.snapshot.clone();
         let mut raft = Self {
             me,
             role: Role::Follower,
             vote: disk.vote,
-            base: (by, index),
+            base: (leadership, index),
             log: disk.log.clone(),
             durable: 0,
             verified: 0,
@@ -95,32 +118,32 @@ impl Raft {
             leader: None,
             election_at,
             heartbeat,
-            beat_at: Time::ZERO,
-            out: vec![Out::Applied],
+            heartbeat_at: Time::ZERO,
+            outputs: vec![Output::Applied],
         };
         raft.durable = raft.last().1;
-        raft.find_effective();
+        raft.update_effective();
         for (at, entry) in (index + 1..).zip(&raft.log) {
-            raft.out.push(Out::Appended(at, entry.clone()));
+            raft.outputs.push(Output::Appended(at, entry.clone()));
         }
-        raft.out.push(Out::Flushed(raft.durable));
+        raft.outputs.push(Output::Flushed(raft.durable));
         raft
     }
 
-    pub fn take_out(&mut self) -> Vec<Out> {
-        std::mem::take(&mut self.out)
+    pub fn take_outputs(&mut self) -> Vec<Output> {
+        std::mem::take(&mut self.outputs)
     }
 
     pub fn last(&self) -> (Leadership, u64) {
         let index = self.base.1 + self.log.len() as u64;
-        (self.log.last().map_or(self.base.0, |entry| entry.by), index)
+        (self.log.last().map_or(self.base.0, |entry| entry.leadership), index)
     }
 
     pub fn vote(&self) -> Leadership {
         self.vote
     }
 
-    /// For the story.
+    /// One line for the trace.
     pub fn summary(&self) -> String {
         let role = match self.role {
             Role::Follower => "follower",
@@ -136,11 +159,11 @@ impl Raft {
         )
     }
 
-    /// The state applied last, as a snapshot.
+    /// A snapshot of the applied state.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot {
             index: self.applied,
-            by: self.by_at(self.applied).unwrap_or_default(),
+            leadership: self.leadership_at(self.applied).unwrap_or_default(),
             state: self.state.clone(),
             membership: Membership::clone(&self.membership),
         }
@@ -154,7 +177,7 @@ impl Raft {
         self.applied <= self.durable
     }
 
-    /// This leadership, once its own blank entry is applied.
+    /// This node's leadership, once its initial blank entry is applied.
     pub fn leading(&self) -> Option<Leadership> {
         match self.role {
             Role::Leader { blank, .. } if self.applied >= blank => Some(self.vote),
@@ -162,110 +185,122 @@ impl Raft {
         }
     }
 
-    /// The membership in force: the last in the log.
+    /// The last membership in the log, committed or not.
     pub fn effective(&self) -> Arc<Membership> {
         self.effective.clone()
     }
 
-    fn find_effective(&mut self) {
+    pub fn is_changing_voters(&self) -> bool {
+        self.effective.index > self.applied || self.effective.voter_sets.len() > 1
+    }
+
+    fn update_effective(&mut self) {
         let found = (self.base.1 + 1..=self.last().1).rev().zip(self.log.iter().rev());
         let found = found.into_iter().find_map(|(index, entry)| membership_of(index, entry));
         self.effective = found.map_or_else(|| self.membership.clone(), Arc::new);
     }
 
-    /// Appends under the leadership `under`; false when that is over.
-    pub fn propose(&mut self, t: Time, under: Leadership, what: Payload) -> bool {
+    /// Appends an entry. Returns false if the leadership `under` has ended.
+    pub fn propose(&mut self, now: Time, under: Leadership, payload: Payload) -> bool {
         if !self.is_leader() || self.vote != under {
             return false;
         }
-        self.append(Arc::new(Entry { by: under, payload: what }));
-        self.replicate(t);
+        self.append(Arc::new(Entry { leadership: under, payload }));
+        self.replicate(now);
         true
     }
 
-    /// When [`Self::tick`] does something.
+    /// When to call [`Self::tick`].
     pub fn next_deadline(&self) -> Time {
         match self.role {
-            Role::Leader { .. } => self.beat_at,
+            Role::Leader { .. } => self.heartbeat_at,
             Role::Follower | Role::Candidate(_) => self.election_at,
         }
     }
 
-    pub fn tick(&mut self, t: Time, timeout: Duration) {
+    pub fn tick(&mut self, now: Time, timeout: Duration) {
         match self.role {
-            Role::Leader { .. } if t >= self.beat_at => {
-                self.replicate(t);
+            Role::Leader { .. } if now >= self.heartbeat_at => {
+                self.replicate(now);
                 let effective = self.effective();
                 if effective.index <= self.applied && effective.voter_sets.len() == 2 {
                     let new = effective.voter_sets[1].clone();
                     let learners = effective.members().difference(&new).copied().collect();
-                    self.propose(t, self.vote, Payload::Membership(vec![new], learners));
+                    self.propose(now, self.vote, Payload::Membership(vec![new], learners));
                 } else if effective.index <= self.applied && !effective.is_voter(self.me) {
                     self.role = Role::Follower;
                 }
             }
-            Role::Follower | Role::Candidate(_) if t >= self.election_at => {
-                self.election_at = t + timeout;
+            Role::Follower | Role::Candidate(_) if now >= self.election_at => {
+                self.election_at = now + timeout;
                 let effective = self.effective();
-                // One that is voted out may still be needed, until that is committed.
+                // A removed voter may be needed as leader until its removal is committed.
                 if effective.is_voter(self.me) || self.membership.is_voter(self.me) {
                     self.vote = Leadership { term: self.vote.term + 1, node: self.me };
                     self.role = Role::Candidate(BTreeSet::from([self.me]));
                     self.leader = None;
-                    let (by, last) = (self.vote, self.last());
+                    let (leadership, last) = (self.vote, self.last());
                     for node in effective.voters().into_iter().filter(|node| *node != self.me) {
-                        self.out.push(Out::Send(node, Rpc::RequestVote { by, last }));
+                        self.outputs.push(Output::Send(node, Rpc::RequestVote { leadership, last }));
                     }
-                    self.count(t);
+                    self.count_votes(now);
                 }
             }
             Role::Leader { .. } | Role::Follower | Role::Candidate(_) => {}
         }
     }
 
-    pub fn receive(&mut self, t: Time, from: NodeId, rpc: Rpc, timeout: Duration) {
+    pub fn receive(&mut self, now: Time, from: NodeId, rpc: Rpc, timeout: Duration) {
         match rpc {
-            Rpc::RequestVote { by, last } => {
-                if by > self.vote && last >= self.last() {
-                    self.follow(by, None, t + timeout);
-                    self.out.push(Out::Send(from, Rpc::Voted(by)));
-                } else if by < self.vote {
-                    self.out.push(Out::Send(from, Rpc::Rejected(self.vote)));
+            Rpc::RequestVote { leadership, last } => {
+                if leadership > self.vote && last >= self.last() {
+                    self.follow(leadership, None, now + timeout);
+                    self.outputs.push(Output::Send(from, Rpc::Voted(leadership)));
+                } else if leadership < self.vote {
+                    self.outputs.push(Output::Send(from, Rpc::Rejected(self.vote)));
                 } else if !self.is_leader() {
-                    // The term, not the vote: or one with a better log might stay behind for ever.
-                    self.vote = self.vote.max(Leadership { term: by.term, node: NodeId(0) });
+                    // Adopt the term without voting. Otherwise a node with a better log might never catch up.
+                    self.vote = self.vote.max(Leadership { term: leadership.term, node: NodeId(0) });
                     self.role = Role::Follower;
                 }
             }
-            Rpc::Voted(by) => {
-                if by == self.vote
+            Rpc::TimeoutNow(leadership) => {
+                if leadership == self.vote {
+                    self.election_at = now;
+                    self.tick(now, timeout);
+                }
+            }
+            Rpc::Voted(leadership) => {
+                if leadership == self.vote
                     && let Role::Candidate(votes) = &mut self.role
                 {
                     votes.insert(from);
-                    self.count(t);
+                    self.count_votes(now);
                 }
             }
             Rpc::Rejected(vote) => {
                 if vote > self.vote {
-                    // Only the term is taken over: that node's vote is not ours.
+                    // Adopt the term, but not the sender's vote.
                     self.follow(Leadership { term: vote.term, node: NodeId(0) }.max(self.vote), None, self.election_at);
                 }
             }
-            Rpc::Append { by, prev, entries, commit } => self.accept(t, from, by, prev, entries, commit, timeout),
-            Rpc::Install { by, snapshot } => {
-                if by < self.vote {
-                    return self.out.push(Out::Send(from, Rpc::Rejected(self.vote)));
-                }
-                self.follow(by, Some(from), t + timeout);
-                self.install(snapshot);
-                self.confirm();
+            Rpc::Append { leadership, prev, entries, commit } => {
+                self.append_entries(now, from, leadership, prev, entries, commit, timeout);
             }
-            Rpc::Matched { by, index } => self.matched(t, from, by, index),
-            Rpc::Mismatch { by, last } => {
-                if by == self.vote
-                    && let Role::Leader { next, heard, .. } = &mut self.role
+            Rpc::Install { leadership, snapshot } => {
+                if leadership < self.vote {
+                    return self.outputs.push(Output::Send(from, Rpc::Rejected(self.vote)));
+                }
+                self.follow(leadership, Some(from), now + timeout);
+                self.install(snapshot);
+                self.acknowledge();
+            }
+            Rpc::Matched { leadership, index } => self.matched(now, from, leadership, index),
+            Rpc::Mismatch { leadership, last } => {
+                if leadership == self.vote
+                    && let Role::Leader { next, last_response, .. } = &mut self.role
                 {
-                    heard.insert(from, t);
+                    last_response.insert(from, now);
                     next.insert(from, last + 1);
                     self.send_to(from);
                 }
@@ -273,15 +308,15 @@ impl Raft {
         }
     }
 
-    /// Everything up to `index` is on disk.
-    pub fn flushed(&mut self, t: Time, index: u64) {
+    /// Reports that the log is on disk up to `index`.
+    pub fn flushed(&mut self, now: Time, index: u64) {
         self.durable = self.durable.max(index);
-        self.out.push(Out::Flushed(index));
-        if self.is_leader() { self.advance(t) } else { self.confirm() }
+        self.outputs.push(Output::Flushed(index));
+        if self.is_leader() { self.advance_commit(now) } else { self.acknowledge() }
     }
 
-    /// What the disk has once everything up to the durable index is written.
-    pub fn on_disk(&self, disk: &mut Disk) {
+    /// Writes the vote and the flushed entries to `disk`.
+    pub fn persist(&self, disk: &mut Disk) {
         disk.vote = self.vote;
         let keep = self.durable.saturating_sub(self.base.1);
         disk.log = self.log.iter().take(usize::try_from(keep).unwrap_or(usize::MAX)).cloned().collect();
@@ -291,20 +326,20 @@ impl Raft {
         self.durable < self.last().1
     }
 
-    /// Replaces the applied part of the log by a snapshot that is durable at once.
+    /// Replaces the applied entries with a snapshot, which is durable immediately.
     pub fn compact(&mut self, disk: &mut Disk) {
-        if self.applied < self.base.1 + SNAPSHOT_EVERY {
+        if self.applied < self.base.1 + SNAPSHOT_INTERVAL {
             return;
         }
         let snapshot = self.snapshot();
-        let by = snapshot.by;
+        let leadership = snapshot.leadership;
         self.log.drain(..self.offset(self.applied + 1));
-        self.base = (by, self.applied);
+        self.base = (leadership, self.applied);
         disk.snapshot = snapshot;
-        self.out.push(Out::Compacted);
+        self.outputs.push(Output::Compacted);
         if self.durable < self.applied {
             self.durable = self.applied;
-            self.out.push(Out::Flushed(self.applied));
+            self.outputs.push(Output::Flushed(self.applied));
         }
     }
 
@@ -315,28 +350,28 @@ impl Raft {
         (self.vote, self.leader, self.role, self.election_at) = (vote, leader, Role::Follower, election_at);
     }
 
-    #[expect(clippy::too_many_arguments, reason = "the fields of one message, and the two times of its receipt")]
-    fn accept(
+    #[expect(clippy::too_many_arguments, reason = "takes the fields of an Append message")]
+    fn append_entries(
         &mut self,
-        t: Time,
+        now: Time,
         from: NodeId,
-        by: Leadership,
+        leadership: Leadership,
         prev: (Leadership, u64),
         entries: Vec<Arc<Entry>>,
         commit: u64,
         timeout: Duration,
     ) {
-        if by < self.vote {
-            return self.out.push(Out::Send(from, Rpc::Rejected(self.vote)));
+        if leadership < self.vote {
+            return self.outputs.push(Output::Send(from, Rpc::Rejected(self.vote)));
         }
-        self.follow(by, Some(from), t + timeout);
-        if prev.1 > self.base.1 && self.by_at(prev.1) != Some(prev.0) {
+        self.follow(leadership, Some(from), now + timeout);
+        if prev.1 > self.base.1 && self.leadership_at(prev.1) != Some(prev.0) {
             let last = self.last().1.min(prev.1 - 1);
-            return self.out.push(Out::Send(from, Rpc::Mismatch { by, last }));
+            return self.outputs.push(Output::Send(from, Rpc::Mismatch { leadership, last }));
         }
         let end = prev.1 + entries.len() as u64;
         for (index, entry) in (prev.1 + 1..).zip(entries) {
-            if index <= self.base.1 || self.by_at(index) == Some(entry.by) {
+            if index <= self.base.1 || self.leadership_at(index) == Some(entry.leadership) {
                 continue;
             }
             if index <= self.last().1 {
@@ -347,7 +382,7 @@ impl Raft {
         self.verified = self.verified.max(end);
         self.commit = self.commit.max(commit.min(self.verified));
         self.apply();
-        self.confirm();
+        self.acknowledge();
     }
 
     fn append(&mut self, entry: Arc<Entry>) {
@@ -355,44 +390,44 @@ impl Raft {
         if let Some(membership) = membership_of(self.last().1, &entry) {
             self.effective = Arc::new(membership);
         }
-        self.out.push(Out::Appended(self.last().1, entry));
+        self.outputs.push(Output::Appended(self.last().1, entry));
     }
 
     fn truncate(&mut self, from: u64) {
-        assert!(from > self.commit, "a committed entry is truncated: the model of Raft is wrong");
+        assert!(from > self.commit, "the Raft model truncated a committed entry");
         self.log.truncate(self.offset(from));
         self.durable = self.durable.min(from - 1);
-        self.find_effective();
-        self.out.push(Out::Truncated(from));
+        self.update_effective();
+        self.outputs.push(Output::Truncated(from));
     }
 
     fn install(&mut self, snapshot: Snapshot) {
         if snapshot.index <= self.commit {
             return;
         }
-        if self.by_at(snapshot.index) == Some(snapshot.by) {
+        if self.leadership_at(snapshot.index) == Some(snapshot.leadership) {
             self.log.drain(..self.offset(snapshot.index + 1));
         } else {
-            // As openraft: of a log that is shorter nothing is taken back.
+            // Like openraft, report no truncation if the log ends before the snapshot.
             if self.last().1 >= snapshot.index {
-                self.out.push(Out::Truncated(self.base.1 + 1));
+                self.outputs.push(Output::Truncated(self.base.1 + 1));
             }
             self.log.clear();
             self.durable = snapshot.index;
         }
         self.durable = self.durable.max(snapshot.index);
-        self.base = (snapshot.by, snapshot.index);
+        self.base = (snapshot.leadership, snapshot.index);
         (self.commit, self.applied, self.verified) = (snapshot.index, snapshot.index, snapshot.index);
         (self.state, self.membership) = (snapshot.state, Arc::new(snapshot.membership));
-        self.find_effective();
-        self.out.extend([Out::Installed, Out::Applied, Out::Flushed(snapshot.index)]);
+        self.update_effective();
+        self.outputs.extend([Output::Installed, Output::Applied, Output::Flushed(snapshot.index)]);
     }
 
-    /// Tells the leader what is both its own and on this disk.
-    fn confirm(&mut self) {
+    /// Reports the last flushed entry that matches the leader's log.
+    fn acknowledge(&mut self) {
         if let (Some(leader), Role::Follower) = (self.leader, &self.role) {
             let index = self.verified.min(self.durable);
-            self.out.push(Out::Send(leader, Rpc::Matched { by: self.vote, index }));
+            self.outputs.push(Output::Send(leader, Rpc::Matched { leadership: self.vote, index }));
         }
     }
 
@@ -406,27 +441,132 @@ impl Raft {
             if let Payload::Command(command) = &entry.payload {
                 let mut expires = None;
                 if let Command::Expire { sid, .. } = command {
-                    expires = self.state.sessions.get(sid).map(|session| Out::Expired(*sid, session.node));
+                    expires = self.state.sessions.get(sid).map(|session| Output::Expired(*sid, session.node));
                 }
-                let outcome = Arc::make_mut(&mut self.state).apply(index, entry.by, command);
-                self.out.extend(expires.filter(|_| outcome == Outcome::Done));
+                let outcome = Arc::make_mut(&mut self.state).apply(index, entry.leadership, command);
+                self.outputs.extend(expires.filter(|_| outcome == Outcome::Done));
             }
             if let Some(membership) = membership_of(index, &entry) {
                 self.membership = Arc::new(membership);
             }
             self.applied = index;
         }
-        self.out.push(Out::Applied);
+        self.outputs.push(Output::Applied);
     }
 
     fn offset(&self, index: u64) -> usize {
         usize::try_from(index - self.base.1 - 1).unwrap_or(usize::MAX)
     }
 
-    fn by_at(&self, index: u64) -> Option<Leadership> {
+    fn leadership_at(&self, index: u64) -> Option<Leadership> {
         match index.checked_sub(self.base.1)? {
             0 => Some(self.base.0),
-            _ => self.log.get(self.offset(index)).map(|entry| entry.by),
+            _ => self.log.get(self.offset(index)).map(|entry| entry.leadership),
         }
+    }
+}
+
+// Elections and replication.
+impl Raft {
+    /// The leader and the followers that have responded since `since`. Empty on other nodes.
+    pub fn responsive(&self, since: Time) -> BTreeSet<NodeId> {
+        match &self.role {
+            Role::Leader { last_response, .. } => {
+                let fresh = last_response.iter().filter(|(_, at)| **at >= since).map(|(node, _)| *node);
+                fresh.chain([self.me]).collect()
+            }
+            Role::Follower | Role::Candidate(_) => BTreeSet::new(),
+        }
+    }
+
+    pub fn progress(&self) -> LogProgress {
+        let Role::Leader { next, matched, .. } = &self.role else { return LogProgress::default() };
+        let followers = next.keys().filter(|node| **node != self.me);
+        let matched = followers.map(|node| (*node, matched.get(node).copied().unwrap_or(0))).collect();
+        LogProgress { appended: self.last().1, applied: self.applied, matched }
+    }
+
+    /// Compares with earlier results of [`Self::progress`] and [`Self::responsive`], without allocating.
+    pub fn is_replication_unchanged(&self, progress: &LogProgress, responsive: &BTreeSet<NodeId>, since: Time) -> bool {
+        let Role::Leader { matched, last_response, .. } = &self.role else { return true };
+        (progress.appended, progress.applied) == (self.last().1, self.applied)
+            && matched.iter().all(|(node, index)| progress.matched.get(node) == Some(index))
+            && last_response.iter().all(|(node, at)| responsive.contains(node) == (*at >= since))
+    }
+
+    fn count_votes(&mut self, now: Time) {
+        let effective = self.effective();
+        if let Role::Candidate(votes) = &self.role
+            && effective.is_quorum(votes)
+        {
+            let next = effective.members().into_iter().map(|node| (node, self.last().1 + 1)).collect();
+            let blank = self.last().1 + 1;
+            self.role = Role::Leader { blank, next, matched: BTreeMap::new(), last_response: BTreeMap::new() };
+            self.leader = Some(self.me);
+            self.outputs.push(Output::Elected);
+            self.propose(now, self.vote, Payload::Blank);
+        }
+    }
+
+    fn matched(&mut self, now: Time, from: NodeId, leadership: Leadership, index: u64) {
+        if leadership != self.vote {
+            return;
+        }
+        let Role::Leader { next, matched, last_response, .. } = &mut self.role else { return };
+        last_response.insert(from, now);
+        let known = matched.entry(from).or_default();
+        *known = index.max(*known);
+        let next = next.entry(from).or_insert(1);
+        *next = (*next).max(index + 1);
+        self.advance_commit(now);
+    }
+
+    fn advance_commit(&mut self, now: Time) {
+        let effective = self.effective();
+        let Role::Leader { matched, .. } = &self.role else { return };
+        let (durable, me) = (self.durable, self.me);
+        let reached = |index: u64| -> BTreeSet<NodeId> {
+            let others = matched.iter().filter(|(_, at)| **at >= index).map(|(node, _)| *node);
+            others.chain((durable >= index).then_some(me)).collect()
+        };
+        let candidates = (self.commit + 1..=self.last().1).rev();
+        let committed = candidates
+            .take_while(|index| self.leadership_at(*index) == Some(self.vote))
+            .find(|index| effective.is_quorum(&reached(*index)));
+        if let Some(index) = committed {
+            self.commit = index;
+            self.apply();
+            self.replicate(now);
+        }
+    }
+
+    fn replicate(&mut self, now: Time) {
+        self.heartbeat_at = now + self.heartbeat;
+        for node in self.effective().members() {
+            if node != self.me {
+                self.send_to(node);
+            }
+        }
+        self.commit_as_sole_voter();
+    }
+
+    /// A sole voter commits as soon as it has flushed.
+    fn commit_as_sole_voter(&mut self) {
+        if self.durable > self.commit && self.effective().voters().len() == 1 {
+            self.advance_commit(self.heartbeat_at - self.heartbeat);
+        }
+    }
+
+    fn send_to(&mut self, node: NodeId) {
+        let Role::Leader { next, .. } = &self.role else { return };
+        let first = next.get(&node).copied().unwrap_or(1).min(self.last().1 + 1);
+        let leadership = self.vote;
+        if first <= self.base.1 {
+            return self.outputs.push(Output::Send(node, Rpc::Install { leadership, snapshot: self.snapshot() }));
+        }
+        let entries =
+            (first..=self.last().1.min(first + APPEND_BATCH)).map(|index| self.log[self.offset(index)].clone());
+        let (entries, prev) = (entries.collect(), (self.leadership_at(first - 1).unwrap_or_default(), first - 1));
+        self.outputs.push(Output::Send(node, Rpc::Append { leadership, prev, entries, commit: self.commit }));
     }
 }

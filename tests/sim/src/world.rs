@@ -1,283 +1,240 @@
-//! One schedule: a cluster, its faults and its healing, on one thread, all from one seed.
+//! A simulated cluster and its event loop.
 
 use crate::checks::Checks;
-use crate::clocks::{Clocks, Time};
-use crate::faults;
-use crate::kernel::{Gate, Kind};
-use crate::liveness::persistent::Fault;
+use crate::clocks::Time;
+use crate::environment::{Environment, node_number};
+use crate::event::{Event, ExecutorEvent};
+use crate::gate::GateKind;
+use crate::host::Host;
+use crate::kernel::Kernel;
 use crate::log::{Disk, Snapshot};
-use crate::net::{Event, Net, ProcessEvent};
 use crate::node::Node;
-use crate::program::Program;
-use crate::raft::Raft;
-use crate::voters;
-use hamesh_fencing::clock::LeaseInstant;
-use hamesh_fencing::grantor::LanReachability;
+use crate::settings::Settings;
+use crate::version::Version;
 use hamesh_raft::command::{
-    NewMember, ClusterId, Command, GroupDefinition, Family, GateId, GroupName, InvitationId, Leadership, ClusterEpoch, NodeId,
-    Role,
+    ClusterEpoch, ClusterId, Command, GroupName, InvitationId, Leadership, NewMember, NodeId, Role,
 };
 use hamesh_raft::membership::Membership;
-use hamesh_raft::state::{Candidate, State};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use hamesh_raft::state::State;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A cluster under test.
+type DeferredFault = Box<dyn FnOnce(&mut World)>;
+
 pub struct World {
-    pub net: Net,
+    pub env: Environment,
     pub nodes: Vec<Node>,
+    /// The groups of the baseline configuration.
     pub groups: Vec<GroupName>,
     pub checks: Checks,
-    pub kind: Kind,
-    ends: Time,
-    heals: bool,
+    /// Random faults are held back until this time, while a scripted sequence runs.
+    pub scripted_until: Time,
+    deferred_faults: BTreeMap<u64, DeferredFault>,
 }
 
 impl World {
-    pub fn new(seed: u64, told: bool, drift: u32) -> Self {
-        let mut net = Net::new(seed, told, drift);
-        let size = [2, 3, 3, 3, 4, 5, 5, 6][net.rng.usize(0..8)];
-        let ids: Vec<NodeId> = (1..=size).map(NodeId).collect();
-        let voters = *net.rng.choice([1usize, 3, 3, 3, 5, 5].iter()).unwrap_or(&1);
-        let voters = voters.min(if ids.len() % 2 == 1 { ids.len() } else { ids.len() - 1 });
-        let witness = (ids.len() > 2 && net.rng.bool()).then(|| ids[net.rng.usize(0..voters)]);
-        let groups: Vec<GroupName> =
-            ["web", "api", "dns"].iter().take(net.rng.usize(1..=3)).map(|name| (*name).to_owned()).collect();
-        let snapshot = founded(&ids, witness, voters);
-        let kind = if net.rng.bool() { Kind::Nftables } else { Kind::Latest(net.lateness) };
-        let mixed = net.rng.u8(0..4) == 0;
-        let mut nodes = Vec::new();
-        for id in &ids {
-            let role = if Some(*id) == witness { Role::Witness } else { Role::Director };
-            let disk = Disk { vote: Leadership { term: 1, node: ids[0] }, snapshot: snapshot.clone(), log: Vec::new() };
-            let clocks = Clocks::any(&mut net.rng, net.drift);
-            nodes.push(Node {
-                id: *id,
-                role,
-                clocks,
-                kind,
-                profile: net.any_profile(),
-                program: if mixed && net.rng.bool() { Program::Older } else { Program::Newer },
-                disk,
-                incarnation: 0,
-                record: None,
-                gates: vec![Gate::new(GateId(net.rng.u128(..)), kind)],
-                process: None,
-                frozen_until: Time::ZERO,
-                slow_disk: Time::ZERO,
-                dies_in: None,
-                failing: None,
-                broken: false,
-                wishes: BTreeMap::new(),
-                hears: BTreeMap::new(),
-                voters: None,
-                began: Time::ZERO,
-            });
-            if role == Role::Director {
-                net.directors.push(*id);
-            }
-            let at = net.millis(0..50);
-            net.schedule(at, Event::Start(*id));
-        }
-        let begin = net.millis(250..600);
-        net.schedule(begin, Event::Fault);
-        let ends = begin + net.leases(if net.quorum_loss.is_some() { 700..1200 } else { 150..500 });
-        let heals = net.rng.u8(0..12) == 0;
-        // In some, everybody hears the holders from the start: only then a better candidate may ask for a group.
-        if net.rng.bool() {
-            for node in &mut nodes {
-                let heard = || ids.iter().map(|id| (*id, LanReachability::Holder)).collect();
-                node.hears = groups.iter().map(|group| (group.clone(), heard())).collect();
-            }
-        }
-        let mut world = Self { net, nodes, groups, checks: Checks::default(), kind, ends, heals };
-        world.want_everything();
-        world
-    }
-
-    /// Runs to the end or to the first violation.
-    pub fn run(&mut self) {
-        if self.net.rng.u8(0..6) == 0 {
-            self.run_persistent_faults();
-        } else {
-            self.run_until(self.ends);
-            if self.checks.violation.is_none() && self.heals {
-                self.recover();
-            }
-        }
-        let Self { net, nodes, .. } = self;
-        for node in nodes {
-            let raft = node.process.as_ref().map(|process| &process.raft);
-            net.trace(node.id, || raft.map_or_else(|| "does not run".to_owned(), Raft::summary));
+    /// A random cluster whose nodes have all joined and are about to start.
+    pub fn new(mut env: Environment) -> Self {
+        let ids: Vec<NodeId> = (1..=env.pick(&[2, 3, 3, 3, 4, 5, 5, 6])).map(NodeId).collect();
+        let voters = env.pick(&[1, 3, 3, 3, 5, 5]).min(max_voters(ids.len()));
+        let witness = (ids.len() > 2 && env.rng.bool()).then(|| env.pick(&ids[..voters]));
+        env.directors = ids.iter().copied().filter(|id| Some(*id) != witness).collect();
+        let disk = initial_disk(&mut env, &ids, voters);
+        let gate_kind = env.pick(&[GateKind::Nftables, GateKind::WorstCase(env.close_delay)]);
+        let mixed_versions = env.one_in(4);
+        let nodes = ids.into_iter().map(|id| {
+            let version = if mixed_versions && env.rng.bool() { Version::Older } else { Version::Newer };
+            let delay = env.millis(0..50);
+            env.schedule(delay, Event::Start(id));
+            Node { host: Host::new(&mut env, id, version, gate_kind, disk.clone()), process: None }
+        });
+        Self {
+            nodes: nodes.collect(),
+            groups: env.baseline.groups(),
+            env,
+            checks: Checks::default(),
+            scripted_until: Time::ZERO,
+            deferred_faults: BTreeMap::new(),
         }
     }
 
-    pub fn node(&mut self, id: NodeId) -> Option<&mut Node> {
-        self.nodes.iter_mut().find(|node| node.id == id)
+    pub fn has_failed(&self) -> bool {
+        self.env.violation.is_some()
+    }
+
+    pub fn run_for(&mut self, duration: Duration) {
+        self.run_until(self.env.now + duration);
     }
 
     pub fn run_until(&mut self, end: Time) {
-        while self.checks.violation.is_none() && self.step(end) {}
+        while self.step(end) {}
     }
 
-    /// The next event before `end`; false when there is none.
+    /// Handles and checks one event. Returns false at `end`, or after a violation.
     pub fn step(&mut self, end: Time) -> bool {
-        match self.net.next_event(end) {
-            Some(due) => self.happen(due),
-            None => {
-                self.net.now = self.net.now.max(end);
-                return false;
+        let Self { env, nodes, .. } = self;
+        if env.violation.is_some() {
+            return false;
+        }
+        let Some(event) = env.next_event(end) else { return false };
+        match event {
+            Event::Process(delivery) => nodes[position(delivery.node)].deliver(env, delivery),
+            Event::Start(id) => nodes[position(id)].start(env),
+            Event::Resume(id) => {
+                nodes[position(id)].host.clocks.resume(env.now);
+                env.observed.gate_opened = true;
+            }
+            Event::Repair(id) => {
+                env.mesh_cuts.remove(&id);
+                env.lan_cuts.remove(&id);
+            }
+            Event::Fault(id) => {
+                if let Some(fault) = self.deferred_faults.remove(&id).filter(|_| env.faults_enabled) {
+                    fault(self);
+                }
             }
         }
+        self.checks.run(&mut self.env, &self.nodes);
         true
     }
 
-    fn happen(&mut self, due: Event) {
-        match due {
-            Event::Process { node, epoch, what, now } => return self.process(node, epoch, what, now),
-            Event::Start(id) => self.start(id),
-            Event::Resume(id) => {
-                let now = self.net.now;
-                self.net.opened = true;
-                if let Some(node) = self.node(id) {
-                    node.clocks.resume(now);
-                }
-            }
-            Event::Kill(_) | Event::Cut(_) | Event::Voters(_) | Event::Campaign(_) if !self.net.faults_enabled => {}
-            Event::Kill(id) => {
-                let pause = self.net.millis(1..40);
-                self.kill(id, "killed", pause);
-            }
-            Event::Isolate(id) => faults::isolate(self, id),
-            Event::Cut(links) => faults::cut(self, links),
-            Event::Voters(target) => voters::want(self, &target),
-            Event::Campaign(id) => voters::campaigns_after(self, id, Duration::ZERO),
-            Event::Want(id, group) => self.wish(id, &group, true),
-            Event::Edit(id, chosen) => faults::edit(self, id, chosen),
-            Event::Uncut(cut) => {
-                self.net.cuts.remove(&cut);
-                self.net.lan_cuts.remove(&cut);
-            }
-            Event::Fault => faults::strike(self),
-        }
-        self.checks.look(&mut self.net, &self.nodes);
+    /// Runs `fault` after `delay`, unless the faults have ended by then.
+    pub fn defer(&mut self, delay: Duration, fault: impl FnOnce(&mut Self) + 'static) {
+        let id = self.env.new_id();
+        self.deferred_faults.insert(id, Box::new(fault));
+        self.env.schedule(delay, Event::Fault(id));
     }
 
-    fn process(&mut self, id: NodeId, epoch: Option<u64>, what: ProcessEvent, now: Option<Box<LeaseInstant>>) {
-        let Self { net, nodes, .. } = self;
-        let Some(node) = nodes.iter_mut().find(|node| node.id == id) else { return };
-        if node.process.as_ref().is_none_or(|process| epoch.is_some_and(|epoch| epoch != process.epoch)) {
-            return;
-        }
-        let t = net.now;
-        if t < node.frozen_until {
-            if !(node.clocks.is_suspended() && matches!(what, ProcessEvent::Received(..))) {
-                let again = node.frozen_until + Duration::from_micros(net.rng.u64(0..300));
-                net.schedule(again, Event::Process { node: id, epoch, what, now });
-            }
-            return;
-        }
-        let fresh = now.is_none();
-        let read = now.map_or_else(|| node.clocks.read(t), |now| *now);
-        if fresh && net.chance(1) {
-            // Frozen between reading the clock and acting on it.
-            node.frozen_until = t + net.leases(1..250);
-            net.count("frozen between clock and act");
-            net.trace(id, || "freezes with the clock in its hand".to_owned());
-            // It dies with this process, and so does its reading of this boot's clocks.
-            let epoch = node.process.as_ref().map(|process| process.epoch);
-            return net.schedule(node.frozen_until, Event::Process { node: id, epoch, what, now: Some(Box::new(read)) });
-        }
-        node.runs(net);
-        node.happens(net, read, what);
-        self.checks.look(&mut self.net, &self.nodes);
+    pub fn node(&self, id: NodeId) -> &Node {
+        &self.nodes[position(id)]
     }
 
-    pub fn start(&mut self, id: NodeId) {
-        let Self { net, nodes, .. } = self;
-        if let Some(node) = nodes.iter_mut().find(|node| node.id == id && node.process.is_none())
-            && !net.persistent.has(id, &[Fault::Killed, Fault::Stopped])
-        {
-            node.start(net);
-        }
+    /// Borrows a node together with the environment.
+    pub fn node_and_env(&mut self, id: NodeId) -> (&mut Node, &mut Environment) {
+        (&mut self.nodes[position(id)], &mut self.env)
     }
 
-    /// Kills the process, if there is one, and starts it again after a while.
-    pub fn kill(&mut self, id: NodeId, why: &'static str, pause: Duration) {
-        let Self { net, nodes, .. } = self;
-        if let Some(node) = nodes.iter_mut().find(|node| node.id == id) {
-            node.kill(net, why);
-            net.schedule(net.now + pause, Event::Start(id));
-        }
+    pub fn host(&mut self, id: NodeId) -> &mut Host {
+        &mut self.nodes[position(id)].host
     }
 
-    pub fn wish(&mut self, id: NodeId, group: &str, wanted: bool) {
-        let Self { net, nodes, .. } = self;
-        if let Some(node) = nodes.iter_mut().find(|node| node.id == id)
-            && let Some(wish) = node.wishes.get_mut(group)
-        {
-            wish.0 = wanted;
-            let now = node.clocks.read(net.now);
-            node.wish(net, now, group);
-        }
+    pub fn ids(&self) -> Vec<NodeId> {
+        self.ids_where(|_| true)
     }
 
-    pub fn want_everything(&mut self) {
-        let Self { net, nodes, groups, .. } = self;
-        for node in nodes.iter_mut().filter(|node| node.role == Role::Director) {
-            for (number, group) in (0u8..).zip(&*groups) {
-                let candidate = Candidate {
-                    definition: definition(number, 0),
-                    priority: net.rng.u8(50..250),
-                    preempt: net.rng.bool(),
-                };
-                node.wishes.insert(group.clone(), (true, candidate));
-            }
+    pub fn ids_where(&self, condition: impl Fn(&Node) -> bool) -> Vec<NodeId> {
+        self.nodes.iter().filter(|node| condition(node)).map(Node::id).collect()
+    }
+
+    pub fn peers_of(&self, id: NodeId) -> Vec<NodeId> {
+        self.ids_where(|node| node.id() != id)
+    }
+
+    /// The nodes with an open gate.
+    pub fn holders(&self) -> Vec<NodeId> {
+        self.ids_where(|node| node.host.has_open_gate(self.env.now))
+    }
+
+    pub fn leader(&self) -> Option<NodeId> {
+        self.nodes.iter().find(|node| node.is_leader()).map(Node::id)
+    }
+
+    /// The leader's effective membership.
+    pub fn membership(&self) -> Option<Arc<Membership>> {
+        Some(self.node(self.leader()?).raft()?.effective())
+    }
+
+    pub fn random_node(&mut self) -> NodeId {
+        self.env.pick(&self.ids())
+    }
+
+    pub fn random_group(&mut self) -> GroupName {
+        self.groups[self.env.rng.usize(..self.groups.len())].clone()
+    }
+
+    pub fn random_instance(&mut self) -> usize {
+        self.env.rng.usize(..self.env.baseline.instances.len())
+    }
+
+    /// Sends SIGKILL, and starts hamesh again after `downtime`.
+    pub fn kill(&mut self, id: NodeId, downtime: Duration) {
+        self.nodes[position(id)].kill(&mut self.env, "process: killed");
+        self.env.schedule(downtime, Event::Start(id));
+    }
+
+    pub fn cut_power(&mut self, id: NodeId, downtime: Duration) {
+        let (node, env) = self.node_and_env(id);
+        node.kill(env, "process: power lost");
+        node.host.reboot(env);
+        env.schedule(downtime, Event::Start(id));
+    }
+
+    /// Edits a node's configuration and sends SIGHUP.
+    pub fn reload(&mut self, id: NodeId, edit: impl FnOnce(&mut Settings)) {
+        self.host(id).edit_settings(edit);
+        self.env.notify(id, ExecutorEvent::Reload);
+    }
+
+    /// Changes a node's interfaces or addresses from outside hamesh.
+    pub fn change_links(&mut self, id: NodeId, change: impl FnOnce(&mut Kernel)) {
+        change(&mut self.host(id).kernel);
+        self.env.notify(id, ExecutorEvent::LinksChanged);
+    }
+
+    /// Submits an operator's command through a random node.
+    pub fn submit(&mut self, command: Command) {
+        let id = self.random_node();
+        self.submit_at(id, command);
+    }
+
+    pub fn submit_at(&mut self, id: NodeId, command: Command) {
+        self.nodes[position(id)].propose(&mut self.env, command);
+    }
+
+    pub fn set_election_timer(&mut self, id: NodeId, delay: Duration) {
+        if let Some(raft) = self.nodes[position(id)].raft_mut() {
+            raft.election_at = self.env.now + delay;
         }
     }
 }
 
-/// The group's addresses: its own, and `borrowed` ones of the next group.
-pub fn definition(number: u8, borrowed: u8) -> GroupDefinition {
-    let address = |last: u8| IpAddr::V4(Ipv4Addr::new(203, 0, 113, last));
-    let own = [address(10 + number * 10), address(11 + number * 10)];
-    let addresses = own.into_iter().chain((0..borrowed).map(|other| address(20 + number * 10 + other))).collect();
-    GroupDefinition { family: Family::V4, vrid: 51 + number, addresses }
+/// The largest odd number of voters among this many nodes.
+pub fn max_voters(nodes: usize) -> usize {
+    if nodes.is_multiple_of(2) { nodes - 1 } else { nodes }
 }
 
-/// The state of a cluster whose nodes have all joined.
-fn founded(ids: &[NodeId], witness: Option<NodeId>, voters: usize) -> Snapshot {
-    let by = Leadership { term: 1, node: ids[0] };
-    let mut state = State::default();
-    let mut index = 0;
+fn position(id: NodeId) -> usize {
+    usize::from(node_number(id)) - 1
+}
+
+/// A disk whose snapshot lists all nodes as members, and the first `voters` of them as voters.
+fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
+    let mut commands = Vec::new();
     for id in ids {
-        let applicant = NewMember {
-            name: format!("lb{}", id.0),
-            role: if Some(*id) == witness { Role::Witness } else { Role::Director },
-            rack: String::new(),
-            address: SocketAddr::from((Ipv4Addr::LOCALHOST, 7112)),
-            key: [0; 32],
-        };
-        let invitation = InvitationId(id.0);
-        let commands = if index == 0 {
-            let lineage = ClusterEpoch { counter: 1, id: 1 };
-            vec![Command::Bootstrap { cluster: ClusterId(1), name: "sim".to_owned(), epoch: lineage, first_member: applicant }]
+        let role = if env.directors.contains(id) { Role::Director } else { Role::Witness };
+        let (name, rack) = (format!("lb{}", id.0), env.pick(&["a", "b", "c"]).to_owned());
+        let member = NewMember { name, role, rack, address: (Ipv4Addr::LOCALHOST, 7112).into(), key: [0; 32] };
+        if commands.is_empty() {
+            let (cluster, epoch) = (ClusterId(1), ClusterEpoch { counter: 1, id: 1 });
+            commands.push(Command::Bootstrap { cluster, name: "sim".to_owned(), epoch, first_member: member });
         } else {
-            let (role, expires_at) = (applicant.role, Duration::from_secs(1));
-            vec![
-                Command::Invite { id: invitation, secret_hash: [0; 32], role, expires_at },
-                Command::Join { invitation, member: applicant, at: Duration::ZERO },
-            ]
-        };
-        for command in commands {
-            index += 1;
-            state.apply(index, by, &command);
+            let (invitation, expires_at) = (InvitationId(id.0), Duration::from_secs(1));
+            commands.push(Command::Invite { id: invitation, secret_hash: [0; 32], role, expires_at });
+            commands.push(Command::Join { invitation, member, at: Duration::ZERO });
         }
     }
-    let halves = vec![ids[..voters].iter().copied().collect()];
-    let learners: BTreeSet<NodeId> = ids[voters..].iter().copied().collect();
-    let membership = Membership { leadership: by, index, voter_sets: halves, learners };
-    Snapshot { index, by, state: Arc::new(state), membership }
+    let (leadership, mut state) = (Leadership { term: 1, node: ids[0] }, State::default());
+    for (index, command) in (1..).zip(&commands) {
+        state.apply(index, leadership, command);
+    }
+    let index = commands.len() as u64;
+    let [voters, learners] = [&ids[..voters], &ids[voters..]].map(|nodes| nodes.iter().copied().collect());
+    let membership = Membership { leadership, index, voter_sets: vec![voters], learners };
+    Disk {
+        vote: leadership,
+        snapshot: Snapshot { index, leadership, state: Arc::new(state), membership },
+        log: Vec::new(),
+    }
 }

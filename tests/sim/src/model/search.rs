@@ -1,30 +1,27 @@
-//! The search: every state that can be reached, once.
-//!
-//! Depth first, so that what waits is a path and not a frontier; what is known of a state that was seen is 16 bytes.
+//! Depth-first search of all reachable states. It stores the current path and 16 bytes per visited state.
 
-use crate::model::cluster::{Cluster, Step};
-use crate::model::story::Thing;
+use super::cluster::Cluster;
+use super::step::{CoveragePoint, Step};
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What a search came to.
 #[derive(Default)]
-pub struct Found {
+pub struct SearchResult {
     pub states: usize,
     pub transitions: u64,
     pub depth: usize,
-    pub things: BTreeMap<Thing, u64>,
-    /// The shortest way to a violation that could be made of the one that was met.
+    pub coverage: BTreeMap<CoveragePoint, u64>,
+    /// The steps that lead to a violation, if there is one.
     pub path: Option<Vec<Step>>,
-    /// Why it is not exhaustive.
-    pub broken_off: Option<String>,
+    /// Why the search ended before it had visited all states.
+    pub incomplete: Option<String>,
 }
 
-/// Searches the states reachable from `start` up to the tick `until`. Ends early at `max_states`, or when `stop` is set.
-pub fn search(start: &Cluster, until: u32, max_states: usize, stop: &AtomicBool) -> Found {
-    let mut found = Found::default();
-    let mut seen: HashSet<u128, BuildHasherDefault<Whole>> = HashSet::default();
+/// Visits the states reachable from `start` up to the tick `until`. Ends early at `max_states` or when `stop` is set.
+pub fn search(start: &Cluster, until: u32, max_states: usize, stop: &AtomicBool) -> SearchResult {
+    let mut result = SearchResult::default();
+    let mut seen: HashSet<u128, BuildHasherDefault<DigestHasher>> = HashSet::default();
     seen.insert(start.clone().digest());
     let mut first = start.clone();
     let steps = first.steps(until);
@@ -37,15 +34,15 @@ pub fn search(start: &Cluster, until: u32, max_states: usize, stop: &AtomicBool)
         let mut next = cluster.after(step);
         let is_new = seen.insert(next.digest());
         if is_new && matches!(step, Step::Freeze | Step::Run(_)) {
-            next.strangers_move_nothing();
+            next.check_forged_messages();
         }
-        found.transitions += 1;
-        for thing in &next.things {
-            *found.things.entry(*thing).or_default() += 1;
+        result.transitions += 1;
+        for point in &next.coverage {
+            *result.coverage.entry(*point).or_default() += 1;
         }
         if next.violation.is_some() {
             let steps = path.iter().skip(1).map(|(_, _, step)| *step).chain([step]).collect();
-            found.path = Some(shorten(start, until, steps));
+            result.path = Some(shorten(start, until, steps));
             break;
         }
         if !is_new {
@@ -53,21 +50,21 @@ pub fn search(start: &Cluster, until: u32, max_states: usize, stop: &AtomicBool)
         }
         let steps = next.steps(until);
         path.push((next, steps, step));
-        found.depth = found.depth.max(path.len() - 1);
+        result.depth = result.depth.max(path.len() - 1);
         if seen.len() >= max_states {
-            found.broken_off = Some(format!("more than {max_states} states"));
+            result.incomplete = Some(format!("more than {max_states} states"));
             break;
         }
         if stop.load(Ordering::Relaxed) {
-            found.broken_off = Some("stopped".to_owned());
+            result.incomplete = Some("stopped".to_owned());
             break;
         }
     }
-    found.states = seen.len();
-    found
+    result.states = seen.len();
+    result
 }
 
-/// Leaves out what is not needed for the violation.
+/// Removes the steps that the violation does not need.
 fn shorten(start: &Cluster, until: u32, mut path: Vec<Step>) -> Vec<Step> {
     loop {
         let without = |at: usize| {
@@ -82,7 +79,7 @@ fn shorten(start: &Cluster, until: u32, mut path: Vec<Step>) -> Vec<Step> {
     }
 }
 
-/// The path up to its violation, if it can be gone and ends in one.
+/// Returns `path` up to its first violation, or `None` if it has none or contains an impossible step.
 fn replay(start: &Cluster, until: u32, path: &[Step]) -> Option<Vec<Step>> {
     let mut cluster = start.clone();
     for (at, step) in path.iter().enumerate() {
@@ -90,7 +87,7 @@ fn replay(start: &Cluster, until: u32, path: &[Step]) -> Option<Vec<Step>> {
             return None;
         }
         cluster = cluster.after(*step);
-        cluster.strangers_move_nothing();
+        cluster.check_forged_messages();
         if cluster.violation.is_some() {
             return Some(path[..=at].to_vec());
         }
@@ -98,11 +95,11 @@ fn replay(start: &Cluster, until: u32, path: &[Step]) -> Option<Vec<Step>> {
     None
 }
 
-/// A digest is a hash already.
+/// Avoids hashing a digest again.
 #[derive(Default)]
-struct Whole(u64);
+struct DigestHasher(u64);
 
-impl Hasher for Whole {
+impl Hasher for DigestHasher {
     fn write(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.0 = self.0 << 8 | u64::from(*byte);

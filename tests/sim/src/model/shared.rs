@@ -1,55 +1,55 @@
-//! What states share: most steps change one part of a cluster, and only that one is copied and digested again.
+//! Copy-on-write values with a cached digest. Most steps change one node, so only that node is copied and hashed.
 
 use std::hash::{Hash, Hasher};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-/// A part of a state, shared with other states until it changes.
+/// A value that states share until one of them changes it.
 #[derive(Clone, Debug)]
-pub struct Part<T> {
-    it: Arc<T>,
-    /// None since the last change.
+pub struct Shared<T> {
+    value: Arc<T>,
+    /// Cleared by every change.
     digest: Option<u128>,
 }
 
-impl<T: Hash> Part<T> {
-    pub fn new(it: T) -> Self {
-        Self { it: Arc::new(it), digest: None }
+impl<T: Hash> Shared<T> {
+    pub fn new(value: T) -> Self {
+        Self { value: Arc::new(value), digest: None }
     }
 
     pub fn digest(&mut self) -> u128 {
-        *self.digest.get_or_insert_with(|| digest(&*self.it))
+        *self.digest.get_or_insert_with(|| digest(&*self.value))
     }
 }
 
-impl<T> Deref for Part<T> {
+impl<T> Deref for Shared<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        &self.it
+        &self.value
     }
 }
 
-impl<T: Clone> DerefMut for Part<T> {
+impl<T: Clone> DerefMut for Shared<T> {
     fn deref_mut(&mut self) -> &mut T {
         self.digest = None;
-        Arc::make_mut(&mut self.it)
+        Arc::make_mut(&mut self.value)
     }
 }
 
-/// 128 bits of everything in it: among a hundred million states two share one with a chance of 1 in 10^22.
-pub fn digest(it: &impl Hash) -> u128 {
-    let mut lanes = Lanes::default();
-    it.hash(&mut lanes);
-    let mix = |lane: u64| (lane ^ lane >> 32).wrapping_mul(0xd6e8_feb8_6659_fd93);
-    u128::from(mix(lanes.0)) << 64 | u128::from(mix(lanes.1))
+/// A 128-bit hash. Among 10^8 states, the chance of any collision is about 10^-22.
+pub fn digest(value: &impl Hash) -> u128 {
+    let mut hasher = WideHasher::default();
+    value.hash(&mut hasher);
+    let mix = |half: u64| (half ^ half >> 32).wrapping_mul(0xd6e8_feb8_6659_fd93);
+    u128::from(mix(hasher.0)) << 64 | u128::from(mix(hasher.1))
 }
 
-/// Two lanes of 64 bits; the standard hasher has one, and takes most of the time of a search.
+/// The standard hasher yields only 64 bits, and would dominate the search time.
 #[derive(Default)]
-struct Lanes(u64, u64);
+struct WideHasher(u64, u64);
 
-impl Hasher for Lanes {
+impl Hasher for WideHasher {
     fn write(&mut self, bytes: &[u8]) {
         for word in bytes.chunks(8) {
             self.write_u64(word.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)));

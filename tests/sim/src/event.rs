@@ -1,0 +1,95 @@
+//! The events and network messages of a simulation.
+
+use crate::raft::Rpc;
+use hamesh::director::VrrpPacket;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::message::Message as LeaseMessage;
+use hamesh_raft::command::{Command, NodeId};
+
+/// An entry of the event queue.
+#[derive(Clone, Debug)]
+pub enum Event {
+    Process(Delivery),
+    /// Start hamesh on the node, unless it is running.
+    Start(NodeId),
+    /// Wake the node from suspend.
+    Resume(NodeId),
+    /// Repair the cut with this identifier.
+    Repair(u64),
+    /// Run the deferred fault with this identifier.
+    Fault(u64),
+}
+
+/// An event on its way to a process.
+#[derive(Clone, Debug)]
+pub struct Delivery {
+    pub node: NodeId,
+    /// The process that the event is meant for, or `None` for any process on the node.
+    pub pid: Option<u64>,
+    pub event: ProcessEvent,
+    /// Set if the process read the clock for this event and was then paused.
+    pub stale_clock: Option<Box<LeaseInstant>>,
+}
+
+#[derive(Clone, Debug)]
+pub enum ProcessEvent {
+    ReplicaTimer,
+    /// The log is on disk up to `index`. A truncation starts a new generation and invalidates earlier flushes.
+    Flushed {
+        generation: u64,
+        index: u64,
+    },
+    Received(NodeId, Box<Message>),
+    Executor(ExecutorEvent),
+}
+
+/// An event that only directors handle.
+#[derive(Clone, Debug)]
+pub enum ExecutorEvent {
+    Timer,
+    /// The synchronous step in progress takes effect.
+    Step,
+    /// The worker finishes its oldest job.
+    JobDone(Worker),
+    Packet(Box<Packet>),
+    LinksChanged,
+    TrackersChanged,
+    GossipChanged,
+    WallClockStepped,
+    Reload,
+    Stop,
+}
+
+/// A thread that runs slow kernel operations in order.
+#[derive(Clone, Copy, Debug)]
+pub enum Worker {
+    Ipvs,
+    Netlink,
+}
+
+/// A message in the mesh.
+#[derive(Clone, Debug)]
+pub enum Message {
+    Raft(Rpc),
+    /// A connection attempt. It succeeds even while mesh traffic is suspended.
+    Handshake {
+        is_reply: bool,
+    },
+    Lease(LeaseMessage),
+    /// A command on its way to the leader.
+    Propose {
+        command: Command,
+        hops: u8,
+    },
+    /// A lease message that must have no effect.
+    Forged(LeaseMessage),
+}
+
+/// A VRRP packet on a LAN.
+#[derive(Clone, Debug)]
+pub struct Packet {
+    pub instance: &'static str,
+    pub vrrp: VrrpPacket,
+    /// True if the packet is damaged, or its sender is neither a member nor a legacy peer.
+    pub must_be_ignored: bool,
+}

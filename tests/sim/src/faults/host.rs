@@ -1,0 +1,82 @@
+//! Faults of a host's disk, kernel, interfaces and trackers.
+
+use crate::event::ExecutorEvent;
+use crate::host::Call;
+use crate::kernel::Kernel;
+use crate::settings::INSTANCES;
+use crate::world::World;
+use hamesh_raft::command::NodeId;
+
+pub fn slow_disk(world: &mut World, victim: NodeId) {
+    world.host(victim).faults.slow_disk_until = world.env.now + world.env.lease_percent(10..400);
+}
+
+/// Stalls IPVS and netlink on every node, and usually causes a failover meanwhile.
+pub fn slow_kernel(world: &mut World, victim: NodeId) {
+    for node in &mut world.nodes {
+        node.host.faults.slow_kernel_until = world.env.now + world.env.lease_percent(1..150);
+    }
+    if !world.env.one_in(4) {
+        disable_instance(world, victim);
+    }
+}
+
+/// Causes a failover in which the victim's release or the successor's claim fails.
+pub fn fail_call(world: &mut World, victim: NodeId) {
+    let call = world.env.pick(&[Call::WriteRecord, Call::CloseGroup, Call::AddAddresses, Call::OpenGroup]);
+    let affected = if matches!(call, Call::AddAddresses | Call::OpenGroup) { world.ids() } else { vec![victim] };
+    for id in affected {
+        world.host(id).faults.failing_calls = vec![call];
+    }
+    disable_instance(world, victim);
+}
+
+/// Puts one instance into FAULT for a while, through its tracker or its link.
+pub fn disable_instance(world: &mut World, victim: NodeId) {
+    let instance = world.random_instance();
+    // A short flap ends before the release that it causes.
+    let duration = if world.env.one_in(6) { world.env.micros(100..2_000) } else { world.env.lease_percent(1..300) };
+    if world.host(victim).settings().instances[instance].has_tracker {
+        world.env.record(victim, "link: tracker failed");
+        world.host(victim).faults.failed_trackers.insert(INSTANCES[instance]);
+        world.env.notify(victim, ExecutorEvent::TrackersChanged);
+        world.defer(duration, move |world| {
+            world.host(victim).faults.failed_trackers.remove(INSTANCES[instance]);
+            world.env.notify(victim, ExecutorEvent::TrackersChanged);
+        });
+    } else {
+        let interface = world.env.baseline.interface_of(instance);
+        world.env.record(victim, "link: down");
+        world.change_links(victim, |kernel| kernel.set_up(interface, false));
+        world.defer(duration, move |world| {
+            world.env.record(victim, "link: up");
+            world.change_links(victim, |kernel| kernel.set_up(interface, true));
+        });
+    }
+}
+
+/// Deletes a virtual MAC device, or deletes an interface and creates it again with a new index.
+pub fn recreate_link(world: &mut World, victim: NodeId) {
+    world.host(victim).externally_changed = true;
+    let device = world.host(victim).kernel.virtual_mac_devices().next().cloned();
+    if let Some(device) = device.filter(|_| world.env.rng.bool()) {
+        world.env.record(victim, "link: virtual MAC device deleted");
+        return world.change_links(victim, |kernel| kernel.delete_device(&device));
+    }
+    let instance = world.random_instance();
+    let interface = world.env.baseline.interface_of(instance);
+    world.env.record(victim, "link: deleted");
+    world.change_links(victim, |kernel| kernel.delete_device(interface));
+    // After a short delay, the link monitor sees only the new index.
+    let delay = if world.env.rng.bool() { world.env.micros(0..500) } else { world.env.lease_percent(1..200) };
+    world.defer(delay, move |world| {
+        world.env.record(victim, "link: re-created");
+        world.change_links(victim, |kernel| kernel.create_device(interface, None));
+    });
+}
+
+pub fn flush_addresses(world: &mut World, victim: NodeId) {
+    world.env.record(victim, "link: addresses flushed");
+    world.host(victim).externally_changed = true;
+    world.change_links(victim, Kernel::flush_addresses);
+}

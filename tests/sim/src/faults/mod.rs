@@ -1,0 +1,119 @@
+//! Injects a random sequence of faults, most of them at a holder or the leader.
+
+mod clock;
+mod cluster;
+mod forgery;
+mod host;
+mod network;
+mod process;
+mod reload;
+
+pub use clock::step_wall_clock;
+
+use crate::world::World;
+use clock::*;
+use cluster::*;
+use forgery::*;
+use hamesh_fencing::grantor::LanReachability;
+use hamesh_raft::command::NodeId;
+use host::*;
+use network::*;
+use process::*;
+use reload::*;
+
+/// Injects one fault. Faults that affect the whole cluster ignore the victim.
+type Fault = fn(&mut World, NodeId);
+/// Faults and their weights.
+type Mix = &'static [(Fault, usize)];
+
+#[rustfmt::skip]
+const ALL: Mix = &[
+    (kill, 1), (kill_between_steps, 1), (kill_after_failed_record, 1), (cut_power, 1), (stop, 1),
+    (replace_namespace, 1), (switch_version, 1), (propose_new_command, 1),
+    (pause, 1), (suspend, 1), (suspend_in_isolation, 1), (slew, 1), (set_wall_clock, 1),
+    (partition, 2), (cut_one_way, 2), (cut_off_leader, 1), (isolate_with_late_acks, 3), (isolate_until_unfenced, 1),
+    (change_link_quality, 1), (partition_lan, 1), (distort_lan_reports, 1),
+    (force_election, 1), (fence_healthy_holder, 1), (fence_and_kill_voters, 4), (transfer, 1), (pin, 1), (drain, 1),
+    (force_voters, 2), (replace_and_restore_voter, 1), (partition_during_voter_change, 1),
+    (slow_disk, 1), (slow_kernel, 1), (fail_call, 2), (disable_instance, 2), (recreate_link, 1), (flush_addresses, 1),
+    (change_priority, 1), (move_addresses, 1), (restructure, 2),
+    (advertise_as_legacy_peer, 2), (forge_packet, 1), (forge_lease_messages, 1),
+];
+
+/// Many bugs need several related faults in a row, which is rare in [`ALL`]. Most schedules therefore have a theme.
+#[rustfmt::skip]
+const THEMES: &[Mix] = &[
+    ALL, ALL, ALL, ALL, ALL,
+    // Restarts, while messages of the previous process are still in flight.
+    &[(kill, 2), (kill_between_steps, 2), (kill_after_failed_record, 2), (transfer, 1), (disable_instance, 1),
+      (fail_call, 1), (replace_namespace, 1), (change_link_quality, 1), (force_election, 1), (stop, 1),
+      (switch_version, 1), (propose_new_command, 1)],
+    // Fences that some voters have not received or not flushed.
+    &[(fence_and_kill_voters, 2), (fence_healthy_holder, 1), (slow_disk, 2), (kill, 1), (force_election, 1),
+      (cut_off_leader, 1), (isolate_with_late_acks, 1), (change_link_quality, 1)],
+    // Voter changes during elections.
+    &[(force_voters, 3), (replace_and_restore_voter, 2), (partition_during_voter_change, 2), (force_election, 2),
+      (fence_healthy_holder, 1), (fence_and_kill_voters, 1), (kill, 1), (isolate_with_late_acks, 1),
+      (cut_off_leader, 1), (cut_one_way, 1)],
+    // Pauses and clock changes.
+    &[(pause, 2), (suspend, 1), (suspend_in_isolation, 3), (slew, 2), (set_wall_clock, 3), (fence_healthy_holder, 1),
+      (isolate_with_late_acks, 1), (change_link_quality, 1)],
+    // Groups that move between nodes.
+    &[(pin, 1), (drain, 1), (transfer, 1), (disable_instance, 1), (fail_call, 2), (slow_kernel, 1), (move_addresses, 1),
+      (change_priority, 1), (distort_lan_reports, 1), (force_election, 1), (cut_one_way, 1)],
+    // Addresses that move between groups.
+    &[(move_addresses, 4), (kill, 1), (kill_between_steps, 1), (change_link_quality, 1), (cut_one_way, 1),
+      (cut_off_leader, 1), (disable_instance, 1), (fail_call, 1)],
+    // Reloads and link changes during kernel operations.
+    &[(restructure, 5), (move_addresses, 2), (change_priority, 1), (recreate_link, 2), (flush_addresses, 1),
+      (slow_kernel, 2), (fail_call, 1), (disable_instance, 1), (transfer, 1), (kill_between_steps, 1), (stop, 1)],
+];
+
+/// The theme of schedules with `quorum_loss = "vrrp"`.
+#[rustfmt::skip]
+const UNFENCED: Mix = &[
+    (isolate_until_unfenced, 3), (partition_lan, 1), (advertise_as_legacy_peer, 1), (cut_power, 1), (pause, 1),
+    (change_priority, 1), (restructure, 1), (fail_call, 1), (disable_instance, 1),
+];
+
+/// Runs the cluster under random faults for a few lease durations.
+pub fn run(world: &mut World) {
+    let env = &mut world.env;
+    let (theme, duration) = match env.baseline.unfenced_after {
+        Some(_) => (UNFENCED, env.lease_percent(700..1200)),
+        None => (env.pick(THEMES), env.lease_percent(150..500)),
+    };
+    // Some bugs need a burst of faults, and others need time between two.
+    let (start, max_gap) = (env.millis(250..600), env.pick(&[15, 40, 100, 250]));
+    // Preemption requires a reachable holder, and real probes take a large part of a schedule to show that.
+    if env.rng.bool() {
+        for group in world.groups.clone() {
+            force_lan_reports(world, group, LanReachability::Holder);
+        }
+    }
+    world.defer(start, move |world| inject_next(world, theme, max_gap));
+    world.run_for(start + duration);
+}
+
+/// `max_gap` is the longest time between two faults, in percent of a lease.
+fn inject_next(world: &mut World, theme: Mix, max_gap: u64) {
+    let repeat = move |world: &mut World| inject_next(world, theme, max_gap);
+    if world.env.now < world.scripted_until {
+        return world.defer(world.scripted_until - world.env.now, repeat);
+    }
+    let gap = world.env.lease_percent(1..max_gap);
+    world.defer(gap, repeat);
+    let mix = if world.env.one_in(5) { ALL } else { theme };
+    let faults: Vec<Fault> = mix.iter().flat_map(|(fault, weight)| std::iter::repeat_n(*fault, *weight)).collect();
+    let victim = choose_victim(world);
+    world.env.pick(&faults)(world, victim);
+}
+
+fn choose_victim(world: &mut World) -> NodeId {
+    let preferred = match world.env.rng.u8(0..4) {
+        0 | 1 => world.holders(),
+        2 => world.ids_where(|node| node.raft().is_some_and(|raft| raft.is_leader())),
+        _ => Vec::new(),
+    };
+    world.env.rng.choice(preferred).unwrap_or_else(|| world.random_node())
+}

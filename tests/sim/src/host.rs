@@ -1,0 +1,208 @@
+//! A simulated machine: the state that outlives a hamesh process.
+
+use crate::clocks::{Clocks, Time};
+use crate::environment::Environment;
+use crate::gate::{Gate, GateKind, Held};
+use crate::kernel::Kernel;
+use crate::log::Disk;
+use crate::settings::{Settings, instance_index, instance_name};
+use crate::version::Version;
+use hamesh::config::Config;
+use hamesh::director::{HostError, link_specs, resumable, resumed_addresses};
+use hamesh::model::link::Link;
+use hamesh_fencing::record::LeaseRecord;
+use hamesh_raft::command::NodeId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+pub struct Host {
+    pub id: NodeId,
+    pub version: Version,
+    pub clocks: Clocks,
+    pub disk: Disk,
+    /// Counts the starts of hamesh.
+    pub incarnation: u64,
+    /// The lease record, which a reboot erases.
+    pub record: Option<LeaseRecord>,
+    pub kernel: Kernel,
+    pub gate: Gate,
+    /// The gates of network namespaces that still exist, although hamesh has moved to a new one.
+    pub abandoned_gates: Vec<Gate>,
+    pub paused_until: Time,
+    pub faults: HostFaults,
+    /// Set when another program deletes a device or an address, until the director has had time to react.
+    pub externally_changed: bool,
+    settings: Settings,
+    config: Arc<Config>,
+}
+
+#[derive(Default)]
+pub struct HostFaults {
+    pub slow_disk_until: Time,
+    pub slow_kernel_until: Time,
+    /// The process is killed after this many more executor steps.
+    pub kill_after_steps: Option<u32>,
+    /// Each entry makes one call fail.
+    pub failing_calls: Vec<Call>,
+    pub cannot_add_addresses: bool,
+    /// The instances whose tracker reports a fault.
+    pub failed_trackers: BTreeSet<&'static str>,
+}
+
+/// A kind of system call that can fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Call {
+    WriteRecord,
+    Arm,
+    OpenGroup,
+    /// Closes a group, or some of its addresses.
+    CloseGroup,
+    CloseGate,
+    ConfigureGate,
+    AddAddresses,
+    RemoveAddresses,
+    ChangeLink,
+}
+
+impl Host {
+    pub fn new(env: &mut Environment, id: NodeId, version: Version, gate_kind: GateKind, disk: Disk) -> Self {
+        let profile = env.pick_profile();
+        let settings = env.baseline.for_node(&mut env.rng, profile);
+        Self {
+            id,
+            version,
+            clocks: Clocks::random(&mut env.rng, env.max_drift_ppm),
+            disk,
+            incarnation: 0,
+            record: None,
+            kernel: Kernel::new(id),
+            gate: Gate::new(&mut env.rng, gate_kind),
+            abandoned_gates: Vec::new(),
+            paused_until: Time::ZERO,
+            faults: HostFaults::default(),
+            externally_changed: false,
+            config: settings.to_config(),
+            settings,
+        }
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// The configuration on disk, which the process may not have loaded yet.
+    pub fn config(&self) -> &Arc<Config> {
+        &self.config
+    }
+
+    pub fn edit_settings(&mut self, edit: impl FnOnce(&mut Settings)) {
+        edit(&mut self.settings);
+        self.config = self.settings.to_config();
+    }
+
+    pub fn gates(&self) -> impl Iterator<Item = &Gate> {
+        std::iter::once(&self.gate).chain(&self.abandoned_gates)
+    }
+
+    pub fn has_open_gate(&self, now: Time) -> bool {
+        self.gates().any(|gate| gate.is_open(&self.clocks, now))
+    }
+
+    /// Whether clients reach all of the group: its gate is open, and its addresses and services exist.
+    pub fn serves(&self, now: Time, group: &str) -> bool {
+        let is_complete = |Held { definition, .. }: &Held| {
+            let needs_service = self.settings.instances[instance_index(definition.vrid)].has_service;
+            definition.addresses.iter().all(|address| self.kernel.has_valid_address(address, now))
+                && (!needs_service || self.kernel.services.contains(instance_name(definition)))
+        };
+        self.gate.holds(group)
+            && self.gate.is_open(&self.clocks, now)
+            && self.gate.held().iter().filter(|held| held.group == group).all(is_complete)
+    }
+
+    /// Decides whether a call succeeds. Some calls also fail at random, at a rate per thousand.
+    pub fn try_call(&mut self, env: &mut Environment, call: Call) -> Result<(), HostError> {
+        let (rate, event) = match call {
+            Call::WriteRecord => (0, "kernel: writing the record failed"),
+            Call::Arm => (2, "kernel: arming failed"),
+            Call::OpenGroup => (0, "kernel: opening a group failed"),
+            Call::CloseGroup => (0, "kernel: closing a group failed"),
+            Call::CloseGate => (30, "kernel: closing the gate failed"),
+            Call::ConfigureGate => (30, "kernel: configuring the gate failed"),
+            Call::AddAddresses => (0, "kernel: adding addresses failed"),
+            Call::RemoveAddresses => (60, "kernel: removing addresses failed"),
+            Call::ChangeLink => (60, "kernel: changing an interface failed"),
+        };
+        let faults = &mut self.faults;
+        let is_planned = faults.failing_calls.extract_if(.., |failing| *failing == call).next().is_some();
+        if is_planned || env.fault_occurs(rate) || (call == Call::AddAddresses && faults.cannot_add_addresses) {
+            env.record(self.id, event);
+            return Err(HostError::new("injected failure"));
+        }
+        Ok(())
+    }
+
+    pub fn replace_namespace(&mut self, env: &mut Environment) {
+        let gate = Gate::new(&mut env.rng, self.gate.kind);
+        self.abandoned_gates.push(std::mem::replace(&mut self.gate, gate));
+        self.kernel = Kernel::new(self.id);
+    }
+
+    pub fn reboot(&mut self, env: &mut Environment) {
+        self.replace_namespace(env);
+        self.abandoned_gates.clear();
+        self.clocks = Clocks::random(&mut env.rng, env.max_drift_ppm);
+        (self.record, self.paused_until) = (None, Time::ZERO);
+        env.observed.unfenced.remove(&self.id);
+    }
+
+    /// Models the system calls of a start. Afterwards `record` is the session to resume, and the kernel has nothing
+    /// that belongs to other groups. Returns the interfaces that have been set up.
+    pub fn recover(&mut self, env: &mut Environment) -> Vec<Link> {
+        let recorded = self.record.as_ref().and_then(|record| resumable(&self.config, record, self.gate.id));
+        let resumed = recorded.filter(|recorded| {
+            let is_recorded = |held: &Held| recorded.iter().any(|definition| definition.covers(&held.definition));
+            // Adopting the gate can also fail.
+            self.gate.held().iter().all(is_recorded) && !env.fault_occurs(100)
+        });
+        match resumed {
+            Some(_) => env.record(self.id, "process: session resumed"),
+            None => self.discard_session(env),
+        }
+        let resumed = resumed.unwrap_or_default();
+        self.gate.retain(|held| resumed.contains(&held.definition));
+        self.gate.guard(self.config.definitions());
+
+        let Self { kernel, config, .. } = self;
+        let specs = link_specs(config);
+        kernel.services = resumed.iter().map(|definition| instance_name(definition).to_owned()).collect();
+        kernel.services.retain(|name| config.uses_ipvs(name));
+        kernel.devices.retain(|name, device| device.vmac.is_none() || specs.contains_key(name));
+        for (name, spec) in &specs {
+            if spec.vmac.as_ref().is_some_and(|(parent, _)| kernel.devices.contains_key(parent)) {
+                kernel.create_device(name, spec.vmac.clone());
+                kernel.set_up(name, true);
+            }
+        }
+        let kept = self.record.as_ref().map(|record| resumed_addresses(config, record)).unwrap_or_default();
+        for (name, device) in &mut kernel.devices {
+            (device.gate_attached, device.has_sockets) = (true, specs.contains_key(name));
+            device.addresses.retain(|address, _| kept.contains(&(name.as_str(), *address)));
+        }
+        specs.keys().filter_map(|name| kernel.link(name)).collect()
+    }
+
+    fn discard_session(&mut self, env: &mut Environment) {
+        self.record = None;
+        self.gate.close();
+        env.observed.unfenced.remove(&self.id);
+        if env.fault_occurs(200) {
+            env.trace(self.id, || "the gate was deleted while hamesh was stopped".to_owned());
+            self.gate = Gate::new(&mut env.rng, self.gate.kind);
+        }
+        if env.fault_occurs(150) {
+            env.record(self.id, "lease: profile changed");
+            self.edit_settings(|settings| settings.profile = env.pick_profile());
+        }
+    }
+}

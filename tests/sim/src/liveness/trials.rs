@@ -1,0 +1,291 @@
+//! Lets a cluster recover from random faults, and then measures its response to single events.
+
+use super::observe::*;
+use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
+use crate::environment::links_between;
+use crate::faults::step_wall_clock;
+use crate::kernel::Kernel;
+use crate::world::World;
+use hamesh_raft::command::{Command, NodeId};
+use std::time::Duration;
+
+/// A trial returns `None` if the cluster does not meet its preconditions.
+type Trial = fn(&mut World) -> Option<()>;
+
+/// The number of trials per schedule, before the final crash.
+const TRIALS_PER_SCHEDULE: usize = 6;
+/// The time for a few messages and the steps that follow them.
+const EXCHANGE_TIME: Duration = Duration::from_millis(6);
+/// The longest outage that the holder can repair without the cluster.
+const LOCAL_REPAIR_TIME: Duration = Duration::from_millis(5);
+
+pub fn run(world: &mut World) {
+    end_faults(world);
+    world.run_until(world.nodes.iter().map(|node| node.host.paused_until).max().unwrap_or_default());
+    world.checks.healed_at = Some(world.env.now);
+    wait_until_stable(world, RECOVERY_TIMEOUT + world.env.baseline.legacy_wait());
+    let mut trials: [Trial; _] = [
+        lose_leader,
+        lose_standby,
+        restart_holder,
+        disrupt_holder,
+        block_holder_input,
+        move_group,
+        move_to_broken_node,
+        move_to_cut_off_node,
+        step_holder_clock,
+        flush_holder_addresses,
+        reload_holder,
+        recreate_holder_link,
+        cancel_stalled_claim,
+    ];
+    world.env.rng.shuffle(&mut trials);
+    for trial in &trials[..TRIALS_PER_SCHEDULE] {
+        if !world.has_failed() && trial(world).is_some() {
+            world.env.mesh_cuts.clear();
+            wait_until_stable(world, RECOVERY_TIMEOUT);
+        }
+    }
+    if !world.has_failed() {
+        crash_holder(world);
+    }
+}
+
+fn expect_no_disruption(world: &mut World, duration: Duration, cause: &str) {
+    let disruptions = watch(world, duration, |_| false);
+    if !disruptions.outages.is_empty() || !disruptions.moved.is_empty() {
+        world.env.fail(format!("no needless failover: {cause} caused {disruptions:?}"));
+    }
+}
+
+fn expect_local_repair(world: &mut World, cause: &str) {
+    let disruptions = watch(world, Duration::from_secs(1), |_| false);
+    if disruptions.outages.values().any(|outage| *outage > LOCAL_REPAIR_TIME) || !disruptions.moved.is_empty() {
+        world.env.fail(format!("no needless failover: {cause} caused {disruptions:?}"));
+    }
+}
+
+/// Ignores `from`, whose gate may also be open with `quorum_loss = "vrrp"`.
+fn expect_failover(world: &mut World, group: &str, from: NodeId, bound: Duration) {
+    expect_within(world, bound, &format!("{group} to fail over from {from}"), |world| {
+        world.nodes.iter().any(|node| node.id() != from && node.host.serves(world.env.now, group))
+    });
+}
+
+fn pin(group: &str, node: NodeId) -> Command {
+    Command::Pin { group: group.to_owned(), node: Some(node) }
+}
+
+fn lose_leader(world: &mut World) -> Option<()> {
+    let leader = world.leader().filter(|_| tolerates_voter_loss(world))?;
+    world.env.record(leader, "trial: leader lost");
+    if world.holders().contains(&leader) {
+        // Killing it would move its groups, so it only loses the leadership.
+        let rivals = world.ids_where(|node| node.id() != leader && is_voter(world, node.id()));
+        let rival = world.env.pick(&rivals);
+        world.set_election_timer(rival, Duration::ZERO);
+    } else {
+        let downtime = world.env.millis(50..600);
+        world.kill(leader, downtime);
+    }
+    let duration = longest_ttl(world).max(two_elections(world)) + Duration::from_millis(400);
+    expect_no_disruption(world, duration, "losing the leader");
+    Some(())
+}
+
+fn lose_standby(world: &mut World) -> Option<()> {
+    let standbys = world.ids_where(|node| {
+        !node.is_leader() && !node.host.has_open_gate(world.env.now) && has_quorum_without(world, node.id())
+    });
+    let standby = world.env.rng.choice(standbys)?;
+    world.env.record(standby, "trial: standby lost");
+    let downtime = failover_bound(longest_ttl(world));
+    world.kill(standby, downtime);
+    expect_no_disruption(world, downtime, "losing a standby");
+    Some(())
+}
+
+/// The new process needs a heartbeat before it can rearm. The trial therefore excludes the leader itself, and holders
+/// whose lease is short compared with the leader's heartbeat interval.
+fn restart_holder(world: &mut World) -> Option<()> {
+    let leader = world.leader()?;
+    let heartbeat = world.node(leader).host.settings().profile.raft.heartbeat;
+    let holder =
+        owners(world).into_iter().flatten().find(|id| *id != leader && heartbeat * 4 <= world.node(*id).ttl())?;
+    world.env.record(holder, "trial: holder restarted");
+    let ttl = world.node(holder).ttl();
+    // The gate was armed with its usual margin, up to a renewal interval ago, on a timer that may run 8 % fast.
+    let armed_for = (ttl * 89 / 100).saturating_sub(Duration::from_millis(20)) * 92 / 100;
+    let slack = armed_for.saturating_sub(ttl / 5 + heartbeat + EXCHANGE_TIME);
+    let downtime = slack.min(ttl / 4).mul_f64(world.env.rng.f64());
+    world.kill(holder, downtime);
+    expect_no_disruption(world, ttl * 2, "restarting the holder");
+    Some(())
+}
+
+fn disrupt_holder(world: &mut World) -> Option<()> {
+    let Target { group, holder, .. } =
+        random_target(world).filter(|target| has_quorum_without(world, target.holder))?;
+    // With mixed profiles, an election takes as long as the slowest profile allows.
+    let bound = failover_bound(longest_ttl(world));
+    let (end, peers) = (world.env.now + bound, world.peers_of(holder));
+    match world.env.rng.u8(0..3) {
+        0 => {
+            world.env.record(holder, "trial: holder isolated");
+            world.env.cut_mesh(links_between(holder, peers), bound);
+        }
+        1 => {
+            world.env.record(holder, "trial: holder cannot send");
+            world.env.cut_mesh(peers.into_iter().map(|peer| (holder, peer)).collect(), bound);
+        }
+        _ => {
+            world.env.record(holder, "trial: holder paused");
+            world.host(holder).paused_until = end;
+        }
+    }
+    expect_failover(world, &group, holder, bound);
+    world.run_until(end);
+    Some(())
+}
+
+/// Checks the rule "final deadline". A voter is excluded, because without pre-vote it would keep forcing elections.
+fn block_holder_input(world: &mut World) -> Option<()> {
+    let Target { group, holder, .. } = random_target(world).filter(|target| !is_voter(world, target.holder))?;
+    world.env.record(holder, "trial: holder cannot receive");
+    let bound = failover_bound(world.node(holder).ttl());
+    world.env.cut_mesh(world.peers_of(holder).into_iter().map(|peer| (peer, holder)).collect(), bound);
+    expect_failover(world, &group, holder, bound);
+    Some(())
+}
+
+/// A planned move takes milliseconds, and both nodes announce it for every instance of the group.
+fn move_group(world: &mut World) -> Option<()> {
+    let Target { group, holder, standby, .. } = random_target(world)?;
+    let instances = world.env.baseline.instances_of(&group);
+    world.env.record(standby, if instances.len() > 1 { "trial: sync group moved" } else { "trial: group moved" });
+    let start = world.env.now;
+    world.submit(pin(&group, standby));
+    let disruptions = watch(world, Duration::from_secs(3), |world| owner(world, &group) == Some(standby));
+    if owner(world, &group) != Some(standby) {
+        world.env.fail(format!("fast transfer: {group} did not move to {standby}"));
+    }
+    if let Some(outage) = disruptions.outages.get(&group).filter(|outage| **outage > transfer_bound(world)) {
+        world.env.fail(format!("fast transfer: moving {group} caused an outage of {outage:?}"));
+    }
+    for instance in instances {
+        let last = world.env.observed.lan[instance];
+        for (sender, kind, packet) in [
+            (holder, "priority 0", last.priority_zero),
+            (standby, "advertisement", last.advertisement),
+            (standby, "gratuitous ARP", last.gratuitous_arp),
+        ] {
+            if packet.is_none_or(|(node, sent_at)| node != sender || sent_at < start) {
+                world.env.fail(format!("fast transfer: {sender} sent no {kind} when {group} moved"));
+            }
+        }
+    }
+    Some(())
+}
+
+/// Checks the rule "claim backoff".
+fn move_to_broken_node(world: &mut World) -> Option<()> {
+    let Target { group, standby, .. } = random_target(world)?;
+    world.env.record(standby, "trial: claims fail");
+    world.host(standby).faults.cannot_add_addresses = true;
+    world.submit(pin(&group, standby));
+    world.run_for(Duration::from_millis(400));
+    expect_failover(world, &group, standby, Duration::from_secs(1));
+    world.host(standby).faults.cannot_add_addresses = false;
+    Some(())
+}
+
+/// Checks the rule "responsive grantee".
+fn move_to_cut_off_node(world: &mut World) -> Option<()> {
+    let Target { group, standby, .. } = random_target(world).filter(|target| !is_voter(world, target.standby))?;
+    let leader = world.leader()?;
+    world.env.record(standby, "trial: grantee cut off");
+    let bound = failover_bound(world.node(standby).ttl());
+    world.env.cut_mesh(links_between(standby, [leader]), bound);
+    world.submit_at(leader, pin(&group, standby));
+    let handover = handover_time(world);
+    world.run_for(handover);
+    let goal = format!("{group} to be served after its grantee was cut off");
+    expect_within(world, bound - handover, &goal, |world| owner(world, &group).is_some());
+    Some(())
+}
+
+/// Enough time for a pinned group to leave its holder.
+fn handover_time(world: &World) -> Duration {
+    Duration::from_millis(200) + world.env.latency * 8
+}
+
+/// A node whose link fails during a claim gives the group up without waiting for its kernel.
+fn cancel_stalled_claim(world: &mut World) -> Option<()> {
+    let Target { group, standby, interface, .. } = random_target(world)?;
+    world.env.record(standby, "trial: stalled claim cancelled");
+    let stalled_until = world.env.now + handover_time(world) + TAKEOVER_TIME;
+    world.host(standby).faults.slow_kernel_until = stalled_until;
+    world.submit(pin(&group, standby));
+    world.run_for(handover_time(world));
+    world.change_links(standby, |kernel| kernel.set_up(interface, false));
+    expect_failover(world, &group, standby, TAKEOVER_TIME);
+    world.change_links(standby, |kernel| kernel.set_up(interface, true));
+    Some(())
+}
+
+fn step_holder_clock(world: &mut World) -> Option<()> {
+    let holder = random_target(world)?.holder;
+    world.env.record(holder, "trial: wall clock stepped");
+    let forward = world.env.rng.bool();
+    step_wall_clock(world, holder, forward, Duration::from_secs(365 * 86_400));
+    expect_local_repair(world, "a wall clock step");
+    Some(())
+}
+
+fn flush_holder_addresses(world: &mut World) -> Option<()> {
+    let holder = random_target(world)?.holder;
+    world.env.record(holder, "trial: addresses flushed");
+    world.change_links(holder, Kernel::flush_addresses);
+    expect_local_repair(world, "flushing the addresses");
+    Some(())
+}
+
+/// Removing an address does not interrupt the others, and adding it back does not move the group.
+fn reload_holder(world: &mut World) -> Option<()> {
+    let holder = owner(world, world.env.baseline.group_of(0))?;
+    world.env.record(holder, "trial: holder reloaded");
+    world.reload(holder, |settings| settings.instances[0].moved_addresses = 1);
+    expect_no_disruption(world, Duration::from_millis(400), "removing an address");
+    world.reload(holder, |settings| settings.instances[0].moved_addresses = 0);
+    expect_local_repair(world, "adding an address");
+    Some(())
+}
+
+/// The group fails over when one of its interfaces disappears, and the node is a standby again once it is back.
+fn recreate_holder_link(world: &mut World) -> Option<()> {
+    let Target { group, holder, interface, .. } = random_target(world)?;
+    world.env.record(holder, "trial: link re-created");
+    world.host(holder).externally_changed = true;
+    world.change_links(holder, |kernel| kernel.delete_device(interface));
+    expect_failover(world, &group, holder, TAKEOVER_TIME);
+    world.change_links(holder, |kernel| kernel.create_device(interface, None));
+    let (bound, goal) = (TAKEOVER_TIME + world.env.baseline.legacy_wait(), format!("{holder} to leave FAULT"));
+    expect_within(world, bound, &goal, |world| requests_lease(world, world.node(holder), &group));
+    Some(())
+}
+
+fn crash_holder(world: &mut World) -> Option<()> {
+    // A leader expires no session within one promise of its own start or of a voter change.
+    let starts = world.nodes.iter().filter_map(|node| Some(node.process.as_ref()?.started_at));
+    let last_change = starts.fold(world.env.observed.voters_changed_at, Duration::max);
+    world.run_until(last_change + world.checks.committed.sessions.values().map(|session| session.promise).max()?);
+    let holder = world.env.pick(&owners(world)).filter(|_| tolerates_voter_loss(world))?;
+    let mut groups = world.groups.clone();
+    groups.retain(|group| owner(world, group) == Some(holder) && !standbys(world, group, holder).is_empty());
+    world.env.record(holder, "trial: holder crashed");
+    world.cut_power(holder, RECOVERY_TIMEOUT);
+    let bound = (world.node(holder).ttl() + extra_close_delay(world)).max(two_elections(world)) + TAKEOVER_TIME;
+    let goal = format!("{groups:?} to fail over after the crash of {holder}");
+    expect_within(world, bound, &goal, |world| groups.iter().all(|group| owner(world, group).is_some()));
+    Some(())
+}

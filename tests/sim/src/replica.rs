@@ -1,0 +1,517 @@
+//! The part of a process that every member runs. Connects the real voter, grantor and membership planner to the Raft
+//! model.
+
+use crate::clocks::Time;
+use crate::environment::{Environment, IDLE_TIMEOUT, LanReports, Timer};
+use crate::event::{Message, ProcessEvent};
+use crate::host::Host;
+use crate::log::{Payload, membership_of};
+use crate::persistent_fault::PersistentFault::DiskHangs;
+use crate::raft::{Output, Raft, Rpc};
+use crate::version::Version;
+use hamesh::cluster::membership::planner::{
+    self, ClusterSnapshot, HandoverStep, Planner, REACHABLE_WINDOW, VoteHandover,
+};
+use hamesh::config::RaftTiming;
+use hamesh::director;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::{self, Grantor, LanReachability, LogProgress};
+use hamesh_fencing::holder::STANDBY_ROUND;
+use hamesh_fencing::message::Message as LeaseMessage;
+use hamesh_fencing::voter::{self, Voter};
+use hamesh_raft::ClusterView;
+use hamesh_raft::command::{Command, Leadership, NodeId, SessionId};
+use hamesh_raft::membership::Membership;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often the planner runs, gossip is read, and lost connections are retried.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REGISTER_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Shorter than the default, because a schedule lasts only seconds.
+const MAX_HOLD_DOWN: Duration = Duration::from_secs(4);
+const MAX_PROPOSAL_HOPS: u8 = 2;
+
+pub struct Replica {
+    pub raft: Raft,
+    pub voter: Voter,
+    /// Set by the director while it serves without a lease.
+    pub mesh_suspended: bool,
+    /// Events that the caller must pass to the director.
+    pub director_events: Vec<director::Event>,
+    id: NodeId,
+    pid: u64,
+    version: Version,
+    timing: RaftTiming,
+    timer: Timer,
+    poll_at: Time,
+    register_at: Time,
+    flushing: bool,
+    log_generation: u64,
+    applied_membership: Arc<Membership>,
+    last_contact: Option<Time>,
+    isolated: bool,
+    grantor: Grantor,
+    grantor_inputs: GrantorInputs,
+    lifecycle: Lifecycle,
+}
+
+/// The values last passed to the grantor, which is only informed of changes.
+#[derive(Default)]
+struct GrantorInputs {
+    leadership: Option<Leadership>,
+    responsive: BTreeSet<NodeId>,
+    progress: LogProgress,
+    lan_reports: LanReports,
+}
+
+enum Lifecycle {
+    Running(Planner),
+    Stopping(VoteHandover),
+    Stopped,
+}
+
+impl Replica {
+    pub fn new(env: &mut Environment, host: &Host, pid: u64, now: LeaseInstant) -> Self {
+        let timing = host.settings().profile.raft;
+        Self {
+            raft: Raft::start(host.id, &host.disk, timing.heartbeat, env.now + election_timeout(env, timing)),
+            voter: Voter::new(host.id, now),
+            mesh_suspended: false,
+            director_events: Vec::new(),
+            id: host.id,
+            pid,
+            version: host.version,
+            timing,
+            timer: Timer::default(),
+            poll_at: env.now,
+            register_at: env.now,
+            flushing: false,
+            log_generation: 0,
+            applied_membership: Arc::new(host.disk.snapshot.membership.clone()),
+            last_contact: None,
+            isolated: false,
+            grantor: Grantor::new(now, MAX_HOLD_DOWN),
+            grantor_inputs: GrantorInputs::default(),
+            lifecycle: Lifecycle::Running(Planner::default()),
+        }
+    }
+
+    /// Starts handing over the vote and the leadership, once the director has stopped.
+    pub fn stop(&mut self, now: LeaseInstant) {
+        (self.lifecycle, self.poll_at) = (Lifecycle::Stopping(VoteHandover::new(now)), Time::ZERO);
+    }
+
+    pub fn has_stopped(&self) -> bool {
+        matches!(self.lifecycle, Lifecycle::Stopped)
+    }
+
+    /// Sends a command to the leader, if one is known.
+    pub fn propose(&self, env: &mut Environment, command: Command) {
+        if let Some(leader) = self.raft.leader {
+            self.send(env, leader, Message::Propose { command, hops: 0 });
+        }
+    }
+
+    fn send(&self, env: &mut Environment, to: NodeId, message: Message) {
+        if to == self.id || !self.mesh_suspended {
+            env.send(self.id, to, message);
+        }
+    }
+
+    fn disk_hangs(&self, env: &Environment) -> bool {
+        env.persistent_faults.has(self.id, &[DiskHangs])
+    }
+
+    pub fn on_timer(&mut self, env: &mut Environment, host: &Host, now: LeaseInstant) {
+        if !self.timer.fire(env.now) {
+            return;
+        }
+        if self.disk_hangs(env) {
+            // A campaign begins with a write.
+            self.raft.election_at = Time::MAX;
+        }
+        self.raft.tick(env.now, election_timeout(env, self.timing));
+        if env.now >= self.poll_at {
+            self.poll_at = env.now + POLL_INTERVAL;
+            self.register(env, host);
+            self.plan_membership(env, now);
+            self.update_lan_reports(env, now);
+            self.detect_isolation(env);
+        }
+        self.force_voters(env);
+        if self.is_grantor_due(now) {
+            self.run_grantor(env, now, grantor::Event::Tick(self.voter.activities(now)));
+            if self.is_grantor_due(now) {
+                env.fail(format!("no busy loop: the grantor of {} is still due after a tick", self.id));
+            }
+        }
+    }
+
+    pub fn on_flushed(&mut self, env: &Environment, host: &mut Host, generation: u64, index: u64) {
+        if generation == self.log_generation && !self.disk_hangs(env) {
+            self.flushing = false;
+            self.raft.flushed(env.now, index);
+            self.raft.persist(&mut host.disk);
+        }
+    }
+
+    pub fn receive(&mut self, env: &mut Environment, now: LeaseInstant, from: NodeId, message: Message) {
+        if !self.version.can_decode(&message) {
+            return env.count("upgrade: message not decodable");
+        }
+        if from != self.id {
+            self.last_contact = Some(env.now);
+            if self.mesh_suspended {
+                env.count("unfenced: message received while suspended");
+            } else {
+                self.set_isolated(false);
+            }
+        }
+        match message {
+            Message::Handshake { is_reply: false } => env.send(self.id, from, Message::Handshake { is_reply: true }),
+            Message::Handshake { is_reply: true } => {}
+            Message::Lease(message) if self.mesh_suspended => {
+                self.director_events.push(director::Event::Message(from, message));
+            }
+            _ if self.mesh_suspended => {}
+            Message::Lease(message) | Message::Forged(message) => self.receive_lease_message(env, now, from, message),
+            Message::Raft(rpc) => self.receive_rpc(env, from, rpc),
+            Message::Propose { command, hops } => match (self.raft.leading(), self.raft.leader) {
+                (Some(leadership), _) => self.append(env, leadership, self.grantor.assign_successors(command)),
+                (None, Some(leader)) if leader != self.id && hops < MAX_PROPOSAL_HOPS => {
+                    self.send(env, leader, Message::Propose { command, hops: hops + 1 });
+                }
+                (None, _) => {}
+            },
+        }
+    }
+
+    fn receive_rpc(&mut self, env: &mut Environment, from: NodeId, mut rpc: Rpc) {
+        // A node whose disk hangs responds to heartbeats, but it cannot vote or apply entries as a follower.
+        if self.disk_hangs(env) {
+            match &mut rpc {
+                Rpc::Append { commit, .. } => *commit = 0,
+                Rpc::RequestVote { .. } | Rpc::Voted(_) | Rpc::Install { .. } | Rpc::TimeoutNow(_) => return,
+                Rpc::Rejected(_) | Rpc::Matched { .. } | Rpc::Mismatch { .. } => {}
+            }
+        }
+        self.raft.receive(env.now, from, rpc, election_timeout(env, self.timing));
+    }
+
+    fn receive_lease_message(&mut self, env: &mut Environment, now: LeaseInstant, from: NodeId, message: LeaseMessage) {
+        match message {
+            LeaseMessage::SessionReport(report) if report.round != STANDBY_ROUND => {
+                self.run_grantor(env, now, grantor::Event::ReportReceived(from, report));
+            }
+            LeaseMessage::Relay(proposals) => self.run_grantor(env, now, grantor::Event::Relayed(from, proposals)),
+            LeaseMessage::Ack(_) | LeaseMessage::SessionReport(_) | LeaseMessage::TransferReady(_) => {
+                self.director_events.push(director::Event::Message(from, message));
+            }
+            LeaseMessage::Renew(_) | LeaseMessage::SessionQuery(_) => {
+                if let LeaseMessage::SessionQuery(query) = &message
+                    && !self.raft.is_flushed()
+                    && self.raft.state.sessions.get(&query.sid).is_some_and(|session| session.fenced.is_some())
+                {
+                    env.count("lease: voter queried before flushing the fence");
+                }
+                for voter::Action::Reply(reply) in self.voter.handle(now, voter::Event::Received(from, &message)) {
+                    self.send(env, from, Message::Lease(reply));
+                }
+            }
+        }
+    }
+
+    /// Handles Raft's outputs, starts a flush and sets the timer. Must follow each of the other event handlers.
+    pub fn finish_event(&mut self, env: &mut Environment, host: &mut Host, now: LeaseInstant) {
+        self.handle_raft_outputs(env, host, now);
+        self.update_grantor(env, now);
+        self.handle_raft_outputs(env, host, now);
+        if !self.flushing && self.raft.has_unflushed() {
+            self.flushing = true;
+            let delay = if env.now < host.faults.slow_disk_until {
+                env.count("raft: slow flush");
+                env.millis(50..1_500)
+            } else {
+                env.micros(100..2_500)
+            };
+            let event = ProcessEvent::Flushed { generation: self.log_generation, index: self.raft.last().1 };
+            env.deliver(delay, self.id, Some(self.pid), event);
+        }
+        let grantor_delay = self.grantor.next_deadline(now).map_or(Duration::MAX, |deadline| now.until(deadline));
+        let delay = self.raft.next_deadline().min(self.poll_at).saturating_sub(env.now).min(grantor_delay);
+        if let Some(delay) = self.timer.set(env, delay) {
+            env.deliver(delay, self.id, Some(self.pid), ProcessEvent::ReplicaTimer);
+        }
+    }
+
+    fn handle_raft_outputs(&mut self, env: &mut Environment, host: &mut Host, now: LeaseInstant) {
+        loop {
+            self.raft.compact(&mut host.disk);
+            host.disk.vote = host.disk.vote.max(self.raft.vote());
+            let outputs = self.raft.take_outputs();
+            if outputs.is_empty() {
+                return;
+            }
+            outputs.into_iter().for_each(|output| self.handle_raft_output(env, host, now, output));
+        }
+    }
+
+    fn handle_raft_output(&mut self, env: &mut Environment, host: &mut Host, now: LeaseInstant, output: Output) {
+        match output {
+            Output::Send(to, rpc) => self.send(env, to, Message::Raft(rpc)),
+            Output::Appended(index, entry) => {
+                if let Payload::Command(command) = &entry.payload {
+                    self.voter.handle(now, voter::Event::Appended(index, command));
+                }
+                if let Some(membership) = membership_of(index, &entry) {
+                    self.voter.handle(now, voter::Event::MembershipAppended(membership));
+                }
+            }
+            Output::Truncated(from) => {
+                env.count("raft: log truncated");
+                self.rewrite_log(host);
+                self.voter.handle(now, voter::Event::Truncated(from));
+            }
+            Output::Flushed(index) => drop(self.voter.handle(now, voter::Event::Flushed(index))),
+            Output::Compacted => {
+                env.count("raft: log compacted");
+                self.raft.persist(&mut host.disk);
+            }
+            Output::Installed => {
+                env.count("raft: snapshot installed");
+                host.disk.snapshot = self.raft.snapshot();
+                self.rewrite_log(host);
+            }
+            Output::Elected => {
+                env.record(self.id, "raft: leader elected");
+                if self.version == Version::Older {
+                    env.count("upgrade: older build elected");
+                }
+            }
+            Output::Expired(sid, node) => env.observed.expired.push((sid, node)),
+            Output::Applied => self.on_applied(env, now),
+        }
+    }
+
+    fn rewrite_log(&mut self, host: &mut Host) {
+        self.log_generation += 1;
+        self.flushing = false;
+        self.raft.persist(&mut host.disk);
+    }
+
+    fn on_applied(&mut self, env: &mut Environment, now: LeaseInstant) {
+        if !self.raft.is_flushed() {
+            env.count("raft: applied before flushing");
+        }
+        if self.raft.membership != self.applied_membership {
+            (self.applied_membership, env.observed.voters_changed_at) = (self.raft.membership.clone(), env.now);
+        }
+        let ClusterView { state, applied, membership, effective } = self.view();
+        env.observed.applied.push((self.id, applied, state.clone()));
+        self.voter.handle(now, voter::Event::Applied(applied, &state, &membership));
+        self.run_grantor(env, now, grantor::Event::Applied(state.clone(), membership));
+        self.director_events.push(director::Event::Applied(applied, state, effective));
+    }
+
+    fn view(&self) -> ClusterView {
+        ClusterView {
+            state: self.raft.state.clone(),
+            applied: self.raft.applied,
+            membership: Membership::clone(&self.raft.membership),
+            effective: Membership::clone(&self.raft.effective()),
+        }
+    }
+
+    fn register(&mut self, env: &mut Environment, host: &Host) {
+        let (member, incarnation) = (&self.raft.state.members[&self.id], host.incarnation);
+        if member.incarnation != incarnation && env.now >= self.register_at && self.raft.leader.is_some() {
+            self.register_at = env.now + REGISTER_RETRY_INTERVAL;
+            let (rack, address) = (member.rack.clone(), member.address);
+            self.propose(env, Command::Register { node: self.id, incarnation, rack, address });
+        }
+    }
+
+    /// Only `quorum_loss = "vrrp"` depends on isolation, so other schedules omit the handshakes.
+    fn detect_isolation(&mut self, env: &mut Environment) {
+        let is_connected = self.last_contact.is_some_and(|at| env.now < at + IDLE_TIMEOUT);
+        self.set_isolated(env.baseline.unfenced_after.is_some() && self.raft.leading().is_none() && !is_connected);
+        for peer in self.raft.state.members.keys().filter(|peer| self.isolated && **peer != self.id) {
+            env.send(self.id, *peer, Message::Handshake { is_reply: false });
+        }
+    }
+
+    fn set_isolated(&mut self, isolated: bool) {
+        if std::mem::replace(&mut self.isolated, isolated) != isolated {
+            self.director_events.push(director::Event::Isolated(isolated));
+        }
+    }
+}
+
+// The grantor.
+impl Replica {
+    fn is_grantor_due(&self, now: LeaseInstant) -> bool {
+        self.grantor.next_deadline(now).is_some_and(|deadline| now.reached(deadline))
+    }
+
+    fn responsive_nodes(&self, env: &Environment) -> BTreeSet<NodeId> {
+        self.raft.responsive(env.now.saturating_sub(self.timing.heartbeat * 4))
+    }
+
+    fn update_grantor(&mut self, env: &mut Environment, now: LeaseInstant) {
+        let (leadership, last) = (self.raft.leading(), &self.grantor_inputs);
+        let since = env.now.saturating_sub(self.timing.heartbeat * 4);
+        if leadership == last.leadership && self.raft.is_replication_unchanged(&last.progress, &last.responsive, since)
+        {
+            return;
+        }
+        let (responsive, progress) = (self.responsive_nodes(env), self.raft.progress());
+        self.run_grantor(env, now, grantor::Event::LeadershipChanged(leadership));
+        self.run_grantor(env, now, grantor::Event::ReachableNodes(responsive.clone()));
+        self.run_grantor(env, now, grantor::Event::Progress(progress.clone()));
+        let inputs = &mut self.grantor_inputs;
+        (inputs.leadership, inputs.responsive, inputs.progress) = (leadership, responsive, progress);
+    }
+
+    fn update_lan_reports(&mut self, env: &mut Environment, now: LeaseInstant) {
+        if !self.raft.is_leader() {
+            return;
+        }
+        let reports = env.forced_lan_reports.clone().unwrap_or_else(|| env.gossip.lan_reports());
+        if reports != self.grantor_inputs.lan_reports {
+            self.grantor_inputs.lan_reports = reports.clone();
+            self.run_grantor(env, now, grantor::Event::LanReports(reports));
+        }
+    }
+
+    fn run_grantor(&mut self, env: &mut Environment, now: LeaseInstant, event: grantor::Event) {
+        for action in self.grantor.handle(now, event) {
+            match action {
+                grantor::Action::Propose(leadership, command) => {
+                    if let Command::PrepareTransfer { successors, .. } = &command {
+                        env.count("lease: grantor named a successor");
+                        for (group, _) in successors.iter().filter(|(group, to)| self.is_preemption(group, *to)) {
+                            let grant = self.raft.state.holder(group);
+                            env.observed.preempted.extend(grant.map(|grant| (group.clone(), grant.token)));
+                        }
+                    }
+                    self.append(env, leadership, command);
+                }
+                grantor::Action::SendQuery(voters, query) => {
+                    for voter in voters {
+                        self.send(env, voter, Message::Lease(LeaseMessage::SessionQuery(query.clone())));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Whether a transfer is due to priority, rather than to an operator or a LAN failure.
+    fn is_preemption(&self, group: &str, successor: SessionId) -> bool {
+        let (state, reports) = (&self.raft.state, &self.grantor_inputs.lan_reports);
+        let is_drained = state.holder_node(group).is_some_and(|node| state.members[&node].drained);
+        let is_pinned = state.groups.get(group).is_some_and(|group| group.pinned.is_some());
+        let report = state.sessions.get(&successor).and_then(|session| reports.get(group)?.get(&session.node));
+        !is_drained && !is_pinned && report == Some(&LanReachability::Holder)
+    }
+
+    fn append(&mut self, env: &mut Environment, leadership: Leadership, command: Command) {
+        let command = self.version.choose_grantees(&self.raft.state, command);
+        let kinds = [
+            ("command: Fence", matches!(command, Command::Fence { .. })),
+            ("command: Expire", matches!(command, Command::Expire { .. })),
+            ("command: Release", matches!(command, Command::Release { .. })),
+            ("command: PrepareTransfer", matches!(command, Command::PrepareTransfer { .. })),
+            ("command: CloseSession", matches!(command, Command::CloseSession { .. })),
+            ("command: OpenSession", matches!(command, Command::OpenSession { .. })),
+            ("command: Pin", matches!(command, Command::Pin { node: Some(_), .. })),
+            ("command: Drain", matches!(command, Command::Drain { drained: true, .. })),
+        ];
+        kinds.into_iter().filter(|(_, matches)| *matches).for_each(|(kind, _)| env.count(kind));
+        env.trace(self.id, || format!("appends entry {}: {command:?}", self.raft.last().1 + 1));
+        self.raft.propose(env.now, leadership, Payload::Command(command));
+    }
+}
+
+// Membership changes.
+impl Replica {
+    fn snapshot(&self, env: &Environment) -> ClusterSnapshot {
+        let without_self = |nodes: BTreeSet<NodeId>| &nodes - &[self.id].into();
+        let mesh_peers = without_self(self.raft.responsive(env.now.saturating_sub(REACHABLE_WINDOW)));
+        let is_blocked = |node| env.persistent_faults.blocked_lease_port(node, env.now.saturating_sub(IDLE_TIMEOUT));
+        let LogProgress { appended, matched, .. } = self.raft.progress();
+        ClusterSnapshot {
+            node: self.id,
+            view: self.view(),
+            is_leader: self.raft.leading().is_some(),
+            last_log_index: appended,
+            reachable: matched.into_iter().filter(|(node, _)| mesh_peers.contains(node)).collect(),
+            responsive: without_self(self.responsive_nodes(env)),
+            lease_peers: mesh_peers.iter().copied().filter(|peer| !is_blocked(*peer) && !is_blocked(self.id)).collect(),
+            mesh_peers,
+        }
+    }
+
+    fn plan_membership(&mut self, env: &mut Environment, now: LeaseInstant) {
+        if self.raft.is_leader() && self.raft.is_changing_voters() {
+            return;
+        }
+        let cluster = self.snapshot(env);
+        let selects_voters = env.planner_selects_voters && env.forced_voters.is_none();
+        let action = match &mut self.lifecycle {
+            Lifecycle::Running(planner) => planner.poll_action(now, &cluster),
+            Lifecycle::Stopping(handover) => match handover.next_step(now, &cluster) {
+                HandoverStep::Execute(action) if selects_voters => {
+                    env.record(self.id, "membership: vote handover at a stop");
+                    Some(action)
+                }
+                HandoverStep::Wait(_) | HandoverStep::AwaitCaKey(_) if selects_voters => None,
+                HandoverStep::Execute(_) | HandoverStep::Wait(_) | HandoverStep::AwaitCaKey(_) | HandoverStep::Done => {
+                    self.lifecycle = Lifecycle::Stopped;
+                    cluster.resignation()
+                }
+            },
+            Lifecycle::Stopped => None,
+        };
+        match action {
+            Some(planner::Action::ChangeVoters(voters)) if selects_voters => {
+                env.count("membership: planner changed the voters");
+                self.change_voters(env, voters);
+            }
+            Some(planner::Action::TransferLeadership(to)) => {
+                env.record(self.id, "membership: planner moved the leadership");
+                self.send(env, to, Message::Raft(Rpc::TimeoutNow(self.raft.vote())));
+            }
+            // No node joins or leaves, so the planner never adds or removes a learner.
+            Some(_) | None => {}
+        }
+    }
+
+    fn force_voters(&mut self, env: &mut Environment) {
+        let Some(target) = env.forced_voters.as_ref().filter(|_| self.raft.leading().is_some()) else { return };
+        let current = self.raft.effective().voters();
+        // Removing the leader or a sole voter could leave a cluster that cannot elect anyone.
+        let keeps_leader = target.contains(&self.id) && (current.len() > 1 || current.is_subset(target));
+        if current != *target
+            && keeps_leader
+            && !self.raft.is_changing_voters()
+            && self.raft.state.may_change_voters()
+            && target.is_subset(&self.raft.responsive(env.now.saturating_sub(REACHABLE_WINDOW)))
+        {
+            self.change_voters(env, target.clone());
+            env.count("membership: arbitrary voters forced");
+        }
+    }
+
+    fn change_voters(&mut self, env: &mut Environment, target: BTreeSet<NodeId>) {
+        let current = self.raft.effective();
+        env.trace(self.id, || format!("changes the voters from {:?} to {target:?}", current.voters()));
+        let learners = &current.members() - &target;
+        self.raft.propose(env.now, self.raft.vote(), Payload::Membership(vec![current.voters(), target], learners));
+    }
+}
+
+fn election_timeout(env: &mut Environment, timing: RaftTiming) -> Duration {
+    timing.election_min + (timing.election_max - timing.election_min) * env.rng.u32(0..100_000) / 100_000
+}
