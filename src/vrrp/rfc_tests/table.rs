@@ -92,10 +92,6 @@ const TABLE: &[Row] = &[
 #[test]
 fn every_requirement_has_a_test() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    // Mutation tests run on a partial copy of the source tree.
-    if !root.join("src/kernel").exists() {
-        return;
-    }
     for (rfc_9568, rfc_3768, requirement, file, test) in TABLE {
         let text = fs::read_to_string(root.join(file)).unwrap_or_default();
         assert!(text.contains(&format!("fn {test}(")), "{rfc_9568} / {rfc_3768}, {requirement}: no {test} in {file}");
