@@ -30,7 +30,7 @@ enum ReloadError {
     NoGroups,
     #[error("{0} is empty or missing and may be truncated; put a comment line in it if this is intended")]
     EmptiedFile(PathBuf),
-    #[error("the sync group of vip.{0} cannot change while this node holds it; run `hamesh node drain` first")]
+    #[error("the sync group of vip.{0} cannot change while this node holds it; restart hamesh to apply the change")]
     HeldSyncGroup(GroupName),
     #[error(transparent)]
     Fifo(#[from] FifoError),
