@@ -43,7 +43,7 @@ pub struct TokenArgs {
     #[arg(long, default_value = "director")]
     role: RoleArg,
     /// How long the token is valid, such as 30m or 2h.
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = config::parse_duration)]
     ttl: Duration,
 }
 

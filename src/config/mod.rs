@@ -31,6 +31,7 @@ pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
 pub use load::{ClusterConfig, check, load, load_for_join, load_from, load_node_settings};
 pub use schema::*;
 pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile};
+pub use syntax::parse_duration;
 
 #[cfg(test)]
 mod tests;

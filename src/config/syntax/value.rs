@@ -105,3 +105,11 @@ pub fn smtp_server_address(text: &str, port: Option<u16>) -> String {
 pub fn is_smtp_word(text: &str) -> bool {
     !text.is_empty() && !text.contains(|c: char| c.is_control() || c.is_whitespace() || matches!(c, '<' | '>'))
 }
+
+/// Parses a duration such as `200ms` or `1h`. The limit of 584 years keeps deadline arithmetic from overflowing.
+pub fn parse_duration(text: &str) -> Result<Duration, humantime::DurationError> {
+    // humantime panics on "18446744073709551615s 1000ms", where the carry overflows the seconds.
+    let duration = (text.len() <= 24).then(|| humantime::parse_duration(text)).transpose()?;
+    duration.filter(|duration| *duration <= Duration::from_nanos(u64::MAX)).ok_or(humantime::DurationError::NumberOverflow)
+}
+

@@ -3,6 +3,7 @@
 //! An accessor reports an invalid value and returns `None`. A [`Section`] records the keys that were looked up, so
 //! that it can reject all others.
 
+use crate::config::syntax::parse_duration;
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::source::SourceFile;
 use crate::config::syntax::{limit_duration, lookup};
@@ -16,9 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use toml::de::{DeTable, DeValue};
 
-/// About 584 years. The limit keeps deadline arithmetic from overflowing.
-const MAX_DURATION: Duration = Duration::from_nanos(u64::MAX);
-const MAX_DURATION_TEXT_LEN: usize = 24;
+
 
 /// Reads the root table of a TOML document with [`Section::read`]. Returns `None` if it has syntax errors.
 pub fn read_document<T>(file: &Arc<SourceFile>, cx: &ParseContext, read: impl FnOnce(&Section<'_>) -> T) -> Option<T> {
@@ -255,13 +254,9 @@ impl<'a> Value<'a> {
 
     pub fn duration(self) -> Option<Spanned<Duration>> {
         let text = self.value.as_str().or_else(|| self.expected("a duration such as \"1s\" or \"200ms\""))?;
-        // humantime panics on "18446744073709551615s 1000ms", where the carry overflows the seconds.
-        if text.len() > MAX_DURATION_TEXT_LEN {
-            return self.cx.reject(self.error("is too long"));
-        }
-        match humantime::parse_duration(text) {
-            Ok(duration) if duration <= MAX_DURATION => self.accept(duration),
-            Ok(_) => self.cx.reject(self.error("is too long")),
+        match parse_duration(text) {
+            Ok(duration) => self.accept(duration),
+            Err(humantime::DurationError::NumberOverflow) => self.cx.reject(self.error("is too long")),
             Err(reason) => {
                 let error = self.error(format!("is not a duration: {reason}"));
                 self.cx.reject(error.help("write \"1s\", \"200ms\", \"1.5s\" or \"2m\""))
