@@ -110,6 +110,7 @@ pub fn is_smtp_word(text: &str) -> bool {
 pub fn parse_duration(text: &str) -> Result<Duration, humantime::DurationError> {
     // humantime panics on "18446744073709551615s 1000ms", where the carry overflows the seconds.
     let duration = (text.len() <= 24).then(|| humantime::parse_duration(text)).transpose()?;
-    duration.filter(|duration| *duration <= Duration::from_nanos(u64::MAX)).ok_or(humantime::DurationError::NumberOverflow)
+    duration
+        .filter(|duration| *duration <= Duration::from_nanos(u64::MAX))
+        .ok_or(humantime::DurationError::NumberOverflow)
 }
-

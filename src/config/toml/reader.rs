@@ -3,9 +3,9 @@
 //! An accessor reports an invalid value and returns `None`. A [`Section`] records the keys that were looked up, so
 //! that it can reject all others.
 
-use crate::config::syntax::parse_duration;
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::source::SourceFile;
+use crate::config::syntax::parse_duration;
 use crate::config::syntax::{limit_duration, lookup};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,8 +16,6 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 use toml::de::{DeTable, DeValue};
-
-
 
 /// Reads the root table of a TOML document with [`Section::read`]. Returns `None` if it has syntax errors.
 pub fn read_document<T>(file: &Arc<SourceFile>, cx: &ParseContext, read: impl FnOnce(&Section<'_>) -> T) -> Option<T> {
