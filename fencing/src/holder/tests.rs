@@ -531,7 +531,10 @@ fn amendment_closes_removed_addresses_before_proposing_and_keeps_the_rest() {
     assert_eq!(claim_actions(&added), [&amend(&one), &propose(token.index, &two)]);
     fixture.commit(&added);
     let since = fixture.state.holder("web").unwrap().since;
-    assert_eq!(claim_actions(&fixture.deliver_state(at(25))), [&amend(&two)]);
+    assert_eq!(
+        claim_actions(&fixture.deliver_state(at(25))),
+        [&record(fixture.index, &[(web(), token)]), &amend(&two)]
+    );
 
     let removed = fixture.handle(at(30), Event::Campaign(web(), one.clone()));
     assert_eq!(claim_actions(&removed), [&record(fixture.index, &[]), &amend(&one), &propose(since, &one)]);
@@ -550,6 +553,20 @@ fn amendment_closes_removed_addresses_before_proposing_and_keeps_the_rest() {
     fixture.deliver_state(at(40));
     let unclaims = fixture.handle(at(45), Event::Campaign(web(), other));
     assert_eq!(claim_actions(&unclaims), [&Action::Unclaim(web(), token)], "no address would stay open");
+}
+
+#[test]
+fn resumed_session_keeps_arming_if_a_release_is_applied_before_its_registration() {
+    let (mut fixture, sid, token) = Fixture::holding();
+    let identity = Identity { node: NODE, incarnation: 2, process: 5, gate: GATE };
+    let grants = BTreeSet::from([(web(), token)]);
+    let record = LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied: fixture.index };
+    fixture.holder = Holder::resume(at(100), identity, TIMING.renew_interval, record);
+    fixture.handle(at(100), Event::Unclaimed(web(), token));
+    fixture.append(&Command::Release { group: web(), token, to: None });
+    fixture.deliver_state(at(100));
+    let actions = [2, 3].map(|from| fixture.ack(at(105), sid, from, &voters(1, &[1, 2, 3]))).concat();
+    assert!(actions.contains(&Action::Arm(at(100) + TTL)), "{actions:?}");
 }
 
 #[test]
