@@ -86,7 +86,7 @@ fn undo_commands(world: &World) -> Vec<Command> {
 fn find_problem(world: &World) -> Option<&'static str> {
     let state = &world.checks.committed;
     let is_ready = |node: &Node| {
-        node.process.is_some()
+        node.raft().is_some_and(|raft| !raft.has_unflushed())
             && node.executor().is_none_or(|executor| {
                 !executor.is_stopping() && executor.is_settled() && executor.has_loaded(node.host.config())
             })
