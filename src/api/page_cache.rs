@@ -21,12 +21,13 @@ impl PageCache {
         Self { current: Bytes::new(), previous: Bytes::new(), expires: now }
     }
 
-    /// Awaits `render` only if the cached page is to be replaced.
+    /// Awaits `render` only if the cached page is to be replaced. Cancel safe, because a client can disconnect.
     pub(super) async fn get(&mut self, clock: impl Fn() -> Instant, render: impl Future<Output = Bytes>) -> Bytes {
         let start = clock();
         if start >= self.expires && (self.previous.is_empty() || self.previous.is_unique()) {
-            self.previous = std::mem::take(&mut self.current);
-            self.current = render.await;
+            self.previous = Bytes::new();
+            let page = render.await;
+            self.previous = std::mem::replace(&mut self.current, page);
             let end = clock();
             self.expires = end + ((end - start) * REUSE_FACTOR).min(MAX_REUSE);
         }
@@ -37,6 +38,7 @@ impl PageCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt;
     use std::cell::Cell;
 
     #[tokio::test]
@@ -65,5 +67,14 @@ mod tests {
         assert_eq!([first[0], second[0], third[0]], [1, 2, 2]);
         drop(first);
         assert_eq!(scrape(4).await[0], 4);
+    }
+
+    #[tokio::test]
+    async fn cancelled_scrape_does_not_cause_an_empty_page() {
+        let now = Instant::now();
+        let mut cache = PageCache::new(now);
+        let _slow_client = cache.get(|| now, async { vec![1].into() }).await;
+        assert!(cache.get(|| now, std::future::pending()).now_or_never().is_none());
+        assert_eq!(cache.get(|| now, async { vec![2].into() }).await[0], 2);
     }
 }

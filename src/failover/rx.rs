@@ -157,6 +157,9 @@ impl Reader {
         if self.packets_in_window == FLOOD_THRESHOLD {
             if self.window_start.elapsed() < FLOOD_PAUSE * 2 {
                 sleep(FLOOD_PAUSE).await;
+            } else {
+                // On a slow CPU the socket may never be empty, and renewals run on this thread.
+                tokio::task::yield_now().await;
             }
             (self.window_start, self.packets_in_window) = (Instant::now(), 0);
         }
