@@ -9,7 +9,7 @@ pub mod cluster;
 pub mod config;
 mod daemon;
 pub mod director;
-pub mod failover;
+mod failover;
 pub mod health;
 pub mod kernel;
 pub mod lvs;

@@ -1,15 +1,14 @@
 //! Detects host settings that bypass the gate or conflict with it.
 
 use crate::config::{Config, InstanceConfig};
-use crate::kernel::address::Addresses;
-use crate::kernel::link::Links;
+use crate::kernel::{link, thread};
 use hamesh_fencing::gate::{TABLE_NAME, flowtables, is_mesh_untracked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::fs;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fmt, fs};
 use tokio::sync::watch;
 
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
@@ -19,64 +18,49 @@ const IDLE_RATIO: u32 = 200;
 /// The files that distributions load into nftables at boot.
 const FIREWALL_FILES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
 
-/// A setting that the operator should know about. `Display` gives the effect and the remedy.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// A setting that the operator should know about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Finding {
+    #[error(
+        "connections in the nftables flowtable {name} are not fenced. Make sure that `flow add` skips connections \
+         that are translated from or to a VIP"
+    )]
     Flowtable { name: String },
+    #[error(
+        "{interface} has an XDP program or a tc ingress filter. Packets that it redirects or answers are not fenced. \
+         Make sure that it passes VIP traffic to the kernel unchanged"
+    )]
     IngressProgram { interface: String },
+    #[error(
+        "the VIP {vip} is also on {device}, so it is unreachable from this host and its containers while another node \
+         holds it. Remove it from {device}, or give local clients another address"
+    )]
     VipOnOtherDevice { vip: IpAddr, device: String },
+    #[error(
+        "{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail. Delete \
+         the tables named {TABLE_NAME} from that file"
+    )]
     SavedGate { file: &'static str },
+    #[error(
+        "source NAT to a VIP has matched mesh packets, so they now bypass connection tracking. If peers are \
+         unreachable, accept UDP ports {port}-{} in the firewall, in both directions and in any state",
+        port.saturating_add(1)
+    )]
     MeshTranslated { port: u16 },
+    #[error("cannot check this host for settings that bypass fencing: {cause}")]
     CheckFailed { cause: String },
 }
 
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Flowtable { name } => write!(
-                f,
-                "connections in the nftables flowtable {name} are not fenced. Make sure that `flow add` skips \
-                 connections that are translated from or to a VIP"
-            ),
-            Self::IngressProgram { interface } => write!(
-                f,
-                "{interface} has an XDP program or a tc ingress filter. Packets that it redirects or answers are not \
-                 fenced. Make sure that it passes VIP traffic to the kernel unchanged"
-            ),
-            Self::VipOnOtherDevice { vip, device } => write!(
-                f,
-                "the VIP {vip} is also on {device}, so it is unreachable from this host and its containers while \
-                 another node holds it. Remove it from {device}, or give local clients another address"
-            ),
-            Self::SavedGate { file } => write!(
-                f,
-                "{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail. \
-                 Delete the tables named {TABLE_NAME} from that file"
-            ),
-            Self::MeshTranslated { port } => write!(
-                f,
-                "source NAT to a VIP has matched mesh packets, so they now bypass connection tracking. If peers are \
-                 unreachable, accept UDP ports {port}-{} in the firewall, in both directions and in any state",
-                port.saturating_add(1)
-            ),
-            Self::CheckFailed { cause } => {
-                write!(f, "cannot check this host for settings that bypass fencing: {cause}")
-            }
-        }
-    }
+/// Starts a thread that checks the host periodically and logs each new finding.
+pub fn start(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSet<Finding>>) -> std::io::Result<()> {
+    thread::spawn("host-check", move || run(config, output)).map(drop)
 }
 
-/// Checks the host periodically and logs each new finding. Makes blocking calls, so it needs its own thread.
-pub async fn run(
-    config: watch::Receiver<Arc<Config>>,
-    links: Links,
-    addresses: Addresses,
-    output: watch::Sender<BTreeSet<Finding>>,
-) {
+async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSet<Finding>>) {
     while !output.is_closed() {
         let (start, current) = (Instant::now(), config.borrow().clone());
         let mut findings = BTreeSet::new();
-        if let Err(error) = check(&current, &links, &addresses, &mut findings).await {
+        if let Err(error) = check(&current, &mut findings).await {
             findings.insert(Finding::CheckFailed { cause: error.to_string() });
         }
         let previous = output.send_replace(findings.clone());
@@ -87,12 +71,8 @@ pub async fn run(
     }
 }
 
-async fn check(
-    config: &Config,
-    links: &Links,
-    addresses: &Addresses,
-    findings: &mut BTreeSet<Finding>,
-) -> Result<(), Box<dyn Error + Send + Sync>> {
+async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let (links, addresses) = link::connect()?;
     let is_saved = |file: &&str| fs::read_to_string(file).is_ok_and(|text| defines_gate(&text));
     findings.extend(FIREWALL_FILES.into_iter().filter(is_saved).map(|file| Finding::SavedGate { file }));
     findings.extend(flowtables()?.into_iter().map(|name| Finding::Flowtable { name }));

@@ -381,7 +381,7 @@ impl StatusBuilder<'_> {
             warnings.push(InstanceWarning::AddressConflict { mac: conflict.mac, address: conflict.address });
         }
         let has_holder = self.state.holder(self.config.group_of(name)).is_some();
-        for (sender, master) in instance.foreign_masters.within(now, PACKET_WARNING_DURATION) {
+        for (sender, master) in instance.external_masters.within(now, PACKET_WARNING_DURATION) {
             let (priority, accepted) = (master.priority, master.accepted);
             warnings.push(InstanceWarning::ExternalMaster { sender, priority, has_holder, accepted });
         }

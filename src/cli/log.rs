@@ -27,10 +27,8 @@ impl LogArgs {
         if let Err(error) = node.data_dir.join(hamesh_raft::store::FILE).metadata() {
             let denied = error.kind() == ErrorKind::PermissionDenied;
             let code = if denied { ErrorCode::NotPermitted } else { ErrorCode::Failed };
-            return Err(Failure::new(
-                code,
-                format!("cannot read the Raft log in {}: {error}", node.data_dir.display()),
-            ));
+            let message = format!("cannot read the Raft log in {}: {error}", node.data_dir.display());
+            return Err(Failure::new(code, message));
         }
         let (snapshot, entries) = Store::open(&node.data_dir)?.history();
         let mut state = State::clone(&snapshot);

@@ -7,7 +7,6 @@ mod guard;
 mod log;
 mod node;
 mod options;
-mod run;
 mod service;
 mod setup;
 mod status;
@@ -15,6 +14,7 @@ mod table;
 mod vip;
 
 use crate::api::command::AdminCommand;
+use crate::lvs::IpvsMode;
 use clap::Parser;
 use std::process::ExitCode;
 
@@ -29,7 +29,16 @@ enum Command {
     /// Add this node to an existing cluster.
     Join(setup::JoinArgs),
     /// Run the daemon in the foreground.
-    Run(run::RunArgs),
+    Run {
+        #[command(flatten)]
+        config: options::ConfigOption,
+        /// Run and report health checks, but do not program IPVS.
+        ///
+        /// Use this to try a configuration on a kernel without IPVS. The node still holds VIPs but balances no traffic,
+        /// and `hamesh status` shows a warning. The flag stays in effect across reloads and restarts in place.
+        #[arg(long)]
+        no_ipvs: bool,
+    },
     /// Run the daemon in guard mode, to fence an unmodified keepalived.
     ///
     /// keepalived keeps running VRRP, but its VIPs pass traffic only while this node holds their lease. Requires
@@ -68,7 +77,8 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Init(args) => args.run()?,
         Command::Token(args) => args.run()?,
         Command::Join(args) => args.run()?,
-        Command::Run(args) => args.run()?,
+        Command::Run { config, no_ipvs: false } => crate::daemon::run(&config.path, IpvsMode::Enabled)?,
+        Command::Run { config, no_ipvs: true } => crate::daemon::run(&config.path, IpvsMode::Disabled)?,
         Command::Guard(args) => args.run()?,
         Command::Status(options) => return status::run(&options),
         Command::Reload(daemon) => daemon.client()?.execute(&AdminCommand::Reload)?,

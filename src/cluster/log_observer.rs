@@ -1,10 +1,11 @@
 //! Reports changes of the Raft log to the lease voter.
 
+use crate::kernel::thread::lock;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::voter::{Event, Voter};
 use hamesh_raft::entry::{EntryPayload, LogEntry};
 use hamesh_raft::{ClusterView, LogObserver};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Updates the voter synchronously, so that it knows of a fence before Raft acknowledges the entry.
 pub struct VoterObserver(pub Arc<Mutex<Voter>>);
@@ -12,7 +13,7 @@ pub struct VoterObserver(pub Arc<Mutex<Voter>>);
 impl VoterObserver {
     fn notify(&self, event: Event<'_>) {
         // The clock must be read under the lock (rule "atomic promise").
-        let mut voter = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut voter = lock(&self.0);
         voter.handle(LeaseInstant::now(), event);
     }
 }

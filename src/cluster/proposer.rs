@@ -2,12 +2,13 @@
 
 use super::rpc::{Reply, Request, RpcClient, RpcError};
 use crate::config::MAX_LEASE_TTL;
+use crate::kernel::thread::lock;
 use hamesh_fencing::grantor::Grantor;
 use hamesh_raft::command::{Command, Leadership, NodeId, Outcome, SessionId};
 use hamesh_raft::state::State;
 use hamesh_raft::{ProposeError, Raft, codec};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -156,7 +157,7 @@ impl Proposer {
         {
             return Ok(Reply::Refused(format!("{} is running; drain and stop it before removing it", member.name)));
         }
-        let command = self.grantor.lock().unwrap_or_else(PoisonError::into_inner).assign_successors(command);
+        let command = lock(&self.grantor).assign_successors(command);
         match timeout(ATTEMPT_TIMEOUT, self.raft.propose_under(leadership, command)).await {
             Ok(Ok(applied)) => Ok(Reply::Applied { index: applied.index, outcome: applied.outcome }),
             Ok(Err(ProposeError::NotLeader(leader))) => Ok(Reply::NotLeader(leader)),

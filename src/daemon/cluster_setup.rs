@@ -65,13 +65,8 @@ impl Cluster {
         let rpc = RpcClient { mesh: mesh.clone(), suspended: Arc::default() };
         let voter = Arc::new(Mutex::new(Voter::new(node, started)));
         let grantor = Arc::new(Mutex::new(Grantor::new(started, config.lease.damping)));
-        let timing = hamesh_raft::Timing {
-            heartbeat: config.lease.raft.heartbeat,
-            election_min: config.lease.raft.election_min,
-            election_max: config.lease.raft.election_max,
-        };
         let observer = Arc::new(VoterObserver(voter.clone()));
-        let raft = Raft::start(node, store, timing, Arc::new(rpc.clone()), observer).await?;
+        let raft = Raft::start(node, store, config.lease.raft, Arc::new(rpc.clone()), observer).await?;
 
         let members = raft.view().borrow().state.members.keys().copied().collect();
         let (cluster_id, transport) = (identity.record.cluster.to_string(), Arc::new(mesh.clone()));

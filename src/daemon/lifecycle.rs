@@ -5,7 +5,7 @@ use super::reload::Reloader;
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
 use super::{data_dir, logging, readiness, restart};
 use crate::api::command_handler::CommandHandler;
-use crate::api::host_check::{self, Finding};
+use crate::api::host_check;
 use crate::api::http::HttpServer;
 use crate::api::server::{AdminServer, serve_metrics};
 use crate::api::status_collector::StatusCollector;
@@ -17,7 +17,7 @@ use crate::cluster::registration::register;
 use crate::config::{self, Config};
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
-use crate::kernel::link;
+use crate::kernel::thread;
 use crate::kernel::watchdog::Watchdog;
 use crate::lvs::{IpvsMode, Lvs};
 use crate::mesh::pki::identity::Identity;
@@ -32,9 +32,9 @@ use std::future::pending;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Builder;
 use tokio::signal::unix::Signal;
-use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -158,16 +158,16 @@ impl Daemon {
                 bfd: bfd.status(),
                 lvs: lvs.clone(),
                 notifications: notify.clone(),
-                on_path_degraded: Box::new(move |group, degraded| director.set_path_degraded(group, degraded)),
+                on_path_degraded: Box::new(move |instance, degraded| director.set_path_degraded(instance, degraded)),
             })?);
             let director = failover.clone();
             trackers = track::start(TrackInputs {
                 config: config.clone(),
                 interfaces: failover.interface_states(),
                 bfd: bfd.status(),
-                report: Box::new(move |group, effect| director.set_track_effect(group, effect)),
+                report: Box::new(move |instance, effect| director.set_track_effect(instance, effect)),
             })?;
-            start_host_check(config.clone(), findings_sender).await?;
+            host_check::start(config.clone(), findings_sender).context("cannot start the host-check thread")?;
         }
 
         let collector = Arc::new(StatusCollector {
@@ -205,10 +205,11 @@ impl Daemon {
         });
 
         // Each server has its own thread, so that its clients delay neither Raft nor the other server.
-        let admin_thread = start_thread("admin").await?;
+        let start_thread = |name: &str| thread::spawn(name, pending).context(format!("cannot start the {name} thread"));
+        let admin_thread = start_thread("admin")?;
         let admin = AdminServer::start(&admin_thread, &initial.admin.socket, collector.clone(), commands)?;
         let metrics = match initial.admin.metrics {
-            Some(address) => Some(serve_metrics(&start_thread("metrics").await?, address, collector)?),
+            Some(address) => Some(serve_metrics(&start_thread("metrics")?, address, collector)?),
             None => None,
         };
         // This must be the last fallible step: exiting with an armed watchdog would reset the machine.
@@ -302,7 +303,7 @@ impl Daemon {
         static_network.take()
     }
 
-    /// Spares the peers an election and a connection timeout.
+    /// Resigns and disconnects, so that the peers need not wait for an election or a connection timeout.
     async fn leave_mesh(&mut self) {
         self.membership.resign().await;
         self.admin.shut_down().await;
@@ -323,37 +324,10 @@ async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String
     cause
 }
 
-async fn start_host_check(
-    config: watch::Receiver<Arc<Config>>,
-    findings: watch::Sender<BTreeSet<Finding>>,
-) -> Result<()> {
-    let thread = start_thread("host-check").await?;
-    let _context = thread.enter();
-    let (links, addresses) = link::connect()?;
-    thread.spawn(host_check::run(config, links, addresses, findings));
-    Ok(())
-}
-
 fn open_watchdog(device: &Path) -> Result<Watchdog> {
     let watchdog = Watchdog::open(device).with_context(|| {
         format!("cannot open the watchdog {} (its driver must be loaded and the device unused)", device.display())
     })?;
     tracing::info!(device = %device.display(), "watchdog armed");
     Ok(watchdog)
-}
-
-/// Starts a thread with its own runtime, which lasts as long as the process.
-async fn start_thread(name: &'static str) -> Result<Handle> {
-    let (sender, receiver) = oneshot::channel();
-    // The runtime is built on the new thread, because dropping it here after a failed spawn would panic.
-    let run = move || match Builder::new_current_thread().enable_all().thread_name(name).build() {
-        Ok(runtime) => {
-            sender.send(Ok(runtime.handle().clone())).ok();
-            runtime.block_on(pending::<()>());
-        }
-        Err(error) => drop(sender.send(Err(error))),
-    };
-    let context = || format!("cannot start the {name} thread");
-    std::thread::Builder::new().name(name.to_owned()).spawn(run).with_context(context)?;
-    receiver.await?.with_context(context)
 }

@@ -260,7 +260,7 @@ pub struct Announcement {
     pub addresses: Vec<IpAddr>,
     /// The Router flag of RFC 4861 section 4.4.
     pub router: bool,
-    /// How often each address is announced; at least 1.
+    /// How many times each address is announced; at least 1.
     pub rounds: u8,
     /// The pause after each packet.
     pub interval: Duration,

@@ -133,7 +133,7 @@ impl Addresses {
         lifetime
     }
 
-    /// Refreshes the addresses if that is due. `after_gap` is true if the gate had expired, which also aborts a refresh.
+    /// Refreshes the addresses when due. `after_gap` is true if the gate had expired, which may have aborted a refresh.
     pub(super) fn on_renewed(&mut self, cx: &mut Context, after_gap: bool) {
         if after_gap {
             self.refresh_after = cx.now();

@@ -110,7 +110,7 @@ impl Attachment {
     }
 }
 
-/// In order of preference: the configured source, this node's entry in the unicast peer list, the interface's first address.
+/// Prefers the configured source, then this node's entry in the unicast peer list, then the interface's first address.
 fn primary_address(config: &InstanceConfig, link: &Link) -> Option<IpAddr> {
     if let Some(source) = config.source {
         return (!config.track_src_ip || link.own_addresses.contains(&source)).then_some(source);

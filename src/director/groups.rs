@@ -47,8 +47,8 @@ pub fn resumable(config: &Config, record: &LeaseRecord, gate: GateId) -> Option<
     groups.iter().flatten().map(|name| config.local_instance(name).map(InstanceConfig::definition)).collect()
 }
 
-/// The VIPs that the session in `record` keeps, each after the name of its device. A copy on another device belongs to
-/// an earlier configuration. The caller must remove it, because the director does not know about it.
+/// The VIPs that the session in `record` keeps, as pairs of device name and address. A copy on another device belongs
+/// to an earlier configuration. The caller must remove it, because the director does not know about it.
 pub fn resumed_addresses<'a>(config: &'a Config, record: &LeaseRecord) -> BTreeSet<(&'a str, IpAddr)> {
     let names = record.grants.iter().flat_map(|(group, _)| config.instances_of(group));
     let mut addresses = BTreeSet::new();

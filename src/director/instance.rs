@@ -60,7 +60,7 @@ struct ReceiveHistory {
     last_lower_priority_notification: Option<LeaseInstant>,
     discard_counts: BTreeMap<&'static str, u64>,
     recent_discards: RecentSenders<Discard>,
-    foreign_masters: RecentSenders<ExternalMaster>,
+    external_masters: RecentSenders<ExternalMaster>,
     log_limiter: LogLimiter<(IpAddr, &'static str)>,
 }
 
@@ -370,7 +370,7 @@ impl Instance {
             return;
         };
         let now = cx.now();
-        self.received.foreign_masters.record(now, source, external);
+        self.received.external_masters.record(now, source, external);
         if was_master && self.received.log_limiter.allow(now, (source, "second_master")) {
             tracing::warn!(instance = %self.name, %source, "a router outside the cluster also advertises as MASTER");
         }
@@ -416,7 +416,7 @@ impl Instance {
             unavailable_interfaces: self.attachment.unavailable.clone(),
             discard_counts: self.received.discard_counts.clone(),
             recent_discards: self.received.recent_discards.clone(),
-            foreign_masters: self.received.foreign_masters.clone(),
+            external_masters: self.received.external_masters.clone(),
             gate_open: false,
             unfenced: false,
             conflict: None,

@@ -17,7 +17,7 @@ pub(super) struct InstanceIndex {
 #[derive(Default)]
 struct InterfaceIndex {
     users: BTreeSet<GroupName>,
-    /// Only for instances whose primary interface this is. During a reload, the newer of two claimants wins.
+    /// Only for instances whose primary interface this is. If two share a key during a reload, the newer one owns it.
     owners: BTreeMap<Key, GroupName>,
 }
 

@@ -41,7 +41,7 @@ pub struct InstanceStatus {
     /// The senders of recently discarded packets.
     pub recent_discards: RecentSenders<Discard>,
     /// Routers outside the cluster that recently advertised as MASTER.
-    pub foreign_masters: RecentSenders<ExternalMaster>,
+    pub external_masters: RecentSenders<ExternalMaster>,
     /// The last address conflict.
     pub conflict: Option<Conflict>,
     /// The number of addresses whose removal has failed and is being retried.

@@ -5,7 +5,7 @@ use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-/// The parts of a [`LeaseInstant`]. The first includes suspend, so it orders deadlines correctly across a suspend.
+/// The two clocks of a [`LeaseInstant`]. The first counts time in suspend, so the order also holds across a suspend.
 type Slot = (Duration, Duration);
 
 /// Every advertisement postpones a BACKUP's timer, so postponing is lazy: the timer stays in its old slot and moves when

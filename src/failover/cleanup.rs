@@ -18,10 +18,7 @@ pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
 /// Removes the gate of a daemon that no longer runs, after its addresses and NAT mappings.
 ///
 /// If `data_dir` is given, the daemon's IPVS services and virtual MAC devices are removed too. Pass `None` if they may
-/// belong to a guarded keepalived.
-///
-/// # Errors
-/// A daemon is running, or the kernel rejected a step. The gate then stays in place.
+/// belong to a guarded keepalived. After an error, the gate stays in place.
 pub fn remove_gate(data_dir: Option<&Path>) -> Result<(), FailoverError> {
     let mut ruleset = Gate::acquire()?;
     let mut released = BTreeSet::from_iter(ruleset.stale_addresses(&[])?);

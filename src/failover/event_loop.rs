@@ -3,8 +3,7 @@
 use super::error::FailoverError;
 use super::executor::Executor;
 use super::fence::GateStatus;
-use super::lease_service::LeaseService;
-use super::wiring::ClusterHandles;
+use super::lease_service::{ClusterHandles, LeaseService};
 use crate::config::Config;
 use crate::director::{DirectorStatus, Event, ReloadError};
 use crate::kernel::watchdog::Watchdog;
@@ -37,9 +36,9 @@ pub(super) enum Command {
 /// A snapshot of the lease thread.
 #[derive(Clone, Debug, Default)]
 pub struct FailoverStatus {
-    /// The director. Empty on a witness.
+    /// Empty on a witness.
     pub director: DirectorStatus,
-    /// The gate. `None` on a witness.
+    /// `None` on a witness.
     pub gate: Option<GateStatus>,
     /// The members that are connected on the lease port.
     pub lease_peers: BTreeSet<NodeId>,
@@ -81,7 +80,6 @@ impl EventLoop {
             LeaseEndpoint::bind(listen, handles.identity.clone(), handles.incarnation, ConnectionTiming::LEASE)?;
         Ok(Self {
             lease_connectivity: endpoint.connectivity(),
-            leases: LeaseService::new(endpoint, &handles),
             executor,
             watchdog: None,
             commands,
@@ -90,6 +88,7 @@ impl EventLoop {
             raft_status: handles.raft.status(),
             replication: handles.raft.replication(),
             mesh_connectivity: handles.mesh.connectivity(),
+            leases: LeaseService::new(endpoint, handles),
             lease_peers,
             next_view_at: LeaseInstant::default(),
         })

@@ -5,13 +5,12 @@ use super::cpu_budget::CpuBudget;
 use super::error::FailoverError;
 use super::fault_injection::kill_point;
 use super::fence::{Fence, GateStatus};
-use super::lease_service::LeaseService;
+use super::lease_service::{ClusterHandles, LeaseService};
 use super::netlink::{Netlink, Request, Response};
 use super::recovery::{self, AddressListFile, PreparedHost};
 use super::rx::PacketQueues;
 use super::sockets::LinkSockets;
 use super::tx::Transmitter;
-use super::wiring::ClusterHandles;
 use crate::config::Config;
 use crate::director::{Action, Director, Event, FenceOp, Operation, OperationId, PeerLinkState, ReloadError, Setup};
 use crate::lvs::Lvs;
@@ -147,7 +146,7 @@ impl Executor {
         self.handle_event(Event::Stop);
     }
 
-    /// The time until [`Self::run_slice`] has work to do. The CPU budget can postpone all work except on the lease.
+    /// The time until [`Self::run_slice`] has work to do. The CPU budget never postpones lease work.
     pub(super) fn timeout(&self, now: LeaseInstant) -> Option<Duration> {
         let director = if self.preempted { Some(now) } else { self.director.next_deadline() };
         let work = director.into_iter().chain(self.announcer.next_deadline()).map(|deadline| now.until(deadline)).min();

@@ -23,7 +23,6 @@ const REPAIR_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The capabilities of a director's gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GateStatus {
-    /// The gate is installed.
     Enabled {
         /// Other processes cannot change it (Linux 6.9).
         persistent: bool,

@@ -4,9 +4,9 @@ use super::cleanup::remove_own_gate;
 use super::error::FailoverError;
 use super::event_loop::{Command, EventLoop, FailoverStatus};
 use super::executor::{Executor, Outputs};
+use super::lease_service::ClusterHandles;
 use super::probe_targets::Scanner;
 use super::recovery::prepare_host;
-use super::wiring::ClusterHandles;
 use crate::config::Config;
 use crate::director::{Event, PeerLinkState, PeerLinks};
 use crate::kernel::realtime;
@@ -27,16 +27,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// If the lease thread does not respond within this time, the previous snapshot is returned.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Snapshots are at least this far apart, plus the second value per instance, so that clients cannot load the thread.
+/// The time between two snapshots is at least this base plus a share per instance. This limits the load from clients.
 const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(5);
 const STATUS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(50);
 
 /// Starts the lease thread. On a director, also installs or adopts the gate and removes the previous run's state.
 ///
 /// Call this before anything slow, such as opening the Raft log.
-///
-/// # Errors
-/// The gate, the lease record, IPVS or an interface could not be set up.
 pub async fn recover(
     config: Arc<Config>,
     lvs: Lvs,
@@ -51,7 +48,11 @@ pub async fn recover(
         commands,
         interface_states: interface_states.subscribe(),
         lease_peers: lease_peers.subscribe(),
-        last_status: Arc::new(Mutex::new((Instant::now(), Arc::default()))),
+        status_cache: Arc::new(Mutex::new(StatusCache {
+            requested_at: Instant::now(),
+            pending: false,
+            status: Arc::default(),
+        })),
     };
     let outputs = Outputs {
         lvs,
@@ -146,15 +147,19 @@ pub struct Failover {
     commands: mpsc::UnboundedSender<Command>,
     interface_states: watch::Receiver<BTreeMap<String, bool>>,
     lease_peers: watch::Receiver<BTreeSet<NodeId>>,
-    /// The latest snapshot, and when it was requested.
-    last_status: Arc<Mutex<(Instant, Arc<FailoverStatus>)>>,
+    status_cache: Arc<Mutex<StatusCache>>,
+}
+
+struct StatusCache {
+    requested_at: Instant,
+    /// Stays true if the caller is cancelled. `status` is then older than `requested_at`.
+    pending: bool,
+    status: Arc<FailoverStatus>,
 }
 
 impl Failover {
     /// Switches the director to `config`. Instances that have to release their lease first change afterwards.
-    ///
-    /// # Errors
-    /// The director rejected the configuration, and keeps the previous one.
+    /// After an error, the director keeps the previous configuration.
     pub async fn reload(&self, config: Arc<Config>) -> Result<(), FailoverError> {
         Ok(self.request(|reply| Command::Reload(config, reply)).await??)
     }
@@ -162,14 +167,15 @@ impl Failover {
     /// Returns a snapshot that is newer than this call. Concurrent callers share one.
     pub async fn status(&self) -> Arc<FailoverStatus> {
         let called_at = Instant::now();
-        let (requested_at, status) = &mut *self.last_status.lock().await;
-        if *requested_at <= called_at {
+        let StatusCache { requested_at, pending, status } = &mut *self.status_cache.lock().await;
+        if *pending || *requested_at <= called_at {
             let instances = u32::try_from(status.director.instances.len()).unwrap_or(u32::MAX);
             sleep_until(*requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances).await;
-            *requested_at = Instant::now();
+            (*requested_at, *pending) = (Instant::now(), true);
             if let Ok(Ok(snapshot)) = timeout(STATUS_TIMEOUT, self.request(Command::Status)).await {
                 *status = Arc::new(snapshot);
             }
+            *pending = false;
         }
         status.clone()
     }

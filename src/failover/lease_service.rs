@@ -1,55 +1,67 @@
 //! The lease port, and the two roles behind it that every node has: the voter and the grantor.
 
-use super::wiring::ClusterHandles;
-use crate::mesh::transport::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, SendError};
+use crate::config::Config;
+use crate::kernel::thread::lock;
+use crate::mesh::pki::identity::Identity;
+use crate::mesh::transport::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, Mesh, SendError};
+use crate::notify::NotifyHandle;
 use bytes::Bytes;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder::STANDBY_ROUND;
 use hamesh_fencing::message::Message;
 use hamesh_fencing::voter::{self, Voter};
+use hamesh_gossip::Gossip;
 use hamesh_raft::command::{Command, GroupName, Leadership, NodeId};
-use hamesh_raft::{ClusterView, codec};
+use hamesh_raft::{ClusterView, Raft, codec};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+
+/// The handles that the lease thread needs once Raft is running.
+pub struct ClusterHandles {
+    pub node: NodeId,
+    pub incarnation: u64,
+    pub identity: Arc<Identity>,
+    /// Shared with the Raft log, so that a promise and a Fence entry are strictly ordered.
+    pub voter: Arc<Mutex<Voter>>,
+    /// Shared with the proposer, which uses it to choose successors.
+    pub grantor: Arc<Mutex<Grantor>>,
+    pub raft: Raft,
+    pub mesh: Mesh,
+    pub gossip: Gossip,
+    pub config: watch::Receiver<Arc<Config>>,
+    /// Set while the node serves without a lease and must not communicate with the cluster.
+    pub mesh_suspended: Arc<AtomicBool>,
+    /// Commands for the leader. A command with a leadership may only be proposed under that leadership.
+    pub proposals: mpsc::UnboundedSender<(Option<Leadership>, Command)>,
+    pub notify: NotifyHandle,
+}
 
 pub(super) struct LeaseService {
-    node: NodeId,
     endpoint: LeaseEndpoint,
-    voter: Arc<Mutex<Voter>>,
-    grantor: Arc<Mutex<Grantor>>,
+    cluster: ClusterHandles,
     grantor_deadline: Option<LeaseInstant>,
-    mesh_suspended: Arc<AtomicBool>,
-    proposals: mpsc::UnboundedSender<(Option<Leadership>, Command)>,
 }
 
 impl LeaseService {
-    pub(super) fn new(endpoint: LeaseEndpoint, handles: &ClusterHandles) -> Self {
-        Self {
-            node: handles.node,
-            endpoint,
-            voter: handles.voter.clone(),
-            grantor: handles.grantor.clone(),
-            grantor_deadline: None,
-            mesh_suspended: handles.mesh_suspended.clone(),
-            proposals: handles.proposals.clone(),
-        }
+    pub(super) fn new(endpoint: LeaseEndpoint, cluster: ClusterHandles) -> Self {
+        Self { endpoint, cluster, grantor_deadline: None }
     }
 
     pub(super) fn node(&self) -> NodeId {
-        self.node
+        self.cluster.node
     }
 
     pub(super) fn suspend_mesh(&self, suspended: bool) {
-        self.mesh_suspended.store(suspended, Ordering::SeqCst);
+        self.cluster.mesh_suspended.store(suspended, Ordering::SeqCst);
     }
 
     pub(super) fn propose(&self, leadership: Option<Leadership>, command: Command) {
         // The proposer stops only when the node does.
-        self.proposals.send((leadership, command)).ok();
+        self.cluster.proposals.send((leadership, command)).ok();
     }
 
     /// Handles a datagram for the voter or the grantor, or returns the message if it is for the director.
@@ -58,7 +70,7 @@ impl LeaseService {
             .inspect_err(|error| tracing::debug!(%from, %error, "invalid lease message"))
             .ok()?;
         match message {
-            _ if self.mesh_suspended.load(Ordering::SeqCst) => return Some(message),
+            _ if self.cluster.mesh_suspended.load(Ordering::SeqCst) => return Some(message),
             Message::Renew(_) | Message::SessionQuery(_) => {
                 let reply = self.run_voter(*from, &message)?;
                 log_send_error(self.endpoint.reply(via, codec::encode(&reply).into()));
@@ -75,14 +87,14 @@ impl LeaseService {
     /// Sends a message. If this node is among the recipients, returns the reply of its own voter.
     pub(super) fn send(&self, recipients: &BTreeSet<NodeId>, message: &Message) -> Option<Message> {
         let bytes = Bytes::from(codec::encode(message));
-        for node in recipients.iter().filter(|node| **node != self.node) {
+        for node in recipients.iter().filter(|node| **node != self.cluster.node) {
             log_send_error(self.endpoint.send(*node, bytes.clone()));
         }
-        recipients.get(&self.node).and_then(|node| self.run_voter(*node, message))
+        recipients.get(&self.cluster.node).and_then(|node| self.run_voter(*node, message))
     }
 
     fn run_voter(&self, from: NodeId, message: &Message) -> Option<Message> {
-        let mut voter = lock(&self.voter);
+        let mut voter = lock(&self.cluster.voter);
         // The clock is read under the lock, after the message was received (rule "atomic promise").
         let actions = voter.handle(LeaseInstant::now(), voter::Event::Received(from, message));
         actions.into_iter().map(|voter::Action::Reply(reply)| reply).next()
@@ -96,20 +108,20 @@ impl LeaseService {
     pub(super) fn run_grantor(&mut self, event: grantor::Event) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
-            let actions = lock(&self.grantor).handle(LeaseInstant::now(), event);
+            let actions = lock(&self.cluster.grantor).handle(LeaseInstant::now(), event);
             for action in actions {
                 match action {
                     grantor::Action::Propose(leadership, command) => self.propose(Some(leadership), command),
                     grantor::Action::SendQuery(voters, query) => {
                         if let Some(Message::SessionReport(report)) = self.send(&voters, &Message::SessionQuery(query))
                         {
-                            events.push_back(grantor::Event::ReportReceived(self.node, report));
+                            events.push_back(grantor::Event::ReportReceived(self.cluster.node, report));
                         }
                     }
                 }
             }
         }
-        self.grantor_deadline = lock(&self.grantor).next_deadline(LeaseInstant::now());
+        self.grantor_deadline = lock(&self.cluster.grantor).next_deadline(LeaseInstant::now());
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseInstant> {
@@ -118,19 +130,14 @@ impl LeaseService {
 
     pub(super) fn poll_timer(&mut self, now: LeaseInstant) {
         if self.grantor_deadline.is_some_and(|deadline| now.reached(deadline)) {
-            let activities = lock(&self.voter).activities(LeaseInstant::now());
+            let activities = lock(&self.cluster.voter).activities(LeaseInstant::now());
             self.run_grantor(grantor::Event::Tick(activities));
         }
     }
 
     pub(super) fn losses(&self, now: LeaseInstant) -> BTreeMap<(GroupName, NodeId), (u32, Duration)> {
-        lock(&self.grantor).all_losses(now)
+        lock(&self.cluster.grantor).all_losses(now)
     }
-}
-
-/// A panic aborts the daemon, so poisoning carries no information.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The protocol treats an unsent datagram like a lost one.

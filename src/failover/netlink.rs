@@ -13,13 +13,13 @@ use crate::kernel::address::Addresses;
 use crate::kernel::link::{self, LinkMonitor, Links};
 use crate::kernel::routing::Routes;
 use crate::kernel::socket::is_local_mac;
-use crate::kernel::{KernelError, realtime};
+use crate::kernel::{self, KernelError, realtime};
 use crate::model::link::Link;
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 pub(super) enum Request {
@@ -50,7 +50,7 @@ impl Netlink {
     ) -> io::Result<Self> {
         let lease_runtime = Handle::current();
         let (ready, started) = std::sync::mpsc::channel();
-        std::thread::Builder::new().name("netlink".to_owned()).spawn(move || {
+        kernel::thread::spawn("netlink", move || async move {
             realtime::enable(realtime::NETLINK_THREAD_PRIORITY);
             let run = async {
                 let (handle, worker) = Worker::new(guard_mode, lease_runtime, responses.clone())?;
@@ -67,19 +67,13 @@ impl Netlink {
                     responses.send(Response::Event(Event::Link(name, link))).ok();
                 };
                 // A netlink socket supports one dump at a time, so the monitor has its own.
-                tokio::spawn(link_monitor::run(
-                    LinkMonitor::start()?,
-                    link::connect()?.0,
-                    handle.watched.subscribe(),
-                    report,
-                ));
+                let (links, _) = link::connect()?;
+                tokio::spawn(link_monitor::run(LinkMonitor::start()?, links, handle.watched.subscribe(), report));
                 ready.send(Ok(handle)).ok();
                 worker.run().await;
-                Ok(())
+                io::Result::Ok(())
             };
-            if let Err(error) =
-                Builder::new_current_thread().enable_all().build().and_then(|runtime| runtime.block_on(run))
-            {
+            if let Err(error) = run.await {
                 ready.send(Err(error)).ok();
             }
         })?;
@@ -259,6 +253,7 @@ mod tests {
     use crate::testing::wait_until;
     use std::net::Ipv4Addr;
     use std::thread;
+    use tokio::runtime::Builder;
 
     const SECOND: Duration = Duration::from_secs(1);
 

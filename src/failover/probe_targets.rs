@@ -9,6 +9,7 @@ use crate::model::address::Mac;
 use crate::vrrp::reachability::ProbeTargets;
 use hamesh_gossip::Gossip;
 use hamesh_raft::command::{Family, GroupName, NodeId, Role};
+use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +32,7 @@ const MAX_SHARED: usize = 16;
 /// The most hosts to probe on one LAN.
 const MAX_TARGETS: usize = 48;
 
-/// Hosts by LAN. Interface names can differ between nodes, so a LAN is identified by one of its groups.
+/// Hosts by LAN. Interface names can differ between nodes, so a LAN is identified by one of its instances.
 type SharedHosts = BTreeMap<GroupName, Vec<IpAddr>>;
 
 pub(super) struct Scanner {
@@ -83,24 +84,19 @@ impl Scanner {
         let peer_addresses: Vec<Vec<IpAddr>> =
             values(ADDRESSES_KEY).into_iter().filter_map(|json| parse(json)).collect();
 
-        let mut groups_by_lan: BTreeMap<LanId, Vec<&GroupName>> = BTreeMap::new();
-        for (name, group) in config.instances.iter().filter(|(_, group)| group.priority.is_some()) {
-            groups_by_lan.entry((group.interface.clone(), group.family)).or_default().push(name);
+        let mut instances_by_lan: BTreeMap<LanId, Vec<&GroupName>> = BTreeMap::new();
+        for (name, instance) in config.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
+            instances_by_lan.entry((instance.interface.clone(), instance.family)).or_default().push(name);
         }
         let (mut shared, mut targets) = (SharedHosts::new(), BTreeMap::new());
-        for ((interface, family), groups) in groups_by_lan {
+        for ((interface, family), instances) in instances_by_lan {
             let device = tables.devices.iter().find(|(_, device)| device.name == interface);
             let Some((&index, _)) = device.filter(|(_, device)| device.uses_arp && device.mac.is_some()) else {
                 continue;
             };
-            let states = peers.values().filter_map(|peer| {
-                parse::<PeerLinkState>(
-                    groups
-                        .iter()
-                        .find_map(|group| peer.values.get(&format!("{}{group}", PeerLinkState::KEY_PREFIX)))?,
-                )
-            });
-            let director_macs = states.filter_map(|state| state.mac).collect();
+            let keys = Vec::from_iter(instances.iter().map(|name| format!("{}{name}", PeerLinkState::KEY_PREFIX)));
+            let states = peers.values().filter_map(|peer| keys.iter().find_map(|key| peer.values.get(key)));
+            let director_macs = states.filter_map(|json| parse::<PeerLinkState>(json)?.mac).collect();
             let local_macs = local_macs(&tables, index, &director_macs, &mut self.uplinks);
             let usable = |host: &IpAddr| {
                 Family::of(*host) == family && !vips.contains(host) && own.iter().all(|own| own.address != *host)
@@ -109,17 +105,14 @@ impl Scanner {
                 tables.gateways.iter().filter(|(device, _)| *device == interface).map(|(_, gateway)| *gateway);
             let neighbours = neighbours(&tables, index, &(&local_macs | &director_macs));
             let known = interleave(&[gateways.collect(), neighbours], MAX_SHARED, usable);
-            shared.extend(groups.first().map(|&group| (group.clone(), known.clone())));
+            shared.extend(instances.first().map(|&instance| (instance.clone(), known.clone())));
 
             let same_lan = |name: &GroupName| {
-                config.instances.get(name).is_some_and(|group| group.interface == interface && group.family == family)
+                config.instances.get(name).is_some_and(|other| other.interface == interface && other.family == family)
             };
-            let on_link =
-                |host: &IpAddr| own.iter().any(|own| own.interface == interface && own.subnet_contains(*host));
+            let on_link = |host: &IpAddr| own.iter().any(|own| own.interface == interface && own.subnet.contains(host));
             let mut lists = vec![known];
-            lists.extend(
-                peer_hosts.iter().flatten().filter(|(group, _)| same_lan(group)).map(|(_, hosts)| hosts.clone()),
-            );
+            lists.extend(peer_hosts.iter().flatten().filter(|(name, _)| same_lan(name)).map(|(_, list)| list.clone()));
             lists.push(peer_addresses.iter().flatten().copied().filter(on_link).collect());
             let hosts = interleave(&lists, MAX_TARGETS, usable);
             targets.insert((interface, family), ProbeTargets { hosts, local_macs });
@@ -178,17 +171,7 @@ fn local_macs(
 struct OwnAddress {
     interface: String,
     address: IpAddr,
-    netmask: IpAddr,
-}
-
-impl OwnAddress {
-    fn subnet_contains(&self, host: IpAddr) -> bool {
-        match (self.address, self.netmask, host) {
-            (IpAddr::V4(own), IpAddr::V4(mask), IpAddr::V4(host)) => own & mask == host & mask,
-            (IpAddr::V6(own), IpAddr::V6(mask), IpAddr::V6(host)) => own & mask == host & mask,
-            _ => false,
-        }
-    }
+    subnet: IpNet,
 }
 
 /// Omits loopback and link-local addresses, which do not identify a LAN.
@@ -198,7 +181,9 @@ fn own_addresses() -> io::Result<Vec<OwnAddress>> {
         ipv4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
     };
     let addresses = getifaddrs()?.filter_map(|entry| {
-        Some(OwnAddress { address: ip(entry.address?)?, netmask: ip(entry.netmask?)?, interface: entry.interface_name })
+        let address = ip(entry.address?)?;
+        let subnet = IpNet::with_netmask(address, ip(entry.netmask?)?).ok()?;
+        Some(OwnAddress { interface: entry.interface_name, address, subnet })
     });
     Ok(addresses.filter(|own| !own.address.is_loopback() && !is_link_local(own.address)).collect())
 }

@@ -43,6 +43,27 @@ pub(super) struct PreparedHost {
     pub(super) links: Vec<(Link, LinkSockets)>,
 }
 
+/// Refuses to start a director that would take VIPs away from a keepalived on the same host.
+///
+/// Must be called before hamesh changes the host or opens a VRRP socket of its own.
+pub async fn check_no_other_master(config: &Config) -> Result<(), FailoverError> {
+    if !has_vrrp_socket() {
+        return Ok(());
+    }
+    let (_, addresses) = link::connect().map_err(FailoverError::netlink)?;
+    let assigned = addresses.find_everywhere(&Vec::from_iter(config.vips())).await?;
+    let foreign = assigned.into_iter().find(|(_, address)| !address.added_by_hamesh && address.lifetime.is_none());
+    foreign.map_or(Ok(()), |(_, address)| Err(FailoverError::OtherMaster(address.vip)))
+}
+
+/// True if any process in this network namespace has a raw VRRP socket.
+fn has_vrrp_socket() -> bool {
+    // For raw sockets the port column holds the IP protocol. VRRP is 112, or 0x70.
+    let is_vrrp = |line: &str| line.split_whitespace().nth(1).is_some_and(|local| local.ends_with(":0070"));
+    let files = ["/proc/thread-self/net/raw", "/proc/thread-self/net/raw6"];
+    files.iter().filter_map(|file| fs::read_to_string(file).ok()).any(|text| text.lines().any(is_vrrp))
+}
+
 pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedHost, FailoverError> {
     let directory = config.admin.socket.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(directory).map_err(FailoverError::io(format_args!("create {}", directory.display())))?;
@@ -160,9 +181,6 @@ async fn take_over_gate(
 /// Installs a closed gate before keepalived starts. A guard that starts later takes the gate over.
 ///
 /// Returns false, and changes nothing, if a running daemon already owns the gate.
-///
-/// # Errors
-/// The kernel rejected the gate, or is too old for guard mode.
 pub fn close_gate(config: &Config) -> Result<bool, FailoverError> {
     let ruleset = match Gate::acquire() {
         Err(GateError::Locked | GateError::Owned(_)) => return Ok(false),

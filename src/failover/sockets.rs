@@ -69,9 +69,8 @@ fn open_vrrp(
         return VrrpSocket::open_send_only(interface, family, encapsulation).map(Arc::new);
     }
     let socket = VrrpSocket::open(interface, family, encapsulation)?;
-    spec.multicast_groups
-        .iter()
-        .filter(|group| Family::of(**group) == family)
-        .try_for_each(|group| socket.join(*group))?;
+    for group in spec.multicast_groups.iter().filter(|group| Family::of(**group) == family) {
+        socket.join(*group)?;
+    }
     Ok(Arc::new(socket))
 }

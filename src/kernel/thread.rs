@@ -1,14 +1,17 @@
 //! Starts worker threads, and locks the state that they share.
 
 use std::io;
+use std::mem::ManuallyDrop;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::runtime::{Builder, Handle};
 
 /// Runs `task` on a new thread with its own single-threaded runtime. Both end when the task does.
 pub fn spawn<F: Future<Output = ()>>(name: &str, task: impl FnOnce() -> F + Send + 'static) -> io::Result<Handle> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
+    // If the spawn fails, the runtime is leaked, because dropping it would panic in an asynchronous caller.
+    let runtime = ManuallyDrop::new(Builder::new_current_thread().enable_all().thread_name(name).build()?);
     let handle = runtime.handle().clone();
-    std::thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(task()))?;
+    let run = move || ManuallyDrop::into_inner(runtime).block_on(task());
+    std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
     Ok(handle)
 }
 

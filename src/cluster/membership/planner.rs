@@ -211,7 +211,7 @@ enum Stage {
 pub enum HandoverStep {
     /// Run a Raft operation.
     Execute(Action),
-    /// Wait until this node has fetched the CA key. Without a copy, no further node could join.
+    /// Wait until the given successor has fetched the CA key. Without a copy, no further node could join.
     AwaitCaKey(NodeId),
     /// Wait until this time, or until the snapshot changes.
     Wait(LeaseInstant),

@@ -2,16 +2,7 @@
 
 use std::time::Duration;
 
-/// Raft's timers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RaftTiming {
-    /// The interval between the leader's heartbeats.
-    pub heartbeat: Duration,
-    /// The lower bound of the randomised election timeout.
-    pub election_min: Duration,
-    /// The upper bound of the randomised election timeout.
-    pub election_max: Duration,
-}
+pub use hamesh_raft::Timing as RaftTiming;
 
 /// The `[lease]` section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
