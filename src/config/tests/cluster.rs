@@ -38,10 +38,10 @@ fn invalid_lease_is_rejected() {
     assert_eq!(lease("ttl = 1"), "cluster.toml:2:7: `lease.ttl` must be a duration such as \"1s\" or \"200ms\"\n");
     assert_eq!(lease("ttk = \"1s\""), "cluster.toml:2:1: unknown key `lease.ttk` / did you mean `ttl`?\n");
     assert_eq!(lease("ttl = \"1s 500ms\""), "");
-    for huge in ["600y", "18446744073.9s", "18446744073709551615s 1000ms"] {
+    for huge in ["600y", "99999999999999999999h", "18446744073.9s", "18446744073709551615s 1000ms"] {
         assert_eq!(lease(&format!("ttl = \"{huge}\"")), "cluster.toml:2:7: `lease.ttl` is too long\n");
     }
-    for invalid in ["s", ".5s", "1.s", "-1s", "+1s", "1.2.3s", "1e3s", "99999999999999999999h"] {
+    for invalid in ["s", ".5s", "1.s", "-1s", "+1s", "1.2.3s", "1e3s"] {
         assert!(lease(&format!("ttl = \"{invalid}\"")).contains("is not a duration"), "{invalid}");
     }
 }

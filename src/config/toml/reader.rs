@@ -5,8 +5,7 @@
 
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::source::SourceFile;
-use crate::config::syntax::parse_duration;
-use crate::config::syntax::{limit_duration, lookup};
+use crate::config::syntax::{limit_duration, lookup, parse_duration};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Display;
