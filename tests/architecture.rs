@@ -56,7 +56,7 @@ fn paths<'a>(tokens: impl Iterator<Item = &'a str>) -> Vec<Vec<&'a str>> {
 fn import_graph(directory: &str) -> ImportGraph {
     let mut sources = BTreeMap::new();
     read_modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join(directory), &[], &mut sources);
-    let token = Regex::new(r#"//.*|'\\?"'|"(?s:\\.|[^"\\])*"|::|\w+|\S"#).unwrap();
+    let token = Regex::new(r#"//.*|pub\(in .*?\)|'\\?"'|"(?s:\\.|[^"\\])*"|::|\w+|\S"#).unwrap();
     let resolve = |importer: &Module, path: Vec<&str>| {
         let mut module = importer.clone();
         for segment in path {
