@@ -15,10 +15,10 @@ pub struct NodeId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
-/// The name of a VIP group: a sync group, or a VRRP instance outside any.
+/// The name of a group, the unit of a lease: a sync group, or a VRRP instance outside any.
 pub type GroupName = String;
 
-/// Identifies a grant. The tokens of a VIP group only increase, also across restarts and forced recovery.
+/// Identifies a grant. The tokens of a group only increase, also across restarts and forced recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FencingToken {
     /// The [`ClusterEpoch::counter`] at the time of the grant.
@@ -308,7 +308,7 @@ impl fmt::Display for SessionId {
 
 impl fmt::Display for FencingToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.epoch, self.index)
+        write!(f, "{}", self.as_u64())
     }
 }
 

@@ -235,6 +235,16 @@ impl State {
         self.members.iter().find(|(_, member)| member.name == name).map(|(id, _)| *id)
     }
 
+    /// The name of the node that opened `sid`, or the session's ID if it has ended.
+    pub fn session_owner(&self, sid: SessionId) -> String {
+        self.sessions.get(&sid).map_or_else(|| sid.to_string(), |session| self.node_name(session.node))
+    }
+
+    /// The name of `node` for messages, or its ID if it is not a member.
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
+    }
+
     /// Whether `node` is a former member.
     pub fn was_removed(&self, node: NodeId) -> bool {
         node.0 <= self.last_node && !self.members.contains_key(&node)

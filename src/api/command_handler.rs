@@ -29,8 +29,8 @@ pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + S
 
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    #[error("there is no {kind} `{name}`; available: {}", available.join(", "))]
-    NotFound { kind: &'static str, name: String, available: Vec<String> },
+    #[error("there is no {kind} `{name}`; available: {available}")]
+    NotFound { kind: &'static str, name: String, available: String },
     #[error("token lifetime {0:?} is out of range; use more than 0s and at most {MAX_TOKEN_TTL_HOURS}h")]
     TtlOutOfRange(Duration),
     #[error("weight {0} is out of range; use 0 to {MAX_WEIGHT}")]
@@ -53,7 +53,9 @@ pub enum AdminError {
 
 impl AdminError {
     pub fn not_found(kind: &'static str, name: impl ToString, available: impl Iterator<Item: ToString>) -> Self {
-        Self::NotFound { kind, name: name.to_string(), available: available.map(|name| name.to_string()).collect() }
+        let names: Vec<_> = available.map(|name| name.to_string()).collect();
+        let available = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        Self::NotFound { kind, name: name.to_string(), available }
     }
 }
 
@@ -75,6 +77,27 @@ impl IntoResponse for AdminError {
     }
 }
 
+fn log_command(command: &AdminCommand) {
+    match command {
+        AdminCommand::CreateToken { role, ttl } => tracing::info!(%role, ?ttl, "join token requested"),
+        AdminCommand::Reload => tracing::info!("reload requested"),
+        AdminCommand::MoveVip { vip, to } => tracing::info!(%vip, %to, "VIP move requested"),
+        AdminCommand::UnpinVip { vip } => tracing::info!(%vip, "VIP unpin requested"),
+        AdminCommand::DrainNode { node } => tracing::info!(%node, "node drain requested"),
+        AdminCommand::UndrainNode { node } => tracing::info!(%node, "node undrain requested"),
+        AdminCommand::RemoveNode { node } => tracing::info!(%node, "node removal requested"),
+        AdminCommand::OverrideServer { service, server, setting } => {
+            let setting = match setting {
+                Some(RealServerOverride::Weight(weight)) => format!("weight:{weight}"),
+                Some(RealServerOverride::Drain) => "drain".to_owned(),
+                Some(RealServerOverride::Disable) => "disable".to_owned(),
+                None => "none".to_owned(),
+            };
+            tracing::info!(%service, %server, %setting, "real server override requested");
+        }
+    }
+}
+
 pub struct CommandHandler {
     pub config: watch::Receiver<Arc<Config>>,
     pub raft: Raft,
@@ -86,7 +109,7 @@ pub struct CommandHandler {
 impl CommandHandler {
     /// Returns the text for the CLI to print.
     pub async fn execute(&self, command: AdminCommand) -> Result<String, AdminError> {
-        tracing::info!(?command, "admin command received");
+        log_command(&command);
         match command {
             AdminCommand::CreateToken { role, ttl } => self.create_token(role, ttl).await,
             AdminCommand::Reload => self.reload().await,

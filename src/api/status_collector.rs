@@ -92,7 +92,7 @@ impl StatusCollector {
                 id: record.cluster.to_string(),
                 epoch: record.epoch.counter,
                 quorum,
-                leader: leader.map(|node| builder.node_name(node)),
+                leader: leader.map(|node| builder.state.node_name(node)),
                 term: raft.term,
                 applied,
             },
@@ -120,16 +120,8 @@ struct StatusBuilder<'a> {
 }
 
 impl StatusBuilder<'_> {
-    fn node_name(&self, node: NodeId) -> String {
-        self.state.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
-    }
-
     fn node_names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {
-        nodes.into_iter().map(|node| self.node_name(*node)).collect()
-    }
-
-    fn session_owner(&self, sid: SessionId) -> String {
-        self.state.sessions.get(&sid).map_or_else(|| sid.to_string(), |session| self.node_name(session.node))
+        nodes.into_iter().map(|node| self.state.node_name(*node)).collect()
     }
 
     fn node(&self, id: NodeId, member: &Member) -> NodeStatus {
@@ -175,7 +167,7 @@ impl StatusBuilder<'_> {
             let key = self.state.sessions.get(sid).map(|session| (group_name.to_owned(), session.node));
             let (losses, hold_down) = key.and_then(|key| self.failover.losses.get(&key).copied()).unwrap_or_default();
             CandidateStatus {
-                node: self.session_owner(*sid),
+                node: self.state.session_owner(*sid),
                 priority: candidate.priority,
                 ineligible_reason: ineligible_reason(group_name, *sid).map(|reason| reason.to_string()),
                 losses,
@@ -196,8 +188,8 @@ impl StatusBuilder<'_> {
             name: name.to_owned(),
             sync,
             state: local.map_or(VipState::NotConfigured, |local| VipState::Running(local.vrrp.state.kind())),
-            holder: grant.map(|grant| self.session_owner(grant.sid)),
-            pinned: group.pinned.map(|node| self.node_name(node)),
+            holder: grant.map(|grant| self.state.session_owner(grant.sid)),
+            pinned: group.pinned.map(|node| self.state.node_name(node)),
             token: grant.map(|grant| grant.token.as_u64()),
             session: grant.map(|grant| grant.sid.0),
             lease_remaining_ms: director.lease_remaining.filter(|_| is_holder).map(|remaining| remaining.as_millis()),
@@ -232,11 +224,11 @@ impl StatusBuilder<'_> {
         let mut warnings = Vec::new();
         for (node, facts) in &self.facts {
             if let Some(cause) = facts.values.get(RAFT_ERROR_KEY) {
-                warnings.push(Warning::RaftStopped { node: self.node_name(*node), cause: cause.clone() });
+                warnings.push(Warning::RaftStopped { node: self.state.node_name(*node), cause: cause.clone() });
             }
         }
         for (node, address) in self.sources.mesh.recent_clones() {
-            warnings.push(Warning::CloneRefused { node: self.node_name(node), address });
+            warnings.push(Warning::CloneRefused { node: self.state.node_name(node), address });
         }
         let unreachable = self.node_names(self.voters.difference(&self.reachable));
         match (quorum, unreachable.is_empty()) {
@@ -284,7 +276,13 @@ impl StatusBuilder<'_> {
     fn group_warnings(&self) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for (name, group) in &self.state.groups {
-            let section = format!("{}.{name}", if self.config.sync_groups.contains_key(name) { "sync" } else { "vip" });
+            let section = if self.config.sync_groups.contains_key(name) {
+                format!("sync.{name}")
+            } else if self.config.instances.contains_key(name) {
+                format!("vip.{name}")
+            } else {
+                format!("group {name} (not configured on this node)")
+            };
             let Some(grant) = &group.holder else {
                 warnings.push(Warning::NoHolder { section });
                 continue;
@@ -292,7 +290,7 @@ impl StatusBuilder<'_> {
             let mismatched = group.candidates.iter().filter(|(_, candidate)| candidate.definition != grant.definition);
             warnings.extend(mismatched.map(|(sid, candidate)| Warning::DefinitionMismatch {
                 section: section.clone(),
-                node: self.session_owner(*sid),
+                node: self.state.session_owner(*sid),
                 candidate: candidate.definition.clone(),
                 holder: grant.definition.clone(),
             }));
@@ -323,8 +321,8 @@ impl StatusBuilder<'_> {
             warnings.push(Warning::HolderUnreachable {
                 vip: vips[0].clone(),
                 other_vips: vips.len() - 1,
-                holder: self.node_name(holder),
-                standby: self.node_name(standby),
+                holder: self.state.node_name(holder),
+                standby: self.state.node_name(standby),
                 interface: interface.clone(),
                 isolated,
             });
@@ -339,9 +337,9 @@ impl StatusBuilder<'_> {
             warnings.extend(problems.into_iter().map(|problem| Warning::Instance(name.clone(), problem)));
         }
         match self.failover.gate {
-            Some(GateStatus::Enabled { persistent, filters_packet_sockets }) => {
+            Some(GateStatus::Enabled { persistent, fences_packet_sockets }) => {
                 warnings.extend((!persistent).then_some(Warning::GateFlushable));
-                warnings.extend((!filters_packet_sockets).then_some(Warning::AnnouncementsNotGated));
+                warnings.extend((!fences_packet_sockets).then_some(Warning::AnnouncementsNotGated));
             }
             Some(GateStatus::Disabled) => warnings.push(Warning::GateDisabled),
             None => {}

@@ -3,10 +3,10 @@
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use crate::config::load_node_settings;
-use hamesh_raft::Store;
 use hamesh_raft::command::{FencingToken, GroupName, Leadership};
 use hamesh_raft::entry::{EntryPayload, LogEntry};
 use hamesh_raft::state::State;
+use hamesh_raft::{Store, StoreError};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -30,7 +30,12 @@ impl LogArgs {
             let message = format!("cannot read the Raft log in {}: {error}", node.data_dir.display());
             return Err(Failure::new(code, message));
         }
-        let (snapshot, entries) = Store::open(&node.data_dir)?.history();
+        let (snapshot, entries) = match Store::open(&node.data_dir) {
+            Err(error @ StoreError::InUse { .. }) => {
+                return Err(Failure::new(ErrorCode::Failed, format!("{error}; stop the daemon to read its Raft log")));
+            }
+            store => store?.history(),
+        };
         let mut state = State::clone(&snapshot);
         let mut printed = BTreeMap::new();
         self.print_new_grants(0, &state, &mut printed);

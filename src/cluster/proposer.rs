@@ -4,7 +4,7 @@ use super::rpc::{Reply, Request, RpcClient, RpcError};
 use crate::config::MAX_LEASE_TTL;
 use crate::kernel::thread::lock;
 use hamesh_fencing::grantor::Grantor;
-use hamesh_raft::command::{Command, Leadership, NodeId, Outcome, SessionId};
+use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, Outcome, SessionId};
 use hamesh_raft::state::State;
 use hamesh_raft::{ProposeError, Raft, codec};
 use std::collections::BTreeSet;
@@ -96,7 +96,7 @@ impl Proposer {
 
     async fn submit(self, (leadership, command): QueuedProposal) {
         let result = if let Some(leadership) = leadership {
-            tracing::info!(?command, "proposing as leader");
+            self.log_grantor_command(&command);
             let proposal = self.raft.propose_under(leadership, command.clone());
             timeout(GRANTOR_PROPOSAL_TIMEOUT, async { Ok(proposal.await?.outcome) }).await
         } else {
@@ -105,6 +105,25 @@ impl Proposer {
         };
         if let Err(error) = result.unwrap_or(Err(ProposalError::Timeout)) {
             tracing::debug!(?command, %error, "proposal failed");
+        }
+    }
+
+    fn log_grantor_command(&self, command: &Command) {
+        let state = self.raft.view().borrow().state.clone();
+        let owner = |sid: &SessionId| state.session_owner(*sid);
+        let list = |grants: &[(GroupName, SessionId)]| {
+            Vec::from_iter(grants.iter().map(|(group, sid)| format!("{group}:{}", owner(sid)))).join(",")
+        };
+        match command {
+            Command::Fence { sid } => tracing::info!(node = %owner(sid), "fencing session"),
+            Command::Expire { sid, grants, .. } => {
+                tracing::info!(node = %owner(sid), successors = %list(grants), "expiring session");
+            }
+            Command::PrepareTransfer { sid, successors } => {
+                tracing::info!(node = %owner(sid), successors = %list(successors), "preparing transfer");
+            }
+            Command::Grant { grants } => tracing::info!(holders = %list(grants), "granting leases"),
+            _ => tracing::debug!(?command, "proposing as leader"),
         }
     }
 

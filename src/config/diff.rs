@@ -19,6 +19,9 @@ pub enum DisruptiveChange {
     /// After an exec, the new process could not take over the lease or the watchdog.
     #[error("{} cannot change while hamesh runs. Stop hamesh and start it again", .0.join(", "))]
     Stop(Vec<&'static str>),
+    /// A restart in place applies this change only on a node that holds no VIP.
+    #[error("the lease duration (lease.ttl or lease.profile) cannot be reloaded. Use `systemctl restart hamesh`")]
+    LeaseTtl,
     #[error("{} cannot be reloaded. Restart hamesh, or send SIGUSR2 to restart it in place", .0.join(", "))]
     Restart(Vec<&'static str>),
 }
@@ -48,6 +51,8 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
         Some(DisruptiveChange::Rejoin(rejoin))
     } else if !stop.is_empty() {
         Some(DisruptiveChange::Stop(stop))
+    } else if old.lease.ttl != new.lease.ttl {
+        Some(DisruptiveChange::LeaseTtl)
     } else {
         (!restart.is_empty()).then_some(DisruptiveChange::Restart(restart))
     }
@@ -121,6 +126,13 @@ mod tests {
         let change = |name| disruptive_change(&config("lb1", 7112, ""), &config(name, 7200, ""));
         assert_eq!(change("lb1"), Some(DisruptiveChange::Restart(vec!["node.listen"])));
         assert_eq!(change("lb2"), Some(DisruptiveChange::Rejoin(vec!["node.name"])));
+    }
+
+    #[test]
+    fn changed_lease_ttl_needs_a_full_restart() {
+        let change = |extra| disruptive_change(&config("lb1", 7112, ""), &config("lb1", 7112, extra));
+        assert_eq!(change("[lease]\nttl = '2s'"), Some(DisruptiveChange::LeaseTtl));
+        assert_eq!(change("[lease]\ndamping = '0s'"), Some(DisruptiveChange::Restart(vec!["[lease]"])));
     }
 
     #[test]

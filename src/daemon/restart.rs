@@ -69,7 +69,7 @@ pub(super) async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     let new = config::load(&reloader.file)?;
     let old = reloader.config.borrow().clone();
     match diff::disruptive_change(&old, &new) {
-        None | Some(DisruptiveChange::Restart(_)) => {}
+        None | Some(DisruptiveChange::Restart(_) | DisruptiveChange::LeaseTtl) => {}
         Some(change) => return Err(change.into()),
     }
     let endpoints = |config: &Config| [config.node.listen, lease_address(config.node.listen)];

@@ -2,6 +2,7 @@
 
 use super::peer_links::PeerLinkState;
 use crate::config::{Config, UpDownDelays};
+use crate::model::InstanceName;
 use crate::model::address::{Interface, Mac, Vip};
 use crate::model::event::{self, LeaseEvent};
 use crate::model::route::Routing;
@@ -26,7 +27,7 @@ pub enum Action {
     /// Start a slow kernel operation, and report its result with `Event::Completed`.
     Start(OperationId, Operation),
     /// Remove the IPVS services of these instances.
-    DisableServices(Vec<GroupName>),
+    DisableServices(Vec<InstanceName>),
     /// Report the state of each of these interfaces with `Event::Link`, now and after every change.
     WatchLinks(LinkWatchSet),
     /// Close the sockets on this interface.
@@ -59,7 +60,7 @@ pub enum Action {
     /// Propose a command to the Raft leader. The director retries until it sees the effect.
     Propose(Command),
     /// Gossip the link state of an instance, or retract it.
-    Publish(GroupName, Option<PeerLinkState>),
+    Publish(InstanceName, Option<PeerLinkState>),
     /// Stop (`true`) or resume voting, replying and proposing in the mesh.
     SuspendMesh(bool),
 
@@ -68,7 +69,7 @@ pub enum Action {
     /// Inform the notifier, which delivers MASTER notifications only under a valid lease.
     LeaseChanged(LeaseEvent),
     /// Store the address lists for the next run.
-    SaveAddressLists(BTreeMap<GroupName, AddressLists>),
+    SaveAddressLists(BTreeMap<InstanceName, AddressLists>),
     /// The result of the oldest unanswered `Event::Reload`.
     ReloadFinished(Result<(), ReloadError>),
     /// The response to `Event::Stop`, and the last action.
@@ -129,7 +130,7 @@ pub struct OperationId(pub u64);
 #[derive(Clone, Debug)]
 pub enum Operation {
     /// Program the IPVS services of these instances.
-    EnableServices(Vec<GroupName>),
+    EnableServices(Vec<InstanceName>),
     /// Remove all IPVS services and stop the synchronization daemons.
     ShutDownIpvs,
     /// Add or update the addresses with this lifetime, then add the routes. A rejected route is not a failure.
@@ -272,7 +273,7 @@ pub struct Announcement {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SuspectedConflict {
     /// The instance.
-    pub instance: GroupName,
+    pub instance: InstanceName,
     /// The VIP.
     pub address: IpAddr,
     /// The unknown MAC address.

@@ -16,6 +16,7 @@ use super::groups::merge_definitions;
 use super::instance::Instance;
 use super::instances::Instances;
 use super::status::{ClaimError, DirectorWarning};
+use crate::model::InstanceName;
 use crate::model::event::{LeaseEvent, Subject};
 use crate::vrrp::router;
 use hamesh_fencing::clock::LeaseInstant;
@@ -310,7 +311,7 @@ fn hold(instances: &Instances, group: &str, token: FencingToken) -> Hold {
     Hold { group: group.to_owned(), token, definitions }
 }
 
-fn instances_with_services(instances: &Instances, group: &str) -> Vec<GroupName> {
+fn instances_with_services(instances: &Instances, group: &str) -> Vec<InstanceName> {
     let mut names = instances.names_in_group(group);
     names.retain(|name| instances.config().uses_ipvs(name));
     names

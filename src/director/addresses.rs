@@ -6,9 +6,9 @@
 use super::action::{AddressSet, HostError, Operation, OperationId, Placement};
 use super::context::{Context, earliest};
 use super::instance::Instance;
+use crate::model::InstanceName;
 use crate::model::address::{Interface, Vip};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ const MAX_CONCURRENT_REMOVALS: usize = 32;
 pub(super) struct Addresses {
     lease_duration: Duration,
     persistent_gate: bool,
-    installed: BTreeMap<GroupName, AddressSet>,
+    installed: BTreeMap<InstanceName, AddressSet>,
     removals: Vec<Removal>,
     /// Interfaces on which another process may have deleted an address.
     unverified: BTreeSet<String>,
@@ -38,7 +38,7 @@ pub(super) struct Addresses {
 }
 
 struct Removal {
-    instance: GroupName,
+    instance: InstanceName,
     set: AddressSet,
     operation: Option<OperationId>,
     retry_at: Option<LeaseInstant>,

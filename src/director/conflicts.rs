@@ -8,12 +8,13 @@ use super::context::Context;
 use super::event::NeighbourPacket;
 use super::instances::Instances;
 use super::peers::Peers;
+use crate::model::InstanceName;
 use crate::vrrp::conflict::{Conflict, ConflictDetector};
 use crate::vrrp::neighbour::format_mac;
 use crate::vrrp::reachability::Probe;
 use crate::vrrp::router;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::command::{Family, GroupName};
+use hamesh_raft::command::Family;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Conflicts {
     detector: ConflictDetector,
     /// The VIPs that remain to be probed in this pass.
-    pass: Vec<(GroupName, IpAddr)>,
+    pass: Vec<(InstanceName, IpAddr)>,
     interval: Duration,
     probe_at: Option<LeaseInstant>,
     /// Only the latest suspect is verified, which bounds the cost of a flood.

@@ -1,10 +1,10 @@
 //! The current time, and the queues through which the director's parts communicate.
 
 use super::action::{Action, FenceOp, Operation, OperationId};
+use crate::model::InstanceName;
 use crate::vrrp::router;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
-use hamesh_raft::command::GroupName;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub(super) struct Context {
     last_operation: u64,
     actions: VecDeque<Action>,
     holder_events: VecDeque<holder::Event>,
-    router_events: VecDeque<(GroupName, router::Event)>,
+    router_events: VecDeque<(InstanceName, router::Event)>,
 }
 
 impl Context {
@@ -96,11 +96,11 @@ impl Context {
         !self.router_events.is_empty()
     }
 
-    pub(super) fn busy_routers(&self) -> impl Iterator<Item = &GroupName> {
+    pub(super) fn busy_routers(&self) -> impl Iterator<Item = &InstanceName> {
         self.router_events.iter().map(|(name, _)| name)
     }
 
-    pub(super) fn pop_router_event(&mut self) -> Option<(GroupName, router::Event)> {
+    pub(super) fn pop_router_event(&mut self) -> Option<(InstanceName, router::Event)> {
         self.router_events.pop_front()
     }
 }

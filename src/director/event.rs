@@ -3,6 +3,7 @@
 use super::action::{HostError, OperationId, SuspectedConflict};
 use super::peer_links::PeerLinks;
 use crate::config::Config;
+use crate::model::InstanceName;
 use crate::model::address::Mac;
 use crate::model::link::Link;
 use crate::model::track::TrackEffect;
@@ -10,7 +11,7 @@ use crate::vrrp::advert::IpHeader;
 use crate::vrrp::reachability::ProbeTargets;
 use hamesh_fencing::gate::ObservedAdvertisement;
 use hamesh_fencing::message::Message;
-use hamesh_raft::command::{Family, GroupName, NodeId};
+use hamesh_raft::command::{Family, NodeId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
 use std::collections::BTreeMap;
@@ -52,9 +53,9 @@ pub enum Event {
     KeepalivedAdverts(Vec<ObservedAdvertisement>),
 
     /// The combined result of an instance's trackers.
-    Track(GroupName, TrackEffect),
+    Track(InstanceName, TrackEffect),
     /// True if this director reaches far fewer of an instance's real servers than other directors do.
-    PathDegraded(GroupName, bool),
+    PathDegraded(InstanceName, bool),
     /// Switch to this configuration.
     Reload(Arc<Config>),
     /// Hand over all groups and clean up the host.

@@ -1,13 +1,14 @@
 //! Derives groups from a configuration. A group is the unit of a lease: a sync group, or an instance outside any.
 
 use crate::config::{Config, InstanceConfig};
+use crate::model::InstanceName;
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_raft::command::{GateId, GroupDefinition, GroupName};
+use hamesh_raft::command::{GateId, GroupDefinition};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 /// The instances of `group` that have a priority on this node, in configuration order.
-pub(super) fn local_instances(config: &Config, group: &str) -> Vec<GroupName> {
+pub(super) fn local_instances(config: &Config, group: &str) -> Vec<InstanceName> {
     let mut names = config.instances_of(group);
     names.retain(|name| config.local_instance(name).is_some());
     names

@@ -9,6 +9,7 @@ use super::groups::local_instances;
 use super::links::Links;
 use super::status::InstanceStatus;
 use crate::config::{Config, InstanceConfig};
+use crate::model::InstanceName;
 use crate::model::event::{Event, EventKind, Subject};
 use crate::model::link::Link;
 use crate::model::track::TrackEffect;
@@ -19,16 +20,16 @@ use crate::vrrp::log_limiter::{LogLimiter, RecentSenders};
 use crate::vrrp::router::{self, ExternalMaster, Parameters, Router, State};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::ObservedAdvertisement;
-use hamesh_raft::command::{Family, FencingToken, GroupDefinition, GroupName};
+use hamesh_raft::command::{Family, FencingToken, GroupDefinition};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub(super) struct Instance {
-    name: GroupName,
+    name: InstanceName,
     config: InstanceConfig,
     definition: GroupDefinition,
     /// The instances of its group when it was created, including itself.
-    group_members: Vec<GroupName>,
+    group_members: Vec<InstanceName>,
     router: Router,
     adverts: AdvertChannel,
     attachment: Attachment,
@@ -79,7 +80,7 @@ pub(super) struct Inherited {
 #[derive(Default)]
 pub(super) struct RouterEffects {
     pub(super) campaign: bool,
-    pub(super) resign: bool,
+    pub(super) release_lease: bool,
     /// A router outside the cluster advertised, and this instance remains MASTER.
     pub(super) defended: bool,
     /// The router now waits for evidence of the current MASTER.
@@ -88,16 +89,17 @@ pub(super) struct RouterEffects {
 
 impl Instance {
     /// Returns `None` if the instance has no priority on this node.
-    pub(super) fn new(cx: &Context, name: &str, node: &Config, links: &Links, inherited: Inherited) -> Option<Self> {
-        let config = node.local_instance(name)?;
-        let attachment = Attachment::new(config, node.node.guard, links, &Link::absent(&config.interface));
-        let parameters = router_parameters(config, attachment.primary_address)?;
-        let pending = !config.track.is_empty() && !inherited.resumed;
+    pub(super) fn new(cx: &Context, name: &str, config: &Config, links: &Links, inherited: Inherited) -> Option<Self> {
+        let instance_config = config.local_instance(name)?;
+        let attachment =
+            Attachment::new(instance_config, config.node.guard, links, &Link::absent(&instance_config.interface));
+        let parameters = router_parameters(instance_config, attachment.primary_address)?;
+        let pending = !instance_config.track.is_empty() && !inherited.resumed;
         let mut instance = Self {
             name: name.to_owned(),
-            config: config.clone(),
-            definition: config.definition(),
-            group_members: local_instances(node, config.group_name(name)),
+            config: instance_config.clone(),
+            definition: instance_config.definition(),
+            group_members: local_instances(config, instance_config.group_name(name)),
             tracking: Tracking {
                 priority: parameters.priority,
                 fault: pending,
@@ -105,8 +107,8 @@ impl Instance {
                 path_degraded: false,
                 keepalived_master: None,
             },
-            router: if node.node.guard { Router::new_guard(parameters) } else { Router::new(parameters) },
-            adverts: AdvertChannel::new(cx, config, inherited.address_lists),
+            router: if config.node.guard { Router::new_guard(parameters) } else { Router::new(parameters) },
+            adverts: AdvertChannel::new(cx, instance_config, inherited.address_lists),
             last_source: attachment.primary_address,
             attachment,
             available: None,
@@ -142,7 +144,7 @@ impl Instance {
         cx.push_router_event(&self.name, router::Event::Announce);
     }
 
-    pub(super) fn name(&self) -> &GroupName {
+    pub(super) fn name(&self) -> &InstanceName {
         &self.name
     }
 
@@ -151,7 +153,7 @@ impl Instance {
         self.config.group_name(&self.name)
     }
 
-    pub(super) fn group_members(&self) -> &[GroupName] {
+    pub(super) fn group_members(&self) -> &[InstanceName] {
         &self.group_members
     }
 
@@ -292,11 +294,11 @@ impl Instance {
     }
 
     /// Validates a packet and queues it for the router. Returns true if it has a new address list to save.
-    pub(super) fn receive(&mut self, cx: &mut Context, packet: &VrrpPacket, member: bool) -> bool {
+    pub(super) fn receive(&mut self, cx: &mut Context, packet: &VrrpPacket, from_member: bool) -> bool {
         let (now, source) = (cx.now(), packet.header.source);
         let decoded = self.adverts.decode(cx, &self.config, packet).and_then(|advert| {
             // Yielding to a router that has none of the VIPs would leave them without an owner.
-            let unrelated = !member && are_disjoint(&self.definition.addresses, &advert.addresses);
+            let unrelated = !from_member && are_disjoint(&self.definition.addresses, &advert.addresses);
             if unrelated { Err(Discard::DisjointAddresses) } else { Ok(advert) }
         });
         let advert = match decoded {
@@ -315,12 +317,13 @@ impl Instance {
             tracing::warn!(instance = %self.name, %source, received = ?advert.addresses, configured = ?self.config.addresses,
                 "advertisement has a different address list");
         }
-        // A guarded keepalived may use another source address than the one its guard gossips.
-        if member || self.is_guard() {
+        // keepalived's source address may differ from the address published in gossip.
+        if from_member || self.is_guard() {
             self.received.last_member_advert = Some(now);
         }
-        let learned = !member && self.config.legacy_peers.accepts(source) && self.adverts.learn_addresses(cx, &advert);
-        cx.push_router_event(&self.name, router::Event::AdvertisementReceived { advert, source, member });
+        let learned =
+            !from_member && self.config.legacy_peers.accepts(source) && self.adverts.learn_addresses(cx, &advert);
+        cx.push_router_event(&self.name, router::Event::AdvertisementReceived { advert, source, member: from_member });
         learned
     }
 
@@ -346,9 +349,9 @@ impl Instance {
         for action in actions {
             match action {
                 router::Action::RequestLease => effects.campaign = true,
-                router::Action::WithdrawRequest | router::Action::ReleaseLease => effects.resign = true,
+                router::Action::WithdrawRequest | router::Action::ReleaseLease => effects.release_lease = true,
                 router::Action::SendAdvert => self.advertise(cx, self.attachment.primary_address, self.priority()),
-                router::Action::Resign => self.advertise(cx, self.last_source, 0),
+                router::Action::SendPriorityZero => self.advertise(cx, self.last_source, 0),
                 router::Action::Announce(rounds) => {
                     for announcement in self.attachment.announcements(&self.config, rounds) {
                         cx.emit(Action::Announce(announcement));

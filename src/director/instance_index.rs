@@ -2,6 +2,7 @@
 
 use super::instance::Instance;
 use crate::config::InstanceConfig;
+use crate::model::InstanceName;
 use hamesh_raft::command::{Family, GroupName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,16 +10,16 @@ use std::time::Duration;
 
 #[derive(Default)]
 pub(super) struct InstanceIndex {
-    groups: BTreeMap<GroupName, Vec<GroupName>>,
+    groups: BTreeMap<GroupName, Vec<InstanceName>>,
     interfaces: BTreeMap<String, InterfaceIndex>,
-    unfenced_after: BTreeMap<GroupName, Duration>,
+    unfenced_after: BTreeMap<InstanceName, Duration>,
 }
 
 #[derive(Default)]
 struct InterfaceIndex {
-    users: BTreeSet<GroupName>,
+    users: BTreeSet<InstanceName>,
     /// Only for instances whose primary interface this is. If two share a key during a reload, the newer one owns it.
-    owners: BTreeMap<Key, GroupName>,
+    owners: BTreeMap<Key, InstanceName>,
 }
 
 /// The field of a received packet that identifies an instance.
@@ -68,20 +69,20 @@ impl InstanceIndex {
         self.unfenced_after.remove(name);
     }
 
-    pub(super) fn in_group(&self, group: &str) -> &[GroupName] {
+    pub(super) fn in_group(&self, group: &str) -> &[InstanceName] {
         self.groups.get(group).map_or(&[], Vec::as_slice)
     }
 
     /// The instances that depend on an interface.
-    pub(super) fn users_of(&self, interface: &str) -> BTreeSet<GroupName> {
+    pub(super) fn users_of(&self, interface: &str) -> BTreeSet<InstanceName> {
         self.interfaces.get(interface).map(|index| index.users.clone()).unwrap_or_default()
     }
 
-    pub(super) fn find(&self, interface: &str, key: Key) -> Option<&GroupName> {
+    pub(super) fn find(&self, interface: &str, key: Key) -> Option<&InstanceName> {
         self.interfaces.get(interface)?.owners.get(&key)
     }
 
-    pub(super) fn unfenced_after(&self) -> &BTreeMap<GroupName, Duration> {
+    pub(super) fn unfenced_after(&self) -> &BTreeMap<InstanceName, Duration> {
         &self.unfenced_after
     }
 }

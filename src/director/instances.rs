@@ -12,6 +12,7 @@ use super::links::Links;
 use super::peer_links::PeerLinks;
 use super::timer_queue::TimerQueue;
 use crate::config::{Config, InstanceConfig};
+use crate::model::InstanceName;
 use crate::model::event::{EventKind, Subject};
 use crate::model::track::TrackEffect;
 use crate::vrrp::address_lists::AddressLists;
@@ -34,13 +35,13 @@ const PASS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(400);
 pub(super) struct Instances {
     /// The latest configuration. During a reload, instances keep their previous one until their lease allows the change.
     config: Arc<Config>,
-    instances: BTreeMap<GroupName, Instance>,
+    instances: BTreeMap<InstanceName, Instance>,
     index: InstanceIndex,
     timers: TimerQueue,
     /// Instances that must not request their lease until they have been reconfigured.
-    retiring: BTreeSet<GroupName>,
+    retiring: BTreeSet<InstanceName>,
     /// Includes instances that a reload has yet to create.
-    track_effects: BTreeMap<GroupName, TrackEffect>,
+    track_effects: BTreeMap<InstanceName, TrackEffect>,
     notified_sync_states: BTreeMap<GroupName, EventKind>,
     notifications_muted: bool,
     save_at: Option<LeaseInstant>,
@@ -54,7 +55,7 @@ impl Instances {
         links: &Links,
         is_resumed: impl Fn(&str) -> bool,
         skip_startup_delay: bool,
-        mut saved_lists: BTreeMap<GroupName, AddressLists>,
+        mut saved_lists: BTreeMap<InstanceName, AddressLists>,
     ) -> Self {
         let instances = config.instances.keys().filter_map(|name| {
             let (resumed, address_lists) = (is_resumed(config.group_of(name)), saved_lists.remove(name));
@@ -97,7 +98,7 @@ impl Instances {
         self.index.in_group(group).iter().filter_map(|name| self.get(name))
     }
 
-    pub(super) fn names_in_group(&self, group: &str) -> Vec<GroupName> {
+    pub(super) fn names_in_group(&self, group: &str) -> Vec<InstanceName> {
         self.index.in_group(group).to_vec()
     }
 
@@ -106,7 +107,7 @@ impl Instances {
     }
 
     /// The instances with `quorum_loss = "vrrp"`, and their delays.
-    pub(super) fn unfenced_after(&self) -> &BTreeMap<GroupName, Duration> {
+    pub(super) fn unfenced_after(&self) -> &BTreeMap<InstanceName, Duration> {
         self.index.unfenced_after()
     }
 
@@ -154,7 +155,7 @@ impl Instances {
         let effects = instance.handle(cx, event);
         self.timers.set(name, instance.router().next_deadline());
         let notify = instance.has_unnotified_state() && !transient;
-        if !(notify || effects.campaign || effects.resign || effects.defended) {
+        if !(notify || effects.campaign || effects.release_lease || effects.defended) {
             return effects;
         }
         let group = instance.group().to_owned();
@@ -167,7 +168,7 @@ impl Instances {
                 cx.push_router_event(other.name(), router::Event::Announce);
             }
         }
-        if effects.resign {
+        if effects.release_lease {
             cx.push_holder_event(holder::Event::Resign(group));
         } else if effects.campaign {
             self.campaign(cx, &group);
@@ -230,14 +231,14 @@ impl Instances {
         }
     }
 
-    fn update_groups_of<'a>(&mut self, cx: &mut Context, names: impl IntoIterator<Item = &'a GroupName>) {
+    fn update_groups_of<'a>(&mut self, cx: &mut Context, names: impl IntoIterator<Item = &'a InstanceName>) {
         let groups: BTreeSet<_> =
             names.into_iter().filter_map(|name| Some(self.get(name)?.group().to_owned())).collect();
         groups.iter().for_each(|group| self.update_group(cx, group));
     }
 
     /// Applies the new state of an interface. Returns the instances whose attachment has changed.
-    pub(super) fn update_link(&mut self, cx: &mut Context, interface: &str, links: &Links) -> BTreeSet<GroupName> {
+    pub(super) fn update_link(&mut self, cx: &mut Context, interface: &str, links: &Links) -> BTreeSet<InstanceName> {
         let mut names = self.index.users_of(interface);
         names.retain(|name| self.instances.get_mut(name).is_some_and(|instance| instance.update_links(cx, links)));
         self.update_groups_of(cx, &names);
@@ -322,7 +323,7 @@ impl Instances {
         }
     }
 
-    pub(super) fn retiring(&self) -> &BTreeSet<GroupName> {
+    pub(super) fn retiring(&self) -> &BTreeSet<InstanceName> {
         &self.retiring
     }
 
@@ -362,7 +363,7 @@ impl Instances {
     pub(super) fn finish_update(
         &mut self,
         cx: &mut Context,
-        names: &[GroupName],
+        names: &[InstanceName],
         links: &Links,
         is_claimed: impl Fn(&str) -> bool,
     ) {

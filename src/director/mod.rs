@@ -44,6 +44,7 @@ pub use status::{ClaimError, DirectorStatus, DirectorWarning, InstanceStatus, In
 pub use unfenced::UNFENCED_TOKEN;
 
 use crate::config::Config;
+use crate::model::InstanceName;
 use crate::model::link::Link;
 use crate::vrrp::address_lists::AddressLists;
 use crate::vrrp::router;
@@ -56,7 +57,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::{self, Holder, LeaseTiming};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
-use hamesh_raft::command::{GroupDefinition, GroupName, NodeId};
+use hamesh_raft::command::{GroupDefinition, NodeId};
 use hamesh_raft::state::State;
 use instances::Instances;
 use leases::Leases;
@@ -90,7 +91,7 @@ pub struct Setup {
     /// The interfaces that are already set up according to [`link_specs`].
     pub links: Vec<Link>,
     /// The last [`Action::SaveAddressLists`] of the previous process.
-    pub address_lists: BTreeMap<GroupName, AddressLists>,
+    pub address_lists: BTreeMap<InstanceName, AddressLists>,
     /// True after a restart in place.
     pub skip_startup_delay: bool,
 }
@@ -454,7 +455,7 @@ impl Director {
             self.conflicts.start_probing(cx);
         }
         let effects = instances.handle(cx, name, event);
-        if effects.resign {
+        if effects.release_lease {
             self.unfenced.release(cx, instances, &mut self.activations, name);
         }
         if effects.started_listening {

@@ -1,5 +1,6 @@
 //! The link states that directors exchange by gossip.
 
+use crate::model::InstanceName;
 use crate::model::address::Mac;
 use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::{GroupName, NodeId};
@@ -41,7 +42,7 @@ impl PeerLinkState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerLinks {
     /// Indexed by instance name and director.
-    pub groups: BTreeMap<GroupName, BTreeMap<NodeId, PeerLinkState>>,
+    pub groups: BTreeMap<InstanceName, BTreeMap<NodeId, PeerLinkState>>,
 }
 
 impl PeerLinks {

@@ -6,12 +6,13 @@ use super::event::{LanId, NeighbourPacket};
 use super::instance::Instance;
 use super::instances::Instances;
 use super::peer_links::{PeerLinkState, PeerLinks};
+use crate::model::InstanceName;
 use crate::model::address::Mac;
 use crate::vrrp::reachability::{PeerPort, ProbeTargets, ReachabilityMonitor, StandbyView};
 use crate::vrrp::router;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::LanReachability;
-use hamesh_raft::command::{Family, GroupName, NodeId};
+use hamesh_raft::command::{Family, NodeId};
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,7 +23,7 @@ pub(super) struct Peers {
     lans: BTreeMap<LanId, Lan>,
     /// A VIP can move, so it is neither the source nor the target of a probe.
     vips: BTreeSet<IpAddr>,
-    published: BTreeMap<GroupName, PeerLinkState>,
+    published: BTreeMap<InstanceName, PeerLinkState>,
     /// True if `published` may be out of date.
     stale: bool,
     next_publication: LeaseInstant,

@@ -16,9 +16,10 @@ use super::links::Links;
 use super::status::DirectorWarning;
 use super::unfenced::UnfencedMode;
 use crate::config::{Config, InstanceConfig};
+use crate::model::InstanceName;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::Holder;
-use hamesh_raft::command::{Family, GroupDefinition, GroupName};
+use hamesh_raft::command::{Family, GroupDefinition};
 use hamesh_raft::state::State;
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -99,7 +100,7 @@ pub(super) struct Reconfiguration {
     requests: VecDeque<Request>,
     stage: Stage,
     /// Instances that run with a subset of their configured addresses until the cluster grants the rest.
-    amending: BTreeSet<GroupName>,
+    amending: BTreeSet<InstanceName>,
     local_routes_update: Option<OperationId>,
     update_local_routes_at: Option<LeaseInstant>,
 }
@@ -179,7 +180,7 @@ impl Reconfiguration {
         let Some(opened) = parts.links.open_result(&config) else { return Ok(()) };
         opened.map_err(ReloadError::Host)?;
         let changes =
-            |name: &GroupName| InstanceChange::of(parts.instances, name, &config) != InstanceChange::Unchanged;
+            |name: &InstanceName| InstanceChange::of(parts.instances, name, &config) != InstanceChange::Unchanged;
         if parts.unfenced.instances().iter().any(changes) {
             // Step 2 releases groups through the holder, which does not know about these.
             parts.unfenced.leave(parts.cx, parts.instances, parts.activations);
@@ -253,7 +254,7 @@ impl Reconfiguration {
     }
 
     /// Gives the instances their full new configuration.
-    fn update_instances(&mut self, parts: &mut Parts<'_>, names: &[GroupName]) {
+    fn update_instances(&mut self, parts: &mut Parts<'_>, names: &[InstanceName]) {
         let config = parts.instances.config().clone();
         let old_groups: BTreeSet<_> =
             names.iter().filter_map(|name| Some(parts.instances.get(name)?.group().to_owned())).collect();
@@ -377,7 +378,7 @@ fn is_released(parts: &Parts<'_>, busy_groups: &BTreeSet<&str>, name: &str) -> b
     !groups.any(|group| parts.holder.has_claim(group) || busy_groups.contains(group))
 }
 
-fn finish_update(parts: &mut Parts<'_>, names: &[GroupName]) {
+fn finish_update(parts: &mut Parts<'_>, names: &[InstanceName]) {
     parts.instances.finish_update(parts.cx, names, parts.links, |group| parts.holder.has_claim(group));
     for instance in names.iter().filter_map(|name| parts.instances.get(name)) {
         parts.addresses.update(parts.cx, instance);

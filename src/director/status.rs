@@ -1,6 +1,7 @@
 //! A snapshot of the director for `hamesh status` and the metrics.
 
 use super::action::HostError;
+use crate::model::InstanceName;
 use crate::vrrp::advert::Discard;
 use crate::vrrp::conflict::Conflict;
 use crate::vrrp::log_limiter::RecentSenders;
@@ -18,7 +19,7 @@ pub struct DirectorStatus {
     /// The time until the lease expires, once a quorum has acknowledged it.
     pub lease_remaining: Option<Duration>,
     /// The VRRP instances that have a priority on this node.
-    pub instances: BTreeMap<GroupName, InstanceStatus>,
+    pub instances: BTreeMap<InstanceName, InstanceStatus>,
     /// Problems that need an operator's attention.
     pub warnings: Vec<DirectorWarning>,
 }
@@ -77,7 +78,7 @@ pub enum DirectorWarning {
         /// The address.
         address: IpAddr,
         /// The instance that is waiting for it.
-        instance: GroupName,
+        instance: InstanceName,
         /// The group that holds it.
         holder: GroupName,
     },

@@ -1,7 +1,7 @@
 //! One timer per VRRP instance, ordered by deadline.
 
+use crate::model::InstanceName;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ type Slot = (Duration, Duration);
 /// that slot expires.
 #[derive(Debug, Default)]
 pub(super) struct TimerQueue {
-    slots: BTreeMap<Slot, Vec<GroupName>>,
-    timers: HashMap<GroupName, Timer>,
+    slots: BTreeMap<Slot, Vec<InstanceName>>,
+    timers: HashMap<InstanceName, Timer>,
 }
 
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ impl TimerQueue {
         self.slots.keys().next().map(|&(with_suspend, raw)| LeaseInstant::from_parts(with_suspend, raw))
     }
 
-    pub(super) fn take_expired(&mut self, now: LeaseInstant) -> Vec<GroupName> {
+    pub(super) fn take_expired(&mut self, now: LeaseInstant) -> Vec<InstanceName> {
         let mut expired = Vec::new();
         while self.next_deadline().is_some_and(|deadline| now.reached(deadline))
             && let Some((slot, names)) = self.slots.pop_first()

@@ -15,9 +15,10 @@ use super::activation::{Activations, ReleaseOutcome};
 use super::addresses::Addresses;
 use super::context::{Context, earliest};
 use super::instances::Instances;
+use crate::model::InstanceName;
 use crate::vrrp::router::State;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::command::{FencingToken, GroupName};
+use hamesh_raft::command::FencingToken;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct UnfencedMode {
     isolated_since: Option<LeaseInstant>,
     /// The instances that use plain VRRP. The mesh is suspended while there are any.
-    instances: BTreeSet<GroupName>,
+    instances: BTreeSet<InstanceName>,
     /// True while the mode is ending and the gate has not been closed yet.
     leaving: bool,
     enter_at: Option<LeaseInstant>,
@@ -49,7 +50,7 @@ impl UnfencedMode {
         !self.instances.is_empty()
     }
 
-    pub(super) fn instances(&self) -> &BTreeSet<GroupName> {
+    pub(super) fn instances(&self) -> &BTreeSet<InstanceName> {
         &self.instances
     }
 

@@ -18,7 +18,7 @@ pub(super) struct CpuBudget {
 impl CpuBudget {
     pub(super) fn charge(&mut self, started: LeaseInstant, now: LeaseInstant) {
         let elapsed = now.since(started);
-        // Lease work ignores the budget. The cap keeps it from building up a long pause.
+        // Lease work is never paused, so limit the debt that it adds.
         self.balanced_at = (self.balanced_at.later(started) + elapsed * 2).earlier(now + MAX_BURST + elapsed);
     }
 

@@ -2,7 +2,7 @@
 
 use super::error::FailoverError;
 use super::executor::Executor;
-use super::fence::GateStatus;
+use super::gate_driver::GateStatus;
 use super::lease_service::{ClusterHandles, LeaseService};
 use crate::config::Config;
 use crate::director::{DirectorStatus, Event, ReloadError};

@@ -4,7 +4,7 @@ use super::announcer::Announcer;
 use super::cpu_budget::CpuBudget;
 use super::error::FailoverError;
 use super::fault_injection::kill_point;
-use super::fence::{Fence, GateStatus};
+use super::gate_driver::{GateDriver, GateStatus};
 use super::lease_service::{ClusterHandles, LeaseService};
 use super::netlink::{Netlink, Request, Response};
 use super::recovery::{self, AddressListFile, PreparedHost};
@@ -15,12 +15,12 @@ use crate::config::Config;
 use crate::director::{Action, Director, Event, FenceOp, Operation, OperationId, PeerLinkState, ReloadError, Setup};
 use crate::lvs::Lvs;
 use crate::mesh::wall_now;
+use crate::model::InstanceName;
 use crate::model::event::LeaseEvent;
 use crate::notify::NotifyHandle;
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::gate::Gate;
 use hamesh_fencing::holder::{Identity, LeaseTiming};
-use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ const MIN_ANNOUNCE_SLICE: Duration = Duration::from_millis(1);
 pub(super) struct Outputs {
     pub(super) lvs: Lvs,
     pub(super) lease_events: std::sync::mpsc::Sender<LeaseEvent>,
-    pub(super) link_states: mpsc::UnboundedSender<(GroupName, Option<PeerLinkState>)>,
+    pub(super) link_states: mpsc::UnboundedSender<(InstanceName, Option<PeerLinkState>)>,
     pub(super) interface_states: watch::Sender<BTreeMap<String, bool>>,
     pub(super) scan_requests: Arc<Notify>,
 }
@@ -46,7 +46,7 @@ pub(super) struct Executor {
     /// True if the last time slice ended before the director was idle.
     preempted: bool,
     budget: CpuBudget,
-    fence: Fence,
+    gate_driver: GateDriver,
     netlink: Netlink,
     response_sender: mpsc::UnboundedSender<Response>,
     responses: mpsc::UnboundedReceiver<Response>,
@@ -98,7 +98,7 @@ impl Executor {
             director: Director::new(LeaseInstant::now(), wall_now(), setup),
             preempted: true,
             budget: CpuBudget::default(),
-            fence: Fence::new(host.gate, host.record_file).map_err(FailoverError::io("monitor the gate"))?,
+            gate_driver: GateDriver::new(host.gate, host.record_file).map_err(FailoverError::io("monitor the gate"))?,
             netlink: netlink.map_err(FailoverError::io("start the netlink thread"))?,
             response_sender,
             responses,
@@ -124,7 +124,7 @@ impl Executor {
     }
 
     pub(super) fn gate_status(&self) -> GateStatus {
-        self.fence.status()
+        self.gate_driver.status()
     }
 
     pub(super) fn packets(&self) -> &PacketQueues {
@@ -161,7 +161,7 @@ impl Executor {
         let throttled = !self.budget.required_pause(LeaseInstant::now()).is_zero();
         tokio::select! {
             biased;
-            () = self.fence.maintain() => {}
+            () = self.gate_driver.maintain() => {}
             Some(response) = self.responses.recv() => self.handle_response(response),
             Some(packet) = self.packets.recv(), if !throttled => self.director.handle_event(packet),
         }
@@ -210,7 +210,7 @@ impl Executor {
             && !is_due(now, self.director.lease_deadline())
         {
             self.announcer.poll(now, |burst, address| {
-                self.fence.may_announce(address) && self.transmitter.announce(burst, address)
+                self.gate_driver.may_announce(address) && self.transmitter.announce(burst, address)
             });
             now = LeaseInstant::now();
         }
@@ -223,7 +223,7 @@ impl Executor {
         }
         match action {
             Action::Fence(op) => {
-                let result = self.fence.apply(&op);
+                let result = self.gate_driver.apply(&op);
                 if let (FenceOp::Arm(deadline), Ok(())) = (&op, &result) {
                     self.netlink.set_lease_deadline(*deadline);
                 }
@@ -242,7 +242,7 @@ impl Executor {
             Action::VerifyConflict(suspect) => self.netlink.send(Request::VerifyConflict(suspect)),
             Action::ScanNeighbours => self.outputs.scan_requests.notify_one(),
             Action::PollKeepalived => {
-                if let Some(adverts) = self.fence.keepalived_adverts() {
+                if let Some(adverts) = self.gate_driver.keepalived_adverts() {
                     self.handle_event(Event::KeepalivedAdverts(adverts));
                 }
             }
@@ -260,7 +260,7 @@ impl Executor {
             Action::ReloadFinished(result) => drop(self.reload_replies.pop_front().map(|reply| reply.send(result))),
             Action::Stopped { remove_gate } => {
                 if let Some(reply) = self.stop_reply.take() {
-                    reply.send(if remove_gate { self.fence.take_gate() } else { None }).ok();
+                    reply.send(if remove_gate { self.gate_driver.take_gate() } else { None }).ok();
                 }
             }
         }

@@ -12,10 +12,11 @@ use crate::director::{Event, PeerLinkState, PeerLinks};
 use crate::kernel::realtime;
 use crate::kernel::watchdog::Watchdog;
 use crate::lvs::Lvs;
+use crate::model::InstanceName;
 use crate::model::event::LeaseEvent;
 use crate::model::track::TrackEffect;
 use hamesh_gossip::{Gossip, live_facts};
-use hamesh_raft::command::{GroupName, NodeId, Role};
+use hamesh_raft::command::{NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +99,7 @@ pub struct Recovered {
     failover: Failover,
     handles: oneshot::Sender<ClusterHandles>,
     exit: oneshot::Receiver<FailoverError>,
-    link_states: mpsc::UnboundedReceiver<(GroupName, Option<PeerLinkState>)>,
+    link_states: mpsc::UnboundedReceiver<(InstanceName, Option<PeerLinkState>)>,
     scan_requests: Arc<Notify>,
 }
 
@@ -115,7 +116,10 @@ impl Recovered {
     }
 }
 
-async fn publish_link_states(gossip: Gossip, mut updates: mpsc::UnboundedReceiver<(GroupName, Option<PeerLinkState>)>) {
+async fn publish_link_states(
+    gossip: Gossip,
+    mut updates: mpsc::UnboundedReceiver<(InstanceName, Option<PeerLinkState>)>,
+) {
     while let Some((instance, state)) = updates.recv().await {
         let key = format!("{}{instance}", PeerLinkState::KEY_PREFIX);
         match state.and_then(|state| serde_json::to_string(&state).ok()) {
@@ -181,12 +185,12 @@ impl Failover {
     }
 
     /// Reports the combined result of an instance's trackers.
-    pub fn set_track_effect(&self, instance: GroupName, effect: TrackEffect) {
+    pub fn set_track_effect(&self, instance: InstanceName, effect: TrackEffect) {
         self.send_event(Event::Track(instance, effect));
     }
 
     /// Reports whether this director reaches far fewer of an instance's real servers than other directors do.
-    pub fn set_path_degraded(&self, instance: GroupName, degraded: bool) {
+    pub fn set_path_degraded(&self, instance: InstanceName, degraded: bool) {
         self.send_event(Event::PathDegraded(instance, degraded));
     }
 

@@ -5,10 +5,11 @@ use crate::config::Config;
 use crate::director::{LanId, PeerLinkState};
 use crate::kernel::link;
 use crate::kernel::neighbour::NeighbourTables;
+use crate::model::InstanceName;
 use crate::model::address::Mac;
 use crate::vrrp::reachability::ProbeTargets;
 use hamesh_gossip::Gossip;
-use hamesh_raft::command::{Family, GroupName, NodeId, Role};
+use hamesh_raft::command::{Family, NodeId, Role};
 use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
@@ -33,7 +34,7 @@ const MAX_SHARED: usize = 16;
 const MAX_TARGETS: usize = 48;
 
 /// Hosts by LAN. Interface names can differ between nodes, so a LAN is identified by one of its instances.
-type SharedHosts = BTreeMap<GroupName, Vec<IpAddr>>;
+type SharedHosts = BTreeMap<InstanceName, Vec<IpAddr>>;
 
 pub(super) struct Scanner {
     node: NodeId,
@@ -84,7 +85,7 @@ impl Scanner {
         let peer_addresses: Vec<Vec<IpAddr>> =
             values(ADDRESSES_KEY).into_iter().filter_map(|json| parse(json)).collect();
 
-        let mut instances_by_lan: BTreeMap<LanId, Vec<&GroupName>> = BTreeMap::new();
+        let mut instances_by_lan: BTreeMap<LanId, Vec<&InstanceName>> = BTreeMap::new();
         for (name, instance) in config.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
             instances_by_lan.entry((instance.interface.clone(), instance.family)).or_default().push(name);
         }
@@ -107,7 +108,7 @@ impl Scanner {
             let known = interleave(&[gateways.collect(), neighbours], MAX_SHARED, usable);
             shared.extend(instances.first().map(|&instance| (instance.clone(), known.clone())));
 
-            let same_lan = |name: &GroupName| {
+            let same_lan = |name: &InstanceName| {
                 config.instances.get(name).is_some_and(|other| other.interface == interface && other.family == family)
             };
             let on_link = |host: &IpAddr| own.iter().any(|own| own.interface == interface && own.subnet.contains(host));

@@ -5,7 +5,7 @@
 //! keeps the gate's identifier, which lets its first session supersede the old one without waiting for it to expire.
 
 use super::error::FailoverError;
-use super::fence::gate_config;
+use super::gate_driver::gate_config;
 use super::sockets::LinkSockets;
 use super::{fault_injection, static_network};
 use crate::config::Config;
@@ -15,13 +15,14 @@ use crate::kernel::link::{self, Links};
 use crate::kernel::routing::Routes;
 use crate::lvs::Lvs;
 use crate::mesh::pki::authority;
+use crate::model::InstanceName;
 use crate::model::address::Interface;
 use crate::model::link::Link;
 use crate::vrrp::address_lists::AddressLists;
 use hamesh_fencing::gate::{Gate, GateError, LockedRuleset};
 use hamesh_fencing::record::{LeaseRecord, RecordFile};
 use hamesh_raft::codec;
-use hamesh_raft::command::{GateId, GroupName};
+use hamesh_raft::command::GateId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -237,14 +238,14 @@ pub(super) struct AddressListFile(PathBuf);
 
 impl AddressListFile {
     /// A missing or damaged file counts as empty. The lists are then learned again from advertisements.
-    pub(super) fn read(&self) -> BTreeMap<GroupName, AddressLists> {
+    pub(super) fn read(&self) -> BTreeMap<InstanceName, AddressLists> {
         fs::read(&self.0)
             .ok()
             .and_then(|bytes| codec::decode(&bytes, MAX_ADDRESS_LIST_FILE_LEN).ok())
             .unwrap_or_default()
     }
 
-    pub(super) fn write(&self, lists: &BTreeMap<GroupName, AddressLists>) {
+    pub(super) fn write(&self, lists: &BTreeMap<InstanceName, AddressLists>) {
         let temporary = self.0.with_extension("new");
         if let Err(error) = fs::write(&temporary, codec::encode(lists)).and_then(|()| fs::rename(&temporary, &self.0)) {
             tracing::warn!(path = %self.0.display(), %error, "cannot save the peers' address lists");

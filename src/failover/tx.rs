@@ -41,7 +41,7 @@ impl Transmitter {
     pub(super) fn advertise(&mut self, Advertisement { interface, header, ah, bytes }: Advertisement) {
         if let (true, IpAddr::V4(destination)) = (ah, header.destination) {
             let socket = self.sockets.get(&interface).and_then(|sockets| sockets.ah.as_ref());
-            if let Some(Err(error)) = socket.map(|socket| socket.send_packet(destination, &bytes)) {
+            if let Some(Err(error)) = socket.map(|socket| socket.send_with_ip_header(destination, &bytes)) {
                 log_send_error(&interface, header.destination, &error);
             }
         } else if let Some(batch) =

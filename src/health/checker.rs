@@ -8,12 +8,13 @@ use crate::bfd::SessionStatus;
 use crate::config::Config;
 use crate::kernel::thread::{self, lock};
 use crate::lvs::Lvs;
+use crate::model::InstanceName;
 use crate::notify::NotifyHandle;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_raft::ClusterView;
-use hamesh_raft::command::{GroupName, NodeId};
+use hamesh_raft::command::NodeId;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -40,7 +41,7 @@ pub struct HealthHandles {
     /// Receives changes of real servers and service quorums.
     pub notifications: NotifyHandle,
     /// Called for each [`Action::PathDegraded`].
-    pub on_path_degraded: Box<dyn Fn(GroupName, bool) + Send>,
+    pub on_path_degraded: Box<dyn Fn(InstanceName, bool) + Send>,
 }
 
 /// A handle to the health check thread, which exits when the last clone is dropped.

@@ -7,12 +7,13 @@ use super::status::{NodeNames, ObservationStatus, ServerState, ServerStatus, Ser
 use super::target::{CheckReport, CheckResult, Target};
 use super::verdict::{Verdict, combine_states, combine_weights};
 use crate::config::{HealthConfig, Probe, RealServerConfig, ServiceConfig};
+use crate::model::InstanceName;
 use crate::model::ipvs::{DesiredServices, Table, TableStats};
 use crate::notify::ServiceChange;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::assignment::observers;
 use hamesh_gossip::observation::{self, Observation, ObservedWeight, TargetId, TargetState};
-use hamesh_raft::command::{GroupName, NodeId, RealServerOverride};
+use hamesh_raft::command::{NodeId, RealServerOverride};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::SocketAddr;
@@ -35,7 +36,7 @@ pub enum Event {
     /// A new configuration. Servers and checks that remain keep their state.
     Configure(HealthConfig, BTreeMap<String, ServiceConfig>),
     /// The VRRP instances whose VIPs this node holds.
-    HeldInstances(BTreeSet<GroupName>),
+    HeldInstances(BTreeSet<InstanceName>),
     /// All overrides in effect.
     Overrides(Overrides),
     /// The result of each BFD session that has one, by session name.
@@ -60,7 +61,7 @@ pub enum Action {
     /// Report that a real server or a service's quorum went up or down.
     Notify(ServiceChange),
     /// Whether at least a quarter of an instance's targets fail only on this director. Sent on each change.
-    PathDegraded(GroupName, bool),
+    PathDegraded(InstanceName, bool),
 }
 
 /// The health state of all services on one director.
@@ -76,7 +77,7 @@ pub struct HealthMonitor {
     schedule: BTreeSet<(Duration, TargetId)>,
     peers: Peers,
     bfd_sessions: BTreeMap<String, CheckResult>,
-    held: BTreeSet<GroupName>,
+    held: BTreeSet<InstanceName>,
     overrides: Overrides,
     /// The next slow-start step or drain timeout.
     policy_deadline: Option<Duration>,
@@ -87,7 +88,7 @@ pub struct HealthMonitor {
     next_heartbeat: Duration,
     published: Facts,
     desired: Option<Arc<DesiredServices>>,
-    degraded: BTreeSet<GroupName>,
+    degraded: BTreeSet<InstanceName>,
 }
 
 #[derive(Debug)]
@@ -101,7 +102,7 @@ struct ServiceEntry {
 #[derive(Debug)]
 struct TargetEntry {
     target: Arc<Target>,
-    instances: BTreeSet<GroupName>,
+    instances: BTreeSet<InstanceName>,
     /// Whether all services that use the target have `ha_suspend`.
     holder_only: bool,
     /// Present while this director probes the target.
@@ -113,7 +114,7 @@ struct TargetEntry {
 struct Assignment {
     directors: BTreeSet<NodeId>,
     /// All targets of these instances are probed here.
-    instances: BTreeSet<GroupName>,
+    instances: BTreeSet<InstanceName>,
 }
 
 /// One director's results for the targets of one server.
@@ -285,7 +286,7 @@ impl HealthMonitor {
     }
 
     fn update_degraded_paths(&mut self, actions: &mut Vec<Action>) {
-        let mut counts = BTreeMap::<&GroupName, (usize, usize)>::new();
+        let mut counts = BTreeMap::<&InstanceName, (usize, usize)>::new();
         for (id, entry) in &self.targets {
             let fails_only_here = self.verdict(*id).fails_only_here;
             for instance in &entry.instances {
@@ -295,7 +296,7 @@ impl HealthMonitor {
             }
         }
         counts.retain(|_, (total, failing)| *failing * 4 >= *total);
-        let degraded: BTreeSet<GroupName> = counts.into_keys().cloned().collect();
+        let degraded: BTreeSet<InstanceName> = counts.into_keys().cloned().collect();
         for instance in degraded.symmetric_difference(&self.degraded) {
             // The target assignment depends on the degraded instances.
             self.needs_evaluation = true;

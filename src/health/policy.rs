@@ -120,14 +120,17 @@ impl ServicePolicy {
             };
             deadline = next_change.into_iter().chain(deadline).min();
             let RealServerConfig { forwarding, upper_threshold, lower_threshold, .. } = *server;
-            pool.insert(server.address.into(), ipvs::Server { forwarding, weight, upper_threshold, lower_threshold });
+            pool.insert(
+                server.address.into(),
+                ipvs::RealServer { forwarding, weight, upper_threshold, lower_threshold },
+            );
         }
         if let Some((address, forwarding)) = service.sorry_server {
             if use_sorry_server {
-                pool.insert(address.into(), ipvs::Server::new(forwarding, 1));
+                pool.insert(address.into(), ipvs::RealServer::new(forwarding, 1));
             } else if service.sorry_server_inhibit {
                 // The sorry server may also be a regular server, which then keeps its weight.
-                pool.entry(address.into()).or_insert(ipvs::Server::new(forwarding, 0));
+                pool.entry(address.into()).or_insert(ipvs::RealServer::new(forwarding, 0));
             }
         }
         Evaluation { table: table(service, &pool), changes, deadline }
@@ -250,7 +253,7 @@ fn slow_start_weight(weight: u32, elapsed: Duration, duration: Duration) -> u32 
     u32::try_from(scaled).unwrap_or(weight).max(1).min(weight)
 }
 
-fn table(service: &ServiceConfig, servers: &BTreeMap<ipvs::Endpoint, ipvs::Server>) -> ipvs::Table {
+fn table(service: &ServiceConfig, servers: &BTreeMap<ipvs::Endpoint, ipvs::RealServer>) -> ipvs::Table {
     let entry = |key: &ipvs::ServiceKey| {
         let granularity = service.granularity.unwrap_or(ipvs::Granularity::single_address(key.family()));
         let engine = service.engine.map(str::to_owned);

@@ -1,16 +1,16 @@
 //! Orders IPVS changes so that the VIPs being claimed can be activated as early as possible.
 
+use crate::model::InstanceName;
 use crate::model::ipvs::{Change, DesiredServices, ServiceKey, Table};
-use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 
 /// The claims that wait for their services to be programmed, in order of arrival.
 #[derive(Default)]
-pub(super) struct PendingClaims(VecDeque<(GroupName, oneshot::Sender<()>)>);
+pub(super) struct PendingClaims(VecDeque<(InstanceName, oneshot::Sender<()>)>);
 
 impl PendingClaims {
-    pub(super) fn add(&mut self, instance: GroupName, done: oneshot::Sender<()>) {
+    pub(super) fn add(&mut self, instance: InstanceName, done: oneshot::Sender<()>) {
         self.0.push_back((instance, done));
     }
 
@@ -55,7 +55,7 @@ impl PendingClaims {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ipvs::{Endpoint, Forwarding, Protocol, Server, Service, Settings, diff};
+    use crate::model::ipvs::{Endpoint, Forwarding, Protocol, RealServer, Service, Settings, diff};
 
     fn key(last: u8, port: u16) -> ServiceKey {
         ServiceKey::Address(Protocol::Tcp, Endpoint { ip: [203, 0, 113, last].into(), port })
@@ -64,7 +64,7 @@ mod tests {
     /// A table with one service on 203.0.113.`last`.
     fn table(last: u8, servers: u8) -> Table {
         let endpoint = |n| Endpoint { ip: [10, 0, 5, n].into(), port: 80 };
-        let servers = (1..=servers).map(|n| (endpoint(n), Server::new(Forwarding::Nat, 1))).collect();
+        let servers = (1..=servers).map(|n| (endpoint(n), RealServer::new(Forwarding::Nat, 1))).collect();
         [(key(last, 80), Service { settings: Settings::new("rr"), servers })].into()
     }
 

@@ -5,9 +5,9 @@ use super::progress::Progress;
 use super::reconciler::{Command, IpvsStatus, LvsError, Reconciler, schedulers};
 use crate::config::Config;
 use crate::kernel::thread::lock;
+use crate::model::InstanceName;
 use crate::model::ipvs::{DesiredServices, Table};
 use futures_util::future::join_all;
-use hamesh_raft::command::GroupName;
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -60,7 +60,7 @@ impl Lvs {
     ///
     /// The thread starts with the first configuration that has services. Services left by an earlier run are removed,
     /// except those of the `resumed` instances. Once the thread runs, this only loads the required schedulers.
-    pub fn start(&self, config: &Config, resumed: BTreeSet<GroupName>) -> Result<(), LvsError> {
+    pub fn start(&self, config: &Config, resumed: BTreeSet<InstanceName>) -> Result<(), LvsError> {
         if self.is_disabled() {
             return Ok(());
         }
@@ -110,7 +110,7 @@ impl Lvs {
     /// Starts to program the services of `instances`, whether or not the returned future is polled.
     ///
     /// The future completes when that is done, or earlier if IPVS is so slow that the VIPs should not wait for it.
-    pub fn enable(&self, instances: Vec<GroupName>) -> impl Future<Output = ()> + Send + use<> {
+    pub fn enable(&self, instances: Vec<InstanceName>) -> impl Future<Output = ()> + Send + use<> {
         let mut completions = join_all(instances.iter().map(|instance| {
             let (done, completion) = oneshot::channel();
             self.send(Command::Enable(instance.clone(), done));
@@ -132,7 +132,7 @@ impl Lvs {
     }
 
     /// Removes the services of `instance` in the background.
-    pub fn disable(&self, instance: GroupName) {
+    pub fn disable(&self, instance: InstanceName) {
         self.send(Command::Disable(instance));
     }
 

@@ -7,8 +7,8 @@ use super::settings::GlobalSettings;
 use crate::config::{Config, IpvsConfig};
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::{BATCH_SIZE, Ipvs};
+use crate::model::InstanceName;
 use crate::model::ipvs::{DesiredServices, Scope, Table, TableStats, diff};
-use hamesh_raft::command::GroupName;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -63,8 +63,8 @@ pub struct IpvsStatus {
 
 /// Requests from the methods of `Lvs`.
 pub(super) enum Command {
-    Enable(GroupName, oneshot::Sender<()>),
-    Disable(GroupName),
+    Enable(InstanceName, oneshot::Sender<()>),
+    Disable(InstanceName),
     ShutDown(oneshot::Sender<()>),
     SetServices(Arc<DesiredServices>),
     Configure(Scope, IpvsConfig),
@@ -83,7 +83,7 @@ pub(super) struct Reconciler {
     shutdown_waiters: Vec<oneshot::Sender<()>>,
     /// `None` until the health monitor first reports. Until then, resumed services are left unchanged.
     desired: Option<Arc<DesiredServices>>,
-    enabled: BTreeSet<GroupName>,
+    enabled: BTreeSet<InstanceName>,
     /// A copy of the kernel's table, limited to `scope`.
     programmed: Table,
     status: watch::Sender<IpvsStatus>,
@@ -94,7 +94,7 @@ impl Reconciler {
     /// Opens IPVS and removes stale services, except those of the `resumed` instances.
     pub(super) fn new(
         config: Config,
-        resumed: BTreeSet<GroupName>,
+        resumed: BTreeSet<InstanceName>,
         commands: Receiver<Command>,
         status: watch::Sender<IpvsStatus>,
         progress: Arc<Progress>,

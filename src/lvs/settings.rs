@@ -3,8 +3,8 @@
 use crate::config::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, resync_connections};
+use crate::model::InstanceName;
 use crate::model::ipvs::{Endpoint, ServiceKey, Table};
-use hamesh_raft::command::GroupName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl GlobalSettings {
     pub(super) fn reconcile(
         &mut self,
         ipvs: &mut Ipvs,
-        enabled: &BTreeSet<GroupName>,
+        enabled: &BTreeSet<InstanceName>,
         current: &Table,
     ) -> Result<u64, KernelError> {
         let mut repaired = u64::from(self.apply_timeouts(ipvs)?);
@@ -134,7 +134,7 @@ fn run_resync(backup: &SyncDaemon, timeouts: &BTreeMap<Endpoint, Duration>) {
 }
 
 /// A node sends connections while it holds `sync.vip`, and receives them otherwise. Without a VIP it does both.
-fn desired_daemons(sync: &IpvsSyncConfig, enabled: &BTreeSet<GroupName>) -> Vec<SyncDaemon> {
+fn desired_daemons(sync: &IpvsSyncConfig, enabled: &BTreeSet<InstanceName>) -> Vec<SyncDaemon> {
     let roles: &[SyncRole] = match &sync.vip {
         None => &[SyncRole::Master, SyncRole::Backup],
         Some(vip) if enabled.contains(vip) => &[SyncRole::Master],

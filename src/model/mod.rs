@@ -6,3 +6,6 @@ pub mod ipvs;
 pub mod link;
 pub mod route;
 pub mod track;
+
+/// The name of a virtual router: a `[vip.NAME]` section or a `vrrp_instance` block.
+pub type InstanceName = String;

@@ -6,9 +6,9 @@ use crate::bfd::SessionStatus;
 use crate::config::{Config, TrackTarget};
 use crate::health::probe::local;
 use crate::kernel::{process, thread};
+use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::command::GroupName;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -24,7 +24,7 @@ pub struct TrackInputs {
     /// The status of the BFD sessions.
     pub bfd: watch::Receiver<Vec<SessionStatus>>,
     /// Called when the effect on an instance changes, and again after each reload.
-    pub report: Box<dyn Fn(GroupName, TrackEffect) + Send>,
+    pub report: Box<dyn Fn(InstanceName, TrackEffect) + Send>,
 }
 
 /// Reads the status of tracked objects. The default handle tracks nothing.
@@ -128,13 +128,13 @@ impl TrackTask {
                 }
                 Action::CountProcesses(process) => {
                     self.checks.spawn(async move {
-                        let count = local::count(&process).await;
+                        let count = local::count_processes(&process).await;
                         Event::ProcessesCounted(process, count)
                     });
                 }
                 Action::Report(instance, effect) => {
                     for TrackStatus { object, state, priority_delta, fault, reason } in self.tracker.status(&instance) {
-                        tracing::info!(%instance, object, %state, priority_delta, fault, reason, "tracked object");
+                        tracing::info!(%instance, object, %state, priority_delta, fault, reason, "tracker status");
                     }
                     (self.inputs.report)(instance, effect);
                 }

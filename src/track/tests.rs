@@ -3,10 +3,10 @@ use super::tracker::*;
 use crate::config::{ArgumentMatch, InstanceConfig, Track, TrackProcess, TrackScript, TrackTarget, UpDownDelays};
 use crate::health::probe::ProbeError;
 use crate::kernel::process::ProcessError;
+use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
 use crate::testing::{TIMEOUT, resolve_config};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::command::GroupName;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt;
@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 
 const WEB: &str = "[vip.web]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"192.0.2.1/24\"]\n";
 
-fn instance(priority: u8, track: Vec<Track>) -> BTreeMap<GroupName, InstanceConfig> {
+fn instance(priority: u8, track: Vec<Track>) -> BTreeMap<InstanceName, InstanceConfig> {
     let defaults = resolve_config(WEB).instances["web"].clone();
     BTreeMap::from([("web".to_owned(), InstanceConfig { priority: Some(priority), track, ..defaults })])
 }

@@ -5,10 +5,10 @@ use super::files::FileError;
 use crate::config::{InstanceConfig, Track, TrackProcess, TrackScript, TrackTarget};
 use crate::health::probe::ProbeError;
 use crate::kernel::process::ProcessError;
+use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
 use crate::vrrp::OWNER_PRIORITY;
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::command::GroupName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,7 +45,7 @@ pub(super) enum Action {
     /// Count the matching processes, then send [`Event::ProcessesCounted`].
     CountProcesses(TrackProcess),
     /// Pass the new effect to the director.
-    Report(GroupName, TrackEffect),
+    Report(InstanceName, TrackEffect),
 }
 
 /// The state of a tracked object.
@@ -93,7 +93,7 @@ pub struct TrackStatus {
 #[derive(Debug, Default)]
 pub(super) struct Tracker {
     started: LeaseInstant,
-    instances: BTreeMap<GroupName, TrackingInstance>,
+    instances: BTreeMap<InstanceName, TrackingInstance>,
     targets: BTreeMap<TrackTarget, TargetState>,
     scripts: BTreeMap<String, ScriptState>,
     process_debounce: Debounce,
@@ -129,7 +129,7 @@ struct ScriptState {
 impl Tracker {
     pub fn new(
         now: LeaseInstant,
-        instances: &BTreeMap<GroupName, InstanceConfig>,
+        instances: &BTreeMap<InstanceName, InstanceConfig>,
         scripts: &BTreeMap<String, TrackScript>,
     ) -> Self {
         let mut tracker = Self { started: now, ..Self::default() };
@@ -165,7 +165,7 @@ impl Tracker {
     pub fn reconfigure(
         &mut self,
         now: LeaseInstant,
-        instances: &BTreeMap<GroupName, InstanceConfig>,
+        instances: &BTreeMap<InstanceName, InstanceConfig>,
         scripts: &BTreeMap<String, TrackScript>,
     ) -> Vec<Action> {
         let previous = std::mem::replace(self, Self::new(self.started, instances, scripts));

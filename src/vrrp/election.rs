@@ -152,7 +152,7 @@ pub enum Action {
     /// Send an advertisement with the current priority.
     SendAdvert,
     /// Send an advertisement with priority 0, so that a BACKUP takes over without waiting for its timeout.
-    Resign,
+    SendPriorityZero,
     /// Send this many rounds of gratuitous ARP or unsolicited neighbour advertisements for every VIP.
     Announce(u8),
 }

@@ -338,7 +338,7 @@ fn master_advertises_periodically() {
 #[test]
 fn stopping_master_sends_priority_zero() {
     let mut master = master();
-    assert_eq!(master.handle(at(4_500), Event::Stop).last(), Some(&Action::Resign));
+    assert_eq!(master.handle(at(4_500), Event::Stop).last(), Some(&Action::SendPriorityZero));
     assert_eq!(master.status().state, State::Init);
 }
 

@@ -180,7 +180,8 @@ impl Router {
         if before.is_some() && after.is_some() && before != after && !actions.contains(&Action::RequestLease) {
             actions.push(Action::RequestLease);
         }
-        let adverts = actions.iter().filter(|action| matches!(action, Action::SendAdvert | Action::Resign)).count();
+        let adverts =
+            actions.iter().filter(|action| matches!(action, Action::SendAdvert | Action::SendPriorityZero)).count();
         self.sent += u64::try_from(adverts).unwrap_or(0);
         actions
     }
@@ -390,11 +391,11 @@ impl Router {
                 let actions = final_advert.into_iter().chain([WithdrawRequest, ReleaseLease]).collect();
                 (self.backup(now, interval, Following(source)), actions)
             }
-            (Master(_), I::Revoked) => (self.backup(now, self.parameters.interval, Candidate), vec![Resign]),
+            (Master(_), I::Revoked) => (self.backup(now, self.parameters.interval, Candidate), vec![SendPriorityZero]),
             (Master(_), I::LinkDown) => (Fault { resign_pending: true }, vec![WithdrawRequest, ReleaseLease]),
-            (Fault { resign_pending: true }, I::Revoked) => (Fault { resign_pending: false }, vec![Resign]),
+            (Fault { resign_pending: true }, I::Revoked) => (Fault { resign_pending: false }, vec![SendPriorityZero]),
             // Release first: a peer may serve the VIPs as soon as it receives priority 0.
-            (Master(_), I::Stop) => (Init, vec![WithdrawRequest, ReleaseLease, Resign]),
+            (Master(_), I::Stop) => (Init, vec![WithdrawRequest, ReleaseLease, SendPriorityZero]),
 
             (Init | Fault { .. }, _)
             | (_, I::Start | I::Resume | I::LinkUp | I::HolderConfirmed | I::Ignored)

@@ -4,7 +4,7 @@
 use crate::single_node::{self, EXIT_TIMEOUT, STEP_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::ipvs::Ipvs;
-use hamesh::model::ipvs::{Endpoint, Forwarding, Protocol, Scope, Server, Service, ServiceKey, Settings, Table};
+use hamesh::model::ipvs::{Endpoint, Forwarding, Protocol, RealServer, Scope, Service, ServiceKey, Settings, Table};
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::keepalived;
 use nix::sys::signal::Signal;
@@ -53,7 +53,7 @@ fn expected_table(weights: Weights) -> Table {
         let server = |k: u32| {
             let address = Endpoint { ip: Ipv4Addr::from_bits(next + k).into(), port: 80 };
             let weight = if n == u32::from(SERVICES / 2) && k == 0 { weights.one } else { weights.all };
-            (address, Server::new(Forwarding::Nat, weight))
+            (address, RealServer::new(Forwarding::Nat, weight))
         };
         let service = Service { settings: Settings::new("wrr"), servers: (0..count).map(server).collect() };
         next += count;

@@ -132,9 +132,16 @@ impl MembershipManager {
     }
 
     async fn execute(&self, action: &Action, cluster: &ClusterSnapshot) {
-        tracing::info!(?action, "changing Raft membership");
+        let name = |node: &NodeId| cluster.view.state.node_name(*node);
+        let (change, nodes) = match action {
+            Action::AddLearner(node) => ("add-learner", name(node)),
+            Action::RemoveLearner(node) => ("remove-learner", name(node)),
+            Action::ChangeVoters(voters) => ("set-voters", Vec::from_iter(voters.iter().map(name)).join(",")),
+            Action::TransferLeadership(node) => ("transfer-leadership", name(node)),
+        };
+        tracing::info!(%change, %nodes, "changing Raft membership");
         if let Err(error) = self.try_execute(action, cluster).await {
-            tracing::warn!(?action, %error, "Raft membership change failed");
+            tracing::warn!(%change, %nodes, %error, "Raft membership change failed");
         }
     }
 

@@ -20,7 +20,7 @@ pub struct Check {
     pub connect: ConnectOptions,
     /// The interval between probes.
     pub interval: Duration,
-    /// The interval while results contradict the server's current state. At most `interval`.
+    /// The interval while `rise` or `fall` is being counted. At most `interval`.
     pub retry_interval: Duration,
     /// A probe fails after this time. Probes never overlap, even if it exceeds `interval`.
     pub timeout: Duration,

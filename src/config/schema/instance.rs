@@ -2,6 +2,7 @@
 
 use super::notify::InstanceNotify;
 use super::track::Track;
+use crate::model::InstanceName;
 use crate::model::address::{AddressAttributes, Vip};
 use crate::model::route::Routing;
 use crate::vrrp::advert::AdvertCodec;
@@ -225,7 +226,7 @@ pub struct Macvlan<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SyncGroup {
     /// The sorted member names. The first member's family and VRID identify the lease.
-    pub instances: Vec<GroupName>,
+    pub instances: Vec<InstanceName>,
     /// Notifications about the state of the whole group.
     pub notify: InstanceNotify,
 }

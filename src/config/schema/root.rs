@@ -8,6 +8,7 @@ use super::notify::NotifyConfig;
 use super::service::{HealthConfig, IpvsConfig, ServiceConfig};
 use super::track::{TrackScript, UpDownDelays};
 use crate::config::diagnostic::Diagnostic;
+use crate::model::InstanceName;
 use hamesh_raft::command::{GroupDefinition, GroupName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,7 +25,7 @@ pub struct Config {
     /// Lease and Raft timing.
     pub lease: LeaseProfile,
     /// All VRRP instances, including those for which this node has no priority.
-    pub instances: BTreeMap<GroupName, InstanceConfig>,
+    pub instances: BTreeMap<InstanceName, InstanceConfig>,
     /// Sets of instances that share a lease.
     pub sync_groups: BTreeMap<GroupName, SyncGroup>,
     /// IPVS virtual services.
@@ -73,7 +74,7 @@ impl Config {
     }
 
     /// Returns the sorted names of the instances that the lease of `group` covers.
-    pub fn instances_of(&self, group: &str) -> Vec<GroupName> {
+    pub fn instances_of(&self, group: &str) -> Vec<InstanceName> {
         match (self.sync_groups.get(group), self.instances.get(group)) {
             (Some(sync_group), _) => sync_group.instances.clone(),
             (None, Some(instance)) if instance.sync_group.is_none() => vec![group.to_owned()],

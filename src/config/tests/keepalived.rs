@@ -143,11 +143,11 @@ fn global_defs_apply_to_preceding_instances() {
 
 #[test]
 fn contradictory_settings_are_adjusted_with_a_warning() {
-    let (half, warnings) = load_instance("advert_int 2.5");
-    assert_eq!(half.interval, Duration::from_secs(3));
+    let (rounded_v2, warnings) = load_instance("advert_int 2.5");
+    assert_eq!(rounded_v2.interval, Duration::from_secs(3));
     assert_eq!(warnings, ["`advert_int` is rounded from 2.5s to 3s, as in keepalived"]);
-    let (fine, warnings) = load_instance("version 3\nadvert_int 0.015");
-    assert_eq!(fine.interval, Duration::from_millis(20));
+    let (rounded_v3, warnings) = load_instance("version 3\nadvert_int 0.015");
+    assert_eq!(rounded_v3.interval, Duration::from_millis(20));
     assert_eq!(warnings, ["`advert_int` is rounded from 15ms to 20ms, as in keepalived"]);
     for (text, milliseconds) in [
         ("advert_int 1.4", 1000),
@@ -164,11 +164,11 @@ fn contradictory_settings_are_adjusted_with_a_warning() {
     let config = load_conf(&ipv6);
     let ipv6_instance = &config.instances["six"];
     assert_eq!((ipv6_instance.addresses.len(), ipv6_instance.excluded.len()), (89, 1));
-    let (cut, warnings) = load_instance("authentication {\nauth_type PASS\nauth_pass averylongpassword\n}");
-    assert_eq!(cut.auth, Auth::Pass(Password::truncated("averylon")));
+    let (long_password, warnings) = load_instance("authentication {\nauth_type PASS\nauth_pass averylongpassword\n}");
+    assert_eq!(long_password.auth, Auth::Pass(Password::truncated("averylon")));
     assert_eq!(warnings, ["only the first 8 bytes of `auth_pass` are used, as in keepalived"]);
-    let (new, warnings) = load_instance("version 3\nauthentication {\nauth_type PASS\nauth_pass x\n}");
-    assert_eq!(new.auth, Auth::None);
+    let (v3_with_auth, warnings) = load_instance("version 3\nauthentication {\nauth_type PASS\nauth_pass x\n}");
+    assert_eq!(v3_with_auth.auth, Auth::None);
     assert_eq!(warnings, ["`authentication` has no effect with VRRP version 3, as in keepalived"]);
     let (master, warnings) = load_instance("state MASTER\nnopreempt\npriority 150");
     assert!(!master.nopreempt);

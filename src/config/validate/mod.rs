@@ -11,6 +11,7 @@ use super::schema::{
     BfdConfig, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig, StaticConfig,
     SyncGroup, TrackScript, UpDownDelays,
 };
+use crate::model::InstanceName;
 use hamesh_raft::command::{GroupName, Role};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use std::net::SocketAddr;
 pub struct Validated {
     pub lease: LeaseProfile,
     pub health: HealthConfig,
-    pub instances: BTreeMap<GroupName, InstanceConfig>,
+    pub instances: BTreeMap<InstanceName, InstanceConfig>,
     pub sync_groups: BTreeMap<GroupName, SyncGroup>,
     pub services: BTreeMap<String, ServiceConfig>,
     pub scripts: BTreeMap<String, TrackScript>,

@@ -79,8 +79,9 @@ fn inherit_settings(member: &mut RawInstance, group: &RawSyncGroup, cx: &ParseCo
     if !group.keep_instance_weights && member.track != unweighted {
         member.track = unweighted;
         let message = format!("the tracking weights of `{}` are ignored, as in keepalived", member.name.value);
-        let help = "a file with weight 1 causes FAULT, and other weighted files, scripts and BFD sessions are not \
-                    tracked; move them to the `vrrp_sync_group`, or set `sync_group_tracking_weight` there";
+        let help = "move the weighted entries to the `vrrp_sync_group`, or set `sync_group_tracking_weight` there. \
+                    Otherwise a file with weight 1 causes FAULT. Other weighted files, scripts and BFD sessions are \
+                    not tracked";
         let warning = Diagnostic::warning(&member.name.span, message);
         cx.report(warning.related(&group.name.span, "its sync group").help(help));
     }

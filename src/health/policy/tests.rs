@@ -58,8 +58,9 @@ fn last_octet(ip: std::net::IpAddr) -> u8 {
 
 /// Formats each server as last octet and weight: `2x50` is 10.0.5.2 with weight 50.
 fn format_pool(table: &ipvs::Table) -> String {
-    let server =
-        |(endpoint, server): (&ipvs::Endpoint, &ipvs::Server)| format!("{}x{}", last_octet(endpoint.ip), server.weight);
+    let server = |(endpoint, server): (&ipvs::Endpoint, &ipvs::RealServer)| {
+        format!("{}x{}", last_octet(endpoint.ip), server.weight)
+    };
     let servers: Vec<_> = table.values().flat_map(|service| &service.servers).map(server).collect();
     servers.join(" ")
 }

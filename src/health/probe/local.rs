@@ -113,7 +113,7 @@ pub(super) async fn process(name: &str) -> Result<(), ProbeError> {
 }
 
 /// Counts the running processes with the name and arguments of `process`.
-pub async fn count(process: &TrackProcess) -> Result<u32, ProbeError> {
+pub async fn count_processes(process: &TrackProcess) -> Result<u32, ProbeError> {
     let filter = process.clone();
     let count = move |name: &str| command_lines(name)?.map(|line| Ok(u32::from(has_arguments(&filter, &line?)))).sum();
     scan_processes(&process.command[0], count).await
@@ -267,7 +267,7 @@ mod tests {
             };
             // A process has no command line during execve(2).
             wait_until(&format!("{found} processes match {words:?} {arguments:?}"), async || {
-                count(&process).await == Ok(found)
+                count_processes(&process).await == Ok(found)
             })
             .await;
         }

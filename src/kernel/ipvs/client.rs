@@ -7,7 +7,7 @@ use super::sync_daemon::{SyncDaemon, SyncRole};
 use crate::config::IpvsTimeouts;
 use crate::kernel::error::KernelError;
 use crate::model::ipvs::{
-    Change, Connections, Endpoint, Scope, Server, Service, ServiceKey, ServiceStats, Settings, Table, TableStats,
+    Change, Connections, Endpoint, RealServer, Scope, Service, ServiceKey, ServiceStats, Settings, Table, TableStats,
     Traffic,
 };
 use std::collections::BTreeMap;
@@ -36,7 +36,10 @@ impl Ipvs {
     }
 
     /// Lists the servers of a service. The list is empty if the service does not exist.
-    pub fn servers(&mut self, key: &ServiceKey) -> Result<Vec<(Endpoint, Server, Connections, Traffic)>, KernelError> {
+    pub fn servers(
+        &mut self,
+        key: &ServiceKey,
+    ) -> Result<Vec<(Endpoint, RealServer, Connections, Traffic)>, KernelError> {
         let decode = |bytes: &[u8]| codec::decode_server(bytes, key.family());
         let servers = self.0.dump(command::GET_DEST, codec::encode_server_query(key), decode);
         servers.map_err(|error| KernelError::new(format!("list the servers of IPVS service {key}"), error))

@@ -3,8 +3,8 @@
 use super::attribute::{Attributes, Writer};
 use super::sync_daemon::{SyncDaemon, SyncRole};
 use crate::model::ipvs::{
-    Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol, SchedulerFlags, Server,
-    ServiceKey, Settings, Traffic, Tunnel,
+    Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol, RealServer,
+    SchedulerFlags, ServiceKey, Settings, Traffic, Tunnel,
 };
 use hamesh_raft::command::Family;
 use std::io;
@@ -175,14 +175,14 @@ pub(super) fn decode_service(bytes: &[u8]) -> io::Result<(ServiceKey, Settings, 
 }
 
 /// `family` is the address family of the server's service.
-pub(super) fn decode_server(bytes: &[u8], family: Family) -> io::Result<(Endpoint, Server, Connections, Traffic)> {
+pub(super) fn decode_server(bytes: &[u8], family: Family) -> io::Result<(Endpoint, RealServer, Connections, Traffic)> {
     let outer = Attributes::parse(bytes)?;
     let attributes = outer.nested(attribute::DEST)?;
     // Before Linux 3.18, a server always has the family of its service.
     let has_family = attributes.has(dest::ADDR_FAMILY);
     let family = if has_family { get_family(&attributes, dest::ADDR_FAMILY)? } else { family };
     let endpoint = Endpoint { ip: get_ip(&attributes, dest::ADDR, family)?, port: attributes.be16(dest::PORT)? };
-    let server = Server {
+    let server = RealServer {
         forwarding: get_forwarding(&attributes)?,
         weight: attributes.u32(dest::WEIGHT)?,
         upper_threshold: attributes.u32(dest::U_THRESH)?,
@@ -327,7 +327,7 @@ fn put_endpoint(writer: &mut Writer, endpoint: &Endpoint) {
     writer.be16(dest::PORT, endpoint.port);
 }
 
-fn put_server(writer: &mut Writer, server: &Server) {
+fn put_server(writer: &mut Writer, server: &RealServer) {
     let (method, tunnel) = match server.forwarding {
         Forwarding::Nat => (NAT, None),
         Forwarding::Direct => (DIRECT, None),

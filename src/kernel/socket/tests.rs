@@ -248,7 +248,7 @@ fn ah_packets_reach_only_the_ah_socket() {
         let mut verifier = signer.clone();
         let mut buffer = [0; 128];
         for to in [crate::vrrp::MULTICAST_V4, PEER] {
-            local.send_packet(to, &signer.sign(LOCAL, to, 255, b"an advert")).unwrap();
+            local.send_with_ip_header(to, &signer.sign(LOCAL, to, 255, b"an advert")).unwrap();
             let ReceivedPacket { header, payload, source, destination, ttl } = peer.receive(&mut buffer).await.unwrap();
             let fields = IpHeader { source, destination, ttl };
             assert_eq!(fields, IpHeader { source: LOCAL.into(), destination: to.into(), ttl: 255 });

@@ -145,7 +145,7 @@ impl VrrpSocket {
     }
 
     /// As [`Self::send`], for a packet that includes its IPv4 header. The socket must use [`Encapsulation::Ah`].
-    pub fn send_packet(&self, destination: Ipv4Addr, packet: &[u8]) -> io::Result<()> {
+    pub fn send_with_ip_header(&self, destination: Ipv4Addr, packet: &[u8]) -> io::Result<()> {
         self.socket.send_to(packet, &SocketAddrV4::new(destination, 0).into())?;
         Ok(())
     }

@@ -246,7 +246,7 @@ async fn send_request(
     request: &JoinRequest,
 ) -> Result<JoinResponse, JoinError> {
     let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
-    let client = tls::pinned_client(Pin::Authority(token.pin), tls::ALPN_JOIN, transport)?;
+    let client = tls::pinned_client(Pin::Authority(token.ca_key_hash), tls::ALPN_JOIN, transport)?;
     // Use an ephemeral port. From the `listen` port, a stateful firewall would let the probe pass as a reply.
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let unreachable = |reason: String| JoinError::Unreachable(vec![(address, reason)]);
@@ -289,7 +289,7 @@ fn verify_admission(
     let ca = CertificateDer::from(admitted.ca.clone());
     let certificate = CertificateDer::from(admitted.certificate.clone());
     let invalid = |reason: &str| Err(AuthorityError::Certificate(reason.into()));
-    if key_hash(&ca)? != token.pin {
+    if key_hash(&ca)? != token.ca_key_hash {
         return invalid("its CA certificate does not match the pin");
     }
     if key_hash(&certificate)? != key.hash() {

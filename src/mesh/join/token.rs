@@ -19,7 +19,7 @@ pub struct JoinToken {
     /// The members to contact, in order.
     pub addresses: Vec<SocketAddr>,
     /// SHA-256 of the CA's public key, which authenticates the members.
-    pub pin: KeyHash,
+    pub ca_key_hash: KeyHash,
     /// The invitation ID.
     pub invitation: InvitationId,
     /// The invitation's secret. The cluster stores only its hash.
@@ -61,9 +61,9 @@ const ENGINE: GeneralPurpose = GeneralPurpose::new(
 
 impl JoinToken {
     /// Creates a token with a random invitation ID and secret.
-    pub fn generate(role: Role, addresses: Vec<SocketAddr>, pin: KeyHash) -> Result<Self, AuthorityError> {
+    pub fn generate(role: Role, addresses: Vec<SocketAddr>, ca_key_hash: KeyHash) -> Result<Self, AuthorityError> {
         let invitation = InvitationId(u64::from_be_bytes(random()?));
-        Ok(Self { role, addresses, pin, invitation, secret: random()?, config_hash: None })
+        Ok(Self { role, addresses, ca_key_hash, invitation, secret: random()?, config_hash: None })
     }
 
     /// Returns the SHA-256 of the secret.
@@ -73,7 +73,8 @@ impl JoinToken {
 
     /// Returns the token as text.
     pub fn encode(&self) -> String {
-        let payload = codec::encode(&(&self.addresses, self.pin, self.invitation, self.secret, self.config_hash));
+        let payload =
+            codec::encode(&(&self.addresses, self.ca_key_hash, self.invitation, self.secret, self.config_hash));
         let mut bytes = u16::try_from(payload.len()).unwrap_or(u16::MAX).to_be_bytes().to_vec();
         bytes.extend(payload);
         let check = checksum(self.role, &bytes);
@@ -121,10 +122,10 @@ impl JoinToken {
         if rest.len() != expected_len || checksum(role, payload) != *check || ENGINE.encode(&bytes) != body {
             return Err(JoinTokenError::Checksum);
         }
-        let (addresses, pin, invitation, secret, config_hash) =
+        let (addresses, ca_key_hash, invitation, secret, config_hash) =
             codec::decode(payload.get(2..).unwrap_or_default(), MAX_PAYLOAD_LEN)
                 .map_err(|_| JoinTokenError::Checksum)?;
-        Ok(Self { role, addresses, pin, invitation, secret, config_hash })
+        Ok(Self { role, addresses, ca_key_hash, invitation, secret, config_hash })
     }
 }
 
@@ -154,7 +155,7 @@ mod tests {
         JoinToken {
             role: Role::Director,
             addresses,
-            pin: [7; 32],
+            ca_key_hash: [7; 32],
             invitation: InvitationId(u64::MAX - 3),
             secret: [9; 16],
             config_hash: Some([5; 32]),

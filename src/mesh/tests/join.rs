@@ -113,19 +113,19 @@ struct Fixture {
     registrar: Arc<FakeRegistrar>,
     mesh: Mesh,
     listen: SocketAddr,
-    pin: KeyHash,
+    ca_key_hash: KeyHash,
     dir: tempfile::TempDir,
 }
 
 impl Fixture {
     fn new(id: u128) -> Self {
-        Self::claiming_cluster(id, None)
+        Self::with_reported_cluster_id(id, None)
     }
 
     /// Starts a member whose responses contain the cluster ID `other`, if given.
-    fn claiming_cluster(id: u128, other: Option<ClusterId>) -> Self {
+    fn with_reported_cluster_id(id: u128, other: Option<ClusterId>) -> Self {
         let cluster = TestCluster::new(id, 1);
-        let pin = key_hash(cluster.authority.certificate()).unwrap();
+        let ca_key_hash = key_hash(cluster.authority.certificate()).unwrap();
         let identity = cluster.identities[&NodeId(1)].clone();
         let listen = cluster.address(1);
         let registrar = FakeRegistrar::new(Arc::new(cluster.authority), Leader::Local);
@@ -138,11 +138,11 @@ impl Fixture {
         let mesh = Mesh::bind(listen, identity, 1, TEST_TIMING, Arc::new(JoinHandler(registrar.clone()))).unwrap();
         mesh.set_members(cluster.members);
         assert!(registrar.mesh.set(mesh.clone()).is_ok());
-        Self { registrar, mesh, listen, pin, dir: tempfile::tempdir().unwrap() }
+        Self { registrar, mesh, listen, ca_key_hash, dir: tempfile::tempdir().unwrap() }
     }
 
     fn invite(&self, role: Role) -> JoinToken {
-        let token = JoinToken::generate(role, vec![self.listen], self.pin).unwrap();
+        let token = JoinToken::generate(role, vec![self.listen], self.ca_key_hash).unwrap();
         let expires_at = wall_now() + Duration::from_secs(3600);
         let (id, secret_hash) = (token.invitation, token.secret_hash());
         self.registrar.apply(&Command::Invite { id, secret_hash, role, expires_at });
@@ -161,7 +161,7 @@ impl Fixture {
     }
 
     /// Asserts that the join fails and changes nothing on either side. Returns the error message.
-    async fn refused(&self, token: &JoinToken, joiner: &Joiner) -> String {
+    async fn assert_join_fails(&self, token: &JoinToken, joiner: &Joiner) -> String {
         let joined = self.registrar.joined();
         let message = join(token, joiner).await.unwrap_err().to_string();
         assert_eq!(self.registrar.joined(), joined, "{message}");
@@ -224,50 +224,56 @@ async fn failed_join_reports_cause_and_changes_nothing() {
     let state = |change: &dyn Fn(&mut FakeState)| change(&mut fixture.registrar.state.lock().unwrap());
     let joiner = fixture.joiner("lb2");
 
-    let unknown = JoinToken::generate(Role::Director, vec![fixture.listen], fixture.pin).unwrap();
-    assert!(fixture.refused(&unknown, &joiner).await.contains("does not recognise the token"));
+    let unknown = JoinToken::generate(Role::Director, vec![fixture.listen], fixture.ca_key_hash).unwrap();
+    assert!(fixture.assert_join_fails(&unknown, &joiner).await.contains("does not recognise the token"));
     let wrong_secret = JoinToken { secret: [0; 16], ..fixture.invite(Role::Director) };
     assert!(
-        fixture.refused(&wrong_secret, &joiner).await.contains("does not recognise the token"),
+        fixture.assert_join_fails(&wrong_secret, &joiner).await.contains("does not recognise the token"),
         "valid ID, wrong secret"
     );
 
     let expired = fixture.invite(Role::Director);
     let ended = wall_now() - Duration::from_secs(750);
     state(&|state| state.replicated.invitations.get_mut(&expired.invitation).unwrap().expires_at = ended);
-    assert!(fixture.refused(&expired, &joiner).await.contains("expired 12m 3"));
+    assert!(fixture.assert_join_fails(&expired, &joiner).await.contains("expired 12m 3"));
 
     let used = fixture.invite(Role::Director);
     let member = director("lb7", address(), [1; 32]);
     fixture.registrar.apply(&Command::Join { invitation: used.invitation, member, at: wall_now() });
-    assert!(fixture.refused(&used, &joiner).await.contains("already used by lb7"));
+    assert!(fixture.assert_join_fails(&used, &joiner).await.contains("already used by lb7"));
 
     let witness = fixture.invite(Role::Witness);
-    assert!(fixture.refused(&witness, &joiner).await.contains("for a witness, but this node is a director"));
+    assert!(fixture.assert_join_fails(&witness, &joiner).await.contains("for a witness, but this node is a director"));
     let relabeled = JoinToken { role: Role::Director, ..witness };
-    assert!(fixture.refused(&relabeled, &joiner).await.contains("for a witness"), "the cluster also checks the role");
+    assert!(
+        fixture.assert_join_fails(&relabeled, &joiner).await.contains("for a witness"),
+        "the cluster also checks the role"
+    );
 
     let good = fixture.invite(Role::Director);
     let duplicate_name = Joiner { name: "lb1".into(), ..joiner.clone() };
-    assert!(fixture.refused(&good, &duplicate_name).await.contains("the name lb1 belongs to n1"));
+    assert!(fixture.assert_join_fails(&good, &duplicate_name).await.contains("the name lb1 belongs to n1"));
     let invalid_name = Joiner { name: "lb 2".into(), ..joiner.clone() };
-    assert!(fixture.refused(&good, &invalid_name).await.contains("1 to 63 letters"));
+    assert!(fixture.assert_join_fails(&good, &invalid_name).await.contains("1 to 63 letters"));
     let taken = Joiner { listen: fixture.listen, ..joiner.clone() };
-    assert!(fixture.refused(&good, &taken).await.contains("cannot listen on"));
+    assert!(fixture.assert_join_fails(&good, &taken).await.contains("cannot listen on"));
 
     state(&|state| state.clock_ahead = Duration::from_secs(552));
-    assert!(fixture.refused(&good, &joiner).await.contains("9m 12s behind the cluster's (limit 30s)"));
+    assert!(fixture.assert_join_fails(&good, &joiner).await.contains("9m 12s behind the cluster's (limit 30s)"));
     state(&|state| state.clock_ahead = Duration::ZERO);
 
     state(&|state| state.leader = Leader::Unknown);
-    assert!(fixture.refused(&good, &joiner).await.contains("no leader"));
+    assert!(fixture.assert_join_fails(&good, &joiner).await.contains("no leader"));
     state(&|state| state.leader = Leader::Remote(fixture.listen));
-    assert!(fixture.refused(&good, &joiner).await.contains("disagree about the leader"));
+    assert!(fixture.assert_join_fails(&good, &joiner).await.contains("disagree about the leader"));
     state(&|state| state.leader = Leader::Local);
 
     let unreachable = JoinToken { addresses: vec![address()], ..good.clone() };
     assert!(
-        fixture.refused(&unreachable, &joiner).await.contains(&format!("cannot reach {} (", unreachable.addresses[0]))
+        fixture
+            .assert_join_fails(&unreachable, &joiner)
+            .await
+            .contains(&format!("cannot reach {} (", unreachable.addresses[0]))
     );
 
     join(&good, &joiner).await.expect("the token is still unused");
@@ -280,7 +286,7 @@ async fn token_is_not_sent_to_server_with_other_ca() {
     let joiner = fixture.joiner("lb2");
     let token = fixture.invite(Role::Director);
     let misled = JoinToken { addresses: vec![impostor.listen, fixture.listen], ..token };
-    let message = fixture.refused(&misled, &joiner).await;
+    let message = fixture.assert_join_fails(&misled, &joiner).await;
     assert!(message.contains("does not match the token") && message.contains("was not sent"), "{message}");
     assert_eq!(impostor.registrar.joined(), 0);
     impostor.close().await;
@@ -289,7 +295,7 @@ async fn token_is_not_sent_to_server_with_other_ca() {
 
 #[tokio::test]
 async fn response_for_other_cluster_is_rejected() {
-    let fixture = Fixture::claiming_cluster(37, Some(ClusterId(5)));
+    let fixture = Fixture::with_reported_cluster_id(37, Some(ClusterId(5)));
     let joiner = fixture.joiner("lb2");
     let error = join(&fixture.invite(Role::Director), &joiner).await.unwrap_err();
     assert!(matches!(error, JoinError::WrongCluster { .. }), "{error}");
@@ -352,7 +358,7 @@ async fn retry_after_lost_response_keeps_node_id() {
     assert_eq!(join(&token, &joiner).await.unwrap().record.id, NodeId(2));
     assert_eq!(fixture.registrar.joined(), 1);
     let other_joiner = fixture.joiner("lb3");
-    assert!(fixture.refused(&token, &other_joiner).await.contains("already used by lb2"));
+    assert!(fixture.assert_join_fails(&token, &other_joiner).await.contains("already used by lb2"));
     fixture.close().await;
 }
 
@@ -387,7 +393,7 @@ async fn config_that_differs_from_the_token_fails_the_join() {
     let fixture = Fixture::new(38);
     let joiner = fixture.joiner("lb2");
     let token = JoinToken { config_hash: Some(sha256(b"# original")), ..fixture.invite(Role::Director) };
-    assert!(fixture.refused(&token, &joiner).await.contains("copy the file from a director"));
+    assert!(fixture.assert_join_fails(&token, &joiner).await.contains("copy the file from a director"));
     std::fs::write(joiner.cluster_file.as_ref().unwrap(), "# original").unwrap();
     join(&token, &joiner).await.expect("the token is still unused");
     fixture.close().await;

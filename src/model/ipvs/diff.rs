@@ -1,6 +1,6 @@
 //! Computes the commands that turn one IPVS table into another.
 
-use super::table::{Endpoint, Server, Service, ServiceKey, Settings, Table};
+use super::table::{Endpoint, RealServer, Service, ServiceKey, Settings, Table};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -14,9 +14,9 @@ pub enum Change {
     /// Removes a service and its servers.
     RemoveService(ServiceKey),
     /// Adds a server to a service.
-    AddServer(ServiceKey, Endpoint, Server),
+    AddServer(ServiceKey, Endpoint, RealServer),
     /// Updates a server, keeping its connections.
-    SetServer(ServiceKey, Endpoint, Server),
+    SetServer(ServiceKey, Endpoint, RealServer),
     /// Removes a server. Its connections are no longer forwarded.
     RemoveServer(ServiceKey, Endpoint),
 }

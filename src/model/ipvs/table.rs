@@ -1,6 +1,7 @@
 //! Virtual services, real servers and their statistics.
 
-use hamesh_raft::command::{Family, GroupName};
+use crate::model::InstanceName;
+use hamesh_raft::command::Family;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,7 +21,7 @@ pub const MAX_WEIGHT: u32 = i32::MAX.cast_unsigned();
 pub type Table = BTreeMap<ServiceKey, Service>;
 
 /// The services to program for each VRRP instance while this node holds its VIPs.
-pub type DesiredServices = BTreeMap<GroupName, Table>;
+pub type DesiredServices = BTreeMap<InstanceName, Table>;
 
 /// The part of the kernel's table that hamesh manages. Other services are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,7 +84,7 @@ pub struct Service {
     /// The scheduling options.
     pub settings: Settings,
     /// The real servers.
-    pub servers: BTreeMap<Endpoint, Server>,
+    pub servers: BTreeMap<Endpoint, RealServer>,
 }
 
 /// The scheduling options of a virtual service.
@@ -132,7 +133,7 @@ pub enum Granularity {
 
 /// The settings of a real server within one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Server {
+pub struct RealServer {
     /// The forwarding method.
     pub forwarding: Forwarding,
     /// At most [`MAX_WEIGHT`]. A server with weight 0 keeps its connections but receives no new ones.
@@ -284,7 +285,7 @@ impl Settings {
     }
 }
 
-impl Server {
+impl RealServer {
     /// Creates a server without connection thresholds.
     pub fn new(forwarding: Forwarding, weight: u32) -> Self {
         Self { forwarding, weight, upper_threshold: 0, lower_threshold: 0 }

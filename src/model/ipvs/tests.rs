@@ -37,8 +37,8 @@ fn forwarding() -> impl Strategy<Value = Forwarding> {
     ]
 }
 
-pub(crate) fn server() -> impl Strategy<Value = Server> {
-    (forwarding(), 0..3u32, 0..2u32).prop_map(|(forwarding, weight, upper)| Server {
+pub(crate) fn server() -> impl Strategy<Value = RealServer> {
+    (forwarding(), 0..3u32, 0..2u32).prop_map(|(forwarding, weight, upper)| RealServer {
         forwarding,
         weight,
         upper_threshold: upper * MAX_WEIGHT,

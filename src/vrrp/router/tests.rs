@@ -4,7 +4,7 @@ mod confirmed_holder;
 mod delays;
 
 use super::super::checksum::ChecksumMode;
-use super::Action::{Announce, ReleaseLease, RequestLease, Resign, SendAdvert, WithdrawRequest};
+use super::Action::{Announce, ReleaseLease, RequestLease, SendAdvert, SendPriorityZero, WithdrawRequest};
 use super::*;
 use crate::vrrp::LegacyPeers;
 use proptest::prelude::*;
@@ -118,10 +118,10 @@ resume         | claiming Request | .         | .                 | .           
 tick early     | .                | .         | .                 | .                | .                      | .                      | .                            | .         | .
 tick due       | .                | listening | claiming Request  | claiming Request | claiming Request       | .                      | . Advert Announce            | .         | .
 granted        | . Release        | . Release | . Release         | . Release        | master Advert Announce | master Advert Announce | .                            | . Release | . Release
-revoked        | .                | .         | .                 | .                | .                      | .                      | candidate Resign             | .         | fault Resign
+revoked        | .                | .         | .                 | .                | .                      | .                      | candidate Zero               | .         | fault Zero
 link down      | .                | fault     | fault             | fault            | fault Withdraw         | fault Withdraw         | resigning Withdraw Release   | .         | .
 link up        | .                | .         | .                 | .                | .                      | .                      | .                            | listening | listening
-stop           | .                | init      | init              | init             | init Withdraw          | init Withdraw          | init Withdraw Release Resign | init      | init
+stop           | .                | init      | init              | init             | init Withdraw          | init Withdraw          | init Withdraw Release Zero   | init      | init
 announce       | .                | .         | .                 | .                | .                      | .                      | . Advert Announce            | .         | .
 member         | .                | .         | candidate Request | .                | .                      | candidate              | .                            | .         | .
 member higher  | .                | .         | candidate Request | .                | .                      | candidate              | .                            | .         | .
@@ -157,7 +157,7 @@ fn check_table(table: &str, parameters: &Parameters) -> usize {
                 WithdrawRequest => "Withdraw",
                 ReleaseLease => "Release",
                 SendAdvert => "Advert",
-                Resign => "Resign",
+                SendPriorityZero => "Zero",
                 Announce(5) => "Announce",
                 Announce(rounds) => panic!("unexpected burst of {rounds} rounds"),
             };
@@ -332,7 +332,7 @@ fn yielding_master_sends_nothing() {
 #[test]
 fn revoked_master_resigns_and_stays_candidate() {
     let mut router = router("master", parameters());
-    assert_eq!(router.handle(at(10_100), Event::Revoked), [Resign]);
+    assert_eq!(router.handle(at(10_100), Event::Revoked), [SendPriorityZero]);
     assert!(router.status().candidate);
     assert_eq!(router.handle(at(10_200), Event::Granted), [SendAdvert, Announce(5)]);
 }
@@ -444,7 +444,7 @@ proptest! {
                     // `higher_prio_send_advert` sends while leaving MASTER, before the release.
                     SendAdvert => prop_assert!((is_master || was_master) && held),
                     Announce(_) => prop_assert!(is_master && held),
-                    Resign => {
+                    SendPriorityZero => {
                         let resign_pending = before.state == State::Fault { resign_pending: true };
                         prop_assert!((was_master || resign_pending) && !is_master && !held);
                     }

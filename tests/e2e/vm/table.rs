@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use hamesh::config::IpvsTimeouts;
 use hamesh::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole};
 use hamesh::model::ipvs::{
-    Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, Scope, Server, Service, ServiceKey,
+    Change, Checksum, Endpoint, Forwarding, Granularity, Persistence, Protocol, RealServer, Scope, Service, ServiceKey,
     Settings, Table, Tunnel, diff,
 };
 use hamesh_lab::host::Host;
@@ -31,7 +31,7 @@ pub fn mark(number: u32) -> NonZeroU32 {
     NonZeroU32::new(number).expect("a firewall mark is not 0")
 }
 
-pub fn service(scheduler: &str, servers: impl IntoIterator<Item = (Endpoint, Server)>) -> Service {
+pub fn service(scheduler: &str, servers: impl IntoIterator<Item = (Endpoint, RealServer)>) -> Service {
     Service { settings: Settings::new(scheduler), servers: servers.into_iter().collect() }
 }
 
@@ -82,9 +82,9 @@ fn host_with_routes(dir: &Path) -> Result<(Host, Ipvs)> {
 
 /// Uses every kind of service, setting and forwarding method.
 fn sample_table() -> Table {
-    let nat = |weight| Server::new(Forwarding::Nat, weight);
-    let direct = |weight| Server::new(Forwarding::Direct, weight);
-    let tunnel = |tunnel| Server::new(Forwarding::Tunnel(tunnel), 1);
+    let nat = |weight| RealServer::new(Forwarding::Nat, weight);
+    let direct = |weight| RealServer::new(Forwarding::Direct, weight);
+    let tunnel = |tunnel| RealServer::new(Forwarding::Tunnel(tunnel), 1);
     let gue = |port, checksum| tunnel(Tunnel::Gue { port, checksum });
     let mut hashed = service("mh", [(endpoint("10.5.0.12:443"), direct(1))]);
     (hashed.settings.flags.first, hashed.settings.flags.second) = (true, true);
@@ -108,7 +108,12 @@ fn sample_table() -> Table {
                 [
                     (
                         endpoint("10.5.0.12:8080"),
-                        Server { forwarding: Forwarding::Nat, weight: 3, upper_threshold: 100, lower_threshold: 10 },
+                        RealServer {
+                            forwarding: Forwarding::Nat,
+                            weight: 3,
+                            upper_threshold: 100,
+                            lower_threshold: 10,
+                        },
                     ),
                     (endpoint("10.5.0.13:8080"), nat(0)),
                     (endpoint("10.5.0.14:80"), tunnel(Tunnel::Ipip)),
@@ -256,7 +261,7 @@ pub fn updates_keep_foreign_services(dir: &Path) -> Result<()> {
 pub fn rejected_change_is_reported_and_others_apply(dir: &Path) -> Result<()> {
     let (_host, mut ipvs) = host_with_routes(dir)?;
     let (first, second) = (key(Protocol::Tcp, "10.5.0.100:1"), key(Protocol::Tcp, "10.5.0.100:2"));
-    let server = Server::new(Forwarding::Nat, 1);
+    let server = RealServer::new(Forwarding::Nat, 1);
     let changes = [
         Change::AddServer(first, endpoint("10.5.0.12:1"), server),
         Change::AddService(first, Settings::new("unknown")),

@@ -8,7 +8,7 @@ use super::table::{open_ipvs, service, sync_daemon, tcp_key, write_table};
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::ipvs::{Ipvs, SyncRole, resync_connections};
 use hamesh::model::ipvs::{
-    Checksum, Forwarding, Granularity, Persistence, Protocol, Server, Service, ServiceKey, Table, Tunnel,
+    Checksum, Forwarding, Granularity, Persistence, Protocol, RealServer, Service, ServiceKey, Table, Tunnel,
 };
 use hamesh_lab::host::Host;
 use hamesh_lab::wait::{TIMEOUT, wait_for};
@@ -33,7 +33,7 @@ pub fn become_director(host: &Host) -> Result<Ipvs> {
 /// A service with both real servers.
 pub fn two_server_service(family: usize, scheduler: &str, forwarding: Forwarding, weights: [u32; 2]) -> Service {
     let endpoints = SERVERS.map(|server| socket_addr(server[family], PORT).into());
-    service(scheduler, endpoints.into_iter().zip(weights.map(|weight| Server::new(forwarding, weight))))
+    service(scheduler, endpoints.into_iter().zip(weights.map(|weight| RealServer::new(forwarding, weight))))
 }
 
 /// The main service of each family.

@@ -106,9 +106,9 @@ pub fn health_observations() -> Vec<Vec<u8>> {
 
 /// A director's token.
 pub fn join_token() -> Vec<Vec<u8>> {
-    let pin = std::array::from_fn(|index| u8::try_from(index).unwrap_or(0));
+    let ca_key_hash = std::array::from_fn(|index| u8::try_from(index).unwrap_or(0));
     let addresses = vec![([10, 0, 0, 1], 7112).into()];
-    vec![JoinToken::generate(Role::Director, addresses, pin).expect("create a token").encode().into_bytes()]
+    vec![JoinToken::generate(Role::Director, addresses, ca_key_hash).expect("create a token").encode().into_bytes()]
 }
 
 /// Three valid messages, and filler bytes after each enum tag.
@@ -171,7 +171,7 @@ pub fn track_file() -> Vec<Vec<u8>> {
 
 /// One advertisement in each format.
 pub fn vrrp_advert() -> Vec<Vec<u8>> {
-    vrrp::formats().iter().map(vrrp::advert).collect()
+    vrrp::codecs().iter().map(vrrp::advert).collect()
 }
 
 /// Authenticated packets, since the fuzzer cannot forge the digest.
@@ -179,14 +179,14 @@ pub fn vrrp_ah() -> Vec<Vec<u8>> {
     let (IpAddr::V4(from), IpAddr::V4(to)) = (vrrp::source(Family::V4), multicast_group(Family::V4)) else {
         unreachable!()
     };
-    let formats = vrrp::formats().into_iter().filter(|format| format.family == Family::V4);
-    formats.map(|format| vrrp::ah_authenticator().sign(from, to, TTL, &vrrp::advert(&format))).collect()
+    let codecs = vrrp::codecs().into_iter().filter(|codec| codec.family == Family::V4);
+    codecs.map(|codec| vrrp::ah_authenticator().sign(from, to, TTL, &vrrp::advert(&codec))).collect()
 }
 
 /// Each advertisement with and without a valid trailer.
 pub fn vrrp_hmac() -> Vec<Vec<u8>> {
-    let seeds = vrrp::formats().into_iter().flat_map(|format| {
-        let (advert, header) = (vrrp::advert(&format), vrrp::ip_header(format.family));
+    let seeds = vrrp::codecs().into_iter().flat_map(|codec| {
+        let (advert, header) = (vrrp::advert(&codec), vrrp::ip_header(codec.family));
         let mut signer = vrrp::hmac_authenticator(hmac::Mode::Enforce);
         [signer.sign(vrrp::hmac_clock(), advert.clone(), header.source, header.destination), advert]
     });

@@ -125,10 +125,10 @@ pub fn track_file(input: &[u8]) {
 /// VRRP advertisements, both unchanged and with a correct checksum.
 pub fn vrrp_advert(input: &[u8]) {
     let mut repaired = input.to_vec();
-    for format in vrrp::formats() {
-        vrrp::repair_checksum(&mut repaired, format.family);
+    for codec in vrrp::codecs() {
+        vrrp::repair_checksum(&mut repaired, codec.family);
         for message in [input, &repaired] {
-            consume(format.decode(message, &vrrp::ip_header(format.family)));
+            consume(codec.decode(message, &vrrp::ip_header(codec.family)));
         }
     }
 }

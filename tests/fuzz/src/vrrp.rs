@@ -20,16 +20,16 @@ pub fn ip_header(family: Family) -> IpHeader {
     IpHeader { source: source(family), destination: multicast_group(family), ttl: TTL }
 }
 
-pub fn formats() -> [AdvertCodec; 4] {
+pub fn codecs() -> [AdvertCodec; 4] {
     [
-        format(Version::V2, Family::V4, Auth::None),
-        format(Version::V2, Family::V4, Auth::Pass(Password::truncated("secret"))),
-        format(Version::V3, Family::V4, Auth::None),
-        format(Version::V3, Family::V6, Auth::None),
+        codec(Version::V2, Family::V4, Auth::None),
+        codec(Version::V2, Family::V4, Auth::Pass(Password::truncated("secret"))),
+        codec(Version::V3, Family::V4, Auth::None),
+        codec(Version::V3, Family::V6, Auth::None),
     ]
 }
 
-fn format(version: Version, family: Family, auth: Auth) -> AdvertCodec {
+fn codec(version: Version, family: Family, auth: Auth) -> AdvertCodec {
     let addresses = match family {
         Family::V4 => vec![Ipv4Addr::new(10, 0, 0, 1).into(), Ipv4Addr::new(10, 0, 0, 9).into()],
         Family::V6 => vec![Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1).into()],
@@ -38,8 +38,8 @@ fn format(version: Version, family: Family, auth: Auth) -> AdvertCodec {
     AdvertCodec { family, version, vrid: 51, interval, auth, checksum, addresses, unicast: None }
 }
 
-pub fn advert(format: &AdvertCodec) -> Vec<u8> {
-    format.encode(100, source(format.family), multicast_group(format.family))
+pub fn advert(codec: &AdvertCodec) -> Vec<u8> {
+    codec.encode(100, source(codec.family), multicast_group(codec.family))
 }
 
 pub fn ah_authenticator() -> AhAuthenticator {
@@ -73,13 +73,13 @@ mod tests {
 
     #[test]
     fn mutated_advert_is_accepted_only_after_checksum_repair() {
-        for format in formats() {
-            let header = ip_header(format.family);
-            let mut message = advert(&format);
+        for codec in codecs() {
+            let header = ip_header(codec.family);
+            let mut message = advert(&codec);
             message[2] = 200;
-            assert!(format.decode(&message, &header).is_err());
-            repair_checksum(&mut message, format.family);
-            assert_eq!(format.decode(&message, &header).unwrap().priority, 200);
+            assert!(codec.decode(&message, &header).is_err());
+            repair_checksum(&mut message, codec.family);
+            assert_eq!(codec.decode(&message, &header).unwrap().priority, 200);
         }
     }
 }

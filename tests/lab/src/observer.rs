@@ -236,8 +236,8 @@ impl History {
         }
     }
 
-    /// Whether a reply to `probe` extends `span`. It does not if another host answered only probes in between: that is
-    /// a move and a move back, not an overlap.
+    /// Whether a reply to `probe` extends `span`. It does not if another host's whole span lies between the two.
+    /// In that case the VIP moved away and back, which is not an overlap.
     fn continues_span(&self, span: &OwnershipSpan, probe: u32) -> bool {
         let replaced = self.latest_spans().any(|other| span.last_probe < other.first_probe && other.last_probe < probe);
         probe.saturating_sub(span.last_probe) <= SPAN_MERGE_PROBES && !replaced

@@ -26,7 +26,7 @@ pub struct Options {
     /// Run the same faults against this program instead of hamesh, for comparison
     #[arg(long)]
     versus: Option<Versus>,
-    /// Keep configurations, data and logs also after a success
+    /// Keep configurations, data and logs even if the demo succeeds
     #[arg(long)]
     keep: bool,
 }

@@ -27,13 +27,13 @@ pub enum GateStatus {
         /// Other processes cannot change it (Linux 6.9).
         persistent: bool,
         /// It also filters gratuitous ARP and neighbour advertisements (Linux 5.16).
-        filters_packet_sockets: bool,
+        fences_packet_sockets: bool,
     },
     /// Fault injection has disabled the gate.
     Disabled,
 }
 
-pub(super) struct Fence {
+pub(super) struct GateDriver {
     /// `None` after a clean stop, or if fault injection has disabled the gate.
     gate: Option<MonitoredGate>,
     status: GateStatus,
@@ -43,17 +43,17 @@ pub(super) struct Fence {
 
 struct MonitoredGate {
     gate: Gate,
-    wall_clock_set: AsyncFd<OwnedFd>,
+    clock_step: AsyncFd<OwnedFd>,
     /// `None` if other processes cannot change the gate.
     ruleset: Option<(RulesetMonitor, AsyncFd<OwnedFd>)>,
     repair_at: Option<Instant>,
 }
 
-impl Fence {
+impl GateDriver {
     pub(super) fn new(gate: Option<Gate>, record: RecordFile) -> io::Result<Self> {
         let status = gate.as_ref().map_or(GateStatus::Disabled, |gate| GateStatus::Enabled {
             persistent: gate.is_persistent(),
-            filters_packet_sockets: gate.fences_packet_sockets(),
+            fences_packet_sockets: gate.fences_packet_sockets(),
         });
         Ok(Self {
             gate: gate.map(MonitoredGate::new).transpose()?,
@@ -135,7 +135,7 @@ impl Fence {
 
     /// Waits for one external change that affects the gate, and handles it. Cancel safe.
     pub(super) async fn maintain(&mut self) {
-        let Some(MonitoredGate { gate, wall_clock_set, ruleset, repair_at }) = &mut self.gate else {
+        let Some(MonitoredGate { gate, clock_step, ruleset, repair_at }) = &mut self.gate else {
             return std::future::pending().await;
         };
         let ruleset_event = async {
@@ -144,7 +144,7 @@ impl Fence {
             Some(monitor)
         };
         tokio::select! {
-            Ok(mut ready) = wall_clock_set.readable() => {
+            Ok(mut ready) = clock_step.readable() => {
                 ready.clear_ready();
                 if let Err(error) = gate.rearm_wall_clock() {
                     tracing::warn!(%error, "cannot rearm the gate after a wall clock step");
@@ -167,7 +167,7 @@ impl MonitoredGate {
             register_descriptor(monitor.as_fd().try_clone_to_owned()?).map(|descriptor| (monitor, descriptor))
         };
         Ok(Self {
-            wall_clock_set: register_descriptor(gate.wall_clock().try_clone_to_owned()?)?,
+            clock_step: register_descriptor(gate.wall_clock().try_clone_to_owned()?)?,
             ruleset: (!gate.is_persistent()).then(subscribe).transpose()?,
             // The ruleset may have changed before the subscription.
             repair_at: Some(Instant::now()),
