@@ -3,8 +3,8 @@
 //! Targets are spread over 64 buckets of one fact each, so a change resends only one bucket. With 1,250 targets a
 //! bucket has about 350 bytes. Weights and failure reasons have separate buckets, because most targets have neither.
 
+use derive_more::Display;
 use std::collections::BTreeMap;
-use std::fmt;
 
 const STATE_PREFIX: &str = "seen/";
 const WEIGHT_PREFIX: &str = "weight/";
@@ -16,7 +16,8 @@ const MAX_REASON_BYTES: usize = 100;
 const MAX_BUCKET_BYTES: usize = 8 * 1024;
 
 /// Identifies an address and a check. Nodes with the same configuration derive the same ID.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[display("{_0:016x}")]
 pub struct TargetId(pub u64);
 
 /// The state of a target, after the check's rise and fall thresholds are applied.
@@ -79,12 +80,6 @@ impl TargetId {
         let hash = description.bytes().fold(0xCBF2_9CE4_8422_2325, step);
         // The leading bits select the bucket, and FNV barely changes them for texts that differ only at the end.
         Self((hash ^ (hash >> 29)).wrapping_mul(0xBF58_476D_1CE4_E5B9))
-    }
-}
-
-impl fmt::Display for TargetId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
     }
 }
 

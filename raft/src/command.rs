@@ -2,24 +2,27 @@
 //!
 //! [`crate::state::State::apply`] defines the effect of each command.
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// Identifies a node. Never reused: a machine that loses its disk joins again with a new ID.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[display("n{_0}")]
 pub struct NodeId(pub u64);
 
 /// Identifies a lease session by the log index of its [`Command::OpenSession`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[display("s{_0}")]
 pub struct SessionId(pub u64);
 
 /// The name of a group, the unit of a lease: a sync group, or a VRRP instance outside any.
 pub type GroupName = String;
 
 /// Identifies a grant. The tokens of a group only increase, also across restarts and forced recovery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[display("{}", self.as_u64())]
 pub struct FencingToken {
     /// The [`ClusterEpoch::counter`] at the time of the grant.
     pub epoch: u32,
@@ -44,11 +47,13 @@ pub struct ClusterEpoch {
 }
 
 /// The random identifier of a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[display("{_0:032x}")]
 pub struct ClusterId(pub u128);
 
 /// The random identifier of a gate. It is stored in the nftables ruleset, so it has the same lifetime.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[display("{_0:032x}")]
 pub struct GateId(pub u128);
 
 /// One period of Raft leadership. It includes the node because openraft allows successive leaders in one term.
@@ -61,8 +66,9 @@ pub struct Leadership {
 }
 
 /// The role of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
 pub enum Role {
     /// Can hold VIPs.
     Director,
@@ -71,9 +77,10 @@ pub enum Role {
 }
 
 /// An IP address family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Family {
     /// IPv4.
+    #[default]
     V4,
     /// IPv6.
     V6,
@@ -292,43 +299,4 @@ pub enum Outcome {
     Opened(SessionId),
     /// The state is unchanged. Contains the text of the [`crate::state::CommandError`].
     Refused(String),
-}
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "n{}", self.0)
-    }
-}
-
-impl fmt::Display for SessionId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "s{}", self.0)
-    }
-}
-
-impl fmt::Display for FencingToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.as_u64())
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Display for GateId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Director => "director",
-            Self::Witness => "witness",
-        })
-    }
 }

@@ -6,9 +6,9 @@ use crate::failover::FailoverStatus;
 use crate::health::ServiceStatus;
 use crate::track::TrackStatus;
 use crate::vrrp::router::StateKind;
+use derive_more::Display;
 use hamesh_raft::command::{Role, WallTime};
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -94,36 +94,27 @@ pub struct VipStatus {
 }
 
 /// The state of a VRRP instance on the local node.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Display, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VipState {
     #[serde(rename = "-")]
+    #[display("-")]
     NotConfigured,
     #[serde(untagged)]
     Running(StateKind),
 }
 
 /// The state of the local node's gate for one VIP.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
 pub enum GateState {
     Open,
     Closed,
     /// Disabled by fault injection.
     Off,
     #[serde(rename = "-")]
+    #[display("-")]
     NotConfigured,
-}
-
-impl fmt::Display for VipState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
-}
-
-impl fmt::Display for GateState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
 }
 
 #[derive(Serialize, Deserialize)]

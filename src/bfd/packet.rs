@@ -1,7 +1,7 @@
 //! The control packet (RFC 5880 section 4.1), without authentication: 24 bytes.
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::time::Duration;
 
 /// The length of a packet without an authentication section.
@@ -10,7 +10,7 @@ const MIN_AUTHENTICATED_LEN: u8 = 26;
 const VERSION: u8 = 1;
 
 /// The state of a session at one end (RFC 5880 section 6.2).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
     /// Administratively disabled.
     AdminDown = 0,
@@ -21,12 +21,6 @@ pub enum State {
     Init = 2,
     /// Both directions work.
     Up = 3,
-}
-
-impl fmt::Display for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self, f)
-    }
 }
 
 /// `Diag`: the reason for the last state change. Values above 8 are reserved.

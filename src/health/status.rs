@@ -2,11 +2,11 @@
 
 use crate::config::ServiceConfig;
 use crate::model::ipvs::{Connections, ServiceKey, TableStats, Traffic};
+use derive_more::Display;
 use hamesh_gossip::observation::TargetState;
 use hamesh_raft::command::{NodeId, RealServerOverride};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 
 /// The display names of the cluster's nodes.
@@ -77,8 +77,9 @@ pub struct ObservationStatus {
 }
 
 /// The health of a real server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
 pub enum ServerState {
     /// All checks pass.
     Up,
@@ -86,23 +87,6 @@ pub enum ServerState {
     Down,
     /// The server has no checks or no result yet. It stays in the pool.
     Unknown,
-}
-
-impl ServerState {
-    /// The name used in JSON and on the command line.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Down => "down",
-            Self::Unknown => "unknown",
-        }
-    }
-}
-
-impl fmt::Display for ServerState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
 }
 
 impl From<Option<TargetState>> for ServerState {

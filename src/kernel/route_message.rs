@@ -13,7 +13,6 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange, RuleUidRange};
 use std::io;
-use std::net::IpAddr;
 
 impl From<Realms> for RouteRealm {
     fn from(Realms { from, to }: Realms) -> Self {
@@ -48,16 +47,13 @@ pub(super) async fn encode_route(route: &Route, links: &Links, operation: &str) 
         RouteScope::Universe
     };
     message.header.scope = route.scope.map_or(default_scope, RouteScope::from);
-    if route.onlink {
-        message.header.flags = RouteFlags::Onlink;
-    }
-    let address = |address: IpAddr| RouteAddress::from(address);
+    message.header.flags.set(RouteFlags::Onlink, route.onlink);
     let mut attributes = vec![RouteAttribute::Table(route.table)];
     if route.to.prefix_len() > 0 {
-        attributes.push(RouteAttribute::Destination(address(route.to.addr())));
+        attributes.push(RouteAttribute::Destination(route.to.addr().into()));
     }
-    attributes.extend(route.via.map(|via| RouteAttribute::Gateway(address(via))));
-    attributes.extend(route.source.map(|source| RouteAttribute::PrefSource(address(source))));
+    attributes.extend(route.via.map(|via| RouteAttribute::Gateway(via.into())));
+    attributes.extend(route.source.map(|source| RouteAttribute::PrefSource(source.into())));
     attributes.extend(route.metric.map(RouteAttribute::Priority));
     if let Some(device) = &route.device {
         attributes.push(RouteAttribute::Oif(interface_index(links, device, operation).await?));
@@ -66,12 +62,10 @@ pub(super) async fn encode_route(route: &Route, links: &Links, operation: &str) 
     for hop in &route.hops {
         let mut next = RouteNextHop::default();
         next.hops = u8::try_from(hop.weight.saturating_sub(1)).unwrap_or(u8::MAX);
-        let via = hop.via.map(|via| RouteAttribute::Gateway(address(via)));
+        let via = hop.via.map(|via| RouteAttribute::Gateway(via.into()));
         let realms = hop.realms.map(|realms| RouteAttribute::Realm(realms.into()));
         next.attributes = via.into_iter().chain(realms).collect();
-        if hop.onlink {
-            next.flags = RouteNextHopFlags::Onlink;
-        }
+        next.flags.set(RouteNextHopFlags::Onlink, hop.onlink);
         if let Some(device) = &hop.device {
             next.interface_index = interface_index(links, device, operation).await?;
         }
@@ -140,9 +134,7 @@ pub(super) fn encode_rule(rule: &Rule) -> RuleMessage {
         RouteAction::Goto(_) => RuleAction::Goto,
         RouteAction::Nop => RuleAction::Nop,
     };
-    if rule.invert {
-        message.header.flags = RuleFlags::Invert;
-    }
+    message.header.flags.set(RuleFlags::Invert, rule.invert);
     let mut attributes = vec![RuleAttribute::Priority(rule.priority), RuleAttribute::Protocol(ROUTE_PROTOCOL)];
     if let RouteAction::Goto(target) = rule.action {
         attributes.push(RuleAttribute::Goto(target));

@@ -1,5 +1,6 @@
 //! Interface addresses and their attributes.
 
+use derive_more::Display;
 use ipnet::IpNet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -8,7 +9,8 @@ use std::net::{IpAddr, Ipv4Addr};
 pub type Mac = [u8; 6];
 
 /// An address to assign to an interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[display("{address}/{prefix_len}")]
 pub struct Vip {
     /// The address.
     pub address: IpAddr,
@@ -116,12 +118,6 @@ impl Vip {
             IpAddr::V4(_) => (self.with_prefix(), self.attributes.peer),
             IpAddr::V6(_) => (self.address.into(), None),
         }
-    }
-}
-
-impl fmt::Display for Vip {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix_len)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Events that the director reports to the rest of the daemon.
 
+use derive_more::Display;
 use hamesh_fencing::clock::LeaseInstant;
-use std::fmt;
 
 /// A change of a VRRP instance or sync group on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,8 @@ pub enum Subject {
 }
 
 /// The type of an [`Event`]. `Display` gives keepalived's name for it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
+#[display(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum EventKind {
     /// The subject entered MASTER.
     Master,
@@ -50,21 +51,6 @@ impl EventKind {
     /// Whether the event is a state transition.
     pub fn is_transition(self) -> bool {
         !matches!(self, Self::MasterRxLowerPri | Self::MasterPriority | Self::BackupPriority)
-    }
-}
-
-impl fmt::Display for EventKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Master => "MASTER",
-            Self::Backup => "BACKUP",
-            Self::Fault => "FAULT",
-            Self::Stop => "STOP",
-            Self::Deleted => "DELETED",
-            Self::MasterRxLowerPri => "MASTER_RX_LOWER_PRI",
-            Self::MasterPriority => "MASTER_PRIORITY",
-            Self::BackupPriority => "BACKUP_PRIORITY",
-        })
     }
 }
 

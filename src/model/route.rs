@@ -1,5 +1,6 @@
 //! Routes and policy rules. They are displayed in the syntax of `ip-route(8)` and `ip-rule(8)`.
 
+use derive_more::Display;
 use hamesh_raft::command::Family;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,8 @@ use std::net::IpAddr;
 pub const MAIN_TABLE: u32 = 254;
 
 /// Routing realms, which classify IPv4 packets for accounting and for `tc` filters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
+#[display("{from}/{to}")]
 pub struct Realms {
     /// The source realm, or 0 if unspecified.
     pub from: u16,
@@ -19,10 +21,12 @@ pub struct Realms {
 }
 
 /// The type of a route, or the action of a rule.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Display, Default, PartialEq, Eq)]
+#[display(rename_all = "lowercase")]
 pub enum RouteAction {
     /// A unicast route, or a rule that looks up a table.
     #[default]
+    #[display("unicast")]
     Forward,
     /// Drops packets silently.
     Blackhole,
@@ -35,6 +39,7 @@ pub enum RouteAction {
     /// Delivers packets to this host. Routes only.
     Local,
     /// Continues at the rule with this priority. Rules only.
+    #[display("goto {_0}")]
     Goto(u32),
     /// Does nothing. Rules only.
     Nop,
@@ -68,27 +73,6 @@ impl Routing {
         let routes = self.routes.iter().filter(|route| !other.routes.contains(route));
         let rules = self.rules.iter().filter(|rule| !other.rules.contains(rule));
         Self { routes: routes.cloned().collect(), rules: rules.cloned().collect() }
-    }
-}
-
-impl fmt::Display for Realms {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.from, self.to)
-    }
-}
-
-impl fmt::Display for RouteAction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Forward => "unicast",
-            Self::Blackhole => "blackhole",
-            Self::Unreachable => "unreachable",
-            Self::Prohibit => "prohibit",
-            Self::Throw => "throw",
-            Self::Local => "local",
-            Self::Goto(priority) => return write!(f, "goto {priority}"),
-            Self::Nop => "nop",
-        })
     }
 }
 
@@ -212,7 +196,7 @@ impl fmt::Display for NextHop {
 }
 
 /// A policy routing rule. It applies to packets that match all its selectors. Ranges are inclusive.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
     /// The address family.
     pub family: Family,
@@ -262,29 +246,7 @@ impl Rule {
     /// Creates a rule that matches every packet of `family`, with table and priority 0.
     #[must_use]
     pub fn new(family: Family) -> Self {
-        Self {
-            family,
-            invert: false,
-            from: None,
-            to: None,
-            tos: 0,
-            mark: None,
-            iif: None,
-            oif: None,
-            protocol: None,
-            source_ports: None,
-            destination_ports: None,
-            users: None,
-            tunnel: None,
-            l3mdev: false,
-            suppress_length: None,
-            suppress_group: None,
-            realms: None,
-            action: RouteAction::Forward,
-            table: 0,
-            priority: 0,
-            untracked: false,
-        }
+        Self { family, ..Self::default() }
     }
 }
 

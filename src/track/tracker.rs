@@ -8,10 +8,10 @@ use crate::kernel::process::ProcessError;
 use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
 use crate::vrrp::OWNER_PRIORITY;
+use derive_more::Display;
 use hamesh_fencing::clock::LeaseInstant;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -49,8 +49,9 @@ pub(super) enum Action {
 }
 
 /// The state of a tracked object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
 pub enum TrackState {
     /// There is no result yet.
     Unknown,
@@ -61,17 +62,6 @@ pub enum TrackState {
     /// The value of a tracked file.
     #[serde(untagged)]
     Value(i64),
-}
-
-impl fmt::Display for TrackState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unknown => f.pad("unknown"),
-            Self::Up => f.pad("up"),
-            Self::Down => f.pad("down"),
-            Self::Value(value) => value.fmt(f),
-        }
-    }
 }
 
 /// A tracked object and its effect on one instance.

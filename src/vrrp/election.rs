@@ -4,10 +4,10 @@ use super::advert::Advert;
 use super::protocol::{LegacyPeers, Version};
 use super::schedule::Schedule;
 use super::timing::Timing;
+use derive_more::Display;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::ConfirmedHolder;
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ pub struct Parameters {
 }
 
 /// The states of RFC 9568 section 6.3, plus CLAIMING and keepalived's FAULT.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
+#[display("{}", self.kind())]
 pub enum State {
     /// Not started, or stopped.
     Init,
@@ -54,9 +55,10 @@ pub enum State {
 }
 
 /// A [`State`] without its timers, for status output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 #[expect(missing_docs, reason = "the variants are those of `State`")]
+#[display(rename_all = "UPPERCASE")]
 pub enum StateKind {
     Init,
     Backup,
@@ -189,22 +191,4 @@ pub struct Status {
     pub ignored: u64,
     /// The most recent external MASTER.
     pub external_master: Option<ExternalMaster>,
-}
-
-impl fmt::Display for State {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.kind().fmt(f)
-    }
-}
-
-impl fmt::Display for StateKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Init => "INIT",
-            Self::Backup => "BACKUP",
-            Self::Claiming => "CLAIMING",
-            Self::Master => "MASTER",
-            Self::Fault => "FAULT",
-        })
-    }
 }

@@ -1,8 +1,8 @@
 //! The type parameters of openraft.
 
 use crate::command::{Command, Outcome};
+use derive_more::Display;
 use openraft::EmptyNode;
-use std::fmt;
 use std::sync::Arc;
 
 openraft::declare_raft_types!(
@@ -15,11 +15,6 @@ openraft::declare_raft_types!(
 );
 
 /// A command, with the `Display` implementation that openraft requires.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Display)]
+#[display("{_0:?}")]
 pub(crate) struct Proposal(pub(crate) Arc<Command>);
-
-impl fmt::Display for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.0)
-    }
-}

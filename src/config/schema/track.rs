@@ -1,6 +1,6 @@
 //! Tracked conditions, which change an instance's priority or put it into FAULT.
 
-use std::fmt;
+use derive_more::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -71,7 +71,8 @@ pub struct TrackScript {
 }
 
 /// A target that is up while the number of matching processes is within a range.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord)]
+#[display("{}", command.join(" "))]
 pub struct TrackProcess {
     /// The process name or the path that it was started with, followed by arguments.
     pub command: Vec<String>,
@@ -83,12 +84,6 @@ pub struct TrackProcess {
     pub max_count: Option<u32>,
     /// Debouncing of state changes.
     pub delays: UpDownDelays,
-}
-
-impl fmt::Display for TrackProcess {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.command.join(" "))
-    }
 }
 
 /// How a process's arguments are compared with the configured ones (keepalived's `param_match`).

@@ -321,7 +321,7 @@ fn status_explains_state_and_includes_peer_reasons() {
         weight: None,
         reason: Some("refused".to_owned()),
     };
-    assert_eq!((status.state.as_str(), &status.reason, status.effective_weight), ("down", &None, None));
+    assert_eq!((status.state, &status.reason, status.effective_weight), (ServerState::Down, &None, None));
     assert!(status.observations.contains(&lb1), "{status:?}");
     let known = status.observations.len();
     let explanation = format!("no local result; down on {known} of {known} other directors (2 required)");
@@ -475,9 +475,9 @@ fn status_lists_result_of_each_director() {
     let names = [(NodeId(1), "lb1".to_owned()), (NodeId(2), "lb2".to_owned())].into();
     let status = cluster.monitors[&NodeId(1)].status(&names, &BTreeMap::new());
     let server = &status[0].servers[1];
-    assert_eq!((server.state.as_str(), server.reason.as_deref()), ("down", Some("refused")));
-    let results: Vec<_> = server.observations.iter().map(|result| (&*result.director, result.state.as_str())).collect();
-    assert_eq!(results, [("lb1", "down"), ("lb2", "up"), ("n3", "up")]);
+    assert_eq!((server.state, server.reason.as_deref()), (ServerState::Down, Some("refused")));
+    let results: Vec<_> = server.observations.iter().map(|result| (&*result.director, result.state)).collect();
+    assert_eq!(results, [("lb1", ServerState::Down), ("lb2", ServerState::Up), ("n3", ServerState::Up)]);
 }
 
 #[test]
@@ -513,7 +513,7 @@ fn bfd_result_applies_immediately_without_probe() {
     handle(&mut monitor, 10, session("one", true));
     assert_eq!(handle(&mut monitor, 500, session("two", false)), 1);
     let status = &monitor.status(&NodeNames::new(), &BTreeMap::new())[0].servers;
-    assert_eq!((status[0].state.as_str(), status[1].state.as_str()), ("up", "down"));
+    assert_eq!((status[0].state, status[1].state), (ServerState::Up, ServerState::Down));
     assert_eq!(status[1].reason.as_deref(), Some("expired"));
     for step in 1..20 {
         assert_eq!(handle(&mut monitor, 500 + step * 400, Event::Tick), 1, "the server stays down");

@@ -43,11 +43,10 @@ struct AbruptClose<S>(S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for AbruptClose<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let read = std::task::ready!(Pin::new(&mut self.0).poll_read(cx, buffer));
-        Poll::Ready(read.or_else(|error| match error.kind() == io::ErrorKind::UnexpectedEof {
-            true => Ok(()),
-            false => Err(error),
-        }))
+        match std::task::ready!(Pin::new(&mut self.0).poll_read(cx, buffer)) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            read => Poll::Ready(read),
+        }
     }
 }
 

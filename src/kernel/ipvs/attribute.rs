@@ -39,10 +39,11 @@ impl Writer {
         self.put(kind, &[value.as_bytes(), &[0]].concat());
     }
 
-    pub(super) fn nested(&mut self, kind: u16, write: impl FnOnce(&mut Self)) {
+    pub(super) fn nested(mut self, kind: u16, write: impl FnOnce(&mut Self)) -> Self {
         let mut inner = Self::default();
         write(&mut inner);
         self.put(kind | NLA_F_NESTED, &inner.0);
+        self
     }
 
     pub(super) fn finish(self) -> Vec<u8> {

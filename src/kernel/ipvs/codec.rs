@@ -122,20 +122,19 @@ const GRE: u8 = 2;
 
 /// Returns the command number and its attributes.
 pub(super) fn encode_change(change: &Change) -> (u8, Writer) {
-    let mut writer = Writer::default();
-    writer.nested(attribute::SERVICE, |inner| {
+    let mut writer = Writer::default().nested(attribute::SERVICE, |inner| {
         put_key(inner, change.key());
         if let Change::AddService(key, settings) | Change::SetService(key, settings) = change {
             put_settings(inner, key.family(), settings);
         }
     });
     if let Change::AddServer(_, endpoint, server) | Change::SetServer(_, endpoint, server) = change {
-        writer.nested(attribute::DEST, |inner| {
+        writer = writer.nested(attribute::DEST, |inner| {
             put_endpoint(inner, endpoint);
             put_server(inner, server);
         });
     } else if let Change::RemoveServer(_, endpoint) = change {
-        writer.nested(attribute::DEST, |inner| put_endpoint(inner, endpoint));
+        writer = writer.nested(attribute::DEST, |inner| put_endpoint(inner, endpoint));
     }
     let command = match change {
         Change::AddService(..) => command::NEW_SERVICE,
@@ -149,9 +148,7 @@ pub(super) fn encode_change(change: &Change) -> (u8, Writer) {
 }
 
 pub(super) fn encode_server_query(key: &ServiceKey) -> Writer {
-    let mut writer = Writer::default();
-    writer.nested(attribute::SERVICE, |inner| put_key(inner, key));
-    writer
+    Writer::default().nested(attribute::SERVICE, |inner| put_key(inner, key))
 }
 
 pub(super) fn decode_service(bytes: &[u8]) -> io::Result<(ServiceKey, Settings, Traffic)> {
@@ -197,8 +194,7 @@ pub(super) fn decode_server(bytes: &[u8], family: Family) -> io::Result<(Endpoin
 }
 
 pub(super) fn encode_sync_daemon(settings: &SyncDaemon) -> Writer {
-    let mut writer = Writer::default();
-    writer.nested(attribute::DAEMON, |inner| {
+    Writer::default().nested(attribute::DAEMON, |inner| {
         inner.u32(daemon::STATE, role_number(settings.role));
         inner.text(daemon::MCAST_IFN, &settings.interface);
         inner.u32(daemon::SYNC_ID, settings.id.into());
@@ -211,15 +207,12 @@ pub(super) fn encode_sync_daemon(settings: &SyncDaemon) -> Writer {
         }
         settings.port.into_iter().for_each(|port| inner.u16(daemon::MCAST_PORT, port));
         settings.ttl.into_iter().for_each(|ttl| inner.u8(daemon::MCAST_TTL, ttl));
-    });
-    writer
+    })
 }
 
 /// The role is enough to identify a daemon to stop.
 pub(super) fn encode_sync_role(role: SyncRole) -> Writer {
-    let mut writer = Writer::default();
-    writer.nested(attribute::DAEMON, |inner| inner.u32(daemon::STATE, role_number(role)));
-    writer
+    Writer::default().nested(attribute::DAEMON, |inner| inner.u32(daemon::STATE, role_number(role)))
 }
 
 pub(super) fn decode_sync_daemon(bytes: &[u8]) -> io::Result<SyncDaemon> {
@@ -259,12 +252,7 @@ fn put_key(writer: &mut Writer, key: &ServiceKey) {
     writer.u16(service::AF, family_number(key.family()));
     match key {
         ServiceKey::Address(protocol, endpoint) => {
-            let protocol = match protocol {
-                Protocol::Tcp => 6,
-                Protocol::Udp => 17,
-                Protocol::Sctp => 132,
-            };
-            writer.u16(service::PROTOCOL, protocol);
+            writer.u16(service::PROTOCOL, *protocol as u16);
             writer.put(service::ADDR, &octets(endpoint.ip));
             writer.be16(service::PORT, endpoint.port);
         }

@@ -27,7 +27,7 @@ fn counters(connections: bool) -> Vec<u8> {
         writer.u32(8, 80);
         writer.u32(9, 90);
     }
-    writer.nested(12, |stats| {
+    writer = writer.nested(12, |stats| {
         for kind in 1..=5u16 {
             stats.put(kind, &(u64::from(kind) << 33).to_ne_bytes());
         }

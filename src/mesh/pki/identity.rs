@@ -151,11 +151,9 @@ impl Identity {
         let ca = certificate_from_pem(&read(&ca_path)?).map_err(corrupt(&ca_path))?;
         verify_own_certificate(&certificate, &record, &key, &pem_path)?;
         let ca_key = data_dir.join("ca.key");
-        let authority = match read_secret(&ca_key) {
-            Ok(pem) => Some(Arc::new(Authority::restore(record.cluster, ca.clone(), &pem).map_err(corrupt(&ca_key))?)),
-            Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(error),
-        };
+        let pem = if_exists(read_secret(&ca_key))?;
+        let authority = pem.map(|pem| Authority::restore(record.cluster, ca.clone(), &pem).map(Arc::new));
+        let authority = authority.transpose().map_err(corrupt(&ca_key))?;
         Ok(Self { record, key, certificate: certificate.into(), ca, authority })
     }
 
@@ -220,15 +218,13 @@ pub fn initial_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, Identi
 
 /// Loads `node.key`, or creates it. Reusing the key lets the cluster recognise a retried join.
 pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
-    match read_key(data_dir) {
-        Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-            let key = PrivateKey::generate()?;
-            fs::create_dir_all(data_dir).map_err(file_error("create", data_dir))?;
-            write_atomically(&data_dir.join("node.key"), key.to_pem().as_bytes(), 0o600)?;
-            Ok(key)
-        }
-        other => other,
+    if let Some(key) = if_exists(read_key(data_dir))? {
+        return Ok(key);
     }
+    let key = PrivateKey::generate()?;
+    fs::create_dir_all(data_dir).map_err(file_error("create", data_dir))?;
+    write_atomically(&data_dir.join("node.key"), key.to_pem().as_bytes(), 0o600)?;
+    Ok(key)
 }
 
 /// Fails if `data_dir` already contains an identity.
@@ -264,13 +260,16 @@ fn read_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
 
 fn read_record(data_dir: &Path) -> Result<Option<NodeRecord>, IdentityError> {
     let path = data_dir.join("node.toml");
-    match read(&path) {
-        Ok(text) => {
-            let file: RecordFile = toml::from_str(&text).map_err(corrupt(&path))?;
-            file.parse().map(Some).map_err(corrupt(&path))
-        }
+    let Some(text) = if_exists(read(&path))? else { return Ok(None) };
+    let file: RecordFile = toml::from_str(&text).map_err(corrupt(&path))?;
+    file.parse().map(Some).map_err(corrupt(&path))
+}
+
+/// Turns the error for a missing file into `None`.
+fn if_exists<T>(result: Result<T, IdentityError>) -> Result<Option<T>, IdentityError> {
+    match result {
         Err(IdentityError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
+        other => other.map(Some),
     }
 }
 

@@ -15,11 +15,11 @@ pub(crate) const JOIN_RESPONSE_LIMIT: usize = 4 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MessageKind {
     /// A Raft RPC.
-    Raft,
+    Raft = 16,
     /// A cluster request, such as a proposal for the leader.
-    Request,
+    Request = 18,
     /// A gossip message.
-    Gossip,
+    Gossip = 20,
 }
 
 impl MessageKind {
@@ -27,11 +27,7 @@ impl MessageKind {
 
     /// The byte on the wire.
     pub const fn byte(self) -> u8 {
-        match self {
-            Self::Raft => 16,
-            Self::Request => 18,
-            Self::Gossip => 20,
-        }
+        self as u8
     }
 
     /// The maximum body size of a request or response, in bytes.
@@ -99,11 +95,8 @@ pub(crate) async fn read(
     recv.read_exact(&mut header).await?;
     let [kind, length @ ..] = header;
     let len = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
-    let error = match limit(kind) {
-        Ok(limit) => (len > limit).then_some(FrameError::TooLong { len, limit }),
-        Err(error) => Some(error),
-    };
-    if let Some(error) = error {
+    let check_length = |limit: usize| if len > limit { Err(FrameError::TooLong { len, limit }) } else { Ok(()) };
+    if let Err(error) = limit(kind).and_then(check_length) {
         // This fails only if the stream is already closed.
         recv.stop(STOP).ok();
         return Err(error);

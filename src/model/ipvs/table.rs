@@ -1,10 +1,10 @@
 //! Virtual services, real servers and their statistics.
 
 use crate::model::InstanceName;
+use derive_more::Display;
 use hamesh_raft::command::Family;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::ops::AddAssign;
@@ -48,29 +48,33 @@ impl Scope {
     }
 }
 
-/// Identifies a virtual service by the packets that it matches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// Identifies a virtual service by the packets that it matches. Displayed as in `ipvsadm -Ln`.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ServiceKey {
     /// Matches protocol, address and port. Port 0 matches all remaining ports and requires persistence.
+    #[display("{_0} {_1}")]
     Address(Protocol, Endpoint),
     /// Matches a firewall mark, regardless of the destination.
+    #[display("FWM {_0}{}", if matches!(_1, Family::V6) { " IPv6" } else { "" })]
     Mark(NonZeroU32, Family),
 }
 
-/// A transport protocol supported by IPVS.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// A transport protocol supported by IPVS, with its IP protocol number.
+#[derive(Clone, Copy, Debug, Display, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[display(rename_all = "UPPERCASE")]
 pub enum Protocol {
     /// TCP.
     #[default]
-    Tcp,
+    Tcp = 6,
     /// UDP.
-    Udp,
+    Udp = 17,
     /// SCTP.
-    Sctp,
+    Sctp = 132,
 }
 
 /// An address and a port. Unlike [`SocketAddr`], it has no IPv6 flow label or scope ID.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[display("{}", SocketAddr::new(*ip, *port))]
 pub struct Endpoint {
     /// IPv4 or IPv6.
     pub ip: IpAddr,
@@ -289,32 +293,5 @@ impl RealServer {
     /// Creates a server without connection thresholds.
     pub fn new(forwarding: Forwarding, weight: u32) -> Self {
         Self { forwarding, weight, upper_threshold: 0, lower_threshold: 0 }
-    }
-}
-
-impl fmt::Display for Protocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Tcp => "TCP",
-            Self::Udp => "UDP",
-            Self::Sctp => "SCTP",
-        })
-    }
-}
-
-impl fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        SocketAddr::new(self.ip, self.port).fmt(f)
-    }
-}
-
-/// As `ipvsadm -Ln` prints it.
-impl fmt::Display for ServiceKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(protocol, endpoint) => write!(f, "{protocol} {endpoint}"),
-            Self::Mark(mark, Family::V4) => write!(f, "FWM {mark}"),
-            Self::Mark(mark, Family::V6) => write!(f, "FWM {mark} IPv6"),
-        }
     }
 }

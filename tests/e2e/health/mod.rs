@@ -241,8 +241,8 @@ fn cut_from_servers(bed: &Testbed, director: usize) -> Fault {
     bed.topology.lan.cut(&[bed.topology.directors[director].lan], &[bed.topology.peer_lan], FrameFilter::Any)
 }
 
-fn states(service: &ServiceStatus) -> Vec<&str> {
-    service.servers.iter().map(|server| server.state.as_str()).collect()
+fn states(service: &ServiceStatus) -> Vec<String> {
+    service.servers.iter().map(|server| server.state.to_string()).collect()
 }
 
 /// The IPVS weight of each server, or `None` if it is not in the pool.

@@ -166,7 +166,7 @@ fn wait_session(bed: &Testbed, directors: &[usize], name: &str, up: bool) -> Res
 
 fn wait_server(bed: &Testbed, directors: &[usize], state: &str) -> Result<()> {
     bed.wait_service(directors, "web", &format!("the server to be {state}"), |web| {
-        web.servers[0].state.as_str() == state
+        web.servers[0].state.to_string() == state
     })
 }
 
