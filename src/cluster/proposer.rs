@@ -108,6 +108,7 @@ impl Proposer {
         }
     }
 
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other commands do not move a VIP")]
     fn log_grantor_command(&self, command: &Command) {
         let state = self.raft.view().borrow().state.clone();
         let owner = |sid: &SessionId| state.session_owner(*sid);
