@@ -501,7 +501,8 @@ impl Grantor {
 
     /// The index of an entry that moves a group to or from `sid`, if the session is to be fenced for not applying it.
     fn overdue_transfer(&self, now: LeaseInstant, sid: SessionId, session: &Session) -> Option<u64> {
-        let index = if self.replication.is_stalled(now, session.node) {
+        // A Fence costs an outage of one lease, so a long lease leaves a restarting node more time to catch up.
+        let index = if self.replication.is_stalled(now, session.node, session.ttl / 2) {
             *self.latest_grants.get(&sid)?
         } else {
             let timeout = session.ttl.max(MIN_ACT_TIMEOUT) + self.replication.allowance(now);

@@ -62,8 +62,10 @@ impl Replication {
         self.commit_latency.max(pending) * 2
     }
 
-    pub(super) fn is_stalled(&self, now: LeaseInstant, node: NodeId) -> bool {
-        self.waiting_since.get(&node).is_some_and(|since| now.since(*since) >= STALL_TIMEOUT + self.allowance(now))
+    /// `min_timeout` can extend [`STALL_TIMEOUT`].
+    pub(super) fn is_stalled(&self, now: LeaseInstant, node: NodeId, min_timeout: Duration) -> bool {
+        let timeout = STALL_TIMEOUT.max(min_timeout) + self.allowance(now);
+        self.waiting_since.get(&node).is_some_and(|since| now.since(*since) >= timeout)
     }
 
     /// Whether a reachable follower lacks committed entries, so that [`Self::is_replicating`] can change over time.
@@ -73,6 +75,6 @@ impl Replication {
 
     /// Whether `node` would apply a new entry promptly.
     pub(super) fn is_replicating(&self, now: LeaseInstant, node: NodeId) -> bool {
-        self.reachable.contains(&node) && !self.is_stalled(now, node)
+        self.reachable.contains(&node) && !self.is_stalled(now, node, Duration::ZERO)
     }
 }

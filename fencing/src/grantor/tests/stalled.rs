@@ -29,6 +29,13 @@ fn holder_that_misses_its_successor_is_fenced() {
 }
 
 #[test]
+fn long_lease_gives_a_stalled_holder_more_time() {
+    let mut fixture = Fixture::new();
+    fixture.state.sessions.get_mut(&fixture.sids[0]).unwrap().ttl = Duration::from_secs(10);
+    assert_eq!(fixture.time_to_fence(0, true), Some(5000));
+}
+
+#[test]
 fn stalled_holder_is_fenced_only_for_a_handover() {
     let mut fixture = Fixture::new();
     let activity = activity(10, fixture.index, false);
