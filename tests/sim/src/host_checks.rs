@@ -65,6 +65,10 @@ pub fn when_settled(host: &Host, director: &Director, config: &Config, now: Leas
     if let Some(name) = kernel.virtual_mac_devices().find(|name| !link_specs(config).contains_key(*name)) {
         return Some(format!("cleanup: {id} still has the device {name}"));
     }
+    let mut interfaces = config.instances.values().map(|instance| &instance.interface);
+    if let Some(name) = interfaces.find(|name| kernel.is_up(name) && !kernel.is_usable(name)) {
+        return Some(format!("router state: {id} has no sockets on {name}"));
+    }
     if !instances.keys().eq(config.instances.keys()) {
         return Some(format!("cleanup: {id} runs {:?} after a reload", instances.keys()));
     }
