@@ -423,6 +423,30 @@ impl Fixture {
 }
 
 #[test]
+fn transfer_ready_waits_until_all_transferred_groups_are_closed() {
+    let (mut fixture, sid, web_token) = Fixture::holding();
+    let successor = fixture.add_standby();
+    let dns = || "dns".to_owned();
+    let mut candidate = candidate();
+    candidate.definition.addresses = vec![Ipv4Addr::new(203, 0, 113, 2).into()];
+    for sid in [sid, successor] {
+        let Candidate { definition, priority, preempt } = candidate.clone();
+        fixture.append(&Command::DeclareCandidacy { sid, group: dns(), definition, priority, preempt });
+    }
+    let dns_token = FencingToken { epoch: 1, index: fixture.append(&Command::Grant { grants: vec![(dns(), sid)] }) };
+    fixture.handle(at(10), Event::Campaign(dns(), candidate));
+    fixture.deliver_state(at(10));
+    fixture.handle(at(11), Event::Claimed(dns(), dns_token));
+
+    let successors = vec![(web(), successor), (dns(), successor)];
+    let index = fixture.append(&Command::PrepareTransfer { sid, successors });
+    fixture.deliver_state(at(20));
+    let ready = Action::SendTransferReady(NodeId(2), FencingToken { epoch: 1, index });
+    assert!(!fixture.handle(at(21), Event::Unclaimed(web(), web_token)).contains(&ready));
+    assert!(fixture.handle(at(22), Event::Unclaimed(dns(), dns_token)).contains(&ready));
+}
+
+#[test]
 fn transfer_ready_follows_unclaim_and_record_update() {
     let (mut fixture, sid, token) = Fixture::holding();
     let successor = fixture.add_standby();
@@ -567,6 +591,22 @@ fn resumed_session_keeps_arming_if_a_release_is_applied_before_its_registration(
     fixture.deliver_state(at(100));
     let actions = [2, 3].map(|from| fixture.ack(at(105), sid, from, &voters(1, &[1, 2, 3]))).concat();
     assert!(actions.contains(&Action::Arm(at(100) + TTL)), "{actions:?}");
+}
+
+#[test]
+fn resumed_session_ends_if_log_does_not_catch_up() {
+    let (mut fixture, sid, token) = Fixture::holding();
+    let identity = Identity { node: NODE, incarnation: 2, process: 5, gate: GATE };
+    let (grants, applied) = (BTreeSet::from([(web(), token)]), fixture.index + 1);
+    let record = LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied };
+    fixture.holder = Holder::resume(at(100), identity, TIMING.renew_interval, record);
+    fixture.deliver_state(at(600));
+    for voter in [2, 3] {
+        fixture.ack(at(600), sid, voter, &voters(1, &[1, 2, 3]));
+    }
+    assert_eq!(fixture.holder.status(at(600)).remaining, Some(TTL));
+    assert!(!fixture.handle(at(1099), Event::Tick).contains(&Action::CloseGate));
+    assert!(fixture.handle(at(1100), Event::Tick).contains(&Action::CloseGate));
 }
 
 #[test]

@@ -120,6 +120,21 @@ fn open_ends_older_session_only_if_its_gate_was_closed() {
 }
 
 #[test]
+fn named_successor_is_not_replaced() {
+    let mut log = Log::new();
+    let [holder, first, second] = [(1, 1), (2, 1), (2, 2)].map(|(node, attempt)| {
+        let sid = log.open(node, 1, attempt, false).unwrap();
+        log.declare(sid, "web", 1);
+        sid
+    });
+    assert!(log.grant("web", holder));
+    let transfer = |to| Command::PrepareTransfer { sid: holder, successors: vec![("web".to_owned(), to)] };
+    assert_eq!(log.apply(&transfer(first)), Outcome::Done);
+    assert!(matches!(log.apply(&transfer(second)), Outcome::Refused(_)));
+    assert_eq!(log.state.successor("web").unwrap().sid, first);
+}
+
+#[test]
 fn expire_requires_fence_and_same_leadership() {
     let mut log = Log::new();
     let (one, two) = (log.open(1, 1, 1, false).unwrap(), log.open(2, 1, 1, false).unwrap());
