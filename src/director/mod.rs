@@ -181,7 +181,7 @@ impl Director {
         self.inputs.push_back(event);
     }
 
-    /// Processes queued work until there is an action, or returns `None` when idle. Read the clock anew for each call.
+    /// Processes queued work until there is an action, or returns `None` when idle. `now` must be the current time.
     pub fn poll_action(&mut self, now: LeaseInstant, unix_time: Duration) -> Option<Action> {
         self.cx.set_time(now, unix_time);
         // A step runs only after all earlier actions, so it always sees the results of their fence operations.
