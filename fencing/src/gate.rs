@@ -15,7 +15,10 @@
 //! - ARP and neighbour discovery for a VIP, and VRRP advertisements with a priority above 0;
 //! - all traffic of a device with a virtual MAC, except incoming advertisements.
 //!
-//! It passes traffic to and from the holder, including routed and bridged traffic, and the packets that other directors
+//! IPVS services that belong to no VIP group need only conditions 2 and 3. The gate matches them by address, protocol
+//! and port, or by firewall mark ([`GateConfig`]).
+//!
+//! A closed gate passes traffic to and from the holder, including routed and bridged traffic, and the packets that other directors
 //! forward to a local real server ([`Gate::set_localnode`]). `gate/chains.rs` explains the rules.
 //!
 //! Limits: another process can change the tables before Linux 6.9 ([`RulesetMonitor`]), and on any kernel while no

@@ -70,6 +70,8 @@ const LAST: i32 = i32::MAX - 1;
 const BEFORE_DNAT: i32 = -101;
 /// After the rules that set firewall marks, and before IPVS (`NF_IP_PRI_NAT_SRC - 2`).
 const BEFORE_IPVS: i32 = 97;
+/// The same position in the output hook, where IPVS has the priority `NF_IP_PRI_NAT_DST + 2`.
+const BEFORE_LOCAL_IPVS: i32 = -99;
 
 const UDP: u8 = 17;
 const AH: u8 = 51;
@@ -243,7 +245,7 @@ fn arp_base_chains() -> [Chain; 2] {
     ]
 }
 
-fn inet_base_chains() -> [Chain; 9] {
+fn inet_base_chains() -> [Chain; 10] {
     use Family::{V4, V6};
     const PREROUTING: u32 = 0;
     const INPUT: u32 = 1;
@@ -259,16 +261,14 @@ fn inet_base_chains() -> [Chain; 9] {
     let prerouting = vec![Field::InputDevice.fence(table), tag_destination(V4), tag_destination(V6)];
     // A QoS rule in a mangle chain may have overwritten the tag.
     let retag = vec![verify_destination(), tag_destination(V4), tag_destination(V6)];
-    let input = vec![
+    let mut input = vec![
         rule![is_family(table, V6), has_icmpv6_type(SOLICITATION), jump(ND_TARGET)],
         Field::Destination(V4).fence(table),
         Field::Destination(V6).fence(table),
-        // An IPVS service for a mark accepts any destination. Only a running daemon removes it when its VIP moves.
-        rule![meta(MetaKey::Mark), is_in(Set::ServiceMarks.name()), jump(LEASE)],
-        // IPVS forwards from this hook.
-        tag_source(V4),
-        tag_source(V6),
     ];
+    input.extend(fence_services());
+    // IPVS forwards from this hook.
+    input.extend([tag_source(V4), tag_source(V6)]);
     let output = vec![
         // A packet that is already tagged has been redirected by IPVS. With a running daemon that is a synchronized
         // connection of the holder. Otherwise it may be a stale service.
@@ -293,10 +293,23 @@ fn inet_base_chains() -> [Chain; 9] {
         base("input", INPUT, BEFORE_IPVS, input),
         base("forward", FORWARD, FIRST, vec![tag_source(V4), tag_source(V6)]),
         base("output", OUTPUT, FIRST, output),
+        base("local_clients", OUTPUT, BEFORE_LOCAL_IPVS, fence_services()),
         base(RECORD_ADVERTS, OUTPUT, LAST - 1, Vec::new()),
         base("output_end", OUTPUT, LAST, [vec![verify_destination()], fence_announcements(table)].concat()),
         base("postrouting", POSTROUTING, LAST, postrouting),
     ]
+}
+
+/// Requires the lease for the IPVS services that the rules for VIPs do not cover: those for a firewall mark, which
+/// accept any destination, and those that belong to no VIP group. Other traffic to their addresses passes.
+fn fence_services() -> Vec<Rule> {
+    let mut rules = vec![rule![meta(MetaKey::Mark), is_in(Set::ServiceMarks.name()), jump(LEASE)]];
+    for family in Family::ALL {
+        let key = || rule![Field::Destination(family).load(Table::Inet), append_meta(family, MetaKey::L4Proto)];
+        rules.push(rule![key(), append_destination_port(family), is_in(Set::Services(family).name()), jump(LEASE)]);
+        rules.push(rule![key(), is_in(Set::WildcardServices(family).name()), jump(LEASE)]);
+    }
+    rules
 }
 
 /// The chain [`EGRESS`].
@@ -344,8 +357,9 @@ fn translation_chains() -> Vec<Chain> {
         let skip_leased = |field: Field| rule![field.is(table, Scope::Held), jump(ACCEPT_IF_LEASED)];
         let tag =
             |field: Field| rule![field.load(table), map(Set::TagMap(family).name()), store_meta(MetaKey::Priority)];
-        let is_unchanged =
-            |field: Field| rule![field.load(table), append_priority(family), is_in(Set::Tags(family).name())];
+        let is_unchanged = |field: Field| {
+            rule![field.load(table), append_meta(family, MetaKey::Priority), is_in(Set::Tags(family).name())]
+        };
 
         let rules = vec![skip_leased(destination), accept_for_localnode(family), tag(destination)];
         chains.push(regular(destination_tagger(family), rules));

@@ -18,6 +18,9 @@ pub struct GateConfig {
     pub mesh_endpoints: Vec<SocketAddr>,
     /// The firewall marks of IPVS services. Marked packets are only delivered while the gate is armed.
     pub service_marks: BTreeSet<u32>,
+    /// The IP protocol number, address and port of each IPVS service that belongs to no VIP group. Its packets are only
+    /// delivered while the gate is armed. Port 0 stands for all ports.
+    pub service_endpoints: BTreeSet<(u8, SocketAddr)>,
 }
 
 impl GateConfig {

@@ -84,10 +84,18 @@ fn register_after_address(family: Family) -> Register {
     }
 }
 
-/// Concatenates the loaded address with `meta priority`.
-pub(super) fn append_priority(family: Family) -> Part {
-    let register = Meta::DestinationRegister(register_after_address(family));
-    vec![Expressions::Meta(vec![register, Meta::Key(MetaKey::Priority)])]
+/// Concatenates the loaded address with a `meta` value of at most four bytes.
+pub(super) fn append_meta(family: Family, key: MetaKey) -> Part {
+    vec![Expressions::Meta(vec![Meta::DestinationRegister(register_after_address(family)), Meta::Key(key)])]
+}
+
+/// Concatenates the result of [`append_meta`] with the destination port.
+pub(super) fn append_destination_port(family: Family) -> Part {
+    let register = match family {
+        Family::V4 => Register::Reg32_02,
+        Family::V6 => Register::Reg32_05,
+    };
+    payload(register, TRANSPORT_HEADER, 2, 2)
 }
 
 /// Concatenates the loaded address with the source port.

@@ -43,6 +43,10 @@ pub(super) enum Set {
     NoAccept(Family),
     /// The firewall marks of IPVS services.
     ServiceMarks,
+    /// The address, protocol and port of IPVS services that belong to no VIP group.
+    Services(Family),
+    /// The address and protocol of those that match all ports.
+    WildcardServices(Family),
     /// The address and ports of this node's mesh sockets.
     Mesh(Family),
     /// The kernel adds an element when source NAT has matched a mesh packet.
@@ -69,6 +73,7 @@ impl Set {
         if table == Table::Inet {
             let per_family = [Self::TagMap, Self::Tags, Self::NoAccept, Self::Mesh, Self::Adverts];
             sets.extend(per_family.into_iter().flat_map(|set| Family::ALL.map(set)));
+            sets.extend(Family::ALL.map(Self::Services).into_iter().chain(Family::ALL.map(Self::WildcardServices)));
             sets.extend([Self::DirectorMacs, Self::ServiceMarks, Self::MeshUntracked]);
         }
         sets
@@ -100,6 +105,10 @@ impl Set {
             Self::NoAccept(V4) => "no_accept4",
             Self::NoAccept(V6) => "no_accept6",
             Self::ServiceMarks => "service_marks",
+            Self::Services(V4) => "services4",
+            Self::Services(V6) => "services6",
+            Self::WildcardServices(V4) => "wildcard_services4",
+            Self::WildcardServices(V6) => "wildcard_services6",
             Self::Mesh(V4) => "mesh4",
             Self::Mesh(V6) => "mesh6",
             Self::MeshUntracked => "mesh_untracked",
@@ -120,6 +129,8 @@ impl Set {
             Self::Session | Self::ServiceMarks => vec![Mark],
             Self::Tags(family) => vec![Address(family), Priority],
             Self::DirectorMacs => vec![Mac],
+            Self::Services(family) => vec![Address(family), Protocol, Port],
+            Self::WildcardServices(family) => vec![Address(family), Protocol],
             Self::Mesh(family) => vec![Address(family), Port],
             Self::MeshUntracked => vec![Protocol],
             Self::Adverts(_) => vec![InterfaceName, Raw { offset: 1, length: 2 }],
@@ -156,6 +167,15 @@ pub(super) fn config_elements(config: &GateConfig) -> Elements {
     let mesh = config.mesh_endpoints.iter().map(|endpoint| (endpoint.ip(), padded(endpoint.port().to_be_bytes())));
     let mut elements = per_family(Set::Mesh, mesh);
     elements.insert(Set::ServiceMarks, config.service_marks.iter().map(|mark| mark.to_ne_bytes().into()).collect());
+    let (wildcards, services): (Vec<_>, Vec<_>) =
+        config.service_endpoints.iter().copied().partition(|(_, endpoint)| endpoint.port() == 0);
+    let services = services.into_iter().map(|(protocol, endpoint)| {
+        let [high, low] = endpoint.port().to_be_bytes();
+        (endpoint.ip(), [protocol, 0, 0, 0, high, low, 0, 0])
+    });
+    elements.extend(per_family(Set::Services, services));
+    let wildcards = wildcards.into_iter().map(|(protocol, endpoint)| (endpoint.ip(), [protocol, 0, 0, 0]));
+    elements.extend(per_family(Set::WildcardServices, wildcards));
     elements
 }
 

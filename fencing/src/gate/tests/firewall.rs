@@ -3,6 +3,9 @@
 use super::*;
 use std::process::Command;
 
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
 fn nft(host: &Host, script: &str) -> String {
     let mut command = Command::new("nft");
     command.arg(script);
@@ -11,7 +14,8 @@ fn nft(host: &Host, script: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn bind(host: &Host, address: Ipv4Addr, port: u16) -> UdpSocket {
+fn bind(host: &Host, address: impl Into<IpAddr>, port: u16) -> UdpSocket {
+    let address = address.into();
     let socket = host.run(move || UdpSocket::bind((address, port)).unwrap());
     socket.set_read_timeout(Some(DROP_WINDOW)).unwrap();
     socket
@@ -32,6 +36,9 @@ fn populated_gate(lan: &Lan) -> Gate {
         guard_mode: true,
         mesh_endpoints: vec![(DIRECTOR, 7112).into(), "[fd09::1]:7112".parse().unwrap()],
         service_marks: [7].into(),
+        service_endpoints: ["10.9.0.2:80", "10.9.0.3:0", "[fd09::2]:80", "[fd09::3]:0"]
+            .map(|endpoint| (UDP, endpoint.parse().unwrap()))
+            .into(),
         ..config()
     };
     let mut gate = lan.director.run(move || acquire().install(ID, &groups, &config).unwrap());
@@ -116,6 +123,46 @@ fn mesh_bypasses_connection_tracking_only_after_source_nat_to_a_vip() {
     nft(&lan.director, &format!("table ip own {{ chain c {{ {chain}; }}; }}"));
     assert_eq!([2, 2, 3].map(|port| source(&mesh, port)), [None, Some(DIRECTOR.into()), Some(DIRECTOR.into())]);
     assert_eq!(source(&other, 2), Some(VIP.into()));
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn services_outside_vip_groups_need_the_lease_only_for_their_own_traffic() {
+    const MARKED_PORT: u16 = 83;
+    for (network, prefix) in [("10.9.0.", "24"), ("fd09::", "64 nodad")] {
+        let lan = Lan::new();
+        let [client, exact, wildcard] = [20, 21, 22].map(|host| format!("{network}{host}").parse::<IpAddr>().unwrap());
+        lan.director.ip("link set lo up");
+        lan.client.ip(&format!("addr add {client}/{prefix} dev br0"));
+        for address in [exact, wildcard] {
+            lan.director.ip(&format!("addr add {address}/{prefix} dev eth0"));
+        }
+        for hook in ["prerouting", "output"] {
+            let chain = format!("type filter hook {hook} priority mangle; udp dport {MARKED_PORT} meta mark set 7");
+            nft(&lan.director, &format!("table inet own {{ chain mark_{hook} {{ {chain}; }}; }}"));
+        }
+        let endpoints = [(UDP, exact, 80), (TCP, exact, 81), (UDP, wildcard, 0)];
+        let config = GateConfig {
+            service_endpoints: endpoints.map(|(protocol, ip, port)| (protocol, (ip, port).into())).into(),
+            service_marks: [7].into(),
+            ..config()
+        };
+        let mut gate = lan.director.run(move || acquire().install(ID, &[], &config).unwrap());
+        let servers = [(exact, 80), (wildcard, 5), (exact, MARKED_PORT), (exact, 81), (exact, 82)]
+            .map(|(ip, port)| bind(&lan.director, ip, port));
+        let reachable_from = |sender: &UdpSocket| {
+            let reaches = |server: &UdpSocket| {
+                sender.send_to(b"x", server.local_addr().unwrap()).is_ok() && server.recv(&mut [0]).is_ok()
+            };
+            servers.each_ref().map(reaches)
+        };
+        for sender in [bind(&lan.client, client, 0), bind(&lan.director, exact, 0)] {
+            gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
+            assert!(eventually(|| reachable_from(&sender) == [true; 5]), "{sender:?}");
+            sleep_until(arm_briefly(&mut gate, || true));
+            assert_eq!(reachable_from(&sender), [false, false, false, true, true], "{sender:?}");
+        }
+    }
 }
 
 #[test]
