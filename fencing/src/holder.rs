@@ -74,6 +74,8 @@ pub enum Event {
     GateClosed,
     /// A node sent [`crate::message::Message::TransferReady`].
     TransferReady(NodeId, FencingToken),
+    /// Write the lease record now, so that the next process can resume the session even if it never claims a group.
+    RecordSession,
     /// Hand over all groups and close the session.
     Stop,
 }
@@ -260,6 +262,13 @@ impl Holder {
                 }
             }
             Event::TransferReady(from, token) => self.claims.transfer_ready(from, token),
+            Event::RecordSession => {
+                if let Phase::Live { sid } = self.phase
+                    && self.claims.has_caught_up(self.applied)
+                {
+                    actions.push(self.claims.write_record(&self.empty_record(sid)));
+                }
+            }
             Event::Stop => {
                 if let Phase::Live { sid } = self.phase
                     && self.stopping_since.is_none()

@@ -70,7 +70,15 @@ fn list(options: &QueryOptions) -> Result<(), Failure> {
     let mut table = new_table(["SERVICE", "VIP", "LISTEN", "PROTOCOL", "SCHEDULER", "UP", "QUORUM"]);
     for ServiceStatus { name, vip, listen, protocol, scheduler, quorum, servers, .. } in services {
         let up = servers.iter().filter(|server| server.state != ServerState::Down).count();
-        table.add_row([name, vip, listen, protocol, scheduler, format!("{up} of {}", servers.len()), yes_no(quorum)]);
+        table.add_row([
+            name,
+            or_dash(vip),
+            listen,
+            protocol,
+            scheduler,
+            format!("{up} of {}", servers.len()),
+            yes_no(quorum),
+        ]);
     }
     println!("{table}");
     Ok(())
@@ -93,7 +101,8 @@ fn show(name: &str, options: &QueryOptions) -> Result<(), Failure> {
 fn print_service(service: &ServiceStatus) {
     let ServiceStatus { name, vip, listen, protocol, scheduler, .. } = service;
     let quorum = if service.quorum { "server quorum met" } else { "SERVER QUORUM LOST" };
-    println!("service {name}   {protocol} {listen}   vip {vip}   {scheduler}   {quorum}");
+    let vip = vip.as_ref().map_or_else(|| "standalone".to_owned(), |vip| format!("vip {vip}"));
+    println!("service {name}   {protocol} {listen}   {vip}   {scheduler}   {quorum}");
     match &service.traffic {
         Some(traffic) => println!("active on this node: {}\n", format_traffic(traffic)),
         None => println!("not active on this node\n"),

@@ -263,6 +263,7 @@ pub type Mark = (NonZeroU32, Option<Family>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawService {
     pub name: Spanned<String>,
+    /// If unset, validation looks for an instance that has all addresses in `listen`.
     pub vip: Option<Spanned<String>>,
     pub listen: Vec<Spanned<SocketAddr>>,
     pub mark: Vec<Spanned<Mark>>,
@@ -273,10 +274,11 @@ pub struct RawService {
 }
 
 impl RawService {
-    pub fn build(self, listen: Vec<ServiceKey>) -> Option<(String, ServiceConfig)> {
+    pub fn build(self, listen: Vec<ServiceKey>) -> (String, ServiceConfig) {
         let servers = self.servers.into_iter().map(|server| server.value).collect();
         let sorry_server = self.sorry_server.map(|sorry| sorry.value);
-        Some((self.name.value, ServiceConfig { vip: self.vip?.value, listen, servers, sorry_server, ..self.config }))
+        let vip = self.vip.map(|vip| vip.value);
+        (self.name.value, ServiceConfig { vip, listen, servers, sorry_server, ..self.config })
     }
 }
 

@@ -28,6 +28,8 @@ enum ReloadError {
     Disruptive(#[from] DisruptiveChange),
     #[error("the new configuration has no VIP group; to give up all VIPs, drain or stop this node")]
     NoGroups,
+    #[error("the new configuration has no VIP group and no service; to remove all services, stop this node")]
+    NoServices,
     #[error("{0} is empty or missing and may be truncated; put a comment line in it if this is intended")]
     EmptiedFile(PathBuf),
     #[error("the sync group of vip.{0} cannot change while this node holds it; restart hamesh to apply the change")]
@@ -117,6 +119,9 @@ impl Reloader {
         }
         if new.instances.is_empty() && !old.instances.is_empty() {
             return Err(ReloadError::NoGroups);
+        }
+        if new.instances.is_empty() && new.services.is_empty() && !old.services.is_empty() {
+            return Err(ReloadError::NoServices);
         }
         // The instance would need a new lease, which would interrupt its traffic.
         match self.held_instances(old).await.into_iter().find(|name| diff::sync_group_changed(old, new, name)) {

@@ -5,6 +5,7 @@ use crate::config::{Config, UpDownDelays};
 use crate::model::InstanceName;
 use crate::model::address::{Interface, Mac, Vip};
 use crate::model::event::{self, LeaseEvent};
+use crate::model::ipvs::ServiceGroup;
 use crate::model::route::Routing;
 use crate::vrrp::address_lists::AddressLists;
 use crate::vrrp::advert::IpHeader;
@@ -26,8 +27,8 @@ pub enum Action {
     Fence(FenceOp),
     /// Start a slow kernel operation, and report its result with `Event::Completed`.
     Start(OperationId, Operation),
-    /// Remove the IPVS services of these instances.
-    DisableServices(Vec<InstanceName>),
+    /// Remove the IPVS services of these groups.
+    DisableServices(Vec<ServiceGroup>),
     /// Report the state of each of these interfaces with `Event::Link`, now and after every change.
     WatchLinks(LinkWatchSet),
     /// Close the sockets on this interface.
@@ -129,8 +130,8 @@ pub struct OperationId(pub u64);
 /// Operations on addresses, routes and devices must take effect in the order in which they were started.
 #[derive(Clone, Debug)]
 pub enum Operation {
-    /// Program the IPVS services of these instances.
-    EnableServices(Vec<InstanceName>),
+    /// Program the IPVS services of these groups.
+    EnableServices(Vec<ServiceGroup>),
     /// Remove all IPVS services and stop the synchronization daemons.
     ShutDownIpvs,
     /// Add or update the addresses with this lifetime, then add the routes. A rejected route is not a failure.

@@ -16,8 +16,8 @@ use super::groups::merge_definitions;
 use super::instance::Instance;
 use super::instances::Instances;
 use super::status::{ClaimError, DirectorWarning};
-use crate::model::InstanceName;
 use crate::model::event::{LeaseEvent, Subject};
+use crate::model::ipvs::ServiceGroup;
 use crate::vrrp::router;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder;
@@ -265,11 +265,11 @@ impl Activations {
 
     /// Follows a reload that gave an instance its first IPVS service, or removed its last.
     pub(super) fn update_services(&self, cx: &mut Context, instance: &Instance, has_services: bool) {
-        let names = vec![instance.name().clone()];
+        let services = vec![ServiceGroup::Instance(instance.name().clone())];
         if !has_services {
-            cx.emit(Action::DisableServices(names));
+            cx.emit(Action::DisableServices(services));
         } else if self.contains(instance.group()) {
-            cx.start(Operation::EnableServices(names));
+            cx.start(Operation::EnableServices(services));
         }
     }
 
@@ -311,10 +311,9 @@ fn hold(instances: &Instances, group: &str, token: FencingToken) -> Hold {
     Hold { group: group.to_owned(), token, definitions }
 }
 
-fn instances_with_services(instances: &Instances, group: &str) -> Vec<InstanceName> {
-    let mut names = instances.names_in_group(group);
-    names.retain(|name| instances.config().uses_ipvs(name));
-    names
+fn instances_with_services(instances: &Instances, group: &str) -> Vec<ServiceGroup> {
+    let names = instances.names_in_group(group).into_iter();
+    names.filter(|name| instances.config().uses_ipvs(name)).map(ServiceGroup::Instance).collect()
 }
 
 /// The subjects of the notifications that depend on the group's lease.

@@ -2,6 +2,7 @@
 
 use crate::config::{Config, InstanceConfig};
 use crate::model::InstanceName;
+use crate::model::ipvs::ServiceGroup;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_raft::command::{GateId, GroupDefinition};
 use std::collections::BTreeSet;
@@ -61,4 +62,11 @@ pub fn resumed_addresses<'a>(config: &'a Config, record: &LeaseRecord) -> BTreeS
         }
     }
     addresses
+}
+
+/// The IPVS services that the session in `record` keeps.
+pub fn resumed_services(config: &Config, record: &LeaseRecord) -> BTreeSet<ServiceGroup> {
+    let instances = record.grants.iter().flat_map(|(group, _)| config.instances_of(group));
+    let standalone = config.standalone_services().next().map(|_| ServiceGroup::Standalone);
+    instances.map(ServiceGroup::Instance).chain(standalone).collect()
 }

@@ -24,6 +24,7 @@ mod peer_links;
 mod peers;
 mod reconfiguration;
 mod shutdown;
+mod standalone;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -35,7 +36,7 @@ pub use action::{
     OperationId, Placement, ReloadError, SuspectedConflict,
 };
 pub use event::{Event, LanId, NeighbourPacket, VrrpPacket};
-pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses};
+pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services};
 pub use leases::ActionSequence;
 pub use links::link_specs;
 pub use peer_links::{PeerLinkState, PeerLinks};
@@ -65,6 +66,7 @@ use links::Links;
 use peers::Peers;
 use reconfiguration::{Parts, Reconfiguration};
 use shutdown::Shutdown;
+use standalone::StandaloneServices;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,6 +115,7 @@ pub struct Director {
     instances: Instances,
     leases: Leases,
     activations: Activations,
+    standalone: StandaloneServices,
     addresses: Addresses,
     links: Links,
     peers: Peers,
@@ -141,6 +144,7 @@ impl Director {
         let mut cx = Context::default();
         cx.set_time(now, unix_time);
         let grants: BTreeMap<_, _> = resumed.iter().flat_map(|record| record.grants.clone()).collect();
+        let standalone = StandaloneServices::new(&config, resumed.is_some());
         let holder = match resumed {
             Some(record) => Holder::resume(now, identity, timing.renew_interval, record),
             None => Holder::new(identity, timing),
@@ -165,6 +169,7 @@ impl Director {
             cx,
             instances,
             activations,
+            standalone,
             addresses,
             links,
             peers: Peers::new(identity.node),
@@ -221,7 +226,10 @@ impl Director {
                 }
                 self.reconfigure(|reload, parts| reload.on_amended(parts, &after, &result));
             }
-            FenceOp::Configure(_) => self.reconfigure(|reload, parts| reload.on_gate_configured(parts, result)),
+            FenceOp::Configure(_) => {
+                self.reconfigure(|reload, parts| reload.on_gate_configured(parts, result));
+                self.standalone.set_config(&mut self.cx, self.instances.config());
+            }
             FenceOp::RefreshInterfaces => self.links.on_gate_refreshed(cx, &result),
             FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => self.gate_options.on_written(cx, result),
         }
@@ -429,7 +437,10 @@ impl Director {
             }
             holder::Action::Propose(command) => cx.emit(Action::Propose(command)),
             holder::Action::WriteRecord(record) => cx.fence(FenceOp::WriteRecord(record)),
-            holder::Action::Arm(deadline) => Activations::arm(cx, deadline),
+            holder::Action::Arm(deadline) => {
+                self.standalone.set_leased(cx, true);
+                Activations::arm(cx, deadline);
+            }
             holder::Action::Claim(group, token, granted) => {
                 activations.claim(cx, instances, addresses, &group, token, &granted);
             }
@@ -442,6 +453,7 @@ impl Director {
                     tracing::warn!("lease lost: no quorum renewed it in time, or the leader revoked it");
                 }
                 activations.close_all(cx);
+                self.standalone.set_leased(cx, false);
             }
             holder::Action::Stopped => {
                 self.shutdown = Some(Shutdown::after_handover(cx, addresses, instances.config().node.guard));

@@ -226,6 +226,33 @@ fn gate_opens_last_and_closes_first() {
     test.assert_order(&["Close", "DisableServices", "WriteRecord", "Release", "RemoveAddresses"]);
 }
 
+const STANDALONE: &str = "[service.dns]\nlisten = \"10.0.0.7:53\"\nforwarding = \"nat\"\nserver = []\n";
+
+#[test]
+fn standalone_services_follow_the_lease() {
+    let mut test = Fixture::running(STANDALONE);
+    test.assert_order(&["OpenSession", "Send", "EnableServices", "Arm", "WriteRecord"]);
+    assert_eq!((test.count("EnableServices"), test.count("DisableServices")), (1, 0));
+    // The director is paused until after the end of its lease.
+    test.now = test.now + SECOND * 2;
+    test.send(Event::Tick);
+    test.assert_order(&["CloseAll", "DisableServices", "OpenSession", "EnableServices", "Arm"]);
+}
+
+#[test]
+fn reload_fences_a_standalone_service_before_programming_it() {
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    test.reload(&(vip("a", 1, &[1]) + STANDALONE)).unwrap();
+    test.assert_order(&["Configure", "EnableServices"]);
+    test.send(link_down());
+    let disables = |test: &Fixture| {
+        test.actions.iter().any(|action| matches!(action, Action::DisableServices(groups) if !groups.is_empty()))
+    };
+    assert!(!disables(&test), "the service does not depend on the VIP");
+    test.reload(&vip("a", 1, &[1])).unwrap();
+    assert!(disables(&test));
+}
+
 #[test]
 fn link_failure_cancels_a_hung_claim() {
     for hanging in ["EnableServices", "AddAddresses"] {

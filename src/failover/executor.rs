@@ -230,8 +230,8 @@ impl Executor {
                 self.director.complete_fence(LeaseInstant::now(), wall_now(), op, result);
             }
             Action::Start(id, operation) => self.start(id, operation),
-            Action::DisableServices(instances) => {
-                instances.into_iter().for_each(|instance| self.outputs.lvs.disable(instance));
+            Action::DisableServices(groups) => {
+                groups.into_iter().for_each(|group| self.outputs.lvs.disable(group));
                 kill_point("release", 3);
             }
             Action::WatchLinks(set) => self.netlink.watch_links(set),
@@ -269,7 +269,7 @@ impl Executor {
     fn start(&mut self, id: OperationId, operation: Operation) {
         let lvs = self.outputs.lvs.clone();
         match &operation {
-            Operation::EnableServices(instances) => return self.complete_after(id, lvs.enable(instances.clone())),
+            Operation::EnableServices(groups) => return self.complete_after(id, lvs.enable(groups.clone())),
             Operation::ShutDownIpvs => return self.complete_after(id, async move { lvs.shut_down().await }),
             Operation::AddAddresses(..) => kill_point("claim", 1),
             Operation::OpenLink(interface, _) => drop(self.opening.insert(interface.name.clone(), id)),

@@ -4,8 +4,8 @@ use super::fault_injection::kill_point;
 use crate::config::{Config, InstanceConfig};
 use crate::director::{FenceOp, HostError};
 use crate::kernel::socket::register_descriptor;
-use crate::lvs;
 use crate::mesh::transport::lease_address;
+use crate::model::ipvs::ServiceKey;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::{Gate, GateConfig, GateError, ObservedAdvertisement, RulesetMonitor};
 use hamesh_fencing::record::RecordFile;
@@ -203,7 +203,19 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
     let guard_mode = configs.iter().any(|config| config.node.guard);
     let instances = || configs.iter().flat_map(|config| config.instances.values());
     let interfaces: BTreeSet<_> = instances().flat_map(InstanceConfig::required_interfaces).collect();
-    let marks = configs.iter().filter(|_| !guard_mode).flat_map(|config| lvs::scope(config).marks);
+    let (mut service_marks, mut service_endpoints) = (BTreeSet::new(), BTreeSet::new());
+    for service in configs.iter().flat_map(|config| config.services.values()) {
+        for key in &service.listen {
+            match *key {
+                ServiceKey::Mark(mark, _) => drop(service_marks.insert(mark.get())),
+                ServiceKey::Address(protocol, endpoint) if service.vip.is_none() => {
+                    service_endpoints.insert((protocol as u8, (endpoint.ip, endpoint.port).into()));
+                }
+                // The rules for its VIP cover this service.
+                ServiceKey::Address(..) => {}
+            }
+        }
+    }
     let virtual_macs = instances().filter(|instance| instance.priority.is_some()).flat_map(|instance| {
         instance.macvlans().into_iter().map(|device| (instance.definition(), device.name.to_owned()))
     });
@@ -212,7 +224,8 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
             .iter()
             .flat_map(|config| [config.node.listen, lease_address(config.node.listen)])
             .collect(),
-        service_marks: marks.map(|(mark, _)| mark.get()).collect(),
+        service_marks,
+        service_endpoints,
         vrrp_interfaces: interfaces.into_iter().map(str::to_owned).collect(),
         virtual_macs: virtual_macs.collect(),
         guard_mode,

@@ -105,7 +105,7 @@ pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedH
     let grants = resumed.iter().flat_map(|record| &record.grants);
     let kept: BTreeSet<_> = grants.flat_map(|(group, _)| config.instances_of(group)).collect();
     Routes::new(links.clone()).set_local(&localnode_addresses(config)).await?;
-    lvs.start(config, kept.clone())?;
+    lvs.start(config, resumed.iter().flat_map(|record| director::resumed_services(config, record)).collect())?;
 
     let mut routing = config.statics.routing.clone();
     let mut stale: BTreeMap<&str, BTreeSet<IpAddr>> = BTreeMap::new();

@@ -16,7 +16,7 @@ pub(super) fn check(probe: Probe) -> Check {
 pub(super) fn service(servers: u8) -> ServiceConfig {
     let server = |n| RealServerConfig { address: ([10, 0, 5, n], 80).into(), ..RealServerConfig::default() };
     ServiceConfig {
-        vip: "web".to_owned(),
+        vip: Some("web".to_owned()),
         listen: vec![ServiceKey::Address(Protocol::Tcp, SocketAddr::from(([203, 0, 113, 10], 80)).into())],
         scheduler: "rr",
         servers: (1..=servers).map(server).collect(),

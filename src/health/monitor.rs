@@ -105,6 +105,8 @@ struct TargetEntry {
     instances: BTreeSet<InstanceName>,
     /// Whether all services that use the target have `ha_suspend`.
     holder_only: bool,
+    /// Whether a standalone service uses the target. Every director forwards to it, and so tests its own path.
+    standalone: bool,
     /// Present while this director probes the target.
     check: Option<CheckState>,
 }
@@ -221,9 +223,11 @@ impl HealthMonitor {
                 let id = target.id(*indices.entry((options.source, options.source_port)).or_insert(next_index));
                 let entry = self.targets.entry(id).or_insert_with(|| {
                     let check = old_targets.remove(&id).and_then(|old| old.check);
-                    TargetEntry { target: Arc::new(target), instances: BTreeSet::new(), holder_only: true, check }
+                    let (target, instances) = (Arc::new(target), BTreeSet::new());
+                    TargetEntry { target, instances, holder_only: true, standalone: false, check }
                 });
-                entry.instances.insert(service.vip.clone());
+                entry.instances.extend(service.vip.clone());
+                entry.standalone |= service.vip.is_none();
                 entry.holder_only &= service.ha_suspend;
                 id
             };
@@ -255,7 +259,9 @@ impl HealthMonitor {
         for (slot, (id, entry)) in (0..WARMUP_SLOTS).cycle().zip(&mut self.targets) {
             let held = !entry.instances.is_disjoint(&assignment.instances);
             let is_observer = || observers(*id, &assignment.directors, self.config.observers).contains(&self.node);
-            let assigned = held || (!entry.holder_only && (entry.target.runs_on_every_director() || is_observer()));
+            let assigned = held
+                || entry.standalone
+                || (!entry.holder_only && (entry.target.runs_on_every_director() || is_observer()));
             if !assigned {
                 entry.check = None;
             } else if entry.check.is_none() {
@@ -277,7 +283,7 @@ impl HealthMonitor {
             let Evaluation { table, changes, deadline } = policy.evaluate(now, name, service, &inputs);
             actions.extend(changes.into_iter().map(Action::Notify));
             self.policy_deadline = self.policy_deadline.into_iter().chain(deadline).min();
-            desired.entry(service.vip.clone()).or_default().extend(table);
+            desired.entry(service.group()).or_default().extend(table);
         }
         self.services = services;
         if self.desired.as_deref() != Some(&desired) {
@@ -409,7 +415,7 @@ impl HealthMonitor {
     pub fn status(&self, names: &NodeNames, stats: &TableStats) -> Vec<ServiceStatus> {
         let reasons = self.peers.failure_reasons();
         let service_status = |(name, ServiceEntry { service, policy, targets }): (&String, &ServiceEntry)| {
-            let desired = service.listen.first().and_then(|key| self.desired.as_ref()?.get(&service.vip)?.get(key));
+            let desired = service.listen.first().and_then(|key| self.desired.as_ref()?.get(&service.group())?.get(key));
             let effective_weight = |address: SocketAddr| Some(desired?.servers.get(&address.into())?.weight);
             let servers = service.servers.iter().zip(targets).map(|(server, ids)| {
                 let input = self.server_input(name, server, ids);

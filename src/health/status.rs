@@ -17,8 +17,8 @@ pub type NodeNames = BTreeMap<NodeId, String>;
 pub struct ServiceStatus {
     /// As in `[service.NAME]`.
     pub name: String,
-    /// The VRRP instance that the service belongs to.
-    pub vip: String,
+    /// The VRRP instance that the service belongs to. `None` for a standalone service.
+    pub vip: Option<String>,
     /// A comma-separated list of its addresses and ports, or firewall marks.
     pub listen: String,
     /// `tcp`, `udp` or `sctp`.

@@ -1,17 +1,16 @@
 //! Orders IPVS changes so that the VIPs being claimed can be activated as early as possible.
 
-use crate::model::InstanceName;
-use crate::model::ipvs::{Change, DesiredServices, ServiceKey, Table};
+use crate::model::ipvs::{Change, DesiredServices, ServiceGroup, ServiceKey, Table};
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 
 /// The claims that wait for their services to be programmed, in order of arrival.
 #[derive(Default)]
-pub(super) struct PendingClaims(VecDeque<(InstanceName, oneshot::Sender<()>)>);
+pub(super) struct PendingClaims(VecDeque<(ServiceGroup, oneshot::Sender<()>)>);
 
 impl PendingClaims {
-    pub(super) fn add(&mut self, instance: InstanceName, done: oneshot::Sender<()>) {
-        self.0.push_back((instance, done));
+    pub(super) fn add(&mut self, group: ServiceGroup, done: oneshot::Sender<()>) {
+        self.0.push_back((group, done));
     }
 
     /// Sorts `changes`: service removals, then the services of each pending claim, then the rest.
@@ -27,8 +26,8 @@ impl PendingClaims {
             return (changes, VecDeque::new());
         }
         let mut ranks = BTreeMap::<ServiceKey, usize>::new();
-        for (rank, (instance, _)) in self.0.iter().enumerate() {
-            for key in desired.and_then(|desired| desired.get(instance)).into_iter().flat_map(Table::keys) {
+        for (rank, (group, _)) in self.0.iter().enumerate() {
+            for key in desired.and_then(|desired| desired.get(group)).into_iter().flat_map(Table::keys) {
                 ranks.entry(*key).or_insert(rank + 1);
             }
         }
@@ -71,18 +70,18 @@ mod tests {
     #[test]
     fn removals_come_first_then_claims_in_arrival_order() {
         let desired = DesiredServices::from([
-            ("held".to_owned(), table(1, 9)),
-            ("second".to_owned(), table(2, 3)),
-            ("first".to_owned(), table(3, 5)),
-            ("bare".to_owned(), Table::new()),
+            ("held".into(), table(1, 9)),
+            ("second".into(), table(2, 3)),
+            ("first".into(), table(3, 5)),
+            ("bare".into(), Table::new()),
         ]);
         let current = Table::from([(key(9, 80), table(9, 1)[&key(9, 80)].clone())]);
         let target: Table = desired.values().flatten().map(|(key, service)| (*key, service.clone())).collect();
         let mut claims = PendingClaims::default();
         let mut waiting: Vec<_> = ["first", "second", "bare"]
-            .map(|instance| {
+            .map(|group| {
                 let (done, completion) = oneshot::channel();
-                claims.add(instance.to_owned(), done);
+                claims.add(group.into(), done);
                 completion
             })
             .into();

@@ -5,8 +5,7 @@ use super::progress::Progress;
 use super::reconciler::{Command, IpvsStatus, LvsError, Reconciler, schedulers};
 use crate::config::Config;
 use crate::kernel::thread::lock;
-use crate::model::InstanceName;
-use crate::model::ipvs::{DesiredServices, Table};
+use crate::model::ipvs::{DesiredServices, ServiceGroup, Table};
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Sender, channel};
@@ -25,7 +24,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Whether the daemon programs the kernel's IPVS table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IpvsMode {
-    /// Services are programmed while their VIP is held.
+    /// Services are programmed while this node holds their lease.
     #[default]
     Enabled,
     /// `hamesh run --no-ipvs`: health checks run, but IPVS is neither read nor changed.
@@ -59,8 +58,8 @@ impl Lvs {
     /// Prepares IPVS for `config`, at startup and before each reload. Blocks, and must not be called concurrently.
     ///
     /// The thread starts with the first configuration that has services. Services left by an earlier run are removed,
-    /// except those of the `resumed` instances. Once the thread runs, this only loads the required schedulers.
-    pub fn start(&self, config: &Config, resumed: BTreeSet<InstanceName>) -> Result<(), LvsError> {
+    /// except those of the `resumed` groups. Once the thread runs, this only loads the required schedulers.
+    pub fn start(&self, config: &Config, resumed: BTreeSet<ServiceGroup>) -> Result<(), LvsError> {
         if self.is_disabled() {
             return Ok(());
         }
@@ -102,18 +101,18 @@ impl Lvs {
         std::mem::take(&mut lock(&self.0.resumed_services))
     }
 
-    /// Replaces the desired services of all instances.
+    /// Replaces the desired services of all groups.
     pub fn set_services(&self, services: Arc<DesiredServices>) {
         self.send(Command::SetServices(services));
     }
 
-    /// Starts to program the services of `instances`, whether or not the returned future is polled.
+    /// Starts to program the services of `groups`, whether or not the returned future is polled.
     ///
     /// The future completes when that is done, or earlier if IPVS is so slow that the VIPs should not wait for it.
-    pub fn enable(&self, instances: Vec<InstanceName>) -> impl Future<Output = ()> + Send + use<> {
-        let mut completions = join_all(instances.iter().map(|instance| {
+    pub fn enable(&self, groups: Vec<ServiceGroup>) -> impl Future<Output = ()> + Send + use<> {
+        let mut completions = join_all(groups.iter().map(|group| {
             let (done, completion) = oneshot::channel();
-            self.send(Command::Enable(instance.clone(), done));
+            self.send(Command::Enable(group.clone(), done));
             completion
         }));
         let (progress, start) = (self.0.progress.clone(), Instant::now());
@@ -123,7 +122,8 @@ impl Lvs {
                 let stalled = progress.is_stalled_since(snapshot);
                 if stalled || start.elapsed() >= ENABLE_TIMEOUT {
                     let reason = if stalled { "IPVS is not responding" } else { "the table is very large" };
-                    tracing::warn!(?instances, reason, "activating VIPs before all IPVS services are programmed");
+                    let groups = Vec::from_iter(groups.iter().map(ToString::to_string)).join(", ");
+                    tracing::warn!(groups, reason, "serving before all IPVS services are programmed");
                     return;
                 }
                 snapshot = progress.snapshot();
@@ -131,9 +131,9 @@ impl Lvs {
         }
     }
 
-    /// Removes the services of `instance` in the background.
-    pub fn disable(&self, instance: InstanceName) {
-        self.send(Command::Disable(instance));
+    /// Removes the services of `group` in the background.
+    pub fn disable(&self, group: ServiceGroup) {
+        self.send(Command::Disable(group));
     }
 
     /// Removes all services and stops the sync daemons. Waits for at most two seconds.
@@ -171,7 +171,7 @@ mod tests {
     fn start_claim(lvs: &Lvs) -> (BoxFuture<'static, ()>, oneshot::Sender<()>) {
         let (sender, commands) = channel();
         lvs.0.commands.set(sender).unwrap();
-        let mut claim = lvs.enable(vec!["web".to_owned()]).boxed();
+        let mut claim = lvs.enable(vec!["web".into()]).boxed();
         let Ok(Command::Enable(_, done)) = commands.try_recv() else { panic!("expected Command::Enable") };
         assert!((&mut claim).now_or_never().is_none());
         (claim, done)
@@ -238,6 +238,6 @@ mod tests {
         let lvs = Lvs::new(IpvsMode::Disabled);
         lvs.start(&config, BTreeSet::new()).unwrap();
         assert!(lvs.0.commands.get().is_none());
-        assert!(lvs.enable(vec!["web".to_owned()]).now_or_never().is_some());
+        assert!(lvs.enable(vec!["web".into()]).now_or_never().is_some());
     }
 }

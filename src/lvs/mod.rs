@@ -1,4 +1,4 @@
-//! Keeps the kernel's IPVS table equal to the desired services of the VIPs that this node holds.
+//! Keeps the kernel's IPVS table equal to the desired services that this node holds a lease for.
 //!
 //! The reconciler has its own thread, because programming a large table takes longer than a lease renewal can wait.
 
@@ -10,5 +10,5 @@ mod reconciler;
 mod settings;
 
 pub use handle::{IpvsMode, Lvs};
-pub use ownership::{remove_stale_services, scope};
+pub use ownership::remove_stale_services;
 pub use reconciler::{IpvsStatus, LvsError};

@@ -7,24 +7,22 @@
 use crate::config::Config;
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::Ipvs;
-use crate::model::ipvs::{Change, Scope, ServiceKey};
+use crate::model::ipvs::{Change, Scope};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// The scope that `config` manages: all addresses of instances that have services, and all configured firewall marks.
-pub fn scope(config: &Config) -> Scope {
-    let names: BTreeSet<_> = config.services.values().map(|service| &service.vip).collect();
+/// The scope that `config` manages: all addresses of instances that have services, and the other configured services.
+///
+/// A standalone service may share its address with the services of other programs.
+pub(super) fn scope(config: &Config) -> Scope {
+    let names: BTreeSet<_> = config.services.values().filter_map(|service| service.vip.as_ref()).collect();
     let instances = names.into_iter().filter_map(|name| config.instances.get(name));
-    let marks = config.services.values().flat_map(|service| &service.listen).filter_map(|key| match key {
-        ServiceKey::Mark(mark, family) => Some((*mark, *family)),
-        ServiceKey::Address(..) => None,
-    });
-    Scope {
-        addresses: instances.flat_map(|instance| instance.definition().addresses).collect(),
-        marks: marks.collect(),
-    }
+    let addresses = instances.flat_map(|instance| instance.definition().addresses).collect();
+    let vips = Scope { addresses, keys: BTreeSet::new() };
+    let keys = config.services.values().flat_map(|service| &service.listen).filter(|key| !vips.contains(key));
+    Scope { keys: keys.copied().collect(), ..vips }
 }
 
 /// Removes all services that an earlier run with this data directory has programmed.
@@ -99,6 +97,7 @@ impl Ownership {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::ipvs::{Endpoint, Protocol, ServiceKey};
     use hamesh_raft::command::Family;
     use std::net::IpAddr;
     use std::num::NonZeroU32;
@@ -109,7 +108,9 @@ mod tests {
         let mut ownership = Ownership::load(dir.path());
         assert!(ownership.is_empty());
         let addresses = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse::<IpAddr>().unwrap()).into();
-        let scope = Scope { addresses, marks: [(NonZeroU32::MIN, Family::V6)].into() };
+        let endpoint = Endpoint { ip: [10, 0, 0, 2].into(), port: 53 };
+        let keys = [ServiceKey::Mark(NonZeroU32::MIN, Family::V6), ServiceKey::Address(Protocol::Udp, endpoint)].into();
+        let scope = Scope { addresses, keys };
         ownership.record(scope.clone());
         let mut ownership = Ownership::load(dir.path());
         assert_eq!(ownership.scope, scope);

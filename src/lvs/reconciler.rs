@@ -7,8 +7,7 @@ use super::settings::GlobalSettings;
 use crate::config::{Config, IpvsConfig};
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::{BATCH_SIZE, Ipvs};
-use crate::model::InstanceName;
-use crate::model::ipvs::{DesiredServices, Scope, Table, TableStats, diff};
+use crate::model::ipvs::{DesiredServices, Scope, ServiceGroup, Table, TableStats, diff};
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -63,8 +62,8 @@ pub struct IpvsStatus {
 
 /// Requests from the methods of `Lvs`.
 pub(super) enum Command {
-    Enable(InstanceName, oneshot::Sender<()>),
-    Disable(InstanceName),
+    Enable(ServiceGroup, oneshot::Sender<()>),
+    Disable(ServiceGroup),
     ShutDown(oneshot::Sender<()>),
     SetServices(Arc<DesiredServices>),
     Configure(Scope, IpvsConfig),
@@ -83,7 +82,7 @@ pub(super) struct Reconciler {
     shutdown_waiters: Vec<oneshot::Sender<()>>,
     /// `None` until the health monitor first reports. Until then, resumed services are left unchanged.
     desired: Option<Arc<DesiredServices>>,
-    enabled: BTreeSet<InstanceName>,
+    enabled: BTreeSet<ServiceGroup>,
     /// A copy of the kernel's table, limited to `scope`.
     programmed: Table,
     status: watch::Sender<IpvsStatus>,
@@ -91,10 +90,10 @@ pub(super) struct Reconciler {
 }
 
 impl Reconciler {
-    /// Opens IPVS and removes stale services, except those of the `resumed` instances.
+    /// Opens IPVS and removes stale services, except those of the `resumed` groups.
     pub(super) fn new(
         config: Config,
-        resumed: BTreeSet<InstanceName>,
+        resumed: BTreeSet<ServiceGroup>,
         commands: Receiver<Command>,
         status: watch::Sender<IpvsStatus>,
         progress: Arc<Progress>,
@@ -178,12 +177,12 @@ impl Reconciler {
 
     fn handle(&mut self, command: Command) {
         match command {
-            Command::Enable(instance, done) => {
-                self.enabled.insert(instance.clone());
+            Command::Enable(group, done) => {
+                self.enabled.insert(group.clone());
                 self.settings.request_resync();
-                self.claims.add(instance, done);
+                self.claims.add(group, done);
             }
-            Command::Disable(instance) => drop(self.enabled.remove(&instance)),
+            Command::Disable(group) => drop(self.enabled.remove(&group)),
             Command::ShutDown(done) => {
                 self.enabled.clear();
                 self.settings.stop_sync(&mut self.ipvs);
@@ -212,7 +211,7 @@ impl Reconciler {
         let Some(desired) = &self.desired else {
             return if self.enabled.is_empty() { Table::new() } else { self.programmed.clone() };
         };
-        let services = self.enabled.iter().filter_map(|instance| desired.get(instance)).flatten();
+        let services = self.enabled.iter().filter_map(|group| desired.get(group)).flatten();
         services.filter(|(key, _)| self.scope.contains(key)).map(|(key, service)| (*key, service.clone())).collect()
     }
 

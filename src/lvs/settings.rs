@@ -3,8 +3,7 @@
 use crate::config::{IpvsConfig, IpvsSyncConfig, IpvsTimeouts};
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::{Ipvs, SyncDaemon, SyncRole, resync_connections};
-use crate::model::InstanceName;
-use crate::model::ipvs::{Endpoint, ServiceKey, Table};
+use crate::model::ipvs::{Endpoint, ServiceGroup, ServiceKey, Table};
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
@@ -37,7 +36,7 @@ impl GlobalSettings {
     pub(super) fn reconcile(
         &mut self,
         ipvs: &mut Ipvs,
-        enabled: &BTreeSet<InstanceName>,
+        enabled: &BTreeSet<ServiceGroup>,
         current: &Table,
     ) -> Result<u64, KernelError> {
         let mut repaired = u64::from(self.apply_timeouts(ipvs)?);
@@ -134,10 +133,10 @@ fn run_resync(backup: &SyncDaemon, timeouts: &BTreeMap<Endpoint, Duration>) {
 }
 
 /// A node sends connections while it holds `sync.vip`, and receives them otherwise. Without a VIP it does both.
-fn desired_daemons(sync: &IpvsSyncConfig, enabled: &BTreeSet<InstanceName>) -> Vec<SyncDaemon> {
+fn desired_daemons(sync: &IpvsSyncConfig, enabled: &BTreeSet<ServiceGroup>) -> Vec<SyncDaemon> {
     let roles: &[SyncRole] = match &sync.vip {
         None => &[SyncRole::Master, SyncRole::Backup],
-        Some(vip) if enabled.contains(vip) => &[SyncRole::Master],
+        Some(vip) if enabled.contains(&vip.as_str().into()) => &[SyncRole::Master],
         Some(_) => &[SyncRole::Backup],
     };
     let daemon = |role: &SyncRole| {
@@ -171,7 +170,7 @@ mod tests {
 
     #[test]
     fn daemon_role_follows_vip_even_after_external_stop() {
-        let master = desired_daemons(&sync(), &["web".to_owned()].into());
+        let master = desired_daemons(&sync(), &["web".into()].into());
         let backup = desired_daemons(&sync(), &BTreeSet::new());
         assert_eq!((master[0].role, backup[0].role), (SyncRole::Master, SyncRole::Backup));
         assert_eq!(diff_daemons(&backup, &master), (vec![SyncRole::Backup], master.clone()));

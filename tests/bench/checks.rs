@@ -178,7 +178,7 @@ pub fn service(servers: u32, probe: &Probe) -> ServiceConfig {
         mail: false,
     };
     ServiceConfig {
-        vip: "web".to_owned(),
+        vip: Some("web".to_owned()),
         listen: vec![ServiceKey::Address(Protocol::Tcp, SocketAddr::from(([203, 0, 113, 10], PORT)).into())],
         protocol: Protocol::Tcp,
         scheduler: "rr",

@@ -111,7 +111,7 @@ async fn run_director(
                         }
                     }
                     Action::SetServices(services) => {
-                        let size = services["web"].values().map(|service| service.servers.len()).sum();
+                        let size = services[&"web".into()].values().map(|service| service.servers.len()).sum();
                         table.send_replace(size);
                     }
                     Action::Notify(_) | Action::PathDegraded(..) => {}

@@ -96,7 +96,13 @@ impl Config {
     /// Returns true if `instance` has virtual services or controls the IPVS sync daemon.
     pub fn uses_ipvs(&self, instance: &str) -> bool {
         let sync_instance = self.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_deref());
-        sync_instance == Some(instance) || self.services.values().any(|service| service.vip == instance)
+        sync_instance == Some(instance)
+            || self.services.values().any(|service| service.vip.as_deref() == Some(instance))
+    }
+
+    /// Iterates over the services that belong to no instance.
+    pub fn standalone_services(&self) -> impl Iterator<Item = &ServiceConfig> {
+        self.services.values().filter(|service| service.vip.is_none())
     }
 }
 

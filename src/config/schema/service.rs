@@ -2,16 +2,16 @@
 
 use super::check::Check;
 use super::notify::ScriptCommand;
-use crate::model::ipvs::{Forwarding, Granularity, Protocol, SchedulerFlags, ServiceKey};
+use crate::model::ipvs::{Forwarding, Granularity, Protocol, SchedulerFlags, ServiceGroup, ServiceKey};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// A virtual service (`[service.NAME]`, keepalived's `virtual_server`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceConfig {
-    /// The instance that the service fails over with.
-    pub vip: String,
-    /// One or more VIP and port pairs or firewall marks.
+    /// The instance that the service fails over with. `None` for a standalone service, which runs on every director.
+    pub vip: Option<String>,
+    /// One or more address and port pairs or firewall marks.
     pub listen: Vec<ServiceKey>,
     /// The transport protocol.
     pub protocol: Protocol,
@@ -56,6 +56,11 @@ pub struct ServiceConfig {
 }
 
 impl ServiceConfig {
+    /// Returns the group that the service is programmed with.
+    pub fn group(&self) -> ServiceGroup {
+        self.vip.clone().map_or(ServiceGroup::Standalone, ServiceGroup::Instance)
+    }
+
     /// Returns the name that keepalived would use for this service in notifications.
     pub fn keepalived_name(&self, name: &str) -> String {
         match self.listen.as_slice() {

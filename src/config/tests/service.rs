@@ -332,3 +332,27 @@ fn unsupported_regex_option_is_rejected_with_help() {
         "k.conf:10:25: `firstline` is not supported / rewrite the `regex` without this option\n"
     );
 }
+
+#[test]
+fn service_without_vip_key_finds_its_group_or_is_standalone() {
+    use crate::config::{ClusterConfig, NodeConfig};
+    let vip_of = |listen: &str, protocol: &str| {
+        let cluster = ClusterConfig::from_toml(&format!(
+            "[vip.web]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"203.0.113.10/24\"]\n\
+             [service.s]\nlisten = \"{listen}\"\nprotocol = \"{protocol}\"\npersistence = \"5m\"\n\
+             forwarding = \"nat\"\nserver = []\n"
+        ));
+        let node = NodeConfig::new("lb1", "10.0.0.1:7112".parse().unwrap());
+        cluster
+            .unwrap()
+            .resolve(&node)
+            .map(|config| config.services["s"].vip.clone())
+            .map_err(|error| error.to_string())
+    };
+    assert_eq!(vip_of("203.0.113.10:80", "tcp"), Ok(Some("web".to_owned())));
+    assert_eq!(vip_of("10.0.0.1:53", "udp"), Ok(None));
+    assert_eq!(vip_of("10.0.0.1:0", "tcp"), Ok(None));
+    for listen in ["10.0.0.1:0", "10.0.0.1:7112", "10.0.0.1:7113"] {
+        assert!(vip_of(listen, "udp").unwrap_err().contains("would receive the node's mesh traffic"), "{listen}");
+    }
+}

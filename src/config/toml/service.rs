@@ -30,7 +30,7 @@ pub fn read_service(name: Spanned<String>, section: &Section<'_>, sessions: &[Ra
     let servers = servers.filter_map(|server| server.read_table(|table| read_server(table, &defaults, sessions)));
     let sorry_server = section.get("sorry_server").and_then(|value| value.parse("an address and port", "10.0.5.99:80"));
     let sorry_server = sorry_server.map(|server| server.map(|address| (address, defaults.forwarding)));
-    let (vip, listen) = (section.required("vip").and_then(Value::string), read_listen(section));
+    let (vip, listen) = (section.get("vip").and_then(Value::string), read_listen(section));
     let mark = section.get("mark").into_iter().flat_map(Value::one_or_more).flat_map(read_marks).collect();
     let granularity = section.get("persistence_granularity").and_then(Value::string);
     let config = ServiceConfig {

@@ -39,7 +39,7 @@ pub fn validate(mut raw: RawConfig, listen: Option<&Spanned<SocketAddr>>, cx: &P
     check_ipvs_sync(&raw, cx);
     check_static_addresses(&raw, cx);
     let bfd = bfd::validate(raw.bfd, cx);
-    let services = service::validate(raw.services, &raw.instances, cx);
+    let services = service::validate(raw.services, &raw.instances, listen, cx);
     let instances = raw.instances.into_iter().filter_map(RawInstance::build).collect();
     let RawConfig { lease, health, scripts, interface_delays, statics, notify, ipvs, .. } = raw;
     Validated { lease, health, instances, sync_groups, services, scripts, bfd, interface_delays, statics, notify, ipvs }

@@ -12,10 +12,11 @@ use std::net::SocketAddr;
 pub fn validate(
     services: Vec<RawService>,
     instances: &[RawInstance],
+    mesh: Option<&Spanned<SocketAddr>>,
     cx: &ParseContext,
 ) -> BTreeMap<String, ServiceConfig> {
     check_duplicates(&services, cx);
-    let validated = services.into_iter().filter_map(|service| {
+    let validated = services.into_iter().filter_map(|mut service| {
         let keys = service_keys(&service);
         check_options(&service, cx);
         check_servers(&service, cx);
@@ -23,10 +24,33 @@ pub fn validate(
         if keys.is_empty() {
             return None;
         }
-        check_instance(&service, &instances[find_instance(service.vip.as_ref()?, instances, cx)?], cx);
-        service.build(keys.into_iter().map(|key| key.value).collect())
+        service.vip = service.vip.take().or_else(|| instance_with_addresses(&service.listen, instances));
+        match (&service.vip, mesh) {
+            (Some(vip), _) => check_instance(&service, &instances[find_instance(vip, instances, cx)?], cx),
+            (None, Some(mesh)) => check_mesh_ports(&service, mesh, cx),
+            (None, None) => {}
+        }
+        Some(service.build(keys.into_iter().map(|key| key.value).collect()))
     });
     validated.collect()
+}
+
+/// Returns the name of the instance that has all addresses of a service.
+fn instance_with_addresses(listen: &[Spanned<SocketAddr>], instances: &[RawInstance]) -> Option<Spanned<String>> {
+    let has_all =
+        |instance: &&RawInstance| listen.iter().all(|address| instance.find_address(address.value.ip()).is_some());
+    instances.iter().find(has_all).filter(|_| !listen.is_empty()).map(|instance| instance.name.clone())
+}
+
+/// A standalone service is fenced until the node has a lease, so it must not match the packets that obtain the lease.
+fn check_mesh_ports(service: &RawService, mesh: &Spanned<SocketAddr>, cx: &ParseContext) {
+    let ports = [0, mesh.value.port(), mesh.value.port().wrapping_add(1)];
+    let overlaps =
+        |listen: &&Spanned<SocketAddr>| listen.value.ip() == mesh.value.ip() && ports.contains(&listen.value.port());
+    if let Some(listen) = service.listen.iter().find(overlaps).filter(|_| service.config.protocol == Protocol::Udp) {
+        let error = Diagnostic::error(&listen.span, "this UDP service would receive the node's mesh traffic");
+        cx.report(error.related(&mesh.span, "the mesh address").help("give `node.listen` another address or port"));
+    }
 }
 
 fn check_duplicates(services: &[RawService], cx: &ParseContext) {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::config::{Check, SlowPolicy};
 use crate::health::{WeightAdjustment, fixtures};
+use crate::model::ipvs::ServiceGroup;
 use std::net::IpAddr;
 
 const STEP: Duration = Duration::from_millis(50);
@@ -105,12 +106,12 @@ impl Cluster {
 
     /// The number of servers in a director's table.
     fn pool_size(&self, node: u64) -> usize {
-        self.desired[&NodeId(node)]["web"].values().map(|service| service.servers.len()).sum()
+        self.desired[&NodeId(node)][&"web".into()].values().map(|service| service.servers.len()).sum()
     }
 
     /// The weight of a server in the table of a director.
     fn weight(&self, node: u64, server: u8) -> Option<u32> {
-        let table = self.desired[&NodeId(node)]["web"].values().next().unwrap();
+        let table = self.desired[&NodeId(node)][&"web".into()].values().next().unwrap();
         Some(table.servers.get(&SocketAddr::from(([10, 0, 5, server], 80)).into())?.weight)
     }
 
@@ -160,6 +161,19 @@ fn failures_on_one_director_degrade_only_its_path() {
 }
 
 #[test]
+fn standalone_service_is_probed_by_every_director_and_results_are_shared() {
+    let mut services = services(4, 0);
+    services.get_mut("web").unwrap().vip = None;
+    let mut cluster = Cluster::with_services(6, &services);
+    cluster.run_for(6 * SECOND, |_, server| server != 2);
+    for node in 1..=6 {
+        let table = &cluster.desired[&NodeId(node)][&ServiceGroup::Standalone];
+        assert_eq!(table.values().map(|service| service.servers.len()).sum::<usize>(), 3);
+        assert_eq!(cluster.server_status(node, 2).observations.len(), 6);
+    }
+}
+
+#[test]
 fn ha_suspend_limits_probes_to_holder() {
     let mut services = services(4, 0);
     services.get_mut("web").unwrap().ha_suspend = true;
@@ -182,7 +196,8 @@ fn weight_follows_response_time() {
         (10, Some(SlowPolicy { threshold: Duration::from_millis(200), weight_percent: 35 }));
     let mut cluster = Cluster::with_services(1, &services);
     let weight = |cluster: &Cluster| {
-        let mut servers = cluster.desired[&NodeId(1)]["web"].values().flat_map(|service| service.servers.values());
+        let mut servers =
+            cluster.desired[&NodeId(1)][&"web".into()].values().flat_map(|service| service.servers.values());
         servers.next().map(|server| server.weight)
     };
     cluster.run_for(3 * SECOND, |_, _| true);
@@ -494,7 +509,7 @@ fn bfd_result_applies_immediately_without_probe() {
         for action in monitor.handle(at(millis), event) {
             match action {
                 Action::SetServices(desired) => {
-                    pool_size = desired["web"].values().map(|table| table.servers.len()).sum();
+                    pool_size = desired[&"web".into()].values().map(|table| table.servers.len()).sum();
                 }
                 Action::RunCheck(..) => panic!("a BFD check must not run a probe"),
                 Action::Publish(..) | Action::Notify(_) | Action::PathDegraded(..) => {}

@@ -20,36 +20,51 @@ pub const MAX_WEIGHT: u32 = i32::MAX.cast_unsigned();
 /// All services, each with its servers.
 pub type Table = BTreeMap<ServiceKey, Service>;
 
-/// The services to program for each VRRP instance while this node holds its VIPs.
-pub type DesiredServices = BTreeMap<InstanceName, Table>;
+/// The services to program for each group while it is enabled.
+pub type DesiredServices = BTreeMap<ServiceGroup, Table>;
+
+/// A set of services that are programmed and removed together.
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ServiceGroup {
+    /// The services of a VRRP instance, which run on its holder.
+    #[display("vip.{_0}")]
+    Instance(InstanceName),
+    /// The services that belong to no instance, which run on every director with a valid lease.
+    #[display("standalone services")]
+    Standalone,
+}
+
+impl From<&str> for ServiceGroup {
+    fn from(instance: &str) -> Self {
+        Self::Instance(instance.to_owned())
+    }
+}
 
 /// The part of the kernel's table that hamesh manages. Other services are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     /// Includes every service on these addresses.
     pub addresses: BTreeSet<IpAddr>,
-    /// Includes the services with these firewall marks.
-    pub marks: BTreeSet<(NonZeroU32, Family)>,
+    /// Includes these individual services.
+    pub keys: BTreeSet<ServiceKey>,
 }
 
 impl Scope {
     /// Whether the service is in this scope.
     pub fn contains(&self, key: &ServiceKey) -> bool {
-        match key {
-            ServiceKey::Address(_, endpoint) => self.addresses.contains(&endpoint.ip),
-            ServiceKey::Mark(mark, family) => self.marks.contains(&(*mark, *family)),
-        }
+        self.keys.contains(key)
+            || matches!(key, ServiceKey::Address(_, endpoint) if self.addresses.contains(&endpoint.ip))
     }
 
     /// Returns the scope that covers both.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
-        Self { addresses: &self.addresses | &other.addresses, marks: &self.marks | &other.marks }
+        Self { addresses: &self.addresses | &other.addresses, keys: &self.keys | &other.keys }
     }
 }
 
 /// Identifies a virtual service by the packets that it matches. Displayed as in `ipvsadm -Ln`.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ServiceKey {
     /// Matches protocol, address and port. Port 0 matches all remaining ports and requires persistence.
     #[display("{_0} {_1}")]
@@ -60,7 +75,7 @@ pub enum ServiceKey {
 }
 
 /// A transport protocol supported by IPVS, with its IP protocol number.
-#[derive(Clone, Copy, Debug, Display, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Display, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[display(rename_all = "UPPERCASE")]
 pub enum Protocol {
     /// TCP.
@@ -73,7 +88,7 @@ pub enum Protocol {
 }
 
 /// An address and a port. Unlike [`SocketAddr`], it has no IPv6 flow label or scope ID.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[display("{}", SocketAddr::new(*ip, *port))]
 pub struct Endpoint {
     /// IPv4 or IPv6.

@@ -174,9 +174,9 @@ fn services_are_removed_before_others_are_added() {
 }
 
 #[test]
-fn scope_contains_only_its_addresses_and_marks() {
+fn scope_contains_only_its_addresses_and_keys() {
     let address = IpAddr::from([10, 0, 0, 1]);
-    let scope = Scope { addresses: [address].into(), marks: [(NonZeroU32::MIN, Family::V6)].into() };
+    let scope = Scope { addresses: [address].into(), keys: [ServiceKey::Mark(NonZeroU32::MIN, Family::V6)].into() };
     let service = |ip, port| ServiceKey::Address(Protocol::Udp, Endpoint { ip, port });
     assert!(scope.contains(&service(address, 53)) && scope.contains(&service(address, 0)));
     assert!(!scope.contains(&service(IpAddr::from([10, 0, 0, 2]), 53)));

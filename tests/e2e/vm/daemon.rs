@@ -4,7 +4,7 @@ use super::network::{DIRECTOR, EXTRA_VIPS, PORT, SERVERS, V4, V6, VIP, parse_ip,
 use super::table::{mark, open_ipvs, tcp_key};
 use crate::harness::hamesh;
 use anyhow::{Context, Result, ensure};
-use hamesh::model::ipvs::Scope;
+use hamesh::model::ipvs::{Scope, ServiceKey};
 use hamesh_lab::cluster::MESH_PORT;
 use hamesh_lab::host::{Host, Process};
 use hamesh_lab::metrics::{METRICS_ADDRESS, http_get};
@@ -212,7 +212,8 @@ impl Daemon {
 
     pub fn check_table(&self, expected: TableSize) -> Result<()> {
         let addresses = VIP.into_iter().chain(EXTRA_VIPS).chain([LOCALNODE_VIP]).map(parse_ip).collect();
-        let table = open_ipvs(&self.host)?.table(&Scope { addresses, marks: [(mark(FWMARK), Family::V4)].into() })?;
+        let keys = [ServiceKey::Mark(mark(FWMARK), Family::V4)].into();
+        let table = open_ipvs(&self.host)?.table(&Scope { addresses, keys })?;
         let servers = table.values().map(|service| service.servers.len()).sum();
         let size = TableSize { services: table.len(), servers };
         ensure!(size == expected, "{} has {size:?}, expected {expected:?}", self.host.name());

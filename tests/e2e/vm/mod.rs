@@ -14,6 +14,7 @@ mod nftables;
 mod node;
 mod pair;
 mod schedulers;
+mod standalone;
 mod table;
 mod traffic;
 
@@ -109,6 +110,12 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "ipvsadm", "nft"],
         checks: checks![pair::services_follow_the_lease],
+    },
+    Boot {
+        name: "vm::standalone_services_run_on_every_director",
+        vm: GUEST,
+        programs: &["ip", "nft"],
+        checks: checks![standalone::every_director_with_a_lease_serves],
     },
     Boot {
         name: "vm::every_forwarding_path_is_fenced",

@@ -58,7 +58,7 @@ impl<'a> TestService<'a> {
         let port = unused_port();
         mark_packets(&network.director, &format!("tcp dport {port}"), port.into())?;
         let key = ServiceKey::Mark(mark(port.into()), Family::V4);
-        let scope = Scope { marks: [(mark(port.into()), Family::V4)].into(), ..Scope::default() };
+        let scope = Scope { keys: [ServiceKey::Mark(mark(port.into()), Family::V4)].into(), ..Scope::default() };
         write_table_in(&mut open_ipvs(&network.director)?, &scope, &[(key, service)].into())?;
         Ok(Self { network, key, port, connections: Default::default() })
     }

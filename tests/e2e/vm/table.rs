@@ -46,7 +46,8 @@ pub fn open_ipvs(host: &Host) -> Result<Ipvs> {
 
 /// The VIPs, and the marks of [`sample_table`].
 fn default_scope() -> Scope {
-    Scope { addresses: VIP.map(parse_ip).into(), marks: [(mark(7), Family::V4), (mark(8), Family::V6)].into() }
+    let keys = [ServiceKey::Mark(mark(7), Family::V4), ServiceKey::Mark(mark(8), Family::V6)].into();
+    Scope { addresses: VIP.map(parse_ip).into(), keys }
 }
 
 pub fn write_table(ipvs: &mut Ipvs, desired: &Table) -> Result<()> {

@@ -152,7 +152,7 @@ pub fn smtp_reply() -> Vec<Vec<u8>> {
 /// VRRP address lists, an IPVS scope, and a certificate as PEM and DER.
 pub fn state_files() -> Vec<Vec<u8>> {
     let lists = BTreeMap::from([("web".to_owned(), AddressLists::new(&[vrrp::source(Family::V4)]))]);
-    let scope = Scope { addresses: Family::ALL.map(vrrp::source).into(), marks: BTreeSet::new() };
+    let scope = Scope { addresses: Family::ALL.map(vrrp::source).into(), keys: BTreeSet::new() };
     let certificate = Authority::create(CLUSTER, Duration::ZERO)
         .and_then(|authority| authority.sign_own(&PrivateKey::generate()?, NodeId(1), Duration::ZERO))
         .expect("create a certificate");

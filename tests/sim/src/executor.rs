@@ -15,6 +15,7 @@ use hamesh::director::{
     Action, Advertisement, Announcement, Director, Event, FenceOp, Hold, HostError, InstanceChange, Operation,
     OperationId, PeerLinkState, ReloadError, Setup, UNFENCED_TOKEN, VrrpPacket,
 };
+use hamesh::model::ipvs::ServiceGroup;
 use hamesh::model::track::TrackEffect;
 use hamesh::vrrp::router::State;
 use hamesh_fencing::clock::{LeaseInstant, promise_duration};
@@ -87,7 +88,7 @@ enum Step {
 
 enum Job {
     Operation(OperationId, Operation),
-    DisableServices(Vec<GroupName>),
+    DisableServices(Vec<ServiceGroup>),
 }
 
 #[derive(Default)]
@@ -370,7 +371,7 @@ impl Executor {
                 result => self.director.complete_fence(self.now, UNIX_TIME, op, result.map(drop)),
             },
             Action::Start(id, operation) => self.queue_job(cx, Job::Operation(id, operation)),
-            Action::DisableServices(instances) => self.queue_job(cx, Job::DisableServices(instances)),
+            Action::DisableServices(groups) => self.queue_job(cx, Job::DisableServices(groups)),
             Action::WatchLinks(watched) => {
                 cx.host.kernel.unreported.extend(watched.names.iter().cloned());
                 self.watched_links = watched.names;
@@ -538,7 +539,7 @@ impl Executor {
 
     fn finish_job(&mut self, cx: &mut Context<'_>, worker: Worker) {
         match self.jobs[worker as usize].pop_front().expect("a job is in progress") {
-            Job::DisableServices(instances) => cx.host.kernel.services.retain(|name| !instances.contains(name)),
+            Job::DisableServices(groups) => cx.host.kernel.services.retain(|group| !groups.contains(group)),
             Job::Operation(id, operation) => {
                 let result = run_operation(cx, &operation);
                 self.checks.operation_failed |= result.is_err();

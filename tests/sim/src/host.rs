@@ -8,7 +8,7 @@ use crate::log::Disk;
 use crate::settings::{Settings, instance_index, instance_name};
 use crate::version::Version;
 use hamesh::config::Config;
-use hamesh::director::{HostError, link_specs, resumable, resumed_addresses};
+use hamesh::director::{HostError, link_specs, resumable, resumed_addresses, resumed_services};
 use hamesh::model::link::Link;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_raft::command::NodeId;
@@ -113,7 +113,7 @@ impl Host {
         let is_complete = |Held { definition, .. }: &Held| {
             let needs_service = self.settings.instances[instance_index(definition.vrid)].has_service;
             definition.addresses.iter().all(|address| self.kernel.has_valid_address(address, now))
-                && (!needs_service || self.kernel.services.contains(instance_name(definition)))
+                && (!needs_service || self.kernel.services.contains(&instance_name(definition).into()))
         };
         self.gate.holds(group)
             && self.gate.is_open(&self.clocks, now)
@@ -175,8 +175,8 @@ impl Host {
 
         let Self { kernel, config, .. } = self;
         let specs = link_specs(config);
-        kernel.services = resumed.iter().map(|definition| instance_name(definition).to_owned()).collect();
-        kernel.services.retain(|name| config.uses_ipvs(name));
+        kernel.services = self.record.iter().flat_map(|record| resumed_services(config, record)).collect();
+        kernel.services.retain(|group| config.services.values().any(|service| service.group() == *group));
         kernel.devices.retain(|name, device| device.vmac.is_none() || specs.contains_key(name));
         for (name, spec) in &specs {
             if spec.vmac.as_ref().is_some_and(|(parent, _)| kernel.devices.contains_key(parent)) {

@@ -4,6 +4,7 @@ use crate::host::Host;
 use crate::settings::{INSTANCES, SYNC_GROUP, instance_name};
 use hamesh::config::Config;
 use hamesh::director::{Director, Hold, UNFENCED_TOKEN, link_specs};
+use hamesh::model::ipvs::ServiceGroup;
 use hamesh::vrrp::router::State;
 use hamesh_fencing::clock::LeaseInstant;
 
@@ -24,7 +25,8 @@ pub fn before_open(host: &Host, config: Option<&Config>, Hold { group, token, de
     if instances != config.instances_of(group) {
         return Some(format!("sync group: {id} opens {group} only for {instances:?}"));
     }
-    let missing = instances.iter().find(|name| config.uses_ipvs(name) && !kernel.services.contains(**name))?;
+    let missing =
+        instances.iter().find(|name| config.uses_ipvs(name) && !kernel.services.contains(&(**name).into()))?;
     Some(format!("claim order: {id} opens {group} before it has programmed the services of {missing}"))
 }
 
@@ -53,10 +55,19 @@ pub fn when_settled(host: &Host, director: &Director, config: &Config, now: Leas
     if let Some(address) = kernel.addresses().find(|address| !held().any(|held| held.addresses.contains(address))) {
         return Some(format!("cleanup: {id} still has the address {address}"));
     }
-    if let Some(name) = kernel.services.iter().find(|name| !is_held(name) || !config.uses_ipvs(name)) {
-        return Some(format!("cleanup: {id} still has the services of {name}"));
+    let lease = director.holder().status(now);
+    let has_standalone = config.standalone_services().next().is_some();
+    let is_wanted = |group: &ServiceGroup| match group {
+        ServiceGroup::Instance(name) => is_held(name) && config.uses_ipvs(name),
+        ServiceGroup::Standalone => has_standalone && lease.sid.is_some(),
+    };
+    if let Some(group) = kernel.services.iter().find(|group| !is_wanted(group)) {
+        return Some(format!("cleanup: {id} still has {group} in IPVS"));
     }
-    let (instances, claimed) = (director.status(now).instances, director.holder().status(now).held);
+    if has_standalone && lease.remaining.is_some() && !kernel.services.contains(&ServiceGroup::Standalone) {
+        return Some(format!("router state: {id} has a lease but no standalone services"));
+    }
+    let (instances, claimed) = (director.status(now).instances, lease.held);
     let is_master =
         |name: &String| instances.get(name).is_some_and(|status| matches!(status.vrrp.state, State::Master(_)));
     if let Some(name) = instances.keys().find(|name| is_master(name) && !is_held(name)) {
@@ -81,7 +92,7 @@ pub fn when_settled(host: &Host, director: &Director, config: &Config, now: Leas
             "holds the lease but is not MASTER"
         } else if is_master(name) && (tracker_failed || !kernel.is_up(&instance.interface)) {
             "is MASTER despite a failed link or tracker"
-        } else if is_master(name) && config.uses_ipvs(name) && !kernel.services.contains(name) {
+        } else if is_master(name) && config.uses_ipvs(name) && !kernel.services.contains(&name.as_str().into()) {
             "is MASTER without its services"
         } else {
             continue;
@@ -93,7 +104,7 @@ pub fn when_settled(host: &Host, director: &Director, config: &Config, now: Leas
 
 /// A stop removes the gate only after everything that the gate blocks.
 pub fn before_gate_removal(Host { id, kernel, .. }: &Host) -> Option<String> {
-    let names = kernel.services.iter().chain(kernel.virtual_mac_devices()).cloned();
+    let names = kernel.services.iter().map(ToString::to_string).chain(kernel.virtual_mac_devices().cloned());
     let leftover = kernel.addresses().map(ToString::to_string).chain(names).next()?;
     Some(format!("cleanup: {id} removes its gate while {leftover} is still configured"))
 }

@@ -5,8 +5,9 @@ use crate::lan::{address_of, mac_of};
 use crate::settings::INTERFACES;
 use hamesh::director::{HostError, Operation, Placement};
 use hamesh::model::address::{Interface, Mac};
+use hamesh::model::ipvs::ServiceGroup;
 use hamesh::model::link::Link;
-use hamesh_raft::command::{GroupName, NodeId};
+use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,8 +17,8 @@ const LIFETIME_MARGIN: Duration = Duration::from_secs(1);
 
 pub struct Kernel {
     pub devices: BTreeMap<String, Device>,
-    /// The instances whose IPVS services are programmed.
-    pub services: BTreeSet<GroupName>,
+    /// The IPVS services that are programmed.
+    pub services: BTreeSet<ServiceGroup>,
     /// The interfaces with changes that the link monitor has yet to report.
     pub unreported: BTreeSet<String>,
     node: NodeId,
@@ -125,7 +126,7 @@ impl Kernel {
 
     pub fn perform(&mut self, now: Time, operation: &Operation) -> Result<(), HostError> {
         match operation {
-            Operation::EnableServices(instances) => self.services.extend(instances.iter().cloned()),
+            Operation::EnableServices(groups) => self.services.extend(groups.iter().cloned()),
             Operation::ShutDownIpvs => self.services.clear(),
             Operation::AddAddresses(set, lifetime) | Operation::RestoreAddresses(set, lifetime) => {
                 self.add_addresses(&set.placements, now + *lifetime)?;

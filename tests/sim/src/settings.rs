@@ -14,11 +14,13 @@ pub const INTERFACES: [&str; 3] = ["eth0", "eth1", "eth2"];
 pub const SYNC_GROUP: &str = "edge";
 /// A keepalived outside the cluster.
 pub const LEGACY_PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 200));
+const STANDALONE_SERVICE: &str = "standalone";
 const FIRST_VRID: u8 = 51;
 
 /// Has every instance, service and sync group. Editing a copy is much faster than parsing.
 static TEMPLATE: LazyLock<Config> = LazyLock::new(|| {
     let mut toml = format!("[sync.{SYNC_GROUP}]\nvips = {:?}\n", &INSTANCES[..2]);
+    toml += &format!("[service.{STANDALONE_SERVICE}]\nlisten = \"10.5.0.1:80\"\nforwarding = \"nat\"\nserver = []\n");
     for (name, vrid) in INSTANCES.into_iter().zip(FIRST_VRID..) {
         toml += &format!(
             r#"
@@ -49,6 +51,7 @@ pub struct Settings {
     /// The delay of `quorum_loss = "vrrp"`. The option excludes sync groups.
     pub unfenced_after: Option<Duration>,
     pub has_sync_group: bool,
+    pub has_standalone_service: bool,
     /// Otherwise each instance has its own interface.
     pub shared_interface: bool,
     pub instances: Vec<InstanceSettings>,
@@ -87,6 +90,7 @@ impl Settings {
             legacy_peers: LegacyPeers::Only(legacy_peers),
             unfenced_after: None,
             has_sync_group: rng.u8(0..3) == 0,
+            has_standalone_service: rng.u8(0..3) == 0,
             shared_interface: rng.bool(),
         }
     }
@@ -126,6 +130,9 @@ impl Settings {
 
     pub fn to_config(&self) -> Arc<Config> {
         let mut config = Config { lease: self.profile, ..TEMPLATE.clone() };
+        if !self.has_standalone_service {
+            config.services.remove(STANDALONE_SERVICE);
+        }
         config.sync_groups.retain(|name, _| name == self.group_of(0));
         for (index, name) in INSTANCES.into_iter().enumerate() {
             let is_synced = self.group_of(index) == SYNC_GROUP;

@@ -40,62 +40,21 @@ impl ServiceAddresses {
         })
     }
 
-    /// Returns the name of the instance that has these addresses. keepalived runs a service on every director, but
-    /// hamesh only on the holder of this instance.
-    pub fn find_instance(&self, config: &RawConfig, cx: &ParseContext) -> Option<Word> {
-        let Some(first_ip) = self.listen.first().map(|first| first.value.ip()) else {
-            return self.find_instance_for_marks(config, cx);
-        };
-        let owner = |ip| instance_with(&config.instances, |address| address == ip);
-        let first_owner = owner(first_ip);
-        for address in &self.listen {
-            let ip = address.value.ip();
-            let error = |message: String| Diagnostic::error(&address.span, message);
-            match owner(ip) {
-                None => {
-                    let help = suggest_instance(ip, &config.instances);
-                    cx.report(error(format!("`{ip}` is not a VIP of any `vrrp_instance`")).help(help));
-                }
-                Some(other) if first_owner.is_some_and(|first| first.value != other.value) => {
-                    let help = "put all addresses of a virtual server in one `vrrp_instance`";
-                    cx.report(error(format!("`{first_ip}` and `{ip}` belong to different instances")).help(help));
-                }
-                Some(_) => {}
-            }
-        }
-        first_owner.cloned()
-    }
-
-    /// A mark identifies no instance, so there must be only one instance, or all must fail over together.
-    fn find_instance_for_marks(&self, config: &RawConfig, cx: &ParseContext) -> Option<Word> {
-        let names: Vec<_> = config.instances.iter().map(|instance| instance.name.value.as_str()).collect();
-        let in_one_sync_group = config
-            .sync_groups
-            .iter()
-            .any(|group| names.iter().all(|name| group.instances.iter().any(|member| member.value == *name)));
-        let message = match config.instances.first() {
-            Some(first) if names.len() == 1 || in_one_sync_group => return Some(first.name.clone()),
-            Some(_) => format!("the instance of this `fwmark` service is ambiguous: `{}`", names.join("` or `")),
-            None => "a `fwmark` service needs a `vrrp_instance`".to_owned(),
-        };
-        let help = "put all instances in one `vrrp_sync_group`, or define the service in cluster.toml";
-        cx.reject(Diagnostic::error(&self.name.span, message).help(help))
-    }
-}
-
-/// Returns the name of the first instance that has a matching address.
-fn instance_with(instances: &[RawInstance], matches: impl Fn(IpAddr) -> bool) -> Option<&Word> {
-    let found = instances.iter().find(|instance| instance.all_addresses().any(|vip| matches(vip.value.addr())));
-    found.map(|instance| &instance.name)
-}
-
-fn suggest_instance(ip: IpAddr, instances: &[RawInstance]) -> String {
-    let same_family = instance_with(instances, |vip| vip.is_ipv4() == ip.is_ipv4());
-    match same_family.or(instances.first().map(|first| &first.name)) {
-        Some(name) => {
-            format!("add it to `virtual_ipaddress_excluded` of `{}`; advertisements will not change", name.value)
-        }
-        None => "add a `vrrp_instance` with this address".to_owned(),
+    /// Returns the instance of a service that matches only firewall marks. A mark identifies no instance, so there is
+    /// one only if all instances fail over together. Otherwise the service is standalone.
+    pub fn instance_for_marks(&self, config: &RawConfig) -> Option<Word> {
+        let is_member =
+            |members: &[Word], instance: &RawInstance| members.iter().any(|member| member.value == instance.name.value);
+        let fail_over_together = config.instances.len() == 1
+            || config
+                .sync_groups
+                .iter()
+                .any(|group| config.instances.iter().all(|one| is_member(&group.instances, one)));
+        config
+            .instances
+            .first()
+            .filter(|_| self.listen.is_empty() && fail_over_together)
+            .map(|first| first.name.clone())
     }
 }
 

@@ -69,7 +69,7 @@ pub(super) fn parse(
         addresses.name.value += " inet6";
     }
     RawService {
-        vip: addresses.find_instance(config, cx),
+        vip: addresses.instance_for_marks(config),
         name: addresses.name,
         listen: addresses.listen,
         mark: addresses.marks,

@@ -41,7 +41,7 @@ fn virtual_server_becomes_a_service_of_the_instance_with_its_address() {
     let config = load_conf(&format!("{VIRTUAL_SERVER}{INSTANCE}}}\n"));
     assert_eq!(config.services.keys().collect::<Vec<_>>(), ["10.0.0.100:443/tcp"]);
     let service = &config.services["10.0.0.100:443/tcp"];
-    assert_eq!((service.vip.as_str(), service.protocol, service.scheduler), ("VI_1", Protocol::Tcp, "wrr"));
+    assert_eq!((service.vip.as_deref(), service.protocol, service.scheduler), (Some("VI_1"), Protocol::Tcp, "wrr"));
     assert_eq!((service.quorum, service.hysteresis, service.persistence), (2, 1, Some(Duration::from_secs(50))));
     assert_eq!(service.sorry_server, Some((([10, 0, 5, 9], 443).into(), Forwarding::Direct)));
     assert!(service.sorry_server_inhibit && service.omega && service.ha_suspend);
@@ -168,26 +168,35 @@ fn dns_and_smtp_checks_have_keepalived_defaults() {
 }
 
 #[test]
+fn virtual_server_is_standalone_unless_one_instance_has_all_its_traffic() {
+    let vip_of = |before: &str, target: &str| {
+        let config = load_conf(&format!(
+            "{before}virtual_server {target} {{\n protocol TCP\n real_server 10.0.5.11 80 {{\n }}\n}}\n"
+        ));
+        config.services.into_values().next().unwrap().vip
+    };
+    let one = format!("{INSTANCE}}}\n");
+    let other = INSTANCE.replace("VI_1", "VI_2").replace("virtual_router_id 51", "virtual_router_id 52");
+    let two = format!("{one}{}}}\n", other.replace("10.0.0.100", "10.0.0.110"));
+    let synced = format!("{two}vrrp_sync_group all {{\n group {{\n VI_1\n VI_2\n }}\n}}\n");
+    let spanning = format!("{two}virtual_server_group both {{\n 10.0.0.100 80\n 10.0.0.110 80\n}}\n");
+    for (before, target, expected) in [
+        ("", "10.0.0.101 80", None),
+        ("", "fwmark 7", None),
+        (&one, "10.0.0.101 80", None),
+        (&one, "fwmark 7", Some("VI_1")),
+        (&two, "10.0.0.110 80", Some("VI_2")),
+        (&two, "fwmark 7", None),
+        (&synced, "fwmark 7", Some("VI_1")),
+        (&spanning, "group both", None),
+    ] {
+        assert_eq!(vip_of(before, target).as_deref(), expected, "{before}{target}");
+    }
+}
+
+#[test]
 fn invalid_virtual_servers_are_rejected() {
     let errors_with_instance = |text: &str| errors(&format!("{INSTANCE}}}\n{text}"));
-    assert_eq!(
-        errors_with_instance("virtual_server 10.0.0.101 80 {\n protocol TCP\n}\n"),
-        "k.conf:8:16: `10.0.0.101` is not a VIP of any `vrrp_instance` / \
-         add it to `virtual_ipaddress_excluded` of `VI_1`; advertisements will not change\n"
-    );
-    assert_eq!(
-        errors("virtual_server 10.0.0.101 80 {\n protocol TCP\n}\nvirtual_server fwmark 7 {\n protocol TCP\n}\n"),
-        "k.conf:1:16: `10.0.0.101` is not a VIP of any `vrrp_instance` / add a `vrrp_instance` with this address\n\
-         k.conf:4:23: a `fwmark` service needs a `vrrp_instance` / \
-         put all instances in one `vrrp_sync_group`, or define the service in cluster.toml\n"
-    );
-    let other = INSTANCE.replace("VI_1", "VI_2").replace("virtual_router_id 51", "virtual_router_id 52");
-    let two = format!("{INSTANCE}}}\n{}}}\n", other.replace("10.0.0.100", "10.0.0.110"));
-    let marked = format!("{two}virtual_server fwmark 7 {{\n protocol TCP\n}}\n");
-    let report = errors(&marked);
-    assert!(report.contains("the instance of this `fwmark` service is ambiguous: `VI_1` or `VI_2`"), "{report}");
-    let synced = load_conf(&format!("{marked}vrrp_sync_group all {{\n group {{\n VI_1\n VI_2\n }}\n}}\n"));
-    assert_eq!(synced.services["fwmark 7"].vip, "VI_1", "the instances fail over together");
     assert_eq!(
         errors_with_instance(
             "virtual_server group x {\n}\nvirtual_server_group y {\n 10.0.0.9-3 80\n 10.0.0.9/29 80\n 10.0.0.0/19\n 10.0.0.0/33\n}\n"

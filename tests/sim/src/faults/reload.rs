@@ -29,10 +29,12 @@ pub fn move_addresses(world: &mut World, victim: NodeId) {
     }
 }
 
-/// Toggles the sync group, or an instance's existence, address range, virtual MAC, service or tracker.
+/// Toggles the sync group, the standalone service, or an instance's existence, address range, virtual MAC, service or
+/// tracker.
 pub fn restructure(world: &mut World, victim: NodeId) {
-    let options: [fn(&mut Settings, usize) -> &mut bool; 6] = [
+    let options: [fn(&mut Settings, usize) -> &mut bool; 7] = [
         |settings, _| &mut settings.has_sync_group,
+        |settings, _| &mut settings.has_standalone_service,
         |settings, index| &mut settings.instances[index].deleted,
         |settings, index| &mut settings.instances[index].renumbered,
         |settings, index| &mut settings.instances[index].has_virtual_mac,
