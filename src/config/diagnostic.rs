@@ -76,16 +76,31 @@ pub struct Diagnostic {
     pub(super) help: Option<String>,
     /// A second labelled location, such as an earlier definition.
     related: Option<Spanned<String>>,
+    blocks_migration: bool,
 }
 
 impl Diagnostic {
     pub(super) fn error(span: &Span, message: impl Into<String>) -> Self {
         let (span, message) = (span.clone(), message.into());
-        Self { severity: Severity::Error, span, message, label: None, help: None, related: None }
+        Self {
+            severity: Severity::Error,
+            span,
+            message,
+            label: None,
+            help: None,
+            related: None,
+            blocks_migration: false,
+        }
     }
 
     pub(super) fn warning(span: &Span, message: impl Into<String>) -> Self {
         Self { severity: Severity::Warning, ..Self::error(span, message) }
+    }
+
+    /// Returns true for a warning about a script that controls keepalived. Under hamesh such a script has no effect, so
+    /// a failed node can keep its VIPs. The help text contains the replacement.
+    pub fn blocks_migration(&self) -> bool {
+        self.blocks_migration
     }
 
     pub(super) fn label(self, label: impl Into<String>) -> Self {

@@ -4,7 +4,8 @@ use super::files::FileWatcher;
 use super::tracker::{Action, Event, TrackStatus, Tracker};
 use crate::bfd::SessionStatus;
 use crate::config::{Config, TrackTarget};
-use crate::health::probe::local;
+use crate::health::CheckResult;
+use crate::health::probe::{self, local};
 use crate::kernel::{process, thread};
 use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
@@ -47,7 +48,7 @@ pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
     let config = inputs.config.borrow_and_update().clone();
     let tracker = Tracker::new(LeaseInstant::now(), &config.instances, &config.scripts);
     let handle = TrackHandle(Arc::new(Mutex::new(tracker)));
-    let task = TrackTask { inputs, tracker: handle.clone(), checks: JoinSet::new(), script_runs: BTreeMap::new() };
+    let task = TrackTask { inputs, tracker: handle.clone(), checks: JoinSet::new(), runs: BTreeMap::new() };
     thread::spawn("track", move || task.run())?;
     Ok(handle)
 }
@@ -55,10 +56,10 @@ pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
 struct TrackTask {
     inputs: TrackInputs,
     tracker: TrackHandle,
-    /// Script runs and process counts in progress.
+    /// Script runs, probes and process counts in progress.
     checks: JoinSet<Event>,
-    /// The latest run of each script. A reload can change a script while it runs; the old result is then ignored.
-    script_runs: BTreeMap<String, AbortHandle>,
+    /// The latest run of each script and check. A reload can replace a run; the old result is then ignored.
+    runs: BTreeMap<TrackTarget, AbortHandle>,
 }
 
 impl TrackTask {
@@ -69,7 +70,7 @@ impl TrackTask {
             let timeout = self.tracker.lock().next_deadline().map(|deadline| LeaseInstant::now().wait_time(deadline));
             tokio::select! {
                 Some(result) = self.checks.join_next_with_id() => match result {
-                    Ok((id, Event::ScriptFinished(name, _))) if self.script_runs[&name].id() != id => {}
+                    Ok((id, Event::RunFinished(target, _))) if self.runs[&target].id() != id => {}
                     Ok((_, event)) => self.handle(event),
                     Err(error) if error.is_cancelled() => {}
                     Err(error) => tracing::error!(%error, "tracking task failed"),
@@ -115,17 +116,27 @@ impl TrackTask {
         self.perform(actions);
     }
 
+    fn start_run(&mut self, target: TrackTarget, run: impl Future<Output = Result<(), String>> + Send + 'static) {
+        let key = target.clone();
+        let task = self.checks.spawn(async move { Event::RunFinished(target, run.await) });
+        if let Some(previous) = self.runs.insert(key, task) {
+            previous.abort();
+        }
+    }
+
     fn perform(&mut self, actions: Vec<Action>) {
         for action in actions {
             match action {
-                Action::RunScript(name, script) => {
-                    let key = name.clone();
-                    let run =
-                        self.checks.spawn(async move { Event::ScriptFinished(name, process::run(&script).await) });
-                    if let Some(previous) = self.script_runs.insert(key, run) {
-                        previous.abort();
+                Action::RunScript(name, script) => self.start_run(TrackTarget::Script(name), async move {
+                    process::run(&script).await.map_err(|error| error.to_string())
+                }),
+                Action::RunCheck(tracked) => self.start_run(TrackTarget::Check(tracked.clone()), async move {
+                    match probe::run(tracked.address, &tracked.check).await.result {
+                        CheckResult::Up(_) => Ok(()),
+                        // The result is about this host, so a local problem is a failure too.
+                        CheckResult::Down(reason) | CheckResult::Skipped(reason) => Err(reason),
                     }
-                }
+                }),
                 Action::CountProcesses(process) => {
                     self.checks.spawn(async move {
                         let count = local::count_processes(&process).await;

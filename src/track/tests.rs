@@ -2,15 +2,15 @@ use super::TrackInputs;
 use super::tracker::*;
 use crate::config::{ArgumentMatch, InstanceConfig, Track, TrackProcess, TrackScript, TrackTarget, UpDownDelays};
 use crate::health::probe::ProbeError;
-use crate::kernel::process::ProcessError;
 use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
 use crate::testing::{TIMEOUT, resolve_config};
 use hamesh_fencing::clock::LeaseInstant;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
 const WEB: &str = "[vip.web]\ninterface = \"eth0\"\nvrid = 1\naddresses = [\"192.0.2.1/24\"]\n";
@@ -42,8 +42,8 @@ fn script_track(weight: i16) -> Track {
 }
 
 fn script_result(success: bool) -> Event {
-    let result = if success { Ok(()) } else { Err(ProcessError::Failed(ExitStatusExt::from_raw(1 << 8))) };
-    Event::ScriptFinished("check".to_owned(), result)
+    let result = if success { Ok(()) } else { Err("exit status: 1".to_owned()) };
+    Event::RunFinished(TrackTarget::Script("check".to_owned()), result)
 }
 
 fn bfd_result(up: bool) -> Event {
@@ -53,7 +53,7 @@ fn bfd_result(up: bool) -> Event {
 fn reported(actions: &[Action]) -> Option<TrackEffect> {
     actions.iter().find_map(|action| match action {
         Action::Report(_, effect) => Some(*effect),
-        Action::RunScript(..) | Action::CountProcesses(_) => None,
+        Action::RunScript(..) | Action::RunCheck(_) | Action::CountProcesses(_) => None,
     })
 }
 
@@ -373,6 +373,47 @@ async fn thread_follows_objects_added_by_reload() {
 
     let json = serde_json::to_string(&handle.status("web")).unwrap();
     assert_eq!(serde_json::from_str::<Vec<TrackStatus>>(&json).unwrap(), handle.status("web"));
+}
+
+/// Answers each request with the current value of `status`.
+async fn serve_http(listener: TcpListener, status: watch::Receiver<u16>) {
+    loop {
+        let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+        while stream.read_line(&mut String::new()).await.is_ok_and(|length| length > 2) {}
+        let response = format!("HTTP/1.1 {} X\r\nContent-Length: 0\r\n\r\n", *status.borrow());
+        stream.write_all(response.as_bytes()).await.ok();
+    }
+}
+
+#[tokio::test]
+async fn http_and_tcp_checks_follow_their_server() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let status = watch::Sender::new(200);
+    let server = tokio::spawn(serve_http(listener, status.subscribe()));
+    let options = format!("port = {port}, interval = '20ms', timeout = '60s'");
+    let track = format!(
+        "track = [{{ check = {{ http.path = '/up', {options} }}, weight = -30 }}, {{ check = {{ tcp = {{}}, {options} }} }}]"
+    );
+    let config = watch::Sender::new(resolve_config(&format!("{WEB}{track}")));
+    let (sender, mut effects) = watch::channel(None);
+    let report = Box::new(move |_, effect| sender.send_modify(|latest| *latest = Some(effect)));
+    let (interfaces, bfd) = (watch::channel(BTreeMap::new()).1, watch::channel(Vec::new()).1);
+    let handle = super::start(TrackInputs { config: config.subscribe(), interfaces, bfd, report }).unwrap();
+    let mut wait_for = async |expected| {
+        tokio::time::timeout(TIMEOUT, effects.wait_for(|effect| *effect == Some(expected))).await.unwrap().unwrap();
+    };
+
+    wait_for(TrackEffect::Priority(100)).await;
+    status.send_replace(503);
+    wait_for(TrackEffect::Priority(70)).await;
+    let http = handle.status("web").remove(0);
+    assert_eq!(http.object, format!("check http 127.0.0.1:{port}/up"));
+    assert_eq!(http.reason.as_deref(), Some("HTTP status 503"));
+    status.send_replace(200);
+    wait_for(TrackEffect::Priority(100)).await;
+    server.abort();
+    wait_for(TrackEffect::Fault).await;
 }
 
 #[test]

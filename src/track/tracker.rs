@@ -2,9 +2,8 @@
 
 use super::debounce::Debounce;
 use super::files::FileError;
-use crate::config::{InstanceConfig, Track, TrackProcess, TrackScript, TrackTarget};
+use crate::config::{InstanceConfig, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget};
 use crate::health::probe::ProbeError;
-use crate::kernel::process::ProcessError;
 use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
 use crate::vrrp::OWNER_PRIORITY;
@@ -23,7 +22,8 @@ const MAX_PRIORITY_DELTA: i64 = 253;
 
 #[derive(Debug)]
 pub(super) enum Event {
-    ScriptFinished(String, Result<(), ProcessError>),
+    /// A script or check has finished. The error is the reason for its failure.
+    RunFinished(TrackTarget, Result<(), String>),
     /// The value is `None` if the file is empty.
     FileRead(PathBuf, Result<Option<i64>, FileError>),
     /// Whether the interface is up and has carrier.
@@ -38,10 +38,12 @@ pub(super) enum Event {
     Tick,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Run the script, then send [`Event::ScriptFinished`].
+    /// Run the script, then send [`Event::RunFinished`].
     RunScript(String, TrackScript),
+    /// Run the probe, then send [`Event::RunFinished`].
+    RunCheck(Box<TrackCheck>),
     /// Count the matching processes, then send [`Event::ProcessesCounted`].
     CountProcesses(TrackProcess),
     /// Pass the new effect to the director.
@@ -85,7 +87,7 @@ pub(super) struct Tracker {
     started: LeaseInstant,
     instances: BTreeMap<InstanceName, TrackingInstance>,
     targets: BTreeMap<TrackTarget, TargetState>,
-    scripts: BTreeMap<String, ScriptState>,
+    schedules: BTreeMap<TrackTarget, Schedule>,
     process_debounce: Debounce,
     next_process_poll: Option<Duration>,
 }
@@ -107,13 +109,24 @@ struct TargetState {
     empty_since: Option<LeaseInstant>,
 }
 
+/// The periodic runs of a script or check.
 #[derive(Debug)]
-struct ScriptState {
-    config: TrackScript,
+struct Schedule {
+    /// Starts one run.
+    action: Action,
+    interval: Duration,
+    rise: u32,
+    fall: u32,
     /// Consecutive results that differ from the current state, counted towards `rise` or `fall`.
     streak: u32,
     next_run: Duration,
     running: bool,
+}
+
+impl Schedule {
+    fn new(action: Action, interval: Duration, rise: u32, fall: u32) -> Self {
+        Self { action, interval, rise, fall, streak: 0, next_run: Duration::ZERO, running: false }
+    }
 }
 
 impl Tracker {
@@ -138,13 +151,19 @@ impl Tracker {
                     delays.insert(debounce_key(process), process.delays);
                 }
                 TrackTarget::Script(name) => {
-                    let Some(config) = scripts.get(name).cloned() else { continue };
+                    let Some(config) = scripts.get(name) else { continue };
                     if config.init_fail {
                         (state.value, state.assumed) = (Some(0), true);
                         state.reason = Some("no successful run yet".to_owned());
                     }
-                    let script = ScriptState { config, streak: 0, next_run: Duration::ZERO, running: false };
-                    tracker.scripts.insert(name.clone(), script);
+                    let run = Action::RunScript(name.clone(), config.clone());
+                    let schedule = Schedule::new(run, config.interval, config.rise, config.fall);
+                    tracker.schedules.insert(target.clone(), schedule);
+                }
+                TrackTarget::Check(tracked) => {
+                    let (run, check) = (Action::RunCheck(tracked.clone()), &tracked.check);
+                    let schedule = Schedule::new(run, check.interval, check.rise.into(), check.fall.into());
+                    tracker.schedules.insert(target.clone(), schedule);
                 }
             }
         }
@@ -163,9 +182,9 @@ impl Tracker {
         for (target, state) in previous.targets {
             self.targets.entry(target).and_modify(|new| *new = state);
         }
-        for (name, script) in previous.scripts {
-            if let Some(new) = self.scripts.get_mut(&name).filter(|new| new.config == script.config) {
-                *new = script;
+        for (target, schedule) in previous.schedules {
+            if let Some(new) = self.schedules.get_mut(&target).filter(|new| new.action == schedule.action) {
+                *new = schedule;
             }
         }
         self.handle(now, Event::Tick)
@@ -178,7 +197,7 @@ impl Tracker {
     /// Processes an event. Events for objects that are not tracked are ignored.
     pub fn handle(&mut self, now: LeaseInstant, event: Event) -> Vec<Action> {
         match event {
-            Event::ScriptFinished(name, result) => self.record_script_result(name, result),
+            Event::RunFinished(target, result) => self.record_run(target, result),
             Event::FileRead(path, result) => {
                 let file = TrackTarget::File(path);
                 match result {
@@ -215,7 +234,7 @@ impl Tracker {
 
     /// When [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        let runs = self.scripts.values().filter(|script| !script.running).map(|script| script.next_run);
+        let runs = self.schedules.values().filter(|schedule| !schedule.running).map(|schedule| schedule.next_run);
         runs.chain(self.next_process_poll).min().map(|offset| self.started + offset)
     }
 
@@ -230,6 +249,7 @@ impl Tracker {
                     TrackTarget::File(path) => format!("file {}", path.display()),
                     TrackTarget::Bfd(name) => format!("bfd {name}"),
                     TrackTarget::Process(process) => format!("process {process}"),
+                    TrackTarget::Check(check) => format!("check {check}"),
                 },
                 state: match (&track.target, state.value) {
                     (_, None) => TrackState::Unknown,
@@ -262,18 +282,18 @@ impl Tracker {
     }
 
     /// The first result sets the state. Later changes need `rise` or `fall` consecutive results.
-    fn record_script_result(&mut self, name: String, result: Result<(), ProcessError>) {
-        let Some(script) = self.scripts.get_mut(&name) else { return };
-        let state = self.targets.entry(TrackTarget::Script(name)).or_default();
-        (script.running, state.assumed) = (false, false);
-        let (value, threshold) = if result.is_ok() { (1, script.config.rise) } else { (0, script.config.fall) };
-        script.streak += 1;
-        if state.value.is_none_or(|current| current == value) || script.streak >= threshold {
-            (state.value, script.streak) = (Some(value), 0);
+    fn record_run(&mut self, target: TrackTarget, result: Result<(), String>) {
+        let Some(schedule) = self.schedules.get_mut(&target) else { return };
+        let state = self.targets.entry(target).or_default();
+        (schedule.running, state.assumed) = (false, false);
+        let (value, threshold) = if result.is_ok() { (1, schedule.rise) } else { (0, schedule.fall) };
+        schedule.streak += 1;
+        if state.value.is_none_or(|current| current == value) || schedule.streak >= threshold {
+            (state.value, schedule.streak) = (Some(value), 0);
         }
-        // While the script is rising, keep the reason for its last failure.
+        // While the object is rising, keep the reason for its last failure.
         if result.is_err() || state.value == Some(1) {
-            state.reason = result.err().map(|error| error.to_string());
+            state.reason = result.err();
         }
     }
 
@@ -283,13 +303,12 @@ impl Tracker {
         state.is_some_and(|state| now.since(*state.empty_since.get_or_insert(now)) < EMPTY_FILE_GRACE)
     }
 
-    /// Runs of one script never overlap, and missed runs are skipped.
+    /// Runs of one script or check never overlap, and missed runs are skipped.
     fn start_due_checks(&mut self, elapsed: Duration, actions: &mut Vec<Action>) {
-        for (name, script) in
-            self.scripts.iter_mut().filter(|(_, script)| !script.running && script.next_run <= elapsed)
+        for schedule in self.schedules.values_mut().filter(|schedule| !schedule.running && schedule.next_run <= elapsed)
         {
-            (script.running, script.next_run) = (true, elapsed + script.config.interval);
-            actions.push(Action::RunScript(name.clone(), script.config.clone()));
+            (schedule.running, schedule.next_run) = (true, elapsed + schedule.interval);
+            actions.push(schedule.action.clone());
         }
         if self.next_process_poll.is_some_and(|due| due <= elapsed) {
             self.next_process_poll = Some(elapsed + PROCESS_POLL_INTERVAL);
@@ -316,7 +335,7 @@ impl TrackingInstance {
                     None => return Some(TrackEffect::Fault),
                 },
                 // As in keepalived, a weighted script starts without effect, and a weighted BFD session starts down.
-                (None, TrackTarget::Script(_)) if track.weight != 0 => provisional = true,
+                (None, TrackTarget::Script(_) | TrackTarget::Check(_)) if track.weight != 0 => provisional = true,
                 (None, TrackTarget::Bfd(_)) if track.weight != 0 => {
                     priority += priority_delta(track, 0).unwrap_or(0);
                     provisional = true;

@@ -119,6 +119,7 @@ fn track(Track { target, weight, reverse }: &Track) -> Table {
         TrackTarget::Script(name) => Table::with("script", name),
         TrackTarget::File(path) => Table::with("file", path),
         TrackTarget::Bfd(name) => Table::with("bfd", name),
+        TrackTarget::Check(_) => unreachable!("keepalived.conf has no tracked checks"),
         TrackTarget::Process(process) => Table::with("process", &process.command)
             .set("arguments", name_of(&ARGUMENT_MATCHES, process.arguments))
             .set("min_count", process.min_count)

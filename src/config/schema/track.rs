@@ -1,6 +1,10 @@
 //! Tracked conditions, which change an instance's priority or put it into FAULT.
 
+use super::check::{Check, Probe};
 use derive_more::Display;
+use std::cmp::Ordering;
+use std::fmt;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -30,7 +34,7 @@ impl Track {
             TrackTarget::Interface(_) => (!is_owner).then_some(self),
             // A file with the default weight of 1 stays, and causes FAULT.
             TrackTarget::File(_) => (self.weight == 1).then_some(Self { weight: 0, ..self }),
-            TrackTarget::Script(_) | TrackTarget::Bfd(_) => None,
+            TrackTarget::Script(_) | TrackTarget::Bfd(_) | TrackTarget::Check(_) => None,
         }
     }
 }
@@ -49,6 +53,46 @@ pub enum TrackTarget {
     Bfd(String),
     /// A set of local processes.
     Process(TrackProcess),
+    /// A network service.
+    Check(Box<TrackCheck>),
+}
+
+/// A network probe that each director runs for itself. Its results are not shared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TrackCheck {
+    /// The destination. The port is 0 for a ping.
+    pub address: SocketAddr,
+    /// The probe and its schedule. `retry_interval`, `warmup`, `slow` and `loss` do not apply.
+    pub check: Check,
+}
+
+/// An arbitrary order, for use as a map key. Patterns and TLS settings have none of their own.
+impl Ord for TrackCheck {
+    fn cmp(&self, other: &Self) -> Ordering {
+        if self == other { Ordering::Equal } else { format!("{self:?}").cmp(&format!("{other:?}")) }
+    }
+}
+
+impl PartialOrd for TrackCheck {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl fmt::Display for TrackCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let address = self.address;
+        match &self.check.probe {
+            Probe::Http(http) if http.tls.is_some() => write!(f, "https {address}{}", http.path),
+            Probe::Http(http) => write!(f, "http {address}{}", http.path),
+            Probe::Tcp => write!(f, "tcp {address}"),
+            Probe::Udp { .. } => write!(f, "udp {address}"),
+            Probe::Dns { .. } => write!(f, "dns {address}"),
+            Probe::Smtp { .. } => write!(f, "smtp {address}"),
+            Probe::Ping => write!(f, "ping {}", address.ip()),
+            Probe::Script { .. } | Probe::File { .. } | Probe::Process(_) | Probe::Bfd(_) => address.fmt(f),
+        }
+    }
 }
 
 /// A program that runs periodically. Exit status 0 is a success.

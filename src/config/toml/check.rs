@@ -2,7 +2,6 @@
 
 use super::notify::read_command;
 use super::reader::{Section, Value};
-use super::track::read_bfd_reference;
 use crate::config::diagnostic::{Diagnostic, Spanned};
 use crate::config::raw::RawBfd;
 use crate::config::schema::{
@@ -40,7 +39,8 @@ pub fn read_checks(parent: &Section<'_>, sessions: &[RawBfd]) -> Option<Vec<Chec
     Some(tables.into_iter().filter_map(|table| table.read_table(|section| read_check(section, sessions))).collect())
 }
 
-fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
+/// Reads the table of one check.
+pub fn read_check(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Check> {
     let interval = section.duration("interval").unwrap_or(Duration::from_secs(2));
     let timeout = section.duration("timeout").unwrap_or(Duration::from_secs(1));
     if interval.is_zero() || timeout.is_zero() {
@@ -74,6 +74,11 @@ fn read_probe(section: &Section<'_>, sessions: &[RawBfd]) -> Option<Probe> {
         section.error(format!("a check needs one of `{}` and `bfd`", PROBE_TYPES.map(|(key, _)| key).join("`, `")));
     }
     probes.pop()?
+}
+
+/// Reads `bfd = "NAME"`.
+pub fn read_bfd_reference(section: &Section<'_>, sessions: &[RawBfd]) -> Option<String> {
+    section.reference("bfd", "bfd", sessions.iter().map(|session| &session.name.value))
 }
 
 /// Reads `"300ms"` or `{ threshold = "300ms", weight_percent = 50 }`.

@@ -87,6 +87,21 @@ impl<'a> Section<'a> {
         Some(self.get(key)?.choice(choices)?.value)
     }
 
+    /// Reads `key = "NAME"`, and checks that `[target_section.NAME]` is among the `defined` names.
+    pub fn reference<'n>(
+        &self,
+        key: &'static str,
+        target_section: &str,
+        defined: impl Iterator<Item = &'n String> + Clone,
+    ) -> Option<String> {
+        let Spanned { value: name, span } = self.get(key)?.string()?;
+        if !defined.clone().any(|defined| *defined == name) {
+            let error = Diagnostic::error(&span, format!("there is no section [{target_section}.{name}]"));
+            self.cx.report(error.did_you_mean(&name, defined.map(String::as_str)));
+        }
+        Some(name)
+    }
+
     /// Iterates over a list that defaults to empty.
     pub fn list(&self, key: &'static str) -> std::vec::IntoIter<Value<'a>> {
         self.get(key).and_then(Value::list).unwrap_or_default().into_iter()

@@ -1,13 +1,16 @@
 //! Reads `track` lists, `[track_script.NAME]` and `[interface.NAME]`.
 
+use super::check::{read_bfd_reference, read_check};
 use super::notify::{read_command, read_script_duration};
 use super::reader::{Section, Value};
-use crate::config::diagnostic::{Diagnostic, Spanned};
-use crate::config::raw::{RawBfd, RawConfig};
+use crate::config::diagnostic::Diagnostic;
+use crate::config::raw::RawConfig;
 use crate::config::schema::{
-    ArgumentMatch, MAX_INTERFACE_DELAY, ScriptCommand, Track, TrackProcess, TrackScript, TrackTarget, UpDownDelays,
+    ArgumentMatch, MAX_INTERFACE_DELAY, Probe, ScriptCommand, Track, TrackCheck, TrackProcess, TrackScript,
+    TrackTarget, UpDownDelays,
 };
 use crate::config::syntax::ARGUMENT_MATCHES;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 pub fn read_interface_delays(section: &Section<'_>) -> Option<UpDownDelays> {
@@ -46,39 +49,46 @@ fn read_track(section: &Section<'_>, globals: &RawConfig) -> Option<Track> {
     let (default_weight, max_weight) = if file.is_some() { (1, 254) } else { (0, 253) };
     let weight = section.integer("weight", -max_weight..=max_weight).unwrap_or(default_weight);
     let reverse = section.flag("reverse");
+    let check = section.get("check").map(|value| value.read_table(|check| read_track_check(check, globals)));
+    let has_invalid_check = matches!(check, Some(None));
     let targets = [
         section.string("interface").map(TrackTarget::Interface),
-        read_reference(section, "script", "track_script", globals.scripts.keys()).map(TrackTarget::Script),
+        section.reference("script", "track_script", globals.scripts.keys()).map(TrackTarget::Script),
         file.map(TrackTarget::File),
         read_bfd_reference(section, &globals.bfd).map(TrackTarget::Bfd),
         read_process(section).map(TrackTarget::Process),
+        check.flatten().map(TrackTarget::Check),
     ];
     let mut targets = targets.into_iter().flatten();
     let (Some(target), None) = (targets.next(), targets.next()) else {
-        section.error("a `track` entry needs exactly one of `interface`, `script`, `file`, `bfd` and `process`");
+        if !has_invalid_check {
+            section.error(
+                "a `track` entry needs exactly one of `check`, `interface`, `script`, `file`, `bfd` and `process`",
+            );
+        }
         return None;
     };
     Some(Track { target, weight, reverse })
 }
 
-/// Reads `bfd = "NAME"`.
-pub fn read_bfd_reference(section: &Section<'_>, sessions: &[RawBfd]) -> Option<String> {
-    read_reference(section, "bfd", "bfd", sessions.iter().map(|session| &session.name.value))
-}
-
-/// Reads `key = "NAME"`, and checks that `[target_section.NAME]` is among the `defined` names.
-fn read_reference<'a>(
-    section: &Section<'_>,
-    key: &'static str,
-    target_section: &str,
-    defined: impl Iterator<Item = &'a String> + Clone,
-) -> Option<String> {
-    let Spanned { value: name, span } = section.get(key)?.string()?;
-    if !defined.clone().any(|defined| *defined == name) {
-        let error = Diagnostic::error(&span, format!("there is no section [{target_section}.{name}]"));
-        section.cx.report(error.did_you_mean(&name, defined.map(String::as_str)));
+/// Reads a health check with a network probe. It connects to this host by default.
+fn read_track_check(section: &Section<'_>, globals: &RawConfig) -> Option<Box<TrackCheck>> {
+    for key in ["retry_interval", "warmup", "slow", "loss"] {
+        if let Some(value) = section.get(key) {
+            section.cx.error(&value.span, format!("`{key}` applies only to the checks of real servers"));
+        }
     }
-    Some(name)
+    let check = read_check(section, &globals.bfd)?;
+    let port = if check.probe.uses_port() {
+        section.required("port").and(check.connect.port)?
+    } else if check.probe == Probe::Ping {
+        section.required("address").map(|_| 0)?
+    } else {
+        let error = Diagnostic::error(&section.span, "a tracked check needs a network probe, such as `http` or `tcp`");
+        return section.cx.reject(error.help("`track` has its own keys `script`, `file`, `process` and `bfd`"));
+    };
+    let address = SocketAddr::new(check.connect.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), port);
+    Some(Box::new(TrackCheck { address, check }))
 }
 
 /// Reads `process = "NAME"` or `process = ["NAME", "ARGUMENT"]`, and the keys that are only valid with it.
