@@ -7,6 +7,7 @@
 
 pub mod client;
 pub mod cluster;
+pub mod container;
 pub mod demo;
 pub mod frame;
 pub mod frr;
@@ -21,6 +22,7 @@ pub mod sandbox;
 pub mod status;
 pub mod switch;
 pub mod sys;
+pub mod tcp_client;
 pub mod topology;
 pub mod variant;
 pub mod vm;

@@ -118,7 +118,8 @@ struct PortState {
 #[derive(Debug)]
 pub struct Switch {
     shared: Arc<Shared>,
-    netns: Netns,
+    /// Locked while a port is added.
+    netns: Mutex<Netns>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -139,7 +140,7 @@ impl Switch {
         let forwarder =
             Forwarder { shared: Arc::clone(&shared), tap, sockets: Vec::new(), delayed: DelayQueue::default() };
         let thread = thread::Builder::new().name(format!("switch {name}")).spawn(move || forwarder.run())?;
-        Ok(Self { shared, netns: Netns::new()?, thread: Some(thread) })
+        Ok(Self { shared, netns: Mutex::new(Netns::new()?), thread: Some(thread) })
     }
 
     /// Creates `interface` in `host` and connects it to a new port. The interface is down and has no IP address.
@@ -147,10 +148,11 @@ impl Switch {
     /// # Errors
     /// The veth pair or the packet socket cannot be set up.
     pub fn attach(&self, host: &Host, interface: &str, mac: Mac) -> Result<Port> {
+        let netns = lock(&self.netns);
         let number = lock(&self.shared.state).ports.len();
         let (near, far) = (format!("p{number}"), format!("h{number}"));
         let target = host.netns().as_raw_fd();
-        let index = self.netns.netlink(|handle| {
+        let index = netns.netlink(|handle| {
             let (near, far) = (&near, &far);
             async move {
                 handle.link().add(LinkVeth::new(near, far).build()).execute().await.context("creating a veth pair")?;
@@ -163,7 +165,7 @@ impl Switch {
             }
         })?;
         host.netns().run(|| sys::disable_offloads(interface).context("disabling offloads"))?;
-        let socket = self.netns.run(|| {
+        let socket = netns.run(|| {
             // Keep the port from sending IPv6 packets of its own. The file is missing on kernels without IPv6.
             let disabled = fs::write(format!("/proc/sys/net/ipv6/conf/{near}/disable_ipv6"), "1");
             if let Err(error) = disabled
@@ -174,7 +176,7 @@ impl Switch {
             sys::packet_socket(index).context("opening a packet socket")
         })?;
         socket.set_recv_buffer_size(4 << 20).context("enlarging the receive buffer")?;
-        self.netns.netlink(|handle| async move {
+        netns.netlink(|handle| async move {
             handle.link().change(LinkUnspec::new_with_index(index).up().build()).execute().await?;
             Ok(())
         })?;
