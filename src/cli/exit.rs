@@ -1,5 +1,6 @@
 //! Exit codes, and the error type of all commands.
 
+use crate::daemon::DaemonError;
 use std::fmt::Display;
 use std::process::ExitCode;
 
@@ -12,6 +13,8 @@ pub enum ErrorCode {
     NotPermitted = 5,
     NotFound = 6,
     Refused = 7,
+    /// `EX_CONFIG` of sysexits.h. The systemd unit does not restart the daemon after this code or `Refused`.
+    Unusable = 78,
 }
 
 pub struct Failure {
@@ -22,6 +25,15 @@ pub struct Failure {
 impl Failure {
     pub fn new(code: ErrorCode, message: impl Display) -> Self {
         Self { code, message: format!("{message:#}") }
+    }
+
+    pub fn from_daemon(error: DaemonError) -> Self {
+        let code = match error {
+            DaemonError::Refused(_) => ErrorCode::Refused,
+            DaemonError::Unusable(_) => ErrorCode::Unusable,
+            DaemonError::Transient(_) => ErrorCode::Failed,
+        };
+        Self::new(code, error)
     }
 
     pub fn report(self) -> ExitCode {

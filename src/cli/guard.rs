@@ -43,7 +43,7 @@ impl GuardArgs {
             let closed = failover::close_gate(&config::load(file)?)?;
             println!("{}", if closed { "the gate is closed" } else { "a running daemon already controls the gate" });
         } else {
-            daemon::run(file, IpvsMode::Enabled)?;
+            daemon::run(file, IpvsMode::Enabled).map_err(Failure::from_daemon)?;
         }
         Ok(())
     }

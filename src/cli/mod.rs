@@ -77,8 +77,10 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Init(args) => args.run()?,
         Command::Token(args) => args.run()?,
         Command::Join(args) => args.run()?,
-        Command::Run { config, no_ipvs: false } => crate::daemon::run(&config.path, IpvsMode::Enabled)?,
-        Command::Run { config, no_ipvs: true } => crate::daemon::run(&config.path, IpvsMode::Disabled)?,
+        Command::Run { config, no_ipvs } => {
+            let ipvs = if no_ipvs { IpvsMode::Disabled } else { IpvsMode::Enabled };
+            crate::daemon::run(&config.path, ipvs).map_err(exit::Failure::from_daemon)?;
+        }
         Command::Guard(args) => args.run()?,
         Command::Status(options) => return status::run(&options),
         Command::Reload(daemon) => daemon.client()?.execute(&AdminCommand::Reload)?,

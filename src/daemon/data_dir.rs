@@ -1,5 +1,6 @@
 //! Checks the data directory at startup, and maintains its marker files.
 
+use super::error::DaemonError;
 use crate::cluster::certificate;
 use crate::config::NodeConfig;
 use crate::mesh::pki::identity::{Identity, IdentityError, write_atomically};
@@ -34,10 +35,12 @@ pub(super) fn load_identity(node: &NodeConfig) -> Result<Identity> {
     let identity = Identity::load(&node.data_dir)?;
     ensure!(
         identity.record.name == node.name,
-        "node.name is {}, but {} belongs to {}. Restore the name, or remove the node and join it under the new name",
-        node.name,
-        node.data_dir.display(),
-        identity.record.name
+        DaemonError::Unusable(anyhow!(
+            "node.name is {}, but {} belongs to {}. Restore the name, or remove the node and join it under the new name",
+            node.name,
+            node.data_dir.display(),
+            identity.record.name
+        ))
     );
     certificate::renew_at_start(&identity, &node.data_dir);
     Ok(identity)
@@ -51,8 +54,10 @@ pub(super) fn open_store(data_dir: &Path, node: NodeId) -> Result<Store> {
     // A node that has just joined also has an empty store, so only the first member can detect the loss locally.
     ensure!(
         store.incarnation() > 0 || node != FIRST_MEMBER || needs_bootstrap(data_dir),
-        "the Raft log is missing from {}. Erase the directory and run `hamesh join` again",
-        data_dir.display()
+        DaemonError::Unusable(anyhow!(
+            "the Raft log is missing from {}. Erase the directory and run `hamesh join` again",
+            data_dir.display()
+        ))
     );
     Ok(store)
 }
@@ -68,5 +73,5 @@ pub(super) fn record_refusal(data_dir: &Path, reason: impl Display) -> anyhow::E
 }
 
 fn refusal_error(data_dir: &Path, reason: impl Display) -> anyhow::Error {
-    anyhow!("the cluster refused this node: {reason}. Erase {} and run `hamesh join` again", data_dir.display())
+    DaemonError::Refused(format!("{reason}. Erase {} and run `hamesh join` again", data_dir.display())).into()
 }

@@ -1,9 +1,10 @@
 //! The startup and shutdown sequences of the daemon.
 
 use super::cluster_setup::Cluster;
+use super::error::DaemonError;
 use super::reload::Reloader;
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
-use super::{data_dir, logging, readiness, restart};
+use super::{data_dir, logging, restart, systemd};
 use crate::api::command_handler::CommandHandler;
 use crate::api::host_check;
 use crate::api::http::HttpServer;
@@ -43,7 +44,11 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the daemon until it is stopped or fails. A restart in place does not return.
-pub fn run(config_file: &Path, ipvs: IpvsMode) -> Result<()> {
+pub fn run(config_file: &Path, ipvs: IpvsMode) -> Result<(), DaemonError> {
+    run_process(config_file, ipvs).map_err(DaemonError::from).inspect_err(systemd::report_failure)
+}
+
+fn run_process(config_file: &Path, ipvs: IpvsMode) -> Result<()> {
     let log = logging::init();
     let config = Arc::new(config::load(config_file)?);
     // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
@@ -83,12 +88,14 @@ async fn run_node(
     }
 
     let mut daemon = Daemon::start(config_file, config, identity, ipvs, hangup).await?;
+    tokio::spawn(systemd::feed_watchdog(daemon.failover.clone()));
     let request = daemon.wait_for_exit(signals).await;
     if let Ok(ExitRequest::RestartInPlace) = request {
         daemon.prepare_exec().await;
         return Ok(Some(daemon));
     }
     tracing::info!("stopping");
+    systemd::report_stopping();
     let handover = VoteHandover::new(LeaseInstant::now());
     if request.is_ok() {
         // The VIPs stay up here while the successor starts.
@@ -236,7 +243,7 @@ impl Daemon {
     async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<ExitRequest> {
         let Cluster { node, incarnation, ref raft, ref proposer, ref mesh, .. } = self.cluster;
         let settings = self.config.borrow().node.clone();
-        let readiness = tokio::spawn(readiness::report(node, incarnation, raft.view(), self.failover.clone()));
+        let readiness = tokio::spawn(systemd::report_ready(node, incarnation, raft.view(), self.failover.clone()));
         let restart_accepted = async {
             while signals.restart.recv().await.is_some() {
                 match restart::validate(&self.reloader).await {
@@ -252,11 +259,10 @@ impl Daemon {
             cause = wait_for_raft_failure(&self.cluster, &self.failover) => Err(anyhow!("Raft has stopped: {cause}")),
             Ok(cause) = &mut self.lease_thread_exit => Err(anyhow!("lease thread exited: {cause}")),
             Some(refusal) = superseded => Err(data_dir::record_refusal(&settings.data_dir, refusal)),
-            Err(refusal) = register(raft, proposer, node, incarnation, &settings) => Err(anyhow!(
-                "the cluster refused this node: {refusal}. If its disk was lost or restored from a backup, erase {} \
-                 and run `hamesh join` again",
+            Err(refusal) = register(raft, proposer, node, incarnation, &settings) => Err(DaemonError::Refused(format!(
+                "{refusal}. If its disk was lost or restored from a backup, erase {} and run `hamesh join` again",
                 settings.data_dir.display()
-            )),
+            )).into()),
         };
         readiness.abort();
         request

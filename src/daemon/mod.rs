@@ -2,11 +2,13 @@
 
 mod cluster_setup;
 pub mod data_dir;
+mod error;
 mod lifecycle;
 mod logging;
-mod readiness;
 mod reload;
 pub mod restart;
 mod signals;
+mod systemd;
 
+pub use error::DaemonError;
 pub use lifecycle::run;

@@ -28,6 +28,7 @@ pub(super) enum Command {
     Event(Event),
     Reload(Arc<Config>, oneshot::Sender<Result<(), ReloadError>>),
     Status(oneshot::Sender<FailoverStatus>),
+    Ping(oneshot::Sender<()>),
     AttachWatchdog(Watchdog),
     /// Stops the director. The voter and the grantor keep running.
     Stop(oneshot::Sender<Option<Gate>>),
@@ -221,6 +222,7 @@ impl EventLoop {
                 None => drop(reply.send(Ok(()))),
             },
             Command::Status(reply) => drop(reply.send(self.status())),
+            Command::Ping(reply) => reply.send(()).unwrap_or_default(),
             Command::AttachWatchdog(watchdog) => self.watchdog = Some(watchdog),
             Command::Stop(reply) => {
                 if !self.is_gate_stuck()

@@ -184,6 +184,11 @@ impl Failover {
         status.clone()
     }
 
+    /// Returns when the lease thread has run its event loop. Fails if the thread has exited.
+    pub async fn ping(&self) -> Result<(), FailoverError> {
+        self.request(Command::Ping).await
+    }
+
     /// Reports the combined result of an instance's trackers.
     pub fn set_track_effect(&self, instance: InstanceName, effect: TrackEffect) {
         self.send_event(Event::Track(instance, effect));

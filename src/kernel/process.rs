@@ -372,11 +372,11 @@ mod tests {
         wait_for_exit(pid).await;
     }
 
-    /// The systemd unit must keep the capabilities needed to run scripts as another user.
+    /// The systemd sandbox must keep the capabilities needed to run scripts as another user.
     #[test]
     #[ignore = "needs root"]
     fn unit_capabilities_allow_changing_user_as_root() {
-        let unit = include_str!("../../deploy/hamesh.service");
+        let unit = include_str!("../../deploy/sandbox.conf");
         let capabilities = unit.lines().find_map(|line| line.strip_prefix("CapabilityBoundingSet=")).unwrap();
         let capabilities: Vec<_> =
             capabilities.split(' ').map(|name| name.replace("CAP_", "+").to_lowercase()).collect();

@@ -113,7 +113,7 @@ fn copy_node(bed: &mut Testbed, node: usize, machine: &ExtraNode) -> Result<()> 
 
 fn ensure_refused(machine: &ExtraNode) -> Result<()> {
     let result = machine.host.output(hamesh(), &["run".into(), "--config".into(), machine.config_file()], TIMEOUT);
-    ensure_fails(result, &["exit status: 1", "is a clone"])
+    ensure_fails(result, &["exit status: 7", "is a clone"])
 }
 
 fn wait_clone_warning(bed: &Testbed, node: usize, original: usize) -> Result<()> {

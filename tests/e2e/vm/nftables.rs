@@ -107,7 +107,7 @@ pub fn start_without_nf_tables_fails(dir: &Path) -> Result<()> {
 
     let mut daemon = Daemon::bootstrap(&network.director, "", &config_without_services())?;
     let status = daemon.wait_exit()?;
-    ensure!(status.code() == Some(1), "hamesh ended with {status}");
+    ensure!(status.code() == Some(78), "hamesh ended with {status}");
     ensure!(daemon.log()?.contains("nf_tables"), "the error does not mention nf_tables");
 
     // Events also reveal an address that was removed again before the exit.

@@ -1,0 +1,41 @@
+//! Distinguishes the failures that need an operator from those that a restart may resolve.
+
+use crate::config::ConfigErrors;
+use crate::failover::FailoverError;
+use crate::mesh::pki::identity::IdentityError;
+use hamesh_fencing::gate::GateError;
+use hamesh_raft::StoreError;
+
+/// Why the daemon has exited.
+#[derive(Debug, thiserror::Error)]
+pub enum DaemonError {
+    /// The cluster does not accept this node.
+    #[error("the cluster refused this node: {0}")]
+    Refused(String),
+    /// The configuration, the data directory or the host must be changed before the daemon can run.
+    #[error("{0:#}")]
+    Unusable(anyhow::Error),
+    /// Another start may succeed.
+    #[error("{0:#}")]
+    Transient(anyhow::Error),
+}
+
+impl From<anyhow::Error> for DaemonError {
+    /// An unknown error counts as transient, because a needless restart does less harm than a missing one.
+    fn from(error: anyhow::Error) -> Self {
+        match error.downcast::<Self>() {
+            Ok(classified) => classified,
+            Err(error) if is_permanent(&error) => Self::Unusable(error),
+            Err(error) => Self::Transient(error),
+        }
+    }
+}
+
+fn is_permanent(error: &anyhow::Error) -> bool {
+    use FailoverError::{Gate, GuardUnsupported, OtherMaster};
+    use IdentityError::{Corrupt, Exposed, NotAMember};
+    error.is::<ConfigErrors>()
+        || matches!(error.downcast_ref(), Some(NotAMember(_) | Exposed { .. } | Corrupt { .. }))
+        || matches!(error.downcast_ref(), Some(StoreError::Corrupt { .. } | StoreError::UnsupportedVersion { .. }))
+        || matches!(error.downcast_ref(), Some(OtherMaster(_) | GuardUnsupported | Gate(GateError::NoNfTables)))
+}
