@@ -14,8 +14,14 @@ use std::path::{Path, PathBuf};
 #[derive(clap::Subcommand)]
 pub enum ConfigCommand {
     /// Validate a hamesh.toml, cluster.toml or keepalived.conf.
+    #[command(after_help = "Examples:
+  hamesh config check /etc/hamesh/hamesh.toml
+  hamesh config check /etc/keepalived/keepalived.conf")]
     Check(InputArgs),
     /// Print a keepalived.conf as an equivalent cluster.toml.
+    #[command(
+        after_help = "Examples:\n  hamesh config convert /etc/keepalived/keepalived.conf --node lb1 > cluster.toml"
+    )]
     Convert {
         #[command(flatten)]
         input: InputArgs,

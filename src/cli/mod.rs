@@ -3,6 +3,7 @@
 mod client;
 mod config;
 mod exit;
+mod generate;
 mod guard;
 mod log;
 mod node;
@@ -15,12 +16,17 @@ mod vip;
 
 use crate::api::command::AdminCommand;
 use crate::lvs::IpvsMode;
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use std::process::ExitCode;
 
 /// Failover for virtual IPs and load balancers: VRRP on the LAN, fenced by quorum leases.
 #[derive(Parser)]
 #[command(name = "hamesh", version, propagate_version = true)]
+#[command(after_help = "Examples:
+  hamesh status                                        # show the nodes and who holds each VIP
+  hamesh vip move web --to lb2                         # move a VIP
+  hamesh config check /etc/keepalived/keepalived.conf  # test a file before migrating
+  hamesh help init                                     # show the examples of a command")]
 enum Command {
     /// Create a cluster with this node as its first member.
     Init(setup::InitArgs),
@@ -29,6 +35,9 @@ enum Command {
     /// Add this node to an existing cluster.
     Join(setup::JoinArgs),
     /// Run the daemon in the foreground.
+    #[command(after_help = "Examples:
+  hamesh run
+  hamesh run --config ./hamesh.toml --no-ipvs")]
     Run {
         #[command(flatten)]
         config: options::ConfigOption,
@@ -43,27 +52,55 @@ enum Command {
     ///
     /// keepalived keeps running VRRP, but its VIPs pass traffic only while this node holds their lease. Requires
     /// `guard = true` in the node configuration.
+    #[command(after_help = "Examples:
+  hamesh guard --check web  # as a vrrp_script of keepalived
+  hamesh guard --off        # before other software takes over the VIPs")]
     Guard(guard::GuardArgs),
     /// Show nodes, VIPs and warnings. Exits with 4 if there is no quorum.
+    #[command(after_help = "Examples:
+  hamesh status
+  hamesh status --json | jq -r '.vips[].holder'")]
     Status(options::QueryOptions),
     /// Reload this node's configuration. If it is invalid, the running configuration stays in effect.
+    #[command(after_help = "Examples:\n  hamesh reload")]
     Reload(options::DaemonOptions),
     /// Inspect virtual services and manage their real servers.
     #[command(subcommand)]
+    #[command(after_help = "Examples:
+  hamesh service show web
+  hamesh service drain web 10.0.5.11:80")]
     Service(service::ServiceCommand),
     /// Move VIP groups between nodes.
     #[command(subcommand)]
+    #[command(after_help = "Examples:
+  hamesh vip move web --to lb2
+  hamesh vip unpin web")]
     Vip(vip::VipCommand),
     /// Drain or remove nodes.
     #[command(subcommand)]
+    #[command(after_help = "Examples:
+  hamesh node drain lb1    # before maintenance
+  hamesh node undrain lb1  # afterwards")]
     Node(node::NodeCommand),
     /// Print this node's Raft log. The daemon must be stopped.
+    #[command(after_help = "Examples:
+  hamesh log | grep granted
+  hamesh log --json")]
     Log(log::LogArgs),
     /// Validate or convert configuration files.
     #[command(subcommand)]
+    #[command(after_help = "Examples:
+  hamesh config check /etc/hamesh/hamesh.toml
+  hamesh config convert /etc/keepalived/keepalived.conf > cluster.toml")]
     Config(config::ConfigCommand),
+    /// Write the man pages and shell completions.
+    #[command(hide = true)]
+    Generate(generate::GenerateArgs),
     /// Show failovers of a small cluster in private network namespaces. Needs no configuration.
     #[cfg(feature = "demo")]
+    #[command(after_help = "Examples:
+  hamesh demo
+  hamesh demo --versus keepalived")]
     Demo(hamesh_lab::demo::Options),
 }
 
@@ -89,6 +126,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Node(command) => command.run()?,
         Command::Log(args) => args.run()?,
         Command::Config(command) => command.run()?,
+        Command::Generate(args) => args.run(Command::command())?,
         #[cfg(feature = "demo")]
         Command::Demo(options) => return Ok(hamesh_lab::demo::run(&options)?),
     }

@@ -7,10 +7,13 @@ use crate::api::command::AdminCommand;
 #[derive(clap::Subcommand)]
 pub enum NodeCommand {
     /// Move VIPs and leadership away from a node, and grant it no new VIPs.
+    #[command(after_help = "Examples:\n  hamesh node drain lb1")]
     Drain(NodeArgs),
     /// Return a drained node to service.
+    #[command(after_help = "Examples:\n  hamesh node undrain lb1")]
     Undrain(NodeArgs),
     /// Permanently remove a stopped node, and free its name and address.
+    #[command(after_help = "Examples:\n  hamesh node remove lb3  # on another node, after stopping lb3")]
     Remove(NodeArgs),
 }
 

@@ -13,8 +13,12 @@ use std::net::SocketAddr;
 #[derive(clap::Subcommand)]
 pub enum ServiceCommand {
     /// List the services and count their healthy servers.
+    #[command(after_help = "Examples:\n  hamesh service list")]
     List(QueryOptions),
     /// Show the check results and connections of each server of a service.
+    #[command(after_help = "Examples:
+  hamesh service show web
+  hamesh service show web --json")]
     Show {
         /// The service, as in `[service.NAME]`.
         name: String,
@@ -22,6 +26,7 @@ pub enum ServiceCommand {
         options: QueryOptions,
     },
     /// Override the weight of a server.
+    #[command(after_help = "Examples:\n  hamesh service weight web 10.0.5.11:80 5")]
     Weight {
         #[command(flatten)]
         server: ServerArgs,
@@ -30,10 +35,13 @@ pub enum ServiceCommand {
         weight: u32,
     },
     /// Stop new connections to a server. Existing ones may finish within the service's `drain_timeout`.
+    #[command(after_help = "Examples:\n  hamesh service drain web 10.0.5.11:80")]
     Drain(ServerArgs),
     /// Remove a server from the pool immediately.
+    #[command(after_help = "Examples:\n  hamesh service disable web 10.0.5.11:80")]
     Disable(ServerArgs),
     /// Undo `weight`, `drain` or `disable`.
+    #[command(after_help = "Examples:\n  hamesh service enable web 10.0.5.11:80")]
     Enable(ServerArgs),
 }
 

@@ -7,6 +7,7 @@ use crate::api::command::AdminCommand;
 #[derive(clap::Subcommand)]
 pub enum VipCommand {
     /// Move a VIP group to a node and pin it there, regardless of priorities, until that node loses it.
+    #[command(after_help = "Examples:\n  hamesh vip move web --to lb2")]
     Move {
         /// The group, as in `[vip.NAME]`.
         name: String,
@@ -17,6 +18,7 @@ pub enum VipCommand {
         daemon: DaemonOptions,
     },
     /// Remove the pin from a moved group, so that priorities apply again.
+    #[command(after_help = "Examples:\n  hamesh vip unpin web")]
     Unpin {
         /// The group, as in `[vip.NAME]`.
         name: String,
