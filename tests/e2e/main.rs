@@ -9,6 +9,7 @@ mod host;
 mod interop;
 mod members;
 mod notify;
+mod package;
 mod testbed;
 mod track;
 mod vm;
@@ -29,6 +30,7 @@ fn main() -> Result<ExitCode> {
         host::cases(),
         members::cases(),
         notify::cases(),
+        package::cases(),
         track::cases(),
         vm::cases(),
     ];

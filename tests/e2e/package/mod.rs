@@ -1,0 +1,13 @@
+//! The packages, and the installed Debian package under real systemd.
+
+mod contents;
+mod fixture;
+mod maintenance;
+mod unit;
+
+use crate::harness::TestCase;
+
+pub fn cases() -> Vec<TestCase> {
+    let modules = [contents::cases(), maintenance::cases(), unit::cases()];
+    modules.into_iter().flatten().collect()
+}

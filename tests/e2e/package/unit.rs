@@ -1,0 +1,185 @@
+//! hamesh.service and its drop-ins.
+
+use super::fixture::{Fixture, case, configure, ensure_property, init_cluster, join_cluster, unit_property};
+use crate::harness::TestCase;
+use crate::testbed::ensure_contains;
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::container::Container;
+use hamesh_lab::wait::{holds_for, wait_for};
+use std::time::{Duration, Instant};
+
+/// Many times `RestartSec`.
+const RESTART_WINDOW: Duration = Duration::from_secs(1);
+/// Replaces `WatchdogSec` where a test has to outlast it.
+const SHORT_WATCHDOG: Duration = Duration::from_secs(4);
+
+pub fn cases() -> Vec<TestCase> {
+    vec![
+        case("permanent_error_fails_the_unit_once", permanent_error_fails_the_unit_once),
+        case("crash_and_transient_error_restart_the_daemon", crash_and_transient_error_restart_the_daemon),
+        case("watchdog_restarts_a_hung_lease_thread", watchdog_restarts_a_hung_lease_thread).needs(&["perl"]),
+        case("watchdog_spares_slow_scripts_and_a_restart_in_place", watchdog_spares_a_healthy_daemon),
+        case("unprivileged_witness_decides_a_failover", unprivileged_witness_decides_a_failover),
+        case("scripts_are_restricted_only_by_the_optional_sandbox", scripts_are_restricted_only_by_the_sandbox),
+    ]
+}
+
+fn link_drop_in(node: &Container, file: &str) -> Result<()> {
+    node.bash(&format!(
+        "mkdir -p /etc/systemd/system/hamesh.service.d
+         ln -s /usr/share/hamesh/{file} /etc/systemd/system/hamesh.service.d/
+         systemctl daemon-reload"
+    ))
+    .map(drop)
+}
+
+fn permanent_error_fails_the_unit_once(lab: &Fixture) -> Result<()> {
+    let [lb1] = lab.install(["lb1"])?;
+    let ensure_start_fails = |exit_code: &str, cause: &str| {
+        ensure!(lb1.try_bash("systemctl start hamesh")?.code == Some(1), "the start succeeded; expected: {cause}");
+        holds_for(RESTART_WINDOW, || ensure_property(&lb1, "ActiveState", "failed"))?;
+        ensure_property(&lb1, "NRestarts", "0")?;
+        ensure_property(&lb1, "ExecMainStatus", exit_code)?;
+        ensure_contains(&lb1.journal("hamesh")?, &[cause])?;
+        ensure_contains(&unit_property(&lb1, "StatusText")?, &[cause])
+    };
+    ensure_start_fails("78", "/etc/hamesh/hamesh.toml")?;
+    configure(&lb1, "director", "no_such_key = 1")?;
+    ensure_start_fails("78", "no_such_key")?;
+    configure(&lb1, "director", "")?;
+    ensure_start_fails("78", "has not joined a cluster")?;
+
+    init_cluster(&lb1)?;
+    lb1.bash("systemctl stop hamesh; cp -a /var/lib/hamesh /root/good; rm /var/lib/hamesh/raft.redb")?;
+    ensure_start_fails("78", "the Raft log is missing")?;
+    lb1.bash("cp -a /root/good/. /var/lib/hamesh; echo -n 'it is a clone' >/var/lib/hamesh/refused")?;
+    ensure_start_fails("7", "the cluster refused this node: it is a clone")
+}
+
+fn crash_and_transient_error_restart_the_daemon(lab: &Fixture) -> Result<()> {
+    let [lb1] = lab.install(["lb1"])?;
+    configure(&lb1, "director", "")?;
+    init_cluster(&lb1)?;
+    ensure!(lb1.status()?.cluster.quorum, "the unit was started before the node had a quorum");
+
+    lb1.bash("systemctl kill --signal=KILL hamesh")?;
+    wait_for("a restart", || ensure_property(&lb1, "NRestarts", "1"))?;
+    wait_for("readiness", || ensure_property(&lb1, "ActiveState", "active"))?;
+
+    // The node's address is missing, as it can be early in a boot. systemd's default is to give up after five starts.
+    let address = format!("{}/24 dev eth0", lb1.address());
+    lb1.bash(&format!("systemctl stop hamesh; ip address del {address}; systemctl --no-block start hamesh"))?;
+    wait_for("six restarts", || {
+        ensure!(unit_property(&lb1, "NRestarts")?.parse::<u32>()? > 6, "too few restarts");
+        Ok(())
+    })?;
+    lb1.bash(&format!("ip address add {address}"))?;
+    wait_for("readiness", || ensure_property(&lb1, "ActiveState", "active"))?;
+    lab.wait_owner("lb1")
+}
+
+fn watchdog_restarts_a_hung_lease_thread(lab: &Fixture) -> Result<()> {
+    let [lb1] = lab.install(["lb1"])?;
+    configure(&lb1, "director", "")?;
+    init_cluster(&lb1)?;
+    let wait_for_restart = |count: usize| {
+        wait_for("a restart", || ensure_property(&lb1, "NRestarts", &count.to_string()))?;
+        ensure!(lb1.journal("hamesh")?.matches("Watchdog timeout").count() == count, "not restarted by the watchdog");
+        wait_for("readiness", || ensure_property(&lb1, "ActiveState", "active"))?;
+        lab.wait_owner("lb1")
+    };
+    lb1.bash("systemctl kill --signal=STOP hamesh")?;
+    wait_for_restart(1)?;
+
+    // PTRACE_SEIZE and PTRACE_INTERRUPT stop one thread. The tracer exits when that thread is killed.
+    let pid = unit_property(&lb1, "MainPID")?;
+    let thread = lb1.bash(&format!("grep -lx lease /proc/{pid}/task/*/comm | head -n 1 | cut -d / -f 5"))?;
+    let trace = format!("syscall({}, $_, {}, 0, 0) == 0 or die $! for 0x4206, 0x4207", libc::SYS_ptrace, thread.trim());
+    lb1.write("/root/hang.pl", format!("{trace}; waitpid(-1, 0x40000000) for 1, 2"))?;
+    lb1.bash("systemd-run perl /root/hang.pl")?;
+    wait_for_restart(2)
+}
+
+fn watchdog_spares_a_healthy_daemon(lab: &Fixture) -> Result<()> {
+    let [lb1] = lab.install(["lb1"])?;
+    let (watchdog, longer) = (SHORT_WATCHDOG.as_secs(), SHORT_WATCHDOG + Duration::from_secs(1));
+    lb1.write("/etc/systemd/system/hamesh.service.d/short.conf", format!("[Service]\nWatchdogSec={watchdog}\n"))?;
+    let script = |name| {
+        let command = format!("sleep {} && touch /run/{name}", longer.as_secs());
+        format!("{name} = {{ command = ['/bin/sh', '-c', '{command}'], timeout = '60s' }}")
+    };
+    configure(&lb1, "director", &format!("[notify]\n{}\n{}", script("startup"), script("shutdown")))?;
+    init_cluster(&lb1)?;
+    lb1.bash("test -e /run/startup; /usr/libexec/hamesh/restart-in-place")?;
+    holds_for(longer, || ensure_property(&lb1, "NRestarts", "0"))?;
+    // Without `systemctl stop`, systemd does not know of the stop unless the daemon reports it.
+    lb1.bash("systemctl kill --signal=TERM --kill-who=main hamesh")?;
+    wait_for("the shutdown script", || lb1.bash("test -e /run/shutdown"))?;
+    let journal = lb1.journal("hamesh")?;
+    ensure!(!journal.contains("Watchdog timeout"), "the watchdog has fired");
+    ensure_contains(&journal, &["restarting in place"])
+}
+
+fn unprivileged_witness_decides_a_failover(lab: &Fixture) -> Result<()> {
+    let [mut lb1, lb2, witness] = lab.install(["lb1", "lb2", "witness"])?;
+    let start = Instant::now();
+    configure(&lb1, "director", "")?;
+    init_cluster(&lb1)?;
+    link_drop_in(&witness, "witness.conf")?;
+    for (node, role) in [(&lb2, "director"), (&witness, "witness")] {
+        configure(node, role, "")?;
+        join_cluster(node, &lb1, role)?;
+    }
+    witness.bash("systemctl reload hamesh")?;
+    lab.install_package(&witness)?;
+    ensure_contains(&witness.journal("hamesh")?, &["restarting in place"])?;
+
+    let user = witness.bash("id -u hamesh")?.trim().to_owned();
+    ensure!(user != "0", "the user hamesh is root");
+    let process = witness.read(&format!("/proc/{}/status", unit_property(&witness, "MainPID")?))?;
+    let none = "0000000000000000";
+    let [uid, permitted, bounding] =
+        [format!("Uid:\t{user}\t{user}\t{user}\t{user}"), format!("CapPrm:\t{none}"), format!("CapBnd:\t{none}")];
+    ensure_contains(&process, &[&uid, &permitted, &bounding, "NoNewPrivs:\t1"])?;
+
+    wait_for("three voters", || {
+        let status = lb2.status()?;
+        ensure!(status.nodes.iter().filter(|node| node.voter && node.reachable).count() == 3, "{:?}", status.nodes);
+        ensure!(status.vip().context("no VIP")?.candidates.len() == 2, "lb2 is not a candidate");
+        Ok(())
+    })?;
+    lab.wait_owner("lb1")?;
+    lb1.power_off()?;
+    lab.wait_owner("lb2")?;
+    lb1.power_on()?;
+    lab.wait_owner("lb1")?;
+    ensure!(lab.observer().overlap(start, Instant::now(), |_| true).is_zero(), "the VIP had two owners");
+    ensure_property(&witness, "NRestarts", "0")
+}
+
+fn scripts_are_restricted_only_by_the_sandbox(lab: &Fixture) -> Result<()> {
+    let [lb1] = lab.install(["lb1"])?;
+    let script = "#!/bin/sh
+        touch /usr/local/written && echo write
+        chmod 600 /srv/foreign && echo chmod
+        mount -t tmpfs tmpfs /srv/mount && echo mount
+        unshare --net true && echo unshare
+        setpriv --reuid=nobody true && echo setuid";
+    lb1.write("/etc/hamesh/probe", script)?;
+    lb1.bash("chmod +x /etc/hamesh/probe; mkdir -p /srv/mount; install -o nobody /dev/null /srv/foreign")?;
+    configure(
+        &lb1,
+        "director",
+        "[notify]\nstartup = { command = ['/bin/sh', '-c', '/etc/hamesh/probe >/run/probe'] }",
+    )?;
+    init_cluster(&lb1)?;
+    let permitted = lb1.read("/run/probe")?;
+    ensure!(permitted == "write\nchmod\nmount\nunshare\nsetuid\n", "without the sandbox: {permitted}");
+    lb1.bash("mountpoint /srv/mount").context("the script's mount is not visible on the host")?;
+
+    link_drop_in(&lb1, "sandbox.conf")?;
+    lb1.bash("systemctl restart hamesh")?;
+    let permitted = lb1.read("/run/probe")?;
+    ensure!(permitted == "setuid\n", "in the sandbox: {permitted}");
+    lab.wait_owner("lb1")
+}
