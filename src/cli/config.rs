@@ -17,7 +17,13 @@ pub enum ConfigCommand {
     #[command(after_help = "Examples:
   hamesh config check /etc/hamesh/hamesh.toml
   hamesh config check /etc/keepalived/keepalived.conf")]
-    Check(InputArgs),
+    Check {
+        #[command(flatten)]
+        input: InputArgs,
+        /// Fail if there are warnings.
+        #[arg(long)]
+        strict: bool,
+    },
     /// Print a keepalived.conf as an equivalent cluster.toml.
     #[command(
         after_help = "Examples:\n  hamesh config convert /etc/keepalived/keepalived.conf --node lb1 > cluster.toml"
@@ -43,7 +49,7 @@ pub struct InputArgs {
 impl ConfigCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Check(InputArgs { file, id }) => check(&file, id.as_deref())?,
+            Self::Check { input, strict } => check(&input.file, input.id.as_deref(), strict)?,
             Self::Convert { input, node } => {
                 print!("{}", config::convert(&input.file, node.as_deref(), input.id.as_deref())?);
             }
@@ -52,24 +58,29 @@ impl ConfigCommand {
     }
 }
 
-fn check(file: &Path, id: Option<&str>) -> Result<(), Failure> {
+fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     // A daemon that validates an upgrade ignores warnings, so the slow host checks are skipped for it.
     let check_host = !is_upgrade_check()?;
-    for warning in config::check(file, id)? {
-        println!("{warning}");
-    }
+    let mut warnings: Vec<_> = config::check(file, id)?.iter().map(ToString::to_string).collect();
     // `load` accepts only a hamesh.toml. Other files may be meant for another host.
     if check_host
         && let Ok(config) = config::load(file)
         && config.node.role == Role::Director
     {
-        print_host_warnings(&config);
+        warnings.extend(host_warnings(&config).iter().map(|warning| format!("warning: {warning}")));
+    }
+    for warning in &warnings {
+        println!("{warning}");
+    }
+    if strict && !warnings.is_empty() {
+        return Err(format!("{} has warnings, which --strict treats as errors", file.display()).into());
     }
     println!("{}: ok", file.display());
     Ok(())
 }
 
-fn print_host_warnings(config: &Config) {
+fn host_warnings(config: &Config) -> Vec<String> {
+    let mut warnings = Vec::new();
     for (name, instance) in config.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
         // hamesh creates the macvlan devices, so only their parents must exist.
         let macvlans = instance.macvlans();
@@ -77,16 +88,17 @@ fn print_host_warnings(config: &Config) {
         let tracked = instance.secondary_interfaces().into_iter().filter(|name| !instance.is_untracked_interface(name));
         let required: BTreeSet<&str> = tracked.map(underlying).chain([instance.interface.as_str()]).collect();
         for interface in required.into_iter().filter(|interface| if_nametoindex(*interface).is_err()) {
-            println!("warning: vip.{name} will be in FAULT: interface {interface} does not exist");
+            warnings.push(format!("vip.{name} will be in FAULT: interface {interface} does not exist"));
         }
     }
     for (name, script) in &config.scripts {
         // keepalived ignores a script that it cannot run, so this failure can be new after a migration.
         if let Err(error) = check_runnable(&script.command, script.user.as_deref()) {
-            println!("warning: track_script.{name} will fail: {error}");
+            warnings.push(format!("track_script.{name} will fail: {error}"));
         }
         if !config.node.guard && script.command.windows(2).any(|args| args == ["guard", "--check"]) {
-            println!("warning: track_script.{name} will fail: `guard --check` requires guard mode. Remove the script");
+            warnings
+                .push(format!("track_script.{name} will fail: `guard --check` requires guard mode. Remove the script"));
         }
     }
     for (name, service) in &config.services {
@@ -95,12 +107,13 @@ fn print_host_warnings(config: &Config) {
             check_runnable(command, user.as_deref()).err().map(|error| error.to_string())
         });
         for error in BTreeSet::from_iter(errors) {
-            println!("warning: service.{name} has a check script that cannot run: {error}");
+            warnings.push(format!("service.{name} has a check script that cannot run: {error}"));
         }
     }
-    forwarding_warnings(config).for_each(|warning| println!("warning: {warning}"));
+    warnings.extend(forwarding_warnings(config).map(|warning| warning.to_string()));
     // An unprivileged user cannot query nf_tables, and gets no warning.
     if matches!(Gate::is_supported(), Ok(false)) {
-        println!("warning: {}", GateError::NoNfTables);
+        warnings.push(GateError::NoNfTables.to_string());
     }
+    warnings
 }

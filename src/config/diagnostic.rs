@@ -77,6 +77,7 @@ pub struct Diagnostic {
     /// A second labelled location, such as an earlier definition.
     related: Option<Spanned<String>>,
     blocks_migration: bool,
+    is_unclosed_block: bool,
 }
 
 impl Diagnostic {
@@ -90,6 +91,7 @@ impl Diagnostic {
             help: None,
             related: None,
             blocks_migration: false,
+            is_unclosed_block: false,
         }
     }
 
@@ -127,6 +129,17 @@ impl Diagnostic {
 
     pub(super) fn related(self, span: &Span, label: impl Into<String>) -> Self {
         Self { related: Some(Spanned { value: label.into(), span: span.clone() }), ..self }
+    }
+
+    /// Marks a warning about a block that is still open at the end of the input.
+    pub(super) fn unclosed_block(self) -> Self {
+        Self { is_unclosed_block: true, ..self }
+    }
+
+    /// Whether a partly written file would explain the problem: an unclosed block, or a last line that is incomplete.
+    pub(super) fn suggests_truncation(&self) -> bool {
+        let rest = self.span.start().and_then(|start| self.span.file.text.get(start..));
+        self.is_unclosed_block || rest.is_some_and(|rest| !rest.contains('\n') && !rest.trim_end().ends_with('}'))
     }
 }
 
@@ -204,11 +217,14 @@ pub struct ParseContext {
     pub files: Box<dyn FileSource>,
     diagnostics: RefCell<Vec<Diagnostic>>,
     included: RefCell<BTreeMap<PathBuf, bool>>,
+    /// The consequence of an error, while [`Self::recover`] is running.
+    fallback: RefCell<Option<String>>,
 }
 
 impl ParseContext {
     pub fn new(files: impl FileSource + 'static) -> Self {
-        Self { files: Box::new(files), diagnostics: RefCell::default(), included: RefCell::default() }
+        let (diagnostics, included, fallback) = Default::default();
+        Self { files: Box::new(files), diagnostics, included, fallback }
     }
 
     pub fn read(&self, path: &Path) -> io::Result<Arc<SourceFile>> {
@@ -221,8 +237,35 @@ impl ParseContext {
         self.read(path).inspect_err(|error| self.error(&span, format!("cannot read the file: {error}"))).ok()
     }
 
-    pub fn report(&self, diagnostic: Diagnostic) {
+    pub fn report(&self, mut diagnostic: Diagnostic) {
+        if let (Severity::Error, Some(fallback)) = (diagnostic.severity, self.fallback.borrow().as_ref()) {
+            diagnostic.severity = Severity::Warning;
+            diagnostic.message = format!("{}; {fallback}", diagnostic.message);
+        }
         self.diagnostics.borrow_mut().push(diagnostic);
+    }
+
+    /// Runs `parse`, and reports its errors as warnings of the form "PROBLEM; FALLBACK". `fallback` states what the
+    /// caller does instead, such as "the route is skipped". If calls are nested, the innermost applies.
+    pub fn recover<T>(&self, fallback: impl Into<String>, parse: impl FnOnce() -> T) -> T {
+        self.with_fallback(Some(fallback.into()), parse)
+    }
+
+    /// Runs `parse`, whose errors remain errors even within [`Self::recover`].
+    pub fn without_recovery<T>(&self, parse: impl FnOnce() -> T) -> T {
+        self.with_fallback(None, parse)
+    }
+
+    /// Like [`Self::reject`], but an error remains an error even within [`Self::recover`].
+    pub fn refuse<T>(&self, diagnostic: Diagnostic) -> Option<T> {
+        self.without_recovery(|| self.reject(diagnostic))
+    }
+
+    fn with_fallback<T>(&self, fallback: Option<String>, parse: impl FnOnce() -> T) -> T {
+        let outer = self.fallback.replace(fallback);
+        let parsed = parse();
+        self.fallback.replace(outer);
+        parsed
     }
 
     /// Returns the diagnostics reported so far.

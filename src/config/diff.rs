@@ -1,6 +1,8 @@
 //! Compares the running configuration with a newly loaded one.
 
+use super::diagnostic::Diagnostic;
 use super::schema::Config;
+use super::source::SourceFile;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -66,6 +68,20 @@ pub fn emptied_file<'a>(old: &Config, new: &'a Config) -> Option<&'a Path> {
     }
     let empty_includes = new.included.iter().filter(|(_, has_content)| !**has_content);
     empty_includes.map(|(path, _)| path.as_path()).find(|path| old.included.get(*path) == Some(&true))
+}
+
+/// Finds a warning which suggests that a file was only partly written. A file that already had such a warning may
+/// still be edited, as long as it does not become shorter.
+pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
+    let is_shorter = |new: &str, old: &str| {
+        let (new, old) = (new.trim_end(), old.trim_end());
+        new.lines().count() < old.lines().count() || new != old && old.starts_with(new)
+    };
+    let was_accepted = |file: &SourceFile| {
+        let earlier = old.warnings.iter().filter(|warning| warning.suggests_truncation());
+        earlier.map(|warning| &warning.span.file).any(|old| old.path == file.path && !is_shorter(&file.text, &old.text))
+    };
+    new.warnings.iter().find(|warning| warning.suggests_truncation() && !was_accepted(&warning.span.file))
 }
 
 /// Whether `instance` joins or leaves a sync group, or its sync group gains or loses a member.

@@ -1,5 +1,7 @@
 //! Detects the format of a configuration file from its contents.
 
+use super::keepalived::is_top_level_block;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileFormat {
     /// `hamesh.toml`
@@ -16,7 +18,13 @@ impl FileFormat {
         let Some(first) = lines.clone().next() else { return Self::Node };
         // TOML starts with a section or an assignment. keepalived uses `=` only in preprocessor lines and in blocks.
         let is_assignment = first.split('{').next().unwrap_or_default().contains('=');
-        if first.starts_with(['$', '@', '~']) || !(first.starts_with('[') || is_assignment) {
+        // keepalived skips stray text before its first block, such as a pasted shell prompt.
+        let starts_block =
+            |line: &str| !line.contains('=') && line.split([' ', '\t', '{']).next().is_some_and(is_top_level_block);
+        if lines.clone().any(starts_block)
+            || first.starts_with(['$', '@', '~'])
+            || !(first.starts_with('[') || is_assignment)
+        {
             return Self::Keepalived;
         }
         let is_node_key = |line: &str| {

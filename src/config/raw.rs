@@ -113,6 +113,7 @@ pub struct RawInstance {
     pub interval: Spanned<Duration>,
     pub addresses: Vec<Spanned<IpNet>>,
     pub excluded: Vec<Spanned<IpNet>>,
+    pub advertised_only: Vec<IpAddr>,
     pub address_options: BTreeMap<IpAddr, AddressOptions>,
     pub priority: Option<u8>,
     pub accept: bool,
@@ -149,6 +150,7 @@ impl RawInstance {
     /// Returns the family of the first address, unicast peer or multicast group. The default is IPv4.
     pub fn family(&self) -> Family {
         let address = self.addresses.first().map(|first| first.value.addr());
+        let address = address.or(self.advertised_only.first().copied());
         let peer = self.unicast.as_ref().and_then(|unicast| Some(unicast.value.peers.first()?.address));
         let multicast = self.multicast.as_ref().map(|group| group.value);
         address.or(peer).or(multicast).map_or(Family::V4, Family::of)
@@ -214,6 +216,7 @@ impl RawInstance {
             interval: self.interval.value,
             addresses: self.addresses.into_iter().map(|address| address.value).collect(),
             excluded: self.excluded.into_iter().map(|address| address.value).collect(),
+            advertised_only: self.advertised_only,
             priority: self.priority,
             accept: self.accept,
             nopreempt: self.nopreempt,
@@ -274,6 +277,40 @@ pub struct RawService {
 }
 
 impl RawService {
+    /// Returns an IPVS key for each listen address and firewall mark.
+    pub fn keys(&self) -> Vec<Spanned<ServiceKey>> {
+        let default_family = self.default_mark_family();
+        let address_key = |address: SocketAddr| ServiceKey::Address(self.config.protocol, address.into());
+        let mark_key = |(mark, family): Mark| ServiceKey::Mark(mark, family.unwrap_or(default_family));
+        let addresses = self.listen.iter().map(|address| address.clone().map(address_key));
+        addresses.chain(self.mark.iter().map(|mark| mark.clone().map(mark_key))).collect()
+    }
+
+    /// Keeps the listen addresses and firewall marks whose key passes `keep`.
+    pub fn retain_keys(&mut self, keep: impl Fn(ServiceKey) -> bool) {
+        let mut keys = self.keys().into_iter();
+        let mut keep_next = || keys.next().is_some_and(|key| keep(key.value));
+        self.listen.retain(|_| keep_next());
+        self.mark.retain(|_| keep_next());
+    }
+
+    /// Iterates over the real servers, followed by the sorry server.
+    pub fn destinations(&self) -> impl Iterator<Item = (SocketAddr, Forwarding, &Span)> {
+        let servers = self.servers.iter().map(|server| (server.value.address, server.value.forwarding, &server.span));
+        servers.chain(self.sorry_server.iter().map(|sorry| (sorry.value.0, sorry.value.1, &sorry.span)))
+    }
+
+    /// Infers the family of firewall marks. Tunnelled servers are the last resort, because a tunnel can cross families.
+    fn default_mark_family(&self) -> Family {
+        let untunnelled = self.destinations().find(|(_, forwarding, _)| !matches!(forwarding, Forwarding::Tunnel(_)));
+        untunnelled
+            .map(|(address, ..)| address)
+            .or_else(|| Some(self.listen.first()?.value))
+            // As in keepalived, IPv4 wins if the tunnelled servers are mixed.
+            .or_else(|| self.destinations().map(|(address, ..)| address).min_by_key(SocketAddr::is_ipv6))
+            .map_or(Family::V4, |address| Family::of(address.ip()))
+    }
+
     pub fn build(self, listen: Vec<ServiceKey>) -> (String, ServiceConfig) {
         let servers = self.servers.into_iter().map(|server| server.value).collect();
         let sorry_server = self.sorry_server.map(|sorry| sorry.value);

@@ -94,6 +94,7 @@ fn deploy_examples_are_valid() {
         interval: Duration::from_secs(1),
         addresses: vec!["203.0.113.10/24".parse().unwrap()],
         excluded: Vec::new(),
+        advertised_only: Vec::new(),
         address_options: BTreeMap::new(),
         priority: Some(200),
         accept: true,

@@ -6,7 +6,7 @@ use crate::api::command_handler::ReloadRequest;
 use crate::bfd::{Bfd, BfdError};
 use crate::cluster::facts::publish_config;
 use crate::config::diff::{self, DisruptiveChange};
-use crate::config::{self, Config, ConfigErrors};
+use crate::config::{self, Config, ConfigErrors, Diagnostic};
 use crate::failover::{Failover, FailoverError, StaticNetwork};
 use crate::lvs::{Lvs, LvsError};
 use crate::notify::{FifoError, NotifyHandle, open_fifos};
@@ -32,6 +32,8 @@ enum ReloadError {
     NoServices,
     #[error("{0} is empty or missing and may be truncated; put a comment line in it if this is intended")]
     EmptiedFile(PathBuf),
+    #[error("the file may be truncated; correct this problem and reload again:\n{0}")]
+    Truncated(Box<Diagnostic>),
     #[error("the sync group of vip.{0} cannot change while this node holds it; restart hamesh to apply the change")]
     HeldSyncGroup(GroupName),
     #[error(transparent)]
@@ -116,6 +118,9 @@ impl Reloader {
         }
         if let Some(path) = diff::emptied_file(old, new) {
             return Err(ReloadError::EmptiedFile(path.to_owned()));
+        }
+        if let Some(warning) = diff::truncation(old, new) {
+            return Err(ReloadError::Truncated(Box::new(warning.clone())));
         }
         if new.instances.is_empty() && !old.instances.is_empty() {
             return Err(ReloadError::NoGroups);

@@ -4,15 +4,13 @@
 //! statements are dropped before they are interpreted, so they may use features that hamesh lacks.
 
 use super::keywords::KeywordSet;
-use super::lexer::{Statement, Word};
+use super::lexer::{Statement, Word, with_keyword};
 use super::{timing, vrrp};
 use crate::config::diagnostic::{Diagnostic, ParseContext};
 use crate::config::raw::RawInstance;
 
-// `net_namespace` and `use_ipvlan` are kept so that they are rejected: they would hide the VIPs from the guard.
 const GLOBAL_KEYWORDS: KeywordSet = KeywordSet(
-    "vrrp_strict vrrp_mcast_group4 vrrp_mcast_group6 vrrp_version v3_checksum_as_v2 vrrp_check_unicast_src vmac_prefix
-     net_namespace",
+    "vrrp_strict vrrp_mcast_group4 vrrp_mcast_group6 vrrp_version v3_checksum_as_v2 vrrp_check_unicast_src vmac_prefix",
 );
 const INSTANCE_KEYWORDS: KeywordSet = KeywordSet(
     "strict_mode dont_track_primary use_vmac use_vmac_addr state interface virtual_router_id priority advert_int
@@ -27,7 +25,7 @@ pub(super) fn retain_relevant(statements: &mut Vec<Statement>) {
             "global_defs" => &[GLOBAL_KEYWORDS, timing::GLOBAL_KEYWORDS],
             "vrrp_instance" => &[INSTANCE_KEYWORDS, timing::INSTANCE_KEYWORDS, vrrp::TRANSPORT_KEYWORDS],
             "vrrp_sync_group" => &[KeywordSet("group")],
-            keyword => return keyword == "garp_group",
+            keyword => return matches!(keyword, "garp_group" | "net_namespace"),
         };
         if let Some(block) = &mut statement.block {
             block.retain(|line| relevant.iter().any(|set| set.contains(line.keyword())));
@@ -48,6 +46,19 @@ fn retain_interface_options(options: &mut Vec<Word>) {
         follows_dev = !follows_dev && word.value == "dev";
         keep
     });
+}
+
+/// Rejects the interfaces that keepalived creates and hamesh would replace. The guard would fence the wrong interface,
+/// or announce the wrong MAC address.
+pub(super) fn reject_hidden_vips(statements: &[Statement], cx: &ParseContext) {
+    for line in with_keyword(statements, "vrrp_instance").flat_map(Statement::children) {
+        let feature = match line.keyword() {
+            "use_ipvlan" => "`use_ipvlan`",
+            "use_vmac" if line.arguments.iter().any(|word| word.value.contains(':')) => "a custom virtual MAC address",
+            _ => continue,
+        };
+        cx.report(Diagnostic::error(line.span(), format!("guard mode does not support {feature}")).help("remove it"));
+    }
 }
 
 /// Rejects addresses with their own virtual MAC interface, which the guard does not monitor.

@@ -1,8 +1,8 @@
 //! Diagnostics for unknown keywords, and the table of keepalived keywords that hamesh ignores or rejects.
 
-use super::lexer::{Statement, Word};
+use super::lexer::Word;
 use crate::config::diagnostic::{Diagnostic, ParseContext};
-use Handling::{Ignored, Rejected};
+use Handling::{Ignored, Misplaced, Rejected};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -15,13 +15,6 @@ impl KeywordSet {
         self.iter().any(|known| known == keyword)
     }
 
-    /// Reports an error if `line` starts with one of these keywords and has a block.
-    pub fn forbid_block(self, line: &Statement, cx: &ParseContext) {
-        if line.block.is_some() && self.contains(line.keyword()) {
-            line.forbid_block(cx);
-        }
-    }
-
     fn iter(self) -> impl Iterator<Item = &'static str> {
         self.0.split_ascii_whitespace()
     }
@@ -29,13 +22,13 @@ impl KeywordSet {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Handling {
-    /// A warning: the keyword is unnecessary under hamesh.
+    /// A warning: hamesh does not need the keyword, or has an alternative.
     Ignored,
-    /// An error: skipping the keyword would change behaviour that the operator relies on.
+    /// A warning: keepalived also ignores the keyword in this block.
+    Misplaced,
+    /// An error: ignoring the keyword would change the effect on traffic.
     Rejected,
 }
-
-const WRONG_BLOCK: &str = "it is not valid in this block";
 
 /// Each row has the handling, the keywords and a help text.
 #[rustfmt::skip]
@@ -71,29 +64,35 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
     (Ignored, "timer_expired_backup thread_timer_expired", "a delayed MASTER is fenced when its lease expires"),
     (Ignored, "nat_mask", "it is also obsolete in keepalived"),
     (Ignored, "native_ipv6 debug hashed use_symlink_paths umask iproute_usr_dir iproute_etc_dir log_unknown_vrids
-        random_seed lvs_flush_onstop",
+        random_seed lvs_flush_onstop namespace_with_ipsets",
         "it does not apply to hamesh"),
-    (Rejected, "net_namespace net_namespace_ipvs namespace_with_ipsets",
+    (Rejected, "net_namespace net_namespace_ipvs",
         "start hamesh in the namespace with `NetworkNamespacePath=` in hamesh.service"),
     (Ignored, "no_track", "hamesh restores removed addresses, routes and rules without a failover"),
     (Ignored, "-nodad", "hamesh skips duplicate address detection, because the lease prevents duplicate owners"),
-    (Rejected, "track_group", "it is valid only for static addresses, routes and rules"),
-    (Rejected, "fwmark", "it is valid only in `virtual_server fwmark N`, `virtual_server_group`, checks and rules"),
-    (Rejected, "old_unicast_checksum", "upgrade the peers to keepalived 1.3.7 or later"),
+    (Misplaced, "track_group", "it is valid only for static addresses, routes and rules"),
+    (Misplaced, "fwmark", "it is valid only in `virtual_server fwmark N`, `virtual_server_group`, checks and rules"),
+    (Ignored, "old_unicast_checksum", "upgrade the peers to keepalived 1.3.7 or later"),
     (Ignored, "vrf", "an instance uses the VRF of its `interface`"),
     (Ignored, "disable_local_igmp", "a virtual MAC interface sends nothing, including IGMP, unless it holds its VIPs"),
-    (Rejected, "use_ipvlan",
-        "put the ipvlan's address on the parent interface, and select it with `mcast_src_ip` or `unicast_src_ip`"),
-    (Rejected, "set_supplementary_groups", "a script runs with one group; name it after the script's user"),
-    (Rejected, "rs_init_notifies", "use `alpha`, which runs `notify_up` after a server's first successful check"),
-    (Rejected, "reload_time_file reload_repeat reload_file",
+    (Ignored, "use_ipvlan",
+        "the VIPs are added to the parent interface, which has the same MAC address and sends the advertisements"),
+    (Ignored, "set_supplementary_groups", "a script runs with one group; name it after the script's user"),
+    (Ignored, "rs_init_notifies", "use `alpha`, which runs `notify_up` after a server's first successful check"),
+    (Ignored, "reload_time_file reload_repeat reload_file",
         "run `hamesh reload` on each node; reloads need not be simultaneous"),
-    (Rejected, "nftables_ipvs nftables_ipvs_priority nftables_ipvs_start_fwmark",
-        "remove it; each `virtual_server` is a separate IPVS service"),
-    (Rejected, "password", "decrypt the private key with `openssl pkey`"),
-    (Rejected, "allow_empty_class alt_bsux dupnames firstline", "rewrite the `regex` without this option"),
-    (Rejected, "ip_family", "it is valid only in `virtual_server`; elsewhere the address determines the family"),
-    (Rejected, "real_server group notify notify_master notify_backup notify_fault notify_stop", WRONG_BLOCK),
+    (Ignored, "nftables_ipvs nftables_ipvs_priority nftables_ipvs_start_fwmark",
+        "each `virtual_server` is a separate IPVS service"),
+    (Ignored, "password", "decrypt the private key with `openssl pkey`"),
+    (Ignored, "allow_empty_class alt_bsux dupnames firstline", "rewrite the `regex` without this option"),
+    (Misplaced, "ip_family", "it is valid only in `virtual_server`; elsewhere the address determines the family"),
+    (Misplaced, "vrrp_version", "it is valid only in `global_defs`; an instance has `version`"),
+    (Misplaced, "lb_kind", "it is valid only in `virtual_server`; a real server has `lvs_method`"),
+    (Misplaced, "nb_get_retry", "it is valid only in `HTTP_GET` and `SSL_GET`; use `retry`"),
+    (Misplaced, "global_defs vrrp_instance vrrp_sync_group vrrp_script virtual_server real_server group authentication
+        virtual_ipaddress unicast_peer track_script track_interface notify notify_master notify_backup notify_fault
+        notify_stop",
+        "check the braces above this line"),
 ];
 
 /// An index of [`UNSUPPORTED`], because `~SEQ` can repeat a bad keyword 500,000 times.
@@ -103,23 +102,27 @@ static BY_KEYWORD: LazyLock<BTreeMap<&str, (Handling, &str)>> = LazyLock::new(||
         .collect()
 });
 
-/// Whether [`report_unexpected`] only warns about `keyword`.
-pub(super) fn is_ignored(keyword: &str) -> bool {
-    matches!(BY_KEYWORD.get(keyword), Some((Ignored, _)))
-}
-
 /// Reports a keyword that the current block does not handle. `expected` provides spelling suggestions.
 pub(super) fn report_unexpected(word: &Word, expected: &[KeywordSet], cx: &ParseContext) {
     let Word { value: keyword, span } = word;
-    cx.report(match BY_KEYWORD.get(keyword.as_str()) {
-        Some((Ignored, help)) => Diagnostic::warning(span, format!("`{keyword}` has no effect")).help(*help),
-        Some((Rejected, help)) => Diagnostic::error(span, format!("`{keyword}` is not supported")).help(*help),
-        None => {
-            let candidates = expected.iter().flat_map(|set| set.iter()).chain(BY_KEYWORD.keys().copied());
-            let error = Diagnostic::error(span, format!("unknown keyword `{keyword}`"));
-            if cx.has_too_many_diagnostics() { error } else { error.did_you_mean(keyword, candidates) }
-        }
-    });
+    let error = |problem: &str| Diagnostic::error(span, format!("`{keyword}` {problem}"));
+    match BY_KEYWORD.get(keyword.as_str()) {
+        Some((Ignored, help)) => cx.report(Diagnostic::warning(span, format!("`{keyword}` has no effect")).help(*help)),
+        Some((Misplaced, help)) => cx.report(error("is not valid here").help(*help)),
+        Some((Rejected, help)) => cx.without_recovery(|| cx.report(error("is not supported").help(*help))),
+        None => cx.report(describe_unknown(word, expected, cx)),
+    }
+}
+
+fn describe_unknown(Word { value: keyword, span }: &Word, expected: &[KeywordSet], cx: &ParseContext) -> Diagnostic {
+    let error = Diagnostic::error(span, format!("unknown keyword `{keyword}`"));
+    if let Some(c) = keyword.chars().find(|c| c.is_whitespace() || *c == '\u{feff}') {
+        error.help(format!("it contains the invisible character U+{:04X}", u32::from(c)))
+    } else if cx.has_too_many_diagnostics() {
+        error
+    } else {
+        error.did_you_mean(keyword, expected.iter().flat_map(|set| set.iter()).chain(BY_KEYWORD.keys().copied()))
+    }
 }
 
 #[cfg(test)]
@@ -178,7 +181,7 @@ mod tests {
              virtual_routes virtual_rules use_vmac use_vmac_addr vmac_xmit_base use_ipvlan dont_track_primary
              track_interface track_script track_file track_process track_bfd accept no_accept promote_secondaries
              native_ipv6 linkbeat_use_polling debug kernel_rx_buf_size notify notify_master notify_backup notify_fault
-             notify_stop notify_deleted notify_master_rx_lower_pri notify_priority_changes smtp_alert vrrp_version
+             notify_stop notify_deleted notify_master_rx_lower_pri notify_priority_changes smtp_alert
              lvs_sync_daemon_interface vmac_garp_intvl thread_timer_expired",
         ),
         (
@@ -318,7 +321,7 @@ mod tests {
                     }
                     let is_rejected = message == format!("`{word}` is not supported");
                     assert!(!is_rejected || help.is_some(), "{word} in {block} has no help text");
-                    assert_ne!(help.as_deref(), Some(WRONG_BLOCK), "{word} is valid in {block}");
+                    assert!(!message.starts_with(&format!("`{word}` is not valid here")), "{word} is valid in {block}");
                 }
             }
         }
@@ -338,7 +341,7 @@ mod tests {
         let manual = include_str!("../../../deploy/docs/migrating-from-keepalived.md");
         let (_, lists) = manual.split_once("## Rejected keywords").expect("a section of rejected keywords");
         let (rejected, ignored) = lists.split_once("## Ignored keywords").expect("a section of ignored keywords");
-        for (handling, words, _) in UNSUPPORTED.iter().filter(|(.., help)| *help != WRONG_BLOCK) {
+        for (handling, words, _) in UNSUPPORTED.iter().filter(|(handling, ..)| *handling != Misplaced) {
             let section = if *handling == Ignored { ignored } else { rejected };
             for word in words.split_whitespace() {
                 assert!(section.contains(&format!("`{word}`")), "the manual omits the keyword `{word}`");

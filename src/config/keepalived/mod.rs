@@ -3,8 +3,13 @@
 //! [`lexer`] turns the file and its includes into a tree of statements. The other modules interpret the statements
 //! with keepalived's defaults. Rules that also apply to TOML files are checked later, by [`super::validate`].
 //!
-//! An unsupported feature is an error, because a director that skipped part of its configuration would appear healthy.
-//! A mistake that keepalived tolerates has the same effect here and produces a warning.
+//! A file that keepalived 2.2.7 runs has the same effect here. The statements are interpreted within
+//! [`ParseContext::recover`], so an error becomes a warning that ends in "the line is ignored". Code that has another
+//! fallback, such as a default value or skipping a whole block, names it in a nested call. [`reconcile`] then resolves
+//! conflicts between blocks, so that validation, which is strict, accepts the result.
+//!
+//! [`ParseContext::refuse`] reports the errors that remain: keepalived would not start, or hamesh cannot have the same
+//! effect on traffic.
 
 mod command;
 mod globals;
@@ -12,16 +17,20 @@ mod guard;
 mod keywords;
 mod lexer;
 mod lvs;
+mod reconcile;
 mod timing;
 mod trackers;
 mod value;
 mod vrrp;
+
+pub(super) use lexer::is_top_level_block;
 
 use super::diagnostic::{Diagnostic, ParseContext, Span};
 use super::raw::RawConfig;
 use super::source::SourceFile;
 use globals::Globals;
 use keywords::{KeywordSet, report_unexpected};
+use lexer::Statement;
 use std::sync::Arc;
 use trackers::Trackers;
 
@@ -45,21 +54,28 @@ pub(super) fn parse(file: &Arc<SourceFile>, config_id: Option<&str>, guard_mode:
     let mut statements = lexer::parse(file, &config_id, cx);
     if guard_mode {
         guard::retain_relevant(&mut statements);
+        guard::reject_hidden_vips(&statements, cx);
     }
+    let config = cx.recover("the line is ignored", || interpret(&statements, cx));
+    if guard_mode {
+        guard::reject_address_vmacs(&config.instances, cx);
+    }
+    config
+}
+
+fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     for statement in statements.iter().filter(|statement| !KEYWORDS.contains(statement.keyword())) {
         report_unexpected(&statement.head, &[KEYWORDS], cx);
     }
 
     // Each step depends on the ones before it, whatever the order of the blocks in the file.
     let mut config = RawConfig::default();
-    let globals = Globals::parse(&statements, cx);
-    let trackers = Trackers::parse(&statements, globals.script_user(), &mut config, cx);
-    vrrp::parse(&statements, &globals, &trackers, &mut config, cx);
-    if guard_mode {
-        guard::reject_address_vmacs(&config.instances, cx);
-    }
-    config.services = lvs::parse(&statements, &globals, &trackers, &config, cx);
-    config.ipvs = globals.ipvs.build(&config.instances);
+    let globals = Globals::parse(statements, cx);
+    let trackers = Trackers::parse(statements, globals.script_user(), &mut config, cx);
+    vrrp::parse(statements, &globals, &trackers, &mut config, cx);
+    config.ipvs = globals.ipvs.build(&config.instances, cx);
+    reconcile::vrrp(&mut config, cx);
+    config.services = reconcile::services(lvs::parse(statements, &globals, &trackers, &config, cx), cx);
     config.notify = globals.notify.build(cx);
     config
 }

@@ -43,13 +43,17 @@ impl TimingOptions {
     pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
         let (keyword, timing) = (line.keyword(), &mut self.timing);
         match keyword.strip_prefix("vrrp_").unwrap_or(keyword) {
-            "garp_master_delay" => self.garp_master_delay = delay(line, cx),
-            "garp_master_repeat" => self.garp_master_repeat = repeat_count(line, 1, cx),
-            "garp_master_refresh" => self.garp_master_refresh = limited_delay(MAX_GARP_REFRESH, line, cx),
+            "garp_master_delay" => self.garp_master_delay = delay(line, cx).or(self.garp_master_delay),
+            "garp_master_repeat" => self.garp_master_repeat = repeat_count(line, 1, cx).or(self.garp_master_repeat),
+            "garp_master_refresh" => {
+                self.garp_master_refresh = limited_delay(MAX_GARP_REFRESH, line, cx).or(self.garp_master_refresh)
+            }
             "garp_master_refresh_repeat" => timing.garp.refresh_repeat = repeat_count(line, 1, cx).unwrap_or(1),
-            "garp_lower_prio_delay" => self.garp_lower_prio_delay = delay(line, cx),
-            "garp_lower_prio_repeat" => self.garp_lower_prio_repeat = repeat_count(line, 0, cx),
-            "garp_extra_if" | "vmac_garp_intvl" => self.garp_extra_if = extra_interval(line, cx),
+            "garp_lower_prio_delay" => self.garp_lower_prio_delay = delay(line, cx).or(self.garp_lower_prio_delay),
+            "garp_lower_prio_repeat" => {
+                self.garp_lower_prio_repeat = repeat_count(line, 0, cx).or(self.garp_lower_prio_repeat)
+            }
+            "garp_extra_if" | "vmac_garp_intvl" => self.garp_extra_if = extra_interval(line, cx).or(self.garp_extra_if),
             "garp_interval" => timing.garp.interval = delay(line, cx).unwrap_or_default(),
             "gna_interval" => self.gna_interval = delay(line, cx).unwrap_or_default(),
             "min_garp" => self.min_garp = flag(line, cx),
@@ -117,12 +121,13 @@ fn limited_delay(max: Duration, line: &Statement, cx: &ParseContext) -> Option<D
 fn extra_interval(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let mut line = line.clone();
     line.arguments.retain(|word| word.value != "all");
+    value::optional_argument(&line, cx)?;
     limited_delay(MAX_GARP_REFRESH, &line, cx)
 }
 
 /// Parses the number of GARPs in a burst, and clamps it to `min..=255`.
 fn repeat_count(line: &Statement, min: u8, cx: &ParseContext) -> Option<u8> {
-    let count: u32 = value::parse(line, "a whole number", cx)?;
+    let count: u32 = value::number(line, 0..=u32::MAX, cx)?;
     if count > u8::MAX.into() {
         cx.warn(line.span(), format!("`{}` is reduced to the maximum of 255", line.keyword()));
     }

@@ -39,14 +39,21 @@ impl Weight {
 
     /// Parses the `arguments` after the word `weight`. `reverse` keeps its value unless they specify it.
     pub fn overridden(self, keyword: &Word, arguments: &[Word], max: i32, cx: &ParseContext) -> Option<Self> {
-        let (number, reverse) = match arguments {
-            [number] => (number, self.reverse),
-            [number, word] if word.value == "reverse" => (number, true),
-            [number, word] if word.value == "noreverse" => (number, false),
-            _ => return cx.fail(&keyword.span, "expected `weight N [reverse|noreverse]`"),
+        let Some((number, options)) = arguments.split_first() else {
+            return cx.fail(&keyword.span, "expected `weight N [reverse|noreverse]`");
         };
-        let value = number.value.parse().ok().filter(|value| (-max..=max).contains(value));
-        let value = value.or_else(|| cx.fail(&number.span, format!("`weight` must be between -{max} and {max}")))?;
+        let reverse = match options.first() {
+            Some(word) if word.value == "reverse" => true,
+            Some(word) if word.value == "noreverse" => false,
+            Some(word) => {
+                cx.warn(&word.span, format!("unknown option `{}`; it is ignored, as in keepalived", word.value));
+                self.reverse
+            }
+            None => self.reverse,
+        };
+        let fallback = format!("{} is used", self.value);
+        let value = cx.recover(fallback, || value::leading_number(number, "`weight`", -max..=max, cx));
+        let value = value.unwrap_or(self.value);
         Some(Self { value, reverse })
     }
 }
@@ -77,7 +84,7 @@ impl Trackers {
     /// Parses the definitions, and adds the scripts, BFD sessions and initial file contents to `config`.
     pub fn parse(statements: &[Statement], user: Option<&str>, config: &mut RawConfig, cx: &ParseContext) -> Self {
         let blocks = |keyword| with_keyword(statements, keyword);
-        let scripts = collect_named(blocks("vrrp_script"), cx, |name, block| Some(parse_script(name, block, user, cx)));
+        let scripts = collect_named(blocks("vrrp_script"), cx, |name, block| parse_script(name, block, user, cx));
         config.scripts = scripts.iter().map(|(name, script)| (name.clone(), script.object.clone())).collect();
         let files = blocks("track_file").chain(blocks("vrrp_track_file"));
         Self {
@@ -107,14 +114,13 @@ fn collect_named<'a, T>(
     by_name
 }
 
-/// Returns a script even after an error, so that references to it cause no further errors.
-fn parse_script(name: &Word, block: &Statement, user: Option<&str>, cx: &ParseContext) -> Tracker<TrackScript> {
+fn parse_script(name: &Word, block: &Statement, user: Option<&str>, cx: &ParseContext) -> Option<Tracker<TrackScript>> {
     const KEYWORDS: KeywordSet = KeywordSet("script interval timeout weight rise fall user init_fail");
     let (mut command, mut user, mut weight) = (None, user.map(str::to_owned), Weight::default());
     let (mut interval, mut timeout) = (Duration::from_secs(1), None);
     let (mut rise, mut fall, mut init_fail) = (1, 1, false);
-    let count = |line| value::parse(line, "a whole number", cx).unwrap_or(1_u32).max(1);
-    for line in block.require_block(cx) {
+    let count = |line| value::number(line, 0..=u32::MAX, cx).unwrap_or(1).max(1);
+    for line in block.children() {
         match line.keyword() {
             "script" => command = Some(command::parse_argv(line, cx)),
             "interval" => interval = script_duration(line, cx).unwrap_or(interval),
@@ -126,20 +132,22 @@ fn parse_script(name: &Word, block: &Statement, user: Option<&str>, cx: &ParseCo
             "init_fail" => init_fail = true,
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
-        KEYWORDS.forbid_block(line, cx);
     }
     if user.is_none() {
         let message = format!("`vrrp_script {}` runs as the daemon's user", name.value);
         let help = "the user keepalived_script does not exist; set `user` or `script_user`";
         cx.report(Diagnostic::warning(&name.span, message).help(help));
     }
-    let command = value::require(command, "script", block, cx).flatten().unwrap_or_default();
+    let command = value::require(command.flatten(), "script", block, cx)?;
     let timeout = timeout.unwrap_or(interval);
-    Tracker { object: TrackScript { command, user, interval, timeout, rise, fall, init_fail }, weight }
+    Some(Tracker { object: TrackScript { command, user, interval, timeout, rise, fall, init_fail }, weight })
 }
 
 /// Returns `None` for 0, which selects the default.
 fn script_duration(line: &Statement, cx: &ParseContext) -> Option<Duration> {
+    if value::decimal_seconds(&line.arguments.first().unwrap_or(&line.head).value).is_none() {
+        return value::number(line, 1..=u32::MAX, cx).map(|seconds| Duration::from_secs(seconds.into()));
+    }
     let duration = value::spanned_seconds(line, cx).filter(|duration| !duration.value.is_zero())?;
     if duration.value < MIN_SCRIPT_INTERVAL {
         return cx.fail(&duration.span, format!("`{}` must be at least {MIN_SCRIPT_INTERVAL:?}", line.keyword()));
@@ -152,8 +160,8 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
         KeywordSet("process param_match weight quorum quorum_max delay fork_delay terminate_delay full_command");
     let (mut command, mut arguments, mut weight) = (Vec::new(), None, Weight::default());
     let (mut min_count, mut max_count, mut delays) = (1, None, UpDownDelays::default());
-    for line in block.require_block(cx) {
-        let count = || value::parse::<u32>(line, "a whole number", cx);
+    for line in block.children() {
+        let count = || value::number(line, 0..=u32::MAX, cx);
         let warn_conflict = || {
             cx.warn(line.span(), "`quorum` exceeds `quorum_max`; this line is ignored, as in keepalived");
         };
@@ -183,7 +191,6 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
             "full_command" => {}
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
-        KEYWORDS.forbid_block(line, cx);
     }
     value::require(command.first(), "process", block, cx)?;
     let arguments = arguments.unwrap_or(if command.len() > 1 { ArgumentMatch::Exact } else { ArgumentMatch::Any });
@@ -193,7 +200,7 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
 
 fn parse_file(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> Option<Tracker<PathBuf>> {
     let (mut path, mut weight, mut init) = (None, Weight { value: 1, reverse: false }, None);
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "file" => path = value::string(line, cx).map(PathBuf::from),
             // The range is wide because `FILE_CHECK` applies the weight to a real server.
@@ -213,7 +220,7 @@ fn parse_init_file(line: &Statement, cx: &ParseContext) -> FileInit {
         match word.value.parse() {
             Ok(number) => init.initial_value = number,
             Err(_) if word.value == "overwrite" => init.overwrite = true,
-            Err(_) => cx.error(&word.span, "expected `init_file [NUMBER] [overwrite]`"),
+            Err(_) => cx.warn(&word.span, format!("unknown option `{}`; it is ignored, as in keepalived", word.value)),
         }
     }
     init
@@ -241,7 +248,7 @@ fn parse_bfd(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> Op
     };
     let (mut neighbour, mut ttl) = (None, None);
     let (mut weight, mut vrrp, mut checker) = (Weight::default(), false, false);
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "neighbor_ip" | "neighbour_ip" => neighbour = value::parse(line, "an IP address", cx),
             "source_ip" => session.source = value::parse(line, "an IP address", cx),
@@ -262,11 +269,17 @@ fn parse_bfd(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> Op
             "checker" => checker = true,
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
-        KEYWORDS.forbid_block(line, cx);
     }
     let BfdNeighbour { address, interface } = value::require(neighbour, "neighbor_ip", block, cx)?;
     let ttl = ttl.unwrap_or(if address.is_ipv4() { BFD_TTL } else { DEFAULT_BFD_HOP_LIMIT });
     let session = BfdConfig { neighbour: address, interface, ttl, ..session };
+    let endpoints =
+        |session: &BfdConfig| (session.neighbour, session.interface.clone(), session.source, session.multihop);
+    let repeats = |other: &&RawBfd| other.name.value == name.value || endpoints(&other.config) == endpoints(&session);
+    if let Some(first) = config.bfd.iter().find(repeats) {
+        let message = format!("`bfd_instance {}` has the same name or endpoints", first.name.value);
+        return cx.recover(value::BLOCK_IGNORED, || cx.fail(&name.span, message));
+    }
     config.bfd.push(RawBfd { name: name.clone(), config: session, node_sources: BTreeMap::new() });
     let users = match (vrrp, checker) {
         (true, false) => BfdUsers::Vrrp,

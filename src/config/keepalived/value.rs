@@ -1,30 +1,44 @@
 //! Parsers for the arguments of a statement. Those that take a context report an invalid value and return `None`.
+//!
+//! keepalived reads as much of a line as it can. It ignores surplus arguments, and usually the text after a number.
 
 use super::lexer::{Statement, Word};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
-use crate::config::syntax;
+use crate::config::syntax::is_advert_group;
 use crate::vrrp::Version;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// Returns the only argument.
+/// The fallback for an error that invalidates a whole block.
+pub(super) const BLOCK_IGNORED: &str = "the block is ignored, as in keepalived";
+
+/// Returns the first argument. keepalived does not start if it is missing.
 pub(super) fn argument(line: &Statement, cx: &ParseContext) -> Option<Word> {
-    match line.arguments.as_slice() {
-        [word] => Some(word.clone()),
-        [] => cx.fail(line.span(), format!("`{}` needs a value", line.keyword())),
-        [_, extra, ..] => cx.fail(&extra.span, format!("`{}` takes one value", line.keyword())),
+    cx.without_recovery(|| optional_argument(line, cx))
+}
+
+/// Like [`argument`], for the keywords that keepalived ignores without one.
+pub(super) fn optional_argument(line: &Statement, cx: &ParseContext) -> Option<Word> {
+    ignore_surplus(line, 1, cx);
+    line.arguments.first().cloned().or_else(|| cx.fail(line.span(), format!("`{}` needs a value", line.keyword())))
+}
+
+/// Warns if `line` has more than `count` arguments.
+pub(super) fn ignore_surplus(line: &Statement, count: usize, cx: &ParseContext) {
+    if let Some(Word { value, span }) = line.arguments.get(count) {
+        cx.warn(span, format!("unexpected `{value}`; the rest of the line is ignored, as in keepalived"));
     }
 }
 
 pub(super) fn string(line: &Statement, cx: &ParseContext) -> Option<String> {
-    Some(argument(line, cx)?.value)
+    Some(optional_argument(line, cx)?.value)
 }
 
-/// Converts the only argument. `expected` completes the error message "KEYWORD must be ...".
+/// Converts the first argument. `expected` completes the error message "KEYWORD must be ...".
 pub(super) fn parse_with<T>(
     line: &Statement,
     expected: impl Display,
@@ -47,13 +61,43 @@ pub(super) fn parse_word<T: FromStr>(word: &Word, expected: &str, cx: &ParseCont
     word.value.parse().inspect_err(|_| cx.error(&word.span, format!("`{}` is not {expected}", word.value))).ok()
 }
 
-pub(super) fn spanned_number<T: FromStr + Ord + Display>(
+/// Parses a number in `range` that is followed by no other text.
+pub(super) fn exact_number<T: FromStr + Ord + Display>(
     line: &Statement,
     range: RangeInclusive<T>,
     cx: &ParseContext,
 ) -> Option<Spanned<T>> {
     let convert = |text: &str| text.parse().ok().filter(|number| range.contains(number));
     parse_with(line, format_args!("between {} and {}", range.start(), range.end()), cx, convert)
+}
+
+/// Parses the number at the start of `word` like strtol(3): `3s` is 3, and `x` is 0. `subject` names it in errors.
+pub(super) fn leading_number<T: FromStr + Ord + Display>(
+    Word { value: text, span }: &Word,
+    subject: &str,
+    range: RangeInclusive<T>,
+    cx: &ParseContext,
+) -> Option<T> {
+    let rest = text.strip_prefix(['+', '-']).unwrap_or(text).trim_start_matches(|c: char| c.is_ascii_digit());
+    let digits = Some(&text[..text.len() - rest.len()]).filter(|digits| digits.ends_with(|c: char| c.is_ascii_digit()));
+    let Some(number) = digits.unwrap_or("0").parse().ok().filter(|number| range.contains(number)) else {
+        return cx.fail(span, format!("{subject} must be between {} and {}", range.start(), range.end()));
+    };
+    if digits != Some(text) {
+        cx.warn(span, format!("`{text}` is not a whole number; {number} is used, as in keepalived"));
+    }
+    Some(number)
+}
+
+/// Applies [`leading_number`] to the first argument.
+pub(super) fn spanned_number<T: FromStr + Ord + Display>(
+    line: &Statement,
+    range: RangeInclusive<T>,
+    cx: &ParseContext,
+) -> Option<Spanned<T>> {
+    let word = argument(line, cx)?;
+    let value = leading_number(&word, &format!("`{}`", line.keyword()), range, cx)?;
+    Some(Spanned { value, span: word.span })
 }
 
 pub(super) fn number<T: FromStr + Ord + Display>(
@@ -74,17 +118,29 @@ pub(super) fn number_ignoring_zero(line: &Statement, max: u32, cx: &ParseContext
 }
 
 /// Parses a keyword with an optional Boolean argument, which defaults to true.
-pub(super) fn flag(line: &Statement, cx: &ParseContext) -> bool {
-    let Some(word) = line.arguments.first() else { return true };
+pub(super) fn boolean(line: &Statement, cx: &ParseContext) -> Option<bool> {
+    let Some(word) = line.arguments.first() else { return Some(true) };
     match word.value.as_str() {
-        "true" | "on" | "yes" => return true,
-        "false" | "off" | "no" => {}
-        _ => cx.error(&word.span, format!("`{}` must be true or false", line.keyword())),
+        "true" | "on" | "yes" => Some(true),
+        "false" | "off" | "no" => Some(false),
+        _ => cx.fail(&word.span, format!("`{}` must be true or false", line.keyword())),
     }
-    false
 }
 
-/// Looks up the only argument in `choices`, ignoring case.
+/// Like [`boolean`], for a setting that is off by default.
+pub(super) fn flag(line: &Statement, cx: &ParseContext) -> bool {
+    boolean(line, cx).unwrap_or(false)
+}
+
+/// Parses a keyword that enables a setting whatever follows it, even `off`.
+pub(super) fn switch(line: &Statement, cx: &ParseContext) -> bool {
+    if let Some(word) = line.arguments.first() {
+        cx.warn(&word.span, format!("`{}` takes no value; it is enabled, as in keepalived", line.keyword()));
+    }
+    true
+}
+
+/// Looks up the first argument in `choices`, ignoring case.
 pub(super) fn choice<T: Copy>(line: &Statement, choices: &[(&str, T)], cx: &ParseContext) -> Option<T> {
     choose(line, choices, str::eq_ignore_ascii_case, cx)
 }
@@ -109,30 +165,55 @@ fn choose<T: Copy>(
 }
 
 pub(super) fn vrrp_version(line: &Statement, cx: &ParseContext) -> Option<Version> {
-    let convert = |text: &str| syntax::lookup(&[("2", Version::V2), ("3", Version::V3)], text);
-    Some(parse_with(line, "2 or 3", cx, convert)?.value)
+    number(line, 2..=3, cx).map(|number| if number == 2 { Version::V2 } else { Version::V3 })
+}
+
+/// Parses an IP address, and ignores a prefix length or range after it.
+pub(super) fn host_address(Word { value: text, span }: &Word, cx: &ParseContext) -> Option<Spanned<IpAddr>> {
+    let host = text.split(['/', '-']).next().unwrap_or_default();
+    let Ok(value) = host.parse() else { return cx.fail(span, format!("`{text}` is not an IP address")) };
+    if host != text {
+        cx.warn(span, format!("`{text}` is not a single address; {value} is used, as in keepalived"));
+    }
+    Some(Spanned { value, span: span.clone() })
 }
 
 pub(super) fn ip_address(line: &Statement, cx: &ParseContext) -> Option<Spanned<IpAddr>> {
-    parse_with(line, "an IP address", cx, |text| text.parse().ok())
+    host_address(&argument(line, cx)?, cx)
+}
+
+/// Parses a multicast group that can carry advertisements.
+pub(super) fn multicast_group(line: &Statement, cx: &ParseContext) -> Option<Spanned<IpAddr>> {
+    let group = ip_address(line, cx)?;
+    if !is_advert_group(group.value) {
+        return cx.fail(&group.span, format!("`{}` is not a link-local multicast group", group.value));
+    }
+    Some(group)
+}
+
+/// Parses a port. 0 means none.
+pub(super) fn port(word: &Word, cx: &ParseContext) -> Option<u16> {
+    let min = u16::from(!word.value.bytes().all(|byte| byte == b'0'));
+    leading_number(word, "the port", min..=u16::MAX, cx)
 }
 
 /// Parses `IP [PORT]`. The port defaults to 0.
 pub(super) fn endpoint(line: &Statement, cx: &ParseContext) -> Option<Spanned<SocketAddr>> {
-    let ([ip] | [ip, _]) = line.arguments.as_slice() else {
-        return cx.fail(line.span(), format!("`{}` takes an address and an optional port", line.keyword()));
+    let Some(ip) = line.arguments.first() else {
+        return cx.refuse(Diagnostic::error(line.span(), format!("`{}` needs an address", line.keyword())));
     };
-    let address = parse_word(ip, "an IP address", cx)?;
-    let port = line.arguments.get(1).map_or(Some(0), |port| parse_word(port, "a port", cx))?;
-    Some(Spanned { value: SocketAddr::new(address, port), span: ip.span.clone() })
+    let address = host_address(ip, cx)?;
+    let port = line.arguments.get(1).map_or(Some(0), |word| port(word, cx))?;
+    ignore_surplus(line, 2, cx);
+    Some(address.map(|address| SocketAddr::new(address, port)))
 }
 
-/// Parses `DIGITS[.DIGITS]` as seconds, truncated to nanoseconds. Returns `None` above `u64::MAX` nanoseconds.
+/// Parses `[DIGITS][.DIGITS]` as seconds, truncated to nanoseconds. Returns `None` above `u64::MAX` nanoseconds.
 pub(super) fn decimal_seconds(text: &str) -> Option<Duration> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
-    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
     let nanos = format!("{whole}{fraction:0<9.9}").parse().ok()?;
-    (is_digits(whole) && is_digits(fraction)).then(|| Duration::from_nanos(nanos))
+    (is_digits(whole) && is_digits(fraction) && !matches!(text, "" | ".")).then(|| Duration::from_nanos(nanos))
 }
 
 pub(super) fn spanned_seconds(line: &Statement, cx: &ParseContext) -> Option<Spanned<Duration>> {
@@ -143,14 +224,30 @@ pub(super) fn seconds(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     Some(spanned_seconds(line, cx)?.value)
 }
 
+/// Parses the interval or timeout of a check. keepalived reads `3s` as 3 microseconds, which is never intended.
 pub(super) fn positive_seconds(line: &Statement, cx: &ParseContext) -> Option<Duration> {
-    let convert = |text: &str| decimal_seconds(text).filter(|duration| !duration.is_zero());
-    Some(parse_with(line, "a number of seconds above 0", cx, convert)?.value)
+    let leading = |text: &str| decimal_seconds(text.trim_end_matches(['s', 'S', ';', ',']));
+    let convert = |text: &str| Some((leading(text).filter(|seconds| !seconds.is_zero())?, decimal_seconds(text)));
+    let Spanned { value: (seconds, exact), span } = parse_with(line, "a number of seconds above 0", cx, convert)?;
+    if exact.is_none() {
+        cx.warn(&span, format!("`{}` must be a plain number; {seconds:?} is used", line.keyword()));
+    }
+    Some(seconds)
 }
 
 /// Returns all words in a block of names.
-pub(super) fn names(list: &Statement, cx: &ParseContext) -> Vec<Word> {
-    list.require_block(cx).iter().inspect(|line| line.forbid_block(cx)).flat_map(Statement::words).collect()
+pub(super) fn names(list: &Statement) -> Vec<Word> {
+    list.children().iter().flat_map(Statement::words).collect()
+}
+
+/// Returns the name in `KEYWORD NAME { ... }`, unless it is missing or in `defined`, to which it is added.
+pub(super) fn new_name(block: &Statement, defined: &mut BTreeSet<String>, cx: &ParseContext) -> Option<Word> {
+    let keyword = block.keyword();
+    cx.recover(BLOCK_IGNORED, || match block.arguments.as_slice() {
+        [name] if defined.insert(name.value.clone()) => Some(name.clone()),
+        [name] => cx.fail(&name.span, format!("`{keyword} {}` is already defined", name.value)),
+        _ => cx.fail(block.span(), format!("`{keyword}` needs exactly one name")),
+    })
 }
 
 /// Resolves a reference to the block `KEYWORD NAME`.
@@ -166,12 +263,17 @@ pub(super) fn lookup<'a, T>(
     })
 }
 
-/// Passes `value` through. If it is `None`, reports that `block` lacks `keyword`.
+/// Passes `value` through. If it is `None`, warns that `block` is ignored because it lacks `keyword`.
 pub(super) fn require<T>(value: Option<T>, keyword: &str, block: &Statement, cx: &ParseContext) -> Option<T> {
-    value.or_else(|| match block.arguments.first() {
-        Some(name) => cx.fail(&name.span, format!("`{} {}` needs `{keyword}`", block.keyword(), name.value)),
-        None => cx.fail(block.span(), format!("`{}` needs `{keyword}`", block.keyword())),
-    })
+    value.or_else(|| cx.recover(BLOCK_IGNORED, || cx.reject(missing(keyword, block))))
+}
+
+/// Returns the error that `block` lacks `keyword`.
+pub(super) fn missing(keyword: &str, block: &Statement) -> Diagnostic {
+    match block.arguments.first() {
+        Some(name) => Diagnostic::error(&name.span, format!("`{} {}` needs `{keyword}`", block.keyword(), name.value)),
+        None => Diagnostic::error(block.span(), format!("`{}` needs `{keyword}`", block.keyword())),
+    }
 }
 
 /// Warns that `line` is ignored because it repeats `item`.
@@ -185,10 +287,10 @@ mod tests {
 
     #[test]
     fn decimal_seconds_accepts_only_plain_decimals() {
-        for (text, millis) in [("0", 0), ("2", 2000), ("0.01", 10), ("1.5000000009", 1500)] {
+        for (text, millis) in [("0", 0), ("2", 2000), ("0.01", 10), (".5", 500), ("1.", 1000), ("1.5000000009", 1500)] {
             assert_eq!(decimal_seconds(text), Some(Duration::from_millis(millis)), "{text}");
         }
-        for text in ["", ".5", "1.", "-1", "+1", "1 ", "1.2.3", "1e3", "1s", "99999999999999999999", "18446744073.9"] {
+        for text in ["", ".", "-1", "+1", "1 ", "1.2.3", "1e3", "1s", "99999999999999999999", "18446744073.9"] {
             assert_eq!(decimal_seconds(text), None, "{text}");
         }
     }

@@ -46,6 +46,9 @@ pub struct InstanceConfig {
     pub addresses: Vec<IpNet>,
     /// VIPs of either family that are not advertised.
     pub excluded: Vec<IpNet>,
+    /// Addresses that are advertised after `addresses` but not assigned, such as duplicates in a `keepalived.conf`.
+    /// keepalived discards an advertisement whose list differs from its own.
+    pub advertised_only: Vec<IpAddr>,
     /// The options of the addresses that have any.
     pub address_options: BTreeMap<IpAddr, AddressOptions>,
     /// This node's priority, 1 to 255. A node without one never becomes MASTER.
@@ -175,7 +178,7 @@ impl InstanceConfig {
     /// Returns the codec for this instance's advertisements.
     pub fn advert_format(&self) -> AdvertCodec {
         let Self { family, version, vrid, interval, auth, checksum, .. } = *self;
-        let addresses = self.addresses.iter().map(IpNet::addr).collect();
+        let addresses = self.addresses.iter().map(IpNet::addr).chain(self.advertised_only.iter().copied()).collect();
         AdvertCodec { family, version, vrid, interval, auth, checksum, addresses, unicast: self.unicast.clone() }
     }
 

@@ -16,6 +16,8 @@ pub const MAX_GARP_REFRESH: Duration = Duration::from_secs(u32::MAX as u64);
 const MAX_BFD_INTERVAL: Duration = Duration::from_secs(4294);
 /// `IFNAMSIZ` without the terminating NUL.
 const MAX_INTERFACE_NAME_LEN: usize = 15;
+/// The longest name of an instance or sync group, in bytes.
+pub const MAX_GROUP_NAME_LEN: usize = 64;
 const SMTP_PORT: u16 = 25;
 
 /// Parses `ADDRESS/LENGTH`, or `ADDRESS` as a host prefix. Host bits are kept.
@@ -25,6 +27,16 @@ pub fn parse_prefix(text: &str) -> Option<IpNet> {
 
 pub fn is_ipv6_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+}
+
+/// Whether `ip` is a multicast group that can carry advertisements.
+pub fn is_advert_group(ip: IpAddr) -> bool {
+    // Only IPv6 addresses have a scope field. Scope 2 is link-local (RFC 4291 section 2.7).
+    ip.is_multicast() && !matches!(ip, IpAddr::V6(group) if group.octets()[1] & 0x0f != 2)
+}
+
+pub fn is_group_name_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')
 }
 
 pub fn is_interface_name(name: &str) -> bool {

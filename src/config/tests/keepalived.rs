@@ -83,6 +83,7 @@ vrrp_instance VI_2 {
         interval: Duration::from_secs(2),
         addresses: vec!["192.168.200.17/24".parse().unwrap(), "192.168.200.16/32".parse().unwrap()],
         excluded: Vec::new(),
+        advertised_only: Vec::new(),
         address_options: BTreeMap::from([(
             [192, 168, 200, 17].into(),
             AddressOptions { attributes, ..AddressOptions::default() },

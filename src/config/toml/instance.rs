@@ -57,6 +57,7 @@ pub fn read_instance(name: Spanned<String>, section: &Section<'_>, globals: &Raw
         interval,
         addresses,
         excluded,
+        advertised_only: Vec::new(),
         address_options,
         priority,
         accept: section.boolean("accept").unwrap_or(true),

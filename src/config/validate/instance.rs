@@ -2,7 +2,9 @@
 
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::raw::RawInstance;
-use crate::config::syntax::{check_interface_name, is_ipv6_link_local};
+use crate::config::syntax::{
+    MAX_GROUP_NAME_LEN, check_interface_name, is_advert_group, is_group_name_char, is_ipv6_link_local,
+};
 use crate::vrrp::Version;
 use crate::vrrp::advert::MAX_ADDRESSES;
 use hamesh_raft::command::Family;
@@ -48,8 +50,7 @@ pub fn find_instance(name: &Spanned<String>, instances: &[RawInstance], cx: &Par
 
 /// Checks the name of an instance or sync group.
 pub fn check_group_name(Spanned { value: name, span }: &Spanned<String>, cx: &ParseContext) {
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if !(1..=64).contains(&name.len()) || !name.chars().all(allowed) {
+    if !(1..=MAX_GROUP_NAME_LEN).contains(&name.len()) || !name.chars().all(is_group_name_char) {
         let error = Diagnostic::error(span, format!("invalid group name `{name}`"));
         cx.report(error.help("use up to 64 letters, digits, `-`, `_` and `.`"));
     }
@@ -203,11 +204,9 @@ fn check_router_addresses(instance: &RawInstance, cx: &ParseContext) {
 
 fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
     let Some(Spanned { value: group, span }) = &instance.multicast else { return };
-    // Only IPv6 addresses have a scope field. Scope 2 is link-local (RFC 4291 section 2.7).
-    let has_wrong_scope = matches!(group, IpAddr::V6(group) if group.octets()[1] & 0x0f != 2);
     if Family::of(*group) != instance.family() {
         cx.report(family_mismatch(*group, span));
-    } else if !group.is_multicast() || has_wrong_scope {
+    } else if !is_advert_group(*group) {
         let error = Diagnostic::error(span, format!("`{group}` is not a link-local multicast group"));
         cx.report(error.help("for example 224.0.0.77 or ff02::77"));
     }

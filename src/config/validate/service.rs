@@ -1,8 +1,8 @@
 //! Validates virtual services and their references to VRRP instances.
 
 use super::instance::find_instance;
-use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
-use crate::config::raw::{Mark, RawInstance, RawService, single_port};
+use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::config::raw::{RawInstance, RawService, single_port};
 use crate::config::schema::{Check, ServiceConfig};
 use crate::model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
 use hamesh_raft::command::Family;
@@ -17,7 +17,7 @@ pub fn validate(
 ) -> BTreeMap<String, ServiceConfig> {
     check_duplicates(&services, cx);
     let validated = services.into_iter().filter_map(|mut service| {
-        let keys = service_keys(&service);
+        let keys = service.keys();
         check_options(&service, cx);
         check_servers(&service, cx);
         check_families(&service, &keys, cx);
@@ -57,7 +57,7 @@ fn check_duplicates(services: &[RawService], cx: &ParseContext) {
     let (mut names, mut first_uses) = (BTreeMap::new(), BTreeMap::new());
     for (index, service) in services.iter().enumerate() {
         let mut reported = false;
-        for Spanned { value: key, span } in service_keys(service) {
+        for Spanned { value: key, span } in service.keys() {
             let (first_index, first_span) = first_uses.entry(key).or_insert_with(|| (index, span.clone()));
             if *first_index != index {
                 reported = true;
@@ -71,32 +71,6 @@ fn check_duplicates(services: &[RawService], cx: &ParseContext) {
             cx.report(error.related(other, "also defined here"));
         }
     }
-}
-
-/// Returns an IPVS key for each listen address and firewall mark.
-fn service_keys(service: &RawService) -> Vec<Spanned<ServiceKey>> {
-    let default_family = default_mark_family(service);
-    let address_key = |address: SocketAddr| ServiceKey::Address(service.config.protocol, address.into());
-    let mark_key = |(mark, family): Mark| ServiceKey::Mark(mark, family.unwrap_or(default_family));
-    let addresses = service.listen.iter().map(|address| address.clone().map(address_key));
-    addresses.chain(service.mark.iter().map(|mark| mark.clone().map(mark_key))).collect()
-}
-
-/// Iterates over the real servers, followed by the sorry server.
-fn destinations(service: &RawService) -> impl Iterator<Item = (SocketAddr, Forwarding, &Span)> {
-    let servers = service.servers.iter().map(|server| (server.value.address, server.value.forwarding, &server.span));
-    servers.chain(service.sorry_server.iter().map(|sorry| (sorry.value.0, sorry.value.1, &sorry.span)))
-}
-
-/// Infers the family of firewall marks. Tunnelled servers are the last resort, because a tunnel can cross families.
-fn default_mark_family(service: &RawService) -> Family {
-    let untunnelled = destinations(service).find(|(_, forwarding, _)| !matches!(forwarding, Forwarding::Tunnel(_)));
-    untunnelled
-        .map(|(address, ..)| address)
-        .or_else(|| Some(service.listen.first()?.value))
-        // As in keepalived, IPv4 wins if the tunnelled servers are mixed.
-        .or_else(|| destinations(service).map(|(address, ..)| address).min_by_key(SocketAddr::is_ipv6))
-        .map_or(Family::V4, |address| Family::of(address.ip()))
 }
 
 fn check_options(service: &RawService, cx: &ParseContext) {
@@ -145,7 +119,7 @@ fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &Parse
         let message = "`persistence_granularity` must be a netmask for IPv4 and a prefix length for IPv6";
         cx.report(Diagnostic::error(&service.name.span, message).help("use a separate service for each family"));
     }
-    for (address, forwarding, span) in destinations(service) {
+    for (address, forwarding, span) in service.destinations() {
         if !matches!(forwarding, Forwarding::Tunnel(_))
             && let Some(key) = key_of_other_family(Family::of(address.ip()))
         {
@@ -157,7 +131,7 @@ fn check_families(service: &RawService, keys: &[Spanned<ServiceKey>], cx: &Parse
 
 fn check_servers(service: &RawService, cx: &ParseContext) {
     let service_port = single_port(&service.listen, &service.mark);
-    for (address, forwarding, span) in destinations(service) {
+    for (address, forwarding, span) in service.destinations() {
         let ip = address.ip();
         if ip.is_unspecified() || ip.is_multicast() {
             cx.error(span, format!("invalid server address `{ip}`"));

@@ -1,6 +1,6 @@
 //! The IPVS keywords of `global_defs`: connection synchronisation, timeouts and flushing.
 
-use crate::config::diagnostic::ParseContext;
+use crate::config::diagnostic::{ParseContext, Span};
 use crate::config::keepalived::keywords::KeywordSet;
 use crate::config::keepalived::lexer::{Statement, with_keyword};
 use crate::config::keepalived::value;
@@ -15,6 +15,8 @@ pub struct IpvsOptions {
     config: IpvsConfig,
     /// The explicit `id` of `lvs_sync_daemon`.
     sync_id: Option<u8>,
+    /// The position of `lvs_sync_daemon`.
+    sync_span: Option<Span>,
 }
 
 impl IpvsOptions {
@@ -22,7 +24,8 @@ impl IpvsOptions {
     pub(super) fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
         match line.keyword() {
             "lvs_flush" => self.config.flush = value::flag(line, cx),
-            "lvs_timeouts" => self.config.timeouts = parse_timeouts(line, cx),
+            "lvs_timeouts" => self.config.timeouts = cx.recover("the option is ignored", || parse_timeouts(line, cx)),
+            "lvs_sync_daemon" if self.config.sync.is_some() => value::warn_duplicate(line, line.keyword(), cx),
             "lvs_sync_daemon" => self.parse_sync_daemon(line, cx),
             // `lvs_flush_on_stop`: hamesh always removes its own services when it stops, and never any others.
             _ => {}
@@ -40,12 +43,16 @@ impl IpvsOptions {
     }
 
     /// The sync ID defaults to the VRID of the sync daemon's instance.
-    pub fn build(mut self, instances: &[RawInstance]) -> IpvsConfig {
-        if let Some(sync) = &mut self.config.sync {
+    pub fn build(&self, instances: &[RawInstance], cx: &ParseContext) -> IpvsConfig {
+        let sync = self.config.sync.clone().and_then(|sync| {
             let instance = instances.iter().find(|instance| sync.vip.as_ref() == Some(&instance.name.value));
-            sync.id = self.sync_id.or_else(|| Some(instance?.vrid.as_ref()?.value)).unwrap_or(0);
-        }
-        self.config
+            if let (Some(name), None) = (&sync.vip, instance) {
+                return cx.fail(self.sync_span.as_ref()?, format!("`vrrp_instance {name}` is not defined"));
+            }
+            let id = self.sync_id.or_else(|| Some(instance?.vrid.as_ref()?.value)).unwrap_or(0);
+            Some(IpvsSyncConfig { id, ..sync })
+        });
+        IpvsConfig { sync, ..self.config.clone() }
     }
 
     /// Parses `INTERFACE [[inst] INSTANCE] [[id] N] [maxlen N] [port N] [ttl N] [group IP]`.
@@ -55,7 +62,7 @@ impl IpvsOptions {
             return cx.error(line.span(), "`lvs_sync_daemon` needs an interface");
         };
         let sync = self.config.sync.insert(IpvsSyncConfig { interface, ..IpvsSyncConfig::default() });
-        self.sync_id = None;
+        self.sync_span = Some(line.span().clone());
         while let Some(word) = words.next() {
             let (option, value) = match word.value.as_str() {
                 option @ ("inst" | "id" | "maxlen" | "port" | "ttl" | "group") => {
@@ -76,7 +83,7 @@ impl IpvsOptions {
                 _ => value.parse().map(|group| sync.group = Some(group)).is_ok(),
             };
             if !valid {
-                cx.error(&word.span, format!("missing or invalid value for `{option}`"));
+                cx.warn(&word.span, format!("missing or invalid value for `{option}`; the option is ignored"));
             }
         }
     }

@@ -41,7 +41,7 @@ impl Globals {
     pub fn parse(statements: &[Statement], cx: &ParseContext) -> Self {
         let script_user = cx.files.user_exists("keepalived_script").then(|| "keepalived_script".to_owned());
         let mut globals = Self { script_user, ..Self::default() };
-        for line in with_keyword(statements, "global_defs").flat_map(|block| block.require_block(cx)) {
+        for line in with_keyword(statements, "global_defs").flat_map(|block| block.children()) {
             globals.parse_line(line, cx);
         }
         for instance in with_keyword(statements, "vrrp_instance") {
@@ -65,7 +65,7 @@ impl Globals {
             "script_user" => self.script_user = command::parse_user(line, cx),
             "vrrp_mcast_group4" => self.parse_mcast_group(line, Family::V4, cx),
             "vrrp_mcast_group6" => self.parse_mcast_group(line, Family::V6, cx),
-            "vrrp_strict" => self.strict = value::flag(line, cx),
+            "vrrp_strict" => self.strict = value::switch(line, cx),
             "vrrp_owner_ignore_adverts" => self.owner_ignore_adverts = value::flag(line, cx),
             "vrrp_check_unicast_src" => self.check_unicast_src = value::flag(line, cx),
             // hamesh always behaves as if these were set.
@@ -78,18 +78,16 @@ impl Globals {
             }
             _ => {
                 let expected = [KEYWORDS, timing::GLOBAL_KEYWORDS, ipvs::KEYWORDS, notify::KEYWORDS];
-                return report_unexpected(&line.head, &expected, cx);
+                report_unexpected(&line.head, &expected, cx);
             }
-        }
-        if line.keyword() != "notification_email" {
-            line.forbid_block(cx);
         }
     }
 
     fn parse_mcast_group(&mut self, line: &Statement, family: Family, cx: &ParseContext) {
-        let Some(group) = value::ip_address(line, cx) else { return };
+        let Some(group) = value::multicast_group(line, cx) else { return };
         if Family::of(group.value) != family {
-            cx.error(&group.span, format!("`{}` has the wrong address family for `{}`", group.value, line.keyword()));
+            let message = format!("`{}` has the wrong address family for `{}`", group.value, line.keyword());
+            return cx.error(&group.span, message);
         }
         self.mcast_groups.insert(family, group);
     }

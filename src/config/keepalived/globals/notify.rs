@@ -55,16 +55,16 @@ impl NotifyOptions {
             "fifo_write_vrrp_states_on_reload" => self.fifo_on_reload = value::flag(line, cx),
             "vrrp_notify_priority_changes" => self.priority_changes = value::flag(line, cx),
             "notification_email" => {
-                let to: Vec<_> = line.require_block(cx).iter().filter_map(|to| smtp_word(&to.head, cx)).collect();
+                let to: Vec<_> = value::names(line).iter().filter_map(|to| smtp_word(to, cx)).collect();
                 self.recipients = (!to.is_empty()).then(|| line.spanned(to));
             }
             "notification_email_from" => self.sender = first.and_then(|from| smtp_word(from, cx)),
             "smtp_server" => self.smtp_server = parse_smtp_server(line, cx),
             "smtp_helo_name" => self.smtp_helo_name = first.and_then(|name| smtp_word(name, cx)),
             "smtp_connect_timeout" => self.smtp_timeout = value::seconds(line, cx),
-            "smtp_alert" => self.smtp_alert = Some(value::flag(line, cx)),
-            "smtp_alert_vrrp" => self.smtp_alert_vrrp = Some(value::flag(line, cx)),
-            "smtp_alert_checker" => self.smtp_alert_checker = Some(value::flag(line, cx)),
+            "smtp_alert" => self.smtp_alert = value::boolean(line, cx),
+            "smtp_alert_vrrp" => self.smtp_alert_vrrp = value::boolean(line, cx),
+            "smtp_alert_checker" => self.smtp_alert_checker = value::boolean(line, cx),
             "no_email_faults" => self.no_email_faults = value::flag(line, cx),
             // `no_checker_emails`: hamesh sends mail about real servers, never about single checks.
             _ => {}
@@ -178,11 +178,9 @@ impl LifecycleOptions {
 
 /// Parses `HOST [PORT]`.
 fn parse_smtp_server(line: &Statement, cx: &ParseContext) -> Option<String> {
-    let (host, port) = match line.arguments.as_slice() {
-        [host] => (host, None),
-        [host, port] => (host, Some(value::parse_word(port, "a port", cx)?)),
-        _ => return cx.fail(line.span(), "`smtp_server` takes an address and an optional port"),
-    };
+    let Some(host) = line.arguments.first() else { return value::string(line, cx) };
+    let port = line.arguments.get(1).map_or(Some(None), |port| value::port(port, cx).map(Some))?;
+    value::ignore_surplus(line, 2, cx);
     Some(smtp_server_address(&smtp_word(host, cx)?, port))
 }
 

@@ -52,7 +52,8 @@ impl IncludeChecks {
                 "brace_match" => self.brace_match = enabled,
                 _ => {
                     let help = "use readable, match, wildcard_match or brace_match, optionally after + or -";
-                    cx.report(Diagnostic::error(span, format!("unknown `include_check` option `{option}`")).help(help));
+                    let message = format!("unknown `include_check` option `{option}`; it is ignored");
+                    cx.report(Diagnostic::warning(span, message).help(help));
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! Turns the text of `keepalived.conf` into statements, in three stages: [`preprocessor`], [`token`], [`statement`].
 
 mod glob;
+mod grammar;
 mod include;
 mod preprocessor;
 mod repetition;
@@ -9,5 +10,6 @@ mod statement;
 mod tests;
 mod token;
 
+pub(in crate::config) use grammar::is_top_level_block;
 pub(super) use statement::{Statement, parse, with_keyword};
 pub(super) use token::{Word, decode_escape};

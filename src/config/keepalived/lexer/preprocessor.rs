@@ -121,7 +121,7 @@ impl<'a> Preprocessor<'a> {
 
     /// Strips a leading `@id` or `@^id`. Returns `None` if the condition excludes this node.
     fn apply_condition(&self, line: &mut Line) -> Option<()> {
-        let end = line.text.iter().position(|ch| ch.c.is_whitespace()).unwrap_or(line.text.len());
+        let end = line.text.iter().position(|ch| is_space(ch.c)).unwrap_or(line.text.len());
         let word: String = line.text.drain(..end).skip(1).map(|ch| ch.c).collect();
         let matches = match word.strip_prefix('^') {
             Some(excluded) => excluded != self.config_id,
@@ -184,12 +184,11 @@ impl<'a> Preprocessor<'a> {
             ("_HASH", None) => Some("#".to_owned()),
             ("_BANG", None) => Some("!".to_owned()),
             ("_ENV", Some(variable)) => self.cx.files.env_var(variable),
-            ("_RANDOM", _) => {
-                if self.reported_names.insert(head.to_owned()) {
-                    let message = "`_RANDOM` is not supported, because its value would change on every reload";
-                    self.cx.report(Diagnostic::error(span, message).help("use a fixed value"));
-                }
-                return None;
+            ("_RANDOM", minimum) => {
+                let value = minimum.unwrap_or("0");
+                let message = format!("`_RANDOM` would change on every reload; its minimum, {value}, is used");
+                self.cx.report(Diagnostic::warning(span, message).help("use a fixed value"));
+                Some(value.to_owned())
             }
             (name, None) => self.definitions.get(name).cloned(),
             (_, Some(_)) => None,
@@ -204,7 +203,7 @@ impl<'a> Preprocessor<'a> {
     fn push_repetition(&mut self, mut line: Line) {
         let span = line.span(&line.text);
         let Some(close) = find_closing_parenthesis(&line.text) else {
-            return self.cx.error(&span, "unclosed parenthesis");
+            return self.cx.warn(&span, "unclosed parenthesis; the line is ignored");
         };
         let rest = Line { text: line.text.split_off(close + 1), ..line.clone() };
         line.text.pop();
@@ -216,7 +215,9 @@ impl<'a> Preprocessor<'a> {
         let help = "use ~SEQ(NAME, START, STEP, END), ~LST(NAME, VALUE, ...) or ~LST({NAME, ...}, {VALUE, ...}, ...)";
         match parse_repetition(&text) {
             Some(repetition) => self.inputs.push(Input::Repeat { repetition, rest }),
-            None => self.cx.report(Diagnostic::error(&span, "invalid sequence or list").help(help)),
+            None => {
+                self.cx.report(Diagnostic::warning(&span, "invalid sequence or list; the line is ignored").help(help))
+            }
         }
     }
 
@@ -232,7 +233,7 @@ impl<'a> Preprocessor<'a> {
     /// Handles `include`, its variants and `include_check`. Returns false for any other line.
     fn handle_directive(&mut self, line: &Line) -> bool {
         let text: String = line.text.iter().map(|ch| ch.c).collect();
-        let (keyword, argument) = text.split_once(char::is_whitespace).unwrap_or((&text, ""));
+        let (keyword, argument) = text.split_once(is_space).unwrap_or((&text, ""));
         if keyword == "include_check" {
             self.include_checks.update(argument, &line.span(&line.text), self.cx);
             return true;
@@ -240,10 +241,13 @@ impl<'a> Preprocessor<'a> {
         let Some(checks) = self.include_checks.for_directive(keyword) else { return false };
         let (pattern, span) = (argument.trim(), line.span(&line.text));
         if pattern.starts_with(['"', '\'']) {
-            self.cx
-                .error(&span, format!("remove the quotes from {pattern}: keepalived treats them as part of the path"));
+            let message =
+                format!("the quotes are part of the path {pattern}; the include is skipped, as in keepalived");
+            self.cx.report(Diagnostic::warning(&span, message).help("remove the quotes"));
+            // Lets a reload detect that a previously included file is now skipped.
+            self.cx.record_include(&span.file.resolve(pattern.trim_matches(['"', '\''])), false);
         } else if pattern.is_empty() {
-            self.cx.error(&span, format!("`{keyword}` needs a path"));
+            self.cx.warn(&span, format!("`{keyword}` needs a path; the line is ignored"));
         } else if line.depth >= MAX_NESTING {
             self.cx.error(&span, "includes are nested too deeply");
         } else {
@@ -315,7 +319,7 @@ fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Source
     };
     let mut body = text.clone();
     while starts_with(&body, "@") {
-        let end = body.iter().position(|ch| ch.c.is_whitespace()).unwrap_or(body.len());
+        let end = body.iter().position(|ch| is_space(ch.c)).unwrap_or(body.len());
         body.drain(..end);
         trim(&mut body);
     }
@@ -349,7 +353,7 @@ fn read_physical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Sourc
     let begin = *offset;
     *offset += line.len();
     let (mut text, mut quoted, mut escaped): (Vec<SourceChar>, _, _) = (Vec::new(), false, false);
-    for (index, c) in line.trim_end().char_indices() {
+    for (index, c) in line.trim_end_matches(is_space).char_indices() {
         match c {
             '#' | '!' if !quoted && !escaped => break,
             '#' | '!' if !quoted => drop(text.pop()),
@@ -366,9 +370,14 @@ fn read_physical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Sourc
     Some(text)
 }
 
+/// keepalived treats other white space, such as a no-break space, as part of a word.
+pub(super) fn is_space(c: char) -> bool {
+    c.is_ascii() && c.is_whitespace()
+}
+
 fn trim(text: &mut Vec<SourceChar>) {
-    while text.pop_if(|ch| ch.c.is_whitespace()).is_some() {}
-    let begin = text.iter().position(|ch| !ch.c.is_whitespace()).unwrap_or(text.len());
+    while text.pop_if(|ch| is_space(ch.c)).is_some() {}
+    let begin = text.iter().position(|ch| !is_space(ch.c)).unwrap_or(text.len());
     text.drain(..begin);
 }
 
@@ -394,7 +403,7 @@ fn find_reference(text: &[SourceChar], from: usize) -> Option<(std::ops::Range<u
         let braced = text.get(offset + 1)?.c == '{';
         let begin = offset + if braced { 2 } else { 1 };
         let ends = |ch: &SourceChar| {
-            if braced { ch.c == '}' } else { ch.c.is_whitespace() || [',', ')'].contains(&ch.c) }
+            if braced { ch.c == '}' } else { is_space(ch.c) || [',', ')'].contains(&ch.c) }
         };
         let end = match text[begin..].iter().position(ends) {
             Some(length) => begin + length,

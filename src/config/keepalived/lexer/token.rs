@@ -1,6 +1,6 @@
 //! Splits preprocessed lines into words and braces, with keepalived's quoting rules.
 
-use super::preprocessor::Line;
+use super::preprocessor::{Line, is_space};
 use crate::config::diagnostic::{ParseContext, Span, Spanned};
 
 /// The arguments of these keywords support backslash escapes and single quotes, and adjacent quoted and unquoted parts
@@ -31,38 +31,33 @@ const SHELL_QUOTED_KEYWORDS: &[&str] = &[
 pub type Word = Spanned<String>;
 
 pub(super) enum Token {
-    Word(Word),
+    /// The first word and the others, up to a brace or the end of the line.
+    Words(Word, Vec<Word>),
     Open(Span),
     Close(Span),
-    EndOfLine,
 }
 
 pub(super) fn tokenize(line: &Line, cx: &ParseContext) -> Vec<Token> {
     let mut tokens = Vec::new();
-    let (mut index, mut shell_quoting) = (0, false);
+    let mut index = 0;
     while let Some(c) = line.text.get(index).map(|ch| ch.c) {
-        if c.is_whitespace() {
+        if is_space(c) {
             index += 1;
         } else if matches!(c, '{' | '}') {
             let span = line.span(&line.text[index..=index]);
             tokens.push(if c == '{' { Token::Open(span) } else { Token::Close(span) });
-            shell_quoting = false;
             index += 1;
+        } else if let Some(Token::Words(head, arguments)) = tokens.last_mut() {
+            arguments.extend(scan_word(line, &mut index, SHELL_QUOTED_KEYWORDS.contains(&head.value.as_str()), cx));
         } else {
-            let word = scan_word(line, &mut index, shell_quoting, cx);
-            let is_keyword = !matches!(tokens.last(), Some(Token::Word(_)));
-            if is_keyword {
-                shell_quoting = SHELL_QUOTED_KEYWORDS.contains(&word.value.as_str());
-            }
-            tokens.push(Token::Word(word));
+            tokens.extend(scan_word(line, &mut index, false, cx).map(|head| Token::Words(head, Vec::new())));
         }
     }
-    tokens.push(Token::EndOfLine);
     tokens
 }
 
-/// Reads the word at `index`, and advances `index` past it.
-fn scan_word(line: &Line, index: &mut usize, shell_quoting: bool, cx: &ParseContext) -> Word {
+/// Reads the word at `index`, and advances `index` past it. Returns `None` if a quote is not closed.
+fn scan_word(line: &Line, index: &mut usize, shell_quoting: bool, cx: &ParseContext) -> Option<Word> {
     let (text, start) = (&line.text, *index);
     let (mut word, mut terminator) = (String::new(), None);
     while let Some(c) = text.get(*index).map(|ch| ch.c) {
@@ -74,16 +69,7 @@ fn scan_word(line: &Line, index: &mut usize, shell_quoting: bool, cx: &ParseCont
             }
             None if c == '"' && !shell_quoting && *index > start => break,
             None if c == '"' || c == '\'' && shell_quoting => terminator = Some(c),
-            // The braces of an undefined `${NAME}` are part of the word.
-            None if c == '{' && word.ends_with('$') => {
-                word.push(c);
-                terminator = Some('}');
-            }
-            None if c.is_whitespace() || matches!(c, '{' | '}') => break,
-            Some('}') if c == '}' => {
-                word.push(c);
-                terminator = None;
-            }
+            None if is_space(c) || matches!(c, '{' | '}') => break,
             Some(quote) if c == quote => {
                 terminator = None;
                 if !shell_quoting {
@@ -97,9 +83,10 @@ fn scan_word(line: &Line, index: &mut usize, shell_quoting: bool, cx: &ParseCont
     }
     let span = line.span(&text[start..text.len().min(*index)]);
     if terminator.is_some() {
-        cx.error(&span, "unclosed quote");
+        cx.warn(&span, "unclosed quote; the rest of the line is ignored, as in keepalived");
+        return None;
     }
-    Word { value: word, span }
+    Some(Word { value: word, span })
 }
 
 /// Decodes a C-style escape. `peek(0)` is the character after the backslash. Returns the decoded character, if any,

@@ -8,6 +8,7 @@ use crate::config::syntax::{FAMILIES, parse_prefix};
 use hamesh_raft::command::Family;
 use ipnet::{IpAddrRange, Ipv4AddrRange, Ipv6AddrRange};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::{IpAddr, SocketAddr};
 
 const MAX_RANGE_SIZE: usize = 4096;
@@ -24,10 +25,10 @@ impl ServiceAddresses {
     /// Parses the arguments of `virtual_server`: `IP [PORT]`, `fwmark N` or `group NAME`.
     pub fn parse(block: &Statement, groups: &BTreeMap<String, Self>, cx: &ParseContext) -> Option<Self> {
         Some(match block.arguments.as_slice() {
-            [kind, name] if kind.value == "group" => {
+            [kind, name, ..] if kind.value == "group" => {
                 Self { name: name.clone(), ..value::lookup("virtual_server_group", name, groups, cx)?.clone() }
             }
-            [kind, number] if kind.value == "fwmark" => {
+            [kind, number, ..] if kind.value == "fwmark" => {
                 let mark = parse_mark(number, None, cx)?;
                 let name = mark.clone().map(|(number, _)| format!("fwmark {number}"));
                 Self { name, listen: Vec::new(), marks: vec![mark] }
@@ -67,10 +68,13 @@ fn parse_mark(word: &Word, family: Option<Family>, cx: &ParseContext) -> Option<
 pub(super) fn parse_groups(statements: &[Statement], cx: &ParseContext) -> BTreeMap<String, ServiceAddresses> {
     let mut groups = BTreeMap::new();
     for group in with_keyword(statements, "virtual_server_group").filter_map(|block| parse_group(block, cx)) {
-        let Word { value: name, span } = group.name.clone();
-        if let Some(previous) = groups.insert(name.clone(), group) {
-            let error = Diagnostic::error(&span, format!("duplicate `virtual_server_group {name}`"));
-            cx.report(error.related(&previous.name.span, "previously defined here"));
+        match groups.entry(group.name.value.clone()) {
+            Entry::Vacant(entry) => drop(entry.insert(group)),
+            Entry::Occupied(first) => {
+                let message =
+                    format!("duplicate `virtual_server_group {}`; the first is used, as in keepalived", first.key());
+                cx.warn(&group.name.span, message);
+            }
         }
     }
     groups
@@ -79,9 +83,6 @@ pub(super) fn parse_groups(statements: &[Statement], cx: &ParseContext) -> BTree
 fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses> {
     const SYNTAX: &str = "expected `IP[-LAST] [PORT]`, `NETWORK/LENGTH [PORT]` or `fwmark N [inet|inet6]`";
     let name = value::argument(block, cx)?;
-    if block.require_block(cx).is_empty() {
-        cx.error(&name.span, format!("`virtual_server_group {}` is empty", name.value));
-    }
     let (mut listen, mut marks) = (Vec::new(), Vec::new());
     for line in block.children() {
         let port = line.arguments.first().map_or(Some(0), |port| port.value.parse().ok());
@@ -91,7 +92,7 @@ fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses>
                 Some((_, family)) => marks.extend(parse_mark(number, Some(*family), cx)),
                 None => cx.error(&word.span, "the family must be inet or inet6"),
             },
-            (range, [] | [_], Some(port)) => match expand_range(range) {
+            (range, _, Some(port)) => match expand_range(range) {
                 Some(ips) => listen.extend(ips.into_iter().map(|ip| line.spanned(SocketAddr::new(ip, port)))),
                 None => {
                     let help =
@@ -101,7 +102,10 @@ fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses>
             },
             _ => cx.error(line.span(), SYNTAX),
         }
-        line.forbid_block(cx);
+    }
+    if listen.is_empty() && marks.is_empty() {
+        let message = format!("`virtual_server_group {}` is empty", name.value);
+        return cx.recover(value::BLOCK_IGNORED, || cx.fail(&name.span, message));
     }
     Some(ServiceAddresses { name, listen, marks })
 }

@@ -32,7 +32,7 @@ pub(super) fn parse(
     let check = match block.keyword() {
         "TCP_CHECK" => Some(parse_basic(block, options, Probe::Tcp, cx)),
         "PING_CHECK" => Some(parse_basic(block, options, Probe::Ping, cx)),
-        "DNS_CHECK" => parse_dns(block, options, cx),
+        "DNS_CHECK" => Some(parse_dns(block, options, cx)),
         "UDP_CHECK" => Some(parse_udp(block, options, cx)),
         "MISC_CHECK" => parse_misc(block, options, definitions.globals, cx),
         "BFD_CHECK" => parse_bfd(block, options, definitions.trackers, cx),
@@ -45,7 +45,7 @@ pub(super) fn parse(
 
 /// Parses a block that has only the shared options.
 fn parse_basic(block: &Statement, mut options: CheckOptions, probe: Probe, cx: &ParseContext) -> Check {
-    block.require_block(cx).iter().for_each(|line| options.parse_line(line, KeywordSet(""), cx));
+    block.children().iter().for_each(|line| options.parse_line(line, KeywordSet(""), cx));
     options.build(probe)
 }
 
@@ -53,7 +53,7 @@ fn parse_basic(block: &Statement, mut options: CheckOptions, probe: Probe, cx: &
 fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Vec<Check> {
     let mut helo = "smtpchecker.keepalived.org".to_owned();
     let mut hosts = Vec::new();
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "helo_name" => helo = value::argument(line, cx).and_then(|name| parse_helo_name(name, cx)).unwrap_or(helo),
             "host" => hosts.push(line),
@@ -67,24 +67,24 @@ fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -
     hosts.into_iter().map(|host| parse_basic(host, options.clone(), probe.clone(), cx)).collect()
 }
 
-fn parse_dns(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Option<Check> {
-    let (mut name, mut record) = (Some(".".to_owned()), DnsRecordType::Soa);
-    for line in block.require_block(cx) {
+fn parse_dns(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Check {
+    let (mut name, mut record) = (".".to_owned(), DnsRecordType::Soa);
+    for line in block.children() {
         match line.keyword() {
             "type" => record = value::choice(line, &DNS_RECORD_TYPES, cx).unwrap_or(record),
-            "name" => name = value::argument(line, cx).and_then(|name| parse_domain(name, cx)),
+            "name" => name = value::argument(line, cx).and_then(|name| parse_domain(name, cx)).unwrap_or(name),
             _ => options.parse_line(line, KeywordSet("type name"), cx),
         }
     }
     options.retry.get_or_insert(3);
     options.delay_before_retry.get_or_insert(options.interval());
-    Some(options.build(Probe::Dns { name: name?, record }))
+    options.build(Probe::Dns { name, record })
 }
 
 fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -> Check {
     let (mut payload, mut prefix) = (None, None);
     let (mut min_length, mut max_length) = (0, 255);
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "payload" => payload = join_hex(line, cx).and_then(|hex| parse_payload(&hex, cx)),
             "require_reply" if line.arguments.is_empty() => prefix = Some(String::new()),
@@ -104,7 +104,7 @@ fn parse_udp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) ->
 
 /// Joins groups of hexadecimal digits. A group's last byte may have a single digit: `123 4` becomes `120304`.
 fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
-    let Some(first) = line.arguments.first() else { return value::argument(line, cx) };
+    let Some(first) = line.arguments.first() else { return value::optional_argument(line, cx) };
     let groups = line.arguments.iter().flat_map(|word| word.value.split_whitespace());
     let pad = |group: &str| match group.char_indices().next_back() {
         Some((last, digit)) if !group.len().is_multiple_of(2) => format!("{}0{digit}", &group[..last]),
@@ -116,16 +116,16 @@ fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
 fn parse_misc(block: &Statement, mut options: CheckOptions, globals: &Globals, cx: &ParseContext) -> Option<Check> {
     let (mut command, mut timeout, mut dynamic) = (None, None, false);
     let mut user = globals.script_user().map(str::to_owned);
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "misc_path" => command = Some(command::parse_argv(line, cx)),
-            "misc_timeout" => timeout = value::positive_seconds(line, cx),
-            "misc_dynamic" => dynamic = value::flag(line, cx),
+            "misc_timeout" => timeout = value::positive_seconds(line, cx).or(timeout),
+            "misc_dynamic" => dynamic = value::switch(line, cx),
             "user" => user = command::parse_user(line, cx),
             _ => options.parse_line(line, KeywordSet("misc_path misc_timeout misc_dynamic user"), cx),
         }
     }
-    let command = value::require(command, "misc_path", block, cx).flatten()?;
+    let command = value::require(command.flatten(), "misc_path", block, cx)?;
     options.retry.get_or_insert(0);
     options.connect_timeout = timeout.or(Some(options.interval()));
     Some(options.build(Probe::Script { command, user, dynamic }))
@@ -134,7 +134,7 @@ fn parse_misc(block: &Statement, mut options: CheckOptions, globals: &Globals, c
 /// keepalived watches the file for changes. hamesh reads it once per `delay_loop`.
 fn parse_file(block: &Statement, mut options: CheckOptions, trackers: &Trackers, cx: &ParseContext) -> Option<Check> {
     let (mut name, mut weight) = (None, None);
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "track_file" => name = value::argument(line, cx),
             "weight" => weight = Weight::parse(line, i32::MAX, cx),
@@ -143,7 +143,7 @@ fn parse_file(block: &Statement, mut options: CheckOptions, trackers: &Trackers,
         }
     }
     let name = value::require(name, "track_file", block, cx)?;
-    let file = value::lookup("track_file", &name, &trackers.files, cx)?;
+    let file = cx.recover(value::BLOCK_IGNORED, || value::lookup("track_file", &name, &trackers.files, cx))?;
     let weight = weight.unwrap_or(file.weight);
     options.retry.get_or_insert(0);
     Some(options.build(Probe::file(file.object.clone(), weight.value, weight.reverse)))
@@ -152,18 +152,18 @@ fn parse_file(block: &Statement, mut options: CheckOptions, trackers: &Trackers,
 fn parse_bfd(block: &Statement, mut options: CheckOptions, trackers: &Trackers, cx: &ParseContext) -> Option<Check> {
     const KEYWORDS: KeywordSet = KeywordSet("name alpha");
     let mut name = None;
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "name" => name = value::argument(line, cx),
             "alpha" => {} // parsed by `real_server`
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
-        KEYWORDS.forbid_block(line, cx);
     }
     let name = value::require(name, "name", block, cx)?;
-    if value::lookup("bfd_instance", &name, &trackers.bfd, cx)?.object == BfdUsers::Vrrp {
+    let session = cx.recover(value::BLOCK_IGNORED, || value::lookup("bfd_instance", &name, &trackers.bfd, cx))?;
+    if session.object == BfdUsers::Vrrp {
         let error = Diagnostic::error(&name.span, format!("`bfd_instance {}` is for VRRP only", name.value));
-        return cx.reject(error.help("add `checker` to it, or remove `vrrp`"));
+        return cx.recover(value::BLOCK_IGNORED, || cx.reject(error.help("add `checker` to it, or remove `vrrp`")));
     }
     // BFD has its own detection time, so retries would only delay the result.
     options.retry = Some(0);

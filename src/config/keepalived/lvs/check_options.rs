@@ -21,7 +21,7 @@ const MAX_RETRIES: u8 = 99;
 pub(super) const TIMING_KEYWORDS: KeywordSet = KeywordSet("delay_loop retry delay_before_retry connect_timeout warmup");
 /// Valid only in a checker.
 const CHECKER_KEYWORDS: KeywordSet =
-    KeywordSet("alpha connect_ip connect_port bindto bind_if bind_port fwmark nb_get_retry log_all_failures");
+    KeywordSet("alpha connect_ip connect_port bindto bind_if bind_port fwmark log_all_failures");
 
 /// Options that pass from a virtual server to its real servers, and from those to their checkers.
 #[derive(Clone, Default)]
@@ -39,14 +39,15 @@ impl CheckOptions {
     /// Parses a line with one of [`TIMING_KEYWORDS`]. Returns false for any other keyword.
     pub fn parse_timing(&mut self, line: &Statement, cx: &ParseContext) -> bool {
         match line.keyword() {
-            "delay_loop" => self.delay_loop = value::positive_seconds(line, cx),
+            "delay_loop" => self.delay_loop = value::positive_seconds(line, cx).or(self.delay_loop),
             "retry" => {
-                let retry = value::number_ignoring_zero(line, MAX_RETRIES.into(), cx);
-                self.retry = retry.and_then(|retry| retry.try_into().ok()).or(self.retry);
+                self.retry = value::number_ignoring_zero(line, u32::MAX, cx)
+                    .map(|count| limit_retries(count, line, cx))
+                    .or(self.retry)
             }
-            "delay_before_retry" => self.delay_before_retry = value::seconds(line, cx),
-            "connect_timeout" => self.connect_timeout = value::positive_seconds(line, cx),
-            "warmup" => self.warmup = value::seconds(line, cx),
+            "delay_before_retry" => self.delay_before_retry = value::seconds(line, cx).or(self.delay_before_retry),
+            "connect_timeout" => self.connect_timeout = value::positive_seconds(line, cx).or(self.connect_timeout),
+            "warmup" => self.warmup = value::seconds(line, cx).or(self.warmup),
             _ => return false,
         }
         true
@@ -55,20 +56,23 @@ impl CheckOptions {
     /// Parses a line of a checker that has none of the checker's `specific` keywords.
     pub fn parse_line(&mut self, line: &Statement, specific: KeywordSet, cx: &ParseContext) {
         match line.keyword() {
-            "connect_ip" => self.connect.address = value::parse(line, "an IP address", cx),
-            "connect_port" => self.connect.port = value::parse(line, "a port", cx).filter(|port| *port > 0),
-            "bindto" => self.connect.source = value::parse(line, "an IP address", cx),
-            "bind_port" => self.connect.source_port = value::parse(line, "a port", cx).unwrap_or(0),
+            "connect_ip" => self.connect.address = value::ip_address(line, cx).map(|address| address.value),
+            "connect_port" => self.connect.port = value::number(line, 1..=u16::MAX, cx).or(self.connect.port),
+            "bindto" => self.connect.source = value::ip_address(line, cx).map(|address| address.value),
+            "bind_port" => self.connect.source_port = value::number(line, 0..=u16::MAX, cx).unwrap_or(0),
             "bind_if" => self.connect.interface = value::string(line, cx),
             "fwmark" => self.connect.mark = value::parse(line, "a non-zero firewall mark", cx),
-            // Only a checker may set 0 retries.
-            "nb_get_retry" | "retry" => self.retry = value::number(line, 0..=MAX_RETRIES, cx),
+            "retry" => self.parse_retries(line, cx),
             // `hamesh service show` always has the last failure, and `real_server` parses `alpha`.
             "log_all_failures" | "alpha" => {}
             _ if self.parse_timing(line, cx) => {}
             _ => report_unexpected(&line.head, &[specific, TIMING_KEYWORDS, CHECKER_KEYWORDS], cx),
         }
-        CHECKER_KEYWORDS.forbid_block(line, cx);
+    }
+
+    /// Parses `retry` or `nb_get_retry` in a checker. Only there may the count be 0.
+    pub fn parse_retries(&mut self, line: &Statement, cx: &ParseContext) {
+        self.retry = value::number(line, 0..=u32::MAX, cx).map(|count| limit_retries(count, line, cx)).or(self.retry);
     }
 
     pub fn interval(&self) -> Duration {
@@ -102,4 +106,11 @@ impl CheckOptions {
             loss: None,
         }
     }
+}
+
+fn limit_retries(count: u32, line: &Statement, cx: &ParseContext) -> u8 {
+    u8::try_from(count).ok().filter(|count| *count <= MAX_RETRIES).unwrap_or_else(|| {
+        cx.warn(line.span(), format!("`{}` is reduced to the maximum of {MAX_RETRIES}", line.keyword()));
+        MAX_RETRIES
+    })
 }

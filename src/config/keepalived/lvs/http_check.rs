@@ -7,6 +7,7 @@ use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
 use crate::config::keepalived::value;
 use crate::config::schema::{BodyPattern, Check, HttpProbe, HttpVersion, Probe, TlsConfig, TlsFiles};
 use crate::config::syntax::{HTTP_VERSIONS, check_http_path, parse_body_pattern, parse_digest, parse_status_range};
+use hyper::http::uri::PathAndQuery;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -19,13 +20,15 @@ pub(super) fn parse(
     tls_files: &TlsFiles,
     cx: &ParseContext,
 ) -> Vec<Check> {
-    const KEYWORDS: KeywordSet = KeywordSet("url http_protocol virtualhost enable_sni sni_name fast_recovery");
+    const KEYWORDS: KeywordSet =
+        KeywordSet("url nb_get_retry http_protocol virtualhost enable_sni sni_name fast_recovery");
     let (mut urls, mut version) = (Vec::new(), HttpVersion::Http10);
     let (mut enable_sni, mut sni_name) = (false, None);
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "url" if with_keyword(line.children(), "path").next().is_some() => urls.push(line),
             "url" => cx.warn(line.span(), "a `url` without `path` is ignored, as in keepalived"),
+            "nb_get_retry" => options.parse_retries(line, cx),
             "http_protocol" => version = value::choice(line, &HTTP_VERSIONS, cx).unwrap_or(version),
             "virtualhost" => options.virtualhost = value::string(line, cx),
             "enable_sni" => enable_sni = value::flag(line, cx),
@@ -46,7 +49,7 @@ pub(super) fn parse(
             let server_name = sni_name.as_deref().or(host).map(str::to_owned);
             match TlsConfig::load(server_name, tls_files.clone(), cx.files.as_ref()) {
                 Ok(tls) => http.tls = Some(tls),
-                Err(error) => cx.error(url.span(), error.to_string()),
+                Err(error) => return cx.refuse(Diagnostic::error(url.span(), error.to_string())),
             }
         }
         Some(options.build(Probe::Http(http)))
@@ -66,7 +69,7 @@ fn parse_url(
     );
     let (mut path, mut status, mut digest) = (None, Vec::new(), None);
     let (mut regex, mut no_match, mut regex_options) = (None, false, RegexOptions::default());
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "path" => path = value::argument(line, cx),
             "virtualhost" => host = value::string(line, cx),
@@ -82,21 +85,40 @@ fn parse_url(
             "regex_stack" => {}
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
-        KEYWORDS.forbid_block(line, cx);
     }
     if status.is_empty() {
         status.push(200..=299);
     }
-    let path = path?;
-    check_http_path(&path, cx);
-    let pattern = regex.and_then(|regex| regex_options.compile(regex, cx));
+    let path = origin_form(path?, cx);
+    // Without its path or pattern, the check would pass for servers that keepalived considers down.
+    cx.without_recovery(|| check_http_path(&path, cx));
+    let pattern = regex.and_then(|regex| cx.without_recovery(|| regex_options.compile(regex, cx)));
     let (regex, no_regex) = if no_match { (None, pattern) } else { (pattern, None) };
     Some(HttpProbe { path: path.value, host, version, status, digest, regex, no_regex, tls: None })
 }
 
+/// Converts a `path` to the form `/PATH?QUERY` (RFC 9112 section 3.2.1). keepalived sends any text unchanged.
+fn origin_form(path: Word, cx: &ParseContext) -> Word {
+    if path.value.starts_with('/') && path.value.parse::<PathAndQuery>().is_ok() {
+        return path;
+    }
+    let relative = match ["http://", "https://"].iter().find_map(|scheme| path.value.strip_prefix(scheme)) {
+        Some(url) => url.split_once('/').map_or("", |(_, relative)| relative),
+        None => path.value.strip_prefix('/').unwrap_or(&path.value),
+    };
+    let encode = |byte: u8| match byte {
+        b'!'..=b'~' if !b"\"<>`".contains(&byte) => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    let converted = format!("/{}", relative.bytes().map(encode).collect::<String>());
+    cx.warn(&path.span, format!("`{}` is not a valid HTTP path; `{converted}` is used", path.value));
+    path.map(|_| converted)
+}
+
 fn parse_status(word: &Word, cx: &ParseContext) -> Option<RangeInclusive<u16>> {
     let error = || Diagnostic::error(&word.span, format!("`{}` is not an HTTP status code or range", word.value));
-    parse_status_range(&word.value).or_else(|| cx.reject(error().help("for example 200 or 200-299")))
+    let reject = || cx.reject(error().help("for example 200 or 200-299"));
+    parse_status_range(&word.value).or_else(|| cx.recover("the word is ignored", reject))
 }
 
 /// PCRE2 options and offsets, which are translated into the syntax of the `regex` crate.
@@ -124,7 +146,7 @@ impl RegexOptions {
             "ungreedy" => self.flags.push('U'),
             "utf" | "ucp" => self.unicode = true,
             other if IGNORED.contains(other) => {}
-            _ => report_unexpected(option, &[TRANSLATED, IGNORED], cx),
+            _ => cx.recover("the word is ignored", || report_unexpected(option, &[TRANSLATED, IGNORED], cx)),
         }
     }
 
@@ -149,7 +171,7 @@ pub(super) fn parse_ssl(statements: &[Statement], cx: &ParseContext) -> TlsFiles
     let mut files = TlsFiles { ca: None, client: None };
     for block in with_keyword(statements, "SSL") {
         let (mut certificate, mut key) = (None, None);
-        for line in block.require_block(cx) {
+        for line in block.children() {
             match line.keyword() {
                 "ca" => {
                     let message = "`ca` does not enable certificate verification, as in keepalived";

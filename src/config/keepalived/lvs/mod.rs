@@ -10,6 +10,7 @@ mod virtual_server;
 use super::globals::Globals;
 use super::lexer::{Statement, with_keyword};
 use super::trackers::Trackers;
+use super::value::BLOCK_IGNORED;
 use crate::config::diagnostic::ParseContext;
 use crate::config::raw::{RawConfig, RawService};
 
@@ -24,7 +25,7 @@ pub(super) fn parse(
     let definitions = check::Definitions { globals, trackers, tls_files: http_check::parse_ssl(statements, cx) };
     let groups = addresses::parse_groups(statements, cx);
     let parse_service = |block| {
-        let addresses = addresses::ServiceAddresses::parse(block, &groups, cx)?;
+        let addresses = cx.recover(BLOCK_IGNORED, || addresses::ServiceAddresses::parse(block, &groups, cx))?;
         Some(virtual_server::parse(block, addresses, &definitions, config, cx))
     };
     with_keyword(statements, "virtual_server").filter_map(parse_service).collect()

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 const MAX_THRESHOLD: u32 = 1_000_000_000;
 
 const KEYWORDS: KeywordSet = KeywordSet(
-    "weight lvs_method lb_kind uthreshold lthreshold inhibit_on_failure alpha notify_up notify_down smtp_alert
+    "weight lvs_method uthreshold lthreshold inhibit_on_failure alpha notify_up notify_down smtp_alert
      virtualhost",
 );
 
@@ -29,12 +29,23 @@ impl ServerDefaults {
     pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) -> bool {
         let server = &mut self.server;
         match line.keyword() {
-            "lvs_method" | "lb_kind" => server.forwarding = parse_forwarding(line, cx).unwrap_or(server.forwarding),
-            "alpha" => server.alpha = value::flag(line, cx),
+            "lvs_method" => self.parse_method(line, cx),
+            "alpha" => server.alpha = value::boolean(line, cx).unwrap_or(server.alpha),
             "virtualhost" => self.check.virtualhost = value::string(line, cx),
             _ => return self.check.parse_timing(line, cx),
         }
         true
+    }
+
+    /// Parses `lvs_method` or `lb_kind`.
+    pub fn parse_method(&mut self, line: &Statement, cx: &ParseContext) {
+        let previous = match self.server.forwarding {
+            Forwarding::Nat | Forwarding::Other(_) => "NAT",
+            Forwarding::Direct => "DR",
+            Forwarding::Tunnel(_) => "TUN",
+        };
+        let method = cx.recover(format!("{previous} is used, as in keepalived"), || parse_forwarding(line, cx));
+        self.server.forwarding = method.unwrap_or(self.server.forwarding);
     }
 }
 
@@ -46,25 +57,26 @@ pub(super) fn parse(
     definitions: &Definitions<'_>,
     cx: &ParseContext,
 ) -> Option<Spanned<RealServerConfig>> {
-    let address = value::endpoint(block, cx)?;
+    let address = cx.recover(value::BLOCK_IGNORED, || value::endpoint(block, cx))?;
     let globals = definitions.globals;
     settings.server.mail = globals.notify.real_server_alert();
     let mut checkers = Vec::new();
-    for line in block.require_block(cx) {
+    for line in block.children() {
         let server = &mut settings.server;
         match line.keyword() {
             "weight" => server.weight = value::number(line, 0..=MAX_WEIGHT, cx).unwrap_or(server.weight),
-            "inhibit_on_failure" => server.inhibit_on_failure = value::flag(line, cx),
+            "inhibit_on_failure" => {
+                server.inhibit_on_failure = value::boolean(line, cx).unwrap_or(server.inhibit_on_failure)
+            }
             "notify_up" => server.notify_up = command::parse_with_user(line, globals.script_user(), cx),
             "notify_down" => server.notify_down = command::parse_with_user(line, globals.script_user(), cx),
-            "smtp_alert" => server.mail = value::flag(line, cx),
+            "smtp_alert" => server.mail = value::boolean(line, cx).unwrap_or(server.mail),
             "uthreshold" => server.upper_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
             "lthreshold" => server.lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
             keyword if check::KEYWORDS.contains(keyword) => checkers.push(line),
             _ if settings.parse_line(line, cx) => {}
             _ => report_unexpected(&line.head, &[KEYWORDS, TIMING_KEYWORDS, check::KEYWORDS], cx),
         }
-        KEYWORDS.forbid_block(line, cx);
     }
     // Each checker may override `alpha`. The server starts as down if any checker has it.
     let alpha = checkers.iter().any(|checker| {
@@ -113,15 +125,14 @@ pub(super) fn parse_forwarding(line: &Statement, cx: &ParseContext) -> Option<Fo
         "DR" => Forwarding::Direct,
         "TUN" => {
             let syntax = "expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`";
-            return parse_tunnel(&line.arguments[1..])
-                .map(Forwarding::Tunnel)
-                .or_else(|| cx.fail(&method.span, syntax));
+            let tunnel = parse_tunnel(&line.arguments[1..]);
+            let tunnel =
+                tunnel.or_else(|| cx.recover("ipip is used, as in keepalived", || cx.fail(&method.span, syntax)));
+            return Some(Forwarding::Tunnel(tunnel.unwrap_or(Tunnel::Ipip)));
         }
         _ => return cx.fail(&method.span, format!("`{}` must be NAT, DR or TUN", line.keyword())),
     };
-    if let Some(extra) = line.arguments.get(1) {
-        cx.error(&extra.span, format!("unexpected `{}` after `{}`", extra.value, method.value));
-    }
+    value::ignore_surplus(line, 1, cx);
     Some(forwarding)
 }
 

@@ -7,17 +7,20 @@ use super::real_server::{self, ServerDefaults, parse_forwarding, resolve_port};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::keepalived::globals::Globals;
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
-use crate::config::keepalived::lexer::{Statement, with_keyword};
+use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
 use crate::config::keepalived::{command, value};
 use crate::config::raw::{RawConfig, RawService, dedup_servers, single_port};
 use crate::config::schema::{RealServerConfig, ServiceConfig};
 use crate::config::syntax::{FAMILIES, PERSISTENCE_ENGINES, SCHEDULER_FLAGS, parse_granularity};
-use crate::model::ipvs::{Forwarding, MAX_WEIGHT, Protocol, SCHEDULERS};
+use crate::model::ipvs::{Forwarding, Granularity, MAX_WEIGHT, Protocol, SCHEDULERS};
 use hamesh_raft::command::Family;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 const DEFAULT_PERSISTENCE: Duration = Duration::from_secs(360);
+const DEFAULT_SCHEDULER: &str = "wlc";
+/// 31 days.
+const MAX_PERSISTENCE_SECS: u64 = 2_678_400;
 const MAX_QUORUM: u32 = 1_000_000_000;
 const PROTOCOLS: [(&str, Protocol); 3] = [("TCP", Protocol::Tcp), ("UDP", Protocol::Udp), ("SCTP", Protocol::Sctp)];
 
@@ -37,7 +40,7 @@ pub(super) fn parse(
 ) -> RawService {
     let mut options = ServiceOptions::default();
     options.config.mail = definitions.globals.notify.virtual_server_alert();
-    for line in block.require_block(cx).iter().filter(|line| line.keyword() != "real_server") {
+    for line in block.children().iter().filter(|line| line.keyword() != "real_server") {
         options.parse_line(line, definitions.globals, cx);
     }
     let marks_only = addresses.listen.is_empty();
@@ -45,6 +48,8 @@ pub(super) fn parse(
     if marks_only && options.ip_family.is_some() {
         addresses.marks.iter_mut().for_each(|mark| mark.value.1 = options.ip_family);
     }
+    let mut family = addresses.listen.first().map(|first| Family::of(first.value.ip())).or(options.ip_family);
+    options.config.granularity = options.granularity.as_ref().and_then(|word| granularity(word, family, cx));
     // A granularity implies persistence, and IPVS requires persistence for port 0.
     if options.config.granularity.is_some() || addresses.listen.iter().any(|address| address.value.port() == 0) {
         options.config.persistence.get_or_insert(DEFAULT_PERSISTENCE);
@@ -52,15 +57,19 @@ pub(super) fn parse(
 
     let port = single_port(&addresses.listen, &addresses.marks);
     let servers = with_keyword(block.children(), "real_server")
-        .filter_map(|server| real_server::parse(server, options.defaults.clone(), port, definitions, cx));
+        .filter_map(|server| real_server::parse(server, options.defaults.clone(), port, definitions, cx))
+        .filter(|server| is_reachable(server.value.address, server.value.forwarding, &server.span, &mut family, cx));
     let duplicate =
         |span: &Span, message: String| Diagnostic::warning(span, message + "; the first is used, as in keepalived");
     let servers = dedup_servers(servers, duplicate, cx);
     let quorum = options.quorum.map_or(1, |quorum| limit_quorum(&quorum, &servers, cx));
     let hysteresis = options.hysteresis.map_or(0, |hysteresis| limit_hysteresis(&hysteresis, quorum, cx));
-    let (scheduler, one_packet) = (options.scheduler.unwrap_or("wlc"), options.ops.is_some());
+    let (scheduler, one_packet) = (options.scheduler.unwrap_or(DEFAULT_SCHEDULER), options.ops.is_some());
     let sorry_method = options.sorry_server_method.unwrap_or(options.defaults.server.forwarding);
-    let sorry_server = options.sorry_server.map(|address| resolve_port(address, sorry_method, port, cx));
+    let sorry_server = options
+        .sorry_server
+        .filter(|address| is_reachable(address.value, sorry_method, &address.span, &mut family, cx))
+        .map(|address| resolve_port(address, sorry_method, port, cx));
 
     if addresses.marks.is_empty() {
         addresses.name.value += &format!("/{protocol}").to_lowercase();
@@ -87,6 +96,7 @@ struct ServiceOptions {
     scheduler: Option<&'static str>,
     /// The position of `ops`, which enables one-packet scheduling.
     ops: Option<Span>,
+    granularity: Option<Word>,
     quorum: Option<Spanned<u32>>,
     hysteresis: Option<Spanned<u32>>,
     sorry_server: Option<Spanned<SocketAddr>>,
@@ -100,23 +110,27 @@ impl ServiceOptions {
     fn parse_line(&mut self, line: &Statement, globals: &Globals, cx: &ParseContext) {
         let (config, server) = (&mut self.config, &mut self.defaults.server);
         match line.keyword() {
-            "protocol" => self.protocol = value::choice(line, &PROTOCOLS, cx),
+            "protocol" => self.protocol = value::choice(line, &PROTOCOLS, cx).or(self.protocol),
             "ip_family" => self.ip_family = value::choice(line, &FAMILIES, cx),
-            "lvs_sched" | "lb_algo" => self.scheduler = value::choice(line, &SCHEDULERS.map(|name| (name, name)), cx),
+            "lvs_sched" | "lb_algo" => {
+                let fallback = format!("{} is used, as in keepalived", self.scheduler.unwrap_or(DEFAULT_SCHEDULER));
+                let parse = || value::exact_choice(line, &SCHEDULERS.map(|name| (name, name)), cx);
+                self.scheduler = cx.recover(fallback, parse).or(self.scheduler);
+            }
+            "lb_kind" => self.defaults.parse_method(line, cx),
+            "alpha" => server.alpha = value::switch(line, cx),
             "ops" => self.ops = Some(line.span().clone()),
             "persistence_timeout" => config.persistence = parse_persistence(line, cx).or(config.persistence),
-            "persistence_granularity" => {
-                config.granularity = value::argument(line, cx).and_then(|word| parse_granularity(&word, cx));
-            }
+            "persistence_granularity" => self.granularity = value::argument(line, cx),
             "persistence_engine" => config.engine = value::choice(line, &PERSISTENCE_ENGINES, cx),
             "quorum" => self.quorum = value::spanned_number(line, 0..=MAX_QUORUM, cx),
             "hysteresis" => self.hysteresis = value::spanned_number(line, 0..=MAX_QUORUM, cx),
             "quorum_up" => config.quorum_up = command::parse_with_user(line, globals.script_user(), cx),
             "quorum_down" => config.quorum_down = command::parse_with_user(line, globals.script_user(), cx),
-            "sorry_server" => self.sorry_server = value::endpoint(line, cx),
+            "sorry_server" => self.sorry_server = value::endpoint(line, cx).or(self.sorry_server.take()),
             "sorry_server_lvs_method" => self.sorry_server_method = parse_forwarding(line, cx),
             "sorry_server_inhibit" => config.sorry_server_inhibit = true,
-            "omega" => config.omega = value::flag(line, cx),
+            "omega" => config.omega = value::switch(line, cx),
             "ha_suspend" => config.ha_suspend = true,
             "smtp_alert" => config.mail = value::flag(line, cx),
             "weight" => server.weight = value::number_ignoring_zero(line, MAX_WEIGHT, cx).unwrap_or(server.weight),
@@ -127,7 +141,6 @@ impl ServiceOptions {
                 None => report_unexpected(&line.head, &[KEYWORDS, TIMING_KEYWORDS], cx),
             },
         }
-        KEYWORDS.forbid_block(line, cx);
     }
 
     /// Returns the protocol, and discards `ops` unless the protocol is UDP.
@@ -158,11 +171,38 @@ fn parse_persistence(line: &Statement, cx: &ParseContext) -> Option<Duration> {
         cx.report(warning.help("it does not enable persistence, as in keepalived"));
         return None;
     }
-    let timeout = value::positive_seconds(line, cx)?;
-    if timeout.subsec_nanos() != 0 {
-        cx.error(line.span(), "`persistence_timeout` must be whole seconds");
+    value::exact_number(line, 1..=MAX_PERSISTENCE_SECS, cx).map(|seconds| Duration::from_secs(seconds.value))
+}
+
+/// Parses a netmask for an IPv4 service, or a prefix length for an IPv6 service.
+fn granularity(word: &Word, family: Option<Family>, cx: &ParseContext) -> Option<Granularity> {
+    match (parse_granularity(word, cx)?, family) {
+        (Granularity::Netmask(_), Some(Family::V6)) | (Granularity::Prefix(_), Some(Family::V4)) => {
+            cx.fail(&word.span, "`persistence_granularity` must be a netmask for IPv4 and a prefix length for IPv6")
+        }
+        (granularity, _) => Some(granularity),
     }
-    Some(timeout)
+}
+
+/// Warns and returns false if IPVS cannot forward to a server. Without a tunnel, the server must have the service's
+/// `family`, or else sets it.
+fn is_reachable(
+    server: SocketAddr,
+    method: Forwarding,
+    span: &Span,
+    family: &mut Option<Family>,
+    cx: &ParseContext,
+) -> bool {
+    let ip = server.ip();
+    let problem = if ip.is_unspecified() || ip.is_multicast() {
+        "is not a valid server address"
+    } else if !matches!(method, Forwarding::Tunnel(_)) && *family.get_or_insert(Family::of(ip)) != Family::of(ip) {
+        "has a different address family than the service and needs a tunnel"
+    } else {
+        return true;
+    };
+    cx.warn(span, format!("`{ip}` {problem}; the server is ignored"));
+    false
 }
 
 /// Limits the quorum to the total weight of the servers, so that it can be reached.

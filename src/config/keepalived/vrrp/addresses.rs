@@ -1,67 +1,121 @@
 //! The `virtual_ipaddress` and `virtual_ipaddress_excluded` blocks of an instance.
 
-use crate::config::diagnostic::{ParseContext, Spanned};
-use crate::config::keepalived::keywords::{KeywordSet, is_ignored, report_unexpected};
+use super::family::InstanceFamily;
+use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
+use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, Word};
+use crate::config::keepalived::value;
 use crate::config::schema::AddressOptions;
-use crate::config::syntax::parse_address;
+use crate::config::syntax::{check_interface_name, parse_address};
+use crate::model::address::Label;
 use crate::vrrp::advert::MAX_ADDRESSES;
 use hamesh_raft::command::Family;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 /// The number of IPv6 addresses that keepalived advertises with an MTU of 1500.
 const MAX_IPV6_ADDRESSES: usize = 89;
 
-const OPTIONS: KeywordSet = KeywordSet(
-    "dev use_vmac peer scope label brd broadcast no_track home mngtmpaddr noprefixroute autojoin preferred_lft",
-);
+const VALUE_OPTIONS: KeywordSet = KeywordSet("dev peer scope label brd broadcast preferred_lft");
+const FLAG_OPTIONS: KeywordSet = KeywordSet("use_vmac no_track home mngtmpaddr noprefixroute autojoin");
+
+/// Reduces the words of a virtual or static address to those that keepalived uses. Returns `None` if it skips the line.
+pub(super) fn address_words(words: &[Word], cx: &ParseContext) -> Option<Vec<Word>> {
+    let (first, options) = words.split_first()?;
+    let address = parse_prefix(first, cx)?;
+    let mut used = vec![first.clone().map(|_| address.to_string())];
+    let mut options = options.iter();
+    while let Some(option) = options.next() {
+        let name = option.value.as_str();
+        if VALUE_OPTIONS.contains(name) {
+            let value = options.next().or_else(|| cx.fail(&option.span, format!("`{name}` needs a value")))?;
+            let text = value.value.as_str();
+            let is_broadcast =
+                address.addr().is_ipv4() && (matches!(text, "+" | "-") || text.parse::<Ipv4Addr>().is_ok());
+            match name {
+                "dev" => cx.without_recovery(|| check_interface_name(text, &value.span, cx)),
+                "brd" | "broadcast" if !is_broadcast => {
+                    return cx.fail(&value.span, format!("`{text}` is not a valid broadcast address for `{address}`"));
+                }
+                "label" if Label::new(text).is_none() => {
+                    return cx.fail(&value.span, format!("label `{text}` is longer than 15 bytes"));
+                }
+                _ => {}
+            }
+            used.extend([option.clone(), value.clone()]);
+        } else if FLAG_OPTIONS.contains(name) {
+            used.push(option.clone());
+        } else {
+            cx.recover("the word is ignored", || report_unexpected(option, &[VALUE_OPTIONS, FLAG_OPTIONS], cx));
+        }
+    }
+    Some(used)
+}
+
+/// Parses `IP[/LENGTH]`. An invalid length gives a host prefix.
+fn parse_prefix(word: &Word, cx: &ParseContext) -> Option<IpNet> {
+    let (ip, length) =
+        word.value.split_once('/').map_or((word.value.as_str(), None), |(ip, length)| (ip, Some(length)));
+    let host = IpNet::from(value::parse_word::<IpAddr>(&word.clone().map(|_| ip.to_owned()), "an IP address", cx)?);
+    let max = host.max_prefix_len();
+    let length = length.and_then(|length| {
+        let length = word.clone().map(|_| length.to_owned());
+        cx.recover(format!("{max} is used"), || value::leading_number(&length, "the prefix length", 1..=max, cx))
+    });
+    IpNet::new(host.addr(), length.unwrap_or(max)).ok()
+}
 
 #[derive(Default)]
 pub(super) struct VirtualAddresses {
     pub advertised: Vec<Spanned<IpNet>>,
     pub excluded: Vec<Spanned<IpNet>>,
+    /// The lines of `virtual_ipaddress` that keepalived advertises and hamesh does not assign.
+    pub advertised_only: Vec<IpAddr>,
     pub options: BTreeMap<IpAddr, AddressOptions>,
     /// The addresses with the option `use_vmac`.
     use_vmac: BTreeSet<IpAddr>,
-    has_errors: bool,
 }
 
 impl VirtualAddresses {
-    pub fn parse_list(&mut self, list: &Statement, cx: &ParseContext) {
-        for line in list.require_block(cx) {
-            let address = self.parse_line(line, cx);
-            match list.keyword() {
-                "virtual_ipaddress" => self.advertised.extend(address),
-                _ => self.excluded.extend(address),
+    pub fn parse_list(&mut self, list: &Statement, family: &mut InstanceFamily, cx: &ParseContext) {
+        let is_advertised = list.keyword() == "virtual_ipaddress";
+        for line in list.children() {
+            let Some(words) = address_words(&line.words(), cx) else { continue };
+            let Ok(ip) = words[0].value.parse().map(|address: IpNet| address.addr()) else { continue };
+            if is_advertised && !family.admit(ip, line.span(), cx) {
+                continue;
             }
-            line.forbid_block(cx);
+            match self.parse_new_address(ip, &words, cx) {
+                Some(address) if is_advertised => self.advertised.push(address),
+                Some(address) => self.excluded.push(address),
+                None if is_advertised => self.advertised_only.push(ip),
+                None => {}
+            }
         }
     }
 
-    fn parse_line(&mut self, line: &Statement, cx: &ParseContext) -> Option<Spanned<IpNet>> {
-        let find_option = |name: &str| line.arguments.iter().find(|word| word.value == name);
-        let is_ipv6 = line.keyword().contains(':');
-        if is_ipv6 && let Some(option) = find_option("brd").or(find_option("broadcast")) {
-            cx.warn(&option.span, format!("an IPv6 address with `{}` is skipped, as in keepalived", option.value));
-            return None;
+    /// Parses the result of [`address_words`]. Returns `None` if the address is a duplicate or cannot be assigned.
+    fn parse_new_address(&mut self, ip: IpAddr, words: &[Word], cx: &ParseContext) -> Option<Spanned<IpNet>> {
+        let span = &words[0].span;
+        if ip.is_multicast() && words.iter().any(|word| word.value == "autojoin") {
+            return cx.refuse(Diagnostic::error(span, format!("the multicast group `{ip}` cannot be a VIP")));
         }
-        let accept_extra_option = |option: &Word| {
-            if option.value == "use_vmac" {
-                return true;
+        let is_vmac = |word: &Word| word.value == "use_vmac";
+        let (address, mut options) = cx.recover("it is ignored", || parse_address(words, is_vmac, cx))?;
+        if let Some(first) = self.options.get(&ip) {
+            let error = Diagnostic::error(span, format!("`{ip}` is listed twice"));
+            if first.device.as_ref().zip(options.device.as_ref()).is_some_and(|(first, second)| first != second) {
+                return cx.refuse(error.help("hamesh cannot add one address to two interfaces"));
             }
-            report_unexpected(option, &[OPTIONS], cx);
-            is_ignored(&option.value)
-        };
-        let parsed = parse_address(&line.words(), accept_extra_option, cx);
-        self.has_errors |= parsed.is_none();
-        let (address, mut options) = parsed?;
+            let help = "remove the duplicate on every router, because routers compare their address lists";
+            return cx.recover("the first is used", || cx.reject(error.help(help)));
+        }
         // keepalived deprecates only /128 addresses, so others may be chosen as source addresses.
-        if is_ipv6 && address.value.prefix_len() < 128 {
+        if ip.is_ipv6() && address.value.prefix_len() < 128 {
             options.attributes.preferred.get_or_insert(true);
         }
-        if let Some(option) = find_option("use_vmac") {
+        if let Some(option) = words.iter().find(|word| is_vmac(word)) {
             if options.device.is_some() {
                 self.use_vmac.insert(address.value.addr());
             } else {
@@ -77,9 +131,9 @@ impl VirtualAddresses {
         self.advertised.first().map(|first| first.value.addr())
     }
 
-    /// Whether there is no address to advertise, and the cause is not an error that was already reported.
+    /// Whether there is no address to advertise.
     pub fn is_omitted(&self) -> bool {
-        self.advertised.is_empty() && !self.has_errors
+        self.advertised.is_empty() && self.advertised_only.is_empty()
     }
 
     /// Whether any address is on an interface other than `primary`, or has its own virtual MAC interface.

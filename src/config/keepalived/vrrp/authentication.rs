@@ -2,7 +2,7 @@
 
 use crate::config::diagnostic::{ParseContext, Span, Spanned};
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
-use crate::config::keepalived::lexer::Statement;
+use crate::config::keepalived::lexer::{Statement, with_keyword};
 use crate::config::keepalived::value;
 use crate::config::syntax::{
     HMAC_MODES, HMAC_WINDOW_SECS, default_hmac_window, hmac_settings, parse_hmac_key, read_hmac_key,
@@ -12,22 +12,23 @@ use crate::vrrp::{Auth, Password};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Parses `authentication { ... }`.
-pub(super) fn parse(block: &Statement, cx: &ParseContext) -> Option<Spanned<Auth>> {
-    const KEYWORDS: KeywordSet = KeywordSet("auth_type auth_pass");
-    let (mut auth_type, mut password) = (None, None);
-    for line in block.require_block(cx) {
+/// Parses the `authentication` blocks of `instance`. A later line overrides an earlier one.
+pub(super) fn parse(instance: &Statement, cx: &ParseContext) -> Option<Spanned<Auth>> {
+    const TYPES: [(&str, bool); 2] = [("PASS", false), ("AH", true)];
+    let blocks = || with_keyword(instance.children(), "authentication");
+    let (mut is_ah, mut password) = (None, None);
+    for line in blocks().flat_map(Statement::children) {
         match line.keyword() {
-            "auth_type" => auth_type = Some(line),
-            "auth_pass" => password = value::argument(line, cx),
-            _ => report_unexpected(&line.head, &[KEYWORDS], cx),
+            "auth_type" => is_ah = value::exact_choice(line, &TYPES, cx).or(is_ah),
+            "auth_pass" => password = value::argument(line, cx).filter(|password| !password.value.is_empty()),
+            _ => report_unexpected(&line.head, &[KeywordSet("auth_type auth_pass")], cx),
         }
-        KEYWORDS.forbid_block(line, cx);
     }
-    let (Some(auth_type), Some(password)) = (auth_type, password) else {
-        return cx.fail(block.span(), "`authentication` needs `auth_type` and `auth_pass`");
+    let block = blocks().last()?;
+    let (Some(is_ah), Some(password)) = (is_ah, password) else {
+        let message = "`authentication` needs `auth_type` and `auth_pass`";
+        return cx.recover("advertisements are not authenticated, as in keepalived", || cx.fail(block.span(), message));
     };
-    let is_ah = value::exact_choice(auth_type, &[("PASS", false), ("AH", true)], cx)?;
     if password.value.len() > Password::MAX_LEN {
         let message = format!("only the first {} bytes of `auth_pass` are used, as in keepalived", Password::MAX_LEN);
         cx.warn(&password.span, message);
@@ -53,7 +54,7 @@ impl HmacOptions {
         const ANTI_REPLAY: [(&str, bool); 2] = [("time", false), ("monotonic", true)];
         let (mut keys, mut active_key) = (BTreeMap::new(), None);
         let (mut mode, mut time_window, mut monotonic) = (Mode::Enforce, None, false);
-        for line in block.require_block(cx) {
+        for line in block.children() {
             match line.keyword() {
                 "key" => parse_key(line, &mut keys, cx),
                 "active_key" => active_key = value::spanned_number(line, 1..=255, cx),
@@ -62,7 +63,6 @@ impl HmacOptions {
                 "mode" => mode = value::exact_choice(line, &HMAC_MODES, cx).unwrap_or(mode),
                 _ => report_unexpected(&line.head, &[KEYWORDS], cx),
             }
-            KEYWORDS.forbid_block(line, cx);
         }
         Self { span: block.span().clone(), keys, active_key, mode, time_window, monotonic }
     }

@@ -1,13 +1,13 @@
 //! The `garp_group` block: interfaces on one switch that share a rate limit for gratuitous ARP and unsolicited
 //! neighbour advertisements.
 
-use crate::config::diagnostic::{Diagnostic, ParseContext};
+use crate::config::diagnostic::ParseContext;
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
 use crate::config::keepalived::{timing, value};
 use crate::config::raw::RawInstance;
 use hamesh_raft::command::Family;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const KEYWORDS: KeywordSet = KeywordSet("garp_interval gna_interval interface interfaces");
@@ -21,16 +21,18 @@ struct GarpGroup {
 
 /// Parses the `garp_group` blocks. For instances on their interfaces, their intervals replace those of `global_defs`.
 pub(super) fn apply(statements: &[Statement], instances: &mut [RawInstance], cx: &ParseContext) {
-    let groups: Vec<_> = with_keyword(statements, "garp_group").map(|block| parse(block, cx)).collect();
-    let mut seen = BTreeMap::new();
-    for Word { value: name, span } in groups.iter().flat_map(|group| &group.interfaces) {
-        if let Some(previous) = seen.insert(name, span) {
-            let error = Diagnostic::error(span, format!("`{name}` is already in a `garp_group`"));
-            cx.report(error.related(previous, "previously listed here"));
-        }
-        if !instances.iter().any(|instance| runs_on(instance, name)) {
-            cx.warn(span, format!("no instance runs on `{name}`; VIPs on it use the interval of their instance"));
-        }
+    let mut groups: Vec<_> = with_keyword(statements, "garp_group").filter_map(|block| parse(block, cx)).collect();
+    let mut seen = BTreeSet::new();
+    for group in &mut groups {
+        group.interfaces.retain(|Word { value: name, span }| {
+            let is_new = seen.insert(name.clone());
+            if !is_new {
+                cx.warn(span, format!("`{name}` is already in a `garp_group`; the first is used, as in keepalived"));
+            } else if !instances.iter().any(|instance| runs_on(instance, name)) {
+                cx.warn(span, format!("no instance runs on `{name}`; VIPs on it use the interval of their instance"));
+            }
+            is_new
+        });
     }
     for group in &groups {
         let names: Vec<_> = group.interfaces.iter().map(|interface| interface.value.as_str()).collect();
@@ -43,24 +45,20 @@ pub(super) fn apply(statements: &[Statement], instances: &mut [RawInstance], cx:
     }
 }
 
-fn parse(block: &Statement, cx: &ParseContext) -> GarpGroup {
+fn parse(block: &Statement, cx: &ParseContext) -> Option<GarpGroup> {
     let mut group = GarpGroup::default();
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "garp_interval" => group.garp_interval = timing::delay(line, cx),
             "gna_interval" => group.gna_interval = timing::delay(line, cx),
             "interface" => group.interfaces.extend(value::argument(line, cx)),
-            "interfaces" => group.interfaces.extend(value::names(line, cx)),
+            "interfaces" => group.interfaces.extend(value::names(line)),
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
     }
-    if group.garp_interval.is_none() && group.gna_interval.is_none() {
-        cx.error(block.span(), "`garp_group` needs `garp_interval` or `gna_interval`");
-    }
-    if group.interfaces.is_empty() {
-        cx.error(block.span(), "`garp_group` has no interfaces");
-    }
-    group
+    value::require(group.garp_interval.or(group.gna_interval), "garp_interval` or `gna_interval", block, cx)?;
+    value::require(group.interfaces.first(), "interfaces", block, cx)?;
+    Some(group)
 }
 
 fn runs_on(instance: &RawInstance, name: &str) -> bool {

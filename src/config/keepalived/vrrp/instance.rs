@@ -2,6 +2,7 @@
 
 use super::addresses::VirtualAddresses;
 use super::authentication::{self, HmacOptions};
+use super::family::InstanceFamily;
 use super::routing::{self, RuleParser};
 use super::transport::{self, TransportOptions};
 use super::{notify, track, vmac};
@@ -20,11 +21,14 @@ use crate::vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
+
+const ADVERT_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(255);
 
 /// Keywords without a block.
 const SIMPLE_KEYWORDS: KeywordSet = KeywordSet(
-    "interface virtual_router_id priority advert_int version vrrp_version preempt nopreempt accept no_accept
+    "interface virtual_router_id priority advert_int version preempt nopreempt accept no_accept
      strict_mode owner_ignore_adverts use_vmac use_vmac_addr vmac_xmit_base dont_track_primary no_virtual_ipaddress
      v3_checksum_as_v2 skip_check_adv_addr lvs_sync_daemon_interface",
 );
@@ -43,19 +47,22 @@ const ALL_KEYWORDS: &[KeywordSet] = &[
 
 /// Parses `vrrp_instance NAME { ... }`.
 pub(super) fn parse(
+    name: Word,
     block: &Statement,
     globals: &Globals,
     trackers: &Trackers,
     rules: &mut RuleParser,
     cx: &ParseContext,
-) -> Option<RawInstance> {
-    let name = value::argument(block, cx)?;
+) -> RawInstance {
     let (notify, timing) = (globals.notify.instance_defaults(), globals.timing.clone());
-    let mut options = InstanceOptions { notify, timing, ..InstanceOptions::default() };
+    let mut options =
+        InstanceOptions { notify, timing, auth: authentication::parse(block, cx), ..InstanceOptions::default() };
     let mut seen: BTreeMap<&str, &Span> = BTreeMap::new();
-    for line in block.require_block(cx) {
+    for line in block.children() {
         let keyword = line.keyword();
         if let Some(previous) = seen.insert(keyword, line.span())
+            && keyword != "version"
+            && ALL_KEYWORDS.iter().any(|set| set.contains(keyword))
             && ![CUMULATIVE_KEYWORDS, track::KEYWORDS, notify::KEYWORDS].iter().any(|set| set.contains(keyword))
         {
             let warning = Diagnostic::warning(line.span(), format!("duplicate `{keyword}`; the last is used"));
@@ -68,13 +75,18 @@ pub(super) fn parse(
             _ => options.parse_line(line, cx),
         }
     }
-    for keyword in ["interface", "virtual_router_id"] {
-        value::require(seen.get(keyword), keyword, block, cx);
+    for (keyword, is_set) in [("interface", options.interface.is_some()), ("virtual_router_id", options.vrid.is_some())]
+    {
+        if !is_set {
+            let error = value::missing(keyword, block);
+            let invalid = seen.get(keyword).map(|span| error.clone().related(span, "this line is invalid"));
+            cx.refuse::<()>(invalid.unwrap_or(error));
+        }
     }
     if options.addresses.is_omitted() && !options.no_virtual_ipaddress {
         cx.warn(&name.span, format!("`vrrp_instance {}` has no `virtual_ipaddress` to advertise", name.value));
     }
-    Some(options.build(name, globals, cx))
+    options.build(name, globals, cx)
 }
 
 /// The settings of one instance, before defaults are applied.
@@ -82,6 +94,7 @@ pub(super) fn parse(
 struct InstanceOptions {
     /// Whether `state` is MASTER. This only affects other settings: every instance starts as BACKUP.
     state_master: Option<bool>,
+    family: InstanceFamily,
     interface: Option<Word>,
     vrid: Option<Spanned<u8>>,
     priority: Option<u8>,
@@ -112,33 +125,51 @@ impl InstanceOptions {
         match line.keyword() {
             "state" => self.parse_state(line, cx),
             "interface" => self.interface = value::argument(line, cx),
-            "virtual_router_id" => self.vrid = value::spanned_number(line, 1..=255, cx),
-            "priority" => self.priority = value::number(line, 1..=255, cx),
-            "advert_int" => self.advert_int = value::spanned_seconds(line, cx),
-            "version" | "vrrp_version" => self.version = value::vrrp_version(line, cx),
-            "authentication" => self.auth = authentication::parse(line, cx),
-            "auth_hmac" => self.hmac = Some(HmacOptions::parse(line, cx)),
-            "virtual_ipaddress" | "virtual_ipaddress_excluded" => self.addresses.parse_list(line, cx),
+            "virtual_router_id" => self.vrid = value::exact_number(line, 1..=255, cx).or(self.vrid.take()),
+            "priority" => {
+                let fallback = format!("{DEFAULT_PRIORITY} is used, as in keepalived");
+                let priority = cx.recover(fallback, || value::exact_number(line, 1..=255, cx));
+                self.priority = Some(priority.map_or(DEFAULT_PRIORITY, |priority| priority.value));
+            }
+            "advert_int" => self.parse_interval(line, cx),
+            "version" => self.parse_version(line, cx),
+            // Any fallback would accept forged advertisements.
+            "auth_hmac" => self.hmac = Some(cx.without_recovery(|| HmacOptions::parse(line, cx))),
+            "virtual_ipaddress" | "virtual_ipaddress_excluded" => self.addresses.parse_list(line, &mut self.family, cx),
             "no_virtual_ipaddress" => self.no_virtual_ipaddress = true,
             "nopreempt" => self.nopreempt = Some(line.span().clone()),
             "preempt" => self.nopreempt = None,
-            "strict_mode" => self.strict_mode = Some(value::flag(line, cx)),
+            "strict_mode" => self.strict_mode = value::boolean(line, cx),
             "accept" => self.accept = Some(true),
             "no_accept" => self.accept = Some(false),
             "owner_ignore_adverts" => self.owner_ignore_adverts = Some(line.spanned(value::flag(line, cx))),
-            "v3_checksum_as_v2" => self.v3_checksum_as_v2 = Some(value::flag(line, cx)),
+            "v3_checksum_as_v2" => self.v3_checksum_as_v2 = value::boolean(line, cx),
             "vmac_xmit_base" => self.vmac_xmit_base = Some(line.span().clone()),
             "dont_track_primary" => self.dont_track_primary = true,
-            "use_vmac" => self.use_vmac = vmac::parse(line, cx),
+            "use_vmac" => self.use_vmac = Some(vmac::parse(line, cx)),
             "use_vmac_addr" => self.use_vmac_addr = true,
-            // The first is always in effect, and `Globals` parses the second.
-            "skip_check_adv_addr" | "lvs_sync_daemon_interface" => {}
-            keyword if transport::KEYWORDS.contains(keyword) => self.transport.parse_line(line, cx),
+            // The first is always in effect. The others are parsed separately.
+            "skip_check_adv_addr" | "lvs_sync_daemon_interface" | "authentication" => {}
+            keyword if transport::KEYWORDS.contains(keyword) => self.transport.parse_line(line, &mut self.family, cx),
             keyword if timing::INSTANCE_KEYWORDS.contains(keyword) => self.timing.parse_line(line, cx),
             _ => report_unexpected(&line.head, ALL_KEYWORDS, cx),
         }
-        SIMPLE_KEYWORDS.forbid_block(line, cx);
-        timing::INSTANCE_KEYWORDS.forbid_block(line, cx);
+    }
+
+    fn parse_interval(&mut self, line: &Statement, cx: &ParseContext) {
+        let previous = self.advert_int.as_ref().map_or(DEFAULT_ADVERT_INTERVAL, |interval| interval.value);
+        let convert = |text: &str| value::decimal_seconds(text).filter(|interval| ADVERT_INTERVALS.contains(interval));
+        let parse = || value::parse_with(line, "between 0.01 and 255 seconds", cx, convert);
+        self.advert_int =
+            cx.recover(format!("{previous:?} is used, as in keepalived"), parse).or(self.advert_int.take());
+    }
+
+    fn parse_version(&mut self, line: &Statement, cx: &ParseContext) {
+        match value::vrrp_version(line, cx) {
+            Some(_) if self.version.is_some() => value::warn_duplicate(line, "version", cx),
+            Some(Version::V2) if self.family.get() == Family::V6 => cx.error(line.span(), "IPv6 needs version 3"),
+            version => self.version = version.or(self.version),
+        }
     }
 
     fn parse_state(&mut self, line: &Statement, cx: &ParseContext) {
@@ -154,7 +185,7 @@ impl InstanceOptions {
     }
 
     fn build(mut self, name: Word, globals: &Globals, cx: &ParseContext) -> RawInstance {
-        let family = self.addresses.first().or(self.transport.first_destination()).map_or(Family::V4, Family::of);
+        let family = self.family.get();
         let ipv4 = family == Family::V4;
         let default_priority = if self.state_master == Some(true) { OWNER_PRIORITY } else { DEFAULT_PRIORITY };
         let priority = self.priority.unwrap_or(default_priority);
@@ -162,6 +193,10 @@ impl InstanceOptions {
         // The global version applies only to IPv4.
         let default_version = if ipv4 { globals.vrrp_version.unwrap_or(Version::V2) } else { Version::V3 };
         let mut version = self.version.unwrap_or(default_version);
+        if self.use_vmac.is_some() && self.transport.is_unicast() && self.vmac_xmit_base.is_none() {
+            cx.warn(&name.span, "`use_vmac` with `unicast_peer` needs `vmac_xmit_base`; it is set, as in keepalived");
+            self.vmac_xmit_base = Some(name.span.clone());
+        }
         let strict = self.strict_mode.unwrap_or(globals.strict);
         if strict {
             self.enforce_strict(&name, &mut version, family, is_owner, cx);
@@ -193,12 +228,13 @@ impl InstanceOptions {
             track_primary: !self.dont_track_primary,
             version,
             auth,
-            hmac: self.hmac.and_then(|hmac| hmac.build(interval.value, cx)),
+            hmac: self.hmac.and_then(|hmac| cx.without_recovery(|| hmac.build(interval.value, cx))),
             interval: round_interval(interval, version, cx),
             addresses: self.addresses.advertised,
             excluded: self.addresses.excluded,
+            advertised_only: self.addresses.advertised_only,
             address_options: self.addresses.options,
-            priority: Some(priority),
+            priority: (!self.transport.lacks_required_peer(cx)).then_some(priority),
             accept: self.accept.unwrap_or(!strict) || is_owner,
             nopreempt: self.nopreempt.is_some(),
             checksum: if plain_checksum { ChecksumMode::Plain } else { ChecksumMode::Pseudo },
@@ -244,14 +280,14 @@ impl InstanceOptions {
             hmac.enforce_strict(cx);
         }
         if self.transport.is_unicast() {
-            let error = Diagnostic::error(&name.span, message("`unicast_peer` is not allowed"));
-            cx.report(error.help("set `strict_mode off`, or remove `unicast_peer`"));
+            let warning = Diagnostic::warning(&name.span, message("`unicast_peer` is used nevertheless"));
+            cx.report(warning.help("other versions of keepalived reject this; set `strict_mode off`"));
         }
         if matches!(self.addresses.first(), Some(IpAddr::V6(first)) if !first.is_unicast_link_local()) {
             warn("the first address should be link-local");
         }
         if self.addresses.is_omitted() {
-            cx.error(&name.span, message("`virtual_ipaddress` is required"));
+            cx.refuse::<()>(Diagnostic::error(&name.span, message("`virtual_ipaddress` is required")));
         }
         if self.vmac_xmit_base.take().is_some() {
             warn("`vmac_xmit_base` is ignored");
@@ -315,10 +351,6 @@ impl InstanceOptions {
 
 /// Rounds to the nearest interval that an advertisement of `version` can encode.
 fn round_interval(interval: Spanned<Duration>, version: Version, cx: &ParseContext) -> Spanned<Duration> {
-    // Validation rejects an interval that is too long for every version.
-    if interval.value > Duration::from_secs(255) {
-        return interval;
-    }
     let (unit, max_units) = match version {
         Version::V2 => (Duration::from_secs(1), 255),
         Version::V3 => (Duration::from_millis(10), 4095),

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod authentication;
+mod family;
 mod garp_group;
 mod instance;
 mod notify;
@@ -17,8 +18,10 @@ pub(super) use transport::KEYWORDS as TRANSPORT_KEYWORDS;
 use super::globals::Globals;
 use super::lexer::Statement;
 use super::trackers::Trackers;
+use super::value;
 use crate::config::diagnostic::ParseContext;
 use crate::config::raw::RawConfig;
+use std::collections::BTreeSet;
 
 /// Adds the instances, sync groups, static entries and interface delays to `config`.
 pub(super) fn parse(
@@ -32,10 +35,19 @@ pub(super) fn parse(
     // One pass, because static and virtual rules get their default priorities in file order.
     let mut rules = routing::RuleParser::default();
     let mut tracked_entries = Vec::new();
+    let (mut instance_names, mut group_names) = (BTreeSet::new(), BTreeSet::new());
     for block in statements {
         match block.keyword() {
-            "vrrp_instance" => config.instances.extend(instance::parse(block, globals, trackers, &mut rules, cx)),
-            "vrrp_sync_group" => config.sync_groups.extend(sync_group::parse(block, globals, trackers, cx)),
+            "vrrp_instance" => {
+                let name = value::new_name(block, &mut instance_names, cx);
+                config
+                    .instances
+                    .extend(name.map(|name| instance::parse(name, block, globals, trackers, &mut rules, cx)));
+            }
+            "vrrp_sync_group" => {
+                let name = value::new_name(block, &mut group_names, cx);
+                config.sync_groups.extend(name.map(|name| sync_group::parse(name, block, globals, trackers, cx)));
+            }
             "static_ipaddress" | "static_routes" | "static_rules" => {
                 tracked_entries.extend(routing::parse_static(block, globals, &mut rules, &mut config.statics, cx));
             }
@@ -43,7 +55,7 @@ pub(super) fn parse(
             _ => {}
         }
     }
-    vmac::assign_names(&mut config.instances, globals);
+    vmac::assign_names(&mut config.instances, globals, cx);
     track_group::apply(statements, tracked_entries, &mut config.instances, cx);
     garp_group::apply(statements, &mut config.instances, cx);
 }

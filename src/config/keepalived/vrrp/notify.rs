@@ -37,5 +37,4 @@ pub(super) fn parse_line(line: &Statement, globals: &Globals, notify: &mut Insta
         "notify_master_rx_lower_pri" => add_script(NotifyTrigger::MasterRxLowerPri),
         _ => add_script(NotifyTrigger::Any),
     }
-    line.forbid_block(cx);
 }

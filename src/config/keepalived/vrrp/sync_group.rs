@@ -4,7 +4,7 @@ use super::{notify, track};
 use crate::config::diagnostic::ParseContext;
 use crate::config::keepalived::globals::Globals;
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
-use crate::config::keepalived::lexer::Statement;
+use crate::config::keepalived::lexer::{Statement, Word};
 use crate::config::keepalived::trackers::Trackers;
 use crate::config::keepalived::value;
 use crate::config::raw::RawSyncGroup;
@@ -13,25 +13,25 @@ const KEYWORDS: KeywordSet = KeywordSet("group sync_group_tracking_weight global
 
 /// Parses `vrrp_sync_group NAME { ... }`.
 pub(super) fn parse(
+    name: Word,
     block: &Statement,
     globals: &Globals,
     trackers: &Trackers,
     cx: &ParseContext,
-) -> Option<RawSyncGroup> {
+) -> RawSyncGroup {
     let mut group = RawSyncGroup {
-        name: value::argument(block, cx)?,
+        name,
         instances: Vec::new(),
         track: Vec::new(),
         keep_instance_weights: false,
         notify: globals.notify.instance_defaults(),
     };
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
             "group" if !group.instances.is_empty() => value::warn_duplicate(line, "group", cx),
-            "group" => group.instances = value::names(line, cx),
+            "group" => group.instances = value::names(line),
             "sync_group_tracking_weight" | "global_tracking" => {
                 group.keep_instance_weights = value::flag(line, cx);
-                line.forbid_block(cx);
             }
             keyword @ "notify_master_rx_lower_pri" => {
                 cx.error(line.span(), format!("`{keyword}` is valid only in `vrrp_instance`"));
@@ -41,5 +41,5 @@ pub(super) fn parse(
             _ => report_unexpected(&line.head, &[KEYWORDS, track::KEYWORDS, notify::KEYWORDS], cx),
         }
     }
-    Some(group)
+    group
 }

@@ -11,7 +11,7 @@ pub(super) const KEYWORDS: KeywordSet = KeywordSet("track_interface track_script
 
 /// Parses a block with one of [`KEYWORDS`]. Its lines have the form `NAME [weight N [reverse|noreverse]]`.
 pub(super) fn parse_list(list: &Statement, trackers: &Trackers, tracks: &mut Vec<Track>, cx: &ParseContext) {
-    for line in list.require_block(cx) {
+    for line in list.children() {
         let Some((target, inherited)) = resolve(list.keyword(), &line.head, trackers, cx) else { continue };
         let weight = match line.arguments.as_slice() {
             [] => Some(inherited),
@@ -21,7 +21,6 @@ pub(super) fn parse_list(list: &Statement, trackers: &Trackers, tracks: &mut Vec
                 None
             }
         };
-        line.forbid_block(cx);
         if tracks.iter().any(|track| track.target == target) {
             value::warn_duplicate(line, line.keyword(), cx);
         } else if let Some(Weight { value, reverse }) = weight {
@@ -103,12 +102,12 @@ pub(super) fn parse_interface_delays(block: &Statement, cx: &ParseContext) -> Ve
         delay.or_else(|| cx.fail(&word.span, "an interface delay must be between 0 and 255 seconds"))
     };
     let parse_line = |line: &Statement| {
-        line.forbid_block(cx);
-        let ([down @ up] | [down, up]) = line.arguments.as_slice() else {
+        value::ignore_surplus(line, 2, cx);
+        let ([down @ up] | [down, up, ..]) = line.arguments.as_slice() else {
             return cx.fail(line.span(), "expected `INTERFACE DOWN_DELAY [UP_DELAY]`");
         };
         let (down, up) = parse_delay(down).zip(parse_delay(up))?;
         Some((line.keyword().to_owned(), UpDownDelays { down, up }))
     };
-    block.require_block(cx).iter().filter_map(parse_line).collect()
+    block.children().iter().filter_map(parse_line).collect()
 }

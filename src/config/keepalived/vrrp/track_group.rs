@@ -5,7 +5,7 @@ use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
 use crate::config::keepalived::value;
 use crate::config::raw::RawInstance;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A static address, route or rule with the option `track_group`.
 pub(super) struct TrackedEntry {
@@ -18,7 +18,7 @@ pub(super) fn take_option(words: &mut Vec<Word>, cx: &ParseContext) -> Option<Wo
     let index = words.iter().position(|word| word.value == "track_group")?;
     let keyword = words.remove(index);
     if index == words.len() {
-        return cx.fail(&keyword.span, "`track_group` needs a value");
+        return cx.recover("the option is ignored", || cx.fail(&keyword.span, "`track_group` needs a value"));
     }
     Some(words.remove(index))
 }
@@ -33,14 +33,16 @@ pub(super) fn apply(
 ) {
     let indices: BTreeMap<_, usize> = instances.iter().map(|instance| instance.name.value.clone()).zip(0..).collect();
     let mut groups: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+    let mut names = BTreeSet::new();
     for block in with_keyword(statements, "track_group") {
-        let Some(name) = value::argument(block, cx) else { continue };
+        let Some(name) = value::new_name(block, &mut names, cx) else { continue };
         let members = parse_members(&name, block, cx);
         let members = members.iter().filter_map(|member| value::lookup("vrrp_instance", member, &indices, cx));
-        groups.entry(name.value).or_insert(members.copied().collect());
+        groups.insert(name.value, members.copied().collect());
     }
     for TrackedEntry { group, interface } in entries {
-        let Some(members) = value::lookup("track_group", &group, &groups, cx) else { continue };
+        let members = cx.recover("the option is ignored", || value::lookup("track_group", &group, &groups, cx));
+        let Some(members) = members else { continue };
         if let Some(interface) = interface {
             members.iter().for_each(|&index| instances[index].require_interface(&interface));
         } else {
@@ -53,14 +55,14 @@ pub(super) fn apply(
 /// Returns the instance names in `track_group NAME { group { INSTANCE ... } }`.
 fn parse_members(name: &Word, block: &Statement, cx: &ParseContext) -> Vec<Word> {
     let mut members = Vec::new();
-    for line in block.require_block(cx) {
+    for line in block.children() {
         match line.keyword() {
-            "group" => members.extend(value::names(line, cx)),
+            "group" => members.extend(value::names(line)),
             _ => report_unexpected(&line.head, &[KeywordSet("group")], cx),
         }
     }
     if members.is_empty() {
-        cx.error(&name.span, format!("`track_group {}` has no instances", name.value));
+        cx.warn(&name.span, format!("`track_group {}` has no instances and no effect", name.value));
     }
     members
 }

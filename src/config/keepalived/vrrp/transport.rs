@@ -1,8 +1,9 @@
 //! The source and destinations of an instance's advertisements: a multicast group or unicast peers.
 
+use super::family::InstanceFamily;
 use crate::config::diagnostic::{ParseContext, Span, Spanned};
 use crate::config::keepalived::globals::Globals;
-use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
+use crate::config::keepalived::keywords::KeywordSet;
 use crate::config::keepalived::lexer::Statement;
 use crate::config::keepalived::value;
 use crate::vrrp::unicast::{Peer, Unicast};
@@ -33,49 +34,53 @@ pub(super) struct TransportOptions {
 
 impl TransportOptions {
     /// Parses a line with one of [`KEYWORDS`].
-    pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
+    pub fn parse_line(&mut self, line: &Statement, family: &mut InstanceFamily, cx: &ParseContext) {
+        let mut admit = |address: &Spanned<IpAddr>| family.admit(address.value, &address.span, cx);
         match line.keyword() {
             "unicast_peer" => {
                 self.unicast_peer = Some(line.span().clone());
-                return line.require_block(cx).iter().for_each(|peer| self.parse_peer(peer, cx));
+                for peer in line.children() {
+                    if let Some(address) = value::host_address(&peer.head, cx).filter(&mut admit) {
+                        self.add_peer(address.value, peer, cx);
+                    }
+                }
             }
             "unicast_src_ip" => {
                 self.unicast_src_ip = Some(line.span().clone());
-                self.source = value::ip_address(line, cx);
+                self.source = value::ip_address(line, cx).filter(admit);
             }
-            "mcast_dst_ip" => self.mcast_dst_ip = value::ip_address(line, cx),
-            "mcast_src_ip" => self.source = value::ip_address(line, cx),
-            "unicast_ttl" => self.unicast_ttl = value::number(line, 1..=255, cx),
+            "mcast_dst_ip" => self.mcast_dst_ip = value::multicast_group(line, cx).filter(admit),
+            "mcast_src_ip" => self.source = value::ip_address(line, cx).filter(admit),
+            "unicast_ttl" => self.unicast_ttl = value::exact_number(line, 1..=255, cx).map(|ttl| ttl.value),
             "unicast_fault_no_peer" => self.unicast_fault_no_peer = Some(line.span().clone()),
-            "check_unicast_src" => self.check_unicast_src = Some(value::flag(line, cx)),
+            "check_unicast_src" => self.check_unicast_src = value::boolean(line, cx),
             _ => self.track_src_ip = true,
         }
-        line.forbid_block(cx);
     }
 
-    /// Parses `IP [min_ttl N] [max_ttl N]`.
-    fn parse_peer(&mut self, line: &Statement, cx: &ParseContext) {
-        let Some(address) = value::parse_word::<IpAddr>(&line.head, "an IP address", cx) else { return };
+    /// Parses the options in `IP [min_ttl N] [max_ttl N]`.
+    fn add_peer(&mut self, address: IpAddr, line: &Statement, cx: &ParseContext) {
         let mut peer = Peer::from(address);
-        let mut words = line.arguments.iter();
-        while let Some(option) = words.next() {
-            let bound = match option.value.as_str() {
-                "min_ttl" => &mut peer.min_ttl,
-                "max_ttl" => &mut peer.max_ttl,
-                _ => return report_unexpected(option, &[KeywordSet("min_ttl max_ttl")], cx),
-            };
-            self.has_ttl_bounds = true;
-            match words.next().and_then(|word| word.value.parse().ok()) {
-                Some(ttl) => *bound = ttl,
-                None => cx.error(&option.span, format!("`{}` must be between 0 and 255", option.value)),
+        for pair in line.arguments.chunks(2) {
+            match (pair[0].value.as_str(), pair.get(1).and_then(|word| word.value.parse().ok())) {
+                ("min_ttl", Some(ttl)) => peer.min_ttl = ttl,
+                ("max_ttl", Some(ttl)) => peer.max_ttl = ttl,
+                _ => {
+                    let message = "expected `min_ttl` or `max_ttl` and a number up to 255; the option is ignored";
+                    cx.warn(&pair[0].span, message);
+                    continue;
+                }
             }
+            self.has_ttl_bounds = true;
         }
         self.peers.push(peer);
     }
 
-    /// The first peer or the multicast group. It determines the family of an instance without addresses.
-    pub fn first_destination(&self) -> Option<IpAddr> {
-        self.peers.first().map(|peer| peer.address).or(self.mcast_dst_ip.as_ref().map(|group| group.value))
+    /// Warns and returns true if `unicast_fault_no_peer` keeps the instance from running.
+    pub fn lacks_required_peer(&self, cx: &ParseContext) -> bool {
+        let Some(span) = self.unicast_fault_no_peer.as_ref().filter(|_| !self.is_unicast()) else { return false };
+        cx.warn(span, "there is no `unicast_peer`; this node never becomes MASTER, as in keepalived");
+        true
     }
 
     /// Whether the source address must be present on the interface.
@@ -96,9 +101,7 @@ impl TransportOptions {
     /// The unicast settings, or `None` if there are no peers.
     pub fn into_unicast(self, globals: &Globals, cx: &ParseContext) -> Option<Spanned<Unicast>> {
         if !self.is_unicast() {
-            if let Some(span) = self.unicast_fault_no_peer {
-                cx.error(&span, "`unicast_fault_no_peer` needs at least one `unicast_peer`");
-            } else if let Some(span) = self.unicast_src_ip {
+            if let Some(span) = self.unicast_src_ip.filter(|_| self.unicast_fault_no_peer.is_none()) {
                 cx.warn(&span, "without `unicast_peer`, advertisements are sent by multicast, as in keepalived");
             }
             return None;

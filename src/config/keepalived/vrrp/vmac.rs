@@ -4,36 +4,45 @@ use crate::config::diagnostic::{Diagnostic, ParseContext};
 use crate::config::keepalived::globals::Globals;
 use crate::config::keepalived::lexer::{Statement, Word};
 use crate::config::raw::RawInstance;
+use crate::config::syntax::is_interface_name;
 use hamesh_raft::command::Family;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Parses `use_vmac [[name] NAME] [MAC] [netlink_notify_msg] [group GROUP]`, with the options in any order. Returns
 /// the interface name, or an empty name that [`assign_names`] replaces.
-pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Option<Word> {
+pub(super) fn parse(line: &Statement, cx: &ParseContext) -> Word {
     let mut name = None;
     let mut words = line.arguments.iter();
     while let Some(word) = words.next() {
-        let error = |message| Diagnostic::error(&word.span, message);
         match word.value.as_str() {
             "netlink_notify_msg" => cx.warn(&word.span, "`netlink_notify_msg` has no effect"),
-            "group" => return cx.reject(error("an interface group is not supported")),
+            "group" if words.next().is_some() => cx.warn(&word.span, "the interface `group` has no effect"),
             text if text.contains(':') => {
-                let help = "remove it on every router with this VRID";
-                return cx.reject(error("a custom virtual MAC address is not supported").help(help));
+                let message = "a custom virtual MAC address is not supported; the standard one is used";
+                cx.report(Diagnostic::warning(&word.span, message).help("remove it on every router with this VRID"));
             }
-            _ if name.is_some() => return cx.reject(error("`use_vmac` takes one interface name")),
+            _ if name.is_some() => cx.warn(&word.span, "`use_vmac` takes one interface name; the first is used"),
             "name" => name = words.next().or(Some(word)),
             _ => name = Some(word),
         }
     }
-    Some(name.cloned().unwrap_or_else(|| line.spanned(String::new())))
+    name.cloned().unwrap_or_else(|| line.spanned(String::new()))
 }
 
 /// Names the virtual MAC interfaces of instances and addresses that have no explicit name.
-pub(super) fn assign_names(instances: &mut [RawInstance], globals: &Globals) {
+pub(super) fn assign_names(instances: &mut [RawInstance], globals: &Globals, cx: &ParseContext) {
     let prefix = globals.vmac_prefix.as_deref().unwrap_or("vrrp");
     let address_prefix = globals.vmac_addr_prefix.as_deref().unwrap_or(prefix);
-    let mut used = instances.iter().filter_map(|instance| Some(instance.virtual_mac.as_ref()?.value.clone())).collect();
+    let mut used = BTreeSet::new();
+    for Word { value: name, span } in instances.iter_mut().filter_map(|instance| instance.virtual_mac.as_mut()) {
+        if !(name.is_empty() || is_interface_name(name) && used.insert(name.clone())) {
+            cx.warn(
+                span,
+                format!("the interface name `{name}` is invalid or in use; the default is used, as in keepalived"),
+            );
+            name.clear();
+        }
+    }
     for instance in instances {
         let family = instance.family();
         let Some(vrid) = instance.vrid.as_ref().map(|vrid| vrid.value) else { continue };
