@@ -4,6 +4,7 @@ use super::client::Client;
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use crate::api::status::{Status, VipStatus};
+use crate::kernel::netns;
 use crate::lvs::IpvsMode;
 use crate::{config, daemon, failover};
 
@@ -28,6 +29,10 @@ impl GuardArgs {
         // keepalived.conf is not loaded here, so that an error in it does not make `--check` fail.
         let settings = config::load_node_settings(file);
         if self.off {
+            match config::load(file) {
+                Ok(config) => netns::enter(config.net_namespace.as_deref())?,
+                Err(_) => eprintln!("warning: cannot load {}; using the current network namespace", file.display()),
+            }
             let director = settings.ok().map(|(node, _)| node).filter(|node| !node.guard);
             failover::remove_gate(director.as_ref().map(|node| node.data_dir.as_path()))?;
             println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
@@ -40,7 +45,9 @@ impl GuardArgs {
         if let Some(vip) = &self.check {
             check_eligible(&Client::new(admin.socket).status()?, vip)?;
         } else if self.close {
-            let closed = failover::close_gate(&config::load(file)?)?;
+            let config = config::load(file)?;
+            netns::enter(config.net_namespace.as_deref())?;
+            let closed = failover::close_gate(&config)?;
             println!("{}", if closed { "the gate is closed" } else { "a running daemon already controls the gate" });
         } else {
             daemon::run(file, IpvsMode::Enabled).map_err(Failure::from_daemon)?;

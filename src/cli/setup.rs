@@ -5,6 +5,7 @@ use super::options::{ConfigOption, DaemonOptions};
 use crate::api::command::AdminCommand;
 use crate::config;
 use crate::daemon::data_dir::request_bootstrap;
+use crate::kernel::netns;
 use crate::mesh::join::{JoinError, JoinToken, Joiner, join};
 use crate::mesh::pki::identity::Identity;
 use crate::mesh::wall_now;
@@ -74,7 +75,8 @@ pub struct JoinArgs {
 impl JoinArgs {
     pub fn run(self) -> Result<(), Failure> {
         let token = JoinToken::parse(&self.token)?;
-        let config::Config { node, cluster_file, .. } = config::load_for_join(&self.config.path)?;
+        let config::Config { node, cluster_file, net_namespace, .. } = config::load_for_join(&self.config.path)?;
+        netns::enter(net_namespace.as_deref())?;
         let joiner = Joiner {
             data_dir: node.data_dir,
             cluster_file: cluster_file.as_ref().map(|file| file.path.clone()),

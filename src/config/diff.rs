@@ -40,6 +40,7 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
         ("node.data_dir", !same_identity),
         ("node.guard", old.node.guard != new.node.guard),
         ("node.watchdog", old.node.watchdog != new.node.watchdog),
+        ("net_namespace", old.net_namespace != new.net_namespace),
         ("the directory of admin.socket", old.admin.socket.parent() != new.admin.socket.parent()),
     ]);
     let restart = changed_names([

@@ -64,6 +64,7 @@ impl ClusterConfig {
         cx: ParseContext,
     ) -> Result<Config, ConfigErrors> {
         self.warnings.into_iter().for_each(|warning| cx.report(warning));
+        let net_namespace = self.raw.net_namespace.clone();
         let validated = validate(select_node(self.raw, node.as_ref(), &cx), listen, &cx);
         let included = cx.included();
         cx.finish(|warnings| {
@@ -81,6 +82,7 @@ impl ClusterConfig {
                 notify: validated.notify,
                 health: validated.health,
                 ipvs: validated.ipvs,
+                net_namespace,
                 cluster_file: self.file,
                 included,
                 warnings,

@@ -54,6 +54,7 @@ pub struct RawConfig {
     pub node_statics: BTreeMap<String, StaticConfig>,
     pub notify: NotifyConfig,
     pub ipvs: IpvsConfig,
+    pub net_namespace: Option<String>,
 }
 
 impl RawConfig {
@@ -79,6 +80,7 @@ impl RawConfig {
         if self.ipvs == IpvsConfig::default() {
             self.ipvs = other.ipvs;
         }
+        self.net_namespace = other.net_namespace;
         self.instances.extend(other.instances);
         self.sync_groups.extend(other.sync_groups);
         self.services.extend(other.services);

@@ -18,8 +18,8 @@ use crate::cluster::registration::register;
 use crate::config::{self, Config};
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
-use crate::kernel::thread;
 use crate::kernel::watchdog::Watchdog;
+use crate::kernel::{netns, thread};
 use crate::lvs::{IpvsMode, Lvs};
 use crate::mesh::pki::identity::Identity;
 use crate::notify::{self, NotifyHandle};
@@ -51,6 +51,8 @@ pub fn run(config_file: &Path, ipvs: IpvsMode) -> Result<(), DaemonError> {
 fn run_process(config_file: &Path, ipvs: IpvsMode) -> Result<()> {
     let log = logging::init();
     let config = Arc::new(config::load(config_file)?);
+    // Only the log thread exists yet, and it uses no network.
+    netns::enter(config.net_namespace.as_deref())?;
     // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
     let Signals { mut exit, hangup, dump } = Signals::install()?;
     restart::kill_inherited_children();

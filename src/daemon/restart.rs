@@ -10,6 +10,7 @@ use crate::bfd::BfdError;
 use crate::config::diff::{self, DisruptiveChange};
 use crate::config::{self, Config, ConfigErrors};
 use crate::director::{InstanceChange, lease_definition};
+use crate::kernel::netns;
 use crate::mesh::transport::lease_address;
 use hamesh_raft::codec;
 use hamesh_raft::command::GroupName;
@@ -49,6 +50,8 @@ pub enum RestartError {
     Invalid(#[from] ConfigErrors),
     #[error(transparent)]
     Disruptive(#[from] DisruptiveChange),
+    #[error("the network namespace `{0}` has been deleted or replaced; use `systemctl restart hamesh`")]
+    NamespaceReplaced(String),
     #[error("cannot bind node.listen {0}: {1}")]
     Bind(SocketAddr, io::Error),
     #[error(transparent)]
@@ -71,6 +74,9 @@ pub(super) async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     match diff::disruptive_change(&old, &new) {
         None | Some(DisruptiveChange::Restart(_) | DisruptiveChange::LeaseTtl) => {}
         Some(change) => return Err(change.into()),
+    }
+    if let Some(name) = new.net_namespace.as_ref().filter(|name| !netns::is_current(name)) {
+        return Err(RestartError::NamespaceReplaced(name.clone()));
     }
     let endpoints = |config: &Config| [config.node.listen, lease_address(config.node.listen)];
     for mut address in endpoints(&new) {

@@ -1,4 +1,5 @@
-//! Wrappers around Linux interfaces: netlink, IPVS, sockets, sysctl, child processes, scheduling and the watchdog.
+//! Wrappers around Linux interfaces: netlink, IPVS, sockets, namespaces, sysctl, child processes, scheduling and
+//! the watchdog.
 
 pub mod address;
 mod error;
@@ -6,6 +7,7 @@ pub mod ipvs;
 pub mod link;
 pub mod neighbour;
 mod netlink;
+pub mod netns;
 pub mod process;
 pub mod realtime;
 mod route_message;

@@ -35,12 +35,18 @@ pub fn convert(path: &Path, node: Option<&str>, config_id: Option<&str>) -> Resu
         return cx.finish(|_| None);
     }
     let node = node.map_or_else(|| cx.files.short_host_name().to_lowercase(), str::to_owned);
-    let config = validate(keepalived::parse(&file, config_id, false, &cx), None, &cx);
+    let raw = keepalived::parse(&file, config_id, false, &cx);
+    let namespace = raw.net_namespace.clone();
+    let config = validate(raw, None, &cx);
     cx.finish(|warnings| {
         let mut header = format!("# Converted from {}.\n", path.display());
         for Diagnostic { span, message, .. } in warnings {
             let (line, column) = span.line_column();
             header += &format!("# {}:{line}:{column}: {message}\n", span.file.path.display());
+        }
+        if let Some(name) = namespace {
+            header +=
+                &format!("# TOML has no `net_namespace`: set `NetworkNamespacePath=/run/netns/{name}` in the unit.\n");
         }
         Some(header + INSTRUCTIONS + &render(&config, &node))
     })

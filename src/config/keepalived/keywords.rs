@@ -66,8 +66,8 @@ const UNSUPPORTED: &[(Handling, &str, &str)] = &[
     (Ignored, "native_ipv6 debug hashed use_symlink_paths umask iproute_usr_dir iproute_etc_dir log_unknown_vrids
         random_seed lvs_flush_onstop namespace_with_ipsets",
         "it does not apply to hamesh"),
-    (Rejected, "net_namespace net_namespace_ipvs",
-        "start hamesh in the namespace with `NetworkNamespacePath=` in hamesh.service"),
+    (Rejected, "net_namespace_ipvs", "the gate fences IPVS services only in the namespace of the VIPs"),
+    (Misplaced, "net_namespace", "it is valid only outside all blocks"),
     (Ignored, "no_track", "hamesh restores removed addresses, routes and rules without a failover"),
     (Ignored, "-nodad", "hamesh skips duplicate address detection, because the lease prevents duplicate owners"),
     (Misplaced, "track_group", "it is valid only for static addresses, routes and rules"),

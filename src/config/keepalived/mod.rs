@@ -30,14 +30,14 @@ use super::raw::RawConfig;
 use super::source::SourceFile;
 use globals::Globals;
 use keywords::{KeywordSet, report_unexpected};
-use lexer::Statement;
+use lexer::{Statement, with_keyword};
 use std::sync::Arc;
 use trackers::Trackers;
 
 const KEYWORDS: KeywordSet = KeywordSet(
     "global_defs vrrp_instance vrrp_sync_group virtual_server virtual_server_group SSL vrrp_script vrrp_track_process
      track_file vrrp_track_file bfd_instance track_group garp_group interface_up_down_delays static_ipaddress
-     static_routes static_rules",
+     static_routes static_rules net_namespace",
 );
 
 /// Parses `file` and its includes. Invalid parts are reported to `cx` and omitted from the result.
@@ -69,7 +69,7 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     }
 
     // Each step depends on the ones before it, whatever the order of the blocks in the file.
-    let mut config = RawConfig::default();
+    let mut config = RawConfig { net_namespace: parse_net_namespace(statements, cx), ..RawConfig::default() };
     let globals = Globals::parse(statements, cx);
     let trackers = Trackers::parse(statements, globals.script_user(), &mut config, cx);
     vrrp::parse(statements, &globals, &trackers, &mut config, cx);
@@ -78,4 +78,11 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     config.services = reconcile::services(lvs::parse(statements, &globals, &trackers, &config, cx), cx);
     config.notify = globals.notify.build(cx);
     config
+}
+
+fn parse_net_namespace(statements: &[Statement], cx: &ParseContext) -> Option<String> {
+    let mut names = with_keyword(statements, "net_namespace").filter_map(|line| value::optional_argument(line, cx));
+    let first = names.next()?;
+    names.for_each(|name| cx.error(&name.span, format!("`net_namespace` is already set to `{}`", first.value)));
+    Some(first.value)
 }

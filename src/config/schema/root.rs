@@ -44,6 +44,8 @@ pub struct Config {
     pub health: HealthConfig,
     /// Global IPVS settings.
     pub ipvs: IpvsConfig,
+    /// The network namespace that the whole daemon runs in, by its name in `/run/netns`. From `keepalived.conf`.
+    pub net_namespace: Option<String>,
     /// The `cluster.toml`, if the node uses one.
     pub cluster_file: Option<ClusterFile>,
     /// The files and patterns that `keepalived.conf` includes. The value is false if they are missing or empty.

@@ -8,6 +8,7 @@ mod fixture;
 mod hostile;
 mod inside_lan;
 mod lists;
+mod namespace;
 mod options;
 mod sync;
 mod vmac_addr;
@@ -15,8 +16,16 @@ mod vmac_addr;
 use crate::harness::TestCase;
 
 pub fn cases() -> Vec<TestCase> {
-    [election::cases(), options::cases(), lists::cases(), sync::cases(), vmac_addr::cases(), hostile::cases()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        election::cases(),
+        options::cases(),
+        lists::cases(),
+        sync::cases(),
+        vmac_addr::cases(),
+        hostile::cases(),
+        namespace::cases(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }

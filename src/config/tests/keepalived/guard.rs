@@ -88,9 +88,13 @@ fn settings_that_would_bypass_the_guard_are_rejected() {
         let report = diagnostics(&[("hamesh.toml", GUARD), ("keepalived.conf", &with_line(line))]);
         assert!(report.contains(expected) && !report.contains("warning"), "{report}");
     }
-    let namespaced = KEEPALIVED.replace("    no_such_keyword\n", "    net_namespace blue\n");
-    let report = diagnostics(&[("hamesh.toml", GUARD), ("keepalived.conf", &namespaced)]);
-    assert!(report.contains("net_namespace"), "{report}");
+}
+
+#[test]
+fn guard_uses_the_first_top_level_net_namespace() {
+    let namespace = |text: &str| load_files(&[("hamesh.toml", GUARD), ("keepalived.conf", text)]).net_namespace;
+    assert_eq!(namespace(&format!("net_namespace blue\n{KEEPALIVED}net_namespace red\n")).as_deref(), Some("blue"));
+    assert_eq!(namespace(&KEEPALIVED.replace("    no_such_keyword\n", "    net_namespace blue\n")), None);
 }
 
 #[test]
