@@ -92,19 +92,18 @@ fn host_warnings(config: &Config) -> Vec<String> {
         }
     }
     for (name, script) in &config.scripts {
-        // keepalived ignores a script that it cannot run, so this failure can be new after a migration.
-        if let Err(error) = check_runnable(&script.command, script.user.as_deref()) {
+        if let Err(error) = check_runnable(&script.command) {
             warnings.push(format!("track_script.{name} will fail: {error}"));
         }
-        if !config.node.guard && script.command.windows(2).any(|args| args == ["guard", "--check"]) {
+        if !config.node.guard && script.command.argv.windows(2).any(|args| args == ["guard", "--check"]) {
             warnings
                 .push(format!("track_script.{name} will fail: `guard --check` requires guard mode. Remove the script"));
         }
     }
     for (name, service) in &config.services {
         let errors = service.servers.iter().flat_map(|server| server.checks.iter()).filter_map(|check| {
-            let Probe::Script { command, user, .. } = &check.probe else { return None };
-            check_runnable(command, user.as_deref()).err().map(|error| error.to_string())
+            let Probe::Script { command, .. } = &check.probe else { return None };
+            check_runnable(command).err().map(|error| error.to_string())
         });
         for error in BTreeSet::from_iter(errors) {
             warnings.push(format!("service.{name} has a check script that cannot run: {error}"));

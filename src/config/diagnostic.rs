@@ -1,6 +1,6 @@
 //! Collects configuration errors and warnings, and renders them in the style of rustc.
 
-use super::source::{FileSource, SourceFile};
+use super::source::{FileKind, FileSource, SourceFile};
 use annotate_snippets::{Annotation, AnnotationKind, Level, Origin, Renderer, Snippet};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -215,6 +215,8 @@ impl ConfigErrors {
 /// A function that takes a context reports invalid input to it and returns `None` or a default, so parsing continues.
 pub struct ParseContext {
     pub files: Box<dyn FileSource>,
+    /// The result is written as TOML instead of being run.
+    pub is_converting: bool,
     diagnostics: RefCell<Vec<Diagnostic>>,
     included: RefCell<BTreeMap<PathBuf, bool>>,
     /// The consequence of an error, while [`Self::recover`] is running.
@@ -224,11 +226,18 @@ pub struct ParseContext {
 impl ParseContext {
     pub fn new(files: impl FileSource + 'static) -> Self {
         let (diagnostics, included, fallback) = Default::default();
-        Self { files: Box::new(files), diagnostics, included, fallback }
+        Self { files: Box::new(files), is_converting: false, diagnostics, included, fallback }
     }
 
     pub fn read(&self, path: &Path) -> io::Result<Arc<SourceFile>> {
         Ok(Arc::new(SourceFile::decode(path, &self.files.read(path)?)))
+    }
+
+    /// Reads up to `limit` bytes of a script. Returns `None` for a binary, or anything but a readable regular file.
+    pub fn read_script(&self, path: &Path, limit: usize) -> Option<Arc<SourceFile>> {
+        self.files.kind(path).filter(|kind| matches!(kind, FileKind::File | FileKind::Executable))?;
+        let bytes = self.files.read_start(path, limit).ok().filter(|bytes| !bytes.contains(&0))?;
+        Some(Arc::new(SourceFile::decode(path, &bytes)))
     }
 
     /// Reads a top-level file, and reports an error if that fails.

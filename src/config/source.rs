@@ -1,5 +1,6 @@
 //! Access to configuration files, on disk or in memory.
 
+use super::program::{Program, ProgramError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -13,6 +14,10 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 pub trait FileSource {
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// Reads the first `limit` bytes of a file.
+    fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+        Ok(self.read(path)?.into_iter().take(limit).collect())
+    }
     /// Returns the type of a file, or `None` if it does not exist. Follows symbolic links.
     fn kind(&self, path: &Path) -> Option<FileKind>;
     /// Lists the names in a directory, in any order. An unreadable directory counts as empty.
@@ -30,6 +35,12 @@ pub trait FileSource {
     /// Returns true if the host has this user account.
     fn user_exists(&self, _name: &str) -> bool {
         false
+    }
+    /// Returns the path of a program, if `user` can run it. `user` is `USER[:GROUP]` and defaults to the current user.
+    ///
+    /// With `protect_root`, fails if root would run a program that another user could replace.
+    fn find_program(&self, name: &str, _user: Option<&str>, _protect_root: bool) -> Result<PathBuf, ProgramError> {
+        Ok(name.into())
     }
 }
 
@@ -55,6 +66,12 @@ impl FileSource for Disk {
         let mut bytes = Vec::new();
         let length = File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
         if length as u64 > MAX_FILE_BYTES { Err(ErrorKind::FileTooLarge.into()) } else { Ok(bytes) }
+    }
+
+    fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        File::open(path)?.take(limit as u64).read_to_end(&mut bytes)?;
+        Ok(bytes)
     }
 
     fn kind(&self, path: &Path) -> Option<FileKind> {
@@ -84,6 +101,11 @@ impl FileSource for Disk {
 
     fn user_exists(&self, name: &str) -> bool {
         matches!(nix::unistd::User::from_name(name), Ok(Some(_)))
+    }
+
+    fn find_program(&self, name: &str, user: Option<&str>, protect_root: bool) -> Result<PathBuf, ProgramError> {
+        let program = Program::resolve(name, user, protect_root)?;
+        program.check_executable().map(|()| program.name)
     }
 }
 

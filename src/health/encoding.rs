@@ -42,7 +42,7 @@ fn encode_probe(probe: &Probe) -> Value {
         Probe::Dns { name, record } => json!(["dns", name, *record as u16]),
         Probe::Smtp { helo } => json!(["smtp", helo]),
         Probe::Ping => json!(["ping"]),
-        Probe::Script { command, user, dynamic } => json!(["script", command, user, dynamic]),
+        Probe::Script { command, dynamic } => json!(["script", command.argv, command.user, dynamic]),
         Probe::File { path, weight, reverse } => json!(["file", path.to_string_lossy(), weight, reverse]),
         Probe::Process(name) => json!(["process", name]),
         Probe::Bfd(session) => json!(["bfd", session]),
@@ -73,6 +73,7 @@ fn encode_duration(duration: Duration) -> (u64, u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::ScriptCommand;
     use crate::config::{DnsRecordType, TlsConfig};
     use crate::health::Target;
     use std::num::NonZeroU32;
@@ -153,7 +154,10 @@ mod tests {
             (Probe::Smtp { helo: "lb".into() }, r#"["smtp","lb"]"#),
             (Probe::Ping, r#"["ping"]"#),
             (
-                Probe::Script { command: vec!["/a".into(), "b c".into()], user: Some("u".into()), dynamic: true },
+                Probe::Script {
+                    command: ScriptCommand { user: Some("u".into()), ..ScriptCommand::new(["/a", "b c"]) },
+                    dynamic: true,
+                },
                 r#"["script",["/a","b c"],"u",true]"#,
             ),
             (Probe::File { path: "/f".into(), weight: -2, reverse: false }, r#"["file","/f",-2,false]"#),

@@ -1,17 +1,17 @@
 //! Runs scripts for health checks, tracking and notifications.
 //!
 //! Each script has its own process group, so a timeout also kills its children. A program that another user could
-//! replace is never run as root.
+//! replace is not run as root, unless a `keepalived.conf` lacks `enable_script_security`.
 
-use crate::config::TrackScript;
+use crate::config::program::Program;
+use crate::config::{ProgramError, ScriptCommand, TrackScript};
 use futures_util::future::join_all;
-use nix::unistd::{AccessFlags, Gid, Group, Uid, User, access};
+use nix::unistd::{Gid, Uid};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use std::fs::File;
 use std::future::ready;
 use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio::process::{Child, Command};
@@ -28,22 +28,10 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub enum ProcessError {
     #[error("the command is empty")]
     EmptyCommand,
-    #[error("{0} not found in PATH")]
-    NotInPath(String),
-    #[error("unknown user {0}")]
-    UnknownUser(String),
-    #[error("unknown group {0}")]
-    UnknownGroup(String),
-    #[error("cannot look up user or group {0}: {1}")]
-    Lookup(String, nix::Error),
+    #[error(transparent)]
+    Program(#[from] ProgramError),
     #[error("user and path lookup timed out after {0:?}")]
     LookupTimeout(Duration),
-    #[error(
-        "not run as root: {0} can be changed by other users; make it owned and writable only by root, or set `user`"
-    )]
-    InsecurePath(PathBuf),
-    #[error("cannot run {0}: {1}")]
-    NotRunnable(PathBuf, io::Error),
     #[error("cancelled before it started")]
     Cancelled,
     #[error("killed after a timeout of {0:?}")]
@@ -56,13 +44,13 @@ pub enum ProcessError {
 
 /// Runs a tracking script. Succeeds if it exits with status 0 within its timeout.
 pub async fn run(script: &TrackScript) -> Result<(), ProcessError> {
-    let status = status(&script.command, script.user.as_deref(), script.timeout).await?;
+    let status = status(&script.command, script.timeout).await?;
     if status.success() { Ok(()) } else { Err(ProcessError::Failed(status)) }
 }
 
 /// Runs a command for at most `time_limit` and returns its exit status.
-pub async fn status(command: &[String], user: Option<&str>, time_limit: Duration) -> Result<ExitStatus, ProcessError> {
-    start(command, user, &[], time_limit).await?.wait(time_limit).await
+pub async fn status(command: &ScriptCommand, time_limit: Duration) -> Result<ExitStatus, ProcessError> {
+    start(command, &[], time_limit).await?.wait(time_limit).await
 }
 
 /// A running command. Dropping it before it exits kills its process group.
@@ -120,12 +108,11 @@ pub async fn terminate_all(commands: Vec<RunningCommand>, time_limit: Duration) 
 
 /// Starts a command with additional environment `variables`. `time_limit` applies to the user and path lookups.
 pub async fn start(
-    command: &[String],
-    user: Option<&str>,
+    command: &ScriptCommand,
     variables: &[(&str, String)],
     time_limit: Duration,
 ) -> Result<RunningCommand, ProcessError> {
-    let running = start_if(command, user, variables, time_limit, || ready(true)).await?;
+    let running = start_if(command, variables, time_limit, || ready(true)).await?;
     running.ok_or(ProcessError::Cancelled)
 }
 
@@ -134,15 +121,14 @@ pub async fn start(
 ///
 /// An executable text file without a `#!` line is run by `/bin/sh`, as POSIX specifies for `execvp`.
 pub async fn start_if<F: Future<Output = bool>>(
-    command: &[String],
-    user: Option<&str>,
+    command: &ScriptCommand,
     variables: &[(&str, String)],
     time_limit: Duration,
     condition: impl Fn() -> F,
 ) -> Result<Option<RunningCommand>, ProcessError> {
-    let (command, user) = (command.to_vec(), user.map(str::to_owned));
+    let command = command.clone();
     // The lookups can block on LDAP or NFS.
-    let prepared = spawn_blocking(move || prepare(&command, user.as_deref()));
+    let prepared = spawn_blocking(move || prepare(&command));
     let result = timeout(time_limit, prepared).await;
     let PreparedCommand { mut direct, mut with_shell } = match result {
         Ok(Ok(prepared)) => prepared?,
@@ -156,7 +142,7 @@ pub async fn start_if<F: Future<Output = bool>>(
     {
         result = condition().await.then(|| spawn(&mut with_shell));
     }
-    result.transpose().map_err(|error| ProcessError::NotRunnable(direct.as_std().get_program().into(), error))
+    Ok(result.transpose().map_err(|error| ProgramError::NotRunnable(direct.as_std().get_program().into(), error))?)
 }
 
 /// A damaged binary must not reach the shell, whose exit status would count as the result of a check.
@@ -166,10 +152,13 @@ fn is_text_file(path: &Path) -> bool {
 }
 
 /// Checks the user, path and permissions of a command without starting it.
-pub fn check_runnable(command: &[String], user: Option<&str>) -> Result<(), ProcessError> {
-    let command = prepare(command, user)?.direct;
-    let program = Path::new(command.as_std().get_program());
-    access(program, AccessFlags::X_OK).map_err(|error| ProcessError::NotRunnable(program.into(), error.into()))
+pub fn check_runnable(command: &ScriptCommand) -> Result<(), ProcessError> {
+    Ok(resolve(command)?.check_executable()?)
+}
+
+fn resolve(ScriptCommand { argv, user, rules }: &ScriptCommand) -> Result<Program, ProcessError> {
+    let name = argv.first().ok_or(ProcessError::EmptyCommand)?;
+    Ok(Program::resolve(name, user.as_deref(), rules.protects_root())?)
 }
 
 /// A command whose user and path have been resolved and checked.
@@ -179,24 +168,18 @@ struct PreparedCommand {
     with_shell: Command,
 }
 
-fn prepare(command: &[String], user: Option<&str>) -> Result<PreparedCommand, ProcessError> {
-    let [program, arguments @ ..] = command else { return Err(ProcessError::EmptyCommand) };
-    let program = find_program(program)?;
-    let user = user.map(find_user).transpose()?;
-    let (own, own_group) = (Uid::effective(), Gid::effective());
-    let (uid, gid) = user.unwrap_or((own, own_group));
-    // Run the resolved path, because a symbolic link could change after the check.
-    let resolved = if uid.is_root() { check_root_only(&program)? } else { program.clone() };
-    let (mut direct, mut with_shell) = (Command::new(&resolved), Command::new("/bin/sh"));
-    direct.arg0(program);
-    with_shell.arg("--").arg(resolved);
+fn prepare(script: &ScriptCommand) -> Result<PreparedCommand, ProcessError> {
+    let Program { name, path, uid, gid } = resolve(script)?;
+    let (mut direct, mut with_shell) = (Command::new(&path), Command::new("/bin/sh"));
+    direct.arg0(name);
+    with_shell.arg("--").arg(path);
     for command in [&mut direct, &mut with_shell] {
-        command.args(arguments).process_group(0);
+        command.args(&script.argv[1..]).process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         for variable in ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH", "NOTIFY_SOCKET"] {
             command.env_remove(variable);
         }
-        if (uid, gid) != (own, own_group) {
+        if (uid, gid) != (Uid::effective(), Gid::effective()) {
             // Supplementary groups are dropped with the user.
             command.uid(uid.as_raw()).gid(gid.as_raw());
         }
@@ -204,52 +187,14 @@ fn prepare(command: &[String], user: Option<&str>) -> Result<PreparedCommand, Pr
     Ok(PreparedCommand { direct, with_shell })
 }
 
-/// Searches `PATH` if `name` has no slash, as keepalived does.
-fn find_program(name: &str) -> Result<PathBuf, ProcessError> {
-    if name.contains('/') {
-        return Ok(PathBuf::from(name));
-    }
-    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into());
-    let mut candidates = std::env::split_paths(&path).map(|directory| directory.join(name));
-    candidates.find(|program| program.is_file()).ok_or_else(|| ProcessError::NotInPath(name.to_owned()))
-}
-
-/// Resolves `USER` or `USER:GROUP`. The default is the user's primary group.
-pub(crate) fn find_user(text: &str) -> Result<(Uid, Gid), ProcessError> {
-    let (name, group) = text.split_once(':').map_or((text, None), |(name, group)| (name, Some(group)));
-    let failed = |error| ProcessError::Lookup(text.to_owned(), error);
-    let user = User::from_name(name).map_err(failed)?.ok_or_else(|| ProcessError::UnknownUser(name.to_owned()))?;
-    let Some(name) = group else { return Ok((user.uid, user.gid)) };
-    let group = Group::from_name(name).map_err(failed)?.ok_or_else(|| ProcessError::UnknownGroup(name.to_owned()))?;
-    Ok((user.uid, group.gid))
-}
-
-/// Checks that only root can modify any component of the path, like keepalived's `enable_script_security`.
-///
-/// Returns the path with its directory resolved. The file name is kept, because a script may depend on `$0`.
-fn check_root_only(program: &Path) -> Result<PathBuf, ProcessError> {
-    let failed = |error| ProcessError::NotRunnable(program.into(), error);
-    let resolve = |path: &Path| path.canonicalize().map_err(failed);
-    let (directory, name) =
-        program.parent().zip(program.file_name()).ok_or_else(|| failed(io::ErrorKind::IsADirectory.into()))?;
-    let (resolved, path) = (resolve(program)?, resolve(directory)?.join(name));
-    for part in resolved.ancestors().chain(path.ancestors()) {
-        let metadata = part.metadata().map_err(failed)?;
-        let mode = metadata.permissions().mode();
-        let group_writes = mode & 0o020 != 0 && metadata.gid() != 0;
-        // Other users cannot replace root's files in a sticky directory.
-        let others_write = mode & 0o002 != 0 && !(metadata.is_dir() && mode & 0o1000 != 0);
-        if metadata.uid() != 0 || group_writes || others_write {
-            return Err(ProcessError::InsecurePath(part.into()));
-        }
-    }
-    Ok(path)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::ScriptRules;
+    use crate::config::program::find_user;
     use crate::testing::{TIMEOUT, wait_until};
+    use nix::unistd::{Group, User};
+    use std::os::unix::fs::PermissionsExt;
 
     async fn run(script: &TrackScript) -> Result<(), String> {
         super::run(script).await.map_err(|error| error.to_string())
@@ -257,14 +202,19 @@ mod tests {
 
     fn script(command: &[&str]) -> TrackScript {
         TrackScript {
-            command: command.iter().map(|word| (*word).to_owned()).collect(),
-            user: None,
+            command: ScriptCommand::new(command.iter().copied()),
             interval: Duration::from_secs(1),
             timeout: TIMEOUT,
             rise: 1,
             fall: 1,
             init_fail: false,
         }
+    }
+
+    fn script_as(user: &str, command: &[&str]) -> TrackScript {
+        let mut script = script(command);
+        script.command.user = Some(user.to_owned());
+        script
     }
 
     #[tokio::test]
@@ -279,7 +229,7 @@ mod tests {
         for command in [&["/nowhere/at/all"][..], &["/etc"], &["/etc/passwd"]] {
             run(&script(command)).await.expect_err(command[0]);
         }
-        let unknown_user = TrackScript { user: Some("nobody-of-this-name".to_owned()), ..script(&["/bin/true"]) };
+        let unknown_user = script_as("nobody-of-this-name", &["/bin/true"]);
         assert_eq!(run(&unknown_user).await.unwrap_err(), "unknown user nobody-of-this-name");
     }
 
@@ -297,7 +247,8 @@ mod tests {
         let path = write_program(dir.path(), r#"[ "$1" = 'a; b' ] && [ $(id -u) = $USER_ID ] && exit 7"#, "755").await;
         for user in [None, Uid::effective().is_root().then_some("nobody")] {
             let uid = user.map_or_else(Uid::effective, |name| find_user(name).unwrap().0);
-            let running = start(&[path.clone(), "a; b".into()], user, &[("USER_ID", uid.to_string())], TIMEOUT).await;
+            let command = ScriptCommand { user: user.map(str::to_owned), ..ScriptCommand::new([&path, "a; b"]) };
+            let running = start(&command, &[("USER_ID", uid.to_string())], TIMEOUT).await;
             assert_eq!(running.unwrap().wait(TIMEOUT).await.unwrap().code(), Some(7), "{user:?}");
         }
     }
@@ -315,7 +266,7 @@ mod tests {
     async fn start_hung_script(trap: &str) -> (RunningCommand, u32) {
         let file = tempfile::NamedTempFile::new().unwrap();
         let line = format!("trap '{trap}' TERM; sleep 600 & echo $! > {}; wait", file.path().display());
-        let running = start(&script(&["/bin/sh", "-c", &line]).command, None, &[], TIMEOUT).await.unwrap();
+        let running = start(&script(&["/bin/sh", "-c", &line]).command, &[], TIMEOUT).await.unwrap();
         let pid = || std::fs::read_to_string(file.path()).unwrap();
         wait_until("the child starts", async || pid().ends_with('\n')).await;
         (running, pid().trim().parse().unwrap())
@@ -360,12 +311,12 @@ mod tests {
         let daemon = Group::from_name("daemon").unwrap().unwrap();
         for (user, group) in [("nobody", nobody.gid), ("nobody:daemon", daemon.gid)] {
             let line = format!("test $(id -u):$(id -G) = {}:{group}", nobody.uid);
-            let as_user = TrackScript { user: Some(user.to_owned()), ..script(&["/bin/sh", "-c", &line]) };
+            let as_user = script_as(user, &["/bin/sh", "-c", &line]);
             assert_eq!(run(&as_user).await, Ok(()), "{line}");
         }
-        let unknown = TrackScript { user: Some("nobody:no-such-group".to_owned()), ..script(&["/bin/true"]) };
+        let unknown = script_as("nobody:no-such-group", &["/bin/true"]);
         assert_eq!(run(&unknown).await, Err("unknown group no-such-group".to_owned()));
-        let hung = start(&script(&["/bin/sleep", "600"]).command, Some("nobody"), &[], TIMEOUT).await.unwrap();
+        let hung = start(&script_as("nobody", &["/bin/sleep", "600"]).command, &[], TIMEOUT).await.unwrap();
         let pid = hung.0.id().unwrap();
         let error = hung.wait(Duration::from_millis(100)).await.unwrap_err();
         assert!(matches!(error, ProcessError::Timeout(_)), "{error}");
@@ -403,8 +354,14 @@ mod tests {
         let path = program.to_str().unwrap();
         let error = run(&script(&[path])).await.expect_err("the script is world-writable");
         assert!(error.contains("can be changed by other users"), "{error}");
-        let nobody = TrackScript { user: Some("nobody".to_owned()), ..script(&[path]) };
+        let nobody = script_as("nobody", &[path]);
         assert_eq!(run(&nobody).await, Ok(()), "the path check applies only to root");
+        for (script_security, expected) in [(true, "can be changed by other users"), (false, "exit status")] {
+            let mut script = script(&[path]);
+            script.command.rules = ScriptRules::Keepalived { script_security };
+            let error = run(&script).await.unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
         std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
         let error = run(&script(&[path])).await.expect_err("the script fails unless it runs as nobody");
         assert!(error.contains("exit status"), "{error}");

@@ -1,7 +1,7 @@
 //! Notification FIFOs. The kernel buffers about 64 KiB for a slow or absent reader, and further lines are dropped.
 
+use crate::config::program::find_user;
 use crate::config::{Config, FifoConfig, FifoTopic};
-use crate::kernel::process::find_user;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};

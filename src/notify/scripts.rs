@@ -2,8 +2,9 @@
 
 use super::leases::LeaseTracker;
 use super::notifier::{QueueId, ScriptRun};
-use crate::config::{Config, LifecycleScript, ScriptCommand};
+use crate::config::{Config, LifecycleScript, ScriptRules};
 use crate::kernel::process;
+use futures_util::future::join;
 use hamesh_fencing::record::RecordFile;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,10 @@ pub(super) const STOP_GRACE: Duration = Duration::from_secs(1);
 const MAX_SERVICE_SCRIPTS: usize = 32;
 /// Limits the scripts that keep running after their timeout.
 const MAX_OVERDUE_SCRIPTS: u16 = 32;
+/// keepalived starts notify scripts without waiting. This short wait still keeps quick scripts in order.
+const CONCURRENT_SCRIPT_HEAD_START: Duration = Duration::from_millis(100);
+/// Limits the scripts of a `keepalived.conf` that run at once. Thousands of instances can change state together.
+const MAX_CONCURRENT_SCRIPTS: u16 = 4096;
 
 /// The running notify scripts.
 pub(super) struct ScriptRunner {
@@ -27,6 +32,7 @@ pub(super) struct ScriptRunner {
     stopping: watch::Sender<bool>,
     service_slots: Arc<Semaphore>,
     overdue_slots: Arc<Semaphore>,
+    concurrent_slots: Arc<Semaphore>,
 }
 
 impl ScriptRunner {
@@ -37,13 +43,19 @@ impl ScriptRunner {
             stopping: watch::Sender::new(false),
             service_slots: Arc::new(Semaphore::new(MAX_SERVICE_SCRIPTS)),
             overdue_slots: Arc::new(Semaphore::new(MAX_OVERDUE_SCRIPTS.into())),
+            concurrent_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_SCRIPTS.into())),
         }
     }
 
     /// Starts a script. After `time_limit` it stops blocking its queue but keeps running, because killing it could
-    /// leave its work half done.
+    /// leave its work half done. A script of a `keepalived.conf` stops blocking its queue almost at once.
     pub fn start(&mut self, queue: QueueId, run: ScriptRun, time_limit: Duration) {
-        let (service_slots, overdue_slots) = (self.service_slots.clone(), self.overdue_slots.clone());
+        let rules = run.command.rules;
+        let (time_limit, background_slots) = match rules {
+            ScriptRules::Native => (time_limit, self.overdue_slots.clone()),
+            ScriptRules::Keepalived { .. } => (CONCURRENT_SCRIPT_HEAD_START, self.concurrent_slots.clone()),
+        };
+        let service_slots = self.service_slots.clone();
         let script = run_script(queue.clone(), run, self.leases.clone(), self.stopping.subscribe());
         self.tasks.spawn(async move {
             let _slot = match &queue {
@@ -52,11 +64,13 @@ impl ScriptRunner {
             };
             let mut running = tokio::spawn(script);
             if timeout(time_limit, &mut running).await.is_err() {
-                if let Ok(slot) = overdue_slots.try_acquire_owned() {
-                    tracing::warn!(?queue, "notify script timed out; it continues in the background");
+                if let Ok(slot) = background_slots.try_acquire_owned() {
+                    if rules == ScriptRules::Native {
+                        tracing::warn!(?queue, "notify script timed out; it continues in the background");
+                    }
                     tokio::spawn(async move { drop((running.await, slot)) });
                 } else {
-                    tracing::error!(?queue, "notify script killed: too many scripts have timed out");
+                    tracing::error!(?queue, "notify script killed: too many scripts are still running");
                     running.abort();
                 }
             }
@@ -79,14 +93,17 @@ impl ScriptRunner {
         self.stopping.send_replace(true);
     }
 
-    /// Waits briefly for the scripts that continued after their timeout.
-    pub async fn wait_for_overdue(&self) {
-        timeout(STOP_GRACE * 2, self.overdue_slots.acquire_many(MAX_OVERDUE_SCRIPTS.into())).await.ok();
+    /// Waits briefly for the scripts that no longer block their queue.
+    pub async fn wait_for_background(&self) {
+        let overdue = self.overdue_slots.acquire_many(MAX_OVERDUE_SCRIPTS.into());
+        let concurrent = self.concurrent_slots.acquire_many(MAX_CONCURRENT_SCRIPTS.into());
+        timeout(STOP_GRACE * 2, join(overdue, concurrent)).await.ok();
     }
 }
 
 async fn run_script(queue: QueueId, run: ScriptRun, leases: LeaseTracker, mut stopping: watch::Receiver<bool>) {
-    let ScriptRun { command: ScriptCommand { argv, user }, token, lease } = &run;
+    let ScriptRun { command, token, lease } = &run;
+    let argv = &command.argv;
     let variables: Vec<_> = token.iter().map(|token| (TOKEN_VARIABLE, token.to_string())).collect();
     let grace_expired = async {
         stopping.wait_for(|stopping| *stopping).await.ok();
@@ -94,7 +111,7 @@ async fn run_script(queue: QueueId, run: ScriptRun, leases: LeaseTracker, mut st
     };
     let script = async {
         let permitted = || leases.permits(lease.as_ref());
-        match process::start_if(argv, user.as_deref(), &variables, Duration::MAX, permitted).await? {
+        match process::start_if(command, &variables, Duration::MAX, permitted).await? {
             Some(running) => running.wait(Duration::MAX).await.map(Some),
             None => Ok(None),
         }
@@ -121,7 +138,7 @@ pub fn is_cold_start(config: &Config, restarted_in_place: bool) -> bool {
 pub async fn run_lifecycle_script(phase: &str, script: Option<&LifecycleScript>) {
     let Some(LifecycleScript { command, timeout }) = script else { return };
     tracing::info!(phase, command = ?command.argv, "running lifecycle script");
-    match process::status(&command.argv, command.user.as_deref(), *timeout).await {
+    match process::status(command, *timeout).await {
         Ok(status) if status.success() => {}
         Ok(status) => tracing::error!(phase, %status, "lifecycle script failed"),
         Err(error) => tracing::error!(phase, %error, "lifecycle script failed"),

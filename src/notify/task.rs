@@ -4,7 +4,7 @@ use super::fifo::Fifo;
 use super::leases::LeaseTracker;
 use super::notifier::{Action, Input, Mail, Notifier, ServiceChange};
 use super::scripts::{STOP_GRACE, ScriptRunner};
-use crate::config::{Config, InstanceNotify, ScriptCommand};
+use crate::config::{Config, InstanceNotify};
 use crate::kernel::process::{self, RunningCommand};
 use crate::kernel::thread;
 use crate::model::event::{Event, EventKind, LeaseEvent, Subject};
@@ -136,7 +136,7 @@ impl NotifyTask {
         {
             self.handle(Input::ScriptFinished(queue)).await;
         }
-        self.scripts.wait_for_overdue().await;
+        self.scripts.wait_for_background().await;
         process::terminate_all(self.fifo_readers, STOP_GRACE).await;
         done.send(()).ok();
     }
@@ -171,11 +171,11 @@ impl NotifyTask {
 
     async fn start_fifo_readers(&mut self) {
         for fifo in &self.config.notify.fifos {
-            let Some(ScriptCommand { mut argv, user }) = fifo.script.clone() else { continue };
-            argv.push(fifo.path.display().to_string());
-            match process::start(&argv, user.as_deref(), &[], self.config.notify.timeout).await {
+            let Some(mut command) = fifo.script.clone() else { continue };
+            command.argv.push(fifo.path.display().to_string());
+            match process::start(&command, &[], self.config.notify.timeout).await {
                 Ok(reader) => self.fifo_readers.push(reader),
-                Err(error) => tracing::error!(command = ?argv, %error, "cannot start FIFO reader"),
+                Err(error) => tracing::error!(command = ?command.argv, %error, "cannot start FIFO reader"),
             }
         }
     }
@@ -207,10 +207,12 @@ impl NotifyTask {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::{MemoryFiles, load_from};
     use crate::testing::{TIMEOUT, resolve_config, wait_until};
     use hamesh_fencing::clock::LeaseInstant;
     use std::fs;
     use std::io::{BufRead, BufReader};
+    use std::path::Path;
     use tokio::time::sleep;
 
     fn event(kind: EventKind) -> Event {
@@ -242,6 +244,39 @@ mod tests {
             handle.send(event(kind));
         }
         wait_until("both scripts finish", async || fs::read_to_string(&log).unwrap() == "demoted\npromoted\n").await;
+    }
+
+    #[tokio::test]
+    async fn notify_script_of_keepalived_conf_does_not_wait_for_earlier_script() {
+        let dir = tempfile::tempdir().unwrap();
+        let (promoted, done) = (dir.path().join("promoted"), dir.path().join("done"));
+        let conf = format!(
+            r#"vrrp_instance web {{
+    interface eth0
+    virtual_router_id 1
+    virtual_ipaddress {{
+        203.0.113.10/24
+    }}
+    notify_backup "/bin/sh -c 'while [ ! -e $0 ]; do [ -d {2} ] || exit; sleep 0.05; done; touch $1' {0} {1}"
+    notify_master "/usr/bin/touch {0}"
+}}
+"#,
+            promoted.display(),
+            done.display(),
+            dir.path().display()
+        );
+        let node = "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k.conf'\n";
+        let files = MemoryFiles::from_iter([("hamesh.toml", node), ("k.conf", &conf)]);
+        let mut config = load_from(files, Path::new("hamesh.toml")).unwrap();
+        config.notify.timeout = TIMEOUT * 10;
+        let (leases, lease_events) = std::sync::mpsc::channel();
+        leases.send(LeaseEvent::Acquired(Subject::Instance("web".to_owned()), 7)).unwrap();
+        leases.send(LeaseEvent::Renewed(LeaseInstant::now() + TIMEOUT)).unwrap();
+        let handle = NotifyHandle::start(&Arc::new(config), lease_events).unwrap();
+        for kind in [EventKind::Backup, EventKind::Master] {
+            handle.send(event(kind));
+        }
+        wait_until("the BACKUP script sees the effect of the MASTER script", async || done.exists()).await;
     }
 
     /// After a freeze, the notification thread can run before the lease thread.

@@ -9,7 +9,7 @@ fn web() -> Subject {
 }
 
 fn command(argv: &[&str]) -> ScriptCommand {
-    ScriptCommand { argv: argv.iter().map(|word| (*word).to_owned()).collect(), user: None }
+    ScriptCommand::new(argv.iter().copied())
 }
 
 fn fifo_config() -> NotifyConfig {

@@ -1,6 +1,8 @@
 use super::TrackInputs;
 use super::tracker::*;
-use crate::config::{ArgumentMatch, InstanceConfig, Track, TrackProcess, TrackScript, TrackTarget, UpDownDelays};
+use crate::config::{
+    ArgumentMatch, InstanceConfig, ScriptCommand, Track, TrackProcess, TrackScript, TrackTarget, UpDownDelays,
+};
 use crate::health::probe::ProbeError;
 use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
@@ -22,8 +24,7 @@ fn instance(priority: u8, track: Vec<Track>) -> BTreeMap<InstanceName, InstanceC
 
 fn script(rise: u32, fall: u32, init_fail: bool) -> BTreeMap<String, TrackScript> {
     let script = TrackScript {
-        command: vec!["/bin/true".to_owned()],
-        user: None,
+        command: ScriptCommand::new(["/bin/true"]),
         interval: Duration::from_secs(1),
         timeout: Duration::from_secs(1),
         rise,

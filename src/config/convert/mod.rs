@@ -19,6 +19,14 @@ const INSTRUCTIONS: &str = "\
 # - remove host-specific values: the `source` of checks, and the `name` and `helo` of mail.
 ";
 
+/// The differences between the two variants of `ScriptRules`.
+const SCRIPT_DIFFERENCES: &str = "\
+# Scripts follow stricter rules than in keepalived.conf:
+# - the notify scripts of one VIP group, service or server run one after another;
+# - a track script that cannot be run counts as failed;
+# - root runs no script that another user can change.
+";
+
 /// Returns the text of a `cluster.toml`, with the parser's warnings as comments.
 ///
 /// Per-node values such as priorities are written for `node`, and `config_id` selects `@id` lines. Both default to the
@@ -27,7 +35,8 @@ const INSTRUCTIONS: &str = "\
 /// # Errors
 /// The file cannot be read, is not a `keepalived.conf`, or is invalid.
 pub fn convert(path: &Path, node: Option<&str>, config_id: Option<&str>) -> Result<String, ConfigErrors> {
-    let cx = ParseContext::new(Disk);
+    let mut cx = ParseContext::new(Disk);
+    cx.is_converting = true;
     let Some(file) = cx.open(path) else { return cx.finish(|_| None) };
     if FileFormat::detect(&file.text) != FileFormat::Keepalived {
         let error = Diagnostic::error(&Span::whole_file(&file), "this is a hamesh TOML file, not a keepalived.conf");
@@ -48,7 +57,9 @@ pub fn convert(path: &Path, node: Option<&str>, config_id: Option<&str>) -> Resu
             header +=
                 &format!("# TOML has no `net_namespace`: set `NetworkNamespacePath=/run/netns/{name}` in the unit.\n");
         }
-        Some(header + INSTRUCTIONS + &render(&config, &node))
+        let body = render(&config, &node);
+        let differences = if body.contains("command = [") { SCRIPT_DIFFERENCES } else { "" };
+        Some(header + INSTRUCTIONS + differences + &body)
     })
 }
 

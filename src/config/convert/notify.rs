@@ -25,7 +25,7 @@ pub(super) fn instance(InstanceNotify { scripts, priority_changes, mail }: &Inst
     table.optional("priority_changes", *priority_changes).optional("mail", *mail)
 }
 
-pub(super) fn command(ScriptCommand { argv, user }: &ScriptCommand) -> Table {
+pub(super) fn command(ScriptCommand { argv, user, .. }: &ScriptCommand) -> Table {
     Table::with("command", argv).set("user", user)
 }
 

@@ -112,9 +112,7 @@ fn probe(probe: &Probe) -> Table {
         }
         Probe::Smtp { helo } => ("smtp", Table::with("helo", helo)),
         Probe::Http(http) => (if http.tls.is_some() { "https" } else { "http" }, http_probe(http)),
-        Probe::Script { command, user, dynamic } => {
-            ("script", Table::with("command", command).set("user", user).set("dynamic", dynamic))
-        }
+        Probe::Script { command: script, dynamic } => ("script", command(script).set("dynamic", dynamic)),
         Probe::File { path, weight, reverse } => {
             ("file", Table::with("path", path).set("weight", weight).optional("reverse", *reverse))
         }

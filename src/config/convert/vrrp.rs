@@ -137,8 +137,7 @@ pub(super) fn sync_group(group: &SyncGroup) -> Table {
 
 /// A `[track_script.NAME]` section.
 pub(super) fn track_script(script: &TrackScript) -> Table {
-    Table::with("command", &script.command)
-        .set("user", &script.user)
+    notify::command(&script.command)
         .set("interval", script.interval)
         .set("timeout", script.timeout)
         .set("rise", script.rise)

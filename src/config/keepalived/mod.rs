@@ -52,6 +52,7 @@ pub(super) fn parse(file: &Arc<SourceFile>, config_id: Option<&str>, guard_mode:
     }
     let config_id = config_id.map_or_else(|| cx.files.short_host_name(), str::to_owned);
     let mut statements = lexer::parse(file, &config_id, cx);
+    vrrp::remove_forward_references(&mut statements, cx);
     if guard_mode {
         guard::retain_relevant(&mut statements);
         guard::reject_hidden_vips(&statements, cx);
@@ -71,7 +72,7 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     // Each step depends on the ones before it, whatever the order of the blocks in the file.
     let mut config = RawConfig { net_namespace: parse_net_namespace(statements, cx), ..RawConfig::default() };
     let globals = Globals::parse(statements, cx);
-    let trackers = Trackers::parse(statements, globals.script_user(), &mut config, cx);
+    let trackers = Trackers::parse(statements, &globals.scripts, &mut config, cx);
     vrrp::parse(statements, &globals, &trackers, &mut config, cx);
     config.ipvs = globals.ipvs.build(&config.instances, cx);
     reconcile::vrrp(&mut config, cx);

@@ -1,10 +1,11 @@
 //! The named objects that instances and checks refer to: `vrrp_script`, `vrrp_track_process`, `track_file` and
 //! `bfd_instance`.
 
+use super::command::Scripts;
 use super::keywords::{KeywordSet, report_unexpected};
 use super::lexer::{Statement, Word, with_keyword};
-use super::{command, value};
-use crate::config::diagnostic::{Diagnostic, ParseContext};
+use super::value;
+use crate::config::diagnostic::ParseContext;
 use crate::config::raw::{RawBfd, RawConfig};
 use crate::config::schema::{
     ArgumentMatch, BFD_IDLE_TX, BFD_TTL, BfdConfig, FileInit, TrackProcess, TrackScript, UpDownDelays,
@@ -74,7 +75,8 @@ pub(super) enum BfdUsers {
 
 /// All tracked objects, by name.
 pub(super) struct Trackers {
-    pub scripts: BTreeMap<String, Tracker<TrackScript>>,
+    /// `None` for a script that is defined but ignored.
+    pub scripts: BTreeMap<String, Option<Tracker<TrackScript>>>,
     pub processes: BTreeMap<String, Tracker<TrackProcess>>,
     pub files: BTreeMap<String, Tracker<PathBuf>>,
     pub bfd: BTreeMap<String, Tracker<BfdUsers>>,
@@ -82,15 +84,17 @@ pub(super) struct Trackers {
 
 impl Trackers {
     /// Parses the definitions, and adds the scripts, BFD sessions and initial file contents to `config`.
-    pub fn parse(statements: &[Statement], user: Option<&str>, config: &mut RawConfig, cx: &ParseContext) -> Self {
+    pub fn parse(statements: &[Statement], scripts: &Scripts, config: &mut RawConfig, cx: &ParseContext) -> Self {
         let blocks = |keyword| with_keyword(statements, keyword);
-        let scripts = collect_named(blocks("vrrp_script"), cx, |name, block| parse_script(name, block, user, cx));
+        let scripts = collect_named(blocks("vrrp_script"), cx, |block| parse_script(block, scripts, cx));
         config.scripts = scripts.iter().map(|(name, script)| (name.clone(), script.object.clone())).collect();
+        let names = blocks("vrrp_script").filter_map(|block| Some((block.arguments.first()?.value.clone(), None)));
+        let scripts = names.chain(scripts.into_iter().map(|(name, script)| (name, Some(script)))).collect();
         let files = blocks("track_file").chain(blocks("vrrp_track_file"));
         Self {
             scripts,
-            processes: collect_named(blocks("vrrp_track_process"), cx, |_, block| parse_process(block, cx)),
-            files: collect_named(files, cx, |_, block| parse_file(block, config, cx)),
+            processes: collect_named(blocks("vrrp_track_process"), cx, |block| parse_process(block, cx)),
+            files: collect_named(files, cx, |block| parse_file(block, config, cx)),
             bfd: blocks("bfd_instance").filter_map(|block| parse_bfd(block, config, cx)).collect(),
         }
     }
@@ -100,12 +104,12 @@ impl Trackers {
 fn collect_named<'a, T>(
     blocks: impl Iterator<Item = &'a Statement>,
     cx: &ParseContext,
-    mut parse: impl FnMut(&Word, &Statement) -> Option<T>,
+    mut parse: impl FnMut(&Statement) -> Option<T>,
 ) -> BTreeMap<String, T> {
     let mut by_name = BTreeMap::new();
     for block in blocks {
         let Some(name) = value::argument(block, cx) else { continue };
-        let Some(parsed) = parse(&name, block) else { continue };
+        let Some(parsed) = parse(block) else { continue };
         match by_name.entry(name.value) {
             Entry::Vacant(entry) => drop(entry.insert(parsed)),
             Entry::Occupied(first) => value::warn_duplicate(block, &format!("{} {}", block.keyword(), first.key()), cx),
@@ -114,33 +118,26 @@ fn collect_named<'a, T>(
     by_name
 }
 
-fn parse_script(name: &Word, block: &Statement, user: Option<&str>, cx: &ParseContext) -> Option<Tracker<TrackScript>> {
+fn parse_script(block: &Statement, scripts: &Scripts, cx: &ParseContext) -> Option<Tracker<TrackScript>> {
     const KEYWORDS: KeywordSet = KeywordSet("script interval timeout weight rise fall user init_fail");
-    let (mut command, mut user, mut weight) = (None, user.map(str::to_owned), Weight::default());
+    let mut weight = Weight::default();
     let (mut interval, mut timeout) = (Duration::from_secs(1), None);
     let (mut rise, mut fall, mut init_fail) = (1, 1, false);
     let count = |line| value::number(line, 0..=u32::MAX, cx).unwrap_or(1).max(1);
     for line in block.children() {
         match line.keyword() {
-            "script" => command = Some(command::parse_argv(line, cx)),
+            "script" | "user" => {}
             "interval" => interval = script_duration(line, cx).unwrap_or(interval),
             "timeout" => timeout = script_duration(line, cx),
             "weight" => weight = Weight::parse(line, MAX_PRIORITY_WEIGHT, cx).unwrap_or(weight),
             "rise" => rise = count(line),
             "fall" => fall = count(line),
-            "user" => user = command::parse_user(line, cx),
             "init_fail" => init_fail = true,
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
     }
-    if user.is_none() {
-        let message = format!("`vrrp_script {}` runs as the daemon's user", name.value);
-        let help = "the user keepalived_script does not exist; set `user` or `script_user`";
-        cx.report(Diagnostic::warning(&name.span, message).help(help));
-    }
-    let command = value::require(command.flatten(), "script", block, cx)?;
-    let timeout = timeout.unwrap_or(interval);
-    Some(Tracker { object: TrackScript { command, user, interval, timeout, rise, fall, init_fail }, weight })
+    let (command, timeout) = (scripts.parse_check(block, "script", cx)?, timeout.unwrap_or(interval));
+    Some(Tracker { object: TrackScript { command, interval, timeout, rise, fall, init_fail }, weight })
 }
 
 /// Returns `None` for 0, which selects the default.

@@ -1,5 +1,6 @@
 //! Health checks of real servers.
 
+use super::notify::ScriptCommand;
 use super::tls::TlsConfig;
 use regex::bytes::Regex;
 use std::net::IpAddr;
@@ -67,10 +68,8 @@ pub enum Probe {
     Ping,
     /// Runs a local program. Exit status 0 is a success.
     Script {
-        /// The program and its arguments. No shell is used.
-        command: Vec<String>,
-        /// The user to run as. Defaults to the daemon's user.
-        user: Option<String>,
+        /// The program to run.
+        command: ScriptCommand,
         /// If true, an exit status of 2 to 255 is also a success and sets the weight to the status minus 2.
         dynamic: bool,
     },

@@ -44,6 +44,34 @@ pub struct ScriptCommand {
     pub argv: Vec<String>,
     /// The user to run as. Defaults to the daemon's user.
     pub user: Option<String>,
+    /// Depends on the format of the file that names the script.
+    pub rules: ScriptRules,
+}
+
+impl ScriptCommand {
+    /// A command with the native rules that runs as the daemon's user.
+    pub fn new(argv: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self { argv: argv.into_iter().map(Into::into).collect(), user: None, rules: ScriptRules::Native }
+    }
+}
+
+/// The rules by which the daemon runs a script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScriptRules {
+    /// The rules for TOML files. The notify scripts of one subject run one after another.
+    Native,
+    /// The rules for `keepalived.conf`. Notify scripts do not wait for each other.
+    Keepalived {
+        /// Whether the file has `enable_script_security`.
+        script_security: bool,
+    },
+}
+
+impl ScriptRules {
+    /// Returns true if a program that another user could replace must not run as root.
+    pub fn protects_root(self) -> bool {
+        self != Self::Keepalived { script_security: false }
+    }
 }
 
 /// The `[notify]` section.

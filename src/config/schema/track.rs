@@ -1,6 +1,7 @@
 //! Tracked conditions, which change an instance's priority or put it into FAULT.
 
 use super::check::{Check, Probe};
+use super::notify::ScriptCommand;
 use derive_more::Display;
 use std::cmp::Ordering;
 use std::fmt;
@@ -98,10 +99,8 @@ impl fmt::Display for TrackCheck {
 /// A program that runs periodically. Exit status 0 is a success.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrackScript {
-    /// The program, as an absolute path or a name in `PATH`, and its arguments. No shell is used.
-    pub command: Vec<String>,
-    /// The user to run as. Defaults to the daemon's user.
-    pub user: Option<String>,
+    /// The program to run.
+    pub command: ScriptCommand,
     /// The time between the starts of two runs, at least 10 ms.
     pub interval: Duration,
     /// A run that takes longer is killed and counts as a failure.

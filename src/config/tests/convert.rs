@@ -56,7 +56,7 @@ const EXAMPLES: &[&str] = &[
     // Tracked scripts and interfaces.
     "global_defs {\n script_user root\n enable_script_security\n}\n\
      vrrp_script chk {\n script \"/bin/test -e '/run/a b'\"\n interval 2\n timeout 1\n rise 3\n fall 2\n weight -20\n init_fail\n}\n\
-     vrrp_script plain { script \"killall -0 haproxy\" }\n\
+     vrrp_script plain { script \"test -d /run\" }\n\
      vrrp_sync_group s { group { v\n w }\n track_script { plain } }\n\
      vrrp_instance w { interface eth0\n virtual_router_id 2\n track_script { plain }\n virtual_ipaddress { 10.0.0.2/24 } }\n\
      vrrp_instance v { interface eth0\n virtual_router_id 1\n track_interface { eth1 weight 5 }\n track_script { chk\n plain }\n \
@@ -64,9 +64,9 @@ const EXAMPLES: &[&str] = &[
     // Notifications.
     "global_defs {\n router_id \"R 1\"\n notification_email {\n a@x.org\n b@x.org\n }\n notification_email_from k@x.org\n smtp_server ::1 2525\n \
      smtp_connect_timeout 5\n smtp_helo_name me\n no_email_faults\n smtp_alert\n vrrp_notify_fifo /run/f\n notify_fifo /run/g\n \
-     script_user root\n startup_script \"/bin/echo a 'b c'\" nobody\n startup_script_timeout 7\n shutdown_script /bin/true\n vrrp_notify_fifo_script \"/usr/bin/reader -x 'a b'\" nobody\n vrrp_notify_priority_changes on\n fifo_write_vrrp_states_on_reload\n}\n\
-     vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 }\n notify_master \"/bin/up 1 2\" nobody\n \
-     notify_backup /bin/down\n notify_fault /bin/fault\n notify_stop /bin/stop\n notify_deleted /bin/gone\n notify_master_rx_lower_pri /bin/rx\n notify \"/bin/any x\"\n }\n\
+     script_user root\n startup_script \"/bin/echo a 'b c'\" nobody\n startup_script_timeout 7\n shutdown_script /bin/true\n vrrp_notify_fifo_script \"/bin/cat -x 'a b'\" nobody\n vrrp_notify_priority_changes on\n fifo_write_vrrp_states_on_reload\n}\n\
+     vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 }\n notify_master \"/bin/echo up 1 2\" nobody\n \
+     notify_backup \"/bin/echo down\"\n notify_fault \"/bin/echo fault\"\n notify_stop \"/bin/echo stop\"\n notify_deleted \"/bin/echo gone\"\n notify_master_rx_lower_pri \"/bin/echo rx\"\n notify \"/bin/echo any x\"\n }\n\
      vrrp_instance w { interface eth0\n virtual_router_id 2\n virtual_ipaddress { 10.0.0.2/24 }\n smtp_alert off\n notify_priority_changes no\n }\n",
     // Timers and gratuitous ARP.
     "garp_group {\n garp_interval 0.02\n gna_interval 0.01\n interface eth0\n interfaces {\n eth1\n eth2\n }\n }\nglobal_defs {\n vrrp_garp_interval 0.0005\n vrrp_startup_delay 3\n vrrp_garp_master_refresh 0\n}\n\
@@ -81,7 +81,7 @@ const EXAMPLES: &[&str] = &[
      auth_hmac { key 3 hex:000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f\n active_key 3\n mode permissive\n }\n virtual_ipaddress { 2001:db8::2/64 } }\n",
     // A sync group, and tracked files and processes.
     "vrrp_track_file busy { file /run/busy\n weight -254\n init_file\n }\n\
-     vrrp_sync_group pair { group {\n a\n b\n }\n track_file { busy\n }\n notify_master \"/bin/up 1\" nobody\n }\n\
+     vrrp_sync_group pair { group {\n a\n b\n }\n track_file { busy\n }\n notify_master \"/bin/echo up 1\" nobody\n }\n\
      vrrp_track_process cache { process varnishd -f \"/etc/a b\"\n param_match initial\n quorum 2\n quorum_max 9\n delay 1.5\n weight -7\n }\n\
      vrrp_instance b { interface eth0\n virtual_router_id 1\n track_process { cache\n }\n track_interface { eth5\n }\n virtual_ipaddress { 10.0.0.1/24 } }\n\
      vrrp_instance a { interface eth1\n virtual_router_id 1\n virtual_ipaddress { 10.1.0.1/24 } }\n",
@@ -121,6 +121,14 @@ const EXAMPLES: &[&str] = &[
      virtual_ipaddress { 10.0.${N}.1 } \\\n }\n~SEQ(N,1,9) $VI\n",
 ];
 
+/// Formats `value` as if its scripts had the native rules. The output of a conversion states that difference.
+fn with_native_rules(value: &impl std::fmt::Debug) -> String {
+    let replace = |text: String, script_security| {
+        text.replace(&format!("{:?}", ScriptRules::Keepalived { script_security }), "Native")
+    };
+    [false, true].into_iter().fold(format!("{value:?}"), replace)
+}
+
 #[test]
 fn converted_file_loads_to_the_same_configuration() {
     for text in EXAMPLES {
@@ -136,14 +144,14 @@ fn converted_file_loads_to_the_same_configuration() {
         write("c.toml", &converted);
         let load = |name: &str| load(&dir.path().join(name)).unwrap_or_else(|e| panic!("{e}\n{converted}"));
         let (old, new) = (load("old.toml"), load("new.toml"));
-        assert_eq!(old.instances, new.instances, "{converted}");
-        assert_eq!(old.sync_groups, new.sync_groups, "{converted}");
-        assert_eq!(old.services, new.services, "{converted}");
-        assert_eq!(old.scripts, new.scripts, "{converted}");
+        assert_eq!(with_native_rules(&old.instances), format!("{:?}", new.instances), "{converted}");
+        assert_eq!(with_native_rules(&old.sync_groups), format!("{:?}", new.sync_groups), "{converted}");
+        assert_eq!(with_native_rules(&old.services), format!("{:?}", new.services), "{converted}");
+        assert_eq!(with_native_rules(&old.scripts), format!("{:?}", new.scripts), "{converted}");
         assert_eq!(old.bfd, new.bfd, "{converted}");
         assert_eq!(old.interface_delays, new.interface_delays, "{converted}");
         assert_eq!(old.statics, new.statics, "{converted}");
-        assert_eq!(old.notify, new.notify, "{converted}");
+        assert_eq!(with_native_rules(&old.notify), format!("{:?}", new.notify), "{converted}");
         assert_eq!(old.ipvs, new.ipvs, "{converted}");
         assert!(!old.instances.is_empty());
     }

@@ -3,6 +3,7 @@
 mod advertisements;
 mod groups;
 mod guard;
+mod scripts;
 mod services;
 mod strict;
 mod tracking;

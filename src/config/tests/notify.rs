@@ -3,7 +3,7 @@
 use super::*;
 
 fn command(words: &[&str], user: Option<&str>) -> ScriptCommand {
-    ScriptCommand { argv: words.iter().map(|word| (*word).to_owned()).collect(), user: user.map(str::to_owned) }
+    ScriptCommand { user: user.map(str::to_owned), ..ScriptCommand::new(words.iter().copied()) }
 }
 
 #[test]
@@ -77,20 +77,19 @@ fn invalid_toml_notifications_are_reported() {
 fn keepalived_notification_problems_are_reported() {
     let instance = "vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 }\n";
     let cases = [
-        ("", "notify_master /bin/up", "k.conf:6:2: warning: `notify_master` runs as the daemon's user"),
-        ("script_user root", "notify_master \"/bin/up > /x\"", "`>` needs a shell, but scripts run without one"),
+        ("", "notify_master /bin/true", "k.conf:6:2: warning: `notify_master` runs as the daemon's user"),
         ("script_user root", "notify_deleted", "`notify_deleted` has no effect without a script"),
         ("", "smtp_alert", "mail is enabled for `v`, but there are no recipients"),
-        ("vrrp_notify_fifo_script /bin/x", "", "no FIFO is configured for this script"),
+        ("vrrp_notify_fifo_script /bin/true", "", "no FIFO is configured for this script"),
         ("notification_email {\n noc\n }", "", "k.conf:2:2: warning: no mail is sent without `smtp_server`"),
         ("smtp_server a b", "", "`b` is not a port"),
         ("startup_script_timeout 5", "", "`startup_script_timeout` needs `startup_script`"),
         (
-            "script_user root\nshutdown_script /x\nshutdown_script_timeout 1001",
+            "script_user root\nshutdown_script /bin/true\nshutdown_script_timeout 1001",
             "",
             "`shutdown_script_timeout` must be between 1 and 1000",
         ),
-        ("lvs_notify_fifo_script /bin/x", "", "no FIFO is configured for this script"),
+        ("lvs_notify_fifo_script /bin/true", "", "no FIFO is configured for this script"),
     ];
     for (global, line, expected) in cases {
         let global =
@@ -104,9 +103,9 @@ fn keepalived_notification_problems_are_reported() {
 fn first_notify_script_wins_and_fifos_have_owners() {
     let text = "global_defs {\n script_user root\n notify_fifo /all nobody daemon\n vrrp_notify_fifo /vrrp\n}\n\
          vrrp_instance v {\n interface eth0\n virtual_router_id 1\n virtual_ipaddress {\n 10.0.0.1/24\n }\n \
-         notify_master /first\n notify_master /second\n}\n";
+         notify_master /bin/true\n notify_master /bin/false\n}\n";
     let config = load_conf(text);
-    assert_eq!(config.instances["v"].notify.scripts[&NotifyTrigger::Master].argv, ["/first"]);
+    assert_eq!(config.instances["v"].notify.scripts[&NotifyTrigger::Master].argv, ["/bin/true"]);
     let warnings: Vec<&str> = config.warnings.iter().map(|warning| warning.message.as_str()).collect();
     assert_eq!(warnings, ["duplicate `notify_master`; the first is used, as in keepalived"]);
     let owners: Vec<_> = config.notify.fifos.iter().map(|fifo| fifo.user.as_deref()).collect();
@@ -152,10 +151,10 @@ fn script_user_can_include_group() {
         )
     };
     for (globals, line, user) in [
-        ("script_user nobody", "notify_master /m", "nobody"),
-        ("script_user nobody adm", "notify_master /m", "nobody:adm"),
-        ("script_user nobody adm", "notify_master /m root", "root"),
-        ("", "notify_master \"/m x\" root daemon", "root:daemon"),
+        ("script_user nobody", "notify_master /bin/true", "nobody"),
+        ("script_user nobody adm", "notify_master /bin/true", "nobody:adm"),
+        ("script_user nobody adm", "notify_master /bin/true root", "root"),
+        ("", "notify_master \"/bin/true x\" root daemon", "root:daemon"),
     ] {
         let config = load_conf(&text(globals, line));
         assert_eq!(

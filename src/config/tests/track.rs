@@ -16,8 +16,7 @@ fn track_entries_are_parsed() {
         in_temp_dir(&[("hamesh.toml", NODE), ("cluster.toml", &text)], |dir| load(&dir.join("hamesh.toml")));
     let config = config.unwrap();
     let script = TrackScript {
-        command: vec!["/bin/true".to_owned(), "a b".to_owned()],
-        user: Some("nobody".to_owned()),
+        command: ScriptCommand { user: Some("nobody".to_owned()), ..ScriptCommand::new(["/bin/true", "a b"]) },
         interval: Duration::from_secs(1),
         timeout: Duration::from_millis(500),
         rise: 2,

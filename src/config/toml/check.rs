@@ -5,8 +5,8 @@ use super::reader::{Section, Value};
 use crate::config::diagnostic::{Diagnostic, Spanned};
 use crate::config::raw::RawBfd;
 use crate::config::schema::{
-    Check, ConnectOptions, DnsRecordType, HttpProbe, HttpVersion, LossPolicy, MAX_REPLY_LENGTH, Probe, ScriptCommand,
-    SlowPolicy, TlsConfig, TlsFiles, UdpReply,
+    Check, ConnectOptions, DnsRecordType, HttpProbe, HttpVersion, LossPolicy, MAX_REPLY_LENGTH, Probe, SlowPolicy,
+    TlsConfig, TlsFiles, UdpReply,
 };
 use crate::config::syntax::{self, DNS_RECORD_TYPES, HTTP_VERSIONS};
 use std::num::NonZeroU32;
@@ -184,8 +184,7 @@ fn read_smtp(section: &Section<'_>) -> Option<Probe> {
 
 fn read_script(section: &Section<'_>) -> Option<Probe> {
     let dynamic = section.flag("dynamic");
-    let ScriptCommand { argv: command, user } = read_command(section)?;
-    Some(Probe::Script { command, user, dynamic })
+    Some(Probe::Script { command: read_command(section)?, dynamic })
 }
 
 fn read_file(section: &Section<'_>) -> Option<Probe> {

@@ -44,7 +44,7 @@ pub fn read_command(section: &Section<'_>) -> Option<ScriptCommand> {
             .cx
             .reject(error.help("no shell is used; for example [\"/usr/bin/pgrep\", \"-x\", \"haproxy\"]"));
     }
-    Some(ScriptCommand { argv, user })
+    Some(ScriptCommand { user, ..ScriptCommand::new(argv) })
 }
 
 /// Reads the timeout or interval of a script.

@@ -6,8 +6,7 @@ use super::reader::{Section, Value};
 use crate::config::diagnostic::Diagnostic;
 use crate::config::raw::RawConfig;
 use crate::config::schema::{
-    ArgumentMatch, MAX_INTERFACE_DELAY, Probe, ScriptCommand, Track, TrackCheck, TrackProcess, TrackScript,
-    TrackTarget, UpDownDelays,
+    ArgumentMatch, MAX_INTERFACE_DELAY, Probe, Track, TrackCheck, TrackProcess, TrackScript, TrackTarget, UpDownDelays,
 };
 use crate::config::syntax::ARGUMENT_MATCHES;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -25,8 +24,7 @@ pub fn read_track_script(section: &Section<'_>) -> Option<TrackScript> {
     let timeout = read_script_duration(section, "timeout").unwrap_or(interval);
     let [rise, fall] = ["rise", "fall"].map(|key| section.integer(key, 1..=u32::MAX).unwrap_or(1));
     let init_fail = section.flag("init_fail");
-    let ScriptCommand { argv: command, user } = read_command(section)?;
-    Some(TrackScript { command, user, interval, timeout, rise, fall, init_fail })
+    Some(TrackScript { command: read_command(section)?, interval, timeout, rise, fall, init_fail })
 }
 
 /// Reads the `track` key. `globals` provides the scripts and BFD sessions that it can refer to.

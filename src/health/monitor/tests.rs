@@ -1,7 +1,7 @@
 //! Runs several monitors with lossless gossip against simulated real servers.
 
 use super::*;
-use crate::config::{Check, SlowPolicy};
+use crate::config::{Check, ScriptCommand, SlowPolicy};
 use crate::health::{WeightAdjustment, fixtures};
 use crate::model::ipvs::ServiceGroup;
 use std::net::IpAddr;
@@ -138,7 +138,7 @@ fn server_leaves_all_pools_after_fall_and_returns_after_rise() {
 fn unrunnable_script_does_not_block_recovery() {
     let mut services = services(3, 0);
     for server in &mut services.get_mut("web").unwrap().servers {
-        let probe = Probe::Script { command: vec!["/gone".to_owned()], user: None, dynamic: false };
+        let probe = Probe::Script { command: ScriptCommand::new(["/gone"]), dynamic: false };
         server.checks.push(Check { probe, ..server.checks[0].clone() });
     }
     let mut cluster = Cluster::with_services(3, &services);

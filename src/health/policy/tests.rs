@@ -4,7 +4,7 @@ use crate::health::fixtures;
 use hamesh_raft::command::Family;
 
 fn script(name: &str) -> ScriptCommand {
-    ScriptCommand { argv: vec![name.to_owned()], user: None }
+    ScriptCommand::new([name])
 }
 
 /// Three servers of weight 1, 2 and 3.

@@ -1,7 +1,7 @@
 //! Probes that run on this host: scripts, files and processes.
 
 use super::error::ProbeError;
-use crate::config::{ArgumentMatch, TrackProcess};
+use crate::config::{ArgumentMatch, ScriptCommand, TrackProcess};
 use crate::kernel::{process, thread};
 use hamesh_gossip::observation::WeightAdjustment;
 use std::collections::BTreeMap;
@@ -25,12 +25,11 @@ const MAX_PROCESSES: usize = 100_000;
 
 /// Exit status 0 is a success. With `dynamic`, statuses 2 to 255 also succeed and set the weight to 0 to 253.
 pub(super) async fn script(
-    command: &[String],
-    user: Option<&str>,
+    command: &ScriptCommand,
     time_limit: Duration,
     dynamic: bool,
 ) -> Result<WeightAdjustment, ProbeError> {
-    let running = process::start(command, user, &[], time_limit).await.map_err(ProbeError::skipped)?;
+    let running = process::start(command, &[], time_limit).await.map_err(ProbeError::skipped)?;
     let status = running.wait(time_limit).await.map_err(ProbeError::failed)?;
     match status.code() {
         Some(0) => Ok(WeightAdjustment::Configured),
@@ -190,15 +189,15 @@ mod tests {
     #[tokio::test]
     async fn dynamic_script_sets_weight() {
         let run = async |code: &str, dynamic| {
-            let command = command(&["/bin/sh", "-c", &format!("exit {code}")]);
-            script(&command, None, TIMEOUT, dynamic).await.ok()
+            let command = ScriptCommand::new(["/bin/sh", "-c", &format!("exit {code}")]);
+            script(&command, TIMEOUT, dynamic).await.ok()
         };
         assert_eq!(run("0", true).await, Some(WeightAdjustment::Configured));
         assert_eq!(run("1", true).await, None);
         assert_eq!(run("2", true).await, Some(WeightAdjustment::Absolute(0)));
         assert_eq!(run("255", true).await, Some(WeightAdjustment::Absolute(253)));
         assert_eq!(run("2", false).await, None);
-        let missing = script(&command(&["/no/such/script"]), None, TIMEOUT, false).await;
+        let missing = script(&ScriptCommand::new(["/no/such/script"]), TIMEOUT, false).await;
         assert!(matches!(missing, Err(ProbeError::Skipped(_))), "expected a skipped check, got {missing:?}");
     }
 

@@ -24,8 +24,8 @@ pub async fn run(address: SocketAddr, check: &Check) -> CheckReport {
             Probe::Dns { name, record } => dns::query(address, options, name, *record).await?,
             Probe::Smtp { helo } => smtp::greet(address, options, helo).await?,
             Probe::Ping => ping::echo(address.ip(), options).await?,
-            Probe::Script { command, user, dynamic } => {
-                return local::script(command, user.as_deref(), *time_limit, *dynamic).await;
+            Probe::Script { command, dynamic } => {
+                return local::script(command, *time_limit, *dynamic).await;
             }
             Probe::File { path, weight, reverse } => return local::file(path, *weight, *reverse).await,
             Probe::Process(name) => local::process(name).await?,

@@ -3,10 +3,11 @@
 mod ipvs;
 mod notify;
 
+use super::command::Scripts;
 use super::keywords::{KeywordSet, report_unexpected};
 use super::lexer::{Statement, with_keyword};
 use super::timing::{self, TimingOptions};
-use super::{command, value};
+use super::value;
 use crate::config::diagnostic::{ParseContext, Spanned};
 use crate::vrrp::Version;
 use hamesh_raft::command::Family;
@@ -34,13 +35,12 @@ pub(super) struct Globals {
     pub timing: TimingOptions,
     pub notify: notify::NotifyOptions,
     pub ipvs: ipvs::IpvsOptions,
-    script_user: Option<String>,
+    pub scripts: Scripts,
 }
 
 impl Globals {
     pub fn parse(statements: &[Statement], cx: &ParseContext) -> Self {
-        let script_user = cx.files.user_exists("keepalived_script").then(|| "keepalived_script".to_owned());
-        let mut globals = Self { script_user, ..Self::default() };
+        let mut globals = Self { scripts: Scripts::new(statements, cx), ..Self::default() };
         for line in with_keyword(statements, "global_defs").flat_map(|block| block.children()) {
             globals.parse_line(line, cx);
         }
@@ -50,11 +50,6 @@ impl Globals {
         globals
     }
 
-    /// The default user for scripts: `script_user`, or else `keepalived_script` if that user exists.
-    pub fn script_user(&self) -> Option<&str> {
-        self.script_user.as_deref()
-    }
-
     fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
         match line.keyword() {
             "vrrp_version" => self.vrrp_version = value::vrrp_version(line, cx),
@@ -62,19 +57,19 @@ impl Globals {
             "default_interface" => self.default_interface = value::string(line, cx),
             "vmac_prefix" => self.vmac_prefix = value::string(line, cx),
             "vmac_addr_prefix" => self.vmac_addr_prefix = value::string(line, cx),
-            "script_user" => self.script_user = command::parse_user(line, cx),
+            // `Scripts` has read these.
+            "script_user" | "enable_script_security" => {}
             "vrrp_mcast_group4" => self.parse_mcast_group(line, Family::V4, cx),
             "vrrp_mcast_group6" => self.parse_mcast_group(line, Family::V6, cx),
             "vrrp_strict" => self.strict = value::switch(line, cx),
             "vrrp_owner_ignore_adverts" => self.owner_ignore_adverts = value::flag(line, cx),
             "vrrp_check_unicast_src" => self.check_unicast_src = value::flag(line, cx),
             // hamesh always behaves as if these were set.
-            "vrrp_skip_check_adv_addr" | "enable_script_security" | "dynamic_interfaces" => {}
+            "vrrp_skip_check_adv_addr" | "dynamic_interfaces" => {}
             keyword if ipvs::KEYWORDS.contains(keyword) => self.ipvs.parse_line(line, cx),
             keyword if timing::GLOBAL_KEYWORDS.contains(keyword) => self.timing.parse_line(line, cx),
-            // As in keepalived, these scripts use only a `script_user` that precedes them.
             keyword if notify::KEYWORDS.contains(keyword) => {
-                self.notify.parse_line(line, self.script_user.as_deref(), cx);
+                self.notify.parse_line(line, &self.scripts, cx);
             }
             _ => {
                 let expected = [KEYWORDS, timing::GLOBAL_KEYWORDS, ipvs::KEYWORDS, notify::KEYWORDS];

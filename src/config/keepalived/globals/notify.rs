@@ -1,9 +1,10 @@
 //! The notification keywords of `global_defs`: FIFOs, mail, and the startup and shutdown scripts.
 
 use crate::config::diagnostic::{ParseContext, Spanned};
+use crate::config::keepalived::command::{self, Scripts};
 use crate::config::keepalived::keywords::KeywordSet;
 use crate::config::keepalived::lexer::{Statement, Word};
-use crate::config::keepalived::{command, value};
+use crate::config::keepalived::value;
 use crate::config::schema::{
     FifoConfig, FifoTopic, InstanceNotify, LIFECYCLE_SCRIPT_TIMEOUT, LifecycleScript, MailConfig, NotifyConfig,
     ScriptCommand,
@@ -42,16 +43,16 @@ pub struct NotifyOptions {
 }
 
 impl NotifyOptions {
-    /// Parses a line with one of [`KEYWORDS`]. `user` is the default for scripts and FIFOs.
-    pub(super) fn parse_line(&mut self, line: &Statement, user: Option<&str>, cx: &ParseContext) {
+    /// Parses a line with one of [`KEYWORDS`].
+    pub(super) fn parse_line(&mut self, line: &Statement, scripts: &Scripts, cx: &ParseContext) {
         let first = line.arguments.first();
         match line.keyword() {
             "router_id" => self.router_id = first.map(|word| word.value.clone()),
-            "notify_fifo" | "notify_fifo_script" => self.fifo.parse_line(line, user, cx),
-            "vrrp_notify_fifo" | "vrrp_notify_fifo_script" => self.vrrp_fifo.parse_line(line, user, cx),
-            "lvs_notify_fifo" | "lvs_notify_fifo_script" => self.lvs_fifo.parse_line(line, user, cx),
-            "startup_script" | "startup_script_timeout" => self.startup.parse_line(line, user, cx),
-            "shutdown_script" | "shutdown_script_timeout" => self.shutdown.parse_line(line, user, cx),
+            "notify_fifo" | "notify_fifo_script" => self.fifo.parse_line(line, scripts, cx),
+            "vrrp_notify_fifo" | "vrrp_notify_fifo_script" => self.vrrp_fifo.parse_line(line, scripts, cx),
+            "lvs_notify_fifo" | "lvs_notify_fifo_script" => self.lvs_fifo.parse_line(line, scripts, cx),
+            "startup_script" | "startup_script_timeout" => self.startup.parse_line(line, scripts, cx),
+            "shutdown_script" | "shutdown_script_timeout" => self.shutdown.parse_line(line, scripts, cx),
             "fifo_write_vrrp_states_on_reload" => self.fifo_on_reload = value::flag(line, cx),
             "vrrp_notify_priority_changes" => self.priority_changes = value::flag(line, cx),
             "notification_email" => {
@@ -132,12 +133,12 @@ struct FifoOptions {
 }
 
 impl FifoOptions {
-    fn parse_line(&mut self, line: &Statement, user: Option<&str>, cx: &ParseContext) {
+    fn parse_line(&mut self, line: &Statement, scripts: &Scripts, cx: &ParseContext) {
         if line.keyword().ends_with("_script") {
-            self.script = command::parse_with_user(line, user, cx).map(|script| line.spanned(script));
+            self.script = scripts.parse_notify(line, cx).map(|script| line.spanned(script));
         } else if let [path, owner @ ..] = line.arguments.as_slice() {
             self.path = Some(PathBuf::from(&path.value));
-            self.owner = command::user_spec(owner).or_else(|| user.map(str::to_owned));
+            self.owner = command::user_spec(owner).or_else(|| scripts.default_user(line));
         } else {
             cx.error(line.span(), format!("`{}` needs a path", line.keyword()));
         }
@@ -159,11 +160,11 @@ struct LifecycleOptions {
 }
 
 impl LifecycleOptions {
-    fn parse_line(&mut self, line: &Statement, user: Option<&str>, cx: &ParseContext) {
+    fn parse_line(&mut self, line: &Statement, scripts: &Scripts, cx: &ParseContext) {
         if line.keyword().ends_with("_timeout") {
             self.timeout = value::number(line, 1..=1000, cx).map(|seconds| line.spanned(Duration::from_secs(seconds)));
         } else {
-            self.command = command::parse_with_user(line, user, cx);
+            self.command = scripts.parse_notify(line, cx);
         }
     }
 

@@ -7,7 +7,7 @@ use crate::config::keepalived::globals::Globals;
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, Word};
 use crate::config::keepalived::trackers::{BfdUsers, Trackers, Weight};
-use crate::config::keepalived::{command, value};
+use crate::config::keepalived::value;
 use crate::config::schema::{Check, DnsRecordType, MAX_REPLY_LENGTH, Probe, TlsFiles, UdpReply};
 use crate::config::syntax::{DNS_RECORD_TYPES, parse_domain, parse_helo_name, parse_payload, parse_reply_pattern};
 
@@ -114,21 +114,19 @@ fn join_hex(line: &Statement, cx: &ParseContext) -> Option<Word> {
 }
 
 fn parse_misc(block: &Statement, mut options: CheckOptions, globals: &Globals, cx: &ParseContext) -> Option<Check> {
-    let (mut command, mut timeout, mut dynamic) = (None, None, false);
-    let mut user = globals.script_user().map(str::to_owned);
+    let (mut timeout, mut dynamic) = (None, false);
     for line in block.children() {
         match line.keyword() {
-            "misc_path" => command = Some(command::parse_argv(line, cx)),
+            "misc_path" | "user" => {}
             "misc_timeout" => timeout = value::positive_seconds(line, cx).or(timeout),
             "misc_dynamic" => dynamic = value::switch(line, cx),
-            "user" => user = command::parse_user(line, cx),
             _ => options.parse_line(line, KeywordSet("misc_path misc_timeout misc_dynamic user"), cx),
         }
     }
-    let command = value::require(command.flatten(), "misc_path", block, cx)?;
+    let command = globals.scripts.parse_check(block, "misc_path", cx)?;
     options.retry.get_or_insert(0);
     options.connect_timeout = timeout.or(Some(options.interval()));
-    Some(options.build(Probe::Script { command, user, dynamic }))
+    Some(options.build(Probe::Script { command, dynamic }))
 }
 
 /// keepalived watches the file for changes. hamesh reads it once per `delay_loop`.

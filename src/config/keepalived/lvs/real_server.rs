@@ -5,7 +5,7 @@ use super::check_options::{CheckOptions, TIMING_KEYWORDS};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
-use crate::config::keepalived::{command, value};
+use crate::config::keepalived::value;
 use crate::config::schema::RealServerConfig;
 use crate::model::ipvs::{Checksum, Forwarding, MAX_WEIGHT, Tunnel};
 use std::net::SocketAddr;
@@ -68,8 +68,8 @@ pub(super) fn parse(
             "inhibit_on_failure" => {
                 server.inhibit_on_failure = value::boolean(line, cx).unwrap_or(server.inhibit_on_failure)
             }
-            "notify_up" => server.notify_up = command::parse_with_user(line, globals.script_user(), cx),
-            "notify_down" => server.notify_down = command::parse_with_user(line, globals.script_user(), cx),
+            "notify_up" => server.notify_up = globals.scripts.parse_notify(line, cx),
+            "notify_down" => server.notify_down = globals.scripts.parse_notify(line, cx),
             "smtp_alert" => server.mail = value::boolean(line, cx).unwrap_or(server.mail),
             "uthreshold" => server.upper_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),
             "lthreshold" => server.lower_threshold = value::number(line, 0..=MAX_THRESHOLD, cx).unwrap_or(0),

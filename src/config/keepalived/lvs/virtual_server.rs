@@ -8,7 +8,7 @@ use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::keepalived::globals::Globals;
 use crate::config::keepalived::keywords::{KeywordSet, report_unexpected};
 use crate::config::keepalived::lexer::{Statement, Word, with_keyword};
-use crate::config::keepalived::{command, value};
+use crate::config::keepalived::value;
 use crate::config::raw::{RawConfig, RawService, dedup_servers, single_port};
 use crate::config::schema::{RealServerConfig, ServiceConfig};
 use crate::config::syntax::{FAMILIES, PERSISTENCE_ENGINES, SCHEDULER_FLAGS, parse_granularity};
@@ -125,8 +125,8 @@ impl ServiceOptions {
             "persistence_engine" => config.engine = value::choice(line, &PERSISTENCE_ENGINES, cx),
             "quorum" => self.quorum = value::spanned_number(line, 0..=MAX_QUORUM, cx),
             "hysteresis" => self.hysteresis = value::spanned_number(line, 0..=MAX_QUORUM, cx),
-            "quorum_up" => config.quorum_up = command::parse_with_user(line, globals.script_user(), cx),
-            "quorum_down" => config.quorum_down = command::parse_with_user(line, globals.script_user(), cx),
+            "quorum_up" => config.quorum_up = globals.scripts.parse_notify(line, cx),
+            "quorum_down" => config.quorum_down = globals.scripts.parse_notify(line, cx),
             "sorry_server" => self.sorry_server = value::endpoint(line, cx).or(self.sorry_server.take()),
             "sorry_server_lvs_method" => self.sorry_server_method = parse_forwarding(line, cx),
             "sorry_server_inhibit" => config.sorry_server_inhibit = true,

@@ -13,6 +13,7 @@ mod track_group;
 mod transport;
 mod vmac;
 
+pub(super) use track::remove_forward_references;
 pub(super) use transport::KEYWORDS as TRANSPORT_KEYWORDS;
 
 use super::globals::Globals;
@@ -31,7 +32,6 @@ pub(super) fn parse(
     config: &mut RawConfig,
     cx: &ParseContext,
 ) {
-    track::warn_forward_references(statements, cx);
     // One pass, because static and virtual rules get their default priorities in file order.
     let mut rules = routing::RuleParser::default();
     let mut tracked_entries = Vec::new();

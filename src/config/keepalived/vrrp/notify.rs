@@ -4,7 +4,7 @@ use crate::config::diagnostic::{Diagnostic, ParseContext};
 use crate::config::keepalived::globals::Globals;
 use crate::config::keepalived::keywords::KeywordSet;
 use crate::config::keepalived::lexer::Statement;
-use crate::config::keepalived::{command, value};
+use crate::config::keepalived::value;
 use crate::config::schema::{InstanceNotify, NotifyTrigger};
 use std::collections::btree_map::Entry;
 
@@ -16,7 +16,7 @@ pub(super) const KEYWORDS: KeywordSet = KeywordSet(
 /// Parses a line with one of [`KEYWORDS`].
 pub(super) fn parse_line(line: &Statement, globals: &Globals, notify: &mut InstanceNotify, cx: &ParseContext) {
     let mut add_script = |trigger| {
-        let Some(script) = command::parse_with_user(line, globals.script_user(), cx) else { return };
+        let Some(script) = globals.scripts.parse_notify(line, cx) else { return };
         match notify.scripts.entry(trigger) {
             Entry::Vacant(entry) => drop(entry.insert(script)),
             Entry::Occupied(_) => value::warn_duplicate(line, line.keyword(), cx),

@@ -6,6 +6,7 @@ use crate::config::keepalived::lexer::{Statement, Word};
 use crate::config::keepalived::trackers::{BfdUsers, MAX_PRIORITY_WEIGHT, Trackers, Weight};
 use crate::config::keepalived::value;
 use crate::config::schema::{MAX_INTERFACE_DELAY, Track, TrackTarget, UpDownDelays};
+use std::collections::BTreeMap;
 
 pub(super) const KEYWORDS: KeywordSet = KeywordSet("track_interface track_script track_file track_process track_bfd");
 
@@ -37,7 +38,8 @@ fn resolve(list: &str, name: &Word, trackers: &Trackers, cx: &ParseContext) -> O
     Some(match list {
         "track_interface" => (TrackTarget::Interface(name.value.clone()), Weight::default()),
         "track_script" => {
-            let script = value::lookup("vrrp_script", name, &trackers.scripts, cx)?;
+            // The definition of an ignored script has its own warning.
+            let script = value::lookup("vrrp_script", name, &trackers.scripts, cx)?.as_ref()?;
             (TrackTarget::Script(name.value.clone()), script.weight)
         }
         "track_process" => {
@@ -63,34 +65,33 @@ fn resolve(list: &str, name: &Word, trackers: &Trackers, cx: &ParseContext) -> O
     })
 }
 
-/// Warns about objects that are tracked before they are defined. keepalived ignores such references and hamesh does
-/// not, so a migration changes the behaviour.
-pub(super) fn warn_forward_references(statements: &[Statement], cx: &ParseContext) {
+/// Removes the references to objects that are defined further down. keepalived resolves them while it reads the file.
+pub fn remove_forward_references(statements: &mut [Statement], cx: &ParseContext) {
+    let mut definitions = BTreeMap::new();
     for (index, block) in statements.iter().enumerate() {
-        if !matches!(block.keyword(), "vrrp_instance" | "vrrp_sync_group") {
-            continue;
-        }
-        for list in block.children() {
-            let defining_keywords: &[&str] = match list.keyword() {
-                "track_script" => &["vrrp_script"],
-                "track_process" => &["vrrp_track_process"],
-                "track_bfd" => &["bfd_instance"],
-                "track_file" => &["track_file", "vrrp_track_file"],
-                _ => continue,
-            };
-            for reference in list.children() {
+        let list = match block.keyword() {
+            "vrrp_script" => "track_script",
+            "vrrp_track_process" => "track_process",
+            "bfd_instance" => "track_bfd",
+            "track_file" | "vrrp_track_file" => "track_file",
+            _ => continue,
+        };
+        let Some(name) = block.arguments.first() else { continue };
+        definitions.entry((list.to_owned(), name.value.clone())).or_insert((index, block.span().clone()));
+    }
+    let is_tracking = |block: &Statement| matches!(block.keyword(), "vrrp_instance" | "vrrp_sync_group");
+    for (index, block) in statements.iter_mut().enumerate().filter(|(_, block)| is_tracking(block)) {
+        for Statement { head: list, block: references, .. } in block.block.iter_mut().flatten() {
+            let Some(references) = references else { continue };
+            references.retain(|reference| {
                 let name = reference.keyword();
-                let definition = statements.iter().position(|other| {
-                    defining_keywords.contains(&other.keyword())
-                        && other.arguments.iter().any(|word| word.value == name)
-                });
-                if let Some(definition) = definition.filter(|definition| *definition > index) {
-                    let message =
-                        format!("`{name}` is defined after its use: keepalived ignores it, but hamesh tracks it");
-                    let warning = Diagnostic::warning(reference.span(), message);
-                    cx.report(warning.related(statements[definition].span(), "defined here"));
-                }
-            }
+                let definition = definitions.get(&(list.value.clone(), name.to_owned()));
+                let Some((_, span)) = definition.filter(|(position, _)| *position > index) else { return true };
+                let message = format!("`{name}` is defined after its use and is not tracked, as in keepalived");
+                let warning = Diagnostic::warning(reference.span(), message).related(span, "defined here");
+                cx.report(warning.help("to track it, move the definition above this block"));
+                false
+            });
         }
     }
 }

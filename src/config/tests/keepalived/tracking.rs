@@ -23,8 +23,11 @@ fn tracked_scripts_and_interfaces_have_keepalived_defaults() {
     );
     let config = load_conf(&text);
     let script = TrackScript {
-        command: ["/usr/bin/test", "-e", "/run/a b"].map(str::to_owned).to_vec(),
-        user: Some("nobody".to_owned()),
+        command: ScriptCommand {
+            argv: ["/usr/bin/test", "-e", "/run/a b"].map(str::to_owned).to_vec(),
+            user: Some("nobody".to_owned()),
+            rules: ScriptRules::Keepalived { script_security: true },
+        },
         interval: Duration::from_secs(2),
         timeout: Duration::from_secs(2),
         rise: 1,
@@ -47,31 +50,22 @@ fn invalid_tracking_is_rejected() {
         (SCRIPT, "track_script {\nchek\n}", "`vrrp_script chek` is not defined / did you mean `chk`?"),
         (SCRIPT, "track_script {\nchk weight 300\n}", "`weight` must be between -254 and 254"),
         (SCRIPT, "track_script {\nchk wieght 3\n}", "unknown keyword `wieght` / did you mean `weight`?"),
-        ("vrrp_script x {\n}\n", "", "`vrrp_script x` needs `script`"),
-        ("vrrp_script x {\nscript \"a | b\"\n}\n", "", "`|` needs a shell, but scripts run without one"),
         ("vrrp_script x {\nscript \"/x\"\ninterval 0.001\n}\n", "", "`interval` must be at least 10ms"),
     ];
     for (script, instance, expected) in cases {
         let report = diagnostics(&[("k.conf", &config_text(script, instance))]);
         assert!(report.contains(expected), "{instance} with {script}: {report}");
     }
-    let report =
-        diagnostics(&[("k.conf", &config_text("vrrp_script x {\nscript \"a | b\"\n}\n", "track_script {\nx\n}"))]);
-    assert!(!report.contains("is not defined"), "an invalid script still counts as defined: {report}");
 }
 
 #[test]
-fn script_defined_after_its_use_is_tracked_with_a_warning() {
-    let instance = format!("{INSTANCE}track_script {{\ns\n}}\n}}\n");
-    let script = "vrrp_script s {\nscript \"/bin/sh -c \\\"echo \\\\\\\"a b\\\\\\\"\\\"\"\nuser root\n}\n";
-    let warned = |text: &str| {
-        let config = load_conf(text);
-        assert_eq!(config.instances["VI_1"].track.len(), 1);
-        assert_eq!(config.scripts["s"].command, ["/bin/sh", "-c", "echo \"a b\""], "unescaped twice, as in keepalived");
-        config.warnings.iter().any(|warning| warning.message.starts_with("`s` is defined after its use"))
-    };
-    assert!(warned(&format!("{instance}{script}")));
-    assert!(!warned(&format!("{script}{instance}")));
+fn command_is_unescaped_twice() {
+    let config = load_conf(&config_text(
+        r#"vrrp_script s { script "/bin/sh -c \"echo \\\"a b\\\"\"" }
+"#,
+        "",
+    ));
+    assert_eq!(config.scripts["s"].command.argv, ["/bin/sh", "-c", "echo \"a b\""]);
 }
 
 #[test]
