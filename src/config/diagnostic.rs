@@ -105,6 +105,10 @@ impl Diagnostic {
         self.blocks_migration
     }
 
+    pub(super) fn blocking_migration(self) -> Self {
+        Self { blocks_migration: true, ..self }
+    }
+
     pub(super) fn label(self, label: impl Into<String>) -> Self {
         Self { label: Some(label.into()), ..self }
     }
@@ -139,6 +143,8 @@ impl Diagnostic {
     /// Whether a partly written file would explain the problem: an unclosed block, or a last line that is incomplete.
     pub(super) fn suggests_truncation(&self) -> bool {
         let rest = self.span.start().and_then(|start| self.span.file.text.get(start..));
+        // A warning that blocks migration usually points into a script, not into the configuration.
+        let rest = rest.filter(|_| !self.blocks_migration);
         self.is_unclosed_block || rest.is_some_and(|rest| !rest.contains('\n') && !rest.trim_end().ends_with('}'))
     }
 }

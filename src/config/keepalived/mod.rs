@@ -12,6 +12,7 @@
 //! effect on traffic.
 
 mod command;
+mod control;
 mod globals;
 mod guard;
 mod keywords;
@@ -78,6 +79,7 @@ fn interpret(statements: &[Statement], cx: &ParseContext) -> RawConfig {
     reconcile::vrrp(&mut config, cx);
     config.services = reconcile::services(lvs::parse(statements, &globals, &trackers, &config, cx), cx);
     config.notify = globals.notify.build(cx);
+    control::report(globals.scripts.accepted(), &config, cx);
     config
 }
 

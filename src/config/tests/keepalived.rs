@@ -1,6 +1,7 @@
 //! Tests of `keepalived.conf`. This file has the shared helpers and covers instances and their addresses.
 
 mod advertisements;
+mod control;
 mod groups;
 mod guard;
 mod scripts;
