@@ -16,12 +16,14 @@ pub struct Cgroup(Vec<(PathBuf, File)>);
 impl Cgroup {
     /// Creates a group, and removes abandoned ones.
     pub fn new() -> Result<Self> {
+        // systemd-nspawn assumes the same path in all hierarchies.
+        let name = format!("{NAME_PREFIX}{:x}", fastrand::u64(..));
         let mut cgroup = Self(Vec::new());
         for hierarchy in HIERARCHIES.map(Path::new).into_iter().filter(|root| root.join("cgroup.procs").exists()) {
             // Keeps other tests from removing the new group before it is locked.
             let _creating = lock(hierarchy)?;
             remove_abandoned(hierarchy)?;
-            let dir = hierarchy.join(format!("{NAME_PREFIX}{:x}", fastrand::u64(..)));
+            let dir = hierarchy.join(&name);
             fs::create_dir(&dir).with_context(|| format!("creating {}", dir.display()))?;
             let in_use = lock(&dir)?;
             cgroup.0.push((dir, in_use));
