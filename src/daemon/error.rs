@@ -5,6 +5,7 @@ use crate::failover::FailoverError;
 use crate::mesh::pki::identity::IdentityError;
 use hamesh_fencing::gate::GateError;
 use hamesh_raft::StoreError;
+use std::io::ErrorKind::PermissionDenied;
 
 /// Why the daemon has exited.
 #[derive(Debug, thiserror::Error)]
@@ -38,4 +39,5 @@ fn is_permanent(error: &anyhow::Error) -> bool {
         || matches!(error.downcast_ref(), Some(NotAMember(_) | Exposed { .. } | Corrupt { .. }))
         || matches!(error.downcast_ref(), Some(StoreError::Corrupt { .. } | StoreError::UnsupportedVersion { .. }))
         || matches!(error.downcast_ref(), Some(OtherMaster(_) | GuardUnsupported | Gate(GateError::NoNfTables)))
+        || matches!(error.downcast_ref(), Some(Gate(GateError::Io { source, .. })) if source.kind() == PermissionDenied)
 }

@@ -53,7 +53,10 @@ fn permanent_error_fails_the_unit_once(lab: &Fixture) -> Result<()> {
     lb1.bash("systemctl stop hamesh; cp -a /var/lib/hamesh /root/good; rm /var/lib/hamesh/raft.redb")?;
     ensure_start_fails("78", "the Raft log is missing")?;
     lb1.bash("cp -a /root/good/. /var/lib/hamesh; echo -n 'it is a clone' >/var/lib/hamesh/refused")?;
-    ensure_start_fails("7", "the cluster refused this node: it is a clone")
+    ensure_start_fails("7", "the cluster refused this node: it is a clone")?;
+    lb1.bash("rm /var/lib/hamesh/refused")?;
+    link_drop_in(&lb1, "witness.conf")?;
+    ensure_start_fails("78", "nftables: Operation not permitted")
 }
 
 fn crash_and_transient_error_restart_the_daemon(lab: &Fixture) -> Result<()> {
