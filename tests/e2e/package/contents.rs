@@ -47,11 +47,11 @@ fn deb_is_complete_and_passes_lintian(dir: &Path) -> Result<()> {
     .map(drop)
 }
 
-/// Runs the image's command with nothing but the image's files and /proc, /dev and /sys.
+/// Runs the image's command with nothing but the image's files, the documented capabilities and a read-only /proc.
 fn image_serves_a_vip(dir: &Path) -> Result<()> {
     let archive = build_package("oci", &dir.join("oci"))?;
     let unpack = concat!(
-        "mkdir layout; tar -C layout -xf \"$0\"; umoci unpack --image layout:",
+        "mkdir layout; tar -C layout -xf \"$0\"; umoci unpack --image layout:hamesh:",
         env!("CARGO_PKG_VERSION"),
         " bundle"
     );
@@ -66,9 +66,10 @@ fn image_serves_a_vip(dir: &Path) -> Result<()> {
 
     // The mounts exist only in the mount namespace of this process.
     let script = format!(
-        "cd '{}'; mkdir proc dev sys; mount -t proc proc proc; mount --bind /dev dev; mount -t sysfs -r sysfs sys
+        "cd '{}'; mkdir proc dev sys; mount -t proc proc proc; mount -o remount,bind,ro proc
+         mount --bind /dev dev; mount -t sysfs -r sysfs sys
          chroot . {} init --config /etc/hamesh/hamesh.toml
-         exec chroot . {}",
+         exec setpriv --bounding-set=-all,+net_admin,+net_raw,+sys_chroot chroot . {}",
         root.display(),
         command.first().context("the image has no entry point")?,
         command.join(" ")
