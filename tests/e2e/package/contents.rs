@@ -75,6 +75,7 @@ fn image_serves_a_vip(dir: &Path) -> Result<()> {
         command.join(" ")
     );
     let lan = Lan::new(dir)?;
+    lan.client().bash(&format!("echo 1 >/proc/sys/net/ipv4/conf/{LAN_NIC}/promote_secondaries"))?;
     let _daemon = lan.client().start("hamesh", Path::new("sh"), &["-ec", &script].map(OsString::from), &[])?;
     lan.wait_owner("client")
 }
