@@ -98,12 +98,19 @@ pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
 
 /// Like [`load`], but reads from `files`.
 pub fn load_from(files: impl FileSource + 'static, path: &Path) -> Result<Config, ConfigErrors> {
-    load_node(path, false, ParseContext::new(files))
+    let cx = ParseContext::new(files);
+    load_node(cx.open(path), false, cx)
 }
 
 /// Like [`load`], but accepts a missing `cluster.toml`, which a joining node is about to receive.
 pub fn load_for_join(path: &Path) -> Result<Config, ConfigErrors> {
-    load_node(path, true, ParseContext::new(Disk))
+    let cx = ParseContext::new(Disk);
+    load_node(cx.open(path), true, cx)
+}
+
+/// Like [`load_for_join`], for a `hamesh.toml` that has not been written to `path` yet.
+pub fn load_draft(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
+    load_node(Some(Arc::new(SourceFile::decode(path, text.as_bytes()))), true, ParseContext::new(Disk))
 }
 
 /// Loads only `hamesh.toml`, so that the command line can reach the daemon while the other files are invalid.
@@ -129,8 +136,8 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
     cx.finish(Some)
 }
 
-fn load_node(path: &Path, joining: bool, cx: ParseContext) -> Result<Config, ConfigErrors> {
-    let Some(node) = cx.open(path).and_then(|file| toml::parse_node(&file, &cx)) else { return cx.finish(|_| None) };
+fn load_node(file: Option<Arc<SourceFile>>, joining: bool, cx: ParseContext) -> Result<Config, ConfigErrors> {
+    let Some(node) = file.and_then(|file| toml::parse_node(&file, &cx)) else { return cx.finish(|_| None) };
     let report_unreadable = |path: &Spanned<PathBuf>, error: io::Error| {
         cx.error(&path.span, format!("cannot read {}: {error}", path.value.display()));
     };

@@ -16,6 +16,7 @@ mod convert;
 mod diagnostic;
 pub(crate) mod diff;
 mod format;
+mod interfaces;
 mod keepalived;
 mod load;
 pub(crate) mod program;
@@ -29,7 +30,8 @@ mod validate;
 
 pub use convert::convert;
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
-pub use load::{ClusterConfig, check, load, load_for_join, load_from, load_node_settings};
+pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
+pub use load::{ClusterConfig, check, load, load_draft, load_for_join, load_from, load_node_settings};
 pub use program::ProgramError;
 pub use schema::*;
 pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile};

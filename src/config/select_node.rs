@@ -1,6 +1,7 @@
-//! Selects one node's priorities, source addresses and static settings from a configuration shared by all nodes.
+//! Selects one node's priorities, interfaces, source addresses and static settings from a configuration shared by all nodes.
 
 use super::diagnostic::{Diagnostic, ParseContext};
+use super::interfaces::{AUTO_INTERFACE, find_interface};
 use super::raw::{RawConfig, RawInstance};
 use super::schema::{NodeConfig, StaticConfig};
 use crate::vrrp::OWNER_PRIORITY;
@@ -14,6 +15,7 @@ pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseCont
         return raw;
     };
     for instance in &mut raw.instances {
+        select_interface(instance, node, cx);
         instance.priority = node_priority(instance, node, cx);
         instance.source = instance.overrides.source.remove(&node.name).or(instance.source.take());
     }
@@ -28,6 +30,19 @@ pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseCont
     }
     warn_missing_priorities(&raw.instances, &node.name, cx);
     raw
+}
+
+/// Replaces `interface = "auto"` with the node's interface, or else with the interface in the subnet of the VIPs.
+fn select_interface(instance: &mut RawInstance, node: &NodeConfig, cx: &ParseContext) {
+    let Some(interface) = instance.interface.as_mut().filter(|name| name.value == AUTO_INTERFACE) else { return };
+    let vips = Vec::from_iter(instance.addresses.iter().map(|address| address.value.addr()));
+    let in_subnet = || find_interface(&cx.files.interface_addresses(), &vips).map(str::to_owned);
+    if let Some(name) = node.interface.clone().or_else(in_subnet) {
+        interface.value = name;
+    } else {
+        let error = Diagnostic::error(&interface.span, "no interface of this host is in the subnet of the VIPs");
+        cx.report(error.help("set `interface` in [node] of hamesh.toml"));
+    }
 }
 
 /// Returns the node's priority plus the weight of its rack. An address owner keeps priority 255.

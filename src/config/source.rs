@@ -1,5 +1,6 @@
 //! Access to configuration files, on disk or in memory.
 
+use super::interfaces::{self, InterfaceAddress};
 use super::program::{Program, ProgramError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -41,6 +42,10 @@ pub trait FileSource {
     /// With `protect_root`, fails if root would run a program that another user could replace.
     fn find_program(&self, name: &str, _user: Option<&str>, _protect_root: bool) -> Result<PathBuf, ProgramError> {
         Ok(name.into())
+    }
+    /// Lists the host's addresses, which resolve `interface = "auto"`.
+    fn interface_addresses(&self) -> Vec<InterfaceAddress> {
+        Vec::new()
     }
 }
 
@@ -97,6 +102,10 @@ impl FileSource for Disk {
 
     fn env_var(&self, name: &str) -> Option<String> {
         std::env::var(name).ok()
+    }
+
+    fn interface_addresses(&self) -> Vec<InterfaceAddress> {
+        interfaces::list_addresses()
     }
 
     fn user_exists(&self, name: &str) -> bool {

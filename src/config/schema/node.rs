@@ -21,6 +21,8 @@ pub struct NodeConfig {
     pub role: Role,
     /// The address of the mesh endpoint. The lease endpoint uses the next port.
     pub listen: SocketAddr,
+    /// The interface of the VIP groups that have `interface = "auto"`.
+    pub interface: Option<String>,
     /// The directory for keys, the Raft log and other persistent state.
     pub data_dir: PathBuf,
     /// Guard mode: a local keepalived runs VRRP, and hamesh only fences its VIPs.
@@ -33,7 +35,16 @@ impl NodeConfig {
     /// Returns a director with default settings.
     pub fn new(name: &str, listen: SocketAddr) -> Self {
         let (rack, data_dir) = (DEFAULT_RACK.into(), DEFAULT_DATA_DIR.into());
-        Self { name: name.into(), rack, role: Role::Director, listen, data_dir, guard: false, watchdog: None }
+        Self {
+            name: name.into(),
+            rack,
+            role: Role::Director,
+            listen,
+            interface: None,
+            data_dir,
+            guard: false,
+            watchdog: None,
+        }
     }
 }
 

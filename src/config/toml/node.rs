@@ -30,8 +30,10 @@ fn read_node(node: &Section<'_>, admin: AdminConfig) -> RawNode {
     let role = node.choice("role", &ROLES).unwrap_or(Role::Director);
     let data_dir = node.path("data_dir").unwrap_or_else(|| DEFAULT_DATA_DIR.into());
     let (guard, watchdog) = (node.flag("guard"), node.path("watchdog"));
+    let interface = node.string("interface");
     let required = name.zip(listen.as_ref().map(|listen| listen.value));
-    let config = required.map(|(name, listen)| NodeConfig { name, rack, role, listen, data_dir, guard, watchdog });
+    let config =
+        required.map(|(name, listen)| NodeConfig { name, rack, role, listen, interface, data_dir, guard, watchdog });
     let [cluster, keepalived_config] = ["cluster", "keepalived_config"].map(|key| node.get(key)?.path());
     let keepalived_id = node.string("keepalived_id");
     RawNode { span: node.span.clone(), config, role, listen, cluster, keepalived_config, keepalived_id, guard, admin }
