@@ -24,6 +24,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,6 +39,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 const FETCH_ATTEMPTS: usize = 4;
 /// TLS alert `unknown_ca` (RFC 8446 section 6.2).
 const UNKNOWN_CA: u8 = 48;
+/// TLS alert `certificate_expired`.
+const CERTIFICATE_EXPIRED: u8 = 45;
+const ICMP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The settings of the joining node.
 #[derive(Clone, Debug)]
@@ -53,6 +58,8 @@ pub struct Joiner {
     pub rack: String,
     /// `[node] listen`.
     pub listen: SocketAddr,
+    /// Whether to fail unless the cluster also reaches the lease port. Otherwise the node joins, but cannot vote.
+    pub probe_lease_port: bool,
 }
 
 /// The result of a successful join.
@@ -77,6 +84,8 @@ pub enum JoinError {
          intercepted. The token was not sent"
     )]
     WrongCa { address: SocketAddr },
+    #[error("the certificate of {address} has expired according to this node's clock: check the clocks of both nodes")]
+    CertificateExpired { address: SocketAddr },
     #[error("cannot reach {}: check that hamesh runs there and that its UDP port is open", format_attempts(.0))]
     Unreachable(Vec<(SocketAddr, String)>),
     #[error("the response from {address} is not for this cluster and node: {reason}")]
@@ -90,7 +99,7 @@ pub enum JoinError {
 )]
     ConfigUnavailable(PathBuf),
     #[error(
-        "cannot listen on {address}/udp: {source}: check `listen` in [node], and stop any running hamesh. The address \
+        "cannot listen on {address}/udp: {source}: check --address or `listen` in [node], and stop any running hamesh. The address \
          must be on a local interface; NAT between nodes is not supported"
     )]
     Listen { address: SocketAddr, source: io::Error },
@@ -122,10 +131,14 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
         role: joiner.role,
         rack: joiner.rack.clone(),
         listen: joiner.listen,
+        probe_lease_port: joiner.probe_lease_port,
         wall: wall_now(),
         step: JoinStep::FetchConfig,
     };
-    let probe_listener = listen_for_probe(joiner.listen, &key)?;
+    let mut probe_listeners = Vec::new();
+    for address in request.probed_addresses() {
+        probe_listeners.push((listen_for_probe(address, &key)?, address));
+    }
     let result = async {
         let config = match missing_file.zip(token.config_hash) {
             Some((file, hash)) => Some(fetch_config(token, &request, file, hash).await?),
@@ -134,7 +147,9 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
         request_admission(token, &request).await.map(|response| (config, response))
     }
     .await;
-    close_listener(probe_listener, joiner.listen).await;
+    for (listener, address) in probe_listeners {
+        close_listener(listener, address).await;
+    }
     let (config, (address, admitted)) = result?;
     let (record, certificate, ca) = verify_admission(token, joiner, &key, &admitted)
         .map_err(|error| JoinError::WrongCluster { address, reason: error.to_string() })?;
@@ -176,7 +191,7 @@ async fn fetch_config(
     Err(failure.unwrap_or(JoinError::Unreachable(unreachable)))
 }
 
-/// Accepts the leader's reachability probe on this node's mesh address.
+/// Accepts the leader's reachability probe on one of this node's addresses.
 fn listen_for_probe(listen: SocketAddr, key: &PrivateKey) -> Result<Endpoint, JoinError> {
     let server = tls::joiner_server(key, quic::transport_config(&ConnectionTiming::MESH)?)?;
     let failed = |source| JoinError::Listen { address: listen, source };
@@ -259,8 +274,13 @@ async fn send_request(
         Ok(Err(ConnectionError::TransportError(error))) if error.code == TransportErrorCode::crypto(UNKNOWN_CA) => {
             return Err(JoinError::WrongCa { address });
         }
+        Ok(Err(ConnectionError::TransportError(error)))
+            if error.code == TransportErrorCode::crypto(CERTIFICATE_EXPIRED) =>
+        {
+            return Err(JoinError::CertificateExpired { address });
+        }
+        Ok(Err(ConnectionError::TimedOut)) | Err(_) => return Err(unreachable(explain_timeout(any, address).await)),
         Ok(Err(error)) => return Err(unreachable(describe(&error))),
-        Err(_) => return Err(unreachable("timed out".into())),
     };
     let exchange = async {
         let (mut send, mut recv) = connection.open_bi().await.map_err(quinn::WriteError::from)?;
@@ -276,6 +296,25 @@ async fn send_request(
         Ok(Ok((_, body))) => codec::decode(&body, JOIN_RESPONSE_LIMIT).map_err(|error| lost(error.to_string())),
         Ok(Err(error)) => Err(lost(closed.unwrap_or_else(|| error.to_string()))),
         Err(_) => Err(lost("timed out".into())),
+    }
+}
+
+/// QUIC ignores ICMP errors. A connected socket receives them, and so distinguishes a closed port from a filtered one.
+async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
+    let probe = async {
+        let socket = UdpSocket::bind((local, 0)).await?;
+        socket.connect(address).await?;
+        socket.send(&[0]).await?;
+        socket.ready(Interest::ERROR).await?;
+        socket.take_error()?.map_or(Ok(()), Err)
+    };
+    match timeout(ICMP_TIMEOUT, probe).await {
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            "connection refused: nothing listens on the port, or a firewall rejects it".into()
+        }
+        Ok(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => "blocked by a firewall".into(),
+        Ok(Err(error)) => error.to_string(),
+        Ok(Ok(())) | Err(_) => "timed out: a firewall blocks the port, or the host is down".into(),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The request and response of the join protocol.
 
 use crate::mesh::pki::identity::Peer;
+use crate::mesh::transport::lease_address;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, InvitationId, NodeId, Role, WallTime};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -36,10 +37,19 @@ pub struct JoinRequest {
     pub rack: String,
     /// `[node] listen`.
     pub listen: SocketAddr,
+    /// Whether the joiner also accepts a reachability probe on its lease port.
+    pub probe_lease_port: bool,
     /// The joiner's clock.
     pub wall: WallTime,
     /// The requested operation.
     pub step: JoinStep,
+}
+
+impl JoinRequest {
+    /// The addresses at which the leader must reach the joiner.
+    pub(super) fn probed_addresses(&self) -> Vec<SocketAddr> {
+        [self.listen].into_iter().chain(self.probe_lease_port.then(|| lease_address(self.listen))).collect()
+    }
 }
 
 /// A member's response to a [`JoinRequest`].
@@ -89,9 +99,13 @@ pub enum JoinRefusal {
          `hamesh token --role {requested}`"
     )]
     WrongRole { invited: Role, requested: Role },
-    #[error("the name {name} belongs to {node}: change `name` in [node], or remove that node first")]
+    #[error(
+        "the name {name} belongs to {node}: choose another with --node-name or `name` in [node], or remove that node first"
+    )]
     NameInUse { name: String, node: NodeId },
-    #[error("the address {address} belongs to {name}: change `listen` in [node], or remove that node first")]
+    #[error(
+        "the address {address} belongs to {name}: choose another with --address or `listen` in [node], or remove that node first"
+    )]
     AddressInUse { address: SocketAddr, name: String },
     #[error(
         "this node's clock is {} {} the cluster's (limit {MAX_CLOCK_SKEW:?}): synchronise it, for example with NTP",
@@ -100,8 +114,8 @@ pub enum JoinRefusal {
 )]
     ClockSkew { skew: Duration, ahead: bool },
     #[error(
-        "the cluster cannot reach this node at {address}: {reason}; check `listen` in [node], and allow UDP to that \
-         port and the next in all firewalls. NAT between nodes is not supported"
+        "the cluster cannot reach this node at {address}: {reason}; check the address, and allow UDP to the mesh \
+         port and the lease port after it in all firewalls. NAT between nodes is not supported"
     )]
     JoinerUnreachable { address: SocketAddr, reason: String },
     #[error("the cluster cannot admit nodes now: {reason}; try again later")]

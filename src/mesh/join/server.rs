@@ -133,8 +133,10 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
     }
     let not_ready = |reason: &str| JoinRefusal::NotReady { reason: reason.into() };
     let authority = registrar.authority().ok_or_else(|| not_ready("its leader does not have the CA key yet"))?;
-    if let Err(error) = registrar.probe_joiner(request.listen, key).await {
-        return Err(JoinRefusal::JoinerUnreachable { address: request.listen, reason: error.to_string() });
+    for address in request.probed_addresses() {
+        if let Err(error) = registrar.probe_joiner(address, key).await {
+            return Err(JoinRefusal::JoinerUnreachable { address, reason: error.to_string() });
+        }
     }
     let member = NewMember {
         name: request.name.clone(),

@@ -157,6 +157,7 @@ impl Fixture {
             role: Role::Director,
             rack: "r1".into(),
             listen: address(),
+            probe_lease_port: true,
         }
     }
 
@@ -273,7 +274,7 @@ async fn failed_join_reports_cause_and_changes_nothing() {
         fixture
             .assert_join_fails(&unreachable, &joiner)
             .await
-            .contains(&format!("cannot reach {} (", unreachable.addresses[0]))
+            .contains(&format!("cannot reach {} (connection refused", unreachable.addresses[0]))
     );
 
     join(&good, &joiner).await.expect("the token is still unused");
@@ -318,6 +319,7 @@ async fn unreachable_joiner_is_refused() {
         role: Role::Director,
         rack: "r1".into(),
         listen,
+        probe_lease_port: false,
         wall: wall_now(),
         step: JoinStep::Admit,
     };
