@@ -55,6 +55,8 @@ pub struct NodeStatus {
     pub address: SocketAddr,
     /// Whether it is connected to the local node in both directions.
     pub reachable: bool,
+    /// Whether it is also connected on the lease port.
+    pub lease_port_reachable: bool,
     pub voter: bool,
     pub drained: bool,
     /// Why it is unreachable, or why it is not a voter.
@@ -74,6 +76,8 @@ pub struct VipStatus {
     pub sync: Option<String>,
     pub state: VipState,
     pub holder: Option<String>,
+    /// The router outside the cluster that the local node follows as BACKUP.
+    pub external_master: Option<IpAddr>,
     /// The target of `hamesh vip move`.
     pub pinned: Option<String>,
     /// The holder's fencing token.

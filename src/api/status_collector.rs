@@ -141,6 +141,8 @@ impl StatusBuilder<'_> {
             rack: member.rack.clone(),
             address: member.address,
             reachable,
+            lease_port_reachable: reachable
+                && (id == self.sources.identity.record.id || self.failover.lease_peers.contains(&id)),
             voter,
             drained: member.drained,
             reason: error.or_else(|| (!voter).then(|| voters::learner_reason(&self.state, &self.voters))),
@@ -189,6 +191,7 @@ impl StatusBuilder<'_> {
             sync,
             state: local.map_or(VipState::NotConfigured, |local| VipState::Running(local.vrrp.state.kind())),
             holder: grant.map(|grant| self.state.session_owner(grant.sid)),
+            external_master: local.and_then(|local| local.vrrp.state.followed_master()),
             pinned: group.pinned.map(|node| self.state.node_name(node)),
             token: grant.map(|grant| grant.token.as_u64()),
             session: grant.map(|grant| grant.sid.0),

@@ -68,6 +68,11 @@ pub enum StateKind {
 }
 
 impl State {
+    /// The external router that a BACKUP follows.
+    pub fn followed_master(self) -> Option<IpAddr> {
+        if let Self::Backup { substate: BackupState::Following(master), .. } = self { Some(master) } else { None }
+    }
+
     /// The state without its timers.
     pub fn kind(self) -> StateKind {
         match self {
