@@ -6,6 +6,7 @@ use super::{lock, sys};
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -25,6 +26,8 @@ type Parser = fn(&str) -> Option<&str>;
 struct Reply {
     sent: Instant,
     received: Instant,
+    /// The number of requests that the client had sent when this reply arrived.
+    requests_sent: u64,
     body: String,
 }
 
@@ -110,6 +113,16 @@ impl TcpClient {
         times.array_windows().map(|[earlier, later]| *later - *earlier).max().unwrap_or_default()
     }
 
+    /// The largest number of requests that were sent between two consecutive replies, for replies from `since` on.
+    ///
+    /// Unlike [`TcpClient::longest_gap`], this does not grow while the client itself is stalled.
+    #[must_use]
+    pub fn most_requests_between_replies(&self, since: Instant) -> u64 {
+        let replies = lock(&self.replies);
+        let pairs = replies.array_windows().filter(|[_, later]| later.received >= since);
+        pairs.map(|[earlier, later]| later.requests_sent - earlier.requests_sent).max().unwrap_or_default()
+    }
+
     /// The number of replies with each trimmed body, to requests sent from `since` on.
     #[must_use]
     pub fn reply_counts(&self, since: Instant) -> BTreeMap<String, u64> {
@@ -135,14 +148,23 @@ impl Drop for TcpClient {
 async fn send_requests(server: SocketAddr, request: Arc<[u8]>, parse: Parser, replies: Arc<Mutex<Vec<Reply>>>) {
     let mut ticks = interval(REQUEST_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let counter = Arc::new(AtomicU64::new(0));
     loop {
         ticks.tick().await;
+        counter.fetch_add(1, Ordering::Relaxed);
+        let counter = Arc::clone(&counter);
         let (request, replies, sent) = (Arc::clone(&request), Arc::clone(&replies), Instant::now());
         tokio::spawn(async move {
             if let Ok(Ok(response)) = timeout(REQUEST_TIMEOUT, exchange(server, &request)).await
                 && let Some(body) = parse(&response)
             {
-                lock(&replies).push(Reply { sent, received: Instant::now(), body: body.trim().to_owned() });
+                let requests_sent = counter.load(Ordering::Relaxed);
+                lock(&replies).push(Reply {
+                    sent,
+                    received: Instant::now(),
+                    requests_sent,
+                    body: body.trim().to_owned(),
+                });
             }
         });
     }
