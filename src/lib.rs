@@ -16,6 +16,7 @@ pub mod lvs;
 pub mod mesh;
 pub mod model;
 pub mod notify;
+mod setup;
 #[cfg(test)]
 mod testing;
 pub mod track;

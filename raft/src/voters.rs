@@ -7,7 +7,8 @@ use crate::command::{NodeId, Role};
 use crate::state::{Member, State};
 use std::collections::BTreeSet;
 
-const MAX_VOTERS: usize = 5;
+/// Further members are learners.
+pub const MAX_VOTERS: usize = 5;
 
 /// Returns the voters after the next change, or `None` if no change is due.
 ///

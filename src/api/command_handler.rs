@@ -187,6 +187,12 @@ impl CommandHandler {
 
     async fn remove_node(&self, name: String) -> Result<String, AdminError> {
         let node = self.find_node(&name)?;
+        // The leader would take this for the request of a node that is stopping.
+        if node == self.admission.identity.record.id {
+            return Err(
+                ProposalError::Refused(format!("{name} is running; drain and stop it before removing it")).into()
+            );
+        }
         if !self.proposer.is_running(node) {
             // A node that has just failed keeps its session until its lease expires.
             self.wait_until(|view, _| view.state.sessions.values().all(|session| session.node != node)).await;

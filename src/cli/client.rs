@@ -41,11 +41,16 @@ impl Client {
 
     /// Sends `command` and prints its output.
     pub fn execute(&self, command: &AdminCommand) -> Result<(), Failure> {
+        println!("{}", self.call(command)?);
+        Ok(())
+    }
+
+    /// Sends `command` and returns its output.
+    pub fn call(&self, command: &AdminCommand) -> Result<String, Failure> {
         let may_wait_for_leases = !matches!(command, AdminCommand::Reload | AdminCommand::CreateToken { .. });
         let limit = if may_wait_for_leases { RESPONSE_TIMEOUT + MAX_LEASE_TTL * 2 } else { RESPONSE_TIMEOUT };
         let body = self.request(Method::POST, "/v1/commands", serde_json::to_vec(command)?, limit)?;
-        println!("{}", serde_json::from_slice::<CommandResponse>(&body)?.output);
-        Ok(())
+        Ok(serde_json::from_slice::<CommandResponse>(&body)?.output)
     }
 
     fn request(&self, method: Method, path: &str, body: Vec<u8>, limit: Duration) -> Result<Bytes, Failure> {

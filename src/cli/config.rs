@@ -79,7 +79,7 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-fn host_warnings(config: &Config) -> Vec<String> {
+pub fn host_warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, instance) in config.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
         // hamesh creates the macvlan devices, so only their parents must exist.

@@ -36,6 +36,11 @@ impl Failure {
         Self::new(code, error)
     }
 
+    /// Appends the next step as a line of its own.
+    pub fn with_advice(self, advice: &str) -> Self {
+        Self { message: format!("{}\n{advice}", self.message), ..self }
+    }
+
     pub fn report(self) -> ExitCode {
         eprintln!("hamesh: {}", self.message);
         ExitCode::from(self.code as u8)

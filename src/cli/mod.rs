@@ -6,8 +6,10 @@ mod exit;
 mod generate;
 mod guard;
 mod log;
+mod migrate;
 mod node;
 mod options;
+mod provision;
 mod service;
 mod setup;
 mod status;
@@ -23,17 +25,23 @@ use std::process::ExitCode;
 #[derive(Parser)]
 #[command(name = "hamesh", version, propagate_version = true)]
 #[command(after_help = "Examples:
+  hamesh init --vip 192.0.2.10/24                      # create a cluster
   hamesh status                                        # show the nodes and who holds each VIP
   hamesh vip move web --to lb2                         # move a VIP
-  hamesh config check /etc/keepalived/keepalived.conf  # test a file before migrating
+  hamesh migrate --dry-run                             # check a host that runs keepalived
   hamesh help init                                     # show the examples of a command")]
 enum Command {
-    /// Create a cluster with this node as its first member.
+    /// Create a cluster with this node as its first member, and start the service.
     Init(setup::InitArgs),
     /// Print a single-use token that lets one node join the cluster.
     Token(setup::TokenArgs),
-    /// Add this node to an existing cluster.
+    /// Add this node to an existing cluster, and start the service.
     Join(setup::JoinArgs),
+    /// Replace keepalived on this host while the VIPs stay up, or return to it.
+    ///
+    /// Migrate one host at a time, in any order. The first host creates the cluster, and the others join it with a
+    /// token. If hamesh does not become ready, the host returns to keepalived.
+    Migrate(migrate::MigrateArgs),
     /// Run the daemon in the foreground.
     #[command(after_help = "Examples:
   hamesh run
@@ -114,6 +122,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Init(args) => args.run()?,
         Command::Token(args) => args.run()?,
         Command::Join(args) => args.run()?,
+        Command::Migrate(args) => args.run()?,
         Command::Run { config, no_ipvs } => {
             let ipvs = if no_ipvs { IpvsMode::Disabled } else { IpvsMode::Enabled };
             crate::daemon::run(&config.path, ipvs).map_err(exit::Failure::from_daemon)?;

@@ -2,13 +2,14 @@
 
 use super::client::Client;
 use crate::config::{ConfigErrors, load_node_settings};
+use crate::setup::files::NODE_FILE;
 use clap::Args;
 use std::path::PathBuf;
 
 #[derive(Args)]
 pub struct ConfigOption {
     /// The node configuration file.
-    #[arg(long = "config", value_name = "FILE", default_value = "/etc/hamesh/hamesh.toml")]
+    #[arg(long = "config", value_name = "FILE", default_value = NODE_FILE)]
     pub path: PathBuf,
 }
 

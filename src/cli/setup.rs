@@ -1,42 +1,129 @@
 //! `hamesh init`, `hamesh token` and `hamesh join`: create a cluster and add nodes to it.
+//!
+//! Without `--config`, `init` and `join` also write the configuration and start the service. Each step is skipped if
+//! its result exists, so running a command again completes it.
 
-use super::exit::{ErrorCode, Failure};
-use super::options::{ConfigOption, DaemonOptions};
+use super::exit::Failure;
+use super::options::DaemonOptions;
+use super::provision::{self, TokenOption, check_membership};
 use crate::api::command::AdminCommand;
-use crate::config;
-use crate::daemon::data_dir::request_bootstrap;
-use crate::kernel::netns;
-use crate::mesh::join::{JoinError, JoinToken, Joiner, join};
-use crate::mesh::pki::identity::Identity;
-use crate::mesh::wall_now;
+use crate::config::{self, ClusterConfig, Config, Disk, NodeConfig};
+use crate::mesh::join::JoinToken;
+use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
+use crate::setup::host::{Host, Overrides};
+use crate::setup::readiness::Faults;
+use crate::setup::systemd::{self, HAMESH};
+use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 use hamesh_raft::command::Role;
+use ipnet::IpNet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::runtime::Builder;
 
 #[derive(Args)]
-pub struct InitArgs {
+struct NodeOptions {
     #[command(flatten)]
-    config: ConfigOption,
-    /// The display name of the cluster.
-    #[arg(long, default_value = "hamesh")]
-    name: String,
+    overrides: Overrides,
+    /// Use this node configuration, and neither generate files nor start the service.
+    #[arg(long, value_name = "FILE", conflicts_with = "Overrides")]
+    config: Option<PathBuf>,
+}
+
+#[derive(Args)]
+#[command(after_help = "Examples:
+  hamesh init --vip 192.0.2.10/24
+  hamesh init --vip 192.0.2.10/24 --interface bond0 --node-name lb1 --address 10.0.0.11
+  hamesh init --name edge    # with the existing files in /etc/hamesh")]
+pub struct InitArgs {
+    /// A virtual IP address for the cluster to serve. May be repeated.
+    #[arg(long = "vip", value_name = "IP/PREFIX", value_parser = parse_vip, conflicts_with = "config")]
+    vips: Vec<IpNet>,
+    /// The VRRP router ID, which must be unique on the LAN. Defaults to the last byte of the VIP.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..), requires = "vips")]
+    vrid: Option<u8>,
+    /// The display name of the cluster. Defaults to `hamesh`.
+    #[arg(long, value_name = "CLUSTER")]
+    name: Option<String>,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
+    let vip = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    vip.map_err(|_| "expected an address such as 192.0.2.10/24 or 2001:db8::10/64")
 }
 
 impl InitArgs {
     pub fn run(self) -> Result<(), Failure> {
-        let node = config::load(&self.config.path)?.node;
-        Identity::bootstrap(&node.data_dir, &node.name, &self.name, node.role, wall_now())?;
-        request_bootstrap(&node.data_dir)?;
-        println!("created cluster {}; this node is {}, its only voter", self.name, node.name);
-        println!("its CA and identity are in {}", node.data_dir.display());
-        println!("\nnext: hamesh run --config {}", self.config.path.display());
-        println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
+        let name = self.name.as_deref();
+        if let Some(path) = &self.node.config {
+            let node = config::load(path)?.node;
+            if !check_membership(&node, None, name)? {
+                provision::create_cluster(&node, name)?;
+                println!("its CA and identity are in {}", node.data_dir.display());
+            }
+            println!("\nnext: hamesh run --config {}", path.display());
+            println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
+            return Ok(());
+        }
+
+        provision::require_root()?;
+        let host = Host::inspect(&[]);
+        let vips = Vec::from_iter(self.vips.iter().map(IpNet::addr));
+        // Only a running cluster assigns a VIP, and that has a configuration.
+        if let Some(vip) =
+            vips.iter().find(|vip| host.interface_with(**vip).is_some() && !Path::new(NODE_FILE).exists())
+        {
+            let advice = "Choose an unused address, or use `hamesh migrate` to take over from keepalived";
+            return Err(format!("{vip} is already assigned to this host. {advice}").into());
+        }
+        let file = match NodeFile::load(&self.node.overrides)? {
+            Some(file) => file,
+            None => draft_node_file(&host, &self.node.overrides, Role::Director, &vips)?,
+        };
+        let cluster_file = self.draft_cluster_file(&host, &file.config)?;
+        provision::print_node(&file.config.node);
+        let is_member = check_membership(&file.config.node, None, name)?;
+        if let Some((path, text)) = cluster_file {
+            files::write(path, &text)?;
+        }
+        file.save()?;
+        if !is_member {
+            provision::create_cluster(&file.config.node, name)?;
+        }
+        if !start_service()? {
+            println!("to add a node, run `hamesh token` here and `hamesh join TOKEN` on that node");
+            return Ok(());
+        }
+        let token = provision::create_token(&file.config)?;
+        println!("\nThree nodes are needed to tolerate a failure. A token admits one node within an hour;");
+        println!("`hamesh token` creates another. On the next node, run:\n\n  hamesh join {token}");
         Ok(())
+    }
+
+    /// Returns the path and text of a missing `cluster.toml`. An existing configuration must have the requested VIPs.
+    fn draft_cluster_file<'a>(&self, host: &Host, config: &'a Config) -> anyhow::Result<Option<(&'a Path, String)>> {
+        let Some(missing) = config.cluster_file.as_ref().filter(|file| file.text.is_none()) else {
+            return files::check_vips(config, &self.vips, self.vrid).map(|()| None);
+        };
+        let path = missing.path.as_path();
+        ensure!(!self.vips.is_empty(), "there is no VIP to serve. Pass one with --vip, or create {}", path.display());
+        let addresses = Vec::from_iter(self.vips.iter().map(IpNet::addr));
+        let text = files::cluster_toml(&self.vips, self.vrid);
+        let interface = config.node.interface.as_deref().or_else(|| host.interface_for(&addresses));
+        let interface =
+            interface.with_context(|| format!("no subnet contains the VIP. Set `interface` in {NODE_FILE}"))?;
+        let node = NodeConfig { interface: Some(interface.to_owned()), ..config.node.clone() };
+        ClusterConfig::from_toml(&text)?.resolve(&node)?;
+        Ok(Some((path, text)))
     }
 }
 
 #[derive(Args)]
+#[command(after_help = "Examples:
+  hamesh token
+  hamesh token --role witness --ttl 10m")]
 pub struct TokenArgs {
     #[command(flatten)]
     daemon: DaemonOptions,
@@ -65,47 +152,104 @@ impl TokenArgs {
 }
 
 #[derive(Args)]
+#[command(
+    mut_group("join_token", |group| group.required(true)),
+    after_help = "Examples:
+  hamesh join TOKEN
+  hamesh join --token-file /root/token --node-name lb2
+  ssh lb1 hamesh token | hamesh join -"
+)]
 pub struct JoinArgs {
-    /// The output of `hamesh token` on an existing member.
-    token: String,
     #[command(flatten)]
-    config: ConfigOption,
+    token: TokenOption,
+    #[command(flatten)]
+    node: NodeOptions,
 }
 
 impl JoinArgs {
     pub fn run(self) -> Result<(), Failure> {
-        let token = JoinToken::parse(&self.token)?;
-        let config::Config { node, cluster_file, net_namespace, .. } = config::load_for_join(&self.config.path)?;
-        netns::enter(net_namespace.as_deref())?;
-        let joiner = Joiner {
-            data_dir: node.data_dir,
-            cluster_file: cluster_file.as_ref().map(|file| file.path.clone()),
-            name: node.name,
-            role: node.role,
-            rack: node.rack,
-            listen: node.listen,
-        };
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let joined = match runtime.block_on(join(&token, &joiner)) {
-            Err(error @ JoinError::Refused(_)) => return Err(Failure::new(ErrorCode::Refused, error)),
-            result => result?,
-        };
-        let record = &joined.record;
-        println!("joined cluster {} as {} ({}, {})", record.cluster_name, record.name, record.id, record.role);
-        if let Some(file) = cluster_file {
-            if joined.copied_cluster_file {
-                println!("copied the cluster's configuration to {}", file.path.display());
-            } else if file.text.is_none() {
-                println!("no configuration was copied: the token is from a witness or a node without a cluster.toml");
-                println!("copy cluster.toml from a director to {}", file.path.display());
-            }
+        let token = self.token.read()?.context("no join token was given")?;
+        if let Some(path) = &self.node.config {
+            return join_with_config(path, &token);
         }
-        // The copied file can refer to files that are missing on this node.
-        let path = self.config.path.display();
-        match config::load(&self.config.path) {
-            Ok(_) => println!("\nnext: hamesh run --config {path}"),
-            Err(errors) => println!("\n{errors}\nnext: fix these errors, then hamesh run --config {path}"),
+
+        provision::require_root()?;
+        let (host, overrides) = (Host::inspect(&token.addresses), &self.node.overrides);
+        let load = || match NodeFile::load(overrides)? {
+            Some(file) => Ok(file),
+            None => draft_node_file(&host, overrides, token.role, &[]),
+        };
+        let mut file = load()?;
+        if !check_membership(&file.config.node, Some(&token), None)? {
+            check_cluster_file_available(&file.config, &token)?;
+            println!("joining as {} with the address {}", file.config.node.name, file.config.node.listen);
+            provision::join_cluster(&file.config, &token, true)?;
+            // The copied file has the VIPs that determine the interface. `start_service` reports any errors in it.
+            file = load().unwrap_or(file);
         }
-        Ok(())
+        provision::print_node(&file.config.node);
+        // The file is written only now, so that the values of a failed attempt do not affect the next one.
+        file.save()?;
+        start_service().map(drop)
     }
+}
+
+fn join_with_config(path: &Path, token: &JoinToken) -> Result<(), Failure> {
+    let config = config::load_for_join(path)?;
+    if !check_membership(&config.node, Some(token), None)?
+        && !provision::join_cluster(&config, token, false)?.copied_cluster_file
+        && let Some(file) = config.cluster_file.filter(|file| file.text.is_none())
+    {
+        println!("no configuration was copied: the token is from a witness or a node without a cluster.toml");
+        println!("copy cluster.toml from a director to {}", file.path.display());
+    }
+    // The copied file can refer to files that are missing on this node.
+    match config::load(path) {
+        Ok(_) => println!("\nnext: hamesh run --config {}", path.display()),
+        Err(errors) => println!("\n{errors}\nnext: fix these errors, then hamesh run --config {}", path.display()),
+    }
+    Ok(())
+}
+
+/// A director without `cluster.toml` could join, but not start.
+fn check_cluster_file_available(config: &Config, token: &JoinToken) -> anyhow::Result<()> {
+    let Some(missing) = config.cluster_file.as_ref().filter(|file| file.text.is_none()) else { return Ok(()) };
+    ensure!(
+        token.config_hash.is_some() || config.node.role == Role::Witness,
+        "the token is from a node without a cluster.toml to copy. If this host runs keepalived, use `hamesh migrate \
+         TOKEN`. Otherwise create the token on a director, or copy its file to {}",
+        missing.path.display()
+    );
+    Ok(())
+}
+
+/// Generates `hamesh.toml` for the VIPs in an existing `cluster.toml`, or else for `new_vips`.
+fn draft_node_file(host: &Host, overrides: &Overrides, role: Role, new_vips: &[IpAddr]) -> anyhow::Result<NodeFile> {
+    if let Some(name) = &overrides.interface {
+        nix::net::if_::if_nametoindex(name.as_str()).with_context(|| format!("cannot use the interface {name}"))?;
+    }
+    // A witness sees all VIPs and depends on no interface. Errors in the file are reported with the draft.
+    let observer = NodeConfig { role: Role::Witness, ..NodeConfig::new("witness", SocketAddr::from(([0; 4], 1))) };
+    let existing = ClusterConfig::parse(Disk, Path::new(CLUSTER_FILE)).and_then(|cluster| cluster.resolve(&observer));
+    let vips = existing.map_or_else(|_| new_vips.to_vec(), |config| Vec::from_iter(config.vips()));
+    let source = if role == Role::Witness { VipSource::None } else { VipSource::ClusterFile };
+    NodeFile::draft(&host.detect(overrides, &vips)?, source)
+}
+
+/// Enables and starts the service, and waits until the node is ready. Returns false if systemd cannot do that.
+fn start_service() -> Result<bool, Failure> {
+    let start = || {
+        let config = config::load(Path::new(NODE_FILE))?;
+        if !HAMESH.is_installed() {
+            println!("\nthis host has no systemd unit {HAMESH}. Start the daemon with your service manager:");
+            println!("\n  hamesh run --config {NODE_FILE}\n");
+            return Ok(false);
+        }
+        systemd::apply_role(config.node.role)?;
+        HAMESH.set_enabled(true)?;
+        HAMESH.start()?;
+        provision::print_ready(&provision::wait_until_ready(&config, Faults::Allowed)?);
+        anyhow::Ok(true)
+    };
+    Ok(start().map_err(|error| format!("{error:#}\nThe node is a member. Fix the cause and run the command again"))?)
 }

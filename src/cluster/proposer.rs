@@ -171,9 +171,12 @@ impl Proposer {
         if self.evicts_connected_member(&state, &command) {
             return Err(ProposalError::StillConnected(origin));
         }
+        // A stopping follower may remove itself. The state refuses that while the node has a session.
+        let is_leaving = origin != self.node && matches!(command, Command::Remove { node } if node == origin);
         if let Command::Remove { node } = command
             && let Some(member) = state.members.get(&node)
             && self.is_running(node)
+            && !is_leaving
         {
             return Ok(Reply::Refused(format!("{} is running; drain and stop it before removing it", member.name)));
         }

@@ -1,4 +1,4 @@
-//! Records a starting node in the replicated state, and rejects clones of a running member.
+//! Records a starting node in the replicated state, removes a leaving one, and rejects clones of a running member.
 
 use super::proposer::{ProposalError, Proposer};
 use crate::config::NodeConfig;
@@ -12,7 +12,7 @@ use hamesh_raft::{BootstrapError, ClusterView, ProposeError, Raft, Store};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a node with a new address probes its previous one.
 const PROBE_DURATION: Duration = Duration::from_secs(2);
@@ -73,6 +73,28 @@ pub async fn register(
     }
     tracing::info!(%node, incarnation, "node registered");
     Ok(())
+}
+
+/// Removes this node from the cluster. It must have closed its session and must not be the leader.
+pub async fn deregister(raft: &Raft, proposer: &Proposer, mesh: &Mesh, node: NodeId) -> Result<(), ProposalError> {
+    if raft.view().borrow().effective.voters() == [node].into() {
+        return Err(ProposalError::Refused("this node is the only voter".to_owned()));
+    }
+    let deadline = Instant::now() + APPLY_TIMEOUT;
+    let propose = async {
+        loop {
+            match proposer.propose(Command::Remove { node }, Duration::ZERO).await {
+                // The end of the session or of the leadership may not have been applied yet.
+                Err(_) if Instant::now() < deadline => sleep(ELECTION_POLL_INTERVAL).await,
+                result => return result.map(drop),
+            }
+        }
+    };
+    tokio::select! {
+        result = propose => result,
+        // The leader disconnects a removed node, often before its reply is sent.
+        () = mesh.refused_as_non_member() => Ok(()),
+    }
 }
 
 /// If `listen` is not the registered address, checks that this node is not still running there.

@@ -92,7 +92,7 @@ impl Cluster {
             certificates: certificates.clone(),
             admission: admission.clone(),
         });
-        if data_dir::needs_bootstrap(dir) {
+        if data_dir::needs_bootstrap(dir, node) {
             registration::bootstrap(&raft, &identity, &config.node).await.context("cannot bootstrap the cluster")?;
             data_dir::finish_bootstrap(dir)?;
         }

@@ -14,7 +14,7 @@ use crate::bfd::Bfd;
 use crate::cluster::facts::RAFT_ERROR_KEY;
 use crate::cluster::membership::manager::MembershipManager;
 use crate::cluster::membership::planner::VoteHandover;
-use crate::cluster::registration::register;
+use crate::cluster::registration::{deregister, register};
 use crate::config::{self, Config};
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
@@ -296,11 +296,29 @@ impl Daemon {
         }
         self.membership_task.abort();
         self.membership.hand_over_vote(handover, &self.cluster.certificates).await;
+        self.leave_cluster_if_requested().await;
         self.leave_mesh().await;
         self.cluster.raft.stop().await;
         let config = self.config.borrow().clone();
         if config.node.role == Role::Director {
             notify::run_lifecycle_script("shutdown", config.notify.shutdown.as_ref()).await;
+        }
+    }
+
+    /// Removes this node from the cluster, as part of `hamesh migrate --rollback`.
+    async fn leave_cluster_if_requested(&mut self) {
+        let directory = self.config.borrow().node.data_dir.clone();
+        if !data_dir::is_leaving(&directory) {
+            return;
+        }
+        self.membership.resign().await;
+        let Cluster { node, ref raft, ref proposer, ref mesh, .. } = self.cluster;
+        match deregister(raft, proposer, mesh, node).await {
+            Ok(()) => {
+                tracing::info!("left the cluster");
+                data_dir::clear_leave_marker(&directory);
+            }
+            Err(error) => tracing::warn!(%error, "cannot leave the cluster"),
         }
     }
 

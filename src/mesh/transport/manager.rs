@@ -87,6 +87,8 @@ pub(super) struct ConnectionManager {
     pub connectivity: watch::Sender<BTreeMap<NodeId, PeerConnectivity>>,
     /// Set when a member refuses this process as outdated or as a clone.
     pub superseded: watch::Sender<Option<HandshakeRefusal>>,
+    /// Notified when a member refuses this node as a non-member.
+    pub refused_as_non_member: Notify,
     /// The last refusal of each node. An entry requires a valid certificate, which bounds the size.
     pub refused: watch::Sender<BTreeMap<NodeId, HandshakeRefusal>>,
 }
@@ -175,6 +177,7 @@ impl ConnectionManager {
             state: Mutex::new(state),
             connectivity: watch::Sender::new(BTreeMap::new()),
             superseded: watch::Sender::new(None),
+            refused_as_non_member: Notify::new(),
             refused: watch::Sender::new(BTreeMap::new()),
             identity,
         });
@@ -322,6 +325,10 @@ impl ConnectionManager {
             )) => {
                 self.superseded.send_replace(Some(reason.clone()));
                 Err(HandshakeError::RefusedByPeer(reason).into())
+            }
+            Err(error @ HandshakeError::RefusedByPeer(HandshakeRefusal::Unknown(_))) => {
+                self.refused_as_non_member.notify_waiters();
+                Err(error.into())
             }
             // The connection's close reason is more specific than the stream error.
             Err(error @ (HandshakeError::Connection(_) | HandshakeError::Frame(_))) => {

@@ -202,6 +202,11 @@ impl Mesh {
         Ok(())
     }
 
+    /// Waits until a member refuses a connection because this node is not in its member list.
+    pub async fn refused_as_non_member(&self) {
+        self.manager.refused_as_non_member.notified().await;
+    }
+
     /// Closes all connections and notifies the peers.
     pub async fn close(&self) {
         self.manager.close().await;

@@ -1,0 +1,278 @@
+//! `hamesh migrate`: replaces keepalived on this host, or returns to it.
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use super::provision::{self, TokenOption};
+use crate::api::command::AdminCommand;
+use crate::api::status::{NodeStatus, Status};
+use crate::config::{self, Config, NodeConfig};
+use crate::kernel::netns;
+use crate::mesh::join::JoinToken;
+use crate::mesh::pki::identity::ensure_not_member;
+use crate::setup::files::{self, NODE_FILE, NodeFile, VipSource};
+use crate::setup::host::{DEFAULT_PORT, Detected, Host, Overrides};
+use crate::setup::keepalived::Keepalived;
+use crate::setup::migration::{self, Departure, Record};
+use crate::setup::readiness::{Faults, election_time};
+use crate::setup::systemd::{self, HAMESH, KEEPALIVED};
+use anyhow::{Context, ensure};
+use hamesh_raft::command::Role;
+use nix::sys::signal::{SigSet, Signal};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::thread;
+
+/// Stands in for the node's address in a configuration that is loaded for its other values.
+const PLACEHOLDER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), DEFAULT_PORT);
+
+#[derive(clap::Args)]
+#[command(after_help = "Examples:
+  hamesh migrate --dry-run    # on every host first
+  hamesh migrate              # on the first host; prints the command for the next
+  hamesh migrate TOKEN        # on each other host
+  hamesh migrate --rollback")]
+pub struct MigrateArgs {
+    #[command(flatten)]
+    token: TokenOption,
+    /// Show what would differ from keepalived, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Leave the cluster and return this host to keepalived.
+    #[arg(long, conflicts_with_all = ["join_token", "dry_run", "name", "Overrides"])]
+    rollback: bool,
+    /// The display name of the cluster that the first host creates. Defaults to `hamesh`.
+    #[arg(long, value_name = "CLUSTER", conflicts_with = "join_token")]
+    name: Option<String>,
+    #[command(flatten)]
+    overrides: Overrides,
+}
+
+impl MigrateArgs {
+    pub fn run(self) -> Result<(), Failure> {
+        if !self.dry_run {
+            provision::require_root()?;
+        }
+        if self.rollback { roll_back() } else { self.migrate() }
+    }
+
+    fn migrate(&self) -> Result<(), Failure> {
+        let token = self.token.read()?;
+        if token.as_ref().is_some_and(|token| token.role == Role::Witness) {
+            return Err("the token is for a witness, which holds no VIPs. Use `hamesh join` on another machine".into());
+        }
+        let keepalived = Keepalived::find()?;
+        let file = self.load_node_file(&keepalived, token.as_ref())?;
+        let config = &file.config;
+        netns::enter(config.net_namespace.as_deref())?;
+        let is_member = provision::check_membership(&config.node, token.as_ref(), self.name.as_deref())?;
+        if is_member && keepalived.pid.is_none() && HAMESH.is_enabled() {
+            println!("this host has been migrated");
+            if self.dry_run {
+                return Ok(());
+            }
+            HAMESH.start()?;
+            return print_next_steps(config, &provision::wait_until_ready(config, Faults::Allowed)?);
+        }
+
+        print_plan(&keepalived, config, token.is_none() && !is_member);
+        let blockers =
+            [migration::config_blockers(&keepalived, config), migration::host_blockers(&keepalived, config)].concat();
+        if !blockers.is_empty() {
+            let message = format!("cannot migrate this host, and nothing was changed:\n  {}", blockers.join("\n  "));
+            return Err(Failure::new(ErrorCode::Refused, message));
+        }
+        if self.dry_run {
+            println!("this host can be migrated; nothing was changed");
+            return Ok(());
+        }
+
+        match &token {
+            _ if is_member => {}
+            Some(token) => drop(provision::join_cluster(config, token, true)?),
+            None => provision::create_cluster(&config.node, self.name.as_deref())?,
+        }
+        let record = Record::read(&config.node.data_dir)?
+            .unwrap_or_else(|| Record { keepalived_enabled: KEEPALIVED.is_enabled(), node_file: file.draft.clone() });
+        record.write(&config.node.data_dir)?;
+        file.save()?;
+        systemd::apply_role(Role::Director)?;
+        print_next_steps(config, &take_over(&keepalived, config, &record)?)
+    }
+
+    fn load_node_file(&self, keepalived: &Keepalived, token: Option<&JoinToken>) -> anyhow::Result<NodeFile> {
+        let path = &keepalived.config_file;
+        if let Some(file) = NodeFile::load(&self.overrides)? {
+            ensure!(
+                files::configured_keepalived()?.is_some_and(|(file, id)| file == *path && id == keepalived.config_id),
+                "{NODE_FILE} does not use keepalived's configuration. Move it away, or set `keepalived_config` to \
+                 {path:?} and `keepalived_id` to the value of `keepalived -i`, if any"
+            );
+            return Ok(file);
+        }
+        ensure!(path.exists(), "{} does not exist. On a host without keepalived, use `hamesh init`", path.display());
+        let source = VipSource::Keepalived(path, keepalived.config_id.as_deref());
+        let placeholder = Detected { name: "node".into(), listen: PLACEHOLDER_ADDRESS, interface: String::new() };
+        let config = NodeFile::draft(&placeholder, source)?.config;
+        netns::enter(config.net_namespace.as_deref())?;
+        // Static addresses also disappear while neither daemon runs.
+        let statics = config.statics.addresses.values().flatten().map(|vip| vip.address);
+        let transient = Vec::from_iter(config.vips().into_iter().chain(statics));
+        let first_interface = || config.instances.values().next().map(|instance| instance.interface.clone());
+        let interface = self.overrides.interface.clone().or_else(first_interface);
+        let host = Host::inspect(token.map_or(&[], |token| &token.addresses));
+        NodeFile::draft(&host.detect(&Overrides { interface, ..self.overrides.clone() }, &transient)?, source)
+    }
+}
+
+fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
+    let id = keepalived.config_id.as_ref().map(|id| format!(", ID {id}")).unwrap_or_default();
+    let state = if keepalived.pid.is_some() { "running" } else { "not running" };
+    println!("keepalived  {}{id} ({state})", keepalived.config_file.display());
+    provision::print_node(&config.node);
+    let host = Host::inspect(&[]);
+    let mut is_master = false;
+    for (name, instance) in &config.instances {
+        let is_held = instance.all_addresses().any(|vip| host.interface_with(vip.addr()).is_some());
+        let addresses = Vec::from_iter(instance.all_addresses().map(|vip| vip.to_string())).join(" ");
+        println!("instance    {name}: {addresses} on {}{}", instance.interface, if is_held { " (MASTER)" } else { "" });
+        is_master |= is_held;
+    }
+    println!("services    {}\n", config.services.len());
+    config.warnings.iter().for_each(|warning| println!("{warning}"));
+    super::config::host_warnings(config).iter().for_each(|warning| println!("warning: {warning}"));
+
+    println!("What will differ:");
+    if creates_cluster {
+        println!("- This host creates a new cluster. If another host has been migrated, pass a token from that host.");
+    }
+    println!("- VIPs are served only with a quorum. Two nodes have one voter, and its failure takes all VIPs down.");
+    println!("  A pair therefore needs a third machine as a witness.");
+    println!("- Each instance must have the same name on all hosts.");
+    println!("- Split brain remains possible until keepalived is replaced on all hosts.");
+    if is_master {
+        println!("- This host is MASTER. Its VIPs move to a BACKUP while keepalived stops and hamesh starts.");
+        println!("  Without a healthy BACKUP, they are down for about {} s.", election_time(config).as_secs() + 1);
+    }
+    if config.services.values().any(|service| service.vip.is_none()) {
+        println!("- Virtual servers without a VRRP instance are down on this host until hamesh has started.");
+    }
+    println!();
+}
+
+/// Replaces keepalived, and returns to it unless the node becomes ready.
+fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Result<Status<String>, Failure> {
+    println!("stopping keepalived and starting hamesh");
+    defer_interruptions()?;
+    let attempt = migration::switch_to_hamesh(keepalived, config)
+        .and_then(|()| provision::wait_until_ready(config, Faults::Forbidden))
+        .and_then(|status| migration::commit().map(|()| status));
+    attempt.or_else(|cause| {
+        let departure = migration::switch_to_keepalived(&config.node, record).map_err(|error| {
+            format!("{cause:#}\nThe return to keepalived also failed: {error:#}\nRun `hamesh migrate --rollback`")
+        })?;
+        thread::sleep(election_time(config));
+        print_departure(&config.node, &departure, None);
+        Err(format!("{cause:#}\nThis host has returned to keepalived. Fix the cause and migrate again").into())
+    })
+}
+
+/// Keeps Ctrl-C, or the loss of an SSH session to a VIP, from leaving the host without either daemon.
+fn defer_interruptions() -> nix::Result<()> {
+    SigSet::from_iter([Signal::SIGINT, Signal::SIGHUP, Signal::SIGTERM]).thread_block()
+}
+
+fn print_next_steps(config: &Config, status: &Status<String>) -> Result<(), Failure> {
+    provision::print_ready(status);
+    println!("`hamesh migrate --rollback` returns this host to keepalived");
+    if status.nodes.len() < 3 {
+        println!("\nThree nodes are needed to tolerate a failure. To add a witness to a pair, run");
+        println!("`hamesh token --role witness` here and `hamesh join TOKEN` on a third machine.");
+    }
+    if status.nodes.iter().filter(|node| node.role == Role::Director).count() == 1 {
+        println!("\nOn the next keepalived host, run:\n\n  hamesh migrate {}", provision::create_token(config)?);
+    } else {
+        println!("\nFor any further keepalived host, run `hamesh token` here and `hamesh migrate TOKEN` there.");
+    }
+    Ok(())
+}
+
+fn roll_back() -> Result<(), Failure> {
+    let path = Path::new(NODE_FILE);
+    // An interrupted command can leave a record without the file.
+    let (node, admin) = if path.exists() {
+        config::load_node_settings(path)?
+    } else {
+        (NodeConfig::new("node", PLACEHOLDER_ADDRESS), config::AdminConfig::default())
+    };
+    let record = match Record::read(&node.data_dir)? {
+        Some(record) => record,
+        None if ensure_not_member(&node.data_dir).is_ok() => {
+            println!("this host is not a member of a cluster; there is nothing to roll back");
+            return Ok(());
+        }
+        // The host was migrated by hand.
+        None if path.exists() && !node.guard && files::configured_keepalived()?.is_some() => {
+            Record { keepalived_enabled: true, node_file: None }
+        }
+        None => return Err("this node did not replace a keepalived. See \"Removing a node\" in the manual".into()),
+    };
+    let keepalived_file = Keepalived::find()?.config_file;
+    if !KEEPALIVED.is_installed() || !keepalived_file.exists() {
+        let file = keepalived_file.display();
+        return Err(format!("a rollback needs {KEEPALIVED} and {file}. Restore them; nothing was changed").into());
+    }
+    // A rollback must also work if hamesh rejects the file.
+    let config = config::load(path).ok();
+    netns::enter(config.as_ref().and_then(|config| config.net_namespace.as_deref()))?;
+
+    // Without a daemon or a quorum this node serves nothing, so there is nothing to hand over.
+    let client = Client::new(admin.socket);
+    let status = client.status().ok();
+    if status.as_ref().is_some_and(has_successor) {
+        drain(&client, &node.name)?;
+    }
+    record.write(&node.data_dir)?;
+    println!("stopping hamesh and starting keepalived");
+    defer_interruptions()?;
+    let departure =
+        migration::switch_to_keepalived(&node, &record).context("the rollback is incomplete; run it again")?;
+    // The next host may be rolled back as soon as this command returns.
+    thread::sleep(config.as_ref().map(election_time).unwrap_or_default());
+    print_departure(&node, &departure, status.as_ref());
+    Ok(())
+}
+
+fn has_successor(status: &Status<String>) -> bool {
+    let is_successor = |node: &NodeStatus| node.name != status.node && node.role == Role::Director && node.reachable;
+    status.cluster.quorum && status.nodes.iter().any(is_successor)
+}
+
+/// Moves the VIPs and the only vote to another director, or leaves the node in service.
+fn drain(client: &Client, node: &str) -> Result<(), Failure> {
+    client.execute(&AdminCommand::DrainNode { node: node.to_owned() }).or_else(|failure| {
+        client.execute(&AdminCommand::UndrainNode { node: node.to_owned() })?;
+        Err(failure.with_advice(
+            "Nothing was changed. Roll back the other directors first, or accept an outage of a few seconds: run \
+             `systemctl stop hamesh` and this command again",
+        ))
+    })
+}
+
+/// `before` is the last status of the daemon, if it had one.
+fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Status<String>>) {
+    println!("keepalived runs on this host again; the node's former keys are in {}", departure.archive.display());
+    let others = |role| {
+        let status = before?;
+        Some(Vec::from_iter(status.nodes.iter().filter(|other| other.name != node.name && other.role == role)))
+    };
+    if departure.was_removed {
+        println!("{} has left the cluster", node.name);
+    } else if others(Role::Director).is_none_or(|directors| !directors.is_empty()) {
+        println!("warning: if hamesh runs on another host, run `hamesh node remove {}` there now.", node.name);
+        println!("Until then, that host may not yield to this keepalived.");
+    } else {
+        for witness in others(Role::Witness).unwrap_or_default() {
+            println!("this was the last director; run `systemctl disable --now hamesh` on {}", witness.name);
+        }
+    }
+}

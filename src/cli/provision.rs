@@ -1,0 +1,168 @@
+//! The steps that `hamesh init`, `join` and `migrate` share.
+
+use super::client::Client;
+use super::exit::{ErrorCode, Failure};
+use crate::api::command::AdminCommand;
+use crate::api::status::Status;
+use crate::config::{Config, NodeConfig};
+use crate::daemon::data_dir;
+use crate::kernel::netns;
+use crate::mesh::join::{JoinError, JoinToken, Joined, Joiner};
+use crate::mesh::pki::identity::{Identity, IdentityError};
+use crate::mesh::wall_now;
+use crate::setup::readiness::{self, Faults};
+use crate::setup::systemd::HAMESH;
+use anyhow::{Context, anyhow};
+use hamesh_raft::command::Role;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+use tokio::runtime::Builder;
+
+const DEFAULT_CLUSTER_NAME: &str = "hamesh";
+const TOKEN_TTL: Duration = Duration::from_hours(1);
+/// The time that a node may need to become ready, in addition to its VRRP elections.
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(clap::Args)]
+#[group(id = "join_token", multiple = false)]
+pub struct TokenOption {
+    /// The join token, or `-` to read it from standard input. Other users can see an argument in `ps`.
+    token: Option<String>,
+    /// Read the join token from a file.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+}
+
+impl TokenOption {
+    /// Uses the last word of the input, so the whole output of `hamesh init` is accepted too.
+    pub fn read(&self) -> anyhow::Result<Option<JoinToken>> {
+        let text = match (self.token.as_deref(), &self.token_file) {
+            (Some("-"), _) => io::read_to_string(io::stdin()).context("cannot read the token from standard input")?,
+            (Some(token), _) => token.to_owned(),
+            (None, Some(file)) => {
+                fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?
+            }
+            (None, None) => return Ok(None),
+        };
+        Ok(Some(JoinToken::parse(text.split_whitespace().last().unwrap_or_default())?))
+    }
+}
+
+pub fn require_root() -> Result<(), Failure> {
+    if nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    Err(Failure::new(ErrorCode::NotPermitted, "this command configures and starts a system service. Run it as root"))
+}
+
+/// Returns whether the node is a member of a cluster. Fails if that contradicts `node`, `token` or `cluster_name`.
+pub fn check_membership(
+    node: &NodeConfig,
+    token: Option<&JoinToken>,
+    cluster_name: Option<&str>,
+) -> Result<bool, Failure> {
+    let identity = match Identity::load(&node.data_dir) {
+        Err(IdentityError::NotAMember(_)) => return Ok(false),
+        identity => identity?,
+    };
+    let (record, pin) = (&identity.record, identity.pin()?);
+    let membership = format!("a member of cluster {} as {} ({})", record.cluster_name, record.name, record.role);
+    let conflict = if token.is_some_and(|token| token.ca_key_hash != pin) {
+        "the token is for another cluster".to_owned()
+    } else if let Some(token) = token.filter(|token| token.role != record.role) {
+        format!("the token is for a {}", token.role)
+    } else if let Some(name) = cluster_name.filter(|name| *name != record.cluster_name) {
+        format!("--name is {name}")
+    } else if node.name != record.name {
+        format!("the node name is {}", node.name)
+    } else {
+        println!("this node is already {membership}");
+        return Ok(true);
+    };
+    let directory = node.data_dir.display();
+    let advice = format!("To start again, remove the node from its cluster and move {directory} away");
+    Err(format!("{conflict}, but this node is {membership}. Nothing was changed. {advice}").into())
+}
+
+/// Creates the CA of a new cluster and this node's identity.
+pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failure> {
+    let name = name.unwrap_or(DEFAULT_CLUSTER_NAME);
+    // The identity comes last, because it marks the command as complete.
+    data_dir::request_bootstrap(&node.data_dir)?;
+    Identity::bootstrap(&node.data_dir, &node.name, name, node.role, wall_now())?;
+    println!("created cluster {name}; this node is {}, its only voter", node.name);
+    Ok(())
+}
+
+/// Exchanges `token` for an identity, and copies a missing `cluster.toml`.
+pub fn join_cluster(config: &Config, token: &JoinToken, probe_lease_port: bool) -> Result<Joined, Failure> {
+    netns::enter(config.net_namespace.as_deref())?;
+    let NodeConfig { data_dir, name, role, rack, listen, .. } = config.node.clone();
+    let cluster_file = config.cluster_file.as_ref().map(|file| file.path.clone());
+    if let Some(directory) = cluster_file.as_deref().and_then(Path::parent) {
+        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    }
+    let joiner = Joiner { data_dir, cluster_file, name, role, rack, listen, probe_lease_port };
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let joined = match runtime.block_on(crate::mesh::join::join(token, &joiner)) {
+        Err(error @ JoinError::Refused(_)) => return Err(Failure::new(ErrorCode::Refused, error)),
+        result => result?,
+    };
+    let record = &joined.record;
+    println!("joined cluster {} as {} ({}, {})", record.cluster_name, record.name, record.id, record.role);
+    if let Some(path) = joiner.cluster_file.filter(|_| joined.copied_cluster_file) {
+        println!("copied the cluster's configuration to {}", path.display());
+    }
+    Ok(joined)
+}
+
+/// Prints the values that were detected, or read from an existing file.
+pub fn print_node(node: &NodeConfig) {
+    println!("node name   {} ({})", node.name, node.role);
+    println!("address     {}", node.listen);
+    if let Some(interface) = &node.interface {
+        println!("interface   {interface}");
+    }
+}
+
+/// Polls the daemon until [`readiness::obstacle`] finds nothing. The error describes the last obstacle.
+pub fn wait_until_ready(config: &Config, faults: Faults) -> anyhow::Result<Status<String>> {
+    let client = Client::new(config.admin.socket.clone());
+    let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);
+    loop {
+        let status = client.status().ok();
+        let obstacle = status.as_ref().and_then(|status| readiness::obstacle(status, faults));
+        match (status, obstacle) {
+            (Some(status), None) => return Ok(status),
+            _ if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
+            (None, _) => {
+                return Err(anyhow!("the daemon does not respond. Its log ends with:\n{}", HAMESH.recent_log()));
+            }
+            (Some(status), Some(obstacle)) => {
+                let warnings = String::from_iter(status.warnings.iter().map(|warning| format!("\n  {warning}")));
+                return Err(anyhow!("this node is not ready: {obstacle}{warnings}"));
+            }
+        }
+    }
+}
+
+/// Prints the location of each VIP, and the reasons why this node cannot hold one.
+pub fn print_ready(status: &Status<String>) {
+    let voters = status.nodes.iter().filter(|node| node.voter).count();
+    println!("{} is ready; nodes in the cluster: {}, voters: {voters}", status.node, status.nodes.len());
+    for vip in &status.vips {
+        let external = vip.external_master.map(|address| format!("the VRRP router at {address}"));
+        let holder = vip.holder.clone().or(external).unwrap_or_else(|| "no node".to_owned());
+        println!("vip.{} is on {holder}", vip.name);
+        for track in vip.track.iter().filter(|track| track.fault) {
+            println!("warning: this node cannot hold vip.{} while {} is {}", vip.name, track.object, track.state);
+        }
+    }
+}
+
+/// Creates a token for the next director.
+pub fn create_token(config: &Config) -> Result<String, Failure> {
+    Client::new(config.admin.socket.clone()).call(&AdminCommand::CreateToken { role: Role::Director, ttl: TOKEN_TTL })
+}

@@ -1,0 +1,174 @@
+//! Detects a node's name, address and interface.
+
+use crate::config::{Disk, FileSource, InterfaceAddress, find_interface};
+use anyhow::{Context, Result, ensure};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
+/// The mesh port of a node whose address is detected, or given without a port.
+pub const DEFAULT_PORT: u16 = 7112;
+/// A documentation address (RFC 5737), which normally matches only the default route.
+const DISTANT_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)), DEFAULT_PORT);
+
+/// Values that replace the detected ones. The doc comments are the `--help` texts.
+#[derive(Clone, Default, clap::Args)]
+pub struct Overrides {
+    /// The name of this node. Defaults to the short host name.
+    #[arg(long, value_name = "NAME")]
+    pub node_name: Option<String>,
+    /// The address at which the other nodes reach this one. Detected by default; the default port is 7112.
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_address)]
+    pub address: Option<SocketAddr>,
+    /// This node's interface on the LAN of the VIPs. Defaults to the interface in their subnet.
+    #[arg(long, value_name = "NAME")]
+    pub interface: Option<String>,
+}
+
+fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
+    let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));
+    address.map_err(|_| "expected an address such as 192.0.2.11, 192.0.2.11:7112 or [2001:db8::11]:7112")
+}
+
+/// The properties of the host that detection uses.
+pub struct Host {
+    name: String,
+    addresses: Vec<InterfaceAddress>,
+    /// The source address of packets to the cluster, or for the first node that of the default route.
+    route_source: Option<IpAddr>,
+    is_joining: bool,
+}
+
+/// The result of [`Host::detect`].
+#[derive(Debug, PartialEq, Eq)]
+pub struct Detected {
+    pub name: String,
+    pub listen: SocketAddr,
+    pub interface: String,
+}
+
+impl Host {
+    /// `members` are the addresses in the join token, and are empty for the first node. Sends no packets.
+    pub fn inspect(members: &[SocketAddr]) -> Self {
+        let peers = if members.is_empty() { &[DISTANT_PEER] } else { members };
+        Self {
+            name: Disk.short_host_name(),
+            addresses: Disk.interface_addresses(),
+            route_source: peers.iter().find_map(|peer| source_address(*peer)),
+            is_joining: !members.is_empty(),
+        }
+    }
+
+    /// Returns the interface that has `address`.
+    pub fn interface_with(&self, address: IpAddr) -> Option<&str> {
+        self.addresses.iter().find(|own| own.address.addr() == address).map(|own| own.interface.as_str())
+    }
+
+    /// Returns the interface whose subnet contains one of `vips`.
+    pub fn interface_for(&self, vips: &[IpAddr]) -> Option<&str> {
+        find_interface(&self.addresses, vips)
+    }
+
+    /// Completes `overrides`. The first node listens on the LAN of `vips`, and the others on their route to it.
+    ///
+    /// `vips` are never selected as the node's address.
+    pub fn detect(&self, overrides: &Overrides, vips: &[IpAddr]) -> Result<Detected> {
+        let lan = overrides.interface.as_deref().or_else(|| self.interface_for(vips));
+        let listen = match overrides.address {
+            Some(address) => address,
+            None => SocketAddr::new(self.select_address(lan, vips)?, DEFAULT_PORT),
+        };
+        let own_interface = self.interface_with(listen.ip()).with_context(|| {
+            format!("{} is not on an interface of this host. Pass one of its addresses with --address", listen.ip())
+        })?;
+        let name = overrides.node_name.clone().map_or_else(|| node_name(&self.name), Ok)?;
+        Ok(Detected { name, listen, interface: lan.unwrap_or(own_interface).to_owned() })
+    }
+
+    fn select_address(&self, lan: Option<&str>, vips: &[IpAddr]) -> Result<IpAddr> {
+        let fixed = Vec::from_iter(self.addresses.iter().filter(|own| !vips.contains(&own.address.addr())));
+        let routed = self.route_source.filter(|source| !vips.contains(source));
+        if self.is_joining {
+            return routed.context("this host has no route to the cluster. Check its network, or pass --address");
+        }
+        // IPv4 is preferred because the first IPv6 address of an interface is often a temporary one.
+        let rank = |own: &&&InterfaceAddress| {
+            (own.address.addr().is_ipv6(), !vips.iter().any(|vip| own.address.contains(vip)))
+        };
+        let on_lan = fixed.iter().filter(|own| Some(own.interface.as_str()) == lan).min_by_key(rank);
+        let only = fixed.first().filter(|_| fixed.len() == 1);
+        let selected = on_lan.map(|own| own.address.addr()).or(routed).or(only.map(|own| own.address.addr()));
+        selected.context("cannot detect this node's address. Pass it with --address")
+    }
+}
+
+/// Connecting a UDP socket selects its source address.
+fn source_address(peer: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+/// Turns a host name into a DNS label.
+fn node_name(host_name: &str) -> Result<String> {
+    let label = host_name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let label = label.trim_matches('-');
+    ensure!(!label.is_empty(), "the host name `{host_name}` is not usable as a node name. Pass one with --node-name");
+    Ok(label.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ADDRESSES: [(&str, &str); 5] = [
+        ("eth0", "172.16.0.11/24"),
+        ("eth1", "10.0.0.100/24"),
+        ("eth1", "2001:db8::11/64"),
+        ("eth1", "10.9.0.11/24"),
+        ("eth1", "10.0.0.11/24"),
+    ];
+
+    fn host(route_source: Option<&str>, is_joining: bool) -> Host {
+        let addresses = ADDRESSES
+            .map(|(name, address)| InterfaceAddress { interface: name.into(), address: address.parse().unwrap() });
+        let route_source = route_source.map(|source| source.parse().unwrap());
+        Host { name: "LB_1".into(), addresses: addresses.into(), route_source, is_joining }
+    }
+
+    fn detect(host: &Host, overrides: &Overrides, vip: &str) -> String {
+        match host.detect(overrides, &[vip.parse().unwrap()]) {
+            Ok(Detected { name, listen, interface }) => format!("{name} {listen} {interface}"),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[test]
+    fn first_node_listens_in_the_subnet_of_the_vip() {
+        let host = host(Some("172.16.0.11"), false);
+        assert_eq!(detect(&host, &Overrides::default(), "10.0.0.100"), "lb-1 10.0.0.11:7112 eth1");
+    }
+
+    #[test]
+    fn vip_outside_all_subnets_uses_the_default_route() {
+        let overrides = Overrides::default();
+        assert_eq!(detect(&host(Some("172.16.0.11"), false), &overrides, "192.0.2.10"), "lb-1 172.16.0.11:7112 eth0");
+        assert!(detect(&host(None, false), &overrides, "192.0.2.10").contains("--address"));
+    }
+
+    #[test]
+    fn joining_node_listens_on_its_route_to_the_cluster() {
+        let overrides = Overrides::default();
+        assert_eq!(detect(&host(Some("172.16.0.11"), true), &overrides, "10.0.0.100"), "lb-1 172.16.0.11:7112 eth1");
+        assert!(detect(&host(None, true), &overrides, "10.0.0.100").contains("no route to the cluster"));
+    }
+
+    #[test]
+    fn overrides_replace_detected_values() {
+        let host = host(None, false);
+        let address = parse_address("10.9.0.11:8000").ok();
+        let overrides = Overrides { node_name: Some("a".into()), address, interface: Some("eth0".into()) };
+        assert_eq!(detect(&host, &overrides, "10.0.0.100"), "a 10.9.0.11:8000 eth0");
+        let foreign = Overrides { address: parse_address("10.0.0.12").ok(), ..overrides };
+        assert!(detect(&host, &foreign, "10.0.0.100").contains("10.0.0.12 is not on an interface"));
+    }
+}

@@ -1,0 +1,171 @@
+//! Finds the keepalived on this host, and the options that it runs with.
+
+use anyhow::{Result, bail};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// The default file of the distributions' packages, and that of a build from source.
+const CONFIG_FILES: [&str; 2] = ["/etc/keepalived/keepalived.conf", "/usr/local/etc/keepalived/keepalived.conf"];
+/// The file and variable from which the units of Debian and of Red Hat take keepalived's options.
+const OPTION_FILES: [(&str, &str); 2] =
+    [("/etc/default/keepalived", "DAEMON_ARGS="), ("/etc/sysconfig/keepalived", "KEEPALIVED_OPTIONS=")];
+/// Short options that take the rest of the word or the next word as their value; see keepalived(8).
+const REQUIRED_VALUE: &str = "AbcfiprSsu";
+/// Short options that take only the rest of the word as their value.
+const OPTIONAL_VALUE: &str = "gMt";
+const LONG_OPTIONS: [(&str, char); 6] = [
+    ("use-file", 'f'),
+    ("config-id", 'i'),
+    ("namespace", 's'),
+    ("vrrp", 'P'),
+    ("check", 'C'),
+    ("dont-release-vrrp", 'V'),
+];
+
+/// A running or stopped keepalived.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Keepalived {
+    /// The main process, if it runs.
+    pub pid: Option<u32>,
+    /// `--use-file`, as an absolute path.
+    pub config_file: PathBuf,
+    /// `--config-id`.
+    pub config_id: Option<String>,
+    /// `--namespace`.
+    pub namespace: Option<String>,
+    /// `--vrrp`: virtual servers are ignored.
+    pub vrrp_only: bool,
+    /// `--check`: VRRP instances are ignored.
+    pub checkers_only: bool,
+    /// `--dont-release-vrrp`: a stop neither removes the VIPs nor sends priority 0.
+    pub keeps_vips: bool,
+}
+
+impl Keepalived {
+    /// Reads the command line of the running keepalived, or else the options that its unit would pass.
+    pub fn find() -> Result<Self> {
+        match main_processes().as_slice() {
+            [] => Ok(Self::parse(configured_options())),
+            [process] => Ok(Self { pid: Some(process.pid), ..Self::parse(process.arguments.iter().skip(1).cloned()) }),
+            several => bail!(
+                "{} keepalived daemons run on this host, but one hamesh replaces one keepalived. Merge their files",
+                several.len()
+            ),
+        }
+    }
+
+    fn parse(arguments: impl IntoIterator<Item = String>) -> Self {
+        let default = CONFIG_FILES.into_iter().find(|file| Path::new(file).exists()).unwrap_or(CONFIG_FILES[0]);
+        let mut keepalived = Self { config_file: default.into(), ..Self::default() };
+        let mut words = arguments.into_iter();
+        while let Some(word) = words.next() {
+            for (option, attached) in split_options(&word) {
+                let value = attached.map(str::to_owned);
+                let value = if REQUIRED_VALUE.contains(option) { value.or_else(|| words.next()) } else { None };
+                match option {
+                    // The working directory of a system service is the root.
+                    'f' => keepalived.config_file = Path::new("/").join(value.unwrap_or_default()),
+                    'i' => keepalived.config_id = value,
+                    's' => keepalived.namespace = value,
+                    'P' => keepalived.vrrp_only = true,
+                    'C' => keepalived.checkers_only = true,
+                    'V' => keepalived.keeps_vips = true,
+                    _ => {}
+                }
+            }
+        }
+        keepalived
+    }
+}
+
+/// Returns the options in one word by their short names, each with the value that is attached to it.
+fn split_options(word: &str) -> Vec<(char, Option<&str>)> {
+    if let Some(long) = word.strip_prefix("--") {
+        let (name, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
+        return LONG_OPTIONS.iter().filter(|(known, _)| *known == name).map(|(_, short)| (*short, value)).collect();
+    }
+    let mut letters = word.strip_prefix('-').unwrap_or_default().chars();
+    let mut options = Vec::new();
+    while let Some(option) = letters.next() {
+        if REQUIRED_VALUE.contains(option) || OPTIONAL_VALUE.contains(option) {
+            options.push((option, Some(letters.as_str()).filter(|rest| !rest.is_empty())));
+            break;
+        }
+        options.push((option, None));
+    }
+    options
+}
+
+fn configured_options() -> Vec<String> {
+    let read = |(file, prefix): &(&str, &str)| Some(assigned_words(&fs::read_to_string(file).ok()?, prefix));
+    OPTION_FILES.iter().find_map(read).unwrap_or_default()
+}
+
+/// Splits the value of the last assignment that starts with `prefix`.
+fn assigned_words(text: &str, prefix: &str) -> Vec<String> {
+    let value = text.lines().rev().find_map(|line| line.trim().strip_prefix(prefix)).unwrap_or_default();
+    value.split_whitespace().map(|word| word.trim_matches(['"', '\'']).to_owned()).collect()
+}
+
+struct Process {
+    pid: u32,
+    parent: u32,
+    arguments: Vec<String>,
+}
+
+/// Lists the keepalived processes whose parent is not keepalived. Those in containers are left out.
+fn main_processes() -> Vec<Process> {
+    let read = |entry: fs::DirEntry| {
+        let (pid, directory) = (entry.file_name().to_str()?.parse().ok()?, entry.path());
+        let command_line = fs::read_to_string(directory.join("cmdline")).ok()?;
+        let arguments = Vec::from_iter(command_line.split_terminator('\0').map(str::to_owned));
+        Path::new(arguments.first()?).file_name().filter(|name| *name == "keepalived")?;
+        let status = fs::read_to_string(directory.join("status")).ok()?;
+        let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        // `NSpid` has one ID for each nested PID namespace.
+        let is_nested = field("NSpid:").is_some_and(|ids| ids.contains('\t'));
+        let parent = field("PPid:")?.parse().ok()?;
+        (!is_nested).then_some(Process { pid, parent, arguments })
+    };
+    let mut processes = Vec::from_iter(fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read));
+    let pids = Vec::from_iter(processes.iter().map(|process| process.pid));
+    processes.retain(|process| !pids.contains(&process.parent));
+    processes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(arguments: &str) -> Keepalived {
+        Keepalived::parse(arguments.split(' ').map(str::to_owned))
+    }
+
+    #[test]
+    fn file_and_id_are_found_in_every_getopt_spelling() {
+        let expected = Keepalived { config_file: "/a.conf".into(), config_id: Some("b".into()), ..Default::default() };
+        for arguments in [
+            "--dont-fork -f /a.conf -i b",
+            "-nDf/a.conf -ib",
+            "-Dnf a.conf -S 7 -i b",
+            "--use-file=/a.conf --config-id b --log-facility 7",
+            "-p -V -g/var/log/CPfi --use-file /a.conf --config-id=b",
+        ] {
+            assert_eq!(parse(arguments), expected, "{arguments}");
+        }
+    }
+
+    #[test]
+    fn options_that_change_behaviour_are_reported() {
+        let keepalived = parse("-nPV --namespace blue");
+        assert!(keepalived.vrrp_only && keepalived.keeps_vips && !keepalived.checkers_only);
+        assert_eq!(keepalived.namespace.as_deref(), Some("blue"));
+        assert!(parse("--check").checkers_only);
+    }
+
+    #[test]
+    fn last_assignment_in_the_defaults_file_counts() {
+        let text = "DAEMON_ARGS=\"-D\"\nDAEMON_ARGS=\"-f /a.conf\"\n#DAEMON_ARGS=\"-i b\"\n";
+        assert_eq!(assigned_words(text, "DAEMON_ARGS="), ["-f", "/a.conf"]);
+    }
+}

@@ -1,0 +1,8 @@
+//! Prepares a host for the daemon. These are the building blocks of `hamesh init`, `join` and `migrate`.
+
+pub mod files;
+pub mod host;
+pub mod keepalived;
+pub mod migration;
+pub mod readiness;
+pub mod systemd;

@@ -1,0 +1,138 @@
+//! Decides from its status whether a node that has just started is ready.
+
+use crate::api::status::{NodeStatus, Status, VipState, VipStatus};
+use crate::config::{Config, InstanceConfig};
+use crate::track::TrackState;
+use crate::vrrp::router::StateKind;
+use hamesh_raft::voters::MAX_VOTERS;
+use std::time::Duration;
+
+/// How an instance in FAULT affects readiness.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Faults {
+    /// A tracked service may be installed after hamesh.
+    Allowed,
+    /// The node must be able to hold every VIP.
+    Forbidden,
+}
+
+/// Returns the time after which a VRRP daemon that has just started has run its scripts and finished its elections.
+pub fn election_time(config: &Config) -> Duration {
+    let scripts =
+        config.scripts.values().map(|script| script.interval * if script.init_fail { script.rise } else { 1 });
+    let election = |instance: &InstanceConfig| {
+        // One more interval covers Skew_Time.
+        instance.timing.startup_delay + instance.interval * (u32::from(instance.timing.down_timer_adverts) + 1)
+    };
+    scripts.max().unwrap_or_default() + config.instances.values().map(election).max().unwrap_or_default()
+}
+
+/// Returns the first reason why the node is not ready.
+///
+/// A ready node has a quorum that includes all nodes that can vote, and holds or can take over each of its VIPs.
+pub fn obstacle(status: &Status<String>, faults: Faults) -> Option<String> {
+    let nodes = &status.nodes;
+    if !status.cluster.quorum || !nodes.iter().any(|node| node.name == status.node) {
+        let unreachable = nodes.iter().filter(|node| !node.reachable);
+        let reasons = unreachable.filter_map(|node| Some(format!("; {}: {}", node.name, node.reason.as_ref()?)));
+        return Some(format!("it has no quorum{}", String::from_iter(reasons)));
+    }
+    if let Some(voter) = nodes.iter().find(|node| node.voter && node.reachable && !node.lease_port_reachable) {
+        return Some(format!("the lease port is blocked between this node and {}", voter.name));
+    }
+    let count = |condition: fn(&NodeStatus) -> bool| nodes.iter().filter(|node| condition(node)).count();
+    // Voters are added in pairs.
+    if count(|node| node.voter) + 2 <= count(|node| node.lease_port_reachable).min(MAX_VOTERS) {
+        return Some("the new voters have not been promoted".to_owned());
+    }
+    status.vips.iter().find_map(|vip| Some(format!("vip.{} {}", vip.name, vip_obstacle(vip, &status.node, faults)?)))
+}
+
+fn vip_obstacle(vip: &VipStatus, local: &str, faults: Faults) -> Option<&'static str> {
+    let VipState::Running(state) = vip.state else { return None };
+    if vip.track.iter().any(|track| track.state == TrackState::Unknown) {
+        return Some("has a tracker without a result");
+    }
+    let is_standby = vip.holder.as_ref().is_some_and(|holder| holder != local)
+        && vip.candidates.iter().any(|candidate| candidate.node == local);
+    match state {
+        StateKind::Master => None,
+        StateKind::Fault if faults == Faults::Allowed && vip.track.iter().any(|track| track.fault) => None,
+        StateKind::Fault => Some("is in FAULT"),
+        StateKind::Backup if is_standby || vip.external_master.is_some() => None,
+        StateKind::Backup | StateKind::Claiming if is_standby => Some("receives no advertisements from its holder"),
+        StateKind::Init | StateKind::Backup | StateKind::Claiming => Some("has no holder that this node could replace"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::track::TrackStatus;
+    use serde_json::json;
+
+    /// The status of lb1 in a ready cluster of three, in which lb2 holds the VIP.
+    fn ready() -> Status<String> {
+        let nodes = ["lb1", "lb2", "lb3"].map(|name| {
+            json!({
+                "name": name, "id": 1, "role": "director", "rack": "a", "address": "10.0.0.1:7112", "reachable": true,
+                "lease_port_reachable": true, "voter": true, "drained": false, "interfaces": [], "incarnation": 1,
+            })
+        });
+        let vip = json!({
+            "name": "web", "state": VipState::Running(StateKind::Backup), "holder": "lb2", "gate": "closed",
+            "unfenced": false, "addresses": [], "track": [],
+            "candidates": [{ "node": "lb1", "priority": 100, "losses": 0, "hold_down_ms": 0 }],
+        });
+        let status = json!({
+            "version": "", "node": "lb1", "guard": false, "nodes": nodes, "vips": [vip], "services": [], "bfd": [],
+            "cluster": { "name": "", "id": "", "epoch": 1, "quorum": true, "term": 1, "applied": 1 }, "warnings": [],
+        });
+        serde_json::from_str(&status.to_string()).unwrap()
+    }
+
+    fn obstacle_after(faults: Faults, change: impl FnOnce(&mut Status<String>)) -> String {
+        let mut status = ready();
+        change(&mut status);
+        obstacle(&status, faults).unwrap_or_default()
+    }
+
+    #[test]
+    fn node_waits_for_quorum_lease_port_and_promotion() {
+        let after = |change: fn(&mut Status<String>)| obstacle_after(Faults::Allowed, change);
+        assert_eq!(after(|_| {}), "");
+        assert_eq!(after(|status| status.cluster.quorum = false), "it has no quorum");
+        assert!(after(|status| status.nodes[1].lease_port_reachable = false).contains("lease port"));
+        assert!(after(|status| status.nodes[1..].iter_mut().for_each(|node| node.voter = false)).contains("promoted"));
+        let pair = |status: &mut Status<String>| {
+            status.nodes.pop();
+            status.nodes[0].voter = false;
+        };
+        assert_eq!(after(pair), "", "a pair has one voter");
+    }
+
+    #[test]
+    fn backup_is_ready_as_a_candidate_or_behind_an_external_master() {
+        let after =
+            |change: fn(&mut VipStatus)| obstacle_after(Faults::Forbidden, |status| change(&mut status.vips[0]));
+        assert!(after(|vip| vip.candidates.clear()).contains("no holder"));
+        assert!(after(|vip| vip.holder = None).contains("no holder"));
+        assert_eq!(after(|vip| (vip.holder, vip.external_master) = (None, "10.0.0.12".parse().ok())), "");
+        assert!(after(|vip| vip.state = VipState::Running(StateKind::Claiming)).contains("no advertisements"));
+    }
+
+    #[test]
+    fn only_a_failed_tracker_is_an_allowed_fault() {
+        let fault = |faults, state, fault| {
+            obstacle_after(faults, |status| {
+                let object = "process haproxy".to_owned();
+                status.vips[0].state = VipState::Running(StateKind::Fault);
+                status.vips[0].track = vec![TrackStatus { object, state, priority_delta: 0, fault, reason: None }];
+            })
+        };
+        assert_eq!(fault(Faults::Allowed, TrackState::Down, true), "");
+        assert_eq!(fault(Faults::Forbidden, TrackState::Down, true), "vip.web is in FAULT");
+        assert_eq!(fault(Faults::Allowed, TrackState::Up, false), "vip.web is in FAULT");
+        assert!(fault(Faults::Allowed, TrackState::Unknown, false).contains("without a result"));
+    }
+}
