@@ -1,6 +1,7 @@
 //! Compares the running configuration with a newly loaded one.
 
 use super::diagnostic::Diagnostic;
+use super::format::FileFormat;
 use super::schema::Config;
 use super::source::SourceFile;
 use std::collections::BTreeMap;
@@ -82,7 +83,10 @@ pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
         let earlier = old.warnings.iter().filter(|warning| warning.suggests_truncation());
         earlier.map(|warning| &warning.span.file).any(|old| old.path == file.path && !is_shorter(&file.text, &old.text))
     };
-    new.warnings.iter().find(|warning| warning.suggests_truncation() && !was_accepted(&warning.span.file))
+    // A truncated TOML file has syntax errors instead.
+    let is_toml = |file: &SourceFile| FileFormat::detect(&file.text) != FileFormat::Keepalived;
+    let mut suspects = new.warnings.iter().filter(|warning| warning.suggests_truncation());
+    suspects.find(|Diagnostic { span, .. }| !is_toml(&span.file) && !was_accepted(&span.file))
 }
 
 /// Whether `instance` joins or leaves a sync group, or its sync group gains or loses a member.

@@ -348,7 +348,7 @@ mod tests {
             }
         }
         for (word, _) in crate::config::syntax::UNSUPPORTED_ROUTE_OPTIONS {
-            assert!(rejected.contains(&format!("`{word}`")), "the manual omits the route option `{word}`");
+            assert!(lists.contains(&format!("`{word}`")), "the manual omits the route option `{word}`");
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::raw::{RawConfig, RawInstance, RawService};
 use crate::config::syntax::{MAX_GROUP_NAME_LEN, is_group_name_char};
-use crate::model::ipvs::ServiceKey;
+use crate::model::ipvs::{Forwarding, ServiceKey};
 use hamesh_raft::command::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -143,6 +143,16 @@ pub(super) fn services(parsed: Vec<RawService>, cx: &ParseContext) -> Vec<RawSer
             continue;
         }
         let keys: BTreeSet<_> = service.keys().into_iter().map(|key| key.value).collect();
+        let is_other_family = |server: SocketAddr| keys.iter().any(|key| key.family() != Family::of(server.ip()));
+        if service
+            .destinations()
+            .any(|(server, method, _)| !matches!(method, Forwarding::Tunnel(_)) && is_other_family(server))
+        {
+            let message =
+                "only tunnels can serve both address families; the virtual server is ignored, as in keepalived";
+            cx.warn(&service.name.span, message);
+            continue;
+        }
         let used: BTreeMap<_, usize> = keys.iter().filter_map(|key| Some((*key, *first_uses.get(key)?))).collect();
         for index in BTreeSet::from_iter(used.values().copied()) {
             merge_servers(&mut services[index], &service, &keys, cx);

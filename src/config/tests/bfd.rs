@@ -130,17 +130,20 @@ fn keepalived_session_has_keepalived_defaults() {
 }
 
 #[test]
-fn invalid_keepalived_session_is_rejected() {
+fn invalid_keepalived_session_is_reported() {
     let with = |lines: &str| format!("bfd_instance b {{\nneighbor_ip 10.0.0.9\n{lines}\n}}\n");
     let cases = [
-        ("bfd_instance b {\nmin_rx 10\n}\n".to_owned(), "k.conf:1:14: `bfd_instance b` needs `neighbor_ip`"),
-        (with("min_rx 0.9"), "k.conf:3:8: `min_rx` must be between 1ms and 4294s"),
-        (with("idle_tx 900"), "k.conf:3:9: `idle_tx` must be between 1s and 4294s"),
-        (with("min_tx ten"), "k.conf:3:8: `min_tx` must be a number of milliseconds"),
-        (with("multiplier 256"), "k.conf:3:12: `multiplier` must be between 1 and 255"),
-        (with("max_hops 256"), "k.conf:3:10: `max_hops` must be between -1 and 255"),
-        (with("weight 255"), "k.conf:3:8: `weight` must be between -254 and 254"),
-        (with("minrx 10"), "k.conf:3:1: unknown keyword `minrx` / did you mean `min_rx`?"),
+        ("bfd_instance b {\nmin_rx 10\n}\n".to_owned(), "k.conf:1:14: warning: `bfd_instance b` needs `neighbor_ip`"),
+        (with("min_rx 0.9"), "k.conf:3:8: warning: `min_rx` must be between 1ms and 4294s"),
+        (with("idle_tx 900"), "k.conf:3:9: warning: `idle_tx` must be between 1s and 4294s"),
+        (with("min_tx ten"), "k.conf:3:8: warning: `min_tx` must be a number of milliseconds"),
+        (with("multiplier 256"), "k.conf:3:12: warning: `multiplier` must be between 1 and 255"),
+        (with("max_hops 256"), "k.conf:3:10: warning: `max_hops` must be between -1 and 255"),
+        (with("weight 255"), "k.conf:3:8: warning: `weight` must be between -254 and 254"),
+        (
+            with("minrx 10"),
+            "k.conf:3:1: warning: unknown keyword `minrx`; the line is ignored / did you mean `min_rx`?",
+        ),
         (with("") + INSTANCE + "track_bfd {\nc\n}\n}\n", "`bfd_instance c` is not defined"),
         (with("checker") + INSTANCE + "track_bfd {\nb\n}\n}\n", "`bfd_instance b` is for checkers only"),
         (

@@ -176,8 +176,9 @@ fn toml_input_is_rejected() {
 }
 
 #[test]
-fn unknown_keyword_fails_the_conversion() {
-    let (errors, _) =
-        in_temp_dir(&[("k.conf", "vrrp_track_bfd x { }")], |dir| convert(&dir.join("k.conf"), None, None).unwrap_err());
-    assert!(errors.to_string().contains("vrrp_track_bfd"), "{errors}");
+fn tolerated_mistakes_become_comments() {
+    let text = "vrrp_instance VI:1 {\ninterface eth0\nvirtual_router_id 1\npriority x\nvirtual_ipaddress {\n10.0.0.1\n10.0.0.1\n";
+    let (toml, _) = in_temp_dir(&[("k.conf", text)], |dir| convert(&dir.join("k.conf"), Some("lb1"), None).unwrap());
+    assert!(toml.contains("k.conf:4:10: `priority` must be between 1 and 255; 100 is used"), "{toml}");
+    assert_eq!(load_cluster(&toml).definitions(), load_conf(text).definitions());
 }

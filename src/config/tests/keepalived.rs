@@ -7,6 +7,7 @@ mod guard;
 mod scripts;
 mod services;
 mod strict;
+mod tolerance;
 mod tracking;
 
 use super::*;
@@ -29,13 +30,9 @@ fn load_instance(lines: &str) -> (InstanceConfig, Vec<String>) {
     (config.instances["VI_1"].clone(), config.warnings.iter().map(|w| w.message.clone()).collect())
 }
 
-/// Returns the diagnostics for `text`, without the help texts of unsupported keywords.
+/// Returns the errors in `text`, or else its warnings.
 fn errors(text: &str) -> String {
-    let strip_help = |line: &str| match line.split_once("` is not supported / ") {
-        Some((start, _)) => format!("{start}` is not supported\n"),
-        None => format!("{line}\n"),
-    };
-    diagnostics(&[("k.conf", text)]).lines().map(strip_help).collect()
+    diagnostics(&[("k.conf", text)])
 }
 
 #[test]
@@ -200,17 +197,12 @@ fn first_of_two_trackers_with_one_name_is_used() {
 }
 
 #[test]
-fn all_errors_are_reported_together_with_suggestions() {
+fn all_problems_are_reported_together_with_suggestions() {
     let text = "global_defs {
-    reload_repeat
     ruter_id x
 }
 track_file chk {
     file \"/bin/true\"
-}
-virtual_server_group 10.0.0.100 80 {
-    real_server 10.0.0.1 80 {
-    }
 }
 vrrp_instanc VI_0 {
 }
@@ -230,15 +222,14 @@ vrrp_instance VI_1 {
 ";
     assert_eq!(
         errors(text),
-        "k.conf:2:5: `reload_repeat` is not supported\n\
-         k.conf:3:5: unknown keyword `ruter_id` / did you mean `router_id`?\n\
-         k.conf:8:33: `virtual_server_group` takes one value\n\
-         k.conf:12:1: unknown keyword `vrrp_instanc` / did you mean `vrrp_instance`?\n\
-         k.conf:17:5: unknown keyword `priorty` / did you mean `priority`?\n\
-         k.conf:19:9: `bfd_instance chk` is not defined\n\
-         k.conf:22:43: `10.0.0.100` is not a valid peer address for `10.0.0.100`\n\
-         k.conf:23:23: unknown keyword `lable` / did you mean `label`?\n\
-         k.conf:24:9: `fd00::1` has a different address family than the group / use a separate group for each family; both may have the same vrid\n"
+        "k.conf:2:5: warning: unknown keyword `ruter_id`; the line is ignored / did you mean `router_id`?\n\
+         k.conf:7:1: warning: unknown keyword `vrrp_instanc`; the line is ignored / did you mean `vrrp_instance`?\n\
+         k.conf:12:5: warning: unknown keyword `priorty`; the line is ignored / did you mean `priority`?\n\
+         k.conf:14:9: warning: `bfd_instance chk` is not defined; the line is ignored\n\
+         k.conf:17:43: warning: `10.0.0.100` is not a valid peer address for `10.0.0.100`; it is ignored\n\
+         k.conf:18:23: warning: unknown keyword `lable`; the word is ignored / did you mean `label`?\n\
+         k.conf:18:29: warning: unknown keyword `x`; the word is ignored\n\
+         k.conf:19:9: warning: `fd00::1` has a different address family than the instance; the line is ignored / a VIP of the other family belongs in `virtual_ipaddress_excluded`\n"
     );
 }
 
@@ -278,7 +269,7 @@ fn address_may_be_on_another_interface() {
     }
     let (without, warnings) = load_instance("virtual_ipaddress_excluded {\n10.1.0.1/24\nfd01::1/64 brd +\n}");
     assert_eq!(without.excluded.len(), 1);
-    assert_eq!(warnings, ["an IPv6 address with `brd` is skipped, as in keepalived"]);
+    assert_eq!(warnings, ["`+` is not a valid broadcast address for `fd01::1/64`; the line is ignored"]);
 }
 
 #[test]
@@ -354,44 +345,25 @@ fn vmac_names_use_vmac_prefix() {
 fn invalid_value_is_reported_at_its_position() {
     let instance = |lines: &str| errors(&format!("{INSTANCE}{lines}\n}}\n"));
     let cases = [
-        ("priority 0", "10: `priority` must be between 1 and 255"),
-        ("priority 300", "10: `priority` must be between 1 and 255"),
+        ("priority 0", "10: warning: `priority` must be between 1 and 255"),
+        ("priority 300", "10: warning: `priority` must be between 1 and 255"),
         ("priority", "1: `priority` needs a value"),
-        ("priority 1 { x }", "1: `priority` does not take a block"),
-        ("nopreempt { x }", "1: `nopreempt` does not take a block"),
-        ("priority 1 2", "12: `priority` takes one value"),
-        ("version 4", "9: `version` must be 2 or 3"),
-        ("advert_int 1s", "12: `advert_int` must be a number of seconds"),
-        (
-            "advert_int 256",
-            "12: invalid advertisement interval 256s / VRRP version 2 takes whole seconds from 1s to 255s",
-        ),
-        ("authentication", "1: `authentication` needs a block in braces"),
-        ("authentication { auth_type PASS }", "1: `authentication` needs `auth_type` and `auth_pass`"),
-        ("v3_checksum_as_v2 maybe", "19: `v3_checksum_as_v2` must be true or false"),
-        ("virtual_ipaddress { 10.0.0.1 dev }", "30: `dev` needs a value"),
-        (
-            "virtual_ipaddress { 10.0.0.100 }",
-            "21: `10.0.0.100` is listed twice / remove the duplicate on every router, because routers compare their address lists",
-        ),
-        ("interface \"eth0", "11: unclosed quote"),
-        (
-            "use_vmac 02:00:00:00:00:01",
-            "10: a custom virtual MAC address is not supported / remove it on every router with this VRID",
-        ),
-        (
-            "use_vmac 02:00:00:00:00:01 vip0",
-            "10: a custom virtual MAC address is not supported / remove it on every router with this VRID",
-        ),
-        ("use_vmac name vip0 group 5", "20: an interface group is not supported"),
-        ("use_vmac vip0 vip1", "15: `use_vmac` takes one interface name"),
+        ("priority 1 2", "12: warning: unexpected `2`"),
+        ("version 4", "9: warning: `version` must be between 2 and 3"),
+        ("advert_int 256", "12: warning: `advert_int` must be between 0.01 and 255 seconds"),
+        ("authentication { auth_type PASS }", "1: warning: `authentication` needs `auth_type` and `auth_pass`"),
+        ("v3_checksum_as_v2 maybe", "19: warning: `v3_checksum_as_v2` must be true or false"),
+        ("virtual_ipaddress { 10.0.0.1 dev }", "30: warning: `dev` needs a value"),
+        ("nopreempt \"x", "11: warning: unclosed quote"),
+        ("use_vmac 02:00:00:00:00:01 vip0", "10: warning: a custom virtual MAC address is not supported"),
+        ("use_vmac name vip0 group 5", "20: warning: the interface `group` has no effect"),
+        ("use_vmac vip0 vip1", "15: warning: `use_vmac` takes one interface name"),
+        ("use_vmac a/b", "10: warning: the interface name `a/b` is invalid or in use"),
     ];
     for (line, expected) in cases {
         let report = instance(line);
-        assert!(report.contains(&format!("k.conf:7:{expected}\n")), "{line}: {report}");
+        assert!(report.contains(&format!("k.conf:7:{expected}")), "{line}: {report}");
     }
-    let typo = instance("authentication {\nauth_type A\nauth_pass x\n}");
-    assert_eq!(typo, "k.conf:8:11: `auth_type` must be one of PASS, AH / did you mean `AH`?\n");
     assert_eq!(
         errors("vrrp_instance VI_1 {\n}\n"),
         "k.conf:1:15: `vrrp_instance VI_1` needs `interface`\n\
@@ -408,7 +380,7 @@ fn mistakes_that_keepalived_tolerates_are_warnings() {
     assert_eq!(warnings, ["duplicate `eth1`; the first is used, as in keepalived"]);
     assert_eq!(parsed.track.iter().map(|track| track.weight).collect::<Vec<_>>(), [5]);
     let text = format!(
-        "{INSTANCE}}}\nvirtual_server 10.0.0.100 53 {{\n protocol UDP\n nat_mask 255.0.0.0\n persistence_timeout 0\n}}\n"
+        "{INSTANCE}}}\nvirtual_server 10.0.0.100 53 {{\n protocol UDP\n nat_mask 255.0.0.0\n persistence_timeout 0\n real_server 10.1.0.1 {{ }}\n}}\n"
     );
     let config = load_conf(&text);
     assert_eq!(config.services["10.0.0.100:53/udp"].persistence, None);
@@ -417,18 +389,12 @@ fn mistakes_that_keepalived_tolerates_are_warnings() {
 }
 
 #[test]
-fn unbalanced_braces_are_rejected() {
-    assert_eq!(errors("global_defs {\n"), "k.conf:1:13: unclosed block\n");
-    assert_eq!(errors("global_defs {\n}\n}\n"), "k.conf:3:1: unmatched `}`\n");
-    assert_eq!(errors("{\n}\n"), "k.conf:1:1: expected a keyword before `{`\n");
-    let deep = "a {\n".repeat(100_000);
-    assert_eq!(errors(&format!("! x\n{deep}")), "k.conf:10:3: blocks are nested too deeply\n");
-}
-
-#[test]
 fn error_in_a_repeated_line_is_reported_once() {
     let report = errors("~SEQ(N, 5000) vrrp_instanc ${N}\n");
-    assert_eq!(report, "k.conf:1:15: unknown keyword `vrrp_instanc` / did you mean `vrrp_instance`?\n");
+    assert_eq!(
+        report,
+        "k.conf:1:15: warning: unknown keyword `vrrp_instanc`; the line is ignored / did you mean `vrrp_instance`?\n"
+    );
 }
 
 #[test]
@@ -448,7 +414,7 @@ fn parameters_generate_instances_and_errors_point_to_the_reference() {
     let report = errors(
         "$PRIO=300\nvrrp_instance VI_1 {\n  interface eth0\n  virtual_router_id 1\n  priority ${PRIO}\n  virtual_ipaddress { 10.0.0.1 }\n}\n",
     );
-    assert_eq!(report, "k.conf:5:12: `priority` must be between 1 and 255\n");
+    assert_eq!(report, "k.conf:5:12: warning: `priority` must be between 1 and 255; 100 is used, as in keepalived\n");
 }
 
 proptest::proptest! {

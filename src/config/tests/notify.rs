@@ -82,7 +82,7 @@ fn keepalived_notification_problems_are_reported() {
         ("", "smtp_alert", "mail is enabled for `v`, but there are no recipients"),
         ("vrrp_notify_fifo_script /bin/true", "", "no FIFO is configured for this script"),
         ("notification_email {\n noc\n }", "", "k.conf:2:2: warning: no mail is sent without `smtp_server`"),
-        ("smtp_server a b", "", "`b` is not a port"),
+        ("smtp_server a b", "", "the port must be between 1 and 65535"),
         ("startup_script_timeout 5", "", "`startup_script_timeout` needs `startup_script`"),
         (
             "script_user root\nshutdown_script /bin/true\nshutdown_script_timeout 1001",

@@ -125,19 +125,12 @@ fn services_cannot_share_address_or_mark() {
         |listen: &str| format!("virtual_server {listen} {{\n protocol TCP\n real_server 10.1.0.1 {{ }}\n }}\n");
     let twice = |first: &str, second: &str| check_keepalived(&format!("{}{}", server(first), server(second)));
     let help = "merge the two services";
-    assert_eq!(
-        twice("10.0.0.1 80", "10.0.0.1 80"),
-        format!("k.conf:10:16: `TCP 10.0.0.1:80` is already used by another service / {help}\n")
-    );
-    assert_eq!(
-        twice("fwmark 7", "fwmark 7"),
-        format!("k.conf:10:23: `FWM 7` is already used by another service / {help}\n")
-    );
+    let merged = "warning: duplicate virtual server; its real servers are added to the first, as in keepalived";
+    assert_eq!(twice("10.0.0.1 80", "10.0.0.1 80"), format!("k.conf:10:16: {merged}\n"));
+    assert_eq!(twice("fwmark 7", "fwmark 7"), format!("k.conf:10:23: {merged}\n"));
     let grouped = format!("virtual_server_group g {{\n 10.0.0.1-2 80\n 10.0.0.2 80\n}}\n{}", server("group g"));
     assert_eq!(check_keepalived(&grouped), "", "a service may repeat its own address");
-    assert!(
-        check_keepalived(&(grouped + &server("10.0.0.2 80"))).contains("`TCP 10.0.0.2:80` is already used by another")
-    );
+    assert!(check_keepalived(&(grouped + &server("10.0.0.2 80"))).contains("use only the real servers of the first"));
     assert_eq!(twice("10.0.0.1 80", "10.0.0.1 443"), "");
     let service = |name: &str| {
         format!("[service.{name}]\nvip = \"web\"\nlisten = \"203.0.113.10:80\"\nforwarding = \"nat\"\nserver = []\n")
@@ -201,23 +194,24 @@ fn fwmark_family_is_inferred_from_servers() {
 }
 
 #[test]
-fn unsupported_family_combinations_are_rejected() {
+fn unsupported_family_combinations_are_reported() {
     let server = |listen: &str, lines: &str| {
         check_keepalived(&format!("virtual_server {listen} {{\n protocol TCP\n {lines} }}\n"))
     };
-    assert_eq!(
-        server("10.0.0.1 80", "real_server 2001:db8:1::1 80 { }\n"),
-        "k.conf:8:14: `[2001:db8:1::1]:80` has a different address family than `TCP 10.0.0.1:80` and needs a tunnel\n"
-    );
+    let ignored = "has a different address family than the service and needs a tunnel; the server is ignored";
+    let report = server("10.0.0.1 80", "real_server 2001:db8:1::1 80 { }\n");
+    assert!(report.contains(&format!("k.conf:8:14: warning: `2001:db8:1::1` {ignored}")), "{report}");
     assert_eq!(server("10.0.0.1 80", "real_server 2001:db8:1::1 80 { lvs_method TUN\n }\n"), "");
-    assert_eq!(
-        server("2001:db8::1 80", "sorry_server 10.1.0.1 80\n"),
-        "k.conf:8:15: `10.1.0.1:80` has a different address family than `TCP [2001:db8::1]:80` and needs a tunnel\n"
-    );
+    let report = server("2001:db8::1 80", "sorry_server 10.1.0.1 80\n");
+    assert!(report.contains(&format!("k.conf:8:15: warning: `10.1.0.1` {ignored}")), "{report}");
+    let toml = "[service.s]\nlisten = '203.0.113.10:80'\nforwarding = 'nat'\nserver = [{ address = '[fd00::1]:80' }]\n";
+    let report = check_toml(toml);
+    assert!(report.contains("needs a tunnel") && !report.contains("warning"), "{report}");
     let both = "virtual_server_group g {\n 10.0.0.1 80\n 2001:db8::1 80\n}\n";
     let grouped = |lines: &str| {
         check_keepalived(&format!("{both}virtual_server group g {{\n protocol TCP\n lvs_method TUN\n {lines} }}\n"))
     };
+    assert!(grouped("lvs_method NAT\n real_server 10.1.0.1 { }\n").contains("warning: only tunnels"));
     assert_eq!(grouped("real_server 10.1.0.1 { }\n persistence_timeout 9\n"), "");
     assert_eq!(
         grouped("real_server 10.1.0.1 { }\n persistence_granularity 255.255.255.0\n"),
@@ -285,11 +279,11 @@ fn granularity_enables_persistence() {
 }
 
 #[test]
-fn empty_listen_lists_and_duplicate_server_groups_are_rejected() {
+fn empty_listen_lists_and_duplicate_server_groups_are_reported() {
     let group = |lines: &str| format!("virtual_server_group g {{\n{lines}}}\n");
-    assert_eq!(check_keepalived(&group("")), "k.conf:6:22: `virtual_server_group g` is empty\n");
+    assert!(check_keepalived(&group("")).starts_with("k.conf:6:22: warning: `virtual_server_group g` is empty"));
     let twice = group("10.0.0.1 80\n") + &group("10.0.0.2 80\n");
-    assert_eq!(check_keepalived(&twice), "k.conf:9:22: duplicate `virtual_server_group g`\n");
+    assert!(check_keepalived(&twice).starts_with("k.conf:9:22: warning: duplicate `virtual_server_group g`"));
     for key in ["listen", "mark"] {
         let service = format!("[service.s]\nvip = \"web\"\n{key} = []\nforwarding = \"nat\"\nserver = []\n");
         let column = key.len() + 4;
@@ -319,7 +313,7 @@ fn keepalived_alternative_spellings_are_accepted() {
 }
 
 #[test]
-fn unsupported_regex_option_is_rejected_with_help() {
+fn unsupported_regex_option_is_reported_with_help() {
     let check_option = |option: &str| {
         let url = format!("url {{ path /\n regex x\n regex_options caseless {option}\n }}");
         check_keepalived(&format!(
@@ -329,7 +323,7 @@ fn unsupported_regex_option_is_rejected_with_help() {
     assert_eq!(check_option("no_auto_capture"), "");
     assert_eq!(
         check_option("firstline"),
-        "k.conf:10:25: `firstline` is not supported / rewrite the `regex` without this option\n"
+        "k.conf:10:25: warning: `firstline` has no effect / rewrite the `regex` without this option\n"
     );
 }
 

@@ -30,9 +30,11 @@ fn invalid_static_entries_are_reported() {
         let output = diagnostics(&[("cluster.toml", &format!("{WEB}[static.lb1]\n{line}\n"))]);
         assert!(output.contains(expected), "{line}: {output}");
     }
-    let text = "static_ipaddress {\n10.0.0.1/24 brd + use_vmac\n}\nstatic_ipaddress {\n10.0.0.2 dev eth1\n}\n\
+    let node = format!("{WEB}[static.lb1]\naddresses = [\"203.0.113.10/24 dev eth1\"]\n");
+    let output = diagnostics(&[("hamesh.toml", NODE), ("cluster.toml", &node)]);
+    assert!(output.contains("`203.0.113.10` is a static address, and cannot be a VIP as well"), "{output}");
+    let text = "static_ipaddress {\n10.0.0.1/24 brd +\n}\nstatic_ipaddress {\n10.0.0.2 dev eth1\n}\n\
                 vrrp_instance v {\ninterface eth0\nvirtual_router_id 1\nvirtual_ipaddress {\n10.0.0.2/24\n}\n}\n";
     let output = diagnostics(&[("k.conf", text)]);
-    assert!(output.contains("k.conf:2:19: unsupported address option `use_vmac`"), "{output}");
-    assert!(output.contains("k.conf:11:1: `10.0.0.2` is a static address, and cannot be a VIP as well"), "{output}");
+    assert!(output.contains("k.conf:11:1: warning: `10.0.0.2` is also in `static_ipaddress`"), "{output}");
 }

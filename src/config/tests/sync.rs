@@ -111,7 +111,7 @@ fn invalid_keepalived_sync_group_is_reported() {
     let (_, messages) = parse_keepalived("vrrp_sync_group edge {\n a\n b\n}\n");
     assert!(messages.iter().any(|message| message.contains('a')), "{messages:?}");
     let (_, messages) = parse_keepalived("vrrp_sync_group edge {\n group\n}\n");
-    assert!(messages.contains(&"`group` needs a block in braces".to_owned()), "{messages:?}");
+    assert!(messages.iter().any(|message| message.contains("`vrrp_sync_group edge` has no members")), "{messages:?}");
     let (_, messages) = parse_keepalived("vrrp_sync_group edge {\n group {\n a\n }\n}\n");
     assert!(messages.contains(&"sync group `edge` has only one member".to_owned()), "{messages:?}");
 }

@@ -112,7 +112,7 @@ fn process_and_file_tracking_are_parsed() {
         ("quorum 1", "`vrrp_track_process p` needs `process`"),
         ("process x\nparam_match all", "expected `param_match [initial|partial]`"),
         ("process x\ndelay soon", "`delay` must be a number of seconds"),
-        ("process x\nquorums 1", "unknown keyword `quorums` / did you mean `quorum`?"),
+        ("process x\nquorums 1", "unknown keyword `quorums`; the line is ignored / did you mean `quorum`?"),
     ] {
         let output = diagnostics(&[("k.conf", &format!("vrrp_track_process p {{\n{lines}\n}}\n{instance}"))]);
         assert!(output.contains(expected), "{lines}: {output}");
@@ -126,7 +126,7 @@ fn process_and_file_tracking_are_parsed() {
         assert_eq!(config.instances["v"].track, [expected]);
     }
     let output = diagnostics(&[("k.conf", &format!("vrrp_track_process q {{\nprocess x\n}}\n{instance}"))]);
-    assert!(output.contains("`vrrp_track_process p` is not defined / did you mean `q`?"), "{output}");
+    assert!(output.contains("`vrrp_track_process p` is not defined; the line is ignored / did you mean `q`?"), "{output}");
 }
 
 #[test]
@@ -145,9 +145,9 @@ fn interface_delays_are_parsed_and_bounded() {
     let output = diagnostics(&[("cluster.toml", &format!("{WEB}[interface.eth0]\ndown_delay = \"256s\"\n"))]);
     assert!(output.contains("`down_delay` is longer than 255s"), "{output}");
     for (line, expected) in [
-        ("eth0 256", "k.conf:2:6: an interface delay must be between 0 and 255 seconds"),
-        ("eth0 1 2 3", "k.conf:2:1: expected `INTERFACE DOWN_DELAY [UP_DELAY]`"),
-        ("eth0", "k.conf:2:1: expected `INTERFACE DOWN_DELAY [UP_DELAY]`"),
+        ("eth0 256", "k.conf:2:6: warning: an interface delay must be between 0 and 255 seconds"),
+        ("eth0 1 2 3", "k.conf:2:10: warning: unexpected `3`"),
+        ("eth0", "k.conf:2:1: warning: expected `INTERFACE DOWN_DELAY [UP_DELAY]`"),
     ] {
         let output = diagnostics(&[("k.conf", &format!("interface_up_down_delays {{\n{line}\n}}\n"))]);
         assert!(output.contains(expected), "{line}: {output}");

@@ -1,17 +1,18 @@
 //! Tests of the preprocessor, quoting and includes.
 
-use super::*;
+use super::preprocessor::Preprocessor;
+use super::token::{Token, tokenize};
 use crate::config::diagnostic::{Diagnostic, ParseContext};
 use crate::config::source::{Disk, MemoryFiles, SourceFile};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Returns the statements as lines of `keyword|argument { ... }`, and the diagnostics with their positions.
+/// Returns the tokens as lines of `keyword|argument { ... }`, and the diagnostics with their positions.
 fn parse_in(directory: &Path, text: &str) -> (String, Vec<String>) {
     let cx = ParseContext::new(Disk);
     let file = Arc::new(SourceFile { path: directory.join("k.conf"), text: text.to_owned() });
-    let rendered = render(&parse(&file, "lb1", &cx));
+    let rendered = render(&file, &cx);
     let diagnostics = match cx.finish(Some) {
         Ok(warnings) => warnings,
         Err(errors) => errors.iter().cloned().collect(),
@@ -24,17 +25,16 @@ fn parse_in(directory: &Path, text: &str) -> (String, Vec<String>) {
     (rendered, diagnostics.iter().map(describe).collect())
 }
 
-fn render(statements: &[Statement]) -> String {
-    let mut text = String::new();
-    for Statement { head, arguments, block } in statements {
-        let words: Vec<_> = [head].into_iter().chain(arguments).map(|word| word.value.as_str()).collect();
-        text += &words.join("|");
-        if let Some(block) = block {
-            text += &format!(" {{\n{}}}", render(block));
+fn render(file: &Arc<SourceFile>, cx: &ParseContext) -> String {
+    let render_token = |token| match token {
+        Token::Words(head, arguments) => {
+            arguments.iter().fold(head.value, |text, word| format!("{text}|{}", word.value)) + "\n"
         }
-        text += "\n";
-    }
-    text
+        Token::Open(_) => "{\n".to_owned(),
+        Token::Close(_) => "}\n".to_owned(),
+    };
+    let lines = Preprocessor::new(file, "lb1", cx).flat_map(|line| tokenize(&line, cx));
+    lines.map(render_token).collect::<String>().replace("\n{", " {")
 }
 
 fn expand(text: &str) -> String {
@@ -110,23 +110,26 @@ fn recursive_or_malformed_input_is_reported_at_its_source() {
     );
     let bomb = "$A=${B}${B}${B}${B}\n$B=${C}${C}${C}${C}\n$C=${D}${D}${D}${D}\n$D=${E}${E}${E}${E}\n$E=${F}${F}${F}${F}\n$F=x\na ${A}";
     assert_eq!(diagnostics(bomb), ["k.conf:7:3: the expansion of `F` is recursive or too large"]);
-    assert_eq!(diagnostics("~SEQ(A,1,0,9) a"), ["k.conf:1:1: invalid sequence or list"]);
-    assert_eq!(diagnostics("~SEQ(A,10,1,5) a"), ["k.conf:1:1: invalid sequence or list"]);
-    assert_eq!(diagnostics("~SEQ(A,1 a"), ["k.conf:1:1: unclosed parenthesis"]);
-    assert_eq!(diagnostics("~LST({A,B},{1,2,3}) a"), ["k.conf:1:1: invalid sequence or list"]);
+    assert_eq!(diagnostics("~SEQ(A,1,0,9) a"), ["k.conf:1:1: invalid sequence or list; the line is ignored"]);
+    assert_eq!(diagnostics("~SEQ(A,10,1,5) a"), ["k.conf:1:1: invalid sequence or list; the line is ignored"]);
+    assert_eq!(diagnostics("~SEQ(A,1 a"), ["k.conf:1:1: unclosed parenthesis; the line is ignored"]);
+    assert_eq!(diagnostics("~LST({A,B},{1,2,3}) a"), ["k.conf:1:1: invalid sequence or list; the line is ignored"]);
     assert_eq!(
         diagnostics("~SEQ(A,999999999) @lb2 a"),
         ["k.conf:1:18: the configuration expands to more than 500000 lines"]
     );
     assert_eq!(
         diagnostics("a ${_RANDOM 1 2}"),
-        ["k.conf:1:3: `_RANDOM` is not supported, because its value would change on every reload"]
+        ["k.conf:1:3: `_RANDOM` would change on every reload; its minimum, 1, is used"]
     );
     assert_eq!(
         diagnostics("a ${B} ${B}"),
         ["k.conf:1:3: undefined parameter `B` is left unexpanded, as in keepalived"]
     );
-    assert_eq!(diagnostics("$N=x\n\n  a \"${N}"), ["k.conf:3:5: unclosed quote"]);
+    assert_eq!(
+        diagnostics("$N=x\n\n  a \"${N}"),
+        ["k.conf:3:5: unclosed quote; the rest of the line is ignored, as in keepalived"]
+    );
     // An empty line ends a definition.
     assert_eq!(expand("$N= \\\n a \\\n\nb \n$N"), "b\na\n");
 }
@@ -141,7 +144,7 @@ fn latin_1_comment_is_decoded() {
 #[test]
 fn memory_source_has_no_environment() {
     let cx = ParseContext::new(MemoryFiles::from_iter([("k.conf", "a ${_ENV CARGO_PKG_NAME}")]));
-    parse(&cx.read(Path::new("k.conf")).unwrap(), "lb1", &cx);
+    render(&cx.read(Path::new("k.conf")).unwrap(), &cx);
     assert!(cx.diagnostics()[0].message.starts_with("undefined parameter `_ENV CARGO_PKG_NAME`"));
 }
 
@@ -155,7 +158,7 @@ fn includes_are_read_from_memory() {
     ];
     let cx = ParseContext::new(MemoryFiles::from_iter(files));
     let file = cx.read(Path::new("/etc/k.conf")).unwrap();
-    assert_eq!(render(&parse(&file, "lb1", &cx)), "a\nb\nc\n");
+    assert_eq!(render(&file, &cx), "a\nb\nc\n");
     assert_eq!(cx.finish(Some).unwrap(), []);
 }
 
@@ -195,7 +198,7 @@ fn includes_follow_keepalived_path_and_check_rules() {
             assert_eq!(read(&format!("{keyword} {pattern}")).1, no_match(pattern), "{keyword}");
         }
     }
-    let quoted = "k.conf:1:1: remove the quotes from \"c.inc\": keepalived treats them as part of the path";
+    let quoted = "k.conf:1:1: the quotes are part of the path \"c.inc\"; the include is skipped, as in keepalived";
     assert_eq!(read("include \"c.inc\"").1, [quoted]);
     assert_eq!(read("includea conf.d/{c.inc,*.none}").1, none);
     assert_eq!(read("includem {x,y}").1, no_match("{x,y}"));
@@ -207,7 +210,7 @@ fn includes_follow_keepalived_path_and_check_rules() {
     assert_eq!(read("includew conf.d/*.none").1, ["k.conf:1:1: no file matches `conf.d/*.none`"]);
     assert_eq!(read("includeb conf.d/{c.inc,d}").1, ["k.conf:1:1: no file matches `conf.d/d`"]);
     assert_eq!(read("include_check match\ninclude none").1, ["k.conf:2:1: no file matches `none`"]);
-    assert_eq!(read("include_check mach").1, ["k.conf:1:1: unknown `include_check` option `mach`"]);
+    assert_eq!(read("include_check mach").1, ["k.conf:1:1: unknown `include_check` option `mach`; it is ignored"]);
     write("conf.d/x.run", "x\n");
     std::fs::set_permissions(dir.path().join("conf.d/x.run"), PermissionsExt::from_mode(0o755)).unwrap();
     let skipped = "k.conf:1:1: ./conf.d/x.run is skipped because it is executable, as in keepalived";
@@ -234,5 +237,8 @@ fn includes_follow_keepalived_path_and_check_rules() {
     assert_eq!(read(&many).1, ["long:1:1: the configuration expands to more than 500000 lines"]);
     // An error in an included file is reported in that file.
     write("wrong.conf", "\n x \"y\n");
-    assert_eq!(read("include wrong.conf").1, ["wrong.conf:2:4: unclosed quote"]);
+    assert_eq!(
+        read("include wrong.conf").1,
+        ["wrong.conf:2:4: unclosed quote; the rest of the line is ignored, as in keepalived"]
+    );
 }

@@ -93,11 +93,14 @@ fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses>
                 None => cx.error(&word.span, "the family must be inet or inet6"),
             },
             (range, _, Some(port)) => match expand_range(range) {
+                Some(ips) if ips.len() > MAX_RANGE_SIZE => {
+                    let message = format!("`{range}` has more than {MAX_RANGE_SIZE} addresses");
+                    return cx.refuse(Diagnostic::error(line.span(), message).help("match the range with a `fwmark`"));
+                }
                 Some(ips) => listen.extend(ips.into_iter().map(|ip| line.spanned(SocketAddr::new(ip, port)))),
                 None => {
-                    let help =
-                        format!("use the form 10.0.0.3-10 or 10.0.0.8/29, with at most {MAX_RANGE_SIZE} addresses");
-                    cx.report(Diagnostic::error(line.span(), format!("invalid address range `{range}`")).help(help));
+                    let error = Diagnostic::error(line.span(), format!("invalid address range `{range}`"));
+                    cx.report(error.help("use the form 10.0.0.3-10 or 10.0.0.8/29"));
                 }
             },
             _ => cx.error(line.span(), SYNTAX),
@@ -111,7 +114,8 @@ fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses>
 }
 
 /// Lists the addresses of `10.0.0.3`, `10.0.0.3-10`, `10.0.0.3-10.0.1.5` or `10.0.0.8/29`. As in keepalived, a prefix
-/// must have no host bits set, and includes its network and broadcast addresses.
+/// must have no host bits set, and includes its network and broadcast addresses. The list stops after it
+/// exceeds [`MAX_RANGE_SIZE`].
 fn expand_range(text: &str) -> Option<Vec<IpAddr>> {
     let bounds = if let Some((first, last)) = text.split_once('-') {
         let first = first.parse().ok()?;
@@ -126,7 +130,7 @@ fn expand_range(text: &str) -> Option<Vec<IpAddr>> {
         _ => return None,
     };
     let addresses: Vec<_> = range.take(MAX_RANGE_SIZE + 1).collect();
-    (1..=MAX_RANGE_SIZE).contains(&addresses.len()).then_some(addresses)
+    (!addresses.is_empty()).then_some(addresses)
 }
 
 /// Replaces the last octet of an IPv4 address (decimal), or the last group of an IPv6 address (hexadecimal).
@@ -164,18 +168,8 @@ mod tests {
         assert_eq!(summary("2001:db8::2-9"), expected("2001:db8::2", "2001:db8::9", 8));
         assert_eq!(summary("2001:db8::10/124"), expected("2001:db8::10", "2001:db8::1f", 16));
         assert_eq!(summary("2001:db8::1/128"), expected("2001:db8::1", "2001:db8::1", 1));
-        for invalid in [
-            "10.0.0.9-3",
-            "10.0.0.9/29",
-            "10.0.0.0/19",
-            "10.0.0.0/33",
-            "0.0.0.0/0",
-            "2001:db8::/64",
-            "::/129",
-            "::/0",
-            "10.0.0.1-::2",
-            "/24",
-        ] {
+        assert_eq!(summary("::/0"), expected("::", "::1000", MAX_RANGE_SIZE + 1));
+        for invalid in ["10.0.0.9-3", "10.0.0.9/29", "10.0.0.0/33", "::/129", "10.0.0.1-::2", "/24"] {
             assert_eq!(summary(invalid), None, "{invalid}");
         }
     }

@@ -66,15 +66,18 @@ fn timers_and_garp_settings_match_keepalived() {
 }
 
 #[test]
-fn invalid_timers_and_garp_settings_are_rejected() {
+fn invalid_timers_and_garp_settings_are_reported() {
     for (line, expected) in [
         ("preempt_delay 1001", "`preempt_delay` is longer than 1000s"),
         ("preempt_delay soon", "`preempt_delay` must be a number of seconds"),
         ("down_timer_adverts 101", "`down_timer_adverts` must be between 0 and 100"),
         ("lower_prio_no_advert maybe", "`lower_prio_no_advert` must be true or false"),
-        ("garp_master_repeat 5 {\n}", "`garp_master_repeat` does not take a block"),
-        ("garp_master_repeat x", "`garp_master_repeat` must be a whole number"),
-        ("garp_master_repeet 5", "unknown keyword `garp_master_repeet` / did you mean `garp_master_repeat`?"),
+        ("garp_master_repeat 5 {\n}", "unexpected `{`"),
+        ("garp_master_repeat x", "`x` is not a whole number"),
+        (
+            "garp_master_repeet 5",
+            "unknown keyword `garp_master_repeet`; the line is ignored / did you mean `garp_master_repeat`?",
+        ),
     ] {
         let report = errors(&format!("{INSTANCE}{line}\n}}\n"));
         assert!(report.contains(expected), "{line}: {report}");
@@ -104,15 +107,15 @@ fn unicast_and_source_settings_match_keepalived() {
     assert_eq!((without_peers.source, without_peers.unicast), (Some(ip(1)), None));
     assert_eq!(warnings, ["without `unicast_peer`, advertisements are sent by multicast, as in keepalived"]);
     for (line, expected) in [
-        ("unicast_peer", "`unicast_peer` needs a block in braces"),
+        ("unicast_peer", "`unicast_peer` has no `{`"),
         ("unicast_peer { lb2 }", "`lb2` is not an IP address"),
-        ("unicast_peer { 10.0.0.2 min_ttl x }", "`min_ttl` must be between 0 and 255"),
-        ("unicast_peer { 10.0.0.2 min_tll 1 }", "unknown keyword `min_tll` / did you mean `min_ttl`?"),
-        ("unicast_peer { fe80::1 }", "`fe80::1` has a different address family than the group"),
-        ("unicast_peer { 10.0.0.100 }", "`10.0.0.100` is a VIP of this group"),
-        ("unicast_src_ip x", "`unicast_src_ip` must be an IP address"),
-        ("unicast_fault_no_peer", "`unicast_fault_no_peer` needs at least one"),
-        ("unicast_fault_no_peer\nunicast_src_ip 10.0.0.1", "`unicast_fault_no_peer` needs at least one"),
+        ("unicast_peer { 10.0.0.2 min_ttl x }", "expected `min_ttl` or `max_ttl` and a number"),
+        ("unicast_peer { 10.0.0.2 min_tll 1 }", "expected `min_ttl` or `max_ttl` and a number"),
+        ("unicast_peer { fe80::1 }", "`fe80::1` has a different address family than the instance"),
+        ("unicast_peer { 10.0.0.100 }", "`10.0.0.100` is a VIP of this instance; the peer is ignored"),
+        ("unicast_src_ip x", "`x` is not an IP address"),
+        ("unicast_fault_no_peer", "this node never becomes MASTER"),
+        ("unicast_fault_no_peer\nunicast_src_ip 10.0.0.1", "this node never becomes MASTER"),
     ] {
         let report = errors(&format!("{INSTANCE}{line}\n}}\n"));
         assert!(report.contains(expected), "{line}: {report}");

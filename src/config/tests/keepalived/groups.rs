@@ -49,7 +49,7 @@ fn invalid_track_groups_are_reported() {
     for (blocks, expected) in [
         (
             "static_ipaddress {\n10.2.0.1/24 dev eth2 track_group neer\n}\n",
-            "`track_group neer` is not defined / did you mean `near`?",
+            "`track_group neer` is not defined; the option is ignored / did you mean `near`?",
         ),
         ("static_ipaddress {\n10.2.0.1/24 dev eth2 track_group\n}\n", "`track_group` needs a value"),
         (
@@ -58,7 +58,7 @@ fn invalid_track_groups_are_reported() {
         ),
         ("track_group none {\n}\n", "`track_group none` has no instances"),
         ("track_group x {\ngroup {\nc\n}\n}\n", "`vrrp_instance c` is not defined"),
-        ("track_group x {\ngruop {\na\n}\n}\n", "unknown keyword `gruop` / did you mean `group`?"),
+        ("track_group x {\ngruop {\na\n}\n}\n", "unknown keyword `gruop`; the line is ignored / did you mean `group`?"),
     ] {
         let report = diagnostics(&[("k.conf", &format!("{GROUPS}{blocks}"))]);
         assert!(report.contains(expected), "{blocks}: {report}");
@@ -86,7 +86,7 @@ fn garp_group_interfaces_share_a_rate_limit() {
     assert_eq!(rate_limit("b"), (Duration::from_millis(500), None), "inherited from `global_defs`");
     for (block, expected) in [
         ("interface eth0", "`garp_group` needs `garp_interval` or `gna_interval`"),
-        ("garp_interval 1", "`garp_group` has no interfaces"),
+        ("garp_interval 1", "`garp_group` needs `interfaces`"),
         ("garp_interval 1\ninterface eth0\ninterface eth0", "`eth0` is already in a `garp_group`"),
     ] {
         let report = diagnostics(&[("k.conf", &format!("{GROUPS}garp_group {{\n{block}\n}}\n"))]);

@@ -56,8 +56,7 @@ vrrp_instance api {
 }
 virtual_server 198.51.100.1 80 {
     real_server 10.0.5.11 80 {
-        ANY_CHECK {
-        }
+        ANY_CHECK
     }
 }
 ";
@@ -83,7 +82,7 @@ fn settings_that_would_bypass_the_guard_are_rejected() {
     for (line, expected) in [
         ("    use_ipvlan\n", "use_ipvlan"),
         ("    use_vmac_addr\n", "separate virtual MAC for `203.0.113.11`"),
-        ("    advert_int never\n", "advert_int"),
+        ("    use_vmac 02:00:00:00:00:01\n", "a custom virtual MAC address"),
     ] {
         let report = diagnostics(&[("hamesh.toml", GUARD), ("keepalived.conf", &with_line(line))]);
         assert!(report.contains(expected) && !report.contains("warning"), "{report}");
@@ -95,6 +94,14 @@ fn guard_uses_the_first_top_level_net_namespace() {
     let namespace = |text: &str| load_files(&[("hamesh.toml", GUARD), ("keepalived.conf", text)]).net_namespace;
     assert_eq!(namespace(&format!("net_namespace blue\n{KEEPALIVED}net_namespace red\n")).as_deref(), Some("blue"));
     assert_eq!(namespace(&KEEPALIVED.replace("    no_such_keyword\n", "    net_namespace blue\n")), None);
+}
+
+#[test]
+fn guard_fences_the_vips_that_keepalived_finds_in_a_malformed_file() {
+    let text =
+        KEEPALIVED.replace("vrrp_instance api {", "}\nvrrp_instance api").replace("192.0.2.10/24", "192.0.2.10/99 x");
+    let config = load_files(&[("hamesh.toml", GUARD), ("keepalived.conf", &text)]);
+    assert_eq!(config.instances["api"].addresses, ["192.0.2.10/32".parse().unwrap()]);
 }
 
 #[test]

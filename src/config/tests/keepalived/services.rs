@@ -195,17 +195,16 @@ fn virtual_server_is_standalone_unless_one_instance_has_all_its_traffic() {
 }
 
 #[test]
-fn invalid_virtual_servers_are_rejected() {
+fn invalid_virtual_servers_are_reported() {
     let errors_with_instance = |text: &str| errors(&format!("{INSTANCE}}}\n{text}"));
     assert_eq!(
         errors_with_instance(
-            "virtual_server group x {\n}\nvirtual_server_group y {\n 10.0.0.9-3 80\n 10.0.0.9/29 80\n 10.0.0.0/19\n 10.0.0.0/33\n}\n"
+            "virtual_server group x {\n}\nvirtual_server_group y {\n 10.0.0.9-3 80\n 10.0.0.9/29 80\n}\n"
         ),
-        "k.conf:8:22: `virtual_server_group x` is not defined / did you mean `y`?\n\
-         k.conf:11:2: invalid address range `10.0.0.9-3` / use the form 10.0.0.3-10 or 10.0.0.8/29, with at most 4096 addresses\n\
-         k.conf:12:2: invalid address range `10.0.0.9/29` / use the form 10.0.0.3-10 or 10.0.0.8/29, with at most 4096 addresses\n\
-         k.conf:13:2: invalid address range `10.0.0.0/19` / use the form 10.0.0.3-10 or 10.0.0.8/29, with at most 4096 addresses\n\
-         k.conf:14:2: invalid address range `10.0.0.0/33` / use the form 10.0.0.3-10 or 10.0.0.8/29, with at most 4096 addresses\n"
+        "k.conf:8:22: warning: `virtual_server_group x` is not defined; the block is ignored, as in keepalived\n\
+         k.conf:10:22: warning: `virtual_server_group y` is empty; the block is ignored, as in keepalived\n\
+         k.conf:11:2: warning: invalid address range `10.0.0.9-3`; the line is ignored / use the form 10.0.0.3-10 or 10.0.0.8/29\n\
+         k.conf:12:2: warning: invalid address range `10.0.0.9/29`; the line is ignored / use the form 10.0.0.3-10 or 10.0.0.8/29\n"
     );
     assert_eq!(
         errors_with_instance(
@@ -227,19 +226,22 @@ fn invalid_virtual_servers_are_rejected() {
 }
 "
         ),
-        "k.conf:9:10: `lb_algo` must be one of rr, wrr, lc, wlc, lblc, lblcr, dh, sh, mh, sed, nq, fo, ovf, twos / did you mean `wrr`?\n\
-         k.conf:10:10: expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`\n\
-         k.conf:11:2: unknown keyword `protokol` / did you mean `protocol`?\n\
-         k.conf:12:2: `rs_init_notifies` is not supported\n\
-         k.conf:15:10: `weight` must be between 0 and 2147483647\n\
-         k.conf:17:15: unknown keyword `connect_porc` / did you mean `connect_port`?\n\
-         k.conf:21:16: `99` is not an HTTP status code or range / for example 200 or 200-299\n"
+        "k.conf:9:10: warning: `lb_algo` must be one of rr, wrr, lc, wlc, lblc, lblcr, dh, sh, mh, sed, nq, fo, ovf, twos; wlc is used, as in keepalived / did you mean `wrr`?\n\
+         k.conf:10:10: warning: expected `TUN [type ipip|gue port N|gre] [nocsum|csum|remcsum]`; ipip is used, as in keepalived\n\
+         k.conf:11:2: warning: unknown keyword `protokol`; the line is ignored / did you mean `protocol`?\n\
+         k.conf:12:2: warning: `rs_init_notifies` has no effect / use `alpha`, which runs `notify_up` after a server's first successful check\n\
+         k.conf:15:10: warning: `weight` must be between 0 and 2147483647; the line is ignored\n\
+         k.conf:17:15: warning: unknown keyword `connect_porc`; the line is ignored / did you mean `connect_port`?\n\
+         k.conf:19:14: warning: server `10.0.5.11:80` is listed twice; the first is used, as in keepalived\n\
+         k.conf:21:16: warning: `99` is not an HTTP status code or range; the word is ignored / for example 200 or 200-299\n"
     );
 }
 
 #[test]
 fn virtual_server_has_keepalived_defaults() {
-    let config = load_conf(&format!("{INSTANCE}}}\nvirtual_server 10.0.0.100 53 {{\n persistence_timeout\n}}\n"));
+    let config = load_conf(&format!(
+        "{INSTANCE}}}\nvirtual_server 10.0.0.100 53 {{\n persistence_timeout\n real_server 10.1.0.1 {{ }}\n}}\n"
+    ));
     let service = &config.services["10.0.0.100:53/udp"];
     assert_eq!((service.scheduler, service.persistence), ("wlc", Some(Duration::from_secs(360))));
     let warnings: Vec<&str> = config.warnings.iter().map(|warning| warning.message.as_str()).collect();

@@ -85,9 +85,9 @@ fn only_the_address_owner_may_ignore_adverts() {
 }
 
 #[test]
-fn strict_mode_rejects_unicast_and_adjusts_ipv6() {
+fn strict_mode_warns_about_unicast_and_adjusts_ipv6() {
     let report = diagnostics(&[("k.conf", &instance("strict_mode\nunicast_peer {\n10.0.0.2\n}", "10.0.0.1"))]);
-    assert!(report.contains("`v` is in strict mode: `unicast_peer` is not allowed"), "{report}");
+    assert!(report.contains("`v` is in strict mode: `unicast_peer` is used nevertheless"), "{report}");
     let (ipv6, warnings) = load_with_globals("", "strict_mode\nversion 2", "2001:db8::1");
     assert_eq!(ipv6.version, Version::V3);
     assert_eq!(
