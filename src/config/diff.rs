@@ -1,7 +1,6 @@
 //! Compares the running configuration with a newly loaded one.
 
 use super::diagnostic::Diagnostic;
-use super::format::FileFormat;
 use super::schema::Config;
 use super::source::SourceFile;
 use std::collections::BTreeMap;
@@ -84,7 +83,7 @@ pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
         earlier.map(|warning| &warning.span.file).any(|old| old.path == file.path && !is_shorter(&file.text, &old.text))
     };
     // A truncated TOML file has syntax errors instead.
-    let is_toml = |file: &SourceFile| FileFormat::detect(&file.text) != FileFormat::Keepalived;
+    let is_toml = |file: &SourceFile| new.cluster_file.as_ref().is_some_and(|cluster| cluster.path == file.path);
     let mut suspects = new.warnings.iter().filter(|warning| warning.suggests_truncation());
     suspects.find(|Diagnostic { span, .. }| !is_toml(&span.file) && !was_accepted(&span.file))
 }

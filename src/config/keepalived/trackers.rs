@@ -52,9 +52,7 @@ impl Weight {
             }
             None => self.reverse,
         };
-        let fallback = format!("{} is used", self.value);
-        let value = cx.recover(fallback, || value::leading_number(number, "`weight`", -max..=max, cx));
-        let value = value.unwrap_or(self.value);
+        let value = value::leading_number(number, "`weight`", -max..=max, cx)?;
         Some(Self { value, reverse })
     }
 }

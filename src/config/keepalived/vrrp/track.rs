@@ -16,7 +16,11 @@ pub(super) fn parse_list(list: &Statement, trackers: &Trackers, tracks: &mut Vec
         let Some((target, inherited)) = resolve(list.keyword(), &line.head, trackers, cx) else { continue };
         let weight = match line.arguments.as_slice() {
             [] => Some(inherited),
-            [word, rest @ ..] if word.value == "weight" => inherited.overridden(word, rest, MAX_PRIORITY_WEIGHT, cx),
+            [word] if word.value == "weight" => cx.fail(&word.span, "`weight` needs a value"),
+            [word, rest @ ..] if word.value == "weight" => {
+                let parse = || inherited.overridden(word, rest, MAX_PRIORITY_WEIGHT, cx);
+                Some(cx.recover(format!("{} is used, as in keepalived", inherited.value), parse).unwrap_or(inherited))
+            }
             [word, ..] => {
                 report_unexpected(word, &[KeywordSet("weight")], cx);
                 None
