@@ -127,7 +127,7 @@ fn parse_script(block: &Statement, scripts: &Scripts, cx: &ParseContext) -> Opti
             "script" | "user" => {}
             "interval" => interval = script_duration(line, cx).unwrap_or(interval),
             "timeout" => timeout = script_duration(line, cx),
-            "weight" => weight = Weight::parse(line, MAX_PRIORITY_WEIGHT, cx).unwrap_or(weight),
+            "weight" => weight = script_weight(line, cx).unwrap_or(weight),
             "rise" => rise = count(line),
             "fall" => fall = count(line),
             "init_fail" => init_fail = true,
@@ -136,6 +136,16 @@ fn parse_script(block: &Statement, scripts: &Scripts, cx: &ParseContext) -> Opti
     }
     let (command, timeout) = (scripts.parse_check(block, "script", cx)?, timeout.unwrap_or(interval));
     Some(Tracker { object: TrackScript { command, interval, timeout, rise, fall, init_fail }, weight })
+}
+
+/// keepalived applies even a weight that is out of range, which gives the lowest or highest priority.
+fn script_weight(line: &Statement, cx: &ParseContext) -> Option<Weight> {
+    let weight = Weight::parse(line, i32::MAX, cx)?;
+    let value = weight.value.clamp(-MAX_PRIORITY_WEIGHT, MAX_PRIORITY_WEIGHT);
+    if value != weight.value {
+        cx.warn(line.span(), format!("`weight` is out of range; {value} is used, which has the same effect"));
+    }
+    Some(Weight { value, ..weight })
 }
 
 /// Returns `None` for 0, which selects the default.

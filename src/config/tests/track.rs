@@ -126,7 +126,10 @@ fn process_and_file_tracking_are_parsed() {
         assert_eq!(config.instances["v"].track, [expected]);
     }
     let output = diagnostics(&[("k.conf", &format!("vrrp_track_process q {{\nprocess x\n}}\n{instance}"))]);
-    assert!(output.contains("`vrrp_track_process p` is not defined; the line is ignored / did you mean `q`?"), "{output}");
+    assert!(
+        output.contains("`vrrp_track_process p` is not defined; the line is ignored / did you mean `q`?"),
+        "{output}"
+    );
 }
 
 #[test]

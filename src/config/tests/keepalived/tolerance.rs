@@ -62,6 +62,13 @@ fn text_after_a_value_is_ignored() {
 }
 
 #[test]
+fn script_weight_out_of_range_does_not_cause_fault() {
+    let script = "vrrp_script s {\nscript /bin/true\nweight -300\n}\n";
+    let config = load_conf(&format!("{script}{INSTANCE}track_script {{ s }}\n}}\n"));
+    assert_eq!(config.instances["VI_1"].track[0].weight, -253);
+}
+
+#[test]
 fn closing_brace_of_an_unknown_block_ends_the_enclosing_block() {
     let config = load_conf(&format!("{INSTANCE}tuning {{\nnopreempt\n}}\npriority 150\n}}\n"));
     let instance = &config.instances["VI_1"];

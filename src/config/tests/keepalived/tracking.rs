@@ -47,9 +47,17 @@ fn tracked_scripts_and_interfaces_have_keepalived_defaults() {
 #[test]
 fn invalid_tracking_is_reported() {
     let cases = [
-        (SCRIPT, "track_script {\nchek\n}", "`vrrp_script chek` is not defined; the line is ignored / did you mean `chk`?"),
+        (
+            SCRIPT,
+            "track_script {\nchek\n}",
+            "`vrrp_script chek` is not defined; the line is ignored / did you mean `chk`?",
+        ),
         (SCRIPT, "track_script {\nchk weight 300\n}", "`weight` must be between -254 and 254"),
-        (SCRIPT, "track_script {\nchk wieght 3\n}", "unknown keyword `wieght`; the line is ignored / did you mean `weight`?"),
+        (
+            SCRIPT,
+            "track_script {\nchk wieght 3\n}",
+            "unknown keyword `wieght`; the line is ignored / did you mean `weight`?",
+        ),
         ("vrrp_script x {\nscript \"/x\"\ninterval 0.001\n}\n", "", "`interval` must be at least 10ms"),
     ];
     for (script, instance, expected) in cases {
