@@ -24,7 +24,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
@@ -41,7 +40,8 @@ const FETCH_ATTEMPTS: usize = 4;
 const UNKNOWN_CA: u8 = 48;
 /// TLS alert `certificate_expired`.
 const CERTIFICATE_EXPIRED: u8 = 45;
-const ICMP_TIMEOUT: Duration = Duration::from_millis(500);
+/// The probes must span more than a second, because Linux limits ICMP errors to one per second and peer.
+const ICMP_PROBES: usize = 6;
 
 /// The settings of the joining node.
 #[derive(Clone, Debug)]
@@ -304,17 +304,20 @@ async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
     let probe = async {
         let socket = UdpSocket::bind((local, 0)).await?;
         socket.connect(address).await?;
-        socket.send(&[0]).await?;
-        socket.ready(Interest::ERROR).await?;
-        socket.take_error()?.map_or(Ok(()), Err)
+        for _ in 0..ICMP_PROBES {
+            // Fails with the error that an earlier packet has caused.
+            socket.send(&[0]).await?;
+            sleep(RETRY_INTERVAL).await;
+        }
+        io::Result::Ok(())
     };
-    match timeout(ICMP_TIMEOUT, probe).await {
-        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+    match probe.await {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             "connection refused: nothing listens on the port, or a firewall rejects it".into()
         }
-        Ok(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => "blocked by a firewall".into(),
-        Ok(Err(error)) => error.to_string(),
-        Ok(Ok(())) | Err(_) => "timed out: a firewall blocks the port, or the host is down".into(),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => "blocked by a firewall".into(),
+        Err(error) => error.to_string(),
+        Ok(()) => "timed out: a firewall blocks the port, or the host is down".into(),
     }
 }
 
