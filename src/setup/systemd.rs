@@ -83,7 +83,8 @@ fn systemctl(arguments: &[&str]) -> Result<String> {
 }
 
 fn run(program: &str, arguments: &[&str]) -> Result<String> {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
+    // Both services have native units. Synchronising keepalived's SysV links has no effect under systemd, but can fail.
+    let output = Command::new(program).args(arguments).env("SYSTEMCTL_SKIP_SYSV", "1").stdin(Stdio::null()).output();
     let output = output.with_context(|| format!("cannot run {program}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "`{program} {}` failed: {}", arguments.join(" "), stderr.trim());

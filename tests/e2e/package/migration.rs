@@ -60,7 +60,7 @@ fn start_services(node: &Container) -> Result<()> {
     let frontend = format!("frontend web\n mode http\n timeout client 5s\n bind :80\n {response}\n");
     node.write("/etc/haproxy/haproxy.cfg", frontend)?;
     write_check(node, "pidof haproxy > /dev/null")?;
-    node.bash("systemctl start haproxy; systemctl enable --now keepalived").map(drop)
+    node.bash("systemctl start haproxy; SYSTEMCTL_SKIP_SYSV=1 systemctl enable --now keepalived").map(drop)
 }
 
 /// Starts a pair in which lb1 is MASTER, and a client.
@@ -88,7 +88,7 @@ fn under_traffic<T>(client: &TcpClient, label: &str, server: &str, step: impl Fn
 
 /// Requires the state of `unit` and its enablement, such as `active enabled`.
 fn ensure_unit(node: &Container, unit: &str, expected: &str) -> Result<()> {
-    let state = node.bash(&format!("echo $(systemctl is-active {unit}) $(systemctl is-enabled {unit})"))?;
+    let state = node.bash(&format!("echo $(systemctl is-active {unit}) $(systemctl show {unit} -P UnitFileState)"))?;
     ensure!(state.trim() == expected, "{unit} on {} is {state}, expected {expected}", node.name());
     Ok(())
 }
@@ -137,7 +137,7 @@ fn pair_with_nopreempt_is_migrated_master_first(lab: &Fixture) -> Result<()> {
     lb1.write("/etc/default/keepalived", "DAEMON_ARGS=\"-D -f /etc/keepalived/edge.conf -i first\"\n")?;
     lb1.write("/etc/keepalived/edge.conf", &conf)?;
     let client = start_pair(lab, [(&lb1, "# The unit requires this file.\n"), (&lb2, &conf)])?;
-    lb2.bash("systemctl disable keepalived")?;
+    lb2.bash("SYSTEMCTL_SKIP_SYSV=1 systemctl disable keepalived")?;
 
     let migrate = under_traffic(&client, "migrate the MASTER first", "lb2", || next_command(&lb1, "hamesh migrate"))?;
     under_traffic(&client, "migrate the new MASTER", "lb1", || lb2.bash(&migrate))?;
