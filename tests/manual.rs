@@ -1,4 +1,4 @@
-//! Validates the configuration examples and relative links in `README.md` and `deploy/docs/`.
+//! Validates the configuration examples and relative links in `README.md`, `deploy/docs/` and `deploy/examples/`.
 //!
 //! Every fenced `toml` and `keepalived` block must load without errors:
 //!
@@ -20,6 +20,8 @@ use tempfile::TempDir;
 use toml::{Table, Value};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+/// Has a directory with a `README.md` and a `cluster.toml` for each recipe.
+const RECIPES: &str = "deploy/examples";
 
 /// The node that loads `cluster.toml` and `keepalived.conf` examples.
 const NODE_FIXTURE: &str = r#"
@@ -60,6 +62,40 @@ fn relative_links_resolve() -> Result<()> {
 }
 
 #[test]
+fn recipes_are_valid_and_match_their_pages() -> Result<()> {
+    let loader = ExampleLoader::new()?;
+    let index = Page::read(&Path::new(ROOT).join(RECIPES).join("README.md"))?;
+    for recipe in fs::read_dir(Path::new(ROOT).join(RECIPES))? {
+        let recipe = recipe?;
+        if recipe.path().is_dir() {
+            let name = recipe.file_name().display().to_string();
+            assert!(index.links_to(&format!("{name}/README.md")), "the index does not link to {name}");
+            check_recipe(&loader, &recipe.path()).with_context(|| format!("recipe {name}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that `cluster.toml` loads, that the page shows it unchanged if at all, and that the page links to every file.
+fn check_recipe(loader: &ExampleLoader, directory: &Path) -> Result<()> {
+    let page = Page::read(&directory.join("README.md"))?;
+    let cluster = fs::read_to_string(directory.join("cluster.toml"))?;
+    loader.load_file(FileKind::Cluster, &cluster)?;
+    for block in page.blocks.iter().filter(|block| FileKind::from_comment(&block.text).is_some()) {
+        ensure!(block.text == cluster, "{}: differs from cluster.toml", page.location(block.line));
+    }
+    for file in fs::read_dir(directory)? {
+        let file = file?;
+        let name = file.file_name().display().to_string();
+        ensure!(
+            file.path().is_dir() || name == "README.md" || page.links_to(&name),
+            "the page does not link to {name}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn invalid_examples_and_links_are_reported_by_line() -> Result<()> {
     let text = "# Title
 ```toml
@@ -89,7 +125,7 @@ unknown_keyword
 
 fn read_manual() -> Result<Vec<Page>> {
     let mut pages = Vec::new();
-    let mut pending = vec![Path::new(ROOT).join("README.md"), Path::new(ROOT).join("deploy/docs")];
+    let mut pending = Vec::from(["README.md", "deploy/docs", RECIPES].map(|path| Path::new(ROOT).join(path)));
     while let Some(path) = pending.pop() {
         if path.is_dir() {
             for entry in fs::read_dir(&path)? {
@@ -154,6 +190,10 @@ impl Page {
 
     fn location(&self, line: usize) -> String {
         format!("{}:{line}", self.path.strip_prefix(ROOT).unwrap_or(&self.path).display())
+    }
+
+    fn links_to(&self, target: &str) -> bool {
+        self.prose.iter().any(|(_, line)| line.contains(&format!("]({target})")))
     }
 
     /// The anchors that GitHub generates for the headings. Repeated headings get the suffixes `-1`, `-2` and so on.

@@ -1,0 +1,6 @@
+hamesh:
+  hosts:
+    lb1:
+    lb2:
+    lb3:
+      hamesh_role: witness

@@ -1,0 +1,48 @@
+- name: Find the members
+  ansible.builtin.set_fact:
+    hamesh_members: >-
+      {{ ansible_play_hosts | map('extract', hostvars) | selectattr('hamesh_identity.stat.exists')
+         | map(attribute='inventory_hostname') | list }}
+
+# A node that is excluded or unreachable can be a member. A second cluster would serve the same VIPs.
+- name: Check that no cluster exists elsewhere
+  ansible.builtin.assert:
+    that: hamesh_members or groups[hamesh_group] | difference(ansible_play_hosts) | length == 0
+    fail_msg: No member is in this run. Include a member, or all hosts of the group to create the cluster.
+    quiet: true
+
+- name: Select the node that issues join tokens
+  ansible.builtin.set_fact:
+    hamesh_issuer: "{{ hamesh_members | first | default(groups[hamesh_group] | first) }}"
+
+# no_log keeps the join tokens out of Ansible's output and the nodes' journals.
+- name: Create or join the cluster
+  block:
+    - name: Create the cluster
+      ansible.builtin.command:
+        argv: "{{ ['hamesh', 'init'] + hamesh_setup_options }}"
+      changed_when: true
+      no_log: true
+      when: inventory_hostname == hamesh_issuer
+
+    - name: Create a join token
+      ansible.builtin.command: hamesh token --role {{ hamesh_role }} --ttl 15m
+      delegate_to: "{{ hamesh_issuer }}"
+      register: hamesh_token
+      changed_when: true
+      no_log: true
+      when: inventory_hostname != hamesh_issuer
+
+    - name: Join the cluster
+      ansible.builtin.command:
+        argv: "{{ ['hamesh', 'join', '-'] + hamesh_setup_options }}"
+        stdin: "{{ hamesh_token.stdout.split() | last }}"
+      changed_when: true
+      no_log: true
+      throttle: 1
+      when: inventory_hostname != hamesh_issuer
+
+  rescue:
+    - name: Report the error that no_log has hidden
+      ansible.builtin.fail:
+        msg: "{{ ansible_failed_result.stderr | default(ansible_failed_result.msg) }}"
