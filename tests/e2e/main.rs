@@ -10,6 +10,7 @@ mod interop;
 mod members;
 mod notify;
 mod package;
+mod recipe;
 mod testbed;
 mod track;
 mod vm;

@@ -13,6 +13,7 @@ pub mod network;
 mod nftables;
 mod node;
 mod pair;
+mod recipe;
 mod schedulers;
 mod standalone;
 mod table;
@@ -116,6 +117,12 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "nft"],
         checks: checks![standalone::every_director_with_a_lease_serves],
+    },
+    Boot {
+        name: "vm::lvs_direct_routing_recipe_balances_and_fails_over",
+        vm: GUEST,
+        programs: &["ip", "sysctl", "nginx"],
+        checks: checks![recipe::direct_routing_balances_and_fails_over],
     },
     Boot {
         name: "vm::every_forwarding_path_is_fenced",

@@ -100,7 +100,7 @@ fn enable_forwarding(host: &Host) -> Result<()> {
 }
 
 /// Creates a host and connects its `eth0` to a bridge of the router.
-fn attach_host(dir: &Path, name: &str, router: &Host, bridge: &str) -> Result<Host> {
+pub fn attach_host(dir: &Path, name: &str, router: &Host, bridge: &str) -> Result<Host> {
     let host = Host::new(name, dir)?;
     // A redirect would let replies bypass a NAT director.
     let redirects =

@@ -1,0 +1,70 @@
+//! The recipes for HAProxy and nginx.
+
+use super::{Fixture, create_cluster, renumber, run_section};
+use crate::recipe::{VIP, WEB_SERVERS};
+use anyhow::{Result, ensure};
+use hamesh_lab::container::Container;
+use hamesh_lab::wait::wait_for;
+use std::net::Ipv4Addr;
+
+const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 101);
+
+pub fn haproxy(lab: &Fixture) -> Result<()> {
+    let (nodes, _web) = install(lab, "haproxy")?;
+    let [lb1, lb2, _] = &nodes;
+    wait_served_by(lab, VIP, "lb1")?;
+
+    lb1.bash("systemctl stop haproxy")?;
+    wait_served_by(lab, VIP, "lb2")?;
+    // A hung HAProxy still has a process and accepts connections.
+    lb2.bash("systemctl kill --signal STOP haproxy")?;
+    wait_served_by(lab, VIP, "lb3")?;
+    lb2.bash("systemctl kill --signal CONT haproxy")?;
+    lb1.bash("systemctl start haproxy")?;
+    wait_served_by(lab, VIP, "lb1")
+}
+
+pub fn nginx(lab: &Fixture) -> Result<()> {
+    let (nodes, _web) = install(lab, "nginx")?;
+    let [lb1, _, lb3] = &nodes;
+    let wait_holders =
+        |first, second| wait_served_by(lab, VIP, first).and_then(|()| wait_served_by(lab, SECOND_VIP, second));
+    wait_holders("lb1", "lb2")?;
+
+    lb1.bash("systemctl stop nginx")?;
+    wait_holders("lb3", "lb2")?;
+    lb3.bash("systemctl stop nginx")?;
+    wait_holders("lb2", "lb2")?;
+    lb1.bash("systemctl start nginx")?;
+    wait_holders("lb1", "lb2")
+}
+
+/// Returns three nodes that run the recipe, and a host that has the addresses of both web servers.
+fn install(lab: &Fixture, recipe: &str) -> Result<([Container; 3], Container)> {
+    let nodes = lab.install(["lb1", "lb2", "lb3"])?;
+    renumber(lab, &nodes)?;
+    let [web] = lab.boot(["web"])?;
+    for address in WEB_SERVERS {
+        web.bash(&format!("ip address add {address}/24 dev eth0"))?;
+    }
+    web.write("/etc/nginx/sites-enabled/default", "server { listen 80; return 200 $server_addr; }")?;
+    web.bash("systemctl start nginx")?;
+    for node in &nodes {
+        run_section(node, recipe, "Install", "")?;
+    }
+    create_cluster(&nodes, "director")?;
+    Ok((nodes, web))
+}
+
+/// Waits until `node` proxies requests for `vip` to both web servers.
+fn wait_served_by(lab: &Fixture, vip: Ipv4Addr, node: &str) -> Result<()> {
+    // Requests on one connection reach the same nginx worker, which alternates between the servers.
+    let curl =
+        format!("curl -fsS --noproxy '*' -m 2 -w ' %header{{x-served-by}}\\n' http://{vip}/ http://{vip}/ | sort");
+    let expected = WEB_SERVERS.map(|server| format!("{server} {node}\n")).concat();
+    wait_for(&format!("{node} to serve {vip}"), || {
+        let replies = lab.client().bash(&curl)?;
+        ensure!(replies == expected, "the replies are {replies:?}");
+        Ok(())
+    })
+}
