@@ -36,6 +36,15 @@ fn each_node_resolves_its_own_values() {
 }
 
 #[test]
+fn auto_interface_needs_the_nodes_interface_or_a_matching_subnet() {
+    let cluster = ClusterConfig::from_toml(&WEB.replace("eth0", "auto")).unwrap();
+    let node = NodeConfig { interface: Some("ens5".into()), ..director("lb1", "r1") };
+    assert_eq!(cluster.resolve(&node).unwrap().instances["web"].interface, "ens5");
+    let error = cluster.resolve(&director("lb1", "r1")).unwrap_err().to_string();
+    assert!(error.contains("set `interface` in [node]"), "{error}");
+}
+
+#[test]
 fn resolve_matches_load_including_warnings() {
     let files = MemoryFiles::from_iter([("hamesh.toml", NODE), ("cluster.toml", &format!("{WEB}{PER_NODE}"))]);
     let loaded = load_from(files, Path::new("hamesh.toml")).unwrap();

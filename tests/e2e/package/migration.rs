@@ -19,6 +19,7 @@ pub fn cases() -> Vec<TestCase> {
         case("pair_with_witness_is_migrated_backup_first", pair_with_witness_is_migrated_backup_first),
         case("pair_with_nopreempt_is_migrated_master_first", pair_with_nopreempt_is_migrated_master_first),
         case("failed_migration_leaves_keepalived_running", failed_migration_leaves_keepalived_running),
+        case("interrupted_migration_and_crash_are_recovered", interrupted_migration_and_crash_are_recovered),
     ];
     cases.map(|case| case.needs(&["keepalived", "haproxy", "nft"])).into()
 }
@@ -173,4 +174,26 @@ fn failed_migration_leaves_keepalived_running(lab: &Fixture) -> Result<()> {
     write_check(&lb1, "true")?;
     let migrate = next_command(&lb2, "hamesh migrate")?;
     under_traffic(&client, "migrate after a failure", "lb1", || lb1.bash(&migrate)).map(drop)
+}
+
+fn interrupted_migration_and_crash_are_recovered(lab: &Fixture) -> Result<()> {
+    let [lb1, lb2] = lab.install(["lb1", "lb2"])?;
+    let [master, backup] = ["state MASTER\npriority 150", "state BACKUP\npriority 100"].map(keepalived_conf);
+    let client = start_pair(lab, [(&lb1, &master), (&lb2, &backup)])?;
+
+    under_traffic(&client, "complete an interrupted migration", "lb1", || {
+        lb1.bash("hamesh migrate & while systemctl is-active --quiet keepalived; do sleep 0.1; done; kill -KILL $!")?;
+        ensure_exit(&lb1, "systemctl is-enabled hamesh", 1, &["disabled"])?;
+        lb1.bash("while pidof keepalived; do sleep 0.1; done")?;
+        ensure_exit(&lb1, "hamesh migrate", 0, &["already a member", "lb1 is ready"])
+    })?;
+    ensure_unit(&lb1, "keepalived", "inactive disabled")?;
+
+    lb1.write("/run/systemd/system/hamesh.service.d/crash.conf", "[Service]\nRestart=no\n")?;
+    lb1.bash("systemctl daemon-reload; systemctl kill --signal KILL hamesh")?;
+    client.wait_reply_from("lb2")?;
+    under_traffic(&client, "roll back after a crash", "lb1", || {
+        ensure_exit(&lb1, ROLLBACK, 0, &["hamesh node remove lb1"])
+    })?;
+    ensure_only_keepalived(&lb1, "enabled")
 }

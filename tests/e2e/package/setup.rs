@@ -69,7 +69,10 @@ fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
     lb2.write("/etc/hamesh/hamesh.toml", &handwritten)?;
     ensure_exit(&lb2, &join, 0, &["second is ready"])?;
     ensure!(lb2.read("/etc/hamesh/hamesh.toml")? == handwritten, "join changed the existing file");
-    let foreign_join = next_command(&other, "hamesh init --vip 10.77.0.200/24")?;
+    let other_init = "hamesh init --vip 10.77.0.200/24";
+    let without_systemd = format!("unshare --mount sh -c 'mount -t tmpfs none /run/systemd; {other_init}'");
+    ensure_exit(&other, &without_systemd, 0, &["created cluster", "hamesh run --config"])?;
+    let foreign_join = next_command(&other, other_init)?;
 
     let fingerprint = |node: &Container| {
         Ok((node.bash("sha256sum /etc/hamesh/* /var/lib/hamesh/node.*")?, unit_property(node, "MainPID")?))
@@ -89,7 +92,7 @@ fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
 
     // The state after an interruption between the join and the start of the service.
     other.bash("systemctl disable --now hamesh; rm /etc/hamesh/hamesh.toml")?;
-    ensure_exit(&other, "hamesh init --vip 10.77.0.200/24", 0, &["already a member", "other is ready"])?;
+    ensure_exit(&other, other_init, 0, &["already a member", "other is ready"])?;
     ensure_property(&other, "UnitFileState", "enabled")
 }
 
