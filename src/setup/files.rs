@@ -84,7 +84,7 @@ pub fn node_toml(node: &Detected, source: VipSource<'_>) -> String {
     match source {
         VipSource::None => keys.push(("role", "witness".into())),
         VipSource::ClusterFile => {
-            keys.extend([("interface", node.interface.clone()), ("cluster", "cluster.toml".into())])
+            keys.extend([("interface", node.interface.clone()), ("cluster", "cluster.toml".into())]);
         }
         VipSource::Keepalived(path, id) => {
             keys.push(("keepalived_config", path.display().to_string()));
