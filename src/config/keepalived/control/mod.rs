@@ -11,6 +11,7 @@ mod literals;
 mod operation;
 mod scan;
 mod shell;
+mod variables;
 
 use super::lexer::Statement;
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span};

@@ -1,47 +1,21 @@
 //! Follows a command line through the scripts that it runs, and collects the commands that act on keepalived.
 
 use super::literals::{self, Literal};
-use super::operation::{Match, Operation, classify, file_name, is_daemon, is_pid_file, selects_daemon};
-use super::shell::{self, Command, Pipeline, Word};
+use super::operation::{Match, Operation, file_name, is_daemon, is_pid_file};
+use super::shell::{self, Pipeline, Word};
+use super::variables::{Invocation, Variables};
 use crate::config::diagnostic::ParseContext;
 use crate::config::source::SourceFile;
-use regex::{Captures, Regex};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 /// The rest of a longer script is not read.
 const MAX_SCRIPT_LEN: usize = 256 << 10;
 /// Limits the nesting of scripts and `sh -c`.
 const MAX_DEPTH: usize = 8;
-/// Limits the growth of a variable that is assigned to itself.
-const MAX_VALUE_LEN: usize = 4096;
-
-/// Words that can precede the program of a command.
-const RESERVED_WORDS: [&str; 10] = ["if", "then", "elif", "else", "while", "until", "do", "!", "{", "time"];
 const SHELLS: [&str; 7] = ["sh", "bash", "dash", "ash", "ksh", "zsh", "su"];
-/// Programs that run another one: the name, the options that take a value, and the number of leading operands.
-const WRAPPERS: [(&str, &[&str], usize); 13] = [
-    ("sudo", &["-u", "-g"], 0),
-    ("doas", &["-u"], 0),
-    ("env", &["-u"], 0),
-    ("exec", &[], 0),
-    ("eval", &[], 0),
-    ("nohup", &[], 0),
-    ("setsid", &[], 0),
-    ("busybox", &[], 0),
-    ("nice", &["-n"], 0),
-    ("xargs", &["-I", "-n", "-P"], 0),
-    ("timeout", &["-s", "-k"], 1),
-    ("flock", &["-w"], 1),
-    ("ssh", &["-p", "-i", "-o", "-l", "-F"], 1),
-];
-
-/// `$NAME`, `${NAME}`, `${NAME:-DEFAULT}`, and `{NAME}` in a Python f-string.
-static VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(r"\$([A-Za-z0-9_]+)|\$?\{([A-Za-z0-9_]+)(?::?[-=]([^}]*))?\}").expect("the pattern is valid")
-});
 
 /// A command that acts on keepalived.
 pub(super) struct Call {
@@ -65,31 +39,6 @@ pub(super) enum Position {
     Embedded,
 }
 
-/// An argument after the expansion of known variables.
-#[derive(Clone, Default)]
-struct Value {
-    text: String,
-    /// It contains keepalived's process IDs.
-    has_pids: bool,
-}
-
-/// A command after the expansion of known variables.
-struct Invocation<'a> {
-    /// The program and its arguments, each with the word that it came from.
-    argv: Vec<(Value, &'a Word)>,
-    wrappers: Vec<&'static str>,
-}
-
-impl Invocation<'_> {
-    fn program(&self) -> &str {
-        self.argv.first().map_or("", |(value, _)| &value.text)
-    }
-
-    fn arguments(&self) -> Vec<&str> {
-        self.argv.iter().skip(1).map(|(value, _)| value.text.as_str()).collect()
-    }
-}
-
 /// The place in a script that is being scanned.
 #[derive(Clone, Copy)]
 struct Scope<'a> {
@@ -104,8 +53,8 @@ pub(super) struct Scanner<'a> {
     cx: &'a ParseContext,
     /// The scripts that were scanned, by path and by the positions of the arguments that name keepalived. The value
     /// holds the variables that the script leaves to a caller that sources it.
-    visited: BTreeMap<(PathBuf, Vec<usize>), BTreeMap<String, Value>>,
-    variables: BTreeMap<String, Value>,
+    visited: BTreeMap<(PathBuf, Vec<usize>), Variables>,
+    variables: Variables,
     calls: Vec<Call>,
     /// The script files that were read.
     pub files: Vec<Arc<SourceFile>>,
@@ -113,12 +62,12 @@ pub(super) struct Scanner<'a> {
 
 impl<'a> Scanner<'a> {
     pub fn new(cx: &'a ParseContext) -> Self {
-        Self { cx, visited: BTreeMap::new(), variables: BTreeMap::new(), calls: Vec::new(), files: Vec::new() }
+        Self { cx, visited: BTreeMap::new(), variables: Variables::default(), calls: Vec::new(), files: Vec::new() }
     }
 
     /// Returns the calls in `command_line`, a program with quoted arguments, and in the scripts not yet scanned.
     pub fn scan(&mut self, command_line: &Arc<SourceFile>) -> Vec<Call> {
-        self.variables.clear();
+        self.variables = Variables::default();
         let scope = Scope { file: command_line, position: Position::Program, is_captured: false, depth: 0 };
         self.scan_shell(0..command_line.text.len(), scope);
         std::mem::take(&mut self.calls)
@@ -131,8 +80,10 @@ impl<'a> Scanner<'a> {
     }
 
     fn scan_pipeline(&mut self, pipeline: &Pipeline, scope: Scope<'_>) {
-        let invocations: Vec<_> = pipeline.iter().map(|command| self.expand_command(command)).collect();
-        if let Some((index, Match { operation, is_replaceable })) = self.classify_pipeline(pipeline, &invocations) {
+        let invocations: Vec<_> = pipeline.iter().map(|command| self.variables.expand_command(command)).collect();
+        if let Some((index, Match { operation, is_replaceable })) =
+            self.variables.classify_pipeline(pipeline, &invocations)
+        {
             let invocation = &invocations[index];
             // In `ps | grep | sudo xargs kill`, a replacement from `ps` onwards would lose the privileges.
             let is_replaceable =
@@ -155,37 +106,12 @@ impl<'a> Scanner<'a> {
                 let captured = Scope { is_captured: true, ..scope };
                 word.substitutions.iter().for_each(|pipeline| self.scan_pipeline(pipeline, captured));
             }
-            self.assign_variables(command, invocation);
+            self.variables.assign(command, invocation);
             match inline {
                 Some(word) => self.scan_inline(word, invocation.wrappers.contains(&"ssh"), scope),
                 None => self.scan_called_script(invocation, scope),
             }
         }
-    }
-
-    /// Returns the index of the first command that involves keepalived, and the effect of the pipeline from there on.
-    fn classify_pipeline(&self, pipeline: &Pipeline, invocations: &[Invocation<'_>]) -> Option<(usize, Match)> {
-        let mut found: Option<(usize, Match)> = None;
-        for (index, (command, invocation)) in pipeline.iter().zip(invocations).enumerate() {
-            let (program, arguments) = (invocation.program(), invocation.arguments());
-            let reads_pid_file = command.inputs.iter().any(|input| is_pid_file(&self.expand(input).text));
-            let is_piped = (found.is_some() || reads_pid_file) && invocation.wrappers.contains(&"xargs");
-            let has_pids = is_piped || invocation.argv.iter().any(|(value, _)| value.has_pids);
-            let lists_processes = matches!(file_name(invocations[0].program()), "ps" | "systemctl" | "docker");
-            let test = |is_replaceable| Match { operation: Operation::Test, is_replaceable };
-            found = match (found, classify(program, &arguments, has_pids)) {
-                (Some((first, _)), Some(effect)) => Some((first, effect)),
-                (None, Some(effect)) => Some((index, effect)),
-                (None, None) if reads_pid_file => Some((index, test(false))),
-                (None, None) if lists_processes && selects_daemon(program, &arguments) => Some((0, test(true))),
-                // `grep -v grep` only corrects the list. Any other filter changes the meaning of the exit status.
-                (Some((first, effect)), None) if effect.operation == Operation::Test && arguments != ["-v", "grep"] => {
-                    Some((first, test(false)))
-                }
-                (found, None) => found,
-            };
-        }
-        found
     }
 
     /// Scans the argument of `sh -c` where it stands, so that the offsets refer to the file.
@@ -209,15 +135,17 @@ impl<'a> Scanner<'a> {
         let positions: Vec<_> = (1..).zip(argv).filter(|(_, argument)| is_daemon(argument)).map(|(n, _)| n).collect();
         let key = (self.cx.files.canonical(&path), positions.clone());
         if let Some(defined) = self.visited.get(&key) {
-            return self.variables.extend(defined.clone().into_iter().filter(|_| is_sourced));
+            if is_sourced {
+                self.variables.extend(defined);
+            }
+            return;
         }
-        self.visited.insert(key.clone(), BTreeMap::new());
+        self.visited.insert(key.clone(), Variables::default());
         let Some(file) = self.cx.read_script(&path, MAX_SCRIPT_LEN) else { return };
         self.files.push(file.clone());
 
         let caller_variables = self.variables.clone();
-        let daemon = Value { text: "keepalived".to_owned(), has_pids: false };
-        self.variables.extend(positions.iter().map(|position| (position.to_string(), daemon.clone())));
+        positions.iter().for_each(|position| self.variables.set(position.to_string(), "keepalived".to_owned()));
         let first_line = file.text.lines().next().filter(|line| line.starts_with("#!")).unwrap_or_default();
         let scope = Scope { file: &file, position: Position::Shell, is_captured: false, depth: scope.depth + 1 };
         if is_python_or_perl(if has_interpreter { name } else { first_line }) {
@@ -248,7 +176,7 @@ impl<'a> Scanner<'a> {
     /// Scans each string of a Python or Perl script as a command, and then the strings of each statement together.
     fn scan_literals(&mut self, scope: Scope<'_>) {
         let (statements, variables) = literals::parse(&scope.file.text);
-        self.variables.extend(variables.into_iter().map(|(name, text)| (name, Value { text, has_pids: false })));
+        variables.into_iter().for_each(|(name, text)| self.variables.set(name, text));
         for statement in statements {
             let known_calls = self.calls.len();
             for Literal { text, contents, .. } in &statement {
@@ -275,75 +203,6 @@ impl<'a> Scanner<'a> {
             }
         }
     }
-
-    /// Records `NAME=VALUE` and `for NAME in VALUE ...`.
-    fn assign_variables(&mut self, command: &Command, invocation: &Invocation<'_>) {
-        if let ("for", [_, (name, _), _, values @ ..]) = (invocation.program(), invocation.argv.as_slice()) {
-            let text = Vec::from_iter(values.iter().map(|(value, _)| value.text.as_str())).join(" ");
-            let has_pids = values.iter().any(|(value, _)| value.has_pids);
-            self.variables.insert(name.text.clone(), Value { text, has_pids });
-        } else if matches!(invocation.program(), "" | "export" | "local" | "readonly" | "declare") {
-            for word in command.words.iter().filter(|word| is_assignment(&word.text)) {
-                let Value { text, has_pids } = self.expand(word);
-                let Some((name, text)) = text.split_once('=') else { continue };
-                // `$(which systemctl)` stands for the program.
-                let program = text.strip_prefix("$(which ").or_else(|| text.strip_prefix("`which "));
-                let text = program.map_or(text, |program| program.trim_end_matches([')', '`'])).to_owned();
-                self.variables.insert(name.to_owned(), Value { text, has_pids });
-            }
-        }
-    }
-
-    /// Expands the words of `command`, and removes those that precede the program.
-    fn expand_command<'c>(&self, command: &'c Command) -> Invocation<'c> {
-        let is_prefix = |word: &&Word| RESERVED_WORDS.contains(&word.text.as_str()) || is_assignment(&word.text);
-        let mut words = command.words.as_slice();
-        if let [first, _, rest @ ..] = words
-            && first.text == "function"
-        {
-            words = rest;
-        }
-        let mut argv = Vec::new();
-        for word in words.iter().skip_while(is_prefix) {
-            let value = self.expand(word);
-            if word.text.starts_with('$') && !value.text.contains(['$', '`']) && !value.has_pids {
-                let fields = value.text.split_whitespace();
-                argv.extend(fields.map(|field| (Value { text: field.to_owned(), has_pids: false }, word)));
-            } else {
-                argv.push((value, word));
-            }
-        }
-        let mut invocation = Invocation { argv, wrappers: Vec::new() };
-        while let Some((name, options, operands)) =
-            WRAPPERS.iter().find(|(name, ..)| *name == file_name(invocation.program()))
-        {
-            let arguments = invocation.arguments();
-            let mut skipped = 0;
-            while let Some(option) = arguments.get(skipped).filter(|word| word.starts_with('-') || is_assignment(word))
-            {
-                skipped += 1 + usize::from(options.contains(option));
-            }
-            invocation.argv.drain(..invocation.argv.len().min(1 + skipped + operands));
-            invocation.wrappers.push(name);
-        }
-        invocation
-    }
-
-    fn expand(&self, word: &Word) -> Value {
-        let mut has_pids = word.substitutions.iter().any(|pipeline| {
-            let invocations: Vec<_> = pipeline.iter().map(|command| self.expand_command(command)).collect();
-            self.classify_pipeline(pipeline, &invocations)
-                .is_some_and(|(_, effect)| effect.operation == Operation::Test)
-        });
-        let text = VARIABLE.replace_all(&word.text, |captures: &Captures<'_>| {
-            let name = captures.get(1).or(captures.get(2)).map_or("", |name| name.as_str());
-            let value = self.variables.get(name).filter(|value| value.text.len() <= MAX_VALUE_LEN);
-            has_pids |= value.is_some_and(|value| value.has_pids);
-            let default = captures.get(3).map_or(&captures[0], |default| default.as_str());
-            value.map_or(default, |value| &value.text).to_owned()
-        });
-        Value { text: text.into_owned(), has_pids }
-    }
 }
 
 /// The word that holds a script, as in `sh -c SCRIPT`, `eval SCRIPT` and `ssh HOST SCRIPT`.
@@ -354,11 +213,6 @@ fn inline_script<'a>(invocation: &Invocation<'a>) -> Option<&'a Word> {
         return words.next();
     }
     words.next().filter(|word| matches!(invocation.wrappers.last(), Some(&"eval" | &"ssh")) && word.text.contains(' '))
-}
-
-fn is_assignment(word: &str) -> bool {
-    let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    word.split_once('=').is_some_and(|(name, _)| is_name(name))
 }
 
 fn is_python_or_perl(interpreter: &str) -> bool {
