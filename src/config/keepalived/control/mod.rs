@@ -45,7 +45,9 @@ pub(super) fn report(mut scripts: Vec<(Statement, Vec<String>)>, config: &RawCon
         found.push((line, command_line, calls));
     }
 
-    let changes_state = |call: &Call| matches!(call.operation, Operation::Stop | Operation::Start | Operation::Restart);
+    let changes_state = |call: &Call| {
+        matches!(call.operation, Operation::Stop | Operation::Start | Operation::Restart | Operation::Computed)
+    };
     let advisor = Advisor {
         uses_fault_file: fault_file_user.is_some() || found.iter().flat_map(|(.., calls)| calls).any(changes_state),
         is_fault_file_tracked: untracking_instance(config).is_none(),
@@ -129,11 +131,15 @@ impl Advisor {
             Operation::Start => "the script starts keepalived, which would then compete with hamesh",
             Operation::Reload => "the script reloads keepalived, which does not reload hamesh",
             Operation::Dump => "the script requests a state dump from keepalived, which hamesh does not write",
+            Operation::Computed => "the script controls the keepalived service, which does not control hamesh",
             Operation::Test => "the script tests for a keepalived process, which does not exist under hamesh",
         };
         let command = self.replacement(call.operation);
         let mut help = match (&command, call.operation, call.position) {
             (None, ..) => "record the state in a notify script, or read it from `hamesh status --json`".to_owned(),
+            (Some(command), Operation::Computed, _) => {
+                format!("where the script stops keepalived, run instead:\n    {command}")
+            }
             (Some(command), Operation::Test, Position::Embedded) => {
                 format!("remove the code that depends on the process. To test that VRRP is active, use:\n    {command}")
             }
@@ -164,7 +170,7 @@ impl Advisor {
     /// A shell command with the effect of `operation` under both daemons. It contains no quotes.
     fn replacement(&self, operation: Operation) -> Option<String> {
         Some(match operation {
-            Operation::Stop => format!("echo 1 > {FAULT_FILE}"),
+            Operation::Stop | Operation::Computed => format!("echo 1 > {FAULT_FILE}"),
             Operation::Start => format!("echo 0 > {FAULT_FILE}"),
             // The pause lets another node take over. It runs in the background to outlast the script's timeout.
             Operation::Restart => format!("(echo 1 > {FAULT_FILE}; (sleep 5; echo 0 > {FAULT_FILE}) &)"),

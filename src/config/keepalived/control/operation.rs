@@ -30,6 +30,8 @@ pub(super) enum Operation {
     Dump,
     /// Finds its process, or tests whether it runs.
     Test,
+    /// Any of the above, chosen by a variable.
+    Computed,
 }
 
 /// A command that acts on keepalived.
@@ -51,16 +53,16 @@ pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Opt
         _ if operands.iter().any(|operand| matches!(*operand, "hamesh" | "hamesh.service")) => None,
         name if SERVICE_MANAGERS.contains(&name) => {
             let is_container = name.starts_with("docker") || name == "podman";
-            let verb = operands.iter().position(|operand| parse_verb(operand, arguments).is_some())?;
+            let verbs =
+                operands.iter().enumerate().filter_map(|(index, verb)| Some((index, parse_verb(verb, arguments)?)));
+            let (verb, operation) = verbs.min_by_key(|(_, operation)| *operation == Operation::Computed)?;
             let is_target = |operand: &&str| is_daemon(operand) || is_container && operand.contains("keepalived");
             let runs_inside = is_container && operands[..verb].iter().any(|operand| matches!(*operand, "exec" | "run"));
             let is_local = !runs_inside && !arguments.contains(&"-H");
             operands.iter().any(is_target).then_some(())?;
-            found(parse_verb(operands[verb], arguments)?, operands.len() == 2 && is_local)
+            found(operation, operands.len() == 2 && is_local)
         }
-        "keepalived" if program.contains("init.d/") || program.contains("rc.d/") => {
-            found(parse_verb(operands.first()?, arguments)?, true)
-        }
+        "keepalived" if is_service_manager(program) => found(parse_verb(operands.first()?, arguments)?, true),
         "keepalived" if program == "keepalived" || program.ends_with("bin/keepalived") => {
             let is_query = |argument: &&str| {
                 ["-v", "-h", "-t", "-T", "--version", "--help", "--config-test", "--signum", "--genhash"]
@@ -83,6 +85,18 @@ pub(super) fn classify(program: &str, arguments: &[&str], has_pids: bool) -> Opt
         "cat" | "head" | "pgrep" | "test" | "[" | "[[" if has_pid_file => found(Operation::Test, false),
         _ => None,
     }
+}
+
+/// Guesses the effect of a shell function from its name and arguments, as in `stop_service keepalived`.
+pub(super) fn classify_function(name: &str, arguments: &[&str]) -> Option<Operation> {
+    arguments.iter().any(|argument| is_daemon(argument)).then_some(())?;
+    let words = name.split(['_', '-']).chain(arguments.iter().copied());
+    words.filter_map(|word| parse_verb(word, arguments)).find(|operation| *operation != Operation::Computed)
+}
+
+/// Whether `program` belongs to the init system. Its source is not the operator's to change.
+pub(super) fn is_service_manager(program: &str) -> bool {
+    SERVICE_MANAGERS.contains(&file_name(program)) || program.contains("init.d/") || program.contains("rc.d/")
 }
 
 /// Whether a command selects keepalived from a list of processes, as in `ps ax | grep keepalived`.
@@ -143,6 +157,7 @@ fn parse_verb(verb: &str, arguments: &[&str]) -> Option<Operation> {
         "restart" | "try-restart" | "condrestart" => Operation::Restart,
         "reload" | "force-reload" | "reload-or-restart" | "try-reload-or-restart" => Operation::Reload,
         "status" | "is-active" | "show" | "pid" => Operation::Test,
+        _ if verb.starts_with('$') => Operation::Computed,
         _ => return None,
     })
 }

@@ -1,7 +1,7 @@
 //! Follows a command line through the scripts that it runs, and collects the commands that act on keepalived.
 
 use super::literals::{self, Literal};
-use super::operation::{Match, Operation, file_name, is_daemon, is_pid_file};
+use super::operation::{Match, Operation, classify_function, file_name, is_daemon, is_pid_file, is_service_manager};
 use super::shell::{self, Pipeline, Word};
 use super::variables::{Invocation, Variables};
 use crate::config::diagnostic::ParseContext;
@@ -86,8 +86,9 @@ impl<'a> Scanner<'a> {
         {
             let invocation = &invocations[index];
             // In `ps | grep | sudo xargs kill`, a replacement from `ps` onwards would lose the privileges.
-            let is_replaceable =
-                is_replaceable && !invocations[index + 1..].iter().any(|later| later.wrappers.contains(&"sudo"));
+            let is_replaceable = is_replaceable
+                && operation != Operation::Computed
+                && !invocations[index + 1..].iter().any(|later| later.wrappers.contains(&"sudo"));
             // The output of a test matters to whatever reads it.
             let is_read = scope.is_captured && operation == Operation::Test;
             let position = match (scope.position, invocation.wrappers.as_slice()) {
@@ -107,6 +108,12 @@ impl<'a> Scanner<'a> {
                 word.substitutions.iter().for_each(|pipeline| self.scan_pipeline(pipeline, captured));
             }
             self.variables.assign(command, invocation);
+            if let Some(operation) = classify_function(invocation.program(), &invocation.arguments())
+                && defines_function(&scope.file.text, invocation.program())
+            {
+                let (range, position) = (invocation.argv[0].1.range.start..command.end, Position::Embedded);
+                self.calls.push(Call { file: scope.file.clone(), range, operation, position });
+            }
             match inline {
                 Some(word) => self.scan_inline(word, invocation.wrappers.contains(&"ssh"), scope),
                 None => self.scan_called_script(invocation, scope),
@@ -131,6 +138,9 @@ impl<'a> Scanner<'a> {
         let has_interpreter = is_sourced || SHELLS.contains(&name) || is_python_or_perl(name);
         let mut argv = invocation.argv.iter().map(|(value, _)| value.text.as_str()).skip(has_interpreter.into());
         let Some(script) = argv.find(|argument| !argument.starts_with('-')) else { return };
+        if is_service_manager(script) {
+            return;
+        }
         let Some(path) = self.find_script(script, has_interpreter, scope.file) else { return };
         let positions: Vec<_> = (1..).zip(argv).filter(|(_, argument)| is_daemon(argument)).map(|(n, _)| n).collect();
         let key = (self.cx.files.canonical(&path), positions.clone());
@@ -213,6 +223,13 @@ fn inline_script<'a>(invocation: &Invocation<'a>) -> Option<&'a Word> {
         return words.next();
     }
     words.next().filter(|word| matches!(invocation.wrappers.last(), Some(&"eval" | &"ssh")) && word.text.contains(' '))
+}
+
+fn defines_function(script: &str, name: &str) -> bool {
+    script.lines().map(str::trim_start).any(|line| match line.strip_prefix("function ") {
+        Some(rest) => rest.split([' ', '(', '{']).next() == Some(name),
+        None => line.strip_prefix(name).is_some_and(|rest| rest.trim_start().starts_with("()")),
+    })
 }
 
 fn is_python_or_perl(interpreter: &str) -> bool {

@@ -94,6 +94,8 @@ fn replacement_keeps_the_rest_of_the_line() {
     ] {
         let expected = expected.replace("STOP", STOP);
         assert_eq!(replacement(&scan(line)[0]), Some(expected.as_str()), "{line}");
+        let syntax_check = std::process::Command::new("/bin/sh").args(["-n", "-c", &expected]).status();
+        assert!(syntax_check.unwrap().success(), "{expected}");
         let conf = format!(
             "{FAULT_FILE}{}",
             tracking("/etc/check").replace("track_script", "track_file {\nvrrp_fault\n}\ntrack_script")
@@ -107,6 +109,10 @@ fn command_with_further_meaning_is_reported_without_a_whole_line() {
     for (script, expected) in [
         ("systemctl stop nginx keepalived", &["stops"][..]),
         ("for s in nginx keepalived; do killall $s; done", &["stops"]),
+        ("stop_service() { systemctl stop $1; }\nstop_service nginx\nstop_service keepalived", &["stops"]),
+        ("function run { \"$@\"; }\nrun systemctl restart keepalived", &["restarts"]),
+        ("service keepalived $1", &["controls"]),
+        ("/etc/init.d/keepalived \"$action\"", &["controls"]),
         ("ssh -p 22 peer 'systemctl stop keepalived'", &["stops"]),
         ("[ $(ps -C keepalived --no-header | wc -l) -eq 0 ]", &["tests"]),
         ("[ -z \"$(pidof keepalived)\" ]", &["tests"]),
@@ -174,6 +180,13 @@ fn called_and_sourced_scripts_are_followed() {
     let found = findings(&tracking("\"/bin/bash /etc/check\""), &scripts);
     let places = found.iter().map(|warning| (warning.span.file.path.to_str().unwrap(), warning.span.line_column().0));
     assert_eq!(Vec::from_iter(places), [("/etc/stop", 2), ("/opt/a.py", 1)]);
+}
+
+#[test]
+fn scripts_of_the_init_system_are_not_followed() {
+    let scripts =
+        [("/etc/check", "/usr/sbin/service keepalived configtest"), ("/usr/sbin/service", "systemctl stop $1")];
+    assert_eq!(findings(&tracking("/etc/check"), &scripts), []);
 }
 
 #[test]
