@@ -323,6 +323,7 @@ impl Tracker {
 
 impl TrackingInstance {
     /// Returns `None` while a required first result is missing, unless another object has already caused FAULT.
+    #[expect(clippy::mutable_key_type, reason = "the cache inside a regular expression does not affect the order")]
     fn effect(&self, targets: &BTreeMap<TrackTarget, TargetState>) -> Option<TrackEffect> {
         let mut priority = i64::from(self.base_priority);
         let (mut incomplete, mut provisional, mut assumed_fault) = (false, false, false);
