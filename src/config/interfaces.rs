@@ -33,7 +33,7 @@ pub(super) fn list_addresses() -> Vec<InterfaceAddress> {
         // An IPv4 address is listed under its label, such as `eth0:1`.
         Some(InterfaceAddress { interface: entry.interface_name.split(':').next()?.to_owned(), address })
     });
-    let is_routable = |ip: IpAddr| !ip.is_loopback() && !super::syntax::is_ipv6_link_local(ip);
+    let is_routable = |ip: IpAddr| !ip.is_loopback() && !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
     entries.filter(|own| is_routable(own.address.addr())).collect()
 }
 
