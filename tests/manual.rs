@@ -28,6 +28,7 @@ const NODE_FIXTURE: &str = r#"
 [node]
 name = "lb1"
 listen = "198.18.0.1:7112"
+interface = "eth0"
 keepalived_id = "lb1"
 "#;
 
