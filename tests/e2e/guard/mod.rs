@@ -53,6 +53,7 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new("guard::firewall_change_keeps_owner", firewall_change_keeps_owner).needs(&["nft"]),
         TestCase::new("guard::stopped_keepalived_fails_over", stopped_keepalived_fails_over),
         TestCase::new("guard::killed_or_stopped_guard_fails_over", killed_or_stopped_guard_fails_over),
+        TestCase::new("guard::reload_accepts_typo_and_rejects_truncation", reload_accepts_typo_and_rejects_truncation),
         TestCase::new("guard::lost_quorum_closes_gate", lost_quorum_closes_gate),
         TestCase::new("guard::run_beside_keepalived_is_refused", run_beside_keepalived_is_refused),
         TestCase::new("guard::nopreempt_keeps_owner", nopreempt_keeps_owner),
@@ -96,6 +97,28 @@ fn firewall_change_keeps_owner(dir: &Path) -> Result<()> {
         run_on(fixture.host(0), "nft", &["add", "table", "inet", table])?;
         fixture.ensure_owner_stays(0, from)?;
     }
+    fixture.finish()
+}
+
+fn reload_accepts_typo_and_rejects_truncation(dir: &Path) -> Result<()> {
+    let fixture = Fixture::booted(dir)?;
+    let (host, from) = (fixture.host(0), Instant::now());
+    let file = keepalived::config_path(host);
+    let (path, valid) = (file.to_string_lossy(), fs::read_to_string(&file)?);
+    let program = hamesh().to_string_lossy();
+    run_on(host, &program, &["config", "check", "--strict", &path])?;
+
+    fs::write(&file, format!("{valid}\nstray text\n"))?;
+    fixture.cluster.command(0, &["reload"])?;
+    let output = run_on(host, &program, &["config", "check", &path])?;
+    ensure!(output.contains("unknown keyword `stray`"), "no warning: {output}");
+    ensure!(run_on(host, &program, &["config", "check", "--strict", &path]).is_err(), "--strict accepted a warning");
+
+    fs::write(&file, valid.trim_end().trim_end_matches('}'))?;
+    run_on(host, &program, &["config", "check", &path])?;
+    let error = fixture.cluster.command(0, &["reload"]).err().context("a truncated file was reloaded")?;
+    ensure!(format!("{error:#}").contains("may be truncated"), "{error:#}");
+    ensure_owned_since(&fixture.topology.observer, "lb1", from)?;
     fixture.finish()
 }
 
