@@ -300,8 +300,12 @@ impl ExampleLoader {
         };
         let path = directory.join("hamesh.toml");
         fs::write(&path, node)?;
-        hamesh::config::load(&path)?;
-        Ok(())
+        // Other warnings depend on the host, for example on whether a script exists.
+        let warnings = hamesh::config::load(&path)?.warnings;
+        match warnings.iter().find(|warning| warning.message.ends_with("the line is ignored")) {
+            Some(warning) => bail!("{warning}"),
+            None => Ok(()),
+        }
     }
 }
 

@@ -56,7 +56,10 @@ fn parse(block: &Statement, cx: &ParseContext) -> Option<GarpGroup> {
             _ => report_unexpected(&line.head, &[KEYWORDS], cx),
         }
     }
-    value::require(group.garp_interval.or(group.gna_interval), "garp_interval` or `gna_interval", block, cx)?;
+    if group.garp_interval.is_none() && group.gna_interval.is_none() {
+        let message = "`garp_group` needs `garp_interval` or `gna_interval`";
+        return cx.recover(value::BLOCK_IGNORED, || cx.fail(block.span(), message));
+    }
     value::require(group.interfaces.first(), "interfaces", block, cx)?;
     Some(group)
 }
