@@ -46,12 +46,12 @@ impl TimingOptions {
             "garp_master_delay" => self.garp_master_delay = delay(line, cx).or(self.garp_master_delay),
             "garp_master_repeat" => self.garp_master_repeat = repeat_count(line, 1, cx).or(self.garp_master_repeat),
             "garp_master_refresh" => {
-                self.garp_master_refresh = limited_delay(MAX_GARP_REFRESH, line, cx).or(self.garp_master_refresh)
+                self.garp_master_refresh = limited_delay(MAX_GARP_REFRESH, line, cx).or(self.garp_master_refresh);
             }
             "garp_master_refresh_repeat" => timing.garp.refresh_repeat = repeat_count(line, 1, cx).unwrap_or(1),
             "garp_lower_prio_delay" => self.garp_lower_prio_delay = delay(line, cx).or(self.garp_lower_prio_delay),
             "garp_lower_prio_repeat" => {
-                self.garp_lower_prio_repeat = repeat_count(line, 0, cx).or(self.garp_lower_prio_repeat)
+                self.garp_lower_prio_repeat = repeat_count(line, 0, cx).or(self.garp_lower_prio_repeat);
             }
             "garp_extra_if" | "vmac_garp_intvl" => self.garp_extra_if = extra_interval(line, cx).or(self.garp_extra_if),
             "garp_interval" => timing.garp.interval = delay(line, cx).unwrap_or_default(),

@@ -216,7 +216,7 @@ impl<'a> Preprocessor<'a> {
         match parse_repetition(&text) {
             Some(repetition) => self.inputs.push(Input::Repeat { repetition, rest }),
             None => {
-                self.cx.report(Diagnostic::warning(&span, "invalid sequence or list; the line is ignored").help(help))
+                self.cx.report(Diagnostic::warning(&span, "invalid sequence or list; the line is ignored").help(help));
             }
         }
     }

@@ -43,7 +43,7 @@ impl CheckOptions {
             "retry" => {
                 self.retry = value::number_ignoring_zero(line, u32::MAX, cx)
                     .map(|count| limit_retries(count, line, cx))
-                    .or(self.retry)
+                    .or(self.retry);
             }
             "delay_before_retry" => self.delay_before_retry = value::seconds(line, cx).or(self.delay_before_retry),
             "connect_timeout" => self.connect_timeout = value::positive_seconds(line, cx).or(self.connect_timeout),

@@ -66,7 +66,7 @@ pub(super) fn parse(
         match line.keyword() {
             "weight" => server.weight = value::number(line, 0..=MAX_WEIGHT, cx).unwrap_or(server.weight),
             "inhibit_on_failure" => {
-                server.inhibit_on_failure = value::boolean(line, cx).unwrap_or(server.inhibit_on_failure)
+                server.inhibit_on_failure = value::boolean(line, cx).unwrap_or(server.inhibit_on_failure);
             }
             "notify_up" => server.notify_up = globals.scripts.parse_notify(line, cx),
             "notify_down" => server.notify_down = globals.scripts.parse_notify(line, cx),
