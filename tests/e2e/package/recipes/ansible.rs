@@ -24,7 +24,7 @@ pub fn role(lab: &Fixture) -> Result<()> {
     let [lb1, lb2, lb3] = &nodes;
     renumber(lab, &nodes)?;
     for node in &nodes {
-        // The `apt` module would parse the machine's package lists in every run, which takes most of the test's time.
+        // The `apt` module would parse the machine's package lists in every run, which is slow.
         node.bash("rm -f /var/lib/apt/lists/*Packages*")?;
     }
     let playbook = Playbook::prepare(lab, &nodes)?;
