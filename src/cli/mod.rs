@@ -141,3 +141,36 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
     }
     Ok(ExitCode::SUCCESS)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the arguments of each `hamesh` line in a help text, up to a comment, a pipe or a redirection.
+    fn parse_examples(help: &str) -> Vec<Vec<&str>> {
+        let lines = help.lines().filter(|line| line.starts_with("  hamesh "));
+        lines
+            .map(|line| line.split_whitespace().take_while(|word| !word.starts_with(['#', '|', '<', '>'])).collect())
+            .collect()
+    }
+
+    fn check_examples(command: &clap::Command, path: &[&str]) {
+        let path = [path, &[command.get_name()]].concat();
+        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let examples = parse_examples(&help);
+        assert!(examples.iter().any(|example| example.starts_with(&path)), "`{}` has no example", path.join(" "));
+        for example in examples {
+            if let Err(error) = Command::try_parse_from(&example) {
+                assert_eq!(error.kind(), clap::error::ErrorKind::DisplayHelp, "{}: {error}", example.join(" "));
+            }
+        }
+        for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+            check_examples(subcommand, &path);
+        }
+    }
+
+    #[test]
+    fn every_command_has_valid_examples() {
+        check_examples(&Command::command(), &[]);
+    }
+}
