@@ -43,13 +43,17 @@ impl TimingOptions {
     pub fn parse_line(&mut self, line: &Statement, cx: &ParseContext) {
         let (keyword, timing) = (line.keyword(), &mut self.timing);
         match keyword.strip_prefix("vrrp_").unwrap_or(keyword) {
-            "garp_master_delay" => self.garp_master_delay = delay(line, cx).or(self.garp_master_delay),
+            "garp_master_delay" => {
+                self.garp_master_delay = whole_seconds(MAX_DELAY, line, cx).or(self.garp_master_delay);
+            }
             "garp_master_repeat" => self.garp_master_repeat = repeat_count(line, 1, cx).or(self.garp_master_repeat),
             "garp_master_refresh" => {
-                self.garp_master_refresh = limited_delay(MAX_GARP_REFRESH, line, cx).or(self.garp_master_refresh);
+                self.garp_master_refresh = whole_seconds(MAX_GARP_REFRESH, line, cx).or(self.garp_master_refresh);
             }
             "garp_master_refresh_repeat" => timing.garp.refresh_repeat = repeat_count(line, 1, cx).unwrap_or(1),
-            "garp_lower_prio_delay" => self.garp_lower_prio_delay = delay(line, cx).or(self.garp_lower_prio_delay),
+            "garp_lower_prio_delay" => {
+                self.garp_lower_prio_delay = whole_seconds(MAX_DELAY, line, cx).or(self.garp_lower_prio_delay);
+            }
             "garp_lower_prio_repeat" => {
                 self.garp_lower_prio_repeat = repeat_count(line, 0, cx).or(self.garp_lower_prio_repeat);
             }
@@ -110,11 +114,11 @@ impl TimingOptions {
 
 /// Parses seconds up to [`MAX_DELAY`].
 pub(super) fn delay(line: &Statement, cx: &ParseContext) -> Option<Duration> {
-    limited_delay(MAX_DELAY, line, cx)
+    limit_duration(MAX_DELAY, value::spanned_seconds(line, cx)?, line.keyword(), cx)
 }
 
-fn limited_delay(max: Duration, line: &Statement, cx: &ParseContext) -> Option<Duration> {
-    limit_duration(max, value::spanned_seconds(line, cx)?, line.keyword(), cx)
+fn whole_seconds(max: Duration, line: &Statement, cx: &ParseContext) -> Option<Duration> {
+    value::number(line, 0..=max.as_secs(), cx).map(Duration::from_secs)
 }
 
 /// Parses `[all] SECONDS`. `all` includes addresses without a virtual MAC, which hamesh always does.
@@ -122,7 +126,7 @@ fn extra_interval(line: &Statement, cx: &ParseContext) -> Option<Duration> {
     let mut line = line.clone();
     line.arguments.retain(|word| word.value != "all");
     value::optional_argument(&line, cx)?;
-    limited_delay(MAX_GARP_REFRESH, &line, cx)
+    whole_seconds(MAX_GARP_REFRESH, &line, cx)
 }
 
 /// Parses the number of GARPs in a burst, and clamps it to `min..=255`.

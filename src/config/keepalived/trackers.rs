@@ -126,7 +126,7 @@ fn parse_script(block: &Statement, scripts: &Scripts, cx: &ParseContext) -> Opti
         match line.keyword() {
             "script" | "user" => {}
             "interval" => interval = script_duration(line, cx).unwrap_or(interval),
-            "timeout" => timeout = script_duration(line, cx),
+            "timeout" => timeout = script_duration(line, cx).or(timeout),
             "weight" => weight = script_weight(line, cx).unwrap_or(weight),
             "rise" => rise = count(line),
             "fall" => fall = count(line),
@@ -148,16 +148,21 @@ fn script_weight(line: &Statement, cx: &ParseContext) -> Option<Weight> {
     Some(Weight { value, ..weight })
 }
 
-/// Returns `None` for 0, which selects the default.
+/// Parses a script's `interval` or `timeout`. As in keepalived, 0 means one second.
 fn script_duration(line: &Statement, cx: &ParseContext) -> Option<Duration> {
-    if value::decimal_seconds(&line.arguments.first().unwrap_or(&line.head).value).is_none() {
-        return value::number(line, 1..=u32::MAX, cx).map(|seconds| Duration::from_secs(seconds.into()));
+    let (keyword, word) = (line.keyword(), line.arguments.first().unwrap_or(&line.head));
+    match value::decimal_seconds(&word.value).filter(|duration| duration.subsec_nanos() > 0) {
+        Some(duration) if duration < MIN_SCRIPT_INTERVAL => {
+            cx.fail(&word.span, format!("`{keyword}` must be at least {MIN_SCRIPT_INTERVAL:?}"))
+        }
+        Some(duration) => {
+            cx.warn(&word.span, format!("keepalived 2.2.7 rounds `{keyword}` to whole seconds; {duration:?} is used"));
+            Some(duration)
+        }
+        None => {
+            value::number(line, 0..=value::MAX_TIMEOUT.as_secs(), cx).map(|seconds| Duration::from_secs(seconds.max(1)))
+        }
     }
-    let duration = value::spanned_seconds(line, cx).filter(|duration| !duration.value.is_zero())?;
-    if duration.value < MIN_SCRIPT_INTERVAL {
-        return cx.fail(&duration.span, format!("`{}` must be at least {MIN_SCRIPT_INTERVAL:?}", line.keyword()));
-    }
-    Some(duration.value)
 }
 
 fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackProcess>> {
@@ -171,6 +176,8 @@ fn parse_process(block: &Statement, cx: &ParseContext) -> Option<Tracker<TrackPr
             cx.warn(line.span(), "`quorum` exceeds `quorum_max`; this line is ignored, as in keepalived");
         };
         match line.keyword() {
+            "process" if !command.is_empty() => value::warn_duplicate(line, "process", cx),
+            "weight" if weight.value != 0 => value::warn_duplicate(line, "weight", cx),
             // Unlike `script`, a quoted argument is not split further.
             "process" => command = line.arguments.iter().map(|word| word.value.clone()).collect(),
             "param_match" => match line.arguments.first().map(|word| word.value.as_str()) {
@@ -207,6 +214,8 @@ fn parse_file(block: &Statement, config: &mut RawConfig, cx: &ParseContext) -> O
     let (mut path, mut weight, mut init) = (None, Weight { value: 1, reverse: false }, None);
     for line in block.children() {
         match line.keyword() {
+            "file" if path.is_some() => value::warn_duplicate(line, "file", cx),
+            "weight" if weight.value != 1 => value::warn_duplicate(line, "weight", cx),
             "file" => path = value::string(line, cx).map(PathBuf::from),
             // The range is wide because `FILE_CHECK` applies the weight to a real server.
             "weight" => weight = Weight::parse(line, i32::MAX, cx).unwrap_or(weight),

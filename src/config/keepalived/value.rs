@@ -16,6 +16,9 @@ use std::time::Duration;
 /// The fallback for an error that invalidates a whole block.
 pub(super) const BLOCK_IGNORED: &str = "the block is ignored, as in keepalived";
 
+/// keepalived stores timeouts as 32-bit numbers of microseconds.
+pub(super) const MAX_TIMEOUT: Duration = Duration::from_micros(u32::MAX as u64);
+
 /// Returns the first argument. keepalived does not start if it is missing.
 pub(super) fn argument(line: &Statement, cx: &ParseContext) -> Option<Word> {
     cx.without_recovery(|| optional_argument(line, cx))

@@ -81,29 +81,30 @@ pub(super) fn parse_groups(statements: &[Statement], cx: &ParseContext) -> BTree
 }
 
 fn parse_group(block: &Statement, cx: &ParseContext) -> Option<ServiceAddresses> {
-    const SYNTAX: &str = "expected `IP[-LAST] [PORT]`, `NETWORK/LENGTH [PORT]` or `fwmark N [inet|inet6]`";
     let name = value::argument(block, cx)?;
     let (mut listen, mut marks) = (Vec::new(), Vec::new());
     for line in block.children() {
-        let port = line.arguments.first().map_or(Some(0), |port| port.value.parse().ok());
-        match (line.keyword(), line.arguments.as_slice(), port) {
-            ("fwmark", [number], _) => marks.extend(parse_mark(number, None, cx)),
-            ("fwmark", [number, word], _) => match FAMILIES.iter().find(|(name, _)| *name == word.value) {
+        match (line.keyword(), line.arguments.as_slice()) {
+            ("fwmark", []) => cx.error(line.span(), "expected `fwmark N [inet|inet6]`"),
+            ("fwmark", [number]) => marks.extend(parse_mark(number, None, cx)),
+            ("fwmark", [number, word, ..]) => match FAMILIES.iter().find(|(name, _)| *name == word.value) {
                 Some((_, family)) => marks.extend(parse_mark(number, Some(*family), cx)),
                 None => cx.error(&word.span, "the family must be inet or inet6"),
             },
-            (range, _, Some(port)) => match expand_range(range) {
+            (range, arguments) => match expand_range(range) {
                 Some(ips) if ips.len() > MAX_RANGE_SIZE => {
                     let message = format!("`{range}` has more than {MAX_RANGE_SIZE} addresses");
                     return cx.refuse(Diagnostic::error(line.span(), message).help("match the range with a `fwmark`"));
                 }
-                Some(ips) => listen.extend(ips.into_iter().map(|ip| line.spanned(SocketAddr::new(ip, port)))),
+                Some(ips) => {
+                    let Some(port) = arguments.first().map_or(Some(0), |port| value::port(port, cx)) else { continue };
+                    listen.extend(ips.into_iter().map(|ip| line.spanned(SocketAddr::new(ip, port))));
+                }
                 None => {
                     let error = Diagnostic::error(line.span(), format!("invalid address range `{range}`"));
                     cx.report(error.help("use the form 10.0.0.3-10 or 10.0.0.8/29"));
                 }
             },
-            _ => cx.error(line.span(), SYNTAX),
         }
     }
     if listen.is_empty() && marks.is_empty() {

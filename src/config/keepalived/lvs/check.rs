@@ -10,6 +10,7 @@ use crate::config::keepalived::trackers::{BfdUsers, Trackers, Weight};
 use crate::config::keepalived::value;
 use crate::config::schema::{Check, DnsRecordType, MAX_REPLY_LENGTH, Probe, TlsFiles, UdpReply};
 use crate::config::syntax::{DNS_RECORD_TYPES, parse_domain, parse_helo_name, parse_payload, parse_reply_pattern};
+use std::time::Duration;
 
 pub(super) const KEYWORDS: KeywordSet =
     KeywordSet("TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK DNS_CHECK MISC_CHECK UDP_CHECK PING_CHECK FILE_CHECK BFD_CHECK");
@@ -64,6 +65,11 @@ fn parse_smtp(block: &Statement, mut options: CheckOptions, cx: &ParseContext) -
     if hosts.is_empty() {
         return vec![options.build(probe)];
     }
+    let message =
+        "only the `host` blocks are checked, with the enclosing options; keepalived 2.2.7 gives them no timeout";
+    cx.report(
+        Diagnostic::warning(hosts[0].span(), message).help("`host` is deprecated; use one `SMTP_CHECK` for each"),
+    );
     hosts.into_iter().map(|host| parse_basic(host, options.clone(), probe.clone(), cx)).collect()
 }
 
@@ -118,14 +124,15 @@ fn parse_misc(block: &Statement, mut options: CheckOptions, globals: &Globals, c
     for line in block.children() {
         match line.keyword() {
             "misc_path" | "user" => {}
-            "misc_timeout" => timeout = value::positive_seconds(line, cx).or(timeout),
+            "misc_timeout" => timeout = value::number(line, 0..=value::MAX_TIMEOUT.as_secs(), cx).or(timeout),
             "misc_dynamic" => dynamic = value::switch(line, cx),
             _ => options.parse_line(line, KeywordSet("misc_path misc_timeout misc_dynamic user"), cx),
         }
     }
     let command = globals.scripts.parse_check(block, "misc_path", cx)?;
     options.retry.get_or_insert(0);
-    options.connect_timeout = timeout.or(Some(options.interval()));
+    options.connect_timeout =
+        Some(timeout.filter(|seconds| *seconds > 0).map_or(options.interval(), Duration::from_secs));
     Some(options.build(Probe::Script { command, dynamic }))
 }
 

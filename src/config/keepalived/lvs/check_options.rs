@@ -46,7 +46,12 @@ impl CheckOptions {
                     .or(self.retry);
             }
             "delay_before_retry" => self.delay_before_retry = value::seconds(line, cx).or(self.delay_before_retry),
-            "connect_timeout" => self.connect_timeout = value::positive_seconds(line, cx).or(self.connect_timeout),
+            "connect_timeout" => match value::positive_seconds(line, cx) {
+                Some(timeout) if timeout > value::MAX_TIMEOUT => {
+                    cx.error(line.span(), format!("`connect_timeout` must be at most {:?}", value::MAX_TIMEOUT));
+                }
+                timeout => self.connect_timeout = timeout.or(self.connect_timeout),
+            },
             "warmup" => self.warmup = value::seconds(line, cx).or(self.warmup),
             _ => return false,
         }

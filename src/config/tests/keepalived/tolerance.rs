@@ -206,3 +206,21 @@ fn reload_detects_every_truncation_within_a_block() {
         assert_eq!(truncation(&old, &edited), None);
     }
 }
+
+#[test]
+fn text_after_a_group_port_or_garp_delay_is_ignored() {
+    let group = "virtual_server_group web {\n10.0.0.100 80;\n}\n";
+    let config =
+        load_conf(&format!("{group}virtual_server group web {{\nprotocol TCP\nreal_server 10.0.5.11 80 {{\n}}\n}}\n"));
+    let keys = config.services.values().flat_map(|service| &service.listen).map(ToString::to_string);
+    assert_eq!(Vec::from_iter(keys), ["TCP 10.0.0.100:80"]);
+    assert_eq!(load_instance("garp_master_delay 10;").0.timing.garp.delay, Duration::from_secs(10));
+}
+
+#[test]
+fn tracked_file_keeps_its_first_path_and_weight() {
+    let file = "track_file f {\nfile /a\nweight 2\nfile /b\nweight 3\n}\n";
+    let config = load_conf(&format!("{file}{INSTANCE}track_file {{\nf\n}}\n}}\n"));
+    let expected = Track { target: TrackTarget::File("/a".into()), weight: 2, reverse: false };
+    assert_eq!(config.instances["VI_1"].track, [expected]);
+}
