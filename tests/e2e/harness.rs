@@ -76,6 +76,11 @@ pub fn hamesh() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_hamesh"))
 }
 
+/// The seed of random faults and inputs. `HAMESH_TEST_SEED` selects another one.
+pub fn seed() -> Result<u64> {
+    env::var("HAMESH_TEST_SEED").map_or(Ok(1), |seed| seed.parse().context("HAMESH_TEST_SEED is not a number"))
+}
+
 /// Prints a latency for `tests/run bench recovery` to collect. Tests report latencies and never assert them.
 pub fn report_latency(label: &str, latency: Duration) {
     println!("latency: {label}: {} ms", latency.as_millis());

@@ -1,10 +1,10 @@
 //! Disks that are slow, full, failed or damaged. The data directory is moved to an ext4 file system on a loop device.
 
 use super::cgroup::{self, Cgroup};
-use super::fixture::{DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, SOAK_DURATION, Scenario, scenario, seed};
+use super::fixture::{DEFAULT_LEASE, Fixture, LB1, LB2, LB3, NODES, SOAK_DURATION, Scenario, scenario};
 use super::members::append_entries;
 use super::stalled::{Trigger, expect_handover, make_holder_lead};
-use crate::harness::TestCase;
+use crate::harness::{TestCase, seed};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::GROUP;
 use hamesh_lab::cluster::WITNESS;

@@ -1,7 +1,7 @@
 //! The cluster that every fault scenario starts from, and the checks that follow every scenario.
 
 use super::tokens::{RaftLogs, TokenSampler};
-use crate::harness::{TestCase, hamesh, report_latency};
+use crate::harness::{TestCase, hamesh, report_latency, seed};
 pub use crate::testbed::{LB1, LB2, LB3};
 use crate::vrrp::{ensure_no_director_overlap, ensure_owned_since};
 use anyhow::{Context, Result, ensure};
@@ -15,9 +15,9 @@ use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, VRID};
 use nix::mount::{MntFlags, umount2};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use std::{env, fs};
 
 /// All nodes, with the holder last, as in a rolling change.
 pub const NODES: [usize; 4] = [WITNESS, LB3, LB2, LB1];
@@ -54,11 +54,6 @@ pub fn extra_group(number: u8, addresses: &[&str], priorities: &str) -> String {
          priority = {{ {priorities} }}\n",
         VRID + number
     )
-}
-
-/// The seed of random faults. `HAMESH_TEST_SEED` selects another one.
-pub fn seed() -> Result<u64> {
-    env::var("HAMESH_TEST_SEED").map_or(Ok(1), |seed| seed.parse().context("HAMESH_TEST_SEED is not a number"))
 }
 
 /// Injects a fault and checks its effect. It may leave daemons stopped or frozen.

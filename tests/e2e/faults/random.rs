@@ -1,7 +1,7 @@
 //! Random pairs of faults. The VIP must be served while they last, whenever a quorum and a usable director remain.
 
-use super::fixture::{Fixture, LB1, LB3, NODES, TRACK_FAULT, scenario, seed};
-use crate::harness::TestCase;
+use super::fixture::{Fixture, LB1, LB3, NODES, TRACK_FAULT, scenario};
+use crate::harness::{TestCase, seed};
 use FaultKind::*;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::LAN_NIC;

@@ -3,6 +3,7 @@
 //! The outside router, called the peer, runs on the host `legacy`. No lease fences it, so it may briefly own the VIP
 //! together with a director. Two directors never may, and every case checks that.
 
+mod differential;
 mod election;
 mod fixture;
 mod hostile;
@@ -24,6 +25,7 @@ pub fn cases() -> Vec<TestCase> {
         vmac_addr::cases(),
         hostile::cases(),
         namespace::cases(),
+        differential::cases(),
     ]
     .into_iter()
     .flatten()
