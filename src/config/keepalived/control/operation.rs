@@ -121,7 +121,7 @@ pub(super) fn is_pid_file(path: &str) -> bool {
 
 /// Whether `name` is keepalived's program or service.
 pub(super) fn is_daemon(name: &str) -> bool {
-    let mut parts = file_name(name).trim_start_matches("snap.").split(['.', '@']);
+    let mut parts = file_name(name).trim_start_matches("snap.").trim_end_matches('*').split(['.', '@']);
     parts.next() == Some("keepalived") && matches!(parts.next_back(), None | Some("service" | "daemon"))
 }
 
@@ -129,7 +129,7 @@ pub(super) fn is_daemon(name: &str) -> bool {
 fn matches_daemon(pattern: &str) -> bool {
     let plain = pattern.replace(['[', ']', '^', '$', '*', '\\'], "");
     let mut names = plain.split('|').filter_map(|alternative| alternative.split_whitespace().next());
-    names.any(|name| is_daemon(name) || name == "keepalive")
+    names.any(|name| is_daemon(name) || name.starts_with("keep") && "keepalived".starts_with(name))
 }
 
 /// The arguments that are neither options nor the values of common options.

@@ -84,6 +84,9 @@ impl<'a> Scanner<'a> {
         if let Some((index, Match { operation, is_replaceable })) =
             self.variables.classify_pipeline(pipeline, &invocations)
         {
+            if operation == Operation::Test {
+                self.variables.assign_pids(&invocations);
+            }
             let invocation = &invocations[index];
             // In `ps | grep | sudo xargs kill`, a replacement from `ps` onwards would lose the privileges.
             let is_replaceable = is_replaceable
@@ -215,12 +218,15 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// The word that holds a script, as in `sh -c SCRIPT`, `eval SCRIPT` and `ssh HOST SCRIPT`.
+/// The word that holds a script, as in `sh -c SCRIPT`, `eval SCRIPT`, `trap SCRIPT` and `ssh HOST SCRIPT`.
 fn inline_script<'a>(invocation: &Invocation<'a>) -> Option<&'a Word> {
     let mut words = invocation.argv.iter().map(|(_, word)| *word);
     if SHELLS.contains(&file_name(invocation.program())) {
         words.find(|word| word.text.starts_with('-') && !word.text.starts_with("--") && word.text.ends_with('c'))?;
         return words.next();
+    }
+    if invocation.program() == "trap" {
+        return words.nth(1);
     }
     words.next().filter(|word| matches!(invocation.wrappers.last(), Some(&"eval" | &"ssh")) && word.text.contains(' '))
 }

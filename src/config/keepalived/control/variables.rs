@@ -12,7 +12,7 @@ const MAX_VALUE_LEN: usize = 4096;
 /// Words that can precede the program of a command.
 const RESERVED_WORDS: [&str; 10] = ["if", "then", "elif", "else", "while", "until", "do", "!", "{", "time"];
 /// Programs that run another one: the name, the options that take a value, and the number of leading operands.
-const WRAPPERS: [(&str, &[&str], usize); 13] = [
+const WRAPPERS: [(&str, &[&str], usize); 14] = [
     ("sudo", &["-u", "-g"], 0),
     ("doas", &["-u"], 0),
     ("env", &["-u"], 0),
@@ -20,6 +20,7 @@ const WRAPPERS: [(&str, &[&str], usize); 13] = [
     ("eval", &[], 0),
     ("nohup", &[], 0),
     ("setsid", &[], 0),
+    ("systemd-run", &["-u", "--unit", "-p"], 0),
     ("busybox", &[], 0),
     ("nice", &["-n"], 0),
     ("xargs", &["-I", "-n", "-P"], 0),
@@ -86,6 +87,14 @@ impl Variables {
                 let text = program.map_or(text, |program| program.trim_end_matches([')', '`'])).to_owned();
                 self.0.insert(name.to_owned(), Value { text, has_pids });
             }
+        }
+    }
+
+    /// Records the variables of each `read` in a pipeline that yields keepalived's process IDs.
+    pub fn assign_pids(&mut self, invocations: &[Invocation<'_>]) {
+        let reads = invocations.iter().filter(|invocation| invocation.program() == "read");
+        for name in reads.flat_map(Invocation::arguments).filter(|argument| !argument.starts_with('-')) {
+            self.0.insert(name.to_owned(), Value { text: format!("${name}"), has_pids: true });
         }
     }
 

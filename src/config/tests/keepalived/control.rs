@@ -32,6 +32,18 @@ fn verbs(warnings: &[Diagnostic]) -> Vec<&str> {
 }
 
 #[test]
+fn indirect_stops_are_found() {
+    for line in [
+        "read pid < /run/keepalived.pid; kill $pid",
+        "pgrep keepalived | while read -r pid; do kill $pid; done",
+        "trap 'killall keepalived' ERR",
+        "systemd-run --no-block systemctl stop keepalived",
+    ] {
+        assert!(verbs(&scan(&format!("#!/bin/sh\n{line}\n"))).contains(&"stops"), "{line}");
+    }
+}
+
+#[test]
 fn common_ways_to_stop_keepalived_are_replaced() {
     for line in [
         "systemctl stop keepalived",
@@ -46,6 +58,8 @@ fn common_ways_to_stop_keepalived_are_replaced() {
         "killall -9 'keepalived'",
         "pkill -TERM -x keepalived",
         "pkill -u root -f /usr/sbin/keepalived",
+        "pkill keep",
+        "systemctl stop 'keepalived*'",
         "pkill -F /run/keepalived.pid",
         "kill $(cat /run/keepalived.pid)",
         "kill -15 \"$(< /var/run/keepalived.pid)\"",
