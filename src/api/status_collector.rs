@@ -75,7 +75,18 @@ impl StatusCollector {
             failover: failover.clone(),
         };
         let voters = effective.voters();
-        let builder = StatusBuilder { sources: self, config, state, voters, reachable, connectivity, facts, failover };
+        let peer_links = PeerLinks::from_gossip(live_facts(&facts).iter().map(|(node, values)| (*node, &**values)));
+        let builder = StatusBuilder {
+            sources: self,
+            config,
+            state,
+            voters,
+            reachable,
+            connectivity,
+            facts,
+            peer_links,
+            failover,
+        };
         let warnings = [
             builder.cluster_warnings(quorum),
             builder.identity_warnings(&metrics),
@@ -116,6 +127,7 @@ struct StatusBuilder<'a> {
     reachable: BTreeSet<NodeId>,
     connectivity: BTreeMap<NodeId, PeerConnectivity>,
     facts: BTreeMap<NodeId, NodeFacts>,
+    peer_links: PeerLinks,
     failover: Arc<FailoverStatus>,
 }
 
@@ -303,10 +315,8 @@ impl StatusBuilder<'_> {
 
     /// One warning per holder, standby and interface, however many VIPs are affected.
     fn lan_warnings(&self) -> Vec<Warning> {
-        let live = live_facts(&self.facts);
-        let peer_links = PeerLinks::from_gossip(live.iter().map(|(node, values)| (*node, &**values)));
         let mut affected: BTreeMap<_, Vec<&String>> = BTreeMap::new();
-        for (vip, links) in &peer_links.groups {
+        for (vip, links) in &self.peer_links.groups {
             for (standby, link) in links.iter().filter(|(_, link)| link.up) {
                 let isolated = match link.reachability {
                     LanReachability::Isolated => true,
@@ -376,13 +386,17 @@ impl StatusBuilder<'_> {
         for (sender, reason) in instance.recent_discards.within(now, PACKET_WARNING_DURATION) {
             warnings.push(InstanceWarning::AdvertsDiscarded { sender, reason: *reason });
         }
+        // A member's packets count as external until gossip has delivered its addresses.
+        let members = || self.peer_links.groups.get(name).into_iter().flat_map(BTreeMap::values);
         if let Some(conflict) = instance.conflict
+            && members().all(|member| member.mac != Some(conflict.mac))
             && now.since(conflict.last_seen) < PACKET_WARNING_DURATION
         {
             warnings.push(InstanceWarning::AddressConflict { mac: conflict.mac, address: conflict.address });
         }
         let has_holder = self.state.holder(self.config.group_of(name)).is_some();
-        for (sender, master) in instance.external_masters.within(now, PACKET_WARNING_DURATION) {
+        let senders = instance.external_masters.within(now, PACKET_WARNING_DURATION);
+        for (sender, master) in senders.filter(|(sender, _)| members().all(|member| member.address != Some(*sender))) {
             let (priority, accepted) = (master.priority, master.accepted);
             warnings.push(InstanceWarning::ExternalMaster { sender, priority, has_holder, accepted });
         }

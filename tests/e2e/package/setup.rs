@@ -46,6 +46,7 @@ fn four_commands_let_three_nodes_serve_a_vip(lab: &Fixture) -> Result<()> {
     let status = lb3.status()?;
     ensure!(status.nodes.iter().filter(|node| node.voter).count() == 3, "not all nodes vote: {status:?}");
     ensure!(status.vips[0].candidates.len() == 3, "not all nodes are candidates: {status:?}");
+    ensure!(!status.warnings.concat().contains("FOREIGN"), "a member is reported as external: {status:?}");
     lab.wait_owner("lb1")?;
     for node in ["lb2", "lb3", "lb1"] {
         lb1.bash(&format!("hamesh vip move main --to {node}"))?;
