@@ -310,6 +310,15 @@ impl StatusBuilder<'_> {
                 holder: grant.definition.clone(),
             }));
         }
+        let held = self.state.held_addresses();
+        for (name, instance) in &self.config.instances {
+            let mismatch = instance.definition().addresses.into_iter().find_map(|address| {
+                let remote = held.get(&address).filter(|group| self.config.instances_of(group).is_empty())?;
+                let holder = self.state.session_owner(self.state.holder(remote)?.sid);
+                Some(Warning::NameMismatch { local: name.clone(), remote: (*remote).clone(), holder, address })
+            });
+            warnings.extend(mismatch);
+        }
         warnings
     }
 

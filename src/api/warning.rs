@@ -59,6 +59,11 @@ pub enum Warning {
     #[error("{section} has no holder. Check why its candidates are ineligible")]
     NoHolder { section: String },
     #[error(
+        "vip.{local}: {holder} holds {address} under the name {remote}, so this node cannot take over. Use the same \
+         name on all nodes"
+    )]
+    NameMismatch { local: String, remote: GroupName, holder: String, address: IpAddr },
+    #[error(
         "{section}: {node} cannot take over, because it has VRID {} with {:?} and the holder has VRID {} with {:?}. \
          Make the configurations equal and reload",
         candidate.vrid, candidate.addresses, holder.vrid, holder.addresses

@@ -172,6 +172,11 @@ fn failed_migration_leaves_keepalived_running(lab: &Fixture) -> Result<()> {
     lab.wait_owner("lb1")?;
 
     write_check(&lb1, "true")?;
+    lb1.write(KEEPALIVED_CONF, master.replace("VI_1", "VI_2"))?;
+    let migrate = next_command(&lb2, "hamesh migrate")?;
+    ensure_exit(&lb1, &migrate, 1, &["under the name VI_1", "returned to keepalived"])?;
+
+    lb1.write(KEEPALIVED_CONF, &master)?;
     let migrate = next_command(&lb2, "hamesh migrate")?;
     under_traffic(&client, "migrate after a failure", "lb1", || lb1.bash(&migrate)).map(drop)
 }
