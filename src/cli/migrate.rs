@@ -221,13 +221,22 @@ fn roll_back() -> Result<(), Failure> {
         let file = keepalived_file.display();
         return Err(format!("a rollback needs {KEEPALIVED} and {file}. Restore them; nothing was changed").into());
     }
-    // A rollback must also work if hamesh rejects the file.
-    let config = config::load(path).ok();
+    let client = Client::new(admin.socket);
+    let status = client.status().ok();
+    // keepalived probably fails on a file that hamesh rejects. Trying it is only safe if no working daemon is lost.
+    let config = match config::load(path) {
+        Err(errors) if status.is_some() => {
+            let message = format!(
+                "keepalived may be unable to start with this file, so nothing was changed:\n{errors}\n\
+                 Correct the file. To roll back regardless, run `systemctl stop hamesh` and this command again"
+            );
+            return Err(Failure::new(ErrorCode::Refused, message));
+        }
+        config => config.ok(),
+    };
     netns::enter(config.as_ref().and_then(|config| config.net_namespace.as_deref()))?;
 
     // Without a daemon or a quorum this node serves nothing, so there is nothing to hand over.
-    let client = Client::new(admin.socket);
-    let status = client.status().ok();
     if status.as_ref().is_some_and(has_successor) {
         drain(&client, &node.name)?;
     }

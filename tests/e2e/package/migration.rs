@@ -123,6 +123,11 @@ fn pair_with_witness_is_migrated_backup_first(lab: &Fixture) -> Result<()> {
         ensure_unit(node, "hamesh", "active enabled")?;
     }
 
+    lb1.write(KEEPALIVED_CONF, master.replace("virtual_router_id 51", ""))?;
+    ensure_exit(&lb1, ROLLBACK, 7, &["virtual_router_id", "nothing was changed"])?;
+    ensure_unit(&lb1, "hamesh", "active enabled")?;
+    lb1.write(KEEPALIVED_CONF, &master)?;
+
     under_traffic(&client, "roll back the holder", "lb1", || ensure_exit(&lb1, ROLLBACK, 0, &["lb1 has left"]))?;
     let status = lb2.status()?;
     ensure!(status.cluster.quorum && status.nodes.len() == 2, "lb1 has not left cleanly: {status:?}");
