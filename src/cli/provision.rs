@@ -10,6 +10,7 @@ use crate::kernel::netns;
 use crate::mesh::join::{JoinError, JoinToken, Joined, Joiner};
 use crate::mesh::pki::identity::{Identity, IdentityError};
 use crate::mesh::wall_now;
+use crate::setup::migration::Record;
 use crate::setup::readiness::{self, Faults};
 use crate::setup::systemd::HAMESH;
 use anyhow::{Context, anyhow};
@@ -81,9 +82,20 @@ pub fn check_membership(
         println!("this node is already {membership}");
         return Ok(true);
     };
-    let directory = node.data_dir.display();
-    let advice = format!("To start again, remove the node from its cluster and move {directory} away");
-    Err(format!("{conflict}, but this node is {membership}. Nothing was changed. {advice}").into())
+    let advice = reset_advice(node)?;
+    Err(format!("{conflict}, but this node is {membership}. Nothing was changed.\n{advice}").into())
+}
+
+/// Describes how to discard the node's identity, so that it can create or join a cluster again.
+fn reset_advice(node: &NodeConfig) -> anyhow::Result<String> {
+    if Record::read(&node.data_dir)?.is_some() {
+        return Ok("To start again, run `hamesh migrate --rollback`".to_owned());
+    }
+    let (name, directory) = (&node.name, node.data_dir.display());
+    Ok(format!(
+        "To start again, run `systemctl stop hamesh` and move {directory} away. If other nodes still list this one, run \
+         `hamesh node remove {name}` on one of them"
+    ))
 }
 
 /// Creates the CA of a new cluster and this node's identity.
@@ -139,6 +151,9 @@ pub fn wait_until_ready(config: &Config, faults: Faults) -> anyhow::Result<Statu
             _ if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
             (None, _) => {
                 return Err(anyhow!("the daemon does not respond. Its log ends with:\n{}", HAMESH.recent_log()));
+            }
+            (Some(status), _) if readiness::is_removed(&status, Identity::load(&config.node.data_dir)?.record.id) => {
+                return Err(anyhow!("this node has been removed from its cluster. {}", reset_advice(&config.node)?));
             }
             (Some(status), Some(obstacle)) => {
                 let warnings = String::from_iter(status.warnings.iter().map(|warning| format!("\n  {warning}")));

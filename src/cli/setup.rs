@@ -251,5 +251,5 @@ fn start_service() -> Result<bool, Failure> {
         provision::print_ready(&provision::wait_until_ready(&config, Faults::Allowed)?);
         anyhow::Ok(true)
     };
-    Ok(start().map_err(|error| format!("{error:#}\nThe node is a member. Fix the cause and run the command again"))?)
+    Ok(start().map_err(|error| format!("{error:#}\nFix the cause and run the command again"))?)
 }

@@ -2,8 +2,10 @@
 
 use crate::api::status::{NodeStatus, Status, VipState, VipStatus};
 use crate::config::{Config, InstanceConfig};
+use crate::mesh::transport::HandshakeRefusal;
 use crate::track::TrackState;
 use crate::vrrp::router::StateKind;
+use hamesh_raft::command::NodeId;
 use hamesh_raft::voters::MAX_VOTERS;
 use std::time::Duration;
 
@@ -46,6 +48,12 @@ pub fn obstacle(status: &Status<String>, faults: Faults) -> Option<String> {
         return Some("the new voters have not been promoted".to_owned());
     }
     status.vips.iter().find_map(|vip| Some(format!("vip.{} {}", vip.name, vip_obstacle(vip, &status.node, faults)?)))
+}
+
+/// Whether a peer refuses the local `node` as a non-member. For a moment after a join, that is normal.
+pub fn is_removed(status: &Status<String>, node: NodeId) -> bool {
+    let refusal = HandshakeRefusal::Unknown(node).to_string();
+    status.nodes.iter().filter_map(|peer| peer.reason.as_ref()).any(|reason| reason.contains(&refusal))
 }
 
 fn vip_obstacle(vip: &VipStatus, local: &str, faults: Faults) -> Option<&'static str> {

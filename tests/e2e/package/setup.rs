@@ -119,5 +119,12 @@ fn failed_join_names_its_cause_and_can_be_retried(lab: &Fixture) -> Result<()> {
     ensure_exit(&witness, &format!("umask 077; {join}"), 0, &["witness is ready"])?;
     let user = witness.bash(&format!("stat --format %U /proc/{}", unit_property(&witness, "MainPID")?))?;
     ensure!(user.trim() == "hamesh", "the witness runs as {user}");
-    ensure_exit(&witness, join, 0, &["already a member"])
+    ensure_exit(&witness, join, 0, &["already a member"])?;
+
+    witness.bash("systemctl stop hamesh")?;
+    lb1.bash("hamesh node remove witness")?;
+    witness.write("/root/token", lb1.bash("hamesh token --role witness")?)?;
+    ensure_exit(&witness, join, 1, &["has been removed", "move /var/lib/hamesh away"])?;
+    witness.bash("systemctl stop hamesh; mv /var/lib/hamesh /root/former")?;
+    ensure_exit(&witness, join, 0, &["witness is ready"])
 }
