@@ -13,7 +13,8 @@ use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
 use crate::setup::host::{Host, Overrides};
 use crate::setup::readiness::Faults;
 use crate::setup::systemd::{self, HAMESH};
-use anyhow::{Context, ensure};
+use crate::vrrp::neighbour::format_mac;
+use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
 use hamesh_raft::command::Role;
 use ipnet::IpNet;
@@ -54,6 +55,16 @@ fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
     vip.map_err(|_| "expected an address such as 192.0.2.10/24 or 2001:db8::10/64")
 }
 
+fn check_unused(host: &Host, vip: IpAddr) -> anyhow::Result<()> {
+    let advice = "Choose an unused address. To add this host to an existing cluster, use `hamesh join`. To take over \
+                  from keepalived, use `hamesh migrate`";
+    ensure!(host.interface_with(vip).is_none(), "{vip} is already assigned to this host. {advice}");
+    match host.find_user_of(vip).with_context(|| format!("cannot probe the LAN for {vip}"))? {
+        Some(mac) => bail!("{vip} is in use by the host with the MAC address {}. {advice}", format_mac(mac)),
+        None => Ok(()),
+    }
+}
+
 impl InitArgs {
     pub fn run(self) -> Result<(), Failure> {
         let name = self.name.as_deref();
@@ -72,11 +83,8 @@ impl InitArgs {
         let host = Host::inspect(&[]);
         let vips = Vec::from_iter(self.vips.iter().map(IpNet::addr));
         // Only a running cluster assigns a VIP, and that has a configuration.
-        if let Some(vip) =
-            vips.iter().find(|vip| host.interface_with(**vip).is_some() && !Path::new(NODE_FILE).exists())
-        {
-            let advice = "Choose an unused address, or use `hamesh migrate` to take over from keepalived";
-            return Err(format!("{vip} is already assigned to this host. {advice}").into());
+        if !Path::new(NODE_FILE).exists() {
+            vips.iter().try_for_each(|vip| check_unused(&host, *vip))?;
         }
         let file = match NodeFile::load(&self.node.overrides)? {
             Some(file) => file,

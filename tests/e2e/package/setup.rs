@@ -66,6 +66,7 @@ fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
     ensure_exit(&lb1, &format!("{} --interface eht0", init()), 1, &["eht0"])?;
     ensure_exit(&lb1, &format!("runuser -u nobody -- {}", init()), 5, &["as root"])?;
     let join = next_command(&lb1, &init())?;
+    ensure_exit(&lb2, &init(), 1, &["is in use by", "hamesh join"])?;
     let handwritten = format!("[node]\nname = 'second'\nlisten = '{}:8000'\ncluster = 'vips.toml'\n", lb2.address());
     lb2.write("/etc/hamesh/hamesh.toml", &handwritten)?;
     ensure_exit(&lb2, &join, 0, &["second is ready"])?;
