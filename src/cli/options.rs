@@ -1,10 +1,11 @@
 //! Options that several commands share.
 
 use super::client::Client;
-use crate::config::{ConfigErrors, load_node_settings};
+use super::exit::Failure;
+use crate::config::load_node_settings;
 use crate::setup::files::NODE_FILE;
 use clap::Args;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 #[derive(Args)]
 pub struct ConfigOption {
@@ -31,11 +32,26 @@ pub struct QueryOptions {
     pub json: bool,
 }
 
+impl ConfigOption {
+    /// Returns the path. Fails with the next step on a host that has not been set up.
+    fn existing_path(&self) -> Result<&Path, Failure> {
+        if self.path == Path::new(NODE_FILE) && matches!(self.path.try_exists(), Ok(false)) {
+            return Err(
+                format!("{NODE_FILE} does not exist. Run `hamesh init`, `hamesh join` or `hamesh migrate`").into()
+            );
+        }
+        Ok(&self.path)
+    }
+}
+
 impl DaemonOptions {
-    pub fn client(&self) -> Result<Client, ConfigErrors> {
+    pub fn client(&self) -> Result<Client, Failure> {
         match &self.socket {
             Some(socket) => Ok(Client::new(socket.clone())),
-            None => load_node_settings(&self.config.path).map(|(_, admin)| Client::new(admin.socket)),
+            None => {
+                let (_, admin) = load_node_settings(self.config.existing_path()?)?;
+                Ok(Client::new(admin.socket))
+            }
         }
     }
 }

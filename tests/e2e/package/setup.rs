@@ -61,6 +61,7 @@ fn four_commands_let_three_nodes_serve_a_vip(lab: &Fixture) -> Result<()> {
 
 fn repeated_setup_changes_nothing(lab: &Fixture) -> Result<()> {
     let [lb1, lb2, other] = lab.install(["lb1", "lb2", "other"])?;
+    ensure_exit(&lb1, "hamesh status", 1, &["hamesh init"])?;
     ensure_exit(&lb1, "hamesh init", 1, &["--vip"])?;
     ensure_exit(&lb1, &format!("hamesh init --vip {}/{PREFIX}", lb1.address()), 1, &["already assigned"])?;
     ensure_exit(&lb1, &format!("{} --interface eht0", init()), 1, &["eht0"])?;
