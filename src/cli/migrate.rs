@@ -149,6 +149,7 @@ fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
     println!("  A pair therefore needs a third machine as a witness.");
     println!("- Each instance must have the same name on all hosts.");
     println!("- Split brain remains possible until keepalived is replaced on all hosts.");
+    println!("- Scripts run with the umask 0022 instead of keepalived's, which is 0177 by default.");
     if is_master {
         println!("- This host is MASTER. Its VIPs move to a BACKUP while keepalived stops and hamesh starts.");
         println!("  Without a healthy BACKUP, they are down for about {} s.", election_time(config).as_secs() + 1);
