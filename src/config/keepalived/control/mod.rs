@@ -175,7 +175,8 @@ impl Advisor {
             // The pause lets another node take over. It runs in the background to outlast the script's timeout.
             Operation::Restart => format!("(echo 1 > {FAULT_FILE}; (sleep 5; echo 0 > {FAULT_FILE}) &)"),
             Operation::Reload => "systemctl try-reload-or-restart keepalived hamesh".to_owned(),
-            Operation::Test if self.uses_fault_file => format!("grep -qx 0 {FAULT_FILE}"),
+            // keepalived creates the file with mode 0600, and a script that cannot read it must not report a failure.
+            Operation::Test if self.uses_fault_file => format!("test x$(cat {FAULT_FILE} 2>/dev/null) != x1"),
             // The daemon that runs the script is running.
             Operation::Test => "true".to_owned(),
             Operation::Dump => return None,

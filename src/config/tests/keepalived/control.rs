@@ -102,7 +102,10 @@ fn replacement_keeps_the_rest_of_the_line() {
         ("killall -0 keepalived || exit 1", "true || exit 1"),
         ("if systemctl is-active --quiet keepalived; then :; fi", "if true; then :; fi"),
         ("ps ax | grep keepalived | grep -v grep >/dev/null", "true"),
-        ("pidof keepalived || service keepalived start", "grep -qx 0 /run/vrrp-fault || echo 0 > /run/vrrp-fault"),
+        (
+            "pidof keepalived || service keepalived start",
+            "test x$(cat /run/vrrp-fault 2>/dev/null) != x1 || echo 0 > /run/vrrp-fault",
+        ),
         ("kill -HUP $(cat /run/keepalived.pid)", "systemctl try-reload-or-restart keepalived hamesh"),
         ("systemctl restart keepalived", "(STOP; (sleep 5; echo 0 > /run/vrrp-fault) &)"),
     ] {
