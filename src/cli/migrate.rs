@@ -279,7 +279,7 @@ fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Sta
         println!("{} has left the cluster", node.name);
     } else if others(Role::Director).is_none_or(|directors| !directors.is_empty()) {
         println!("warning: if hamesh runs on another host, run `hamesh node remove {}` there now.", node.name);
-        println!("Until then, that host may not yield to this keepalived.");
+        println!("Until then, that host may not yield to this keepalived. If it has no quorum, roll it back too.");
     } else {
         for witness in others(Role::Witness).unwrap_or_default() {
             println!("this was the last director; run `systemctl disable --now hamesh` on {}", witness.name);

@@ -11,6 +11,7 @@ use super::systemd::{HAMESH, KEEPALIVED};
 use crate::config::{Config, NodeConfig};
 use crate::daemon::data_dir;
 use crate::failover;
+use crate::kernel::ipvs::Ipvs;
 use crate::mesh::transport::lease_address;
 use anyhow::{Context, Result};
 use hamesh_fencing::gate::{Gate, GateError};
@@ -81,6 +82,9 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
     }
     if matches!(Gate::is_supported(), Ok(false)) {
         reasons.push(GateError::NoNfTables.to_string());
+    }
+    if !config.services.is_empty() && Ipvs::open().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+        reasons.push("the file has virtual servers, but this kernel has no IPVS. Run `modprobe ip_vs`".to_owned());
     }
     for (name, instance) in &config.instances {
         if if_nametoindex(instance.interface.as_str()).is_err() {
