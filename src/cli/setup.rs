@@ -52,7 +52,12 @@ pub struct InitArgs {
 
 fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
     let vip = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    vip.map_err(|_| "expected an address such as 192.0.2.10/24 or 2001:db8::10/64")
+    let vip = vip.map_err(|_| "expected an address such as 192.0.2.10/24 or 2001:db8::10/64")?;
+    // A /31 has neither address (RFC 3021).
+    if vip.addr().is_ipv4() && vip.prefix_len() < 31 && [vip.network(), vip.broadcast()].contains(&vip.addr()) {
+        return Err("expected a host address, not the network or broadcast address of the subnet");
+    }
+    Ok(vip)
 }
 
 fn check_unused(host: &Host, vip: IpAddr) -> anyhow::Result<()> {
