@@ -145,7 +145,9 @@ fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
     if creates_cluster {
         println!("- This host creates a new cluster. If another host has been migrated, pass a token from that host.");
     }
-    println!("- VIPs are served only with a quorum. Two nodes have one voter, and its failure takes all VIPs down.");
+    println!(
+        "- VIPs are served only with a quorum. In a pair only one node votes, and its failure takes all VIPs down."
+    );
     println!("  A pair therefore needs a third machine as a witness.");
     println!("- Each instance must have the same name on all hosts.");
     println!("- Split brain remains possible until keepalived is replaced on all hosts.");
@@ -279,7 +281,7 @@ fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Sta
         println!("{} has left the cluster", node.name);
     } else if others(Role::Director).is_none_or(|directors| !directors.is_empty()) {
         println!("warning: if hamesh runs on another host, run `hamesh node remove {}` there now.", node.name);
-        println!("Until then, that host may not yield to this keepalived. If it has no quorum, roll it back too.");
+        println!("Until then, both hosts can serve a VIP. If the other host has no quorum, roll it back too.");
     } else {
         for witness in others(Role::Witness).unwrap_or_default() {
             println!("this was the last director; run `systemctl disable --now hamesh` on {}", witness.name);

@@ -110,7 +110,7 @@ impl InitArgs {
             return Ok(());
         }
         let token = provision::create_token(&file.config)?;
-        println!("\nThree nodes are needed to tolerate a failure. A token admits one node within an hour;");
+        println!("\nThree nodes are needed to tolerate a failure. A token admits one node and expires after an hour;");
         println!("`hamesh token` creates another. On the next node, run:\n\n  hamesh join {token}");
         Ok(())
     }

@@ -52,7 +52,7 @@ pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> 
     let reasons = [
         (
             scripts > 0,
-            "a script controls keepalived, which has no effect on hamesh. Replace the line as shown above, and reload keepalived",
+            "a script controls keepalived and would stop working under hamesh. Replace the line as shown above, and reload keepalived",
         ),
         (
             config.node.guard,

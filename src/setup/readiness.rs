@@ -69,7 +69,9 @@ fn vip_obstacle(vip: &VipStatus, local: &str, faults: Faults) -> Option<&'static
         StateKind::Fault => Some("is in FAULT"),
         StateKind::Backup if is_standby || vip.external_master.is_some() => None,
         StateKind::Backup | StateKind::Claiming if is_standby => Some("receives no advertisements from its holder"),
-        StateKind::Init | StateKind::Backup | StateKind::Claiming => Some("has no holder that this node could replace"),
+        StateKind::Init | StateKind::Backup | StateKind::Claiming => {
+            Some("has no holder, or this node is not its standby")
+        }
     }
 }
 

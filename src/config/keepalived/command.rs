@@ -103,7 +103,7 @@ impl Scripts {
                 Some(_) => "`script_user` applies only to the scripts below it, as in keepalived",
                 None => "the user keepalived_script does not exist; set `script_user`",
             };
-            let message = format!("`{}` runs as the daemon's user", line.keyword());
+            let message = format!("`{}` runs as root", line.keyword());
             cx.report(Diagnostic::warning(line.span(), message).help(help));
         }
         self.accepted.borrow_mut().push((line.clone(), command.argv.clone()));

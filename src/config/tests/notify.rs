@@ -77,7 +77,7 @@ fn invalid_toml_notifications_are_reported() {
 fn keepalived_notification_problems_are_reported() {
     let instance = "vrrp_instance v { interface eth0\n virtual_router_id 1\n virtual_ipaddress { 10.0.0.1/24 }\n";
     let cases = [
-        ("", "notify_master /bin/true", "k.conf:6:2: warning: `notify_master` runs as the daemon's user"),
+        ("", "notify_master /bin/true", "k.conf:6:2: warning: `notify_master` runs as root"),
         ("script_user root", "notify_deleted", "`notify_deleted` has no effect without a script"),
         ("", "smtp_alert", "mail is enabled for `v`, but there are no recipients"),
         ("vrrp_notify_fifo_script /bin/true", "", "no FIFO is configured for this script"),

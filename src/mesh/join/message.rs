@@ -100,7 +100,8 @@ pub enum JoinRefusal {
     )]
     WrongRole { invited: Role, requested: Role },
     #[error(
-        "the name {name} belongs to {node}: choose another with --node-name or `name` in [node], or remove that node first"
+        "the name {name} belongs to {node}: choose another with --node-name or `name` in [node], or first run \
+         `hamesh node remove {name}`"
     )]
     NameInUse { name: String, node: NodeId },
     #[error(
@@ -114,8 +115,8 @@ pub enum JoinRefusal {
 )]
     ClockSkew { skew: Duration, ahead: bool },
     #[error(
-        "the cluster cannot reach this node at {address}: {reason}; check the address, and allow UDP to the mesh \
-         port and the lease port after it in all firewalls. NAT between nodes is not supported"
+        "the cluster cannot reach this node at {address}: {reason}; check the address, and allow the mesh's UDP \
+         ports (by default 7112 and 7113) in all firewalls. NAT between nodes is not supported"
     )]
     JoinerUnreachable { address: SocketAddr, reason: String },
     #[error("the cluster cannot admit nodes now: {reason}; try again later")]
