@@ -37,7 +37,7 @@ pub enum BootstrapError {
 #[derive(Debug, Error)]
 pub enum ProposeError {
     /// This node is not the leader, or the required leadership has ended. Contains the current leader, if known.
-    #[error("not the leader (current leader: {})", .0.map_or("unknown".into(), |node| node.to_string()))]
+    #[error("the node is not the leader")]
     NotLeader(Option<NodeId>),
     /// This node is the leader, but no quorum has responded recently.
     #[error("no quorum is reachable")]
@@ -60,11 +60,11 @@ pub enum MembershipChangeError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// The membership differs from the expected one, or another change is still uncommitted.
-    #[error("concurrent membership change: {0}")]
-    Conflict(String),
+    #[error("another membership change is in progress or has just finished")]
+    Conflict,
     /// The change is not allowed, for example because it leaves no voter or promotes a node that is not a learner.
     #[error("invalid membership change: {0}")]
-    Invalid(String),
+    Invalid(&'static str),
 }
 
 /// An error from [`crate::Raft::serve`].
@@ -73,7 +73,7 @@ pub enum MembershipChangeError {
 pub enum ServeError {
     #[error("cannot decode the Raft request: {0}")]
     Malformed(DecodeError),
-    #[error("invalid Raft request from {from}: {reason}")]
+    #[error("invalid Raft request: {reason}")]
     Refused { from: NodeId, reason: &'static str },
     #[error(transparent)]
     Stopped(#[from] Stopped),
@@ -96,17 +96,15 @@ pub(crate) fn write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
 pub(crate) fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> MembershipChangeError {
     match error {
         RaftError::Fatal(fatal) => MembershipChangeError::Propose(Stopped::from(fatal).into()),
-        RaftError::APIError(ClientWriteError::PreconditionFailed(failed)) => {
-            MembershipChangeError::Conflict(failed.to_string())
-        }
+        RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => MembershipChangeError::Conflict,
         RaftError::APIError(ClientWriteError::ChangeMembershipError(refused)) => match refused {
             ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_) => {
-                MembershipChangeError::Conflict(refused.to_string())
+                MembershipChangeError::Conflict
             }
-            ChangeMembershipError::EmptyMembership(_)
-            | ChangeMembershipError::LearnerNotFound(_)
-            | ChangeMembershipError::UnsupportedMembershipTransition(_)
-            | ChangeMembershipError::NodeMetadataChanged(_) => MembershipChangeError::Invalid(refused.to_string()),
+            ChangeMembershipError::EmptyMembership(_) => MembershipChangeError::Invalid("it leaves no voter"),
+            ChangeMembershipError::LearnerNotFound(_) => MembershipChangeError::Invalid("a new voter is not a learner"),
+            ChangeMembershipError::UnsupportedMembershipTransition(_)
+            | ChangeMembershipError::NodeMetadataChanged(_) => MembershipChangeError::Invalid("it is not supported"),
         },
         RaftError::APIError(
             other @ (ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_)),
@@ -114,9 +112,15 @@ pub(crate) fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeCon
     }
 }
 
+/// The text of a fatal error, without the log position and the Rust type name that openraft puts before its cause.
+pub(crate) fn fatal_cause(error: &impl ToString) -> String {
+    let text = error.to_string();
+    text.split_once("::Error: ").map_or(text.as_str(), |(_, cause)| cause).to_owned()
+}
+
 impl From<Fatal<TypeConfig>> for Stopped {
     fn from(fatal: Fatal<TypeConfig>) -> Self {
-        Self(fatal.to_string())
+        Self(fatal_cause(&fatal))
     }
 }
 
@@ -128,6 +132,6 @@ impl From<Fatal<TypeConfig>> for ServeError {
 
 impl From<RaftError<TypeConfig>> for ServeError {
     fn from(error: RaftError<TypeConfig>) -> Self {
-        Self::Stopped(Stopped(error.to_string()))
+        Self::Stopped(Stopped(fatal_cause(&error)))
     }
 }

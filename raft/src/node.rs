@@ -5,7 +5,8 @@ use crate::codec;
 use crate::command::{Command, Leadership, NodeId, Outcome};
 use crate::config::{Timing, openraft_config};
 use crate::error::{
-    BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped, change_error, write_error,
+    BootstrapError, MembershipChangeError, ProposeError, ServeError, StartError, Stopped, change_error, fatal_cause,
+    write_error,
 };
 use crate::membership::Membership;
 use crate::observer::{ClusterView, LogObserver};
@@ -70,7 +71,7 @@ impl Raft {
             let log = LogStore { store: store.clone(), notifier: notifier.clone() };
             let inner = OpenRaft::new(me.0, Arc::new(config), ClientFactory { me, transport }, log, machine)
                 .await
-                .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
+                .map_err(|fatal| StartError::Raft(fatal_cause(&fatal)))?;
             let watches = StatusWatches::spawn(&inner, timing.heartbeat);
             Ok(Self { me, inner, notifier, watches, store, runtime: Handle::current() })
         })
@@ -154,7 +155,7 @@ impl Raft {
     /// Removes the learner `node`, if `expected` is the last membership in the log. Its ID must not be reused.
     pub async fn remove_learner(&self, node: NodeId, expected: &Membership) -> Result<Applied, MembershipChangeError> {
         if expected.is_voter(node) {
-            return Err(MembershipChangeError::Invalid(format!("{node} is a voter")));
+            return Err(MembershipChangeError::Invalid("the node is a voter"));
         }
         self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node.0])), false, expected).await
     }

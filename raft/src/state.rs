@@ -235,9 +235,9 @@ impl State {
         self.members.iter().find(|(_, member)| member.name == name).map(|(id, _)| *id)
     }
 
-    /// The name of the node that opened `sid`, or the session's ID if it has ended.
+    /// The name of the node that opened `sid`, for messages.
     pub fn session_owner(&self, sid: SessionId) -> String {
-        self.sessions.get(&sid).map_or_else(|| sid.to_string(), |session| self.node_name(session.node))
+        self.sessions.get(&sid).map_or_else(|| "an ended session".to_owned(), |session| self.node_name(session.node))
     }
 
     /// The name of `node` for messages, or its ID if it is not a member.
@@ -274,7 +274,7 @@ impl State {
         group_holding: impl Fn(IpAddr) -> Option<&'a GroupName>,
     ) -> Option<CommandError> {
         let Some(candidate) = self.groups.get(group).and_then(|g| g.candidates.get(&sid)) else {
-            return Some(CommandError::SessionNotCandidate(sid, group.into()));
+            return Some(self.not_candidate(sid, group));
         };
         match self.sessions.get(&sid) {
             Some(session) if session.fenced.is_none() => {
@@ -282,8 +282,8 @@ impl State {
                     return Some(CommandError::Drained(member.name.clone()));
                 }
             }
-            Some(_) => return Some(CommandError::SessionFenced(sid)),
-            None => return Some(CommandError::SessionEnded(sid)),
+            Some(_) => return Some(CommandError::SessionFenced(self.session_owner(sid))),
+            None => return Some(CommandError::SessionEnded),
         }
         address_conflict(group, &candidate.definition, group_holding)
     }
@@ -335,7 +335,7 @@ impl State {
     }
 
     fn register(&mut self, node: NodeId, incarnation: u64, rack: &str, address: SocketAddr) -> Result {
-        let member = self.members.get_mut(&node).ok_or(CommandError::UnknownMember(node))?;
+        let member = self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?;
         if incarnation <= member.incarnation {
             let name = member.name.clone();
             return Err(CommandError::StaleIncarnation { name, incarnation, registered: member.incarnation });
@@ -348,7 +348,7 @@ impl State {
     }
 
     fn open_session(&mut self, sid: SessionId, session: Session, closed_gate: Option<GateId>) -> Result {
-        let member = self.members.get_mut(&session.node).ok_or(CommandError::UnknownMember(session.node))?;
+        let member = self.members.get_mut(&session.node).ok_or(CommandError::UnknownMember)?;
         if session.incarnation != member.incarnation || session.attempt <= member.attempt {
             return Err(CommandError::StaleSessionRequest(member.name.clone()));
         }
@@ -368,7 +368,7 @@ impl State {
     }
 
     fn end_session(&mut self, sid: SessionId, index: u64) -> Result<()> {
-        let session = self.sessions.remove(&sid).ok_or(CommandError::SessionEnded(sid))?;
+        let session = self.sessions.remove(&sid).ok_or(CommandError::SessionEnded)?;
         let is_own = |holder: &Option<Grant>| holder.as_ref().is_some_and(|holder| holder.sid == sid);
         for group in self.groups.values_mut() {
             remove_candidate(group, sid, session.node);
@@ -384,24 +384,24 @@ impl State {
     }
 
     fn declare_candidacy(&mut self, sid: SessionId, group: &GroupName, candidate: Candidate) -> Result {
-        let session = self.sessions.get(&sid).ok_or(CommandError::SessionEnded(sid))?;
+        let session = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?;
         if session.fenced.is_some() {
-            return Err(CommandError::SessionFenced(sid));
+            return Err(CommandError::SessionFenced(self.session_owner(sid)));
         }
         Arc::make_mut(self.groups.entry(group.clone()).or_default()).candidates.insert(sid, candidate);
         Ok(Outcome::Done)
     }
 
     fn withdraw_candidacy(&mut self, sid: SessionId, name: &str) -> Result {
-        let node = self.sessions.get(&sid).ok_or(CommandError::SessionEnded(sid))?.node;
+        let node = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?.node;
         let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
-        remove_candidate(group, sid, node).ok_or_else(|| CommandError::SessionNotCandidate(sid, name.into()))?;
+        remove_candidate(group, sid, node).ok_or_else(|| self.not_candidate(sid, name))?;
         self.remove_empty_groups();
         Ok(Outcome::Done)
     }
 
     fn fence(&mut self, sid: SessionId, index: u64) -> Result {
-        let session = self.sessions.get_mut(&sid).ok_or(CommandError::SessionEnded(sid))?;
+        let session = self.sessions.get_mut(&sid).ok_or(CommandError::SessionEnded)?;
         session.fenced.get_or_insert(index);
         for group in self.groups.values_mut() {
             remove_candidate(group, sid, session.node);
@@ -425,8 +425,8 @@ impl State {
             Some(session) if session.fenced.is_some() => {
                 self.end_session(sid, index).map(|()| self.grant_if_possible(grants, index))
             }
-            Some(_) => Err(CommandError::SessionNotFenced(sid)),
-            None => Err(CommandError::SessionEnded(sid)),
+            Some(_) => Err(CommandError::SessionNotFenced(self.session_owner(sid))),
+            None => Err(CommandError::SessionEnded),
         }
     }
 
@@ -459,11 +459,10 @@ impl State {
     fn set_holder(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result {
         let token = self.token(index);
         let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
-        if let Some(holder) = &group.holder {
-            return Err(CommandError::GroupHeld(name.clone(), holder.sid));
+        if let Some(holder) = group.holder.as_ref().map(|holder| holder.sid) {
+            return Err(CommandError::GroupHeld(name.clone(), self.session_owner(holder)));
         }
-        let candidate =
-            group.candidates.get(&sid).ok_or_else(|| CommandError::SessionNotCandidate(sid, name.clone()))?;
+        let Some(candidate) = group.candidates.get(&sid) else { return Err(self.not_candidate(sid, name)) };
         let definition = candidate.definition.clone();
         Arc::make_mut(group).holder = Some(Grant { sid, token, since: index, definition });
         Ok(Outcome::Done)
@@ -502,7 +501,7 @@ impl State {
                 prepared = true;
             }
         }
-        if prepared { Ok(Outcome::Done) } else { Err(CommandError::NoSuccessor(sid)) }
+        if prepared { Ok(Outcome::Done) } else { Err(CommandError::NoSuccessor(self.session_owner(sid))) }
     }
 
     fn release(&mut self, name: &GroupName, token: FencingToken, to: Option<SessionId>, index: u64) -> Result {
@@ -531,9 +530,9 @@ impl State {
 
     fn pin(&mut self, name: &GroupName, node: Option<NodeId>) -> Result {
         if let Some(node) = node {
-            let member = &self.members.get(&node).ok_or(CommandError::UnknownMember(node))?.name;
+            let member = &self.members.get(&node).ok_or(CommandError::UnknownMember)?.name;
             let Some(sid) = self.candidate_on(name, node) else {
-                return Err(CommandError::NodeNotCandidate(member.clone(), name.clone()));
+                return Err(CommandError::NotCandidate(member.clone(), name.clone()));
             };
             if let Some(error) = self.ineligible_reason(name, sid) {
                 return Err(error);
@@ -549,7 +548,7 @@ impl State {
     }
 
     fn drain(&mut self, node: NodeId, drained: bool) -> Result {
-        self.members.get_mut(&node).ok_or(CommandError::UnknownMember(node))?.drained = drained;
+        self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?.drained = drained;
         if drained {
             for group in self.groups.values_mut().filter(|group| group.pinned == Some(node)) {
                 Arc::make_mut(group).pinned = None;
@@ -559,16 +558,20 @@ impl State {
     }
 
     fn remove(&mut self, node: NodeId) -> Result {
-        let name = self.members.get(&node).ok_or(CommandError::UnknownMember(node))?.name.clone();
+        let name = self.members.get(&node).ok_or(CommandError::UnknownMember)?.name.clone();
         // A node with a session may still be serving VIPs.
-        if let Some((sid, _)) = self.sessions.iter().find(|(_, session)| session.node == node) {
-            return Err(CommandError::SessionOpen(name, *sid));
+        if self.sessions.values().any(|session| session.node == node) {
+            return Err(CommandError::SessionOpen(name));
         }
         if self.members.len() == 1 {
             return Err(CommandError::LastMember(name));
         }
         self.members.remove(&node);
         Ok(Outcome::Done)
+    }
+
+    fn not_candidate(&self, sid: SessionId, group: &str) -> CommandError {
+        CommandError::NotCandidate(self.session_owner(sid), group.to_owned())
     }
 
     /// The token of a grant at log index `index`.

@@ -5,6 +5,7 @@
 
 use crate::adapter::{OpenRaft, TypeConfig, from_openraft};
 use crate::command::{Leadership, NodeId};
+use crate::error::fatal_cause;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +34,7 @@ pub struct RaftStatus {
 
 impl RaftStatus {
     fn new(metrics: &Metrics, running: bool) -> Self {
-        let error = metrics.running_state.as_ref().err().map(ToString::to_string);
+        let error = metrics.running_state.as_ref().err().map(fatal_cause);
         let fatal = error.or_else(|| (!running).then(|| "shut down".into()));
         let is_leader = metrics.state == ServerState::Leader && metrics.vote.committed && fatal.is_none();
         let leadership = from_openraft::leadership(&metrics.vote.leader_id);

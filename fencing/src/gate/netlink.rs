@@ -267,7 +267,17 @@ pub(super) fn encode<T: Into<NetfilterMessageInner>>(
 
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} in nftables table {:?} `{TABLE_NAME}`", self.kind, self.table)
+        // `NewSetElement` becomes "new set element".
+        for (position, letter) in format!("{:?}", self.kind).chars().enumerate() {
+            let separator = if position > 0 && letter.is_uppercase() { " " } else { "" };
+            write!(f, "{separator}{}", letter.to_ascii_lowercase())?;
+        }
+        let family = match self.table {
+            Table::Arp => "arp",
+            Table::Inet => "inet",
+            Table::Netdev => "netdev",
+        };
+        write!(f, " in the nftables table `{family} {TABLE_NAME}`")
     }
 }
 
@@ -289,9 +299,7 @@ pub(super) fn parse_message(message: &[u8]) -> Option<io::Result<NfTablesMessage
         NetlinkPayload::InnerMessage(NetfilterMessage { inner: NetfilterMessageInner::NfTables(message), .. }) => {
             Some(Ok(message))
         }
-        NetlinkPayload::InnerMessage(other) => {
-            Some(Err(io::Error::other(format!("unexpected reply to an nf_tables request: {other:?}"))))
-        }
+        NetlinkPayload::InnerMessage(_) => Some(Err(io::Error::other("unexpected reply to an nf_tables request"))),
         NetlinkPayload::Error(error) => error.code.map(|code| Err(io::Error::from_raw_os_error(-code.get()))),
         NetlinkPayload::Overrun(_) => Some(Err(io::Error::other("the netlink receive queue overflowed"))),
         NetlinkPayload::Done(_) | NetlinkPayload::Noop | _ => None,

@@ -1,9 +1,9 @@
 //! The reasons for refusing a command.
 
-use crate::command::{FencingToken, GroupName, NodeId, Role, SessionId};
+use crate::command::{FencingToken, GroupName, Role};
 use std::net::IpAddr;
 
-/// A precondition of a command does not hold, so the state is unchanged.
+/// A precondition of a command does not hold, so the state is unchanged. Nodes and their sessions appear by node name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum CommandError {
@@ -21,8 +21,8 @@ pub enum CommandError {
     WrongRole { invited: Role, requested: Role },
     #[error("the name {0} is in use")]
     NameInUse(String),
-    #[error("{0} is not a member")]
-    UnknownMember(NodeId),
+    #[error("the node is not a member")]
+    UnknownMember,
     #[error(
         "incarnation {incarnation} of {name} is not newer than the registered {registered}: its disk is an old copy"
     )]
@@ -33,40 +33,38 @@ pub enum CommandError {
     NotDirector(String),
     #[error("the lease duration must be positive and no longer than the promise")]
     InvalidLeaseTiming,
-    #[error("session {0} has ended")]
-    SessionEnded(SessionId),
-    #[error("session {0} is fenced")]
-    SessionFenced(SessionId),
-    #[error("session {0} is not fenced")]
-    SessionNotFenced(SessionId),
+    #[error("the session has ended")]
+    SessionEnded,
+    #[error("the lease of {0} is being revoked")]
+    SessionFenced(String),
+    #[error("the session of {0} is not fenced")]
+    SessionNotFenced(String),
     #[error("the leadership that verified the expiry has ended")]
     LeadershipChanged,
     #[error("{0} has no holder and no candidates")]
     UnknownGroup(GroupName),
-    #[error("session {0} is not a candidate for {1}")]
-    SessionNotCandidate(SessionId, GroupName),
     #[error("{0} is not a candidate for {1}")]
-    NodeNotCandidate(String, GroupName),
+    NotCandidate(String, GroupName),
     #[error("{0} is drained")]
     Drained(String),
     #[error("{0} belongs to vip.{1}, which is held")]
     AddressHeld(IpAddr, GroupName),
-    #[error("{0} is held by session {1}")]
-    GroupHeld(GroupName, SessionId),
+    #[error("{0} is held by {1}")]
+    GroupHeld(GroupName, String),
     #[error("the list of grants is empty")]
     NoGrants,
-    #[error("{0} is being transferred to another session")]
+    #[error("{0} is being transferred to another node")]
     TransferInProgress(GroupName),
     #[error("{0} has been granted or amended in the meantime")]
     StaleAmendment(GroupName),
-    #[error("no group of session {0} has an eligible successor")]
-    NoSuccessor(SessionId),
+    #[error("no group of {0} has an eligible successor")]
+    NoSuccessor(String),
     #[error("token {0} is not current")]
     StaleToken(FencingToken),
     #[error("the configuration of {1} on {0} differs from the holder's")]
     DefinitionMismatch(String, GroupName),
-    #[error("{0} still has session {1}: stop hamesh on that node, or wait for its lease to expire")]
-    SessionOpen(String, SessionId),
+    #[error("{0} still has a lease: stop hamesh on that node, or wait for the lease to expire")]
+    SessionOpen(String),
     #[error("{0} is the only member")]
     LastMember(String),
 }

@@ -82,7 +82,7 @@ async fn voter_changes_use_joint_consensus_and_are_validated() {
     assert_eq!(memberships[2].learners, ids(&[2, 3]));
 
     let stale = members[0].raft.change_voters(ids(&[1]), &memberships[2]).await;
-    assert!(matches!(stale, Err(MembershipChangeError::Conflict(_))), "{stale:?}");
+    assert!(matches!(stale, Err(MembershipChangeError::Conflict)), "{stale:?}");
     let current = members[0].raft.view().borrow().effective.clone();
     let unknown = members[0].raft.change_voters(ids(&[1, 2, 9]), &current).await;
     assert!(matches!(unknown, Err(MembershipChangeError::Invalid(_))), "{unknown:?}");

@@ -177,6 +177,7 @@ async fn failed_flush_stops_raft() {
     let mut status = raft.status();
     let ended = status.wait_for(|status| status.fatal.is_some()).await.unwrap().clone();
     assert!(ended.fatal.as_ref().is_some_and(|fatal| fatal.contains("a write failed")), "{ended:?}");
+    assert!(ended.fatal.as_ref().is_some_and(|fatal| fatal.starts_with('/')), "openraft's prefix remains: {ended:?}");
     assert!(raft.propose(crate::tests::invite(3)).await.is_err());
 }
 
