@@ -1,6 +1,6 @@
 //! Exit codes, and the error type of all commands.
 
-use crate::daemon::DaemonError;
+use crate::daemon::{DaemonError, print_fatal_error};
 use std::fmt::Display;
 use std::process::ExitCode;
 
@@ -20,11 +20,13 @@ pub enum ErrorCode {
 pub struct Failure {
     code: ErrorCode,
     message: String,
+    /// The message is the last line of the daemon's log.
+    from_daemon: bool,
 }
 
 impl Failure {
     pub fn new(code: ErrorCode, message: impl Display) -> Self {
-        Self { code, message: format!("{message:#}") }
+        Self { code, message: format!("{message:#}"), from_daemon: false }
     }
 
     pub fn from_daemon(error: DaemonError) -> Self {
@@ -33,7 +35,7 @@ impl Failure {
             DaemonError::Unusable(_) => ErrorCode::Unusable,
             DaemonError::Transient(_) => ErrorCode::Failed,
         };
-        Self::new(code, error)
+        Self { from_daemon: true, ..Self::new(code, error) }
     }
 
     /// Appends the next step as a line of its own.
@@ -42,7 +44,12 @@ impl Failure {
     }
 
     pub fn report(self) -> ExitCode {
-        eprintln!("hamesh: {}", self.message);
+        let message = format!("hamesh: {}", self.message);
+        if self.from_daemon {
+            print_fatal_error(&message);
+        } else {
+            eprintln!("{message}");
+        }
         ExitCode::from(self.code as u8)
     }
 }

@@ -1,33 +1,138 @@
-//! Writes the log from a separate thread, so that a blocked stderr never delays a lease renewal.
+//! Writes the log to stderr from a separate thread, so that a blocked reader never delays a lease renewal.
 
+use chrono::{SecondsFormat, Utc};
+use std::env;
 use std::io::{self, Write};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
+use tracing::{Dispatch, Level, Metadata};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
 
-const DEFAULT_FILTER: &str = "info,openraft=error,chitchat=warn,quinn=warn";
+const FILTER_VARIABLE: &str = "HAMESH_LOG";
+const FORMAT_VARIABLE: &str = "HAMESH_LOG_FORMAT";
+/// openraft and chitchat log internal IDs and debug output. hamesh reports their failures in its own messages.
+const DEFAULT_FILTER: &str = "info,openraft=off,chitchat=off,quinn=warn";
 /// Further lines are dropped and counted.
 const MAX_QUEUED_LINES: usize = 4096;
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
-pub fn init() -> LogGuard {
-    let filter = EnvFilter::try_from_env("HAMESH_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_FILTER));
-    let (writer, guard) = non_blocking(io::stderr());
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(false).init();
+pub(super) fn init() -> LogGuard {
+    let (style, filter) = (Style::from_environment(), env::var(FILTER_VARIABLE).ok().map(EnvFilter::try_new));
+    let (queue, guard) = non_blocking(io::stderr(), style);
+    let (filter, filter_error) = match filter.transpose() {
+        Ok(filter) => (filter, None),
+        Err(error) => (None, Some(error)),
+    };
+    tracing::dispatcher::set_global_default(dispatch(style, filter, queue)).ok();
+    if let Some(error) = filter_error {
+        tracing::warn!(%error, "{FILTER_VARIABLE} is invalid; using the default filter");
+    }
+    if let Some(value) = env::var(FORMAT_VARIABLE).ok().filter(|value| !["text", "json"].contains(&value.as_str())) {
+        tracing::warn!(value, "{FORMAT_VARIABLE} is neither `text` nor `json`; using text");
+    }
     guard
 }
 
-fn non_blocking(output: impl Write + Send + 'static) -> (NonBlocking, LogGuard) {
+/// Prints the error that ends the daemon, with the format and priority of a log line. Blocks until it is written.
+pub fn print_fatal_error(message: &str) {
+    io::stderr().write_all(&Style::from_environment().format(Level::ERROR, message)).ok();
+}
+
+#[derive(Clone, Copy, Default)]
+struct Style {
+    json: bool,
+    /// The journal adds its own timestamp, and takes the priority from a prefix of each line.
+    journal: bool,
+}
+
+impl Style {
+    fn from_environment() -> Self {
+        // systemd.exec(5): the variable is inherited even if stderr has been redirected since.
+        let stderr = rustix::fs::fstat(io::stderr()).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
+        Self {
+            json: env::var(FORMAT_VARIABLE).is_ok_and(|format| format == "json"),
+            journal: stderr.is_ok_and(|stderr| env::var("JOURNAL_STREAM") == Ok(stderr)),
+        }
+    }
+
+    /// Formats a message that bypasses the queue.
+    fn format(self, level: Level, message: &str) -> Vec<u8> {
+        let text = if self.json {
+            let timestamp = Utc::now().to_rfc3339_opts(SecondsFormat::Micros, true);
+            serde_json::json!({ "timestamp": timestamp, "level": level.as_str(), "message": message }).to_string()
+        } else {
+            message.to_owned()
+        };
+        self.add_priority(level, (text + "\n").as_bytes())
+    }
+
+    /// For the journal, starts each line with its syslog priority (sd-daemon(3)).
+    fn add_priority(self, level: Level, text: &[u8]) -> Vec<u8> {
+        let prefix: &[u8] = match level {
+            _ if !self.journal => b"",
+            Level::ERROR => b"<3>",
+            Level::WARN => b"<4>",
+            Level::INFO => b"<6>",
+            _ => b"<7>",
+        };
+        text.split_inclusive(|byte| *byte == b'\n').flat_map(|line| [prefix, line]).collect::<Vec<_>>().concat()
+    }
+}
+
+fn dispatch(style: Style, filter: Option<EnvFilter>, queue: NonBlocking) -> Dispatch {
+    // The module of a line is useful only for writing a filter.
+    let builder = tracing_subscriber::fmt().with_ansi(false).with_target(filter.is_some());
+    let filter = filter.unwrap_or_else(|| EnvFilter::new(DEFAULT_FILTER));
+    let builder = builder.with_env_filter(filter).with_writer(EventWriter { queue, style, level: Level::INFO });
+    match style {
+        Style { json: true, .. } => builder.json().flatten_event(true).into(),
+        Style { journal: true, .. } => builder.without_time().into(),
+        Style { .. } => builder.into(),
+    }
+}
+
+/// Queues each event, which the formatter passes to a single `write`, as one unit.
+#[derive(Clone)]
+struct EventWriter {
+    queue: NonBlocking,
+    style: Style,
+    level: Level,
+}
+
+impl MakeWriter<'_> for EventWriter {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        self.clone()
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self {
+        Self { level: *event.level(), ..self.clone() }
+    }
+}
+
+impl Write for EventWriter {
+    fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+        self.queue.write_all(&self.style.add_priority(self.level, text)).map(|()| text.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn non_blocking(output: impl Write + Send + 'static, style: Style) -> (NonBlocking, LogGuard) {
     let dropped = Arc::new(OnceLock::new());
     let builder = NonBlockingBuilder::default().lossy(true).buffered_lines_limit(MAX_QUEUED_LINES).thread_name("log");
-    let (writer, guard) = builder.finish(LossReporter { output, dropped: dropped.clone(), reported: 0 });
+    let (writer, guard) = builder.finish(LossReporter { output, style, dropped: dropped.clone(), reported: 0 });
     dropped.get_or_init(|| writer.error_counter());
     (writer, LogGuard(Some(guard)))
 }
 
 /// Flushes the log when dropped, waiting at most [`FLUSH_TIMEOUT`].
-pub struct LogGuard(Option<WorkerGuard>);
+pub(super) struct LogGuard(Option<WorkerGuard>);
 
 impl Drop for LogGuard {
     fn drop(&mut self) {
@@ -45,6 +150,7 @@ impl Drop for LogGuard {
 /// Adds a line to the output when log lines have been dropped.
 struct LossReporter<W> {
     output: W,
+    style: Style,
     dropped: Arc<OnceLock<ErrorCounter>>,
     reported: usize,
 }
@@ -53,7 +159,8 @@ impl<W: Write> Write for LossReporter<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let dropped = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
         if dropped > self.reported {
-            writeln!(self.output, "log lines dropped: queue full count={}", dropped - self.reported)?;
+            let message = format!("log lines dropped: queue full count={}", dropped - self.reported);
+            self.output.write_all(&self.style.format(Level::WARN, &message))?;
             self.reported = dropped;
         }
         self.output.write(line)
@@ -69,10 +176,39 @@ mod tests {
     use super::*;
     use std::time::Instant;
 
+    fn log_two_events(style: Style) -> String {
+        let (reader, pipe) = io::pipe().unwrap();
+        let (queue, guard) = non_blocking(pipe, style);
+        tracing::dispatcher::with_default(&dispatch(style, None, queue), || {
+            tracing::info!(vip = %"web", token = 7, "claimed");
+            tracing::error!(error = %"first\nsecond", "rejected");
+            tracing::error!(target: "openraft::core", "hidden");
+        });
+        drop(guard);
+        io::read_to_string(reader).unwrap()
+    }
+
+    #[test]
+    fn journal_lines_have_a_priority_and_no_timestamp() {
+        let output = log_two_events(Style { journal: true, json: false });
+        assert_eq!(output, "<6> INFO claimed vip=web token=7\n<3>ERROR rejected error=first\n<3>second\n");
+    }
+
+    #[test]
+    fn json_has_one_object_per_line_with_typed_fields() {
+        let style = Style { journal: false, json: true };
+        let output = log_two_events(style) + str::from_utf8(&style.format(Level::ERROR, "a\nb")).unwrap();
+        let lines: Vec<serde_json::Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        assert_eq!(Vec::from_iter(lines.iter().map(|line| &line["message"])), ["claimed", "rejected", "a\nb"]);
+        assert_eq!(Vec::from_iter(lines.iter().map(|line| &line["level"])), ["INFO", "ERROR", "ERROR"]);
+        assert!(lines.iter().all(|line| line["timestamp"].is_string()));
+        assert_eq!(lines[0]["token"], 7);
+    }
+
     #[test]
     fn blocked_output_drops_lines_and_reports_the_loss() {
         let (reader, pipe) = io::pipe().unwrap();
-        let (mut log, guard) = non_blocking(pipe);
+        let (mut log, guard) = non_blocking(pipe, Style::default());
         // This line exceeds the capacity of the pipe.
         log.write_all(format!("{}\n", "x".repeat(2 << 20)).as_bytes()).unwrap();
         for number in 0..MAX_QUEUED_LINES * 2 {
@@ -87,7 +223,7 @@ mod tests {
     #[test]
     fn dropping_the_guard_flushes_queued_lines() {
         let (reader, pipe) = io::pipe().unwrap();
-        let (mut log, guard) = non_blocking(pipe);
+        let (mut log, guard) = non_blocking(pipe, Style::default());
         log.write_all(b"stopping\n").unwrap();
         let start = Instant::now();
         drop(guard);

@@ -12,3 +12,4 @@ mod systemd;
 
 pub use error::DaemonError;
 pub use lifecycle::run;
+pub use logging::print_fatal_error;
