@@ -31,7 +31,7 @@ pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + S
 pub enum AdminError {
     #[error("there is no {kind} `{name}`; available: {available}")]
     NotFound { kind: &'static str, name: String, available: String },
-    #[error("token lifetime {0:?} is out of range; use more than 0s and at most {MAX_TOKEN_TTL_HOURS}h")]
+    #[error("token lifetime {} is out of range; use more than 0s and at most {MAX_TOKEN_TTL_HOURS}h", humantime::format_duration(*.0))]
     TtlOutOfRange(Duration),
     #[error("weight {0} is out of range; use 0 to {MAX_WEIGHT}")]
     WeightOutOfRange(u32),
@@ -79,7 +79,9 @@ impl IntoResponse for AdminError {
 
 fn log_command(command: &AdminCommand) {
     match command {
-        AdminCommand::CreateToken { role, ttl } => tracing::info!(%role, ?ttl, "join token requested"),
+        AdminCommand::CreateToken { role, ttl } => {
+            tracing::info!(%role, ttl = %humantime::format_duration(*ttl), "join token requested");
+        }
         AdminCommand::Reload => tracing::info!("reload requested"),
         AdminCommand::MoveVip { vip, to } => tracing::info!(%vip, %to, "VIP move requested"),
         AdminCommand::UnpinVip { vip } => tracing::info!(%vip, "VIP unpin requested"),

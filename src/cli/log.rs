@@ -3,7 +3,8 @@
 use super::exit::{ErrorCode, Failure};
 use super::options::ConfigOption;
 use crate::config::load_node_settings;
-use hamesh_raft::command::{FencingToken, GroupName, Leadership};
+use crate::model::address::format_addresses;
+use hamesh_raft::command::{Command, FencingToken, GroupName, NodeId, Outcome, RealServerOverride, SessionId};
 use hamesh_raft::entry::{EntryPayload, LogEntry};
 use hamesh_raft::state::State;
 use hamesh_raft::{Store, StoreError};
@@ -40,19 +41,31 @@ impl LogArgs {
         let mut printed = BTreeMap::new();
         self.print_new_grants(0, &state, &mut printed);
         for LogEntry { index, leadership, payload } in entries {
-            let (entry, outcome) = match &payload {
-                EntryPayload::Command(command) => {
-                    (format!("{command:?}"), format!("{:?}", state.apply(index, leadership, command)))
+            let (action, description) = match &payload {
+                EntryPayload::Command(command) => describe(&state, command),
+                EntryPayload::Membership(membership) => {
+                    let voters = Vec::from_iter(membership.voters().into_iter().map(|node| name(&state, node)));
+                    ("membership", format!("the voters are {}", voters.join(", ")))
                 }
-                EntryPayload::Membership(membership) => (format!("voters {:?}", membership.voter_sets), String::new()),
-                EntryPayload::Blank => ("leader elected".to_owned(), String::new()),
+                EntryPayload::Blank => ("election", "a leader was elected".to_owned()),
             };
-            let Leadership { term, node: leader } = leadership;
+            let refusal = if let EntryPayload::Command(command) = &payload
+                && let Outcome::Refused(reason) = state.apply(index, leadership, command)
+            {
+                Some(reason)
+            } else {
+                None
+            };
+            let (term, leader) = (leadership.term, name(&state, leadership.node));
             if self.json {
-                let line = json!({"index": index, "term": term, "leader": leader, "entry": entry, "outcome": outcome});
+                let line = json!({
+                    "index": index, "term": term, "leader": leader, "action": action, "description": description,
+                    "refusal": refusal,
+                });
                 println!("{line}");
             } else {
-                println!("{index:>6} {term:>4} {:<4} {entry} {outcome}", leader.to_string());
+                let refusal = refusal.map(|reason| format!(" (refused: {reason})")).unwrap_or_default();
+                println!("{index:>6} {term:>4} {leader:<8} {action:<13} {description}{refusal}");
             }
             self.print_new_grants(index, &state, &mut printed);
         }
@@ -65,12 +78,77 @@ impl LogArgs {
                 continue;
             };
             printed.insert(group.clone(), grant.token);
-            let (token, sid, node) = (grant.token.as_u64(), grant.sid, state.holder_node(group));
+            let (token, sid, node) = (grant.token.as_u64(), grant.sid, state.session_owner(grant.sid));
             if self.json {
                 println!("{}", json!({"index": index, "group": group, "token": token, "session": sid.0, "node": node}));
             } else {
-                println!("       granted {group} to {sid} with token {token}");
+                println!("       granted {group} to {node} with token {token}");
             }
+        }
+    }
+}
+
+/// The first entries of a log precede the entry that names the first member.
+fn name(state: &State, node: NodeId) -> String {
+    state.members.get(&node).map_or_else(|| "-".to_owned(), |member| member.name.clone())
+}
+
+/// Returns the action and the description of `command`. `state` is the state before it is applied.
+fn describe(state: &State, command: &Command) -> (&'static str, String) {
+    let (node_name, owner) = (|node: &NodeId| name(state, *node), |sid: &SessionId| state.session_owner(*sid));
+    let list = |grants: &[(GroupName, SessionId)]| {
+        Vec::from_iter(grants.iter().map(|(group, sid)| format!("{group} to {}", owner(sid)))).join(", ")
+    };
+    let then = |grants: &[_]| if grants.is_empty() { String::new() } else { format!("; {}", list(grants)) };
+    match command {
+        Command::Bootstrap { name, first_member, .. } => {
+            ("bootstrap", format!("{} created the cluster {name}", first_member.name))
+        }
+        Command::Invite { role, .. } => ("invite", format!("a join token for a {role} was created")),
+        Command::Join { member, .. } => {
+            ("join", format!("{} joined as a {} at {}", member.name, member.role, member.address))
+        }
+        Command::Register { node, address, .. } => ("register", format!("{} started at {address}", node_name(node))),
+        Command::OpenSession { node, ttl, .. } => {
+            ("open-session", format!("{} uses a lease of {}", node_name(node), humantime::format_duration(*ttl)))
+        }
+        Command::CloseSession { sid, grants } => {
+            ("close-session", format!("{} ended its lease{}", owner(sid), then(grants)))
+        }
+        Command::DeclareCandidacy { sid, group, priority, .. } => {
+            ("candidate", format!("{} is a candidate for {group} with priority {priority}", owner(sid)))
+        }
+        Command::WithdrawCandidacy { sid, group } => {
+            ("withdraw", format!("{} is no longer a candidate for {group}", owner(sid)))
+        }
+        Command::Release { group, token, to } => {
+            let successor = to.iter().map(|sid| format!(" to {}", owner(sid)));
+            ("release", format!("{group} with token {token} was released{}", String::from_iter(successor)))
+        }
+        Command::PrepareTransfer { sid, successors } => {
+            ("transfer", format!("{} prepares a handover{}", owner(sid), then(successors)))
+        }
+        Command::Amend { group, definition, .. } => {
+            ("amend", format!("{group} has the addresses {}", format_addresses(&definition.addresses)))
+        }
+        Command::Fence { sid } => ("fence", format!("{} may no longer renew its lease", owner(sid))),
+        Command::Expire { sid, grants, .. } => {
+            ("expire", format!("the lease of {} expired{}", owner(sid), then(grants)))
+        }
+        Command::Grant { grants } => ("grant", list(grants)),
+        Command::Pin { group, node: Some(node) } => ("pin", format!("{group} is pinned to {}", node_name(node))),
+        Command::Pin { group, node: None } => ("unpin", format!("{group} is no longer pinned")),
+        Command::Drain { node, drained: true } => ("drain", format!("{} is drained", node_name(node))),
+        Command::Drain { node, drained: false } => ("undrain", format!("{} is in service", node_name(node))),
+        Command::Remove { node } => ("remove", format!("{} was removed", node_name(node))),
+        Command::OverrideRealServer { service, server, setting } => {
+            let effect = match setting {
+                Some(RealServerOverride::Weight(weight)) => format!("has the weight {weight}"),
+                Some(RealServerOverride::Drain) => "is drained".to_owned(),
+                Some(RealServerOverride::Disable) => "is disabled".to_owned(),
+                None => "has no override".to_owned(),
+            };
+            ("override", format!("{server} of {service} {effect}"))
         }
     }
 }

@@ -152,7 +152,7 @@ pub fn wait_until_ready(config: &Config, faults: Faults) -> anyhow::Result<Statu
             (None, _) => {
                 return Err(anyhow!("the daemon does not respond. Its log ends with:\n{}", HAMESH.recent_log()));
             }
-            (Some(status), _) if readiness::is_removed(&status, Identity::load(&config.node.data_dir)?.record.id) => {
+            (Some(status), _) if readiness::is_removed(&status) => {
                 return Err(anyhow!("this node has been removed from its cluster. {}", reset_advice(&config.node)?));
             }
             (Some(status), Some(obstacle)) => {

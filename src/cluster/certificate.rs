@@ -30,9 +30,9 @@ pub enum CertificateError {
     #[error("no voter is known")]
     NoVoter,
     #[error("the key in the signing request is not registered for {0}")]
-    UnregisteredKey(NodeId),
+    UnregisteredKey(String),
     #[error("the certificate from {0} expires no later than the current one; check that node's clock")]
-    NotExtended(NodeId),
+    NotExtended(String),
     #[error(transparent)]
     Authority(#[from] AuthorityError),
     #[error(transparent)]
@@ -65,9 +65,9 @@ impl Certificates {
         let authority = self.authority()?;
         let registered_key = self.raft.view().borrow().state.members.get(&node).map(|member| member.key);
         if registered_key != Some(request_key_hash(request)?) {
-            return Err(CertificateError::UnregisteredKey(node));
+            return Err(CertificateError::UnregisteredKey(self.node_name(node)));
         }
-        tracing::info!(%node, "issuing certificate");
+        tracing::info!(node = %self.node_name(node), "issuing certificate");
         Ok(authority.sign(request, node, wall_now())?)
     }
 
@@ -103,10 +103,10 @@ impl Certificates {
             return Err(RpcError::UnexpectedMessage.into());
         };
         if expires_at(&certificate)? <= expires_at(&self.identity.certificate.get())? {
-            return Err(CertificateError::NotExtended(voter));
+            return Err(CertificateError::NotExtended(self.node_name(voter)));
         }
         self.identity.renew(&self.data_dir, certificate.into())?;
-        tracing::info!(signer = %voter, "node certificate renewed");
+        tracing::info!(signer = %self.node_name(voter), "node certificate renewed");
         Ok(())
     }
 
@@ -121,7 +121,7 @@ impl Certificates {
                 match install_authority(&self.data_dir, &self.identity, &pem) {
                     Ok(authority) => {
                         self.fetched_authority.get_or_init(|| Arc::new(authority));
-                        tracing::info!(%source, "CA key installed");
+                        tracing::info!(source = %state.node_name(source), "CA key installed");
                         return;
                     }
                     Err(error) => tracing::error!(%error, "cannot install the CA key"),
@@ -129,6 +129,10 @@ impl Certificates {
             }
             sleep(CA_KEY_RETRY_INTERVAL).await;
         }
+    }
+
+    fn node_name(&self, node: NodeId) -> String {
+        self.raft.view().borrow().state.node_name(node)
     }
 
     /// Returns the key in PEM format, if `node` is reachable and has it.
@@ -150,7 +154,7 @@ pub fn renew_at_start(identity: &Identity, data_dir: &Path) {
 
 fn renew_locally(identity: &Identity, authority: &Authority, data_dir: &Path) -> Result<(), CertificateError> {
     identity.renew(data_dir, authority.sign_own(&identity.key, identity.record.id, wall_now())?)?;
-    tracing::info!(signer = %identity.record.id, "node certificate renewed");
+    tracing::info!(signer = %identity.record.name, "node certificate renewed");
     Ok(())
 }
 

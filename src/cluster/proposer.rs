@@ -35,9 +35,9 @@ pub enum ProposalError {
     #[error("timed out waiting for a quorum")]
     Timeout,
     #[error("{0} is not authorised to propose this command")]
-    Unauthorised(NodeId),
+    Unauthorised(String),
     #[error("{0} is still connected at its registered address")]
-    StillConnected(NodeId),
+    StillConnected(String),
     #[error(transparent)]
     Raft(#[from] ProposeError),
     #[error(transparent)]
@@ -166,10 +166,10 @@ impl Proposer {
         };
         let state = self.raft.view().borrow().state.clone();
         if !self.is_authorised(&state, origin, &command) {
-            return Err(ProposalError::Unauthorised(origin));
+            return Err(ProposalError::Unauthorised(state.node_name(origin)));
         }
         if self.evicts_connected_member(&state, &command) {
-            return Err(ProposalError::StillConnected(origin));
+            return Err(ProposalError::StillConnected(state.node_name(origin)));
         }
         // A stopping follower may remove itself. The state refuses that while the node has a session.
         let is_leaving = origin != self.node && matches!(command, Command::Remove { node } if node == origin);

@@ -71,7 +71,7 @@ pub async fn register(
             Err(error) => tracing::debug!(%error, "registration failed; retrying"),
         }
     }
-    tracing::info!(%node, incarnation, "node registered");
+    tracing::info!("registered with the cluster");
     Ok(())
 }
 
@@ -103,21 +103,18 @@ pub async fn deregister(raft: &Raft, proposer: &Proposer, mesh: &Mesh, node: Nod
 pub async fn check_address_change(
     node: NodeId,
     listen: SocketAddr,
-    store: &Store,
-    members_at_join: &BTreeMap<NodeId, Peer>,
+    members: &BTreeMap<NodeId, Peer>,
     mesh: &Mesh,
 ) -> Result<(), HandshakeRefusal> {
-    let stored = stored_members(store);
-    let members = if stored.contains_key(&node) { &stored } else { members_at_join };
     let Some(previous) = members.get(&node).map(|member| member.address).filter(|address| *address != listen) else {
         return Ok(());
     };
     tracing::info!(%previous, %listen, "address changed; probing the previous address");
-    mesh.set_members(members.clone());
     mesh.check_address_change(previous, PROBE_DURATION).await
 }
 
-fn stored_members(store: &Store) -> BTreeMap<NodeId, Peer> {
+/// The members as of the last committed entry in `store`, or `at_join` if that entry predates the join of `node`.
+pub fn last_known_members(node: NodeId, store: &Store, at_join: &BTreeMap<NodeId, Peer>) -> BTreeMap<NodeId, Peer> {
     use Command::{Bootstrap, Invite, Join, Register, Remove};
     let (snapshot, entries) = store.history();
     let mut state = State::clone(&snapshot);
@@ -129,5 +126,5 @@ fn stored_members(store: &Store) -> BTreeMap<NodeId, Peer> {
             state.apply(entry.index, entry.leadership, command);
         }
     }
-    peers(&state)
+    if state.members.contains_key(&node) { peers(&state) } else { at_join.clone() }
 }

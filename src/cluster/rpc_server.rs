@@ -83,7 +83,7 @@ impl RpcHandlers {
         Ok(match request {
             // Any voter can become the leader, so it is already trusted to act for other members.
             Request::Forwarded { .. } | Request::CaKey if !view.membership.is_voter(from) => {
-                Reply::Failed(format!("{from} is not a voter"))
+                Reply::Failed(format!("{} is not a voter", view.state.node_name(from)))
             }
             Request::Propose(command) => self.proposer.propose_or_forward(from, command).await?,
             Request::Forwarded { origin, command } => self.proposer.propose_as_leader(origin, command).await?,

@@ -53,12 +53,13 @@ impl Cluster {
         let incarnation = store.next_incarnation(fastrand::u16(..))?;
 
         let server = Arc::new(RpcServer::default());
-        let mesh = Mesh::bind(listen, identity.clone(), incarnation, ConnectionTiming::MESH, server.clone())?;
         let members_at_join = initial_members(dir)?;
-        mesh.set_members(members_at_join.clone());
+        let known_members = registration::last_known_members(node, &store, &members_at_join);
+        let mesh = Mesh::bind(listen, identity.clone(), incarnation, ConnectionTiming::MESH, server.clone())?;
+        mesh.set_members(known_members.clone());
         // A restart in place has replaced the process at the previous address.
         if !restart::is_restarted_in_place() {
-            let check = registration::check_address_change(node, listen, &store, &members_at_join, &mesh);
+            let check = registration::check_address_change(node, listen, &known_members, &mesh);
             check.await.map_err(|refusal| data_dir::record_refusal(dir, refusal))?;
         }
 

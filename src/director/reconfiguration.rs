@@ -17,6 +17,7 @@ use super::status::DirectorWarning;
 use super::unfenced::UnfencedMode;
 use crate::config::{Config, InstanceConfig};
 use crate::model::InstanceName;
+use crate::model::address::format_addresses;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::Holder;
 use hamesh_raft::command::{Family, GroupDefinition};
@@ -310,7 +311,7 @@ impl Reconfiguration {
                 self.amending.insert(name.clone());
             }
             if next != *running {
-                tracing::info!(instance = %name, addresses = ?open.addresses, "addresses amended");
+                tracing::info!(instance = %name, addresses = %format_addresses(&open.addresses), "addresses amended");
                 parts.instances.reconfigure(parts.cx, &name, next);
                 changed.push(name);
             }

@@ -16,7 +16,7 @@ use crate::kernel::routing::Routes;
 use crate::lvs::Lvs;
 use crate::mesh::pki::authority;
 use crate::model::InstanceName;
-use crate::model::address::Interface;
+use crate::model::address::{Interface, format_addresses};
 use crate::model::link::Link;
 use crate::vrrp::address_lists::AddressLists;
 use hamesh_fencing::gate::{Gate, GateError, LockedRuleset};
@@ -99,7 +99,7 @@ pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedH
         (Some(if config.node.guard { require_egress_hook(gate)? } else { gate }), resumed)
     };
     match &resumed {
-        Some(record) => tracing::info!(session = %record.sid, groups = record.grants.len(), "resuming the session"),
+        Some(record) => tracing::info!(groups = record.grants.len(), "resuming the session"),
         None => record_file.write(None).map_err(FailoverError::io("delete the lease record"))?,
     }
     let grants = resumed.iter().flat_map(|record| &record.grants);
@@ -157,7 +157,7 @@ async fn take_over_gate(
     if !config.node.guard {
         let stale = ruleset.stale_addresses(&definitions)?;
         if !stale.is_empty() {
-            tracing::info!(addresses = ?stale, "removing addresses that are no longer configured");
+            tracing::info!(addresses = %format_addresses(&stale), "removing addresses that are no longer configured");
             addresses.remove_everywhere(&stale).await?;
         }
         for device in ruleset.stale_devices(&gate_config)? {

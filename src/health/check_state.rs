@@ -90,7 +90,8 @@ impl CheckState {
         let slow = self.slow.filter(|slow| report.elapsed > slow.threshold);
         let result = match (report.result, slow) {
             (CheckResult::Up(_), Some(SlowPolicy { threshold, weight_percent: 0 })) => {
-                CheckResult::Down(format!("response took {:?}, limit is {threshold:?}", report.elapsed))
+                let (elapsed, limit) = (report.elapsed.as_millis(), threshold.as_millis());
+                CheckResult::Down(format!("response took {elapsed}ms, limit is {limit}ms"))
             }
             (CheckResult::Up(adjustment), slow) => {
                 self.record_speed(slow.is_some());

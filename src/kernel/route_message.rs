@@ -114,6 +114,27 @@ pub(super) fn route_matches(route: &Route, message: &RouteMessage) -> bool {
         && (!route.hops.is_empty() || via == route.via.map(RouteAddress::from))
 }
 
+/// The destination of a route, as `ip route` prints it.
+pub(super) fn route_destination(message: &RouteMessage) -> String {
+    let length = message.header.destination_prefix_length;
+    let format = |attribute: &RouteAttribute| {
+        if let RouteAttribute::Destination(RouteAddress::Inet(address)) = attribute {
+            Some(format!("{address}/{length}"))
+        } else if let RouteAttribute::Destination(RouteAddress::Inet6(address)) = attribute {
+            Some(format!("{address}/{length}"))
+        } else {
+            None
+        }
+    };
+    message.attributes.iter().find_map(format).unwrap_or_else(|| "default".to_owned())
+}
+
+/// The kernel omits a priority of 0.
+pub(super) fn rule_priority(message: &RuleMessage) -> u32 {
+    let priority = |attribute: &_| if let RuleAttribute::Priority(value) = attribute { Some(*value) } else { None };
+    message.attributes.iter().find_map(priority).unwrap_or(0)
+}
+
 async fn interface_index(links: &Links, device: &str, operation: &str) -> Result<u32, KernelError> {
     let found = links.find(device).await.map_err(|error| KernelError::new(operation, error))?;
     let found = found.ok_or_else(|| KernelError::new(operation, io::Error::from_raw_os_error(libc::ENODEV)))?;

@@ -3,7 +3,7 @@
 use super::error::KernelError;
 use super::link::Links;
 use super::netlink::{ROUTE_PROTOCOL, address_family, io_error, request};
-use super::route_message::{encode_route, encode_rule, route_matches, rule_matches};
+use super::route_message::{encode_route, encode_rule, route_destination, route_matches, rule_matches, rule_priority};
 use crate::model::route::{Route, RouteAction, Routing, Rule};
 use futures_util::TryStreamExt;
 use hamesh_raft::command::Family;
@@ -86,7 +86,7 @@ impl Routes {
                 let is_own = message.attributes.contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL));
                 let is_same = |rule: &Rule| rule.family == family && rule_matches(rule, &message);
                 if is_own && !kept.rules.iter().any(is_same) {
-                    tracing::info!(rule = ?message, "removing stale rule");
+                    tracing::info!(priority = rule_priority(&message), "removing stale rule");
                     let operation = "remove a stale rule".to_owned();
                     request(handle, RouteNetlinkMessage::DelRule(message), 0, operation).await?;
                 }
@@ -95,7 +95,7 @@ impl Routes {
                 if message.header.table != LOCAL_TABLE
                     && !kept.routes.iter().any(|route| route_matches(route, &message))
                 {
-                    tracing::info!(route = ?message, "removing stale route");
+                    tracing::info!(destination = route_destination(&message), "removing stale route");
                     let operation = "remove a stale route".to_owned();
                     let removed = request(handle, RouteNetlinkMessage::DelRoute(message), 0, operation).await;
                     removed.or_else(|error| error.ignore(&[libc::ESRCH]))?;

@@ -8,6 +8,11 @@ use std::net::{IpAddr, Ipv4Addr};
 /// An Ethernet address.
 pub type Mac = [u8; 6];
 
+/// Formats addresses for a message, separated by commas.
+pub fn format_addresses(addresses: &[IpAddr]) -> String {
+    Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(",")
+}
+
 /// An address to assign to an interface.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[display("{address}/{prefix_len}")]

@@ -17,11 +17,13 @@ pub struct Event {
 }
 
 /// Identifies a VRRP instance or sync group by name.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     /// `[vip.NAME]`, or keepalived's `vrrp_instance`.
+    #[display("vip.{_0}")]
     Instance(String),
     /// `[sync.NAME]`, or keepalived's `vrrp_sync_group`.
+    #[display("sync.{_0}")]
     SyncGroup(String),
 }
 

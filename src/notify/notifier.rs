@@ -48,10 +48,11 @@ pub(super) enum Action {
 }
 
 /// Identifies a script queue.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, derive_more::Display, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QueueId {
     Vip(Subject),
     /// A service, and optionally one of its real servers.
+    #[display("{_0}{}", _1.as_ref().map(|server| format!(" {server}")).unwrap_or_default())]
     Service(String, Option<String>),
 }
 

@@ -66,11 +66,11 @@ impl ScriptRunner {
             if timeout(time_limit, &mut running).await.is_err() {
                 if let Ok(slot) = background_slots.try_acquire_owned() {
                     if rules == ScriptRules::Native {
-                        tracing::warn!(?queue, "notify script timed out; it continues in the background");
+                        tracing::warn!(subject = %queue, "notify script timed out; it continues in the background");
                     }
                     tokio::spawn(async move { drop((running.await, slot)) });
                 } else {
-                    tracing::error!(?queue, "notify script killed: too many scripts are still running");
+                    tracing::error!(subject = %queue, "notify script killed: too many scripts are still running");
                     running.abort();
                 }
             }
@@ -103,7 +103,6 @@ impl ScriptRunner {
 
 async fn run_script(queue: QueueId, run: ScriptRun, leases: LeaseTracker, mut stopping: watch::Receiver<bool>) {
     let ScriptRun { command, token, lease } = &run;
-    let argv = &command.argv;
     let variables: Vec<_> = token.iter().map(|token| (TOKEN_VARIABLE, token.to_string())).collect();
     let grace_expired = async {
         stopping.wait_for(|stopping| *stopping).await.ok();
@@ -118,13 +117,13 @@ async fn run_script(queue: QueueId, run: ScriptRun, leases: LeaseTracker, mut st
     };
     let result = tokio::select! {
         result = script => result,
-        () = grace_expired => return tracing::error!(?queue, command = ?argv, "notify script killed at shutdown"),
+        () = grace_expired => return tracing::error!(subject = %queue, %command, "notify script killed at shutdown"),
     };
     match result {
-        Ok(None) => tracing::warn!(?queue, command = ?argv, token, "notify script skipped: its lease has ended"),
-        Ok(Some(status)) if status.success() => tracing::debug!(?queue, command = ?argv, "notify script finished"),
-        Ok(Some(status)) => tracing::warn!(?queue, command = ?argv, %status, "notify script failed"),
-        Err(error) => tracing::error!(?queue, command = ?argv, %error, "cannot run notify script"),
+        Ok(None) => tracing::warn!(subject = %queue, %command, token, "notify script skipped: its lease has ended"),
+        Ok(Some(status)) if status.success() => tracing::debug!(subject = %queue, %command, "notify script finished"),
+        Ok(Some(status)) => tracing::warn!(subject = %queue, %command, %status, "notify script failed"),
+        Err(error) => tracing::error!(subject = %queue, %command, %error, "cannot run notify script"),
     }
 }
 
@@ -137,7 +136,7 @@ pub fn is_cold_start(config: &Config, restarted_in_place: bool) -> bool {
 /// Runs the `startup` or `shutdown` script, if configured. A failure is only logged.
 pub async fn run_lifecycle_script(phase: &str, script: Option<&LifecycleScript>) {
     let Some(LifecycleScript { command, timeout }) = script else { return };
-    tracing::info!(phase, command = ?command.argv, "running lifecycle script");
+    tracing::info!(phase, %command, "running lifecycle script");
     match process::status(command, *timeout).await {
         Ok(status) if status.success() => {}
         Ok(status) => tracing::error!(phase, %status, "lifecycle script failed"),

@@ -175,7 +175,7 @@ impl NotifyTask {
             command.argv.push(fifo.path.display().to_string());
             match process::start(&command, &[], self.config.notify.timeout).await {
                 Ok(reader) => self.fifo_readers.push(reader),
-                Err(error) => tracing::error!(command = ?command.argv, %error, "cannot start FIFO reader"),
+                Err(error) => tracing::error!(%command, %error, "cannot start FIFO reader"),
             }
         }
     }
@@ -197,7 +197,7 @@ impl NotifyTask {
                     }
                 }
                 Action::Dropped(queue, run) => {
-                    tracing::error!(?queue, command = ?run.command.argv, "notify script dropped: queue full");
+                    tracing::error!(subject = %queue, command = %run.command, "notify script dropped: queue full");
                 }
             }
         }

@@ -5,7 +5,6 @@ use crate::config::{Config, InstanceConfig};
 use crate::mesh::transport::HandshakeRefusal;
 use crate::track::TrackState;
 use crate::vrrp::router::StateKind;
-use hamesh_raft::command::NodeId;
 use hamesh_raft::voters::MAX_VOTERS;
 use std::time::Duration;
 
@@ -50,9 +49,9 @@ pub fn obstacle(status: &Status<String>, faults: Faults) -> Option<String> {
     status.vips.iter().find_map(|vip| Some(format!("vip.{} {}", vip.name, vip_obstacle(vip, &status.node, faults)?)))
 }
 
-/// Whether a peer refuses the local `node` as a non-member. For a moment after a join, that is normal.
-pub fn is_removed(status: &Status<String>, node: NodeId) -> bool {
-    let refusal = HandshakeRefusal::Unknown(node).to_string();
+/// Whether a peer refuses the local node as a non-member. For a moment after a join, that is normal.
+pub fn is_removed(status: &Status<String>) -> bool {
+    let refusal = HandshakeRefusal::Unknown.to_string();
     status.nodes.iter().filter_map(|peer| peer.reason.as_ref()).any(|reason| reason.contains(&refusal))
 }
 

@@ -93,6 +93,7 @@ impl MembershipManager {
             }
         };
         if certificates.authority().is_ok() && timeout(CHANGE_TIMEOUT, copied).await.is_err() {
+            let successor = self.view.borrow().state.node_name(successor);
             tracing::warn!(%successor, "timed out waiting for the next voter to fetch the CA key");
         }
     }

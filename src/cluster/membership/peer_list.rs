@@ -22,6 +22,7 @@ pub async fn maintain(node: NodeId, raft: Raft, rpc: RpcClient, gossip: Gossip, 
     let (mut views, mut refusals) = (raft.view(), rpc.mesh.refused());
     let mut received = MemberList { applied: 0, members: at_join };
     let mut installed = BTreeMap::new();
+    let mut reported = BTreeSet::new();
     let mut next_request = Instant::now();
     loop {
         let view = views.borrow_and_update().clone();
@@ -32,11 +33,17 @@ pub async fn maintain(node: NodeId, raft: Raft, rpc: RpcClient, gossip: Gossip, 
             gossip.set_members(members.keys().copied().collect());
             installed.clone_from(members);
         }
-        let has_unknown_peer = refusals.borrow_and_update().iter().any(|(peer, refusal)| {
-            matches!(refusal, HandshakeRefusal::Unknown(_))
-                && !installed.contains_key(peer)
-                && !view.state.was_removed(*peer)
-        });
+        let mut has_unknown_peer = false;
+        for (peer, (address, refusal)) in refusals.borrow_and_update().iter() {
+            if *refusal != HandshakeRefusal::Unknown || installed.contains_key(peer) {
+                continue;
+            }
+            if !view.state.was_removed(*peer) {
+                has_unknown_peer = true;
+            } else if reported.insert(*peer) {
+                tracing::warn!(%address, "refused a connection from a removed node; stop hamesh there");
+            }
+        }
         tokio::select! {
             Ok(()) = views.changed() => {}
             Ok(()) = refusals.changed() => {}
@@ -88,8 +95,8 @@ mod tests {
     use super::*;
 
     fn list(applied: u64, nodes: &[u64]) -> MemberList {
-        let peer = Peer { address: ([10, 0, 0, 1], 7112).into(), key: [0; 32], incarnation: 1 };
-        MemberList { applied, members: nodes.iter().map(|node| (NodeId(*node), peer)).collect() }
+        let peer = Peer { name: String::new(), address: ([10, 0, 0, 1], 7112).into(), key: [0; 32], incarnation: 1 };
+        MemberList { applied, members: nodes.iter().map(|node| (NodeId(*node), peer.clone())).collect() }
     }
 
     #[test]

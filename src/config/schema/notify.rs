@@ -38,7 +38,8 @@ pub enum NotifyTrigger {
 }
 
 /// A program to run, without a shell.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, derive_more::Display, PartialEq, Eq)]
+#[display("{}", argv.join(" "))]
 pub struct ScriptCommand {
     /// The program, as an absolute path or a name in `PATH`, and its arguments.
     pub argv: Vec<String>,

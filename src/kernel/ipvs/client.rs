@@ -138,13 +138,13 @@ impl Ipvs {
 
     /// Starts a sync daemon. Fails with `AlreadyExists` if one with the same role is running.
     pub fn start_sync(&mut self, daemon: &SyncDaemon) -> Result<(), KernelError> {
-        let operation = format!("start the IPVS sync daemon ({:?}) on {}", daemon.role, daemon.interface);
+        let operation = format!("start the IPVS sync daemon ({}) on {}", daemon.role, daemon.interface);
         self.execute(command::NEW_DAEMON, codec::encode_sync_daemon(daemon), &operation)
     }
 
     /// Stops the sync daemon with this role, if it is running.
     pub fn stop_sync(&mut self, role: SyncRole) -> Result<(), KernelError> {
-        let operation = format!("stop the IPVS sync daemon ({role:?})");
+        let operation = format!("stop the IPVS sync daemon ({role})");
         let result = self.execute(command::DEL_DAEMON, codec::encode_sync_role(role), &operation);
         result.or_else(|error| error.ignore(&[libc::ESRCH]))
     }

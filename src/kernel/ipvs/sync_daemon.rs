@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 
 /// The direction in which a sync daemon transfers connection entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, derive_more::Display, PartialEq, Eq)]
+#[display(rename_all = "lowercase")]
 pub enum SyncRole {
     /// Sends this director's connections.
     Master,

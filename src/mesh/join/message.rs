@@ -100,10 +100,10 @@ pub enum JoinRefusal {
     )]
     WrongRole { invited: Role, requested: Role },
     #[error(
-        "the name {name} belongs to {node}: choose another with --node-name or `name` in [node], or first run \
+        "the name {name} belongs to the member at {address}: choose another with --node-name or `name` in [node], or first run \
          `hamesh node remove {name}`"
     )]
-    NameInUse { name: String, node: NodeId },
+    NameInUse { name: String, address: SocketAddr },
     #[error(
         "the address {address} belongs to {name}: choose another with --address or `listen` in [node], or remove that node first"
     )]

@@ -81,7 +81,7 @@ pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResp
     match add_member(request, registrar).await {
         Ok(admitted) => {
             let JoinRequest { name, role, listen, .. } = request;
-            tracing::info!(node = %admitted.node, name, %role, %listen, "node joined");
+            tracing::info!(node = %name, %role, %listen, "node joined");
             JoinResponse::Admitted(Box::new(admitted))
         }
         // Debug level, because unauthenticated clients could otherwise flood the log.
@@ -172,8 +172,8 @@ fn check_name_and_address(request: &JoinRequest, state: &State) -> Result<(), Jo
         let reason = format!("`listen` is {}, but needs a specific address and a port from 1 to 65534", request.listen);
         return Err(JoinRefusal::BadRequest { reason });
     }
-    if let Some(node) = state.member_named(&request.name) {
-        return Err(JoinRefusal::NameInUse { name: request.name.clone(), node });
+    if let Some(member) = state.members.values().find(|member| member.name == request.name) {
+        return Err(JoinRefusal::NameInUse { name: request.name.clone(), address: member.address });
     }
     if let Some(member) = state.members.values().find(|member| member.address == request.listen) {
         return Err(JoinRefusal::AddressInUse { address: request.listen, name: member.name.clone() });

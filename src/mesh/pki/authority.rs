@@ -32,7 +32,7 @@ pub enum AuthorityError {
     Pem(#[from] rustls_pki_types::pem::Error),
     #[error("invalid certificate: {0}")]
     Certificate(String),
-    #[error("the certificate is for {found:?}, expected one node name under {cluster}")]
+    #[error("the certificate is for `{}`, expected one node name under {cluster}", found.join(", "))]
     Name { found: Vec<String>, cluster: String },
 }
 
@@ -204,7 +204,7 @@ pub fn node_of(certificate: &[u8], cluster: ClusterId) -> Result<NodeId, Authori
 }
 
 fn name_text(name: &GeneralName<'_>) -> String {
-    if let GeneralName::DNSName(dns) = name { (*dns).to_owned() } else { format!("{name:?}") }
+    if let GeneralName::DNSName(dns) = name { (*dns).to_owned() } else { name.to_string() }
 }
 
 /// Returns the expiry time of a DER certificate.

@@ -24,9 +24,11 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// The address and credentials of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The name, address and credentials of a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
+    /// The node name, for messages.
+    pub name: String,
     /// The address of the mesh endpoint. The lease endpoint uses the next port.
     pub address: std::net::SocketAddr,
     /// SHA-256 of the member's public key. A certificate with any other key is refused.
@@ -35,9 +37,14 @@ pub struct Peer {
     pub incarnation: u64,
 }
 
-/// Returns the address and credentials of every member in `state`.
+/// Returns every member in `state`.
 pub fn peers(state: &State) -> BTreeMap<NodeId, Peer> {
-    let peer = |&Member { address, key, incarnation, .. }: &Member| Peer { address, key, incarnation };
+    let peer = |&Member { ref name, address, key, incarnation, .. }: &Member| Peer {
+        name: name.clone(),
+        address,
+        key,
+        incarnation,
+    };
     state.members.iter().map(|(node, member)| (*node, peer(member))).collect()
 }
 
@@ -104,7 +111,7 @@ pub enum IdentityError {
         "{} already belongs to node {node} of cluster {cluster}: move the directory away to create a new node",
         .path.display()
 )]
-    AlreadyAMember { path: PathBuf, node: NodeId, cluster: String },
+    AlreadyAMember { path: PathBuf, node: String, cluster: String },
     #[error("cannot {action} {}: {source}", .path.display())]
     File { action: &'static str, path: PathBuf, source: io::Error },
     #[error(
@@ -182,7 +189,7 @@ fn verify_own_certificate(
     if named == record.id && key_hash(certificate)? == key.hash() {
         return Ok(());
     }
-    let reason = format!("not the certificate of {} with the key in node.key", record.id);
+    let reason = format!("not the certificate of {} with the key in node.key", record.name);
     Err(IdentityError::Corrupt { path: path.to_owned(), reason })
 }
 
@@ -230,7 +237,7 @@ pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> 
 /// Fails if `data_dir` already contains an identity.
 pub fn ensure_not_member(data_dir: &Path) -> Result<(), IdentityError> {
     let Some(record) = read_record(data_dir)? else { return Ok(()) };
-    Err(IdentityError::AlreadyAMember { path: data_dir.into(), node: record.id, cluster: record.cluster_name })
+    Err(IdentityError::AlreadyAMember { path: data_dir.into(), node: record.name, cluster: record.cluster_name })
 }
 
 /// Replaces a file atomically and durably. The new file has the permission bits `mode`.
@@ -346,6 +353,8 @@ struct MembersFile {
 #[serde(deny_unknown_fields)]
 struct MemberEntry {
     id: u64,
+    #[serde(default)]
+    name: String,
     address: std::net::SocketAddr,
     key: String,
     incarnation: u64,
@@ -354,7 +363,7 @@ struct MemberEntry {
 impl MemberEntry {
     fn new(id: NodeId, peer: &Peer) -> Self {
         let key = peer.key.iter().map(|byte| format!("{byte:02x}")).collect();
-        Self { id: id.0, address: peer.address, key, incarnation: peer.incarnation }
+        Self { id: id.0, name: peer.name.clone(), address: peer.address, key, incarnation: peer.incarnation }
     }
 
     fn parse(&self) -> Option<(NodeId, Peer)> {
@@ -362,7 +371,7 @@ impl MemberEntry {
         for (index, byte) in key.iter_mut().enumerate() {
             *byte = u8::from_str_radix(self.key.get(index * 2..index * 2 + 2)?, 16).ok()?;
         }
-        let peer = Peer { address: self.address, key, incarnation: self.incarnation };
+        let peer = Peer { name: self.name.clone(), address: self.address, key, incarnation: self.incarnation };
         (self.key.len() == 64).then_some((NodeId(self.id), peer))
     }
 }
@@ -394,7 +403,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let created = Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
         let error = Identity::bootstrap(dir.path(), "lb1", "other", Role::Director, NOW).unwrap_err();
-        assert!(error.to_string().contains("belongs to node n1 of cluster edge"), "{error}");
+        assert!(error.to_string().contains("belongs to node lb1 of cluster edge"), "{error}");
         assert_eq!(Identity::load(dir.path()).unwrap().record, created.record);
     }
 
@@ -414,7 +423,7 @@ mod tests {
         Identity::bootstrap(other.path(), "lb1", "edge", Role::Director, NOW).unwrap();
         fs::copy(other.path().join("node.key"), one.path().join("node.key")).unwrap();
         let error = Identity::load(one.path()).unwrap_err().to_string();
-        assert!(error.contains("not the certificate of n1"), "{error}");
+        assert!(error.contains("not the certificate of lb1"), "{error}");
     }
 
     #[test]

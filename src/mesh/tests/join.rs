@@ -204,7 +204,7 @@ async fn joined_node_connects_to_mesh() {
     fixture.mesh.set_members(peers(&fixture.registrar.state()));
     wait_for_peers(mesh.connectivity(), "connected", all_connected).await;
     let again = join(&token, &joiner).await.unwrap_err().to_string();
-    assert!(again.contains("belongs to node n2 of cluster edge"), "{again}");
+    assert!(again.contains("belongs to node lb2 of cluster edge"), "{again}");
     mesh.close().await;
     fixture.close().await;
 }

@@ -58,7 +58,10 @@ impl TestCluster {
 
     pub fn add(&mut self, node: NodeId, address: SocketAddr) {
         let identity = self.identity(node);
-        self.members.insert(node, Peer { address, key: identity.key.hash(), incarnation: 0 });
+        self.members.insert(
+            node,
+            Peer { name: identity.record.name.clone(), address, key: identity.key.hash(), incarnation: 0 },
+        );
         self.identities.insert(node, identity);
     }
 

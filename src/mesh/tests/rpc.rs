@@ -39,7 +39,10 @@ async fn refusal(
     let id = intruder.record.id;
     let (mesh, echo) = node(cluster, 1);
     let mut intruder_members = cluster.members.clone();
-    intruder_members.insert(id, Peer { address: address(), key: intruder.key.hash(), incarnation: 0 });
+    intruder_members.insert(
+        id,
+        Peer { name: intruder.record.name.clone(), address: address(), key: intruder.key.hash(), incarnation: 0 },
+    );
     let other_echo = Arc::new(Echo::default());
     let listen = intruder_members[&id].address;
     let other = Mesh::bind(listen, intruder, incarnation, TEST_TIMING, other_echo.clone()).unwrap();
@@ -54,7 +57,7 @@ async fn refusal(
     let failed = other.call(NodeId(1), MessageKind::Raft, vec![1], TIMEOUT).await;
     assert!(matches!(failed, Err(CallError::NotConnected { .. })), "{failed:?}");
     other.send_message(NodeId(1), MessageKind::Gossip, vec![1]);
-    let refused = mesh.refused().borrow()[&id].clone();
+    let (_, refused) = mesh.refused().borrow()[&id].clone();
     assert!(message.contains(&refused.to_string()), "both sides report the same reason: {message} / {refused}");
     assert!(echo.received_nothing() && other_echo.received_nothing(), "no handler was called");
     if is_member {
@@ -116,9 +119,9 @@ async fn failed_call_reports_cause() {
     assert_eq!(received(), 1);
     wait_for_peers(one.connectivity(), "an error for node 3", |peers| peers[&NodeId(3)].last_error.is_some()).await;
     let absent = call(NodeId(3), MessageKind::Request, b"", TIMEOUT).await.unwrap_err().to_string();
-    assert!(absent.starts_with("n3 is not connected (127."), "{absent}");
+    assert!(absent.starts_with("lb3 is not connected (127."), "{absent}");
     let outsider = call(NodeId(9), MessageKind::Request, b"", TIMEOUT).await.unwrap_err().to_string();
-    assert_eq!(outsider, "n9 is not connected");
+    assert_eq!(outsider, "an unknown node is not connected");
     let waiting = call(second, MessageKind::Request, b"sleep", TIMEOUT);
     let stopping = async {
         wait_until("the call arrives", async || received() == 2).await;
@@ -173,17 +176,17 @@ async fn stale_incarnation_is_refused() {
     let mut cluster = TestCluster::new(5, 2);
     cluster.members.get_mut(&NodeId(2)).unwrap().incarnation = 7;
     let (reason, _) = refusal(&cluster, cluster.identities[&NodeId(2)].clone(), 6, true).await;
-    assert_eq!(reason, HandshakeRefusal::Stale { node: NodeId(2), found: 6, known: 7 });
+    assert_eq!(reason, HandshakeRefusal::Stale { node: "lb2".into(), found: 6, known: 7 });
 }
 
 #[tokio::test]
 async fn valid_certificate_without_registered_key_is_refused() {
     let cluster = TestCluster::new(6, 2);
     let (reason, _) = refusal(&cluster, cluster.identity(NodeId(9)), 1, false).await;
-    assert_eq!(reason, HandshakeRefusal::Unknown(NodeId(9)));
+    assert_eq!(reason, HandshakeRefusal::Unknown);
     let cluster = TestCluster::new(6, 2);
     let (reason, _) = refusal(&cluster, cluster.identity(NodeId(2)), 1, true).await;
-    assert_eq!(reason, HandshakeRefusal::Key(NodeId(2)), "the right name with another key");
+    assert_eq!(reason, HandshakeRefusal::Key("lb2".into()), "the right name with another key");
 }
 
 #[tokio::test]
@@ -198,7 +201,7 @@ async fn removed_member_is_disconnected() {
     let disconnected = |peers: &BTreeMap<NodeId, PeerConnectivity>| peers[&NodeId(1)].outgoing.is_none();
     wait_for_peers(two.connectivity(), "disconnected", disconnected).await;
     let has_reason = |peers: &BTreeMap<NodeId, PeerConnectivity>| {
-        peers[&NodeId(1)].last_error.as_ref().is_some_and(|reason| reason.contains("n2 is not a member"))
+        peers[&NodeId(1)].last_error.as_ref().is_some_and(|reason| reason.contains("the node is not a member"))
     };
     wait_for_peers(two.connectivity(), "the reason is reported", has_reason).await;
     one.close().await;
@@ -534,7 +537,7 @@ async fn clone_of_running_member_is_refused_with_any_incarnation() {
     for incarnation in [0, 2, 100] {
         let (clone, listen) = start_clone(&cluster, incarnation);
         wait_until("the clone is refused", async || clone.superseded().borrow().is_some()).await;
-        let expected = HandshakeRefusal::Duplicate { node: NodeId(2), original: cluster.address(2), clone: listen };
+        let expected = HandshakeRefusal::Duplicate { node: "lb2".into(), original: cluster.address(2), clone: listen };
         assert_eq!(*clone.superseded().borrow(), Some(expected));
         assert_eq!(one.recent_clones()[&NodeId(2)], listen);
         clone.close().await;

@@ -12,7 +12,8 @@ pub(crate) const JOIN_REQUEST_LIMIT: usize = 16 << 10;
 pub(crate) const JOIN_RESPONSE_LIMIT: usize = 4 << 20;
 
 /// The subsystem that a message between members belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, derive_more::Display, PartialEq, Eq, Hash)]
+#[display(rename_all = "lowercase")]
 pub enum MessageKind {
     /// A Raft RPC.
     Raft = 16,

@@ -64,21 +64,21 @@ pub enum HandshakeRefusal {
         expected.counter, expected.id, found.counter, found.id
 )]
     Epoch { expected: ClusterEpoch, found: ClusterEpoch },
-    #[error("the node claims to be {hello}, but its certificate is for {certificate}")]
-    Name { certificate: NodeId, hello: NodeId },
+    #[error("the node presents the certificate of another node")]
+    WrongCertificate,
     /// The node was removed, or its join has not been replicated yet.
-    #[error("{0} is not a member")]
-    Unknown(NodeId),
+    #[error("the node is not a member")]
+    Unknown,
     #[error("the key of {0} differs from its registered key")]
-    Key(NodeId),
+    Key(String),
     #[error("{node} has incarnation {found}, but {known} is known: it runs twice or from an old copy of its disk")]
-    Stale { node: NodeId, found: u64, known: u64 },
+    Stale { node: String, found: u64, known: u64 },
     /// The certificate is missing, or does not identify a node of this cluster.
     #[error("{0}")]
     Certificate(String),
     /// The member still responds at its registered address, `original`.
     #[error("{node} is already running at {original}, so the process at {clone} is a clone of it")]
-    Duplicate { node: NodeId, original: SocketAddr, clone: SocketAddr },
+    Duplicate { node: String, original: SocketAddr, clone: SocketAddr },
 }
 
 /// The identity in a peer's certificate.
@@ -123,6 +123,11 @@ impl Admission {
         self.members = members;
     }
 
+    /// The name of a member.
+    pub fn name(&self, node: NodeId) -> Option<&str> {
+        self.members.get(&node).map(|member| member.name.as_str())
+    }
+
     /// Checks the peer and records its incarnation, so that older ones are refused from now on.
     pub fn admit(&mut self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
         self.check(certificate, hello)?;
@@ -149,16 +154,16 @@ impl Admission {
             return Err(HandshakeRefusal::Epoch { expected: self.epoch, found: hello.epoch });
         }
         if hello.node != certificate.node {
-            return Err(HandshakeRefusal::Name { certificate: certificate.node, hello: hello.node });
+            return Err(HandshakeRefusal::WrongCertificate);
         }
         let node = hello.node;
-        let member = self.members.get(&node).filter(|_| node != self.me).ok_or(HandshakeRefusal::Unknown(node))?;
+        let member = self.members.get(&node).filter(|_| node != self.me).ok_or(HandshakeRefusal::Unknown)?;
         if member.key != certificate.key {
-            return Err(HandshakeRefusal::Key(node));
+            return Err(HandshakeRefusal::Key(member.name.clone()));
         }
         let known = member.incarnation.max(self.seen.get(&node).copied().unwrap_or(0));
         if hello.incarnation < known || are_from_cloned_disks(hello.incarnation, known) {
-            return Err(HandshakeRefusal::Stale { node, found: hello.incarnation, known });
+            return Err(HandshakeRefusal::Stale { node: member.name.clone(), found: hello.incarnation, known });
         }
         Ok(())
     }
@@ -244,7 +249,7 @@ mod tests {
     const EPOCH: ClusterEpoch = ClusterEpoch { counter: 2, id: 9 };
 
     fn peer(incarnation: u64) -> Peer {
-        Peer { address: "127.0.0.1:1".parse().unwrap(), key: [2; 32], incarnation }
+        Peer { name: "lb2".into(), address: "127.0.0.1:1".parse().unwrap(), key: [2; 32], incarnation }
     }
 
     fn admission() -> Admission {
@@ -274,14 +279,14 @@ mod tests {
         assert_eq!(admission.admit(CERTIFICATE, &Hello { incarnation: 8, ..hello() }), Ok(()));
         assert_eq!(
             admission.admit(CERTIFICATE, &Hello { incarnation: 7, ..hello() }),
-            Err(HandshakeRefusal::Stale { node: NodeId(2), found: 7, known: 8 })
+            Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 7, known: 8 })
         );
         // The same start count with another nonce.
         let cloned = Admission { seen: [(NodeId(2), 0x9_0007)].into(), ..self::admission() }
             .admit(CERTIFICATE, &Hello { incarnation: 0x9_0008, ..hello() });
-        assert_eq!(cloned, Err(HandshakeRefusal::Stale { node: NodeId(2), found: 0x9_0008, known: 0x9_0007 }));
+        assert_eq!(cloned, Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 0x9_0008, known: 0x9_0007 }));
         admission.set_members([(NodeId(2), peer(9))].into());
-        let stale = Err(HandshakeRefusal::Stale { node: NodeId(2), found: 8, known: 9 });
+        let stale = Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 8, known: 9 });
         assert_eq!(admission.admit(CERTIFICATE, &Hello { incarnation: 8, ..hello() }), stale);
     }
 
@@ -301,16 +306,13 @@ mod tests {
             refusal(CERTIFICATE, Hello { epoch: other, ..hello() }),
             HandshakeRefusal::Epoch { expected: EPOCH, found: other }
         );
-        assert_eq!(
-            refusal(CERTIFICATE, Hello { node: NodeId(3), ..hello() }),
-            HandshakeRefusal::Name { certificate: NodeId(2), hello: NodeId(3) }
-        );
+        assert_eq!(refusal(CERTIFICATE, Hello { node: NodeId(3), ..hello() }), HandshakeRefusal::WrongCertificate);
         let third = PeerCertificate { node: NodeId(3), key: [2; 32] };
-        assert_eq!(refusal(third, Hello { node: NodeId(3), ..hello() }), HandshakeRefusal::Unknown(NodeId(3)));
+        assert_eq!(refusal(third, Hello { node: NodeId(3), ..hello() }), HandshakeRefusal::Unknown);
         let first = PeerCertificate { node: NodeId(1), key: [2; 32] };
         let own_id = Hello { node: NodeId(1), ..hello() };
-        assert_eq!(refusal(first, own_id), HandshakeRefusal::Unknown(NodeId(1)), "a peer must not use this node's ID");
+        assert_eq!(refusal(first, own_id), HandshakeRefusal::Unknown, "a peer must not use this node's ID");
         let key = PeerCertificate { node: NodeId(2), key: [3; 32] };
-        assert_eq!(refusal(key, hello()), HandshakeRefusal::Key(NodeId(2)));
+        assert_eq!(refusal(key, hello()), HandshakeRefusal::Key("lb2".into()));
     }
 }

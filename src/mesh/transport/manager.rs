@@ -89,8 +89,8 @@ pub(super) struct ConnectionManager {
     pub superseded: watch::Sender<Option<HandshakeRefusal>>,
     /// Notified when a member refuses this node as a non-member.
     pub refused_as_non_member: Notify,
-    /// The last refusal of each node. An entry requires a valid certificate, which bounds the size.
-    pub refused: watch::Sender<BTreeMap<NodeId, HandshakeRefusal>>,
+    /// The address and last refusal of each node. An entry requires a valid certificate, which bounds the size.
+    pub refused: watch::Sender<BTreeMap<NodeId, (SocketAddr, HandshakeRefusal)>>,
 }
 
 struct State {
@@ -203,8 +203,10 @@ impl ConnectionManager {
         for (&node, peer) in members.iter().filter(|(node, _)| **node != me) {
             state.dialers.entry(node).or_insert_with(|| {
                 let retry_now = Arc::new(Notify::new());
-                let task =
-                    self.runtime.spawn(self.clone().maintain_outgoing(node, *peer, retry_now.clone())).abort_handle();
+                let task = self
+                    .runtime
+                    .spawn(self.clone().maintain_outgoing(node, peer.clone(), retry_now.clone()))
+                    .abort_handle();
                 Dialer { address: peer.address, key: peer.key, retry_now, task, stopped: false, address_change: None }
             });
         }
@@ -217,6 +219,15 @@ impl ConnectionManager {
             !removed.is_empty() || connectivity.len() != kept
         });
         state.admission.set_members(members);
+    }
+
+    /// The name of `node` for messages.
+    pub fn node_name(&self, node: NodeId) -> String {
+        let record = &self.identity.record;
+        if node == record.id {
+            return record.name.clone();
+        }
+        self.state().admission.name(node).unwrap_or("an unknown node").to_owned()
     }
 
     /// Returns the established outgoing connection to a member.
@@ -317,7 +328,8 @@ impl ConnectionManager {
         let cluster = self.identity.record.cluster;
         let connection = self.endpoint.connect_with(client.clone(), address, &node_name(node, cluster))?.await?;
         let certificate = PeerCertificate::of(&connection, cluster).map_err(HandshakeError::Refused)?;
-        let result = handshake::initiate(&connection, &self.hello(), |hello| self.admit(certificate, hello)).await;
+        let result =
+            handshake::initiate(&connection, &self.hello(), |hello| self.admit(certificate, address, hello)).await;
         match result {
             Ok(hello) => Ok((connection, hello)),
             Err(HandshakeError::RefusedByPeer(
@@ -326,7 +338,7 @@ impl ConnectionManager {
                 self.superseded.send_replace(Some(reason.clone()));
                 Err(HandshakeError::RefusedByPeer(reason).into())
             }
-            Err(error @ HandshakeError::RefusedByPeer(HandshakeRefusal::Unknown(_))) => {
+            Err(error @ HandshakeError::RefusedByPeer(HandshakeRefusal::Unknown)) => {
                 self.refused_as_non_member.notify_waiters();
                 Err(error.into())
             }
@@ -469,10 +481,10 @@ impl ConnectionManager {
             Origin::Moved => self.state().admission.check(certificate, &hello),
             Origin::Clone { original } => {
                 self.state().clones.insert(certificate.node, (source, Instant::now()));
-                Err(HandshakeRefusal::Duplicate { node: certificate.node, original, clone: source })
+                Err(HandshakeRefusal::Duplicate { node: self.node_name(certificate.node), original, clone: source })
             }
         };
-        self.record_result(certificate, result)
+        self.record_result(certificate.node, source, result)
     }
 
     /// Distinguishes a member that changed its address from a clone of a running member.
@@ -532,23 +544,27 @@ impl ConnectionManager {
         }
     }
 
-    fn admit(&self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
+    fn admit(&self, certificate: PeerCertificate, address: SocketAddr, hello: &Hello) -> Result<(), HandshakeRefusal> {
         let result = self.state().admission.admit(certificate, hello);
-        self.record_result(certificate, result)
+        self.record_result(certificate.node, address, result)
     }
 
     fn record_result(
         &self,
-        certificate: PeerCertificate,
+        node: NodeId,
+        address: SocketAddr,
         result: Result<(), HandshakeRefusal>,
     ) -> Result<(), HandshakeRefusal> {
-        let node = certificate.node;
         let changed = self.refused.send_if_modified(|refused| match &result {
             Ok(()) => refused.remove(&node).is_some(),
-            Err(reason) => refused.insert(node, reason.clone()).as_ref() != Some(reason),
+            Err(reason) => refused.insert(node, (address, reason.clone())).is_none_or(|(_, last)| last != *reason),
         });
-        if changed && let Err(reason) = &result {
-            tracing::warn!(%node, %reason, endpoint = self.options.label, "peer connection refused");
+        // An unknown node is usually a new member, and the local member list is out of date.
+        if changed
+            && let Err(reason) = &result
+            && *reason != HandshakeRefusal::Unknown
+        {
+            tracing::warn!(node = %self.node_name(node), %address, %reason, endpoint = self.options.label, "peer connection refused");
         }
         result
     }

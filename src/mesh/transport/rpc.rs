@@ -42,16 +42,16 @@ pub trait MeshHandler: Send + Sync + 'static {
 pub enum CallError {
     /// There is no connection, so the request was not sent.
     #[error("{node} is not connected{}", last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default())]
-    NotConnected { node: NodeId, last_error: Option<String> },
+    NotConnected { node: String, last_error: Option<String> },
     /// The call timed out. The peer may have processed the request.
     #[error("{node} did not respond within {limit:?}")]
-    Timeout { node: NodeId, limit: Duration },
+    Timeout { node: String, limit: Duration },
     /// The request exceeds [`MessageKind::limit`] and was not sent.
     #[error("request of {len} bytes exceeds the limit of {limit}")]
     TooLong { len: usize, limit: usize },
     /// The connection ended before the response. The peer may have processed the request.
     #[error("lost the connection to {node}: {reason}")]
-    ConnectionLost { node: NodeId, reason: String },
+    ConnectionLost { node: String, reason: String },
     /// The peer responded with this error.
     #[error("{0}")]
     Remote(String),
@@ -127,16 +127,16 @@ impl Mesh {
         }
         let Some(connection) = self.manager.outgoing(to) else {
             let last_error = self.manager.connectivity.borrow().get(&to).and_then(|peer| peer.last_error.clone());
-            return Err(CallError::NotConnected { node: to, last_error });
+            return Err(CallError::NotConnected { node: self.manager.node_name(to), last_error });
         };
         match timeout(limit, call_on(&connection, kind, &body)).await {
             Ok(Ok((STATUS_OK, response))) => Ok(response),
             Ok(Ok((_, reason))) => Err(CallError::Remote(String::from_utf8_lossy(&reason).into_owned())),
             Ok(Err(error)) => {
                 let reason = connection.close_reason().map_or_else(|| error.to_string(), |reason| describe(&reason));
-                Err(CallError::ConnectionLost { node: to, reason })
+                Err(CallError::ConnectionLost { node: self.manager.node_name(to), reason })
             }
-            Err(_) => Err(CallError::Timeout { node: to, limit }),
+            Err(_) => Err(CallError::Timeout { node: self.manager.node_name(to), limit }),
         }
     }
 
@@ -148,7 +148,7 @@ impl Mesh {
             return;
         };
         if body.len() > kind.limit() {
-            tracing::warn!(?kind, len = body.len(), limit = kind.limit(), "mesh message dropped: too long");
+            tracing::warn!(%kind, len = body.len(), limit = kind.limit(), "mesh message dropped: too long");
             return;
         }
         self.manager.runtime.spawn(async move {
@@ -185,8 +185,8 @@ impl Mesh {
         self.superseded().borrow().clone().map_or(Ok(()), Err)
     }
 
-    /// Watches the last reason for which this node refused each peer. An entry is removed once the peer is admitted.
-    pub fn refused(&self) -> watch::Receiver<BTreeMap<NodeId, HandshakeRefusal>> {
+    /// Watches the address of each refused peer and the last reason. An entry is removed once the peer is admitted.
+    pub fn refused(&self) -> watch::Receiver<BTreeMap<NodeId, (SocketAddr, HandshakeRefusal)>> {
         self.manager.refused.subscribe()
     }
 

@@ -114,7 +114,7 @@ fn take_sample(node: &str, connection: &mut AdminConnection) -> Result<Option<Sa
 #[serde(untagged)]
 enum LogLine {
     Grant { group: String, token: u64, session: u64 },
-    Entry { index: u64, entry: String },
+    Entry { index: u64, action: String },
 }
 
 /// The Raft logs of all nodes.
@@ -147,7 +147,7 @@ impl RaftLogs {
     /// The index of the first entry that expired a session, in any log.
     pub fn first_expiry(&self) -> Option<u64> {
         let expiry = |line: &LogLine| match line {
-            LogLine::Entry { index, entry } if entry.starts_with("Expire") => Some(*index),
+            LogLine::Entry { index, action } if action == "expire" => Some(*index),
             LogLine::Entry { .. } | LogLine::Grant { .. } => None,
         };
         self.0.iter().flatten().filter_map(expiry).min()
