@@ -5,11 +5,13 @@ use super::adverts::AdvertChannel;
 use super::attachment::Attachment;
 use super::context::Context;
 use super::event::VrrpPacket;
+use super::failover_timer::FailoverTimer;
 use super::groups::local_instances;
 use super::links::Links;
-use super::status::InstanceStatus;
+use super::status::{FailoverDurations, InstanceStatus, TransitionCounts};
 use crate::config::{Config, InstanceConfig};
 use crate::model::InstanceName;
+use crate::model::address::format_addresses;
 use crate::model::event::{Event, EventKind, Subject};
 use crate::model::link::Link;
 use crate::model::track::TrackEffect;
@@ -42,6 +44,8 @@ pub(super) struct Instance {
     token: Option<FencingToken>,
     notified_state: Option<EventKind>,
     received: ReceiveHistory,
+    transitions: TransitionCounts,
+    failover_timer: FailoverTimer,
 }
 
 /// The inputs to the effective priority.
@@ -115,6 +119,8 @@ impl Instance {
             token: None,
             notified_state: None,
             received: ReceiveHistory::default(),
+            transitions: TransitionCounts::default(),
+            failover_timer: FailoverTimer::Idle,
         };
         if inherited.skip_startup_delay {
             instance.router.skip_startup_delay();
@@ -124,6 +130,7 @@ impl Instance {
             instance.router.set_priority(instance.priority());
             instance.router.inherit_counters(&replaced.router.status());
             instance.received.discard_counts = replaced.received.discard_counts;
+            instance.transitions = replaced.transitions;
         }
         Some(instance)
     }
@@ -195,7 +202,11 @@ impl Instance {
         AddressSet { placements: self.attachment.placements(), routing: routing.into_iter().collect() }
     }
 
-    pub(super) fn begin_claim(&mut self, token: FencingToken) {
+    /// `transfer_ready_at` is the arrival of the previous holder's `TransferReady` for this token.
+    pub(super) fn begin_claim(&mut self, token: FencingToken, transfer_ready_at: Option<LeaseInstant>) {
+        if let Some(at) = transfer_ready_at {
+            self.failover_timer.on_resigned(at);
+        }
         (self.token, self.received.last_member_advert) = (Some(token), None);
     }
 
@@ -314,12 +325,20 @@ impl Instance {
         };
         // RFC 9568 section 7.1 only requires a mismatch to be logged.
         if !self.adverts.has_same_addresses(&advert) && self.received.log_limiter.allow(now, (source, "address_list")) {
-            tracing::warn!(instance = %self.name, %source, received = ?advert.addresses, configured = ?self.config.addresses,
+            tracing::warn!(instance = %self.name, %source, received = %format_addresses(&advert.addresses), configured = %format_addresses(&self.definition.addresses),
                 "advertisement has a different address list");
         }
         // keepalived's source address may differ from the address published in gossip.
         if from_member || self.is_guard() {
             self.received.last_member_advert = Some(now);
+        }
+        // A guard also receives the advertisements of its own keepalived.
+        if !self.is_master() && Some(source) != self.last_source {
+            match (from_member, advert.priority) {
+                (true, 0) => self.failover_timer.on_resigned(now),
+                (true, 1..) => self.failover_timer = FailoverTimer::Advertised(now),
+                (false, _) => self.failover_timer = FailoverTimer::Idle,
+            }
         }
         let learned =
             !from_member && self.config.legacy_peers.accepts(source) && self.adverts.learn_addresses(cx, &advert);
@@ -328,7 +347,12 @@ impl Instance {
     }
 
     /// Runs the router and sends its packets.
-    pub(super) fn handle(&mut self, cx: &mut Context, event: router::Event) -> RouterEffects {
+    pub(super) fn handle(
+        &mut self,
+        cx: &mut Context,
+        event: router::Event,
+        failovers: &mut FailoverDurations,
+    ) -> RouterEffects {
         let external_source = if let router::Event::AdvertisementReceived { advert, source, member: false } = &event {
             (advert.priority > 0).then_some(*source)
         } else {
@@ -339,6 +363,15 @@ impl Instance {
         let after = self.router.state();
         if notification_kind(before) != notification_kind(after) {
             tracing::info!(instance = %self.name, from = %before, to = %after, "VRRP state changed");
+            match after {
+                State::Init => {}
+                State::Backup { .. } | State::Claiming => self.transitions.backup += 1,
+                State::Fault { .. } => self.transitions.fault += 1,
+                State::Master(_) => {
+                    self.transitions.master += 1;
+                    self.failover_timer.finish(cx.now(), failovers);
+                }
+            }
         }
         let started_listening = after.awaits_member() && !before.awaits_member();
         let mut effects = RouterEffects { started_listening, ..RouterEffects::default() };
@@ -415,6 +448,7 @@ impl Instance {
     pub(super) fn status(&self) -> InstanceStatus {
         InstanceStatus {
             vrrp: self.router.status(),
+            transitions: self.transitions,
             interface: self.attachment.status,
             unavailable_interfaces: self.attachment.unavailable.clone(),
             discard_counts: self.received.discard_counts.clone(),

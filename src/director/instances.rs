@@ -10,6 +10,7 @@ use super::instance::{Inherited, Instance, RouterEffects};
 use super::instance_index::{InstanceIndex, Key};
 use super::links::Links;
 use super::peer_links::PeerLinks;
+use super::status::FailoverDurations;
 use super::timer_queue::TimerQueue;
 use crate::config::{Config, InstanceConfig};
 use crate::model::InstanceName;
@@ -46,6 +47,9 @@ pub(super) struct Instances {
     notifications_muted: bool,
     save_at: Option<LeaseInstant>,
     changed: bool,
+    failovers: FailoverDurations,
+    /// The token and first arrival of the latest `TransferReady`.
+    transfer_ready: Option<(FencingToken, LeaseInstant)>,
 }
 
 impl Instances {
@@ -74,6 +78,8 @@ impl Instances {
             notifications_muted: false,
             save_at: Some(cx.now()),
             changed: true,
+            failovers: FailoverDurations::default(),
+            transfer_ready: None,
         };
         this.instances.values().for_each(|instance| this.index.insert(instance));
         for group in &BTreeSet::from_iter(this.iter().map(|instance| instance.group().to_owned())) {
@@ -152,7 +158,7 @@ impl Instances {
         let Some(instance) = self.instances.get_mut(name) else { return RouterEffects::default() };
         // A resumed instance is about to be MASTER again, and an unavailable one is about to enter FAULT.
         let transient = matches!(event, router::Event::Start { resumed } if resumed || !instance.is_available());
-        let effects = instance.handle(cx, event);
+        let effects = instance.handle(cx, event, &mut self.failovers);
         self.timers.set(name, instance.router().next_deadline());
         let notify = instance.has_unnotified_state() && !transient;
         if !(notify || effects.campaign || effects.release_lease || effects.defended) {
@@ -209,7 +215,7 @@ impl Instances {
                 (Some(true), None) | (Some(false), Some(_)) => continue,
                 (Some(false), None) => cx.push_router_event(&name, router::Event::LinkUp),
                 (Some(true), Some((origin, reason))) => {
-                    tracing::info!(instance = %name, %reason, %origin, "instance is entering FAULT");
+                    tracing::warn!(instance = %name, %reason, %origin, "instance is entering FAULT");
                     cx.push_router_event(&name, router::Event::LinkDown);
                 }
                 (None, _) => {
@@ -276,9 +282,18 @@ impl Instances {
         changed.iter().for_each(|group| self.campaign(cx, group));
     }
 
+    pub(super) fn failovers(&self) -> FailoverDurations {
+        self.failovers
+    }
+
+    pub(super) fn on_transfer_ready(&mut self, cx: &Context, token: FencingToken) {
+        self.transfer_ready = self.transfer_ready.filter(|(known, _)| *known == token).or(Some((token, cx.now())));
+    }
+
     pub(super) fn begin_claim(&mut self, group: &str, token: FencingToken) {
+        let ready_at = self.transfer_ready.filter(|(ready, _)| *ready == token).map(|(_, at)| at);
         for name in self.names_in_group(group) {
-            self.instances.entry(name).and_modify(|instance| instance.begin_claim(token));
+            self.instances.entry(name).and_modify(|instance| instance.begin_claim(token, ready_at));
         }
     }
 

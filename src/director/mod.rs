@@ -13,6 +13,7 @@ mod attachment;
 mod conflicts;
 mod context;
 mod event;
+mod failover_timer;
 mod gate_options;
 mod groups;
 mod instance;
@@ -41,7 +42,9 @@ pub use leases::ActionSequence;
 pub use links::link_specs;
 pub use peer_links::{PeerLinkState, PeerLinks};
 pub use reconfiguration::InstanceChange;
-pub use status::{ClaimError, DirectorStatus, DirectorWarning, InstanceStatus, InterfaceStatus};
+pub use status::{
+    ClaimError, DirectorStatus, DirectorWarning, FailoverDurations, InstanceStatus, InterfaceStatus, TransitionCounts,
+};
 pub use unfenced::UNFENCED_TOKEN;
 
 use crate::config::Config;
@@ -286,6 +289,7 @@ impl Director {
             session: lease.sid,
             lease_remaining: lease.remaining,
             instances: instances.collect(),
+            failovers: self.instances.failovers(),
             warnings,
         }
     }
@@ -413,7 +417,10 @@ impl Director {
         }
         match message {
             Message::Ack(ack) => cx.push_holder_event(holder::Event::AckReceived(from, ack)),
-            Message::TransferReady(token) => cx.push_holder_event(holder::Event::TransferReady(from, token)),
+            Message::TransferReady(token) => {
+                instances.on_transfer_ready(cx, token);
+                cx.push_holder_event(holder::Event::TransferReady(from, token));
+            }
             Message::SessionReport(report) => self.leases.confirm_holders(cx, instances, self.peers.links(), &report),
             Message::Renew(_) | Message::SessionQuery(_) | Message::Relay(_) => {}
         }

@@ -2,6 +2,7 @@
 
 use super::action::HostError;
 use crate::model::InstanceName;
+use crate::model::histogram::Histogram;
 use crate::vrrp::advert::Discard;
 use crate::vrrp::conflict::Conflict;
 use crate::vrrp::log_limiter::RecentSenders;
@@ -20,8 +21,28 @@ pub struct DirectorStatus {
     pub lease_remaining: Option<Duration>,
     /// The VRRP instances that have a priority on this node.
     pub instances: BTreeMap<InstanceName, InstanceStatus>,
+    /// The takeovers by this node, one per instance.
+    pub failovers: FailoverDurations,
     /// Problems that need an operator's attention.
     pub warnings: Vec<DirectorWarning>,
+}
+
+/// The time from the previous holder's last packet until this node was MASTER.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FailoverDurations {
+    /// The last packet reported that the holder had stopped serving.
+    pub resigned: Histogram,
+    /// The last packet was an ordinary advertisement.
+    pub silent: Histogram,
+}
+
+/// How often an instance has entered each state. CLAIMING counts as BACKUP.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are the VRRP states")]
+pub struct TransitionCounts {
+    pub backup: u64,
+    pub master: u64,
+    pub fault: u64,
 }
 
 /// The state of one VRRP instance.
@@ -29,6 +50,8 @@ pub struct DirectorStatus {
 pub struct InstanceStatus {
     /// The VRRP state and counters.
     pub vrrp: router::Status,
+    /// The state changes since the process started.
+    pub transitions: TransitionCounts,
     /// True if the gate passes the instance's traffic.
     pub gate_open: bool,
     /// True if the instance is served without a lease.

@@ -9,12 +9,14 @@ use crate::config::Config;
 use crate::kernel::thread::{self, lock};
 use crate::lvs::Lvs;
 use crate::model::InstanceName;
+use crate::model::histogram::Histogram;
 use crate::notify::NotifyHandle;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_raft::ClusterView;
 use hamesh_raft::command::NodeId;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,6 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The durations of all probes since the start, by check type and result (`up`, `down` or `skipped`).
+pub type CheckDurations = BTreeMap<[&'static str; 2], Histogram>;
 
 /// The inputs and outputs of the health check thread.
 pub struct HealthHandles {
@@ -48,6 +53,7 @@ pub struct HealthHandles {
 #[derive(Clone)]
 pub struct HealthChecker {
     monitor: Arc<Mutex<HealthMonitor>>,
+    durations: Arc<Mutex<CheckDurations>>,
     lvs: Lvs,
     shutdown: mpsc::Sender<oneshot::Sender<()>>,
 }
@@ -60,15 +66,21 @@ impl HealthChecker {
         monitor.resume(&handles.lvs.take_resumed_services());
         let (monitor, lvs) = (Arc::new(Mutex::new(monitor)), handles.lvs.clone());
         let (shutdown, shutdown_rx) = mpsc::channel(1);
-        let driver = Driver { handles, monitor: monitor.clone(), probes: JoinSet::new() };
+        let durations = Arc::new(Mutex::default());
+        let driver = Driver { handles, monitor: monitor.clone(), durations: durations.clone(), probes: JoinSet::new() };
         thread::spawn("checks", move || driver.run(shutdown_rx))?;
-        Ok(Self { monitor, lvs, shutdown })
+        Ok(Self { monitor, durations, lvs, shutdown })
     }
 
     /// Returns the state of all services, including the IPVS counters.
     pub fn status(&self, names: &NodeNames) -> Vec<ServiceStatus> {
         let stats = self.lvs.status().stats;
         lock(&self.monitor).status(names, &stats)
+    }
+
+    /// Returns the durations of the probes that this node has run.
+    pub fn durations(&self) -> CheckDurations {
+        lock(&self.durations).clone()
     }
 
     /// Queues the final notifications of the services with `omega`. Waits for at most one second.
@@ -83,7 +95,8 @@ impl HealthChecker {
 struct Driver {
     handles: HealthHandles,
     monitor: Arc<Mutex<HealthMonitor>>,
-    probes: JoinSet<(TargetId, CheckReport)>,
+    durations: Arc<Mutex<CheckDurations>>,
+    probes: JoinSet<(TargetId, &'static str, CheckReport)>,
 }
 
 impl Driver {
@@ -95,7 +108,10 @@ impl Driver {
             let delay = lock(&self.monitor).next_deadline().map(|deadline| LeaseInstant::now().wait_time(deadline));
             tokio::select! {
                 Some(result) = self.probes.join_next() => match result {
-                    Ok((id, report)) => self.dispatch(Event::CheckCompleted(id, report)).await,
+                    Ok((id, check_type, report)) => {
+                        self.record_duration(check_type, &report);
+                        self.dispatch(Event::CheckCompleted(id, report)).await;
+                    }
                     Err(error) => tracing::error!(%error, "health check task failed"),
                 },
                 Ok(()) = facts.changed() => {
@@ -117,6 +133,15 @@ impl Driver {
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => self.dispatch(Event::Tick).await,
             }
         }
+    }
+
+    fn record_duration(&self, check_type: &'static str, report: &CheckReport) {
+        let result = match report.result {
+            CheckResult::Up(_) => "up",
+            CheckResult::Down(_) => "down",
+            CheckResult::Skipped(_) => "skipped",
+        };
+        lock(&self.durations).entry([check_type, result]).or_default().record(report.elapsed);
     }
 
     async fn apply_cluster_state(&mut self) {
@@ -143,7 +168,8 @@ impl Driver {
         for action in actions {
             match action {
                 Action::RunCheck(id, target) => {
-                    self.probes.spawn(async move { (id, probe::run(target.address, &target.check).await) });
+                    let check_type = target.check.probe.type_name();
+                    self.probes.spawn(async move { (id, check_type, probe::run(target.address, &target.check).await) });
                 }
                 Action::Publish(key, Some(value)) => self.handles.gossip.set_fact(key, value),
                 Action::Publish(key, None) => self.handles.gossip.remove_fact(key),

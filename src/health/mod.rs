@@ -19,7 +19,7 @@ mod status;
 mod target;
 mod verdict;
 
-pub use checker::{HealthChecker, HealthHandles};
+pub use checker::{CheckDurations, HealthChecker, HealthHandles};
 pub use hamesh_gossip::observation::WeightAdjustment;
 pub use monitor::{Action, Event, HealthMonitor};
 pub use status::{NodeNames, ObservationStatus, ServerState, ServerStatus, ServiceStatus};

@@ -2,6 +2,7 @@
 
 pub mod address;
 pub mod event;
+pub mod histogram;
 pub mod ipvs;
 pub mod link;
 pub mod route;

@@ -89,6 +89,22 @@ pub enum Probe {
 }
 
 impl Probe {
+    /// The type of the probe, in lower case. HTTPS counts as `http`.
+    pub(crate) fn type_name(&self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Http(_) => "http",
+            Self::Udp { .. } => "udp",
+            Self::Dns { .. } => "dns",
+            Self::Smtp { .. } => "smtp",
+            Self::Ping => "ping",
+            Self::Script { .. } => "script",
+            Self::File { .. } => "file",
+            Self::Process(_) => "process",
+            Self::Bfd(_) => "bfd",
+        }
+    }
+
     /// Returns true if the probe connects to a TCP or UDP port.
     pub(crate) fn uses_port(&self) -> bool {
         matches!(self, Self::Tcp | Self::Http(_) | Self::Udp { .. } | Self::Dns { .. } | Self::Smtp { .. })
