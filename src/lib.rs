@@ -11,6 +11,7 @@ mod daemon;
 pub mod director;
 mod failover;
 pub mod health;
+pub mod history;
 pub mod kernel;
 pub mod lvs;
 pub mod mesh;

@@ -1,38 +1,67 @@
 //! The status snapshot behind `hamesh status` and the metrics. Its JSON field names are a stable interface.
 
-use super::warning::Warning;
 use crate::bfd::SessionStatus;
 use crate::failover::FailoverStatus;
 use crate::health::ServiceStatus;
+use crate::history::{Problem, Severity};
 use crate::track::TrackStatus;
 use crate::vrrp::router::StateKind;
+use chrono::{DateTime, Utc};
 use derive_more::Display;
 use hamesh_raft::command::{Role, WallTime};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use utoipa::ToSchema;
 
 /// The cluster as seen from one node. It is also available without a quorum, but may then be out of date.
-///
-/// Warnings are serialised as their messages, so clients deserialise a `Status<String>`.
-#[derive(Serialize, Deserialize)]
-pub struct Status<W = Warning> {
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct Status {
     pub version: String,
     /// The name of the local node.
     pub node: String,
     /// Whether the local node runs in guard mode.
     pub guard: bool,
+    pub health: Health,
     pub cluster: ClusterStatus,
     pub nodes: Vec<NodeStatus>,
     pub vips: Vec<VipStatus>,
+    #[schema(value_type = Vec<Object>)]
     pub services: Vec<ServiceStatus>,
+    #[schema(value_type = Vec<Object>)]
     pub bfd: Vec<SessionStatus>,
-    pub warnings: Vec<W>,
+    /// The problems of the cluster and of all reachable nodes, the most severe first.
+    pub problems: Vec<Problem>,
+    /// The same problems as text.
+    pub warnings: Vec<String>,
     #[serde(skip)]
     pub metrics: LocalMetrics,
 }
 
-#[derive(Serialize, Deserialize)]
+/// The highest severity among a set of problems.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum Health {
+    /// There are no problems, or only notices.
+    Ok,
+    /// Clients are served, but something has failed or is not redundant.
+    Degraded,
+    /// Clients are not served, or two hosts may serve one VIP.
+    Critical,
+}
+
+impl Health {
+    pub(super) fn of<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Self {
+        match problems.into_iter().map(|problem| problem.severity).max() {
+            None | Some(Severity::Info) => Self::Ok,
+            Some(Severity::Warning) => Self::Degraded,
+            Some(Severity::Critical) => Self::Critical,
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
 pub struct ClusterStatus {
     pub name: String,
     pub id: String,
@@ -46,12 +75,15 @@ pub struct ClusterStatus {
     pub applied: u64,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, ToSchema)]
 pub struct NodeStatus {
     pub name: String,
     pub id: u64,
+    /// `director` or `witness`.
+    #[schema(value_type = String)]
     pub role: Role,
     pub rack: String,
+    #[schema(value_type = String)]
     pub address: SocketAddr,
     /// Whether it is connected to the local node in both directions.
     pub reachable: bool,
@@ -62,21 +94,26 @@ pub struct NodeStatus {
     /// Why it is unreachable, or why it is not a voter.
     pub reason: Option<String>,
     pub version: Option<String>,
-    /// One entry per VRRP instance, such as `eth0 up 10.0.0.1 (web)`.
+    /// One entry per VRRP instance, such as `eth0 up 10.0.0.1 (web)`. An instance in FAULT has `FAULT` instead of `up`.
     pub interfaces: Vec<String>,
+    /// The reasons why some of its VIPs are in FAULT. Empty while it is unreachable.
+    pub faults: Vec<String>,
     /// Increases with each start of the node.
     pub incarnation: u64,
 }
 
 /// A `[vip.NAME]` section, with the lease that covers it.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, ToSchema)]
 pub struct VipStatus {
     pub name: String,
     /// The sync group whose lease it shares.
     pub sync: Option<String>,
+    /// `INIT`, `BACKUP`, `CLAIMING`, `MASTER` or `FAULT` on the local node, or `-` if it has no priority there.
+    #[schema(value_type = String)]
     pub state: VipState,
     pub holder: Option<String>,
     /// The router outside the cluster that the local node follows as BACKUP.
+    #[schema(value_type = Option<String>)]
     pub external_master: Option<IpAddr>,
     /// The target of `hamesh vip move`.
     pub pinned: Option<String>,
@@ -89,12 +126,28 @@ pub struct VipStatus {
     pub gate: GateState,
     /// Whether the local node serves it without a lease (`quorum_loss = "vrrp"`).
     pub unfenced: bool,
+    #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
     pub vrid: Option<u8>,
     /// The trackers on the local node.
+    #[schema(value_type = Vec<Object>)]
     pub track: Vec<TrackStatus>,
     /// Highest priority first.
     pub candidates: Vec<CandidateStatus>,
+    pub health: Health,
+    /// The nodes that can take over, in the order in which they would.
+    pub standbys: Vec<String>,
+    /// The reachable nodes on which it is in FAULT.
+    pub faults: Vec<FaultStatus>,
+    /// When the holder last changed, if the history still has that event.
+    pub since: Option<DateTime<Utc>>,
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct FaultStatus {
+    pub node: String,
+    /// Such as `process haproxy is down`.
+    pub reason: String,
 }
 
 /// The state of a VRRP instance on the local node.
@@ -108,7 +161,7 @@ pub enum VipState {
 }
 
 /// The state of the local node's gate for one VIP.
-#[derive(Clone, Copy, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum GateState {
@@ -121,7 +174,7 @@ pub enum GateState {
     NotConfigured,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, ToSchema)]
 pub struct CandidateStatus {
     pub node: String,
     /// Includes the adjustments from trackers.

@@ -1,98 +1,118 @@
-//! The conditions that `hamesh status` reports to the operator, with their messages.
+//! The catalogue of problems, with their messages, severities and advice.
 
 use super::host_check::Finding;
 use crate::config::{Config, Diagnostic, RealServerConfig};
-use crate::director::DirectorWarning;
+use crate::director::{ClaimError, DirectorWarning};
+use crate::history::{Problem, Severity};
 use crate::kernel::{KernelError, sysctl};
+use crate::model::InstanceName;
 use crate::model::address::Mac;
 use crate::model::ipvs::Forwarding;
-use crate::track::TrackStatus;
+use crate::track::{TrackState, TrackStatus};
 use crate::vrrp::advert::Discard;
 use crate::vrrp::neighbour::format_mac;
 use hamesh_raft::command::{Family, GroupDefinition, GroupName, Role, WallTime};
-use serde::{Serialize, Serializer};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-/// Nodes are identified by name. A `section` is `vip.NAME` or `sync.NAME`.
+/// A problem, without the node that has it and the VIPs that it affects. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]
 pub enum Warning {
-    #[error(
-        "{node}: Raft has stopped, so the node cannot vote: {cause}. Check its disk and restart hamesh there. If \
-         the error persists, rejoin the node"
-    )]
+    // The cluster.
+    #[error("Raft has stopped on {node}, so it cannot vote: {cause}")]
     RaftStopped { node: String, cause: String },
-    #[error("refused a clone of {node} at {address}. Stop hamesh on that machine and erase its data directory")]
-    CloneRefused { node: String, address: SocketAddr },
-    #[error("no leader has been elected yet. If this lasts more than a few seconds, check the voters' logs")]
-    NoLeader,
-    #[error(
-        "no quorum: this node reaches {} of {voters} voters and cannot renew leases. Start or reconnect {}",
-        voters - unreachable.len(), unreachable.join(", ")
-    )]
-    NoQuorum { voters: usize, unreachable: Vec<String> },
-    #[error("unreachable voters: {}. Check that hamesh runs there and that UDP is not blocked", .0.join(", "))]
-    VotersUnreachable(Vec<String>),
-    #[error("the lease port is blocked between this node and {}. Open UDP {port} in both directions", nodes.join(", "))]
-    LeasePortBlocked { nodes: Vec<String>, port: u16 },
-    #[error(
-        "fewer than 3 voters: the failure of one voter takes all VIPs down. Add a director or a witness with \
-         `hamesh token` and `hamesh join`"
-    )]
+    #[error("fewer than 3 voters: the failure of one voter takes all VIPs down")]
     TooFewVoters,
-    #[error("{0} is drained. Run `hamesh node undrain {0}` to return it to service")]
+    #[error("{0} is drained")]
     Drained(String),
-    #[error("this node's certificate expires at {}. See the log for renewal errors", format_time(.0))]
-    CertificateExpiring(WallTime),
-    #[error("this node's certificate expired at {}. Run `hamesh node remove` and join it again", format_time(.0))]
-    CertificateExpired(WallTime),
-    #[error("the CA certificate is valid until {} and cannot be renewed. Migrate to a new cluster", format_time(.0))]
+    #[error("the CA certificate is valid until {} and cannot be renewed", format_time(.0))]
     CaExpiring(WallTime),
-    #[error("node.role differs from the role that this node joined with ({0}). Rejoin the node to change its role")]
-    RoleMismatch(Role),
-    #[error("this node's identity and its Raft state belong to different cluster epochs")]
-    EpochMismatch,
     #[error("configuration files differ: {setting} is {}", format_drift(nodes_by_value))]
     ConfigDrift { setting: String, nodes_by_value: BTreeMap<String, Vec<String>> },
-    #[error("{section} has no holder. Check why its candidates are ineligible")]
-    NoHolder { section: String },
+
+    // VIPs and services.
+    #[error("no holder: no node serves it")]
+    NoHolder,
+    #[error("no standby: no other node can take over")]
+    NoStandby,
+    #[error("{holder} holds {address} under the name {remote}, so this node cannot take over")]
+    NameMismatch { remote: GroupName, holder: String, address: IpAddr },
     #[error(
-        "vip.{local}: {holder} holds {address} under the name {remote}, so this node cannot take over. Use the same \
-         name on all nodes"
+        "{node} cannot take over: it has {}, and the holder has {}",
+        format_definition(candidate),
+        format_definition(holder)
     )]
-    NameMismatch { local: String, remote: GroupName, holder: String, address: IpAddr },
+    DefinitionMismatch { node: String, candidate: GroupDefinition, holder: GroupDefinition },
     #[error(
-        "{section}: {node} cannot take over, because it has VRID {} with {:?} and the holder has VRID {} with {:?}. \
-         Make the configurations equal and reload",
-        candidate.vrid, candidate.addresses, holder.vrid, holder.addresses
-    )]
-    DefinitionMismatch { section: String, node: String, candidate: GroupDefinition, holder: GroupDefinition },
-    #[error(
-        "vip.{vip}{}: the holder {holder} is unreachable on the LAN from {standby}, which reaches {} on {interface}. \
-         Check the switch ports and VLANs of both. If clients can reach only {standby}, run \
-         `hamesh vip move {vip} --to {standby}`",
-        if *other_vips > 0 { format!(" and {other_vips} more") } else { String::new() },
+        "the holder {holder} is unreachable on the LAN from {standby}, which reaches {} on {interface}",
         if *isolated { "no other host either" } else { "other hosts" }
     )]
-    HolderUnreachable {
-        vip: GroupName,
-        other_vips: usize,
-        holder: String,
-        standby: String,
-        interface: String,
-        isolated: bool,
-    },
-    #[error("vip.{0}: {1}")]
-    Instance(GroupName, InstanceWarning),
-    #[error("THE GATE IS OFF: the VIPs of this node are not fenced")]
+    HolderUnreachable { holder: String, standby: String, interface: String, isolated: bool },
+    #[error("service.{service} has too few healthy real servers ({down} of {total} are down)")]
+    ServiceDown { service: String, down: usize, total: usize },
+    #[error("service.{service} has {down} of {total} real servers down")]
+    ServersDown { service: String, down: usize, total: usize },
+
+    // One node's connections and identity.
+    #[error("has no quorum: no leader has been elected")]
+    NoLeader,
+    #[error("has no quorum: it reaches {} of {voters} voters and cannot renew leases", voters - unreachable.len())]
+    NoQuorum { voters: usize, unreachable: Vec<String> },
+    #[error("cannot reach {0}")]
+    NodeUnreachable(String),
+    #[error("cannot reach the lease port of {}", nodes.join(", "))]
+    LeasePortBlocked { nodes: Vec<String>, port: u16 },
+    #[error("refused a clone of {node} at {address}")]
+    CloneRefused { node: String, address: SocketAddr },
+    #[error("its certificate expires at {}", format_time(.0))]
+    CertificateExpiring(WallTime),
+    #[error("its certificate expired at {}", format_time(.0))]
+    CertificateExpired(WallTime),
+    #[error("node.role differs from the role that the node joined with ({0})")]
+    RoleMismatch(Role),
+    #[error("its identity and its Raft state belong to different cluster epochs")]
+    EpochMismatch,
+
+    // One node's VRRP instances.
+    #[error("SERVED WITHOUT A LEASE (quorum_loss = \"vrrp\"), so split brain is possible")]
+    Unfenced,
+    #[error("interface {name} is down or has no {} address", if *family == Family::V6 { "link-local IPv6" } else { "IPv4" })]
+    InterfaceDown { name: String, family: Family },
+    #[error("interface {0} does not exist")]
+    InterfaceMissing(String),
+    #[error("secondary interface {0} is down or does not exist")]
+    SecondaryInterfaceDown(String),
+    #[error("{}", format_tracker(.0))]
+    Tracker(TrackStatus),
+    #[error("{0} has no result yet")]
+    TrackerPending(String),
+    #[error("cannot reach real servers that other directors reach")]
+    PathDegraded,
+    #[error("could not bring the VIP up: {0}")]
+    ClaimFailed(ClaimError),
+    #[error("cannot remove addresses; the gate blocks their traffic")]
+    RemovalFailed,
+    #[error("discarding advertisements from {sender}: {reason}")]
+    AdvertsDiscarded { sender: IpAddr, reason: Discard },
+    #[error("CONFLICT: the host with MAC {} also uses {address}", format_mac(*mac))]
+    AddressConflict { mac: Mac, address: IpAddr },
+    #[error(
+        "{}the unfenced external router {sender} advertises priority {priority}{}",
+        if *has_holder { "FOREIGN MASTER: " } else { "" },
+        if *accepted { "" } else { " (ignored in elections: not in legacy_peers)" }
+    )]
+    ExternalMaster { sender: IpAddr, priority: u8, has_holder: bool, accepted: bool },
+
+    // One node's host.
+    #[error("THE GATE IS OFF: its VIPs are not fenced")]
     GateDisabled,
     #[error("Linux before 6.9 lets other processes flush the gate. hamesh restores it only while it is running")]
     GateFlushable,
     #[error("Linux before 5.16 cannot gate gratuitous ARP and NDP. hamesh checks the lease before sending them")]
     AnnouncementsNotGated,
-    #[error("started with --no-ipvs: this node balances no traffic. Start it without the flag to use IPVS")]
+    #[error("started with --no-ipvs, so it balances no traffic")]
     IpvsDisabled,
     #[error("IPVS does not match the configuration: {0}")]
     Ipvs(Arc<KernelError>),
@@ -109,39 +129,176 @@ pub enum Warning {
     Host(Finding),
 }
 
-/// A problem with one VRRP instance on the local node.
-#[derive(Debug, thiserror::Error)]
-pub enum InstanceWarning {
-    #[error("SERVED WITHOUT A LEASE (quorum_loss = \"vrrp\"), so split brain is possible. Restore the quorum")]
-    Unfenced,
-    #[error(
-        "interface {name} is down or has no {} address: FAULT on this node",
-        if *family == Family::V6 { "link-local IPv6" } else { "IPv4" }
-    )]
-    InterfaceDown { name: String, family: Family },
-    #[error("interface {0} does not exist: FAULT on this node")]
-    InterfaceMissing(String),
-    #[error("secondary interface {0} is down or does not exist: FAULT on this node")]
-    SecondaryInterfaceDown(String),
-    #[error("{}", format_tracker(.0))]
-    Tracker(TrackStatus),
-    #[error("cannot remove {0} of its addresses from this node. The gate blocks their traffic")]
-    RemovalFailed(usize),
-    #[error("discarding advertisements from {sender}: {reason}. Check that router's VRID and configuration")]
-    AdvertsDiscarded { sender: IpAddr, reason: Discard },
-    #[error("CONFLICT: the host with MAC {} also uses {address}. Remove the address from that host", format_mac(*mac))]
-    AddressConflict { mac: Mac, address: IpAddr },
-    #[error(
-        "the unfenced external router {sender} advertises priority {priority}. {}{}",
-        if *has_holder { "FOREIGN MASTER: the cluster also holds the VIP" } else { "The cluster leaves the VIP to it" },
-        if *accepted { "" } else { " (ignored in elections: not in legacy_peers)" }
-    )]
-    ExternalMaster { sender: IpAddr, priority: u8, has_holder: bool, accepted: bool },
+impl Warning {
+    /// The codes are a stable interface, and are listed in the manual.
+    fn code_and_severity(&self) -> (&'static str, Severity) {
+        use Severity::{Critical, Info, Warning};
+        match self {
+            Self::RaftStopped { .. } => ("raft_stopped", Warning),
+            Self::TooFewVoters => ("too_few_voters", Warning),
+            Self::Drained(_) => ("node_drained", Info),
+            Self::CaExpiring(_) => ("ca_expiring", Warning),
+            Self::ConfigDrift { .. } => ("config_drift", Warning),
+            Self::NoHolder => ("no_holder", Critical),
+            Self::NoStandby => ("no_standby", Warning),
+            Self::NameMismatch { .. } | Self::DefinitionMismatch { .. } => ("vip_mismatch", Warning),
+            Self::HolderUnreachable { .. } => ("holder_unreachable", Warning),
+            Self::ServiceDown { .. } => ("service_down", Critical),
+            Self::ServersDown { .. } => ("servers_down", Warning),
+            Self::NoLeader | Self::NoQuorum { .. } => (NO_QUORUM, Critical),
+            Self::NodeUnreachable(_) => (Problem::NODE_UNREACHABLE, Warning),
+            Self::LeasePortBlocked { .. } => ("lease_port_blocked", Warning),
+            Self::CloneRefused { .. } => ("clone_refused", Warning),
+            Self::CertificateExpiring(_) | Self::CertificateExpired(_) => ("certificate_expiring", Warning),
+            Self::RoleMismatch(_) | Self::EpochMismatch => ("identity_mismatch", Warning),
+            Self::Unfenced => ("unfenced", Critical),
+            Self::InterfaceDown { .. } | Self::InterfaceMissing(_) | Self::SecondaryInterfaceDown(_) => {
+                ("interface_down", Warning)
+            }
+            Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
+            Self::TrackerPending(_) => ("tracker_pending", Info),
+            Self::PathDegraded => (Problem::PATH_DEGRADED, Warning),
+            Self::ClaimFailed(_) => (Problem::CLAIM_FAILED, Warning),
+            Self::RemovalFailed | Self::Director(_) => ("director_error", Warning),
+            Self::AdvertsDiscarded { .. } => ("adverts_discarded", Warning),
+            Self::AddressConflict { .. } => ("address_conflict", Critical),
+            Self::ExternalMaster { has_holder: true, .. } => (Problem::FOREIGN_MASTER, Warning),
+            Self::ExternalMaster { has_holder: false, .. } => (Problem::EXTERNAL_MASTER, Info),
+            Self::GateDisabled => ("gate_disabled", Warning),
+            Self::GateFlushable | Self::AnnouncementsNotGated => ("old_kernel", Info),
+            Self::IpvsDisabled => ("ipvs_disabled", Info),
+            Self::Ipvs(_) => ("ipvs_error", Warning),
+            Self::ForwardingDisabled(_) => ("forwarding_disabled", Warning),
+            Self::Config(_) => ("config_warning", Info),
+            Self::Host(_) => ("host_setting", Info),
+        }
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the other messages need no advice, or contain it")]
+    fn advice(&self) -> Option<String> {
+        let advice = match self {
+            Self::RaftStopped { .. } => {
+                "Check its disk and restart hamesh there. If the error persists, rejoin the node"
+            }
+            Self::TooFewVoters => "Add a director or a witness with `hamesh token` and `hamesh join`",
+            Self::Drained(node) => &format!("Run `hamesh node undrain {node}` to return it to service"),
+            Self::CaExpiring(_) => "Migrate to a new cluster",
+            Self::NoHolder | Self::NoStandby => "`hamesh explain VIP` gives the reason for each node",
+            Self::NameMismatch { .. } => "Use the same name on all nodes",
+            Self::ConfigDrift { .. } | Self::DefinitionMismatch { .. } => "Make the configurations equal and reload",
+            Self::HolderUnreachable { standby, .. } => &format!(
+                "Check the switch ports and VLANs of both. If clients can reach only {standby}, run \
+                 `hamesh vip move VIP --to {standby}`"
+            ),
+            Self::ServiceDown { .. } | Self::ServersDown { .. } => "`hamesh service list` shows the failed checks",
+            Self::NoLeader => "If this lasts more than a few seconds, check the voters' logs",
+            Self::NoQuorum { unreachable, .. } => &format!("Start or reconnect {}", unreachable.join(", ")),
+            Self::NodeUnreachable(_) => "Check that hamesh runs there and that UDP is not blocked",
+            Self::LeasePortBlocked { port, .. } => &format!("Open UDP {port} in both directions"),
+            Self::CloneRefused { .. } => "Stop hamesh on that machine and erase its data directory",
+            Self::CertificateExpiring(_) => "See its log for renewal errors",
+            Self::CertificateExpired(_) => "Run `hamesh node remove` and join it again",
+            Self::RoleMismatch(_) => "Rejoin the node to change its role",
+            Self::Unfenced => "Restore the quorum",
+            Self::PathDegraded => "Check its network path to the real servers",
+            Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
+            Self::AddressConflict { .. } => "Remove the address from that host",
+            Self::ExternalMaster { has_holder: true, .. } => {
+                "The cluster also holds the VIP, so both may answer for it"
+            }
+            Self::ExternalMaster { has_holder: false, .. } => "The cluster leaves the VIP to it",
+            Self::IpvsDisabled => "Start it without the flag to use IPVS",
+            _ => return None,
+        };
+        Some(advice.to_owned())
+    }
+
+    /// Whether the problem puts a VRRP instance into FAULT.
+    pub(super) fn is_fault(&self) -> bool {
+        use Warning::*;
+        matches!(
+            self,
+            InterfaceDown { .. }
+                | InterfaceMissing(_)
+                | SecondaryInterfaceDown(_)
+                | TrackerPending(_)
+                | Tracker(TrackStatus { fault: true, .. })
+        )
+    }
+
+    /// The message without the parts that change while the problem lasts.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the other messages do not change")]
+    pub(super) fn summary(&self) -> String {
+        match self {
+            Self::NoLeader | Self::NoQuorum { .. } => "no quorum".to_owned(),
+            Self::Tracker(TrackStatus { object, state: TrackState::Value(_), .. }) => {
+                format!("{object} has a failing value")
+            }
+            Self::Tracker(tracker) => format!("{} is {}", tracker.object, tracker.state),
+            Self::AdvertsDiscarded { .. } => "discarding advertisements".to_owned(),
+            Self::ExternalMaster { has_holder: true, .. } => {
+                "an external router and the cluster are both MASTER".to_owned()
+            }
+            Self::ExternalMaster { has_holder: false, .. } => "an external router is MASTER".to_owned(),
+            _ => self.to_string(),
+        }
+    }
 }
 
-impl Serialize for Warning {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
+/// The code of a node without a quorum.
+pub(super) const NO_QUORUM: &str = "no_quorum";
+
+/// Warnings with the VIPs that they affect. Equal warnings of several VIPs become one problem.
+#[derive(Default)]
+pub(super) struct WarningSet(BTreeMap<(String, bool), (Warning, BTreeSet<InstanceName>)>);
+
+/// A problem and its [`Warning::summary`].
+pub(super) struct Occurrence {
+    pub(super) summary: String,
+    pub(super) problem: Problem,
+}
+
+impl WarningSet {
+    pub(super) fn add(&mut self, warning: Warning) {
+        self.add_for([], warning);
+    }
+
+    pub(super) fn add_for(&mut self, vips: impl IntoIterator<Item = InstanceName>, warning: Warning) {
+        self.0.entry((warning.to_string(), warning.is_fault())).or_insert((warning, BTreeSet::new())).1.extend(vips);
+    }
+
+    /// `node` is the node that has these problems.
+    pub(super) fn problems(&self, node: Option<&str>) -> impl Iterator<Item = Problem> {
+        self.0.iter().map(move |((message, fault), (warning, vips))| {
+            let (code, severity) = warning.code_and_severity();
+            Problem {
+                code: code.to_owned(),
+                severity,
+                node: node.map(str::to_owned),
+                vips: vips.iter().cloned().collect(),
+                fault: *fault,
+                message: message.clone(),
+                advice: warning.advice(),
+            }
+        })
+    }
+
+    /// One problem for each summary. A fault takes precedence, such as for a script that also lowers another priority.
+    pub(super) fn by_summary(&self) -> impl Iterator<Item = Occurrence> {
+        let mut problems = BTreeMap::<String, Problem>::new();
+        for ((warning, _), problem) in self.0.values().zip(self.problems(None)) {
+            let known = problems.entry(warning.summary()).or_insert_with(|| problem.clone());
+            if problem.fault && !known.fault {
+                *known = problem;
+            }
+        }
+        problems.into_iter().map(|(summary, problem)| Occurrence { summary, problem })
+    }
+}
+
+impl Extend<Warning> for WarningSet {
+    fn extend<I: IntoIterator<Item = Warning>>(&mut self, warnings: I) {
+        warnings.into_iter().for_each(|warning| self.add(warning));
     }
 }
 
@@ -162,8 +319,13 @@ fn format_drift(nodes_by_value: &BTreeMap<String, Vec<String>>) -> String {
     Vec::from_iter(nodes_by_value.iter().map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")))).join("; ")
 }
 
+fn format_definition(definition: &GroupDefinition) -> String {
+    let addresses = Vec::from_iter(definition.addresses.iter().map(IpAddr::to_string));
+    format!("VRID {} with {}", definition.vrid, addresses.join(" "))
+}
+
 fn format_tracker(tracker: &TrackStatus) -> String {
     let reason = tracker.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    let effect = if tracker.fault { "FAULT" } else { &format!("priority {}", tracker.priority_delta) };
-    format!("{} is {}{reason}: {effect} on this node", tracker.object, tracker.state)
+    let effect = if tracker.priority_delta < 0 { &format!(", priority {}", tracker.priority_delta) } else { "" };
+    format!("{} is {}{reason}{effect}", tracker.object, tracker.state)
 }

@@ -35,7 +35,7 @@ impl Client {
         Self { retry_connect_until: Instant::now() + STARTUP_TIMEOUT, ..self }
     }
 
-    pub fn status(&self) -> Result<Status<String>, Failure> {
+    pub fn status(&self) -> Result<Status, Failure> {
         Ok(serde_json::from_slice(&self.request(Method::GET, "/v1/status", Vec::new(), RESPONSE_TIMEOUT)?)?)
     }
 

@@ -57,7 +57,7 @@ impl GuardArgs {
 }
 
 /// Fails if this node cannot be granted the lease, so that its keepalived does not become MASTER.
-fn check_eligible(status: &Status<String>, name_or_address: &str) -> Result<(), Failure> {
+fn check_eligible(status: &Status, name_or_address: &str) -> Result<(), Failure> {
     let has_address = |vip: &VipStatus| name_or_address.parse().is_ok_and(|address| vip.addresses.contains(&address));
     let Some(vip) = status.vips.iter().find(|vip| vip.name == name_or_address || has_address(vip)) else {
         return Err(Failure::new(ErrorCode::NotFound, format!("there is no VIP {name_or_address}")));

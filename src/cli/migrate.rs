@@ -163,7 +163,7 @@ fn print_plan(keepalived: &Keepalived, config: &Config, creates_cluster: bool) {
 }
 
 /// Replaces keepalived, and returns to it unless the node becomes ready.
-fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Result<Status<String>, Failure> {
+fn take_over(keepalived: &Keepalived, config: &Config, record: &Record) -> Result<Status, Failure> {
     println!("stopping keepalived and starting hamesh");
     defer_interruptions()?;
     let attempt = migration::switch_to_hamesh(keepalived, config)
@@ -184,7 +184,7 @@ fn defer_interruptions() -> nix::Result<()> {
     SigSet::from_iter([Signal::SIGINT, Signal::SIGHUP, Signal::SIGTERM]).thread_block()
 }
 
-fn print_next_steps(config: &Config, status: &Status<String>) -> Result<(), Failure> {
+fn print_next_steps(config: &Config, status: &Status) -> Result<(), Failure> {
     provision::print_ready(status);
     println!("`hamesh migrate --rollback` returns this host to keepalived");
     if status.nodes.len() < 3 {
@@ -254,7 +254,7 @@ fn roll_back() -> Result<(), Failure> {
     Ok(())
 }
 
-fn has_successor(status: &Status<String>) -> bool {
+fn has_successor(status: &Status) -> bool {
     let is_successor = |node: &NodeStatus| node.name != status.node && node.role == Role::Director && node.reachable;
     status.cluster.quorum && status.nodes.iter().any(is_successor)
 }
@@ -271,7 +271,7 @@ fn drain(client: &Client, node: &str) -> Result<(), Failure> {
 }
 
 /// `before` is the last status of the daemon, if it had one.
-fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Status<String>>) {
+fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Status>) {
     println!("keepalived runs on this host again; the node's former keys are in {}", departure.archive.display());
     let others = |role| {
         let status = before?;

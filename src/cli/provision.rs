@@ -140,7 +140,7 @@ pub fn print_node(node: &NodeConfig) {
 }
 
 /// Polls the daemon until [`readiness::obstacle`] finds nothing. The error describes the last obstacle.
-pub fn wait_until_ready(config: &Config, faults: Faults) -> anyhow::Result<Status<String>> {
+pub fn wait_until_ready(config: &Config, faults: Faults) -> anyhow::Result<Status> {
     let client = Client::new(config.admin.socket.clone());
     let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);
     loop {
@@ -164,7 +164,7 @@ pub fn wait_until_ready(config: &Config, faults: Faults) -> anyhow::Result<Statu
 }
 
 /// Prints the location of each VIP, and the reasons why this node cannot hold one.
-pub fn print_ready(status: &Status<String>) {
+pub fn print_ready(status: &Status) {
     let voters = status.nodes.iter().filter(|node| node.voter).count();
     println!("{} is ready; nodes in the cluster: {}, voters: {voters}", status.node, status.nodes.len());
     for vip in &status.vips {

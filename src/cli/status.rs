@@ -18,7 +18,7 @@ pub fn run(options: &QueryOptions) -> Result<ExitCode, Failure> {
     Ok(if status.cluster.quorum { ExitCode::SUCCESS } else { ExitCode::from(ErrorCode::NoQuorum as u8) })
 }
 
-fn print_status(status: &Status<String>) {
+fn print_status(status: &Status) {
     let Status { cluster, node, .. } = status;
     let quorum = if cluster.quorum { "quorum" } else { "NO QUORUM" };
     let leader = cluster.leader.as_deref().unwrap_or("none");

@@ -27,6 +27,8 @@ pub enum Request {
         origin: NodeId,
         command: Command,
     },
+    /// A message for [`crate::history`].
+    History(Vec<u8>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -46,6 +48,7 @@ pub enum Reply {
     Members(MemberList),
     /// In DER format.
     Certificate(Vec<u8>),
+    History(Vec<u8>),
 }
 
 /// The members as of a log index.

@@ -12,6 +12,7 @@ use hamesh_raft::command::NodeId;
 use hamesh_raft::{Raft, codec};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
+use tokio::sync::{mpsc, oneshot};
 
 /// Rejects all requests until [`Self::enable`] is called. The handlers need the mesh, which needs this server first.
 #[derive(Default)]
@@ -24,6 +25,14 @@ pub struct RpcHandlers {
     pub proposer: Proposer,
     pub certificates: Certificates,
     pub admission: Admission,
+    pub history: mpsc::Sender<HistoryRequest>,
+}
+
+/// A [`Request::History`], which another thread answers so that it cannot delay Raft.
+pub struct HistoryRequest {
+    pub from: NodeId,
+    pub body: Vec<u8>,
+    pub reply: oneshot::Sender<serde_json::Result<Vec<u8>>>,
 }
 
 impl RpcServer {
@@ -90,6 +99,13 @@ impl RpcHandlers {
             Request::CaKey => Reply::CaKey(self.certificates.authority()?.key_pem()),
             Request::Members => Reply::Members(MemberList { applied: view.applied, members: peers(&view.state) }),
             Request::Certificate(request) => Reply::Certificate(self.certificates.sign(from, &request)?.to_vec()),
+            Request::History(body) => {
+                let (reply, response) = oneshot::channel();
+                self.history
+                    .try_send(HistoryRequest { from, body, reply })
+                    .map_err(|_| "the history thread is busy")?;
+                Reply::History(response.await??)
+            }
         })
     }
 }

@@ -7,10 +7,11 @@ use crate::cluster::log_observer::VoterObserver;
 use crate::cluster::membership::peer_list;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::rpc::RpcClient;
-use crate::cluster::rpc_server::{RpcHandlers, RpcServer};
+use crate::cluster::rpc_server::{HistoryRequest, RpcHandlers, RpcServer};
 use crate::cluster::{facts, registration};
 use crate::config::Config;
 use crate::failover::ClusterHandles;
+use crate::history::HistoryInputs;
 use crate::mesh::pki::identity::{Identity, initial_members};
 use crate::mesh::transport::{ConnectionTiming, Mesh};
 use crate::notify::NotifyHandle;
@@ -46,6 +47,7 @@ impl Cluster {
         started: LeaseInstant,
         identity: Arc<Identity>,
         config_updates: watch::Receiver<Arc<Config>>,
+        history: mpsc::Sender<HistoryRequest>,
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
         let (node, listen, dir) = (identity.record.id, config.node.listen, &config.node.data_dir);
@@ -92,6 +94,7 @@ impl Cluster {
             proposer: proposer.clone(),
             certificates: certificates.clone(),
             admission: admission.clone(),
+            history,
         });
         if data_dir::needs_bootstrap(dir, node) {
             registration::bootstrap(&raft, &identity, &config.node).await.context("cannot bootstrap the cluster")?;
@@ -116,6 +119,24 @@ impl Cluster {
             voter,
             grantor,
         })
+    }
+
+    /// Returns the handles for the history thread. `requests` belongs to the sender that was passed to [`Self::start`].
+    pub fn connect_history(
+        &self,
+        config: watch::Receiver<Arc<Config>>,
+        requests: mpsc::Receiver<HistoryRequest>,
+    ) -> HistoryInputs {
+        HistoryInputs {
+            node: self.node,
+            name: self.identity.record.name.clone(),
+            incarnation: self.incarnation,
+            config,
+            raft: self.raft.clone(),
+            gossip: self.gossip.clone(),
+            rpc: self.rpc.clone(),
+            requests,
+        }
     }
 
     /// Starts the task that submits the lease thread's proposals, and returns the handles for that thread.

@@ -6,10 +6,10 @@ use super::reload::Reloader;
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
 use super::{data_dir, logging, restart, systemd};
 use crate::api::command_handler::CommandHandler;
-use crate::api::host_check;
 use crate::api::http::HttpServer;
 use crate::api::server::{AdminServer, serve_metrics};
 use crate::api::status_collector::StatusCollector;
+use crate::api::{host_check, monitor};
 use crate::bfd::Bfd;
 use crate::cluster::facts::RAFT_ERROR_KEY;
 use crate::cluster::membership::manager::MembershipManager;
@@ -18,6 +18,7 @@ use crate::cluster::registration::{deregister, register};
 use crate::config::{self, Config};
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
+use crate::history::{HistoryTask, Severity};
 use crate::kernel::watchdog::Watchdog;
 use crate::kernel::{netns, thread};
 use crate::lvs::{IpvsMode, Lvs};
@@ -42,6 +43,8 @@ use tokio::time::sleep;
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// After Raft has failed, the daemon checks this often whether it still serves a VIP.
 const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of requests from peers that may wait for the history thread. Peers retry if the queue is full.
+const MAX_HISTORY_REQUESTS: usize = 64;
 
 /// Runs the daemon until it is stopped or fails. A restart in place does not return.
 pub fn run(config_file: &Path, ipvs: IpvsMode) -> Result<(), DaemonError> {
@@ -98,6 +101,8 @@ async fn run_node(
     }
     tracing::info!("stopping");
     systemd::report_stopping();
+    daemon.monitor_task.abort();
+    daemon.history.history().record_stop(request.as_ref().err().map(ToString::to_string));
     let handover = VoteHandover::new(LeaseInstant::now());
     if request.is_ok() {
         // The VIPs stay up here while the successor starts.
@@ -122,6 +127,8 @@ struct Daemon {
     lease_thread_exit: JoinHandle<FailoverError>,
     health: Option<HealthChecker>,
     notify: NotifyHandle,
+    history: HistoryTask,
+    monitor_task: JoinHandle<()>,
     reloader: Arc<Reloader>,
     reload_task: JoinHandle<()>,
     admin: AdminServer,
@@ -148,12 +155,17 @@ impl Daemon {
         let (lease_sender, lease_events) = std::sync::mpsc::channel();
         let in_place = restart::is_restarted_in_place();
         let recovered = failover::recover(initial.clone(), lvs.clone(), lease_sender, in_place).await?;
-        let cluster = Cluster::start(started, identity, config.clone()).await?;
+        let (history_sender, history_requests) = mpsc::channel(MAX_HISTORY_REQUESTS);
+        let cluster = Cluster::start(started, identity, config.clone(), history_sender).await?;
         let notify = NotifyHandle::start(&initial, lease_events)?;
         let bfd = Bfd::start(&initial.bfd)?;
         let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone(), notify.clone()));
         let membership =
             MembershipManager::new(cluster.node, cluster.raft.clone(), &cluster.mesh, failover.lease_peers());
+        // Reading the stored events takes time, so the lease thread is already running.
+        let history_task = HistoryTask::start(cluster.connect_history(config.clone(), history_requests));
+        let history_task = history_task.await.context("cannot start the history thread")?;
+        let history = history_task.history().clone();
 
         let (findings_sender, host_findings) = watch::channel(BTreeSet::new());
         let (mut health, mut trackers) = (None, TrackHandle::default());
@@ -167,6 +179,7 @@ impl Daemon {
                 bfd: bfd.status(),
                 lvs: lvs.clone(),
                 notifications: notify.clone(),
+                history: history.clone(),
                 on_path_degraded: Box::new(move |instance, degraded| director.set_path_degraded(instance, degraded)),
             })?);
             let director = failover.clone();
@@ -191,7 +204,9 @@ impl Daemon {
             trackers,
             bfd: bfd.status(),
             host_findings,
+            history: history.clone(),
         });
+        let monitor_task = history_task.runtime().spawn(monitor::run(collector.clone()));
         let (reloads, reload_requests) = mpsc::channel(1);
         let commands = Arc::new(CommandHandler {
             config: config.clone(),
@@ -210,6 +225,7 @@ impl Daemon {
             lvs,
             bfd,
             notify: notify.clone(),
+            history,
             static_network: Mutex::new(is_director.then(|| StaticNetwork::start(&initial.statics))),
         });
 
@@ -235,6 +251,8 @@ impl Daemon {
             failover,
             health,
             notify,
+            history: history_task,
+            monitor_task,
             reloader,
             admin,
             _metrics: metrics,
@@ -250,7 +268,14 @@ impl Daemon {
             while signals.restart.recv().await.is_some() {
                 match restart::validate(&self.reloader).await {
                     Ok(()) => return,
-                    Err(error) => tracing::error!(%error, "restart rejected; the daemon keeps running"),
+                    Err(error) => {
+                        tracing::error!(%error, "restart rejected; the daemon keeps running");
+                        self.reloader.record(
+                            "restart_rejected",
+                            Severity::Warning,
+                            format!("rejected a restart: {error}"),
+                        );
+                    }
                 }
             }
         };
@@ -273,6 +298,8 @@ impl Daemon {
     /// Leaves the lease thread running. The next process resumes its lease as it would after a crash.
     async fn prepare_exec(&mut self) {
         tracing::info!("restarting in place");
+        self.monitor_task.abort();
+        self.history.history().record_restart();
         // The next process cannot clean up objects that are no longer in its configuration.
         if let Some(mut static_network) = self.stop_reloads().await
             && let Ok(next) = config::load(&self.reloader.file)
@@ -331,6 +358,7 @@ impl Daemon {
 
     /// Resigns and disconnects, so that the peers need not wait for an election or a connection timeout.
     async fn leave_mesh(&mut self) {
+        self.history.flush().await;
         self.membership.resign().await;
         self.admin.shut_down().await;
         self.cluster.mesh.close().await;

@@ -8,6 +8,7 @@ use crate::cluster::facts::publish_config;
 use crate::config::diff::{self, DisruptiveChange};
 use crate::config::{self, Config, ConfigErrors, Diagnostic};
 use crate::failover::{Failover, FailoverError, StaticNetwork};
+use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::lvs::{Lvs, LvsError};
 use crate::notify::{FifoError, NotifyHandle, open_fifos};
 use hamesh_gossip::Gossip;
@@ -59,6 +60,7 @@ pub struct Reloader {
     pub lvs: Lvs,
     pub bfd: Bfd,
     pub notify: NotifyHandle,
+    pub history: History,
     /// `None` on a witness. Locked while a reload is applied, so that a shutdown can wait for it.
     pub static_network: Mutex<Option<StaticNetwork>>,
 }
@@ -74,13 +76,24 @@ impl Reloader {
             };
             let result = self.reload().await;
             match &result {
-                Ok(changes) => tracing::info!(changes, "configuration reloaded"),
-                Err(error) => tracing::error!(%error, "reload rejected; the running configuration stays in effect"),
+                Ok(changes) => {
+                    tracing::info!(changes, "configuration reloaded");
+                    self.record("config_reloaded", Severity::Info, format!("reloaded its configuration: {changes}"));
+                }
+                Err(error) => {
+                    tracing::error!(%error, "reload rejected; the running configuration stays in effect");
+                    self.record("reload_rejected", Severity::Warning, format!("rejected a reload: {error}"));
+                }
             }
             if let Some(client) = client {
                 client.send(result.map_err(Into::into)).ok();
             }
         }
+    }
+
+    /// Adds an event about this node's configuration to the history.
+    pub fn record(&self, code: &str, severity: Severity, message: String) {
+        self.history.record(NewEvent::new(EventKind::Config, code, severity, self.history.node_name(), message));
     }
 
     /// Returns a summary of the changes.

@@ -449,6 +449,7 @@ impl Instance {
         InstanceStatus {
             vrrp: self.router.status(),
             transitions: self.transitions,
+            path_degraded: self.tracking.path_degraded,
             interface: self.attachment.status,
             unavailable_interfaces: self.attachment.unavailable.clone(),
             discard_counts: self.received.discard_counts.clone(),

@@ -74,7 +74,18 @@ impl PeerLinks {
         reports
     }
 
-    pub(super) fn get(&self, instance: &str, node: NodeId) -> Option<&PeerLinkState> {
+    /// The instances that any director runs under the lease of `group`.
+    pub fn instances_of(&self, group: &str) -> impl Iterator<Item = &InstanceName> {
+        self.groups.keys().filter(move |instance| self.group_of(instance) == group)
+    }
+
+    /// The sync group that a director reports for `instance`, or else the instance itself.
+    pub fn group_of<'a>(&'a self, instance: &'a str) -> &'a str {
+        self.of_instance(instance).find_map(|(_, state)| state.lease.as_deref()).unwrap_or(instance)
+    }
+
+    /// The link state that `node` reports for `instance`.
+    pub fn get(&self, instance: &str, node: NodeId) -> Option<&PeerLinkState> {
         self.groups.get(instance)?.get(&node)
     }
 

@@ -56,6 +56,8 @@ pub struct InstanceStatus {
     pub gate_open: bool,
     /// True if the instance is served without a lease.
     pub unfenced: bool,
+    /// True if this director fails to reach real servers that other directors reach.
+    pub path_degraded: bool,
     /// The state of its primary interface.
     pub interface: InterfaceStatus,
     /// Tracked secondary interfaces that are down or missing.

@@ -1,11 +1,12 @@
 //! The thread that drives the [`HealthMonitor`]: it runs the probes, and connects the monitor to gossip and IPVS.
 
-use super::monitor::{Action, Event, HealthMonitor};
+use super::monitor::{Action, Event, HealthChange, HealthMonitor};
 use super::probe;
 use super::status::{NodeNames, ServiceStatus};
 use super::target::{CheckReport, CheckResult};
 use crate::bfd::SessionStatus;
 use crate::config::Config;
+use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::kernel::thread::{self, lock};
 use crate::lvs::Lvs;
 use crate::model::InstanceName;
@@ -45,6 +46,8 @@ pub struct HealthHandles {
     pub lvs: Lvs,
     /// Receives changes of real servers and service quorums.
     pub notifications: NotifyHandle,
+    /// Receives the same changes, if this director is responsible for the service.
+    pub history: History,
     /// Called for each [`Action::PathDegraded`].
     pub on_path_degraded: Box<dyn Fn(InstanceName, bool) + Send>,
 }
@@ -163,6 +166,15 @@ impl Driver {
         self.dispatch(Event::BfdSessions(results.collect())).await;
     }
 
+    /// Whether this director records the events of the services of `vip`. That is the holder, whose view of the real
+    /// servers is in effect, or else the first director that has a lease session.
+    fn is_responsible_for(&self, vip: Option<&str>) -> bool {
+        let (state, config) = (self.handles.view.borrow().state.clone(), self.handles.config.borrow().clone());
+        let holder = vip.and_then(|vip| state.holder_node(config.group_of(vip)));
+        let first = || state.sessions.values().map(|session| session.node).min();
+        holder.or_else(first).is_none_or(|node| node == self.handles.node)
+    }
+
     async fn dispatch(&mut self, event: Event) {
         let actions = lock(&self.monitor).handle(LeaseInstant::now(), event);
         for action in actions {
@@ -174,6 +186,10 @@ impl Driver {
                 Action::Publish(key, Some(value)) => self.handles.gossip.set_fact(key, value),
                 Action::Publish(key, None) => self.handles.gossip.remove_fact(key),
                 Action::Notify(change) => self.handles.notifications.send_service_change(change).await,
+                Action::Changed(change) if self.is_responsible_for(change.vip.as_deref()) => {
+                    self.handles.history.record(describe(change));
+                }
+                Action::Changed(_) => {}
                 Action::SetServices(services) => self.handles.lvs.set_services(services),
                 Action::PathDegraded(instance, degraded) => {
                     if degraded {
@@ -186,4 +202,15 @@ impl Driver {
             }
         }
     }
+}
+
+fn describe(HealthChange { service, vip, server, up, reason }: HealthChange) -> NewEvent {
+    let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+    let (code, severity, message) = match (server, up) {
+        (Some(server), true) => ("server_up", Severity::Info, format!("real server {server} is up")),
+        (Some(server), false) => ("server_down", Severity::Warning, format!("real server {server} is down{reason}")),
+        (None, true) => ("service_up", Severity::Info, "has enough healthy real servers".to_owned()),
+        (None, false) => ("service_down", Severity::Critical, "has too few healthy real servers".to_owned()),
+    };
+    NewEvent::new(EventKind::Server, code, severity, &service, message).with_vips(vip)
 }

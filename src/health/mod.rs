@@ -21,6 +21,6 @@ mod verdict;
 
 pub use checker::{CheckDurations, HealthChecker, HealthHandles};
 pub use hamesh_gossip::observation::WeightAdjustment;
-pub use monitor::{Action, Event, HealthMonitor};
+pub use monitor::{Action, Event, HealthChange, HealthMonitor};
 pub use status::{NodeNames, ObservationStatus, ServerState, ServerStatus, ServiceStatus};
 pub use target::{CheckReport, CheckResult, Target};

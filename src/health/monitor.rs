@@ -14,6 +14,7 @@ use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::assignment::observers;
 use hamesh_gossip::observation::{self, Observation, ObservedWeight, TargetId, TargetState};
 use hamesh_raft::command::{NodeId, RealServerOverride};
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::SocketAddr;
@@ -60,8 +61,25 @@ pub enum Action {
     SetServices(Arc<DesiredServices>),
     /// Report that a real server or a service's quorum went up or down.
     Notify(ServiceChange),
+    /// The state in effect on this director has changed.
+    Changed(HealthChange),
     /// Whether at least a quarter of an instance's targets fail only on this director. Sent on each change.
     PathDegraded(InstanceName, bool),
+}
+
+/// A real server or a service went down or came up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthChange {
+    /// The name of the service.
+    pub service: String,
+    /// The VRRP instance of the service.
+    pub vip: Option<InstanceName>,
+    /// The real server, or `None` if the service gained or lost its quorum.
+    pub server: Option<SocketAddr>,
+    /// The new state.
+    pub up: bool,
+    /// The error of a failed server, from any director.
+    pub reason: Option<String>,
 }
 
 /// The health state of all services on one director.
@@ -277,11 +295,24 @@ impl HealthMonitor {
         let mut desired = DesiredServices::new();
         let mut services = mem::take(&mut self.services);
         self.policy_deadline = None;
+        let reasons = OnceCell::new();
         for (name, ServiceEntry { service, policy, targets }) in &mut services {
-            let servers = service.servers.iter().zip(targets);
-            let inputs: Vec<_> = servers.map(|(server, ids)| self.server_input(name, server, ids)).collect();
-            let Evaluation { table, changes, deadline } = policy.evaluate(now, name, service, &inputs);
+            let servers = service.servers.iter().zip(&*targets);
+            let inputs: Vec<_> = servers.clone().map(|(server, ids)| self.server_input(name, server, ids)).collect();
+            let had_quorum = policy.has_quorum();
+            let Evaluation { table, changes, changed_servers, deadline } = policy.evaluate(now, name, service, &inputs);
             actions.extend(changes.into_iter().map(Action::Notify));
+            let change = |server, up, reason| {
+                Action::Changed(HealthChange { service: name.clone(), vip: service.vip.clone(), server, up, reason })
+            };
+            for (server, ids) in servers.filter(|(server, _)| changed_servers.contains(&server.address)) {
+                let results = self.results_by_director(ids, reasons.get_or_init(|| self.peers.failure_reasons()));
+                let mut local_first = results.get(&self.node).into_iter().chain(results.values());
+                let reason = local_first.find_map(|results| results.reason).map(str::to_owned);
+                let is_down = policy.is_down(server);
+                actions.push(change(Some(server.address), !is_down, reason.filter(|_| is_down)));
+            }
+            actions.extend((policy.has_quorum() != had_quorum).then(|| change(None, !had_quorum, None)));
             self.policy_deadline = self.policy_deadline.into_iter().chain(deadline).min();
             desired.entry(service.group()).or_default().extend(table);
         }

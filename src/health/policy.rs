@@ -46,6 +46,8 @@ pub(super) struct Evaluation {
     /// One IPVS service for each listen address or mark.
     pub(super) table: ipvs::Table,
     pub(super) changes: Vec<ServiceChange>,
+    /// The servers that failed or recovered.
+    pub(super) changed_servers: BTreeSet<SocketAddr>,
     /// The next slow-start step or drain timeout.
     pub(super) deadline: Option<Duration>,
 }
@@ -83,7 +85,7 @@ impl ServicePolicy {
         service: &ServiceConfig,
         inputs: &[ServerInput],
     ) -> Evaluation {
-        let mut changes = self.update_servers(now, name, service, inputs);
+        let (mut changes, changed_servers) = self.update_servers(now, name, service, inputs);
         let servers = service.servers.iter().zip(inputs);
         let available = servers.clone().filter(|(server, input)| !is_withdrawn(input) && !self.is_down(server));
         // If this many servers fail at once, the check is probably broken, so all of them stay in the pool.
@@ -133,7 +135,7 @@ impl ServicePolicy {
                 pool.entry(address.into()).or_insert(ipvs::RealServer::new(forwarding, 0));
             }
         }
-        Evaluation { table: table(service, &pool), changes, deadline }
+        Evaluation { table: table(service, &pool), changes, changed_servers, deadline }
     }
 
     fn update_quorum(
@@ -178,7 +180,7 @@ impl ServicePolicy {
         removed.map(|server| server_change(name, service, server, false, SHUTDOWN_REASON)).collect()
     }
 
-    /// Updates the history of each server, and returns the notifications.
+    /// Updates the history of each server, and returns the notifications and the servers that changed state.
     ///
     /// A server without a result keeps its state. It starts as up, or as down if it has `alpha`.
     fn update_servers(
@@ -187,8 +189,8 @@ impl ServicePolicy {
         name: &str,
         service: &ServiceConfig,
         inputs: &[ServerInput],
-    ) -> Vec<ServiceChange> {
-        let mut changes = Vec::new();
+    ) -> (Vec<ServiceChange>, BTreeSet<SocketAddr>) {
+        let (mut changes, mut changed_servers) = (Vec::new(), BTreeSet::new());
         for (server, input) in service.servers.iter().zip(inputs) {
             let result = input.state.map(|state| state == TargetState::Up);
             let initial = ServerHistory { up: result.unwrap_or(!server.alpha), ..ServerHistory::default() };
@@ -203,6 +205,10 @@ impl ServicePolicy {
             // As in keepalived, the first result is reported if it is a failure or the server has `alpha`.
             let first_result = result.is_some() && !history.has_result;
             history.has_result |= result.is_some();
+            // The first success of a server with `alpha` is not a recovery.
+            if (first_result && !up) || (changed && !first_result) {
+                changed_servers.insert(server.address);
+            }
             if changed || (first_result && (server.alpha || !up)) {
                 let text = if up { "CHECK succeed on service" } else { "CHECK failed on service" };
                 changes.push(server_change(name, service, server, up, text));
@@ -213,7 +219,7 @@ impl ServicePolicy {
                 (true, Some(_)) | (false, None) => {}
             }
         }
-        changes
+        (changes, changed_servers)
     }
 }
 

@@ -31,7 +31,7 @@ pub fn election_time(config: &Config) -> Duration {
 /// Returns the first reason why the node is not ready.
 ///
 /// A ready node has a quorum that includes all nodes that can vote, and holds or can take over each of its VIPs.
-pub fn obstacle(status: &Status<String>, faults: Faults) -> Option<String> {
+pub fn obstacle(status: &Status, faults: Faults) -> Option<String> {
     let nodes = &status.nodes;
     if !status.cluster.quorum || !nodes.iter().any(|node| node.name == status.node) {
         let unreachable = nodes.iter().filter(|node| !node.reachable);
@@ -50,7 +50,7 @@ pub fn obstacle(status: &Status<String>, faults: Faults) -> Option<String> {
 }
 
 /// Whether a peer refuses the local node as a non-member. For a moment after a join, that is normal.
-pub fn is_removed(status: &Status<String>) -> bool {
+pub fn is_removed(status: &Status) -> bool {
     let refusal = HandshakeRefusal::Unknown.to_string();
     status.nodes.iter().filter_map(|peer| peer.reason.as_ref()).any(|reason| reason.contains(&refusal))
 }
@@ -81,26 +81,27 @@ mod tests {
     use serde_json::json;
 
     /// The status of lb1 in a ready cluster of three, in which lb2 holds the VIP.
-    fn ready() -> Status<String> {
+    fn ready() -> Status {
         let nodes = ["lb1", "lb2", "lb3"].map(|name| {
             json!({
                 "name": name, "id": 1, "role": "director", "rack": "a", "address": "10.0.0.1:7112", "reachable": true,
-                "lease_port_reachable": true, "voter": true, "drained": false, "interfaces": [], "incarnation": 1,
+                "lease_port_reachable": true, "voter": true, "drained": false, "interfaces": [], "faults": [], "incarnation": 1,
             })
         });
         let vip = json!({
             "name": "web", "state": VipState::Running(StateKind::Backup), "holder": "lb2", "gate": "closed",
-            "unfenced": false, "addresses": [], "track": [],
+            "unfenced": false, "addresses": [], "track": [], "health": "ok", "standbys": [], "faults": [],
             "candidates": [{ "node": "lb1", "priority": 100, "losses": 0, "hold_down_ms": 0 }],
         });
         let status = json!({
             "version": "", "node": "lb1", "guard": false, "nodes": nodes, "vips": [vip], "services": [], "bfd": [],
             "cluster": { "name": "", "id": "", "epoch": 1, "quorum": true, "term": 1, "applied": 1 }, "warnings": [],
+            "health": "ok", "problems": [],
         });
         serde_json::from_str(&status.to_string()).unwrap()
     }
 
-    fn obstacle_after(faults: Faults, change: impl FnOnce(&mut Status<String>)) -> String {
+    fn obstacle_after(faults: Faults, change: impl FnOnce(&mut Status)) -> String {
         let mut status = ready();
         change(&mut status);
         obstacle(&status, faults).unwrap_or_default()
@@ -108,12 +109,12 @@ mod tests {
 
     #[test]
     fn node_waits_for_quorum_lease_port_and_promotion() {
-        let after = |change: fn(&mut Status<String>)| obstacle_after(Faults::Allowed, change);
+        let after = |change: fn(&mut Status)| obstacle_after(Faults::Allowed, change);
         assert_eq!(after(|_| {}), "");
         assert_eq!(after(|status| status.cluster.quorum = false), "it has no quorum");
         assert!(after(|status| status.nodes[1].lease_port_reachable = false).contains("lease port"));
         assert!(after(|status| status.nodes[1..].iter_mut().for_each(|node| node.voter = false)).contains("promoted"));
-        let pair = |status: &mut Status<String>| {
+        let pair = |status: &mut Status| {
             status.nodes.pop();
             status.nodes[0].voter = false;
         };
@@ -136,7 +137,8 @@ mod tests {
             obstacle_after(faults, |status| {
                 let object = "process haproxy".to_owned();
                 status.vips[0].state = VipState::Running(StateKind::Fault);
-                status.vips[0].track = vec![TrackStatus { object, state, priority_delta: 0, fault, reason: None }];
+                status.vips[0].track =
+                    vec![TrackStatus { object, state, priority_delta: 0, fault, failing: fault, reason: None }];
             })
         };
         assert_eq!(fault(Faults::Allowed, TrackState::Down, true), "");

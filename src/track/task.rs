@@ -144,7 +144,9 @@ impl TrackTask {
                     });
                 }
                 Action::Report(instance, effect) => {
-                    for TrackStatus { object, state, priority_delta, fault, reason } in self.tracker.status(&instance) {
+                    for TrackStatus { object, state, priority_delta, fault, reason, .. } in
+                        self.tracker.status(&instance)
+                    {
                         tracing::info!(%instance, object, %state, priority_delta, fault, reason, "tracker status");
                     }
                     (self.inputs.report)(instance, effect);

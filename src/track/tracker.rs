@@ -77,6 +77,8 @@ pub struct TrackStatus {
     pub priority_delta: i64,
     /// Whether the object puts the instance into FAULT.
     pub fault: bool,
+    /// Whether the object causes FAULT, lowers the priority, or fails to add its positive weight.
+    pub failing: bool,
     /// The reason for the most recent failure.
     pub reason: Option<String>,
 }
@@ -259,6 +261,7 @@ impl Tracker {
                 },
                 priority_delta: delta.unwrap_or(0),
                 fault: delta.is_none(),
+                failing: delta.is_none_or(|delta| delta < 0 || (delta == 0 && has_other_state_bonus(track, state))),
                 reason: state.reason.clone(),
             }
         };
@@ -351,6 +354,12 @@ impl TrackingInstance {
         let effect = if provisional { TrackEffect::Provisional(priority) } else { TrackEffect::Priority(priority) };
         (!incomplete).then_some(if assumed_fault { TrackEffect::Fault } else { effect })
     }
+}
+
+/// Whether an object that is up or down would raise the priority if it were in the opposite state.
+fn has_other_state_bonus(track: &Track, state: &TargetState) -> bool {
+    let opposite = state.value.filter(|_| !matches!(track.target, TrackTarget::File(_))).map(|value| 1 - value);
+    opposite.and_then(|value| priority_delta(track, value)).is_some_and(|delta| delta > 0)
 }
 
 fn debounce_key(process: &TrackProcess) -> String {

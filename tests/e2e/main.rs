@@ -9,6 +9,7 @@ mod host;
 mod interop;
 mod members;
 mod notify;
+mod observe;
 mod package;
 mod recipe;
 mod testbed;
@@ -31,6 +32,7 @@ fn main() -> Result<ExitCode> {
         host::cases(),
         members::cases(),
         notify::cases(),
+        observe::cases(),
         package::cases(),
         track::cases(),
         vm::cases(),

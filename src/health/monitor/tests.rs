@@ -27,6 +27,7 @@ struct Cluster {
     desired: BTreeMap<NodeId, Arc<DesiredServices>>,
     degraded: BTreeSet<NodeId>,
     probes: BTreeMap<NodeId, usize>,
+    changes: BTreeMap<NodeId, Vec<HealthChange>>,
     response_time: Duration,
     /// The weight adjustment that a director's probe of a server returns.
     adjustment: fn(NodeId, u8) -> WeightAdjustment,
@@ -48,6 +49,7 @@ impl Cluster {
             desired: BTreeMap::new(),
             degraded: BTreeSet::new(),
             probes: BTreeMap::new(),
+            changes: BTreeMap::new(),
             response_time: Duration::from_millis(1),
             adjustment: |_, _| WeightAdjustment::Configured,
         };
@@ -75,6 +77,7 @@ impl Cluster {
                     Action::Publish(key, None) => drop(self.facts.entry(node).or_default().remove(&key)),
                     Action::SetServices(desired) => drop(self.desired.insert(node, desired)),
                     Action::Notify(ServiceChange { script, mail, .. }) => assert_eq!((script, mail), (None, None)),
+                    Action::Changed(change) => self.changes.entry(node).or_default().push(change),
                     Action::PathDegraded(_, true) => assert!(self.degraded.insert(node)),
                     Action::PathDegraded(_, false) => assert!(self.degraded.remove(&node)),
                 }
@@ -236,7 +239,11 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
         let actions = monitor.handle(LeaseInstant::default(), Event::HeldInstances(["web".to_owned()].into()));
         let checks = actions.into_iter().filter_map(|action| match action {
             Action::RunCheck(id, target) => Some((target.check.connect.source, id)),
-            Action::Publish(..) | Action::SetServices(_) | Action::Notify(_) | Action::PathDegraded(..) => None,
+            Action::Publish(..)
+            | Action::SetServices(_)
+            | Action::Notify(_)
+            | Action::Changed(_)
+            | Action::PathDegraded(..) => None,
         });
         checks.collect::<BTreeMap<_, _>>()
     };
@@ -407,7 +414,7 @@ fn reload(change: impl Fn(&mut ServiceConfig), responds: impl Fn(NodeId, u8) -> 
         match action {
             Action::SetServices(desired) => drop(cluster.desired.insert(NodeId(1), desired)),
             Action::RunCheck(id, target) => probes.push((id, target.address)),
-            Action::Publish(..) | Action::Notify(_) | Action::PathDegraded(..) => {}
+            Action::Publish(..) | Action::Notify(_) | Action::Changed(_) | Action::PathDegraded(..) => {}
         }
     }
     let immediately = cluster.pool_size(1);
@@ -512,7 +519,7 @@ fn bfd_result_applies_immediately_without_probe() {
                     pool_size = desired[&"web".into()].values().map(|table| table.servers.len()).sum();
                 }
                 Action::RunCheck(..) => panic!("a BFD check must not run a probe"),
-                Action::Publish(..) | Action::Notify(_) | Action::PathDegraded(..) => {}
+                Action::Publish(..) | Action::Notify(_) | Action::Changed(_) | Action::PathDegraded(..) => {}
             }
         }
         pool_size
@@ -557,4 +564,18 @@ fn former_holder_probes_until_its_path_recovers() {
     let assigned = monitor.targets.keys().filter(is_assigned).count();
     assert!(assigned < monitor.targets.len());
     assert_eq!(cluster.probes[&NodeId(1)] - before, assigned * 10, "only assigned targets are probed");
+}
+
+#[test]
+fn every_director_reports_a_failure_and_a_recovery_once_with_the_reason() {
+    let mut cluster = Cluster::new(6, 1, 0);
+    for up in [true, false, true] {
+        cluster.run_for(Duration::from_secs(20), |_, _| up);
+    }
+    assert!((1..=6).any(|node| !cluster.is_observer(node, 1)), "no director relies on gossip");
+    for node in cluster.monitors.keys() {
+        let changes = cluster.changes[node].iter().map(|c| (c.server.is_some(), c.up, c.reason.as_deref()));
+        let expected = [(true, false, Some("refused")), (false, false, None), (true, true, None), (false, true, None)];
+        assert_eq!(Vec::from_iter(changes), expected, "{node}");
+    }
 }

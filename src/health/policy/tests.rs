@@ -43,7 +43,7 @@ fn evaluate_at(
         ServerInput { state, weight: server.weight, admin_override: admin_override.filter(|_| n == 1) }
     };
     let inputs: Vec<_> = service.servers.iter().map(input).collect();
-    let Evaluation { table, changes, deadline } =
+    let Evaluation { table, changes, deadline, .. } =
         policy.evaluate(Duration::from_secs(second), "web/tcp", service, &inputs);
     let changes: Vec<_> = changes.iter().filter_map(|change| Some(change.script.as_ref()?.argv[0].as_str())).collect();
     (format_pool(&table), changes.join(", "), deadline.map(|deadline| deadline.as_secs()))

@@ -1,0 +1,216 @@
+//! Finds the problems of the local node and of the cluster.
+
+use super::snapshot::Snapshot;
+use super::standing::{Standing, Standings};
+use super::warning::{Warning, WarningSet};
+use crate::cluster::facts::{RAFT_ERROR_KEY, config_drift};
+use crate::director::{DirectorWarning, InstanceStatus, InterfaceStatus};
+use crate::failover::GateStatus;
+use crate::health::{ServerState, ServiceStatus};
+use crate::history::Problem;
+use crate::mesh::pki::authority::expires_at;
+use crate::mesh::pki::identity::Identity;
+use crate::mesh::transport::lease_address;
+use crate::mesh::wall_now;
+use crate::track::{TrackHandle, TrackState};
+use crate::vrrp::router::StateKind;
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_fencing::grantor::LanReachability;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long a packet from an external host is reported.
+const PACKET_WARNING_DURATION: Duration = Duration::from_secs(10);
+const CERTIFICATE_WARNING_PERIOD: Duration = Duration::from_hours(30 * 24);
+/// Leaves time to migrate to a new cluster.
+const CA_WARNING_PERIOD: Duration = Duration::from_hours(365 * 24);
+
+/// Adds the failed connections of the local node.
+pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let Snapshot { state, voters, reachable, local, .. } = snapshot;
+    let unreachable = snapshot.node_names(voters.difference(reachable));
+    match (snapshot.quorum, unreachable.is_empty()) {
+        (false, true) => warnings.add(Warning::NoLeader),
+        (false, false) => warnings.add(Warning::NoQuorum { voters: voters.len(), unreachable }),
+        (true, _) => {}
+    }
+    for (_, member) in state.members.iter().filter(|(node, _)| !reachable.contains(node)) {
+        warnings.add(Warning::NodeUnreachable(member.name.clone()));
+    }
+    let mut blocked = reachable - &snapshot.failover.lease_peers;
+    blocked.remove(local);
+    if !blocked.is_empty() {
+        let port = lease_address(snapshot.config.node.listen).port();
+        warnings.add(Warning::LeasePortBlocked { nodes: snapshot.node_names(&blocked), port });
+    }
+}
+
+/// Adds the problems with the local node's certificate and membership.
+pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
+    let (now, expiry) = (wall_now(), expires_at(&identity.certificate.get()).unwrap_or_default());
+    if expiry < now {
+        warnings.add(Warning::CertificateExpired(expiry));
+    } else if expiry < now + CERTIFICATE_WARNING_PERIOD {
+        warnings.add(Warning::CertificateExpiring(expiry));
+    }
+    let member = snapshot.state.members.get(&snapshot.local);
+    if let Some(member) = member.filter(|member| member.role != snapshot.config.node.role) {
+        warnings.add(Warning::RoleMismatch(member.role));
+    }
+    if snapshot.state.cluster.as_ref().is_some_and(|cluster| cluster.epoch != identity.record.epoch) {
+        warnings.add(Warning::EpochMismatch);
+    }
+}
+
+/// Adds the problems of the local node's gate and VRRP instances.
+pub(super) fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, warnings: &mut WarningSet) {
+    if matches!(snapshot.failover.gate, Some(GateStatus::Disabled)) {
+        warnings.add(Warning::GateDisabled);
+    }
+    for warning in &snapshot.failover.director.warnings {
+        match warning {
+            DirectorWarning::ClaimFailed(group, error) => {
+                warnings.add_for(snapshot.config.instances_of(group), Warning::ClaimFailed(error.clone()));
+            }
+            DirectorWarning::ArmFailed(_) | DirectorWarning::AddressInUse { .. } => {
+                warnings.add(Warning::Director(warning.clone()));
+            }
+        }
+    }
+    for (name, instance) in &snapshot.failover.director.instances {
+        for warning in instance_warnings(snapshot, trackers, name, instance) {
+            // A fault of one instance affects its whole sync group.
+            let group = warning.is_fault().then(|| snapshot.config.instances_of(snapshot.group_of(name)));
+            warnings.add_for(group.unwrap_or_else(|| vec![name.clone()]), warning);
+        }
+    }
+}
+
+fn instance_warnings(
+    snapshot: &Snapshot,
+    trackers: &TrackHandle,
+    name: &str,
+    instance: &InstanceStatus,
+) -> Vec<Warning> {
+    let now = LeaseInstant::now();
+    let mut warnings = Vec::from_iter(instance.unfenced.then_some(Warning::Unfenced));
+    if let Some(config) = snapshot.config.instances.get(name) {
+        let name = config.interface.clone();
+        match instance.interface {
+            InterfaceStatus::Up => {}
+            InterfaceStatus::Down => warnings.push(Warning::InterfaceDown { name, family: config.family }),
+            InterfaceStatus::Absent => warnings.push(Warning::InterfaceMissing(name)),
+        }
+    }
+    warnings.extend(instance.unavailable_interfaces.iter().cloned().map(Warning::SecondaryInterfaceDown));
+    for track in trackers.status(name) {
+        if track.failing {
+            warnings.push(Warning::Tracker(track));
+        } else if track.state == TrackState::Unknown && instance.vrrp.state.kind() == StateKind::Fault {
+            warnings.push(Warning::TrackerPending(track.object));
+        }
+    }
+    warnings.extend(instance.path_degraded.then_some(Warning::PathDegraded));
+    warnings.extend((instance.failed_removals > 0).then_some(Warning::RemovalFailed));
+    for (sender, reason) in instance.recent_discards.within(now, PACKET_WARNING_DURATION) {
+        warnings.push(Warning::AdvertsDiscarded { sender, reason: *reason });
+    }
+    // A member's packets count as external until gossip has delivered its addresses.
+    let members = || snapshot.peer_links().groups.get(name).into_iter().flat_map(BTreeMap::values);
+    if let Some(conflict) = instance.conflict
+        && now.since(conflict.last_seen) < PACKET_WARNING_DURATION
+        && members().all(|member| member.mac != Some(conflict.mac))
+    {
+        warnings.push(Warning::AddressConflict { mac: conflict.mac, address: conflict.address });
+    }
+    let has_holder = snapshot.state.holder(snapshot.group_of(name)).is_some();
+    let senders = instance.external_masters.within(now, PACKET_WARNING_DURATION);
+    for (sender, master) in senders.filter(|(sender, _)| members().all(|member| member.address != Some(*sender))) {
+        let (priority, accepted) = (master.priority, master.accepted);
+        warnings.push(Warning::ExternalMaster { sender, priority, has_holder, accepted });
+    }
+    warnings
+}
+
+/// Adds the problems of the members and their configurations.
+pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
+    let Snapshot { state, facts, voters, .. } = snapshot;
+    for (node, facts) in facts {
+        if let Some(cause) = facts.values.get(RAFT_ERROR_KEY) {
+            warnings.add(Warning::RaftStopped { node: state.node_name(*node), cause: cause.clone() });
+        }
+    }
+    if voters.len() < 3 {
+        warnings.add(Warning::TooFewVoters);
+    }
+    for member in state.members.values().filter(|member| member.drained) {
+        warnings.add(Warning::Drained(member.name.clone()));
+    }
+    for (setting, values) in config_drift(facts) {
+        let nodes_by_value = values.into_iter().map(|(value, nodes)| (value, snapshot.node_names(&nodes))).collect();
+        warnings.add(Warning::ConfigDrift { setting, nodes_by_value });
+    }
+    let ca_expiry = expires_at(&identity.ca).unwrap_or_default();
+    if ca_expiry < wall_now() + CA_WARNING_PERIOD {
+        warnings.add(Warning::CaExpiring(ca_expiry));
+    }
+}
+
+/// Adds the VIPs that are not served or not redundant. `node_problems` are those of all reachable nodes.
+pub(super) fn check_vips(
+    snapshot: &Snapshot,
+    standings: &Standings<'_>,
+    node_problems: &[Problem],
+    warnings: &mut WarningSet,
+) {
+    let external = node_problems.iter().filter(|problem| problem.code == Problem::EXTERNAL_MASTER);
+    let has_external_master = BTreeSet::from_iter(external.flat_map(|problem| &problem.vips));
+    // Without a quorum the replicated state is out of date, and that warning explains everything else.
+    for vip in snapshot.vip_names().into_iter().filter(|_| snapshot.quorum) {
+        let mut add = |warning| warnings.add_for([vip.clone()], warning);
+        let (ranking, group) = (standings.rank(vip), snapshot.group_of(vip));
+        if snapshot.state.holder(group).is_none() && !has_external_master.contains(vip) {
+            add(Warning::NoHolder);
+        } else if !ranking.iter().any(|member| member.is_standby()) {
+            add(Warning::NoStandby);
+        }
+        for member in &ranking {
+            let (node, holder) = (member.name.to_owned(), snapshot.state.holder(group));
+            if let (Standing::DefinitionMismatch, Some(candidate), Some(holder)) =
+                (&member.standing, member.candidate, holder)
+            {
+                let (candidate, holder) = (candidate.definition.clone(), holder.definition.clone());
+                add(Warning::DefinitionMismatch { node, candidate, holder });
+            } else if let (Some(link), Some(holder)) = (snapshot.peer_links().get(vip, member.id), holder)
+                && link.up
+                && !matches!(member.standing, Standing::Holder)
+                && link.reachability <= LanReachability::Majority
+            {
+                let (holder, isolated) =
+                    (snapshot.state.session_owner(holder.sid), link.reachability == LanReachability::Isolated);
+                add(Warning::HolderUnreachable { holder, standby: node, interface: link.interface.clone(), isolated });
+            }
+        }
+        let addresses = snapshot.config.instances.get(vip).into_iter().flat_map(|config| config.definition().addresses);
+        let mut misnamed = addresses.filter_map(|address| {
+            let remote =
+                snapshot.group_holding(address).filter(|group| snapshot.config.instances_of(group).is_empty())?;
+            let holder = snapshot.state.session_owner(snapshot.state.holder(remote)?.sid);
+            Some(Warning::NameMismatch { remote: remote.clone(), holder, address })
+        });
+        misnamed.next().into_iter().for_each(add);
+    }
+}
+
+/// Adds the services that have failed real servers.
+pub(super) fn check_services(services: &[ServiceStatus], warnings: &mut WarningSet) {
+    for service in services {
+        let down = service.servers.iter().filter(|server| server.state == ServerState::Down).count();
+        let (name, total) = (service.name.clone(), service.servers.len());
+        if !service.quorum {
+            warnings.add_for(service.vip.clone(), Warning::ServiceDown { service: name, down, total });
+        } else if down > 0 {
+            warnings.add_for(service.vip.clone(), Warning::ServersDown { service: name, down, total });
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Samples this node's problems, publishes them to the peers, and records when they begin and end.
+
+use super::status_collector::StatusCollector;
+use super::warning::{Occurrence, WarningSet};
+use crate::history::{EventKind, NewEvent, Problem, Severity, summarize_names};
+use chrono::{DateTime, TimeDelta, Utc};
+use hamesh_fencing::clock::LeaseInstant;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The longest time between two samples. A fault that changes a candidacy triggers one at once.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two samples.
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+/// Problems that are normal during an election or a restart become events only if they last this long.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
+/// A timer that fires this late shows that the process did not run.
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+
+/// Runs until it is aborted.
+pub async fn run(collector: Arc<StatusCollector>) {
+    let StatusCollector { history, raft, mesh, failover, config, .. } = &*collector;
+    let (mut view, mut connectivity, mut interfaces) = (raft.view(), mesh.connectivity(), failover.interface_states());
+    let mut tracker = ProblemTracker::default();
+    loop {
+        let warnings = collector.node_warnings().await;
+        let (now, time) = (LeaseInstant::now(), Utc::now());
+        tracker.update(now, time, history.node_name(), &warnings).into_iter().for_each(|event| history.record(event));
+        history.set_problems(warnings.problems(Some(history.node_name())).collect());
+
+        sleep(MIN_SAMPLE_INTERVAL).await;
+        tokio::select! {
+            Ok(()) = view.changed() => {}
+            Ok(()) = connectivity.changed() => {}
+            Ok(()) = interfaces.changed() => {}
+            () = sleep(SAMPLE_INTERVAL - MIN_SAMPLE_INTERVAL) => {}
+        }
+        let pause = LeaseInstant::now().since(now).saturating_sub(SAMPLE_INTERVAL);
+        if pause >= MIN_PAUSE.max(config.borrow().lease.ttl / 2) {
+            let message = format!("was paused or starved of CPU for at least {:.1} s", pause.as_secs_f64());
+            let event = NewEvent::new(EventKind::Node, "node_paused", Severity::Warning, history.node_name(), message);
+            history.record(event.at(Utc::now() - TimeDelta::from_std(pause).unwrap_or_default()));
+        }
+    }
+}
+
+/// Turns successive sets of warnings into events, without I/O.
+#[derive(Default)]
+struct ProblemTracker {
+    /// By [`Warning::summary`](super::warning::Warning::summary).
+    active: BTreeMap<String, ActiveProblem>,
+}
+
+struct ActiveProblem {
+    /// As it was last seen.
+    problem: Problem,
+    first_seen: (LeaseInstant, DateTime<Utc>),
+    is_recorded: bool,
+}
+
+impl ProblemTracker {
+    fn update(&mut self, now: LeaseInstant, time: DateTime<Utc>, node: &str, warnings: &WarningSet) -> Vec<NewEvent> {
+        let mut previous = std::mem::take(&mut self.active);
+        let mut events = Vec::new();
+        for Occurrence { summary, problem } in warnings.by_summary().filter(|found| is_notable(&found.problem)) {
+            let known = previous.remove(&summary);
+            let (first_seen, was_recorded) =
+                known.map_or(((now, time), false), |old| (old.first_seen, old.is_recorded));
+            let is_certain = problem.fault || problem.code == Problem::TRACKER_DOWN;
+            let is_recorded = was_recorded || is_certain || now.since(first_seen.0) >= CONFIRMATION_TIME;
+            if is_recorded && !was_recorded {
+                events.push(began(node, &problem).at(first_seen.1));
+            }
+            self.active.insert(summary, ActiveProblem { problem, first_seen, is_recorded });
+        }
+        for (summary, ActiveProblem { problem, .. }) in previous.into_iter().filter(|(_, old)| old.is_recorded) {
+            let code = format!("{}_resolved", problem.code);
+            let event = NewEvent::new(kind_of(&problem), &code, Severity::Info, node, format!("resolved: {summary}"));
+            events.push(event.with_vips(problem.vips).at(time));
+        }
+        events
+    }
+}
+
+/// Most notices are permanent properties of the host, which would be repeated at every start.
+fn is_notable(problem: &Problem) -> bool {
+    problem.severity > Severity::Info || problem.code == Problem::EXTERNAL_MASTER
+}
+
+fn began(node: &str, problem: &Problem) -> NewEvent {
+    let message = match (problem.fault, summarize_names(&problem.vips)) {
+        (_, vips) if vips.is_empty() => problem.message.clone(),
+        (true, vips) => format!("entered FAULT for {vips}: {}", problem.message),
+        (false, vips) => format!("vip.{vips}: {}", problem.message),
+    };
+    NewEvent::new(kind_of(problem), &problem.code, problem.severity, node, message).with_vips(problem.vips.clone())
+}
+
+fn kind_of(problem: &Problem) -> EventKind {
+    match problem.code.as_str() {
+        Problem::TRACKER_DOWN => EventKind::Tracker,
+        Problem::NODE_UNREACHABLE => EventKind::Node,
+        _ => EventKind::Problem,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::warning::Warning;
+    use crate::history::{EventFilter, History};
+    use crate::track::{TrackState, TrackStatus};
+    use hamesh_raft::command::NodeId;
+
+    /// Feeds one sample per entry, with its time in milliseconds. Returns the messages of all events.
+    fn messages<const N: usize>(samples: [(u64, Vec<(Warning, &str)>); N]) -> Vec<String> {
+        let (history, mut tracker) = (History::detached(NodeId(1), "lb1"), ProblemTracker::default());
+        for (milliseconds, sample) in samples {
+            let mut warnings = WarningSet::default();
+            for (warning, vips) in sample {
+                warnings.add_for(vips.split_whitespace().map(str::to_owned), warning);
+            }
+            let now = LeaseInstant::default() + Duration::from_millis(milliseconds);
+            tracker.update(now, Utc::now(), "lb1", &warnings).into_iter().for_each(|event| history.record(event));
+        }
+        history.query(&EventFilter::default()).iter().map(|event| event.message.clone()).collect()
+    }
+
+    fn script(output: &str) -> Warning {
+        let (object, reason) = ("script check".to_owned(), Some(output.to_owned()));
+        Warning::Tracker(TrackStatus {
+            object,
+            state: TrackState::Down,
+            priority_delta: 0,
+            fault: true,
+            failing: true,
+            reason,
+        })
+    }
+
+    #[test]
+    fn shared_script_with_changing_output_gives_one_event_and_one_recovery() {
+        let failing = |output| vec![(script(output), "db"), (script(output), "web")];
+        assert_eq!(
+            messages([(0, failing("try 1")), (50, failing("try 2")), (100, vec![])]),
+            ["entered FAULT for db, web: script check is down (try 1)", "resolved: script check is down"]
+        );
+    }
+
+    #[test]
+    fn connection_loss_is_recorded_only_if_it_lasts() {
+        let lost = || vec![(Warning::NodeUnreachable("lb2".to_owned()), "")];
+        assert!(messages([(0, lost()), (900, lost()), (1100, vec![]), (1200, lost())]).is_empty());
+        assert_eq!(messages([(0, lost()), (1000, lost()), (2000, lost())]), ["cannot reach lb2"]);
+    }
+}

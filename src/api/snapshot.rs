@@ -1,0 +1,106 @@
+//! One consistent copy of the inputs of the status, the problems and the explanations.
+
+use crate::config::Config;
+use crate::director::PeerLinks;
+use crate::failover::FailoverStatus;
+use crate::mesh::transport::PeerConnectivity;
+use hamesh_gossip::{NodeFacts, live_facts};
+use hamesh_raft::command::{GroupName, NodeId, SessionId};
+use hamesh_raft::state::{CommandError, State};
+use hamesh_raft::{ClusterView, RaftStatus};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+/// The cluster as the local node sees it. The values are read-only.
+pub(super) struct Snapshot {
+    pub(super) local: NodeId,
+    pub(super) config: Arc<Config>,
+    pub(super) state: Arc<State>,
+    pub(super) applied: u64,
+    pub(super) term: u64,
+    /// `None` also if the leader is unreachable.
+    pub(super) leader: Option<NodeId>,
+    pub(super) quorum: bool,
+    pub(super) voters: BTreeSet<NodeId>,
+    /// Includes the local node.
+    pub(super) reachable: BTreeSet<NodeId>,
+    pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
+    pub(super) facts: BTreeMap<NodeId, NodeFacts>,
+    pub(super) failover: Arc<FailoverStatus>,
+    peer_links: OnceLock<PeerLinks>,
+    held_addresses: OnceLock<BTreeMap<IpAddr, GroupName>>,
+}
+
+impl Snapshot {
+    pub(super) fn new(
+        local: NodeId,
+        config: Arc<Config>,
+        raft: &RaftStatus,
+        view: ClusterView,
+        connectivity: BTreeMap<NodeId, PeerConnectivity>,
+        facts: BTreeMap<NodeId, NodeFacts>,
+        failover: Arc<FailoverStatus>,
+    ) -> Self {
+        let ClusterView { state, applied, effective, .. } = view;
+        let mut reachable = PeerConnectivity::connected_peers(&connectivity);
+        reachable.insert(local);
+        let leader = raft.leader.filter(|leader| reachable.contains(leader));
+        reachable.retain(|node| state.members.contains_key(node));
+        // A node that is cut off only from the leader still renews its lease with the other voters.
+        let has_lease = failover.director.lease_remaining.is_some_and(|remaining| !remaining.is_zero());
+        Self {
+            local,
+            config,
+            state,
+            applied,
+            term: raft.term,
+            leader,
+            quorum: (leader.is_some() || has_lease) && effective.is_quorum(&reachable),
+            voters: effective.voters(),
+            reachable,
+            connectivity,
+            facts,
+            failover,
+            peer_links: OnceLock::new(),
+            held_addresses: OnceLock::new(),
+        }
+    }
+
+    /// The link states of the live directors. The first call parses one gossip fact per director and VIP.
+    pub(super) fn peer_links(&self) -> &PeerLinks {
+        let parse = || PeerLinks::from_gossip(live_facts(&self.facts).iter().map(|(node, values)| (*node, &**values)));
+        self.peer_links.get_or_init(parse)
+    }
+
+    pub(super) fn node_names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {
+        nodes.into_iter().map(|node| self.state.node_name(*node)).collect()
+    }
+
+    /// The VIPs that are configured here or on a live director, or that have a lease. Sync groups are not VIPs.
+    pub(super) fn vip_names(&self) -> BTreeSet<&String> {
+        let mut names = BTreeSet::from_iter(self.config.instances.keys().chain(self.peer_links().groups.keys()));
+        let covered = BTreeSet::from_iter(names.iter().map(|name| self.group_of(name)));
+        names.extend(self.state.groups.keys().filter(|group| !covered.contains(group.as_str())));
+        names
+    }
+
+    /// The name of the lease that covers `vip`.
+    pub(super) fn group_of<'a>(&'a self, vip: &'a str) -> &'a str {
+        match self.config.instances.get(vip) {
+            Some(instance) => instance.group_name(vip),
+            None => self.peer_links().group_of(vip),
+        }
+    }
+
+    /// The group whose holder has `address`.
+    pub(super) fn group_holding(&self, address: IpAddr) -> Option<&GroupName> {
+        let index = || self.state.held_addresses().into_iter().map(|(held, group)| (held, group.clone())).collect();
+        self.held_addresses.get_or_init(index).get(&address)
+    }
+
+    /// Why the candidate `sid` could not be granted `group` even if it had no holder.
+    pub(super) fn ineligible_reason(&self, group: &str, sid: SessionId) -> Option<CommandError> {
+        self.state.ineligible_reason_with(group, sid, |address| self.group_holding(address))
+    }
+}

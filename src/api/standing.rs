@@ -1,0 +1,125 @@
+//! Whether each member could take over a VIP.
+
+use super::snapshot::Snapshot;
+use crate::history::Problem;
+use hamesh_fencing::grantor::LanReachability;
+use hamesh_raft::command::{NodeId, Role};
+use hamesh_raft::state::{Candidate, CommandError, Member};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// The relation of one member to one VIP. `Display` gives the reason of an ineligible member.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Standing<'a> {
+    #[error("holds the lease")]
+    Holder,
+    #[error("can take over")]
+    Standby,
+    #[error("a witness holds no VIPs")]
+    Witness,
+    #[error("unreachable, and not renewing its lease")]
+    Unreachable,
+    #[error("has no lease session: it is starting or stopping, or its renewals do not reach a quorum")]
+    NoSession,
+    #[error("drained by an operator")]
+    Drained,
+    #[error("FAULT: {0}")]
+    Fault(&'a str),
+    #[error("its configuration lacks this VIP, or gives it no priority")]
+    NotConfigured,
+    #[error("its VRID or addresses differ from the holder's")]
+    DefinitionMismatch,
+    #[error("{0}")]
+    Refused(CommandError),
+}
+
+/// A member's standing, with the values that rank it.
+pub(super) struct RankedMember<'a> {
+    pub(super) id: NodeId,
+    pub(super) name: &'a str,
+    pub(super) standing: Standing<'a>,
+    /// `None` while the member is not a candidate, as in guard mode or behind an external MASTER.
+    pub(super) candidate: Option<&'a Candidate>,
+    pub(super) reachability: Option<LanReachability>,
+}
+
+impl RankedMember<'_> {
+    pub(super) fn is_standby(&self) -> bool {
+        matches!(self.standing, Standing::Standby)
+    }
+}
+
+/// Ranks the members for each VIP.
+pub(super) struct Standings<'a> {
+    snapshot: &'a Snapshot,
+    /// The first reason for FAULT, by VIP and node name.
+    faults: BTreeMap<(&'a str, &'a str), &'a str>,
+}
+
+impl<'a> Standings<'a> {
+    /// `problems` are those of all reachable nodes.
+    pub(super) fn new(snapshot: &'a Snapshot, problems: &'a [Problem]) -> Self {
+        let mut faults = BTreeMap::new();
+        for problem in problems.iter().filter(|problem| problem.fault) {
+            for vip in &problem.vips {
+                faults.entry((&**vip, problem.node.as_deref().unwrap_or_default())).or_insert(&*problem.message);
+            }
+        }
+        Self { snapshot, faults }
+    }
+
+    /// Returns the holder, then the standbys in the order in which the leader would choose them, then the others.
+    pub(super) fn rank(&self, vip: &'a str) -> Vec<RankedMember<'a>> {
+        let (state, group) = (&self.snapshot.state, self.snapshot.group_of(vip));
+        let mut members = Vec::from_iter(state.members.iter().map(|(id, member)| RankedMember {
+            id: *id,
+            name: &member.name,
+            standing: self.standing(vip, *id, member),
+            candidate: state.candidate_on(group, *id).and_then(|sid| state.groups.get(group)?.candidates.get(&sid)),
+            reachability: self.snapshot.peer_links().get(vip, *id).map(|link| link.reachability),
+        }));
+        members.sort_by_key(|member| {
+            let is_isolated = member.reachability == Some(LanReachability::Isolated);
+            let priority = member.candidate.map(|candidate| candidate.priority);
+            let preference = (!state.is_pinned(group, member.id), is_isolated, Reverse(priority));
+            (
+                !matches!(member.standing, Standing::Holder),
+                !member.is_standby(),
+                member.is_standby().then_some(preference),
+            )
+        });
+        members
+    }
+
+    fn standing(&self, vip: &str, id: NodeId, member: &Member) -> Standing<'a> {
+        let (snapshot, state) = (self.snapshot, &self.snapshot.state);
+        let group = snapshot.group_of(vip);
+        let has_session = state.sessions.values().any(|session| session.node == id && session.fenced.is_none());
+        if state.holder_node(group) == Some(id) {
+            return Standing::Holder;
+        } else if member.role == Role::Witness {
+            return Standing::Witness;
+        } else if !(snapshot.reachable.contains(&id) || (has_session && snapshot.quorum)) {
+            return Standing::Unreachable;
+        } else if let Some(reason) = self.faults.get(&(vip, &member.name)) {
+            return Standing::Fault(reason);
+        } else if member.drained {
+            return Standing::Drained;
+        } else if !has_session {
+            return Standing::NoSession;
+        }
+        let Some(sid) = state.candidate_on(group, id) else {
+            // A router that follows an external MASTER or keepalived becomes a candidate when it is needed.
+            return match snapshot.peer_links().get(vip, id) {
+                Some(link) if link.up => Standing::Standby,
+                Some(_) => Standing::Fault("the reason has not arrived yet"),
+                None => Standing::NotConfigured,
+            };
+        };
+        let definition = state.groups.get(group).and_then(|group| Some(&group.candidates.get(&sid)?.definition));
+        if state.holder(group).is_some_and(|holder| Some(&holder.definition) != definition) {
+            return Standing::DefinitionMismatch;
+        }
+        snapshot.ineligible_reason(group, sid).map_or(Standing::Standby, Standing::Refused)
+    }
+}

@@ -1,0 +1,201 @@
+//! The entries of the history. Their JSON field names are a stable interface.
+
+use chrono::{DateTime, SubsecRound, Utc};
+use derive_more::Display;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Longer subjects and messages are cut, in characters.
+const MAX_TEXT_LENGTH: usize = 1000;
+
+/// A change in the cluster. It reads as one line: time, subject and message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Event {
+    /// The position in the history of the node that answers, from 1. It gives the order of arrival, which can differ from
+    /// the order of `time` after a partition.
+    pub sequence: u64,
+    /// By the clock of `node`.
+    pub time: DateTime<Utc>,
+    /// The node that recorded the event.
+    pub node: String,
+    /// The category.
+    pub kind: EventKind,
+    /// Identifies the type of event, such as `vip_moved` or `tracker_down`.
+    pub code: String,
+    /// How much attention the event needs.
+    pub severity: Severity,
+    /// The name of a VIP, sync group, node or service.
+    pub subject: String,
+    /// One line of text, such as `lb1 -> lb2: lb1 stopped renewing its lease (token 66)`.
+    pub message: String,
+    /// The VIPs that the event concerns. Empty if it concerns a whole node.
+    pub vips: Vec<String>,
+    /// Set if `kind` is `vip`.
+    pub transfer: Option<Transfer>,
+}
+
+/// The category of an event. Each has its own size limit, so that a flapping server does not displace failovers.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum EventKind {
+    /// The holder of a VIP changed.
+    Vip,
+    /// A node started, stopped, joined, left or became unreachable, or the leader or the voters changed.
+    Node,
+    /// A tracked script, process, file, check, interface or BFD session failed or recovered.
+    Tracker,
+    /// A real server or a service went down or came up.
+    Server,
+    /// A reload was applied or rejected.
+    Config,
+    /// An operator sent a command.
+    Command,
+    /// Another problem on a node began or ended.
+    Problem,
+}
+
+/// How much attention an event or a problem needs.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum Severity {
+    /// Service and redundancy are unaffected.
+    Info,
+    /// Something has failed, or one more failure would cause an outage.
+    Warning,
+    /// Clients are not served, or two hosts may serve one VIP.
+    Critical,
+}
+
+/// A change of the holder of a lease.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Transfer {
+    /// The previous holder, if there was one.
+    pub from: Option<String>,
+    /// The new holder, if there is one.
+    pub to: Option<String>,
+    /// The fencing token of `to`. Without a new holder, the last token of `from`.
+    pub token: u64,
+    /// The type of cause.
+    pub cause: TransferCause,
+    /// The cause in words, such as `lb1 stopped renewing its lease`.
+    pub reason: String,
+}
+
+impl Transfer {
+    /// Orders the transfers of one lease. All nodes compute the same value for the same transfer.
+    pub(super) fn position(&self) -> (u64, bool) {
+        (self.token, self.to.is_none())
+    }
+}
+
+/// Why the holder of a lease changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum TransferCause {
+    /// There was no holder, and a director became available.
+    Available,
+    /// The holder crashed, was paused or lost its connection to the quorum.
+    LeaseExpired,
+    /// hamesh was stopped on the holder.
+    Stopped,
+    /// The holder began a new lease session, usually after a restart.
+    Restarted,
+    /// A tracker or an interface put the holder into FAULT, or the holder could not bring the VIP up.
+    Fault,
+    /// The holder could not reach real servers that other directors reach.
+    PathDegraded,
+    /// The other directors could not reach the holder on the VIP's LAN.
+    LanUnreachable,
+    /// A director with a higher priority took over.
+    Preempted,
+    /// `hamesh vip move`.
+    Moved,
+    /// `hamesh node drain`.
+    Drained,
+    /// The holder yielded to a VRRP router outside the cluster.
+    ExternalRouter,
+    /// A reload on the holder removed or replaced the VIP.
+    Reloaded,
+    /// The holder released the lease for another reason.
+    Released,
+}
+
+/// An event that has not been recorded yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewEvent(pub(super) Event);
+
+impl NewEvent {
+    /// Describes something that happens now. Control characters become spaces, and long texts are cut.
+    pub fn new(kind: EventKind, code: &str, severity: Severity, subject: &str, message: impl AsRef<str>) -> Self {
+        Self(Event {
+            sequence: 0,
+            time: Utc::now().trunc_subsecs(3),
+            node: String::new(),
+            kind,
+            code: code.to_owned(),
+            severity,
+            subject: single_line(subject),
+            message: single_line(message.as_ref()),
+            vips: Vec::new(),
+            transfer: None,
+        })
+    }
+
+    /// Sets the VIPs that the event concerns.
+    pub fn with_vips(self, vips: impl IntoIterator<Item = String>) -> Self {
+        Self(Event { vips: vips.into_iter().collect(), ..self.0 })
+    }
+
+    /// Sets an earlier time.
+    pub fn at(self, time: DateTime<Utc>) -> Self {
+        Self(Event { time: time.trunc_subsecs(3), ..self.0 })
+    }
+}
+
+/// Makes text from a script or another node safe to print on a terminal.
+pub(super) fn single_line(text: &str) -> String {
+    let mut characters = text.trim().chars().map(|character| if character.is_control() { ' ' } else { character });
+    let mut line: String = characters.by_ref().take(MAX_TEXT_LENGTH - 1).collect();
+    line.extend(characters.next().map(|last| if characters.next().is_some() { '…' } else { last }));
+    line
+}
+
+/// Selects events. The default selects all.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EventFilter {
+    /// Only events at or after this time.
+    pub since: Option<DateTime<Utc>>,
+    /// Only events with a greater [`Event::sequence`].
+    pub after: Option<u64>,
+    /// Only events that concern this VIP or sync group.
+    pub vip: Option<String>,
+    /// Only events of this kind.
+    pub kind: Option<EventKind>,
+    /// Only this many of the matching events, those that arrived last.
+    pub limit: Option<usize>,
+}
+
+impl EventFilter {
+    /// Applies all conditions except `after` and `limit`.
+    pub(super) fn matches(&self, event: &Event) -> bool {
+        let concerns = |vip: &String| event.vips.contains(vip) || (event.transfer.is_some() && event.subject == *vip);
+        self.since.is_none_or(|since| event.time >= since)
+            && self.kind.is_none_or(|kind| event.kind == kind)
+            && self.vip.as_ref().is_none_or(concerns)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_becomes_one_bounded_line() {
+        assert_eq!(single_line("a\nb\x1b[2Jc\n"), "a b [2Jc");
+        let cut = single_line(&"é".repeat(5000));
+        assert_eq!((cut.chars().count(), cut.ends_with('…')), (MAX_TEXT_LENGTH, true));
+        assert_eq!(single_line(&cut), cut);
+    }
+}

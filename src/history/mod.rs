@@ -1,0 +1,19 @@
+//! The cluster's event history, and the problems that each node currently has.
+//!
+//! Every event is recorded by one node and copied to the others over the mesh. Raft is not involved, so events are also
+//! recorded without a quorum. Nothing here affects leases or failover.
+
+mod event;
+mod file;
+mod handle;
+mod log;
+mod members;
+mod problem;
+mod replication;
+mod task;
+mod transfers;
+
+pub use event::{Event, EventFilter, EventKind, NewEvent, Severity, Transfer, TransferCause};
+pub use handle::History;
+pub use problem::{Problem, summarize_names};
+pub use task::{HistoryInputs, HistoryTask};

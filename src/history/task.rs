@@ -1,0 +1,286 @@
+//! The history thread: it records changes of the replicated state, stores the history and replicates it.
+
+use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, Transfer};
+use super::file::HistoryFile;
+use super::handle::{History, NodeReport};
+use super::members::membership_events;
+use super::replication::Replicator;
+use super::transfers::{Circumstances, HolderChange, find_changes};
+use crate::cluster::rpc::RpcClient;
+use crate::cluster::rpc_server::HistoryRequest;
+use crate::config::Config;
+use crate::director::PeerLinks;
+use crate::kernel::thread::{self, lock};
+use chrono::{TimeDelta, Utc};
+use hamesh_gossip::{Gossip, live_facts};
+use hamesh_raft::command::NodeId;
+use hamesh_raft::{ClusterView, Raft};
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// How long the leader waits for the cause of a transfer before it records the event.
+const LEADER_DELAY: Duration = Duration::from_millis(250);
+/// The other nodes wait longer, and record the transfer only if the leader's event has not arrived.
+const FOLLOWER_DELAY: Duration = Duration::from_millis(1000);
+/// How long a transfer waits for an exchange with the peers, which may be paused.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A reload counts as the cause of a release within this time.
+const RELOAD_WINDOW: TimeDelta = TimeDelta::seconds(3);
+/// Written events are synced to disk after this time, so that they do not compete with Raft's writes during a failover.
+const SYNC_DELAY: Duration = Duration::from_secs(1);
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The time limit of each step of [`HistoryTask::flush`]. A restart in place has to finish within the lease.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The connections of the history thread to the rest of the daemon.
+pub struct HistoryInputs {
+    /// This node.
+    pub node: NodeId,
+    /// The name of this node.
+    pub name: String,
+    /// The start counter of this process.
+    pub incarnation: u64,
+    /// Provides the data directory and the sync groups.
+    pub config: watch::Receiver<Arc<Config>>,
+    /// Provides the replicated state and the leader.
+    pub raft: Raft,
+    /// Provides the sync groups that are not in this node's configuration.
+    pub gossip: Gossip,
+    /// Sends requests to the peers.
+    pub rpc: RpcClient,
+    /// The requests from the peers.
+    pub requests: mpsc::Receiver<HistoryRequest>,
+}
+
+/// Controls the history thread, which exits when this is dropped.
+pub struct HistoryTask {
+    history: History,
+    runtime: Handle,
+    file: Arc<Mutex<HistoryFile>>,
+    flushes: mpsc::Sender<oneshot::Sender<()>>,
+}
+
+impl HistoryTask {
+    /// Loads the stored history, records the start of this process, and starts the thread.
+    pub async fn start(inputs: HistoryInputs) -> io::Result<Self> {
+        let HistoryInputs { node, name, incarnation, config, raft, gossip, rpc, requests } = inputs;
+        let directory = config.borrow().node.data_dir.clone();
+        let (file, log) = spawn_blocking(move || HistoryFile::load(&directory)).await?;
+        let (file, history) = (Arc::new(Mutex::new(file)), History::new(node, &name, incarnation, log));
+        history.record_start();
+
+        let replicator = Replicator { history: history.clone(), rpc, view: raft.view() };
+        let view = raft.view().borrow().clone();
+        let recorder = Recorder {
+            history: history.clone(),
+            replicator: replicator.clone(),
+            incarnation,
+            config,
+            raft,
+            gossip,
+            view,
+            pending: Vec::new(),
+            reports: BTreeMap::new(),
+        };
+        let (flushes, flush_requests) = mpsc::channel(1);
+        let runtime = thread::spawn("history", move || recorder.run(flush_requests))?;
+        runtime.spawn(keep_saved(file.clone(), history.clone()));
+        runtime.spawn(serve_requests(replicator.clone(), requests));
+        runtime.spawn(replicator.run());
+        Ok(Self { history, runtime, file, flushes })
+    }
+
+    /// The handle for recording and reading events.
+    pub fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// The runtime of the thread, for tasks that produce events.
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// Records pending transfers, and sends all events to the peers and to the file. Waits for 200 ms at most.
+    pub async fn flush(&self) {
+        let (done, completion) = oneshot::channel();
+        if self.flushes.try_send(done).is_ok() {
+            timeout(FLUSH_TIMEOUT, completion).await.ok();
+        }
+        timeout(FLUSH_TIMEOUT, save(&self.file, &self.history)).await.ok();
+    }
+}
+
+async fn serve_requests(replicator: Replicator, mut requests: mpsc::Receiver<HistoryRequest>) {
+    while let Some(HistoryRequest { from, body, reply }) = requests.recv().await {
+        reply.send(replicator.respond(from, &body)).ok();
+    }
+}
+
+async fn save(file: &Arc<Mutex<HistoryFile>>, history: &History) -> io::Result<()> {
+    let (file, history) = (file.clone(), history.clone());
+    spawn_blocking(move || lock(&file).save(&history)).await?
+}
+
+/// Writes each event at once, so that it survives a crash of the process. A failed disk only causes a log line.
+async fn keep_saved(file: Arc<Mutex<HistoryFile>>, history: History) {
+    let (mut changes, mut sync_at, mut has_failed) = (history.subscribe(), None, false);
+    changes.mark_changed();
+    loop {
+        let result = tokio::select! {
+            Ok(()) = changes.changed() => {
+                sync_at.get_or_insert_with(|| Instant::now() + SYNC_DELAY);
+                save(&file, &history).await
+            }
+            () = sleep_until(sync_at.unwrap_or_else(Instant::now)), if sync_at.is_some() => {
+                sync_at = None;
+                let file = file.clone();
+                spawn_blocking(move || lock(&file).sync()).await.unwrap_or(Ok(()))
+            }
+        };
+        if let Err(error) = &result {
+            if !has_failed {
+                tracing::warn!(%error, "cannot store the event history; new events are kept in memory");
+            }
+            sleep(WRITE_RETRY_INTERVAL).await;
+            changes.mark_changed();
+        }
+        has_failed = result.is_err();
+    }
+}
+
+/// Turns changes of the replicated state into events.
+struct Recorder {
+    history: History,
+    replicator: Replicator,
+    incarnation: u64,
+    config: watch::Receiver<Arc<Config>>,
+    raft: Raft,
+    gossip: Gossip,
+    /// The last view that was examined.
+    view: ClusterView,
+    pending: Vec<HolderChange>,
+    /// The reports that the previous holders had when `pending` began. A short fault may have ended since.
+    reports: BTreeMap<NodeId, Arc<NodeReport>>,
+}
+
+impl Recorder {
+    async fn run(mut self, mut flushes: mpsc::Receiver<oneshot::Sender<()>>) {
+        let (mut views, mut status) = (self.raft.view(), self.raft.status());
+        let replicator = self.replicator.clone();
+        views.mark_changed();
+        status.mark_changed();
+        // The exchange fetches the previous holder's report. A node that was cut off also learns that the others have
+        // recorded the transfers that it is only now applying.
+        let exchange_at = async |due: Instant| {
+            sleep_until(due).await;
+            timeout(EXCHANGE_TIMEOUT, replicator.exchange_with_all()).await.ok();
+        };
+        let (mut due, mut led_term) = (None, None);
+        loop {
+            tokio::select! {
+                Ok(()) = views.changed() => {
+                    let view = views.borrow_and_update().clone();
+                    self.examine(view);
+                    if due.is_none() && !self.pending.is_empty() {
+                        let at = Instant::now() + if self.is_leader() { LEADER_DELAY } else { FOLLOWER_DELAY };
+                        due = Some((self.pending.len(), Box::pin(exchange_at(at))));
+                    }
+                }
+                Ok(()) = status.changed() => {
+                    let term = status.borrow_and_update().term;
+                    if self.is_leader() && led_term.replace(term) != Some(term) {
+                        let (name, message) = (self.history.node_name(), format!("became the Raft leader (term {term})"));
+                        self.history.record(NewEvent::new(EventKind::Node, "leader_elected", Severity::Info, name, message));
+                    }
+                }
+                Some(count) = async { let (count, exchange) = due.as_mut()?; exchange.await; Some(*count) } => {
+                    // Later changes get a full delay of their own.
+                    self.record_transfers(count);
+                    due = None;
+                    views.mark_changed();
+                }
+                request = flushes.recv() => {
+                    let Some(done) = request else { return };
+                    self.examine(views.borrow().clone());
+                    self.record_transfers(self.pending.len());
+                    due = None;
+                    replicator.exchange_with_all().await;
+                    done.send(()).ok();
+                }
+            }
+        }
+    }
+
+    fn is_leader(&self) -> bool {
+        self.raft.status().borrow().leader == Some(self.history.node())
+    }
+
+    fn examine(&mut self, view: ClusterView) {
+        let before = std::mem::replace(&mut self.view, view);
+        // The entries before this process registered may be old, and their times are unknown.
+        if before.state.members.get(&self.history.node()).is_none_or(|member| member.incarnation < self.incarnation) {
+            return;
+        }
+        if self.is_leader() {
+            membership_events(&before, &self.view).into_iter().for_each(|event| self.history.record(event));
+        }
+        find_changes(&mut self.pending, &before.state, &self.view.state, Utc::now());
+        for holder in self.pending.iter().filter_map(HolderChange::previous_holder) {
+            self.reports.entry(holder).or_insert_with(|| self.history.report_of(holder));
+        }
+    }
+
+    /// Logs the oldest `count` pending changes, and records those that the history lacks.
+    fn record_transfers(&mut self, count: usize) {
+        let (config, facts) = (self.config.borrow().clone(), self.gossip.facts().borrow().clone());
+        let links = LazyCell::new(|| {
+            PeerLinks::from_gossip(live_facts(&facts).iter().map(|(node, values)| (*node, &**values)))
+        });
+        let reloads = self.history.query(&EventFilter { kind: Some(EventKind::Config), ..EventFilter::default() });
+        let earlier_reports = std::mem::take(&mut self.reports);
+        for change in self.pending.drain(..count) {
+            let mut vips = config.instances_of(&change.group);
+            if vips.is_empty() {
+                vips.extend(links.instances_of(&change.group).cloned());
+            }
+            if vips.is_empty() {
+                vips.push(change.group.clone());
+            }
+            let holder = change.previous_holder().unwrap_or_default();
+            let mut reports = vec![self.history.report_of(holder)];
+            reports.extend(earlier_reports.get(&holder).cloned());
+            let name = self.view.state.node_name(holder);
+            let has_reloaded = reloads.iter().any(|event| {
+                event.node == name
+                    && event.severity == Severity::Info
+                    && (event.time - change.time()).abs() < RELOAD_WINDOW
+            });
+            let Some(event) = change.into_event(vips, &Circumstances { reports: &reports, has_reloaded }) else {
+                continue;
+            };
+            let known = self.history.last_transfer(&event.0.subject);
+            let position = |transfer: &Option<Transfer>| transfer.as_ref().map(Transfer::position);
+            log_transfer(&event.0);
+            if known.is_none_or(|known| position(&known.transfer) < position(&event.0.transfer)) {
+                self.history.record(event);
+            }
+        }
+    }
+}
+
+fn log_transfer(event: &Event) {
+    let Some(Transfer { from, to, token, reason, .. }) = &event.transfer else { return };
+    let (vip, from, to) = (&event.subject, from.as_deref().unwrap_or("none"), to.as_deref().unwrap_or("none"));
+    if event.severity == Severity::Info {
+        tracing::info!(%vip, %from, %to, token, reason, "VIP holder changed");
+    } else {
+        tracing::warn!(%vip, %from, %to, token, reason, "VIP holder changed");
+    }
+}

@@ -1,0 +1,177 @@
+//! Finds changes of lease holders in the replicated state, and determines their causes, without I/O.
+//!
+//! The state shows that a holder released a lease, but only the holder knows why. A change therefore stays pending for a
+//! short time, in which the holder's report can arrive. A release and the grant that follows also become one event.
+
+use super::event::{Event, EventKind, NewEvent, Severity, Transfer, TransferCause};
+use super::handle::NodeReport;
+use super::problem::Problem;
+use chrono::{DateTime, Utc};
+use hamesh_raft::command::{GroupName, NodeId};
+use hamesh_raft::state::{Grant, State};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// One change of the holder of a group.
+pub(super) struct HolderChange {
+    pub(super) group: GroupName,
+    time: DateTime<Utc>,
+    /// The last state with the previous holder.
+    before: Arc<State>,
+    /// The first state without it.
+    released: Arc<State>,
+    /// The first state with the next holder, or `released` if there is none yet.
+    after: Arc<State>,
+}
+
+/// Adds the changes between two successive states to `pending`.
+pub(super) fn find_changes(
+    pending: &mut Vec<HolderChange>,
+    before: &Arc<State>,
+    after: &Arc<State>,
+    time: DateTime<Utc>,
+) {
+    let token = |state: &State, group: &str| state.holder(group).map(|grant| grant.token);
+    let groups = before.groups.keys().chain(after.groups.keys());
+    let mut changed = BTreeSet::from_iter(groups.filter(|group| token(before, group) != token(after, group)));
+    for change in pending.iter_mut().filter(|change| change.after.holder(&change.group).is_none()) {
+        if before.holder(&change.group).is_none() && changed.remove(&change.group) {
+            (change.after, change.time) = (after.clone(), time);
+        }
+    }
+    pending.extend(changed.into_iter().map(|group| HolderChange {
+        group: group.clone(),
+        time,
+        before: before.clone(),
+        released: after.clone(),
+        after: after.clone(),
+    }));
+}
+
+/// Information about the previous holder that is not in the replicated state.
+#[derive(Default)]
+pub(super) struct Circumstances<'a> {
+    /// Its reports from about the time of the change, newest first.
+    pub(super) reports: &'a [Arc<NodeReport>],
+    /// Whether it reloaded its configuration at about that time.
+    pub(super) has_reloaded: bool,
+}
+
+impl HolderChange {
+    pub(super) fn time(&self) -> DateTime<Utc> {
+        self.time
+    }
+
+    pub(super) fn previous_holder(&self) -> Option<NodeId> {
+        self.before.holder_node(&self.group)
+    }
+
+    /// Describes the change. `vips` are the VIPs that the group's lease covers.
+    pub(super) fn into_event(self, vips: Vec<String>, circumstances: &Circumstances<'_>) -> Option<NewEvent> {
+        let (old, new) = (self.before.holder(&self.group), self.after.holder(&self.group));
+        let from = old.map(|grant| self.before.session_owner(grant.sid));
+        let to = new.map(|grant| self.after.session_owner(grant.sid));
+        let token = new.or(old)?.token.as_u64();
+        let (cause, reason) = match old {
+            Some(old) => self.release_cause(old, &vips, circumstances),
+            None => (TransferCause::Available, format!("{} was the best available director", to.as_deref()?)),
+        };
+        let (code, severity) = match (&from, &to) {
+            (None, _) => ("vip_acquired", Severity::Info),
+            (Some(_), Some(_)) => ("vip_moved", if is_failure(cause) { Severity::Warning } else { Severity::Info }),
+            (Some(_), None) if matches!(cause, TransferCause::ExternalRouter | TransferCause::Reloaded) => {
+                ("vip_lost", Severity::Warning)
+            }
+            (Some(_), None) => ("vip_lost", Severity::Critical),
+        };
+        let (old_name, new_name) = (from.as_deref().unwrap_or("none"), to.as_deref().unwrap_or("none"));
+        let suffix = if to.is_some() { format!(" (token {token})") } else { String::new() };
+        let message = format!("{old_name} -> {new_name}: {reason}{suffix}");
+        let NewEvent(event) = NewEvent::new(EventKind::Vip, code, severity, &self.group, message).at(self.time);
+        Some(NewEvent(Event { vips, transfer: Some(Transfer { from, to, token, cause, reason }), ..event }))
+    }
+
+    /// The conditions are tested from the most certain to the least.
+    fn release_cause(
+        &self,
+        old: &Grant,
+        vips: &[String],
+        circumstances: &Circumstances<'_>,
+    ) -> (TransferCause, String) {
+        use TransferCause::*;
+        let Self { group, before, released, after, .. } = self;
+        let (node, name) = (self.previous_holder().unwrap_or_default(), before.session_owner(old.sid));
+        let problems = circumstances.reports.iter().flat_map(|report| &report.problems);
+        let problems = problems.filter(|problem| vips.iter().any(|vip| problem.concerns(vip)));
+        let problem = |code: &str| problems.clone().find(|problem| problem.code == code);
+
+        let has_ended = !released.sessions.contains_key(&old.sid);
+        let has_new_session = released.sessions.iter().any(|(sid, session)| session.node == node && *sid > old.sid);
+        let was_fenced = before.sessions.get(&old.sid).is_some_and(|session| session.fenced.is_some());
+        if has_ended && was_fenced {
+            return (LeaseExpired, format!("{name} stopped renewing its lease"));
+        }
+        if has_ended && has_new_session {
+            return (Restarted, format!("{name} restarted or lost its quorum, and requested a new lease"));
+        }
+        if has_ended || circumstances.reports.iter().any(|report| report.stopping) {
+            return (Stopped, format!("hamesh was stopped on {name}"));
+        }
+        let successor = after.holder_node(group).filter(|successor| *successor != node);
+        // A successor receives its token when the leader names it, before it becomes the holder.
+        let planned = successor.filter(|_| released.holder(group).is_some_and(|new| new.token.index < new.since));
+        if planned.is_some() && released.members.get(&node).is_some_and(|member| member.drained) {
+            return (Drained, format!("an operator drained {name}"));
+        }
+        if let Some(fault) = problems.clone().find(|problem| problem.fault) {
+            return (Fault, format!("{name} entered FAULT: {}", fault.message));
+        }
+        if planned.is_some_and(|successor| released.is_pinned(group, successor)) {
+            return (Moved, "an operator moved it".to_owned());
+        }
+        if let Some(failure) = problem(Problem::CLAIM_FAILED) {
+            return (Fault, format!("{name} {}", failure.message));
+        }
+        if let Some(path) = problem(Problem::PATH_DEGRADED) {
+            return (PathDegraded, format!("{name} {}", path.message));
+        }
+        let external = problem(Problem::EXTERNAL_MASTER).or_else(|| problem(Problem::FOREIGN_MASTER));
+        if let Some(router) = external.filter(|_| successor.is_none()) {
+            return (ExternalRouter, format!("{name} yielded: {}", router.message));
+        }
+        if let Some(successor) = planned {
+            let priority = |state: &State, node| {
+                Some(state.groups.get(group)?.candidates.get(&state.candidate_on(group, node)?)?.priority)
+            };
+            if let Some((low, high)) = priority(before, node).zip(priority(after, successor))
+                && low < high
+            {
+                let tracker = problem(Problem::TRACKER_DOWN).map(|tracker| format!(", where {}", tracker.message));
+                let (successor, tracker) = (after.node_name(successor), tracker.unwrap_or_default());
+                return (Preempted, format!("{successor} has priority {high}, higher than {low} on {name}{tracker}"));
+            }
+            // The leader has no other reason to name a successor.
+            if !circumstances.has_reloaded {
+                return (LanUnreachable, format!("the other directors could not reach {name} on the LAN"));
+            }
+        }
+        if circumstances.has_reloaded {
+            return (Reloaded, format!("a reload on {name} changed or removed it"));
+        }
+        if released.holder_node(group) == Some(node) {
+            return (LeaseExpired, format!("{name} could not renew its lease in time, and received a new one"));
+        }
+        (Released, format!("{name} released it"))
+    }
+}
+
+fn is_failure(cause: TransferCause) -> bool {
+    use TransferCause::*;
+    match cause {
+        LeaseExpired | Restarted | Fault | PathDegraded | LanUnreachable | ExternalRouter | Released => true,
+        Available | Stopped | Preempted | Moved | Drained | Reloaded => false,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,201 @@
+//! Applies real commands to a cluster of lb1 (priority 200) and lb2 (priority 100), in which lb1 holds `web`.
+
+use super::*;
+use hamesh_raft::command::{
+    ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, InvitationId, Leadership, NewMember, Outcome,
+    Role, SessionId,
+};
+use std::time::Duration;
+
+const LB1: NodeId = NodeId(1);
+const LB2: NodeId = NodeId(2);
+
+#[derive(Default)]
+struct Cluster {
+    state: Arc<State>,
+    index: u64,
+    pending: Vec<HolderChange>,
+    /// The report of the previous holder.
+    report: NodeReport,
+    has_reloaded: bool,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let member = |name: &str| NewMember {
+            name: name.to_owned(),
+            role: Role::Director,
+            rack: String::new(),
+            address: ([10, 0, 0, 1], 7112).into(),
+            key: [0; 32],
+        };
+        let mut cluster = Self::default();
+        let (epoch, invitation) = (ClusterEpoch { counter: 1, id: 0 }, InvitationId(1));
+        let first_member = member("lb1");
+        cluster.apply(Command::Bootstrap { cluster: ClusterId(1), name: String::new(), epoch, first_member });
+        let (role, expires_at) = (Role::Director, Duration::MAX);
+        cluster.apply(Command::Invite { id: invitation, secret_hash: [0; 32], role, expires_at });
+        cluster.apply(Command::Join { invitation, member: member("lb2"), at: Duration::ZERO });
+        for (node, priority) in [(LB1, 200), (LB2, 100)] {
+            cluster.start(node, 1);
+            cluster.campaign(node, priority);
+        }
+        cluster.grant(LB1);
+        assert_eq!(cluster.messages(), ["none -> lb1: lb1 was the best available director (token 10)"]);
+        cluster
+    }
+
+    fn apply(&mut self, command: Command) {
+        let before = self.state.clone();
+        self.index += 1;
+        let outcome = Arc::make_mut(&mut self.state).apply(self.index, Leadership::default(), &command);
+        assert!(!matches!(outcome, Outcome::Refused(_)), "{command:?}: {outcome:?}");
+        find_changes(&mut self.pending, &before, &self.state, Utc::now());
+    }
+
+    fn start(&mut self, node: NodeId, incarnation: u64) {
+        self.apply(Command::Register { node, incarnation, rack: String::new(), address: ([10, 0, 0, 1], 1).into() });
+        let (ttl, gate) = (Duration::from_secs(1), GateId(node.0.into()));
+        let closed_gate = Some(gate);
+        self.apply(Command::OpenSession { node, incarnation, attempt: 1, ttl, promise: ttl, gate, closed_gate });
+    }
+
+    fn session(&self, node: NodeId) -> SessionId {
+        *self.state.sessions.iter().rfind(|(_, session)| session.node == node).unwrap().0
+    }
+
+    fn campaign(&mut self, node: NodeId, priority: u8) {
+        let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses: vec![[10, 0, 0, 100].into()] };
+        let sid = self.session(node);
+        self.apply(Command::DeclareCandidacy { sid, group: "web".into(), definition, priority, preempt: true });
+    }
+
+    fn to(&self, node: NodeId) -> Vec<(GroupName, SessionId)> {
+        vec![("web".into(), self.session(node))]
+    }
+
+    fn grant(&mut self, node: NodeId) {
+        self.apply(Command::Grant { grants: self.to(node) });
+    }
+
+    fn release(&mut self) {
+        self.apply(Command::Release { group: "web".into(), token: self.state.holder("web").unwrap().token, to: None });
+    }
+
+    fn transfer_to_lb2(&mut self) {
+        self.apply(Command::PrepareTransfer { sid: self.session(LB1), successors: self.to(LB2) });
+        self.release();
+    }
+
+    fn report(&mut self, code: &str, vip: &str, fault: bool, message: &str) {
+        let (code, vips, message) = (code.to_owned(), vec![vip.to_owned()], message.to_owned());
+        let problem = Problem { code, severity: Severity::Warning, node: None, vips, fault, message, advice: None };
+        self.report.problems.push(problem);
+    }
+
+    fn events(&mut self) -> Vec<Event> {
+        let circumstances =
+            Circumstances { reports: &[Arc::new(self.report.clone())], has_reloaded: self.has_reloaded };
+        let events = self.pending.drain(..).filter_map(|change| change.into_event(vec!["web".into()], &circumstances));
+        events.map(|event| event.0).collect()
+    }
+
+    fn messages(&mut self) -> Vec<String> {
+        self.events().into_iter().map(|event| event.message).collect()
+    }
+
+    fn cause(&mut self) -> TransferCause {
+        let [event] = &self.events()[..] else { unreachable!("expected exactly one event") };
+        event.transfer.as_ref().unwrap().cause
+    }
+}
+
+#[test]
+fn expired_lease_names_the_holder_despite_its_outdated_report() {
+    let mut cluster = Cluster::new();
+    cluster.report(Problem::TRACKER_DOWN, "web", false, "script old is down");
+    let sid = cluster.session(LB1);
+    cluster.apply(Command::Fence { sid });
+    cluster.apply(Command::Expire { sid, measured_by: Leadership::default(), grants: cluster.to(LB2) });
+    assert_eq!(cluster.messages(), ["lb1 -> lb2: lb1 stopped renewing its lease (token 12)"]);
+}
+
+#[test]
+fn release_and_grant_become_one_event_with_the_fault() {
+    let mut cluster = Cluster::new();
+    cluster.report(Problem::TRACKER_DOWN, "db", true, "script other is down");
+    cluster.report(Problem::TRACKER_DOWN, "web", true, "process haproxy is down");
+    cluster.release();
+    cluster.grant(LB2);
+    assert_eq!(cluster.messages(), ["lb1 -> lb2: lb1 entered FAULT: process haproxy is down (token 12)"]);
+}
+
+#[test]
+fn release_without_successor_is_critical_and_ordered_after_the_grant() {
+    let mut cluster = Cluster::new();
+    cluster.release();
+    let [event] = &cluster.events()[..] else { unreachable!() };
+    assert_eq!((&*event.message, event.severity), ("lb1 -> none: lb1 released it", Severity::Critical));
+    assert_eq!(event.transfer.as_ref().unwrap().position(), (10, true));
+}
+
+#[test]
+fn quick_succession_of_holders_gives_one_event_each() {
+    let mut cluster = Cluster::new();
+    for (old, new) in [(LB1, LB2), (LB2, LB1)] {
+        cluster.release();
+        cluster.grant(new);
+        cluster.campaign(old, 100);
+    }
+    cluster.release();
+    let holders =
+        Vec::from_iter(cluster.messages().iter().map(|message| message.split(':').next().unwrap().to_owned()));
+    assert_eq!(holders, ["lb1 -> lb2", "lb2 -> lb1", "lb1 -> none"]);
+}
+
+#[test]
+fn preemption_names_the_priorities_and_the_tracker() {
+    let mut cluster = Cluster::new();
+    cluster.report(Problem::TRACKER_DOWN, "web", false, "script load is down");
+    cluster.campaign(LB1, 50);
+    cluster.transfer_to_lb2();
+    let expected = "lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1, where script load is down (token 12)";
+    assert_eq!(cluster.messages(), [expected]);
+}
+
+#[test]
+fn each_planned_transfer_has_its_own_cause() {
+    let cause_after = |prepare: fn(&mut Cluster)| {
+        let mut cluster = Cluster::new();
+        prepare(&mut cluster);
+        cluster.transfer_to_lb2();
+        cluster.cause()
+    };
+    assert_eq!(cause_after(|c| c.apply(Command::Pin { group: "web".into(), node: Some(LB2) })), TransferCause::Moved);
+    assert_eq!(cause_after(|c| c.apply(Command::Drain { node: LB1, drained: true })), TransferCause::Drained);
+    assert_eq!(cause_after(|c| c.report.stopping = true), TransferCause::Stopped);
+    assert_eq!(cause_after(|c| c.report(Problem::PATH_DEGRADED, "web", false, "")), TransferCause::PathDegraded);
+    assert_eq!(cause_after(|_| {}), TransferCause::LanUnreachable);
+}
+
+#[test]
+fn each_release_has_its_own_cause() {
+    let cause_after = |prepare: fn(&mut Cluster)| {
+        let mut cluster = Cluster::new();
+        prepare(&mut cluster);
+        cluster.release();
+        cluster.cause()
+    };
+    assert_eq!(cause_after(|c| c.has_reloaded = true), TransferCause::Reloaded);
+    assert_eq!(cause_after(|c| c.report(Problem::CLAIM_FAILED, "web", false, "")), TransferCause::Fault);
+    assert_eq!(cause_after(|c| c.report(Problem::FOREIGN_MASTER, "web", false, "")), TransferCause::ExternalRouter);
+}
+
+#[test]
+fn ended_session_is_a_stop_unless_a_new_one_replaces_it() {
+    let mut cluster = Cluster::new();
+    cluster.apply(Command::CloseSession { sid: cluster.session(LB1), grants: cluster.to(LB2) });
+    assert_eq!(cluster.cause(), TransferCause::Stopped);
+    cluster.start(LB2, 2);
+    assert_eq!(cluster.cause(), TransferCause::Restarted);
+}

@@ -1,0 +1,13 @@
+//! What operators see: events, status, the HTTP API, the dashboard, metrics and logs.
+
+mod events;
+
+use crate::harness::TestCase;
+
+pub fn cases() -> Vec<TestCase> {
+    let topics = [
+        events::cases(),
+        // One line per topic.
+    ];
+    topics.into_iter().flatten().collect()
+}
