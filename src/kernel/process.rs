@@ -3,14 +3,17 @@
 //! Each script has its own process group, so a timeout also kills its children. A program that another user could
 //! replace is not run as root, unless a `keepalived.conf` lacks `enable_script_security`.
 
+mod output;
+
 use crate::config::program::Program;
 use crate::config::{ProgramError, ScriptCommand, TrackScript};
 use futures_util::future::join_all;
 use nix::unistd::{Gid, Uid};
+use output::OutputTail;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use std::fs::File;
 use std::future::ready;
-use std::io::{self, Read};
+use std::io::{self, PipeWriter, Read};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -40,12 +43,36 @@ pub enum ProcessError {
     Wait(io::Error),
     #[error("{0}")]
     Failed(ExitStatus),
+    #[error("cannot create a pipe for the output: {0}")]
+    Pipe(io::Error),
+}
+
+/// A failed tracking script.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}{}{output}", if output.is_empty() { "" } else { ", output: " })]
+pub struct ScriptFailure {
+    cause: ProcessError,
+    /// The end of its standard output and standard error, on one line.
+    output: String,
+}
+
+impl From<ProcessError> for ScriptFailure {
+    fn from(cause: ProcessError) -> Self {
+        Self { cause, output: String::new() }
+    }
 }
 
 /// Runs a tracking script. Succeeds if it exits with status 0 within its timeout.
-pub async fn run(script: &TrackScript) -> Result<(), ProcessError> {
-    let status = status(&script.command, script.timeout).await?;
-    if status.success() { Ok(()) } else { Err(ProcessError::Failed(status)) }
+pub async fn run(script: &TrackScript) -> Result<(), ScriptFailure> {
+    let (writer, mut output) = OutputTail::new().map_err(ProcessError::Pipe)?;
+    let running = spawn(&script.command, &[], Some(writer), script.timeout, || ready(true)).await?;
+    let result = output.read_until(running.ok_or(ProcessError::Cancelled)?.wait(script.timeout)).await;
+    let output = output.finish();
+    match result {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(ScriptFailure { cause: ProcessError::Failed(status), output }),
+        Err(cause) => Err(ScriptFailure { cause, output }),
+    }
 }
 
 /// Runs a command for at most `time_limit` and returns its exit status.
@@ -126,6 +153,17 @@ pub async fn start_if<F: Future<Output = bool>>(
     time_limit: Duration,
     condition: impl Fn() -> F,
 ) -> Result<Option<RunningCommand>, ProcessError> {
+    spawn(command, variables, None, time_limit, condition).await
+}
+
+/// Standard output and standard error go to `output`, or else to `/dev/null`.
+async fn spawn<F: Future<Output = bool>>(
+    command: &ScriptCommand,
+    variables: &[(&str, String)],
+    output: Option<PipeWriter>,
+    time_limit: Duration,
+    condition: impl Fn() -> F,
+) -> Result<Option<RunningCommand>, ProcessError> {
     let command = command.clone();
     // The lookups can block on LDAP or NFS.
     let prepared = spawn_blocking(move || prepare(&command));
@@ -135,7 +173,12 @@ pub async fn start_if<F: Future<Output = bool>>(
         Ok(Err(_)) => return Err(ProcessError::Cancelled),
         Err(_) => return Err(ProcessError::LookupTimeout(time_limit)),
     };
-    let spawn = |command: &mut Command| command.envs(variables.iter().cloned()).spawn().map(RunningCommand);
+    let spawn = |command: &mut Command| {
+        if let Some(output) = &output {
+            command.stdout(output.try_clone()?).stderr(output.try_clone()?);
+        }
+        command.envs(variables.iter().cloned()).spawn().map(RunningCommand)
+    };
     let mut result = condition().await.then(|| spawn(&mut direct));
     if matches!(&result, Some(Err(error)) if error.raw_os_error() == Some(libc::ENOEXEC))
         && is_text_file(direct.as_std().get_program().as_ref())
@@ -222,6 +265,26 @@ mod tests {
         assert_eq!(run(&script(&["true"])).await, Ok(()), "found in PATH");
         assert_eq!(run(&script(&["/bin/true"])).await, Ok(()));
         assert_eq!(run(&script(&["/bin/sh", "-c", "exit 3"])).await, Err("exit status: 3".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn failure_has_the_end_of_the_output() {
+        let shell = async |line| run(&script(&["/bin/sh", "-c", line])).await;
+        assert_eq!(shell("echo one; echo two >&2; exit 1").await.unwrap_err(), "exit status: 1, output: one two");
+        assert_eq!(shell("set -e; head -c 1000000 /dev/zero").await, Ok(()), "a full pipe must not fail the script");
+        let long = shell("seq 100000; exit 1").await.unwrap_err();
+        assert!(long.len() < 400 && long.contains("output: … ") && long.ends_with(" 99999 100000"), "{long}");
+        let hung = TrackScript { timeout: Duration::from_millis(500), ..script(&["yes"]) };
+        assert!(run(&hung).await.unwrap_err().contains("timeout"));
+    }
+
+    #[tokio::test]
+    async fn background_process_neither_delays_the_result_nor_loses_its_output() {
+        let dir = tempfile::tempdir().unwrap();
+        let line = r#"cd "$0"; (until [ -e go ]; do sleep 0.01; done; seq 100000 && touch done) & exit 0"#;
+        run(&script(&["/bin/sh", "-c", line, dir.path().to_str().unwrap()])).await.unwrap();
+        File::create(dir.path().join("go")).unwrap();
+        wait_until("the background process has written its output", async || dir.path().join("done").exists()).await;
     }
 
     #[tokio::test]

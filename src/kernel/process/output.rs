@@ -1,0 +1,68 @@
+//! Captures the end of a script's output.
+
+use std::io::{self, PipeWriter};
+use std::os::fd::OwnedFd;
+use std::pin::pin;
+use tokio::net::unix::pipe::Receiver;
+
+const MAX_OUTPUT_BYTES: usize = 300;
+/// The default capacity of a pipe, so one read takes everything that a script wrote before it exited.
+const READ_BYTES: usize = 64 << 10;
+
+/// Reads a pipe without ever blocking its writers, and keeps the last bytes.
+pub(super) struct OutputTail {
+    pipe: Receiver,
+    tail: Vec<u8>,
+    is_truncated: bool,
+}
+
+impl OutputTail {
+    pub(super) fn new() -> io::Result<(PipeWriter, Self)> {
+        let (reader, writer) = io::pipe()?;
+        // A script that runs as another user must be able to open `/dev/stderr`.
+        rustix::fs::fchmod(&writer, 0o622.into())?;
+        let pipe = Receiver::from_owned_fd(OwnedFd::from(reader))?;
+        Ok((writer, Self { pipe, tail: Vec::new(), is_truncated: false }))
+    }
+
+    /// Reads until `exit` completes. The end of the pipe is no sign of that, because children can inherit the pipe.
+    pub(super) async fn read_until<T>(&mut self, exit: impl Future<Output = T>) -> T {
+        let mut exit = pin!(exit);
+        tokio::select! {
+            result = &mut exit => result,
+            () = self.read_to_end() => exit.await,
+        }
+    }
+
+    /// Returns the output as one line. The pipe stays open for background processes, which would otherwise get SIGPIPE.
+    pub(super) fn finish(mut self) -> String {
+        // tokio may not have noticed yet that the pipe is readable.
+        self.read_with(|pipe, buffer| Ok(rustix::io::read(pipe, rustix::buffer::spare_capacity(buffer))?)).ok();
+        let text = String::from_utf8_lossy(&self.tail).replace(char::is_control, " ");
+        let words = self.is_truncated.then_some("…").into_iter().chain(text.split_whitespace());
+        let line = Vec::from_iter(words).join(" ");
+        tokio::spawn(async move { self.read_to_end().await });
+        line
+    }
+
+    async fn read_to_end(&mut self) {
+        while self.pipe.readable().await.is_ok() {
+            match self.read_with(|pipe, buffer| pipe.try_read_buf(buffer)) {
+                // A script that writes without end must not starve the other tasks.
+                Ok(1..) => tokio::task::yield_now().await,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Ok(0) | Err(_) => return,
+            }
+        }
+    }
+
+    fn read_with(&mut self, read: impl FnOnce(&Receiver, &mut Vec<u8>) -> io::Result<usize>) -> io::Result<usize> {
+        let mut buffer = Vec::with_capacity(READ_BYTES);
+        let count = read(&self.pipe, &mut buffer)?;
+        let keep = &buffer[count.saturating_sub(MAX_OUTPUT_BYTES)..];
+        self.is_truncated |= self.tail.len() + count > MAX_OUTPUT_BYTES;
+        self.tail.drain(..(self.tail.len() + keep.len()).saturating_sub(MAX_OUTPUT_BYTES));
+        self.tail.extend(keep);
+        Ok(count)
+    }
+}
