@@ -90,7 +90,7 @@ fn failed_claim(fixture: &mut Fixture) -> Result<()> {
     wait_until("five failed claims", || fixture.log(LB1).matches("claim failed").count() >= 5)?;
     let backoff = Duration::from_secs(1 + 2 + 4 + 8);
     ensure!(start.elapsed() >= backoff, "five claims in {:?}: the director does not back off", start.elapsed());
-    fixture.wait_warning(LB1, &["could not be claimed here"])?;
+    fixture.wait_warning(LB1, &["could not bring the VIP up"])?;
     fixture.wait_owner(LB2)?;
     let answered = fixture.topology.observer.first_reply(start, |host| host == "lb1");
     ensure!(answered.is_none(), "lb1 answered although its claim failed");

@@ -59,7 +59,7 @@ fn bfd_timeout_moves_vip_and_removes_server(dir: &Path) -> Result<()> {
     wait_router_down(&bed, &[LB1], "a cut")?;
     bed.topology.wait_owner("lb2")?;
     ensure!(cut.affected_frames() > 0, "the cut dropped no frames");
-    bed.wait_state(LB1, "FAULT", &["bfd router is down (control detection time expired): FAULT on this node"])?;
+    bed.wait_state(LB1, "FAULT", &["FAULT, bfd router is down (control detection time expired)"])?;
     wait_server(&bed, &[LB2], "up")?;
     drop(cut);
     bed.topology.wait_owner("lb1")?;

@@ -60,7 +60,7 @@ fn failing_script_causes_fault(dir: &Path) -> Result<()> {
     let marker = bed.host(LB1).dir().join("run/fail");
     fs::write(&marker, "")?;
     bed.wait_failover("lb2", "failover after a tracked script fails")?;
-    bed.wait_state(LB1, "FAULT", &["script check is down (exit status: 1): FAULT on this node"])?;
+    bed.wait_state(LB1, "FAULT", &["FAULT, script check is down (exit status: 1)"])?;
     fs::remove_file(marker)?;
     bed.wait_failover("lb1", "failback after a tracked script recovers")?;
     bed.ensure_never_two_owners()
@@ -82,7 +82,7 @@ fn file_value_lowers_priority(dir: &Path) -> Result<()> {
     let file = bed.host(LB1).dir().join("penalty");
     fs::write(&file, format!("{PENALTY}\n"))?;
     bed.wait_failover("lb2", "failover after a tracked file lowers the priority")?;
-    bed.wait_state(LB1, "BACKUP", &["lb1 140", "is -60: priority -60 on this node"])?;
+    bed.wait_state(LB1, "BACKUP", &["lb1 140", "is -60, priority -60"])?;
     fs::remove_file(file)?;
     bed.topology.wait_owner("lb1")?;
     bed.ensure_never_two_owners()
