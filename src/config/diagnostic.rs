@@ -105,6 +105,16 @@ impl Diagnostic {
         self.blocks_migration
     }
 
+    /// Returns `FILE:LINE:COLUMN: MESSAGE; HELP`. Unlike `Display`, it quotes no line, so it reveals no password.
+    pub fn summary(&self) -> String {
+        let (line, column) = self.span.line_column();
+        let position = if self.span.range.is_some() { format!(":{line}:{column}") } else { String::new() };
+        // The replacement for a script repeats parts of that script.
+        let help = if self.blocks_migration { Some("see `hamesh config check`") } else { self.help.as_deref() };
+        let help = help.map(|help| format!("; {help}")).unwrap_or_default();
+        format!("{}{position}: {}{help}", self.span.file.path.display(), self.message)
+    }
+
     pub(super) fn blocking_migration(self) -> Self {
         Self { blocks_migration: true, ..self }
     }
@@ -213,6 +223,11 @@ impl ConfigErrors {
     /// Iterates over the errors. There is at least one.
     pub fn iter(&self) -> std::slice::Iter<'_, Diagnostic> {
         self.0.iter()
+    }
+
+    /// Returns the [`Diagnostic::summary`] of each error, one per line.
+    pub fn summary(&self) -> String {
+        Vec::from_iter(self.iter().map(Diagnostic::summary)).join("\n")
     }
 }
 

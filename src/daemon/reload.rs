@@ -23,7 +23,7 @@ use tokio::task::{JoinError, spawn_blocking};
 
 #[derive(Debug, thiserror::Error)]
 enum ReloadError {
-    #[error(transparent)]
+    #[error("{}", .0.summary())]
     Invalid(#[from] ConfigErrors),
     #[error(transparent)]
     Disruptive(#[from] DisruptiveChange),
@@ -33,7 +33,7 @@ enum ReloadError {
     NoServices,
     #[error("{0} is empty or missing and may be truncated; put a comment line in it if this is intended")]
     EmptiedFile(PathBuf),
-    #[error("the file may be truncated; correct this problem and reload again:\n{0}")]
+    #[error("the file may be truncated; correct this problem and reload again:\n{}", .0.summary())]
     Truncated(Box<Diagnostic>),
     #[error("the sync group of vip.{0} cannot change while this node holds it; restart hamesh to apply the change")]
     HeldSyncGroup(GroupName),

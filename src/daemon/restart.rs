@@ -46,7 +46,7 @@ pub enum RestartError {
         current = codec::VERSION
     )]
     IncompatibleFormat(String),
-    #[error(transparent)]
+    #[error("{}", .0.summary())]
     Invalid(#[from] ConfigErrors),
     #[error(transparent)]
     Disruptive(#[from] DisruptiveChange),
@@ -64,6 +64,16 @@ pub enum RestartError {
     HeldInstanceChanged(GroupName),
     #[error("vip.{0} is waiting for an address that another group still holds; retry later")]
     AddressPending(GroupName),
+}
+
+impl RestartError {
+    /// Omits the output of `hamesh config check`, which quotes the configuration and may contain a password.
+    pub(super) fn summary(&self) -> String {
+        if let Self::CheckFailed { status, .. } = self {
+            return format!("`hamesh config check` failed ({status}); see the log");
+        }
+        self.to_string()
+    }
 }
 
 /// Checks that the binary and the configuration on disk would start and resume this node's leases.
