@@ -1,35 +1,90 @@
 //! The request and response bodies of `POST /v1/commands`.
 
-use hamesh_raft::command::{GroupName, RealServerOverride, Role};
+use hamesh_raft::command::{RealServerOverride, Role};
 use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
+use utoipa::ToSchema;
 
 /// An operator's command. All except `Reload` go through the Raft log, so they work on any node and need a quorum.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum AdminCommand {
-    /// Creates a join token for one node. `ttl` must be more than zero and at most a year.
-    CreateToken { role: Role, ttl: Duration },
+    /// Creates a join token for one node. `ttl` must be more than zero and at most a year. Not permitted over TCP.
+    CreateToken {
+        #[schema(value_type = String, pattern = "^(director|witness)$")]
+        role: Role,
+        #[schema(value_type = DurationSchema)]
+        ttl: Duration,
+    },
     /// Reloads this node's configuration.
     Reload,
     /// Pins a VIP group to a node, until that node loses the group.
-    MoveVip { vip: GroupName, to: String },
+    MoveVip { vip: String, to: String },
     /// Places a VIP group by priority again.
-    UnpinVip { vip: GroupName },
+    UnpinVip { vip: String },
     /// Moves VIPs and leadership away from a node.
     DrainNode { node: String },
     /// Returns a drained node to service.
     UndrainNode { node: String },
     /// Removes a stopped node permanently.
     RemoveNode { node: String },
-    /// Overrides the configuration of a real server. `None` clears the override.
-    OverrideServer { service: String, server: SocketAddr, setting: Option<RealServerOverride> },
+    /// Overrides the configuration of a real server. A null `setting` clears the override.
+    OverrideServer {
+        service: String,
+        #[schema(value_type = String, example = "10.0.5.11:80")]
+        server: SocketAddr,
+        #[schema(value_type = Option<OverrideSchema>)]
+        setting: Option<RealServerOverride>,
+    },
 }
 
-/// Sent once the command has taken effect. A failure is an HTTP error status with a plain text body.
-#[derive(Debug, Serialize, Deserialize)]
+/// The JSON form of a `Duration`.
+#[derive(ToSchema)]
+#[schema(as = Lifetime)]
+#[expect(dead_code, reason = "only describes a type of another crate")]
+struct DurationSchema {
+    secs: u64,
+    nanos: u32,
+}
+
+/// Replaces the weight of a real server, stops new connections to it, or removes it from the pool.
+#[derive(ToSchema)]
+#[schema(as = ServerOverride, rename_all = "lowercase")]
+#[expect(dead_code, reason = "only describes a type of another crate")]
+enum OverrideSchema {
+    Weight(u32),
+    Drain,
+    Disable,
+}
+
+/// Writes the equivalent command line.
+impl fmt::Display for AdminCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::CreateToken { role, ttl } => {
+                write!(f, "token --role {role} --ttl {}", humantime::format_duration(*ttl))
+            }
+            Self::Reload => write!(f, "reload"),
+            Self::MoveVip { vip, to } => write!(f, "vip move {vip} --to {to}"),
+            Self::UnpinVip { vip } => write!(f, "vip unpin {vip}"),
+            Self::DrainNode { node } => write!(f, "node drain {node}"),
+            Self::UndrainNode { node } => write!(f, "node undrain {node}"),
+            Self::RemoveNode { node } => write!(f, "node remove {node}"),
+            Self::OverrideServer { service, server, setting } => match setting {
+                Some(RealServerOverride::Weight(weight)) => write!(f, "service weight {service} {server} {weight}"),
+                Some(RealServerOverride::Drain) => write!(f, "service drain {service} {server}"),
+                Some(RealServerOverride::Disable) => write!(f, "service disable {service} {server}"),
+                None => write!(f, "service enable {service} {server}"),
+            },
+        }
+    }
+}
+
+/// Sent once the command has taken effect.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct CommandResponse {
-    /// The join token for [`AdminCommand::CreateToken`], and otherwise a message for the operator.
+    /// The join token for `create_token`, and otherwise a message for the operator.
     pub output: String,
 }

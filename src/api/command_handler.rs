@@ -1,6 +1,7 @@
 //! Executes admin commands and waits for their effect.
 
 use super::command::AdminCommand;
+use super::error::NotFound;
 use crate::cluster::admission::Admission;
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::config::Config;
@@ -8,7 +9,6 @@ use crate::mesh::pki::authority::AuthorityError;
 use crate::mesh::wall_now;
 use crate::model::ipvs::MAX_WEIGHT;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
 use hamesh_raft::command::{Command, GroupName, NodeId, RealServerOverride, Role};
 use hamesh_raft::state::State;
 use hamesh_raft::{ClusterView, Raft, RaftStatus};
@@ -29,8 +29,8 @@ pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + S
 
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    #[error("there is no {kind} `{name}`; available: {available}")]
-    NotFound { kind: &'static str, name: String, available: String },
+    #[error(transparent)]
+    NotFound(#[from] NotFound),
     #[error("token lifetime {} is out of range; use more than 0s and at most {MAX_TOKEN_TTL_HOURS}h", humantime::format_duration(*.0))]
     TtlOutOfRange(Duration),
     #[error("weight {0} is out of range; use 0 to {MAX_WEIGHT}")]
@@ -52,17 +52,9 @@ pub enum AdminError {
 }
 
 impl AdminError {
-    pub fn not_found(kind: &'static str, name: impl ToString, available: impl Iterator<Item: ToString>) -> Self {
-        let names: Vec<_> = available.map(|name| name.to_string()).collect();
-        let available = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        Self::NotFound { kind, name: name.to_string(), available }
-    }
-}
-
-impl IntoResponse for AdminError {
-    fn into_response(self) -> Response {
-        let code = match self {
-            Self::NotFound { .. } => StatusCode::NOT_FOUND,
+    pub(super) fn status(&self) -> StatusCode {
+        match self {
+            Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::TtlOutOfRange(_) | Self::WeightOutOfRange(_) | Self::ReloadRejected(_) => {
                 StatusCode::UNPROCESSABLE_ENTITY
             }
@@ -72,30 +64,6 @@ impl IntoResponse for AdminError {
             Self::MoveTimedOut { .. } | Self::DrainTimedOut { .. } | Self::RemovalTimedOut(_) => {
                 StatusCode::GATEWAY_TIMEOUT
             }
-        };
-        (code, self.to_string()).into_response()
-    }
-}
-
-fn log_command(command: &AdminCommand) {
-    match command {
-        AdminCommand::CreateToken { role, ttl } => {
-            tracing::info!(%role, ttl = %humantime::format_duration(*ttl), "join token requested");
-        }
-        AdminCommand::Reload => tracing::info!("reload requested"),
-        AdminCommand::MoveVip { vip, to } => tracing::info!(%vip, %to, "VIP move requested"),
-        AdminCommand::UnpinVip { vip } => tracing::info!(%vip, "VIP unpin requested"),
-        AdminCommand::DrainNode { node } => tracing::info!(%node, "node drain requested"),
-        AdminCommand::UndrainNode { node } => tracing::info!(%node, "node undrain requested"),
-        AdminCommand::RemoveNode { node } => tracing::info!(%node, "node removal requested"),
-        AdminCommand::OverrideServer { service, server, setting } => {
-            let setting = match setting {
-                Some(RealServerOverride::Weight(weight)) => format!("weight:{weight}"),
-                Some(RealServerOverride::Drain) => "drain".to_owned(),
-                Some(RealServerOverride::Disable) => "disable".to_owned(),
-                None => "none".to_owned(),
-            };
-            tracing::info!(%service, %server, %setting, "real server override requested");
         }
     }
 }
@@ -111,7 +79,6 @@ pub struct CommandHandler {
 impl CommandHandler {
     /// Returns the text for the CLI to print.
     pub async fn execute(&self, command: AdminCommand) -> Result<String, AdminError> {
-        log_command(&command);
         match command {
             AdminCommand::CreateToken { role, ttl } => self.create_token(role, ttl).await,
             AdminCommand::Reload => self.reload().await,
@@ -227,10 +194,10 @@ impl CommandHandler {
         };
         let config = self.config.borrow().clone();
         let Some(servers) = config.services.get(&service).map(|service| &service.servers) else {
-            return Err(AdminError::not_found("service", service, config.services.keys()));
+            return Err(NotFound::new("service", service, config.services.keys()).into());
         };
         if !servers.iter().any(|known| known.address == server) {
-            return Err(AdminError::not_found("server", server, servers.iter().map(|known| known.address)));
+            return Err(NotFound::new("server", server, servers.iter().map(|known| known.address)).into());
         }
         let output = format!("server {server} of {service} {effect}");
         self.propose(Command::OverrideRealServer { service, server, setting }).await?;
@@ -267,14 +234,14 @@ impl CommandHandler {
     fn find_node(&self, name: &str) -> Result<NodeId, AdminError> {
         let state = self.state();
         let names = state.members.values().map(|member| &member.name);
-        state.member_named(name).ok_or_else(|| AdminError::not_found("node", name, names))
+        state.member_named(name).ok_or_else(|| NotFound::new("node", name, names).into())
     }
 
     /// Resolves a member of a sync group to that group.
     fn find_group(&self, name: &str) -> Result<GroupName, AdminError> {
         let (state, group) = (self.state(), self.config.borrow().group_of(name).to_owned());
         if !state.groups.contains_key(&group) {
-            return Err(AdminError::not_found("VIP group", name, state.groups.keys()));
+            return Err(NotFound::new("VIP group", name, state.groups.keys()).into());
         }
         Ok(group)
     }

@@ -6,7 +6,7 @@ use super::warning::{Warning, WarningSet};
 use crate::cluster::facts::{RAFT_ERROR_KEY, config_drift};
 use crate::director::{DirectorWarning, InstanceStatus, InterfaceStatus};
 use crate::failover::GateStatus;
-use crate::health::{ServerState, ServiceStatus};
+use crate::health::ServiceStatus;
 use crate::history::Problem;
 use crate::mesh::pki::authority::expires_at;
 use crate::mesh::pki::identity::Identity;
@@ -205,8 +205,7 @@ pub(super) fn check_vips(
 /// Adds the services that have failed real servers.
 pub(super) fn check_services(services: &[ServiceStatus], warnings: &mut WarningSet) {
     for service in services {
-        let down = service.servers.iter().filter(|server| server.state == ServerState::Down).count();
-        let (name, total) = (service.name.clone(), service.servers.len());
+        let (name, down, total) = (service.name.clone(), service.server_counts.down, service.server_counts.total());
         if !service.quorum {
             warnings.add_for(service.vip.clone(), Warning::ServiceDown { service: name, down, total });
         } else if down > 0 {

@@ -1,14 +1,17 @@
-//! The daemon's HTTP interfaces: the admin socket that the CLI uses, and the Prometheus endpoint.
+//! The daemon's HTTP API, for the CLI, the dashboard, Prometheus and load balancers.
 
+mod access;
 pub mod command;
 pub mod command_handler;
 mod diagnosis;
+pub mod error;
 pub mod explain;
 pub mod host_check;
-pub mod http;
+mod http;
 mod metrics;
 pub mod monitor;
-mod page_cache;
+mod renderer;
+pub mod routes;
 pub mod server;
 mod snapshot;
 mod standing;

@@ -1,105 +1,120 @@
-//! The listeners and routes of the API.
-//!
-//! The admin socket serves `GET /v1/status` and `POST /v1/commands`. Its file mode, 0600, is its only access control.
-//! The metrics port serves `GET /metrics` without authentication.
+//! The two listeners of the API: the admin socket and the TCP port.
 
-use super::command::CommandResponse;
+use super::access::{Peer, READER_GROUP};
 use super::command_handler::CommandHandler;
-use super::http::{HttpServer, Limits};
-use super::metrics;
-use super::page_cache::PageCache;
+use super::http::{HttpServer, Limits, Transport};
+use super::renderer::Renderer;
+use super::routes::{Api, router};
 use super::status_collector::StatusCollector;
-use crate::config::AdminConfig;
-use axum::extract::State;
-use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
+use crate::config::{AdminConfig, DEFAULT_API_ADDRESS, ServerCertificate};
+use crate::kernel::thread;
+use futures_util::future::join_all;
+use nix::unistd::Group;
+use rustls::ServerConfig;
+use rustls::crypto::ring;
+use rustls::sign::SingleCertAndKey;
 use std::fs::{self, Permissions};
+use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::net::{TcpListener, UnixListener};
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::runtime::Handle;
-use tokio::sync::Mutex;
+use tokio::sync::Semaphore;
+use tokio_rustls::TlsAcceptor;
 
-/// A command that waits for a quorum must be able to finish before its connection is evicted.
 const ADMIN_LIMITS: Limits =
-    Limits { connections: 64, evict_after: Duration::from_secs(20), single_request_timeout: None };
-/// Clients of the metrics port may be hostile.
-const METRICS_LIMITS: Limits = Limits {
-    connections: 64,
-    evict_after: Duration::from_secs(2),
-    single_request_timeout: Some(Duration::from_secs(30)),
-};
+    Limits { connections: 64, evict_after: Duration::from_secs(2), single_request_timeout: None };
+const TCP_LIMITS: Limits = Limits { single_request_timeout: Some(Duration::from_secs(30)), ..ADMIN_LIMITS };
+/// For each listener, in addition to its connections.
+const MAX_EVENT_STREAMS: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     #[error("cannot listen on the admin socket {0}: {1}")]
     Admin(PathBuf, io::Error),
-    #[error("cannot serve metrics on {0}: {1}")]
-    Metrics(SocketAddr, io::Error),
+    #[error("cannot listen on admin.metrics {0}: {1}")]
+    Tcp(SocketAddr, io::Error),
+    #[error("cannot start a thread of the API: {0}")]
+    Thread(#[from] io::Error),
 }
 
-pub struct AdminServer {
+pub struct ApiServer {
     socket: PathBuf,
-    http: HttpServer,
+    listeners: Vec<HttpServer>,
 }
 
-impl AdminServer {
+impl ApiServer {
+    /// Serves the admin socket on `admin_thread`, and TCP on a new thread, so that neither delays the other.
     pub fn start(
-        runtime: &Handle,
-        socket: &Path,
+        admin_thread: &Handle,
         collector: Arc<StatusCollector>,
-        handler: Arc<CommandHandler>,
+        commands: Arc<CommandHandler>,
     ) -> Result<Self, ListenError> {
-        let execute = move |Json(command)| async move {
-            handler.execute(command).await.map(|output| Json(CommandResponse { output }))
+        let config = collector.config.clone();
+        let AdminConfig { socket, metrics, .. } = config.borrow().admin.clone();
+        let (listings, readiness) = (Renderer::start("render-servers")?, Renderer::start("render-ready")?);
+        let new_router = |renderer_name| {
+            io::Result::Ok(router(Api {
+                collector: collector.clone(),
+                commands: commands.clone(),
+                readiness: readiness.clone(),
+                listings: listings.clone(),
+                summaries: Renderer::start(renderer_name)?,
+                streams: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
+            }))
         };
-        let router = Router::new().route("/v1/status", get(get_status)).route("/v1/commands", post(execute));
-        let _context = runtime.enter();
-        let http = HttpServer::start(bind_admin(socket)?, ADMIN_LIMITS, router.with_state(collector));
-        Ok(Self { socket: socket.to_owned(), http })
+
+        let _context = admin_thread.enter();
+        let identify = |stream, _| async move { identify_user(stream) };
+        let mut listeners =
+            vec![HttpServer::start(bind_admin(&socket)?, ADMIN_LIMITS, new_router("render-admin")?, identify)];
+        if let Some(address) = metrics {
+            let tcp_thread = thread::spawn("http", pending)?;
+            let _context = tcp_thread.enter();
+            let loopback = address.ip().to_canonical().is_loopback();
+            // Each connection uses the current certificate, so that a reload replaces it.
+            let handshake =
+                move |stream, client| accept_tcp(stream, client, loopback, config.borrow().admin.certificate.clone());
+            if let Some(listener) = bind_tcp(address)? {
+                listeners.push(HttpServer::start(listener, TCP_LIMITS, new_router("render-http")?, handshake));
+            }
+        }
+        Ok(Self { socket, listeners })
     }
 
-    /// Removes the socket, and waits briefly for requests in progress.
+    /// Removes the socket, ends the event streams, and waits briefly for requests in progress.
     pub async fn shut_down(&self) {
         if let Err(error) = fs::remove_file(&self.socket) {
             tracing::debug!(%error, "cannot remove the admin socket");
         }
-        self.http.shut_down().await;
+        join_all(self.listeners.iter().map(HttpServer::shut_down)).await;
     }
 }
 
-/// A large status takes long to build. Building it on another thread, one at a time, keeps commands responsive.
-async fn get_status(State(collector): State<Arc<StatusCollector>>) -> Result<Response, StatusCode> {
-    static BUILDING: Mutex<()> = Mutex::const_new(());
-    let guard = BUILDING.lock().await;
-    let response = tokio::task::spawn_blocking(move || {
-        let _guard = guard;
-        Json(Handle::current().block_on(collector.collect())).into_response()
-    });
-    response.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+fn identify_user(stream: UnixStream) -> io::Result<(Box<dyn Transport>, Peer)> {
+    let peer = Peer::Unix(stream.peer_cred()?.uid().into());
+    Ok((Box::new(stream), peer))
 }
 
-/// Serves metrics until the result is dropped. Rendering blocks `runtime`, so it must run no other tasks.
-pub fn serve_metrics(
-    runtime: &Handle,
+async fn accept_tcp(
+    stream: TcpStream,
     address: SocketAddr,
-    collector: Arc<StatusCollector>,
-) -> Result<HttpServer, ListenError> {
-    let cache = Arc::new(Mutex::new(PageCache::new(Instant::now())));
-    let scrape = move || async move {
-        let render = async { metrics::render(&collector.collect().await) };
-        let page = cache.lock().await.get(Instant::now, render).await;
-        ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], page)
-    };
-    let _context = runtime.enter();
-    Ok(HttpServer::start(bind_metrics(address)?, METRICS_LIMITS, Router::new().route("/metrics", get(scrape))))
+    loopback: bool,
+    certificate: Option<ServerCertificate>,
+) -> io::Result<(Box<dyn Transport>, Peer)> {
+    stream.set_nodelay(true)?;
+    let peer = Peer::Tcp { address, loopback, tls: certificate.is_some() };
+    let Some(ServerCertificate(certificate)) = certificate else { return Ok((Box::new(stream), peer)) };
+    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+    let mut tls = builder.with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(certificate)));
+    // No later connection shares this configuration, so none could resume the session.
+    tls.send_tls13_tickets = 0;
+    Ok((Box::new(TlsAcceptor::from(Arc::new(tls)).accept(stream).await?), peer))
 }
 
 /// Checks that the listeners of `next` can be bound once those of `running` are closed.
@@ -108,12 +123,12 @@ pub fn check_listeners(running: &AdminConfig, next: &AdminConfig) -> Result<(), 
         bind_admin(&next.socket)?;
         fs::remove_file(&next.socket).ok();
     }
-    if let Some(mut address) = next.metrics {
+    if let Some(mut address) = next.metrics.filter(|address| *address != DEFAULT_API_ADDRESS) {
         // This process has the port, so only the IP address can be tested.
         if running.metrics.is_some_and(|current| current.port() == address.port()) {
             address.set_port(0);
         }
-        bind_metrics(address)?;
+        bind_tcp(address)?;
     }
     Ok(())
 }
@@ -124,18 +139,36 @@ fn bind_admin(socket: &Path) -> Result<UnixListener, ListenError> {
         // An existing socket is stale: a running daemon would have kept this process from binding the mesh port.
         fs::remove_file(socket).ok();
         let listener = UnixListener::bind(socket)?;
-        fs::set_permissions(socket, Permissions::from_mode(0o600))?;
+        let mode = if assign_to_readers(socket) { 0o660 } else { 0o600 };
+        fs::set_permissions(socket, Permissions::from_mode(mode))?;
         Ok(listener)
     };
     bind().map_err(|error| ListenError::Admin(socket.to_owned(), error))
 }
 
-fn bind_metrics(address: SocketAddr) -> Result<TcpListener, ListenError> {
+/// Returns false if the group does not exist, or if this process may not give files to it.
+fn assign_to_readers(socket: &Path) -> bool {
+    let Ok(Some(group)) = Group::from_name(READER_GROUP) else { return false };
+    let result = chown(socket, None, Some(group.gid.as_raw()));
+    result
+        .inspect_err(|error| tracing::info!(group = READER_GROUP, %error, "no group access to the admin socket"))
+        .is_ok()
+}
+
+/// Returns `None` if the default address is unavailable. The operator may not even know that hamesh listens there, so
+/// it must not keep the daemon from serving its VIPs.
+fn bind_tcp(address: SocketAddr) -> Result<Option<TcpListener>, ListenError> {
     let listener = std::net::TcpListener::bind(address).and_then(|listener| {
         listener.set_nonblocking(true)?;
         TcpListener::from_std(listener)
     });
-    listener.map_err(|error| ListenError::Metrics(address, error))
+    match listener {
+        Err(error) if address == DEFAULT_API_ADDRESS => {
+            tracing::warn!(%address, %error, "no dashboard, metrics or API over TCP; free the port or set admin.metrics");
+            Ok(None)
+        }
+        listener => listener.map(Some).map_err(|error| ListenError::Tcp(address, error)),
+    }
 }
 
 #[cfg(test)]
@@ -147,12 +180,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = listener.local_addr().unwrap();
-        let admin = |socket: &str, metrics| AdminConfig { socket: dir.path().join(socket), metrics };
+        let admin =
+            |socket: &str, metrics| AdminConfig { socket: dir.path().join(socket), metrics, ..AdminConfig::default() };
         let (running, with_metrics) = (admin("hamesh.sock", None), admin("hamesh.sock", Some(taken)));
         check_listeners(&running, &running).unwrap();
         check_listeners(&with_metrics, &with_metrics).unwrap();
         let error = check_listeners(&running, &with_metrics).unwrap_err();
-        assert!(error.to_string().contains("cannot serve metrics"), "{error}");
+        assert!(error.to_string().contains("cannot listen on admin.metrics"), "{error}");
 
         let next = admin("run/other.sock", Some((taken.ip(), 0).into()));
         check_listeners(&running, &next).unwrap();

@@ -26,9 +26,7 @@ pub struct Status {
     pub cluster: ClusterStatus,
     pub nodes: Vec<NodeStatus>,
     pub vips: Vec<VipStatus>,
-    #[schema(value_type = Vec<Object>)]
     pub services: Vec<ServiceStatus>,
-    #[schema(value_type = Vec<Object>)]
     pub bfd: Vec<SessionStatus>,
     /// The problems of the cluster and of all reachable nodes, the most severe first.
     pub problems: Vec<Problem>,
@@ -130,7 +128,6 @@ pub struct VipStatus {
     pub addresses: Vec<IpAddr>,
     pub vrid: Option<u8>,
     /// The trackers on the local node.
-    #[schema(value_type = Vec<Object>)]
     pub track: Vec<TrackStatus>,
     /// Highest priority first.
     pub candidates: Vec<CandidateStatus>,

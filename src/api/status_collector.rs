@@ -9,13 +9,13 @@ use super::status::{
     CandidateStatus, ClusterStatus, FaultStatus, GateState, Health, LocalMetrics, NodeStatus, Status, VipState,
     VipStatus,
 };
-use super::warning::{NO_QUORUM, Warning, WarningSet, forwarding_warnings};
+use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warnings};
 use crate::bfd::SessionStatus;
 use crate::cluster::facts::VERSION_KEY;
 use crate::config::{Config, InstanceConfig};
 use crate::director::PeerLinkState;
 use crate::failover::{Failover, GateStatus};
-use crate::health::{HealthChecker, HealthMonitor, ServiceStatus};
+use crate::health::{HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use crate::history::{History, Problem, Severity, Transfer};
 use crate::lvs::Lvs;
 use crate::mesh::pki::authority::expires_at;
@@ -49,10 +49,10 @@ pub struct StatusCollector {
 }
 
 impl StatusCollector {
-    /// With many real servers, this occupies the calling thread for a long time.
-    pub async fn collect(&self) -> Status {
+    /// With `servers`, lists all real servers, which can occupy the calling thread for a long time.
+    pub async fn collect(&self, servers: bool) -> Status {
         let snapshot = self.snapshot().await;
-        let services = self.services(&snapshot);
+        let services = self.services(servers);
         let problems = self.problems(&snapshot, &services);
         let (builder, record) = (StatusBuilder::new(self, &snapshot, &problems), &self.identity.record);
         Status {
@@ -88,9 +88,34 @@ impl StatusCollector {
     pub async fn explain(&self, vip: &str) -> Option<Explanation> {
         let snapshot = self.snapshot().await;
         let name = snapshot.vip_names().into_iter().find(|name| *name == vip)?;
-        let problems = self.problems(&snapshot, &self.services(&snapshot));
+        let problems = self.problems(&snapshot, &self.services(false));
         let builder = StatusBuilder::new(self, &snapshot, &problems);
         Some(explain(&snapshot, &builder.standings, &problems, &self.history, builder.vip(name)))
+    }
+
+    /// Returns `None` if this node has no service of this name.
+    pub fn service_page(&self, name: &str, query: &ServerQuery) -> Option<ServicePage> {
+        let names = self.node_names();
+        match &self.health {
+            Some(health) => health.service_page(name, query, &names),
+            None => self.idle_monitor().service_page(name, query, &names, &self.lvs.status().stats),
+        }
+    }
+
+    /// Fails with the reason unless this node has a quorum and every VIP has a holder or an external MASTER.
+    pub async fn check_readiness(&self) -> Result<(), String> {
+        let snapshot = self.snapshot().await;
+        let Snapshot { local, voters, failover, .. } = &snapshot;
+        if !snapshot.quorum {
+            return Err("this node has no quorum".to_owned());
+        }
+        // Raft still grants leases without the lease port, but they never become valid.
+        let connected = voters.iter().filter(|voter| *voter == local || failover.lease_peers.contains(voter));
+        if connected.count() * 2 <= voters.len() {
+            return Err("this node reaches no quorum on the lease port".to_owned());
+        }
+        let unserved = self.problems(&snapshot, &[]).into_iter().find(|problem| problem.code == NO_HOLDER);
+        unserved.map_or(Ok(()), |problem| Err(problem.to_string()))
     }
 
     /// The problems of this node that its peers should know about.
@@ -109,15 +134,23 @@ impl StatusCollector {
         Snapshot::new(self.identity.record.id, config, &raft, view, connectivity, facts, failover)
     }
 
-    fn services(&self, snapshot: &Snapshot) -> Vec<ServiceStatus> {
-        let Snapshot { local, config, state, .. } = snapshot;
-        let names = state.members.iter().map(|(node, member)| (*node, member.name.clone())).collect();
+    fn services(&self, servers: bool) -> Vec<ServiceStatus> {
+        let names = self.node_names();
         match &self.health {
-            Some(health) => health.status(&names),
-            // A witness runs no checks, so it lists the services in their initial state.
-            None => HealthMonitor::new(LeaseInstant::now(), *local, config.health, &config.services)
-                .status(&names, &self.lvs.status().stats),
+            Some(health) => health.status(&names, servers),
+            None => self.idle_monitor().status(&names, &self.lvs.status().stats, servers),
         }
+    }
+
+    /// A witness runs no checks, so it lists the services in their initial state.
+    fn idle_monitor(&self) -> HealthMonitor {
+        let config = self.config.borrow().clone();
+        HealthMonitor::new(LeaseInstant::now(), self.identity.record.id, config.health, &config.services)
+    }
+
+    fn node_names(&self) -> NodeNames {
+        let state = self.raft.view().borrow().state.clone();
+        state.members.iter().map(|(node, member)| (*node, member.name.clone())).collect()
     }
 
     fn check_node(&self, snapshot: &Snapshot) -> WarningSet {

@@ -123,7 +123,7 @@ pub enum Warning {
     ForwardingDisabled(String),
     #[error("{0}")]
     Director(DirectorWarning),
-    #[error("{0}")]
+    #[error("{}", .0.summary())]
     Config(Diagnostic),
     #[error("{0}")]
     Host(Finding),
@@ -139,7 +139,7 @@ impl Warning {
             Self::Drained(_) => ("node_drained", Info),
             Self::CaExpiring(_) => ("ca_expiring", Warning),
             Self::ConfigDrift { .. } => ("config_drift", Warning),
-            Self::NoHolder => ("no_holder", Critical),
+            Self::NoHolder => (NO_HOLDER, Critical),
             Self::NoStandby => ("no_standby", Warning),
             Self::NameMismatch { .. } | Self::DefinitionMismatch { .. } => ("vip_mismatch", Warning),
             Self::HolderUnreachable { .. } => ("holder_unreachable", Warning),
@@ -247,6 +247,8 @@ impl Warning {
 
 /// The code of a node without a quorum.
 pub(super) const NO_QUORUM: &str = "no_quorum";
+/// The code of a VIP that nobody serves.
+pub(super) const NO_HOLDER: &str = "no_holder";
 
 /// Warnings with the VIPs that they affect. Equal warnings of several VIPs become one problem.
 #[derive(Default)]

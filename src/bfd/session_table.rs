@@ -30,13 +30,15 @@ pub(super) struct Transmit {
 }
 
 /// A snapshot of one session.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SessionStatus {
     /// The name in `[bfd.NAME]`.
     pub name: String,
     /// The address of the remote system.
+    #[schema(value_type = String)]
     pub neighbour: IpAddr,
-    /// The local session state.
+    /// The local session state: `AdminDown`, `Down`, `Init` or `Up`.
+    #[schema(value_type = String)]
     pub state: State,
     /// The result for trackers and health checks, or `None` before the first one. It does not change while the
     /// neighbour is administratively down.

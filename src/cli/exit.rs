@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::process::ExitCode;
 
 /// These values are a stable interface. clap exits with 2 on a usage error.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ErrorCode {
     Failed = 1,
     DaemonUnreachable = 3,
@@ -15,6 +15,12 @@ pub enum ErrorCode {
     Refused = 7,
     /// `EX_CONFIG` of sysexits.h. The systemd unit does not restart the daemon after this code or `Refused`.
     Unusable = 78,
+}
+
+impl From<ErrorCode> for ExitCode {
+    fn from(code: ErrorCode) -> Self {
+        Self::from(code as u8)
+    }
 }
 
 pub struct Failure {
@@ -43,6 +49,14 @@ impl Failure {
         Self { message: format!("{}\n{advice}", self.message), ..self }
     }
 
+    pub fn code(&self) -> ErrorCode {
+        self.code
+    }
+
+    pub fn into_message(self) -> String {
+        self.message
+    }
+
     pub fn report(self) -> ExitCode {
         let message = format!("hamesh: {}", self.message);
         if self.from_daemon {
@@ -50,7 +64,7 @@ impl Failure {
         } else {
             eprintln!("{message}");
         }
-        ExitCode::from(self.code as u8)
+        self.code.into()
     }
 }
 

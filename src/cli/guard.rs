@@ -43,7 +43,7 @@ impl GuardArgs {
             return Err(format!("guard mode requires `guard = true` in [node] of {}", file.display()).into());
         }
         if let Some(vip) = &self.check {
-            check_eligible(&Client::new(admin.socket).status()?, vip)?;
+            check_eligible(&Client::new(admin.socket).summary()?, vip)?;
         } else if self.close {
             let config = config::load(file)?;
             netns::enter(config.net_namespace.as_deref())?;

@@ -225,7 +225,7 @@ fn roll_back() -> Result<(), Failure> {
         return Err(format!("a rollback needs {KEEPALIVED} and {file}. Restore them; nothing was changed").into());
     }
     let client = Client::new(admin.socket);
-    let status = client.status().ok();
+    let status = client.summary().ok();
     // keepalived probably fails on a file that hamesh rejects. Trying it is only safe if no working daemon is lost.
     let config = match config::load(path) {
         Err(errors) if status.is_some() => {

@@ -1,10 +1,12 @@
 //! Options that several commands share.
 
 use super::client::Client;
-use super::exit::Failure;
-use crate::config::load_node_settings;
+use super::exit::{ErrorCode, Failure};
+use crate::config::{AdminConfig, load_node_settings};
 use crate::setup::files::NODE_FILE;
 use clap::Args;
+use std::fs::File;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 #[derive(Args)]
@@ -46,12 +48,21 @@ impl ConfigOption {
 
 impl DaemonOptions {
     pub fn client(&self) -> Result<Client, Failure> {
-        match &self.socket {
-            Some(socket) => Ok(Client::new(socket.clone())),
-            None => {
-                let (_, admin) = load_node_settings(self.config.existing_path()?)?;
-                Ok(Client::new(admin.socket))
+        self.socket.clone().map_or_else(|| self.configured_socket(), Ok).map(Client::new)
+    }
+
+    fn configured_socket(&self) -> Result<PathBuf, Failure> {
+        let path = self.config.existing_path()?;
+        match File::open(path) {
+            // A member of the group hamesh needs no access to the configuration.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied && path == Path::new(NODE_FILE) => {
+                Ok(AdminConfig::default().socket)
             }
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                let message = format!("cannot read {}: {error}. Use --socket PATH instead", path.display());
+                Err(Failure::new(ErrorCode::NotPermitted, message))
+            }
+            _ => Ok(load_node_settings(path)?.1.socket),
         }
     }
 }

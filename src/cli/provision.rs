@@ -144,7 +144,7 @@ pub fn wait_until_ready(config: &Config, faults: Faults) -> anyhow::Result<Statu
     let client = Client::new(config.admin.socket.clone());
     let deadline = Instant::now() + READY_TIMEOUT + readiness::election_time(config);
     loop {
-        let status = client.status().ok();
+        let status = client.summary().ok();
         let obstacle = status.as_ref().and_then(|status| readiness::obstacle(status, faults));
         match (status, obstacle) {
             (Some(status), None) => return Ok(status),

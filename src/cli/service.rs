@@ -4,7 +4,7 @@ use super::exit::{ErrorCode, Failure};
 use super::options::{DaemonOptions, QueryOptions};
 use super::table::{new_table, or_dash, yes_no};
 use crate::api::command::AdminCommand;
-use crate::api::command_handler::AdminError;
+use crate::api::error::NotFound;
 use crate::health::{ObservationStatus, ServerState, ServerStatus, ServiceStatus};
 use crate::model::ipvs::{MAX_WEIGHT, Traffic};
 use hamesh_raft::command::RealServerOverride;
@@ -70,21 +70,23 @@ impl ServiceCommand {
 }
 
 fn list(options: &QueryOptions) -> Result<(), Failure> {
-    let services = options.daemon.client()?.status()?.services;
+    let client = options.daemon.client()?;
     if options.json {
-        println!("{}", serde_json::to_string_pretty(&services)?);
+        println!("{}", serde_json::to_string_pretty(&client.status()?.services)?);
         return Ok(());
     }
     let mut table = new_table(["SERVICE", "VIP", "LISTEN", "PROTOCOL", "SCHEDULER", "UP", "QUORUM"]);
-    for ServiceStatus { name, vip, listen, protocol, scheduler, quorum, servers, .. } in services {
-        let up = servers.iter().filter(|server| server.state != ServerState::Down).count();
+    for ServiceStatus { name, vip, listen, protocol, scheduler, quorum, server_counts, .. } in
+        client.summary()?.services
+    {
+        let up = server_counts.up + server_counts.unknown;
         table.add_row([
             name,
             or_dash(vip),
             listen,
             protocol,
             scheduler,
-            format!("{up} of {}", servers.len()),
+            format!("{up} of {}", server_counts.total()),
             yes_no(quorum),
         ]);
     }
@@ -96,7 +98,7 @@ fn show(name: &str, options: &QueryOptions) -> Result<(), Failure> {
     let services = options.daemon.client()?.status()?.services;
     let Some(service) = services.iter().find(|service| service.name == name) else {
         let names = services.iter().map(|service| &service.name);
-        return Err(Failure::new(ErrorCode::NotFound, AdminError::not_found("service", name, names)));
+        return Err(Failure::new(ErrorCode::NotFound, NotFound::new("service", name, names)));
     };
     if options.json {
         println!("{}", serde_json::to_string_pretty(service)?);

@@ -46,7 +46,8 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
     let restart = changed_names([
         ("node.rack", old.node.rack != new.node.rack),
         ("node.listen", old.node.listen != new.node.listen),
-        ("[admin]", old.admin != new.admin),
+        ("admin.socket", old.admin.socket != new.admin.socket),
+        ("admin.metrics", old.admin.metrics != new.admin.metrics),
         ("[lease]", old.lease != new.lease),
         ("ipvs.flush", old.ipvs.flush != new.ipvs.flush),
     ]);
@@ -98,6 +99,7 @@ pub fn sync_group_changed(old: &Config, new: &Config, instance: &str) -> bool {
 /// Describes the reloadable changes, for example as `vip.web added, [notify] changed`.
 pub fn summary(old: &Config, new: &Config) -> String {
     let sections = changed_names([
+        ("[admin]", old.admin != new.admin),
         ("[ipvs]", old.ipvs != new.ipvs),
         ("[notify]", old.notify != new.notify),
         ("[health]", old.health != new.health),

@@ -114,10 +114,12 @@ pub fn load_draft(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
 }
 
 /// Loads only `hamesh.toml`, so that the command line can reach the daemon while the other files are invalid.
+///
+/// The token and the certificate of the API are not read.
 pub fn load_node_settings(path: &Path) -> Result<(NodeConfig, AdminConfig), ConfigErrors> {
     let cx = ParseContext::new(Disk);
     let node = cx.open(path).and_then(|file| toml::parse_node(&file, &cx));
-    cx.finish(|_| node.and_then(|node| Some((node.config?, node.admin))))
+    cx.finish(|_| node.and_then(|node| Some((node.config?, node.admin.config))))
 }
 
 /// Validates a `hamesh.toml`, `cluster.toml` or `keepalived.conf` and returns the warnings.
@@ -163,5 +165,6 @@ fn load_node(file: Option<Arc<SourceFile>>, joining: bool, cx: ParseContext) -> 
             Err(error) => report_unreadable(path, error),
         }
     }
-    cluster.into_config(node.config, node.admin, node.listen.as_ref(), cx)
+    let admin = toml::load_credentials(node.admin, &cx);
+    cluster.into_config(node.config, admin, node.listen.as_ref(), cx)
 }

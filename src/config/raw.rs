@@ -35,7 +35,16 @@ pub struct RawNode {
     pub keepalived_config: Option<Spanned<PathBuf>>,
     pub keepalived_id: Option<String>,
     pub guard: bool,
-    pub admin: AdminConfig,
+    pub admin: RawAdmin,
+}
+
+/// The `[admin]` section, before its credentials are read.
+#[derive(Default)]
+pub struct RawAdmin {
+    pub config: AdminConfig,
+    pub token_file: Option<Spanned<PathBuf>>,
+    /// The paths of the certificate chain and the private key.
+    pub tls_files: Option<Spanned<(PathBuf, PathBuf)>>,
 }
 
 /// The contents of `cluster.toml`, `keepalived.conf` or both.

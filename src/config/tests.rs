@@ -349,6 +349,7 @@ fn format_is_detected_from_contents() {
     }
 }
 
+mod admin;
 mod bfd;
 mod cluster;
 mod convert;

@@ -6,8 +6,7 @@ use super::reload::Reloader;
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
 use super::{data_dir, logging, restart, systemd};
 use crate::api::command_handler::CommandHandler;
-use crate::api::http::HttpServer;
-use crate::api::server::{AdminServer, serve_metrics};
+use crate::api::server::ApiServer;
 use crate::api::status_collector::StatusCollector;
 use crate::api::{host_check, monitor};
 use crate::bfd::Bfd;
@@ -131,8 +130,7 @@ struct Daemon {
     monitor_task: JoinHandle<()>,
     reloader: Arc<Reloader>,
     reload_task: JoinHandle<()>,
-    admin: AdminServer,
-    _metrics: Option<HttpServer>,
+    api: ApiServer,
 }
 
 impl Daemon {
@@ -229,14 +227,8 @@ impl Daemon {
             static_network: Mutex::new(is_director.then(|| StaticNetwork::start(&initial.statics))),
         });
 
-        // Each server has its own thread, so that its clients delay neither Raft nor the other server.
-        let start_thread = |name: &str| thread::spawn(name, pending).context(format!("cannot start the {name} thread"));
-        let admin_thread = start_thread("admin")?;
-        let admin = AdminServer::start(&admin_thread, &initial.admin.socket, collector.clone(), commands)?;
-        let metrics = match initial.admin.metrics {
-            Some(address) => Some(serve_metrics(&start_thread("metrics")?, address, collector)?),
-            None => None,
-        };
+        let admin_thread = thread::spawn("admin", pending).context("cannot start the admin thread")?;
+        let api = ApiServer::start(&admin_thread, collector, commands)?;
         // This must be the last fallible step: exiting with an armed watchdog would reset the machine.
         if let Some(device) = &initial.node.watchdog {
             failover.attach_watchdog(open_watchdog(device)?);
@@ -254,8 +246,7 @@ impl Daemon {
             history: history_task,
             monitor_task,
             reloader,
-            admin,
-            _metrics: metrics,
+            api,
         })
     }
 
@@ -273,7 +264,7 @@ impl Daemon {
                         self.reloader.record(
                             "restart_rejected",
                             Severity::Warning,
-                            format!("rejected a restart: {error}"),
+                            format!("rejected a restart: {}", error.summary()),
                         );
                     }
                 }
@@ -360,7 +351,7 @@ impl Daemon {
     async fn leave_mesh(&mut self) {
         self.history.flush().await;
         self.membership.resign().await;
-        self.admin.shut_down().await;
+        self.api.shut_down().await;
         self.cluster.mesh.close().await;
     }
 }

@@ -52,6 +52,7 @@ pub async fn recover(
         status_cache: Arc::new(Mutex::new(StatusCache {
             requested_at: Instant::now(),
             pending: false,
+            answered: false,
             status: Arc::default(),
         })),
     };
@@ -158,6 +159,8 @@ struct StatusCache {
     requested_at: Instant,
     /// Stays true if the caller is cancelled. `status` is then older than `requested_at`.
     pending: bool,
+    /// Whether `status` is the response to the latest request.
+    answered: bool,
     status: Arc<FailoverStatus>,
 }
 
@@ -168,20 +171,31 @@ impl Failover {
         Ok(self.request(|reply| Command::Reload(config, reply)).await??)
     }
 
-    /// Returns a snapshot that is newer than this call. Concurrent callers share one.
+    /// Returns a snapshot that is newer than this call, or the previous one if the lease thread does not respond.
     pub async fn status(&self) -> Arc<FailoverStatus> {
+        self.refresh_status().await.0
+    }
+
+    /// Like [`Self::status`], but returns `None` instead of an old snapshot.
+    pub async fn current_status(&self) -> Option<Arc<FailoverStatus>> {
+        let (status, is_current) = self.refresh_status().await;
+        is_current.then_some(status)
+    }
+
+    /// Returns a snapshot and whether it is current. Concurrent callers share one.
+    async fn refresh_status(&self) -> (Arc<FailoverStatus>, bool) {
         let called_at = Instant::now();
-        let StatusCache { requested_at, pending, status } = &mut *self.status_cache.lock().await;
+        let StatusCache { requested_at, pending, answered, status } = &mut *self.status_cache.lock().await;
         if *pending || *requested_at <= called_at {
             let instances = u32::try_from(status.director.instances.len()).unwrap_or(u32::MAX);
             sleep_until(*requested_at + MIN_STATUS_INTERVAL + STATUS_INTERVAL_PER_INSTANCE * instances).await;
-            (*requested_at, *pending) = (Instant::now(), true);
+            (*requested_at, *pending, *answered) = (Instant::now(), true, false);
             if let Ok(Ok(snapshot)) = timeout(STATUS_TIMEOUT, self.request(Command::Status)).await {
-                *status = Arc::new(snapshot);
+                (*status, *answered) = (Arc::new(snapshot), true);
             }
             *pending = false;
         }
-        status.clone()
+        (status.clone(), *answered)
     }
 
     /// Returns when the lease thread has run its event loop. Fails if the thread has exited.

@@ -2,7 +2,7 @@
 
 use super::monitor::{Action, Event, HealthChange, HealthMonitor};
 use super::probe;
-use super::status::{NodeNames, ServiceStatus};
+use super::status::{NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use super::target::{CheckReport, CheckResult};
 use crate::bfd::SessionStatus;
 use crate::config::Config;
@@ -75,15 +75,21 @@ impl HealthChecker {
         Ok(Self { monitor, durations, lvs, shutdown })
     }
 
-    /// Returns the state of all services, including the IPVS counters.
-    pub fn status(&self, names: &NodeNames) -> Vec<ServiceStatus> {
+    /// Returns the state of all services, including the IPVS counters. See [`HealthMonitor::status`].
+    pub fn status(&self, names: &NodeNames, servers: bool) -> Vec<ServiceStatus> {
         let stats = self.lvs.status().stats;
-        lock(&self.monitor).status(names, &stats)
+        lock(&self.monitor).status(names, &stats, servers)
     }
 
     /// Returns the durations of the probes that this node has run.
     pub fn durations(&self) -> CheckDurations {
         lock(&self.durations).clone()
+    }
+
+    /// See [`HealthMonitor::service_page`].
+    pub fn service_page(&self, name: &str, query: &ServerQuery, names: &NodeNames) -> Option<ServicePage> {
+        let stats = self.lvs.status().stats;
+        lock(&self.monitor).service_page(name, query, names, &stats)
     }
 
     /// Queues the final notifications of the services with `omega`. Waits for at most one second.

@@ -22,5 +22,7 @@ mod verdict;
 pub use checker::{CheckDurations, HealthChecker, HealthHandles};
 pub use hamesh_gossip::observation::WeightAdjustment;
 pub use monitor::{Action, Event, HealthChange, HealthMonitor};
-pub use status::{NodeNames, ObservationStatus, ServerState, ServerStatus, ServiceStatus};
+pub use status::{
+    NodeNames, ObservationStatus, ServerCounts, ServerQuery, ServerState, ServerStatus, ServicePage, ServiceStatus,
+};
 pub use target::{CheckReport, CheckResult, Target};

@@ -3,7 +3,9 @@
 use super::check_state::CheckState;
 use super::peers::{Facts, FailureReasons, HEARTBEAT_INTERVAL, HEARTBEAT_KEY, Peers};
 use super::policy::{Evaluation, ServerInput, ServicePolicy};
-use super::status::{NodeNames, ObservationStatus, ServerState, ServerStatus, ServiceStatus, describe_override};
+use super::status::{
+    NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage, ServiceStatus, describe_override,
+};
 use super::target::{CheckReport, CheckResult, Target};
 use super::verdict::{Verdict, combine_states, combine_weights};
 use crate::config::{HealthConfig, Probe, RealServerConfig, ServiceConfig};
@@ -412,16 +414,19 @@ impl HealthMonitor {
     /// Combines the results for all targets of a server.
     fn server_input(&self, service: &str, server: &RealServerConfig, ids: &[TargetId]) -> ServerInput {
         let weights: Vec<_> = ids.iter().map(|id| self.target_weight(*id, server.weight)).collect();
-        // A script that no director can run must not keep the server's state unknown.
-        let states = ids.iter().filter_map(|id| match self.verdict(*id).state {
-            None if self.is_unrunnable_script(*id) => None,
-            state => Some(state),
-        });
         ServerInput {
-            state: combine_states(states),
+            state: self.combined_state(ids),
             weight: combine_weights(server.weight, &weights),
             admin_override: self.overrides.get(&(service.to_owned(), server.address)).copied(),
         }
+    }
+
+    fn combined_state(&self, ids: &[TargetId]) -> Option<TargetState> {
+        // A script that no director can run must not keep the server's state unknown.
+        combine_states(ids.iter().filter_map(|id| match self.verdict(*id).state {
+            None if self.is_unrunnable_script(*id) => None,
+            state => Some(state),
+        }))
     }
 
     fn is_unrunnable_script(&self, id: TargetId) -> bool {
@@ -443,41 +448,103 @@ impl HealthMonitor {
     }
 
     /// Returns the state of all services, with their counters taken from `stats`.
-    pub fn status(&self, names: &NodeNames, stats: &TableStats) -> Vec<ServiceStatus> {
-        let reasons = self.peers.failure_reasons();
-        let service_status = |(name, ServiceEntry { service, policy, targets }): (&String, &ServiceEntry)| {
-            let desired = service.listen.first().and_then(|key| self.desired.as_ref()?.get(&service.group())?.get(key));
-            let effective_weight = |address: SocketAddr| Some(desired?.servers.get(&address.into())?.weight);
-            let servers = service.servers.iter().zip(targets).map(|(server, ids)| {
-                let input = self.server_input(name, server, ids);
-                let results = self.results_by_director(ids, &reasons);
-                let checks = || ids.iter().filter_map(|id| self.local_check(*id));
-                let response_time = checks().filter_map(CheckState::response_time).max();
-                let observations = results.iter().map(|(node, results)| ObservationStatus {
-                    director: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
-                    state: results.state(),
-                    weight: (results.state() == ServerState::Up)
-                        .then(|| combine_weights(server.weight, &results.weights)),
-                    reason: results.reason.map(str::to_owned),
-                });
-                ServerStatus {
-                    address: server.address,
-                    weight: input.weight,
-                    state: input.state.or(policy.is_down(server).then_some(TargetState::Down)).into(),
-                    effective_weight: effective_weight(server.address),
-                    admin_override: input.admin_override.map(describe_override),
-                    explanation: self.explain_state(server, ids, &results),
-                    reason: checks().find_map(CheckState::last_error).map(str::to_owned),
-                    response_ms: response_time.map(|time| time.as_secs_f64() * 1000.0),
-                    connections: None,
-                    traffic: None,
-                    observations: observations.collect(),
-                }
-            });
-            let sorry_weight = service.sorry_server.and_then(|(address, _)| effective_weight(address));
-            ServiceStatus::new(name, service, policy.has_quorum(), sorry_weight, servers.collect(), stats)
+    ///
+    /// Without `servers`, the real servers are only counted, which is much cheaper.
+    pub fn status(&self, names: &NodeNames, stats: &TableStats, servers: bool) -> Vec<ServiceStatus> {
+        let reasons = if servers { self.peers.failure_reasons() } else { FailureReasons::default() };
+        let service_status = |(name, entry): (&String, &ServiceEntry)| {
+            let listed = if servers { 0..entry.targets.len() } else { 0..0 };
+            let servers = listed.map(|index| self.server_status(name, entry, index, names, &reasons));
+            self.service_status(name, entry, servers.collect(), stats)
         };
         self.services.iter().map(service_status).collect()
+    }
+
+    /// Returns the service `name` with the real servers that `query` selects, or `None` if there is no such service.
+    pub fn service_page(
+        &self,
+        name: &str,
+        query: &ServerQuery,
+        names: &NodeNames,
+        stats: &TableStats,
+    ) -> Option<ServicePage> {
+        let entry = self.services.get(name)?;
+        let mut matches = Vec::new();
+        for (index, (server, ids)) in entry.service.servers.iter().zip(&entry.targets).enumerate() {
+            let state = self.server_state(entry, index);
+            if query.matches(server.address, state) {
+                let is_reported_down = ids.iter().any(|id| self.is_reported_down(*id));
+                matches.push((state != ServerState::Down, !is_reported_down, index));
+            }
+        }
+        matches.sort_unstable();
+        let reasons = self.peers.failure_reasons();
+        let page = matches.iter().skip(query.offset).take(query.limit);
+        let servers = page.map(|(.., index)| self.server_status(name, entry, *index, names, &reasons)).collect();
+        Some(ServicePage { service: self.service_status(name, entry, servers, stats), matched: matches.len() })
+    }
+
+    fn service_status(
+        &self,
+        name: &str,
+        entry: &ServiceEntry,
+        servers: Vec<ServerStatus>,
+        stats: &TableStats,
+    ) -> ServiceStatus {
+        let ServiceEntry { service, policy, targets } = entry;
+        let counts = (0..targets.len()).map(|index| self.server_state(entry, index)).collect();
+        let sorry_weight = service.sorry_server.and_then(|(address, _)| self.effective_weight(service, address));
+        ServiceStatus::new(name, service, policy.has_quorum(), sorry_weight, counts, servers, stats)
+    }
+
+    fn server_status(
+        &self,
+        service: &str,
+        entry: &ServiceEntry,
+        index: usize,
+        names: &NodeNames,
+        reasons: &FailureReasons<'_>,
+    ) -> ServerStatus {
+        let (server, ids) = (&entry.service.servers[index], &entry.targets[index]);
+        let input = self.server_input(service, server, ids);
+        let results = self.results_by_director(ids, reasons);
+        let checks = || ids.iter().filter_map(|id| self.local_check(*id));
+        let response_time = checks().filter_map(CheckState::response_time).max();
+        let observations = results.iter().map(|(node, results)| ObservationStatus {
+            director: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
+            state: results.state(),
+            weight: (results.state() == ServerState::Up).then(|| combine_weights(server.weight, &results.weights)),
+            reason: results.reason.map(str::to_owned),
+        });
+        ServerStatus {
+            address: server.address,
+            weight: input.weight,
+            state: self.server_state(entry, index),
+            effective_weight: self.effective_weight(&entry.service, server.address),
+            admin_override: input.admin_override.map(describe_override),
+            explanation: self.explain_state(server, ids, &results),
+            reason: checks().find_map(CheckState::last_error).map(str::to_owned),
+            response_ms: response_time.map(|time| time.as_secs_f64() * 1000.0),
+            connections: None,
+            traffic: None,
+            observations: observations.collect(),
+        }
+    }
+
+    fn server_state(&self, entry: &ServiceEntry, index: usize) -> ServerState {
+        let assumed = || entry.policy.is_down(&entry.service.servers[index]).then_some(TargetState::Down);
+        self.combined_state(&entry.targets[index]).or_else(assumed).into()
+    }
+
+    /// Whether any director reports the target as down.
+    fn is_reported_down(&self, id: TargetId) -> bool {
+        self.local_check(id).and_then(CheckState::state) == Some(TargetState::Down)
+            || self.peers.observations(id).any(|(_, observation)| observation.state == TargetState::Down)
+    }
+
+    fn effective_weight(&self, service: &ServiceConfig, address: SocketAddr) -> Option<u32> {
+        let desired = self.desired.as_ref()?.get(&service.group())?.get(service.listen.first()?)?;
+        Some(desired.servers.get(&address.into())?.weight)
     }
 
     fn results_by_director<'a>(

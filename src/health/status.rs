@@ -8,12 +8,13 @@ use hamesh_raft::command::{NodeId, RealServerOverride};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use utoipa::ToSchema;
 
 /// The display names of the cluster's nodes.
 pub type NodeNames = BTreeMap<NodeId, String>;
 
 /// The status of a virtual service.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ServiceStatus {
     /// As in `[service.NAME]`.
     pub name: String,
@@ -31,14 +32,77 @@ pub struct ServiceStatus {
     pub traffic: Option<Traffic>,
     /// The weight of the sorry server while it is in the pool.
     pub sorry_server_weight: Option<u32>,
-    /// The real servers, in configuration order.
+    /// Counts all real servers, however many `servers` lists.
+    pub server_counts: ServerCounts,
+    /// The real servers that were requested. The full status has all of them, in configuration order.
     pub servers: Vec<ServerStatus>,
 }
 
+/// The number of real servers in each state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ServerCounts {
+    /// All checks pass.
+    pub up: usize,
+    /// A check fails.
+    pub down: usize,
+    /// There is no check or no result.
+    pub unknown: usize,
+}
+
+impl ServerCounts {
+    /// The number of real servers.
+    pub fn total(self) -> usize {
+        self.up + self.down + self.unknown
+    }
+}
+
+impl FromIterator<ServerState> for ServerCounts {
+    fn from_iter<I: IntoIterator<Item = ServerState>>(states: I) -> Self {
+        states.into_iter().fold(Self::default(), |mut counts, state| {
+            match state {
+                ServerState::Up => counts.up += 1,
+                ServerState::Down => counts.down += 1,
+                ServerState::Unknown => counts.unknown += 1,
+            }
+            counts
+        })
+    }
+}
+
+/// Selects one page of the real servers of a service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServerQuery {
+    /// Only servers in this state.
+    pub state: Option<ServerState>,
+    /// Only servers whose address and port contain this text.
+    pub search: String,
+    /// The number of matching servers to skip.
+    pub offset: usize,
+    /// The maximum number of servers.
+    pub limit: usize,
+}
+
+impl ServerQuery {
+    pub(super) fn matches(&self, address: SocketAddr, state: ServerState) -> bool {
+        self.state.is_none_or(|wanted| wanted == state)
+            && (self.search.is_empty() || address.to_string().contains(&self.search))
+    }
+}
+
+/// A service with one page of its real servers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ServicePage {
+    /// Lists the servers that are down first, then those that any director reports as down, then the others.
+    pub service: ServiceStatus,
+    /// The number of matching servers on all pages.
+    pub matched: usize,
+}
+
 /// The status of a real server within one service.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ServerStatus {
     /// The address and port.
+    #[schema(value_type = String)]
     pub address: SocketAddr,
     /// The configured weight, adjusted by the checks.
     pub weight: u32,
@@ -64,7 +128,7 @@ pub struct ServerStatus {
 }
 
 /// One director's result for a real server.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ObservationStatus {
     /// The director's name.
     pub director: String,
@@ -77,7 +141,7 @@ pub struct ObservationStatus {
 }
 
 /// The health of a real server.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum ServerState {
@@ -106,6 +170,7 @@ impl ServiceStatus {
         service: &ServiceConfig,
         quorum: bool,
         sorry_server_weight: Option<u32>,
+        server_counts: ServerCounts,
         mut servers: Vec<ServerStatus>,
         stats: &TableStats,
     ) -> Self {
@@ -132,6 +197,7 @@ impl ServiceStatus {
             quorum,
             traffic: total,
             sorry_server_weight,
+            server_counts,
             servers,
         }
     }

@@ -67,11 +67,12 @@ pub enum TrackState {
 }
 
 /// A tracked object and its effect on one instance.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TrackStatus {
     /// The type and name, such as `script web` or `interface eth1`.
     pub object: String,
-    /// The current state.
+    /// `unknown`, `up`, `down`, or the number in a tracked file.
+    #[schema(value_type = Value)]
     pub state: TrackState,
     /// The amount that the object currently adds to the priority.
     pub priority_delta: i64,

@@ -1,5 +1,6 @@
 //! The types of a validated configuration, independent of the file format.
 
+mod admin;
 mod bfd;
 mod check;
 mod instance;
@@ -11,4 +12,6 @@ mod service;
 mod tls;
 mod track;
 
-pub use self::{bfd::*, check::*, instance::*, lease::*, node::*, notify::*, root::*, service::*, tls::*, track::*};
+pub use self::{
+    admin::*, bfd::*, check::*, instance::*, lease::*, node::*, notify::*, root::*, service::*, tls::*, track::*,
+};

@@ -48,21 +48,6 @@ impl NodeConfig {
     }
 }
 
-/// The `[admin]` section.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AdminConfig {
-    /// The Unix socket of the admin API.
-    pub socket: PathBuf,
-    /// The address of the Prometheus endpoint, if enabled.
-    pub metrics: Option<SocketAddr>,
-}
-
-impl Default for AdminConfig {
-    fn default() -> Self {
-        Self { socket: "/run/hamesh/hamesh.sock".into(), metrics: None }
-    }
-}
-
 /// Settings that a node applies at startup and that never fail over (`[static.NODE]`, keepalived's `static_*`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StaticConfig {

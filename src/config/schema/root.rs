@@ -1,9 +1,10 @@
 //! The top-level [`Config`] type.
 
+use super::admin::AdminConfig;
 use super::bfd::BfdConfig;
 use super::instance::{InstanceConfig, SyncGroup};
 use super::lease::LeaseProfile;
-use super::node::{AdminConfig, NodeConfig, StaticConfig};
+use super::node::{NodeConfig, StaticConfig};
 use super::notify::NotifyConfig;
 use super::service::{HealthConfig, IpvsConfig, ServiceConfig};
 use super::track::{TrackScript, UpDownDelays};

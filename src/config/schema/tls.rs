@@ -1,4 +1,4 @@
-//! The TLS settings, certificates and keys of HTTPS checks.
+//! The TLS settings, certificates and keys of HTTPS checks and the API.
 
 use crate::config::source::FileSource;
 use rustls::RootCertStore;
@@ -69,15 +69,25 @@ impl TlsConfig {
             material.roots = Some(roots);
         }
         if let Some((chain_path, key_path)) = &files.client {
-            let chain = read_certificates(chain_path, source)?;
-            let key = source.read(key_path).map_err(pem::Error::Io).and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
-            let key = key.map_err(|error| TlsError::PrivateKey(key_path.clone(), error))?;
-            CertifiedKey::from_der(chain.clone(), key.clone_key(), &ring::default_provider())
-                .map_err(|error| TlsError::InvalidKeyPair(chain_path.clone(), key_path.clone(), error))?;
-            material.client = Some((chain, key));
+            let (certified, key) = read_key_pair(chain_path, key_path, source)?;
+            material.client = Some((certified.cert, key));
         }
         Ok(Self { server_name, files, material: Arc::new(material) })
     }
+}
+
+/// Reads a certificate chain and its private key from PEM files, and checks that they match.
+pub(crate) fn read_key_pair(
+    chain_path: &Path,
+    key_path: &Path,
+    source: &dyn FileSource,
+) -> Result<(CertifiedKey, PrivateKeyDer<'static>), TlsError> {
+    let chain = read_certificates(chain_path, source)?;
+    let key = source.read(key_path).map_err(pem::Error::Io).and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
+    let key = key.map_err(|error| TlsError::PrivateKey(key_path.to_owned(), error))?;
+    let certified = CertifiedKey::from_der(chain, key.clone_key(), &ring::default_provider())
+        .map_err(|error| TlsError::InvalidKeyPair(chain_path.to_owned(), key_path.to_owned(), error))?;
+    Ok((certified, key))
 }
 
 fn read_certificates(path: &Path, source: &dyn FileSource) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -1,5 +1,6 @@
 //! The parser for `hamesh.toml` and `cluster.toml`.
 
+mod admin;
 mod check;
 mod cluster;
 mod instance;
@@ -9,5 +10,6 @@ mod reader;
 mod service;
 mod track;
 
+pub use admin::load_credentials;
 pub use cluster::parse_cluster;
 pub use node::parse_node;

@@ -1,16 +1,15 @@
 //! Reads `hamesh.toml`.
 
-use super::reader::{Section, Value, read_document};
+use super::admin::read_admin;
+use super::reader::{Section, read_document};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
-use crate::config::raw::RawNode;
-use crate::config::schema::{AdminConfig, DEFAULT_DATA_DIR, DEFAULT_RACK, NodeConfig};
+use crate::config::raw::{RawAdmin, RawNode};
+use crate::config::schema::{DEFAULT_DATA_DIR, DEFAULT_RACK, NodeConfig};
 use crate::config::source::SourceFile;
 use hamesh_raft::command::Role;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The size of `sun_path` without the terminating NUL.
-const MAX_SOCKET_PATH_LEN: usize = 107;
 /// The maximum length of a DNS label (RFC 1035 section 2.3.4).
 const MAX_NAME_LEN: usize = 63;
 const ROLES: [(&str, Role); 2] = [("director", Role::Director), ("witness", Role::Witness)];
@@ -24,7 +23,7 @@ pub fn parse_node(file: &Arc<SourceFile>, cx: &ParseContext) -> Option<RawNode> 
     })?
 }
 
-fn read_node(node: &Section<'_>, admin: AdminConfig) -> RawNode {
+fn read_node(node: &Section<'_>, admin: RawAdmin) -> RawNode {
     let (name, listen) = (read_name(node), read_listen(node));
     let rack = node.string("rack").unwrap_or_else(|| DEFAULT_RACK.into());
     let role = node.choice("role", &ROLES).unwrap_or(Role::Director);
@@ -37,19 +36,6 @@ fn read_node(node: &Section<'_>, admin: AdminConfig) -> RawNode {
     let [cluster, keepalived_config] = ["cluster", "keepalived_config"].map(|key| node.get(key)?.path());
     let keepalived_id = node.string("keepalived_id");
     RawNode { span: node.span.clone(), config, role, listen, cluster, keepalived_config, keepalived_id, guard, admin }
-}
-
-fn read_admin(section: &Section<'_>) -> AdminConfig {
-    let metrics = section.get("metrics").and_then(|value| value.parse("an address and port", "127.0.0.1:9746"));
-    let mut admin = AdminConfig { metrics: metrics.map(|address| address.value), ..AdminConfig::default() };
-    if let Some(Spanned { value: path, span }) = section.get("socket").and_then(Value::string) {
-        if !(1..=MAX_SOCKET_PATH_LEN).contains(&path.len()) {
-            let message = format!("the socket path must have 1 to {MAX_SOCKET_PATH_LEN} bytes, but has {}", path.len());
-            section.cx.error(&span, message);
-        }
-        admin.socket = span.file.resolve(&path);
-    }
-    admin
 }
 
 fn read_name(section: &Section<'_>) -> Option<String> {

@@ -121,7 +121,7 @@ impl Cluster {
     /// Servers are numbered from 1.
     fn server_status(&self, node: u64, server: usize) -> ServerStatus {
         let names = (1..=9).map(|id| (NodeId(id), format!("lb{id}"))).collect();
-        self.monitors[&NodeId(node)].status(&names, &BTreeMap::new())[0].servers[server - 1].clone()
+        self.monitors[&NodeId(node)].status(&names, &BTreeMap::new(), true)[0].servers[server - 1].clone()
     }
 }
 
@@ -394,7 +394,7 @@ fn drained_server_is_removed_after_timeout() {
     assert_eq!(cluster.weight(1, 2), Some(0));
     cluster.run_for(2 * SECOND, |_, _| true);
     assert_eq!(cluster.weight(1, 2), None, "the drain timeout has passed");
-    let status = cluster.monitors[&NodeId(1)].status(&NodeNames::new(), &BTreeMap::new());
+    let status = cluster.monitors[&NodeId(1)].status(&NodeNames::new(), &BTreeMap::new(), true);
     assert_eq!(status[0].servers[1].admin_override.as_deref(), Some("drained"));
     cluster.event(NodeId(1), Event::Overrides(Overrides::new()), &|_, _| true);
     assert_eq!(cluster.weight(1, 2), Some(1));
@@ -495,7 +495,7 @@ fn status_lists_result_of_each_director() {
     let mut cluster = Cluster::new(3, 2, 0);
     cluster.run_for(6 * SECOND, |node, server| node != NodeId(1) || server != 2);
     let names = [(NodeId(1), "lb1".to_owned()), (NodeId(2), "lb2".to_owned())].into();
-    let status = cluster.monitors[&NodeId(1)].status(&names, &BTreeMap::new());
+    let status = cluster.monitors[&NodeId(1)].status(&names, &BTreeMap::new(), true);
     let server = &status[0].servers[1];
     assert_eq!((server.state, server.reason.as_deref()), (ServerState::Down, Some("refused")));
     let results: Vec<_> = server.observations.iter().map(|result| (&*result.director, result.state)).collect();
@@ -534,7 +534,7 @@ fn bfd_result_applies_immediately_without_probe() {
     assert_eq!(handle(&mut monitor, 0, Event::HeldInstances(BTreeSet::new())), 2, "servers start as up");
     handle(&mut monitor, 10, session("one", true));
     assert_eq!(handle(&mut monitor, 500, session("two", false)), 1);
-    let status = &monitor.status(&NodeNames::new(), &BTreeMap::new())[0].servers;
+    let status = &monitor.status(&NodeNames::new(), &BTreeMap::new(), true)[0].servers;
     assert_eq!((status[0].state, status[1].state), (ServerState::Up, ServerState::Down));
     assert_eq!(status[1].reason.as_deref(), Some("expired"));
     for step in 1..20 {

@@ -208,7 +208,7 @@ pub enum Checksum {
 }
 
 /// Counters since a service or server was added. The kernel updates them every two seconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Traffic {
     /// Connections scheduled.
     pub connections: u64,
@@ -223,7 +223,7 @@ pub struct Traffic {
 }
 
 /// The current connections of a real server.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Connections {
     /// Established.
     pub active: u32,

@@ -1,0 +1,128 @@
+//! The route that changes the cluster, and the record of its use.
+
+use super::context::{Api, NoParameters};
+use crate::api::access::Peer;
+use crate::api::command::{AdminCommand, CommandResponse};
+use crate::api::command_handler::AdminError;
+use crate::api::error::{ApiError, ErrorResponse};
+use crate::api::http::Connection;
+use crate::config::Config;
+use crate::history::{EventKind, NewEvent, Severity};
+use axum::extract::{FromRequestParts, Query, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode};
+use axum::{Extension, Json};
+use chrono::Utc;
+use serde::Serialize;
+use tokio::task::spawn_blocking;
+use utoipa::ToSchema;
+
+/// The permissions of a request.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Access {
+    /// Whether a request with the same credentials may send commands.
+    write: bool,
+    /// Whether the right bearer token would permit commands on this listener.
+    token_accepted: bool,
+}
+
+/// Reports whether this client may send commands. A wrong token is not an error here.
+#[utoipa::path(
+    get,
+    path = "/v1/access",
+    security((), ("token" = [])),
+    responses((status = OK, description = "The permissions", body = Access))
+)]
+pub(super) async fn get_access(
+    State(api): State<Api>,
+    Extension(peer): Extension<Peer>,
+    _: Query<NoParameters>,
+    headers: HeaderMap,
+) -> Json<Access> {
+    let token = &api.config().admin.token;
+    let write = peer.authorize_command(&headers, token.as_ref()).is_ok();
+    Json(Access { write, token_accepted: peer.accepts_token(token.as_ref()) })
+}
+
+/// A client that may send commands. The request is rejected before its body is read otherwise.
+pub(super) struct Operator(Peer);
+
+impl FromRequestParts<Api> for Operator {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(request: &mut Parts, api: &Api) -> Result<Self, ApiError> {
+        let unknown = || ApiError::new(StatusCode::FORBIDDEN, "the client is unknown");
+        let peer = *request.extensions.get::<Peer>().ok_or_else(unknown)?;
+        peer.authorize_command(&request.headers, api.config().admin.token.as_ref())?;
+        Ok(Self(peer))
+    }
+}
+
+/// Executes a command, and responds once it has taken effect.
+#[utoipa::path(
+    post,
+    path = "/v1/commands",
+    security(("token" = [])),
+    request_body = AdminCommand,
+    responses(
+        (status = OK, description = "The command has taken effect", body = CommandResponse),
+        (status = SERVICE_UNAVAILABLE, description = "There is no quorum", body = ErrorResponse),
+        (status = GATEWAY_TIMEOUT, description = "Accepted, but not complete in time", body = ErrorResponse),
+    )
+)]
+pub(super) async fn send_command(
+    State(api): State<Api>,
+    Operator(peer): Operator,
+    Extension(connection): Extension<Connection>,
+    _: Query<NoParameters>,
+    Json(command): Json<AdminCommand>,
+) -> Result<Json<CommandResponse>, ApiError> {
+    // A new member can obtain the CA key. Unlike the API token, that access could never be revoked.
+    if matches!((&command, peer), (AdminCommand::CreateToken { .. }, Peer::Tcp { .. })) {
+        let reason = "join tokens are not available over TCP. Run `hamesh token` on a node";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    }
+    let _exemption = connection.exempt();
+    // In a task of its own, the command is completed and recorded even if the client disconnects.
+    match tokio::spawn(execute_and_record(api, peer, command)).await {
+        Ok(Ok(output)) => Ok(Json(CommandResponse { output })),
+        Ok(Err(error)) => Err(ApiError::new(error.status(), error)),
+        Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error)),
+    }
+}
+
+async fn execute_and_record(api: Api, peer: Peer, command: AdminCommand) -> Result<String, AdminError> {
+    let (received, sender) = (Utc::now(), spawn_blocking(move || peer.look_up_name()));
+    tracing::info!(command = command.to_string(), "command received");
+    let result = api.commands.execute(command.clone()).await;
+    let sender = sender.await.unwrap_or_default();
+    // The time of receipt places the command before the events that it causes.
+    api.history().record(describe(&command, &sender, &result, &api.config()).at(received));
+    result
+}
+
+fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminError>, config: &Config) -> NewEvent {
+    let (code, severity, outcome) = match result {
+        // The output is the secret.
+        Ok(_) if matches!(command, AdminCommand::CreateToken { .. }) => {
+            ("command_succeeded", Severity::Info, "created a join token".to_owned())
+        }
+        Ok(output) => ("command_succeeded", Severity::Info, output.clone()),
+        Err(error) => ("command_failed", Severity::Warning, format!("failed: {error}")),
+    };
+    let local = &config.node.name;
+    let (subject, vips) = match command {
+        AdminCommand::MoveVip { vip, .. } | AdminCommand::UnpinVip { vip } => {
+            (vip, config.instances_of(config.group_of(vip)))
+        }
+        AdminCommand::DrainNode { node } | AdminCommand::UndrainNode { node } | AdminCommand::RemoveNode { node } => {
+            (node, Vec::new())
+        }
+        AdminCommand::OverrideServer { service, .. } => {
+            (service, Vec::from_iter(config.services.get(service).and_then(|service| service.vip.clone())))
+        }
+        AdminCommand::CreateToken { .. } | AdminCommand::Reload => (local, Vec::new()),
+    };
+    let message = format!("{sender} ran `{command}` on {local}: {outcome}");
+    NewEvent::new(EventKind::Command, code, severity, subject, message).with_vips(vips)
+}

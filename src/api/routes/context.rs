@@ -1,0 +1,58 @@
+//! The state that the handlers of one listener share.
+
+use crate::api::command_handler::CommandHandler;
+use crate::api::error::NotFound;
+use crate::api::renderer::Renderer;
+use crate::api::status_collector::StatusCollector;
+use crate::config::Config;
+use crate::director::PeerLinkState;
+use crate::history::History;
+use serde::Deserialize;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+#[derive(Clone)]
+pub(in crate::api) struct Api {
+    pub collector: Arc<StatusCollector>,
+    pub commands: Arc<CommandHandler>,
+    /// Renders the two pages that list every real server. The listeners share it.
+    pub listings: Renderer,
+    /// Renders only `/readyz`, which thus never waits for another page. The listeners share it.
+    pub readiness: Renderer,
+    /// Renders all other pages. Each listener has its own, so that TCP clients cannot delay the command line.
+    pub summaries: Renderer,
+    /// Has a permit for each event stream that can still be opened.
+    pub streams: Arc<Semaphore>,
+}
+
+impl Api {
+    pub(super) fn config(&self) -> Arc<Config> {
+        self.collector.config.borrow().clone()
+    }
+
+    pub(super) fn history(&self) -> &History {
+        &self.collector.history
+    }
+
+    /// Succeeds if this node or another one has a VIP of this name. This is much cheaper than a status.
+    pub(super) fn find_vip(&self, name: &str) -> Result<(), NotFound> {
+        let (config, state) = (self.config(), self.collector.raft.view().borrow().state.clone());
+        let is_remote = |name: &str| !config.instances.contains_key(name) && !config.sync_groups.contains_key(name);
+        let key = format!("{}{name}", PeerLinkState::KEY_PREFIX);
+        let is_gossiped = || self.collector.facts.borrow().values().any(|facts| facts.values.contains_key(&key));
+        if config.instances.contains_key(name) || (state.groups.contains_key(name) && is_remote(name)) || is_gossiped()
+        {
+            return Ok(());
+        }
+        Err(NotFound::new(
+            "VIP",
+            name,
+            config.instances.keys().chain(state.groups.keys().filter(|name| is_remote(name))),
+        ))
+    }
+}
+
+/// As the query of a handler, this rejects all parameters.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NoParameters {}

@@ -1,0 +1,70 @@
+//! The listeners and credentials of the API.
+
+use ring::digest::{SHA256, digest};
+use rustls::sign::CertifiedKey;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use subtle::ConstantTimeEq;
+
+/// The default of `admin.metrics`.
+pub const DEFAULT_API_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9746);
+
+/// The `[admin]` section.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AdminConfig {
+    /// The Unix socket of the API.
+    pub socket: PathBuf,
+    /// The address of the TCP listener, unless it is disabled.
+    pub metrics: Option<SocketAddr>,
+    /// Permits commands over TCP.
+    pub token: Option<ApiToken>,
+    /// If set, the TCP listener serves only HTTPS.
+    pub certificate: Option<ServerCertificate>,
+}
+
+impl Default for AdminConfig {
+    fn default() -> Self {
+        let socket = "/run/hamesh/hamesh.sock".into();
+        Self { socket, metrics: Some(DEFAULT_API_ADDRESS), token: None, certificate: None }
+    }
+}
+
+/// A bearer token (RFC 6750). Only its SHA-256 hash is kept.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ApiToken(Vec<u8>);
+
+impl ApiToken {
+    /// The API does not limit the number of attempts, so a token must be too long to guess.
+    pub const MIN_LEN: usize = 16;
+
+    /// Returns `None` unless `text` consists of at least [`Self::MIN_LEN`] visible ASCII characters.
+    pub fn new(text: &str) -> Option<Self> {
+        let is_valid = text.len() >= Self::MIN_LEN && text.bytes().all(|byte| byte.is_ascii_graphic());
+        is_valid.then(|| Self(digest(&SHA256, text.as_bytes()).as_ref().to_vec()))
+    }
+
+    /// Compares in constant time.
+    pub fn matches(&self, presented: &str) -> bool {
+        self.0.ct_eq(digest(&SHA256, presented.as_bytes()).as_ref()).into()
+    }
+}
+
+impl fmt::Debug for ApiToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ApiToken").finish_non_exhaustive()
+    }
+}
+
+/// A certificate chain with the matching private key.
+#[derive(Clone, Debug)]
+pub struct ServerCertificate(pub Arc<CertifiedKey>);
+
+impl PartialEq for ServerCertificate {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.cert == other.0.cert
+    }
+}
+
+impl Eq for ServerCertificate {}

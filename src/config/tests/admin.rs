@@ -1,0 +1,72 @@
+//! The `[admin]` section, and diagnostics that the API may show.
+
+use super::*;
+
+const TOKEN: &str = "0123456789abcdef";
+
+fn node(admin: &str) -> String {
+    format!("{NODE}[admin]\n{admin}")
+}
+
+#[test]
+fn tcp_listener_is_on_loopback_unless_disabled() {
+    let address = |admin| load_files(&[("hamesh.toml", &node(admin)), ("cluster.toml", WEB)]).admin.metrics;
+    assert_eq!(address(""), "127.0.0.1:9746".parse().ok());
+    assert_eq!(address("metrics = false"), None);
+    assert_eq!(address("metrics = '0.0.0.0:80'"), "0.0.0.0:80".parse().ok());
+}
+
+#[test]
+fn token_off_loopback_needs_tls() {
+    let tls = rcgen::generate_simple_self_signed(["lb1".to_owned()]).unwrap();
+    let (certificate, key) = (tls.cert.pem(), tls.signing_key.serialize_pem());
+    let check = |admin: &str| {
+        let node = node(&format!("token_file = 'token'\n{admin}"));
+        diagnostics(&[
+            ("hamesh.toml", &node),
+            ("cluster.toml", WEB),
+            ("token", TOKEN),
+            ("c", &certificate),
+            ("k", &key),
+        ])
+    };
+    assert_eq!(check("metrics = '[::1]:80'"), "");
+    assert_eq!(check("metrics = '[::]:80'\ntls = { certificate = 'c', key = 'k' }"), "");
+    assert!(check("metrics = '[::]:80'").contains("needs `admin.tls`, because [::]:80 is not a loopback address"));
+    assert!(check("tls = { certificate = 'c', key = 'c' }").contains("cannot read a private key from c"));
+    assert!(check("tls = { certificate = 'c' }").contains("`admin.tls` needs `key`"));
+}
+
+#[test]
+fn token_must_be_long_and_match_exactly() {
+    let node = node("token_file = 'token'");
+    let config = load_files(&[("hamesh.toml", &node), ("cluster.toml", WEB), ("token", &format!("{TOKEN}\n"))]);
+    let token = config.admin.token.unwrap();
+    assert!(token.matches(TOKEN) && !token.matches(&TOKEN[..15]) && !token.matches(""));
+    for invalid in ["", "short", "two lines of text\nare not a token"] {
+        let errors = diagnostics(&[("hamesh.toml", &node), ("cluster.toml", WEB), ("token", invalid)]);
+        assert!(errors.contains("at least 16 visible ASCII characters"), "{errors}");
+    }
+}
+
+#[test]
+fn command_line_does_not_need_the_credentials() {
+    let node = node("token_file = 'missing'\ntls = { certificate = 'missing', key = 'missing' }");
+    in_temp_dir(&[("hamesh.toml", &node)], |dir| load_node_settings(&dir.join("hamesh.toml")).unwrap());
+}
+
+#[test]
+fn summary_of_a_diagnostic_reveals_no_password() {
+    for line in ["auth_pass hunter2hunter2", "auth_pas hunter2", "auth_pass=hunter2", "auth_pass\nhunter2"] {
+        let text = format!(
+            "vrrp_instance web {{\ninterface eth0\nvirtual_router_id 1\nvirtual_ipaddress {{\n10.0.0.1\n}}\n\
+             authentication {{\nauth_type PASS\n{line}\n}}\n}}\n"
+        );
+        let (result, _) = in_temp_dir(&[("k.conf", &text)], |dir| check(&dir.join("k.conf"), None));
+        let found = result.unwrap_or_else(|errors| errors.iter().cloned().collect());
+        assert!(found.iter().any(|diagnostic| diagnostic.to_string().contains("hunter2")), "{line}");
+        for summary in found.iter().map(Diagnostic::summary) {
+            assert!(summary.contains("k.conf:") && !summary.contains("hunter2"), "{summary}");
+        }
+    }
+}
