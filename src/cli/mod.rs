@@ -2,6 +2,7 @@
 
 mod client;
 mod config;
+mod events;
 mod exit;
 mod generate;
 mod guard;
@@ -69,6 +70,12 @@ enum Command {
   hamesh status
   hamesh status --json | jq -r '.vips[].holder'")]
     Status(options::QueryOptions),
+    /// Show the history of the cluster: failovers with their causes, faults, reloads and commands.
+    #[command(after_help = "Examples:
+  hamesh events --since 1h
+  hamesh events --vip web --follow
+  hamesh events --json | jq 'select(.transfer)'")]
+    Events(events::EventsArgs),
     /// Reload this node's configuration. If it is invalid, the running configuration stays in effect.
     #[command(after_help = "Examples:\n  hamesh reload")]
     Reload(options::DaemonOptions),
@@ -129,6 +136,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         }
         Command::Guard(args) => args.run()?,
         Command::Status(options) => return status::run(&options),
+        Command::Events(args) => args.run()?,
         Command::Reload(daemon) => daemon.client()?.execute(&AdminCommand::Reload)?,
         Command::Service(command) => command.run()?,
         Command::Vip(command) => command.run()?,
