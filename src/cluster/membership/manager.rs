@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -133,7 +134,9 @@ impl MembershipManager {
     }
 
     async fn execute(&self, action: &Action, cluster: &ClusterSnapshot) {
-        let name = |node: &NodeId| cluster.view.state.node_name(*node);
+        let state = &cluster.view.state;
+        let name =
+            |node: &NodeId| if state.was_removed(*node) { "a removed node".to_owned() } else { state.node_name(*node) };
         let (change, nodes) = match action {
             Action::AddLearner(node) => ("add-learner", name(node)),
             Action::RemoveLearner(node) => ("remove-learner", name(node)),
@@ -142,6 +145,7 @@ impl MembershipManager {
         };
         tracing::info!(%change, %nodes, "changing Raft membership");
         if let Err(error) = self.try_execute(action, cluster).await {
+            let error = if error.is::<Elapsed>() { "timed out".into() } else { error };
             tracing::warn!(%change, %nodes, %error, "Raft membership change failed");
         }
     }
