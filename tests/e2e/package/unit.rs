@@ -17,6 +17,7 @@ pub fn cases() -> Vec<TestCase> {
     vec![
         case("permanent_error_fails_the_unit_once", permanent_error_fails_the_unit_once),
         case("crash_and_transient_error_restart_the_daemon", crash_and_transient_error_restart_the_daemon),
+        case("journal_has_priorities_and_no_second_timestamp", journal_has_priorities),
         case("watchdog_restarts_a_hung_lease_thread", watchdog_restarts_a_hung_lease_thread).needs(&["perl"]),
         case("watchdog_spares_slow_scripts_and_a_restart_in_place", watchdog_spares_a_healthy_daemon),
         case("unprivileged_witness_decides_a_failover", unprivileged_witness_decides_a_failover),
@@ -79,6 +80,37 @@ fn crash_and_transient_error_restart_the_daemon(lab: &Fixture) -> Result<()> {
     lb1.bash(&format!("ip address add {address}"))?;
     wait_for("readiness", || ensure_property(&lb1, "ActiveState", "active"))?;
     lab.wait_owner("lb1")
+}
+
+fn journal_has_priorities(lab: &Fixture) -> Result<()> {
+    let [lb1] = lab.install(["lb1"])?;
+    let wait_logged = |priority: &str, phrases: &[&str]| {
+        let command = format!("journalctl --quiet --output=cat --unit=hamesh --priority={priority}..{priority}");
+        wait_for("the journal", || {
+            lb1.bash(&command).and_then(|lines| ensure_contains(&lines, phrases).map(|()| lines))
+        })
+    };
+    // The first line of this error has its summary, and later lines quote the file.
+    configure(&lb1, "director", "at_start = 1")?;
+    lb1.bash("! systemctl start hamesh")?;
+    wait_logged("err", &["hamesh: ", "| at_start = 1"])?;
+
+    configure(&lb1, "director", "")?;
+    init_cluster(&lb1)?;
+    lab.wait_owner("lb1")?;
+    configure(&lb1, "director", "at_reload = 1")?;
+    lb1.bash(
+        "systemctl kill --signal=HUP --kill-who=main hamesh; systemctl kill --signal=USR1 --kill-who=main hamesh",
+    )?;
+    wait_logged("err", &["\nERROR reload rejected", "| at_reload = 1"])?;
+    wait_logged("warning", &["\n WARN SIGUSR1 ignored"])?;
+    let info = wait_logged("info", &["\n INFO group claimed group=web"])?;
+    ensure!(["WARN", "ERROR", "<6>", " | "].iter().all(|text| !info.contains(text)), "wrong priority:\n{info}");
+
+    configure(&lb1, "director", "")?;
+    lb1.write("/etc/systemd/system/hamesh.service.d/json.conf", "[Service]\nEnvironment=HAMESH_LOG_FORMAT=json\n")?;
+    lb1.bash("systemctl daemon-reload; systemctl restart hamesh; systemctl kill --signal=USR1 --kill-who=main hamesh")?;
+    wait_logged("warning", &[r#""level":"WARN","message":"SIGUSR1 ignored"#]).map(drop)
 }
 
 fn watchdog_restarts_a_hung_lease_thread(lab: &Fixture) -> Result<()> {
