@@ -2,7 +2,7 @@
 
 use crate::bfd::SessionStatus;
 use crate::failover::FailoverStatus;
-use crate::health::ServiceStatus;
+use crate::health::{CheckDurations, ServiceStatus};
 use crate::history::{Problem, Severity};
 use crate::track::TrackStatus;
 use crate::vrrp::router::StateKind;
@@ -189,5 +189,7 @@ pub struct LocalMetrics {
     pub node_certificate_expiry: WallTime,
     pub ca_certificate_expiry: WallTime,
     pub ipvs_repairs: u64,
+    pub reload_rejected: bool,
+    pub check_durations: CheckDurations,
     pub failover: Arc<FailoverStatus>,
 }

@@ -45,6 +45,8 @@ pub struct StatusCollector {
     pub trackers: TrackHandle,
     pub bfd: watch::Receiver<Vec<SessionStatus>>,
     pub host_findings: watch::Receiver<BTreeSet<Finding>>,
+    /// Whether the last reload failed.
+    pub reload_rejected: watch::Receiver<bool>,
     pub history: History,
 }
 
@@ -78,6 +80,8 @@ impl StatusCollector {
                 node_certificate_expiry: expires_at(&self.identity.certificate.get()).unwrap_or_default(),
                 ca_certificate_expiry: expires_at(&self.identity.ca).unwrap_or_default(),
                 ipvs_repairs: self.lvs.status().repaired,
+                reload_rejected: *self.reload_rejected.borrow(),
+                check_durations: self.health.as_ref().map(HealthChecker::durations).unwrap_or_default(),
                 failover: snapshot.failover.clone(),
             },
             problems,

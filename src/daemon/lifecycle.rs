@@ -190,6 +190,7 @@ impl Daemon {
             host_check::start(config.clone(), findings_sender).context("cannot start the host-check thread")?;
         }
 
+        let (rejected, reload_rejected) = watch::channel(false);
         let collector = Arc::new(StatusCollector {
             identity: cluster.identity.clone(),
             config: config.clone(),
@@ -202,6 +203,7 @@ impl Daemon {
             trackers,
             bfd: bfd.status(),
             host_findings,
+            reload_rejected,
             history: history.clone(),
         });
         let monitor_task = history_task.runtime().spawn(monitor::run(collector.clone()));
@@ -216,6 +218,7 @@ impl Daemon {
         let reloader = Arc::new(Reloader {
             file: config_file.to_owned(),
             config: config_sender,
+            rejected,
             node: cluster.node,
             view: cluster.raft.view(),
             gossip: cluster.gossip.clone(),

@@ -53,6 +53,8 @@ pub struct Reloader {
     pub file: PathBuf,
     /// Publishes the configuration in effect.
     pub config: watch::Sender<Arc<Config>>,
+    /// Publishes whether the last reload failed.
+    pub rejected: watch::Sender<bool>,
     pub node: NodeId,
     pub view: watch::Receiver<ClusterView>,
     pub gossip: Gossip,
@@ -75,6 +77,7 @@ impl Reloader {
                 else => return,
             };
             let result = self.reload().await;
+            self.rejected.send_replace(result.is_err());
             match &result {
                 Ok(changes) => {
                     tracing::info!(changes, "configuration reloaded");

@@ -441,3 +441,52 @@ fn session_is_resumed_only_if_its_groups_are_still_configured() {
     );
     assert_eq!([resumed(&joined, &["a"]), resumed(&separate, &["both"]), resumed(&separate, &["a", "c"])], [None; 3]);
 }
+
+/// Runs a director that is granted its group only at the end. `before_grant` receives it and a member's advertisement.
+fn failovers_after(before_grant: impl FnOnce(&mut Fixture, &dyn Fn(u8, u8) -> Event)) -> FailoverDurations {
+    let cluster = vip("a", 1, &[1]);
+    let codec = config(&cluster).instances["a"].advert_format();
+    let advert = |host, priority| {
+        let header = IpHeader { source: address(host), destination: [224, 0, 0, 18].into(), ttl: 255 };
+        let payload = codec.encode(priority, header.source, header.destination);
+        Event::Packet(VrrpPacket { interface: "eth0".into(), header, ah_ip_header: None, payload })
+    };
+    let member = r#"{"interface": "eth0", "up": true, "address": "10.0.0.77", "mac": null, "reachability": "holder"}"#;
+    let facts = BTreeMap::from([("lan/a".to_owned(), member.to_owned())]);
+    let mut test = Fixture::new(&cluster);
+    test.commit(&Command::Drain { node: NODE, drained: true });
+    test.send(Event::Peers(PeerLinks::from_gossip([(NodeId(2), &facts)].into_iter())));
+    before_grant(&mut test, &advert);
+    test.commit(&Command::Drain { node: NODE, drained: false });
+    let sid = test.state.candidate_on("a", NODE).unwrap();
+    test.commit(&Command::Grant { grants: vec![("a".into(), sid)] });
+    test.send(Event::Tick);
+    assert_eq!(test.status("a").transitions, TransitionCounts { backup: 1, master: 1, fault: 0 });
+    test.director.status(test.now).failovers
+}
+
+#[test]
+fn failover_is_timed_from_the_last_packet_of_a_member() {
+    // Each event is followed by six seconds.
+    let measure = |adverts: &[(u8, u8)]| {
+        let durations = failovers_after(|test, advert| {
+            adverts.iter().for_each(|(host, priority)| test.send(advert(*host, *priority)));
+        });
+        [durations.silent, durations.resigned].map(|histogram| (histogram.count(), histogram.sum().as_secs()))
+    };
+    assert_eq!(measure(&[]), [(0, 0), (0, 0)], "there was no previous holder");
+    assert_eq!(measure(&[(77, 200), (77, 200)]), [(1, 6), (0, 0)]);
+    assert_eq!(measure(&[(77, 200), (77, 0), (77, 0)]), [(0, 0), (1, 12)]);
+    assert_eq!(measure(&[(77, 200), (78, 200)]), [(0, 0), (0, 0)], "an external router was MASTER in between");
+}
+
+#[test]
+fn handover_is_timed_from_its_first_transfer_ready() {
+    let durations = failovers_after(|test, advert| {
+        test.send(advert(77, 200));
+        // The grant follows the end of the drain.
+        let ready = Message::TransferReady(FencingToken { epoch: 1, index: test.index + 2 });
+        (0..2).for_each(|_| test.send(Event::Message(NodeId(2), ready.clone())));
+    });
+    assert_eq!((durations.silent.count(), durations.resigned.count(), durations.resigned.sum().as_secs()), (0, 1, 12));
+}

@@ -34,6 +34,10 @@ fn expected_series(bed: &Testbed) -> Result<BTreeMap<String, f64>> {
         for counter in ["connections", "received_packets", "sent_packets", "received_bytes", "sent_bytes"] {
             series.insert(format!("hamesh_service_{counter}_total{{{service_label}}}"), 0.0);
         }
+        for state in [ServerState::Up, ServerState::Down, ServerState::Unknown] {
+            let count = service.servers.iter().filter(|server| server.state == state).count();
+            series.insert(format!("hamesh_service_servers{{{service_label},state=\"{state}\"}}"), count as f64);
+        }
         for server in service.servers {
             let labels = format!("{service_label},server=\"{}\"", server.address);
             series.insert(

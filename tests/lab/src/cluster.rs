@@ -116,9 +116,15 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::form`].
     pub fn form_without_ipvs(topology: &Topology, program: &Path, cluster_toml: &str) -> Result<Self> {
-        let mut cluster = Self { run_options: &["--no-ipvs"], ..Self::configure(topology, program, cluster_toml)? };
+        let mut cluster = Self::configure(topology, program, cluster_toml)?.without_ipvs();
         cluster.init_and_join(&mut |_| {})?;
         Ok(cluster)
+    }
+
+    /// Starts daemons with `--no-ipvs` from now on.
+    #[must_use]
+    pub fn without_ipvs(self) -> Self {
+        Self { run_options: &["--no-ipvs"], ..self }
     }
 
     /// Writes the files of every node without starting any.

@@ -10,16 +10,24 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 /// The metrics endpoint inside each node's network namespace.
 pub const METRICS_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9746);
 
+/// Returns the text of `/metrics` of the node on `host`.
+///
+/// # Errors
+/// The request fails.
+pub fn metrics_page(host: &Host) -> Result<String> {
+    host.netns().run(|| {
+        let mut stream = TcpStream::connect_timeout(&METRICS_ADDRESS, TIMEOUT)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        http_get(&mut stream, "/metrics")
+    })
+}
+
 /// Returns the samples of the node on `host`, with keys of the form `name{label="value"}`.
 ///
 /// # Errors
 /// The request fails, or a line cannot be parsed.
 pub fn metrics(host: &Host) -> Result<BTreeMap<String, f64>> {
-    let page = host.netns().run(|| {
-        let mut stream = TcpStream::connect_timeout(&METRICS_ADDRESS, TIMEOUT)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        http_get(&mut stream, "/metrics")
-    })?;
+    let page = metrics_page(host)?;
     let parse = |line: &str| {
         let (name, value) = line.rsplit_once(' ')?;
         Some((name.to_owned(), value.parse().ok()?))

@@ -1,0 +1,310 @@
+# Run with `promtool test rules alerts.test.yml`. Each test has series that must fire and similar ones that must not.
+rule_files: [alerts.yml]
+evaluation_interval: 15s
+tests:
+  - name: a VIP is served by any node or by an external router
+    interval: 1m
+    input_series:
+      - series: 'hamesh_vip_gate_open{job="hamesh", instance="lb1", vip="web"}'
+        values: 1 0 0 0 0
+      - series: 'hamesh_vip_gate_open{job="hamesh", instance="lb2", vip="web"}'
+        values: 0 1 0 0 0
+      - series: 'hamesh_vip_external_master{job="hamesh", instance="lb1", vip="web"}'
+        values: 0x4
+      - series: 'hamesh_vip_external_master{job="hamesh", instance="lb2", vip="web"}'
+        values: 0x4
+      - series: 'hamesh_vip_gate_open{job="hamesh", instance="lb1", vip="legacy"}'
+        values: 0x4
+      - series: 'hamesh_vip_external_master{job="hamesh", instance="lb1", vip="legacy"}'
+        values: 1x4
+      - series: 'hamesh_vip_gate_open{job="hamesh-other", instance="lb9", vip="web"}'
+        values: 1x4
+      - series: 'hamesh_vip_external_master{job="hamesh-other", instance="lb9", vip="web"}'
+        values: 0x4
+    alert_rule_test:
+      - alertname: HameshVipNotServed
+        eval_time: 2m
+        exp_alerts: []
+      - alertname: HameshVipNotServed
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { job: hamesh, vip: web, severity: critical }
+            exp_annotations:
+              summary: "No node serves the VIP web."
+              description: "Run `hamesh explain web`."
+
+  - name: split brain alerts at once
+    interval: 1m
+    input_series:
+      - series: 'hamesh_vip_unfenced{job="hamesh", instance="lb1", vip="web"}'
+        values: 0 0 1
+      - series: 'hamesh_vip_conflicts_total{job="hamesh", instance="lb1", vip="web"}'
+        values: 3 3 4
+    alert_rule_test:
+      - alertname: HameshVipUnfenced
+        eval_time: 1m
+        exp_alerts: []
+      - alertname: HameshVipUnfenced
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, instance: lb1, vip: web, severity: critical }
+            exp_annotations:
+              summary: "lb1 serves the VIP web without a lease."
+              description: "Two nodes may serve it. Restore the quorum."
+      - alertname: HameshAddressConflict
+        eval_time: 1m
+        exp_alerts: []
+      - alertname: HameshAddressConflict
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, instance: lb1, vip: web, severity: critical }
+            exp_annotations:
+              summary: "Another host responds for the VIP web."
+              description: "Run `hamesh status` on lb1 for its MAC address."
+
+  - name: only a VIP with a holder can lack a standby
+    interval: 1m
+    input_series:
+      - series: 'hamesh_vip_standbys{job="hamesh", instance="lb1", vip="web"}'
+        values: 1 0x4
+      - series: 'hamesh_vip_held{job="hamesh", instance="lb1", vip="web"}'
+        values: 1x5
+      - series: 'hamesh_vip_standbys{job="hamesh", instance="lb1", vip="dark"}'
+        values: 0x5
+      - series: 'hamesh_vip_held{job="hamesh", instance="lb1", vip="dark"}'
+        values: 0x5
+    alert_rule_test:
+      - alertname: HameshVipNoStandby
+        eval_time: 2m
+        exp_alerts: []
+      - alertname: HameshVipNoStandby
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { job: hamesh, vip: web, severity: warning }
+            exp_annotations:
+              summary: "No node could take over the VIP web."
+              description: "Run `hamesh explain web`."
+
+  - name: a failed tracker causes FAULT on a standby
+    interval: 1m
+    input_series:
+      - series: 'hamesh_tracker_up{job="hamesh", instance="lb2", vip="web", tracker="process haproxy"}'
+        values: 1 0 0
+      - series: 'hamesh_vrrp_state{job="hamesh", instance="lb2", vip="web", state="FAULT"}'
+        values: 0 1 1
+      - series: 'hamesh_vrrp_state{job="hamesh", instance="lb1", vip="web", state="MASTER"}'
+        values: 1 1 1
+    alert_rule_test:
+      - alertname: HameshVipFault
+        eval_time: 1m
+        exp_alerts: []
+      - alertname: HameshVipFault
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, instance: lb2, vip: web, state: FAULT, severity: warning }
+            exp_annotations:
+              summary: "The VIP web is in FAULT on lb2."
+              description: "Run `hamesh explain web`."
+      - alertname: HameshTrackerDown
+        eval_time: 1m
+        exp_alerts: []
+      - alertname: HameshTrackerDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, instance: lb2, vip: web, tracker: process haproxy, severity: warning }
+            exp_annotations:
+              summary: "The tracked process haproxy is down on lb2."
+              description: "Run `hamesh events --vip web`."
+
+  - name: moves are summed over the nodes
+    interval: 1m
+    input_series:
+      - series: 'hamesh_vrrp_transitions_total{job="hamesh", instance="lb1", vip="web", state="MASTER"}'
+        values: 1x10 2 3 4
+      - series: 'hamesh_vrrp_transitions_total{job="hamesh", instance="lb2", vip="web", state="MASTER"}'
+        values: 0x10 1 2 3
+      - series: 'hamesh_vrrp_transitions_total{job="hamesh", instance="lb3", vip="web", state="FAULT"}'
+        values: 0+9x13
+    alert_rule_test:
+      - alertname: HameshVipFlapping
+        eval_time: 11m
+        exp_alerts: []
+      - alertname: HameshVipFlapping
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: { job: hamesh, vip: web, severity: warning }
+            exp_annotations:
+              summary: "The VIP web has moved more than four times in 10 minutes."
+              description: "Run `hamesh events --vip web`."
+
+  - name: only a failover above the limit is slow
+    interval: 1m
+    input_series:
+      - series: 'hamesh_failover_duration_seconds_bucket{job="hamesh", instance="lb2", previous_holder="silent", le="5"}'
+        values: 0 1 1 1
+      - series: 'hamesh_failover_duration_seconds_bucket{job="hamesh", instance="lb2", previous_holder="silent", le="+Inf"}'
+        values: 0 1 1 2
+    alert_rule_test:
+      - alertname: HameshFailoverSlow
+        eval_time: 2m
+        exp_alerts: []
+      - alertname: HameshFailoverSlow
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { job: hamesh, severity: warning }
+            exp_annotations:
+              summary: "A failover took more than 5 seconds."
+              description: "Run `hamesh events`."
+
+  - name: an isolated node is unreachable, and the others keep the quorum
+    interval: 1m
+    input_series:
+      - series: 'hamesh_quorum{job="hamesh", instance="lb1"}'
+        values: 1 1 1 0 0
+      - series: 'hamesh_quorum{job="hamesh", instance="lb3"}'
+        values: 0x4
+      - series: 'hamesh_node_reachable{job="hamesh", instance="lb1", node="lb3"}'
+        values: 0x4
+      - series: 'hamesh_node_reachable{job="hamesh", instance="lb3", node="lb1"}'
+        values: 0x4
+    alert_rule_test:
+      - alertname: HameshNodeUnreachable
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, node: lb3, severity: warning }
+            exp_annotations:
+              summary: "The member lb3 is unreachable."
+              description: "Run `hamesh doctor`."
+      - alertname: HameshNoQuorum
+        eval_time: 2m
+        exp_alerts: []
+      - alertname: HameshNoQuorum
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { job: hamesh, severity: critical }
+            exp_annotations:
+              summary: "No node of hamesh reaches a quorum."
+              description: "Run `hamesh status`, and start or reconnect the missing voters."
+
+  - name: the lease port is blocked only if the mesh port works
+    interval: 1m
+    input_series:
+      - series: 'hamesh_node_reachable{job="hamesh", instance="lb1", node="lb2"}'
+        values: 1x2
+      - series: 'hamesh_node_lease_port_reachable{job="hamesh", instance="lb1", node="lb2"}'
+        values: 1 0 0
+      - series: 'hamesh_node_reachable{job="hamesh", instance="lb1", node="lb3"}'
+        values: 0x2
+      - series: 'hamesh_node_lease_port_reachable{job="hamesh", instance="lb1", node="lb3"}'
+        values: 0x2
+    alert_rule_test:
+      - alertname: HameshLeasePortBlocked
+        eval_time: 1m
+        exp_alerts: []
+      - alertname: HameshLeasePortBlocked
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, node: lb2, severity: warning }
+            exp_annotations:
+              summary: "Lease renewals do not reach lb2."
+              description: "Allow the lease port, by default UDP 7113, between all nodes."
+
+  - name: a failed scrape counts only for hamesh
+    interval: 1m
+    input_series:
+      - series: 'up{job="hamesh", instance="lb1"}'
+        values: 0x2
+      - series: 'up{job="hamesh", instance="lb2"}'
+        values: 1 0 1
+      - series: 'up{job="node", instance="db1"}'
+        values: 0x2
+    alert_rule_test:
+      - alertname: HameshNodeDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, instance: lb1, severity: warning }
+            exp_annotations:
+              summary: "Prometheus cannot scrape lb1."
+              description: "Run `systemctl status hamesh` there."
+
+  - name: a corrected file ends the rejected reload
+    interval: 1m
+    input_series:
+      - series: 'hamesh_config_last_reload_successful{job="hamesh", instance="lb1"}'
+        values: 0x6
+      - series: 'hamesh_config_last_reload_successful{job="hamesh", instance="lb2"}'
+        values: 0 0 1x4
+    alert_rule_test:
+      - alertname: HameshReloadRejected
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { job: hamesh, instance: lb1, severity: warning }
+            exp_annotations:
+              summary: "lb1 rejected its last reload, and runs its previous configuration."
+              description: "Run `hamesh reload` there for the error."
+
+  - name: a certificate expires in 29 days, and another in 31
+    interval: 1m
+    input_series:
+      - series: 'hamesh_certificate_expiry_timestamp_seconds{job="hamesh", instance="lb1", certificate="node"}'
+        values: 2505600x61
+      - series: 'hamesh_certificate_expiry_timestamp_seconds{job="hamesh", instance="lb1", certificate="ca"}'
+        values: 2678400x61
+    alert_rule_test:
+      - alertname: HameshCertificateExpiring
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: { job: hamesh, instance: lb1, certificate: node, severity: warning }
+            exp_annotations:
+              summary: "The node certificate of lb1 expires within 30 days."
+              description: "Run `hamesh status` there."
+
+  - name: a lasting problem makes the cluster unhealthy
+    interval: 1m
+    input_series:
+      - series: 'hamesh_health{job="hamesh", instance="lb1"}'
+        values: 0 1x16
+      - series: 'hamesh_health{job="hamesh", instance="lb2"}'
+        values: 0x17
+    alert_rule_test:
+      - alertname: HameshClusterUnhealthy
+        eval_time: 15m
+        exp_alerts: []
+      - alertname: HameshClusterUnhealthy
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { job: hamesh, severity: warning }
+            exp_annotations:
+              summary: "The cluster hamesh has had problems for 15 minutes."
+              description: "Run `hamesh status`."
+
+  - name: real servers fail until the service is down
+    interval: 1m
+    input_series:
+      - series: 'hamesh_service_servers{job="hamesh", instance="lb1", service="http", state="down"}'
+        values: 2x5 3 3
+      - series: 'hamesh_service_servers{job="hamesh", instance="lb1", service="http", state="up"}'
+        values: 1x5 0 0
+      - series: 'hamesh_service_quorum{job="hamesh", instance="lb1", service="http"}'
+        values: 1x5 0 0
+    alert_rule_test:
+      - alertname: HameshRealServersDown
+        eval_time: 4m
+        exp_alerts: []
+      - alertname: HameshRealServersDown
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { job: hamesh, service: http, severity: warning }
+            exp_annotations:
+              summary: "Real servers of http are down: 2."
+              description: "Run `hamesh service show http`."
+      - alertname: HameshServiceDown
+        eval_time: 5m
+        exp_alerts: []
+      - alertname: HameshServiceDown
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { job: hamesh, service: http, severity: critical }
+            exp_annotations:
+              summary: "Too few real servers of http are up."
+              description: "Run `hamesh service show http`."
