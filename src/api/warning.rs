@@ -309,7 +309,8 @@ pub fn forwarding_warnings(config: &Config) -> impl Iterator<Item = Warning> {
     let is_affected = |server: &RealServerConfig| {
         server.forwarding == Forwarding::Nat && !sysctl::is_forwarding_enabled(Family::of(server.address.ip()))
     };
-    let affected = config.services.iter().filter(move |(_, service)| service.servers.iter().any(is_affected));
+    let services = config.services.iter().filter(|_| config.node.role == Role::Director);
+    let affected = services.filter(move |(_, service)| service.servers.iter().any(is_affected));
     affected.map(|(name, _)| Warning::ForwardingDisabled(name.clone()))
 }
 
