@@ -12,6 +12,7 @@ use super::status::{
 use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warnings};
 use crate::bfd::SessionStatus;
 use crate::cluster::facts::VERSION_KEY;
+use crate::cluster::rpc::RpcClient;
 use crate::config::{Config, InstanceConfig};
 use crate::director::PeerLinkState;
 use crate::failover::{Failover, GateStatus};
@@ -37,6 +38,7 @@ pub struct StatusCollector {
     pub config: watch::Receiver<Arc<Config>>,
     pub raft: Raft,
     pub mesh: Mesh,
+    pub rpc: RpcClient,
     pub facts: watch::Receiver<BTreeMap<NodeId, NodeFacts>>,
     pub failover: Failover,
     pub lvs: Lvs,

@@ -2,6 +2,7 @@
 
 use crate::mesh::pki::identity::Peer;
 use crate::mesh::transport::{CallError, Mesh, MessageKind};
+use crate::model::ipvs::ServiceCounters;
 use futures_util::future::BoxFuture;
 use hamesh_raft::command::{Command, NodeId, Outcome};
 use hamesh_raft::{RaftTransport, Unreachable, codec};
@@ -29,6 +30,8 @@ pub enum Request {
     },
     /// A message for [`crate::history`].
     History(Vec<u8>),
+    /// Requests the IPVS counters of the service with this name.
+    Counters(String),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,6 +52,8 @@ pub enum Reply {
     /// In DER format.
     Certificate(Vec<u8>),
     History(Vec<u8>),
+    /// `None` if the service is not programmed on the node.
+    Counters(Option<ServiceCounters>),
 }
 
 /// The members as of a log index.

@@ -6,6 +6,7 @@ use super::proposer::Proposer;
 use super::rpc::{MAX_MESSAGE_BYTES, MemberList, Reply, Request, RpcClient, RpcError};
 use crate::mesh::transport::{HandlerError, MeshHandler, MessageKind};
 use crate::mesh::{join, peers};
+use crate::model::ipvs::ServiceCounters;
 use futures_util::future::BoxFuture;
 use hamesh_gossip::Gossip;
 use hamesh_raft::command::NodeId;
@@ -26,7 +27,11 @@ pub struct RpcHandlers {
     pub certificates: Certificates,
     pub admission: Admission,
     pub history: mpsc::Sender<HistoryRequest>,
+    pub read_counters: CounterReader,
 }
+
+/// Answers [`Request::Counters`]. Its duration grows with the number of real servers.
+pub type CounterReader = Arc<dyn Fn(&str) -> Option<ServiceCounters> + Send + Sync>;
 
 /// A [`Request::History`], which another thread answers so that it cannot delay Raft.
 pub struct HistoryRequest {
@@ -105,6 +110,10 @@ impl RpcHandlers {
                     .try_send(HistoryRequest { from, body, reply })
                     .map_err(|_| "the history thread is busy")?;
                 Reply::History(response.await??)
+            }
+            Request::Counters(service) => {
+                let read = self.read_counters.clone();
+                Reply::Counters(tokio::task::spawn_blocking(move || read(&service)).await?)
             }
         })
     }

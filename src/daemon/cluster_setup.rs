@@ -12,6 +12,7 @@ use crate::cluster::{facts, registration};
 use crate::config::Config;
 use crate::failover::ClusterHandles;
 use crate::history::HistoryInputs;
+use crate::lvs::Lvs;
 use crate::mesh::pki::identity::{Identity, initial_members};
 use crate::mesh::transport::{ConnectionTiming, Mesh};
 use crate::notify::NotifyHandle;
@@ -36,7 +37,7 @@ pub struct Cluster {
     pub proposer: Proposer,
     pub certificates: Certificates,
     pub admission: Admission,
-    rpc: RpcClient,
+    pub rpc: RpcClient,
     voter: Arc<Mutex<Voter>>,
     grantor: Arc<Mutex<Grantor>>,
 }
@@ -48,6 +49,7 @@ impl Cluster {
         identity: Arc<Identity>,
         config_updates: watch::Receiver<Arc<Config>>,
         history: mpsc::Sender<HistoryRequest>,
+        lvs: Lvs,
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
         let (node, listen, dir) = (identity.record.id, config.node.listen, &config.node.data_dir);
@@ -81,7 +83,7 @@ impl Cluster {
         let certificates = Certificates::new(identity.clone(), dir.clone(), raft.clone(), rpc.clone());
         let admission = Admission {
             identity: identity.clone(),
-            config: config_updates,
+            config: config_updates.clone(),
             raft: raft.clone(),
             mesh: mesh.clone(),
             proposer: proposer.clone(),
@@ -95,6 +97,10 @@ impl Cluster {
             certificates: certificates.clone(),
             admission: admission.clone(),
             history,
+            read_counters: Arc::new(move |service| {
+                let config = config_updates.borrow().clone();
+                lvs.counters(config.services.get(service)?)
+            }),
         });
         if data_dir::needs_bootstrap(dir, node) {
             registration::bootstrap(&raft, &identity, &config.node).await.context("cannot bootstrap the cluster")?;

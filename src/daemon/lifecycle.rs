@@ -154,7 +154,7 @@ impl Daemon {
         let in_place = restart::is_restarted_in_place();
         let recovered = failover::recover(initial.clone(), lvs.clone(), lease_sender, in_place).await?;
         let (history_sender, history_requests) = mpsc::channel(MAX_HISTORY_REQUESTS);
-        let cluster = Cluster::start(started, identity, config.clone(), history_sender).await?;
+        let cluster = Cluster::start(started, identity, config.clone(), history_sender, lvs.clone()).await?;
         let notify = NotifyHandle::start(&initial, lease_events)?;
         let bfd = Bfd::start(&initial.bfd)?;
         let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone(), notify.clone()));
@@ -196,6 +196,7 @@ impl Daemon {
             config: config.clone(),
             raft: cluster.raft.clone(),
             mesh: cluster.mesh.clone(),
+            rpc: cluster.rpc.clone(),
             facts: cluster.gossip.facts(),
             failover: failover.clone(),
             lvs: lvs.clone(),

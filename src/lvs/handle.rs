@@ -3,9 +3,9 @@
 use super::ownership::{remove_stale_services, scope};
 use super::progress::Progress;
 use super::reconciler::{Command, IpvsStatus, LvsError, Reconciler, schedulers};
-use crate::config::Config;
+use crate::config::{Config, ServiceConfig};
 use crate::kernel::thread::lock;
-use crate::model::ipvs::{DesiredServices, ServiceGroup, Table};
+use crate::model::ipvs::{DesiredServices, ServiceCounters, ServiceGroup, Table};
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Sender, channel};
@@ -143,6 +143,18 @@ impl Lvs {
         if timeout(SHUTDOWN_TIMEOUT, completion).await.is_err() {
             tracing::warn!("timed out removing IPVS services; the next start will remove them");
         }
+    }
+
+    /// Returns the latest counters of `service`, or `None` if it is not programmed on this node.
+    pub fn counters(&self, service: &ServiceConfig) -> Option<ServiceCounters> {
+        let IpvsStatus { stats, stats_read_at_ms: read_at_ms, .. } = self.status();
+        let mut counters = None;
+        for stats in service.listen.iter().filter_map(|key| stats.get(key)) {
+            let sum = counters.get_or_insert(ServiceCounters { read_at_ms, ..ServiceCounters::default() });
+            sum.traffic += stats.traffic;
+            sum.active_connections += stats.servers.values().map(|(count, _)| u64::from(count.active)).sum::<u64>();
+        }
+        counters
     }
 
     /// Returns the latest errors and statistics.

@@ -8,6 +8,7 @@ use crate::config::{Config, IpvsConfig};
 use crate::kernel::KernelError;
 use crate::kernel::ipvs::{BATCH_SIZE, Ipvs};
 use crate::model::ipvs::{DesiredServices, Scope, ServiceGroup, Table, TableStats, diff};
+use chrono::Utc;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -58,6 +59,8 @@ pub struct IpvsStatus {
     pub repaired: u64,
     /// The counters of the programmed services, as of the latest audit.
     pub stats: Arc<TableStats>,
+    /// When `stats` were read, in milliseconds since the Unix epoch.
+    pub stats_read_at_ms: u64,
 }
 
 /// Requests from the methods of `Lvs`.
@@ -274,7 +277,10 @@ impl Reconciler {
         match self.progress.track(|| self.ipvs.table_with_stats(&self.scope, should_continue)) {
             Ok(Some((table, stats))) => {
                 self.programmed = table;
-                self.status.send_modify(|status| status.stats = Arc::new(stats));
+                self.status.send_modify(|status| {
+                    status.stats = Arc::new(stats);
+                    status.stats_read_at_ms = Utc::now().timestamp_millis().try_into().unwrap_or(0);
+                });
                 return true;
             }
             Ok(None) => {}

@@ -7,6 +7,7 @@ mod context;
 mod events;
 mod probes;
 mod status;
+mod traffic;
 
 pub(super) use context::Api;
 pub use events::EventList;
@@ -40,6 +41,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
     OpenApiRouter::with_openapi(Document::openapi())
         .routes(routes!(status::get_status))
         .routes(routes!(status::get_service))
+        .routes(routes!(traffic::get_traffic))
         .routes(routes!(status::get_vip))
         .routes(routes!(status::get_metrics))
         .routes(routes!(events::list_events))

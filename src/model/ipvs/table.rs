@@ -233,6 +233,17 @@ pub struct Connections {
     pub persistent: u32,
 }
 
+/// The counters of one configured service on one node, summed over its addresses and marks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ServiceCounters {
+    /// When the node read the counters from the kernel, in milliseconds since the Unix epoch.
+    pub read_at_ms: u64,
+    /// The totals since the service was programmed.
+    pub traffic: Traffic,
+    /// The established connections of all real servers.
+    pub active_connections: u64,
+}
+
 /// The statistics of every service in a table.
 pub type TableStats = BTreeMap<ServiceKey, ServiceStats>;
 

@@ -185,9 +185,14 @@ impl Daemon {
 
     /// The result of `hamesh status --json`, without the cost of starting a process.
     pub fn status<T: DeserializeOwned>(&self) -> Result<T> {
+        self.get("/v1/status")
+    }
+
+    /// Requests `path` from the API.
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let mut stream = UnixStream::connect(self.host.dir().join("run/hamesh.sock"))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        Ok(serde_json::from_str(&http_get(&mut stream, "/v1/status")?)?)
+        Ok(serde_json::from_str(&http_get(&mut stream, path)?)?)
     }
 
     pub fn wait_status(&self, expected: &str, condition: impl Fn(&Status) -> bool) -> Result<()> {

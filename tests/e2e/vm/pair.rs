@@ -180,6 +180,7 @@ pub fn services_follow_the_lease(dir: &Path) -> Result<()> {
     let mut pair = Pair::start(dir)?;
     let steps: &[Step] = checks![
         only_the_holder_has_services,
+        standby_reports_the_counters_of_the_holder,
         server_group_balances_ranges_and_marks,
         external_changes_are_repaired_and_counted,
         dead_servers_give_way_to_the_sorry_server,
@@ -211,6 +212,24 @@ fn only_the_holder_has_services(pair: &mut Pair) -> Result<()> {
         ensure!(timeouts.contains("800 60 200"), "ipvsadm printed {timeouts}");
     }
     pair.lb2.check_table(EMPTY_TABLE)
+}
+
+fn standby_reports_the_counters_of_the_holder(pair: &mut Pair) -> Result<()> {
+    let connections = pair.network.connect_to_each_server(service_addr(V4))?;
+    wait_for("the counters of lb1 on lb2", || {
+        let reported = pair.lb2.get::<Value>("/v1/services/web/traffic")?["nodes"][0].take();
+        let (counters, traffic) = (&reported["counters"], &reported["counters"]["traffic"]);
+        let columns = ["connections", "packets_in", "packets_out", "bytes_in", "bytes_out"];
+        let columns = columns.map(|name| traffic[name].to_string());
+        let stats = pair.lb1.host.bash(&format!("ipvsadm -Ln --stats --exact -t {}", service_addr(V4)))?;
+        let matches = stats.lines().any(|line| line.starts_with("TCP") && line.split_whitespace().skip(2).eq(&columns));
+        ensure!(matches && reported["node"] == "lb1", "lb2 reports {reported}, and ipvsadm printed\n{stats}");
+        ensure!(traffic["connections"].as_u64() >= Some(2), "lb2 reports {reported}");
+        ensure!(counters["active_connections"].as_u64() >= Some(2), "lb2 reports {reported}");
+        ensure!(counters["read_at_ms"].as_u64() > Some(0), "lb2 reports {reported}");
+        Ok(())
+    })?;
+    connections.into_iter().try_for_each(Connection::reset)
 }
 
 fn server_group_balances_ranges_and_marks(pair: &mut Pair) -> Result<()> {
