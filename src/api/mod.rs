@@ -3,6 +3,7 @@
 mod access;
 pub mod command;
 pub mod command_handler;
+mod dashboard;
 mod diagnosis;
 pub mod error;
 pub mod explain;

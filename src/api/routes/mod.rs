@@ -13,6 +13,7 @@ pub(super) use context::Api;
 pub use events::EventList;
 
 use super::access::check_host;
+use super::dashboard;
 use super::error::{ApiError, ErrorResponse, convert_rejection};
 use axum::extract::Query;
 use axum::http::header::{CACHE_CONTROL, X_CONTENT_TYPE_OPTIONS};
@@ -55,7 +56,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
 }
 
 pub(super) fn router(api: Api) -> Router {
-    with_common_rules(Router::from(documented_routes().with_state(api)))
+    with_common_rules(Router::from(documented_routes().with_state(api)).merge(dashboard::routes()))
 }
 
 /// Adds the behaviour that does not depend on the route.

@@ -1,0 +1,91 @@
+// The entry point: selects the page, and draws the header and the banners around it.
+//
+// A page is `{ requests(route), render(context) }`. `requests` returns the URLs to poll, by name. The context has the
+// route's `name` and `query`, the `status`, the `now` of that status in milliseconds, and the polled `resources`.
+
+import { nodeTime } from "./api.js";
+import { h, render } from "./dom.js";
+import { eventsPage } from "./events.js";
+import { formatDuration, formatTime } from "./format.js";
+import { LiveData } from "./live.js";
+import { overviewPage } from "./overview.js";
+import { currentRoute, href } from "./route.js";
+import { servicePage, servicesPage } from "./services.js";
+import { timelinePage } from "./timeline.js";
+import { vipPage, vipsPage } from "./vips.js";
+import { HEALTH, badge, icon, note } from "./widgets.js";
+
+const TABS = [
+  { path: "", label: "Overview", list: overviewPage },
+  { path: "vips", label: "VIPs", list: vipsPage, detail: vipPage },
+  { path: "timeline", label: "Timeline", list: timelinePage },
+  { path: "services", label: "Services", list: servicesPage, detail: servicePage },
+  { path: "events", label: "Events", list: eventsPage },
+];
+const CLOCK_INTERVAL_MS = 1000;
+
+const live = new LiveData(draw);
+let route, tab, page;
+
+function navigate() {
+  const previous = route;
+  route = currentRoute();
+  tab = TABS.find(({ path }) => path === route.page) ?? TABS[0];
+  page = (route.name && tab.detail) || tab.list;
+  const isSamePage = previous?.page === route.page && previous?.name === route.name;
+  live.watch(page.requests?.(route) ?? {}, { keepData: isSamePage });
+  draw();
+  if (previous && !isSamePage) {
+    scrollTo(0, 0);
+    document.querySelector("h1")?.focus({ preventScroll: true });
+  }
+}
+
+function draw() {
+  const { data: status, time: now } = live.status;
+  const isStale = status !== null && live.isStale;
+  const health = status && !isStale ? HEALTH[status.health] : { tone: "unknown", label: "Unknown" };
+  document.title = status ? `${isStale ? "Stale" : health.label} · ${status.cluster.name} · hamesh` : "hamesh";
+  const content = status
+    ? page.render({ ...route, status, now, isStale, resources: live.resources })
+    : note("Loading…");
+  render(
+    document.getElementById("app"),
+    h("div.top", header(status, health, isStale), h("div", { id: "banner", role: "alert" }, banner(status, isStale))),
+    h("main", { key: `${route.page}/${route.name}`, class: isStale && "stale" }, content),
+  );
+}
+
+function header(status, health, isStale) {
+  const links = TABS.map((item) =>
+    h("a", { href: href([item.path]), "aria-current": item === tab && "page" }, item.label),
+  );
+  const freshness = isStale ? `${formatDuration(nodeTime() - live.status.time)} old` : "live";
+  return h(
+    "header",
+    h("div.brand", h("img", { src: "assets/icon.svg", alt: "" }), h("strong", "hamesh"), status?.cluster.name),
+    h("nav.tabs", { "aria-label": "Main" }, links),
+    status &&
+      h("span.source", { title: `hamesh ${status.version}` }, "From ", h("strong", status.node), ` · ${freshness}`),
+    h("span", { id: "health", role: "status" }, badge(health)),
+  );
+}
+
+function banner(status, isStale) {
+  const show = (title, text) => h("p.banner", icon("critical"), h("span", h("strong", title), " ", text));
+  const cause = live.status.error?.message ?? "no response";
+  if (!status) return live.status.error && show("Cannot load the status.", `Cause: ${cause}. Retrying.`);
+  if (isStale) {
+    const time = formatTime(live.status.time);
+    const advice = "Retrying. The dashboard of another node may be available.";
+    return show("Stale data.", `The last update from ${status.node} was at ${time} (${cause}). ${advice}`);
+  }
+  if (status.cluster.quorum) return null;
+  return show(`${status.node} has no quorum.`, "Holders and standbys are the last known ones, and may be out of date.");
+}
+
+addEventListener("hashchange", navigate);
+// The data can become stale without any response arriving.
+setInterval(() => !document.hidden && live.isStale && draw(), CLOCK_INTERVAL_MS);
+navigate();
+live.poll();

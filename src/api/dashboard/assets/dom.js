@@ -1,0 +1,86 @@
+// Describes elements as plain objects, and updates the document to match.
+//
+// Elements that remain are changed in place, which preserves focus, scroll position and selection.
+// Strings only ever become text nodes or attribute values, so data cannot inject markup.
+
+const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
+/** The description from which each node was last rendered. */
+const rendered = new WeakMap();
+
+/**
+ * Describes an element, as in `h("a.button", { href }, "Open")`.
+ *
+ * `props` is optional and holds attributes, `on*` handlers, `value`, `style` (an object) and `key`, which identifies
+ * an item in a list. Children are descriptions, strings, numbers or arrays. Null, undefined and false are skipped.
+ */
+export function h(selector, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const hasProps = children[0]?.constructor === Object && !children[0].tag;
+  const { key, ...props } = hasProps ? children.shift() : {};
+  props.class = [...classes, props.class].filter(Boolean).join(" ") || null;
+  return { tag, key, props, children: flatten(children) };
+}
+
+/** Makes `children` the content of `parent`. */
+export function render(parent, ...children) {
+  const focused = document.activeElement;
+  updateChildren(parent, flatten(children));
+  // An element loses the focus when it is moved within its list.
+  if (focused !== document.activeElement && focused?.isConnected) focused.focus({ preventScroll: true });
+}
+
+/** Skipped children keep their position, so that a child that appears does not change the identity of its siblings. */
+function flatten(children, path = "") {
+  return children.flatMap((child, index) => {
+    if (child === null || child === undefined || child === false) return [];
+    if (Array.isArray(child)) return flatten(child, `${path}${index}/`);
+    if (!child.tag) return [{ id: `${path}${index}`, text: String(child) }];
+    return [{ ...child, id: `${path}${child.key ?? index} ${child.tag}` }];
+  });
+}
+
+function updateChildren(parent, children) {
+  const ids = new Set(children.map((child) => child.id));
+  const reusable = new Map();
+  for (const node of [...parent.childNodes]) {
+    const id = rendered.get(node)?.id;
+    if (ids.has(id) && !reusable.has(id)) reusable.set(id, node);
+    else node.remove();
+  }
+  let next = parent.firstChild;
+  for (const child of children) {
+    const node = reusable.get(child.id) ?? createNode(parent, child);
+    reusable.delete(child.id);
+    if (node === next) next = node.nextSibling;
+    else parent.insertBefore(node, next);
+    updateNode(node, child);
+  }
+}
+
+function createNode(parent, { tag }) {
+  if (!tag) return document.createTextNode("");
+  return document.createElementNS(tag === "svg" ? SVG_NAMESPACE : parent.namespaceURI, tag);
+}
+
+function updateNode(node, description) {
+  const previous = rendered.get(node)?.props ?? {};
+  rendered.set(node, description);
+  if (!description.tag) {
+    if (node.data !== description.text) node.data = description.text;
+    return;
+  }
+  // The options of a <select> must exist before its value is set.
+  updateChildren(node, description.children);
+  for (const name of Object.keys({ ...previous, ...description.props })) {
+    const value = description.props[name];
+    if (name === "value" ? node.value !== String(value) : previous[name] !== value) setProp(node, name, value);
+  }
+}
+
+function setProp(element, name, value) {
+  if (name === "value" || name.startsWith("on")) element[name] = value ?? null;
+  // The Content-Security-Policy forbids the style attribute.
+  else if (name === "style") Object.assign(element.style, value);
+  else if (value === null || value === undefined || value === false) element.removeAttribute(name);
+  else element.setAttribute(name, value === true ? "" : value);
+}

@@ -1,0 +1,87 @@
+// The event history.
+
+import { buildUrl } from "./api.js";
+import { h } from "./dom.js";
+import { formatCount, formatNumber } from "./format.js";
+import { setQuery } from "./route.js";
+import {
+  filterSelect,
+  icon,
+  matchesSearch,
+  note,
+  pageTitle,
+  paged,
+  searchBox,
+  section,
+  table,
+  timestamp,
+  vipLink,
+  whenLoaded,
+} from "./widgets.js";
+
+const MAX_EVENTS = 2000;
+const KINDS = [
+  ["", "All kinds"],
+  ["vip", "VIPs"],
+  ["node", "Nodes"],
+  ["tracker", "Trackers"],
+  ["server", "Real servers"],
+  ["config", "Configuration"],
+  ["command", "Commands"],
+  ["problem", "Problems"],
+];
+const SEVERITIES = ["info", "warning", "critical"];
+
+export const eventsPage = {
+  requests: ({ query }) => ({
+    events: buildUrl(["v1", "events"], { kind: query.kind, vip: query.vip, limit: MAX_EVENTS }),
+  }),
+
+  render({ query, resources }) {
+    const controls = [
+      query.vip &&
+        h("button", { onclick: () => setQuery({ vip: null }), title: "Remove this filter" }, `VIP ${query.vip} ×`),
+      searchBox(query, "Search events"),
+      filterSelect(query, "kind", "Kind", KINDS),
+      filterSelect(query, "severity", "Severity", [
+        ["", "Any severity"],
+        ["warning", "Warning or worse"],
+        ["critical", "Critical"],
+      ]),
+    ];
+    const isMatch = (event) =>
+      SEVERITIES.indexOf(event.severity) >= SEVERITIES.indexOf(query.severity) &&
+      matchesSearch(query, [event.subject, event.message, event.node, ...event.vips]);
+    const list = ({ events }) => [
+      paged(newestFirst(events.filter(isMatch)), query, eventTable),
+      events.length === MAX_EVENTS &&
+        note(
+          `Only the latest ${formatNumber(MAX_EVENTS)} events are loaded. Select a kind, or run `,
+          h("code", "hamesh events"),
+          ".",
+        ),
+    ];
+    const title = formatCount(resources.events.data?.events.filter(isMatch).length ?? 0, "event");
+    return [pageTitle("Events"), section("events", title, controls, whenLoaded(resources.events, list))];
+  },
+};
+
+/** The API lists events in the order of their arrival at the node. */
+export function newestFirst(events) {
+  const timed = events.map((event) => [Date.parse(event.time), event]);
+  return timed.sort(([timeA, a], [timeB, b]) => timeB - timeA || b.sequence - a.sequence).map(([, event]) => event);
+}
+
+export function eventTable(events) {
+  const row = ({ sequence, time, severity, kind, subject, message, node, vips }) =>
+    h(
+      "tr",
+      { key: sequence },
+      h("td", timestamp(time)),
+      h("td", h("span.kind", icon(severity, severity), kind)),
+      h("th", { scope: "row" }, vips.includes(subject) ? vipLink(subject) : subject),
+      h("td.wide.message", message),
+      h("td.muted", node),
+    );
+  return table(["Time", "Kind", "Subject", "Message", "Recorded by"], events.map(row), "No events.");
+}

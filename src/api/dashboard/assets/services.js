@@ -1,0 +1,196 @@
+// The list of services, and the page of one service with its server-by-director health matrix.
+
+import { buildUrl } from "./api.js";
+import { h } from "./dom.js";
+import { formatCount, formatNumber } from "./format.js";
+import { href } from "./route.js";
+import { trafficGraphs } from "./traffic.js";
+import {
+  PAGE_SIZE,
+  badge,
+  facts,
+  filterSelect,
+  matchesSearch,
+  note,
+  pageOffset,
+  pageTitle,
+  paged,
+  pager,
+  searchBox,
+  section,
+  table,
+  tag,
+  vipLink,
+  whenLoaded,
+  worstFirst,
+} from "./widgets.js";
+
+const SERVER_STATES = {
+  up: { tone: "ok", label: "up" },
+  down: { tone: "critical", label: "down" },
+  unknown: { tone: "unknown", label: "unknown" },
+};
+
+export const servicesPage = {
+  render({ status, query }) {
+    const isMatch = (service) =>
+      matchesSearch(query, [service.name, service.listen, service.vip]) && (!query.health || hasProblem(service));
+    const controls = [
+      searchBox(query, "Search name, address or VIP"),
+      filterSelect(query, "health", "Health", [
+        ["", "Any health"],
+        ["problems", "With problems"],
+      ]),
+    ];
+    const services = sortServices(status.services.filter(isMatch));
+    const title = `${formatNumber(services.length)} of ${formatNumber(status.services.length)}`;
+    const content =
+      status.services.length > 0 ? paged(services, query, serviceTable) : note("No service is configured.");
+    return [pageTitle("Services"), witnessNote(status), section("services", title, controls, content)];
+  },
+};
+
+export const servicePage = {
+  requests: ({ name, query }) => ({
+    servers: buildUrl(["v1", "services", name], {
+      offset: pageOffset(query),
+      limit: PAGE_SIZE,
+      state: query.state,
+      search: query.search?.trim(),
+    }),
+    traffic: buildUrl(["v1", "services", name, "traffic"]),
+  }),
+
+  render({ status, name, query, resources }) {
+    const service = status.services.find((service) => service.name === name);
+    if (!service) {
+      return [
+        pageTitle(name),
+        note("There is no such service. ", h("a", { href: href(["services"]) }, "Show all services")),
+      ];
+    }
+    const states = Object.keys(SERVER_STATES).map((state) => [
+      state,
+      `${formatNumber(service.server_counts[state])} ${state}`,
+    ]);
+    const controls = [
+      searchBox(query, "Search address"),
+      filterSelect(query, "state", "State", [["", "Any state"], ...states]),
+    ];
+    const servers = (page) => [healthMatrix(page.service.servers, status), pager(pageOffset(query), page.matched)];
+    const holder = status.vips.find((vip) => vip.name === service.vip)?.holder;
+    return [
+      pageTitle(name, badge(serviceState(service))),
+      witnessNote(status),
+      h(
+        "div.panel",
+        facts([
+          ["Listens on", h("span.mono", `${service.listen} ${service.protocol}`)],
+          [
+            "VIP",
+            service.vip
+              ? [vipLink(service.vip), holder ? ` on ${holder}` : ", no holder"]
+              : "none; runs on every director",
+          ],
+          ["Scheduler", service.scheduler],
+          ["Real servers", serverCounts(service)],
+          service.sorry_server_weight !== null && ["Sorry server", h("span.bad", "in use")],
+        ]),
+      ),
+      section(
+        "traffic",
+        "Traffic",
+        null,
+        whenLoaded(resources.traffic, () => trafficGraphs(resources.traffic)),
+      ),
+      section("servers", "Real servers by director", controls, whenLoaded(resources.servers, servers)),
+    ];
+  },
+};
+
+export function sortServices(services) {
+  return worstFirst(services, (service) => serviceState(service).tone.replace("unknown", "ok"));
+}
+
+export function serviceTable(services) {
+  const row = (service) =>
+    h(
+      "tr",
+      { key: service.name },
+      h("th", { scope: "row" }, h("a", { href: href(["services", service.name]) }, service.name)),
+      h("td", badge(serviceState(service))),
+      h("td", serverCounts(service)),
+      h("td.mono.wide", `${service.listen} ${service.protocol}`),
+      h("td", service.vip ? vipLink(service.vip) : "–"),
+      h("td", service.scheduler),
+    );
+  const headers = ["Service", "Health", "Real servers", "Listens on", "VIP", "Scheduler"];
+  return table(headers, services.map(row), "No service matches the filters.");
+}
+
+function hasProblem(service) {
+  return !service.quorum || service.server_counts.down > 0;
+}
+
+function serviceState({ quorum, server_counts: { up, down, unknown } }) {
+  if (down > 0 && up + unknown === 0) return { tone: "critical", label: "All down" };
+  if (!quorum) return { tone: "critical", label: "Below quorum" };
+  if (down > 0) return { tone: "warning", label: "Degraded" };
+  return up > 0 ? { tone: "ok", label: "Healthy" } : { tone: "unknown", label: "Unchecked" };
+}
+
+function serverCounts({ server_counts: counts }) {
+  const states = Object.keys(SERVER_STATES).filter((state) => counts[state] > 0);
+  const parts = states.map((state) => h("span", { key: state, class: state, style: { flexGrow: counts[state] } }));
+  const text = states.map((state) => `${formatNumber(counts[state])} ${state}`).join(", ");
+  return h("span.counts", h("span.meter", { "aria-hidden": "true" }, parts), text || formatCount(0, "server"));
+}
+
+function witnessNote(status) {
+  const isWitness = status.nodes.some((node) => node.name === status.node && node.role === "witness");
+  const text = `${status.node} is a witness and runs no health checks. Open the dashboard of a director.`;
+  return isWitness && h("div.panel", note(text));
+}
+
+function healthMatrix(servers, status) {
+  const directors = status.nodes.filter((node) => node.role === "director");
+  const hasConnections = servers.some((server) => server.connections);
+  const result = (server, director) => {
+    const observation = server.observations.find((observation) => observation.director === director.name);
+    if (!observation) return h("td.muted", { key: director.name }, director.reachable ? "no result" : "unreachable");
+    const reason = observation.reason && h("p.message", observation.reason);
+    return h(
+      "td.result",
+      { key: director.name, class: observation.state },
+      badge(SERVER_STATES[observation.state]),
+      reason,
+    );
+  };
+  const explanation = (server) =>
+    [server, ...server.observations].some(({ state }) => state !== "up") && h("p.muted", server.explanation);
+  const row = (server) =>
+    h(
+      "tr",
+      { key: server.address },
+      h("th.mono", { scope: "row" }, server.address),
+      h("td", badge(SERVER_STATES[server.state]), server.override && tag(server.override), explanation(server)),
+      directors.map((director) => result(server, director)),
+      h(
+        "td",
+        server.effective_weight ?? "out of pool",
+        server.effective_weight !== server.weight && h("p.muted", `configured ${server.weight}`),
+      ),
+      h("td", server.response_ms === null ? "–" : `${server.response_ms.toFixed(1)} ms`),
+      hasConnections && h("td", server.connections ? formatNumber(server.connections.active) : "–"),
+    );
+  const names = directors.map((director) => `Seen by ${director.name}`);
+  const headers = [
+    "Server",
+    `State on ${status.node}`,
+    ...names,
+    "Weight",
+    "Check time",
+    hasConnections && "Connections",
+  ];
+  return table(headers, servers.map(row), "No server matches the filters.");
+}

@@ -1,0 +1,120 @@
+// The ownership timeline: one bar per VIP, divided into the periods between its transfers.
+
+import { buildUrl } from "./api.js";
+import { h } from "./dom.js";
+import { newestFirst } from "./events.js";
+import { formatDuration, formatTime } from "./format.js";
+import {
+  filterSelect,
+  matchesSearch,
+  note,
+  pageTitle,
+  paged,
+  searchBox,
+  section,
+  vipLink,
+  whenLoaded,
+} from "./widgets.js";
+
+const MAX_EVENTS = 5000;
+const ROWS_PER_PAGE = 25;
+const MAX_PERIODS_PER_ROW = 60;
+const MIN_RANGE_MS = 10_000;
+/** The number of `.node-N` classes in the style sheet. */
+const NODE_COLOURS = 6;
+const RANGES = [
+  ["", "All transfers"],
+  ["300", "5 minutes"],
+  ["3600", "1 hour"],
+  ["86400", "24 hours"],
+  ["604800", "7 days"],
+];
+
+export const timelinePage = {
+  requests: () => ({ transfers: transfersUrl() }),
+
+  render(context) {
+    const { status, query, resources } = context;
+    const vips = status.vips.filter((vip) => matchesSearch(query, [vip.name, ...vip.addresses]));
+    const controls = [searchBox(query, "Search name or address"), rangeSelect(query)];
+    const content = whenLoaded(resources.transfers, ({ events }) => timeline(context, vips, events));
+    return [pageTitle("Timeline"), section("timeline", "Ownership, most recently moved first", controls, content)];
+  },
+};
+
+export function transfersUrl(vip) {
+  return buildUrl(["v1", "events"], { kind: "vip", vip, limit: MAX_EVENTS });
+}
+
+export function rangeSelect(query) {
+  return filterSelect(query, "range", "Time range", RANGES);
+}
+
+/** Shows the first `maxRows` of `vips`, or all of them in pages. */
+export function timeline({ status, query, now }, vips, events, { maxRows } = {}) {
+  const transfers = newestFirst(events.filter((event) => event.transfer)).reverse();
+  if (vips.length === 0) return note("No VIP to show.");
+  if (transfers.length === 0) return note("No transfer has been recorded.");
+  const byVip = new Map(vips.map((vip) => [vip.name, []]));
+  for (const event of transfers) {
+    for (const name of event.vips) byVip.get(name)?.push(event);
+  }
+  const oldest = Date.parse(transfers[0].time);
+  const end = Math.max(now, Date.parse(transfers.at(-1).time));
+  const start = end - (Number(query.range) * 1000 || Math.max(end - oldest, MIN_RANGE_MS));
+  const directors = status.nodes.filter((node) => node.role === "director").map((node) => node.name);
+  const colourOf = (node) => {
+    if (node === null) return "vacant";
+    return directors.includes(node) ? `node-${directors.indexOf(node) % NODE_COLOURS}` : "former";
+  };
+
+  const row = (vip) => {
+    const periods = holdingPeriods(vip, byVip.get(vip.name), oldest, end).filter((period) => period.end >= start);
+    if (!status.cluster.quorum && periods.at(-1)?.holder) periods.at(-1).isUnconfirmed = true;
+    const bars = periods.slice(-MAX_PERIODS_PER_ROW).map((period) => bar(period, start, end, colourOf(period.holder)));
+    return h("div.lane", { key: vip.name, "data-vip": vip.name }, vipLink(vip.name), h("div.track", bars));
+  };
+  const ticks = [0, 0.25, 0.5, 0.75, 1].map((fraction) => h("span", formatTime(start + fraction * (end - start))));
+  const legend = [...directors, null].map((node) =>
+    h("li", h("span.swatch", { class: colourOf(node) }), node ?? "no holder"),
+  );
+  const chart = (page) =>
+    h("div.timeline", page.map(row), h("div.lane", h("span"), h("div.axis", ticks)), h("ul.legend", legend));
+
+  const lastMoved = new Map(vips.map((vip) => [vip, Date.parse(byVip.get(vip.name).at(-1)?.time) || 0]));
+  const sorted = [...vips].sort((a, b) => lastMoved.get(b) - lastMoved.get(a));
+  return maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, ROWS_PER_PAGE);
+}
+
+/**
+ * Returns `{ holder, start, end, event }` for each period, oldest first. `event` is the transfer that began it.
+ * Nothing is known about the time before `oldest`, the first transfer of any VIP in the loaded history.
+ */
+function holdingPeriods(vip, transfers, oldest, now) {
+  const periods = transfers.map((event) => ({ holder: event.transfer.to, start: Date.parse(event.time), event }));
+  const initial = transfers.length > 0 ? transfers[0].transfer.from : vip.holder;
+  if (initial && !(periods[0]?.start <= oldest)) periods.unshift({ holder: initial, start: oldest });
+  return periods.map((period, index) => ({ ...period, end: periods[index + 1]?.start ?? now }));
+}
+
+function bar(period, start, end, colour) {
+  const percent = (time) => (100 * (Math.max(time, start) - start)) / (end - start);
+  const [left, right] = [percent(period.start), percent(period.end)];
+  const holder = (period.holder ?? "no holder") + (period.isUnconfirmed ? " (last known)" : "");
+  const title = `${holder} from ${formatTime(period.start)}, for ${formatDuration(period.end - period.start)}`;
+  const cause = period.event?.message ?? "The start of this period is not in the history.";
+  return h(
+    "div.period",
+    {
+      key: period.event?.sequence ?? "initial",
+      class: `${colour} ${left > 50 ? "late" : "early"}`,
+      style: { left: `min(${left}%, 100% - var(--min-width))`, width: `${right - left}%` },
+      tabindex: 0,
+      role: "img",
+      "aria-label": `${title}. ${cause}`,
+      onkeydown: (event) => event.key === "Escape" && event.target.blur(),
+    },
+    h("span.name", holder),
+    h("div.tooltip", h("strong", title), h("p.message", cause)),
+  );
+}

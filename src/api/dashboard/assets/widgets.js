@@ -1,0 +1,137 @@
+// Elements that several pages use.
+
+import { h } from "./dom.js";
+import { formatNumber, formatTime } from "./format.js";
+import { href, setQuery } from "./route.js";
+
+export const PAGE_SIZE = 50;
+
+/** Each tone has its own shape as well as its own colour. The paths fit a 16 by 16 box. */
+const ICONS = {
+  ok: "M8 1.5a6.5 6.5 0 1 0 0 13 6.5 6.5 0 0 0 0-13zM5.2 8.2l2 2 3.6-4.2",
+  info: "M8 1.5a6.5 6.5 0 1 0 0 13 6.5 6.5 0 0 0 0-13zM8 7.5V11M8 5v.1",
+  warning: "M8 1.8 1.2 13.8h13.6zM8 6.3v3.2M8 11.7v.1",
+  critical: "M5.3 1.5 1.5 5.3v5.4l3.8 3.8h5.4l3.8-3.8V5.3l-3.8-3.8zM5.8 5.8l4.4 4.4M10.2 5.8l-4.4 4.4",
+  unknown: "M8 1.5a6.5 6.5 0 1 0 0 13 6.5 6.5 0 0 0 0-13zM5.3 8h5.4",
+};
+const TONE_ORDER = ["critical", "warning", "unknown", "info", "ok"];
+
+/** The tone and label of each value of `health` in the API. */
+export const HEALTH = {
+  ok: { tone: "ok", label: "Healthy" },
+  degraded: { tone: "warning", label: "Degraded" },
+  critical: { tone: "critical", label: "Critical" },
+};
+
+/** Returns a copy of `items` with the worst first. Items of the same tone keep their order. */
+export function worstFirst(items, toneOf) {
+  return [...items].sort((a, b) => TONE_ORDER.indexOf(toneOf(a)) - TONE_ORDER.indexOf(toneOf(b)));
+}
+
+/** Without a `label`, the icon is hidden from screen readers. */
+export function icon(tone, label) {
+  const role = label ? { role: "img", "aria-label": label } : { "aria-hidden": "true" };
+  return h("svg.icon", { class: tone, viewBox: "0 0 16 16", ...role }, h("path", { d: ICONS[tone] }));
+}
+
+export function badge({ tone, label }) {
+  return h("span.badge", { class: tone }, icon(tone), label);
+}
+
+export function tag(text) {
+  return h("span.tag", text);
+}
+
+export function note(...content) {
+  return h("p.note", ...content);
+}
+
+export function timestamp(time) {
+  return h("time", { datetime: time, title: time }, formatTime(time));
+}
+
+export function vipLink(name) {
+  return h("a", { href: href(["vips", name]) }, name);
+}
+
+/** `id` names the section within its page. `controls` appear beside the title. */
+export function section(id, title, controls, ...content) {
+  const heading = h("div.heading", h("h2", title), h("div.controls", controls));
+  return h("section.panel", { id, key: id, "aria-label": title }, heading, ...content);
+}
+
+export function pageTitle(title, ...extras) {
+  return h("div.title", h("h1", { tabindex: -1 }, title), ...extras);
+}
+
+/** `entries` are `[label, value]` pairs. */
+export function facts(entries) {
+  return h(
+    "dl.facts",
+    entries.filter(Boolean).map(([label, value]) => h("div", { key: label }, h("dt", label), h("dd", value))),
+  );
+}
+
+export function table(headers, rows, emptyText) {
+  if (rows.length === 0) return note(emptyText);
+  const head = h(
+    "thead",
+    h(
+      "tr",
+      headers.filter(Boolean).map((header) => h("th", { scope: "col" }, header)),
+    ),
+  );
+  return h("div.scroll", h("table", head, h("tbody", rows)));
+}
+
+/** Calls `show` with the data of `resource`, once it has any. */
+export function whenLoaded(resource, show) {
+  const error =
+    resource.error && h("p.note.error", icon("warning"), `Cannot load this data: ${resource.error.message}`);
+  if (resource.error?.status === 404) return [error];
+  return [error, resource.data ? show(resource.data) : !error && note("Loading…")];
+}
+
+export function searchBox(query, label) {
+  const oninput = (event) => setQuery({ search: event.target.value });
+  return h("input", { type: "search", placeholder: label, "aria-label": label, value: query.search ?? "", oninput });
+}
+
+/** Whether any of `fields` contains the text of the search box. */
+export function matchesSearch(query, fields) {
+  return !query.search || fields.join("\n").toLowerCase().includes(query.search.trim().toLowerCase());
+}
+
+/** Sets the query parameter `name`. `options` are `[value, label]` pairs. */
+export function filterSelect(query, name, label, options) {
+  const onchange = (event) => setQuery({ [name]: event.target.value });
+  const items = options.map(([value, text]) => h("option", { key: value, value }, text));
+  return h("select", { name, "aria-label": label, value: query[name] ?? "", onchange }, items);
+}
+
+/** The index of the first item of the requested page. */
+export function pageOffset(query, size = PAGE_SIZE) {
+  return Math.max((Number.parseInt(query.page, 10) || 1) - 1, 0) * size;
+}
+
+/** Calls `show` with the requested page of `items`, and adds the controls. */
+export function paged(items, query, show, size = PAGE_SIZE) {
+  const offset = Math.min(pageOffset(query, size), Math.max(Math.ceil(items.length / size) - 1, 0) * size);
+  return [show(items.slice(offset, offset + size)), pager(offset, items.length, size)];
+}
+
+export function pager(offset, total, size = PAGE_SIZE) {
+  if (offset === 0 && total <= size) return null;
+  const [page, pages] = [offset / size + 1, Math.max(Math.ceil(total / size), 1)];
+  // A disabled button would lose the keyboard focus.
+  const button = (label, target, enabled) =>
+    h("button", { "aria-disabled": String(!enabled), onclick: () => enabled && setQuery({ page: target }) }, label);
+  const [first, last] = [offset + 1, offset + size].map((index) => formatNumber(Math.min(index, total)));
+  return h(
+    "nav.pager",
+    { "aria-label": "Pages" },
+    h("span", `${first}–${last} of ${formatNumber(total)}`),
+    button("Previous", Math.min(page - 1, pages), page > 1),
+    button("Next", page + 1, page < pages),
+  );
+}

@@ -1,0 +1,67 @@
+//! The web dashboard: static files that are embedded in the binary. `assets/app.js` is the entry point.
+
+use axum::Router;
+use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
+use axum::routing::get;
+
+/// Allows only the daemon's own files and API. Trusted Types make the browser reject `innerHTML` and similar sinks.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+/// The URL path, media type and content of a file.
+type Asset = (&'static str, &'static str, &'static str);
+
+macro_rules! asset {
+    ($name:literal, $media_type:literal) => {
+        (concat!("/assets/", $name), $media_type, include_str!(concat!("assets/", $name)))
+    };
+    ($script:literal) => {
+        asset!($script, "text/javascript; charset=utf-8")
+    };
+}
+
+const ASSETS: &[Asset] = &[
+    ("/", "text/html; charset=utf-8", include_str!("index.html")),
+    asset!("icon.svg", "image/svg+xml"),
+    asset!("style.css", "text/css; charset=utf-8"),
+    asset!("api.js"),
+    asset!("app.js"),
+    asset!("commands.js"),
+    asset!("dom.js"),
+    asset!("events.js"),
+    asset!("format.js"),
+    asset!("live.js"),
+    asset!("nodes.js"),
+    asset!("overview.js"),
+    asset!("problems.js"),
+    asset!("route.js"),
+    asset!("services.js"),
+    asset!("timeline.js"),
+    asset!("traffic.js"),
+    asset!("vips.js"),
+    asset!("widgets.js"),
+];
+
+/// Serves `/` and `/assets/*`.
+pub(super) fn routes() -> Router {
+    ASSETS.iter().fold(Router::new(), |router, &(path, media_type, content)| {
+        let headers = [(CONTENT_TYPE, media_type), (CONTENT_SECURITY_POLICY, POLICY)];
+        router.route(path, get(async move || (headers, content)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use regex::Regex;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn served_assets_are_exactly_those_referenced() {
+        let reference = Regex::new(r#""(?:\./|assets/)([^"]+)""#).unwrap();
+        let captures = ASSETS.iter().flat_map(|(_, _, content)| reference.captures_iter(content));
+        let referenced: BTreeSet<_> = captures.map(|capture| capture.extract::<1>().1[0]).collect();
+        let served: BTreeSet<_> = ASSETS.iter().filter_map(|(path, ..)| path.strip_prefix("/assets/")).collect();
+        assert_eq!(served, referenced);
+    }
+}
