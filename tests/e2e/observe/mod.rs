@@ -1,5 +1,7 @@
 //! What operators see: events, status, the HTTP API, the dashboard, metrics and logs.
 
+mod browser;
+mod dashboard;
 mod events;
 mod logs;
 mod prometheus;
@@ -8,6 +10,7 @@ use crate::harness::TestCase;
 
 pub fn cases() -> Vec<TestCase> {
     let topics = [
+        dashboard::cases(),
         events::cases(),
         logs::cases(),
         prometheus::cases(),
