@@ -60,10 +60,11 @@ function header(status, health, isStale) {
   const links = TABS.map((item) =>
     h("a", { href: href([item.path]), "aria-current": item === tab && "page" }, item.label),
   );
+  const clusterName = status?.cluster.name !== "hamesh" && status?.cluster.name;
   const freshness = isStale ? `${formatDuration(nodeTime() - live.status.time)} old` : "live";
   return h(
     "header",
-    h("div.brand", h("img", { src: "assets/icon.svg", alt: "" }), h("strong", "hamesh"), status?.cluster.name),
+    h("div.brand", h("img", { src: "assets/icon.svg", alt: "" }), h("strong", "hamesh"), clusterName),
     h("nav.tabs", { "aria-label": "Main" }, links),
     status &&
       h("span.source", { title: `hamesh ${status.version}` }, "From ", h("strong", status.node), ` · ${freshness}`),

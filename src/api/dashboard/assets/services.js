@@ -180,7 +180,7 @@ function healthMatrix(servers, status) {
         server.effective_weight ?? "out of pool",
         server.effective_weight !== server.weight && h("p.muted", `configured ${server.weight}`),
       ),
-      h("td", server.response_ms === null ? "–" : `${server.response_ms.toFixed(1)} ms`),
+      h("td", server.response_ms === null || server.state === "down" ? "–" : `${server.response_ms.toFixed(1)} ms`),
       hasConnections && h("td", server.connections ? formatNumber(server.connections.active) : "–"),
     );
   const names = directors.map((director) => `Seen by ${director.name}`);

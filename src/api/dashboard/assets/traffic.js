@@ -93,7 +93,8 @@ export function trafficGraphs(resource) {
       ),
     sources.length > 0 &&
       note(
-        `IPVS counters of ${sources.join(", ")}, averaged over ${interval}. `, !hasRates && "Waiting for a second reading.",
+        `IPVS counters of ${sources.join(", ")}, averaged over ${interval}. `,
+        !hasRates && "Waiting for a second reading.",
       ),
     nodes.filter((node) => node.error).map(({ node, error }) => note(`No counters from ${node}: ${error}.`)),
     nodes.length === 0 && note("No node serves this service."),

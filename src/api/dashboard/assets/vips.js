@@ -154,12 +154,13 @@ function actions(vip, status) {
 }
 
 function explain(explanation, vip, status) {
+  const isWitness = (name) => status.nodes.some((node) => node.name === name && node.role === "witness");
   const row = ({ node, standing, priority, reason }) =>
     h(
       "tr",
       { key: node },
       h("th", { scope: "row" }, node),
-      h("td", badge(STANDINGS[standing])),
+      h("td", badge(isWitness(node) ? { tone: "unknown", label: "Witness" } : STANDINGS[standing])),
       h("td", priority ?? "–"),
       h("td.wide.message", reason),
     );
