@@ -11,12 +11,12 @@ use hamesh_lab::metrics::METRICS_ADDRESS;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::wait_until;
 use serde_json::json;
+use socket2::{Domain, Socket, Type};
 use std::fmt::Write;
 use std::fs;
-use std::net::TcpListener;
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::thread;
 
 const TOKEN: &str = "correct-horse-battery-staple";
 const SCRIPT_OUTPUT: &str = "<img src=//example.org/x onerror=alert(1)> <b>disk full</b>";
@@ -52,9 +52,7 @@ pub fn cases() -> Vec<TestCase> {
 
 fn shows_faults_with_their_causes(dir: &Path) -> Result<()> {
     let topology = network(dir)?;
-    let listen = |port: u16| topology.peer.netns().run(|| Ok(TcpListener::bind(("0.0.0.0", port))?));
-    let (healthy, failing) = (listen(8001)?, listen(8002)?);
-    thread::spawn(move || healthy.incoming().for_each(drop));
+    let (_healthy, failing) = (listen(&topology.peer, 8001)?, listen(&topology.peer, 8002)?);
     let mut bed = Testbed::form_without_ipvs(topology, &(base_config(VrrpVariant::V3) + TRACKER_AND_SERVICE))?;
     let browser = open_dashboard(bed.host(LB3), "services/shop")?;
 
@@ -135,7 +133,7 @@ fn sends_only_confirmed_commands(dir: &Path) -> Result<()> {
     browser.wait_absent("dialog[open]")?;
 
     browser.click("[aria-label='Move web']")?;
-    browser.click("dialog option[value=lb3]")?;
+    browser.press("dialog select", "lb3")?;
     browser.fill(TOKEN_FIELD, &format!("wrong{ENTER}"))?;
     browser.wait_text("dialog .callout", &["Move failed", "token"])?;
     browser.save_screenshots("move")?;
@@ -257,6 +255,14 @@ fn pages_a_large_configuration(dir: &Path) -> Result<()> {
     browser.fill(SEARCH, ":1037")?;
     browser.wait_text("#servers tbody tr:only-child", &["127.0.0.2:1037"])?;
     ensure_clean(&browser, &[])
+}
+
+/// Starts a real server. Its backlog holds the connections of all TCP checks, so it need not accept them.
+fn listen(host: &Host, port: u16) -> Result<Socket> {
+    let socket = host.netns().run(|| Ok(Socket::new(Domain::IPV4, Type::STREAM, None)?))?;
+    socket.bind(&SocketAddr::from(([0, 0, 0, 0], port)).into())?;
+    socket.listen(4096)?;
+    Ok(socket)
 }
 
 fn base_url() -> String {
