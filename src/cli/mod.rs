@@ -111,10 +111,11 @@ enum Command {
     /// Write the man pages and shell completions.
     #[command(hide = true)]
     Generate(generate::GenerateArgs),
-    /// Show failovers of a small cluster in private network namespaces. Needs no configuration.
+    /// Show load balancing and failover of a small cluster in private network namespaces. Needs no configuration.
     #[cfg(feature = "demo")]
     #[command(after_help = "Examples:
   hamesh demo
+  hamesh demo --interactive
   hamesh demo --versus keepalived")]
     Demo(hamesh_lab::demo::Options),
 }
@@ -145,7 +146,12 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Config(command) => command.run()?,
         Command::Generate(args) => args.run(Command::command())?,
         #[cfg(feature = "demo")]
-        Command::Demo(options) => return Ok(hamesh_lab::demo::run(&options)?),
+        Command::Demo(options) => {
+            use crate::kernel::ipvs::Ipvs;
+            let probe_ipvs =
+                || Ipvs::open().and_then(|mut ipvs| ipvs.services()).map(drop).map_err(|error| error.kind());
+            return Ok(hamesh_lab::demo::run(&options, probe_ipvs)?);
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -10,8 +10,11 @@ use super::{ADVERT_SECONDS, GROUP, LAN_NIC, VRID};
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use std::ffi::OsString;
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// The UDP port of the mesh.
@@ -139,6 +142,20 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Configures every node to accept commands with this bearer token on its TCP listener, from its next start.
+    ///
+    /// # Errors
+    /// A file cannot be read or written.
+    pub fn set_api_token(&self, token: &str) -> Result<()> {
+        for node in &self.nodes {
+            let file = node.host.dir().join("api.token");
+            File::options().write(true).create_new(true).mode(0o600).open(&file)?.write_all(token.as_bytes())?;
+            // `[admin]` is the last section.
+            writeln!(File::options().append(true).open(node.config())?, "token_file = \"{}\"", file.display())?;
+        }
+        Ok(())
+    }
+
     /// Configures the directors as guards without starting them. Each needs a `keepalived.conf`.
     ///
     /// # Errors
@@ -170,7 +187,11 @@ impl Cluster {
         self.join_all(on_command)
     }
 
-    fn init(&mut self, on_command: &mut impl FnMut(&str)) -> Result<()> {
+    /// Starts a cluster that contains only lb1, from configured nodes.
+    ///
+    /// # Errors
+    /// As [`Cluster::form`].
+    pub fn init(&mut self, on_command: &mut impl FnMut(&str)) -> Result<()> {
         on_command("lb1: hamesh init");
         self.command(0, &["init"])?;
         self.start(0, &[])?;
@@ -217,6 +238,14 @@ impl Cluster {
         let mut args: Vec<OsString> = words.iter().map(OsString::from).collect();
         args.extend(["--config".into(), node.config().into_os_string()]);
         node.host.output(&self.program, &args, TIMEOUT)
+    }
+
+    /// Prepares a hamesh command that uses a node's admin socket. It prints to the output of this process.
+    #[must_use]
+    pub fn client_command(&self, node: usize, words: &[&str]) -> Command {
+        let mut command = Command::new(&self.program);
+        command.args(words).arg("--socket").arg(self.socket(node)).stdin(Stdio::null());
+        command
     }
 
     /// Starts a node's daemon.

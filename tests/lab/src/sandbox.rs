@@ -3,18 +3,25 @@
 //! The program starts itself again as process 1 of a new PID namespace. When that process exits, the kernel kills all
 //! other processes in the sandbox, which releases their network namespaces.
 
+use super::sys;
 use anyhow::{Context, Result, bail};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::wait::{WaitStatus, wait};
 use nix::unistd::{Pid, getegid, geteuid};
+use rustix::io::{FdFlags, fcntl_setfd};
 use std::fs;
-use std::process::{Child, Command, ExitCode, ExitStatus};
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::fd::AsRawFd;
+use std::process::{Command, ExitCode, ExitStatus};
 
-/// The environment variable with the role of a process: unset outside the sandbox, then [`INIT`], then [`MAIN`].
-const STAGE: &str = "HAMESH_LAB_STAGE";
+/// The environment variable with the role of a process: unset outside the sandbox, then `init`, then `main`.
+/// Remove it to start a program that creates a sandbox of its own.
+pub const STAGE: &str = "HAMESH_LAB_STAGE";
 const INIT: &str = "init";
 const MAIN: &str = "main";
+/// The environment variable with the file descriptors of the listeners from outside, separated by spaces.
+const LISTENERS: &str = "HAMESH_LAB_LISTENERS";
 
 /// Returns `None` inside the sandbox. Outside, runs the program again in a new sandbox and returns its exit code.
 ///
@@ -24,14 +31,47 @@ const MAIN: &str = "main";
 /// Namespaces are not permitted (not root, and unprivileged user namespaces are off), or the program cannot be
 /// started again.
 pub fn enter() -> Result<Option<ExitCode>> {
+    Ok(match enter_with_listeners(0)? {
+        Side::Outside(code) => Some(code),
+        Side::Inside(_) => None,
+    })
+}
+
+/// The result of [`enter_with_listeners`].
+#[derive(Debug)]
+pub enum Side {
+    /// The sandboxed program has ended with this code.
+    Outside(ExitCode),
+    /// This is the sandboxed program. The sockets listen on the loopback address outside the sandbox.
+    Inside(Vec<TcpListener>),
+}
+
+/// Like [`enter`], but first binds `count` free ports of 127.0.0.1 and passes the sockets into the sandbox.
+///
+/// # Errors
+/// As [`enter`], or a port cannot be bound.
+pub fn enter_with_listeners(count: usize) -> Result<Side> {
     match std::env::var(STAGE).as_deref() {
-        Ok(MAIN) => Ok(None),
-        Ok(INIT) => init().map(Some),
-        Ok(_) | Err(_) => create_namespaces().map(Some),
+        Ok(MAIN) => {
+            let descriptors = std::env::var(LISTENERS).unwrap_or_default();
+            let inherit = |number: &str| Ok(sys::inherit_listener(number.parse()?)?);
+            descriptors.split_whitespace().take(count).map(inherit).collect::<Result<_>>().map(Side::Inside)
+        }
+        Ok(INIT) => init().map(Side::Outside),
+        Ok(_) | Err(_) => {
+            let listeners: Vec<TcpListener> = (0..count).map(|_| bind_inheritable()).collect::<Result<_>>()?;
+            create_namespaces(&listeners).map(Side::Outside)
+        }
     }
 }
 
-fn create_namespaces() -> Result<ExitCode> {
+fn bind_inheritable() -> Result<TcpListener> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("listening on 127.0.0.1")?;
+    fcntl_setfd(&listener, FdFlags::empty()).context("clearing FD_CLOEXEC")?;
+    Ok(listener)
+}
+
+fn create_namespaces(listeners: &[TcpListener]) -> Result<ExitCode> {
     let (user, group) = (geteuid(), getegid());
     let mut flags = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWPID;
     if !user.is_root() {
@@ -47,14 +87,15 @@ fn create_namespaces() -> Result<ExitCode> {
         fs::write("/proc/self/uid_map", format!("0 {user} 1")).context("uid_map")?;
         fs::write("/proc/self/gid_map", format!("0 {group} 1")).context("gid_map")?;
     }
-    Ok(exit_code(spawn_stage(INIT)?.wait().context("waiting for the sandbox")?))
+    let descriptors = Vec::from_iter(listeners.iter().map(|listener| listener.as_raw_fd().to_string()));
+    let status = stage_command(INIT)?.env(LISTENERS, descriptors.join(" ")).status();
+    Ok(exit_code(status.context("starting the sandbox")?))
 }
 
-fn spawn_stage(stage: &str) -> Result<Child> {
-    let program = std::env::current_exe().context("locating the current executable")?;
-    let mut command = Command::new(program);
+fn stage_command(stage: &str) -> Result<Command> {
+    let mut command = Command::new(std::env::current_exe().context("locating the current executable")?);
     command.args(std::env::args_os().skip(1)).env(STAGE, stage);
-    command.spawn().context("starting the program in the sandbox")
+    Ok(command)
 }
 
 fn exit_code(status: ExitStatus) -> ExitCode {
@@ -70,7 +111,8 @@ fn init() -> Result<ExitCode> {
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).context("making mounts private")?;
     mount(Some("proc"), "/proc", Some("proc"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC, none)
         .context("mounting /proc for the new PID namespace")?;
-    let main = Pid::from_raw(i32::try_from(spawn_stage(MAIN)?.id())?);
+    let main = stage_command(MAIN)?.spawn().context("starting the program in the sandbox")?;
+    let main = Pid::from_raw(i32::try_from(main.id())?);
     loop {
         let exited = wait().context("waiting for the sandboxed program")?;
         if exited.pid() != Some(main) {

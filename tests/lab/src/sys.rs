@@ -1,10 +1,11 @@
 //! System calls for which the dependencies have no safe wrapper.
-#![allow(unsafe_code, reason = "sockaddr_ll, SIOCETHTOOL and sched_setscheduler have no safe wrapper here")]
+#![allow(unsafe_code, reason = "these system calls and inherited file descriptors have no safe wrapper here")]
 
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::io;
 use std::mem::size_of;
-use std::os::fd::AsRawFd;
+use std::net::TcpListener;
+use std::os::fd::{AsRawFd, FromRawFd, RawFd};
 
 /// Opens a non-blocking packet socket that receives all incoming frames of an interface.
 ///
@@ -48,6 +49,19 @@ pub fn packet_socket(ifindex: u32) -> io::Result<Socket> {
 
 fn socklen(size: usize) -> libc::socklen_t {
     libc::socklen_t::try_from(size).unwrap_or(libc::socklen_t::MAX)
+}
+
+/// Takes ownership of a listener that this process has inherited, and keeps its children from inheriting it.
+pub(crate) fn inherit_listener(descriptor: RawFd) -> io::Result<TcpListener> {
+    // SAFETY: F_GETFD and F_SETFD access no memory. Rust opens every descriptor with FD_CLOEXEC, so an open descriptor
+    // without the flag has no owner in this process, and setting the flag makes a second call fail.
+    unsafe {
+        if libc::fcntl(descriptor, libc::F_GETFD) != 0 || libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC) != 0
+        {
+            return Err(io::Error::other(format!("file descriptor {descriptor} was not inherited")));
+        }
+        Ok(TcpListener::from_raw_fd(descriptor))
+    }
 }
 
 // linux/ethtool.h

@@ -39,8 +39,12 @@ impl Fleet {
         Ok(Self::Keepalived { program, members })
     }
 
-    pub(super) fn is_hamesh(&self) -> bool {
-        matches!(self, Self::Hamesh { .. })
+    /// The cluster, if the directors run hamesh.
+    pub(super) fn cluster(&self) -> Option<&Cluster> {
+        match self {
+            Self::Hamesh { cluster, .. } => Some(cluster),
+            Self::Keepalived { .. } => None,
+        }
     }
 
     /// Starts or stops the keepalived peer, if there is one. Returns whether it is now running.

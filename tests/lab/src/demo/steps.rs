@@ -1,7 +1,9 @@
 //! The faults of the demo, injected one after another into one cluster and measured on the wire.
 
+use super::console::{Console, milliseconds};
 use super::fleet::Fleet;
-use super::table::{Row, milliseconds};
+use super::table::Row;
+use super::web_service::WebService;
 use crate::cluster::WITNESS;
 use crate::frame::FrameFilter;
 use crate::observer::MAX_LATENESS;
@@ -18,6 +20,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(12);
 /// The next fault starts once the VIP has had one owner for this long.
 const STABLE_WINDOW: Duration = Duration::from_millis(700);
 
+/// The index of the web server that fails.
+const FAILING_SERVER: usize = 1;
+
 /// The results of the demo.
 pub(super) struct Report {
     pub(super) rows: Vec<Row>,
@@ -25,34 +30,30 @@ pub(super) struct Report {
     pub(super) verdict: String,
 }
 
-/// Prints progress with the elapsed time.
-pub(super) struct Console {
-    start: Instant,
+/// Injects all faults. `service` is the HTTP service of a hamesh fleet.
+pub(super) fn run(console: &Console, topology: &Topology, fleet: &mut Fleet, service: Option<WebService>) -> Report {
+    let mut demo =
+        Demo { console, topology, fleet, service, rows: Vec::new(), fault: "", unrecovered: BTreeSet::new() };
+    let start = Instant::now();
+    // The results up to an error are still reported.
+    let error = demo.run().err();
+    demo.into_report(start, error)
 }
 
-impl Console {
-    pub(super) fn new() -> Self {
-        Self { start: Instant::now() }
-    }
-
-    pub(super) fn print(&self, line: &str) {
-        println!("{:6.1} s  {line}", self.start.elapsed().as_secs_f64());
-    }
-
-    pub(super) fn run_steps(&self, topology: &Topology, fleet: Fleet) -> Report {
-        let mut demo =
-            Demo { console: self, topology, fleet, rows: Vec::new(), fault: "", unrecovered: BTreeSet::new() };
-        let start = Instant::now();
-        // The results up to an error are still reported.
-        let error = demo.run().err();
-        demo.into_report(start, error)
+/// States for how long two nodes of `program` answered for the VIP.
+pub(super) fn describe_overlap(overlap: Duration, program: &str) -> String {
+    if overlap.is_zero() {
+        format!("At no time did two {program} nodes answer for the VIP.")
+    } else {
+        format!("Two {program} nodes answered for the VIP for {} in total.", milliseconds(overlap))
     }
 }
 
 struct Demo<'a> {
     console: &'a Console,
     topology: &'a Topology,
-    fleet: Fleet,
+    fleet: &'a mut Fleet,
+    service: Option<WebService>,
     rows: Vec<Row>,
     /// The current fault.
     fault: &'static str,
@@ -62,16 +63,44 @@ struct Demo<'a> {
 
 impl Demo<'_> {
     fn run(&mut self) -> Result<()> {
+        self.server_failure()?;
         self.steady()?;
         self.planned_stop()?;
         self.crash()?;
         self.freeze()?;
         self.lan_partition()?;
-        if self.fleet.is_hamesh() {
+        if self.fleet.cluster().is_some() {
             self.mesh_partition()?;
             self.leader_loss()?;
             self.quorum_loss()?;
         }
+        Ok(())
+    }
+
+    fn server_failure(&mut self) -> Result<()> {
+        let (Some(service), Some(cluster)) = (&mut self.service, self.fleet.cluster()) else { return Ok(()) };
+        let directors = self.topology.directors.len();
+        let wait_agreement = |service: &WebService, state| -> Result<Vec<String>> {
+            let wait = |director| service.wait_agreement(cluster, director, directors, FAILING_SERVER, state);
+            (0..directors).map(wait).collect()
+        };
+        wait_agreement(service, "up")?;
+        self.console.print(&service.send_requests(self.topology)?);
+
+        let server = &mut service.servers[FAILING_SERVER];
+        self.console.print(&format!("server failure: {} is stopped", server.name()));
+        server.stop()?;
+        for results in wait_agreement(service, "down")? {
+            self.console.print(&format!("    {results}"));
+        }
+        if service.has_ipvs() {
+            self.console.print(&format!("    {}", service.send_requests(self.topology)?));
+        }
+
+        service.servers[FAILING_SERVER].start()?;
+        wait_agreement(service, "up")?;
+        let name = service.servers[FAILING_SERVER].name();
+        self.console.print(&format!("    {name} is started again, and is back in the pool of every director"));
         Ok(())
     }
 
@@ -106,6 +135,9 @@ impl Demo<'_> {
             demo.fleet.kill(holder)?;
             let note = demo.takeover(at, holder);
             sleep(Duration::from_secs(2));
+            if let Some(service) = demo.service.as_ref().filter(|service| service.has_ipvs()) {
+                demo.console.print(&format!("    {}", service.send_requests(demo.topology)?));
+            }
             demo.fleet.start(holder)?;
             Ok(note)
         })
@@ -130,7 +162,8 @@ impl Demo<'_> {
         let near = [self.topology.directors[holder].lan, self.topology.clients[0].1];
         let line = format!("the LAN splits for 6 s: {} and client1 on one side", self.name(holder));
         self.step("LAN partition", &line, false, |demo| {
-            let far = demo.topology.lan_ports_except(holder, &near);
+            let mut far = demo.topology.lan_ports_except(holder, &near);
+            far.extend(demo.service.iter().flat_map(WebService::lan_ports));
             let cut = demo.topology.lan.cut(&near, &far, FrameFilter::Any);
             demo.hold_partition(cut, holder)
         })
@@ -164,17 +197,14 @@ impl Demo<'_> {
     }
 
     fn leader_loss(&mut self) -> Result<()> {
-        let Fleet::Hamesh { cluster, .. } = &self.fleet else { return Ok(()) };
+        let Some(cluster) = self.fleet.cluster() else { return Ok(()) };
         let leader = cluster.leader().context("no node reports a Raft leader")?;
         let also = if leader == self.holder()? { ", also the holder" } else { "" };
         let line = format!("{}, the Raft leader{also}, is killed (kill -9)", cluster.name(leader));
         self.step("Raft leader lost", &line, false, |demo| {
             demo.fleet.kill(leader)?;
             sleep(Duration::from_secs(3));
-            let new = match &demo.fleet {
-                Fleet::Hamesh { cluster, .. } => cluster.leader().map(|leader| cluster.name(leader).to_owned()),
-                Fleet::Keepalived { .. } => None,
-            };
+            let new = demo.fleet.cluster().and_then(|cluster| Some(cluster.name(cluster.leader()?).to_owned()));
             demo.fleet.start(leader)?;
             Ok(new.map_or_else(
                 || demo.record_failure("no new leader within 3 s".to_owned()),
@@ -275,14 +305,9 @@ impl Demo<'_> {
     fn into_report(self, start: Instant, error: Option<anyhow::Error>) -> Report {
         let is_director = |name: &str| self.topology.director_index(name).is_some();
         let overlap = self.topology.observer.overlap(start, Instant::now(), is_director);
-        let hamesh = self.fleet.is_hamesh();
+        let hamesh = self.fleet.cluster().is_some();
         let passed = error.is_none() && (!hamesh || (overlap.is_zero() && self.unrecovered.is_empty()));
-        let nodes = if hamesh { "hamesh nodes" } else { "keepalived nodes" };
-        let mut verdict = if overlap.is_zero() {
-            format!("At no time did two {nodes} answer for the VIP.")
-        } else {
-            format!("Two {nodes} answered for the VIP for {} in total.", milliseconds(overlap))
-        };
+        let mut verdict = describe_overlap(overlap, if hamesh { "hamesh" } else { "keepalived" });
         if !self.unrecovered.is_empty() {
             let faults: Vec<&str> = self.unrecovered.into_iter().collect();
             verdict += &format!(" No recovery from: {}.", faults.join(", "));

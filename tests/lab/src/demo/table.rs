@@ -1,5 +1,6 @@
 //! Formats the demo's results as a table.
 
+use super::console::milliseconds;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -45,10 +46,6 @@ pub(super) fn render(rows: &[Row]) -> String {
         line(row.each_ref().map(String::as_str));
     }
     text
-}
-
-pub(super) fn milliseconds(time: Duration) -> String {
-    format!("{} ms", time.as_millis())
 }
 
 #[cfg(test)]
