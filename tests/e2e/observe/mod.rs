@@ -2,6 +2,7 @@
 
 mod browser;
 mod dashboard;
+pub mod demo;
 mod events;
 mod logs;
 mod prometheus;
@@ -11,6 +12,7 @@ use crate::harness::TestCase;
 pub fn cases() -> Vec<TestCase> {
     let topics = [
         dashboard::cases(),
+        demo::cases(),
         events::cases(),
         logs::cases(),
         prometheus::cases(),

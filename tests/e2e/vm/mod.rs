@@ -21,6 +21,7 @@ mod traffic;
 
 use crate::harness::TestCase;
 use crate::host::paths::{Fault, all_paths_are_fenced};
+use crate::observe::demo;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::gate_fixture;
 use hamesh_lab::vm::{REQUIRED_PROGRAMS, Vm};
@@ -123,6 +124,12 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "sysctl", "nginx"],
         checks: checks![recipe::direct_routing_balances_and_fails_over],
+    },
+    Boot {
+        name: "vm::demo_balances_requests",
+        vm: GUEST,
+        programs: &[],
+        checks: checks![demo::demo_balances_with_ipvs],
     },
     Boot {
         name: "vm::every_forwarding_path_is_fenced",
