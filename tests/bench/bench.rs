@@ -1,6 +1,7 @@
-//! Benchmarks: `cargo bench --bench bench -- NAME`. They report measurements, and fail only on an error or a safety
-//! violation.
+//! Benchmarks: `cargo bench --bench bench -- NAME`. They report measurements, and fail only on an error or a violated
+//! invariant.
 
+mod api;
 mod check_rate;
 mod checks;
 mod failover;
@@ -41,11 +42,13 @@ enum Benchmark {
     Checks(checks::Options),
     /// CPU use, traffic and convergence time of health gossip with many directors and servers
     Mesh(mesh::Options),
+    /// Response times, memory and cluster stability while many clients use the HTTP API of a large cluster
+    Api(api::Options),
     /// Time to load, change and remove a large IPVS table, compared with keepalived (in a VM)
     IpvsTable,
     /// Highest health check rate that hamesh and keepalived both sustain, and CPU time per check (in a VM)
     CheckRate,
-    /// Internal: the servers of `checks`
+    /// Internal: the servers of `checks` and `api`
     #[command(hide = true)]
     CheckServers,
     /// Internal: the process that `gate` freezes
@@ -59,6 +62,7 @@ fn main() -> Result<ExitCode> {
         Some(Benchmark::Failover(options)) => return run_in_sandbox(|| failover::run(&options)),
         Some(Benchmark::Scale(options)) => return run_in_sandbox(|| scale::run(&options)),
         Some(Benchmark::Checks(options)) => return run_in_sandbox(|| checks::run(&options)),
+        Some(Benchmark::Api(options)) => return run_in_sandbox(|| api::run(&options)),
         Some(Benchmark::Mesh(options)) => mesh::run(&options)?,
         Some(Benchmark::IpvsTable) => run_in_vm("ipvs-table", ipvs_table::run)?,
         Some(Benchmark::CheckRate) => run_in_vm("check-rate", check_rate::run)?,
