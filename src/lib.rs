@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod config;
 mod daemon;
 pub mod director;
+mod doctor;
 mod failover;
 pub mod health;
 pub mod history;

@@ -71,7 +71,8 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
     }
 }
 
-async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<(), Box<dyn Error + Send + Sync>> {
+/// Adds the current findings. Needs `CAP_NET_ADMIN`.
+pub async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (links, addresses) = link::connect()?;
     let is_saved = |file: &&str| fs::read_to_string(file).is_ok_and(|text| defines_gate(&text));
     findings.extend(FIREWALL_FILES.into_iter().filter(is_saved).map(|file| Finding::SavedGate { file }));

@@ -18,4 +18,5 @@ mod snapshot;
 mod standing;
 pub mod status;
 pub mod status_collector;
+pub mod survey;
 pub mod warning;

@@ -250,7 +250,8 @@ impl<'a> StatusBuilder<'a> {
             lease_port_reachable: reachable && (id == snapshot.local || snapshot.failover.lease_peers.contains(&id)),
             voter,
             drained: member.drained,
-            reason: error.or_else(|| (!voter).then(|| voters::learner_reason(&snapshot.state, &snapshot.voters))),
+            reason: error
+                .or_else(|| (reachable && !voter).then(|| voters::learner_reason(&snapshot.state, &snapshot.voters))),
             version: facts.get(VERSION_KEY).cloned(),
             interfaces: interfaces.collect(),
             faults: faults.map(|problem| problem.message.clone()).collect(),

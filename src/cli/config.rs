@@ -4,10 +4,10 @@ use super::exit::Failure;
 use crate::api::warning::forwarding_warnings;
 use crate::config::{self, Config, Probe};
 use crate::daemon::restart::is_upgrade_check;
+use crate::doctor::missing_interfaces;
 use crate::kernel::process::check_runnable;
 use hamesh_fencing::gate::{Gate, GateError};
 use hamesh_raft::command::Role;
-use nix::net::if_::if_nametoindex;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -81,15 +81,8 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
 
 pub fn host_warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (name, instance) in config.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
-        // hamesh creates the macvlan devices, so only their parents must exist.
-        let macvlans = instance.macvlans();
-        let underlying = |name| macvlans.iter().find(|device| device.name == name).map_or(name, |device| device.parent);
-        let tracked = instance.secondary_interfaces().into_iter().filter(|name| !instance.is_untracked_interface(name));
-        let required: BTreeSet<&str> = tracked.map(underlying).chain([instance.interface.as_str()]).collect();
-        for interface in required.into_iter().filter(|interface| if_nametoindex(*interface).is_err()) {
-            warnings.push(format!("vip.{name} will be in FAULT: interface {interface} does not exist"));
-        }
+    for (name, interface) in missing_interfaces(config) {
+        warnings.push(format!("vip.{name} will be in FAULT: interface {interface} does not exist"));
     }
     for (name, script) in &config.scripts {
         if let Err(error) = check_runnable(&script.command) {

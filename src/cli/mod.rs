@@ -2,14 +2,17 @@
 
 mod client;
 mod config;
+mod doctor;
 mod events;
 mod exit;
+mod explain;
 mod generate;
 mod guard;
 mod log;
 mod migrate;
 mod node;
 mod options;
+mod output;
 mod provision;
 mod service;
 mod setup;
@@ -65,17 +68,34 @@ enum Command {
   hamesh guard --check web  # as a vrrp_script of keepalived
   hamesh guard --off        # before other software takes over the VIPs")]
     Guard(guard::GuardArgs),
-    /// Show nodes, VIPs and warnings. Exits with 4 if there is no quorum.
+    /// Show the cluster's health, problems, nodes, VIPs and services.
+    ///
+    /// Exits with 1 if the health is critical, with 3 if the daemon does not respond, and with 4 without a quorum.
     #[command(after_help = "Examples:
   hamesh status
+  hamesh status --watch
+  hamesh status --wait=2m --check  # before you continue with the next node
   hamesh status --json | jq -r '.vips[].holder'")]
-    Status(options::QueryOptions),
+    Status(status::StatusArgs),
     /// Show the history of the cluster: failovers with their causes, faults, reloads and commands.
     #[command(after_help = "Examples:
   hamesh events --since 1h
   hamesh events --vip web --follow
   hamesh events --json | jq 'select(.transfer)'")]
     Events(events::EventsArgs),
+    /// Show who holds a VIP and why, why each other node does not, and who would take over.
+    #[command(after_help = "Examples:
+  hamesh explain web
+  hamesh explain 192.0.2.10 --json")]
+    Explain(explain::ExplainArgs),
+    /// Test this host and the network between all nodes, and print a fix for each failure.
+    ///
+    /// Changes no setting and runs no script. The host checks also work while the daemon is stopped. Exits with 1 if a
+    /// check fails.
+    #[command(after_help = "Examples:
+  hamesh doctor
+  hamesh doctor --json | jq '.findings[] | select(.outcome == \"failed\")'")]
+    Doctor(doctor::DoctorArgs),
     /// Reload this node's configuration. If it is invalid, the running configuration stays in effect.
     #[command(after_help = "Examples:\n  hamesh reload")]
     Reload(options::DaemonOptions),
@@ -136,8 +156,10 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
             crate::daemon::run(&config.path, ipvs).map_err(exit::Failure::from_daemon)?;
         }
         Command::Guard(args) => args.run()?,
-        Command::Status(options) => return status::run(&options),
         Command::Events(args) => args.run()?,
+        Command::Status(args) => return args.run(),
+        Command::Explain(args) => args.run()?,
+        Command::Doctor(args) => return args.run(),
         Command::Reload(daemon) => daemon.client()?.execute(&AdminCommand::Reload)?,
         Command::Service(command) => command.run()?,
         Command::Vip(command) => command.run()?,

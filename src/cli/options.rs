@@ -36,7 +36,7 @@ pub struct QueryOptions {
 
 impl ConfigOption {
     /// Returns the path. Fails with the next step on a host that has not been set up.
-    fn existing_path(&self) -> Result<&Path, Failure> {
+    pub fn existing_path(&self) -> Result<&Path, Failure> {
         if self.path == Path::new(NODE_FILE) && matches!(self.path.try_exists(), Ok(false)) {
             return Err(
                 format!("{NODE_FILE} does not exist. Run `hamesh init`, `hamesh join` or `hamesh migrate`").into()

@@ -1,11 +1,24 @@
 //! Formatting of tabular output.
 
+use super::output::{HEADING, PLAIN, paint};
+use anstyle::Style;
 use comfy_table::{Table, presets};
 
 pub fn new_table<const N: usize>(header: [&str; N]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(header);
     table
+}
+
+/// Renders a table with one line and one style per row.
+pub fn styled_table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = (Style, [String; N])>) -> String {
+    let (mut table, mut styles) = (new_table(header), vec![HEADING]);
+    for (style, cells) in rows {
+        table.add_row(cells.map(|cell| paint(PLAIN, cell.replace('\n', " "))));
+        styles.push(style);
+    }
+    table.column_iter_mut().for_each(|column| _ = column.set_padding((0, 2)));
+    Vec::from_iter(table.lines().zip(styles).map(|(line, style)| paint(style, line.trim_end()))).join("\n")
 }
 
 pub fn yes_no(value: bool) -> String {

@@ -7,5 +7,6 @@ pub(crate) mod log_observer;
 pub mod membership;
 pub(crate) mod proposer;
 pub(crate) mod registration;
+pub(crate) mod report;
 pub(crate) mod rpc;
 pub(crate) mod rpc_server;

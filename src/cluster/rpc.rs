@@ -1,5 +1,6 @@
 //! Requests between members, and the client that sends them over the mesh.
 
+use super::report::NodeReport;
 use crate::mesh::pki::identity::Peer;
 use crate::mesh::transport::{CallError, Mesh, MessageKind};
 use crate::model::ipvs::ServiceCounters;
@@ -32,6 +33,8 @@ pub enum Request {
     History(Vec<u8>),
     /// Requests the IPVS counters of the service with this name.
     Counters(String),
+    /// Requests the recipient's view of the network.
+    Report,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -54,6 +57,7 @@ pub enum Reply {
     History(Vec<u8>),
     /// `None` if the service is not programmed on the node.
     Counters(Option<ServiceCounters>),
+    Report(NodeReport),
 }
 
 /// The members as of a log index.

@@ -3,6 +3,7 @@
 use super::admission::Admission;
 use super::certificate::Certificates;
 use super::proposer::Proposer;
+use super::report::Reporter;
 use super::rpc::{MAX_MESSAGE_BYTES, MemberList, Reply, Request, RpcClient, RpcError};
 use crate::mesh::transport::{HandlerError, MeshHandler, MessageKind};
 use crate::mesh::{join, peers};
@@ -28,6 +29,8 @@ pub struct RpcHandlers {
     pub admission: Admission,
     pub history: mpsc::Sender<HistoryRequest>,
     pub read_counters: CounterReader,
+    /// Set once the components that the report describes have started.
+    pub reporter: Arc<OnceLock<Reporter>>,
 }
 
 /// Answers [`Request::Counters`]. Its duration grows with the number of real servers.
@@ -104,6 +107,7 @@ impl RpcHandlers {
             Request::CaKey => Reply::CaKey(self.certificates.authority()?.key_pem()),
             Request::Members => Reply::Members(MemberList { applied: view.applied, members: peers(&view.state) }),
             Request::Certificate(request) => Reply::Certificate(self.certificates.sign(from, &request)?.to_vec()),
+            Request::Report => Reply::Report(self.reporter.get().ok_or(RpcError::Starting)?().await),
             Request::History(body) => {
                 let (reply, response) = oneshot::channel();
                 self.history

@@ -73,7 +73,7 @@ impl Program {
 }
 
 /// Searches `PATH` if `name` has no slash, as keepalived does.
-fn find_program(name: &str) -> Result<PathBuf, ProgramError> {
+pub(crate) fn find_program(name: &str) -> Result<PathBuf, ProgramError> {
     if name.contains('/') {
         return Ok(PathBuf::from(name));
     }

@@ -6,6 +6,7 @@ use crate::cluster::certificate::Certificates;
 use crate::cluster::log_observer::VoterObserver;
 use crate::cluster::membership::peer_list;
 use crate::cluster::proposer::Proposer;
+use crate::cluster::report::Reporter;
 use crate::cluster::rpc::RpcClient;
 use crate::cluster::rpc_server::{HistoryRequest, RpcHandlers, RpcServer};
 use crate::cluster::{facts, registration};
@@ -23,7 +24,7 @@ use hamesh_fencing::voter::Voter;
 use hamesh_gossip::Gossip;
 use hamesh_raft::Raft;
 use hamesh_raft::command::NodeId;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{mpsc, watch};
 
 /// The components that make this node a member of the cluster.
@@ -37,6 +38,7 @@ pub struct Cluster {
     pub proposer: Proposer,
     pub certificates: Certificates,
     pub admission: Admission,
+    pub reporter: Arc<OnceLock<Reporter>>,
     pub rpc: RpcClient,
     voter: Arc<Mutex<Voter>>,
     grantor: Arc<Mutex<Grantor>>,
@@ -89,6 +91,7 @@ impl Cluster {
             proposer: proposer.clone(),
             certificates: certificates.clone(),
         };
+        let reporter = Arc::new(OnceLock::new());
         server.enable(RpcHandlers {
             raft: raft.clone(),
             rpc: rpc.clone(),
@@ -101,6 +104,7 @@ impl Cluster {
                 let config = config_updates.borrow().clone();
                 lvs.counters(config.services.get(service)?)
             }),
+            reporter: reporter.clone(),
         });
         if data_dir::needs_bootstrap(dir, node) {
             registration::bootstrap(&raft, &identity, &config.node).await.context("cannot bootstrap the cluster")?;
@@ -121,6 +125,7 @@ impl Cluster {
             proposer,
             certificates,
             admission,
+            reporter,
             rpc,
             voter,
             grantor,

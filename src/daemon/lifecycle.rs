@@ -8,7 +8,7 @@ use super::{data_dir, logging, restart, systemd};
 use crate::api::command_handler::CommandHandler;
 use crate::api::server::ApiServer;
 use crate::api::status_collector::StatusCollector;
-use crate::api::{host_check, monitor};
+use crate::api::{host_check, monitor, survey};
 use crate::bfd::Bfd;
 use crate::cluster::facts::RAFT_ERROR_KEY;
 use crate::cluster::membership::manager::MembershipManager;
@@ -207,6 +207,7 @@ impl Daemon {
             reload_rejected,
             history: history.clone(),
         });
+        cluster.reporter.get_or_init(|| survey::reporter(collector.clone()));
         let monitor_task = history_task.runtime().spawn(monitor::run(collector.clone()));
         let (reloads, reload_requests) = mpsc::channel(1);
         let commands = Arc::new(CommandHandler {

@@ -128,7 +128,7 @@ impl Host {
 }
 
 /// Connecting a UDP socket selects its source address.
-fn source_address(peer: SocketAddr) -> Option<IpAddr> {
+pub fn source_address(peer: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(peer).ok()?;

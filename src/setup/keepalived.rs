@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The default file of the distributions' packages, and that of a build from source.
@@ -46,12 +47,25 @@ impl Keepalived {
     pub fn find() -> Result<Self> {
         match main_processes().as_slice() {
             [] => Ok(Self::parse(configured_options())),
-            [process] => Ok(Self { pid: Some(process.pid), ..Self::parse(process.arguments.iter().skip(1).cloned()) }),
+            [process] => Ok(Self::of_process(process)),
             several => bail!(
                 "{} keepalived daemons run on this host, but one hamesh replaces one keepalived. Merge their files",
                 several.len()
             ),
         }
+    }
+
+    /// Lists the running daemons in the network namespace of the calling thread.
+    pub fn running_in_this_namespace() -> Vec<Self> {
+        // The files in /proc/PID/net have one inode per namespace, and unlike /proc/PID/ns/net they need no privileges.
+        let namespace = |process: &str| fs::metadata(format!("/proc/{process}/net/dev")).ok().map(|file| file.ino());
+        let mut processes = main_processes();
+        processes.retain(|process| namespace(&process.pid.to_string()) == namespace("thread-self"));
+        processes.iter().map(Self::of_process).collect()
+    }
+
+    fn of_process(process: &Process) -> Self {
+        Self { pid: Some(process.pid), ..Self::parse(process.arguments.iter().skip(1).cloned()) }
     }
 
     fn parse(arguments: impl IntoIterator<Item = String>) -> Self {

@@ -72,7 +72,7 @@ impl Testbed {
 
     /// The complete status, for the fields that [`Cluster::status`] omits.
     pub fn status_json(&self, node: usize) -> Result<Value> {
-        Ok(serde_json::from_str(&self.cluster.command(node, &["status", "--json"])?)?)
+        Ok(serde_json::from_str(&self.cluster.status_text(node, &["--json"])?)?)
     }
 
     pub fn service(&self, director: usize, name: &str) -> Result<ServiceStatus> {
@@ -100,7 +100,7 @@ impl Testbed {
     /// Waits until a director is in the VRRP state `state` and `hamesh status` prints all of `reasons`.
     pub fn wait_state(&self, director: usize, state: &str, reasons: &[&str]) -> Result<()> {
         self.cluster.wait(director, state, |status| status.vip().is_some_and(|vip| vip.state == state))?;
-        wait_for("the reason in the status", || ensure_contains(&self.cluster.command(director, &["status"])?, reasons))
+        wait_for("the reason in the status", || ensure_contains(&self.cluster.status_text(director, &[])?, reasons))
     }
 
     /// Waits until `owner` has the VIP, and reports the time from this call to its first reply.

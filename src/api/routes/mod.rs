@@ -7,6 +7,7 @@ mod context;
 mod events;
 mod probes;
 mod status;
+mod survey;
 mod traffic;
 
 pub(super) use context::Api;
@@ -45,6 +46,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(traffic::get_traffic))
         .routes(routes!(status::get_vip))
         .routes(routes!(status::get_metrics))
+        .routes(routes!(survey::get_survey))
         .routes(routes!(events::list_events))
         .routes(routes!(events::stream_events))
         .routes(routes!(commands::get_access))

@@ -82,7 +82,7 @@ fn unguarded_partition_has_several_owners(dir: &Path) -> Result<()> {
 fn partition_and_crash_leave_one_owner(dir: &Path, variant: VrrpVariant) -> Result<()> {
     let mut fixture = Fixture::configure(dir, variant, if variant == V3 { VIRTUAL_ROUTES } else { "" })?;
     fixture.boot()?;
-    let status = fixture.cluster.command(0, &["status"])?;
+    let status = fixture.cluster.status_text(0, &[])?;
     ensure!(status.contains("(guard mode)"), "the status does not show guard mode:\n{status}");
     fixture.ensure_partition_keeps_owner()?;
     fixture.crash_and_restart_keepalived()?;

@@ -109,6 +109,7 @@ impl Node {
     }
 
     fn incarnation(&self) -> Result<u64> {
-        serde_json::from_str::<Status>(&self.command(&["status", "--json"])?)?.incarnation(self.inside.name())
+        serde_json::from_str::<Status>(&self.command(&["status", "--json", "--wait=50s"])?)?
+            .incarnation(self.inside.name())
     }
 }

@@ -147,7 +147,7 @@ fn pair_with_nopreempt_is_migrated_master_first(lab: &Fixture) -> Result<()> {
 
     let migrate = under_traffic(&client, "migrate the MASTER first", "lb2", || next_command(&lb1, "hamesh migrate"))?;
     under_traffic(&client, "migrate the new MASTER", "lb1", || lb2.bash(&migrate))?;
-    ensure_exit(&lb1, "hamesh status", 0, &["lb1 150, lb2 100"])?;
+    ensure_exit(&lb1, "hamesh status", 0, &["lb1 150", "lb2 100"])?;
 
     under_traffic(&client, "roll back the only voter", "lb2", || ensure_exit(&lb1, ROLLBACK, 0, &["lb1 has left"]))?;
     under_traffic(&client, "roll back the last holder", "lb1", || lb2.bash(ROLLBACK))?;

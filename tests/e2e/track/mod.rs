@@ -149,7 +149,7 @@ up_delay = "0s"
     sleep(FLAP_LENGTH);
     set_carrier(true)?;
     holds_for(DOWN_DELAY, || {
-        ensure!(!bed.cluster.command(LB1, &["status"])?.contains(REASON), "a short flap counted as a failure");
+        ensure!(!bed.cluster.status_text(LB1, &[])?.contains(REASON), "a short flap counted as a failure");
         Ok(())
     })?;
     bed.ensure_keeps_vip("lb1", flapped)?;

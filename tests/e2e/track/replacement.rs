@@ -43,7 +43,7 @@ fn advised_replacement_releases_vip(dir: &Path) -> Result<()> {
     bed.wait_state(LB1, "MASTER", &["the script stops keepalived", "check.sh:2:", "echo 1 > /run/vrrp-fault"])?;
     follow_advice(bed.host(LB1))?;
     bed.cluster.command(LB1, &["reload"])?;
-    let status = bed.cluster.command(LB1, &["status"])?;
+    let status = bed.cluster.status_text(LB1, &[])?;
     ensure!(!status.contains("the script stops"), "the warning remains:\n{status}");
     fail_and_recover(&bed.topology)?;
     bed.ensure_never_two_owners()

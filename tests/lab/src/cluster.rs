@@ -405,10 +405,22 @@ impl Cluster {
     /// # Errors
     /// The daemon does not respond within [`TIMEOUT`], or the output cannot be parsed.
     pub fn status(&self, node: usize) -> Result<Status> {
-        let args: [OsString; 4] = ["status".into(), "--json".into(), "--socket".into(), self.socket(node).into()];
+        let out = self.status_text(node, &["--json"])?;
+        serde_json::from_str(&out).with_context(|| format!("status of {}: {out}", self.name(node)))
+    }
+
+    /// Returns the output of `hamesh status` with `options`, whatever the health of the cluster.
+    ///
+    /// # Errors
+    /// The daemon does not respond.
+    pub fn status_text(&self, node: usize, options: &[&str]) -> Result<String> {
+        let mut args: Vec<OsString> = vec!["status".into(), "--socket".into(), self.socket(node).into()];
+        args.extend(options.iter().map(OsString::from));
         let (exit, out, err) = local_output(&self.program, &args, TIMEOUT)?;
-        serde_json::from_str(&out)
-            .with_context(|| format!("status of {}: {exit}: {} {out}", self.name(node), err.trim()))
+        if out.is_empty() {
+            bail!("status of {}: {exit}: {}", self.name(node), err.trim());
+        }
+        Ok(out)
     }
 
     /// The Raft leader according to the first running node that reports one.

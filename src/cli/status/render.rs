@@ -1,0 +1,183 @@
+//! The text of `hamesh status`. Long reasons go below the tables, so that the tables fit a terminal.
+
+use crate::api::status::{Health, NodeStatus, Status, VipStatus};
+use crate::bfd::SessionStatus;
+use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
+use crate::cli::table::{or_dash, styled_table, yes_no};
+use crate::health::ServiceStatus;
+use crate::history::Problem;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// The length of each list without `--all`.
+const MAX_ROWS: usize = 20;
+/// Further standbys are only counted.
+const MAX_STANDBYS: usize = 2;
+
+pub fn render(status: &Status, all: bool) -> String {
+    let limit = if all { usize::MAX } else { MAX_ROWS };
+    let sections = [
+        Some(headline(status)),
+        (!status.problems.is_empty()).then(|| problem_list(&status.problems, limit)),
+        Some(node_table(&status.nodes, &status.node)),
+        (!status.vips.is_empty()).then(|| vip_table(&status.vips, limit)),
+        (!status.services.is_empty()).then(|| service_table(&status.services, limit)),
+        (!status.bfd.is_empty()).then(|| bfd_table(&status.bfd)),
+    ];
+    Vec::from_iter(sections.into_iter().flatten()).join("\n\n")
+}
+
+fn headline(status: &Status) -> String {
+    let Status { cluster, node, .. } = status;
+    let health = paint(health_style(status.health).bold(), status.health.to_string().to_uppercase());
+    let quorum = if cluster.quorum { "quorum".to_owned() } else { paint(BAD, "NO QUORUM") };
+    let leader = cluster.leader.as_deref().unwrap_or("none");
+    let mode = if status.guard { " (guard mode)" } else { "" };
+    format!("cluster {}: {health}   {quorum}   leader {leader}   seen from {node}{mode}", cluster.name)
+}
+
+/// Returns the line that stands for the items beyond `limit`.
+fn omitted(total: usize, limit: usize, noun: &str) -> String {
+    match total.saturating_sub(limit) {
+        0 => String::new(),
+        count => format!("\n... and {count} more {noun}; --all lists them"),
+    }
+}
+
+pub fn problem_list(problems: &[Problem], limit: usize) -> String {
+    let lines = problems.iter().take(limit).map(|problem| {
+        let severity = paint(severity_style(problem.severity), format!("{:8}", problem.severity.to_string()));
+        format!("\n{severity}  {}", paint(PLAIN, problem))
+    });
+    let rest = omitted(problems.len(), limit, "problems");
+    format!("{}{}{rest}", paint(HEADING, "PROBLEMS"), String::from_iter(lines))
+}
+
+fn node_table(nodes: &[NodeStatus], local: &str) -> String {
+    let rows = nodes.iter().map(|node| {
+        let (style, state) = match node {
+            NodeStatus { reachable: false, .. } => (BAD, "unreachable"),
+            NodeStatus { faults, .. } if !faults.is_empty() => (WARNING, "FAULT"),
+            NodeStatus { lease_port_reachable: false, .. } => (WARNING, "no lease port"),
+            NodeStatus { drained: true, .. } => (WARNING, "drained"),
+            NodeStatus { .. } => (PLAIN, "up"),
+        };
+        let cells = [
+            format!("{}{}", node.name, if node.name == local { "*" } else { "" }),
+            state.to_owned(),
+            node.role.to_string(),
+            node.rack.clone(),
+            node.address.to_string(),
+            yes_no(node.voter),
+            or_dash(node.version.as_ref()),
+        ];
+        (style, cells)
+    });
+    let mut text = styled_table(["NODE", "STATE", "ROLE", "RACK", "ADDRESS", "VOTER", "VERSION"], rows);
+    for node in nodes {
+        let subject = if node.reachable { "not a voter" } else { "unreachable" };
+        text.extend(node.reason.iter().map(|reason| paint(PLAIN, format!("\n{}: {subject}, {reason}", node.name))));
+        if let [first, others @ ..] = &node.faults[..] {
+            let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
+            text += &paint(PLAIN, format!("\n{}: FAULT, {first}{more}", node.name));
+        }
+    }
+    text
+}
+
+fn vip_table(vips: &[VipStatus], limit: usize) -> String {
+    let mut sorted = Vec::from_iter(vips);
+    sorted.sort_by_key(|vip| Reverse(vip.health));
+    let rows = sorted.into_iter().take(limit).map(|vip| {
+        let standbys = Vec::from_iter(vip.standbys.iter().map(|node| with_priority(vip, node)));
+        let cells = [
+            vip.sync.as_ref().map_or_else(|| vip.name.clone(), |sync| format!("{} (in {sync})", vip.name)),
+            shorten(&vip.addresses, 1).unwrap_or_else(|| "-".to_owned()),
+            vip.health.to_string(),
+            holder(vip),
+            shorten(&standbys, MAX_STANDBYS).unwrap_or_else(|| "none".to_owned()),
+            or_dash(vip.token),
+            vip.state.to_string(),
+            format!("{}{}", vip.gate, if vip.unfenced { ", NO LEASE" } else { "" }),
+        ];
+        (if vip.health == Health::Ok { PLAIN } else { health_style(vip.health) }, cells)
+    });
+    let mut text = styled_table(["VIP", "ADDRESS", "HEALTH", "HOLDER", "STANDBYS", "TOKEN", "STATE", "GATE"], rows);
+    if vips.len() > limit {
+        text += &omitted(vips.len(), limit, "VIPs");
+        text += &format!("\nVIPs by health: {}", tally(vips.iter().map(|vip| vip.health)));
+        text += &format!("\nVIPs by holder: {}", tally(vips.iter().map(|vip| vip.holder.as_deref().unwrap_or("none"))));
+    }
+    text
+}
+
+fn holder(vip: &VipStatus) -> String {
+    let Some(holder) = &vip.holder else {
+        return vip.external_master.map_or_else(|| "none".to_owned(), |router| format!("{router} (external)"));
+    };
+    match &vip.pinned {
+        Some(pinned) if pinned == holder => format!("{holder} (pinned)"),
+        Some(pinned) => format!("{holder} (moving to {pinned})"),
+        None => with_priority(vip, holder),
+    }
+}
+
+fn with_priority(vip: &VipStatus, node: &str) -> String {
+    let candidate = vip.candidates.iter().find(|candidate| candidate.node == node);
+    candidate.map_or_else(|| node.to_owned(), |candidate| format!("{node} {}", candidate.priority))
+}
+
+/// Lists `shown` items and counts the others, as in `a, b +3`. Returns `None` if there are no items.
+fn shorten(items: &[impl ToString], shown: usize) -> Option<String> {
+    let listed = Vec::from_iter(items.iter().take(shown).map(ToString::to_string)).join(", ");
+    match items.len().saturating_sub(shown) {
+        0 => (!items.is_empty()).then_some(listed),
+        others => Some(format!("{listed} +{others}")),
+    }
+}
+
+/// Counts equal values, as in `lb1 500, lb2 499`.
+fn tally<T: Ord + std::fmt::Display>(values: impl Iterator<Item = T>) -> String {
+    let mut counts: BTreeMap<T, usize> = BTreeMap::new();
+    values.for_each(|value| *counts.entry(value).or_default() += 1);
+    Vec::from_iter(counts.iter().map(|(value, count)| format!("{value} {count}"))).join(", ")
+}
+
+fn service_table(services: &[ServiceStatus], limit: usize) -> String {
+    let mut sorted = Vec::from_iter(services);
+    sorted.sort_by_key(|service| (service.quorum, Reverse(service.server_counts.down)));
+    let rows = sorted.into_iter().take(limit).map(|service| {
+        let counts = &service.server_counts;
+        let cells = [
+            service.name.clone(),
+            or_dash(service.vip.as_ref()),
+            shorten(&Vec::from_iter(service.listen.split(", ")), 1).unwrap_or_default(),
+            counts.up.to_string(),
+            counts.down.to_string(),
+            counts.unknown.to_string(),
+            yes_no(service.quorum),
+        ];
+        let style = match (service.quorum, counts.down) {
+            (false, _) => BAD,
+            (true, 1..) => WARNING,
+            (true, 0) => PLAIN,
+        };
+        (style, cells)
+    });
+    styled_table(["SERVICE", "VIP", "LISTEN", "UP", "DOWN", "UNKNOWN", "QUORUM"], rows)
+        + &omitted(services.len(), limit, "services")
+}
+
+fn bfd_table(sessions: &[SessionStatus]) -> String {
+    let rows = sessions.iter().map(|session| {
+        let cells = [
+            session.name.clone(),
+            session.neighbour.to_string(),
+            session.state.to_string(),
+            format!("{} ms", session.detection_ms),
+            session.reason.clone().unwrap_or_default(),
+        ];
+        (PLAIN, cells)
+    });
+    styled_table(["BFD", "NEIGHBOUR", "STATE", "DETECTION", "REASON"], rows)
+}

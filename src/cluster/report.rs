@@ -1,0 +1,57 @@
+//! A member's view of the network, which `hamesh doctor` compares with those of the other members.
+
+use chrono::{DateTime, Utc};
+use futures_util::future::BoxFuture;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
+
+/// Builds the local node's report.
+pub type Reporter = Box<dyn Fn() -> BoxFuture<'static, NodeReport> + Send + Sync>;
+
+/// One node's view of the network.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct NodeReport {
+    /// The node's wall clock.
+    pub time: DateTime<Utc>,
+    /// Its connections to the other members, by node name.
+    pub peers: BTreeMap<String, PeerReport>,
+    /// Its VRRP instances that are not in FAULT, by name.
+    pub instances: BTreeMap<String, InstanceReport>,
+}
+
+/// The connections between two members.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct PeerReport {
+    /// Whether the mesh port is connected in both directions.
+    pub mesh: bool,
+    /// Whether the lease port is connected in both directions.
+    pub lease: bool,
+    /// The last connection error on the mesh port.
+    pub error: Option<String>,
+}
+
+/// A VRRP instance on one node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct InstanceReport {
+    /// The interface that carries the advertisements.
+    pub interface: String,
+    /// The subnets of that interface's fixed addresses, in the family of the instance.
+    #[schema(value_type = Vec<String>)]
+    pub subnets: Vec<IpNet>,
+    /// Whether one of `subnets` contains a VIP.
+    pub vip_in_subnet: bool,
+    /// Whether advertisements are sent by unicast.
+    pub unicast: bool,
+    /// Whether advertisements have an IPsec Authentication Header.
+    pub ah: bool,
+    /// The advertisement interval in milliseconds.
+    pub interval_ms: u64,
+    /// Whether the node is MASTER.
+    pub master: bool,
+    /// The number of valid advertisements received. Null if the node cannot observe them.
+    pub received: Option<u64>,
+    /// Why advertisements were discarded in the last few seconds.
+    pub discarded: Option<String>,
+}

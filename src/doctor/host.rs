@@ -1,0 +1,166 @@
+//! The host's interfaces, its disk, and other software that interferes with hamesh.
+
+use super::finding::{Finding, abbreviate, or_ok, quote};
+use crate::api::host_check;
+use crate::config::Config;
+use crate::setup::keepalived::Keepalived;
+use crate::setup::systemd::KEEPALIVED;
+use hamesh_fencing::gate::Gate;
+use hamesh_raft::command::Role;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::{InterfaceFlags, if_nametoindex};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use nix::sys::statvfs::FsFlags;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::{IpAddr, UdpSocket};
+use std::path::Path;
+use tokio::runtime::Builder;
+
+const MIB: u64 = 1 << 20;
+/// The Raft log grows in steps of a few MiB.
+const MIN_FREE_BYTES: u64 = 16 * MIB;
+const LOW_FREE_BYTES: u64 = 128 * MIB;
+
+/// Lists the interfaces without which an instance is in FAULT on this node, as pairs of instance and interface.
+fn required_interfaces(config: &Config) -> Vec<(&str, &str)> {
+    let mut pairs = Vec::new();
+    for (name, instance) in config.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
+        // hamesh creates the macvlan devices, so only their parents must exist.
+        let macvlans = instance.macvlans();
+        let underlying = |name| macvlans.iter().find(|device| device.name == name).map_or(name, |device| device.parent);
+        let tracked = instance.secondary_interfaces().into_iter().filter(|name| !instance.is_untracked_interface(name));
+        let required: BTreeSet<&str> = tracked.map(underlying).chain([instance.interface.as_str()]).collect();
+        pairs.extend(required.into_iter().map(|interface| (name.as_str(), interface)));
+    }
+    pairs
+}
+
+/// Returns the pairs of instance and interface for which the interface is required but does not exist.
+pub fn missing_interfaces(config: &Config) -> impl Iterator<Item = (&str, &str)> {
+    required_interfaces(config).into_iter().filter(|(_, interface)| if_nametoindex(*interface).is_err())
+}
+
+pub fn check_interfaces(config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let listen = config.node.listen.ip();
+    if let Err(error) = UdpSocket::bind((listen, 0)) {
+        let fix = "Assign the address to an interface, or correct `node.listen`";
+        findings.push(Finding::failed(format!("cannot listen on {listen}: {error}"), fix));
+    }
+    let flags: BTreeMap<_, _> = match getifaddrs() {
+        Ok(entries) => entries.map(|entry| (entry.interface_name, entry.flags)).collect(),
+        Err(error) => return vec![Finding::skipped(format!("cannot list the interfaces: {error}"))],
+    };
+    let mut users: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (vip, interface) in required_interfaces(config).into_iter().filter(|_| config.node.role == Role::Director) {
+        users.entry(interface).or_default().push(vip);
+    }
+    for (interface, vips) in &users {
+        let failed = |state, fix| Finding::failed(format!("{interface} {state} ({})", abbreviate(vips)), fix);
+        findings.extend(match flags.get(*interface) {
+            // An alternative name is not in the list.
+            None if if_nametoindex(*interface).is_ok() => None,
+            None => Some(failed("does not exist", "Create it, or correct the name in the configuration")),
+            Some(flags) if !flags.contains(InterfaceFlags::IFF_UP) => {
+                Some(failed("is down", "Set it up").with_command(format!("ip link set {} up", quote(interface))))
+            }
+            Some(flags) if !flags.contains(InterfaceFlags::IFF_RUNNING) => {
+                Some(failed("has no carrier", "Check its cable and its switch port"))
+            }
+            Some(_) => None,
+        });
+    }
+    or_ok(findings, format!("up: {}", abbreviate([listen.to_string().as_str()].into_iter().chain(users.into_keys()))))
+}
+
+pub fn check_disk(data_dir: &Path) -> Finding {
+    let name = data_dir.display();
+    let disk = match statfs(data_dir) {
+        Ok(disk) => disk,
+        Err(nix::Error::ENOENT) => {
+            return Finding::failed(format!("{name} does not exist"), "Run `hamesh init` or `hamesh join`");
+        }
+        Err(error) => return Finding::skipped(format!("cannot inspect {name}: {error}")),
+    };
+    let free = disk.blocks_available().saturating_mul(u64::try_from(disk.block_size()).unwrap_or(0));
+    let space = format!("{name} has {} MiB free", free / MIB);
+    let make_room = "Free space on its file system. A node that cannot write its Raft log stops voting";
+    if disk.flags().contains(FsFlags::ST_RDONLY) {
+        let fix = "Look for disk errors with `dmesg`, mount the file system for writing, and restart hamesh";
+        Finding::failed(format!("{name} is on a read-only file system"), fix)
+    } else if free < MIN_FREE_BYTES {
+        Finding::failed(space, make_room)
+    } else if disk.files() > 0 && disk.files_free() == 0 {
+        Finding::failed(format!("{name} has no free inodes"), "Delete unused files on its file system")
+    } else if free < LOW_FREE_BYTES {
+        Finding::warning(space, make_room)
+    } else if disk.filesystem_type() == TMPFS_MAGIC {
+        let fix = "Stop hamesh, move the directory to a disk, and set `node.data_dir`";
+        Finding::warning(format!("{name} is on a tmpfs, so a reboot erases this node's keys and votes"), fix)
+    } else {
+        Finding::ok(space)
+    }
+}
+
+/// Runs the checks that the daemon repeats in the background.
+pub fn check_fencing(config: &Config) -> Vec<Finding> {
+    if !matches!(Gate::is_supported(), Ok(true)) {
+        return vec![Finding::skipped("cannot read the nftables rules, which needs root and nf_tables")];
+    }
+    let mut found = BTreeSet::new();
+    let runtime = Builder::new_current_thread().enable_all().build();
+    let result =
+        runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(host_check::check(config, &mut found)));
+    let findings = found.iter().map(|finding| {
+        // The last sentence of each message is its fix.
+        let text = finding.to_string();
+        let (message, fix) = text.rsplit_once(". ").unwrap_or((&text, "See the manual's page on firewalls"));
+        Finding::warning(message, fix)
+    });
+    or_ok(findings.chain(result.err().map(Finding::skipped)).collect(), "no host setting bypasses the gate")
+}
+
+pub fn check_keepalived(config: &Config) -> Vec<Finding> {
+    // With the mount option `hidepid`, a user sees only its own processes.
+    if let Err(error) = fs::metadata("/proc/1/cmdline") {
+        return vec![Finding::skipped(format!("cannot list the processes of other users: {error}"))];
+    }
+    let running = Keepalived::running_in_this_namespace();
+    if config.node.guard {
+        let stopped = Finding::failed("keepalived does not run, so this guard serves no VIP", "Start it");
+        let finding = stopped.with_command("systemctl start keepalived");
+        return vec![if running.is_empty() { finding } else { Finding::ok("runs under this guard") }];
+    }
+    let vips = config.vips();
+    let stop = |finding: Finding| finding.with_command("systemctl disable --now keepalived");
+    let fix = "Stop and disable keepalived, or remove these VIPs from its file";
+    let findings = running.iter().filter(|keepalived| !keepalived.checkers_only).map(|keepalived| {
+        let process = format!("keepalived (PID {})", keepalived.pid.unwrap_or_default());
+        stop(match shared_vips(&keepalived.config_file, &vips) {
+            Some(shared) => Finding::failed(format!("{process} also manages {shared}"), fix),
+            None => Finding::warning(
+                format!("{process} runs beside hamesh"),
+                "Make sure that they share no VIP, VRID or virtual service, or stop keepalived",
+            ),
+        })
+    });
+    let mut findings = Vec::from_iter(findings);
+    if running.is_empty()
+        && KEEPALIVED.is_installed()
+        && KEEPALIVED.is_enabled()
+        && let Some(shared) = Keepalived::find().ok().and_then(|stopped| shared_vips(&stopped.config_file, &vips))
+    {
+        findings.push(stop(Finding::warning(format!("keepalived starts at the next boot, and manages {shared}"), fix)));
+    }
+    or_ok(findings, "does not compete with hamesh")
+}
+
+/// Lists the `vips` that a keepalived.conf mentions, if it is readable and mentions any.
+fn shared_vips(file: &Path, vips: &BTreeSet<IpAddr>) -> Option<String> {
+    let text = fs::read_to_string(file).ok()?;
+    let lines = text.lines().filter_map(|line| line.split(['#', '!']).next());
+    let mentioned = lines.flat_map(|line| line.split([' ', '\t', '/', '{', '}'])).filter_map(|word| word.parse().ok());
+    let shared = BTreeSet::from_iter(mentioned.filter(|address: &IpAddr| vips.contains(address)));
+    (!shared.is_empty()).then(|| abbreviate(shared))
+}

@@ -1,0 +1,147 @@
+//! The paths between all pairs of members, and their clocks.
+
+use super::finding::{Finding, abbreviate, or_ok};
+use super::probe::{ProbeResult, required_mtu};
+use crate::api::status::NodeStatus;
+use crate::api::survey::Survey;
+use crate::cluster::report::PeerReport;
+use crate::mesh::transport::lease_address;
+use chrono::TimeDelta;
+use std::net::SocketAddr;
+use std::thread;
+
+/// Leases tolerate any skew, but a larger one puts the events of a failover out of order.
+const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(1);
+
+/// Checks both ports between all members. `probe` tests the path between two mesh addresses, starting at `local`.
+pub fn check_paths(
+    local: &str,
+    nodes: &[NodeStatus],
+    survey: &Survey,
+    probe: impl Fn(SocketAddr, SocketAddr) -> ProbeResult + Sync,
+) -> Vec<Finding> {
+    let Some(local) = nodes.iter().find(|node| node.name == local) else {
+        return vec![Finding::skipped("this node has not received the list of members yet")];
+    };
+    let disconnected = |node: &NodeStatus, is_up: fn(&PeerReport) -> bool| {
+        let is_down = |from: &str, to: &str| {
+            survey.report(from).and_then(|report| report.peers.get(to)).is_some_and(|peer| !is_up(peer))
+        };
+        let others = nodes.iter().filter(|other| is_down(&node.name, &other.name) || is_down(&other.name, &node.name));
+        Vec::from_iter(others.map(|other| other.name.as_str()))
+    };
+    let mut findings = Vec::new();
+
+    // An unreachable node is reported once, with all the nodes that cannot reach it.
+    let local_breaks = disconnected(local, |peer| peer.mesh);
+    let (unreachable, reachable): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| local_breaks.contains(&&*node.name));
+    thread::scope(|scope| {
+        let probes = Vec::from_iter(unreachable.iter().map(|node| scope.spawn(|| probe(local.address, node.address))));
+        for (node, result) in unreachable.iter().zip(probes) {
+            let result = result.join().unwrap_or(ProbeResult::Silent);
+            findings.push(diagnose_unreachable(local, node, &disconnected(node, |peer| peer.mesh), result));
+        }
+    });
+
+    let mesh_breaks = |node: &NodeStatus| disconnected(node, |peer| peer.mesh);
+    for (node, peers) in group_breaks(&reachable, mesh_breaks) {
+        findings.push(blocked_port("mesh", node.address.port(), node, &peers));
+    }
+    let lease_breaks = |node: &NodeStatus| disconnected(node, |peer| peer.lease || !peer.mesh);
+    for (node, peers) in group_breaks(&reachable, lease_breaks) {
+        findings.push(blocked_port("lease", lease_address(node.address).port(), node, &peers));
+    }
+
+    for node in survey.nodes.iter().filter(|node| !local_breaks.contains(&node.name.as_str())) {
+        findings.extend(node.error.as_ref().map(|error| Finding::skipped(format!("{}: {error}", node.name))));
+    }
+    match nodes.len() {
+        1 => vec![Finding::skipped("the cluster has no other member")],
+        count => or_ok(findings, format!("all {count} members reach each other on both ports")),
+    }
+}
+
+/// Assigns each broken path among `nodes` to the end with more broken paths, which is the likely cause.
+fn group_breaks<'a>(
+    nodes: &[&'a NodeStatus],
+    breaks: impl Fn(&NodeStatus) -> Vec<&'a str>,
+) -> Vec<(&'a NodeStatus, Vec<&'a str>)> {
+    let (mut remaining, mut groups) = (nodes.to_vec(), Vec::new());
+    loop {
+        let candidates = remaining.iter().map(|node| {
+            let mut peers = breaks(node);
+            peers.retain(|peer| remaining.iter().any(|node| node.name == *peer));
+            (*node, peers)
+        });
+        let worst = candidates.rev().max_by_key(|(_, peers)| peers.len());
+        let Some((node, peers)) = worst.filter(|(_, peers)| !peers.is_empty()) else { return groups };
+        remaining.retain(|other| other.name != node.name);
+        groups.push((node, peers));
+    }
+}
+
+fn blocked_port(kind: &str, port: u16, node: &NodeStatus, peers: &[&str]) -> Finding {
+    let message = format!("the {kind} port is blocked between {} and {}", node.name, abbreviate(peers));
+    let fix = format!("Allow UDP {port} in both directions, on these nodes and between them. With nftables");
+    Finding::failed(message, fix).with_command(accept_ports(node))
+}
+
+fn accept_ports(node: &NodeStatus) -> String {
+    let ports = format!("{}-{}", node.address.port(), lease_address(node.address).port());
+    format!("nft insert rule inet filter input udp dport {ports} accept")
+}
+
+fn diagnose_unreachable(local: &NodeStatus, node: &NodeStatus, from: &[&str], probe: ProbeResult) -> Finding {
+    let (name, address, mtu) = (&node.name, node.address, required_mtu(node.address));
+    let failed = |cause: &str, fix: String| {
+        Finding::failed(format!("{name} ({address}) is unreachable from {}: {cause}", abbreviate(from)), fix)
+    };
+    let raise_mtu = format!("Raise the MTU of every link between the nodes to at least {mtu}");
+    match probe {
+        ProbeResult::Refused => failed(
+            "its port is closed",
+            format!("Start hamesh on {name}. If it runs, allow UDP {} in the firewall there", address.port()),
+        ),
+        ProbeResult::Silent => failed(
+            "it does not respond to probes",
+            format!("Check that {name} is up and its daemon is not frozen. Then open its ports. With nftables, there"),
+        )
+        .with_command(accept_ports(node)),
+        ProbeResult::Responds => failed(
+            &format!("it responds to probes, but connections fail ({})", node.reason.as_deref().unwrap_or("timed out")),
+            format!("After a timeout, open the ports on this node. Otherwise read the log of {name}. With nftables"),
+        )
+        .with_command(accept_ports(local)),
+        ProbeResult::SmallOnly => failed(&format!("the path drops packets of {mtu} bytes"), raise_mtu),
+        ProbeResult::RouteMtu(actual) => failed(&format!("the route to it has an MTU of {actual}"), raise_mtu),
+        ProbeResult::Error(error) => failed(
+            &error.to_string(),
+            format!("Check that {name} is up, and this host's route to it and outgoing firewall rules"),
+        ),
+    }
+}
+
+/// Compares each member's clock with the local one. The duration of the request never counts as skew.
+pub fn check_clocks(local: &str, survey: &Survey) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let others = Vec::from_iter(survey.nodes.iter().filter(|node| node.name != local));
+    for node in &others {
+        let Some(report) = &node.report else { continue };
+        let (ahead, behind) = (report.time - node.completed, node.requested - report.time);
+        let (skew, direction) = if ahead > behind { (ahead, "ahead of") } else { (behind, "behind") };
+        if skew > MAX_CLOCK_SKEW {
+            let seconds = skew.as_seconds_f64();
+            let message = format!("the clock of {} is {seconds:.1} s {direction} that of {local}", node.name);
+            let fix =
+                "Synchronise both with NTP. Leases are safe, but event times, joins and certificates depend on it";
+            findings.push(Finding::warning(message, fix).with_command("timedatectl set-ntp true"));
+        }
+    }
+    let missing = Vec::from_iter(others.iter().filter(|node| node.report.is_none()).map(|node| &node.name));
+    if others.is_empty() {
+        findings.push(Finding::skipped("the cluster has no other member"));
+    } else if !missing.is_empty() {
+        findings.push(Finding::skipped(format!("no report from {}", abbreviate(missing))));
+    }
+    or_ok(findings, format!("all clocks are within {} s of this node's", MAX_CLOCK_SKEW.num_seconds()))
+}

@@ -1,0 +1,31 @@
+//! How many further failures the quorum survives.
+
+use super::finding::{Finding, or_ok};
+use crate::api::status::NodeStatus;
+use std::collections::BTreeSet;
+
+const ADD_NODE: &str = "with `hamesh token` and `hamesh join`";
+
+pub fn check(nodes: &[NodeStatus]) -> Vec<Finding> {
+    let voters = Vec::from_iter(nodes.iter().filter(|node| node.voter));
+    let (usable, lost): (Vec<&NodeStatus>, Vec<_>) = voters.iter().partition(|node| node.lease_port_reachable);
+    let majority = voters.len() / 2 + 1;
+    let summary = format!("{} of {} voters are reachable", usable.len(), voters.len());
+    let reconnect = format!("Start or reconnect {}", Vec::from_iter(lost.iter().map(|node| &*node.name)).join(", "));
+    let Some(margin) = usable.len().checked_sub(majority) else {
+        return vec![Finding::failed(format!("{summary}, but a quorum needs {majority}"), reconnect)];
+    };
+    if margin == 0 {
+        let fix = if lost.is_empty() { format!("Add nodes {ADD_NODE}, until there are three") } else { reconnect };
+        return vec![Finding::warning(format!("{summary}: the loss of one more takes all VIPs down"), fix)];
+    }
+    // A cluster in one rack is not meant to survive the loss of that rack.
+    let racks = BTreeSet::from_iter(nodes.iter().map(|node| &node.rack));
+    let findings = racks.iter().filter(|_| racks.len() > 1).filter_map(|rack| {
+        let count = voters.iter().filter(|node| node.rack == **rack).count();
+        let message = format!("rack {rack} has {count} of {} voters: its loss takes all VIPs down", voters.len());
+        (voters.len() - count < majority)
+            .then(|| Finding::warning(message, format!("Add a witness in a third rack {ADD_NODE}")))
+    });
+    or_ok(findings.collect(), format!("{summary}; {margin} more may fail"))
+}
