@@ -2,10 +2,13 @@
 
 mod browser;
 mod dashboard;
+mod doctor;
 pub mod demo;
 mod events;
 mod logs;
 mod prometheus;
+mod shell;
+mod status;
 
 use crate::harness::TestCase;
 
@@ -13,9 +16,11 @@ pub fn cases() -> Vec<TestCase> {
     let topics = [
         dashboard::cases(),
         demo::cases(),
+        doctor::cases(),
         events::cases(),
         logs::cases(),
         prometheus::cases(),
+        status::cases(),
         // One line per topic.
     ];
     topics.into_iter().flatten().collect()
