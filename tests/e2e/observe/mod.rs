@@ -2,8 +2,8 @@
 
 mod browser;
 mod dashboard;
-mod doctor;
 pub mod demo;
+mod doctor;
 mod events;
 mod logs;
 mod prometheus;
