@@ -27,6 +27,7 @@ const SERVICE: &str = r#"
 [service.shop]
 vip = "web"
 listen = "10.77.0.100:80"
+forwarding = "nat"
 server = [{ address = "10.77.0.15:8001" }, { address = "10.77.0.15:8002" }]
 check = { tcp = {}, interval = "500ms", timeout = "2s", fall = 2, rise = 1 }
 "#;
