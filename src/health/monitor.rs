@@ -27,6 +27,8 @@ use std::time::Duration;
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of start times over which first probes are spread within their warm-up period.
 const WARMUP_SLOTS: u32 = 64;
+/// The time that another director's result normally needs to arrive.
+const GOSSIP_ALLOWANCE: Duration = Duration::from_millis(500);
 
 /// The administrator's overrides, by service name and real server.
 type Overrides = BTreeMap<(String, SocketAddr), RealServerOverride>;
@@ -99,7 +101,7 @@ pub struct HealthMonitor {
     bfd_sessions: BTreeMap<String, CheckResult>,
     held: BTreeSet<InstanceName>,
     overrides: Overrides,
-    /// The next slow-start step or drain timeout.
+    /// The next slow-start step, drain timeout or confirmation of a degraded path.
     policy_deadline: Option<Duration>,
     needs_evaluation: bool,
     last_evaluation: Duration,
@@ -108,6 +110,8 @@ pub struct HealthMonitor {
     next_heartbeat: Duration,
     published: Facts,
     desired: Option<Arc<DesiredServices>>,
+    /// The instances whose targets fail only here, and from when that counts as a degraded path.
+    suspected_paths: BTreeMap<InstanceName, Duration>,
     degraded: BTreeSet<InstanceName>,
 }
 
@@ -208,7 +212,7 @@ impl HealthMonitor {
             (self.needs_evaluation, self.last_evaluation) = (false, now);
             self.assign_targets(now);
             self.evaluate_services(now, &mut actions);
-            self.update_degraded_paths(&mut actions);
+            self.update_degraded_paths(now, &mut actions);
         }
         if evaluate || now >= self.next_heartbeat {
             self.publish(now, &mut actions);
@@ -324,18 +328,30 @@ impl HealthMonitor {
         }
     }
 
-    fn update_degraded_paths(&mut self, actions: &mut Vec<Action>) {
-        let mut counts = BTreeMap::<&InstanceName, (usize, usize)>::new();
+    /// When a server fails, its first observer also sees it fail only locally, until the others have run their checks.
+    /// A path therefore counts as degraded only after one more check interval, unless no server is left.
+    fn update_degraded_paths(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        let mut counts = BTreeMap::<&InstanceName, (usize, usize, Duration)>::new();
         for (id, entry) in &self.targets {
             let fails_only_here = self.verdict(*id).fails_only_here;
             for instance in &entry.instances {
-                let (total, failing) = counts.entry(instance).or_default();
+                let (total, failing, interval) = counts.entry(instance).or_default();
                 *total += 1;
-                *failing += usize::from(fails_only_here);
+                if fails_only_here {
+                    (*failing, *interval) = (*failing + 1, entry.target.check.interval.max(*interval));
+                }
             }
         }
-        counts.retain(|_, (total, failing)| *failing * 4 >= *total);
-        let degraded: BTreeSet<InstanceName> = counts.into_keys().cloned().collect();
+        counts.retain(|_, (total, failing, _)| *failing * 4 >= *total);
+        let suspected = counts.into_iter().map(|(instance, (total, failing, interval))| {
+            let due = self.suspected_paths.get(instance).copied().unwrap_or(now + interval + GOSSIP_ALLOWANCE);
+            (instance.clone(), if failing == total { due.min(now) } else { due })
+        });
+        self.suspected_paths = suspected.collect();
+        let next_due = self.suspected_paths.values().copied().filter(|due| *due > now);
+        self.policy_deadline = next_due.chain(self.policy_deadline).min();
+        let confirmed = self.suspected_paths.iter().filter(|(_, due)| **due <= now);
+        let degraded: BTreeSet<InstanceName> = confirmed.map(|(instance, _)| instance.clone()).collect();
         for instance in degraded.symmetric_difference(&self.degraded) {
             // The target assignment depends on the degraded instances.
             self.needs_evaluation = true;

@@ -153,6 +153,20 @@ fn unrunnable_script_does_not_block_recovery() {
 }
 
 #[test]
+fn holder_that_notices_a_failed_server_first_keeps_its_path() {
+    let mut cluster = Cluster::new(3, 2, 0);
+    cluster.run_for(5 * SECOND, |_, _| true);
+    cluster.run_for(SECOND, |node, server| (node, server) != (NodeId(1), 2));
+    for _ in 0..100 {
+        cluster.run_for(STEP, |_, server| server != 2);
+        assert!(cluster.degraded.is_empty());
+    }
+    cluster.run_for(5 * SECOND, |_, _| true);
+    cluster.run_for(6 * SECOND, |node, server| (node, server) != (NodeId(1), 2));
+    assert_eq!(cluster.degraded, [NodeId(1)].into(), "a lasting difference is a broken path");
+}
+
+#[test]
 fn failures_on_one_director_degrade_only_its_path() {
     let mut cluster = Cluster::new(3, 4, 0);
     cluster.run_for(5 * SECOND, |_, _| true);
