@@ -94,6 +94,13 @@ fn instance_warnings(
 ) -> Vec<Warning> {
     let now = LeaseInstant::now();
     let mut warnings = Vec::from_iter(instance.unfenced.then_some(Warning::Unfenced));
+    // Without a quorum nobody can commit the end of the lease, so no transfer shows when service stopped.
+    if !snapshot.quorum
+        && !instance.gate_open
+        && snapshot.state.holder_node(snapshot.group_of(name)) == Some(snapshot.local)
+    {
+        warnings.push(Warning::LeaseExpired);
+    }
     if let Some(config) = snapshot.config.instances.get(name) {
         let name = config.interface.clone();
         match instance.interface {
@@ -123,7 +130,7 @@ fn instance_warnings(
     {
         warnings.push(Warning::AddressConflict { mac: conflict.mac, address: conflict.address });
     }
-    let has_holder = snapshot.state.holder(snapshot.group_of(name)).is_some();
+    let has_holder = snapshot.quorum && snapshot.state.holder(snapshot.group_of(name)).is_some();
     let senders = instance.external_masters.within(now, PACKET_WARNING_DURATION);
     for (sender, master) in senders.filter(|(sender, _)| members().all(|member| member.address != Some(*sender))) {
         let (priority, accepted) = (master.priority, master.accepted);

@@ -9,7 +9,7 @@ use super::status::{
     CandidateStatus, ClusterStatus, FaultStatus, GateState, Health, LocalMetrics, NodeStatus, Status, VipState,
     VipStatus,
 };
-use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warnings};
+use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warning};
 use crate::bfd::SessionStatus;
 use crate::cluster::facts::VERSION_KEY;
 use crate::cluster::rpc::RpcClient;
@@ -167,6 +167,7 @@ impl StatusCollector {
         for (node, address) in self.mesh.recent_clones() {
             warnings.add(Warning::CloneRefused { node: snapshot.state.node_name(node), address });
         }
+        warnings.extend(forwarding_warning(&snapshot.config).filter(|_| !self.lvs.is_disabled()));
         let ipvs = self.lvs.status();
         warnings.extend(ipvs.service_error.into_iter().chain(ipvs.settings_error).map(Warning::Ipvs));
         warnings.extend(self.host_findings.borrow().iter().cloned().map(Warning::Host));
@@ -183,7 +184,6 @@ impl StatusCollector {
         }
         own.extend(self.lvs.is_disabled().then_some(Warning::IpvsDisabled));
         own.extend(snapshot.config.warnings.iter().cloned().map(Warning::Config));
-        own.extend(forwarding_warnings(&snapshot.config));
 
         let mut problems = Vec::from_iter(own.problems(Some(&self.identity.record.name)));
         for peer in snapshot.reachable.iter().filter(|node| **node != snapshot.local) {

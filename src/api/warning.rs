@@ -3,7 +3,7 @@
 use super::host_check::Finding;
 use crate::config::{Config, Diagnostic, RealServerConfig};
 use crate::director::{ClaimError, DirectorWarning};
-use crate::history::{Problem, Severity};
+use crate::history::{Problem, Severity, summarize_names};
 use crate::kernel::{KernelError, sysctl};
 use crate::model::InstanceName;
 use crate::model::address::Mac;
@@ -78,6 +78,8 @@ pub enum Warning {
     // One node's VRRP instances.
     #[error("SERVED WITHOUT A LEASE (quorum_loss = \"vrrp\"), so split brain is possible")]
     Unfenced,
+    #[error("has stopped serving, because it cannot renew its lease without a quorum")]
+    LeaseExpired,
     #[error("interface {name} is down or has no {} address", if *family == Family::V6 { "link-local IPv6" } else { "IPv4" })]
     InterfaceDown { name: String, family: Family },
     #[error("interface {0} does not exist")]
@@ -151,6 +153,7 @@ impl Warning {
             Self::CloneRefused { .. } => ("clone_refused", Warning),
             Self::CertificateExpiring(_) | Self::CertificateExpired(_) => ("certificate_expiring", Warning),
             Self::RoleMismatch(_) | Self::EpochMismatch => ("identity_mismatch", Warning),
+            Self::LeaseExpired => ("lease_expired", Critical),
             Self::Unfenced => ("unfenced", Critical),
             Self::InterfaceDown { .. } | Self::InterfaceMissing(_) | Self::SecondaryInterfaceDown(_) => {
                 ("interface_down", Warning)
@@ -305,13 +308,15 @@ impl Extend<Warning> for WarningSet {
 }
 
 /// Finds NAT services whose replies this host would drop. Health checks miss this, because they are not forwarded.
-pub fn forwarding_warnings(config: &Config) -> impl Iterator<Item = Warning> {
+pub fn forwarding_warning(config: &Config) -> Option<Warning> {
+    let disabled = Vec::from_iter(Family::ALL.into_iter().filter(|family| !sysctl::is_forwarding_enabled(*family)));
     let is_affected = |server: &RealServerConfig| {
-        server.forwarding == Forwarding::Nat && !sysctl::is_forwarding_enabled(Family::of(server.address.ip()))
+        server.forwarding == Forwarding::Nat && disabled.contains(&Family::of(server.address.ip()))
     };
-    let services = config.services.iter().filter(|_| config.node.role == Role::Director);
-    let affected = services.filter(move |(_, service)| service.servers.iter().any(is_affected));
-    affected.map(|(name, _)| Warning::ForwardingDisabled(name.clone()))
+    let affected = config.services.iter().filter(|(_, service)| service.servers.iter().any(is_affected));
+    let names = Vec::from_iter(affected.map(|(name, _)| name.clone()));
+    (config.node.role == Role::Director && !names.is_empty())
+        .then(|| Warning::ForwardingDisabled(summarize_names(&names)))
 }
 
 fn format_time(time: &WallTime) -> humantime::Rfc3339Timestamp {

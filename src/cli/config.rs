@@ -1,7 +1,7 @@
 //! `hamesh config`.
 
 use super::exit::Failure;
-use crate::api::warning::forwarding_warnings;
+use crate::api::warning::forwarding_warning;
 use crate::config::{self, Config, Probe};
 use crate::daemon::restart::is_upgrade_check;
 use crate::doctor::missing_interfaces;
@@ -102,7 +102,7 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
             warnings.push(format!("service.{name} has a check script that cannot run: {error}"));
         }
     }
-    warnings.extend(forwarding_warnings(config).map(|warning| warning.to_string()));
+    warnings.extend(forwarding_warning(config).map(|warning| warning.to_string()));
     // An unprivileged user cannot query nf_tables, and gets no warning.
     if matches!(Gate::is_supported(), Ok(false)) {
         warnings.push(GateError::NoNfTables.to_string());

@@ -146,6 +146,7 @@ fn network_faults(dir: &Path) -> Result<()> {
     let partition = topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports_except(LB1), FrameFilter::Any);
     expect_event(&bed, LB3, &["web lb1 -> lb2: lb1 stopped renewing its lease"])?;
     expect_event(&bed, LB1, &["lb1 has no quorum"])?;
+    expect_event(&bed, LB1, &["lb1 vip.web: has stopped serving"])?;
     drop(partition);
     expect_event(&bed, LB3, &["lb1 has no quorum"])?;
     expect_holders(&bed, &NODES, &["lb1", "lb2", "lb1", "lb2", "lb1", "lb2", "lb1"])
