@@ -98,11 +98,11 @@ fn journal_has_priorities(lab: &Fixture) -> Result<()> {
     configure(&lb1, "director", "")?;
     init_cluster(&lb1)?;
     lab.wait_owner("lb1")?;
-    configure(&lb1, "director", "at_reload = 1")?;
+    configure(&lb1, "director", "at_restart = 1")?;
     lb1.bash(
-        "systemctl kill --signal=HUP --kill-who=main hamesh; systemctl kill --signal=USR1 --kill-who=main hamesh",
+        "systemctl kill --signal=USR2 --kill-who=main hamesh; systemctl kill --signal=USR1 --kill-who=main hamesh",
     )?;
-    wait_logged("err", &["\nERROR reload rejected", "| at_reload = 1"])?;
+    wait_logged("err", &["\nERROR restart rejected", "| at_restart = 1"])?;
     wait_logged("warning", &["\n WARN SIGUSR1 ignored"])?;
     let info = wait_logged("info", &["\n INFO group claimed group=web"])?;
     ensure!(["WARN", "ERROR", "<6>", " | "].iter().all(|text| !info.contains(text)), "wrong priority:\n{info}");
