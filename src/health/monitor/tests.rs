@@ -593,3 +593,24 @@ fn every_director_reports_a_failure_and_a_recovery_once_with_the_reason() {
         assert_eq!(Vec::from_iter(changes), expected, "{node}");
     }
 }
+
+#[test]
+fn page_lists_failed_servers_first_and_counts_all() {
+    let mut cluster = Cluster::new(3, 12, 0);
+    cluster.run_for(6 * SECOND, |node, server| server != 11 && (node, server) != (NodeId(2), 7));
+    let (monitor, names, stats) = (&cluster.monitors[&NodeId(1)], NodeNames::new(), BTreeMap::new());
+    let summary = monitor.status(&names, &stats, false).remove(0);
+    assert_eq!((summary.servers.len(), summary.server_counts.up, summary.server_counts.down), (0, 11, 1));
+    let page = |state, search: &str, offset| {
+        let query = ServerQuery { state, search: search.to_owned(), offset, limit: 3 };
+        let ServicePage { service, matched } = monitor.service_page("web", &query, &names, &stats).unwrap();
+        assert_eq!(service.server_counts, summary.server_counts);
+        let hosts = service.servers.iter().map(|server| server.address.ip().to_string().replace("10.0.5.", ""));
+        (Vec::from_iter(hosts).join(" "), matched)
+    };
+    assert_eq!(page(None, "", 0), ("11 7 1".to_owned(), 12));
+    assert_eq!(page(None, "", 10), ("10 12".to_owned(), 12));
+    assert_eq!(page(None, "", usize::MAX), (String::new(), 12));
+    assert_eq!(page(Some(ServerState::Up), "5.1", 0), ("1 10 12".to_owned(), 3));
+    assert_eq!(monitor.service_page("mail", &ServerQuery::default(), &names, &stats), None);
+}

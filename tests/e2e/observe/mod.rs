@@ -1,5 +1,6 @@
 //! What operators see: events, status, the HTTP API, the dashboard, metrics and logs.
 
+mod api;
 mod browser;
 mod dashboard;
 pub mod demo;
@@ -14,6 +15,7 @@ use crate::harness::TestCase;
 
 pub fn cases() -> Vec<TestCase> {
     let topics = [
+        api::cases(),
         dashboard::cases(),
         demo::cases(),
         doctor::cases(),

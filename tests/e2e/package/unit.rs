@@ -169,6 +169,12 @@ fn unprivileged_witness_decides_a_failover(lab: &Fixture) -> Result<()> {
     lab.install_package(&witness)?;
     ensure_contains(&witness.journal("hamesh")?, &["restarting in place"])?;
 
+    for node in [&lb1, &witness] {
+        node.bash("useradd -G hamesh reader; chmod 600 /etc/hamesh/hamesh.toml; runuser -u reader hamesh status")?;
+        ensure_contains(&node.bash("runuser -u reader hamesh reload 2>&1 || echo exit $?")?, &["read-only", "exit 5"])?;
+        node.bash("chmod 644 /etc/hamesh/hamesh.toml")?;
+    }
+
     let user = witness.bash("id -u hamesh")?.trim().to_owned();
     ensure!(user != "0", "the user hamesh is root");
     let process = witness.read(&format!("/proc/{}/status", unit_property(&witness, "MainPID")?))?;
