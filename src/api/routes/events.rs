@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
 
-/// Also the time within which the slot of a disconnected client is freed.
+/// Lets clients and proxies tell an idle stream from a dead one.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The response to `GET /v1/events`.
