@@ -57,11 +57,13 @@ impl ApiServer {
         let config = collector.config.clone();
         let AdminConfig { socket, metrics, .. } = config.borrow().admin.clone();
         let (listings, readiness) = (Renderer::start("render-servers")?, Renderer::start("render-ready")?);
+        let surveys = Renderer::start("render-survey")?;
         let new_router = |renderer_name| {
             io::Result::Ok(router(Api {
                 collector: collector.clone(),
                 commands: commands.clone(),
                 readiness: readiness.clone(),
+                surveys: surveys.clone(),
                 listings: listings.clone(),
                 summaries: Renderer::start(renderer_name)?,
                 streams: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),

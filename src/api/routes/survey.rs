@@ -13,5 +13,5 @@ use axum::response::Response;
     responses((status = OK, description = "Also sent without a quorum", body = Survey))
 )]
 pub(super) async fn get_survey(State(api): State<Api>, _: Query<NoParameters>) -> Result<Response, ApiError> {
-    api.summaries.json("survey".to_owned(), async move { Ok(survey::collect(&api.collector).await) }).await
+    api.surveys.json("survey".to_owned(), async move { Ok(survey::collect(&api.collector).await) }).await
 }
