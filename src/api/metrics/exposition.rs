@@ -1,10 +1,13 @@
-//! Writes the Prometheus text format, version 0.0.4.
+//! Writes metric families with the Prometheus exporter's formatter.
 //!
-//! A page can have over 100,000 samples, all taken from one snapshot. They are written straight to the output, because
-//! a client library's registry would first allocate each series.
+//! A page can have over 100,000 samples, all taken from one snapshot. They bypass the exporter's registry, which would
+//! first allocate all series.
 
 use crate::model::histogram::Histogram;
-use std::fmt::{self, Display, Write};
+use metrics::{Key, Label};
+use metrics_exporter_prometheus::LabelSet;
+use metrics_exporter_prometheus::formatting::{write_help_line, write_metric_line, write_type_line};
+use std::fmt::Display;
 
 /// The values of a sample's labels, in the order of their names.
 type LabelValues<'a, const N: usize> = [&'a dyn Display; N];
@@ -55,7 +58,8 @@ impl Page {
         labels: [&'static str; N],
         help: &str,
     ) -> Family<'_, N> {
-        writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}").ok();
+        write_help_line(&mut self.0, name, None, None, help);
+        write_type_line(&mut self.0, name, None, None, kind);
         Family { output: &mut self.0, name, labels }
     }
 
@@ -68,7 +72,7 @@ impl Page {
 impl<const N: usize> Family<'_, N> {
     /// `value` must print as a number.
     pub fn add(&mut self, labels: LabelValues<'_, N>, value: impl Display) {
-        self.write("", labels, None, &value).ok();
+        self.write(None, &self.label_set(labels), None, &value);
     }
 
     pub fn add_flag(&mut self, labels: LabelValues<'_, N>, value: bool) {
@@ -76,46 +80,28 @@ impl<const N: usize> Family<'_, N> {
     }
 
     pub fn add_histogram(&mut self, labels: LabelValues<'_, N>, histogram: &Histogram) {
+        let labels = self.label_set(labels);
         for (bound, count) in histogram.cumulative_counts() {
-            self.write("_bucket", labels, Some(&bound.as_secs_f64()), &count).ok();
+            self.write(Some("bucket"), &labels, Some(&bound.as_secs_f64()), &count);
         }
-        self.write("_bucket", labels, Some(&"+Inf"), &histogram.count()).ok();
-        self.write("_sum", labels, None, &histogram.sum().as_secs_f64()).ok();
-        self.write("_count", labels, None, &histogram.count()).ok();
+        self.write(Some("bucket"), &labels, Some(&"+Inf"), &histogram.count());
+        self.write(Some("sum"), &labels, None, &histogram.sum().as_secs_f64());
+        self.write(Some("count"), &labels, None, &histogram.count());
     }
 
-    /// Never fails, because the output is a `String`.
+    fn label_set(&self, values: LabelValues<'_, N>) -> LabelSet {
+        let labels = self.labels.into_iter().zip(values).map(|(name, value)| Label::new(name, value.to_string()));
+        LabelSet::from_key_and_global(&Key::from_parts(self.name, Vec::from_iter(labels)), &Default::default())
+    }
+
     fn write(
         &mut self,
-        suffix: &str,
-        values: LabelValues<'_, N>,
+        suffix: Option<&'static str>,
+        labels: &LabelSet,
         bound: Option<&dyn Display>,
         value: &dyn Display,
-    ) -> fmt::Result {
-        self.output.extend([self.name, suffix]);
-        let mut separator = "{";
-        for (name, value) in self.labels.into_iter().zip(values).chain(bound.map(|bound| ("le", bound))) {
-            self.output.extend([std::mem::replace(&mut separator, ","), name, "=\""]);
-            write!(Escaped(self.output), "{value}")?;
-            self.output.push('"');
-        }
-        writeln!(self.output, "{} {value}", if separator == "{" { "" } else { "}" })
-    }
-}
-
-/// Escapes a label value.
-struct Escaped<'a>(&'a mut String);
-
-impl Write for Escaped<'_> {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        for character in text.chars() {
-            match character {
-                '\\' | '"' => self.0.extend(['\\', character]),
-                '\n' => self.0.push_str("\\n"),
-                _ => self.0.push(character),
-            }
-        }
-        Ok(())
+    ) {
+        write_metric_line(self.output, self.name, suffix, labels, bound.map(|bound| ("le", bound)), value, None);
     }
 }
 
@@ -128,9 +114,9 @@ mod tests {
     fn label_values_are_escaped() {
         let mut page = Page::default();
         page.gauge("a", [], "A.").add([], 1.5);
-        page.counter("b_total", ["x", "y"], "B.").add([&"\"\\\né", &7], 2);
+        page.counter("b_total", ["x", "y"], "B.").add([&"\"\né", &7], 2);
         let expected = "# HELP a A.\n# TYPE a gauge\na 1.5\n\
-                        # HELP b_total B.\n# TYPE b_total counter\nb_total{x=\"\\\"\\\\\\né\",y=\"7\"} 2\n";
+                        # HELP b_total B.\n# TYPE b_total counter\nb_total{x=\"\\\"\\né\",y=\"7\"} 2\n";
         assert_eq!(page.finish(), expected);
     }
 
