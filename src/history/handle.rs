@@ -14,9 +14,9 @@ const STARTED: &str = "node_started";
 const STOPPING: &str = "node_stopping";
 const RESTARTING: &str = "node_restarting";
 
-/// The current condition of a node, in its own words.
+/// The current problems of a node, as it sends them to its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct NodeReport {
+pub(super) struct ProblemReport {
     /// Concurrent exchanges can deliver reports out of order.
     pub(super) version: Version,
     pub(super) stopping: bool,
@@ -41,7 +41,7 @@ struct State {
     /// The version of this node's latest event or report.
     version: Version,
     /// Includes this node.
-    reports: BTreeMap<NodeId, Arc<NodeReport>>,
+    reports: BTreeMap<NodeId, Arc<ProblemReport>>,
 }
 
 impl State {
@@ -172,18 +172,18 @@ impl History {
         });
     }
 
-    pub(super) fn report_of(&self, node: NodeId) -> Arc<NodeReport> {
+    pub(super) fn report_of(&self, node: NodeId) -> Arc<ProblemReport> {
         lock(&self.0.state).reports.get(&node).cloned().unwrap_or_default()
     }
 
     /// The report for the peers. Its version replaces any report of an earlier process.
-    pub(super) fn own_report(&self) -> Arc<NodeReport> {
+    pub(super) fn own_report(&self) -> Arc<ProblemReport> {
         let State { version, reports, .. } = &mut *lock(&self.0.state);
-        let initial = || Arc::new(NodeReport { version: *version, ..NodeReport::default() });
+        let initial = || Arc::new(ProblemReport { version: *version, ..ProblemReport::default() });
         reports.entry(self.0.node).or_insert_with(initial).clone()
     }
 
-    pub(super) fn accept_report(&self, node: NodeId, name: &str, mut report: NodeReport) {
+    pub(super) fn accept_report(&self, node: NodeId, name: &str, mut report: ProblemReport) {
         report.problems = report.problems.into_iter().map(|problem| problem.received_from(name)).collect();
         let mut state = lock(&self.0.state);
         if state.reports.get(&node).is_none_or(|known| known.version < report.version) {
@@ -191,10 +191,10 @@ impl History {
         }
     }
 
-    fn update_report(&self, update: impl FnOnce(&mut NodeReport)) {
+    fn update_report(&self, update: impl FnOnce(&mut ProblemReport)) {
         let mut state = lock(&self.0.state);
         let current = state.reports.get(&self.0.node).cloned().unwrap_or_default();
-        let mut report = NodeReport::clone(&current);
+        let mut report = ProblemReport::clone(&current);
         update(&mut report);
         if report != *current {
             report.version = state.next_version();
@@ -246,7 +246,7 @@ mod tests {
     fn delayed_report_does_not_replace_a_newer_one() {
         let history = History::detached(LB1, "lb1");
         let report = |incarnation, number, stopping| {
-            let report = NodeReport { version: Version { incarnation, number }, stopping, problems: Vec::new() };
+            let report = ProblemReport { version: Version { incarnation, number }, stopping, problems: Vec::new() };
             history.accept_report(NodeId(2), "lb2", report);
             history.report_of(NodeId(2)).stopping
         };

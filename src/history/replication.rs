@@ -3,7 +3,7 @@
 //! Two nodes compare version vectors and send each other the records that are missing, including those of third nodes.
 //! A node starts such an exchange with a peer when they connect, and after each local change.
 
-use super::handle::{History, NodeReport};
+use super::handle::{History, ProblemReport};
 use super::log::{Record, VersionVector};
 use crate::cluster::rpc::{Reply, Request, RpcClient, RpcError};
 use futures_util::future::join_all;
@@ -34,7 +34,7 @@ struct Message {
     /// Records that the recipient lacks. The first request has none, because the recipient's vector is not known yet.
     records: Vec<Record>,
     /// The sender's report. Only the first request and its reply have one.
-    report: Option<Arc<NodeReport>>,
+    report: Option<Arc<ProblemReport>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -163,9 +163,9 @@ fn next_batch(history: &History, peer_seen: &VersionVector) -> Vec<Record> {
     history.read_log(|log| take_bytes(log.missing_from(peer_seen), BATCH_BYTES))
 }
 
-fn bounded_report(history: &History) -> Arc<NodeReport> {
+fn bounded_report(history: &History) -> Arc<ProblemReport> {
     let report = history.own_report();
-    Arc::new(NodeReport { problems: take_bytes(report.problems.iter(), MAX_REPORT_BYTES), ..*report })
+    Arc::new(ProblemReport { problems: take_bytes(report.problems.iter(), MAX_REPORT_BYTES), ..*report })
 }
 
 /// Takes items until their JSON has reached `limit` bytes.

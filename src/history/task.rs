@@ -2,7 +2,7 @@
 
 use super::event::{Event, EventFilter, EventKind, NewEvent, Severity, Transfer};
 use super::file::HistoryFile;
-use super::handle::{History, NodeReport};
+use super::handle::{History, ProblemReport};
 use super::members::membership_events;
 use super::replication::Replicator;
 use super::transfers::{Circumstances, HolderChange, find_changes};
@@ -167,7 +167,7 @@ struct Recorder {
     view: ClusterView,
     pending: Vec<HolderChange>,
     /// The reports that the previous holders had when `pending` began. A short fault may have ended since.
-    reports: BTreeMap<NodeId, Arc<NodeReport>>,
+    reports: BTreeMap<NodeId, Arc<ProblemReport>>,
 }
 
 impl Recorder {

@@ -4,7 +4,7 @@
 //! short time, in which the holder's report can arrive. A release and the grant that follows also become one event.
 
 use super::event::{Event, EventKind, NewEvent, Severity, Transfer, TransferCause};
-use super::handle::NodeReport;
+use super::handle::ProblemReport;
 use super::problem::Problem;
 use chrono::{DateTime, Utc};
 use hamesh_raft::command::{GroupName, NodeId};
@@ -52,7 +52,7 @@ pub(super) fn find_changes(
 #[derive(Default)]
 pub(super) struct Circumstances<'a> {
     /// Its reports from about the time of the change, newest first.
-    pub(super) reports: &'a [Arc<NodeReport>],
+    pub(super) reports: &'a [Arc<ProblemReport>],
     /// Whether it reloaded its configuration at about that time.
     pub(super) has_reloaded: bool,
 }

@@ -16,7 +16,7 @@ struct Cluster {
     index: u64,
     pending: Vec<HolderChange>,
     /// The report of the previous holder.
-    report: NodeReport,
+    report: ProblemReport,
     has_reloaded: bool,
 }
 
