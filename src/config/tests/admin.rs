@@ -57,7 +57,7 @@ fn command_line_does_not_need_the_credentials() {
 
 #[test]
 fn summary_of_a_diagnostic_reveals_no_password() {
-    for line in ["auth_pass hunter2hunter2", "auth_pas hunter2", "auth_pass=hunter2", "auth_pass\nhunter2"] {
+    for line in ["auth_pass hunter2hunter2", "auth_pas hunter2", "auth_pass=hunter2", "auth_pass x\nhunter2"] {
         let text = format!(
             "vrrp_instance web {{\ninterface eth0\nvirtual_router_id 1\nvirtual_ipaddress {{\n10.0.0.1\n}}\n\
              authentication {{\nauth_type PASS\n{line}\n}}\n}}\n"

@@ -253,7 +253,7 @@ async fn failed_join_reports_cause_and_changes_nothing() {
 
     let good = fixture.invite(Role::Director);
     let duplicate_name = Joiner { name: "lb1".into(), ..joiner.clone() };
-    assert!(fixture.assert_join_fails(&good, &duplicate_name).await.contains("the name lb1 belongs to n1"));
+    assert!(fixture.assert_join_fails(&good, &duplicate_name).await.contains("the name lb1 belongs to the member at"));
     let invalid_name = Joiner { name: "lb 2".into(), ..joiner.clone() };
     assert!(fixture.assert_join_fails(&good, &invalid_name).await.contains("1 to 63 letters"));
     let taken = Joiner { listen: fixture.listen, ..joiner.clone() };

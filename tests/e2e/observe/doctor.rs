@@ -119,7 +119,11 @@ fn repairs_a_host_without_a_daemon(dir: &Path) -> Result<()> {
     let topology = network(dir)?;
     let host = &topology.directors[LB1].host;
     let lines = format!(
-        r#"notify = {{ master = "/run/not-executable", backup = "/run/dos", fault = "/run/writable", stop = "/run/python" }}
+        r#"[vip.web.notify]
+master = {{ command = ["/run/not-executable"] }}
+backup = {{ command = ["/run/dos"] }}
+fault = {{ command = ["/run/writable"] }}
+stop = {{ command = ["/run/python"] }}
 [service.web]
 vip = "web"
 listen = "{VIP}:80"

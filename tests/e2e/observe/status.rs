@@ -122,7 +122,7 @@ fn status_of_many_vips_fits_a_terminal(dir: &Path) -> Result<()> {
 
     // The reader has exited before the command starts.
     for (arguments, code) in [("status", 1), ("status --json", 1), ("status --watch", 0), ("explain web", 0)] {
-        let script = format!("exec 3> >(true); wait $!; {} >&3", command_line(lb1, arguments));
+        let script = format!("exec 3> >(true); wait $! || true; {} >&3", command_line(lb1, arguments));
         let result = run(lb1, &script)?;
         ensure!(result == (code, String::new()), "`{arguments}` into a closed pipe: {result:?}");
     }

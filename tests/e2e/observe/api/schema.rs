@@ -15,7 +15,7 @@ const SERVICE: &str = r#"
 vip = "web"
 listen = "10.77.0.100:80"
 forwarding = "direct"
-server = [{ address = "10.77.0.15:8001" }, { address = "10.77.0.15:8002" }]
+server = [{ address = "10.77.0.15:80" }, { address = "10.77.0.16:80" }]
 check = { tcp = {} }
 "#;
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance";
