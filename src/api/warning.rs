@@ -238,6 +238,7 @@ impl Warning {
                 format!("{object} has a failing value")
             }
             Self::Tracker(tracker) => format!("{} is {}", tracker.object, tracker.state),
+            Self::LeaseExpired => "expired lease".to_owned(),
             Self::AdvertsDiscarded { .. } => "discarding advertisements".to_owned(),
             Self::ExternalMaster { has_holder: true, .. } => {
                 "an external router and the cluster are both MASTER".to_owned()

@@ -136,7 +136,8 @@ impl HolderChange {
             return (PathDegraded, format!("{name} {}", path.message));
         }
         let external = problem(Problem::EXTERNAL_MASTER).or_else(|| problem(Problem::FOREIGN_MASTER));
-        if let Some(router) = external.filter(|_| successor.is_none()) {
+        // A standby that has not noticed the external router yet can receive the lease for a moment.
+        if let Some(router) = external.filter(|_| planned.is_none()) {
             return (ExternalRouter, format!("{name} yielded: {}", router.message));
         }
         if let Some(successor) = planned {
