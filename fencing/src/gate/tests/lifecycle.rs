@@ -240,11 +240,11 @@ fn feature_is_disabled_only_if_kernel_lacks_it() {
         let requests: Vec<_> = requests.iter().map(ToString::to_string).collect();
         requests.iter().position(|request| matches(request)).unwrap()
     };
-    let table = index(&|request| request.starts_with("NewTable"));
+    let table = index(&|request| request.starts_with("new table"));
     let egress = requests.len() - requests.iter().rev().position(|request| request.table == Table::Netdev).unwrap();
-    let egress = (0..egress).rev().find(|i| requests[*i].to_string().starts_with("NewChain")).unwrap();
-    let rule = index(&|request| request.starts_with("NewRule") && request.contains("Inet"));
-    let egress_rule = (egress..requests.len()).find(|i| requests[*i].to_string().starts_with("NewRule")).unwrap();
+    let egress = (0..egress).rev().find(|i| requests[*i].to_string().starts_with("new chain")).unwrap();
+    let rule = index(&|request| request.starts_with("new rule") && request.contains("`inet "));
+    let egress_rule = (egress..requests.len()).find(|i| requests[*i].to_string().starts_with("new rule")).unwrap();
     let fallback = |index, errno| {
         fallback_features(all, &requests, &CommitError::Rejected(vec![(requests.len(), Errno::NOENT), (index, errno)]))
     };

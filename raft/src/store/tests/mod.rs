@@ -176,8 +176,7 @@ async fn failed_flush_stops_raft() {
     flushes_left.store(usize::MAX, Ordering::SeqCst);
     let mut status = raft.status();
     let ended = status.wait_for(|status| status.fatal.is_some()).await.unwrap().clone();
-    assert!(ended.fatal.as_ref().is_some_and(|fatal| fatal.contains("a write failed")), "{ended:?}");
-    assert!(ended.fatal.as_ref().is_some_and(|fatal| fatal.starts_with('/')), "openraft's prefix remains: {ended:?}");
+    assert!(ended.fatal.as_ref().is_some_and(|fatal| fatal.starts_with("in-memory: a write failed")), "{ended:?}");
     assert!(raft.propose(crate::tests::invite(3)).await.is_err());
 }
 
