@@ -1,8 +1,11 @@
 //! Samples this node's problems, publishes them to the peers, and records when they begin and end.
 
+use super::snapshot::Snapshot;
 use super::status_collector::StatusCollector;
-use super::warning::{Occurrence, WarningSet};
-use crate::history::{EventKind, NewEvent, Problem, Severity, summarize_names};
+use super::warning::{LEASE_EXPIRED, Occurrence, RELOAD_REJECTED, WarningSet};
+use crate::history::{
+    EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, Problem, Severity, summarize_names,
+};
 use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
@@ -19,15 +22,19 @@ const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
 /// A timer that fires this late shows that the process did not run.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 
-/// Runs until it is aborted.
-pub async fn run(collector: Arc<StatusCollector>) {
+/// Runs until it is aborted. `follows_crash` is true if the previous process ended without a stop.
+pub async fn run(collector: Arc<StatusCollector>, follows_crash: bool) {
     let StatusCollector { history, raft, mesh, failover, config, .. } = &*collector;
     let (mut view, mut connectivity, mut interfaces) = (raft.view(), mesh.connectivity(), failover.interface_states());
     let mut tracker = ProblemTracker::default();
+    let mut interruptions = InterruptionTracker::new(history.node_name(), follows_crash);
     loop {
-        let warnings = collector.node_warnings().await;
+        let snapshot = collector.snapshot().await;
+        let warnings = collector.check_node(&snapshot);
         let (now, time) = (LeaseInstant::now(), Utc::now());
         tracker.update(now, time, history.node_name(), &warnings).into_iter().for_each(|event| history.record(event));
+        interruptions.update(now, time, sample_leases(&snapshot)).into_iter().for_each(|event| history.record(event));
+        drop(snapshot);
         history.set_problems(warnings.problems(Some(history.node_name())).collect());
 
         sleep(MIN_SAMPLE_INTERVAL).await;
@@ -46,6 +53,17 @@ pub async fn run(collector: Arc<StatusCollector>) {
     }
 }
 
+fn sample_leases(Snapshot { local, config, state, failover, .. }: &Snapshot) -> LeaseSample {
+    let own = state.groups.keys().filter(|group| state.holder_node(group) == Some(*local));
+    let groups = own.filter_map(|group| {
+        let vips = config.instances_of(group);
+        let is_served = failover.director.instances.get(vips.first()?)?.gate_open;
+        Some((group.clone(), HeldGroup { token: state.holder(group)?.token.as_u64(), is_served, vips }))
+    });
+    let remaining = failover.director.lease_remaining.unwrap_or_default();
+    LeaseSample { groups: groups.collect(), remaining, ttl: config.lease.ttl }
+}
+
 /// Turns successive sets of warnings into events, without I/O.
 #[derive(Default)]
 struct ProblemTracker {
@@ -56,6 +74,7 @@ struct ProblemTracker {
 struct ActiveProblem {
     /// As it was last seen.
     problem: Problem,
+    resolution: String,
     first_seen: (LeaseInstant, DateTime<Utc>),
     is_recorded: bool,
 }
@@ -64,7 +83,9 @@ impl ProblemTracker {
     fn update(&mut self, now: LeaseInstant, time: DateTime<Utc>, node: &str, warnings: &WarningSet) -> Vec<NewEvent> {
         let mut previous = std::mem::take(&mut self.active);
         let mut events = Vec::new();
-        for Occurrence { summary, problem } in warnings.by_summary().filter(|found| is_notable(&found.problem)) {
+        for Occurrence { summary, resolution, problem } in
+            warnings.by_summary().filter(|found| is_notable(&found.problem))
+        {
             let known = previous.remove(&summary);
             let (first_seen, was_recorded) =
                 known.map_or(((now, time), false), |old| (old.first_seen, old.is_recorded));
@@ -73,20 +94,22 @@ impl ProblemTracker {
             if is_recorded && !was_recorded {
                 events.push(began(node, &problem).at(first_seen.1));
             }
-            self.active.insert(summary, ActiveProblem { problem, first_seen, is_recorded });
+            self.active.insert(summary, ActiveProblem { problem, resolution, first_seen, is_recorded });
         }
-        for (summary, ActiveProblem { problem, .. }) in previous.into_iter().filter(|(_, old)| old.is_recorded) {
+        for ActiveProblem { problem, resolution, .. } in previous.into_values().filter(|old| old.is_recorded) {
             let code = format!("{}_resolved", problem.code);
-            let event = NewEvent::new(kind_of(&problem), &code, Severity::Info, node, format!("resolved: {summary}"));
+            let event = NewEvent::new(kind_of(&problem), &code, Severity::Info, node, resolution);
             events.push(event.with_vips(problem.vips).at(time));
         }
         events
     }
 }
 
-/// Most notices are permanent properties of the host, which would be repeated at every start.
+/// Most notices are permanent properties of the host, which would be repeated at every start. An expired lease and a
+/// rejected reload have events of their own.
 fn is_notable(problem: &Problem) -> bool {
-    problem.severity > Severity::Info || problem.code == Problem::EXTERNAL_MASTER
+    (problem.severity > Severity::Info || problem.code == Problem::EXTERNAL_MASTER)
+        && ![LEASE_EXPIRED, RELOAD_REJECTED].contains(&problem.code.as_str())
 }
 
 fn began(node: &str, problem: &Problem) -> NewEvent {
@@ -145,7 +168,7 @@ mod tests {
         let failing = |output| vec![(script(output), "db"), (script(output), "web")];
         assert_eq!(
             messages([(0, failing("try 1")), (50, failing("try 2")), (100, vec![])]),
-            ["entered FAULT for db, web: script check is down (try 1)", "resolved: script check is down"]
+            ["entered FAULT for db, web: script check is down (try 1)", "script check is no longer down"]
         );
     }
 

@@ -208,7 +208,7 @@ impl Daemon {
             history: history.clone(),
         });
         cluster.reporter.get_or_init(|| survey::reporter(collector.clone()));
-        let monitor_task = history_task.runtime().spawn(monitor::run(collector.clone()));
+        let monitor_task = history_task.runtime().spawn(monitor::run(collector.clone(), history_task.follows_crash()));
         let (reloads, reload_requests) = mpsc::channel(1);
         let commands = Arc::new(CommandHandler {
             config: config.clone(),

@@ -7,6 +7,10 @@ use utoipa::ToSchema;
 
 /// Longer subjects and messages are cut, in characters.
 const MAX_TEXT_LENGTH: usize = 1000;
+/// The code of a holder that stopped serving while the replicated state could not change.
+pub(super) const INTERRUPTED: &str = "vip_interrupted";
+/// The code of a holder that serves again under the same token.
+pub(super) const RESUMED: &str = "vip_resumed";
 
 /// A change in the cluster. It reads as one line: time, subject and message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -34,12 +38,36 @@ pub struct Event {
     pub transfer: Option<Transfer>,
 }
 
+/// Orders the transfers of one lease. All nodes compute the same value for the same transfer.
+pub(super) type TransferPosition = (u64, TransferPhase);
+
+/// The transfers under one fencing token, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum TransferPhase {
+    Granted,
+    /// Only the holder records an interruption and its end, so its clock orders them.
+    Held(DateTime<Utc>),
+    Ended,
+}
+
+impl Event {
+    pub(super) fn transfer_position(&self) -> Option<TransferPosition> {
+        let transfer = self.transfer.as_ref()?;
+        let phase = match (self.code.as_str(), &transfer.to) {
+            (INTERRUPTED | RESUMED, _) => TransferPhase::Held(self.time),
+            (_, Some(_)) => TransferPhase::Granted,
+            (_, None) => TransferPhase::Ended,
+        };
+        Some((transfer.token, phase))
+    }
+}
+
 /// The category of an event. Each has its own size limit, so that a flapping server does not displace failovers.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum EventKind {
-    /// The holder of a VIP changed.
+    /// The holder of a VIP changed, or stopped or resumed serving it.
     Vip,
     /// A node started, stopped, joined, left or became unreachable, or the leader or the voters changed.
     Node,
@@ -83,13 +111,6 @@ pub struct Transfer {
     pub reason: String,
 }
 
-impl Transfer {
-    /// Orders the transfers of one lease. All nodes compute the same value for the same transfer.
-    pub(super) fn position(&self) -> (u64, bool) {
-        (self.token, self.to.is_none())
-    }
-}
-
 /// Why the holder of a lease changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -100,7 +121,7 @@ pub enum TransferCause {
     LeaseExpired,
     /// hamesh was stopped on the holder.
     Stopped,
-    /// The holder began a new lease session, usually after a restart.
+    /// hamesh was restarted on the holder.
     Restarted,
     /// A tracker or an interface put the holder into FAULT, or the holder could not bring the VIP up.
     Fault,
@@ -141,6 +162,14 @@ impl NewEvent {
             vips: Vec::new(),
             transfer: None,
         })
+    }
+
+    pub(super) fn transfer(code: &str, severity: Severity, group: &str, transfer: Transfer) -> Self {
+        let Transfer { from, to, token, reason, .. } = &transfer;
+        let (old, new) = (from.as_deref().unwrap_or("none"), to.as_deref().unwrap_or("none"));
+        let suffix = if to.is_some() { format!(" (token {token})") } else { String::new() };
+        let Self(event) = Self::new(EventKind::Vip, code, severity, group, format!("{old} -> {new}: {reason}{suffix}"));
+        Self(Event { transfer: Some(transfer), ..event })
     }
 
     /// Sets the VIPs that the event concerns.

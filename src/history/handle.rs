@@ -108,8 +108,8 @@ impl History {
         self.report_of(node).problems.clone()
     }
 
-    /// Records the start of this process, and whether the previous one ended without a stop.
-    pub(super) fn record_start(&self) {
+    /// Records the start of this process, and whether the previous one ended without a stop. Returns true if it did.
+    pub(super) fn record_start(&self) -> bool {
         let previous = self.read_log(|log| {
             let own = log.after(0).rev().filter(|record| record.origin == self.0.node);
             own.map(|record| record.event.code.clone()).find(|code| [STARTED, STOPPING, RESTARTING].contains(&&**code))
@@ -119,6 +119,7 @@ impl History {
             Some(_) | None => (Severity::Info, ""),
         };
         self.record_own(STARTED, severity, format!("started{remark} (version {})", env!("CARGO_PKG_VERSION")));
+        severity == Severity::Warning
     }
 
     /// Records that the daemon is about to hand over its VIPs and exit, with the fatal error if there is one.

@@ -1,6 +1,6 @@
 //! One node's copy of the history, in memory.
 
-use super::event::{Event, EventFilter, EventKind, Transfer};
+use super::event::{Event, EventFilter, EventKind, TransferPhase, TransferPosition};
 use hamesh_raft::command::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -30,8 +30,8 @@ pub(super) struct Record {
     pub(super) event: Arc<Event>,
 }
 
-/// The subject of a transfer and its [`Transfer::position`].
-type TransferKey = (String, (u64, bool));
+/// Identifies a transfer by its subject and position.
+type TransferKey = (String, TransferPosition);
 
 /// A bounded set of events without duplicates.
 #[derive(Default)]
@@ -121,7 +121,8 @@ impl EventLog {
 
     /// The latest known change of the holder of `group`, whenever it arrived.
     pub(super) fn last_transfer(&self, group: &str) -> Option<&Arc<Event>> {
-        let ((subject, _), event) = self.transfers.range(..=(group.to_owned(), (u64::MAX, true))).next_back()?;
+        let ((subject, _), event) =
+            self.transfers.range(..=(group.to_owned(), (u64::MAX, TransferPhase::Ended))).next_back()?;
         (subject == group).then_some(event)
     }
 }
@@ -131,13 +132,13 @@ fn has_seen(seen: &VersionVector, record: &Record) -> bool {
 }
 
 fn transfer_key(event: &Event) -> Option<TransferKey> {
-    event.transfer.as_ref().map(Transfer::position).map(|position| (event.subject.clone(), position))
+    event.transfer_position().map(|position| (event.subject.clone(), position))
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::history::event::{NewEvent, Severity, TransferCause};
+    use crate::history::event::{NewEvent, Severity, Transfer, TransferCause};
 
     pub(in crate::history) fn record(origin: u64, number: u64, kind: EventKind) -> Record {
         let event = NewEvent::new(kind, "test", Severity::Info, "web", format!("{origin}.{number}")).0;

@@ -6,6 +6,7 @@
 mod event;
 mod file;
 mod handle;
+mod interruptions;
 mod log;
 mod members;
 mod problem;
@@ -15,5 +16,6 @@ mod transfers;
 
 pub use event::{Event, EventFilter, EventKind, NewEvent, Severity, Transfer, TransferCause};
 pub use handle::History;
+pub use interruptions::{HeldGroup, InterruptionTracker, LeaseSample};
 pub use problem::{Problem, summarize_names};
 pub use task::{HistoryInputs, HistoryTask};

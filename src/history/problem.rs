@@ -35,6 +35,8 @@ impl Problem {
     pub const EXTERNAL_MASTER: &str = "external_master";
     /// The code of a router outside the cluster that is MASTER of a VIP with a holder.
     pub const FOREIGN_MASTER: &str = "foreign_master";
+    /// The code of a member that is connected on the mesh port, but not on the lease port.
+    pub const LEASE_PORT_BLOCKED: &str = "lease_port_blocked";
     /// The code of a member to which the node has no mesh connection.
     pub const NODE_UNREACHABLE: &str = "node_unreachable";
 

@@ -62,6 +62,7 @@ pub struct HistoryInputs {
 /// Controls the history thread, which exits when this is dropped.
 pub struct HistoryTask {
     history: History,
+    follows_crash: bool,
     runtime: Handle,
     file: Arc<Mutex<HistoryFile>>,
     flushes: mpsc::Sender<oneshot::Sender<()>>,
@@ -74,7 +75,7 @@ impl HistoryTask {
         let directory = config.borrow().node.data_dir.clone();
         let (file, log) = spawn_blocking(move || HistoryFile::load(&directory)).await?;
         let (file, history) = (Arc::new(Mutex::new(file)), History::new(node, &name, incarnation, log));
-        history.record_start();
+        let follows_crash = history.record_start();
 
         let replicator = Replicator { history: history.clone(), rpc, view: raft.view() };
         let view = raft.view().borrow().clone();
@@ -94,12 +95,17 @@ impl HistoryTask {
         runtime.spawn(keep_saved(file.clone(), history.clone()));
         runtime.spawn(serve_requests(replicator.clone(), requests));
         runtime.spawn(replicator.run());
-        Ok(Self { history, runtime, file, flushes })
+        Ok(Self { history, follows_crash, runtime, file, flushes })
     }
 
     /// The handle for recording and reading events.
     pub fn history(&self) -> &History {
         &self.history
+    }
+
+    /// Whether the previous process ended without a stop.
+    pub fn follows_crash(&self) -> bool {
+        self.follows_crash
     }
 
     /// The runtime of the thread, for tasks that produce events.
@@ -266,9 +272,8 @@ impl Recorder {
                 continue;
             };
             let known = self.history.last_transfer(&event.0.subject);
-            let position = |transfer: &Option<Transfer>| transfer.as_ref().map(Transfer::position);
             log_transfer(&event.0);
-            if known.is_none_or(|known| position(&known.transfer) < position(&event.0.transfer)) {
+            if known.is_none_or(|known| known.transfer_position() < event.0.transfer_position()) {
                 self.history.record(event);
             }
         }

@@ -3,7 +3,7 @@
 //! The state shows that a holder released a lease, but only the holder knows why. A change therefore stays pending for a
 //! short time, in which the holder's report can arrive. A release and the grant that follows also become one event.
 
-use super::event::{Event, EventKind, NewEvent, Severity, Transfer, TransferCause};
+use super::event::{NewEvent, Severity, Transfer, TransferCause};
 use super::handle::ProblemReport;
 use super::problem::Problem;
 use chrono::{DateTime, Utc};
@@ -84,11 +84,8 @@ impl HolderChange {
             }
             (Some(_), None) => ("vip_lost", Severity::Critical),
         };
-        let (old_name, new_name) = (from.as_deref().unwrap_or("none"), to.as_deref().unwrap_or("none"));
-        let suffix = if to.is_some() { format!(" (token {token})") } else { String::new() };
-        let message = format!("{old_name} -> {new_name}: {reason}{suffix}");
-        let NewEvent(event) = NewEvent::new(EventKind::Vip, code, severity, &self.group, message).at(self.time);
-        Some(NewEvent(Event { vips, transfer: Some(Transfer { from, to, token, cause, reason }), ..event }))
+        let transfer = Transfer { from, to, token, cause, reason };
+        Some(NewEvent::transfer(code, severity, &self.group, transfer).with_vips(vips).at(self.time))
     }
 
     /// The conditions are tested from the most certain to the least.
@@ -112,7 +109,14 @@ impl HolderChange {
             return (LeaseExpired, format!("{name} stopped renewing its lease"));
         }
         if has_ended && has_new_session {
-            return (Restarted, format!("{name} restarted or lost its quorum, and requested a new lease"));
+            let incarnation = |state: &State| state.members.get(&node).map(|member| member.incarnation);
+            if before.sessions.get(&old.sid).map(|session| session.incarnation) != incarnation(released) {
+                return (Restarted, format!("hamesh restarted on {name}"));
+            }
+            let mut problems = circumstances.reports.iter().flat_map(|report| &report.problems);
+            let blocked = problems.find(|problem| problem.code == Problem::LEASE_PORT_BLOCKED);
+            let detail = blocked.map(|problem| format!(": it {}", problem.message)).unwrap_or_default();
+            return (LeaseExpired, format!("{name} could not renew its lease in time{detail}"));
         }
         if has_ended || circumstances.reports.iter().any(|report| report.stopping) {
             return (Stopped, format!("hamesh was stopped on {name}"));
@@ -147,7 +151,7 @@ impl HolderChange {
             if let Some((low, high)) = priority(before, node).zip(priority(after, successor))
                 && low < high
             {
-                let tracker = problem(Problem::TRACKER_DOWN).map(|tracker| format!(", where {}", tracker.message));
+                let tracker = problem(Problem::TRACKER_DOWN).map(|tracker| format!(". On {name}, {}", tracker.message));
                 let (successor, tracker) = (after.node_name(successor), tracker.unwrap_or_default());
                 return (Preempted, format!("{successor} has priority {high}, higher than {low} on {name}{tracker}"));
             }
@@ -160,7 +164,7 @@ impl HolderChange {
             return (Reloaded, format!("a reload on {name} changed or removed it"));
         }
         if released.holder_node(group) == Some(node) {
-            return (LeaseExpired, format!("{name} could not renew its lease in time, and received a new one"));
+            return (LeaseExpired, format!("{name} could not renew its lease in time"));
         }
         (Released, format!("{name} released it"))
     }

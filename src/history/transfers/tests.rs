@@ -1,6 +1,7 @@
 //! Applies real commands to a cluster of lb1 (priority 200) and lb2 (priority 100), in which lb1 holds `web`.
 
 use super::*;
+use crate::history::event::{Event, TransferPhase};
 use hamesh_raft::command::{
     ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, InvitationId, Leadership, NewMember, Outcome,
     Role, SessionId,
@@ -136,7 +137,7 @@ fn release_without_successor_is_critical_and_ordered_after_the_grant() {
     cluster.release();
     let [event] = &cluster.events()[..] else { unreachable!() };
     assert_eq!((&*event.message, event.severity), ("lb1 -> none: lb1 released it", Severity::Critical));
-    assert_eq!(event.transfer.as_ref().unwrap().position(), (10, true));
+    assert_eq!(event.transfer_position(), Some((10, TransferPhase::Ended)));
 }
 
 #[test]
@@ -159,7 +160,7 @@ fn preemption_names_the_priorities_and_the_tracker() {
     cluster.report(Problem::TRACKER_DOWN, "web", false, "script load is down");
     cluster.campaign(LB1, 50);
     cluster.transfer_to_lb2();
-    let expected = "lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1, where script load is down (token 12)";
+    let expected = "lb1 -> lb2: lb2 has priority 100, higher than 50 on lb1. On lb1, script load is down (token 12)";
     assert_eq!(cluster.messages(), [expected]);
 }
 
@@ -198,4 +199,15 @@ fn ended_session_is_a_stop_unless_a_new_one_replaces_it() {
     assert_eq!(cluster.cause(), TransferCause::Stopped);
     cluster.start(LB2, 2);
     assert_eq!(cluster.cause(), TransferCause::Restarted);
+}
+
+#[test]
+fn new_session_of_the_same_process_names_the_blocked_lease_port() {
+    let mut cluster = Cluster::new();
+    cluster.report(Problem::LEASE_PORT_BLOCKED, "", false, "cannot reach the lease port of lb2");
+    let (ttl, gate) = (Duration::from_secs(1), GateId(1));
+    let closed_gate = Some(gate);
+    cluster.apply(Command::OpenSession { node: LB1, incarnation: 1, attempt: 2, ttl, promise: ttl, gate, closed_gate });
+    let expected = "lb1 -> none: lb1 could not renew its lease in time: it cannot reach the lease port of lb2";
+    assert_eq!(cluster.messages(), [expected]);
 }

@@ -91,10 +91,12 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
  * Nothing is known about the time before `oldest`, the first transfer of any VIP in the loaded history.
  */
 function holdingPeriods(vip, transfers, oldest, now) {
+  // The events come from several nodes, whose clocks can differ. The sort is stable.
+  transfers.sort((a, b) => a.transfer.token - b.transfer.token);
   const periods = transfers.map((event) => ({ holder: event.transfer.to, start: Date.parse(event.time), event }));
   const initial = transfers.length > 0 ? transfers[0].transfer.from : vip.holder;
   if (initial && !(periods[0]?.start <= oldest)) periods.unshift({ holder: initial, start: oldest });
-  return periods.map((period, index) => ({ ...period, end: periods[index + 1]?.start ?? now }));
+  return periods.map((period, index) => ({ ...period, end: Math.max(period.start, periods[index + 1]?.start ?? now) }));
 }
 
 function bar(period, start, end, colour) {

@@ -1,0 +1,162 @@
+//! Finds the times at which this node holds a lease but does not serve, without I/O.
+//!
+//! Without a quorum nobody can commit the end of a lease, so the replicated state shows no change of holder.
+
+use super::event::{INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
+use chrono::{DateTime, TimeDelta, Utc};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::GroupName;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A planned move closes the gate shortly before the state changes. That is no interruption.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
+
+/// The leases that the replicated state assigns to this node, at one instant.
+pub struct LeaseSample {
+    /// By group.
+    pub groups: BTreeMap<GroupName, HeldGroup>,
+    /// The time until the leases run out.
+    pub remaining: Duration,
+    /// The lease duration.
+    pub ttl: Duration,
+}
+
+/// One lease of this node.
+pub struct HeldGroup {
+    /// Its fencing token.
+    pub token: u64,
+    /// Whether the gate is open.
+    pub is_served: bool,
+    /// The VIPs that it covers.
+    pub vips: Vec<String>,
+}
+
+/// Turns successive samples into events.
+pub struct InterruptionTracker {
+    node: String,
+    follows_crash: bool,
+    /// `None` before the first sample.
+    groups: Option<BTreeMap<(GroupName, u64), Service>>,
+}
+
+#[derive(Clone, Copy)]
+enum Service {
+    /// The lease is being claimed.
+    New,
+    /// The lease runs until this time at least.
+    Served(DateTime<Utc>),
+    /// The gate may have been closed since this time. It counts as an interruption from `confirmed_at`.
+    Uncertain {
+        since: DateTime<Utc>,
+        confirmed_at: LeaseInstant,
+        is_inherited: bool,
+    },
+    Interrupted,
+}
+
+impl InterruptionTracker {
+    /// `follows_crash` is true if the previous process ended without a stop.
+    pub fn new(node: &str, follows_crash: bool) -> Self {
+        Self { node: node.to_owned(), follows_crash, groups: None }
+    }
+
+    /// `time` is `now` on the wall clock.
+    pub fn update(&mut self, now: LeaseInstant, time: DateTime<Utc>, sample: LeaseSample) -> Vec<NewEvent> {
+        let (node, previous) = (&self.node, self.groups.take());
+        let (mut groups, mut events) = (BTreeMap::new(), Vec::new());
+        for (group, HeldGroup { token, is_served, vips }) in sample.groups {
+            let key = (group, token);
+            let service = match &previous {
+                Some(previous) => previous.get(&key).copied().unwrap_or(Service::New),
+                // The gate of the previous process can stay open for one more lease duration.
+                None => Service::Uncertain { since: time, confirmed_at: now + sample.ttl, is_inherited: true },
+            };
+            let event = |code, severity, from: bool, to: bool, cause, reason: String| {
+                let (from, to) = (from.then(|| node.clone()), to.then(|| node.clone()));
+                NewEvent::transfer(code, severity, &key.0, Transfer { from, to, token, cause, reason }).with_vips(vips)
+            };
+            let served = Service::Served(time + TimeDelta::from_std(sample.remaining).unwrap_or_default());
+            let next = match (service, is_served) {
+                (Service::Interrupted, true) => {
+                    let reason = format!("{node} renewed its lease and serves again");
+                    events.push(event(RESUMED, Severity::Info, false, true, TransferCause::Available, reason).at(time));
+                    served
+                }
+                (Service::Uncertain { is_inherited: true, .. }, true) if self.follows_crash => {
+                    let reason = format!(
+                        "{node} resumed its lease after a crash, which was an outage if it outlasted the lease"
+                    );
+                    events
+                        .push(event(RESUMED, Severity::Warning, true, true, TransferCause::Restarted, reason).at(time));
+                    served
+                }
+                (_, true) => served,
+                (Service::Served(until), false) => Service::Uncertain {
+                    since: until.min(time),
+                    confirmed_at: now + CONFIRMATION_TIME,
+                    is_inherited: false,
+                },
+                (Service::Uncertain { since, confirmed_at, is_inherited }, false) if now.reached(confirmed_at) => {
+                    let reason = if is_inherited {
+                        format!("{node} restarted and cannot renew its lease; the outage may have begun earlier")
+                    } else {
+                        format!("{node} stopped serving, and cannot reach a quorum to renew or hand over its lease")
+                    };
+                    events.push(
+                        event(INTERRUPTED, Severity::Critical, true, false, TransferCause::LeaseExpired, reason)
+                            .at(since),
+                    );
+                    Service::Interrupted
+                }
+                (unchanged, false) => unchanged,
+            };
+            groups.insert(key, next);
+        }
+        self.groups = Some(groups);
+        events
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each sample is a time in seconds and the token with its gate, if there is a lease. Returns the times and texts.
+    fn events(follows_crash: bool, samples: &[(u32, Option<(u64, bool)>)]) -> Vec<(i64, String)> {
+        let mut tracker = InterruptionTracker::new("lb1", follows_crash);
+        let events = samples.iter().flat_map(|&(seconds, lease)| {
+            let group =
+                lease.map(|(token, is_served)| ("web".into(), HeldGroup { token, is_served, vips: Vec::new() }));
+            let (remaining, ttl) = (Duration::from_secs(1), Duration::from_secs(3));
+            let now = LeaseInstant::default() + Duration::from_secs(seconds.into());
+            let time = DateTime::UNIX_EPOCH + TimeDelta::seconds(seconds.into());
+            tracker.update(now, time, LeaseSample { groups: group.into_iter().collect(), remaining, ttl })
+        });
+        events
+            .map(|NewEvent(event)| (event.time.timestamp(), event.message.split(':').next().unwrap().into()))
+            .collect()
+    }
+
+    const OPEN: Option<(u64, bool)> = Some((7, true));
+    const CLOSED: Option<(u64, bool)> = Some((7, false));
+
+    #[test]
+    fn lost_quorum_is_dated_to_the_end_of_the_lease() {
+        let samples = [(0, None), (1, OPEN), (5, CLOSED), (6, CLOSED), (7, CLOSED), (8, OPEN), (9, OPEN)];
+        assert_eq!(events(false, &samples), [(2, "lb1 -> none".into()), (8, "none -> lb1".into())]);
+    }
+
+    #[test]
+    fn slow_claim_planned_move_and_restart_in_place_are_no_interruptions() {
+        assert_eq!(events(true, &[(0, None), (1, CLOSED), (9, CLOSED), (10, OPEN), (11, CLOSED), (12, None)]), []);
+        assert_eq!(events(false, &[(0, CLOSED), (2, CLOSED), (3, OPEN)]), []);
+    }
+
+    #[test]
+    fn lease_that_outlives_a_crash_is_recorded() {
+        assert_eq!(events(true, &[(0, CLOSED), (1, OPEN), (2, OPEN)]), [(1, "lb1 -> lb1".into())]);
+        let without_quorum = [(0, CLOSED), (3, CLOSED), (9, OPEN)];
+        assert_eq!(events(true, &without_quorum), [(0, "lb1 -> none".into()), (9, "none -> lb1".into())]);
+    }
+}
