@@ -287,6 +287,8 @@ tests:
         values: 1x5 0 0
       - series: 'hamesh_service_quorum{job="hamesh", instance="lb1", service="http"}'
         values: 1x5 0 0
+      - series: 'hamesh_service_quorum{job="hamesh", instance="lb2", service="http"}'
+        values: 0x7
     alert_rule_test:
       - alertname: HameshRealServersDown
         eval_time: 4m

@@ -144,7 +144,8 @@ groups:
   - name: hamesh-services
     rules:
       - alert: HameshServiceDown
-        expr: min by (job, service) (hamesh_service_quorum) == 0
+        # One director that has lost its path to the servers does not make the service fail.
+        expr: max by (job, service) (hamesh_service_quorum) == 0
         for: 30s
         labels:
           severity: critical

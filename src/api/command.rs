@@ -35,7 +35,9 @@ pub enum AdminCommand {
         service: String,
         #[schema(value_type = String, example = "10.0.5.11:80")]
         server: SocketAddr,
-        #[schema(value_type = Option<OverrideSchema>)]
+        // A missing field must not clear the override.
+        #[serde(deserialize_with = "Option::deserialize")]
+        #[schema(required, value_type = Option<OverrideSchema>)]
         setting: Option<RealServerOverride>,
     },
 }

@@ -42,6 +42,9 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
     if !blocked.is_empty() {
         let port = lease_address(snapshot.config.node.listen).port();
         warnings.add(Warning::LeasePortBlocked { nodes: snapshot.node_names(&blocked), port });
+        if snapshot.quorum && !snapshot.has_lease_quorum() {
+            warnings.add(Warning::NoLeaseQuorum { port });
+        }
     }
 }
 
@@ -116,6 +119,13 @@ fn instance_warnings(
         } else if track.state == TrackState::Unknown && instance.vrrp.state.kind() == StateKind::Fault {
             warnings.push(Warning::TrackerPending(track.object));
         }
+    }
+    // A standby requests the lease when advertisements stop. A guard does so whenever its keepalived is MASTER.
+    let holder = snapshot.state.holder_node(snapshot.group_of(name)).filter(|holder| *holder != snapshot.local);
+    if let Some(holder) = holder.filter(|_| snapshot.quorum && !snapshot.config.node.guard)
+        && instance.vrrp.state.kind() == StateKind::Claiming
+    {
+        warnings.push(Warning::NoAdverts(snapshot.state.node_name(holder)));
     }
     warnings.extend(instance.path_degraded.then_some(Warning::PathDegraded));
     warnings.extend((instance.failed_removals > 0).then_some(Warning::RemovalFailed));
@@ -210,8 +220,13 @@ pub(super) fn check_vips(
 }
 
 /// Adds the services that have failed real servers.
-pub(super) fn check_services(services: &[ServiceStatus], warnings: &mut WarningSet) {
-    for service in services {
+pub(super) fn check_services(snapshot: &Snapshot, services: &[ServiceStatus], warnings: &mut WarningSet) {
+    // The checks of a standby that has lost its own network path say nothing about the service.
+    let is_cut_off = |vip: &String| {
+        let instance = snapshot.failover.director.instances.get(vip).filter(|instance| !instance.gate_open);
+        instance.is_some_and(|instance| instance.path_degraded || instance.interface != InterfaceStatus::Up)
+    };
+    for service in services.iter().filter(|service| !service.vip.as_ref().is_some_and(is_cut_off)) {
         let (name, down, total) = (service.name.clone(), service.server_counts.down, service.server_counts.total());
         if !service.quorum {
             warnings.add_for(service.vip.clone(), Warning::ServiceDown { service: name, down, total });

@@ -96,8 +96,7 @@ impl Explainer<'_> {
             return "this node has no quorum and serves the VIP without a lease (quorum_loss = \"vrrp\")".to_owned();
         }
         if !self.snapshot.quorum {
-            return "this node has no quorum, so it shows the last state that it knows. Nodes without a quorum serve no VIP"
-                .to_owned();
+            return "this node has no quorum, so this is the last state that it received".to_owned();
         }
         let Some(holder) = self.holder else {
             return match self.problems.iter().find(|problem| problem.code == Problem::EXTERNAL_MASTER) {
@@ -110,8 +109,8 @@ impl Explainer<'_> {
         let last = history.last_transfer(self.snapshot.group_of(&self.vip.name));
         let transfer = last.as_ref().and_then(|event| event.transfer.as_ref());
         match transfer.filter(|transfer| Some(transfer.token) == self.vip.token) {
-            Some(transfer) if transfer.cause != TransferCause::Available => {
-                format!("{current}. It took over because {}", transfer.reason)
+            Some(transfer) if ![TransferCause::Available, TransferCause::Preempted].contains(&transfer.cause) => {
+                format!("{current}. Last change: {}", transfer.reason)
             }
             Some(_) | None => current,
         }
@@ -119,7 +118,9 @@ impl Explainer<'_> {
 
     fn holder_reason(&self, holder: &RankedMember<'_>) -> &'static str {
         let mut standbys = self.ranking.iter().filter(|member| member.is_standby()).peekable();
-        if self.snapshot.state.members.get(&holder.id).is_some_and(|member| member.drained) {
+        if !self.snapshot.quorum {
+            "was the holder when this node last had a quorum"
+        } else if self.snapshot.state.members.get(&holder.id).is_some_and(|member| member.drained) {
             "is drained, and keeps the VIP until a standby can take it"
         } else if self.is_pinned(holder) {
             "holds it because `hamesh vip move` pinned it there"
@@ -150,6 +151,9 @@ impl Explainer<'_> {
     /// Follows the conditions of the leader's preemption rule.
     fn standby_reason(&self, standby: &RankedMember<'_>) -> String {
         let (Some(holder), Some(candidate)) = (self.holder, standby.candidate) else {
+            if self.holder.is_none() && standby.candidate.is_some() {
+                return "is waiting for the lease".to_owned();
+            }
             return "requests the lease when the current MASTER stops advertising".to_owned();
         };
         let (own, held) = (candidate.priority, priority(holder).unwrap_or(0));

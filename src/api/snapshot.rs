@@ -73,6 +73,13 @@ impl Snapshot {
         self.peer_links.get_or_init(parse)
     }
 
+    /// Whether a majority of the voters is connected on the lease port. Raft grants leases without it, but they never
+    /// become valid.
+    pub(super) fn has_lease_quorum(&self) -> bool {
+        let is_connected = |voter: &&NodeId| **voter == self.local || self.failover.lease_peers.contains(voter);
+        self.voters.iter().filter(is_connected).count() * 2 > self.voters.len()
+    }
+
     pub(super) fn node_names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {
         nodes.into_iter().map(|node| self.state.node_name(*node)).collect()
     }

@@ -1,6 +1,7 @@
 //! Whether each member could take over a VIP.
 
 use super::snapshot::Snapshot;
+use super::warning::NO_LEASE_QUORUM;
 use crate::history::Problem;
 use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::{NodeId, Role};
@@ -19,6 +20,10 @@ pub(super) enum Standing<'a> {
     Witness,
     #[error("unreachable, and not renewing its lease")]
     Unreachable,
+    #[error("unknown: unreachable from this node, which has no quorum")]
+    Unknown,
+    #[error("{0}")]
+    CannotRenew(&'a str),
     #[error("has no lease session: it is starting or stopping, or its renewals do not reach a quorum")]
     NoSession,
     #[error("drained by an operator")]
@@ -54,6 +59,8 @@ pub(super) struct Standings<'a> {
     snapshot: &'a Snapshot,
     /// The first reason for FAULT, by VIP and node name.
     faults: BTreeMap<(&'a str, &'a str), &'a str>,
+    /// Why a node cannot renew leases, by its name.
+    blocked: BTreeMap<&'a str, &'a str>,
 }
 
 impl<'a> Standings<'a> {
@@ -65,7 +72,9 @@ impl<'a> Standings<'a> {
                 faults.entry((&**vip, problem.node.as_deref().unwrap_or_default())).or_insert(&*problem.message);
             }
         }
-        Self { snapshot, faults }
+        let blocked = problems.iter().filter(|problem| problem.code == NO_LEASE_QUORUM);
+        let blocked = blocked.filter_map(|problem| Some((problem.node.as_deref()?, &*problem.message))).collect();
+        Self { snapshot, faults, blocked }
     }
 
     /// Returns the holder, then the standbys in the order in which the leader would choose them, then the others.
@@ -99,8 +108,12 @@ impl<'a> Standings<'a> {
             return Standing::Holder;
         } else if member.role == Role::Witness {
             return Standing::Witness;
-        } else if !(snapshot.reachable.contains(&id) || (has_session && snapshot.quorum)) {
+        } else if !snapshot.reachable.contains(&id) && !snapshot.quorum {
+            return Standing::Unknown;
+        } else if !snapshot.reachable.contains(&id) && !has_session {
             return Standing::Unreachable;
+        } else if let Some(reason) = self.blocked.get(member.name.as_str()) {
+            return Standing::CannotRenew(reason);
         } else if let Some(reason) = self.faults.get(&(vip, &member.name)) {
             return Standing::Fault(reason);
         } else if member.drained {

@@ -111,25 +111,17 @@ impl StatusCollector {
     /// Fails with the reason unless this node has a quorum and every VIP has a holder or an external MASTER.
     pub async fn check_readiness(&self) -> Result<(), String> {
         let snapshot = self.snapshot().await;
-        let Snapshot { local, voters, failover, .. } = &snapshot;
         if !snapshot.quorum {
             return Err("this node has no quorum".to_owned());
         }
-        // Raft still grants leases without the lease port, but they never become valid.
-        let connected = voters.iter().filter(|voter| *voter == local || failover.lease_peers.contains(voter));
-        if connected.count() * 2 <= voters.len() {
+        if !snapshot.has_lease_quorum() {
             return Err("this node reaches no quorum on the lease port".to_owned());
         }
         let unserved = self.problems(&snapshot, &[]).into_iter().find(|problem| problem.code == NO_HOLDER);
         unserved.map_or(Ok(()), |problem| Err(problem.to_string()))
     }
 
-    /// The problems of this node that its peers should know about.
-    pub(super) async fn node_warnings(&self) -> WarningSet {
-        self.check_node(&self.snapshot().await)
-    }
-
-    async fn snapshot(&self) -> Snapshot {
+    pub(super) async fn snapshot(&self) -> Snapshot {
         let failover = self.failover.status().await;
         // Each borrow blocks its sender, so none is held while another is taken.
         let config = self.config.borrow().clone();
@@ -159,7 +151,8 @@ impl StatusCollector {
         state.members.iter().map(|(node, member)| (*node, member.name.clone())).collect()
     }
 
-    fn check_node(&self, snapshot: &Snapshot) -> WarningSet {
+    /// The problems of this node that its peers also receive.
+    pub(super) fn check_node(&self, snapshot: &Snapshot) -> WarningSet {
         let mut warnings = WarningSet::default();
         diagnosis::check_connections(snapshot, &mut warnings);
         diagnosis::check_identity(snapshot, &self.identity, &mut warnings);
@@ -168,6 +161,7 @@ impl StatusCollector {
             warnings.add(Warning::CloneRefused { node: snapshot.state.node_name(node), address });
         }
         warnings.extend(forwarding_warning(&snapshot.config).filter(|_| !self.lvs.is_disabled()));
+        warnings.extend(self.reload_rejected.borrow().then_some(Warning::ReloadRejected));
         let ipvs = self.lvs.status();
         warnings.extend(ipvs.service_error.into_iter().chain(ipvs.settings_error).map(Warning::Ipvs));
         warnings.extend(self.host_findings.borrow().iter().cloned().map(Warning::Host));
@@ -202,7 +196,7 @@ impl StatusCollector {
         let mut cluster = WarningSet::default();
         diagnosis::check_cluster(snapshot, &self.identity, &mut cluster);
         diagnosis::check_vips(snapshot, &Standings::new(snapshot, &problems), &problems, &mut cluster);
-        diagnosis::check_services(services, &mut cluster);
+        diagnosis::check_services(snapshot, services, &mut cluster);
         problems.extend(cluster.problems(None));
         problems.sort_by_key(|problem| (Reverse(problem.severity), problem.node.clone()));
         problems

@@ -33,9 +33,9 @@ pub enum Warning {
     ConfigDrift { setting: String, nodes_by_value: BTreeMap<String, Vec<String>> },
 
     // VIPs and services.
-    #[error("no holder: no node serves it")]
+    #[error("no holder")]
     NoHolder,
-    #[error("no standby: no other node can take over")]
+    #[error("no standby can take over")]
     NoStandby,
     #[error("{holder} holds {address} under the name {remote}, so this node cannot take over")]
     NameMismatch { remote: GroupName, holder: String, address: IpAddr },
@@ -58,12 +58,16 @@ pub enum Warning {
     // One node's connections and identity.
     #[error("has no quorum: no leader has been elected")]
     NoLeader,
-    #[error("has no quorum: it reaches {} of {voters} voters and cannot renew leases", voters - unreachable.len())]
+    #[error("has no quorum: it reaches {} of {voters} voters", voters - unreachable.len())]
     NoQuorum { voters: usize, unreachable: Vec<String> },
     #[error("cannot reach {0}")]
     NodeUnreachable(String),
     #[error("cannot reach the lease port of {}", nodes.join(", "))]
     LeasePortBlocked { nodes: Vec<String>, port: u16 },
+    #[error("cannot renew leases, because it reaches no quorum on UDP port {port}")]
+    NoLeaseQuorum { port: u16 },
+    #[error("rejected its last reload, and still runs the previous configuration")]
+    ReloadRejected,
     #[error("refused a clone of {node} at {address}")]
     CloneRefused { node: String, address: SocketAddr },
     #[error("its certificate expires at {}", format_time(.0))]
@@ -92,6 +96,8 @@ pub enum Warning {
     TrackerPending(String),
     #[error("cannot reach real servers that other directors reach")]
     PathDegraded,
+    #[error("receives no advertisements from the holder {0}")]
+    NoAdverts(String),
     #[error("could not bring the VIP up: {0}")]
     ClaimFailed(ClaimError),
     #[error("cannot remove addresses; the gate blocks their traffic")]
@@ -149,11 +155,14 @@ impl Warning {
             Self::ServersDown { .. } => ("servers_down", Warning),
             Self::NoLeader | Self::NoQuorum { .. } => (NO_QUORUM, Critical),
             Self::NodeUnreachable(_) => (Problem::NODE_UNREACHABLE, Warning),
-            Self::LeasePortBlocked { .. } => ("lease_port_blocked", Warning),
+            Self::LeasePortBlocked { .. } => (Problem::LEASE_PORT_BLOCKED, Warning),
+            Self::NoLeaseQuorum { .. } => (NO_LEASE_QUORUM, Warning),
+            Self::ReloadRejected => (RELOAD_REJECTED, Warning),
+            Self::NoAdverts(_) => ("no_adverts", Warning),
             Self::CloneRefused { .. } => ("clone_refused", Warning),
             Self::CertificateExpiring(_) | Self::CertificateExpired(_) => ("certificate_expiring", Warning),
             Self::RoleMismatch(_) | Self::EpochMismatch => ("identity_mismatch", Warning),
-            Self::LeaseExpired => ("lease_expired", Critical),
+            Self::LeaseExpired => (LEASE_EXPIRED, Critical),
             Self::Unfenced => ("unfenced", Critical),
             Self::InterfaceDown { .. } | Self::InterfaceMissing(_) | Self::SecondaryInterfaceDown(_) => {
                 ("interface_down", Warning)
@@ -178,7 +187,7 @@ impl Warning {
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other messages need no advice, or contain it")]
-    fn advice(&self) -> Option<String> {
+    fn advice(&self, vip: &str) -> Option<String> {
         let advice = match self {
             Self::RaftStopped { .. } => {
                 "Check its disk and restart hamesh there. If the error persists, rejoin the node"
@@ -186,17 +195,24 @@ impl Warning {
             Self::TooFewVoters => "Add a director or a witness with `hamesh token` and `hamesh join`",
             Self::Drained(node) => &format!("Run `hamesh node undrain {node}` to return it to service"),
             Self::CaExpiring(_) => "Migrate to a new cluster",
-            Self::NoHolder | Self::NoStandby => "`hamesh explain VIP` gives the reason for each node",
+            Self::NoHolder | Self::NoStandby => &format!("`hamesh explain {vip}` gives the reason for each node"),
             Self::NameMismatch { .. } => "Use the same name on all nodes",
             Self::ConfigDrift { .. } | Self::DefinitionMismatch { .. } => "Make the configurations equal and reload",
+            Self::HolderUnreachable { standby, isolated: true, .. } => {
+                &format!("Check the switch port and VLAN of {standby} first")
+            }
+            Self::NoAdverts(_) => "Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`",
+            Self::ReloadRejected => "Run `hamesh config check` there, correct the file and reload",
             Self::HolderUnreachable { standby, .. } => &format!(
                 "Check the switch ports and VLANs of both. If clients can reach only {standby}, run \
-                 `hamesh vip move VIP --to {standby}`"
+                 `hamesh vip move {vip} --to {standby}`"
             ),
-            Self::ServiceDown { .. } | Self::ServersDown { .. } => "`hamesh service list` shows the failed checks",
+            Self::ServiceDown { service, .. } | Self::ServersDown { service, .. } => {
+                &format!("`hamesh service show {service}` lists the failed checks")
+            }
             Self::NoLeader => "If this lasts more than a few seconds, check the voters' logs",
             Self::NoQuorum { unreachable, .. } => &format!("Start or reconnect {}", unreachable.join(", ")),
-            Self::NodeUnreachable(_) => "Check that hamesh runs there and that UDP is not blocked",
+            Self::NodeUnreachable(_) => "Start hamesh there if it is stopped, or check that UDP is not blocked",
             Self::LeasePortBlocked { port, .. } => &format!("Open UDP {port} in both directions"),
             Self::CloneRefused { .. } => "Stop hamesh on that machine and erase its data directory",
             Self::CertificateExpiring(_) => "See its log for renewal errors",
@@ -205,7 +221,7 @@ impl Warning {
             Self::Unfenced => "Restore the quorum",
             Self::PathDegraded => "Check its network path to the real servers",
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
-            Self::AddressConflict { .. } => "Remove the address from that host",
+            Self::AddressConflict { .. } => "Remove the address from that host; this problem ends 10 s later",
             Self::ExternalMaster { has_holder: true, .. } => {
                 "The cluster also holds the VIP, so both may answer for it"
             }
@@ -229,6 +245,28 @@ impl Warning {
         )
     }
 
+    /// The text of the event that ends the problem.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the other problems are rare")]
+    fn resolution(&self) -> String {
+        match self {
+            Self::NoLeader | Self::NoQuorum { .. } => "has a quorum again".to_owned(),
+            Self::NodeUnreachable(node) => format!("reaches {node} again"),
+            Self::LeasePortBlocked { nodes, .. } => {
+                format!("no longer lacks a connection to the lease port of {}", nodes.join(", "))
+            }
+            Self::NoLeaseQuorum { .. } => "can renew leases again".to_owned(),
+            Self::InterfaceDown { name, .. } | Self::SecondaryInterfaceDown(name) => {
+                format!("interface {name} is no longer down")
+            }
+            Self::Tracker(TrackStatus { object, state: TrackState::Value(_), .. }) => {
+                format!("{object} no longer has a failing value")
+            }
+            Self::Tracker(tracker) => format!("{} is no longer {}", tracker.object, tracker.state),
+            Self::PathDegraded => "reaches the real servers again".to_owned(),
+            _ => format!("no longer has this problem: {}", self.summary()),
+        }
+    }
+
     /// The message without the parts that change while the problem lasts.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other messages do not change")]
     pub(super) fn summary(&self) -> String {
@@ -238,7 +276,6 @@ impl Warning {
                 format!("{object} has a failing value")
             }
             Self::Tracker(tracker) => format!("{} is {}", tracker.object, tracker.state),
-            Self::LeaseExpired => "expired lease".to_owned(),
             Self::AdvertsDiscarded { .. } => "discarding advertisements".to_owned(),
             Self::ExternalMaster { has_holder: true, .. } => {
                 "an external router and the cluster are both MASTER".to_owned()
@@ -249,6 +286,10 @@ impl Warning {
     }
 }
 
+/// The code of a node that reaches no quorum on the lease port.
+pub const NO_LEASE_QUORUM: &str = "no_lease_quorum";
+pub(super) const LEASE_EXPIRED: &str = "lease_expired";
+pub(super) const RELOAD_REJECTED: &str = "reload_rejected";
 /// The code of a node without a quorum.
 pub(super) const NO_QUORUM: &str = "no_quorum";
 /// The code of a VIP that nobody serves.
@@ -258,9 +299,10 @@ pub(super) const NO_HOLDER: &str = "no_holder";
 #[derive(Default)]
 pub(super) struct WarningSet(BTreeMap<(String, bool), (Warning, BTreeSet<InstanceName>)>);
 
-/// A problem and its [`Warning::summary`].
+/// A problem with its [`Warning::summary`] and [`Warning::resolution`].
 pub(super) struct Occurrence {
     pub(super) summary: String,
+    pub(super) resolution: String,
     pub(super) problem: Problem,
 }
 
@@ -284,21 +326,21 @@ impl WarningSet {
                 vips: vips.iter().cloned().collect(),
                 fault: *fault,
                 message: message.clone(),
-                advice: warning.advice(),
+                advice: warning.advice(vips.first().map_or("VIP", String::as_str)),
             }
         })
     }
 
     /// One problem for each summary. A fault takes precedence, such as for a script that also lowers another priority.
     pub(super) fn by_summary(&self) -> impl Iterator<Item = Occurrence> {
-        let mut problems = BTreeMap::<String, Problem>::new();
+        let mut found = BTreeMap::<String, Occurrence>::new();
         for ((warning, _), problem) in self.0.values().zip(self.problems(None)) {
-            let known = problems.entry(warning.summary()).or_insert_with(|| problem.clone());
-            if problem.fault && !known.fault {
-                *known = problem;
+            let summary = warning.summary();
+            if found.get(&summary).is_none_or(|known| problem.fault && !known.problem.fault) {
+                found.insert(summary.clone(), Occurrence { summary, resolution: warning.resolution(), problem });
             }
         }
-        problems.into_iter().map(|(summary, problem)| Occurrence { summary, problem })
+        found.into_values()
     }
 }
 

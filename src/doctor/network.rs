@@ -104,7 +104,9 @@ fn diagnose_unreachable(local: &NodeStatus, node: &NodeStatus, from: &[&str], pr
         ),
         ProbeResult::Silent => failed(
             "it does not respond to probes",
-            format!("Check that {name} is up and its daemon is not frozen. Then open its ports. With nftables, there"),
+            format!(
+                "Check that {name} is up and its daemon is not frozen. Then open its ports. With nftables, on {name}"
+            ),
         )
         .with_command(accept_ports(node)),
         ProbeResult::Responds => failed(

@@ -11,7 +11,8 @@ pub fn check(nodes: &[NodeStatus]) -> Vec<Finding> {
     let (usable, lost): (Vec<&NodeStatus>, Vec<_>) = voters.iter().partition(|node| node.lease_port_reachable);
     let majority = voters.len() / 2 + 1;
     let summary = format!("{} of {} voters are reachable", usable.len(), voters.len());
-    let reconnect = format!("Start or reconnect {}", Vec::from_iter(lost.iter().map(|node| &*node.name)).join(", "));
+    let action = if lost.iter().all(|node| node.reachable) { "Open the lease port to" } else { "Start or reconnect" };
+    let reconnect = format!("{action} {}", Vec::from_iter(lost.iter().map(|node| &*node.name)).join(", "));
     let Some(margin) = usable.len().checked_sub(majority) else {
         return vec![Finding::failed(format!("{summary}, but a quorum needs {majority}"), reconnect)];
     };

@@ -33,7 +33,7 @@ pub fn check(config: &Config, status: Option<&Status>) -> Vec<Finding> {
         None if config.scripts.is_empty() => {}
         None => findings.push(Finding::skipped("the results of tracked scripts need the daemon")),
     }
-    or_ok(findings, "all can start, and no tracked script is failing")
+    or_ok(findings, "all scripts are executable, and no tracked script is failing")
 }
 
 /// Returns every command with the section that configures it.

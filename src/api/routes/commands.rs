@@ -123,6 +123,6 @@ fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminE
         }
         AdminCommand::CreateToken { .. } | AdminCommand::Reload => (local, Vec::new()),
     };
-    let message = format!("{sender} ran `{command}` on {local}: {outcome}");
+    let message = format!("command `{command}` from {sender} on {local}: {outcome}");
     NewEvent::new(EventKind::Command, code, severity, subject, message).with_vips(vips)
 }

@@ -1,6 +1,7 @@
 //! The text of `hamesh status`. Long reasons go below the tables, so that the tables fit a terminal.
 
 use crate::api::status::{Health, NodeStatus, Status, VipStatus};
+use crate::api::warning::NO_LEASE_QUORUM;
 use crate::bfd::SessionStatus;
 use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
 use crate::cli::table::{or_dash, styled_table, yes_no};
@@ -20,7 +21,7 @@ pub fn render(status: &Status, all: bool) -> String {
         Some(headline(status)),
         (!status.problems.is_empty()).then(|| problem_list(&status.problems, limit)),
         Some(node_table(&status.nodes, &status.node)),
-        (!status.vips.is_empty()).then(|| vip_table(&status.vips, limit)),
+        (!status.vips.is_empty()).then(|| vip_table(&status.vips, status.cluster.quorum, limit)),
         (!status.services.is_empty()).then(|| service_table(&status.services, limit)),
         (!status.bfd.is_empty()).then(|| bfd_table(&status.bfd)),
     ];
@@ -30,7 +31,12 @@ pub fn render(status: &Status, all: bool) -> String {
 fn headline(status: &Status) -> String {
     let Status { cluster, node, .. } = status;
     let health = paint(health_style(status.health).bold(), status.health.to_string().to_uppercase());
-    let quorum = if cluster.quorum { "quorum".to_owned() } else { paint(BAD, "NO QUORUM") };
+    let is_blocked = |problem: &Problem| problem.code == NO_LEASE_QUORUM && problem.node.as_ref() == Some(node);
+    let quorum = match (cluster.quorum, status.problems.iter().any(is_blocked)) {
+        (false, _) => paint(BAD, "NO QUORUM"),
+        (true, true) => paint(BAD, "no quorum on the lease port"),
+        (true, false) => "quorum".to_owned(),
+    };
     let leader = cluster.leader.as_deref().unwrap_or("none");
     let mode = if status.guard { " (guard mode)" } else { "" };
     format!("cluster {}: {health}   {quorum}   leader {leader}   seen from {node}{mode}", cluster.name)
@@ -85,7 +91,7 @@ fn node_table(nodes: &[NodeStatus], local: &str) -> String {
     text
 }
 
-fn vip_table(vips: &[VipStatus], limit: usize) -> String {
+fn vip_table(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
     let mut sorted = Vec::from_iter(vips);
     sorted.sort_by_key(|vip| Reverse(vip.health));
     let rows = sorted.into_iter().take(limit).map(|vip| {
@@ -94,7 +100,7 @@ fn vip_table(vips: &[VipStatus], limit: usize) -> String {
             vip.sync.as_ref().map_or_else(|| vip.name.clone(), |sync| format!("{} (in {sync})", vip.name)),
             shorten(&vip.addresses, 1).unwrap_or_else(|| "-".to_owned()),
             vip.health.to_string(),
-            holder(vip),
+            holder(vip, quorum),
             shorten(&standbys, MAX_STANDBYS).unwrap_or_else(|| "none".to_owned()),
             or_dash(vip.token),
             vip.state.to_string(),
@@ -111,11 +117,12 @@ fn vip_table(vips: &[VipStatus], limit: usize) -> String {
     text
 }
 
-fn holder(vip: &VipStatus) -> String {
+fn holder(vip: &VipStatus, quorum: bool) -> String {
     let Some(holder) = &vip.holder else {
         return vip.external_master.map_or_else(|| "none".to_owned(), |router| format!("{router} (external)"));
     };
     match &vip.pinned {
+        _ if !quorum => format!("{holder} (last known)"),
         Some(pinned) if pinned == holder => format!("{holder} (pinned)"),
         Some(pinned) => format!("{holder} (moving to {pinned})"),
         None => with_priority(vip, holder),
@@ -127,12 +134,12 @@ fn with_priority(vip: &VipStatus, node: &str) -> String {
     candidate.map_or_else(|| node.to_owned(), |candidate| format!("{node} {}", candidate.priority))
 }
 
-/// Lists `shown` items and counts the others, as in `a, b +3`. Returns `None` if there are no items.
+/// Lists `shown` items and counts the others, as in `a, b, 3 more`. Returns `None` if there are no items.
 fn shorten(items: &[impl ToString], shown: usize) -> Option<String> {
     let listed = Vec::from_iter(items.iter().take(shown).map(ToString::to_string)).join(", ");
     match items.len().saturating_sub(shown) {
         0 => (!items.is_empty()).then_some(listed),
-        others => Some(format!("{listed} +{others}")),
+        others => Some(format!("{listed}, {others} more")),
     }
 }
 

@@ -58,7 +58,7 @@ function summary({ status, isStale }) {
       : "No problems";
 
   const voters = nodes.filter((node) => node.voter);
-  const reachable = voters.filter((node) => node.reachable).length;
+  const reachable = voters.filter((node) => node.lease_port_reachable).length;
   const held = vips.filter((vip) => vip.holder).length;
   const unprotected = vips.filter((vip) => vip.standbys.length === 0).length;
   const servers = (state) => services.reduce((sum, service) => sum + service.server_counts[state], 0);
@@ -69,8 +69,8 @@ function summary({ status, isStale }) {
     "div.summary",
     h("div.panel.verdict", { class: tone }, icon(tone), h("div", h("h1", { tabindex: -1 }, label), h("p", detail))),
     tile(
-      cluster.quorum ? "Quorum" : "No quorum",
-      !cluster.quorum ? "critical" : reachable < voters.length ? "warning" : "ok",
+      !cluster.quorum ? "No quorum" : reachable * 2 > voters.length ? "Quorum" : "No quorum on the lease port",
+      !cluster.quorum || reachable * 2 <= voters.length ? "critical" : reachable < voters.length ? "warning" : "ok",
       `${ratio(reachable, voters.length)} voters`,
       cluster.leader ? `Leader ${cluster.leader}, term ${cluster.term}` : "No leader",
     ),
