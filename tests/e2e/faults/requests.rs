@@ -44,7 +44,7 @@ fn invalid_requests(fixture: &mut Fixture) -> Result<()> {
         (token(u64::MAX, 0), 422, "out of range"),
         (token(u64::MAX, u32::MAX), 422, "overflow"),
         (token(0, 0), 422, "out of range"),
-        (format!(r#"{{"create_token":{{"x":{}"#, "[".repeat(60_000)), 400, "JSON"),
+        (format!(r#"{{"create_token":{{"x":{}"#, "[".repeat(60_000)), 422, "unknown field"),
         (weight(1 << 31), 422, "out of range"),
         (weight(-1), 422, "expected u32"),
         (r#"{"move_vip":{"vip":"\u0000","to":"lb1"}}"#.to_owned(), 404, "no VIP group"),

@@ -2,7 +2,7 @@
 
 use crate::harness::TestCase;
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::variant::VrrpVariant;
@@ -38,6 +38,8 @@ pub fn cases() -> Vec<TestCase> {
         case("tracker_faults_have_their_cause", tracker_faults),
         case("process_faults_have_their_cause_and_survive_restarts", process_faults).full(),
         case("network_faults_have_their_cause", network_faults).full(),
+        case("blocked_protocols_are_named", blocked_protocols).full().needs(&["nft"]),
+        case("crash_of_all_nodes_is_in_the_history_of_the_vip", crash_of_all_nodes).full(),
         case("operator_actions_have_their_cause", operator_actions).full(),
         case("server_faults_have_their_cause", server_faults).full(),
         case("foreign_hosts_are_named", foreign_hosts).full().needs(&["keepalived"]),
@@ -133,7 +135,7 @@ fn network_faults(dir: &Path) -> Result<()> {
     bed.host(LB1).set_link_up(LAN_NIC, false)?;
     expect_event(&bed, LB3, &["web lb1 -> ", "lb1 entered FAULT: interface eth0 is down"])?;
     bed.host(LB1).set_link_up(LAN_NIC, true)?;
-    expect_event(&bed, LB3, &["lb1 resolved: interface eth0 is down"])?;
+    expect_event(&bed, LB3, &["lb1 interface eth0 is no longer down"])?;
     expect_holders(&bed, &[LB3], &["lb1", "lb2", "lb1"])?;
 
     let port = topology.lan.cut(&[topology.directors[LB1].lan], &topology.lan_ports_except(LB1, &[]), FrameFilter::Any);
@@ -146,10 +148,36 @@ fn network_faults(dir: &Path) -> Result<()> {
     let partition = topology.mesh.cut(&[topology.mesh_port(LB1)], &topology.mesh_ports_except(LB1), FrameFilter::Any);
     expect_event(&bed, LB3, &["web lb1 -> lb2: lb1 stopped renewing its lease"])?;
     expect_event(&bed, LB1, &["lb1 has no quorum"])?;
-    expect_event(&bed, LB1, &["lb1 vip.web: has stopped serving"])?;
+    expect_event(&bed, LB1, &["web lb1 -> none: lb1 stopped serving"])?;
     drop(partition);
     expect_event(&bed, LB3, &["lb1 has no quorum"])?;
     expect_holders(&bed, &NODES, &["lb1", "lb2", "lb1", "lb2", "lb1", "lb2", "lb1"])
+}
+
+fn blocked_protocols(dir: &Path) -> Result<()> {
+    let bed = Testbed::form(network(dir)?, &config())?;
+    let block = |node, rule: &str| {
+        let chain = "chain input { type filter hook input priority 0;";
+        bed.host(node).bash(&format!("nft 'table inet test {{ {chain} {rule} drop; }}; }}'"))
+    };
+    expect_explanation(&bed, WITNESS, &["priority 100 is lower than 200"])?;
+    block(LB3, "meta l4proto 112")?;
+    expect_event(&bed, WITNESS, &["lb3 vip.web: receives no advertisements from the holder lb1"])?;
+
+    block(LB1, "udp dport 7113")?;
+    expect_event(&bed, WITNESS, &["lb1 cannot renew leases, because it reaches no quorum on UDP port 7113"])?;
+    expect_explanation(&bed, WITNESS, &[r#""holder": "lb2""#, r#""successor": "lb3""#, r#""reason": "cannot renew"#])
+}
+
+fn crash_of_all_nodes(dir: &Path) -> Result<()> {
+    let mut bed = Testbed::form(network(dir)?, &config())?;
+    expect_holders(&bed, &NODES, &["lb1"])?;
+    NODES.into_iter().try_for_each(|node| bed.cluster.kill(node))?;
+    bed.cluster.start(LB1, &[])?;
+    expect_event(&bed, LB1, &["web lb1 -> none: lb1 restarted and cannot renew its lease"])?;
+    [LB2, LB3, WITNESS].into_iter().try_for_each(|node| bed.cluster.start(node, &[]))?;
+    expect_event(&bed, LB2, &["web lb1 -> none: lb1 restarted and cannot renew its lease"])?;
+    wait_for("the end of the outage", || (holders(&bed, LB2)?.len() > 1).then_some(()).context("there is no event"))
 }
 
 fn operator_actions(dir: &Path) -> Result<()> {
@@ -185,6 +213,8 @@ fn server_faults(dir: &Path) -> Result<()> {
     })?;
     let path = bed.topology.lan.cut(&[bed.topology.directors[LB1].lan], &[bed.topology.peer_lan], FrameFilter::Any);
     expect_event(&bed, WITNESS, &["web lb1 -> lb2: lb1 cannot reach real servers that other directors reach"])?;
+    let warnings = bed.cluster.status(LB1)?.warnings.concat();
+    ensure!(!warnings.contains("service.shop"), "a standby's broken path counts against the service: {warnings}");
     drop(path);
     expect_holders(&bed, &NODES, &["lb1", "lb2", "lb1"])?;
 

@@ -64,9 +64,9 @@ pub fn token(dir: &Path) -> Result<()> {
     ensure_contains(
         &bed.cluster.command(LB1, &["events"])?,
         &[
-            "web 127.0.0.1 ran `vip move web --to lb1` on lb1: web is on lb1",
-            "127.0.0.1 ran `node drain lb9` on lb1: failed: there is no node",
-            "root ran `reload` on lb1",
+            "web command `vip move web --to lb1` from 127.0.0.1 on lb1: web is on lb1",
+            "`node drain lb9` from 127.0.0.1 on lb1: failed: there is no node",
+            "`reload` from root on lb1",
         ],
     )
 }
