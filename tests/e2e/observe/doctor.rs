@@ -127,6 +127,7 @@ stop = {{ command = ["/run/python"] }}
 [service.web]
 vip = "web"
 listen = "{VIP}:80"
+forwarding = "nat"
 server = [{{ address = "10.77.0.21:80" }}]
 "#
     );

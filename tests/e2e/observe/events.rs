@@ -95,7 +95,7 @@ fn tracker_faults(dir: &Path) -> Result<()> {
 
     fs::write(bed.host(LB2).dir().join("penalty"), "-60\n")?;
     expect_event(&bed, LB1, &["web lb2 -> lb3: lb3 has priority 100, higher than 90 on lb2", "penalty is -60"])?;
-    expect_holders(&bed, &NODES, &["lb1", "lb2", "lb3"])
+    NODES.into_iter().try_for_each(|node| expect_event(&bed, node, &["web lb2 -> lb3: lb3 has priority 100"]))
 }
 
 fn process_faults(dir: &Path) -> Result<()> {

@@ -40,7 +40,7 @@ fn advised_replacement_releases_vip(dir: &Path) -> Result<()> {
         cluster.init_and_join(&mut |_| {})?;
         Ok(cluster)
     })?;
-    bed.wait_state(LB1, "MASTER", &["the script stops keepalived", "check.sh:2:", "echo 1 > /run/vrrp-fault"])?;
+    bed.wait_state(LB1, "MASTER", &["the script stops keepalived", "check.sh:2:", "hamesh config check"])?;
     follow_advice(bed.host(LB1))?;
     bed.cluster.command(LB1, &["reload"])?;
     let status = bed.cluster.status_text(LB1, &[])?;

@@ -149,7 +149,10 @@ pub fn secrets(dir: &Path) -> Result<()> {
     for path in ["/v1/status", "/v1/events", "/v1/vips/legacy", "/v1/access", "/v1/openapi.json", "/metrics"] {
         seen += &expect(host, &format!("GET {path}"), 200)?;
     }
-    ensure_contains(&seen, &["keepalived.conf:10:19: only the first 8 bytes", "the key has 16 bytes", "ran `token"])?;
+    ensure_contains(
+        &seen,
+        &["keepalived.conf:10:19: only the first 8 bytes", "the key has 16 bytes", "command `token"],
+    )?;
     for secret in ["hunter2", TOKEN, join_token.trim()] {
         ensure!(!seen.contains(secret), "a response contains {secret}:\n{seen}");
     }
