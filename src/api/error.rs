@@ -1,5 +1,6 @@
 //! The error responses of the API.
 
+use crate::model::text::list_first;
 use axum::Json;
 use axum::body::to_bytes;
 use axum::http::StatusCode;
@@ -47,13 +48,9 @@ pub struct NotFound {
 }
 
 impl NotFound {
-    pub fn new(kind: &'static str, name: impl ToString, mut available: impl Iterator<Item: ToString>) -> Self {
-        let listed = Vec::from_iter(available.by_ref().take(MAX_LISTED_NAMES).map(|name| name.to_string())).join(", ");
-        let available = match available.count() {
-            _ if listed.is_empty() => "none".to_owned(),
-            0 => listed,
-            more => format!("{listed} and {more} more"),
-        };
+    pub fn new(kind: &'static str, name: impl ToString, available: impl Iterator<Item: ToString>) -> Self {
+        let listed = list_first(MAX_LISTED_NAMES, available);
+        let available = if listed.is_empty() { "none".to_owned() } else { listed };
         Self { kind, name: name.to_string(), available }
     }
 }

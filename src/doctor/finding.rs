@@ -1,5 +1,6 @@
 //! The results of `hamesh doctor`. Their JSON field names and values are a stable interface.
 
+use crate::model::text::list_first;
 use derive_more::Display;
 use serde::Serialize;
 
@@ -77,12 +78,7 @@ pub fn or_ok(findings: Vec<Finding>, message: impl ToString) -> Vec<Finding> {
 
 /// Joins the first three items, and counts the others.
 pub fn abbreviate<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    let mut items = items.into_iter();
-    let listed = Vec::from_iter(items.by_ref().take(3).map(|item| item.to_string())).join(", ");
-    match items.count() {
-        0 => listed,
-        others => format!("{listed} and {others} more"),
-    }
+    list_first(3, items)
 }
 
 /// Quotes `word` for a POSIX shell, if it needs that.

@@ -1,6 +1,7 @@
 //! Conditions that currently need an operator's attention.
 
 use super::event::{Severity, single_line};
+use crate::model::text::list_first;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use utoipa::ToSchema;
@@ -73,8 +74,5 @@ impl fmt::Display for Problem {
 
 /// Lists up to three names, or else two and the number of the others.
 pub fn summarize_names(names: &[String]) -> String {
-    match names {
-        [first, second, rest @ ..] if rest.len() > 1 => format!("{first}, {second} and {} more", rest.len()),
-        _ => names.join(", "),
-    }
+    list_first(if names.len() > 3 { 2 } else { 3 }, names)
 }

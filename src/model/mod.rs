@@ -6,6 +6,7 @@ pub mod histogram;
 pub mod ipvs;
 pub mod link;
 pub mod route;
+pub mod text;
 pub mod track;
 
 /// The name of a virtual router: a `[vip.NAME]` section or a `vrrp_instance` block.
