@@ -1,13 +1,12 @@
 //! The catalogue of problems, with their messages, severities and advice.
 
 use super::host_check::Finding;
-use crate::config::{Config, Diagnostic, RealServerConfig};
+use crate::config::{Config, Diagnostic};
 use crate::director::{ClaimError, DirectorWarning};
 use crate::history::{Problem, Severity, summarize_names};
 use crate::kernel::{KernelError, sysctl};
 use crate::model::InstanceName;
 use crate::model::address::Mac;
-use crate::model::ipvs::Forwarding;
 use crate::track::{TrackState, TrackStatus};
 use crate::vrrp::advert::Discard;
 use crate::vrrp::neighbour::format_mac;
@@ -331,7 +330,8 @@ impl WarningSet {
         })
     }
 
-    /// One problem for each summary. A fault takes precedence, such as for a script that also lowers another priority.
+    /// Returns one problem per [`Warning::summary`]. If one script causes FAULT for one VIP and lowers the priority of
+    /// another, the FAULT is returned.
     pub(super) fn by_summary(&self) -> impl Iterator<Item = Occurrence> {
         let mut found = BTreeMap::<String, Occurrence>::new();
         for ((warning, _), problem) in self.0.values().zip(self.problems(None)) {
@@ -353,10 +353,8 @@ impl Extend<Warning> for WarningSet {
 /// Finds NAT services whose replies this host would drop. Health checks miss this, because they are not forwarded.
 pub fn forwarding_warning(config: &Config) -> Option<Warning> {
     let disabled = Vec::from_iter(Family::ALL.into_iter().filter(|family| !sysctl::is_forwarding_enabled(*family)));
-    let is_affected = |server: &RealServerConfig| {
-        server.forwarding == Forwarding::Nat && disabled.contains(&Family::of(server.address.ip()))
-    };
-    let affected = config.services.iter().filter(|(_, service)| service.servers.iter().any(is_affected));
+    let affected =
+        config.services.iter().filter(|(_, service)| disabled.iter().any(|family| service.uses_nat(*family)));
     let names = Vec::from_iter(affected.map(|(name, _)| name.clone()));
     (config.node.role == Role::Director && !names.is_empty())
         .then(|| Warning::ForwardingDisabled(summarize_names(&names)))

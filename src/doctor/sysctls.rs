@@ -3,7 +3,6 @@
 use super::finding::{Finding, abbreviate, or_ok, quote};
 use crate::config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
 use crate::kernel::sysctl;
-use crate::model::ipvs::Forwarding;
 use crate::setup::host::source_address;
 use hamesh_raft::command::Family;
 use std::collections::BTreeSet;
@@ -50,10 +49,7 @@ fn check_forwarding(config: &Config) -> Vec<Finding> {
     let settings = [(Family::V4, "ipv4/ip_forward"), (Family::V6, "ipv6/conf/all/forwarding")];
     let disabled = settings.into_iter().filter(|(family, _)| !sysctl::is_forwarding_enabled(*family));
     let findings = disabled.filter_map(|(family, setting)| {
-        let affected = config.services.iter().filter(|(_, service)| {
-            let mut servers = service.servers.iter();
-            servers.any(|server| server.forwarding == Forwarding::Nat && Family::of(server.address.ip()) == family)
-        });
+        let affected = config.services.iter().filter(|(_, service)| service.uses_nat(family));
         let services = abbreviate(affected.map(|(name, _)| format!("service.{name}")));
         let message = format!("IP forwarding is disabled, which drops the replies of NAT for {services}");
         (!services.is_empty()).then(|| Finding::failed(message, PERSIST).with_command(set(&[setting], 1)))

@@ -3,6 +3,7 @@
 use super::check::Check;
 use super::notify::ScriptCommand;
 use crate::model::ipvs::{Forwarding, Granularity, Protocol, SchedulerFlags, ServiceGroup, ServiceKey};
+use hamesh_raft::command::Family;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -56,6 +57,13 @@ pub struct ServiceConfig {
 }
 
 impl ServiceConfig {
+    /// Whether a real server of this address family is reached by NAT, which needs IP forwarding.
+    pub fn uses_nat(&self, family: Family) -> bool {
+        self.servers
+            .iter()
+            .any(|server| server.forwarding == Forwarding::Nat && Family::of(server.address.ip()) == family)
+    }
+
     /// Returns the group that the service is programmed with.
     pub fn group(&self) -> ServiceGroup {
         self.vip.clone().map_or(ServiceGroup::Standalone, ServiceGroup::Instance)
