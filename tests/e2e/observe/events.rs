@@ -1,5 +1,6 @@
 //! `hamesh events` and `hamesh explain` name the cause of each fault, on a node that the fault did not affect.
 
+use super::service::two_server_service;
 use crate::harness::TestCase;
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, ensure};
@@ -21,15 +22,6 @@ const TRACKERS: &str = r#"track = [{ script = "app" }, { file = "penalty" }]
 command = ["/bin/sh", "-c", "if [ -e /run/fail ]; then echo 'port 8080 refused' >&2; exit 7; fi"]
 interval = "200ms"
 timeout = "20s"
-"#;
-
-const SERVICE: &str = r#"
-[service.shop]
-vip = "web"
-listen = "10.77.0.100:80"
-forwarding = "nat"
-server = [{ address = "10.77.0.15:8001" }, { address = "10.77.0.15:8002" }]
-check = { tcp = {}, interval = "500ms", timeout = "2s", fall = 2, rise = 1 }
 "#;
 
 pub fn cases() -> Vec<TestCase> {
@@ -207,7 +199,7 @@ fn server_faults(dir: &Path) -> Result<()> {
         socket.listen(4096).map(|()| socket).map_err(anyhow::Error::from)
     };
     let (first, second) = (listen(8001)?, listen(8002)?);
-    let bed = Testbed::form_without_ipvs(topology, &(config() + SERVICE))?;
+    let bed = Testbed::form_without_ipvs(topology, &(config() + &two_server_service("shop")))?;
     bed.wait_service(&DIRECTORS, "shop", "results from all directors", |service| {
         service.servers.iter().all(|server| server.observations.len() == DIRECTORS.len())
     })?;

@@ -8,6 +8,7 @@ mod doctor;
 mod events;
 mod logs;
 mod prometheus;
+mod service;
 mod shell;
 mod status;
 
@@ -23,7 +24,6 @@ pub fn cases() -> Vec<TestCase> {
         logs::cases(),
         prometheus::cases(),
         status::cases(),
-        // One line per topic.
     ];
     topics.into_iter().flatten().collect()
 }

@@ -1,5 +1,6 @@
 //! The metrics, their description in the manual, and the alert rules and Grafana dashboard under a real Prometheus.
 
+use super::service::two_server_service;
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, network};
 use anyhow::{Context, Result, ensure};
@@ -27,16 +28,7 @@ const PROMETHEUS_ADDRESS: &str = "127.0.0.1:9090";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Continues the VIP's section. The relative path gives each director its own tracked file.
-const TRACKER_AND_SERVICE: &str = r#"
-track = [{ file = "tracked", weight = 1 }]
-
-[service.http]
-vip = "web"
-listen = "10.77.0.100:80"
-forwarding = "nat"
-server = [{ address = "10.77.0.15:8001" }, { address = "10.77.0.15:8002" }]
-check = { tcp = {}, interval = "500ms", timeout = "2s", fall = 2, rise = 1 }
-"#;
+const TRACKER: &str = "track = [{ file = \"tracked\", weight = 1 }]\n";
 
 pub fn cases() -> Vec<TestCase> {
     vec![
@@ -98,7 +90,7 @@ fn prometheus_observes_faults(dir: &Path) -> Result<()> {
     for director in &topology.directors {
         director.host.bash("echo 1 >/proc/sys/net/ipv4/ip_forward")?;
     }
-    let config = base_config(VrrpVariant::V3) + TRACKER_AND_SERVICE;
+    let config = base_config(VrrpVariant::V3) + TRACKER + &two_server_service("http");
     let mut bed = Testbed::new(topology, "lb1", |topology| form_with_public_metrics(topology, &config))?;
     let prometheus = Prometheus::start(&bed)?;
     prometheus.wait_query("count(hamesh_vip_standbys == 2) == 4")?;
