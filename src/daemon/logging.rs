@@ -93,7 +93,8 @@ fn dispatch(style: Style, filter: Option<EnvFilter>, queue: NonBlocking) -> Disp
     }
 }
 
-/// Queues each event, which the formatter passes to a single `write`, as one unit.
+/// Adds the journal priority to a log record, and queues it. The formatter calls `write` once per record, so a full
+/// queue drops whole records.
 #[derive(Clone)]
 struct EventWriter {
     queue: NonBlocking,

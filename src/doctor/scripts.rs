@@ -69,7 +69,7 @@ fn check_program(name: &str, user: Option<&str>, protects_root: bool) -> Result<
     if !is_root && !find_program(name).is_ok_and(|path| is_visible(&path)) {
         return Err(Finding::skipped(format!("only root can check {name}")));
     }
-    // A director's daemon runs as root, whoever runs this check.
+    // The daemon starts scripts as root by default, so test for root even if another user runs `hamesh doctor`.
     let user = user.or((!is_root).then_some("root"));
     let program = Program::resolve(name, user, protects_root).map_err(|error| describe(&error))?;
     program.check_executable().map_err(|error| describe(&error))?;

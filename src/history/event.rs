@@ -177,7 +177,7 @@ impl NewEvent {
         Self(Event { vips: vips.into_iter().collect(), ..self.0 })
     }
 
-    /// Sets an earlier time.
+    /// Sets the time at which the event happened, if that was before it was detected.
     pub fn at(self, time: DateTime<Utc>) -> Self {
         Self(Event { time: time.trunc_subsecs(3), ..self.0 })
     }

@@ -17,7 +17,7 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 use utoipa::ToSchema;
 
-/// The permissions of a request.
+/// Whether the client may send commands.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Access {
     /// Whether a request with the same credentials may send commands.
