@@ -110,7 +110,8 @@ fn injects_node_faults(demo: &mut Demo, dashboards: &[SocketAddr]) -> Result<()>
 
 fn stops_web_server(demo: &mut Demo) -> Result<()> {
     demo.send("stop web3", &["10.77.0.23:80.*connection refused"])?;
-    demo.send("servers", &["10.77.0.23:80 +1 +down"])?;
+    // The event is from the holder. The check of a standby may still be running.
+    demo.send("servers lb1", &["10.77.0.23:80 +1 +down"])?;
     demo.send("start web3", &[r"^\d\d:\d\d:\d\d .*10.77.0.23:80.* up"])
 }
 
