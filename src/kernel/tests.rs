@@ -69,6 +69,14 @@ pub(crate) fn ip(arguments: &str) {
     assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
+/// Adds an address with a /64 prefix to `eth0`, and waits until packets to it are delivered. Even with `nodad`, the
+/// kernel adds the local route later, from a work queue.
+pub(crate) async fn add_ipv6_address(address: &str) {
+    ip(&format!("addr add {address}/64 dev eth0 nodad"));
+    let has_route = async || !ip_output(&format!("-6 route show table local {address}")).is_empty();
+    wait_until("the address has its local route", has_route).await;
+}
+
 /// An address lifetime that outlasts every test.
 pub(crate) const LONG_LIFETIME: Duration = Duration::from_secs(600);
 const LOCAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);

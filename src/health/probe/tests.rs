@@ -312,7 +312,7 @@ fn probe_uses_configured_source_and_interface() {
 #[ignore = "needs network namespaces"]
 fn udp_probe_can_use_link_local_source() {
     crate::kernel::tests::with_veth_pair(async |_| {
-        crate::kernel::tests::ip("-6 addr add fe80::9/64 dev eth0 nodad");
+        crate::kernel::tests::add_ipv6_address("fe80::9").await;
         let link: std::net::IpAddr = "fe80::9".parse().unwrap();
         let options =
             ConnectOptions { source: Some(link), interface: Some("eth0".to_owned()), ..ConnectOptions::default() };
