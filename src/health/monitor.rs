@@ -27,6 +27,9 @@ use std::time::Duration;
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of start times over which first probes are spread within their warm-up period.
 const WARMUP_SLOTS: u32 = 64;
+/// A new holder starts this many probes per [`HOLDER_BATCH_INTERVAL`]. Each running probe needs a file descriptor.
+const HOLDER_BATCH_SIZE: u32 = 250;
+const HOLDER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// The time that another director's result normally needs to arrive.
 const GOSSIP_ALLOWANCE: Duration = Duration::from_millis(500);
 
@@ -280,6 +283,7 @@ impl HealthMonitor {
         if self.assignment.as_ref() == Some(&assignment) {
             return;
         }
+        let mut started_as_holder = 0;
         for (slot, (id, entry)) in (0..WARMUP_SLOTS).cycle().zip(&mut self.targets) {
             let held = !entry.instances.is_disjoint(&assignment.instances);
             let is_observer = || observers(*id, &assignment.directors, self.config.observers).contains(&self.node);
@@ -289,7 +293,12 @@ impl HealthMonitor {
             if !assigned {
                 entry.check = None;
             } else if entry.check.is_none() {
-                let first_probe = if held { now } else { now + entry.target.check.warmup * slot / WARMUP_SLOTS };
+                let delay = match held {
+                    true => HOLDER_BATCH_INTERVAL * (started_as_holder / HOLDER_BATCH_SIZE),
+                    false => entry.target.check.warmup * slot / WARMUP_SLOTS,
+                };
+                started_as_holder += u32::from(held);
+                let first_probe = now + delay;
                 entry.check = Some(CheckState::new(&entry.target.check, first_probe));
                 self.schedule.insert((first_probe, *id));
             }

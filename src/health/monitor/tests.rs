@@ -614,3 +614,30 @@ fn page_lists_failed_servers_first_and_counts_all() {
     assert_eq!(page(Some(ServerState::Up), "5.1", 0), ("1 10 12".to_owned(), 3));
     assert_eq!(monitor.service_page("mail", &ServerQuery::default(), &names, &stats), None);
 }
+
+/// A monitor whose node holds `web`, which has `count` servers. Also returns the probes that it starts at once.
+fn new_holder(count: u16) -> (HealthMonitor, Vec<TargetId>) {
+    let mut services = services(1, 0);
+    let servers = &mut services.get_mut("web").unwrap().servers;
+    let first = servers.remove(0);
+    let on_port = |port| RealServerConfig { address: (first.address.ip(), port).into(), ..first.clone() };
+    servers.extend((1..=count).map(on_port));
+    let mut monitor = HealthMonitor::new(LeaseInstant::default(), NodeId(1), HealthConfig::default(), &services);
+    let actions = monitor.handle(LeaseInstant::default(), Event::HeldInstances(["web".to_owned()].into()));
+    (monitor, started_probes(&actions))
+}
+
+fn started_probes(actions: &[Action]) -> Vec<TargetId> {
+    actions.iter().filter_map(|action| if let Action::RunCheck(id, _) = action { Some(*id) } else { None }).collect()
+}
+
+#[test]
+fn new_holder_starts_its_probes_in_batches() {
+    let (mut monitor, first) = new_holder(600);
+    let mut batches = vec![first.len()];
+    for step in 1..=3 {
+        let actions = monitor.handle(LeaseInstant::default() + HOLDER_BATCH_INTERVAL * step, Event::Tick);
+        batches.push(started_probes(&actions).len());
+    }
+    assert_eq!(batches, [250, 250, 100, 0]);
+}
