@@ -207,6 +207,7 @@ impl Driver {
                 }
             }
         }
+        lock(&self.monitor).finish_event(LeaseInstant::now());
     }
 }
 

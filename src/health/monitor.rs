@@ -107,7 +107,10 @@ pub struct HealthMonitor {
     /// The next slow-start step, drain timeout or confirmation of a degraded path.
     policy_deadline: Option<Duration>,
     needs_evaluation: bool,
-    last_evaluation: Duration,
+    /// The earliest time of the next evaluation that is not urgent.
+    next_evaluation: Duration,
+    /// The time of the latest event, if it caused an evaluation.
+    evaluation_started: Option<Duration>,
     assignment: Option<Assignment>,
     heartbeat: u64,
     next_heartbeat: Duration,
@@ -209,10 +212,11 @@ impl HealthMonitor {
                 return changes.map(Action::Notify).collect();
             }
         };
-        let may_evaluate = urgent || self.desired.is_none() || now >= self.last_evaluation + EVALUATION_INTERVAL;
+        let may_evaluate = urgent || self.desired.is_none() || now >= self.next_evaluation;
         let evaluate = self.needs_evaluation && may_evaluate;
+        self.evaluation_started = evaluate.then_some(now);
         if evaluate {
-            (self.needs_evaluation, self.last_evaluation) = (false, now);
+            (self.needs_evaluation, self.next_evaluation) = (false, now + EVALUATION_INTERVAL);
             self.assign_targets(now);
             self.evaluate_services(now, &mut actions);
             self.update_degraded_paths(now, &mut actions);
@@ -224,14 +228,24 @@ impl HealthMonitor {
         actions
     }
 
+    /// Reports that [`Self::handle`] has returned and its actions are done.
+    ///
+    /// An evaluation is followed by a pause of at least its own duration. With tens of thousands of servers it can take
+    /// longer than the usual interval, and without the pause every single result would cause another one.
+    pub fn finish_event(&mut self, now: LeaseInstant) {
+        if let Some(started) = self.evaluation_started.take() {
+            let now = now.since(self.started);
+            self.next_evaluation = self.next_evaluation.max(now + now.saturating_sub(started));
+        }
+    }
+
     /// When the next [`Event::Tick`] is due. A monitor without services needs no periodic ticks.
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
-        let earliest_evaluation = self.last_evaluation + EVALUATION_INTERVAL;
         let deadlines = [
             self.schedule.first().map(|(due, _)| *due),
             (!self.services.is_empty()).then_some(self.next_heartbeat),
-            self.policy_deadline.map(|deadline| deadline.max(earliest_evaluation)),
-            self.needs_evaluation.then_some(earliest_evaluation),
+            self.policy_deadline.map(|deadline| deadline.max(self.next_evaluation)),
+            self.needs_evaluation.then_some(self.next_evaluation),
         ];
         Some(self.started + deadlines.into_iter().flatten().min()?)
     }

@@ -641,3 +641,20 @@ fn new_holder_starts_its_probes_in_batches() {
     }
     assert_eq!(batches, [250, 250, 100, 0]);
 }
+
+#[test]
+fn results_are_batched_even_if_an_evaluation_outlasts_the_interval() {
+    let (mut monitor, probes) = new_holder(100);
+    let evaluation_time = 2 * EVALUATION_INTERVAL;
+    let (mut now, mut evaluations) = (LeaseInstant::default() + SECOND, 0);
+    for id in probes {
+        let report = CheckReport { result: CheckResult::Up(WeightAdjustment::Configured), elapsed: Duration::ZERO };
+        let actions = monitor.handle(now, Event::CheckCompleted(id, report));
+        if actions.iter().any(|action| matches!(action, Action::Publish(..))) {
+            (now, evaluations) = (now + evaluation_time, evaluations + 1);
+        }
+        monitor.finish_event(now);
+    }
+    assert_eq!(evaluations, 1);
+    assert_eq!(monitor.next_deadline(), Some(now + evaluation_time), "the other results are evaluated after the pause");
+}
