@@ -6,6 +6,7 @@ use crate::failover::FailoverStatus;
 use crate::mesh::transport::PeerConnectivity;
 use hamesh_gossip::{NodeFacts, live_facts};
 use hamesh_raft::command::{GroupName, NodeId, SessionId};
+use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{CommandError, State};
 use hamesh_raft::{ClusterView, RaftStatus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,7 @@ pub(super) struct Snapshot {
     pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
     pub(super) facts: BTreeMap<NodeId, NodeFacts>,
     pub(super) failover: Arc<FailoverStatus>,
+    membership: Membership,
     peer_links: OnceLock<PeerLinks>,
     held_addresses: OnceLock<BTreeMap<IpAddr, GroupName>>,
 }
@@ -62,6 +64,7 @@ impl Snapshot {
             connectivity,
             facts,
             failover,
+            membership: effective,
             peer_links: OnceLock::new(),
             held_addresses: OnceLock::new(),
         }
@@ -76,8 +79,7 @@ impl Snapshot {
     /// Whether a majority of the voters is connected on the lease port. Raft grants leases without it, but they never
     /// become valid.
     pub(super) fn has_lease_quorum(&self) -> bool {
-        let is_connected = |voter: &&NodeId| **voter == self.local || self.failover.lease_peers.contains(voter);
-        self.voters.iter().filter(is_connected).count() * 2 > self.voters.len()
+        self.membership.is_quorum(&self.failover.lease_peers.iter().copied().chain([self.local]).collect())
     }
 
     pub(super) fn node_names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {
