@@ -21,34 +21,45 @@ const FIREWALL_FILES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftable
 /// A setting that the operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Finding {
-    #[error(
-        "connections in the nftables flowtable {name} are not fenced. Make sure that `flow add` skips connections \
-         that are translated from or to a VIP"
-    )]
+    #[error("connections in the nftables flowtable {name} are not fenced")]
     Flowtable { name: String },
     #[error(
-        "{interface} has an XDP program or a tc ingress filter. Packets that it redirects or answers are not fenced. \
-         Make sure that it passes VIP traffic to the kernel unchanged"
+        "{interface} has an XDP program or a tc ingress filter. Packets that it redirects or answers are not fenced"
     )]
     IngressProgram { interface: String },
     #[error(
         "the VIP {vip} is also on {device}, so it is unreachable from this host and its containers while another node \
-         holds it. Remove it from {device}, or give local clients another address"
+         holds it"
     )]
     VipOnOtherDevice { vip: IpAddr, device: String },
-    #[error(
-        "{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail. Delete \
-         the tables named {TABLE_NAME} from that file"
-    )]
+    #[error("{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail")]
     SavedGate { file: &'static str },
-    #[error(
-        "source NAT to a VIP has matched mesh packets, so they now bypass connection tracking. If peers are \
-         unreachable, accept UDP ports {port}-{} in the firewall, in both directions and in any state",
-        port.saturating_add(1)
-    )]
+    #[error("source NAT to a VIP has matched mesh packets, so they now bypass connection tracking")]
     MeshTranslated { port: u16 },
     #[error("cannot check this host for settings that bypass fencing: {cause}")]
     CheckFailed { cause: String },
+}
+
+impl Finding {
+    /// The next step for the operator.
+    pub fn advice(&self) -> String {
+        match self {
+            Self::Flowtable { .. } => {
+                "Make sure that `flow add` skips connections that are translated from or to a VIP".to_owned()
+            }
+            Self::IngressProgram { .. } => "Make sure that it passes VIP traffic to the kernel unchanged".to_owned(),
+            Self::VipOnOtherDevice { device, .. } => {
+                format!("Remove it from {device}, or give local clients another address")
+            }
+            Self::SavedGate { .. } => format!("Delete the tables named {TABLE_NAME} from that file"),
+            Self::MeshTranslated { port } => format!(
+                "If peers are unreachable, accept UDP ports {port}-{} in the firewall, in both directions and in any \
+                 state",
+                port.saturating_add(1)
+            ),
+            Self::CheckFailed { .. } => "See the manual's page on firewalls".to_owned(),
+        }
+    }
 }
 
 /// Starts a thread that checks the host periodically and logs each new finding.
@@ -65,7 +76,7 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
         }
         let previous = output.send_replace(findings.clone());
         for finding in findings.difference(&previous) {
-            tracing::warn!(%finding, "host setting affects fencing");
+            tracing::warn!(%finding, advice = %finding.advice(), "host setting affects fencing");
         }
         tokio::time::sleep((start.elapsed() * IDLE_RATIO).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
     }

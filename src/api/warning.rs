@@ -193,6 +193,7 @@ impl Warning {
             }
             Self::TooFewVoters => "Add a director or a witness with `hamesh token` and `hamesh join`",
             Self::Drained(node) => &format!("Run `hamesh node undrain {node}` to return it to service"),
+            Self::Host(finding) => &finding.advice(),
             Self::CaExpiring(_) => "Migrate to a new cluster",
             Self::NoHolder | Self::NoStandby => &format!("`hamesh explain {vip}` gives the reason for each node"),
             Self::NameMismatch { .. } => "Use the same name on all nodes",

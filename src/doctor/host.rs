@@ -112,12 +112,7 @@ pub fn check_fencing(config: &Config) -> Vec<Finding> {
     let runtime = Builder::new_current_thread().enable_all().build();
     let result =
         runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(host_check::check(config, &mut found)));
-    let findings = found.iter().map(|finding| {
-        // The last sentence of each message is its fix.
-        let text = finding.to_string();
-        let (message, fix) = text.rsplit_once(". ").unwrap_or((&text, "See the manual's page on firewalls"));
-        Finding::warning(message, fix)
-    });
+    let findings = found.iter().map(|finding| Finding::warning(finding.to_string(), finding.advice()));
     or_ok(findings.chain(result.err().map(Finding::skipped)).collect(), "no host setting bypasses the gate")
 }
 
