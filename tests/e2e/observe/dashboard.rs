@@ -9,7 +9,6 @@ use hamesh_lab::cluster::{Cluster, WITNESS};
 use hamesh_lab::host::Host;
 use hamesh_lab::metrics::METRICS_ADDRESS;
 use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::wait::wait_until;
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 use std::fmt::Write;
@@ -226,7 +225,8 @@ fn pages_a_large_configuration(dir: &Path) -> Result<()> {
     cluster.command(LB1, &["init"])?;
     let arguments = ["run".into(), "--no-ipvs".into(), "--config".into(), host.dir().join("hamesh.toml").into()];
     let _daemon = host.start("hamesh", hamesh(), &arguments, &[])?;
-    wait_until("the admin socket", || cluster.socket(LB1).exists())?;
+    // Chromium aborts its requests whenever an address of its host changes.
+    cluster.wait(LB1, "every VIP to be up", |status| status.vips.iter().all(|vip| vip.state == "MASTER"))?;
 
     let browser = open_dashboard(host, "")?;
     let check_page = |name: &str, selector: &str, phrases: &[&str]| {
