@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 /// The only format version that this build reads and writes.
-pub const VERSION: u8 = 5;
+pub const VERSION: u8 = 6;
 
 /// An error from [`decode`].
 #[derive(Debug, Error)]

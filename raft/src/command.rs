@@ -20,30 +20,40 @@ pub struct SessionId(pub u64);
 /// The name of a group, the unit of a lease: a sync group, or a VRRP instance outside any.
 pub type GroupName = String;
 
-/// Identifies a grant. The tokens of a group only increase, also across restarts and forced recovery.
+/// Identifies a grant by its log index. The tokens of a group only increase, also across restarts and forced recovery.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[display("{}", self.as_u64())]
-pub struct FencingToken {
-    /// The [`ClusterEpoch::counter`] at the time of the grant.
-    pub epoch: u32,
-    /// The log index of the grant.
-    pub index: u64,
-}
-
-impl FencingToken {
-    /// Returns the token as one increasing number: the log index, plus 10^12 for each epoch after the first.
-    pub fn as_u64(self) -> u64 {
-        u64::from(self.epoch.saturating_sub(1)) * 1_000_000_000_000 + self.index
-    }
-}
+pub struct FencingToken(pub u64);
 
 /// Separates the histories before and after a forced recovery. Nodes in different epochs do not connect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterEpoch {
-    /// Starts at 1 and increases with each forced recovery.
+    /// Starts at 1 and increases with each forced recovery. Restoring an old backup can repeat a value.
     pub counter: u32,
-    /// A random value that distinguishes independent recoveries with the same counter.
-    pub id: u64,
+    /// The log index at which the epoch begins. It orders the epochs of a cluster.
+    pub first_index: u64,
+}
+
+impl ClusterEpoch {
+    /// The epoch of a new cluster.
+    pub const FIRST: Self = Self { counter: 1, first_index: 0 };
+
+    /// Returns the epoch that a forced recovery begins on a node whose log ends at `last_index`.
+    ///
+    /// Its log must begin above every index that the cluster has used, including those that this node never saw. It
+    /// therefore begins at the Unix time in microseconds, because no log grows by a million entries per second. If the
+    /// clock is behind, it begins 10^9 entries after `last_index`. Until the year 2255, the index is exact as a JSON
+    /// number (RFC 8259 section 6).
+    #[must_use]
+    pub fn next(self, last_index: u64, now: WallTime) -> Self {
+        const MIN_GAP: u64 = 1_000_000_000;
+        let microseconds = now.as_secs() * 1_000_000 + u64::from(now.subsec_micros());
+        Self { counter: self.counter + 1, first_index: microseconds.max(last_index + MIN_GAP) }
+    }
+
+    /// Whether this epoch began after `other`.
+    pub fn supersedes(self, other: Self) -> bool {
+        self.first_index > other.first_index
+    }
 }
 
 /// The random identifier of a cluster.

@@ -457,7 +457,7 @@ impl State {
 
     /// The caller must check that `sid` is eligible.
     fn set_holder(&mut self, name: &GroupName, sid: SessionId, index: u64) -> Result {
-        let token = self.token(index);
+        let token = FencingToken(index);
         let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
         if let Some(holder) = group.holder.as_ref().map(|holder| holder.sid) {
             return Err(CommandError::GroupHeld(name.clone(), self.session_owner(holder)));
@@ -487,7 +487,7 @@ impl State {
 
     /// An existing successor is never replaced, because it may already be serving the group.
     fn prepare_transfer(&mut self, sid: SessionId, successors: &[(GroupName, SessionId)], index: u64) -> Result {
-        let (token, mut prepared) = (self.token(index), false);
+        let (token, mut prepared) = (FencingToken(index), false);
         for (name, to) in successors {
             // The successor takes over the holder's addresses, so they cannot conflict with another group.
             let eligible = *to != sid && self.ineligible_reason_with(name, *to, |_| None).is_none();
@@ -572,11 +572,6 @@ impl State {
 
     fn not_candidate(&self, sid: SessionId, group: &str) -> CommandError {
         CommandError::NotCandidate(self.session_owner(sid), group.to_owned())
-    }
-
-    /// The token of a grant at log index `index`.
-    fn token(&self, index: u64) -> FencingToken {
-        FencingToken { epoch: self.cluster.as_ref().map_or(0, |cluster| cluster.epoch.counter), index }
     }
 
     fn remove_empty_groups(&mut self) {

@@ -181,7 +181,7 @@ mod tests {
                 key: [u8::try_from(n).unwrap(); 32],
             };
             if n == 0 {
-                let epoch = ClusterEpoch { counter: 1, id: 1 };
+                let epoch = ClusterEpoch::FIRST;
                 apply(Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch, first_member: member });
                 continue;
             }

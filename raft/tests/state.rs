@@ -59,7 +59,7 @@ impl Log {
     /// Three directors, each started once.
     fn new() -> Self {
         let mut log = Self { state: State::default(), index: 0 };
-        let epoch = ClusterEpoch { counter: 1, id: 7 };
+        let epoch = ClusterEpoch::FIRST;
         let first_member = new_member("lb1", 1);
         log.apply(&Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch, first_member });
         for (node, name, key) in [(2, "lb2", 2), (3, "lb3", 3)] {
@@ -96,7 +96,7 @@ impl Log {
     }
 
     fn granted_now(&self, to: SessionId) -> Option<(SessionId, FencingToken)> {
-        Some((to, FencingToken { epoch: 1, index: self.index }))
+        Some((to, FencingToken(self.index)))
     }
 }
 
@@ -246,7 +246,7 @@ fn holder_keeps_group_when_successor_leaves() {
     let transfer = Command::PrepareTransfer { sid: holder, successors: vec![("web".to_owned(), successor)] };
     log.apply(&candidate(successor, "web", &[10]));
     log.apply(&transfer);
-    let token = FencingToken { epoch: 1, index: log.index };
+    let token = FencingToken(log.index);
     assert_eq!(log.apply(&Command::Release { group: "web".to_owned(), token, to: Some(successor) }), Outcome::Done);
     assert_eq!((log.holder("web"), log.state.successor("web")), (held, None));
     assert!(refused(&log.apply(&transfer)), "the release withdrew the candidacy");
@@ -399,7 +399,7 @@ proptest! {
                     if history.tokens.contains(&granted.token) {
                         continue;
                     }
-                    prop_assert_eq!(granted.token, FencingToken { epoch: 1, index: log.index });
+                    prop_assert_eq!(granted.token, FencingToken(log.index));
                     prop_assert!(log.state.sessions[&granted.sid].fenced.is_none(), "granted to a fenced session");
                     tokens.push(granted.token);
                 }

@@ -58,7 +58,7 @@ fn sample_leases(Snapshot { local, config, state, failover, .. }: &Snapshot) -> 
     let groups = own.filter_map(|group| {
         let vips = config.instances_of(group);
         let is_served = failover.director.instances.get(vips.first()?)?.gate_open;
-        Some((group.clone(), HeldGroup { token: state.holder(group)?.token.as_u64(), is_served, vips }))
+        Some((group.clone(), HeldGroup { token: state.holder(group)?.token.0, is_served, vips }))
     });
     let remaining = failover.director.lease_remaining.unwrap_or_default();
     LeaseSample { groups: groups.collect(), remaining, ttl: config.lease.ttl }

@@ -280,7 +280,7 @@ impl<'a> StatusBuilder<'a> {
         // The grant of a sync group also lists the addresses of its other instances.
         let granted = grant.filter(|_| sync.is_none()).map(|grant| grant.definition.clone());
         let definition = granted.or_else(|| config.map(InstanceConfig::definition));
-        let token = grant.map(|grant| grant.token.as_u64());
+        let token = grant.map(|grant| grant.token.0);
         let is_current = |transfer: &Transfer| transfer.to.as_ref().map(|_| transfer.token) == token;
         let last_transfer = self.sources.history.last_transfer(group_name);
         let problems = self.problems_by_vip.get(name).into_iter().flatten();

@@ -78,7 +78,7 @@ impl LogArgs {
                 continue;
             };
             printed.insert(group.clone(), grant.token);
-            let (token, sid, node) = (grant.token.as_u64(), grant.sid, state.session_owner(grant.sid));
+            let (token, sid, node) = (grant.token.0, grant.sid, state.session_owner(grant.sid));
             if self.json {
                 println!("{}", json!({"index": index, "group": group, "token": token, "session": sid.0, "node": node}));
             } else {

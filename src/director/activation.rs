@@ -171,7 +171,7 @@ impl Activations {
         self.groups.insert(group.clone(), Activation { token, stage: Stage::Active, gate_open: true });
         self.failures.remove(&group);
         for subject in subjects(instances, &group) {
-            cx.emit(Action::LeaseChanged(LeaseEvent::Acquired(subject, token.as_u64())));
+            cx.emit(Action::LeaseChanged(LeaseEvent::Acquired(subject, token.0)));
         }
         instances.broadcast(cx, &group, &router::Event::Granted);
         cx.push_holder_event(holder::Event::Claimed(group, token));

@@ -440,7 +440,7 @@ impl Instance {
     }
 
     pub(super) fn notify_for(&self, cx: &mut Context, subject: Subject, kind: EventKind, priority: u8) {
-        let token = self.token.map(FencingToken::as_u64);
+        let token = self.token.map(|token| token.0);
         cx.emit(Action::Notify(Event { subject, kind, priority, token }));
     }
 

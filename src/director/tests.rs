@@ -95,7 +95,7 @@ impl Fixture {
         };
         let first_member =
             NewMember { name: "lb1".into(), role: Role::Director, rack: "a".into(), address, key: [0; 32] };
-        let epoch = ClusterEpoch { counter: 1, id: 1 };
+        let epoch = ClusterEpoch::FIRST;
         fixture.commit(&Command::Bootstrap { cluster: ClusterId(1), name: "test".into(), epoch, first_member });
         fixture.commit(&Command::Register { node: NODE, incarnation: 1, rack: "a".into(), address });
         fixture
@@ -429,7 +429,7 @@ fn session_is_resumed_only_if_its_groups_are_still_configured() {
     let separate = vip("a", 1, &[1]) + &vip("b", 2, &[2]);
     let joined = separate.clone() + SYNC;
     let resumed = |cluster: &str, groups: &[&str]| {
-        let grants = groups.iter().map(|group| ((*group).to_owned(), FencingToken { epoch: 1, index: 7 })).collect();
+        let grants = groups.iter().map(|group| ((*group).to_owned(), FencingToken(7))).collect();
         let record =
             LeaseRecord { sid: SessionId(1), ttl: SECOND, promise: SECOND, gate: GateId(1), grants, applied: 7 };
         assert_eq!(resumable(&config(cluster), &record, GateId(2)), None);
@@ -485,7 +485,7 @@ fn handover_is_timed_from_its_first_transfer_ready() {
     let durations = failovers_after(|test, advert| {
         test.send(advert(77, 200));
         // The grant follows the end of the drain.
-        let ready = Message::TransferReady(FencingToken { epoch: 1, index: test.index + 2 });
+        let ready = Message::TransferReady(FencingToken(test.index + 2));
         (0..2).for_each(|_| test.send(Event::Message(NodeId(2), ready.clone())));
     });
     assert_eq!((durations.silent.count(), durations.resigned.count(), durations.resigned.sum().as_secs()), (0, 1, 12));

@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The token of a group that is served without a lease. It is lower than any granted token.
-pub const UNFENCED_TOKEN: FencingToken = FencingToken { epoch: 0, index: 0 };
+pub const UNFENCED_TOKEN: FencingToken = FencingToken(0);
 
 /// A shorter deadline could not be extended reliably.
 const MIN_ARM_DURATION: Duration = Duration::from_millis(300);

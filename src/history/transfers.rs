@@ -71,7 +71,7 @@ impl HolderChange {
         let (old, new) = (self.before.holder(&self.group), self.after.holder(&self.group));
         let from = old.map(|grant| self.before.session_owner(grant.sid));
         let to = new.map(|grant| self.after.session_owner(grant.sid));
-        let token = new.or(old)?.token.as_u64();
+        let token = new.or(old)?.token.0;
         let (cause, reason) = match old {
             Some(old) => self.release_cause(old, &vips, circumstances),
             None => (TransferCause::Available, format!("{} was the best available director", to.as_deref()?)),
@@ -123,7 +123,7 @@ impl HolderChange {
         }
         let successor = after.holder_node(group).filter(|successor| *successor != node);
         // A successor receives its token when the leader names it, before it becomes the holder.
-        let planned = successor.filter(|_| released.holder(group).is_some_and(|new| new.token.index < new.since));
+        let planned = successor.filter(|_| released.holder(group).is_some_and(|new| new.token.0 < new.since));
         if planned.is_some() && released.members.get(&node).is_some_and(|member| member.drained) {
             return (Drained, format!("an operator drained {name}"));
         }

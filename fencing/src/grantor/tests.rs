@@ -64,7 +64,7 @@ impl Fixture {
         let role = Role::Director;
         let member = NewMember { name: format!("lb{node}"), role, rack: String::new(), address, key: [0; 32] };
         if node == 1 {
-            let epoch = ClusterEpoch { counter: 1, id: 1 };
+            let epoch = ClusterEpoch::FIRST;
             self.append(Command::Bootstrap {
                 cluster: ClusterId(1),
                 name: "c".to_owned(),

@@ -197,7 +197,7 @@ impl Claims {
         let is_pending = |token| {
             state.groups.values().any(|group| group.successor.as_ref().is_some_and(|grant| grant.token == token))
         };
-        self.ready_transfers.retain(|(_, token)| token.index > index || is_pending(*token));
+        self.ready_transfers.retain(|(_, token)| token.0 > index || is_pending(*token));
     }
 
     pub(super) fn held(&self) -> BTreeMap<GroupName, FencingToken> {
@@ -317,7 +317,7 @@ impl Claims {
                     // If the registration is overdue, no grant counts as fresh, so the group is released.
                     let overdue = self.resume_deadline.is_some_and(|until| now.reached(until)).then_some(u64::MAX);
                     let Some(registration_index) = self.registration_index.or(overdue) else { continue };
-                    let fresh = token.index > registration_index && !self.released.contains(&token);
+                    let fresh = token.0 > registration_index && !self.released.contains(&token);
                     let step = if fresh && candidacy.is_some() { Step::Claiming } else { Step::Releasing };
                     // A token that may have been released is exchanged for a newer one, which preserves a pin.
                     let to = candidacy.filter(|_| !fresh).map(|_| sid);

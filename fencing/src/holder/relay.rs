@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn thousand_releases_are_relayed_within_three_seconds() {
-        let (token, change) = (FencingToken { epoch: 1, index: 5000 }, GrantChange::Release { to: None });
+        let (token, change) = (FencingToken(5000), GrantChange::Release { to: None });
         let unapplied: Vec<_> =
             (0..1000).map(|n| RelayedProposal { group: format!("VI_{n}"), token, change }).collect();
         let (mut timer, mut now, mut sent) = (RelayTimer::default(), LeaseInstant::default(), Vec::new());

@@ -48,7 +48,7 @@ impl Fixture {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let first_member =
             NewMember { name: "lb1".to_owned(), role: Role::Director, rack: String::new(), address, key: [0; 32] };
-        let epoch = ClusterEpoch { counter: 1, id: 1 };
+        let epoch = ClusterEpoch::FIRST;
         fixture.append(&Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch, first_member });
         fixture.append(&Command::Register { node: NODE, incarnation: 1, rack: String::new(), address });
         fixture
@@ -109,7 +109,7 @@ impl Fixture {
         fixture.deliver_state(at(0));
         fixture.ack(at(5), sid, 2, &voters(1, &[1, 2, 3]));
         let actions = fixture.ack(at(5), sid, 3, &voters(1, &[1, 2, 3]));
-        let token = FencingToken { epoch: 1, index };
+        let token = FencingToken(index);
         assert!(actions.contains(&Action::Arm(at(0) + TTL)), "{actions:?}");
         let record = actions
             .iter()
@@ -418,7 +418,7 @@ impl Fixture {
         successor: SessionId,
     ) -> (Vec<Action>, FencingToken) {
         let index = self.append(&Command::PrepareTransfer { sid, successors: vec![(web(), successor)] });
-        (self.deliver_state(now), FencingToken { epoch: 1, index })
+        (self.deliver_state(now), FencingToken(index))
     }
 }
 
@@ -433,7 +433,7 @@ fn transfer_ready_waits_until_all_transferred_groups_are_closed() {
         let Candidate { definition, priority, preempt } = candidate.clone();
         fixture.append(&Command::DeclareCandidacy { sid, group: dns(), definition, priority, preempt });
     }
-    let dns_token = FencingToken { epoch: 1, index: fixture.append(&Command::Grant { grants: vec![(dns(), sid)] }) };
+    let dns_token = FencingToken(fixture.append(&Command::Grant { grants: vec![(dns(), sid)] }));
     fixture.handle(at(10), Event::Campaign(dns(), candidate));
     fixture.deliver_state(at(10));
     fixture.handle(at(11), Event::Claimed(dns(), dns_token));
@@ -441,7 +441,7 @@ fn transfer_ready_waits_until_all_transferred_groups_are_closed() {
     let successors = vec![(web(), successor), (dns(), successor)];
     let index = fixture.append(&Command::PrepareTransfer { sid, successors });
     fixture.deliver_state(at(20));
-    let ready = Action::SendTransferReady(NodeId(2), FencingToken { epoch: 1, index });
+    let ready = Action::SendTransferReady(NodeId(2), FencingToken(index));
     assert!(!fixture.handle(at(21), Event::Unclaimed(web(), web_token)).contains(&ready));
     assert!(fixture.handle(at(22), Event::Unclaimed(dns(), dns_token)).contains(&ready));
 }
@@ -552,7 +552,7 @@ fn amendment_closes_removed_addresses_before_proposing_and_keeps_the_rest() {
     let (one, two, other) = (with_addresses(&[1]), with_addresses(&[1, 2]), with_addresses(&[3]));
 
     let added = fixture.handle(at(20), Event::Campaign(web(), two.clone()));
-    assert_eq!(claim_actions(&added), [&amend(&one), &propose(token.index, &two)]);
+    assert_eq!(claim_actions(&added), [&amend(&one), &propose(token.0, &two)]);
     fixture.commit(&added);
     let since = fixture.state.holder("web").unwrap().since;
     assert_eq!(

@@ -30,7 +30,7 @@ fn state() -> State {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
     let first_member =
         NewMember { name: "lb1".to_owned(), role: Role::Director, rack: String::new(), address, key: [0; 32] };
-    let epoch = ClusterEpoch { counter: 1, id: 1 };
+    let epoch = ClusterEpoch::FIRST;
     let mut state = State::default();
     state.apply(
         1,

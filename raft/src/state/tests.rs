@@ -21,7 +21,7 @@ impl Log {
             address: SocketAddr::from((Ipv4Addr::LOCALHOST, 1)),
             key: [0; 32],
         };
-        let epoch = ClusterEpoch { counter: 1, id: 1 };
+        let epoch = ClusterEpoch::FIRST;
         log.apply(&Command::Bootstrap {
             cluster: ClusterId(1),
             name: "c".to_owned(),
@@ -81,7 +81,7 @@ impl Log {
     }
 
     fn holder(&self, group: &str) -> Option<(SessionId, u64)> {
-        self.state.holder(group).map(|holder| (holder.sid, holder.token.index))
+        self.state.holder(group).map(|holder| (holder.sid, holder.token.0))
     }
 
     fn expire(&mut self, sid: SessionId, measured_by: Leadership, to: SessionId) -> bool {

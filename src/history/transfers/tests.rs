@@ -31,7 +31,7 @@ impl Cluster {
             key: [0; 32],
         };
         let mut cluster = Self::default();
-        let (epoch, invitation) = (ClusterEpoch { counter: 1, id: 0 }, InvitationId(1));
+        let (epoch, invitation) = (ClusterEpoch::FIRST, InvitationId(1));
         let first_member = member("lb1");
         cluster.apply(Command::Bootstrap { cluster: ClusterId(1), name: String::new(), epoch, first_member });
         let (role, expires_at) = (Role::Director, Duration::MAX);

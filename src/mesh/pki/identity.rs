@@ -137,8 +137,7 @@ impl Identity {
     ) -> Result<Self, IdentityError> {
         ensure_not_member(data_dir)?;
         let cluster = ClusterId(u128::from_be_bytes(random()?));
-        let epoch = ClusterEpoch { counter: 1, id: u64::from_be_bytes(random()?) };
-        let id = NodeId(1);
+        let (id, epoch) = (NodeId(1), ClusterEpoch::FIRST);
         let record = NodeRecord { id, name: name.into(), role, cluster, cluster_name: cluster_name.into(), epoch };
         let authority = Authority::create(cluster, now)?;
         let key = load_or_create_key(data_dir)?;
@@ -305,7 +304,7 @@ fn corrupt<E: ToString>(path: &Path) -> impl Fn(E) -> IdentityError {
     move |reason| IdentityError::Corrupt { path: path.to_owned(), reason: reason.to_string() }
 }
 
-/// The format of `node.toml`. Random IDs are hexadecimal strings because TOML integers have only 63 bits.
+/// The format of `node.toml`. The cluster ID is a hexadecimal string because TOML integers have only 63 bits.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RecordFile {
@@ -315,7 +314,7 @@ struct RecordFile {
     cluster: String,
     cluster_name: String,
     epoch: u32,
-    epoch_id: String,
+    epoch_first_index: u64,
 }
 
 impl RecordFile {
@@ -327,7 +326,7 @@ impl RecordFile {
             cluster: record.cluster.to_string(),
             cluster_name: record.cluster_name.clone(),
             epoch: record.epoch.counter,
-            epoch_id: format!("{:016x}", record.epoch.id),
+            epoch_first_index: record.epoch.first_index,
         }
     }
 
@@ -338,7 +337,7 @@ impl RecordFile {
             role: self.role,
             cluster: ClusterId(u128::from_str_radix(&self.cluster, 16)?),
             cluster_name: self.cluster_name,
-            epoch: ClusterEpoch { counter: self.epoch, id: u64::from_str_radix(&self.epoch_id, 16)? },
+            epoch: ClusterEpoch { counter: self.epoch, first_index: self.epoch_first_index },
         })
     }
 }

@@ -48,7 +48,7 @@ impl TestCluster {
     pub fn new(id: u128, nodes: u64) -> Self {
         let id = ClusterId(id << 64 | 5);
         let authority = Authority::create(id, wall_now()).unwrap();
-        let epoch = ClusterEpoch { counter: 1, id: 77 };
+        let epoch = ClusterEpoch::FIRST;
         let mut cluster = Self { id, epoch, authority, identities: BTreeMap::new(), members: BTreeMap::new() };
         for node in 1..=nodes {
             cluster.add(NodeId(node), address());

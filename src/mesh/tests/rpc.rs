@@ -156,7 +156,7 @@ async fn epoch_mismatch_is_reported_on_both_sides() {
     let cluster = TestCluster::new(4, 2);
     let own = &cluster.identities[&NodeId(2)];
     let mut record = own.record.clone();
-    record.epoch = ClusterEpoch { counter: 2, id: 3 };
+    record.epoch = ClusterEpoch { counter: 2, first_index: 3 };
     let key = PrivateKey::from_pem(&own.key.to_pem()).unwrap();
     let (certificate, ca) = (own.certificate.get(), own.ca.clone());
     let (reason, message) = refusal(
@@ -166,7 +166,7 @@ async fn epoch_mismatch_is_reported_on_both_sides() {
         true,
     )
     .await;
-    let found = ClusterEpoch { counter: 2, id: 3 };
+    let found = ClusterEpoch { counter: 2, first_index: 3 };
     assert_eq!(reason, HandshakeRefusal::Epoch { expected: cluster.epoch, found });
     assert!(message.contains("must join again"), "{message}");
 }

@@ -58,11 +58,7 @@ pub enum HandshakeRefusal {
     Protocol { expected: (u16, u16), found: (u16, u16) },
     #[error("cluster mismatch: expected {expected}, found {found}")]
     Cluster { expected: ClusterId, found: ClusterId },
-    #[error(
-        "cluster epoch mismatch: expected {}:{:016x}, found {}:{:016x}; nodes excluded by a forced recovery must join \
-         again",
-        expected.counter, expected.id, found.counter, found.id
-)]
+    #[error("cluster epoch mismatch: `hamesh recover` or `hamesh restore` has excluded the older of the two nodes")]
     Epoch { expected: ClusterEpoch, found: ClusterEpoch },
     #[error("the node presents the certificate of another node")]
     WrongCertificate,
@@ -246,7 +242,7 @@ mod tests {
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId(7);
-    const EPOCH: ClusterEpoch = ClusterEpoch { counter: 2, id: 9 };
+    const EPOCH: ClusterEpoch = ClusterEpoch { counter: 2, first_index: 9 };
 
     fn peer(incarnation: u64) -> Peer {
         Peer { name: "lb2".into(), address: "127.0.0.1:1".parse().unwrap(), key: [2; 32], incarnation }
@@ -293,7 +289,7 @@ mod tests {
     #[test]
     fn each_mismatch_has_its_own_refusal() {
         let refusal = |certificate, hello| admission().admit(certificate, &hello).unwrap_err();
-        let other = ClusterEpoch { counter: 2, id: 8 };
+        let other = ClusterEpoch { counter: 2, first_index: 8 };
         assert_eq!(
             refusal(CERTIFICATE, Hello { protocol_min: 2, ..hello() }),
             HandshakeRefusal::Protocol { expected: (1, 1), found: (2, 3) }

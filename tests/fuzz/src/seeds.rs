@@ -118,7 +118,7 @@ pub fn mesh_message() -> Vec<Vec<u8>> {
         ttl: Duration::from_secs(1),
         promise: Duration::from_millis(1100),
         gate: GateId(9),
-        grants: BTreeSet::from([("web".to_owned(), FencingToken { epoch: 1, index: 70_000 })]),
+        grants: BTreeSet::from([("web".to_owned(), FencingToken(70_000))]),
         applied: 70_001,
     };
     let valid = [

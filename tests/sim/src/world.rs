@@ -217,7 +217,7 @@ fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
         let (name, rack) = (format!("lb{}", id.0), env.pick(&["a", "b", "c"]).to_owned());
         let member = NewMember { name, role, rack, address: (Ipv4Addr::LOCALHOST, 7112).into(), key: [0; 32] };
         if commands.is_empty() {
-            let (cluster, epoch) = (ClusterId(1), ClusterEpoch { counter: 1, id: 1 });
+            let (cluster, epoch) = (ClusterId(1), ClusterEpoch::FIRST);
             commands.push(Command::Bootstrap { cluster, name: "sim".to_owned(), epoch, first_member: member });
         } else {
             let (invitation, expires_at) = (InvitationId(id.0), Duration::from_secs(1));

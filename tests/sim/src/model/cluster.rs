@@ -863,7 +863,7 @@ fn registrations() -> Vec<Command> {
         Command::Bootstrap {
             cluster: ClusterId(1),
             name: String::new(),
-            epoch: ClusterEpoch { counter: 1, id: 1 },
+            epoch: ClusterEpoch::FIRST,
             first_member: new_member(1),
         },
         Command::Invite { id, secret_hash: [0; 32], role: Role::Director, expires_at: LEASE },
