@@ -34,6 +34,8 @@ pub struct Router {
     startup_deadline: LeaseInstant,
     /// Since when no advertisement has been missed or ignored.
     listening_since: LeaseInstant,
+    /// The latest advertisement from any router, or the time from which one could have been received.
+    silent_since: LeaseInstant,
     preempt_delay: PreemptDelay,
     sent: u64,
     received: u64,
@@ -88,6 +90,7 @@ impl Router {
             unfenced: false,
             startup_deadline: LeaseInstant::default(),
             listening_since: LeaseInstant::default(),
+            silent_since: LeaseInstant::default(),
             preempt_delay: PreemptDelay::NotStarted,
             sent: 0,
             received: 0,
@@ -135,8 +138,9 @@ impl Router {
 
     /// Enters or leaves unfenced mode (`quorum_loss = "vrrp"`), in which VRRP alone elects the MASTER.
     ///
-    /// Any other MASTER may hold a lease, so an unfenced router yields to it regardless of priority. Entering the mode
-    /// restarts the master down timer in order to detect such a MASTER. Has no effect in guard mode.
+    /// Any other MASTER may hold a lease, so an unfenced router yields to it regardless of priority. To detect such a
+    /// MASTER, it first needs a master down interval without any advertisement, of which at least the skew time lies in
+    /// this mode. Has no effect in guard mode.
     pub fn set_unfenced(&mut self, now: LeaseInstant, unfenced: bool) {
         use BackupState::{Candidate, Following, Listening};
         self.unfenced = unfenced && !self.is_guard();
@@ -145,7 +149,10 @@ impl Router {
             State::Claiming | State::Backup { substate: Listening | Following(_) | Candidate, .. }
         );
         if self.unfenced && is_electing {
-            self.state = self.backup(now, self.parameters.interval, Candidate);
+            let Parameters { interval, timing, .. } = &self.parameters;
+            let missed_adverts = *interval * u32::from(timing.down_timer_adverts);
+            let remaining = missed_adverts.saturating_sub(now.since(self.silent_since));
+            self.state = self.backup_after_resign(now + remaining, *interval, Candidate);
         }
     }
 
@@ -157,6 +164,9 @@ impl Router {
             let (next, actions) = guard.transition(now, &self.parameters, self.state, &event);
             self.state = next;
             return actions;
+        }
+        if matches!(event, Event::Start { .. } | Event::LinkUp | Event::Revoked | Event::AdvertisementReceived { .. }) {
+            self.silent_since = now;
         }
         let before = self.requested_preemption();
         let input = self.classify(now, event);

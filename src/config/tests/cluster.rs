@@ -308,8 +308,8 @@ fn vrrp_fallback_is_opt_in_with_bounded_delay() {
     };
     assert_eq!(after(""), None);
     assert_eq!(after("quorum_loss = \"release\""), None);
-    assert_eq!(after("quorum_loss = \"vrrp\""), Some(Duration::from_secs(10)));
-    assert_eq!(after("quorum_loss = \"vrrp\"\nquorum_loss_after = \"3s\""), Some(Duration::from_secs(3)));
+    assert_eq!(after("quorum_loss = \"vrrp\""), Some(Duration::from_secs(3)));
+    assert_eq!(after("quorum_loss = \"vrrp\"\nquorum_loss_after = \"9s\""), Some(Duration::from_secs(9)));
     let cases = [
         (
             "quorum_loss = \"vrrp\"\nquorum_loss_after = \"2.9s\"",

@@ -18,8 +18,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-const DEFAULT_QUORUM_LOSS_AFTER: Duration = Duration::from_secs(10);
-
 /// `globals` provides the lease duration, scripts and BFD sessions.
 pub fn read_instance(name: Spanned<String>, section: &Section<'_>, globals: &RawConfig) -> RawInstance {
     let cx = section.cx;
@@ -181,9 +179,9 @@ fn read_quorum_loss(section: &Section<'_>, lease_ttl: Duration) -> Option<Spanne
         let error = Diagnostic::error(&delay?.span, "`quorum_loss_after` has no effect without a `quorum_loss`");
         return section.cx.reject(error.help("set quorum_loss = \"vrrp\", or remove it"));
     };
-    let delay = delay.unwrap_or(Spanned { value: DEFAULT_QUORUM_LOSS_AFTER, span: fallback.span });
     // Fencing takes up to two lease durations. The third leaves time for an election.
     let min = lease_ttl * 3;
+    let delay = delay.unwrap_or(Spanned { value: min, span: fallback.span });
     if delay.value < min {
         let message = format!("after {:?} of isolation another node may still hold the lease", delay.value);
         let help = format!("use quorum_loss_after = \"{min:?}\" (three lease durations) or more");

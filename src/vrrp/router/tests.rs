@@ -519,3 +519,23 @@ fn unfenced_router_yields_to_any_master() {
         assert_eq!(name(&router), state);
     }
 }
+
+#[test]
+fn earlier_silence_counts_towards_the_unfenced_election() {
+    let skew = SECOND * 156 / 256;
+    let mut silent = router("claiming", parameters());
+    silent.set_unfenced(at(14_000), true);
+    assert_eq!(silent.next_deadline(), Some(at(14_000) + skew));
+
+    // A preempting router stays in CLAIMING although it receives advertisements.
+    let mut preempting = router("claiming", Parameters { legacy_peers: LegacyPeers::Any, ..parameters() });
+    preempting.handle(at(13_500), advert(1, EXTERNAL, false));
+    assert_eq!(name(&preempting), "claiming");
+    preempting.set_unfenced(at(14_000), true);
+    assert_eq!(preempting.next_deadline(), Some(at(16_500) + skew));
+
+    let mut former_master = router("master", parameters());
+    former_master.handle(at(13_000), Event::Revoked);
+    former_master.set_unfenced(at(14_000), true);
+    assert_eq!(former_master.next_deadline(), Some(at(16_000) + skew));
+}

@@ -6,15 +6,16 @@ use anyhow::{Result, ensure};
 use hamesh_lab::cluster::WITNESS;
 use std::time::{Duration, Instant};
 
-const FALLBACK_DELAY: Duration = Duration::from_secs(3);
+/// The default of `quorum_loss_after`.
+const FALLBACK_DELAY: Duration = DEFAULT_LEASE.saturating_mul(3);
 /// Without a lease the gate is opened for three advertisement intervals at a time.
 const UNFENCED_GATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub fn cases() -> Vec<TestCase> {
-    let delay = FALLBACK_DELAY.as_secs();
-    let config = format!("{}quorum_loss = \"vrrp\"\nquorum_loss_after = \"{delay}s\"\n", default_config());
+    let config = default_config() + "quorum_loss = \"vrrp\"\n";
     vec![
         scenario_with("last_director_falls_back_to_vrrp", config.clone(), last_director).full(),
+        scenario_with("last_standby_falls_back_to_vrrp", config.clone(), last_standby).full(),
         scenario_with("isolated_director_yields_to_fenced_master", config, isolated_director).full(),
     ]
 }
@@ -47,6 +48,16 @@ fn last_director(fixture: &mut Fixture) -> Result<()> {
         vip.is_some_and(|vip| !vip.unfenced && vip.session > Some(before.session) && vip.token > Some(before.token))
     })?;
     Ok(())
+}
+
+fn last_standby(fixture: &mut Fixture) -> Result<()> {
+    let start = Instant::now();
+    [LB1, LB2, WITNESS].into_iter().try_for_each(|node| fixture.cluster.kill(node))?;
+    fixture.wait_owner(LB3)?;
+    let first_answer = fixture.topology.observer.first_reply(start, |host| host == "lb3");
+    ensure!(first_answer >= Some(start + FALLBACK_DELAY), "lb3 answered without a lease before quorum_loss_after");
+    // The restarted nodes would form a quorum before lb3 notices them, which is the documented risk of the fallback.
+    fixture.cluster.stop(LB3)
 }
 
 /// The isolated director receives the new MASTER's advertisements, and stays BACKUP despite its higher priority.
