@@ -24,12 +24,20 @@ pub enum AdminCommand {
     MoveVip { vip: String, to: String },
     /// Places a VIP group by priority again.
     UnpinVip { vip: String },
-    /// Moves VIPs and leadership away from a node.
-    DrainNode { node: String },
+    /// Moves VIPs and leadership away from a node. Without `force`, the quorum and the last standby must remain.
+    DrainNode {
+        node: String,
+        #[serde(default)]
+        force: bool,
+    },
     /// Returns a drained node to service.
     UndrainNode { node: String },
-    /// Removes a stopped node permanently.
-    RemoveNode { node: String },
+    /// Removes a stopped node permanently. Without `force`, each VIP must have a standby.
+    RemoveNode {
+        node: String,
+        #[serde(default)]
+        force: bool,
+    },
     /// Overrides the configuration of a real server. A null `setting` clears the override.
     OverrideServer {
         service: String,
@@ -64,6 +72,7 @@ enum OverrideSchema {
 /// Writes the equivalent command line.
 impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let flag = |force: &bool| if *force { " --force" } else { "" };
         match self {
             Self::CreateToken { role, ttl } => {
                 write!(f, "token --role {role} --ttl {}", humantime::format_duration(*ttl))
@@ -71,9 +80,9 @@ impl fmt::Display for AdminCommand {
             Self::Reload => write!(f, "reload"),
             Self::MoveVip { vip, to } => write!(f, "vip move {vip} --to {to}"),
             Self::UnpinVip { vip } => write!(f, "vip unpin {vip}"),
-            Self::DrainNode { node } => write!(f, "node drain {node}"),
+            Self::DrainNode { node, force } => write!(f, "node drain {node}{}", flag(force)),
             Self::UndrainNode { node } => write!(f, "node undrain {node}"),
-            Self::RemoveNode { node } => write!(f, "node remove {node}"),
+            Self::RemoveNode { node, force } => write!(f, "node remove {node}{}", flag(force)),
             Self::OverrideServer { service, server, setting } => match setting {
                 Some(RealServerOverride::Weight(weight)) => write!(f, "service weight {service} {server} {weight}"),
                 Some(RealServerOverride::Drain) => write!(f, "service drain {service} {server}"),

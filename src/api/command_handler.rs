@@ -2,6 +2,9 @@
 
 use super::command::AdminCommand;
 use super::error::NotFound;
+use super::maintenance::{Risk, check_drain, check_removal};
+use super::status::Status;
+use super::status_collector::StatusCollector;
 use crate::cluster::admission::Admission;
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::config::Config;
@@ -43,6 +46,8 @@ pub enum AdminError {
     ReloadRejected(Box<dyn Error + Send + Sync>),
     #[error("the daemon is stopping or restarting")]
     Stopping,
+    #[error("it is not safe to take {node} out of service: {risk}. To accept that, add --force")]
+    Unsafe { node: String, risk: Risk },
     #[error("timed out moving {vip}: {reason}. See `hamesh status`")]
     MoveTimedOut { vip: GroupName, reason: String },
     #[error("{node} is marked as drained, but {reason}. See `hamesh status`")]
@@ -58,7 +63,7 @@ impl AdminError {
             Self::TtlOutOfRange(_) | Self::WeightOutOfRange(_) | Self::ReloadRejected(_) => {
                 StatusCode::UNPROCESSABLE_ENTITY
             }
-            Self::Proposal(ProposalError::Refused(_)) => StatusCode::CONFLICT,
+            Self::Proposal(ProposalError::Refused(_)) | Self::Unsafe { .. } => StatusCode::CONFLICT,
             Self::Proposal(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Token(_) | Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
             Self::MoveTimedOut { .. } | Self::DrainTimedOut { .. } | Self::RemovalTimedOut(_) => {
@@ -73,6 +78,7 @@ pub struct CommandHandler {
     pub raft: Raft,
     pub proposer: Proposer,
     pub admission: Admission,
+    pub collector: Arc<StatusCollector>,
     pub reloads: mpsc::Sender<ReloadRequest>,
 }
 
@@ -87,12 +93,12 @@ impl CommandHandler {
                 self.propose(Command::Pin { group: self.find_group(&vip)?, node: None }).await?;
                 Ok(format!("{vip} is unpinned; priorities apply again"))
             }
-            AdminCommand::DrainNode { node } => self.drain_node(node).await,
+            AdminCommand::DrainNode { node, force } => self.drain_node(node, force).await,
             AdminCommand::UndrainNode { node } => {
                 self.propose(Command::Drain { node: self.find_node(&node)?, drained: false }).await?;
                 Ok(format!("{node} is back in service"))
             }
-            AdminCommand::RemoveNode { node } => self.remove_node(node).await,
+            AdminCommand::RemoveNode { node, force } => self.remove_node(node, force).await,
             AdminCommand::OverrideServer { service, server, setting } => {
                 self.override_server(service, server, setting).await
             }
@@ -132,8 +138,18 @@ impl CommandHandler {
         Err(AdminError::MoveTimedOut { vip, reason })
     }
 
-    async fn drain_node(&self, name: String) -> Result<String, AdminError> {
+    /// Without a quorum the status is out of date, and the command fails for that reason instead.
+    async fn ensure_safe(&self, node: &str, check: fn(&Status, &str) -> Result<(), Risk>) -> Result<(), AdminError> {
+        let status = self.collector.collect(false).await;
+        let result = if status.cluster.quorum { check(&status, node) } else { Ok(()) };
+        result.map_err(|risk| AdminError::Unsafe { node: node.to_owned(), risk })
+    }
+
+    async fn drain_node(&self, name: String, force: bool) -> Result<String, AdminError> {
         let node = self.find_node(&name)?;
+        if !force {
+            self.ensure_safe(&name, check_drain).await?;
+        }
         self.propose(Command::Drain { node, drained: true }).await?;
         let is_drained = |view: &ClusterView, status: &RaftStatus| {
             let voters = view.effective.voters();
@@ -154,7 +170,7 @@ impl CommandHandler {
         Err(AdminError::DrainTimedOut { node: name, reason })
     }
 
-    async fn remove_node(&self, name: String) -> Result<String, AdminError> {
+    async fn remove_node(&self, name: String, force: bool) -> Result<String, AdminError> {
         let node = self.find_node(&name)?;
         // The leader would take this for the request of a node that is stopping.
         if node == self.admission.identity.record.id {
@@ -165,6 +181,9 @@ impl CommandHandler {
         if !self.proposer.is_running(node) {
             // A node that has just failed keeps its session until its lease expires.
             self.wait_until(|view, _| view.state.sessions.values().all(|session| session.node != node)).await;
+            if !force {
+                self.ensure_safe(&name, check_removal).await?;
+            }
         }
         let result = self.propose(Command::Remove { node }).await;
         // A retry is refused if the first attempt succeeded and its reply was lost.

@@ -9,6 +9,7 @@ pub mod error;
 pub mod explain;
 pub mod host_check;
 mod http;
+mod maintenance;
 mod metrics;
 pub mod monitor;
 mod renderer;

@@ -193,3 +193,30 @@ pub struct LocalMetrics {
     pub check_durations: CheckDurations,
     pub failover: Arc<FailoverStatus>,
 }
+
+#[cfg(test)]
+pub(crate) mod fixtures {
+    use super::*;
+    use serde_json::json;
+
+    /// The status of lb1 in a cluster of three directors, in which lb2 holds the VIP.
+    pub(crate) fn healthy_trio() -> Status {
+        let nodes = ["lb1", "lb2", "lb3"].map(|name| {
+            json!({
+                "name": name, "id": 1, "role": "director", "rack": "a", "address": "10.0.0.1:7112", "reachable": true,
+                "lease_port_reachable": true, "voter": true, "drained": false, "interfaces": [], "faults": [], "incarnation": 1,
+            })
+        });
+        let vip = json!({
+            "name": "web", "state": VipState::Running(StateKind::Backup), "holder": "lb2", "gate": "closed",
+            "unfenced": false, "addresses": [], "track": [], "health": "ok", "standbys": ["lb1", "lb3"], "faults": [],
+            "candidates": [{ "node": "lb1", "priority": 100, "losses": 0, "hold_down_ms": 0 }],
+        });
+        let status = json!({
+            "version": "", "node": "lb1", "guard": false, "nodes": nodes, "vips": [vip], "services": [], "bfd": [],
+            "cluster": { "name": "", "id": "", "epoch": 1, "quorum": true, "term": 1, "applied": 1 }, "warnings": [],
+            "health": "ok", "problems": [],
+        });
+        serde_json::from_str(&status.to_string()).unwrap()
+    }
+}

@@ -261,7 +261,8 @@ fn has_successor(status: &Status) -> bool {
 
 /// Moves the VIPs and the only vote to another director, or leaves the node in service.
 fn drain(client: &Client, node: &str) -> Result<(), Failure> {
-    client.execute(&AdminCommand::DrainNode { node: node.to_owned() }).or_else(|failure| {
+    // The cluster shrinks on purpose, so its last standby may leave.
+    client.execute(&AdminCommand::DrainNode { node: node.to_owned(), force: true }).or_else(|failure| {
         client.execute(&AdminCommand::UndrainNode { node: node.to_owned() })?;
         Err(failure.with_advice(
             "Nothing was changed. Roll back the other directors first, or accept an outage of a few seconds: run \
@@ -280,7 +281,7 @@ fn print_departure(node: &NodeConfig, departure: &Departure, before: Option<&Sta
     if departure.was_removed {
         println!("{} has left the cluster", node.name);
     } else if others(Role::Director).is_none_or(|directors| !directors.is_empty()) {
-        println!("warning: if hamesh runs on another host, run `hamesh node remove {}` there now.", node.name);
+        println!("warning: if hamesh runs on another host, run `hamesh node remove {} --force` there now.", node.name);
         println!("Until then, both hosts can serve a VIP. If the other host has no quorum, roll it back too.");
     } else {
         for witness in others(Role::Witness).unwrap_or_default() {

@@ -215,6 +215,7 @@ impl Daemon {
             raft: cluster.raft.clone(),
             proposer: cluster.proposer.clone(),
             admission: cluster.admission.clone(),
+            collector: collector.clone(),
             reloads,
         });
         let reloader = Arc::new(Reloader {

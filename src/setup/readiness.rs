@@ -77,32 +77,11 @@ fn vip_obstacle(vip: &VipStatus, local: &str, faults: Faults) -> Option<&'static
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::status::fixtures::healthy_trio;
     use crate::track::TrackStatus;
-    use serde_json::json;
-
-    /// The status of lb1 in a ready cluster of three, in which lb2 holds the VIP.
-    fn ready() -> Status {
-        let nodes = ["lb1", "lb2", "lb3"].map(|name| {
-            json!({
-                "name": name, "id": 1, "role": "director", "rack": "a", "address": "10.0.0.1:7112", "reachable": true,
-                "lease_port_reachable": true, "voter": true, "drained": false, "interfaces": [], "faults": [], "incarnation": 1,
-            })
-        });
-        let vip = json!({
-            "name": "web", "state": VipState::Running(StateKind::Backup), "holder": "lb2", "gate": "closed",
-            "unfenced": false, "addresses": [], "track": [], "health": "ok", "standbys": [], "faults": [],
-            "candidates": [{ "node": "lb1", "priority": 100, "losses": 0, "hold_down_ms": 0 }],
-        });
-        let status = json!({
-            "version": "", "node": "lb1", "guard": false, "nodes": nodes, "vips": [vip], "services": [], "bfd": [],
-            "cluster": { "name": "", "id": "", "epoch": 1, "quorum": true, "term": 1, "applied": 1 }, "warnings": [],
-            "health": "ok", "problems": [],
-        });
-        serde_json::from_str(&status.to_string()).unwrap()
-    }
 
     fn obstacle_after(faults: Faults, change: impl FnOnce(&mut Status)) -> String {
-        let mut status = ready();
+        let mut status = healthy_trio();
         change(&mut status);
         obstacle(&status, faults).unwrap_or_default()
     }

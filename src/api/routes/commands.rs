@@ -115,9 +115,9 @@ fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminE
         AdminCommand::MoveVip { vip, .. } | AdminCommand::UnpinVip { vip } => {
             (vip, config.instances_of(config.group_of(vip)))
         }
-        AdminCommand::DrainNode { node } | AdminCommand::UndrainNode { node } | AdminCommand::RemoveNode { node } => {
-            (node, Vec::new())
-        }
+        AdminCommand::DrainNode { node, .. }
+        | AdminCommand::UndrainNode { node }
+        | AdminCommand::RemoveNode { node, .. } => (node, Vec::new()),
         AdminCommand::OverrideServer { service, .. } => {
             (service, Vec::from_iter(config.services.get(service).and_then(|service| service.vip.clone())))
         }

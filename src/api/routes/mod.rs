@@ -132,7 +132,7 @@ mod tests {
             ("GET", "/missing", ("host", "example.com"), "", 403, "Host header"),
             ("POST", "/command", json, "{", 400, "EOF"),
             ("POST", "/command", json, r#""reboot""#, 422, "unknown variant `reboot`"),
-            ("POST", "/command", json, r#"{"drain_node":{"node":"a","force":true}}"#, 422, "unknown field `force`"),
+            ("POST", "/command", json, r#"{"drain_node":{"node":"a","now":true}}"#, 422, "unknown field `now`"),
             // A form on another site can send only such types without the browser asking for permission first.
             ("POST", "/command", ("content-type", "text/plain"), r#""reload""#, 415, "application/json"),
         ] {

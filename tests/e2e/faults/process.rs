@@ -70,7 +70,7 @@ fn new_standby(fixture: &mut Fixture) -> Result<()> {
     );
     fixture.cluster.stop(LB2)?;
     fixture.write_config(LB2, &edit(&rare_advertisements(), "legacy_peers = []\n", ""))?;
-    fixture.cluster.command(WITNESS, &["node", "drain", "lb3"])?;
+    fixture.cluster.command(WITNESS, &["node", "drain", "lb3", "--force"])?;
     fixture.cluster.start(LB2, &[])?;
     fixture.cluster.wait(LB2, "the admin socket", |_| true)?;
     fixture.cluster.kill(LB1)?;

@@ -89,13 +89,13 @@ fn apply(fixture: &mut Fixture, trigger: Trigger) -> Result<Option<Fault>> {
 
 /// Makes [`LB1`] the Raft leader. It returns leadership to the witness a few seconds later.
 pub fn make_holder_lead(fixture: &Fixture) -> Result<()> {
-    let command_others = |verb| {
-        let command = |node| fixture.cluster.command(LB1, &["node", verb, fixture.cluster.name(node)]).map(drop);
-        [LB2, LB3, WITNESS].into_iter().try_for_each(command)
+    let command_others = |verb: &[&str]| {
+        let command = |node| fixture.cluster.command(LB1, &[&["node"], verb, &[fixture.cluster.name(node)]].concat());
+        [LB2, LB3, WITNESS].into_iter().try_for_each(|node| command(node).map(drop))
     };
-    command_others("drain")?;
+    command_others(&["drain", "--force"])?;
     wait_until("lb1 to lead", || fixture.cluster.leader() == Some(LB1))?;
-    command_others("undrain")
+    command_others(&["undrain"])
 }
 
 fn block_leading_holder(fixture: &mut Fixture, inbound: bool) -> Result<()> {

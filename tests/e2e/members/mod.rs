@@ -195,7 +195,7 @@ fn stopped_sole_voter_hands_over(dir: &Path) -> Result<()> {
     fs::remove_file(ca_key(&bed.cluster, LB1))?;
     bed.cluster.start(LB1, &[])?;
     wait_pair_ready(&bed, LB2)?;
-    bed.cluster.command(LB1, &["node", "drain", "lb2"])?;
+    bed.cluster.command(LB1, &["node", "drain", "lb2", "--force"])?;
     stop_voter(&mut bed, LB2, LB1)?;
     bed.ensure_never_two_owners()?;
 
@@ -243,7 +243,11 @@ fn removal_leaves_director_as_only_voter(dir: &Path) -> Result<()> {
     let mut bed = start_trio(dir)?;
     bed.cluster.stop(LB2)?;
     bed.cluster.wait(WITNESS, "lb2 to be unreachable", |status| !is_reachable(status, "lb2"))?;
-    bed.cluster.command(LB1, &["node", "remove", "lb2"])?;
+    bed.cluster.wait(LB1, "lb2 to be unreachable", |status| !is_reachable(status, "lb2"))?;
+    let run = |args: &[&str]| bed.cluster.command(LB1, args);
+    ensure_fails(run(&["node", "drain", "witness"]), &["exit status: 7", "lose its quorum", "Bring back lb2"])?;
+    ensure_fails(run(&["node", "remove", "lb2"]), &["exit status: 7", "without a standby", "--force"])?;
+    run(&["node", "remove", "lb2", "--force"])?;
     bed.cluster.kill(WITNESS)?;
     bed.ensure_keeps_vip("lb1", Instant::now())
 }

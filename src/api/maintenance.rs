@@ -1,0 +1,121 @@
+//! Decides whether a node can be drained or removed without putting the service at risk.
+
+use super::status::{NodeStatus, Status, VipStatus};
+use crate::history::summarize_names;
+use hamesh_raft::command::Role;
+
+/// What the cluster would lose without the node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Risk {
+    #[error("the cluster would lose its quorum when it stops. Bring back {} first", .unavailable.join(", "))]
+    Quorum { unavailable: Vec<String> },
+    #[error("it is the only voter, and no other director is ready to take the vote")]
+    OnlyVote,
+    #[error("no standby can take over vip.{}", summarize_names(.0))]
+    NoSuccessor(Vec<String>),
+    #[error("vip.{} would be left without a standby", summarize_names(.0))]
+    LastStandby(Vec<String>),
+}
+
+/// Checks that the node `name` can be stopped once it is drained. Other drained nodes are assumed to stop too.
+pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
+    let is_running = |node: &NodeStatus| node.reachable && node.lease_port_reachable;
+    let is_available = |node: &NodeStatus| node.name != name && is_running(node) && !node.drained;
+    let voters = Vec::from_iter(status.nodes.iter().filter(|node| node.voter));
+    if voters.iter().any(|voter| voter.name == name && is_running(voter)) {
+        // A drained node passes the only vote on. There are two voters while it does.
+        if voters.len() <= 2 {
+            if !status.nodes.iter().any(|node| node.role == Role::Director && is_available(node)) {
+                return Err(Risk::OnlyVote);
+            }
+        } else if voters.iter().filter(|voter| is_available(voter)).count() * 2 <= voters.len() {
+            let unavailable = voters.iter().filter(|voter| voter.name != name && !is_available(voter));
+            return Err(Risk::Quorum { unavailable: unavailable.map(|voter| voter.name.clone()).collect() });
+        }
+    }
+    require_none(status, Risk::NoSuccessor, |vip| vip.holder.as_deref() == Some(name) && vip.standbys.is_empty())?;
+    require_none(status, Risk::LastStandby, |vip| vip.standbys == [name])
+}
+
+/// Checks that the cluster can do without the stopped node `name` permanently.
+///
+/// A stopped node is no part of the current quorum, and its vote ends with it. A drained node has passed
+/// [`check_drain`], or the operator has overridden that.
+pub(super) fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
+    let is_expected_back = |node: &NodeStatus| node.role == Role::Director && !node.drained;
+    if !status.nodes.iter().any(|node| node.name == name && is_expected_back(node)) {
+        return Ok(());
+    }
+    require_none(status, Risk::LastStandby, |vip| vip.standbys.iter().all(|standby| standby == name))
+}
+
+fn require_none(
+    status: &Status,
+    risk: fn(Vec<String>) -> Risk,
+    is_affected: impl Fn(&VipStatus) -> bool,
+) -> Result<(), Risk> {
+    let names = Vec::from_iter(status.vips.iter().filter(|vip| is_affected(vip)).map(|vip| vip.name.clone()));
+    if names.is_empty() { Ok(()) } else { Err(risk(names)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::status::fixtures::healthy_trio;
+
+    const LB1: usize = 0;
+    const LB3: usize = 2;
+
+    fn web() -> Vec<String> {
+        vec!["web".to_owned()]
+    }
+
+    #[test]
+    fn any_node_of_a_healthy_cluster_can_be_drained() {
+        for name in ["lb1", "lb2", "lb3"] {
+            assert_eq!(check_drain(&healthy_trio(), name), Ok(()));
+        }
+    }
+
+    #[test]
+    fn voter_cannot_be_drained_while_another_is_unavailable() {
+        let faults: [fn(&mut NodeStatus); 3] =
+            [|node| node.reachable = false, |node| node.lease_port_reachable = false, |node| node.drained = true];
+        for fault in faults {
+            let mut status = healthy_trio();
+            fault(&mut status.nodes[LB3]);
+            assert_eq!(check_drain(&status, "lb2"), Err(Risk::Quorum { unavailable: vec!["lb3".to_owned()] }));
+            assert_eq!(check_drain(&status, "lb3"), Ok(()));
+        }
+    }
+
+    #[test]
+    fn only_voter_needs_another_director() {
+        let mut status = healthy_trio();
+        status.nodes.pop();
+        status.nodes[LB1].voter = false;
+        assert_eq!(check_drain(&status, "lb2"), Ok(()));
+        status.nodes[LB1].role = Role::Witness;
+        assert_eq!(check_drain(&status, "lb2"), Err(Risk::OnlyVote));
+    }
+
+    #[test]
+    fn last_standby_and_holder_without_one_cannot_be_drained() {
+        let mut status = healthy_trio();
+        status.vips[0].standbys.pop();
+        assert_eq!(check_drain(&status, "lb1"), Err(Risk::LastStandby(web())));
+        assert_eq!(check_drain(&status, "lb2"), Ok(()), "the standby takes over");
+        status.vips[0].standbys.clear();
+        assert_eq!(check_drain(&status, "lb2"), Err(Risk::NoSuccessor(web())));
+    }
+
+    #[test]
+    fn director_is_removed_only_if_a_standby_remains_or_it_was_drained() {
+        let mut status = healthy_trio();
+        assert_eq!(check_removal(&status, "lb3"), Ok(()));
+        status.vips[0].standbys.clear();
+        assert_eq!(check_removal(&status, "lb3"), Err(Risk::LastStandby(web())));
+        status.nodes[LB3].drained = true;
+        assert_eq!(check_removal(&status, "lb3"), Ok(()));
+    }
+}
