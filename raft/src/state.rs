@@ -190,6 +190,22 @@ impl State {
         result.unwrap_or_else(|error| Outcome::Refused(error.to_string()))
     }
 
+    /// Returns the state with which `survivor` continues alone in `epoch`, or `None` if it is not a member.
+    ///
+    /// All sessions end, so the caller must make sure that no other node still serves. Invitations are deleted, because
+    /// this state may not show that they were used or revoked.
+    pub fn recovered(&self, survivor: NodeId, epoch: ClusterEpoch) -> Option<Self> {
+        let member = Member { incarnation: 0, attempt: 0, drained: false, ..self.members.get(&survivor)?.clone() };
+        Some(Self {
+            cluster: Some(Cluster { epoch, ..self.cluster.clone()? }),
+            members: [(survivor, member)].into(),
+            invitations: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            ..self.clone()
+        })
+    }
+
     /// Returns the current grant of `group`.
     pub fn holder(&self, group: &str) -> Option<&Grant> {
         self.groups.get(group)?.holder.as_ref()

@@ -7,7 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// An operator's command. All except `Reload` go through the Raft log, so they work on any node and need a quorum.
+/// An operator's command. Those that change the cluster go through the Raft log, so they work on any node and need a
+/// quorum.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum AdminCommand {
@@ -20,6 +21,17 @@ pub enum AdminCommand {
     },
     /// Reloads this node's configuration.
     Reload,
+    /// Restarts this node's daemon in place, with the binary on disk. The response precedes the restart. Not permitted
+    /// over TCP.
+    Upgrade,
+    /// Continues the cluster with this director alone, after a majority of the voters is permanently lost. The response
+    /// precedes the restart that does so. `force` ignores VRRP advertisements from members. Not permitted over TCP.
+    Recover {
+        #[serde(default)]
+        force: bool,
+    },
+    /// Returns the replicated state for a backup, in an internal format. Not permitted over TCP.
+    ExportState,
     /// Pins a VIP group to a node, until that node loses the group.
     MoveVip { vip: String, to: String },
     /// Places a VIP group by priority again.
@@ -78,6 +90,9 @@ impl fmt::Display for AdminCommand {
                 write!(f, "token --role {role} --ttl {}", humantime::format_duration(*ttl))
             }
             Self::Reload => write!(f, "reload"),
+            Self::Upgrade => write!(f, "upgrade"),
+            Self::Recover { force } => write!(f, "recover{}", flag(force)),
+            Self::ExportState => write!(f, "backup"),
             Self::MoveVip { vip, to } => write!(f, "vip move {vip} --to {to}"),
             Self::UnpinVip { vip } => write!(f, "vip unpin {vip}"),
             Self::DrainNode { node, force } => write!(f, "node drain {node}{}", flag(force)),

@@ -3,6 +3,7 @@
 use super::command::AdminCommand;
 use super::error::NotFound;
 use super::maintenance::{Risk, check_drain, check_removal};
+use super::recovery::{self, Obstacle};
 use super::status::Status;
 use super::status_collector::StatusCollector;
 use crate::cluster::admission::Admission;
@@ -30,6 +31,13 @@ const MAX_TOKEN_TTL_HOURS: u64 = 365 * 24;
 /// Requests a reload from the daemon, which replies with a summary of the changes.
 pub type ReloadRequest = oneshot::Sender<Result<String, Box<dyn Error + Send + Sync>>>;
 
+/// Requests a restart in place from the daemon, which replies once it has accepted or rejected it.
+pub struct RestartRequest {
+    /// Whether the new process continues the cluster without the other members.
+    pub recover: bool,
+    pub reply: oneshot::Sender<Result<(), String>>,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     #[error(transparent)]
@@ -44,10 +52,14 @@ pub enum AdminError {
     Proposal(#[from] ProposalError),
     #[error("reload rejected: {0}")]
     ReloadRejected(Box<dyn Error + Send + Sync>),
+    #[error("restart rejected: {0}. The daemon keeps running")]
+    RestartRejected(String),
     #[error("the daemon is stopping or restarting")]
     Stopping,
     #[error("it is not safe to take {node} out of service: {risk}. To accept that, add --force")]
     Unsafe { node: String, risk: Risk },
+    #[error("recovery refused: {0}")]
+    Recovery(#[from] Obstacle),
     #[error("timed out moving {vip}: {reason}. See `hamesh status`")]
     MoveTimedOut { vip: GroupName, reason: String },
     #[error("{node} is marked as drained, but {reason}. See `hamesh status`")]
@@ -60,10 +72,10 @@ impl AdminError {
     pub(super) fn status(&self) -> StatusCode {
         match self {
             Self::NotFound(_) => StatusCode::NOT_FOUND,
-            Self::TtlOutOfRange(_) | Self::WeightOutOfRange(_) | Self::ReloadRejected(_) => {
+            Self::TtlOutOfRange(_) | Self::WeightOutOfRange(_) | Self::ReloadRejected(_) | Self::RestartRejected(_) => {
                 StatusCode::UNPROCESSABLE_ENTITY
             }
-            Self::Proposal(ProposalError::Refused(_)) | Self::Unsafe { .. } => StatusCode::CONFLICT,
+            Self::Proposal(ProposalError::Refused(_)) | Self::Unsafe { .. } | Self::Recovery(_) => StatusCode::CONFLICT,
             Self::Proposal(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Token(_) | Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
             Self::MoveTimedOut { .. } | Self::DrainTimedOut { .. } | Self::RemovalTimedOut(_) => {
@@ -80,6 +92,7 @@ pub struct CommandHandler {
     pub admission: Admission,
     pub collector: Arc<StatusCollector>,
     pub reloads: mpsc::Sender<ReloadRequest>,
+    pub restarts: mpsc::Sender<RestartRequest>,
 }
 
 impl CommandHandler {
@@ -88,6 +101,15 @@ impl CommandHandler {
         match command {
             AdminCommand::CreateToken { role, ttl } => self.create_token(role, ttl).await,
             AdminCommand::Reload => self.reload().await,
+            AdminCommand::Upgrade => self.restart(false).await.map(|()| "restarting in place".to_owned()),
+            AdminCommand::Recover { force } => {
+                recovery::check(&self.collector, force).await?;
+                self.restart(true).await.map(|()| "restarting as the only member".to_owned())
+            }
+            AdminCommand::ExportState => {
+                let view = self.raft.view().borrow().clone();
+                Ok(recovery::export_state(view.applied, &view.state))
+            }
             AdminCommand::MoveVip { vip, to } => self.move_vip(vip, &to).await,
             AdminCommand::UnpinVip { vip } => {
                 self.propose(Command::Pin { group: self.find_group(&vip)?, node: None }).await?;
@@ -120,6 +142,12 @@ impl CommandHandler {
         self.reloads.send(request).await.map_err(|_| AdminError::Stopping)?;
         let changes = reply.await.map_err(|_| AdminError::Stopping)?.map_err(AdminError::ReloadRejected)?;
         Ok(format!("reloaded: {changes}"))
+    }
+
+    async fn restart(&self, recover: bool) -> Result<(), AdminError> {
+        let (reply, response) = oneshot::channel();
+        self.restarts.send(RestartRequest { recover, reply }).await.map_err(|_| AdminError::Stopping)?;
+        response.await.map_err(|_| AdminError::Stopping)?.map_err(AdminError::RestartRejected)
     }
 
     async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {

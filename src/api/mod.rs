@@ -12,6 +12,7 @@ mod http;
 mod maintenance;
 mod metrics;
 pub mod monitor;
+pub mod recovery;
 mod renderer;
 pub mod routes;
 pub mod server;

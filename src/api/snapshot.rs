@@ -76,6 +76,11 @@ impl Snapshot {
         self.peer_links.get_or_init(parse)
     }
 
+    /// Whether a majority of the voters is connected on the mesh port, even if they have no leader.
+    pub(super) fn reaches_quorum(&self) -> bool {
+        self.membership.is_quorum(&self.reachable)
+    }
+
     /// Whether a majority of the voters is connected on the lease port. Raft grants leases without it, but they never
     /// become valid.
     pub(super) fn has_lease_quorum(&self) -> bool {

@@ -20,6 +20,8 @@ pub struct Status {
     pub version: String,
     /// The name of the local node.
     pub node: String,
+    /// Increases with each start of the local daemon, also without a quorum.
+    pub incarnation: u64,
     /// Whether the local node runs in guard mode.
     pub guard: bool,
     pub health: Health,
@@ -213,7 +215,7 @@ pub(crate) mod fixtures {
             "candidates": [{ "node": "lb1", "priority": 100, "losses": 0, "hold_down_ms": 0 }],
         });
         let status = json!({
-            "version": "", "node": "lb1", "guard": false, "nodes": nodes, "vips": [vip], "services": [], "bfd": [],
+            "version": "", "node": "lb1", "incarnation": 1, "guard": false, "nodes": nodes, "vips": [vip], "services": [], "bfd": [],
             "cluster": { "name": "", "id": "", "epoch": 1, "quorum": true, "term": 1, "applied": 1 }, "warnings": [],
             "health": "ok", "problems": [],
         });

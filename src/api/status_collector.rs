@@ -35,6 +35,7 @@ use tokio::sync::watch;
 
 pub struct StatusCollector {
     pub identity: Arc<Identity>,
+    pub incarnation: u64,
     pub config: watch::Receiver<Arc<Config>>,
     pub raft: Raft,
     pub mesh: Mesh,
@@ -62,6 +63,7 @@ impl StatusCollector {
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: record.name.clone(),
+            incarnation: self.incarnation,
             guard: snapshot.config.node.guard,
             health: Health::of(&problems),
             cluster: ClusterStatus {

@@ -211,7 +211,10 @@ impl Warning {
                 &format!("`hamesh service show {service}` lists the failed checks")
             }
             Self::NoLeader => "If this lasts more than a few seconds, check the voters' logs",
-            Self::NoQuorum { unreachable, .. } => &format!("Start or reconnect {}", unreachable.join(", ")),
+            Self::NoQuorum { unreachable, .. } => &format!(
+                "Start or reconnect {}. If a majority is lost for good, run `hamesh recover` on one director",
+                unreachable.join(", ")
+            ),
             Self::NodeUnreachable(_) => "Start hamesh there if it is stopped, or check that UDP is not blocked",
             Self::LeasePortBlocked { port, .. } => &format!("Open UDP {port} in both directions"),
             Self::CloneRefused { .. } => "Stop hamesh on that machine and erase its data directory",

@@ -14,10 +14,12 @@ mod node;
 mod options;
 mod output;
 mod provision;
+mod recovery;
 mod service;
 mod setup;
 mod status;
 mod table;
+mod upgrade;
 mod vip;
 
 use crate::api::command::AdminCommand;
@@ -99,6 +101,24 @@ enum Command {
     /// Reload this node's configuration. If it is invalid, the running configuration stays in effect.
     #[command(after_help = "Examples:\n  hamesh reload")]
     Reload(options::DaemonOptions),
+    /// Restart the daemon in place with the installed binary. No VIP moves.
+    ///
+    /// If the new binary rejects the configuration, the old daemon keeps running and the command exits with 1.
+    #[command(after_help = "Examples:\n  hamesh upgrade  # after replacing /usr/bin/hamesh")]
+    Upgrade(options::DaemonOptions),
+    /// Restore service on this director after a majority of the voters is permanently lost.
+    ///
+    /// This node continues the cluster alone, with higher fencing tokens. All other nodes must join again.
+    #[command(after_help = "Examples:\n  hamesh recover\n  hamesh recover --yes")]
+    Recover(recovery::RecoverArgs),
+    /// Save this director's keys, its configuration and the cluster's state to a file.
+    #[command(after_help = "Examples:\n  hamesh backup /root/hamesh.backup")]
+    Backup(recovery::BackupArgs),
+    /// Recreate a director from its backup after all nodes are lost.
+    ///
+    /// The node continues the cluster alone, with higher fencing tokens. All other nodes must join again.
+    #[command(after_help = "Examples:\n  hamesh restore /root/hamesh.backup")]
+    Restore(recovery::RestoreArgs),
     /// Inspect virtual services and manage their real servers.
     #[command(subcommand)]
     #[command(after_help = "Examples:
@@ -161,6 +181,10 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Explain(args) => args.run()?,
         Command::Doctor(args) => return args.run(),
         Command::Reload(daemon) => daemon.client()?.execute(&AdminCommand::Reload)?,
+        Command::Upgrade(daemon) => upgrade::run(&daemon)?,
+        Command::Recover(args) => args.run()?,
+        Command::Backup(args) => args.run()?,
+        Command::Restore(args) => args.run()?,
         Command::Service(command) => command.run()?,
         Command::Vip(command) => command.run()?,
         Command::Node(command) => command.run()?,

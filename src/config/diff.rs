@@ -24,7 +24,7 @@ pub enum DisruptiveChange {
     /// A restart in place applies this change only on a node that holds no VIP.
     #[error("the lease duration (lease.ttl or lease.profile) cannot be reloaded. Use `systemctl restart hamesh`")]
     LeaseTtl,
-    #[error("{} cannot be reloaded. Restart hamesh, or send SIGUSR2 to restart it in place", .0.join(", "))]
+    #[error("{} cannot be reloaded. Restart hamesh, or run `hamesh upgrade` to restart it in place", .0.join(", "))]
     Restart(Vec<&'static str>),
 }
 

@@ -4,8 +4,8 @@ use super::cluster_setup::Cluster;
 use super::error::DaemonError;
 use super::reload::Reloader;
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
-use super::{data_dir, logging, restart, systemd};
-use crate::api::command_handler::CommandHandler;
+use super::{data_dir, logging, recovery, restart, systemd};
+use crate::api::command_handler::{CommandHandler, RestartRequest};
 use crate::api::server::ApiServer;
 use crate::api::status_collector::StatusCollector;
 use crate::api::{host_check, monitor, survey};
@@ -17,7 +17,7 @@ use crate::cluster::registration::{deregister, register};
 use crate::config::{self, Config};
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
-use crate::history::{HistoryTask, Severity};
+use crate::history::HistoryTask;
 use crate::kernel::watchdog::Watchdog;
 use crate::kernel::{netns, thread};
 use crate::lvs::{IpvsMode, Lvs};
@@ -79,6 +79,7 @@ async fn run_node(
     signals: &mut ExitSignals,
     hangup: Signal,
 ) -> Result<Option<Daemon>> {
+    let recovery = recovery::complete(&config).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
     let is_director = config.node.role == Role::Director;
     if is_director && !config.node.guard {
@@ -92,6 +93,7 @@ async fn run_node(
     }
 
     let mut daemon = Daemon::start(config_file, config, identity, ipvs, hangup).await?;
+    recovery.into_iter().for_each(|event| daemon.history.history().record(event));
     tokio::spawn(systemd::feed_watchdog(daemon.failover.clone()));
     let request = daemon.wait_for_exit(signals).await;
     if let Ok(ExitRequest::RestartInPlace) = request {
@@ -130,6 +132,7 @@ struct Daemon {
     monitor_task: JoinHandle<()>,
     reloader: Arc<Reloader>,
     reload_task: JoinHandle<()>,
+    restart_requests: mpsc::Receiver<RestartRequest>,
     api: ApiServer,
 }
 
@@ -192,6 +195,7 @@ impl Daemon {
 
         let (rejected, reload_rejected) = watch::channel(false);
         let collector = Arc::new(StatusCollector {
+            incarnation: cluster.incarnation,
             identity: cluster.identity.clone(),
             config: config.clone(),
             raft: cluster.raft.clone(),
@@ -210,6 +214,7 @@ impl Daemon {
         cluster.reporter.get_or_init(|| survey::reporter(collector.clone()));
         let monitor_task = history_task.runtime().spawn(monitor::run(collector.clone(), history_task.follows_crash()));
         let (reloads, reload_requests) = mpsc::channel(1);
+        let (restarts, restart_requests) = mpsc::channel(1);
         let commands = Arc::new(CommandHandler {
             config: config.clone(),
             raft: cluster.raft.clone(),
@@ -217,6 +222,7 @@ impl Daemon {
             admission: cluster.admission.clone(),
             collector: collector.clone(),
             reloads,
+            restarts,
         });
         let reloader = Arc::new(Reloader {
             file: config_file.to_owned(),
@@ -252,6 +258,7 @@ impl Daemon {
             history: history_task,
             monitor_task,
             reloader,
+            restart_requests,
             api,
         })
     }
@@ -261,21 +268,8 @@ impl Daemon {
         let Cluster { node, incarnation, ref raft, ref proposer, ref mesh, .. } = self.cluster;
         let settings = self.config.borrow().node.clone();
         let readiness = tokio::spawn(systemd::report_ready(node, incarnation, raft.view(), self.failover.clone()));
-        let restart_accepted = async {
-            while signals.restart.recv().await.is_some() {
-                match restart::validate(&self.reloader).await {
-                    Ok(()) => return,
-                    Err(error) => {
-                        tracing::error!(%error, "restart rejected; the daemon keeps running");
-                        self.reloader.record(
-                            "restart_rejected",
-                            Severity::Warning,
-                            format!("rejected a restart: {}", error.summary()),
-                        );
-                    }
-                }
-            }
-        };
+        let restart_accepted =
+            restart::wait_for_request(&mut signals.restart, &mut self.restart_requests, &self.reloader);
         let superseded = async { mesh.superseded().wait_for(Option::is_some).await.ok()?.clone() };
         let request = tokio::select! {
             () = signals.stop.recv() => Ok(ExitRequest::Stop),

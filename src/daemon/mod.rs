@@ -5,6 +5,7 @@ pub mod data_dir;
 mod error;
 mod lifecycle;
 mod logging;
+pub mod recovery;
 mod reload;
 pub mod restart;
 mod signals;

@@ -1,16 +1,20 @@
-//! Restart in place (SIGUSR2): the daemon executes the binary on disk and keeps its VIPs.
+//! Restart in place (`hamesh upgrade`, SIGUSR2): the daemon executes the binary on disk and keeps its VIPs.
 //!
 //! The gate, the lease record and the addresses stay as they are, and the new process resumes them through crash
 //! recovery. With an exec, no time is lost to a service manager's restart delay.
 
+use super::recovery;
 use super::reload::Reloader;
 use super::signals::ExitSignals;
+use crate::api::command_handler::RestartRequest;
 use crate::api::server::{ListenError, check_listeners};
 use crate::bfd::BfdError;
 use crate::config::diff::{self, DisruptiveChange};
 use crate::config::{self, Config, ConfigErrors};
 use crate::director::{InstanceChange, lease_definition};
+use crate::history::Severity;
 use crate::kernel::netns;
+use crate::mesh::pki::identity::IdentityError;
 use crate::mesh::transport::lease_address;
 use hamesh_raft::codec;
 use hamesh_raft::command::GroupName;
@@ -21,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 use std::{env, fs, io, process, thread};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// Set for the new process.
@@ -58,6 +63,8 @@ pub enum RestartError {
     Listen(#[from] ListenError),
     #[error(transparent)]
     Bfd(#[from] BfdError),
+    #[error(transparent)]
+    Marker(#[from] IdentityError),
     #[error("lease.ttl has changed while this node holds VIPs; use `systemctl restart hamesh`")]
     LeaseTtlChanged,
     #[error("vip.{0} has changed while this node holds it; reload first, or use `systemctl restart hamesh`")]
@@ -68,16 +75,47 @@ pub enum RestartError {
 
 impl RestartError {
     /// Omits the output of `hamesh config check`, which quotes the configuration and may contain a password.
-    pub(super) fn summary(&self) -> String {
+    fn summary(&self) -> String {
         if let Self::CheckFailed { status, .. } = self {
-            return format!("`hamesh config check` failed ({status}); see the log");
+            return format!("`hamesh config check` failed ({status}); run it to see the errors");
         }
         self.to_string()
     }
 }
 
+/// Returns once a restart has been requested, by `signal` or over the API, and can proceed.
+pub(super) async fn wait_for_request(
+    signal: &mut tokio::signal::unix::Signal,
+    requests: &mut mpsc::Receiver<RestartRequest>,
+    reloader: &Reloader,
+) {
+    loop {
+        let request = tokio::select! {
+            Some(request) = requests.recv() => Some(request),
+            _ = signal.recv() => None,
+        };
+        let result = validate(reloader).await.and_then(|()| match request {
+            Some(RestartRequest { recover: true, .. }) => {
+                Ok(recovery::request(&reloader.config.borrow().node.data_dir)?)
+            }
+            Some(_) | None => Ok(()),
+        });
+        if let Err(error) = &result {
+            tracing::error!(%error, "restart rejected; the daemon keeps running");
+            reloader.record("restart_rejected", Severity::Warning, format!("rejected a restart: {}", error.summary()));
+        }
+        let is_accepted = result.is_ok();
+        if let Some(request) = request {
+            request.reply.send(result.map_err(|error| error.summary())).ok();
+        }
+        if is_accepted {
+            return;
+        }
+    }
+}
+
 /// Checks that the binary and the configuration on disk would start and resume this node's leases.
-pub(super) async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
+async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     validate_upgrade(&reloader.file).await?;
     let new = config::load(&reloader.file)?;
     let old = reloader.config.borrow().clone();

@@ -1,5 +1,6 @@
 //! Prepares a host for the daemon. These are the building blocks of `hamesh init`, `join` and `migrate`.
 
+pub mod backup;
 pub mod files;
 pub mod host;
 pub mod keepalived;

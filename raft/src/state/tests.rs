@@ -353,3 +353,33 @@ fn amend_keeps_token_and_frees_removed_addresses() {
     assert!(log.state.successor("web").is_some());
     assert!(matches!(log.apply(&amend(since, &[1, 4])), Outcome::Refused(_)), "a transfer is in progress");
 }
+
+#[test]
+fn recovered_state_has_one_member_and_grants_higher_tokens() {
+    let mut log = Log::new();
+    let one = log.open(1, 1, 1, true).unwrap();
+    log.declare(one, "web", 1);
+    assert!(log.grant("web", one));
+    log.apply(&Command::Drain { node: NodeId(2), drained: true });
+    let (_, old_token) = log.holder("web").unwrap();
+
+    let epoch = ClusterEpoch::FIRST.next(log.index, Duration::ZERO);
+    assert_eq!(log.state.recovered(NodeId(3), epoch), None);
+    let mut log = Log { state: log.state.recovered(NodeId(2), epoch).unwrap(), index: epoch.first_index };
+    assert!(log.state.was_removed(NodeId(1)) && log.state.invitations.is_empty());
+    assert_eq!(log.register(2, 1), Outcome::Done, "a restored node counts its starts from the beginning");
+    let two = log.open(2, 1, 1, true).unwrap();
+    log.declare(two, "web", 1);
+    assert!(log.grant("web", two));
+    assert!(log.holder("web").unwrap().1 > old_token);
+}
+
+#[test]
+fn epoch_from_an_old_backup_supersedes_a_later_recovery() {
+    let (now, hour) = (Duration::from_secs(1_800_000_000), Duration::from_secs(3600));
+    let recovered = ClusterEpoch::FIRST.next(500, now);
+    let last_index = recovered.first_index + 10_000 * hour.as_secs();
+    assert!(ClusterEpoch::FIRST.next(20, now + hour).first_index > last_index);
+    assert!(recovered.next(last_index, Duration::ZERO).first_index > last_index, "the clock was reset");
+    assert!(recovered.supersedes(ClusterEpoch::FIRST) && !recovered.supersedes(recovered));
+}

@@ -10,9 +10,12 @@ mod writer;
 pub use error::StoreError;
 pub(crate) use writer::wait_for_flush;
 
-use crate::entry::{LogEntry, LogId, Snapshot, Vote};
+use crate::command::{Leadership, NodeId};
+use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
+use crate::membership::Membership;
 use crate::state::State;
 use database::{Contents, FlushCallback, Write};
+use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -50,6 +53,41 @@ impl Store {
         let contents = database::load(&database, &path)?;
         let writer = Writer::start(database, path.clone())?;
         Ok(Self { inner: Arc::new(Inner { path, contents: Mutex::new(contents), writer }) })
+    }
+
+    /// Atomically replaces the log in `dir` with `state` at log index `index`. `voter` becomes the only member of the
+    /// Raft group. The store must not be open, and is created if it is missing.
+    pub fn replace(dir: &Path, state: State, index: u64, voter: NodeId) -> Result<(), StoreError> {
+        let path = dir.join(FILE);
+        let database = database::open(dir, &path)?;
+        let old = database::load(&database, &path)?;
+        let leadership = Leadership { term: old.vote.map_or(0, |vote| vote.leadership.term) + 1, node: voter };
+        let last = LogId { leadership, index };
+        let membership = Membership { leadership, index, voter_sets: vec![[voter].into()], learners: BTreeSet::new() };
+        let writes = [
+            Write::Truncate(0, Box::new(drop)),
+            Write::Purge(last, Box::new(drop)),
+            Write::Snapshot(Arc::new(Snapshot { last: Some(last), membership, state: state.into() }), Box::new(drop)),
+            Write::Vote(Vote { leadership, committed: false }, Box::new(drop)),
+            // An incarnation of 0 would indicate a lost log.
+            Write::Incarnation(old.incarnation.max(1), Box::new(drop)),
+        ];
+        database::commit(&database, &writes, &mut Some(Some(last)))
+            .map_err(|error| StoreError::WriteFailed { path, reason: error.to_string() })
+    }
+
+    /// Returns the index of the last entry and the state after it, for use while Raft is not running.
+    ///
+    /// This includes the entries that are not known to be committed, because the leader may have committed them.
+    pub fn latest_state(&self) -> (u64, State) {
+        let snapshot = self.snapshot().unwrap_or_default();
+        let mut state = State::clone(&snapshot.state);
+        for entry in self.entries(snapshot.last.map_or(0, |last| last.index + 1)..) {
+            if let EntryPayload::Command(command) = &entry.payload {
+                state.apply(entry.index, entry.leadership, command);
+            }
+        }
+        (self.log_bounds().1.into_iter().chain(snapshot.last).map(|last| last.index).max().unwrap_or(0), state)
     }
 
     /// Returns the last result of [`Self::next_incarnation`], or 0 before the first start.

@@ -82,6 +82,12 @@ pub(super) async fn send_command(
         let reason = "join tokens are not available over TCP. Run `hamesh token` on a node";
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
+    // These restart the daemon or reveal the hashes of join tokens.
+    let is_local = matches!(command, AdminCommand::Upgrade | AdminCommand::Recover { .. } | AdminCommand::ExportState);
+    if is_local && matches!(peer, Peer::Tcp { .. }) {
+        let reason = format!("this command is not available over TCP. Run `hamesh {command}` on the node");
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    }
     let _exemption = connection.exempt();
     // In a task of its own, the command is completed and recorded even if the client disconnects.
     match tokio::spawn(execute_and_record(api, peer, command)).await {
@@ -107,6 +113,9 @@ fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminE
         Ok(_) if matches!(command, AdminCommand::CreateToken { .. }) => {
             ("command_succeeded", Severity::Info, "created a join token".to_owned())
         }
+        Ok(_) if matches!(command, AdminCommand::ExportState) => {
+            ("command_succeeded", Severity::Info, "exported the state".to_owned())
+        }
         Ok(output) => ("command_succeeded", Severity::Info, output.clone()),
         Err(error) => ("command_failed", Severity::Warning, format!("failed: {error}")),
     };
@@ -121,7 +130,11 @@ fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminE
         AdminCommand::OverrideServer { service, .. } => {
             (service, Vec::from_iter(config.services.get(service).and_then(|service| service.vip.clone())))
         }
-        AdminCommand::CreateToken { .. } | AdminCommand::Reload => (local, Vec::new()),
+        AdminCommand::CreateToken { .. }
+        | AdminCommand::Reload
+        | AdminCommand::Upgrade
+        | AdminCommand::Recover { .. }
+        | AdminCommand::ExportState => (local, Vec::new()),
     };
     let message = format!("command `{command}` from {sender} on {local}: {outcome}");
     NewEvent::new(EventKind::Command, code, severity, subject, message).with_vips(vips)

@@ -24,6 +24,18 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
+/// The file that marks a complete identity.
+pub const RECORD_FILE: &str = "node.toml";
+/// The files of an identity, with their permission bits.
+pub const FILES: [(&str, u32); 6] = [
+    ("node.key", 0o600),
+    ("ca.key", 0o600),
+    ("node.pem", 0o644),
+    ("ca.pem", 0o644),
+    ("members.toml", 0o644),
+    (RECORD_FILE, 0o644),
+];
+
 /// The name, address and credentials of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
@@ -204,7 +216,12 @@ pub fn install(
     write_atomically(&data_dir.join("node.pem"), certificate_to_pem(certificate).as_bytes(), 0o644)?;
     let list = MembersFile { member: members.iter().map(|(id, peer)| MemberEntry::new(*id, peer)).collect() };
     write_toml(&data_dir.join("members.toml"), &list)?;
-    write_toml(&data_dir.join("node.toml"), &RecordFile::new(record))
+    write_record(data_dir, record)
+}
+
+/// Creates or replaces `node.toml`.
+pub fn write_record(data_dir: &Path, record: &NodeRecord) -> Result<(), IdentityError> {
+    write_toml(&data_dir.join(RECORD_FILE), &RecordFile::new(record))
 }
 
 /// Stores the CA's key on a new voter, after checking it against the CA certificate.
@@ -265,7 +282,7 @@ fn read_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
 }
 
 fn read_record(data_dir: &Path) -> Result<Option<NodeRecord>, IdentityError> {
-    let path = data_dir.join("node.toml");
+    let path = data_dir.join(RECORD_FILE);
     let Some(text) = if_exists(read(&path))? else { return Ok(None) };
     let file: RecordFile = toml::from_str(&text).map_err(corrupt(&path))?;
     file.parse().map(Some).map_err(corrupt(&path))

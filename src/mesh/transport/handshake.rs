@@ -77,6 +77,15 @@ pub enum HandshakeRefusal {
     Duplicate { node: String, original: SocketAddr, clone: SocketAddr },
 }
 
+impl HandshakeRefusal {
+    /// Whether the refused node must never run with its data directory again: it is outdated, a clone, or was excluded
+    /// by a forced recovery.
+    pub fn is_final(&self) -> bool {
+        matches!(self, Self::Stale { .. } | Self::Duplicate { .. })
+            || matches!(self, Self::Epoch { expected, found } if expected.supersedes(*found))
+    }
+}
+
 /// The identity in a peer's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerCertificate {
@@ -122,6 +131,11 @@ impl Admission {
     /// The name of a member.
     pub fn name(&self, node: NodeId) -> Option<&str> {
         self.members.get(&node).map(|member| member.name.as_str())
+    }
+
+    /// Whether `certificate` has the registered key of a member, which may be this node.
+    pub fn is_registered(&self, certificate: PeerCertificate) -> bool {
+        self.members.get(&certificate.node).is_some_and(|member| member.key == certificate.key)
     }
 
     /// Checks the peer and records its incarnation, so that older ones are refused from now on.

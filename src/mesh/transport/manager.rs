@@ -85,7 +85,7 @@ pub(super) struct ConnectionManager {
     pub runtime: tokio::runtime::Handle,
     state: Mutex<State>,
     pub connectivity: watch::Sender<BTreeMap<NodeId, PeerConnectivity>>,
-    /// Set when a member refuses this process as outdated or as a clone.
+    /// Set when a member refuses this process [for good](HandshakeRefusal::is_final).
     pub superseded: watch::Sender<Option<HandshakeRefusal>>,
     /// Notified when a member refuses this node as a non-member.
     pub refused_as_non_member: Notify,
@@ -332,9 +332,8 @@ impl ConnectionManager {
             handshake::initiate(&connection, &self.hello(), |hello| self.admit(certificate, address, hello)).await;
         match result {
             Ok(hello) => Ok((connection, hello)),
-            Err(HandshakeError::RefusedByPeer(
-                reason @ (HandshakeRefusal::Stale { .. } | HandshakeRefusal::Duplicate { .. }),
-            )) => {
+            // A removed node still has a valid certificate, and must not be able to disable this one.
+            Err(HandshakeError::RefusedByPeer(reason)) if reason.is_final() && self.has_registered_key(certificate) => {
                 self.superseded.send_replace(Some(reason.clone()));
                 Err(HandshakeError::RefusedByPeer(reason).into())
             }
@@ -348,6 +347,10 @@ impl ConnectionManager {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    fn has_registered_key(&self, certificate: PeerCertificate) -> bool {
+        self.state().admission.is_registered(certificate)
     }
 
     async fn accept(self: Arc<Self>) {

@@ -5,6 +5,7 @@ use super::fixture::{
     harmless_scenario, long_lease_config, scenario, scenario_with,
 };
 use crate::harness::TestCase;
+use crate::testbed::ensure_contains;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::WITNESS;
 use hamesh_lab::frame::FrameFilter;
@@ -28,6 +29,7 @@ pub fn cases() -> Vec<TestCase> {
         handover_scenario("stop_during_restart_hands_over", stop_during_restart).full(),
         scenario_with("restart_in_place_drops_no_request", long_lease_config(), |f| restart_in_place(f, 5)),
         scenario_with("hundred_restarts_drop_no_request", long_lease_config(), |f| restart_in_place(f, 100)).full(),
+        scenario_with("rolling_upgrade_drops_no_request", long_lease_config(), rolling_upgrade).full(),
         scenario_with("restart_after_kill_resumes_lease", long_lease_config(), restart_after_kill).full(),
         scenario("removed_address_is_restored", remove_address).full(),
         harmless_scenario("killed_leader_moves_no_vip", kill_leader),
@@ -129,6 +131,24 @@ fn restart_in_place(fixture: &mut Fixture, times: u32) -> Result<()> {
         for _ in 0..times {
             fixture.cluster.restart(LB1)?;
             fixture.cluster.wait_connected(LB1)?;
+        }
+        outlast_long_lease(fixture)
+    })
+}
+
+fn rolling_upgrade(fixture: &mut Fixture) -> Result<()> {
+    fixture.expect_undisturbed(|fixture| {
+        let before = fixture.cluster.incarnation(LB1)?;
+        fixture.write_config(LB1, "[vip.web]\n")?;
+        let error =
+            fixture.cluster.command(LB1, &["upgrade"]).err().context("an invalid configuration was accepted")?;
+        ensure_contains(&format!("{error:#}"), &["exit status: 1", "config check", "keeps running"])?;
+        ensure!(fixture.cluster.incarnation(LB1)? == before, "the daemon restarted");
+        fixture.write_config(LB1, &long_lease_config())?;
+        for node in NODES {
+            let before = fixture.cluster.incarnation(node)?;
+            fixture.cluster.command(node, &["upgrade"])?;
+            ensure!(fixture.cluster.incarnation(node)? > before, "the command returned before the restart");
         }
         outlast_long_lease(fixture)
     })

@@ -1,6 +1,7 @@
 //! Cluster membership through the command line: joins, removals, voters and certificates.
 
 mod clones;
+mod recovery;
 
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
@@ -64,6 +65,7 @@ pub fn cases() -> Vec<TestCase> {
         .full(),
     ];
     cases.extend(clones::cases());
+    cases.extend(recovery::cases());
     cases
 }
 

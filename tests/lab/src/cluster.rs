@@ -376,6 +376,12 @@ impl Cluster {
         state.is_some_and(|state| state != 'Z')
     }
 
+    /// A node's `hamesh.toml`.
+    #[must_use]
+    pub fn config_file(&self, node: usize) -> PathBuf {
+        self.nodes[node].config()
+    }
+
     /// A node's `cluster.toml`.
     #[must_use]
     pub fn cluster_file(&self, node: usize) -> PathBuf {

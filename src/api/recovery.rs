@@ -1,0 +1,72 @@
+//! Decides whether a forced recovery may proceed on this node, and exports the state for backups.
+
+use super::snapshot::Snapshot;
+use super::status_collector::StatusCollector;
+use crate::vrrp::router::{BackupState, State as RouterState};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hamesh_raft::codec;
+use hamesh_raft::command::Role;
+use hamesh_raft::state::State;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The other nodes may have failed a moment ago. This covers the connection timeouts and VRRP's default master down
+/// interval.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Why a forced recovery is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum Obstacle {
+    #[error("a witness cannot serve VIPs. Run the command on a director")]
+    Witness,
+    #[error("this node has not received the cluster's state. Run the command on another director")]
+    NoState,
+    #[error("this node reaches a majority of the voters. To remove a failed node, use `hamesh node remove`")]
+    HasQuorum,
+    #[error(
+        "another member seems to advertise vip.{0} on the LAN, so only the mesh may have failed. Repair the mesh. If \
+         all other nodes are off, add --force"
+    )]
+    StillAdvertised(String),
+}
+
+/// Waits briefly for any obstacle to end.
+pub(super) async fn check(collector: &StatusCollector, force: bool) -> Result<(), Obstacle> {
+    let deadline = Instant::now() + SETTLING_TIME;
+    loop {
+        match find_obstacle(&collector.snapshot().await, force) {
+            Some(Obstacle::HasQuorum | Obstacle::StillAdvertised(_)) if Instant::now() < deadline => {
+                sleep(POLL_INTERVAL).await;
+            }
+            obstacle => return obstacle.map_or(Ok(()), Err),
+        }
+    }
+}
+
+fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
+    if snapshot.config.node.role == Role::Witness {
+        return Some(Obstacle::Witness);
+    } else if !snapshot.state.members.contains_key(&snapshot.local) {
+        return Some(Obstacle::NoState);
+    } else if snapshot.reaches_quorum() {
+        return Some(Obstacle::HasQuorum);
+    }
+    // Only a member's advertisements keep a candidate in BACKUP. In guard mode, keepalived runs that timer instead.
+    let mut instances = snapshot.failover.director.instances.iter().filter(|_| !force && !snapshot.config.node.guard);
+    let (name, _) = instances.find(|(_, instance)| {
+        matches!(instance.vrrp.state, RouterState::Backup { substate: BackupState::Candidate, .. })
+    })?;
+    Some(Obstacle::StillAdvertised(name.clone()))
+}
+
+/// Encodes `state` and the index of the last entry that it includes.
+pub fn export_state(index: u64, state: &State) -> String {
+    STANDARD.encode(codec::encode(&(index, state)))
+}
+
+/// Decodes the result of [`export_state`].
+pub fn import_state(text: &str) -> anyhow::Result<(u64, State)> {
+    Ok(codec::decode(&STANDARD.decode(text)?, text.len())?)
+}

@@ -1,0 +1,172 @@
+//! `hamesh recover`, `backup` and `restore`, judged by the owners on the wire and the tokens that scripts receive.
+
+use super::{ca_key, ensure_fails, is_reachable, join_token, voters, wait_candidates};
+use crate::harness::{TestCase, hamesh, report_latency};
+use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::cluster::{Cluster, WITNESS};
+use hamesh_lab::frame::FrameFilter;
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::wait::{TIMEOUT, wait_for, wait_until};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+const REFUSED: &str = "exit status: 7";
+
+pub(super) fn cases() -> Vec<TestCase> {
+    vec![
+        TestCase::new("members::survivor_recovers_lost_majority", survivor_recovers_lost_majority).needs_root(),
+        TestCase::new("members::killed_recovery_is_completed", killed_recovery_is_completed).needs_root().full(),
+        TestCase::new("members::unsafe_recovery_is_refused", unsafe_recovery_is_refused).needs_root().full(),
+        TestCase::new("members::old_backup_keeps_tokens_increasing", old_backup_keeps_tokens_increasing)
+            .needs_root()
+            .full(),
+    ]
+}
+
+/// A cluster of four whose MASTER scripts append their tokens to one file.
+struct TokenBed {
+    bed: Testbed,
+    tokens: PathBuf,
+}
+
+impl TokenBed {
+    fn start(dir: &Path) -> Result<Self> {
+        let tokens = dir.join("tokens");
+        let script = format!("echo $HAMESH_TOKEN >>{}", tokens.display());
+        let notify = format!("[vip.web.notify]\nmaster = {{ command = [\"/bin/sh\", \"-c\", \"{script}\"] }}\n");
+        let bed = Testbed::form(network(dir)?, &(base_config(VrrpVariant::V3) + &notify))?;
+        wait_candidates(&bed, LB3, &["lb1", "lb2", "lb3"])?;
+        wait_until("lb3 to have the CA key", || ca_key(&bed.cluster, LB3).exists())?;
+        let test = Self { bed, tokens };
+        test.wait_serving(LB1)?;
+        Ok(test)
+    }
+
+    /// Waits until `node` serves, and its script has received its token. All tokens so far must have increased.
+    fn wait_serving(&self, node: usize) -> Result<()> {
+        let cluster = &self.bed.cluster;
+        self.bed.topology.wait_owner(cluster.name(node))?;
+        let tokens = wait_for("the MASTER script", || {
+            let tokens: Vec<u64> =
+                fs::read_to_string(&self.tokens)?.lines().map(str::parse).collect::<Result<_, _>>()?;
+            let status = cluster.status(node)?;
+            let vip = status.vip().filter(|vip| vip.holder.as_deref() == Some(cluster.name(node)));
+            let current = vip.and_then(|vip| vip.token).context("the node has no grant")?;
+            ensure!(tokens.last() == Some(&current), "the token is {current}, and the scripts received {tokens:?}");
+            Ok(tokens)
+        })?;
+        ensure!(tokens.is_sorted_by(|a, b| a < b), "the tokens do not increase: {tokens:?}");
+        Ok(())
+    }
+
+    fn kill(&mut self, nodes: &[usize]) -> Result<()> {
+        nodes.iter().try_for_each(|node| self.bed.cluster.kill(*node))
+    }
+}
+
+fn rejoin(cluster: &mut Cluster, node: usize, sponsor: usize) -> Result<()> {
+    fs::remove_dir_all(cluster.data_dir(node))?;
+    cluster.command(node, &["join", &join_token(cluster, sponsor, &[])?])?;
+    cluster.start(node, &[])
+}
+
+fn survivor_recovers_lost_majority(dir: &Path) -> Result<()> {
+    let mut test = TokenBed::start(dir)?;
+    test.kill(&[LB1, LB2, WITNESS])?;
+    let cluster = &test.bed.cluster;
+    cluster.wait(LB3, "the advice to recover", |status| status.warnings.concat().contains("`hamesh recover`"))?;
+    ensure_fails(cluster.command(LB3, &["recover"]), &[REFUSED, "--yes"])?;
+    let start = Instant::now();
+    ensure_contains(&cluster.command(LB3, &["recover", "--yes"])?, &["RISK", "lb1, lb2, witness", "web is on lb3"])?;
+    report_latency("hamesh recover", start.elapsed());
+    test.wait_serving(LB3)?;
+    ensure_contains(&cluster.command(LB3, &["events"])?, &["recovered the cluster"])?;
+
+    // The returning nodes would be a majority of the old voters.
+    let (cluster, returned) = (&mut test.bed.cluster, Instant::now());
+    [LB1, LB2, WITNESS].into_iter().try_for_each(|node| cluster.start(node, &[]))?;
+    for node in [LB1, LB2, WITNESS] {
+        let exit = cluster.process_mut(node)?.wait(TIMEOUT)?;
+        ensure!(exit.and_then(|exit| exit.code()) == Some(7), "{} ended with {exit:?}", cluster.name(node));
+    }
+    ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "epoch mismatch", "Erase", "`hamesh join`"])?;
+    test.bed.ensure_keeps_vip("lb3", returned)?;
+
+    let cluster = &mut test.bed.cluster;
+    [LB1, LB2].into_iter().try_for_each(|node| rejoin(cluster, node, LB3))?;
+    cluster.wait(LB3, "three voters", |status| voters(status).len() == 3)?;
+    test.wait_serving(LB1)?;
+    test.bed.ensure_never_two_owners()
+}
+
+fn killed_recovery_is_completed(dir: &Path) -> Result<()> {
+    let mut test = TokenBed::start(dir)?;
+    test.kill(&[LB1, LB2, WITNESS])?;
+    let cluster = &mut test.bed.cluster;
+    // The daemon begins by writing this file, and may be killed at any time afterwards.
+    let marker = cluster.data_dir(LB3).join("recover");
+    let command = test.bed.topology.directors[LB3].host.start(
+        "recover",
+        hamesh(),
+        &["recover".into(), "--yes".into(), "--config".into(), cluster.config_file(LB3).into()],
+        &[],
+    )?;
+    wait_until("the recovery to begin", || marker.exists())?;
+    cluster.kill(LB3)?;
+    drop(command);
+    cluster.start(LB3, &[])?;
+    cluster.wait(LB3, "the daemon", |_| true)?;
+    ensure_contains(&cluster.command(LB3, &["recover", "--yes"])?, &["already the only member", "web is on lb3"])?;
+    ensure!(!marker.exists(), "the next start would recover again");
+    test.wait_serving(LB3)?;
+    test.bed.ensure_never_two_owners()
+}
+
+fn unsafe_recovery_is_refused(dir: &Path) -> Result<()> {
+    let TokenBed { bed, .. } = TokenBed::start(dir)?;
+    let (cluster, topology, start) = (&bed.cluster, &bed.topology, Instant::now());
+    ensure_fails(cluster.command(WITNESS, &["recover", "--yes"]), &[REFUSED, "on a director"])?;
+    ensure_fails(cluster.command(LB3, &["recover", "--yes", "--force"]), &[REFUSED, "reaches a majority"])?;
+    let partition = topology.mesh.cut(&[topology.mesh_port(LB3)], &topology.mesh_ports_except(LB3), FrameFilter::Any);
+    cluster.wait(LB3, "the loss of the quorum", |status| !is_reachable(status, "lb1") && !status.cluster.quorum)?;
+    ensure_fails(cluster.command(LB3, &["recover", "--yes"]), &[REFUSED, "advertise vip.web"])?;
+    drop(partition);
+    cluster.wait_all_connected()?;
+    bed.ensure_keeps_vip("lb1", start)
+}
+
+fn old_backup_keeps_tokens_increasing(dir: &Path) -> Result<()> {
+    let mut test = TokenBed::start(dir)?;
+    let path = dir.join("backup");
+    let (cluster, file) = (&test.bed.cluster, path.to_str().context("the path is not UTF-8")?);
+    ensure_fails(cluster.command(WITNESS, &["backup", file]), &[REFUSED, "a director"])?;
+    cluster.command(LB2, &["backup", file])?;
+    ensure!(fs::metadata(file)?.permissions().mode() & 0o077 == 0, "other users can read the backup");
+    ensure_fails(cluster.command(LB2, &["restore", file, "--yes"]), &[REFUSED, "already belongs"])?;
+    cluster.command(LB1, &["vip", "move", "web", "--to", "lb3"])?;
+    test.wait_serving(LB3)?;
+    test.kill(&[LB1, LB2, LB3, WITNESS])?;
+    test.bed.cluster.command(LB3, &["backup", &format!("{file}-stopped")])?;
+
+    // In the second round, the backup predates a whole epoch.
+    for _ in 0..2 {
+        let cluster = &mut test.bed.cluster;
+        fs::remove_dir_all(cluster.data_dir(LB2))?;
+        ensure_fails(cluster.command(LB2, &["restore", &format!("{file}-stopped"), "--yes"]), &["director lb3"])?;
+        [cluster.config_file(LB2), cluster.cluster_file(LB2)].iter().try_for_each(fs::remove_file)?;
+        cluster.command(LB2, &["restore", file, "--yes"])?;
+        // This is the state after a crash just before the last step.
+        fs::remove_file(cluster.data_dir(LB2).join("node.toml"))?;
+        cluster.command(LB2, &["restore", file, "--yes"])?;
+        cluster.start(LB2, &[])?;
+        test.wait_serving(LB2)?;
+        ensure_fails(test.bed.cluster.command(LB3, &["run"]), &[REFUSED, "epoch mismatch"])?;
+        rejoin(&mut test.bed.cluster, LB1, LB2)?;
+        test.wait_serving(LB1)?;
+        [LB1, LB2].into_iter().try_for_each(|node| test.bed.cluster.stop(node))?;
+    }
+    test.bed.ensure_never_two_owners()
+}
