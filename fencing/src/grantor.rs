@@ -373,6 +373,7 @@ impl Grantor {
             }
             Command::Bootstrap { .. }
             | Command::Invite { .. }
+            | Command::RevokeInvitation { .. }
             | Command::Join { .. }
             | Command::Register { .. }
             | Command::OpenSession { .. }

@@ -141,6 +141,7 @@ impl Voter {
             Command::OpenSession { closed_gate: None, .. }
             | Command::Bootstrap { .. }
             | Command::Invite { .. }
+            | Command::RevokeInvitation { .. }
             | Command::Join { .. }
             | Command::Register { .. }
             | Command::DeclareCandidacy { .. }

@@ -132,7 +132,8 @@ impl GroupDefinition {
 pub type WallTime = Duration;
 
 /// The public identifier of an invitation. A join token contains it together with the secret.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[display("{_0:016x}")]
 pub struct InvitationId(pub u64);
 
 /// A node that is being added to the cluster.
@@ -172,6 +173,8 @@ pub enum Command {
         role: Role,
         expires_at: WallTime,
     },
+    /// Deletes an unused invitation. Succeeds if it does not exist.
+    RevokeInvitation { id: InvitationId },
     /// Consumes an invitation and assigns a node ID.
     Join {
         /// The proposer has already verified the secret of this invitation.

@@ -151,6 +151,7 @@ impl State {
             &Command::Invite { id, secret_hash, role, expires_at } => {
                 self.invite(id, Invitation { secret_hash, role, expires_at, used_by: None })
             }
+            Command::RevokeInvitation { id } => self.revoke_invitation(*id),
             Command::Join { invitation, member, at } => self.join(*invitation, member, *at),
             Command::Register { node, incarnation, rack, address } => {
                 self.register(*node, *incarnation, rack, *address)
@@ -261,6 +262,13 @@ impl State {
         self.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
+    /// Returns the invitations that are unused and have not expired at `now`.
+    pub fn open_invitations(&self, now: WallTime) -> impl Iterator<Item = (&InvitationId, &Invitation)> {
+        self.invitations
+            .iter()
+            .filter(move |(_, invitation)| invitation.used_by.is_none() && now < invitation.expires_at)
+    }
+
     /// Whether `node` is a former member.
     pub fn was_removed(&self, node: NodeId) -> bool {
         node.0 <= self.last_node && !self.members.contains_key(&node)
@@ -316,6 +324,14 @@ impl State {
         // An identical invitation is a retry after a lost response.
         let stored = self.invitations.entry(id).or_insert_with(|| invitation.clone());
         if *stored == invitation { Ok(Outcome::Done) } else { Err(CommandError::DuplicateInvitation) }
+    }
+
+    fn revoke_invitation(&mut self, id: InvitationId) -> Result {
+        if self.invitations.get(&id).is_some_and(|invitation| invitation.used_by.is_some()) {
+            return Err(CommandError::InvitationUsed);
+        }
+        self.invitations.remove(&id);
+        Ok(Outcome::Done)
     }
 
     fn join(&mut self, id: InvitationId, member: &NewMember, at: WallTime) -> Result {

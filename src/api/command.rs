@@ -19,6 +19,8 @@ pub enum AdminCommand {
         #[schema(value_type = DurationSchema)]
         ttl: Duration,
     },
+    /// Revokes an unused join token, by its ID in `GET /v1/tokens`. Not permitted over TCP.
+    RevokeToken { id: String },
     /// Reloads this node's configuration.
     Reload,
     /// Restarts this node's daemon in place, with the binary on disk. The response precedes the restart. Not permitted
@@ -62,6 +64,13 @@ pub enum AdminCommand {
     },
 }
 
+impl AdminCommand {
+    /// Whether the command changes who can be a member.
+    pub(super) fn manages_credentials(&self) -> bool {
+        matches!(self, Self::CreateToken { .. } | Self::RevokeToken { .. })
+    }
+}
+
 /// The JSON form of a `Duration`.
 #[derive(ToSchema)]
 #[schema(as = Lifetime)]
@@ -89,6 +98,7 @@ impl fmt::Display for AdminCommand {
             Self::CreateToken { role, ttl } => {
                 write!(f, "token --role {role} --ttl {}", humantime::format_duration(*ttl))
             }
+            Self::RevokeToken { id } => write!(f, "token revoke {id}"),
             Self::Reload => write!(f, "reload"),
             Self::Upgrade => write!(f, "upgrade"),
             Self::Recover { force } => write!(f, "recover{}", flag(force)),

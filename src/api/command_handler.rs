@@ -13,7 +13,7 @@ use crate::mesh::pki::authority::AuthorityError;
 use crate::mesh::wall_now;
 use crate::model::ipvs::MAX_WEIGHT;
 use axum::http::StatusCode;
-use hamesh_raft::command::{Command, GroupName, NodeId, RealServerOverride, Role};
+use hamesh_raft::command::{Command, GroupName, InvitationId, NodeId, RealServerOverride, Role};
 use hamesh_raft::state::State;
 use hamesh_raft::{ClusterView, Raft, RaftStatus};
 use std::error::Error;
@@ -48,6 +48,8 @@ pub enum AdminError {
     WeightOutOfRange(u32),
     #[error("cannot create a join token: {0}")]
     Token(#[from] AuthorityError),
+    #[error("cannot revoke join token {id}: {node} has joined with it. To exclude that node, use `hamesh node remove`")]
+    TokenUsed { id: InvitationId, node: String },
     #[error(transparent)]
     Proposal(#[from] ProposalError),
     #[error("reload rejected: {0}")]
@@ -75,7 +77,7 @@ impl AdminError {
             Self::TtlOutOfRange(_) | Self::WeightOutOfRange(_) | Self::ReloadRejected(_) | Self::RestartRejected(_) => {
                 StatusCode::UNPROCESSABLE_ENTITY
             }
-            Self::Proposal(ProposalError::Refused(_)) | Self::Unsafe { .. } | Self::Recovery(_) => StatusCode::CONFLICT,
+            Self::Proposal(ProposalError::Refused(_)) | Self::TokenUsed { .. } | Self::Unsafe { .. } | Self::Recovery(_) => StatusCode::CONFLICT,
             Self::Proposal(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Token(_) | Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
             Self::MoveTimedOut { .. } | Self::DrainTimedOut { .. } | Self::RemovalTimedOut(_) => {
@@ -100,6 +102,7 @@ impl CommandHandler {
     pub async fn execute(&self, command: AdminCommand) -> Result<String, AdminError> {
         match command {
             AdminCommand::CreateToken { role, ttl } => self.create_token(role, ttl).await,
+            AdminCommand::RevokeToken { id } => self.revoke_token(&id).await,
             AdminCommand::Reload => self.reload().await,
             AdminCommand::Upgrade => self.restart(false).await.map(|()| "restarting in place".to_owned()),
             AdminCommand::Recover { force } => {
@@ -134,7 +137,27 @@ impl CommandHandler {
         let token = self.admission.generate_token(role)?;
         let (id, secret_hash) = (token.invitation, token.secret_hash());
         self.propose(Command::Invite { id, secret_hash, role, expires_at: wall_now() + ttl }).await?;
+        // The joining node contacts this node first.
+        self.wait_until(|view, _| view.state.invitations.contains_key(&id)).await;
         Ok(token.encode())
+    }
+
+    async fn revoke_token(&self, text: &str) -> Result<String, AdminError> {
+        let state = self.state();
+        let Some((&id, invitation)) = state.invitations.iter().find(|(id, _)| id.to_string() == text) else {
+            return Err(NotFound::new("join token", text, state.open_invitations(wall_now()).map(|(id, _)| id)).into());
+        };
+        if let Some(node) = invitation.used_by {
+            return Err(AdminError::TokenUsed { id, node: state.node_name(node) });
+        }
+        self.revoke_invitation(id).await?;
+        Ok(format!("join token {id} was revoked"))
+    }
+
+    async fn revoke_invitation(&self, id: InvitationId) -> Result<(), ProposalError> {
+        self.propose(Command::RevokeInvitation { id }).await?;
+        self.wait_until(|view, _| !view.state.invitations.contains_key(&id)).await;
+        Ok(())
     }
 
     async fn reload(&self) -> Result<String, AdminError> {

@@ -104,7 +104,8 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
         Command::Bootstrap { name, first_member, .. } => {
             ("bootstrap", format!("{} created the cluster {name}", first_member.name))
         }
-        Command::Invite { role, .. } => ("invite", format!("a join token for a {role} was created")),
+        Command::Invite { id, role, .. } => ("invite", format!("join token {id} for a {role} was created")),
+        Command::RevokeInvitation { id } => ("revoke", format!("join token {id} was revoked")),
         Command::Join { member, .. } => {
             ("join", format!("{} joined as a {} at {}", member.name, member.role, member.address))
         }

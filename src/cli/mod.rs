@@ -19,6 +19,7 @@ mod service;
 mod setup;
 mod status;
 mod table;
+mod token;
 mod upgrade;
 mod vip;
 
@@ -39,8 +40,8 @@ use std::process::ExitCode;
 enum Command {
     /// Create a cluster with this node as its first member, and start the service.
     Init(setup::InitArgs),
-    /// Print a single-use token that lets one node join the cluster.
-    Token(setup::TokenArgs),
+    /// Print a single-use token that lets one node join the cluster, or list and revoke tokens.
+    Token(token::TokenArgs),
     /// Add this node to an existing cluster, and start the service.
     Join(setup::JoinArgs),
     /// Replace keepalived on this host while the VIPs stay up, or return to it.

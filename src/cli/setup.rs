@@ -1,12 +1,10 @@
-//! `hamesh init`, `hamesh token` and `hamesh join`: create a cluster and add nodes to it.
+//! `hamesh init` and `hamesh join`: create a cluster and add nodes to it.
 //!
 //! Without `--config`, `init` and `join` also write the configuration and start the service. Each step is skipped if
 //! its result exists, so running a command again completes it.
 
 use super::exit::Failure;
-use super::options::DaemonOptions;
 use super::provision::{self, TokenOption, check_membership};
-use crate::api::command::AdminCommand;
 use crate::config::{self, ClusterConfig, Config, Disk, NodeConfig};
 use crate::mesh::join::JoinToken;
 use crate::setup::files::{self, CLUSTER_FILE, NODE_FILE, NodeFile, VipSource};
@@ -15,12 +13,11 @@ use crate::setup::readiness::Faults;
 use crate::setup::systemd::{self, HAMESH};
 use crate::vrrp::neighbour::format_mac;
 use anyhow::{Context, bail, ensure};
-use clap::{Args, ValueEnum};
+use clap::Args;
 use hamesh_raft::command::Role;
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 #[derive(Args)]
 struct NodeOptions {
@@ -130,37 +127,6 @@ impl InitArgs {
         let node = NodeConfig { interface: Some(interface.to_owned()), ..config.node.clone() };
         ClusterConfig::from_toml(&text)?.resolve(&node)?;
         Ok(Some((path, text)))
-    }
-}
-
-#[derive(Args)]
-#[command(after_help = "Examples:
-  hamesh token
-  hamesh token --role witness --ttl 10m")]
-pub struct TokenArgs {
-    #[command(flatten)]
-    daemon: DaemonOptions,
-    /// The role of the joining node.
-    #[arg(long, default_value = "director")]
-    role: RoleArg,
-    /// How long the token is valid, such as 30m or 2h.
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = config::parse_duration)]
-    ttl: Duration,
-}
-
-#[derive(Clone, Copy, ValueEnum)]
-enum RoleArg {
-    Director,
-    Witness,
-}
-
-impl TokenArgs {
-    pub fn run(self) -> Result<(), Failure> {
-        let role = match self.role {
-            RoleArg::Director => Role::Director,
-            RoleArg::Witness => Role::Witness,
-        };
-        self.daemon.client()?.wait_for_startup().execute(&AdminCommand::CreateToken { role, ttl: self.ttl })
     }
 }
 

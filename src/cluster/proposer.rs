@@ -209,6 +209,7 @@ impl Proposer {
             }
             // Operators can run these on any node.
             Command::Invite { .. }
+            | Command::RevokeInvitation { .. }
             | Command::Join { .. }
             | Command::Pin { .. }
             | Command::Drain { .. }

@@ -115,13 +115,21 @@ pub async fn check_address_change(
 
 /// The members as of the last committed entry in `store`, or `at_join` if that entry predates the join of `node`.
 pub fn last_known_members(node: NodeId, store: &Store, at_join: &BTreeMap<NodeId, Peer>) -> BTreeMap<NodeId, Peer> {
-    use Command::{Bootstrap, Invite, Join, Register, Remove};
+    use Command::{Bootstrap, Invite, Join, Register, Remove, RevokeInvitation};
     let (snapshot, entries) = store.history();
     let mut state = State::clone(&snapshot);
     for entry in entries {
         // Skips the lease entries, which would delay a daemon that resumes its lease.
         if let EntryPayload::Command(command) = &entry.payload
-            && matches!(**command, Bootstrap { .. } | Invite { .. } | Join { .. } | Register { .. } | Remove { .. })
+            && matches!(
+                **command,
+                Bootstrap { .. }
+                    | Invite { .. }
+                    | RevokeInvitation { .. }
+                    | Join { .. }
+                    | Register { .. }
+                    | Remove { .. }
+            )
         {
             state.apply(entry.index, entry.leadership, command);
         }

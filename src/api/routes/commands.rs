@@ -77,9 +77,9 @@ pub(super) async fn send_command(
     _: Query<NoParameters>,
     Json(command): Json<AdminCommand>,
 ) -> Result<Json<CommandResponse>, ApiError> {
-    // A new member can obtain the CA key. Unlike the API token, that access could never be revoked.
-    if matches!((&command, peer), (AdminCommand::CreateToken { .. }, Peer::Tcp { .. })) {
-        let reason = "join tokens are not available over TCP. Run `hamesh token` on a node";
+    // The holder of an API token must not become a member, because replacing that token would not undo it.
+    if command.manages_credentials() && matches!(peer, Peer::Tcp { .. }) {
+        let reason = format!("this command is not available over TCP. Run `hamesh {command}` on a node");
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
     // These restart the daemon or reveal the hashes of join tokens.
@@ -131,6 +131,7 @@ fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminE
             (service, Vec::from_iter(config.services.get(service).and_then(|service| service.vip.clone())))
         }
         AdminCommand::CreateToken { .. }
+        | AdminCommand::RevokeToken { .. }
         | AdminCommand::Reload
         | AdminCommand::Upgrade
         | AdminCommand::Recover { .. }

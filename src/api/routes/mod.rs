@@ -8,10 +8,12 @@ mod events;
 mod probes;
 mod status;
 mod survey;
+mod tokens;
 mod traffic;
 
 pub(super) use context::Api;
 pub use events::EventList;
+pub use tokens::TokenList;
 
 use super::access::check_host;
 use super::dashboard;
@@ -49,6 +51,7 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(survey::get_survey))
         .routes(routes!(events::list_events))
         .routes(routes!(events::stream_events))
+        .routes(routes!(tokens::list_tokens))
         .routes(routes!(commands::get_access))
         .routes(routes!(commands::send_command))
         .routes(routes!(probes::check_liveness))

@@ -88,9 +88,11 @@ pub struct Admitted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum JoinRefusal {
-    #[error("the cluster does not recognise the token: create one with `hamesh token` on a member")]
+    #[error(
+        "the cluster does not recognise the token, which may have been revoked: create one with `hamesh token` on a director"
+    )]
     UnknownInvitation,
-    #[error("the token expired {} ago: create a new one with `hamesh token` on a member", format_seconds(*ago))]
+    #[error("the token expired {} ago: create a new one with `hamesh token` on a director", format_seconds(*ago))]
     Expired { ago: Duration },
     #[error("the token was already used by {by}: create one for each node with `hamesh token`")]
     Used { by: String },
