@@ -376,6 +376,7 @@ impl Grantor {
             | Command::RevokeInvitation { .. }
             | Command::Join { .. }
             | Command::Register { .. }
+            | Command::ReplaceKey { .. }
             | Command::OpenSession { .. }
             | Command::DeclareCandidacy { .. }
             | Command::WithdrawCandidacy { .. }

@@ -144,6 +144,7 @@ impl Voter {
             | Command::RevokeInvitation { .. }
             | Command::Join { .. }
             | Command::Register { .. }
+            | Command::ReplaceKey { .. }
             | Command::DeclareCandidacy { .. }
             | Command::WithdrawCandidacy { .. }
             | Command::Release { .. }

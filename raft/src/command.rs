@@ -192,6 +192,12 @@ pub enum Command {
         /// The current address of the mesh endpoint.
         address: SocketAddr,
     },
+    /// Replaces the registered key of a member. Its previous key is refused from then on.
+    ReplaceKey {
+        node: NodeId,
+        /// SHA-256 of the new public key (SubjectPublicKeyInfo, DER).
+        key: [u8; 32],
+    },
     /// Opens a session, under which a director holds its leases.
     OpenSession {
         node: NodeId,

@@ -156,6 +156,7 @@ impl State {
             Command::Register { node, incarnation, rack, address } => {
                 self.register(*node, *incarnation, rack, *address)
             }
+            Command::ReplaceKey { node, key } => self.replace_key(*node, *key),
             &Command::OpenSession { node, incarnation, attempt, ttl, promise, gate, closed_gate } => {
                 let session = Session { node, incarnation, attempt, ttl, promise, gate, fenced: None };
                 self.open_session(SessionId(index), session, closed_gate)
@@ -376,6 +377,11 @@ impl State {
         member.attempt = 0;
         rack.clone_into(&mut member.rack);
         member.address = address;
+        Ok(Outcome::Done)
+    }
+
+    fn replace_key(&mut self, node: NodeId, key: [u8; 32]) -> Result {
+        self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?.key = key;
         Ok(Outcome::Done)
     }
 

@@ -21,6 +21,10 @@ pub enum AdminCommand {
     },
     /// Revokes an unused join token, by its ID in `GET /v1/tokens`. Not permitted over TCP.
     RevokeToken { id: String },
+    /// Replaces this node's key and certificate. Not permitted over TCP.
+    RotateCertificate,
+    /// Replaces the CA and all certificates. Needs a director, and every node must be reachable. Not permitted over TCP.
+    RotateCa,
     /// Reloads this node's configuration.
     Reload,
     /// Restarts this node's daemon in place, with the binary on disk. The response precedes the restart. Not permitted
@@ -65,9 +69,20 @@ pub enum AdminCommand {
 }
 
 impl AdminCommand {
-    /// Whether the command changes who can be a member.
-    pub(super) fn manages_credentials(&self) -> bool {
-        matches!(self, Self::CreateToken { .. } | Self::RevokeToken { .. })
+    /// Whether the command needs the admin socket, because it manages credentials or restarts the daemon.
+    ///
+    /// The holder of an API token must not become a member: replacing that token would not undo it.
+    pub(super) fn is_local(&self) -> bool {
+        matches!(
+            self,
+            Self::CreateToken { .. }
+                | Self::RevokeToken { .. }
+                | Self::RotateCertificate
+                | Self::RotateCa
+                | Self::Upgrade
+                | Self::Recover { .. }
+                | Self::ExportState
+        )
     }
 }
 
@@ -99,6 +114,8 @@ impl fmt::Display for AdminCommand {
                 write!(f, "token --role {role} --ttl {}", humantime::format_duration(*ttl))
             }
             Self::RevokeToken { id } => write!(f, "token revoke {id}"),
+            Self::RotateCertificate => write!(f, "cert rotate"),
+            Self::RotateCa => write!(f, "ca rotate"),
             Self::Reload => write!(f, "reload"),
             Self::Upgrade => write!(f, "upgrade"),
             Self::Recover { force } => write!(f, "recover{}", flag(force)),

@@ -7,9 +7,10 @@ use super::recovery::{self, Obstacle};
 use super::status::Status;
 use super::status_collector::StatusCollector;
 use crate::cluster::admission::Admission;
+use crate::cluster::ca_rotation::{self, CaRotationError};
+use crate::cluster::certificate::{CertificateError, KeyRotationError};
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::config::Config;
-use crate::mesh::pki::authority::AuthorityError;
 use crate::mesh::wall_now;
 use crate::model::ipvs::MAX_WEIGHT;
 use axum::http::StatusCode;
@@ -19,7 +20,7 @@ use hamesh_raft::{ClusterView, Raft, RaftStatus};
 use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
@@ -47,7 +48,11 @@ pub enum AdminError {
     #[error("weight {0} is out of range; use 0 to {MAX_WEIGHT}")]
     WeightOutOfRange(u32),
     #[error("cannot create a join token: {0}")]
-    Token(#[from] AuthorityError),
+    Token(CertificateError),
+    #[error(transparent)]
+    KeyRotation(#[from] KeyRotationError),
+    #[error(transparent)]
+    CaRotation(#[from] CaRotationError),
     #[error("cannot revoke join token {id}: {node} has joined with it. To exclude that node, use `hamesh node remove`")]
     TokenUsed { id: InvitationId, node: String },
     #[error(transparent)]
@@ -77,9 +82,15 @@ impl AdminError {
             Self::TtlOutOfRange(_) | Self::WeightOutOfRange(_) | Self::ReloadRejected(_) | Self::RestartRejected(_) => {
                 StatusCode::UNPROCESSABLE_ENTITY
             }
-            Self::Proposal(ProposalError::Refused(_)) | Self::TokenUsed { .. } | Self::Unsafe { .. } | Self::Recovery(_) => StatusCode::CONFLICT,
-            Self::Proposal(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Token(_) | Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Proposal(ProposalError::Refused(_))
+            | Self::TokenUsed { .. }
+            | Self::Unsafe { .. }
+            | Self::Recovery(_)
+            | Self::Token(_)
+            | Self::KeyRotation(KeyRotationError::Certificate(_))
+            | Self::CaRotation(_) => StatusCode::CONFLICT,
+            Self::Proposal(_) | Self::KeyRotation(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Stopping => StatusCode::INTERNAL_SERVER_ERROR,
             Self::MoveTimedOut { .. } | Self::DrainTimedOut { .. } | Self::RemovalTimedOut(_) => {
                 StatusCode::GATEWAY_TIMEOUT
             }
@@ -103,6 +114,8 @@ impl CommandHandler {
         match command {
             AdminCommand::CreateToken { role, ttl } => self.create_token(role, ttl).await,
             AdminCommand::RevokeToken { id } => self.revoke_token(&id).await,
+            AdminCommand::RotateCertificate => self.rotate_certificate().await,
+            AdminCommand::RotateCa => self.rotate_ca().await,
             AdminCommand::Reload => self.reload().await,
             AdminCommand::Upgrade => self.restart(false).await.map(|()| "restarting in place".to_owned()),
             AdminCommand::Recover { force } => {
@@ -134,9 +147,10 @@ impl CommandHandler {
         if ttl.is_zero() || ttl > Duration::from_hours(MAX_TOKEN_TTL_HOURS) {
             return Err(AdminError::TtlOutOfRange(ttl));
         }
-        let token = self.admission.generate_token(role)?;
+        let expires_at = wall_now() + ttl;
+        let token = self.admission.generate_token(role, expires_at).map_err(AdminError::Token)?;
         let (id, secret_hash) = (token.invitation, token.secret_hash());
-        self.propose(Command::Invite { id, secret_hash, role, expires_at: wall_now() + ttl }).await?;
+        self.propose(Command::Invite { id, secret_hash, role, expires_at }).await?;
         // The joining node contacts this node first.
         self.wait_until(|view, _| view.state.invitations.contains_key(&id)).await;
         Ok(token.encode())
@@ -158,6 +172,26 @@ impl CommandHandler {
         self.propose(Command::RevokeInvitation { id }).await?;
         self.wait_until(|view, _| !view.state.invitations.contains_key(&id)).await;
         Ok(())
+    }
+
+    async fn rotate_certificate(&self) -> Result<String, AdminError> {
+        let expiry = self.admission.certificates.rotate_key(&self.proposer).await?;
+        let (name, expiry) =
+            (&self.admission.identity.record.name, humantime::format_rfc3339_seconds(UNIX_EPOCH + expiry));
+        Ok(format!("{name} has a new key, and a certificate that is valid until {expiry}"))
+    }
+
+    async fn rotate_ca(&self) -> Result<String, AdminError> {
+        ca_rotation::rotate(&self.admission.certificates).await?;
+        // The secrets of director tokens are derived from the old CA key, and any token may list a removed director.
+        let open = Vec::from_iter(self.state().open_invitations(wall_now()).map(|(id, _)| *id));
+        for id in &open {
+            self.revoke_invitation(*id).await?;
+        }
+        Ok(format!(
+            "all nodes have certificates from a new CA and refuse the old one; join tokens revoked: {}",
+            open.len()
+        ))
     }
 
     async fn reload(&self) -> Result<String, AdminError> {
@@ -236,6 +270,7 @@ impl CommandHandler {
                 self.ensure_safe(&name, check_removal).await?;
             }
         }
+        let is_director = self.state().members.get(&node).is_some_and(|member| member.role == Role::Director);
         let result = self.propose(Command::Remove { node }).await;
         // A retry is refused if the first attempt succeeded and its reply was lost.
         if self.state().members.contains_key(&node) {
@@ -244,7 +279,8 @@ impl CommandHandler {
         if !self.wait_until(|view, _| !view.effective.members().contains(&node)).await {
             return Err(AdminError::RemovalTimedOut(name));
         }
-        Ok(format!("{name} was removed; its name and address can be reused"))
+        let advice = if is_director { ". It still has the CA key: run `hamesh ca rotate` on a director" } else { "" };
+        Ok(format!("{name} was removed; its name and address can be reused{advice}"))
     }
 
     async fn override_server(

@@ -50,11 +50,14 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
 
 /// Adds the problems with the local node's certificate and membership.
 pub(super) fn check_identity(snapshot: &Snapshot, identity: &Identity, warnings: &mut WarningSet) {
-    let (now, expiry) = (wall_now(), expires_at(&identity.certificate.get()).unwrap_or_default());
+    let (now, expiry) = (wall_now(), expires_at(&identity.credentials().certificate).unwrap_or_default());
     if expiry < now {
         warnings.add(Warning::CertificateExpired(expiry));
     } else if expiry < now + CERTIFICATE_WARNING_PERIOD {
         warnings.add(Warning::CertificateExpiring(expiry));
+    }
+    if identity.credentials().is_rotating_ca() {
+        warnings.add(Warning::CaRotationIncomplete);
     }
     let member = snapshot.state.members.get(&snapshot.local);
     if let Some(member) = member.filter(|member| member.role != snapshot.config.node.role) {
@@ -167,7 +170,7 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
         let nodes_by_value = values.into_iter().map(|(value, nodes)| (value, snapshot.node_names(&nodes))).collect();
         warnings.add(Warning::ConfigDrift { setting, nodes_by_value });
     }
-    let ca_expiry = expires_at(&identity.ca).unwrap_or_default();
+    let ca_expiry = identity.credentials().ca_expiry();
     if ca_expiry < wall_now() + CA_WARNING_PERIOD {
         warnings.add(Warning::CaExpiring(ca_expiry));
     }

@@ -81,8 +81,8 @@ impl StatusCollector {
             bfd: self.bfd.borrow().clone(),
             warnings: problems.iter().map(Problem::to_string).collect(),
             metrics: LocalMetrics {
-                node_certificate_expiry: expires_at(&self.identity.certificate.get()).unwrap_or_default(),
-                ca_certificate_expiry: expires_at(&self.identity.ca).unwrap_or_default(),
+                node_certificate_expiry: expires_at(&self.identity.credentials().certificate).unwrap_or_default(),
+                ca_certificate_expiry: self.identity.credentials().ca_expiry(),
                 ipvs_repairs: self.lvs.status().repaired,
                 reload_rejected: *self.reload_rejected.borrow(),
                 check_durations: self.health.as_ref().map(HealthChecker::durations).unwrap_or_default(),

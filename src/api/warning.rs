@@ -26,7 +26,7 @@ pub enum Warning {
     TooFewVoters,
     #[error("{0} is drained")]
     Drained(String),
-    #[error("the CA certificate is valid until {} and cannot be renewed", format_time(.0))]
+    #[error("the CA certificate expires at {}", format_time(.0))]
     CaExpiring(WallTime),
     #[error("configuration files differ: {setting} is {}", format_drift(nodes_by_value))]
     ConfigDrift { setting: String, nodes_by_value: BTreeMap<String, Vec<String>> },
@@ -73,6 +73,8 @@ pub enum Warning {
     CertificateExpiring(WallTime),
     #[error("its certificate expired at {}", format_time(.0))]
     CertificateExpired(WallTime),
+    #[error("still trusts the old CA, because a CA rotation is incomplete")]
+    CaRotationIncomplete,
     #[error("node.role differs from the role that the node joined with ({0})")]
     RoleMismatch(Role),
     #[error("its identity and its Raft state belong to different cluster epochs")]
@@ -160,6 +162,7 @@ impl Warning {
             Self::NoAdverts(_) => ("no_adverts", Warning),
             Self::CloneRefused { .. } => ("clone_refused", Warning),
             Self::CertificateExpiring(_) | Self::CertificateExpired(_) => ("certificate_expiring", Warning),
+            Self::CaRotationIncomplete => ("ca_rotation_incomplete", Warning),
             Self::RoleMismatch(_) | Self::EpochMismatch => ("identity_mismatch", Warning),
             Self::LeaseExpired => (LEASE_EXPIRED, Critical),
             Self::Unfenced => ("unfenced", Critical),
@@ -194,7 +197,7 @@ impl Warning {
             Self::TooFewVoters => "Add a director or a witness with `hamesh token` and `hamesh join`",
             Self::Drained(node) => &format!("Run `hamesh node undrain {node}` to return it to service"),
             Self::Host(finding) => &finding.advice(),
-            Self::CaExpiring(_) => "Migrate to a new cluster",
+            Self::CaExpiring(_) | Self::CaRotationIncomplete => "Run `hamesh ca rotate` on a director",
             Self::NoHolder | Self::NoStandby => &format!("`hamesh explain {vip}` gives the reason for each node"),
             Self::NameMismatch { .. } => "Use the same name on all nodes",
             Self::ConfigDrift { .. } | Self::DefinitionMismatch { .. } => "Make the configurations equal and reload",

@@ -110,6 +110,7 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
             ("join", format!("{} joined as a {} at {}", member.name, member.role, member.address))
         }
         Command::Register { node, address, .. } => ("register", format!("{} started at {address}", node_name(node))),
+        Command::ReplaceKey { node, .. } => ("replace-key", format!("{} registered its key", node_name(node))),
         Command::OpenSession { node, ttl, .. } => {
             ("open-session", format!("{} uses a lease of {}", node_name(node), humantime::format_duration(*ttl)))
         }

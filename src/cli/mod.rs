@@ -15,6 +15,7 @@ mod options;
 mod output;
 mod provision;
 mod recovery;
+mod rotate;
 mod service;
 mod setup;
 mod status;
@@ -138,6 +139,14 @@ enum Command {
   hamesh node drain lb1    # before maintenance
   hamesh node undrain lb1  # afterwards")]
     Node(node::NodeCommand),
+    /// Rotate this node's key and certificate.
+    #[command(subcommand)]
+    #[command(after_help = "Examples:\n  hamesh cert rotate")]
+    Cert(rotate::CertCommand),
+    /// Rotate the cluster's certificate authority.
+    #[command(subcommand)]
+    #[command(after_help = "Examples:\n  hamesh ca rotate  # after removing a director")]
+    Ca(rotate::CaCommand),
     /// Print this node's Raft log. The daemon must be stopped.
     #[command(after_help = "Examples:
   hamesh log | grep granted
@@ -189,6 +198,8 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Service(command) => command.run()?,
         Command::Vip(command) => command.run()?,
         Command::Node(command) => command.run()?,
+        Command::Cert(command) => command.run()?,
+        Command::Ca(command) => command.run()?,
         Command::Log(args) => args.run()?,
         Command::Config(command) => command.run()?,
         Command::Generate(args) => args.run(Command::command())?,

@@ -68,9 +68,9 @@ pub fn check_membership(
         Err(IdentityError::NotAMember(_)) => return Ok(false),
         identity => identity?,
     };
-    let (record, pin) = (&identity.record, identity.pin()?);
+    let record = &identity.record;
     let membership = format!("a member of cluster {} as {} ({})", record.cluster_name, record.name, record.role);
-    let conflict = if token.is_some_and(|token| token.ca_key_hash != pin) {
+    let conflict = if token.is_some_and(|token| token.cluster != record.cluster) {
         "the token is for another cluster".to_owned()
     } else if let Some(token) = token.filter(|token| token.role != record.role) {
         format!("the token is for a {}", token.role)
@@ -100,10 +100,15 @@ fn reset_advice(node: &NodeConfig) -> anyhow::Result<String> {
 
 /// Creates the CA of a new cluster and this node's identity.
 pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failure> {
+    if node.role == Role::Witness {
+        let reason = "a witness cannot create a cluster, because it must not have the CA key. Run `hamesh init` on a \
+                      director, and join this node with a token from `hamesh token --role witness`";
+        return Err(Failure::new(ErrorCode::Refused, reason));
+    }
     let name = name.unwrap_or(DEFAULT_CLUSTER_NAME);
     // The identity comes last, because it marks the command as complete.
     data_dir::request_bootstrap(&node.data_dir)?;
-    Identity::bootstrap(&node.data_dir, &node.name, name, node.role, wall_now())?;
+    Identity::bootstrap(&node.data_dir, &node.name, name, wall_now())?;
     println!("created cluster {name}; this node is {}, its only voter", node.name);
     Ok(())
 }

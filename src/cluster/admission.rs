@@ -1,11 +1,11 @@
 //! Creates join tokens, and gives the join protocol access to the replicated state.
 
-use super::certificate::Certificates;
+use super::certificate::{CertificateError, Certificates};
 use super::proposer::Proposer;
 use super::rpc::RpcError;
 use crate::config::Config;
-use crate::mesh::join::{JoinToken, Leader, Registrar};
-use crate::mesh::pki::authority::{Authority, AuthorityError, KeyHash, sha256};
+use crate::mesh::join::{JoinToken, Registrar};
+use crate::mesh::pki::authority::{Authority, KeyHash, sha256};
 use crate::mesh::pki::identity::Identity;
 use crate::mesh::transport::{ConnectError, HandlerError, Mesh};
 use crate::mesh::wall_now;
@@ -17,9 +17,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_TOKEN_ADDRESSES: usize = 5;
+/// Each director adds about 50 characters to a token.
+const MAX_TOKEN_DIRECTORS: usize = 3;
 
 #[derive(Clone)]
 pub struct Admission {
@@ -33,31 +35,36 @@ pub struct Admission {
 
 impl Admission {
     /// The token becomes valid once its [`Command::Invite`] is committed.
-    pub fn generate_token(&self, role: Role) -> Result<JoinToken, AuthorityError> {
-        let (state, record) = (self.state(), &self.identity.record);
+    pub fn generate_token(&self, role: Role, expires_at: WallTime) -> Result<JoinToken, CertificateError> {
+        let record = &self.identity.record;
+        let is_director = record.role == Role::Director;
+        let (mut addresses, mut keys) = (Vec::new(), Vec::new());
         // This node is listed first, because it is known to be running.
-        let mut addresses = vec![self.config.borrow().node.listen];
-        addresses.extend(state.members.iter().filter(|(id, _)| **id != record.id).map(|(_, member)| member.address));
-        addresses.truncate(MAX_TOKEN_ADDRESSES);
+        if is_director {
+            addresses.push(self.config.borrow().node.listen);
+            keys.push(self.identity.credentials().key.hash());
+        }
+        for (node, member) in &self.state().members {
+            // With a key from the state, a witness could make the joining node send the secret to it.
+            if let Some((Role::Director, key)) = self.mesh.certified(*node)
+                && keys.len() < MAX_TOKEN_DIRECTORS
+            {
+                addresses.push(member.address);
+                keys.push(key);
+            }
+        }
+        let mut token = JoinToken::generate(role, record.cluster, addresses, keys)?;
+        if role == Role::Director {
+            token.secret = self.certificates.authority()?.director_secret(token.invitation, expires_at);
+        }
         // A witness must not vouch for a configuration, because the file can name scripts that run as root.
-        let is_director = state.members.get(&record.id).map_or(record.role, |member| member.role) == Role::Director;
         let text = self.cluster_toml();
-        let config_hash = (is_director && !text.is_empty()).then(|| sha256(text.as_bytes()));
-        Ok(JoinToken { config_hash, ..JoinToken::generate(role, addresses, self.identity.pin()?)? })
+        token.config_hash = (is_director && !text.is_empty()).then(|| sha256(text.as_bytes()));
+        if token.director_keys.is_empty() { Err(CertificateError::NoDirector) } else { Ok(token) }
     }
 }
 
 impl Registrar for Admission {
-    fn leader(&self) -> Leader {
-        let state = self.state();
-        let status = self.raft.status().borrow().clone();
-        if status.leading.is_some() {
-            return Leader::Local;
-        }
-        let leader = status.leader.filter(|id| *id != self.identity.record.id).and_then(|id| state.members.get(&id));
-        leader.map_or(Leader::Unknown, |member| Leader::Remote(member.address))
-    }
-
     fn state(&self) -> Arc<State> {
         self.raft.view().borrow().state.clone()
     }
@@ -78,12 +85,15 @@ impl Registrar for Admission {
     ) -> BoxFuture<'_, Result<NodeId, HandlerError>> {
         Box::pin(async move {
             let outcome = self.proposer.propose(Command::Join { invitation, member, at }, QUORUM_TIMEOUT).await?;
-            if let Outcome::Joined(node) = outcome { Ok(node) } else { Err(RpcError::UnexpectedMessage.into()) }
+            let Outcome::Joined(node) = outcome else { return Err(RpcError::UnexpectedMessage.into()) };
+            let mut view = self.raft.view();
+            timeout(QUORUM_TIMEOUT, view.wait_for(|view| view.state.members.contains_key(&node))).await??;
+            Ok(node)
         })
     }
 
-    fn authority(&self) -> Option<Arc<Authority>> {
-        self.certificates.authority().ok()
+    fn authority(&self) -> Result<Arc<Authority>, HandlerError> {
+        Ok(self.certificates.authority()?)
     }
 
     fn cluster_toml(&self) -> String {

@@ -1,74 +1,117 @@
-//! Renews this node's certificate, and replicates the CA key to the voters.
+//! Renews this node's certificate, rotates its key, and issues certificates to other members.
 //!
-//! Renewal starts when a third of the lifetime remains, and keeps the node's key. A node with the CA key signs its own
-//! certificate; other nodes send a request to a voter. A certificate proves only an identity: the replicated state
-//! decides whether that identity is a member.
+//! Renewal starts when a third of the lifetime remains, and keeps the node's key. A director signs its own certificate,
+//! and a witness sends a request to a director. A certificate proves only an identity and a role: the replicated state
+//! decides whether that identity is a member, and with which key.
 
+use super::proposer::{ProposalError, Proposer};
 use super::rpc::{Reply, Request, RpcClient, RpcError};
-use crate::mesh::pki::authority::{Authority, AuthorityError, LIFETIME, expires_at, request_key_hash};
-use crate::mesh::pki::identity::{Identity, IdentityError, install_authority};
+use crate::mesh::pki::authority::{Authority, AuthorityError, LIFETIME, PrivateKey, expires_at};
+use crate::mesh::pki::ca_rotation::RotationError;
+use crate::mesh::pki::credentials::Credentials;
+use crate::mesh::pki::identity::{Identity, IdentityError};
 use crate::mesh::wall_now;
 use hamesh_raft::Raft;
-use hamesh_raft::command::NodeId;
+use hamesh_raft::command::{Command, NodeId, Role, WallTime};
+use hamesh_raft::state::State;
 use rustls_pki_types::CertificateDer;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::sleep;
 
 /// The renewal time is recomputed this often, because the wall clock can be stepped.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(2);
-const CA_KEY_TIMEOUT: Duration = Duration::from_millis(500);
-const CA_KEY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    #[error("the node does not have the CA key")]
-    NoCaKey,
-    #[error("no voter is known")]
-    NoVoter,
-    #[error("the key in the signing request is not registered for {0}")]
-    UnregisteredKey(String),
-    #[error("the certificate from {0} expires no later than the current one; check that node's clock")]
-    NotExtended(String),
+    #[error("{0} is a witness and has no CA key. Run the command on a director")]
+    Witness(String),
+    #[error("{0} has lost its CA key. Run `hamesh ca rotate` on a director")]
+    NoCaKey(String),
+    #[error("no director is reachable")]
+    NoDirector,
+    #[error("{0} is not connected")]
+    NotConnected(String),
+    #[error("a CA rotation is incomplete. Run `hamesh ca rotate` on a director")]
+    RotatingCa,
+    #[error("{0} is a member, but is not part of the rotation")]
+    MemberOmitted(String),
+    #[error("the new certificate expires no later than the current one; check the clocks of the directors")]
+    NotExtended,
+    #[error(transparent)]
+    Rotation(#[from] RotationError),
     #[error(transparent)]
     Authority(#[from] AuthorityError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
     Rpc(#[from] RpcError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum KeyRotationError {
+    #[error("cannot rotate the key: {0}. Nothing was changed")]
+    NoQuorum(ProposalError),
+    #[error("cannot rotate the key: {0}")]
+    Certificate(#[from] CertificateError),
+    #[error("this node uses a new key, but the old one may still be accepted: {0}. Run the command again")]
+    NotRegistered(ProposalError),
 }
 
 #[derive(Clone)]
 pub struct Certificates {
-    identity: Arc<Identity>,
+    pub(super) identity: Arc<Identity>,
+    pub(super) rpc: RpcClient,
     data_dir: PathBuf,
     raft: Raft,
-    rpc: RpcClient,
-    /// Set if the CA key was received after the identity had been loaded.
-    fetched_authority: Arc<OnceLock<Arc<Authority>>>,
+    /// Held during a key rotation, so that keys are registered in the order of their creation.
+    rotating_key: Arc<Mutex<()>>,
 }
 
 impl Certificates {
     pub fn new(identity: Arc<Identity>, data_dir: PathBuf, raft: Raft, rpc: RpcClient) -> Self {
-        Self { identity, data_dir, raft, rpc, fetched_authority: Arc::default() }
+        Self { identity, data_dir, raft, rpc, rotating_key: Arc::default() }
     }
 
+    /// Returns the CA with its key. Fails during a CA rotation, which could miss the certificates that it issues.
     pub fn authority(&self) -> Result<Arc<Authority>, CertificateError> {
-        self.identity.authority.as_ref().or(self.fetched_authority.get()).cloned().ok_or(CertificateError::NoCaKey)
+        self.ensure_director()?;
+        let credentials = self.identity.credentials();
+        if credentials.is_rotating_ca() {
+            return Err(CertificateError::RotatingCa);
+        }
+        credentials.authority.clone().ok_or_else(|| CertificateError::NoCaKey(self.identity.record.name.clone()))
     }
 
-    /// Issues a certificate if `request` contains the registered key of `node`.
-    pub fn sign(&self, node: NodeId, request: &[u8]) -> Result<CertificateDer<'static>, CertificateError> {
-        let authority = self.authority()?;
-        let registered_key = self.raft.view().borrow().state.members.get(&node).map(|member| member.key);
-        if registered_key != Some(request_key_hash(request)?) {
-            return Err(CertificateError::UnregisteredKey(self.node_name(node)));
+    pub(super) fn ensure_director(&self) -> Result<(), CertificateError> {
+        match self.identity.record.role {
+            Role::Director => Ok(()),
+            Role::Witness => Err(CertificateError::Witness(self.identity.record.name.clone())),
         }
-        tracing::info!(node = %self.node_name(node), "issuing certificate");
-        Ok(authority.sign(request, node, wall_now())?)
+    }
+
+    /// Returns the role in the current certificate of `node`. The role in the replicated state could be forged.
+    pub(super) fn certified_role(&self, node: NodeId) -> Result<Role, CertificateError> {
+        if node == self.identity.record.id {
+            return Ok(self.identity.record.role);
+        }
+        let role = self.rpc.mesh.certified(node).map(|(role, _)| role);
+        role.ok_or_else(|| CertificateError::NotConnected(self.state().node_name(node)))
+    }
+
+    /// Issues a certificate for the key in `request`, which must come from `node`.
+    pub fn sign(&self, node: NodeId, request: &[u8]) -> Result<CertificateDer<'static>, CertificateError> {
+        let certificate = self.authority()?.sign(request, node, self.certified_role(node)?, wall_now())?;
+        tracing::info!(node = %self.state().node_name(node), "certificate issued");
+        Ok(certificate)
     }
 
     pub async fn renew_when_due(self) {
@@ -83,82 +126,86 @@ impl Certificates {
     }
 
     async fn renew(&self) -> Result<(), CertificateError> {
-        if let Ok(authority) = self.authority() {
-            return renew_locally(&self.identity, &authority, &self.data_dir);
+        let current = self.identity.credentials();
+        let certificate = self.obtain_certificate(&current.key).await?;
+        if expires_at(&certificate)? <= expires_at(&current.certificate)? {
+            return Err(CertificateError::NotExtended);
         }
-        let mut last_error = CertificateError::NoVoter;
-        let voters = self.raft.view().borrow().membership.voters();
-        for voter in voters {
-            match self.renew_through(voter).await {
-                Ok(()) => return Ok(()),
-                Err(error) => last_error = error,
+        self.update(move |credentials| Ok(credentials.renew(certificate)?)).await?;
+        tracing::info!("node certificate renewed");
+        Ok(())
+    }
+
+    /// Replaces this node's key and certificate, and returns the expiry time of the new certificate.
+    ///
+    /// The peers accept the new key before it is registered, because the old key endorses it. An interruption at any
+    /// point therefore leaves the node connected.
+    pub async fn rotate_key(&self, proposer: &Proposer) -> Result<WallTime, KeyRotationError> {
+        let _rotating = self.rotating_key.lock().await;
+        let register = || {
+            let (node, key) = (self.identity.record.id, self.identity.credentials().key.hash());
+            proposer.propose(Command::ReplaceKey { node, key }, QUORUM_TIMEOUT)
+        };
+        // Completes an interrupted rotation. Repeated failures would otherwise discard the registered key's endorsement.
+        register().await.map_err(KeyRotationError::NoQuorum)?;
+        let expiry = self.switch_to_new_key().await?;
+        register().await.map_err(KeyRotationError::NotRegistered)?;
+        Ok(expiry)
+    }
+
+    async fn switch_to_new_key(&self) -> Result<WallTime, CertificateError> {
+        let key = Arc::new(PrivateKey::generate()?);
+        let certificate = self.obtain_certificate(&key).await?;
+        let expiry = expires_at(&certificate)?;
+        self.update(move |credentials| Ok(credentials.replace_key(key, certificate)?)).await?;
+        Ok(expiry)
+    }
+
+    async fn obtain_certificate(&self, key: &PrivateKey) -> Result<CertificateDer<'static>, CertificateError> {
+        let request = key.signing_request()?;
+        if self.identity.credentials().authority.is_some() {
+            return self.sign(self.identity.record.id, &request);
+        }
+        let (request, state) = (Request::Certificate(request), self.state());
+        let mut last_error = CertificateError::NoDirector;
+        for &director in state.members.keys().filter(|node| self.rpc.mesh.is_director(**node)) {
+            match self.rpc.request(director, &request, SIGNING_TIMEOUT).await {
+                Ok(Reply::Certificate(certificate)) => return Ok(certificate.into()),
+                Ok(_) => last_error = RpcError::UnexpectedMessage.into(),
+                Err(error) => last_error = error.into(),
             }
         }
         Err(last_error)
     }
 
-    async fn renew_through(&self, voter: NodeId) -> Result<(), CertificateError> {
-        let request = Request::Certificate(self.identity.key.signing_request()?);
-        let Reply::Certificate(certificate) = self.rpc.request(voter, &request, SIGNING_TIMEOUT).await? else {
-            return Err(RpcError::UnexpectedMessage.into());
-        };
-        if expires_at(&certificate)? <= expires_at(&self.identity.certificate.get())? {
-            return Err(CertificateError::NotExtended(self.node_name(voter)));
-        }
-        self.identity.renew(&self.data_dir, certificate.into())?;
-        tracing::info!(signer = %self.node_name(voter), "node certificate renewed");
-        Ok(())
+    /// Runs [`Identity::update`] on another thread, so that a slow disk cannot delay Raft.
+    pub(super) async fn update(
+        &self,
+        change: impl FnOnce(&mut Credentials) -> Result<(), CertificateError> + Send + 'static,
+    ) -> Result<(), CertificateError> {
+        let (identity, data_dir) = (self.identity.clone(), self.data_dir.clone());
+        spawn_blocking(move || identity.update(&data_dir, change)).await?
     }
 
-    /// Copies the CA key once this node is a voter, so that nodes can still join after the first member is lost.
-    pub async fn fetch_ca_key_when_voter(self) {
-        let (local, mut view) = (self.identity.record.id, self.raft.view());
-        while self.authority().is_err() && view.wait_for(|view| view.membership.is_voter(local)).await.is_ok() {
-            let state = view.borrow().state.clone();
-            // Learners are included, because a former voter may have the only copy.
-            for &source in state.members.keys().filter(|node| **node != local) {
-                let Some(pem) = self.request_ca_key(source).await else { continue };
-                match install_authority(&self.data_dir, &self.identity, &pem) {
-                    Ok(authority) => {
-                        self.fetched_authority.get_or_init(|| Arc::new(authority));
-                        tracing::info!(source = %state.node_name(source), "CA key installed");
-                        return;
-                    }
-                    Err(error) => tracing::error!(%error, "cannot install the CA key"),
-                }
-            }
-            sleep(CA_KEY_RETRY_INTERVAL).await;
-        }
-    }
-
-    fn node_name(&self, node: NodeId) -> String {
-        self.raft.view().borrow().state.node_name(node)
-    }
-
-    /// Returns the key in PEM format, if `node` is reachable and has it.
-    pub(super) async fn request_ca_key(&self, node: NodeId) -> Option<String> {
-        let reply = self.rpc.request(node, &Request::CaKey, CA_KEY_TIMEOUT).await;
-        if let Ok(Reply::CaKey(pem)) = reply { Some(pem) } else { None }
+    pub(super) fn state(&self) -> Arc<State> {
+        self.raft.view().borrow().state.clone()
     }
 }
 
-/// Lets a node with the CA key reconnect even if its certificate expired while it was stopped.
+/// Lets a director reconnect even if its certificate expired while it was stopped.
 pub fn renew_at_start(identity: &Identity, data_dir: &Path) {
-    if let Some(authority) = &identity.authority
-        && time_until_renewal(identity).is_zero()
-        && let Err(error) = renew_locally(identity, authority, data_dir)
-    {
-        tracing::error!(%error, "cannot renew the node certificate");
+    let (record, credentials) = (&identity.record, identity.credentials());
+    let Some(authority) = credentials.authority.as_ref().filter(|_| time_until_renewal(identity).is_zero()) else {
+        return;
+    };
+    let certificate = authority.sign_own(&credentials.key, record.id, record.role, wall_now());
+    match certificate.map_err(IdentityError::from).and_then(|certificate| identity.renew(data_dir, certificate)) {
+        Ok(()) => tracing::info!("node certificate renewed"),
+        Err(error) => tracing::error!(%error, "cannot renew the node certificate"),
     }
-}
-
-fn renew_locally(identity: &Identity, authority: &Authority, data_dir: &Path) -> Result<(), CertificateError> {
-    identity.renew(data_dir, authority.sign_own(&identity.key, identity.record.id, wall_now())?)?;
-    tracing::info!(signer = %identity.record.name, "node certificate renewed");
-    Ok(())
 }
 
 fn time_until_renewal(identity: &Identity) -> Duration {
-    let expiry = expires_at(&identity.certificate.get()).unwrap_or(Duration::MAX);
+    let expiry = expires_at(&identity.credentials().certificate).unwrap_or(Duration::MAX);
     expiry.saturating_sub(wall_now() + LIFETIME / 3)
 }

@@ -1,6 +1,7 @@
 //! This node's participation in the cluster: Raft proposals, requests between members, membership and certificates.
 
 pub(crate) mod admission;
+pub(crate) mod ca_rotation;
 pub(crate) mod certificate;
 pub(crate) mod facts;
 pub(crate) mod log_observer;

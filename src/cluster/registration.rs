@@ -34,7 +34,7 @@ pub async fn bootstrap(raft: &Raft, identity: &Identity, config: &NodeConfig) ->
             role: record.role,
             rack: config.rack.clone(),
             address: config.listen,
-            key: identity.key.hash(),
+            key: identity.credentials().key.hash(),
         },
     };
     while raft.view().borrow().state.cluster.is_none() {
@@ -115,7 +115,7 @@ pub async fn check_address_change(
 
 /// The members as of the last committed entry in `store`, or `at_join` if that entry predates the join of `node`.
 pub fn last_known_members(node: NodeId, store: &Store, at_join: &BTreeMap<NodeId, Peer>) -> BTreeMap<NodeId, Peer> {
-    use Command::{Bootstrap, Invite, Join, Register, Remove, RevokeInvitation};
+    use Command::{Bootstrap, Invite, Join, Register, Remove, ReplaceKey, RevokeInvitation};
     let (snapshot, entries) = store.history();
     let mut state = State::clone(&snapshot);
     for entry in entries {
@@ -128,6 +128,7 @@ pub fn last_known_members(node: NodeId, store: &Store, at_join: &BTreeMap<NodeId
                     | RevokeInvitation { .. }
                     | Join { .. }
                     | Register { .. }
+                    | ReplaceKey { .. }
                     | Remove { .. }
             )
         {

@@ -1,6 +1,7 @@
 //! Requests between members, and the client that sends them over the mesh.
 
 use super::report::NodeReport;
+use crate::mesh::pki::ca_rotation::RotationStep;
 use crate::mesh::pki::identity::Peer;
 use crate::mesh::transport::{CallError, Mesh, MessageKind};
 use crate::model::ipvs::ServiceCounters;
@@ -8,7 +9,7 @@ use futures_util::future::BoxFuture;
 use hamesh_raft::command::{Command, NodeId, Outcome};
 use hamesh_raft::{RaftTransport, Unreachable, codec};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,10 +20,10 @@ pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
 pub enum Request {
     /// Proposes a command. A recipient that is not the leader forwards it.
     Propose(Command),
-    /// Requests the CA's private key. Only voters receive it.
-    CaKey,
+    /// A step of a CA rotation. It is accepted only from a director.
+    RotateCa(CaRotationRequest),
     Members,
-    /// A certificate signing request (PKCS #10, DER) for the sender's registered key.
+    /// A certificate signing request (PKCS #10, DER) for the sender. Only a director can answer it.
     Certificate(Vec<u8>),
     /// A proposal that a voter forwards for a member that cannot reach the leader.
     Forwarded {
@@ -45,8 +46,8 @@ pub enum Reply {
     },
     /// Names the leader, if it is known.
     NotLeader(Option<NodeId>),
-    /// In PEM format.
-    CaKey(String),
+    /// A step of a CA rotation is stored. Contains a signing request (PKCS #10, DER) for the member's key.
+    CaRotated(Vec<u8>),
     /// A permanent error.
     Refused(String),
     /// An error that a retry may resolve.
@@ -58,6 +59,15 @@ pub enum Reply {
     /// `None` if the service is not programmed on the node.
     Counters(Option<ServiceCounters>),
     Report(NodeReport),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CaRotationRequest {
+    /// The certificate of the new CA, in DER format.
+    pub ca: Vec<u8>,
+    /// The members that take part. A recipient that knows another member refuses the step.
+    pub members: BTreeSet<NodeId>,
+    pub step: RotationStep,
 }
 
 /// The members as of a log index.

@@ -1,6 +1,7 @@
 //! Dispatches the messages that arrive over the mesh.
 
 use super::admission::Admission;
+use super::ca_rotation;
 use super::certificate::Certificates;
 use super::proposer::Proposer;
 use super::report::Reporter;
@@ -99,12 +100,17 @@ impl RpcHandlers {
         let view = self.raft.view().borrow().clone();
         Ok(match request {
             // Any voter can become the leader, so it is already trusted to act for other members.
-            Request::Forwarded { .. } | Request::CaKey if !view.membership.is_voter(from) => {
+            Request::Forwarded { .. } if !view.membership.is_voter(from) => {
                 Reply::Failed(format!("{} is not a voter", view.state.node_name(from)))
             }
             Request::Propose(command) => self.proposer.propose_or_forward(from, command).await?,
             Request::Forwarded { origin, command } => self.proposer.propose_as_leader(origin, command).await?,
-            Request::CaKey => Reply::CaKey(self.certificates.authority()?.key_pem()),
+            Request::RotateCa(_) if !self.rpc.mesh.is_director(from) => {
+                Reply::Failed(format!("{} is not a director", view.state.node_name(from)))
+            }
+            Request::RotateCa(request) => {
+                Reply::CaRotated(ca_rotation::handle_step(&self.certificates, request).await?)
+            }
             Request::Members => Reply::Members(MemberList { applied: view.applied, members: peers(&view.state) }),
             Request::Certificate(request) => Reply::Certificate(self.certificates.sign(from, &request)?.to_vec()),
             Request::Report => Reply::Report(self.reporter.get().ok_or(RpcError::Starting)?().await),

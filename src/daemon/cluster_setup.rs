@@ -36,7 +36,6 @@ pub struct Cluster {
     pub raft: Raft,
     pub gossip: Gossip,
     pub proposer: Proposer,
-    pub certificates: Certificates,
     pub admission: Admission,
     pub reporter: Arc<OnceLock<Reporter>>,
     pub rpc: RpcClient,
@@ -113,23 +112,8 @@ impl Cluster {
 
         tokio::spawn(peer_list::maintain(node, raft.clone(), rpc.clone(), gossip.clone(), members_at_join));
         tokio::spawn(peer_list::reset_backoff_on_reconnect(mesh.clone(), raft.clone()));
-        tokio::spawn(certificates.clone().renew_when_due());
-        tokio::spawn(certificates.clone().fetch_ca_key_when_voter());
-        Ok(Self {
-            node,
-            incarnation,
-            identity,
-            mesh,
-            raft,
-            gossip,
-            proposer,
-            certificates,
-            admission,
-            reporter,
-            rpc,
-            voter,
-            grantor,
-        })
+        tokio::spawn(certificates.renew_when_due());
+        Ok(Self { node, incarnation, identity, mesh, raft, gossip, proposer, admission, reporter, rpc, voter, grantor })
     }
 
     /// Returns the handles for the history thread. `requests` belongs to the sender that was passed to [`Self::start`].

@@ -313,7 +313,7 @@ impl Daemon {
             static_network.remove().await;
         }
         self.membership_task.abort();
-        self.membership.hand_over_vote(handover, &self.cluster.certificates).await;
+        self.membership.hand_over_vote(handover).await;
         self.leave_cluster_if_requested().await;
         self.leave_mesh().await;
         self.cluster.raft.stop().await;

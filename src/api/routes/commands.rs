@@ -77,14 +77,7 @@ pub(super) async fn send_command(
     _: Query<NoParameters>,
     Json(command): Json<AdminCommand>,
 ) -> Result<Json<CommandResponse>, ApiError> {
-    // The holder of an API token must not become a member, because replacing that token would not undo it.
-    if command.manages_credentials() && matches!(peer, Peer::Tcp { .. }) {
-        let reason = format!("this command is not available over TCP. Run `hamesh {command}` on a node");
-        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
-    }
-    // These restart the daemon or reveal the hashes of join tokens.
-    let is_local = matches!(command, AdminCommand::Upgrade | AdminCommand::Recover { .. } | AdminCommand::ExportState);
-    if is_local && matches!(peer, Peer::Tcp { .. }) {
+    if command.is_local() && matches!(peer, Peer::Tcp { .. }) {
         let reason = format!("this command is not available over TCP. Run `hamesh {command}` on the node");
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
@@ -132,6 +125,8 @@ fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminE
         }
         AdminCommand::CreateToken { .. }
         | AdminCommand::RevokeToken { .. }
+        | AdminCommand::RotateCertificate
+        | AdminCommand::RotateCa
         | AdminCommand::Reload
         | AdminCommand::Upgrade
         | AdminCommand::Recover { .. }

@@ -1,7 +1,6 @@
 //! Runs the membership planner against Raft.
 
 use super::planner::{Action, ClusterSnapshot, HandoverStep, Planner, REACHABLE_WINDOW, VoteHandover};
-use crate::cluster::certificate::Certificates;
 use crate::mesh::transport::{Mesh, PeerConnectivity};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::NodeId;
@@ -56,12 +55,11 @@ impl MembershipManager {
     }
 
     /// Runs `handover` to its end, and logs an error if the other members are left without a quorum.
-    pub async fn hand_over_vote(&mut self, mut handover: VoteHandover, certificates: &Certificates) {
+    pub async fn hand_over_vote(&mut self, mut handover: VoteHandover) {
         loop {
             let cluster = self.snapshot();
             match handover.next_step(LeaseInstant::now(), &cluster) {
                 HandoverStep::Execute(action) => self.execute(&action, &cluster).await,
-                HandoverStep::AwaitCaKey(successor) => self.wait_for_ca_key(successor, certificates).await,
                 HandoverStep::Wait(deadline) => self.wait_for_change(Some(deadline)).await,
                 HandoverStep::Done => break,
             }
@@ -82,20 +80,6 @@ impl MembershipManager {
         let cluster = self.snapshot();
         if let Some(action) = cluster.resignation() {
             self.execute(&action, &cluster).await;
-        }
-    }
-
-    async fn wait_for_ca_key(&mut self, successor: NodeId, certificates: &Certificates) {
-        let copied = async {
-            while self.snapshot().is_eligible_successor(successor)
-                && certificates.request_ca_key(successor).await.is_none()
-            {
-                sleep(MIN_STEP_INTERVAL).await;
-            }
-        };
-        if certificates.authority().is_ok() && timeout(CHANGE_TIMEOUT, copied).await.is_err() {
-            let successor = self.view.borrow().state.node_name(successor);
-            tracing::warn!(%successor, "timed out waiting for the next voter to fetch the CA key");
         }
     }
 

@@ -93,9 +93,16 @@ async fn request_list(rpc: &RpcClient, newer_than: u64) -> Option<MemberList> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hamesh_raft::command::Role;
 
     fn list(applied: u64, nodes: &[u64]) -> MemberList {
-        let peer = Peer { name: String::new(), address: ([10, 0, 0, 1], 7112).into(), key: [0; 32], incarnation: 1 };
+        let peer = Peer {
+            name: String::new(),
+            role: Role::Director,
+            address: ([10, 0, 0, 1], 7112).into(),
+            key: [0; 32],
+            incarnation: 1,
+        };
         MemberList { applied, members: nodes.iter().map(|node| (NodeId(*node), peer.clone())).collect() }
     }
 

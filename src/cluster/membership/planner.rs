@@ -68,7 +68,7 @@ impl ClusterSnapshot {
     }
 
     /// Whether `node` is a running director that could be the only voter in place of the local node.
-    pub fn is_eligible_successor(&self, node: NodeId) -> bool {
+    fn is_eligible_successor(&self, node: NodeId) -> bool {
         self.successor_among(&[node].into()).is_some()
     }
 
@@ -202,7 +202,7 @@ pub struct VoteHandover {
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     AddVoter,
-    CopyCaKey,
+    AwaitVoter,
     Resign { successor: NodeId },
 }
 
@@ -211,8 +211,6 @@ enum Stage {
 pub enum HandoverStep {
     /// Run a Raft operation.
     Execute(Action),
-    /// Wait until the given successor has fetched the CA key. Without a copy, no further node could join.
-    AwaitCaKey(NodeId),
     /// Wait until this time, or until the snapshot changes.
     Wait(LeaseInstant),
     /// The handover has finished, has timed out or is unnecessary.
@@ -247,11 +245,11 @@ impl VoteHandover {
             (Stage::Resign { successor }, _) => self.resign(now, cluster, successor),
             _ if !voters.contains(&cluster.node) || voters.len() > 2 => HandoverStep::Done,
             (Stage::AddVoter, None) => self.add_voter(now, cluster),
-            (Stage::CopyCaKey, None) => HandoverStep::Done,
-            (Stage::AddVoter | Stage::CopyCaKey, Some(successor)) => {
+            (Stage::AwaitVoter, None) => HandoverStep::Done,
+            (Stage::AddVoter | Stage::AwaitVoter, Some(successor)) => {
                 self.stage = Stage::Resign { successor };
                 self.stage_deadline = None;
-                HandoverStep::AwaitCaKey(successor)
+                self.resign(now, cluster, successor)
             }
         }
     }
@@ -264,7 +262,7 @@ impl VoteHandover {
         if !cluster.view.state.may_change_voters() && !now.reached(deadline) {
             return HandoverStep::Wait(deadline);
         }
-        self.stage = Stage::CopyCaKey;
+        self.stage = Stage::AwaitVoter;
         HandoverStep::Execute(Action::ChangeVoters([cluster.node, successor].into()))
     }
 
@@ -367,10 +365,9 @@ mod tests {
 
     #[test]
     fn sole_voter_hands_over_unless_its_successor_also_stops() {
-        use HandoverStep::{AwaitCaKey, Done, Execute, Wait};
+        use HandoverStep::{Done, Execute, Wait};
         let (mut handover, mut pair) = (VoteHandover::new(at(0)), cluster(2, &[1, 2]));
         assert_eq!(handover.next_step(at(0), &cluster(2, &[1])), Execute(Action::ChangeVoters(nodes(&[1, 2]))));
-        assert_eq!(handover.next_step(at(0), &pair), AwaitCaKey(NodeId(2)));
         assert_eq!(handover.next_step(at(0), &pair), Execute(Action::TransferLeadership(NodeId(2))));
         assert_eq!(handover.clone().next_step(at(0), &cluster(2, &[2])), Done);
 

@@ -1,24 +1,24 @@
 //! The joining node's side of `hamesh join`.
 //!
-//! The node sends its secret only to a server with a certificate from the pinned CA. Meanwhile it listens on its mesh
-//! address, so that the leader can check its reachability. A failed join leaves only `node.key`, which a retry reuses.
+//! The node sends its secret only to a director whose key is in the token. Meanwhile it listens on its mesh
+//! address, so that the director can check its reachability. A failed join leaves only `node.key`, which a retry reuses.
 
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
 use super::token::JoinToken;
 use crate::mesh::clock::wall_now;
-use crate::mesh::pki::authority::{AuthorityError, PrivateKey, certificate_to_pem, key_hash, node_of, sha256};
+use crate::mesh::pki::authority::{AuthorityError, PrivateKey, sha256};
+use crate::mesh::pki::credentials::Credentials;
 use crate::mesh::pki::identity::{
     IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key, write_atomically,
 };
-use crate::mesh::pki::tls::{self, Pin, TlsError};
+use crate::mesh::pki::tls::{self, TlsError};
 use crate::mesh::transport::ConnectionTiming;
 use crate::mesh::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::mesh::transport::quic::{self, describe};
 use hamesh_raft::codec;
 use hamesh_raft::command::{NodeId, Role};
 use quinn::{ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode};
-use rustls_pki_types::CertificateDer;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -28,18 +28,14 @@ use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Covers the leader's reachability probe and the Raft commit.
+/// Covers the director's reachability probe and the Raft commit.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Includes redirects to the leader.
-const MAX_ADMISSION_ATTEMPTS: usize = 8;
 /// The delay before contacting the same member again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How often each member is queried for the configuration. A follower may not have applied a new invitation yet.
 const FETCH_ATTEMPTS: usize = 4;
 /// TLS alert `unknown_ca` (RFC 8446 section 6.2).
 const UNKNOWN_CA: u8 = 48;
-/// TLS alert `certificate_expired`.
-const CERTIFICATE_EXPIRED: u8 = 45;
 /// The probes must span more than a second, because Linux limits ICMP errors to one per second and peer.
 const ICMP_PROBES: usize = 6;
 
@@ -80,12 +76,10 @@ pub enum JoinError {
     #[error("{0}")]
     Refused(JoinRefusal),
     #[error(
-        "the CA of {address} does not match the token: the address belongs to another cluster, or the connection was \
+        "the key of {address} does not match the token: the address belongs to another node, or the connection was \
          intercepted. The token was not sent"
     )]
-    WrongCa { address: SocketAddr },
-    #[error("the certificate of {address} has expired according to this node's clock: check the clocks of both nodes")]
-    CertificateExpired { address: SocketAddr },
+    WrongKey { address: SocketAddr },
     #[error("cannot reach {}: check that hamesh runs there and that its UDP port is open", format_attempts(.0))]
     Unreachable(Vec<(SocketAddr, String)>),
     #[error("the response from {address} is not for this cluster and node: {reason}")]
@@ -151,18 +145,18 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
         close_listener(listener, address).await;
     }
     let (config, (address, admitted)) = result?;
-    let (record, certificate, ca) = verify_admission(token, joiner, &key, &admitted)
+    let (record, credentials) = verify_admission(token, joiner, key, &admitted)
         .map_err(|error| JoinError::WrongCluster { address, reason: error.to_string() })?;
     let copied_cluster_file = config.is_some();
     // A witness can run with an empty file. A director would silently serve nothing.
     if let Some(file) = missing_file.filter(|_| copied_cluster_file || joiner.role == Role::Witness) {
         write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644)?;
     }
-    install(&joiner.data_dir, &record, &certificate, &ca, &admitted.members)?;
+    install(&joiner.data_dir, &record, &credentials, &admitted.members)?;
     Ok(Joined { record, members: admitted.members, copied_cluster_file })
 }
 
-/// Fetches the configuration with the given hash. The members are not trusted: a witness can impersonate any of them.
+/// Fetches the configuration with the given hash. The files of the directors may differ.
 async fn fetch_config(
     token: &JoinToken,
     request: &JoinRequest,
@@ -191,7 +185,7 @@ async fn fetch_config(
     Err(failure.unwrap_or(JoinError::Unreachable(unreachable)))
 }
 
-/// Accepts the leader's reachability probe on one of this node's addresses.
+/// Accepts the director's reachability probe on one of this node's addresses.
 fn listen_for_probe(listen: SocketAddr, key: &PrivateKey) -> Result<Endpoint, JoinError> {
     let server = tls::joiner_server(key, quic::transport_config(&ConnectionTiming::MESH)?)?;
     let failed = |source| JoinError::Listen { address: listen, source };
@@ -224,21 +218,13 @@ async fn close_listener(probe_listener: Endpoint, listen: SocketAddr) {
     }
 }
 
-/// Tries the token's addresses in order, and follows redirects to the leader.
+/// Tries the token's addresses in order.
 async fn request_admission(token: &JoinToken, request: &JoinRequest) -> Result<(SocketAddr, Admitted), JoinError> {
-    let mut queue: VecDeque<SocketAddr> = token.addresses.iter().copied().collect();
-    let mut unreachable = Vec::new();
-    let (mut last_refusal, mut contacted) = (None, BTreeSet::new());
-    for _ in 0..MAX_ADMISSION_ATTEMPTS {
-        let Some(address) = queue.pop_front() else { break };
-        if !contacted.insert(address) {
-            // A redirect loop indicates that an election is in progress.
-            sleep(RETRY_INTERVAL).await;
-        }
+    let (mut last_refusal, mut unreachable) = (None, Vec::new());
+    for &address in &token.addresses {
         let request = JoinRequest { wall: wall_now(), step: JoinStep::Admit, ..request.clone() };
         match send_request(token, address, &request).await {
             Ok(JoinResponse::Admitted(admitted)) => return Ok((address, *admitted)),
-            Ok(JoinResponse::NotLeader(leader)) => queue.push_front(leader),
             Ok(JoinResponse::Config(_)) => unreachable.push((address, "unexpected response".into())),
             // Another member may be ready. All other refusals are final.
             Ok(JoinResponse::Refused(refusal @ JoinRefusal::NotReady { .. })) => {
@@ -249,10 +235,7 @@ async fn request_admission(token: &JoinToken, request: &JoinRequest) -> Result<(
             Err(error) => return Err(error),
         }
     }
-    let redirect_loop = || JoinRefusal::NotReady { reason: "the members disagree about the leader".into() };
-    Err(last_refusal.unwrap_or_else(|| {
-        if unreachable.is_empty() { JoinError::Refused(redirect_loop()) } else { JoinError::Unreachable(unreachable) }
-    }))
+    Err(last_refusal.unwrap_or(JoinError::Unreachable(unreachable)))
 }
 
 async fn send_request(
@@ -261,7 +244,7 @@ async fn send_request(
     request: &JoinRequest,
 ) -> Result<JoinResponse, JoinError> {
     let transport = Arc::new(quic::transport_config(&ConnectionTiming::MESH)?);
-    let client = tls::pinned_client(Pin::Authority(token.ca_key_hash), tls::ALPN_JOIN, transport)?;
+    let client = tls::pinned_client(token.director_keys.clone(), tls::ALPN_JOIN, transport)?;
     // Use an ephemeral port. From the `listen` port, a stateful firewall would let the probe pass as a reply.
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let unreachable = |reason: String| JoinError::Unreachable(vec![(address, reason)]);
@@ -272,12 +255,7 @@ async fn send_request(
     let connection = match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(ConnectionError::TransportError(error))) if error.code == TransportErrorCode::crypto(UNKNOWN_CA) => {
-            return Err(JoinError::WrongCa { address });
-        }
-        Ok(Err(ConnectionError::TransportError(error)))
-            if error.code == TransportErrorCode::crypto(CERTIFICATE_EXPIRED) =>
-        {
-            return Err(JoinError::CertificateExpired { address });
+            return Err(JoinError::WrongKey { address });
         }
         Ok(Err(ConnectionError::TimedOut)) | Err(_) => return Err(unreachable(explain_timeout(any, address).await)),
         Ok(Err(error)) => return Err(unreachable(describe(&error))),
@@ -321,26 +299,19 @@ async fn explain_timeout(local: IpAddr, address: SocketAddr) -> String {
     }
 }
 
-/// Checks the response against the token and `key`. Returns the node record, its certificate and the CA certificate.
+/// Checks the response against the token and `key`.
 fn verify_admission(
     token: &JoinToken,
     joiner: &Joiner,
-    key: &PrivateKey,
+    key: PrivateKey,
     admitted: &Admitted,
-) -> Result<(NodeRecord, CertificateDer<'static>, CertificateDer<'static>), AuthorityError> {
-    let ca = CertificateDer::from(admitted.ca.clone());
-    let certificate = CertificateDer::from(admitted.certificate.clone());
-    let invalid = |reason: &str| Err(AuthorityError::Certificate(reason.into()));
-    if key_hash(&ca)? != token.ca_key_hash {
-        return invalid("its CA certificate does not match the pin");
+) -> Result<(NodeRecord, Credentials), AuthorityError> {
+    if admitted.cluster != token.cluster {
+        return Err(AuthorityError::Certificate("it is for another cluster".into()));
     }
-    if key_hash(&certificate)? != key.hash() {
-        return invalid("the certificate is for another key");
-    }
-    if node_of(&certificate, admitted.cluster)? != admitted.node {
-        return invalid("the certificate is for another node");
-    }
-    tracing::debug!(certificate = certificate_to_pem(&certificate), "received node certificate");
+    let (certificate, ca) = (admitted.certificate.clone().into(), admitted.ca.clone().into());
+    let credentials = Credentials::new(token.cluster, key, certificate, ca, admitted.ca_key.as_ref())?;
+    credentials.verify(token.cluster, admitted.node, joiner.role)?;
     let record = NodeRecord {
         id: admitted.node,
         name: joiner.name.clone(),
@@ -350,5 +321,5 @@ fn verify_admission(
         cluster_name: admitted.cluster_name.replace(char::is_control, ""),
         epoch: admitted.epoch,
     };
-    Ok((record, certificate, ca))
+    Ok((record, credentials))
 }

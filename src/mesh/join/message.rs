@@ -1,5 +1,6 @@
 //! The request and response of the join protocol.
 
+use crate::mesh::pki::authority::ExportedKey;
 use crate::mesh::pki::identity::Peer;
 use crate::mesh::transport::lease_address;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, InvitationId, NodeId, Role, WallTime};
@@ -8,15 +9,15 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// The maximum difference between the clocks of the joining node and the leader. Invitations expire by wall clock.
+/// The maximum difference between the clocks of the joining node and the director. Invitations expire by wall clock.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
 /// The purpose of a [`JoinRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinStep {
-    /// Read any member's cluster.toml, without using up the invitation.
+    /// Read a director's cluster.toml, without using up the invitation.
     FetchConfig,
-    /// Become a member. Only the leader accepts this.
+    /// Become a member.
     Admit,
 }
 
@@ -46,7 +47,7 @@ pub struct JoinRequest {
 }
 
 impl JoinRequest {
-    /// The addresses at which the leader must reach the joiner.
+    /// The addresses at which the director must reach the joiner.
     pub(super) fn probed_addresses(&self) -> Vec<SocketAddr> {
         [self.listen].into_iter().chain(self.probe_lease_port.then(|| lease_address(self.listen))).collect()
     }
@@ -59,8 +60,6 @@ pub enum JoinResponse {
     Admitted(Box<Admitted>),
     /// The request was refused.
     Refused(JoinRefusal),
-    /// The node should repeat the request at the leader, which has this address.
-    NotLeader(SocketAddr),
     /// The member's cluster.toml. Untrusted unless it matches [`super::JoinToken::config_hash`].
     Config(String),
 }
@@ -74,6 +73,8 @@ pub struct Admitted {
     pub certificate: Vec<u8>,
     /// The CA certificate, in DER format.
     pub ca: Vec<u8>,
+    /// The CA's key, for a director.
+    pub ca_key: Option<ExportedKey>,
     /// The cluster ID.
     pub cluster: ClusterId,
     /// The display name of the cluster.

@@ -7,5 +7,5 @@ mod token;
 
 pub use client::{JoinError, Joined, Joiner, join};
 pub use message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
-pub use server::{Leader, Registrar, admit, handle_request, not_ready};
+pub use server::{Registrar, admit, handle_request, not_ready};
 pub use token::{JoinToken, JoinTokenError};

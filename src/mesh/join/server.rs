@@ -1,7 +1,10 @@
-//! The member's side of the join protocol.
+//! The director's side of the join protocol.
 //!
 //! A request is validated before it is proposed. The replicated state checks it again, so only one of two concurrent
 //! requests with the same invitation succeeds. A request with the same invitation and key is treated as a retry.
+//!
+//! A witness that leads can forge invitations. A director is therefore admitted only with a secret that is derived from
+//! the CA key.
 
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep, MAX_CLOCK_SKEW};
 use crate::mesh::pki::authority::{Authority, KeyHash, request_key_hash, sha256};
@@ -10,41 +13,29 @@ use crate::mesh::transport::frame::JOIN_REQUEST_LIMIT;
 use crate::mesh::transport::{ConnectError, HandlerError};
 use futures_util::future::BoxFuture;
 use hamesh_raft::codec;
-use hamesh_raft::command::{InvitationId, NewMember, NodeId, WallTime};
+use hamesh_raft::command::{InvitationId, NewMember, NodeId, Role, WallTime};
 use hamesh_raft::state::State;
 use std::net::SocketAddr;
 use std::sync::Arc;
-
-/// The location of the Raft leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leader {
-    /// This node is the leader.
-    Local,
-    /// The leader has this mesh address.
-    Remote(SocketAddr),
-    /// No leader is known.
-    Unknown,
-}
+use subtle::ConstantTimeEq;
 
 /// Gives the join protocol access to the replicated state, the CA and the mesh.
 pub trait Registrar: Send + Sync {
-    /// Locates the leader.
-    fn leader(&self) -> Leader;
     /// Returns the applied state.
     fn state(&self) -> Arc<State>;
     /// Reads the wall clock.
     fn now(&self) -> WallTime;
     /// See [`crate::mesh::transport::Mesh::probe_joiner`].
     fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>>;
-    /// Commits the join and returns the node ID. A retry with the same invitation and key returns the same ID.
+    /// Commits and applies the join, and returns the node ID. A retry with the same invitation and key returns the same ID.
     fn propose(
         &self,
         invitation: InvitationId,
         member: NewMember,
         at: WallTime,
     ) -> BoxFuture<'_, Result<NodeId, HandlerError>>;
-    /// Returns the CA if this node has its key.
-    fn authority(&self) -> Option<Arc<Authority>>;
+    /// Returns the CA, or the reason why this node cannot admit others.
+    fn authority(&self) -> Result<Arc<Authority>, HandlerError>;
     /// Returns the contents of cluster.toml.
     fn cluster_toml(&self) -> String;
 }
@@ -71,13 +62,6 @@ pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResp
             Err(refusal) => JoinResponse::Refused(refusal),
         };
     }
-    match registrar.leader() {
-        Leader::Local => {}
-        Leader::Remote(address) => return JoinResponse::NotLeader(address),
-        Leader::Unknown => {
-            return JoinResponse::Refused(JoinRefusal::NotReady { reason: "it has no leader (no quorum)".into() });
-        }
-    }
     match add_member(request, registrar).await {
         Ok(admitted) => {
             let JoinRequest { name, role, listen, .. } = request;
@@ -98,7 +82,7 @@ pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResp
 
 /// Checks that the invitation admits the requesting node, and returns the hash of that node's key.
 fn check_invitation(request: &JoinRequest, registrar: &dyn Registrar) -> Result<KeyHash, JoinRefusal> {
-    let state = registrar.state();
+    let (state, authority) = (registrar.state(), authority(registrar)?);
     // Check the secret first, so that other refusals reveal nothing to uninvited clients.
     let invitation = state
         .invitations
@@ -108,19 +92,32 @@ fn check_invitation(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
         .ok_or(JoinRefusal::UnknownInvitation)?;
     let key = request_key_hash(&request.csr).map_err(|error| JoinRefusal::BadRequest { reason: error.to_string() })?;
     let now = registrar.now();
-    match invitation.used_by {
-        Some(node) => match state.members.get(&node) {
+    if let Some(node) = invitation.used_by {
+        match state.members.get(&node) {
             Some(member) if member.key == key => {}
             Some(member) => return Err(JoinRefusal::Used { by: member.name.clone() }),
             None => return Err(JoinRefusal::Used { by: "a node that was removed".into() }),
-        },
-        None if now >= invitation.expires_at => return Err(JoinRefusal::Expired { ago: now - invitation.expires_at }),
-        None => check_name_and_address(request, &state)?,
+        }
+    }
+    // This includes retries, because a forged state could present any request as a retry.
+    if now >= invitation.expires_at {
+        return Err(JoinRefusal::Expired { ago: now - invitation.expires_at });
     }
     if request.role != invitation.role {
         return Err(JoinRefusal::WrongRole { invited: invitation.role, requested: request.role });
     }
+    let director_secret = authority.director_secret(request.invitation, invitation.expires_at);
+    if request.role == Role::Director && !bool::from(request.secret.ct_eq(&director_secret)) {
+        return Err(JoinRefusal::UnknownInvitation);
+    }
+    if invitation.used_by.is_none() {
+        check_name_and_address(request, &state)?;
+    }
     Ok(key)
+}
+
+fn authority(registrar: &dyn Registrar) -> Result<Arc<Authority>, JoinRefusal> {
+    registrar.authority().map_err(|error| JoinRefusal::NotReady { reason: error.to_string() })
 }
 
 async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<Admitted, JoinRefusal> {
@@ -132,7 +129,6 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
         return Err(JoinRefusal::ClockSkew { skew, ahead: request.wall > now });
     }
     let not_ready = |reason: &str| JoinRefusal::NotReady { reason: reason.into() };
-    let authority = registrar.authority().ok_or_else(|| not_ready("its leader does not have the CA key yet"))?;
     for address in request.probed_addresses() {
         if let Err(error) = registrar.probe_joiner(address, key).await {
             return Err(JoinRefusal::JoinerUnreachable { address, reason: error.to_string() });
@@ -147,13 +143,17 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
     };
     let node =
         registrar.propose(request.invitation, member, now).await.map_err(|error| not_ready(&error.to_string()))?;
-    let certificate = authority.sign(&request.csr, node, now).map_err(|error| bad_request(error.to_string()))?;
+    // A CA rotation that began meanwhile would not include the new member.
+    let authority = authority(registrar)?;
+    let certificate =
+        authority.sign(&request.csr, node, request.role, now).map_err(|error| bad_request(error.to_string()))?;
     let state = registrar.state();
     let cluster = state.cluster.clone().ok_or_else(|| not_ready("it is still being created"))?;
     Ok(Admitted {
         node,
         certificate: certificate.to_vec(),
         ca: authority.certificate().to_vec(),
+        ca_key: authority.export_key(request.role),
         cluster: cluster.id,
         cluster_name: cluster.name,
         epoch: cluster.epoch,

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use hamesh_raft::codec;
-use hamesh_raft::command::{InvitationId, Role};
+use hamesh_raft::command::{ClusterId, InvitationId, Role};
 use std::fmt;
 use std::net::SocketAddr;
 
@@ -16,10 +16,12 @@ use std::net::SocketAddr;
 pub struct JoinToken {
     /// The role of the invited node.
     pub role: Role,
-    /// The members to contact, in order.
+    /// The directors to contact, in order.
     pub addresses: Vec<SocketAddr>,
-    /// SHA-256 of the CA's public key, which authenticates the members.
-    pub ca_key_hash: KeyHash,
+    /// SHA-256 of the public keys of these directors. The CA would not suffice, because removed directors keep its key.
+    pub director_keys: Vec<KeyHash>,
+    /// The cluster that the token is for.
+    pub cluster: ClusterId,
     /// The invitation ID.
     pub invitation: InvitationId,
     /// The invitation's secret. The cluster stores only its hash.
@@ -60,10 +62,15 @@ const ENGINE: GeneralPurpose = GeneralPurpose::new(
 );
 
 impl JoinToken {
-    /// Creates a token with a random invitation ID and secret.
-    pub fn generate(role: Role, addresses: Vec<SocketAddr>, ca_key_hash: KeyHash) -> Result<Self, AuthorityError> {
+    /// Creates a token with a random invitation ID and secret. A director needs a secret that is derived from the CA key.
+    pub fn generate(
+        role: Role,
+        cluster: ClusterId,
+        addresses: Vec<SocketAddr>,
+        director_keys: Vec<KeyHash>,
+    ) -> Result<Self, AuthorityError> {
         let invitation = InvitationId(u64::from_be_bytes(random()?));
-        Ok(Self { role, addresses, ca_key_hash, invitation, secret: random()?, config_hash: None })
+        Ok(Self { role, addresses, director_keys, cluster, invitation, secret: random()?, config_hash: None })
     }
 
     /// Returns the SHA-256 of the secret.
@@ -73,8 +80,14 @@ impl JoinToken {
 
     /// Returns the token as text.
     pub fn encode(&self) -> String {
-        let payload =
-            codec::encode(&(&self.addresses, self.ca_key_hash, self.invitation, self.secret, self.config_hash));
+        let payload = codec::encode(&(
+            &self.addresses,
+            &self.director_keys,
+            self.cluster,
+            self.invitation,
+            self.secret,
+            self.config_hash,
+        ));
         let mut bytes = u16::try_from(payload.len()).unwrap_or(u16::MAX).to_be_bytes().to_vec();
         bytes.extend(payload);
         let check = checksum(self.role, &bytes);
@@ -122,10 +135,10 @@ impl JoinToken {
         if rest.len() != expected_len || checksum(role, payload) != *check || ENGINE.encode(&bytes) != body {
             return Err(JoinTokenError::Checksum);
         }
-        let (addresses, ca_key_hash, invitation, secret, config_hash) =
+        let (addresses, director_keys, cluster, invitation, secret, config_hash) =
             codec::decode(payload.get(2..).unwrap_or_default(), MAX_PAYLOAD_LEN)
                 .map_err(|_| JoinTokenError::Checksum)?;
-        Ok(Self { role, addresses, ca_key_hash, invitation, secret, config_hash })
+        Ok(Self { role, addresses, director_keys, cluster, invitation, secret, config_hash })
     }
 }
 
@@ -155,7 +168,8 @@ mod tests {
         JoinToken {
             role: Role::Director,
             addresses,
-            ca_key_hash: [7; 32],
+            director_keys: vec![[7; 32], [8; 32]],
+            cluster: ClusterId(3),
             invitation: InvitationId(u64::MAX - 3),
             secret: [9; 16],
             config_hash: Some([5; 32]),

@@ -1,16 +1,19 @@
 //! The cluster's certificate authority, and helpers for keys and certificates.
 //!
 //! A node certificate has one DNS name, such as `n7.<cluster>.hamesh.internal`. A name constraint and a path length of
-//! 0 limit the CA to such certificates. Join tokens identify the CA by its pin, the SHA-256 of its public key.
+//! 0 limit the CA to such certificates. The organizational unit of the subject is the node's role. Only directors have
+//! the CA key, so a witness cannot obtain a director's certificate, whatever it writes to the Raft log.
 
-use hamesh_raft::command::{ClusterId, NodeId, WallTime};
+use hamesh_raft::command::{ClusterId, InvitationId, NodeId, Role, WallTime};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, PublicKeyData,
     date_time_ymd,
 };
+use ring::signature::{ED25519, UnparsedPublicKey};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
 use x509_parser::extensions::GeneralName;
@@ -76,9 +79,9 @@ impl PrivateKey {
         Ok(base_params("hamesh node")?.serialize_request(&self.0)?.der().to_vec())
     }
 
-    /// Creates the self-signed certificate that a node presents while it joins.
-    pub fn self_signed(&self) -> Result<CertificateDer<'static>, AuthorityError> {
-        Ok(base_params("hamesh joiner")?.self_signed(&self.0)?.der().clone())
+    /// Creates a self-signed certificate.
+    pub fn self_signed(&self, common_name: &str) -> Result<CertificateDer<'static>, AuthorityError> {
+        Ok(base_params(common_name)?.self_signed(&self.0)?.der().clone())
     }
 }
 
@@ -88,7 +91,24 @@ impl fmt::Debug for PrivateKey {
     }
 }
 
-/// The CA certificate and its private key. Every voter has a copy.
+/// The CA's private key in PEM format, in a message to a director.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedKey(String);
+
+impl ExportedKey {
+    /// Parses the key.
+    pub fn import(&self) -> Result<PrivateKey, AuthorityError> {
+        PrivateKey::from_pem(&self.0)
+    }
+}
+
+impl fmt::Debug for ExportedKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ExportedKey(..)")
+    }
+}
+
+/// The CA certificate and its private key. Every director has a copy.
 #[derive(Debug)]
 pub struct Authority {
     cluster: ClusterId,
@@ -97,7 +117,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Creates the CA of a new cluster.
+    /// Creates a CA with a random key.
     pub fn create(cluster: ClusterId, now: WallTime) -> Result<Self, AuthorityError> {
         let key = PrivateKey::generate()?;
         let mut params = base_params(&format!("hamesh CA {}", domain(cluster)))?;
@@ -115,9 +135,8 @@ impl Authority {
     pub fn restore(
         cluster: ClusterId,
         certificate: CertificateDer<'static>,
-        key_pem: &str,
+        key: PrivateKey,
     ) -> Result<Self, AuthorityError> {
-        let key = PrivateKey::from_pem(key_pem)?;
         if key_hash(&certificate)? != key.hash() {
             return Err(AuthorityError::Certificate("the CA key does not match the CA certificate".into()));
         }
@@ -129,15 +148,34 @@ impl Authority {
         &self.certificate
     }
 
-    /// Exports the CA's private key. It may only be stored on voters, and sent to them over the mesh.
-    pub fn key_pem(&self) -> String {
-        self.key.to_pem()
+    pub(super) fn key(&self) -> &PrivateKey {
+        &self.key
+    }
+
+    /// Exports the CA's private key for a node with `role`. A witness does not receive it.
+    pub fn export_key(&self, role: Role) -> Option<ExportedKey> {
+        (role == Role::Director).then(|| ExportedKey(self.key.to_pem()))
+    }
+
+    /// Derives the secret of a director's join token: HMAC-SHA256 of the invitation, truncated to 128 bits.
+    pub fn director_secret(&self, invitation: InvitationId, expires_at: WallTime) -> [u8; 16] {
+        let message = format!("{invitation} {}", expires_at.as_nanos());
+        let tag = ring::hmac::sign(&self.key.derive("director invitation"), message.as_bytes());
+        let mut secret = [0; 16];
+        secret.copy_from_slice(&tag.as_ref()[..16]);
+        secret
     }
 
     /// Verifies a signing request (PKCS #10, DER) and issues a certificate for `node`. Uses only the request's key.
-    pub fn sign(&self, request: &[u8], node: NodeId, now: WallTime) -> Result<CertificateDer<'static>, AuthorityError> {
+    pub fn sign(
+        &self,
+        request: &[u8],
+        node: NodeId,
+        role: Role,
+        now: WallTime,
+    ) -> Result<CertificateDer<'static>, AuthorityError> {
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))?;
-        self.issue(&request.public_key, node, now)
+        self.issue(&request.public_key, node, role, now)
     }
 
     /// Issues a certificate for a local key.
@@ -145,18 +183,21 @@ impl Authority {
         &self,
         key: &PrivateKey,
         node: NodeId,
+        role: Role,
         now: WallTime,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
-        self.issue(&key.0, node, now)
+        self.issue(&key.0, node, role, now)
     }
 
     fn issue(
         &self,
         key: &impl PublicKeyData,
         node: NodeId,
+        role: Role,
         now: WallTime,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
         let mut params = base_params(&node.to_string())?;
+        params.distinguished_name.push(DnType::OrganizationalUnitName, role.to_string());
         params.subject_alt_names = vec![rcgen::SanType::DnsName(node_name(node, self.cluster).try_into()?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -207,6 +248,26 @@ fn name_text(name: &GeneralName<'_>) -> String {
     if let GeneralName::DNSName(dns) = name { (*dns).to_owned() } else { name.to_string() }
 }
 
+/// Returns the role in a node's DER certificate.
+pub fn role_of(certificate: &[u8]) -> Result<Role, AuthorityError> {
+    match parse(certificate)?.subject().iter_organizational_unit().next().and_then(|unit| unit.as_str().ok()) {
+        Some("director") => Ok(Role::Director),
+        Some("witness") => Ok(Role::Witness),
+        _ => Err(AuthorityError::Certificate("it contains no role".into())),
+    }
+}
+
+pub(super) fn common_name(certificate: &[u8]) -> Option<String> {
+    Some(parse(certificate).ok()?.subject().iter_common_name().next()?.as_str().ok()?.to_owned())
+}
+
+/// Whether a DER certificate has a valid Ed25519 signature by the key in the DER certificate `issuer`.
+pub(super) fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
+    let (Ok(certificate), Ok(issuer)) = (parse(certificate), parse(issuer)) else { return false };
+    let key = UnparsedPublicKey::new(&ED25519, &issuer.public_key().subject_public_key.data);
+    key.verify(certificate.tbs_certificate.as_ref(), &certificate.signature_value.data).is_ok()
+}
+
 /// Returns the expiry time of a DER certificate.
 pub fn expires_at(certificate: &[u8]) -> Result<WallTime, AuthorityError> {
     let seconds = parse(certificate)?.validity().not_after.timestamp();
@@ -224,9 +285,9 @@ pub fn request_key_hash(request: &[u8]) -> Result<KeyHash, AuthorityError> {
     Ok(sha256(&request.public_key.subject_public_key_info()))
 }
 
-/// Parses the first certificate in `pem`.
-pub fn certificate_from_pem(pem: &str) -> Result<CertificateDer<'static>, AuthorityError> {
-    Ok(CertificateDer::from_pem_slice(pem.as_bytes())?)
+/// Parses all certificates in `pem`.
+pub fn certificates_from_pem(pem: &str) -> Result<Vec<CertificateDer<'static>>, AuthorityError> {
+    Ok(CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>()?)
 }
 
 /// Encodes a certificate in PEM format.
@@ -247,6 +308,11 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     let mut out = [0; 32];
     out.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref());
     out
+}
+
+/// Formats a hash as 64 hexadecimal digits.
+pub fn to_hex(hash: &KeyHash) -> String {
+    hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns cryptographically secure random bytes.

@@ -3,16 +3,21 @@
 //! | File | Contents |
 //! |---|---|
 //! | `node.key` | the node's private key, mode 0600 |
-//! | `node.pem`, `ca.pem` | the certificates of the node and the CA |
-//! | `ca.key` | the CA's private key, mode 0600, on voters only |
+//! | `node.pem` | the node's certificate, and the endorsements of its key by its earlier keys |
+//! | `ca.pem` | the certificates of the trusted CAs |
+//! | `ca.key` | the CA's private key, mode 0600, on directors only |
 //! | `members.toml` | the members to contact until the state has been replicated |
 //! | `node.toml` | node ID, name, role, cluster and epoch |
 //!
 //! Each file is replaced atomically. `node.toml` is written last, so its presence marks a completed join.
+//!
+//! A change of the credentials takes effect when `node.pem` is replaced. Around that moment, a key file contains both
+//! the old and the new key, and the certificate determines which one is used.
 
 use super::authority::{
-    Authority, AuthorityError, KeyHash, PrivateKey, certificate_from_pem, certificate_to_pem, key_hash, node_of, random,
+    Authority, AuthorityError, KeyHash, PrivateKey, certificate_to_pem, certificates_from_pem, key_hash, random, to_hex,
 };
+use super::credentials::Credentials;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime};
 use hamesh_raft::state::{Member, State};
 use rustls_pki_types::CertificateDer;
@@ -22,7 +27,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 /// The file that marks a complete identity.
 pub const RECORD_FILE: &str = "node.toml";
@@ -41,9 +46,11 @@ pub const FILES: [(&str, u32); 6] = [
 pub struct Peer {
     /// The node name, for messages.
     pub name: String,
+    /// A certificate with any other role is refused.
+    pub role: Role,
     /// The address of the mesh endpoint. The lease endpoint uses the next port.
     pub address: std::net::SocketAddr,
-    /// SHA-256 of the member's public key. A certificate with any other key is refused.
+    /// SHA-256 of the member's public key. Any other key is refused, unless this key has endorsed it.
     pub key: KeyHash,
     /// The last registered incarnation.
     pub incarnation: u64,
@@ -51,8 +58,9 @@ pub struct Peer {
 
 /// Returns every member in `state`.
 pub fn peers(state: &State) -> BTreeMap<NodeId, Peer> {
-    let peer = |&Member { ref name, address, key, incarnation, .. }: &Member| Peer {
+    let peer = |&Member { ref name, role, address, key, incarnation, .. }: &Member| Peer {
         name: name.clone(),
+        role,
         address,
         key,
         incarnation,
@@ -82,31 +90,9 @@ pub struct NodeRecord {
 pub struct Identity {
     /// The contents of `node.toml`.
     pub record: NodeRecord,
-    /// The node's private key.
-    pub key: PrivateKey,
-    /// The node's certificate.
-    pub certificate: RenewableCertificate,
-    /// The CA's certificate.
-    pub ca: CertificateDer<'static>,
-    /// The CA's key, on voters.
-    pub authority: Option<Arc<Authority>>,
-}
-
-/// A certificate that can be replaced at run time. Existing connections are unaffected.
-#[derive(Debug)]
-pub struct RenewableCertificate(RwLock<CertificateDer<'static>>);
-
-impl From<CertificateDer<'static>> for RenewableCertificate {
-    fn from(certificate: CertificateDer<'static>) -> Self {
-        Self(RwLock::new(certificate))
-    }
-}
-
-impl RenewableCertificate {
-    /// Returns the current certificate.
-    pub fn get(&self) -> CertificateDer<'static> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
+    credentials: RwLock<Arc<Credentials>>,
+    /// Serialises updates. A handshake never waits for this lock, which is held during disk writes.
+    updating: Mutex<()>,
 }
 
 /// An error while loading or storing the identity.
@@ -139,81 +125,123 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// Creates and stores the CA of a new cluster and the identity of its first node, which gets ID 1.
-    pub fn bootstrap(
-        data_dir: &Path,
-        name: &str,
-        cluster_name: &str,
-        role: Role,
-        now: WallTime,
-    ) -> Result<Self, IdentityError> {
+    /// Creates and stores the CA of a new cluster and the identity of its first director, which gets ID 1.
+    pub fn bootstrap(data_dir: &Path, name: &str, cluster_name: &str, now: WallTime) -> Result<Self, IdentityError> {
         ensure_not_member(data_dir)?;
         let cluster = ClusterId(u128::from_be_bytes(random()?));
-        let (id, epoch) = (NodeId(1), ClusterEpoch::FIRST);
+        let (id, role, epoch) = (NodeId(1), Role::Director, ClusterEpoch::FIRST);
         let record = NodeRecord { id, name: name.into(), role, cluster, cluster_name: cluster_name.into(), epoch };
         let authority = Authority::create(cluster, now)?;
         let key = load_or_create_key(data_dir)?;
-        let certificate = authority.sign_own(&key, id, now)?;
-        write_atomically(&data_dir.join("ca.key"), authority.key_pem().as_bytes(), 0o600)?;
-        install(data_dir, &record, &certificate, authority.certificate(), &BTreeMap::new())?;
-        let ca = authority.certificate().clone();
-        Ok(Self { record, key, certificate: certificate.into(), ca, authority: Some(Arc::new(authority)) })
+        let certificate = authority.sign_own(&key, id, role, now)?;
+        let (ca, ca_key) = (authority.certificate().clone(), authority.export_key(role));
+        let credentials = Credentials::new(cluster, key, certificate, ca, ca_key.as_ref())?;
+        install(data_dir, &record, &credentials, &BTreeMap::new())?;
+        Ok(Self::new(record, credentials))
+    }
+
+    /// Combines a record with credentials, without validating them.
+    pub fn new(record: NodeRecord, credentials: Credentials) -> Self {
+        Self { record, credentials: RwLock::new(Arc::new(credentials)), updating: Mutex::default() }
     }
 
     /// Loads and validates the identity in `data_dir`.
     pub fn load(data_dir: &Path) -> Result<Self, IdentityError> {
         let record = read_record(data_dir)?.ok_or_else(|| IdentityError::NotAMember(data_dir.into()))?;
-        let key = read_key(data_dir)?;
-        let (pem_path, ca_path) = (data_dir.join("node.pem"), data_dir.join("ca.pem"));
-        let certificate = certificate_from_pem(&read(&pem_path)?).map_err(corrupt(&pem_path))?;
-        let ca = certificate_from_pem(&read(&ca_path)?).map_err(corrupt(&ca_path))?;
-        verify_own_certificate(&certificate, &record, &key, &pem_path)?;
-        let ca_key = data_dir.join("ca.key");
-        let pem = if_exists(read_secret(&ca_key))?;
-        let authority = pem.map(|pem| Authority::restore(record.cluster, ca.clone(), &pem).map(Arc::new));
-        let authority = authority.transpose().map_err(corrupt(&ca_key))?;
-        Ok(Self { record, key, certificate: certificate.into(), ca, authority })
+        let credentials = read_credentials(data_dir, &record)?;
+        Ok(Self::new(record, credentials))
     }
 
-    /// Stores `certificate` and uses it for future handshakes. It must match this node's ID and key.
-    pub fn renew(&self, data_dir: &Path, certificate: CertificateDer<'static>) -> Result<(), IdentityError> {
-        let path = data_dir.join("node.pem");
-        verify_own_certificate(&certificate, &self.record, &self.key, &path)?;
-        write_atomically(&path, certificate_to_pem(&certificate).as_bytes(), 0o644)?;
-        *self.certificate.0.write().unwrap_or_else(PoisonError::into_inner) = certificate;
+    /// Returns the current keys and certificates.
+    pub fn credentials(&self) -> Arc<Credentials> {
+        self.credentials.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Changes, validates and stores the credentials, and uses them for future handshakes. Blocks on the disk.
+    ///
+    /// Existing connections are unaffected. After an error, the previous credentials stay in use.
+    pub fn update<E: From<IdentityError>>(
+        &self,
+        data_dir: &Path,
+        change: impl FnOnce(&mut Credentials) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
+        let old = self.credentials();
+        let mut new = Credentials::clone(&old);
+        change(&mut new)?;
+        new.verify(self.record.cluster, self.record.id, self.record.role).map_err(IdentityError::from)?;
+        write_credentials(data_dir, Some(&old), &new)?;
+        *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
         Ok(())
     }
 
-    /// Returns the SHA-256 of the CA's public key, for join tokens.
-    pub fn pin(&self) -> Result<KeyHash, AuthorityError> {
-        key_hash(&self.ca)
+    /// Stores `certificate` and uses it for future handshakes. It must match this node's ID, role, key and CA.
+    pub fn renew(&self, data_dir: &Path, certificate: CertificateDer<'static>) -> Result<(), IdentityError> {
+        self.update(data_dir, |credentials| Ok(credentials.renew(certificate)?))
     }
 }
 
-fn verify_own_certificate(
-    certificate: &CertificateDer<'_>,
-    record: &NodeRecord,
-    key: &PrivateKey,
-    path: &Path,
-) -> Result<(), IdentityError> {
-    let named = node_of(certificate, record.cluster).map_err(corrupt(path))?;
-    if named == record.id && key_hash(certificate)? == key.hash() {
-        return Ok(());
+fn read_credentials(data_dir: &Path, record: &NodeRecord) -> Result<Credentials, IdentityError> {
+    let [key_path, pem_path, ca_path, ca_key_path] =
+        ["node.key", "node.pem", "ca.pem", "ca.key"].map(|name| data_dir.join(name));
+    let mut chain = certificates_from_pem(&read(&pem_path)?).map_err(corrupt(&pem_path))?.into_iter();
+    let certificate = chain.next().ok_or("no certificate found").map_err(corrupt(&pem_path))?;
+    let mut credentials = Credentials {
+        key: Arc::new(read_key_for(&key_path, &certificate, "node.pem")?),
+        certificate,
+        endorsements: chain.collect(),
+        trusted: certificates_from_pem(&read(&ca_path)?).map_err(corrupt(&ca_path))?,
+        authority: None,
+    };
+    credentials.verify(record.cluster, record.id, record.role).map_err(corrupt(&pem_path))?;
+    if let Some(issuer) = credentials.issuer().cloned()
+        && let Some(key) = if_exists(read_key_for(&ca_key_path, &issuer, "ca.pem"))?
+    {
+        credentials.authority = Some(Arc::new(Authority::restore(record.cluster, issuer, key)?));
     }
-    let reason = format!("not the certificate of {} with the key in node.key", record.name);
-    Err(IdentityError::Corrupt { path: path.to_owned(), reason })
+    Ok(credentials)
 }
 
-/// Writes the certificates, the member list and finally `node.toml`.
+fn write_credentials(data_dir: &Path, old: Option<&Credentials>, new: &Credentials) -> Result<(), IdentityError> {
+    for (name, text, mode) in credential_writes(old, new) {
+        let path = data_dir.join(name);
+        if !fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
+            write_atomically(&path, text.as_bytes(), mode)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the name, contents and mode of each file to write. The credentials can be loaded after any of the writes.
+fn credential_writes(old: Option<&Credentials>, new: &Credentials) -> Vec<(&'static str, String, u32)> {
+    fn keys(credentials: &Credentials) -> [Option<&PrivateKey>; 2] {
+        [Some(&credentials.key), credentials.authority.as_deref().map(Authority::key)]
+    }
+    let (mut writes, mut cleanup) = (Vec::new(), Vec::new());
+    for ((name, key), old_key) in ["node.key", "ca.key"].into_iter().zip(keys(new)).zip(old.map_or([None; 2], keys)) {
+        let Some(key) = key else { continue };
+        let replaced = old_key.filter(|old_key| old_key.hash() != key.hash());
+        writes.push((name, key.to_pem() + &replaced.map(PrivateKey::to_pem).unwrap_or_default(), 0o600));
+        cleanup.push((name, key.to_pem(), 0o600));
+    }
+    writes.push(("ca.pem", new.trusted.iter().map(certificate_to_pem).collect(), 0o644));
+    let chain = [&new.certificate].into_iter().chain(&new.endorsements);
+    writes.push(("node.pem", chain.map(certificate_to_pem).collect(), 0o644));
+    writes.extend(cleanup);
+    writes
+}
+
+/// Writes the credentials, the member list and finally `node.toml`.
 pub fn install(
     data_dir: &Path,
     record: &NodeRecord,
-    certificate: &CertificateDer<'_>,
-    ca: &CertificateDer<'_>,
+    credentials: &Credentials,
     members: &BTreeMap<NodeId, Peer>,
 ) -> Result<(), IdentityError> {
-    write_atomically(&data_dir.join("ca.pem"), certificate_to_pem(ca).as_bytes(), 0o644)?;
-    write_atomically(&data_dir.join("node.pem"), certificate_to_pem(certificate).as_bytes(), 0o644)?;
+    // An interrupted `hamesh init` may have left the key of another CA.
+    let ca_key = data_dir.join("ca.key");
+    if_exists(fs::remove_file(&ca_key).map_err(file_error("remove", &ca_key)))?;
+    write_credentials(data_dir, None, credentials)?;
     let list = MembersFile { member: members.iter().map(|(id, peer)| MemberEntry::new(*id, peer)).collect() };
     write_toml(&data_dir.join("members.toml"), &list)?;
     write_record(data_dir, record)
@@ -222,13 +250,6 @@ pub fn install(
 /// Creates or replaces `node.toml`.
 pub fn write_record(data_dir: &Path, record: &NodeRecord) -> Result<(), IdentityError> {
     write_toml(&data_dir.join(RECORD_FILE), &RecordFile::new(record))
-}
-
-/// Stores the CA's key on a new voter, after checking it against the CA certificate.
-pub fn install_authority(data_dir: &Path, identity: &Identity, key_pem: &str) -> Result<Authority, IdentityError> {
-    let authority = Authority::restore(identity.record.cluster, identity.ca.clone(), key_pem)?;
-    write_atomically(&data_dir.join("ca.key"), key_pem.as_bytes(), 0o600)?;
-    Ok(authority)
 }
 
 /// Reads the members at the time of the join. The list is empty on the node that created the cluster.
@@ -241,7 +262,7 @@ pub fn initial_members(data_dir: &Path) -> Result<BTreeMap<NodeId, Peer>, Identi
 
 /// Loads `node.key`, or creates it. Reusing the key lets the cluster recognise a retried join.
 pub fn load_or_create_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
-    if let Some(key) = if_exists(read_key(data_dir))? {
+    if let Some(key) = if_exists(read_keys(&data_dir.join("node.key")))?.into_iter().flatten().next() {
         return Ok(key);
     }
     let key = PrivateKey::generate()?;
@@ -276,9 +297,17 @@ pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Iden
     write().map_err(file_error("write", path))
 }
 
-fn read_key(data_dir: &Path) -> Result<PrivateKey, IdentityError> {
-    let path = data_dir.join("node.key");
-    PrivateKey::from_pem(&read_secret(&path)?).map_err(corrupt(&path))
+fn read_keys(path: &Path) -> Result<Vec<PrivateKey>, IdentityError> {
+    let text = read_secret(path)?;
+    let blocks = text.trim_end().split_inclusive("-----END PRIVATE KEY-----");
+    blocks.map(|pem| PrivateKey::from_pem(pem).map_err(corrupt(path))).collect()
+}
+
+/// Reads the key of `certificate`, which is stored in the file `source`.
+fn read_key_for(path: &Path, certificate: &[u8], source: &str) -> Result<PrivateKey, IdentityError> {
+    let hash = key_hash(certificate).ok();
+    let key = read_keys(path)?.into_iter().find(|key| Some(key.hash()) == hash);
+    key.ok_or_else(|| corrupt(path)(format!("no key matches the certificate in {source}")))
 }
 
 fn read_record(data_dir: &Path) -> Result<Option<NodeRecord>, IdentityError> {
@@ -371,6 +400,7 @@ struct MemberEntry {
     id: u64,
     #[serde(default)]
     name: String,
+    role: Role,
     address: std::net::SocketAddr,
     key: String,
     incarnation: u64,
@@ -378,8 +408,15 @@ struct MemberEntry {
 
 impl MemberEntry {
     fn new(id: NodeId, peer: &Peer) -> Self {
-        let key = peer.key.iter().map(|byte| format!("{byte:02x}")).collect();
-        Self { id: id.0, name: peer.name.clone(), address: peer.address, key, incarnation: peer.incarnation }
+        let key = to_hex(&peer.key);
+        Self {
+            id: id.0,
+            name: peer.name.clone(),
+            role: peer.role,
+            address: peer.address,
+            key,
+            incarnation: peer.incarnation,
+        }
     }
 
     fn parse(&self) -> Option<(NodeId, Peer)> {
@@ -387,7 +424,13 @@ impl MemberEntry {
         for (index, byte) in key.iter_mut().enumerate() {
             *byte = u8::from_str_radix(self.key.get(index * 2..index * 2 + 2)?, 16).ok()?;
         }
-        let peer = Peer { name: self.name.clone(), address: self.address, key, incarnation: self.incarnation };
+        let peer = Peer {
+            name: self.name.clone(),
+            role: self.role,
+            address: self.address,
+            key,
+            incarnation: self.incarnation,
+        };
         (self.key.len() == 64).then_some((NodeId(self.id), peer))
     }
 }
@@ -395,6 +438,7 @@ impl MemberEntry {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mesh::pki::authority::{node_of, role_of};
     use std::time::Duration;
 
     const NOW: WallTime = Duration::from_secs(1_800_000_000);
@@ -402,12 +446,12 @@ mod tests {
     #[test]
     fn bootstrapped_identity_loads_unchanged() {
         let dir = tempfile::tempdir().unwrap();
-        let created = Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
+        let created = Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
         let read = Identity::load(dir.path()).unwrap();
         assert_eq!(read.record, created.record);
-        assert_eq!(read.key.hash(), created.key.hash());
-        assert_eq!(read.pin().unwrap(), created.pin().unwrap());
-        assert!(read.authority.is_some());
+        assert_eq!(read.credentials().key.hash(), created.credentials().key.hash());
+        assert_eq!(read.credentials().trusted, created.credentials().trusted);
+        assert!(read.credentials().authority.is_some());
         assert!(initial_members(dir.path()).unwrap().is_empty());
         for (name, mode) in [("node.key", 0o600), ("ca.key", 0o600), ("node.toml", 0o644)] {
             assert_eq!(fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777, mode, "{name}");
@@ -417,8 +461,8 @@ mod tests {
     #[test]
     fn second_bootstrap_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let created = Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
-        let error = Identity::bootstrap(dir.path(), "lb1", "other", Role::Director, NOW).unwrap_err();
+        let created = Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
+        let error = Identity::bootstrap(dir.path(), "lb1", "other", NOW).unwrap_err();
         assert!(error.to_string().contains("belongs to node lb1 of cluster edge"), "{error}");
         assert_eq!(Identity::load(dir.path()).unwrap().record, created.record);
     }
@@ -426,7 +470,7 @@ mod tests {
     #[test]
     fn group_readable_key_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        Identity::bootstrap(dir.path(), "lb1", "edge", Role::Director, NOW).unwrap();
+        Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
         fs::set_permissions(dir.path().join("node.key"), fs::Permissions::from_mode(0o640)).unwrap();
         let error = Identity::load(dir.path()).unwrap_err().to_string();
         assert!(error.contains("node.key") && error.contains("0640") && error.contains("chmod 600"), "{error}");
@@ -435,11 +479,42 @@ mod tests {
     #[test]
     fn certificate_for_other_key_is_refused() {
         let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        Identity::bootstrap(one.path(), "lb1", "edge", Role::Director, NOW).unwrap();
-        Identity::bootstrap(other.path(), "lb1", "edge", Role::Director, NOW).unwrap();
+        Identity::bootstrap(one.path(), "lb1", "edge", NOW).unwrap();
+        Identity::bootstrap(other.path(), "lb1", "edge", NOW).unwrap();
         fs::copy(other.path().join("node.key"), one.path().join("node.key")).unwrap();
         let error = Identity::load(one.path()).unwrap_err().to_string();
-        assert!(error.contains("not the certificate of lb1"), "{error}");
+        assert!(error.contains("no key matches the certificate in node.pem"), "{error}");
+    }
+
+    #[test]
+    fn crash_during_update_leaves_old_or_new_credentials() {
+        for completed in 0.. {
+            let dir = tempfile::tempdir().unwrap();
+            let identity = Identity::bootstrap(dir.path(), "lb1", "edge", NOW).unwrap();
+            let old = identity.credentials();
+            let authority = Arc::new(Authority::create(identity.record.cluster, NOW).unwrap());
+            let key = Arc::new(PrivateKey::generate().unwrap());
+            let new = Credentials {
+                certificate: authority.sign_own(&key, NodeId(1), Role::Director, NOW).unwrap(),
+                key,
+                endorsements: Vec::new(),
+                trusted: [old.trusted.clone(), vec![authority.certificate().clone()]].concat(),
+                authority: Some(authority),
+            };
+            let writes = credential_writes(Some(&old), &new);
+            for (name, text, mode) in &writes[..completed] {
+                write_atomically(&dir.path().join(name), text.as_bytes(), *mode).unwrap();
+            }
+            let loaded = Identity::load(dir.path()).unwrap().credentials();
+            assert_eq!(loaded.authority.as_ref().map(|authority| authority.certificate()), loaded.issuer());
+            if completed == writes.len() {
+                assert_eq!(loaded.certificate, new.certificate);
+                for name in ["node.key", "ca.key"] {
+                    assert_eq!(read_keys(&dir.path().join(name)).unwrap().len(), 1, "the old key remains in {name}");
+                }
+                break;
+            }
+        }
     }
 
     #[test]
@@ -455,9 +530,10 @@ mod tests {
         let cluster = ClusterId(0xabcd << 100);
         let authority = Authority::create(cluster, NOW).unwrap();
         let key = PrivateKey::generate().unwrap();
-        let certificate = authority.sign(&key.signing_request().unwrap(), NodeId(7), NOW).unwrap();
+        let certificate = authority.sign(&key.signing_request().unwrap(), NodeId(7), Role::Witness, NOW).unwrap();
         assert_eq!(node_of(&certificate, cluster).unwrap(), NodeId(7));
         assert_eq!(key_hash(&certificate).unwrap(), key.hash());
+        assert_eq!(role_of(&certificate).unwrap(), Role::Witness);
         assert!(node_of(&certificate, ClusterId(1)).is_err());
         assert!(node_of(authority.certificate(), cluster).is_err(), "the CA certificate has no node name");
     }

@@ -4,16 +4,18 @@
 
 use super::authority::{AuthorityError, KeyHash, PrivateKey, key_hash};
 use super::identity::Identity;
+use super::succession::KeyHistory;
 use quinn::TransportConfig;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor};
+use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{
     ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
 };
-use rustls::sign::{CertifiedKey, SigningKey};
-use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::Arc;
 
@@ -23,7 +25,7 @@ pub(crate) const ALPN_MEMBER: &[u8] = b"hamesh/1";
 pub(crate) const ALPN_LEASE: &[u8] = b"hamesh-lease/1";
 /// A single join request from a client without a certificate.
 pub(crate) const ALPN_JOIN: &[u8] = b"hamesh-join/1";
-/// The leader's check that a joining node is reachable.
+/// A director's check that a joining node is reachable.
 pub(crate) const ALPN_PROBE: &[u8] = b"hamesh-back/1";
 
 /// An invalid TLS or QUIC configuration.
@@ -33,8 +35,6 @@ pub enum TlsError {
     Authority(#[from] AuthorityError),
     #[error(transparent)]
     Rustls(#[from] Error),
-    #[error(transparent)]
-    Verifier(#[from] rustls::server::VerifierBuilderError),
     #[error(transparent)]
     Cipher(#[from] NoInitialCipherSuite),
     #[error("idle timeout out of range: {0}")]
@@ -50,12 +50,11 @@ pub(crate) fn server(
     alpn: &[&[u8]],
     transport: TransportConfig,
 ) -> Result<quinn::ServerConfig, TlsError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(&identity.ca)?), provider());
-    let verifier = if alpn.contains(&ALPN_JOIN) { verifier.allow_unauthenticated() } else { verifier };
+    let verifier = ClientVerifier { identity: identity.clone(), mandatory: !alpn.contains(&ALPN_JOIN) };
     let config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(verifier.build()?)
-        .with_cert_resolver(ChainResolver::new(identity)?);
+        .with_client_cert_verifier(Arc::new(verifier))
+        .with_cert_resolver(Arc::new(ChainResolver(identity.clone())));
     quic_server(config, alpn, transport)
 }
 
@@ -67,8 +66,9 @@ pub(crate) fn client(
 ) -> Result<quinn::ClientConfig, TlsError> {
     let config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_root_certificates(roots(&identity.ca)?)
-        .with_client_cert_resolver(ChainResolver::new(identity)?);
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier::Member(identity.clone())))
+        .with_client_cert_resolver(Arc::new(ChainResolver(identity.clone())));
     quic_client(config, alpn, transport)
 }
 
@@ -77,61 +77,107 @@ pub(crate) fn joiner_server(key: &PrivateKey, transport: TransportConfig) -> Res
     let config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()
-        .with_single_cert(vec![key.self_signed()?], key.der())?;
+        .with_single_cert(vec![key.self_signed("hamesh joiner")?], key.der())?;
     quic_server(config, &[ALPN_PROBE], transport)
 }
 
-/// A client configuration that verifies the server against `pin` and presents no certificate.
+/// A client configuration that accepts only a server with one of `keys`, and presents no certificate.
 pub(crate) fn pinned_client(
-    pin: Pin,
+    keys: Vec<KeyHash>,
     alpn: &[u8],
     transport: Arc<TransportConfig>,
 ) -> Result<quinn::ClientConfig, TlsError> {
     let config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(pin))
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier::Pinned(keys)))
         .with_no_client_auth();
     quic_client(config, alpn, transport)
 }
 
-/// A public key hash that takes the place of a trusted CA certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pin {
-    /// Accepts any certificate issued by the CA with this key.
-    Authority(KeyHash),
-    /// Accepts only a certificate for this key.
-    Key(KeyHash),
+#[derive(Debug)]
+enum ServerVerifier {
+    /// Accepts a certificate for the requested name, from a CA that this node trusts at the time of the handshake.
+    Member(Arc<Identity>),
+    /// Accepts any certificate for one of these keys, or for a key that replaces one of them.
+    Pinned(Vec<KeyHash>),
 }
 
-impl ServerCertVerifier for Pin {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
+        endorsements: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let pin_mismatch = || Error::InvalidCertificate(CertificateError::UnknownIssuer);
-        match *self {
-            Self::Key(hash) if key_hash(end_entity).is_ok_and(|found| found == hash) => {}
-            Self::Key(_) => return Err(pin_mismatch()),
-            Self::Authority(hash) => {
-                let ca = intermediates
-                    .iter()
-                    .find(|certificate| key_hash(certificate).is_ok_and(|found| found == hash))
-                    .ok_or_else(pin_mismatch)?;
-                verify_server_cert_signed_by_trust_anchor(
-                    &ParsedCertificate::try_from(end_entity)?,
-                    &roots(ca)?,
-                    intermediates,
-                    now,
-                    provider().signature_verification_algorithms.all,
-                )?;
+        match self {
+            Self::Member(identity) => {
+                let certificate = ParsedCertificate::try_from(end_entity)?;
+                let algorithms = provider().signature_verification_algorithms.all;
+                verify_server_cert_signed_by_trust_anchor(&certificate, &roots(identity)?, &[], now, algorithms)?;
+                verify_server_name(&certificate, name)?;
+            }
+            Self::Pinned(keys) => {
+                let history = key_hash(end_entity).map(|key| KeyHistory::verify(key, endorsements));
+                if !history.is_ok_and(|history| keys.iter().any(|key| history.contains(*key))) {
+                    return Err(CertificateError::UnknownIssuer.into());
+                }
             }
         }
         Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(Error::General("TLS 1.2 is not supported".into()))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &provider().signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Accepts a certificate from a CA that this node trusts at the time of the handshake.
+#[derive(Debug)]
+struct ClientVerifier {
+    identity: Arc<Identity>,
+    /// Whether a client without a certificate is refused.
+    mandatory: bool,
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.mandatory
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        _endorsements: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots(&self.identity)?), provider()).build();
+        verifier.map_err(|error| Error::General(error.to_string()))?.verify_client_cert(end_entity, &[], now)
     }
 
     fn verify_tls12_signature(
@@ -161,40 +207,34 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn roots(ca: &CertificateDer<'_>) -> Result<RootCertStore, Error> {
+fn roots(identity: &Identity) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
-    roots.add(ca.clone())?;
+    identity.credentials().trusted.iter().try_for_each(|ca| roots.add(ca.clone()))?;
     Ok(roots)
 }
 
-/// Presents the node's current certificate and the CA certificate, which a joining node checks against its pin.
+/// Presents the node's current certificate, followed by the endorsements of its key.
 #[derive(Debug)]
-struct ChainResolver {
-    identity: Arc<Identity>,
-    key: Arc<dyn SigningKey>,
-}
+struct ChainResolver(Arc<Identity>);
 
 impl ChainResolver {
-    fn new(identity: &Arc<Identity>) -> Result<Arc<Self>, Error> {
-        let key = provider().key_provider.load_private_key(identity.key.der())?;
-        Ok(Arc::new(Self { identity: identity.clone(), key }))
-    }
-
-    fn current(&self) -> Arc<CertifiedKey> {
-        let chain = vec![self.identity.certificate.get(), self.identity.ca.clone()];
-        Arc::new(CertifiedKey::new(chain, self.key.clone()))
+    fn current(&self) -> Option<Arc<CertifiedKey>> {
+        let credentials = self.0.credentials();
+        let key = provider().key_provider.load_private_key(credentials.key.der()).ok()?;
+        let chain = [&credentials.certificate].into_iter().chain(&credentials.endorsements);
+        Some(Arc::new(CertifiedKey::new(chain.cloned().collect(), key)))
     }
 }
 
 impl ResolvesServerCert for ChainResolver {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.current())
+        self.current()
     }
 }
 
 impl ResolvesClientCert for ChainResolver {
     fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.current())
+        self.current()
     }
 
     fn has_certs(&self) -> bool {

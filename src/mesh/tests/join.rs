@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::mesh::join::*;
-use crate::mesh::pki::authority::{KeyHash, key_hash, sha256};
+use crate::mesh::pki::authority::{KeyHash, sha256};
 use crate::mesh::pki::identity::{IdentityError, initial_members, peers};
 use hamesh_raft::command::{Command, InvitationId, Leadership, NewMember, Outcome, WallTime};
 use hamesh_raft::state::State;
@@ -19,7 +19,6 @@ struct FakeRegistrar {
 }
 
 struct FakeState {
-    leader: Leader,
     replicated: State,
     clock_ahead: Duration,
     /// Simulates a lost response: the join is applied, but the client cannot decode the result.
@@ -27,9 +26,8 @@ struct FakeState {
 }
 
 impl FakeRegistrar {
-    fn new(authority: Arc<Authority>, leader: Leader) -> Arc<Self> {
-        let state =
-            FakeState { leader, replicated: State::default(), clock_ahead: Duration::ZERO, corrupt_responses: false };
+    fn new(authority: Arc<Authority>) -> Arc<Self> {
+        let state = FakeState { replicated: State::default(), clock_ahead: Duration::ZERO, corrupt_responses: false };
         Arc::new(Self { authority, mesh: OnceLock::new(), state: Mutex::new(state) })
     }
 
@@ -48,10 +46,6 @@ fn director(name: &str, address: SocketAddr, key: KeyHash) -> NewMember {
 }
 
 impl Registrar for FakeRegistrar {
-    fn leader(&self) -> Leader {
-        self.state.lock().unwrap().leader
-    }
-
     fn state(&self) -> Arc<State> {
         Arc::new(self.state.lock().unwrap().replicated.clone())
     }
@@ -75,8 +69,8 @@ impl Registrar for FakeRegistrar {
         Box::pin(std::future::ready(Ok(node)))
     }
 
-    fn authority(&self) -> Option<Arc<Authority>> {
-        Some(self.authority.clone())
+    fn authority(&self) -> Result<Arc<Authority>, HandlerError> {
+        Ok(self.authority.clone())
     }
 
     fn cluster_toml(&self) -> String {
@@ -113,7 +107,8 @@ struct Fixture {
     registrar: Arc<FakeRegistrar>,
     mesh: Mesh,
     listen: SocketAddr,
-    ca_key_hash: KeyHash,
+    cluster: ClusterId,
+    key: KeyHash,
     dir: tempfile::TempDir,
 }
 
@@ -125,26 +120,34 @@ impl Fixture {
     /// Starts a member whose responses contain the cluster ID `other`, if given.
     fn with_reported_cluster_id(id: u128, other: Option<ClusterId>) -> Self {
         let cluster = TestCluster::new(id, 1);
-        let ca_key_hash = key_hash(cluster.authority.certificate()).unwrap();
+        let key = cluster.members[&NodeId(1)].key;
         let identity = cluster.identities[&NodeId(1)].clone();
         let listen = cluster.address(1);
-        let registrar = FakeRegistrar::new(Arc::new(cluster.authority), Leader::Local);
+        let registrar = FakeRegistrar::new(Arc::new(cluster.authority));
         registrar.apply(&Command::Bootstrap {
             cluster: other.unwrap_or(cluster.id),
             name: "edge".into(),
             epoch: cluster.epoch,
-            first_member: director("lb1", listen, identity.key.hash()),
+            first_member: director("lb1", listen, key),
         });
         let mesh = Mesh::bind(listen, identity, 1, TEST_TIMING, Arc::new(JoinHandler(registrar.clone()))).unwrap();
         mesh.set_members(cluster.members);
         assert!(registrar.mesh.set(mesh.clone()).is_ok());
-        Self { registrar, mesh, listen, ca_key_hash, dir: tempfile::tempdir().unwrap() }
+        Self { registrar, mesh, listen, cluster: cluster.id, key, dir: tempfile::tempdir().unwrap() }
+    }
+
+    fn random_token(&self, role: Role) -> JoinToken {
+        JoinToken::generate(role, self.cluster, vec![self.listen], vec![self.key]).unwrap()
     }
 
     fn invite(&self, role: Role) -> JoinToken {
-        let token = JoinToken::generate(role, vec![self.listen], self.ca_key_hash).unwrap();
-        let expires_at = wall_now() + Duration::from_secs(3600);
-        let (id, secret_hash) = (token.invitation, token.secret_hash());
+        let (token, expires_at) = (self.random_token(role), wall_now() + Duration::from_secs(3600));
+        let secret = self.registrar.authority.director_secret(token.invitation, expires_at);
+        self.commit(JoinToken { secret, ..token }, expires_at)
+    }
+
+    fn commit(&self, token: JoinToken, expires_at: WallTime) -> JoinToken {
+        let (id, secret_hash, role) = (token.invitation, token.secret_hash(), token.role);
         self.registrar.apply(&Command::Invite { id, secret_hash, role, expires_at });
         JoinToken { config_hash: Some(sha256(CLUSTER_TOML.as_bytes())), ..token }
     }
@@ -195,7 +198,7 @@ async fn joined_node_connects_to_mesh() {
     assert_eq!(std::fs::read_to_string(joiner.cluster_file.as_ref().unwrap()).unwrap(), CLUSTER_TOML);
     let identity = Identity::load(&joiner.data_dir).unwrap();
     assert_eq!(identity.record, joined.record);
-    assert!(identity.authority.is_none(), "the CA key stays on voters");
+    assert!(identity.credentials().authority.is_some(), "a director receives the CA key");
     assert_eq!(initial_members(&joiner.data_dir).unwrap(), joined.members);
     assert_eq!(joined.members.len(), 2);
     let echo = Arc::new(Echo::default());
@@ -225,7 +228,7 @@ async fn failed_join_reports_cause_and_changes_nothing() {
     let state = |change: &dyn Fn(&mut FakeState)| change(&mut fixture.registrar.state.lock().unwrap());
     let joiner = fixture.joiner("lb2");
 
-    let unknown = JoinToken::generate(Role::Director, vec![fixture.listen], fixture.ca_key_hash).unwrap();
+    let unknown = fixture.random_token(Role::Director);
     assert!(fixture.assert_join_fails(&unknown, &joiner).await.contains("does not recognise the token"));
     let wrong_secret = JoinToken { secret: [0; 16], ..fixture.invite(Role::Director) };
     assert!(
@@ -263,12 +266,6 @@ async fn failed_join_reports_cause_and_changes_nothing() {
     assert!(fixture.assert_join_fails(&good, &joiner).await.contains("9m 12s behind the cluster's (limit 30s)"));
     state(&|state| state.clock_ahead = Duration::ZERO);
 
-    state(&|state| state.leader = Leader::Unknown);
-    assert!(fixture.assert_join_fails(&good, &joiner).await.contains("no leader"));
-    state(&|state| state.leader = Leader::Remote(fixture.listen));
-    assert!(fixture.assert_join_fails(&good, &joiner).await.contains("disagree about the leader"));
-    state(&|state| state.leader = Leader::Local);
-
     let unreachable = JoinToken { addresses: vec![address()], ..good.clone() };
     assert!(
         fixture
@@ -282,14 +279,22 @@ async fn failed_join_reports_cause_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn token_is_not_sent_to_server_with_other_ca() {
-    let (fixture, impostor) = (Fixture::new(33), Fixture::new(33));
+async fn token_is_not_sent_to_impostor_with_the_ca_key() {
+    let fixture = Fixture::new(33);
+    let (authority, key) = (&fixture.registrar.authority, PrivateKey::generate().unwrap());
+    let certificate = authority.sign_own(&key, NodeId(1), Role::Director, wall_now()).unwrap();
+    let credentials =
+        Credentials::new(fixture.cluster, key, certificate, authority.certificate().clone(), None).unwrap();
+    let record = TestCluster::new(33, 1).identities[&NodeId(1)].record.clone();
+    let (listen, echo) = (address(), Arc::new(Echo::default()));
+    let impostor =
+        Mesh::bind(listen, Arc::new(Identity::new(record, credentials)), 1, TEST_TIMING, echo.clone()).unwrap();
     let joiner = fixture.joiner("lb2");
     let token = fixture.invite(Role::Director);
-    let misled = JoinToken { addresses: vec![impostor.listen, fixture.listen], ..token };
+    let misled = JoinToken { addresses: vec![listen, fixture.listen], ..token };
     let message = fixture.assert_join_fails(&misled, &joiner).await;
     assert!(message.contains("does not match the token") && message.contains("was not sent"), "{message}");
-    assert_eq!(impostor.registrar.joined(), 0);
+    assert!(echo.received_nothing());
     impostor.close().await;
     fixture.close().await;
 }
@@ -365,28 +370,22 @@ async fn retry_after_lost_response_keeps_node_id() {
 }
 
 #[tokio::test]
-async fn follower_redirects_to_leader() {
+async fn invitation_without_the_ca_key_admits_only_a_witness() {
     let fixture = Fixture::new(36);
-    // A second member of the same cluster that does not lead.
-    let key = PrivateKey::generate().unwrap();
-    let certificate = fixture.registrar.authority.sign_own(&key, NodeId(9), wall_now()).unwrap();
-    let cluster = fixture.registrar.state().cluster.clone().unwrap();
-    let record = NodeRecord {
-        id: NodeId(9),
-        name: "lb9".into(),
-        role: Role::Director,
-        cluster: cluster.id,
-        cluster_name: cluster.name,
-        epoch: cluster.epoch,
-    };
-    let ca = fixture.registrar.authority.certificate().clone();
-    let identity = Arc::new(Identity { record, key, certificate: certificate.into(), ca, authority: None });
-    let registrar = FakeRegistrar::new(fixture.registrar.authority.clone(), Leader::Remote(fixture.listen));
-    let listen = address();
-    let follower = Mesh::bind(listen, identity, 1, TEST_TIMING, Arc::new(JoinHandler(registrar))).unwrap();
-    let token = JoinToken { addresses: vec![listen], config_hash: None, ..fixture.invite(Role::Director) };
-    assert_eq!(join(&token, &fixture.joiner("lb2")).await.unwrap().record.id, NodeId(2));
-    follower.close().await;
+    let expires_at = wall_now() + Duration::from_secs(3600);
+    let forge = |role| fixture.commit(fixture.random_token(role), expires_at);
+    let director = fixture.joiner("lb2");
+    assert!(fixture.assert_join_fails(&forge(Role::Director), &director).await.contains("does not recognise"));
+
+    let extended = fixture.invite(Role::Director);
+    fixture.registrar.apply(&Command::RevokeInvitation { id: extended.invitation });
+    assert!(fixture.assert_join_fails(&extended, &director).await.contains("may have been revoked"));
+    let extended = fixture.commit(extended, expires_at * 2);
+    assert!(fixture.assert_join_fails(&extended, &director).await.contains("does not recognise"));
+
+    let witness = Joiner { role: Role::Witness, ..fixture.joiner("witness") };
+    join(&forge(Role::Witness), &witness).await.unwrap();
+    assert!(!witness.data_dir.join("ca.key").exists());
     fixture.close().await;
 }
 

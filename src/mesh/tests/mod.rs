@@ -8,6 +8,7 @@ mod slow_links;
 mod streams;
 
 use super::pki::authority::{self, Authority, PrivateKey};
+use super::pki::credentials::Credentials;
 use super::pki::identity::{Identity, NodeRecord, Peer};
 use super::pki::tls;
 use super::transport::quic;
@@ -60,7 +61,13 @@ impl TestCluster {
         let identity = self.identity(node);
         self.members.insert(
             node,
-            Peer { name: identity.record.name.clone(), address, key: identity.key.hash(), incarnation: 0 },
+            Peer {
+                name: identity.record.name.clone(),
+                role: Role::Director,
+                address,
+                key: identity.credentials().key.hash(),
+                incarnation: 0,
+            },
         );
         self.identities.insert(node, identity);
     }
@@ -68,7 +75,7 @@ impl TestCluster {
     /// Issues an identity with a new key.
     pub fn identity(&self, id: NodeId) -> Arc<Identity> {
         let key = PrivateKey::generate().unwrap();
-        let certificate = self.authority.sign_own(&key, id, wall_now()).unwrap();
+        let certificate = self.authority.sign_own(&key, id, Role::Director, wall_now()).unwrap();
         let record = NodeRecord {
             id,
             name: format!("lb{}", id.0),
@@ -78,7 +85,7 @@ impl TestCluster {
             epoch: self.epoch,
         };
         let ca = self.authority.certificate().clone();
-        Arc::new(Identity { record, key, certificate: certificate.into(), ca, authority: None })
+        Arc::new(Identity::new(record, Credentials::new(self.id, key, certificate, ca, None).unwrap()))
     }
 
     pub fn address(&self, node: u64) -> SocketAddr {

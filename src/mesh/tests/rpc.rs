@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::mesh::pki::authority::LIFETIME;
-use crate::mesh::pki::tls::Pin;
+use crate::mesh::pki::identity::IdentityError;
+use crate::mesh::pki::succession::MAX_ENDORSEMENTS;
 use crate::mesh::transport::{frame, handshake};
 use std::time::Instant;
 use tokio::runtime::Runtime;
@@ -41,7 +42,13 @@ async fn refusal(
     let mut intruder_members = cluster.members.clone();
     intruder_members.insert(
         id,
-        Peer { name: intruder.record.name.clone(), address: address(), key: intruder.key.hash(), incarnation: 0 },
+        Peer {
+            name: intruder.record.name.clone(),
+            role: Role::Director,
+            address: address(),
+            key: intruder.credentials().key.hash(),
+            incarnation: 0,
+        },
     );
     let other_echo = Arc::new(Echo::default());
     let listen = intruder_members[&id].address;
@@ -157,15 +164,8 @@ async fn epoch_mismatch_is_reported_on_both_sides() {
     let own = &cluster.identities[&NodeId(2)];
     let mut record = own.record.clone();
     record.epoch = ClusterEpoch { counter: 2, first_index: 3 };
-    let key = PrivateKey::from_pem(&own.key.to_pem()).unwrap();
-    let (certificate, ca) = (own.certificate.get(), own.ca.clone());
-    let (reason, message) = refusal(
-        &cluster,
-        Arc::new(Identity { record, key, certificate: certificate.into(), ca, authority: None }),
-        1,
-        true,
-    )
-    .await;
+    let (reason, message) =
+        refusal(&cluster, Arc::new(Identity::new(record, Credentials::clone(&own.credentials()))), 1, true).await;
     let found = ClusterEpoch { counter: 2, first_index: 3 };
     assert_eq!(reason, HandshakeRefusal::Epoch { expected: cluster.epoch, found });
     assert!(message.contains("must join again"), "{message}");
@@ -187,6 +187,30 @@ async fn valid_certificate_without_registered_key_is_refused() {
     let cluster = TestCluster::new(6, 2);
     let (reason, _) = refusal(&cluster, cluster.identity(NodeId(2)), 1, true).await;
     assert_eq!(reason, HandshakeRefusal::Key("lb2".into()), "the right name with another key");
+}
+
+#[tokio::test]
+async fn rotated_key_is_accepted_by_outdated_peer_and_old_key_is_refused() {
+    let mut cluster = TestCluster::new(40, 2);
+    let (rotated, dir) = (cluster.identities[&NodeId(2)].clone(), tempfile::tempdir().unwrap());
+    let stolen = Arc::new(Identity::new(rotated.record.clone(), Credentials::clone(&rotated.credentials())));
+    // More rotations would discard the endorsement by the registered key.
+    for _ in 0..MAX_ENDORSEMENTS {
+        let next = cluster.identity(NodeId(2)).credentials();
+        let replace =
+            |credentials: &mut Credentials| credentials.replace_key(next.key.clone(), next.certificate.clone());
+        rotated.update(dir.path(), |credentials| replace(credentials).map_err(IdentityError::from)).unwrap();
+    }
+    let ((one, _), (two, _)) = (node(&cluster, 1), node(&cluster, 2));
+    wait_for_peers(one.connectivity(), "connected", all_connected).await;
+    let key = rotated.credentials().key.hash();
+    assert_eq!(one.certified(NodeId(2)), Some((Role::Director, key)));
+    one.close().await;
+    two.close().await;
+
+    cluster.members.get_mut(&NodeId(1)).unwrap().address = address();
+    cluster.members.get_mut(&NodeId(2)).unwrap().key = key;
+    assert_eq!(refusal(&cluster, stolen, 1, true).await.0, HandshakeRefusal::Key("lb2".into()));
 }
 
 #[tokio::test]
@@ -212,7 +236,7 @@ async fn removed_member_is_disconnected() {
 async fn expired_certificate_is_refused_until_renewed() {
     let cluster = TestCluster::new(18, 2);
     let expired = cluster.identities[&NodeId(2)].clone();
-    let sign = |now| cluster.authority.sign_own(&expired.key, NodeId(2), now).unwrap();
+    let sign = |now| cluster.authority.sign_own(&expired.credentials().key, NodeId(2), Role::Director, now).unwrap();
     let dir = tempfile::tempdir().unwrap();
     expired.renew(dir.path(), sign(wall_now() - LIFETIME - SECOND * 3600)).unwrap();
     let ((one, echo), (two, _)) = (node(&cluster, 1), start(&cluster, expired.clone(), 1));
@@ -225,7 +249,7 @@ async fn expired_certificate_is_refused_until_renewed() {
     wait_for_peers(one.connectivity(), "node 1 reports the expiry", has_error(NodeId(2))).await;
     assert!(echo.received_nothing());
 
-    let other = cluster.identity(NodeId(2)).certificate.get();
+    let other = cluster.identity(NodeId(2)).credentials().certificate.clone();
     assert!(expired.renew(dir.path(), other).is_err(), "the certificate of another key");
     expired.renew(dir.path(), sign(wall_now())).unwrap();
     wait_for_peers(one.connectivity(), "connected", all_connected).await;
@@ -267,10 +291,10 @@ async fn client_without_certificate_can_only_join() {
     let cluster = TestCluster::new(8, 1);
     let (mesh, echo) = node(&cluster, 1);
     let transport = || Arc::new(quic::transport_config(&TEST_TIMING).unwrap());
-    let pin = Pin::Authority(authority::key_hash(cluster.authority.certificate()).unwrap());
+    let pin = cluster.members[&NodeId(1)].key;
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     for alpn in [tls::ALPN_MEMBER, tls::ALPN_JOIN] {
-        let client = tls::pinned_client(pin, alpn, transport()).unwrap();
+        let client = tls::pinned_client(vec![pin], alpn, transport()).unwrap();
         let dialed = endpoint.connect_with(client, cluster.address(1), "any.hamesh.internal").unwrap().await.unwrap();
         let frame = |kind: u8, body: &[u8]| [&[kind, 0, 0, 0, u8::try_from(body.len()).unwrap()], body].concat();
         // A Raft call from an unauthenticated client.
@@ -282,7 +306,7 @@ async fn client_without_certificate_can_only_join() {
         assert!(closed.contains("certificate") || closed.contains("kind 16"), "{closed}");
         assert!(echo.received_nothing(), "{}", String::from_utf8_lossy(alpn));
     }
-    let client = tls::pinned_client(pin, tls::ALPN_JOIN, transport()).unwrap();
+    let client = tls::pinned_client(vec![pin], tls::ALPN_JOIN, transport()).unwrap();
     let dialed = endpoint.connect_with(client, cluster.address(1), "any.hamesh.internal").unwrap().await.unwrap();
     let (mut send, mut recv) = dialed.open_bi().await.unwrap();
     send.write_all(&[32, 0, 0, 0, 2, b'm', b'e']).await.unwrap();
@@ -388,11 +412,16 @@ async fn name_constraint_is_enforced() {
     let cluster = TestCluster::new(12, 2);
     let (mesh, echo) = node(&cluster, 1);
     let ca = cluster.authority.certificate().clone();
-    let elsewhere = Authority::restore(ClusterId(99 << 64), ca.clone(), &cluster.authority.key_pem()).unwrap();
+    let elsewhere = Authority::restore(
+        ClusterId(99 << 64),
+        ca,
+        cluster.authority.export_key(Role::Director).unwrap().import().unwrap(),
+    )
+    .unwrap();
     let own = &cluster.identities[&NodeId(2)];
-    let key = PrivateKey::from_pem(&own.key.to_pem()).unwrap();
-    let certificate = elsewhere.sign_own(&key, NodeId(2), wall_now()).unwrap();
-    let identity = Identity { record: own.record.clone(), key, certificate: certificate.into(), ca, authority: None };
+    let certificate = elsewhere.sign_own(&own.credentials().key, NodeId(2), Role::Director, wall_now()).unwrap();
+    let identity =
+        Identity::new(own.record.clone(), Credentials { certificate, ..Credentials::clone(&own.credentials()) });
     let (other, _) = start(&cluster, Arc::new(identity), 1);
     let refused = |peers: &BTreeMap<NodeId, PeerConnectivity>| {
         peers[&NodeId(1)].last_error.as_ref().is_some_and(|reason| reason.contains("certificate"))
@@ -426,9 +455,9 @@ async fn member_reconnects_after_address_change() {
 async fn idle_non_member_is_disconnected() {
     let cluster = TestCluster::new(14, 1);
     let (mesh, echo) = node(&cluster, 1);
-    let pin = Pin::Authority(authority::key_hash(cluster.authority.certificate()).unwrap());
+    let pin = cluster.members[&NodeId(1)].key;
     let client =
-        tls::pinned_client(pin, tls::ALPN_JOIN, Arc::new(quic::transport_config(&TEST_TIMING).unwrap())).unwrap();
+        tls::pinned_client(vec![pin], tls::ALPN_JOIN, Arc::new(quic::transport_config(&TEST_TIMING).unwrap())).unwrap();
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let dialed = endpoint.connect_with(client, cluster.address(1), "any.hamesh.internal").unwrap().await.unwrap();
     let closed = timeout(TIMEOUT, dialed.closed()).await.unwrap().to_string();

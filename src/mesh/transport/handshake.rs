@@ -5,10 +5,11 @@
 
 use super::frame::{self, FrameError};
 use super::quic::describe;
-use crate::mesh::pki::authority::{AuthorityError, KeyHash, key_hash, node_of};
+use crate::mesh::pki::authority::{AuthorityError, KeyHash, key_hash, node_of, role_of};
 use crate::mesh::pki::identity::Peer;
+use crate::mesh::pki::succession::KeyHistory;
 use hamesh_raft::codec;
-use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, WallTime};
+use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime};
 use hamesh_raft::store::are_from_cloned_disks;
 use quinn::{Connection, RecvStream, VarInt};
 use rustls_pki_types::CertificateDer;
@@ -67,6 +68,8 @@ pub enum HandshakeRefusal {
     Unknown,
     #[error("the key of {0} differs from its registered key")]
     Key(String),
+    #[error("the certificate of {node} is for a {certified}, which is not its registered role")]
+    Role { node: String, certified: Role },
     #[error("{node} has incarnation {found}, but {known} is known: it runs twice or from an old copy of its disk")]
     Stale { node: String, found: u64, known: u64 },
     /// The certificate is missing, or does not identify a node of this cluster.
@@ -90,7 +93,8 @@ impl HandshakeRefusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerCertificate {
     pub node: NodeId,
-    pub key: KeyHash,
+    pub role: Role,
+    pub keys: KeyHistory,
 }
 
 impl PeerCertificate {
@@ -100,10 +104,20 @@ impl PeerCertificate {
             .peer_identity()
             .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok())
             .unwrap_or_default();
-        let first =
-            certificates.first().ok_or_else(|| HandshakeRefusal::Certificate("no certificate was presented".into()))?;
+        let (first, endorsements) = certificates
+            .split_first()
+            .ok_or_else(|| HandshakeRefusal::Certificate("no certificate was presented".into()))?;
         let invalid = |error: AuthorityError| HandshakeRefusal::Certificate(error.to_string());
-        Ok(Self { node: node_of(first, cluster).map_err(invalid)?, key: key_hash(first).map_err(invalid)? })
+        Ok(Self {
+            node: node_of(first, cluster).map_err(invalid)?,
+            role: role_of(first).map_err(invalid)?,
+            keys: KeyHistory::verify(key_hash(first).map_err(invalid)?, endorsements),
+        })
+    }
+
+    /// Whether the peer has the key `registered`, or a newer key that this one has endorsed.
+    pub fn has_key(&self, registered: KeyHash) -> bool {
+        self.keys.contains(registered)
     }
 }
 
@@ -116,11 +130,13 @@ pub struct Admission {
     members: BTreeMap<NodeId, Peer>,
     /// The highest admitted incarnation of each member.
     seen: BTreeMap<NodeId, u64>,
+    /// The last accepted certificate of each node. Entries outlast a removal, so that a node's role can never change.
+    certificates: BTreeMap<NodeId, PeerCertificate>,
 }
 
 impl Admission {
     pub fn new(me: NodeId, cluster: ClusterId, epoch: ClusterEpoch) -> Self {
-        Self { me, cluster, epoch, members: BTreeMap::new(), seen: BTreeMap::new() }
+        Self { me, cluster, epoch, members: BTreeMap::new(), seen: BTreeMap::new(), certificates: BTreeMap::new() }
     }
 
     pub fn set_members(&mut self, members: BTreeMap<NodeId, Peer>) {
@@ -135,7 +151,12 @@ impl Admission {
 
     /// Whether `certificate` has the registered key of a member, which may be this node.
     pub fn is_registered(&self, certificate: PeerCertificate) -> bool {
-        self.members.get(&certificate.node).is_some_and(|member| member.key == certificate.key)
+        self.members.get(&certificate.node).is_some_and(|member| certificate.has_key(member.key))
+    }
+
+    /// The certificate with which `node` was last accepted.
+    pub fn certificate(&self, node: NodeId) -> Option<PeerCertificate> {
+        self.certificates.get(&node).copied()
     }
 
     /// Checks the peer and records its incarnation, so that older ones are refused from now on.
@@ -152,7 +173,7 @@ impl Admission {
     }
 
     /// Like [`Self::admit`], but does not record the incarnation.
-    pub fn check(&self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
+    pub fn check(&mut self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
         if hello.protocol_max < PROTOCOLS.0 || hello.protocol_min > PROTOCOLS.1 {
             let found = (hello.protocol_min, hello.protocol_max);
             return Err(HandshakeRefusal::Protocol { expected: PROTOCOLS, found });
@@ -168,13 +189,19 @@ impl Admission {
         }
         let node = hello.node;
         let member = self.members.get(&node).filter(|_| node != self.me).ok_or(HandshakeRefusal::Unknown)?;
-        if member.key != certificate.key {
-            return Err(HandshakeRefusal::Key(member.name.clone()));
-        }
+        // An old copy of a disk may also have an old key, but only this refusal stops it.
         let known = member.incarnation.max(self.seen.get(&node).copied().unwrap_or(0));
         if hello.incarnation < known || are_from_cloned_disks(hello.incarnation, known) {
             return Err(HandshakeRefusal::Stale { node: member.name.clone(), found: hello.incarnation, known });
         }
+        if !certificate.has_key(member.key) {
+            return Err(HandshakeRefusal::Key(member.name.clone()));
+        }
+        // A witness that leads can put any role into the member list.
+        if member.role != certificate.role || self.certificate(node).is_some_and(|last| last.role != certificate.role) {
+            return Err(HandshakeRefusal::Role { node: member.name.clone(), certified: certificate.role });
+        }
+        self.certificates.insert(node, certificate);
         Ok(())
     }
 }
@@ -259,7 +286,13 @@ mod tests {
     const EPOCH: ClusterEpoch = ClusterEpoch { counter: 2, first_index: 9 };
 
     fn peer(incarnation: u64) -> Peer {
-        Peer { name: "lb2".into(), address: "127.0.0.1:1".parse().unwrap(), key: [2; 32], incarnation }
+        Peer {
+            name: "lb2".into(),
+            role: Role::Director,
+            address: "127.0.0.1:1".parse().unwrap(),
+            key: [2; 32],
+            incarnation,
+        }
     }
 
     fn admission() -> Admission {
@@ -280,24 +313,39 @@ mod tests {
         }
     }
 
-    const CERTIFICATE: PeerCertificate = PeerCertificate { node: NodeId(2), key: [2; 32] };
+    fn certificate(node: u64, key: u8) -> PeerCertificate {
+        PeerCertificate { node: NodeId(node), role: Role::Director, keys: KeyHistory::verify([key; 32], &[]) }
+    }
+
+    #[test]
+    fn member_list_cannot_change_a_certified_role() {
+        let (director, witness) = (certificate(2, 2), PeerCertificate { role: Role::Witness, ..certificate(2, 2) });
+        let refusal = Err(HandshakeRefusal::Role { node: "lb2".into(), certified: Role::Witness });
+        let mut admission = admission();
+        assert_eq!(admission.admit(witness, &hello()), refusal);
+        assert_eq!(admission.certificate(NodeId(2)), None);
+        assert_eq!(admission.admit(director, &hello()), Ok(()));
+        admission.set_members(BTreeMap::new());
+        admission.set_members([(NodeId(2), Peer { role: Role::Witness, ..peer(5) })].into());
+        assert_eq!(admission.admit(witness, &hello()), refusal, "its requests would pass for those of the director");
+    }
 
     #[test]
     fn incarnation_must_not_be_older_or_cloned() {
         let mut admission = admission();
-        assert_eq!(admission.admit(CERTIFICATE, &hello()), Ok(()));
-        assert_eq!(admission.admit(CERTIFICATE, &Hello { incarnation: 8, ..hello() }), Ok(()));
+        assert_eq!(admission.admit(certificate(2, 2), &hello()), Ok(()));
+        assert_eq!(admission.admit(certificate(2, 2), &Hello { incarnation: 8, ..hello() }), Ok(()));
         assert_eq!(
-            admission.admit(CERTIFICATE, &Hello { incarnation: 7, ..hello() }),
+            admission.admit(certificate(2, 2), &Hello { incarnation: 7, ..hello() }),
             Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 7, known: 8 })
         );
         // The same start count with another nonce.
         let cloned = Admission { seen: [(NodeId(2), 0x9_0007)].into(), ..self::admission() }
-            .admit(CERTIFICATE, &Hello { incarnation: 0x9_0008, ..hello() });
+            .admit(certificate(2, 2), &Hello { incarnation: 0x9_0008, ..hello() });
         assert_eq!(cloned, Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 0x9_0008, known: 0x9_0007 }));
         admission.set_members([(NodeId(2), peer(9))].into());
         let stale = Err(HandshakeRefusal::Stale { node: "lb2".into(), found: 8, known: 9 });
-        assert_eq!(admission.admit(CERTIFICATE, &Hello { incarnation: 8, ..hello() }), stale);
+        assert_eq!(admission.admit(certificate(2, 2), &Hello { incarnation: 8, ..hello() }), stale);
     }
 
     #[test]
@@ -305,24 +353,27 @@ mod tests {
         let refusal = |certificate, hello| admission().admit(certificate, &hello).unwrap_err();
         let other = ClusterEpoch { counter: 2, first_index: 8 };
         assert_eq!(
-            refusal(CERTIFICATE, Hello { protocol_min: 2, ..hello() }),
+            refusal(certificate(2, 2), Hello { protocol_min: 2, ..hello() }),
             HandshakeRefusal::Protocol { expected: (1, 1), found: (2, 3) }
         );
         assert_eq!(
-            refusal(CERTIFICATE, Hello { cluster: ClusterId(8), ..hello() }),
+            refusal(certificate(2, 2), Hello { cluster: ClusterId(8), ..hello() }),
             HandshakeRefusal::Cluster { expected: CLUSTER, found: ClusterId(8) }
         );
         assert_eq!(
-            refusal(CERTIFICATE, Hello { epoch: other, ..hello() }),
+            refusal(certificate(2, 2), Hello { epoch: other, ..hello() }),
             HandshakeRefusal::Epoch { expected: EPOCH, found: other }
         );
-        assert_eq!(refusal(CERTIFICATE, Hello { node: NodeId(3), ..hello() }), HandshakeRefusal::WrongCertificate);
-        let third = PeerCertificate { node: NodeId(3), key: [2; 32] };
+        assert_eq!(
+            refusal(certificate(2, 2), Hello { node: NodeId(3), ..hello() }),
+            HandshakeRefusal::WrongCertificate
+        );
+        let third = certificate(3, 2);
         assert_eq!(refusal(third, Hello { node: NodeId(3), ..hello() }), HandshakeRefusal::Unknown);
-        let first = PeerCertificate { node: NodeId(1), key: [2; 32] };
+        let first = certificate(1, 2);
         let own_id = Hello { node: NodeId(1), ..hello() };
         assert_eq!(refusal(first, own_id), HandshakeRefusal::Unknown, "a peer must not use this node's ID");
-        let key = PeerCertificate { node: NodeId(2), key: [3; 32] };
+        let key = certificate(2, 3);
         assert_eq!(refusal(key, hello()), HandshakeRefusal::Key("lb2".into()));
     }
 }

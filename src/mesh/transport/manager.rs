@@ -157,7 +157,7 @@ impl ConnectionManager {
         let address = (options.address)(listen);
         let failed = |source| BindError::Socket { address, source };
         let socket = quic::bind_socket(address).map_err(failed)?;
-        let config = quic::endpoint_config(&identity.key, options.label)?;
+        let config = quic::endpoint_config(&identity.credentials().key, options.label)?;
         let endpoint = Endpoint::new(config, Some(server), socket, Arc::new(TokioRuntime)).map_err(failed)?;
         let record = &identity.record;
         let state = State {
@@ -228,6 +228,11 @@ impl ConnectionManager {
             return record.name.clone();
         }
         self.state().admission.name(node).unwrap_or("an unknown node").to_owned()
+    }
+
+    /// The certificate with which `node` last connected.
+    pub fn peer_certificate(&self, node: NodeId) -> Option<PeerCertificate> {
+        self.state().admission.certificate(node)
     }
 
     /// Returns the established outgoing connection to a member.
@@ -380,7 +385,7 @@ impl ConnectionManager {
                 drop(permit);
                 match accepted {
                     Ok(Ok(Accepted::Member(certificate, connection, hello))) => {
-                        manager.run_incoming(certificate, connection, &hello).await;
+                        manager.run_incoming(*certificate, connection, &hello).await;
                     }
                     Ok(Ok(Accepted::NonMember(connection))) => manager.handler.handle_non_member(connection).await,
                     Ok(Err(error)) => tracing::debug!(%address, %error, endpoint, "incoming handshake failed"),
@@ -417,7 +422,7 @@ impl ConnectionManager {
         {
             self.set_last_error(certificate.node, format!("{source}: {error}"));
         }
-        Ok(Accepted::Member(certificate, connection, result?))
+        Ok(Accepted::Member(Box::new(certificate), connection, result?))
     }
 
     /// Registers a member's incoming connection and serves it until it closes.
@@ -426,7 +431,7 @@ impl ConnectionManager {
         {
             let mut state = self.state();
             // The members may have changed since the handshake.
-            let Some(dialer) = state.dialers.get(&node).filter(|dialer| dialer.key == certificate.key) else {
+            let Some(dialer) = state.dialers.get(&node).filter(|dialer| certificate.has_key(dialer.key)) else {
                 connection.close(handshake::REFUSED, b"no longer a member");
                 return;
             };
@@ -497,7 +502,7 @@ impl ConnectionManager {
     /// a fresh response from the original. An open connection is not enough: it outlives a killed process.
     async fn find_origin(&self, certificate: PeerCertificate, hello: &Hello, source: SocketAddr) -> Origin {
         if certificate.node == self.identity.record.id
-            && certificate.key == self.identity.key.hash()
+            && self.identity.credentials().has_had_key(certificate.keys.current)
             && hello.incarnation != self.incarnation
             && let Ok(original) = self.endpoint.local_addr()
         {
@@ -509,7 +514,7 @@ impl ConnectionManager {
             {
                 let state = &mut *self.state();
                 let Some(dialer) =
-                    state.dialers.get_mut(&certificate.node).filter(|dialer| dialer.key == certificate.key)
+                    state.dialers.get_mut(&certificate.node).filter(|dialer| certificate.has_key(dialer.key))
                 else {
                     // Not a member, so the admission check refuses it.
                     return Origin::Moved;
@@ -599,7 +604,7 @@ impl ConnectionManager {
 }
 
 enum Accepted {
-    Member(PeerCertificate, Connection, Hello),
+    Member(Box<PeerCertificate>, Connection, Hello),
     NonMember(Connection),
 }
 

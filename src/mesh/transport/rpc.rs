@@ -7,9 +7,9 @@ use super::manager::{BindError, ConnectError, ConnectionHandler, ConnectionManag
 use super::quic::{self, describe};
 use crate::mesh::pki::authority::KeyHash;
 use crate::mesh::pki::identity::{Identity, Peer};
-use crate::mesh::pki::tls::{self, Pin};
+use crate::mesh::pki::tls;
 use futures_util::future::BoxFuture;
-use hamesh_raft::command::NodeId;
+use hamesh_raft::command::{NodeId, Role};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -114,6 +114,18 @@ impl Mesh {
         self.manager.set_members(members);
     }
 
+    /// Returns the role and key in the certificate of a peer, or `None` if it has not connected since this node started.
+    ///
+    /// Unlike the replicated state, these cannot be forged by a witness. The role of a peer never changes.
+    pub fn certified(&self, peer: NodeId) -> Option<(Role, KeyHash)> {
+        self.manager.peer_certificate(peer).map(|certificate| (certificate.role, certificate.keys.current))
+    }
+
+    /// Whether `peer` has connected with a director's certificate. False for this node itself.
+    pub fn is_director(&self, peer: NodeId) -> bool {
+        matches!(self.certified(peer), Some((Role::Director, _)))
+    }
+
     /// Sends a request and waits up to `limit` for the response. Fails immediately if the member is not connected.
     pub async fn call(
         &self,
@@ -195,7 +207,7 @@ impl Mesh {
     /// The probe uses the mesh socket, so it passes the same routes and firewall rules as later traffic.
     pub async fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> Result<(), ConnectError> {
         let transport = quic::transport_config(&ConnectionTiming::MESH)?;
-        let client = tls::pinned_client(Pin::Key(key), tls::ALPN_PROBE, Arc::new(transport))?;
+        let client = tls::pinned_client(vec![key], tls::ALPN_PROBE, Arc::new(transport))?;
         let connecting = self.manager.endpoint.connect_with(client, address, "joiner.hamesh.internal")?;
         let connection = timeout(PROBE_TIMEOUT, connecting).await??;
         connection.close(0u32.into(), b"done");

@@ -18,7 +18,7 @@ use hamesh_lab::status::Status;
 use hamesh_lab::switch::Port;
 use hamesh_lab::topology::Topology;
 use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for, wait_until};
+use hamesh_lab::wait::{TIMEOUT, holds_for, wait_for};
 use hamesh_lab::{MESH_NIC, PREFIX};
 use nix::sys::signal::Signal;
 use std::ffi::OsString;
@@ -45,7 +45,7 @@ pub fn cases() -> Vec<TestCase> {
             .needs(&["keepalived"]),
         TestCase::new("members::pair_stopped_together_keeps_one_voter", pair_stopped_together_keeps_one_voter).full(),
         TestCase::new("members::removal_leaves_director_as_only_voter", removal_leaves_director_as_only_voter).full(),
-        TestCase::new("members::founding_witness_transfers_vote", founding_witness_transfers_vote).full(),
+        TestCase::new("members::witness_cannot_create_cluster", witness_cannot_create_cluster).full(),
         TestCase::new(
             "members::stopping_voter_waits_for_starting_successor",
             stopping_voter_waits_for_starting_successor,
@@ -59,8 +59,8 @@ pub fn cases() -> Vec<TestCase> {
         TestCase::new("members::witness_cannot_choose_config_of_joiner", witness_cannot_choose_config_of_joiner),
         TestCase::new("members::expiring_certificates_are_renewed", expiring_certificates_are_renewed).full(),
         TestCase::new(
-            "members::expired_certificate_is_renewed_only_on_voter",
-            expired_certificate_is_renewed_only_on_voter,
+            "members::expired_certificate_is_renewed_only_on_director",
+            expired_certificate_is_renewed_only_on_director,
         )
         .full(),
     ];
@@ -154,14 +154,11 @@ fn blocked_lease_port_prevents_voting(dir: &Path) -> Result<()> {
         let status = cluster.status(LB1)?;
         ensure!(voters(&status) == ["lb1"], "the voters are {:?}", voters(&status));
         ensure!(token(&status) == before, "the token changed from {before:?} to {:?}", token(&status));
-        for node in [LB2, LB3, WITNESS] {
-            ensure!(!ca_key(cluster, node).exists(), "the learner {} has the CA key", cluster.name(node));
-        }
         Ok(())
     })?;
     drop(firewall);
     cluster.wait_all_connected()?;
-    wait_voters_have_ca_key(cluster)
+    cluster.wait(LB1, "three voters", |status| voters(status).len() == 3).map(drop)
 }
 
 fn invalid_commands_are_refused(dir: &Path) -> Result<()> {
@@ -182,19 +179,17 @@ fn invalid_commands_are_refused(dir: &Path) -> Result<()> {
     bed.ensure_never_two_owners()
 }
 
-/// A cluster of two has one voter. A stop transfers the vote, the CA key and the VIP to the other node.
+/// A cluster of two has one voter. A stop transfers the vote and the VIP to the other node.
 fn stopped_sole_voter_hands_over(dir: &Path) -> Result<()> {
     let stop_voter = |bed: &mut Testbed, voter, successor| {
         bed.cluster.stop(voter)?;
         let name = bed.cluster.name(successor);
         bed.topology.wait_owner(name)?;
-        ensure!(ca_key(&bed.cluster, successor).exists(), "{name} did not receive the CA key");
         bed.ensure_keeps_vip(name, Instant::now())
     };
     let mut bed = start_pair(dir)?;
     stop_voter(&mut bed, LB1, LB2)?;
 
-    fs::remove_file(ca_key(&bed.cluster, LB1))?;
     bed.cluster.start(LB1, &[])?;
     wait_pair_ready(&bed, LB2)?;
     bed.cluster.command(LB1, &["node", "drain", "lb2", "--force"])?;
@@ -254,21 +249,13 @@ fn removal_leaves_director_as_only_voter(dir: &Path) -> Result<()> {
     bed.ensure_keeps_vip("lb1", Instant::now())
 }
 
-fn founding_witness_transfers_vote(dir: &Path) -> Result<()> {
-    let mut bed = Testbed::new(network(dir)?, "lb1", |topology| {
-        let mut cluster = Cluster::configure(topology, hamesh(), &base_config(VrrpVariant::V3))?;
-        fs::copy(cluster.cluster_file(LB1), cluster.cluster_file(WITNESS))?;
-        cluster.command(WITNESS, &["init"])?;
-        cluster.start(WITNESS, &[])?;
-        cluster.wait(WITNESS, "a quorum", |status| status.cluster.quorum)?;
-        cluster.command(LB1, &["join", &join_token(&cluster, WITNESS, &[])?])?;
-        cluster.start(LB1, &[])?;
-        Ok(cluster)
-    })?;
-    bed.cluster.wait(LB1, "lb1 to be the only voter", |status| voters(status) == ["lb1"])?;
-    bed.cluster.kill(WITNESS)?;
-    ensure!(ca_key(&bed.cluster, LB1).exists(), "lb1 did not receive the CA key");
-    bed.ensure_keeps_vip("lb1", Instant::now())
+fn witness_cannot_create_cluster(dir: &Path) -> Result<()> {
+    let topology = network(dir)?;
+    let cluster = Cluster::configure(&topology, hamesh(), &base_config(VrrpVariant::V3))?;
+    fs::copy(cluster.cluster_file(LB1), cluster.cluster_file(WITNESS))?;
+    ensure_fails(cluster.command(WITNESS, &["init"]), &["a witness cannot create a cluster"])?;
+    ensure!(!ca_key(&cluster, WITNESS).exists(), "the witness has a CA key");
+    Ok(())
 }
 
 fn stopping_voter_waits_for_starting_successor(dir: &Path) -> Result<()> {
@@ -330,21 +317,19 @@ fn witness_cannot_choose_config_of_joiner(dir: &Path) -> Result<()> {
     cluster.command(LB3, &["join", &join_token(cluster, LB1, &[])?])?;
     ensure!(fs::read_to_string(cluster.cluster_file(LB3))? == config, "lb3 did not receive the file of lb1");
 
-    let node = ExtraNode::attach(&bed.topology)?;
-    let output = node.join("lb4", MESH_PORT, &join_token(cluster, WITNESS, &[])?)?;
-    ensure!(!node.host.dir().join("cluster.toml").exists(), "a token of the witness transferred a configuration");
-    ensure_contains(&output, &["copy cluster.toml from a director"])
+    ensure_fails(cluster.command(WITNESS, &["token"]), &["exit status: 7", "Run the command on a director"])?;
+    ensure!(!ca_key(cluster, WITNESS).exists(), "the witness has the CA key");
+    Ok(())
 }
 
 fn expiring_certificates_are_renewed(dir: &Path) -> Result<()> {
     let mut bed = start_cluster(dir)?;
     let cluster = &mut bed.cluster;
-    let (voter, learner) = (LB2, LB3);
     let expiry = wall_now() + TIMEOUT;
-    for node in [learner, voter] {
+    for node in [WITNESS, LB2] {
         restart_with_certificate(cluster, node, expiry)?;
         wait_for(&format!("{} to renew its certificate", cluster.name(node)), || {
-            let certificate = Identity::load(&cluster.data_dir(node))?.certificate.get();
+            let certificate = Identity::load(&cluster.data_dir(node))?.credentials().certificate.clone();
             ensure!(expires_at(&certificate)? >= expiry + LIFETIME / 2, "the old certificate is still installed");
             Ok(())
         })?;
@@ -356,21 +341,20 @@ fn expiring_certificates_are_renewed(dir: &Path) -> Result<()> {
     cluster.wait_all_connected()
 }
 
-fn expired_certificate_is_renewed_only_on_voter(dir: &Path) -> Result<()> {
+fn expired_certificate_is_renewed_only_on_director(dir: &Path) -> Result<()> {
     let mut bed = start_cluster(dir)?;
     let cluster = &mut bed.cluster;
-    let (voter, learner) = (LB2, LB3);
     let expired = wall_now() - Duration::from_secs(15);
-    restart_with_certificate(cluster, learner, expired)?;
-    cluster.wait(learner, "a warning about the certificate", |status| {
+    restart_with_certificate(cluster, WITNESS, expired)?;
+    cluster.wait(WITNESS, "a warning about the certificate", |status| {
         status.warnings.iter().any(|warning| warning.contains("certificate expired") && warning.contains("join"))
             && status.nodes.iter().filter(|node| node.reachable).count() <= 1
     })?;
-    restart_with_certificate(cluster, learner, wall_now() + LIFETIME)?;
+    restart_with_certificate(cluster, WITNESS, wall_now() + LIFETIME)?;
     cluster.wait_all_connected()?;
 
-    restart_with_certificate(cluster, voter, expired)?;
-    cluster.wait_all_connected().context("after a voter started with an expired certificate")
+    restart_with_certificate(cluster, LB3, expired)?;
+    cluster.wait_all_connected().context("after a director started with an expired certificate")
 }
 
 /// A machine on the mesh network that [`Cluster`] does not manage.
@@ -443,11 +427,10 @@ fn start_trio(dir: &Path) -> Result<Testbed> {
     let mut bed = start_pair(dir)?;
     bed.cluster.join(WITNESS, &mut |_| {})?;
     bed.cluster.wait(LB1, "the witness to lead", |status| status.cluster.leader.as_deref() == Some("witness"))?;
-    wait_voters_have_ca_key(&bed.cluster)?;
     Ok(bed)
 }
 
-/// All four nodes. lb3 joins after the others have become voters, so it is a learner and never had the CA key.
+/// All four nodes. lb3 joins after the others have become voters, so it is a learner.
 fn start_cluster(dir: &Path) -> Result<Testbed> {
     let mut bed = start_founder(dir)?;
     bed.cluster.join(LB2, &mut |_| {})?;
@@ -455,7 +438,6 @@ fn start_cluster(dir: &Path) -> Result<Testbed> {
     bed.cluster.wait(LB1, "three voters", |status| voters(status).len() == 3)?;
     bed.cluster.join(LB3, &mut |_| {})?;
     bed.cluster.wait_all_connected()?;
-    wait_voters_have_ca_key(&bed.cluster)?;
     wait_candidates(&bed, LB2, &["lb1", "lb2", "lb3"])?;
     Ok(bed)
 }
@@ -481,13 +463,6 @@ fn wait_candidates(bed: &Testbed, node: usize, names: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn wait_voters_have_ca_key(cluster: &Cluster) -> Result<()> {
-    let has_key = |name: &str| cluster.index_of(name).is_some_and(|node| ca_key(cluster, node).exists());
-    wait_until("every voter to have the CA key", || {
-        cluster.status(LB1).is_ok_and(|status| voters(&status).into_iter().all(has_key))
-    })
-}
-
 fn kill_founder(bed: &mut Testbed) -> Result<()> {
     bed.cluster.kill(LB1)?;
     bed.cluster.wait(LB2, "a leader other than lb1", |status| {
@@ -498,10 +473,12 @@ fn kill_founder(bed: &mut Testbed) -> Result<()> {
 
 /// Restarts a node with a certificate that expires at `expiry`, measured from the Unix epoch.
 fn restart_with_certificate(cluster: &mut Cluster, node: usize, expiry: Duration) -> Result<()> {
-    let authority = Identity::load(&cluster.data_dir(LB1))?.authority.context("lb1 has no CA key")?;
+    let authority =
+        Identity::load(&cluster.data_dir(LB1))?.credentials().authority.clone().context("lb1 has no CA key")?;
     cluster.stop(node)?;
     let identity = Identity::load(&cluster.data_dir(node))?;
-    let certificate = authority.sign_own(&identity.key, identity.record.id, expiry - LIFETIME)?;
+    let certificate =
+        authority.sign_own(&identity.credentials().key, identity.record.id, identity.record.role, expiry - LIFETIME)?;
     identity.renew(&cluster.data_dir(node), certificate)?;
     cluster.start(node, &[])
 }

@@ -106,9 +106,14 @@ pub fn health_observations() -> Vec<Vec<u8>> {
 
 /// A director's token.
 pub fn join_token() -> Vec<Vec<u8>> {
-    let ca_key_hash = std::array::from_fn(|index| u8::try_from(index).unwrap_or(0));
+    let key = std::array::from_fn(|index| u8::try_from(index).unwrap_or(0));
     let addresses = vec![([10, 0, 0, 1], 7112).into()];
-    vec![JoinToken::generate(Role::Director, addresses, ca_key_hash).expect("create a token").encode().into_bytes()]
+    vec![
+        JoinToken::generate(Role::Director, CLUSTER, addresses, vec![key])
+            .expect("create a token")
+            .encode()
+            .into_bytes(),
+    ]
 }
 
 /// Three valid messages, and filler bytes after each enum tag.
@@ -154,7 +159,7 @@ pub fn state_files() -> Vec<Vec<u8>> {
     let lists = BTreeMap::from([("web".to_owned(), AddressLists::new(&[vrrp::source(Family::V4)]))]);
     let scope = Scope { addresses: Family::ALL.map(vrrp::source).into(), keys: BTreeSet::new() };
     let certificate = Authority::create(CLUSTER, Duration::ZERO)
-        .and_then(|authority| authority.sign_own(&PrivateKey::generate()?, NodeId(1), Duration::ZERO))
+        .and_then(|authority| authority.sign_own(&PrivateKey::generate()?, NodeId(1), Role::Director, Duration::ZERO))
         .expect("create a certificate");
     vec![
         codec::encode(&lists),

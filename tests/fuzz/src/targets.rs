@@ -111,9 +111,10 @@ pub fn smtp_reply(input: &[u8]) {
 pub fn state_files(input: &[u8]) {
     decode::<BTreeMap<String, AddressLists>>(input);
     consume(serde_json::from_slice::<Scope>(input));
-    let from_pem = authority::certificate_from_pem(&String::from_utf8_lossy(input)).ok();
-    let certificate = from_pem.as_deref().unwrap_or(input);
+    let from_pem = authority::certificates_from_pem(&String::from_utf8_lossy(input)).unwrap_or_default();
+    let certificate = from_pem.first().map_or(input, |certificate| certificate);
     consume(authority::node_of(certificate, CLUSTER));
+    consume(authority::role_of(certificate));
     consume(authority::expires_at(certificate));
 }
 

@@ -466,8 +466,8 @@ impl Replica {
                     env.record(self.id, "membership: vote handover at a stop");
                     Some(action)
                 }
-                HandoverStep::Wait(_) | HandoverStep::AwaitCaKey(_) if selects_voters => None,
-                HandoverStep::Execute(_) | HandoverStep::Wait(_) | HandoverStep::AwaitCaKey(_) | HandoverStep::Done => {
+                HandoverStep::Wait(_) if selects_voters => None,
+                HandoverStep::Execute(_) | HandoverStep::Wait(_) | HandoverStep::Done => {
                     self.lifecycle = Lifecycle::Stopped;
                     cluster.resignation()
                 }
