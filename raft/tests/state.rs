@@ -116,6 +116,20 @@ fn invitation_admits_one_node_and_allows_retries() {
 }
 
 #[test]
+fn only_an_unused_invitation_can_be_revoked() {
+    let mut log = Log::new();
+    let revoke = Command::RevokeInvitation { id: InvitationId(9) };
+    log.invite(9);
+    assert_eq!([TTL, HOUR].map(|now| log.state.open_invitations(now).count()), [1, 0]);
+    assert_eq!(log.apply(&revoke), Outcome::Done);
+    assert_eq!(log.apply(&revoke), Outcome::Done, "a retry succeeds");
+    assert!(refused(&log.join(9, "lb4", 4, TTL)));
+    log.invite(9);
+    log.join(9, "lb4", 4, TTL);
+    assert!(refused(&log.apply(&revoke)));
+}
+
+#[test]
 fn invalid_join_does_not_consume_invitation() {
     let mut log = Log::new();
     log.invite(9);

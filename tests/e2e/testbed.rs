@@ -2,7 +2,7 @@
 
 use crate::harness::{hamesh, report_latency};
 use crate::vrrp::{ensure_owned_since, run_on};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use hamesh::health::ServiceStatus;
 use hamesh_lab::VIP;
 use hamesh_lab::cluster::{Cluster, cluster_toml};
@@ -178,5 +178,13 @@ impl FifoReader {
         self.read()?;
         self.text.clear();
         Ok(())
+    }
+}
+
+/// Asserts that a command failed with an error that contains all of `phrases`.
+pub fn ensure_fails(result: Result<String>, phrases: &[&str]) -> Result<()> {
+    match result {
+        Ok(output) => bail!("expected an error with {phrases:?}, but the command succeeded: {output}"),
+        Err(error) => ensure_contains(&format!("{error:#}"), phrases),
     }
 }

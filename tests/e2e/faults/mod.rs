@@ -3,6 +3,7 @@
 
 mod admin;
 mod cgroup;
+mod credentials;
 mod disk;
 mod fixture;
 mod flood;
@@ -24,6 +25,7 @@ use crate::harness::TestCase;
 
 pub fn cases() -> Vec<TestCase> {
     let groups = [
+        credentials::cases(),
         disk::cases(),
         flood::cases(),
         lan_port::cases(),

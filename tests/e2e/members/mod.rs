@@ -4,8 +4,8 @@ mod clones;
 mod recovery;
 
 use crate::harness::{TestCase, hamesh};
-use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
-use anyhow::{Context, Result, bail, ensure};
+use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, Testbed, base_config, ensure_contains, ensure_fails, network};
+use anyhow::{Context, Result, ensure};
 use hamesh::mesh::pki::authority::{LIFETIME, expires_at};
 use hamesh::mesh::pki::identity::Identity;
 use hamesh::mesh::wall_now;
@@ -502,12 +502,4 @@ fn warns_about_lease_port(status: &Status) -> bool {
 
 fn is_reachable(status: &Status, name: &str) -> bool {
     status.nodes.iter().any(|node| node.name == name && node.reachable)
-}
-
-/// Asserts that a command failed with an error that contains all of `phrases`.
-fn ensure_fails(result: Result<String>, phrases: &[&str]) -> Result<()> {
-    match result {
-        Ok(output) => bail!("expected an error with {phrases:?}, but the command succeeded: {output}"),
-        Err(error) => ensure_contains(&format!("{error:#}"), phrases),
-    }
 }

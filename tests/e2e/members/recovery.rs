@@ -1,6 +1,6 @@
 //! `hamesh recover`, `backup` and `restore`, judged by the owners on the wire and the tokens that scripts receive.
 
-use super::{ca_key, ensure_fails, is_reachable, join_token, voters, wait_candidates};
+use super::{ensure_fails, is_reachable, join_token, voters, wait_candidates};
 use crate::harness::{TestCase, hamesh, report_latency};
 use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, ensure};
@@ -39,7 +39,6 @@ impl TokenBed {
         let notify = format!("[vip.web.notify]\nmaster = {{ command = [\"/bin/sh\", \"-c\", \"{script}\"] }}\n");
         let bed = Testbed::form(network(dir)?, &(base_config(VrrpVariant::V3) + &notify))?;
         wait_candidates(&bed, LB3, &["lb1", "lb2", "lb3"])?;
-        wait_until("lb3 to have the CA key", || ca_key(&bed.cluster, LB3).exists())?;
         let test = Self { bed, tokens };
         test.wait_serving(LB1)?;
         Ok(test)
