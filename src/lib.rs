@@ -18,6 +18,7 @@ pub mod lvs;
 pub mod mesh;
 pub mod model;
 pub mod notify;
+mod rollout;
 mod setup;
 #[cfg(test)]
 mod testing;

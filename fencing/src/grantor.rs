@@ -387,6 +387,8 @@ impl Grantor {
             | Command::Pin { .. }
             | Command::Drain { .. }
             | Command::Remove { .. }
+            | Command::StartTrial(_)
+            | Command::EndTrial { .. }
             | Command::OverrideRealServer { .. } => command,
         }
     }

@@ -151,6 +151,8 @@ impl Voter {
             | Command::PrepareTransfer { .. }
             | Command::Amend { .. }
             | Command::Grant { .. }
+            | Command::StartTrial(_)
+            | Command::EndTrial { .. }
             | Command::OverrideRealServer { .. }
             | Command::Pin { .. }
             | Command::Drain { .. }

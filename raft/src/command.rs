@@ -293,6 +293,58 @@ pub enum Command {
         /// The override, or `None` to clear it.
         setting: Option<RealServerOverride>,
     },
+    /// Adds a pending revision of `cluster.toml`, which the nodes then install.
+    StartTrial(Box<NewRevision>),
+    /// Confirms the pending revision, or rolls it back.
+    EndTrial {
+        revision: u64,
+        /// The reason for a rollback, or `None` to confirm.
+        failure: Option<String>,
+    },
+}
+
+/// The SHA-256 of the text of a `cluster.toml`. It is displayed in hexadecimal.
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[display("{}", _0.map(|byte| format!("{byte:02x}")).concat())]
+pub struct ConfigDigest(pub [u8; 32]);
+
+impl ConfigDigest {
+    /// Returns the first eight hexadecimal digits.
+    pub fn abbreviated(self) -> String {
+        self.to_string().chars().take(8).collect()
+    }
+}
+
+/// A revision of `cluster.toml` that is being added.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct NewRevision {
+    /// Must equal the number of the newest revision, or 0, so that concurrent changes cannot overwrite each other.
+    pub previous: u64,
+    /// The text that the proposer runs, unless it is a revision already. It is recorded before the new revision.
+    pub local: Option<ConfigDigest>,
+    /// Identifies the new text.
+    pub digest: ConfigDigest,
+    /// The user and the node, as `root@lb1`.
+    pub author: String,
+    /// The proposer's wall clock.
+    pub time: WallTime,
+    /// The conditions for keeping the revision.
+    pub trial: Trial,
+}
+
+/// The conditions under which the leader confirms a pending revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Trial {
+    /// The directors that validated the text. Each must install it and keep responding.
+    pub directors: Vec<NodeId>,
+    /// The instances of the new text that were served before. Each must be served again.
+    pub vips: Vec<String>,
+    /// For how long, in total, these conditions may be violated.
+    pub tolerance: Duration,
+    /// For how long they must hold without interruption.
+    pub settle_time: Duration,
+    /// If set, only an operator confirms the revision, and must do so within this time.
+    pub confirm_within: Option<Duration>,
 }
 
 /// An operator's override of the configuration of a real server.

@@ -4,8 +4,10 @@
 //! and names it in the command. `apply` only checks that the choice is still valid.
 
 mod error;
+mod revisions;
 
 pub use error::CommandError;
+pub use revisions::{Revision, RevisionStatus, Revisions};
 
 use crate::command::{
     ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName, InvitationId, Leadership,
@@ -37,6 +39,8 @@ pub struct State {
     pub groups: BTreeMap<GroupName, Arc<Group>>,
     /// Operator overrides, by service name and real server address.
     pub server_overrides: BTreeMap<(String, SocketAddr), RealServerOverride>,
+    /// The recent versions of the replicated `cluster.toml`.
+    pub revisions: Revisions,
     last_node: u64,
 }
 
@@ -187,6 +191,10 @@ impl State {
                     None => self.server_overrides.remove(&key),
                 };
                 Ok(Outcome::Done)
+            }
+            Command::StartTrial(new) => self.revisions.start_trial(new).map(|()| Outcome::Done),
+            Command::EndTrial { revision, failure } => {
+                self.revisions.end_trial(*revision, failure.as_deref()).map(|()| Outcome::Done)
             }
         };
         result.unwrap_or_else(|error| Outcome::Refused(error.to_string()))

@@ -13,6 +13,7 @@ use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::config::Config;
 use crate::mesh::wall_now;
 use crate::model::ipvs::MAX_WEIGHT;
+use crate::rollout::Rollout;
 use axum::http::StatusCode;
 use hamesh_raft::command::{Command, GroupName, InvitationId, NodeId, RealServerOverride, Role};
 use hamesh_raft::state::State;
@@ -106,6 +107,7 @@ pub struct CommandHandler {
     pub collector: Arc<StatusCollector>,
     pub reloads: mpsc::Sender<ReloadRequest>,
     pub restarts: mpsc::Sender<RestartRequest>,
+    pub rollout: Arc<Rollout>,
 }
 
 impl CommandHandler {

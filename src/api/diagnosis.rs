@@ -3,7 +3,7 @@
 use super::snapshot::Snapshot;
 use super::standing::{Standing, Standings};
 use super::warning::{Warning, WarningSet};
-use crate::cluster::facts::{RAFT_ERROR_KEY, config_drift};
+use crate::cluster::facts::{RAFT_ERROR_KEY, config_drift, file_drift};
 use crate::director::{DirectorWarning, InstanceStatus, InterfaceStatus};
 use crate::failover::GateStatus;
 use crate::health::ServiceStatus;
@@ -166,10 +166,17 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
     for member in state.members.values().filter(|member| member.drained) {
         warnings.add(Warning::Drained(member.name.clone()));
     }
+    let (groups, mut settings) = file_drift(facts);
     for (setting, values) in config_drift(facts) {
+        settings.remove(&setting);
         let nodes_by_value = values.into_iter().map(|(value, nodes)| (value, snapshot.node_names(&nodes))).collect();
         warnings.add(Warning::ConfigDrift { setting, nodes_by_value });
     }
+    if !settings.is_empty() {
+        let groups = groups.iter().map(|nodes| snapshot.node_names(nodes).join(", ")).collect();
+        warnings.add(Warning::FileDrift { settings, groups });
+    }
+    warnings.extend(state.revisions.pending().map(|(revision, _)| Warning::RevisionPending(revision.number)));
     let ca_expiry = identity.credentials().ca_expiry();
     if ca_expiry < wall_now() + CA_WARNING_PERIOD {
         warnings.add(Warning::CaExpiring(ca_expiry));

@@ -14,6 +14,7 @@ mod metrics;
 pub mod monitor;
 pub mod recovery;
 mod renderer;
+pub mod revisions;
 pub mod routes;
 pub mod server;
 mod snapshot;

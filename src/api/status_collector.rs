@@ -22,6 +22,7 @@ use crate::lvs::Lvs;
 use crate::mesh::pki::authority::expires_at;
 use crate::mesh::pki::identity::Identity;
 use crate::mesh::transport::Mesh;
+use crate::rollout::LocalStatus;
 use crate::track::TrackHandle;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::NodeFacts;
@@ -50,6 +51,7 @@ pub struct StatusCollector {
     pub host_findings: watch::Receiver<BTreeSet<Finding>>,
     /// Whether the last reload failed.
     pub reload_rejected: watch::Receiver<bool>,
+    pub rollout: watch::Receiver<LocalStatus>,
     pub history: History,
 }
 
@@ -163,7 +165,10 @@ impl StatusCollector {
             warnings.add(Warning::CloneRefused { node: snapshot.state.node_name(node), address });
         }
         warnings.extend(forwarding_warning(&snapshot.config).filter(|_| !self.lvs.is_disabled()));
-        warnings.extend(self.reload_rejected.borrow().then_some(Warning::ReloadRejected));
+        let LocalStatus { is_edited, behind } = self.rollout.borrow().clone();
+        let rejected = self.reload_rejected.borrow().then_some(Warning::ReloadRejected);
+        warnings.extend(rejected.or(is_edited.then_some(Warning::NotReloaded)));
+        warnings.extend(behind.map(Warning::RevisionBehind));
         let ipvs = self.lvs.status();
         warnings.extend(ipvs.service_error.into_iter().chain(ipvs.settings_error).map(Warning::Ipvs));
         warnings.extend(self.host_findings.borrow().iter().cloned().map(Warning::Host));

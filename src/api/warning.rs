@@ -7,6 +7,7 @@ use crate::history::{Problem, Severity, summarize_names};
 use crate::kernel::{KernelError, sysctl};
 use crate::model::InstanceName;
 use crate::model::address::Mac;
+use crate::model::text::list_first;
 use crate::track::{TrackState, TrackStatus};
 use crate::vrrp::advert::Discard;
 use crate::vrrp::neighbour::format_mac;
@@ -15,6 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
+
+const MAX_LISTED_SETTINGS: usize = 8;
 
 /// A problem, without the node that has it and the VIPs that it affects. Nodes are identified by name.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +33,10 @@ pub enum Warning {
     CaExpiring(WallTime),
     #[error("configuration files differ: {setting} is {}", format_drift(nodes_by_value))]
     ConfigDrift { setting: String, nodes_by_value: BTreeMap<String, Vec<String>> },
+    #[error("cluster.toml differs in {}: one version is on {}", list_first(MAX_LISTED_SETTINGS, settings), groups.join("; another on "))]
+    FileDrift { settings: BTreeSet<String>, groups: Vec<String> },
+    #[error("configuration revision {0} is pending and may be rolled back")]
+    RevisionPending(u64),
 
     // VIPs and services.
     #[error("no holder")]
@@ -67,6 +74,10 @@ pub enum Warning {
     NoLeaseQuorum { port: u16 },
     #[error("rejected its last reload, and still runs the previous configuration")]
     ReloadRejected,
+    #[error("its cluster.toml was edited but not reloaded")]
+    NotReloaded,
+    #[error("{0}")]
+    RevisionBehind(String),
     #[error("refused a clone of {node} at {address}")]
     CloneRefused { node: String, address: SocketAddr },
     #[error("its certificate expires at {}", format_time(.0))]
@@ -147,7 +158,10 @@ impl Warning {
             Self::TooFewVoters => ("too_few_voters", Warning),
             Self::Drained(_) => ("node_drained", Info),
             Self::CaExpiring(_) => ("ca_expiring", Warning),
-            Self::ConfigDrift { .. } => ("config_drift", Warning),
+            Self::ConfigDrift { .. } | Self::FileDrift { .. } => ("config_drift", Warning),
+            Self::RevisionPending(_) => ("config_pending", Info),
+            Self::NotReloaded => ("config_not_reloaded", Warning),
+            Self::RevisionBehind(_) => ("config_behind", Warning),
             Self::NoHolder => (NO_HOLDER, Critical),
             Self::NoStandby => ("no_standby", Warning),
             Self::NameMismatch { .. } | Self::DefinitionMismatch { .. } => ("vip_mismatch", Warning),
@@ -200,7 +214,12 @@ impl Warning {
             Self::CaExpiring(_) | Self::CaRotationIncomplete => "Run `hamesh ca rotate` on a director",
             Self::NoHolder | Self::NoStandby => &format!("`hamesh explain {vip}` gives the reason for each node"),
             Self::NameMismatch { .. } => "Use the same name on all nodes",
-            Self::ConfigDrift { .. } | Self::DefinitionMismatch { .. } => "Make the configurations equal and reload",
+            Self::ConfigDrift { .. } | Self::FileDrift { .. } | Self::DefinitionMismatch { .. } => {
+                "Run `hamesh config apply` with the intended file, or make the configurations equal and reload"
+            }
+            Self::RevisionPending(_) => "See `hamesh config history`",
+            Self::NotReloaded => "Apply the file with `hamesh config apply`, reload it, or undo the edit",
+            Self::RevisionBehind(_) => "It retries until the cause is corrected",
             Self::HolderUnreachable { standby, isolated: true, .. } => {
                 &format!("Check the switch port and VLAN of {standby} first")
             }

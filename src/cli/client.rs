@@ -10,6 +10,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::handshake;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Display;
 use std::io::ErrorKind;
@@ -49,6 +50,11 @@ impl Client {
     /// Requests `path` and parses the JSON response.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         self.request(Method::GET, path, Vec::new(), self.timeout)
+    }
+
+    /// Sends `body` to `path` as JSON, and waits up to `limit` for the JSON response.
+    pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize, limit: Duration) -> Result<T, Failure> {
+        self.request(Method::POST, path, serde_json::to_vec(body)?, limit)
     }
 
     /// Returns the status with all real servers.
@@ -100,7 +106,7 @@ impl Client {
     pub fn call(&self, command: &AdminCommand) -> Result<String, Failure> {
         let may_wait_for_leases = !matches!(command, AdminCommand::Reload | AdminCommand::CreateToken { .. });
         let limit = if may_wait_for_leases { RESPONSE_TIMEOUT + MAX_LEASE_TTL * 2 } else { RESPONSE_TIMEOUT };
-        Ok(self.request::<CommandResponse>(Method::POST, "/v1/commands", serde_json::to_vec(command)?, limit)?.output)
+        Ok(self.post::<CommandResponse>("/v1/commands", command, limit)?.output)
     }
 
     fn request<T: DeserializeOwned>(

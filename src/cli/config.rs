@@ -1,10 +1,10 @@
 //! `hamesh config`.
 
 use super::exit::Failure;
+use super::revisions::RevisionCommand;
 use crate::api::warning::forwarding_warning;
 use crate::config::{self, Config, Probe};
 use crate::daemon::restart::is_upgrade_check;
-use crate::doctor::missing_interfaces;
 use crate::kernel::process::check_runnable;
 use hamesh_fencing::gate::{Gate, GateError};
 use hamesh_raft::command::Role;
@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 
 #[derive(clap::Subcommand)]
 pub enum ConfigCommand {
+    #[command(flatten)]
+    Revision(RevisionCommand),
     /// Validate a hamesh.toml, cluster.toml or keepalived.conf.
     #[command(after_help = "Examples:
   hamesh config check /etc/hamesh/hamesh.toml
@@ -49,6 +51,7 @@ pub struct InputArgs {
 impl ConfigCommand {
     pub fn run(self) -> Result<(), Failure> {
         match self {
+            Self::Revision(command) => command.run()?,
             Self::Check { input, strict } => check(&input.file, input.id.as_deref(), strict)?,
             Self::Convert { input, node } => {
                 print!("{}", config::convert(&input.file, node.as_deref(), input.id.as_deref())?);
@@ -81,7 +84,7 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
 
 pub fn host_warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (name, interface) in missing_interfaces(config) {
+    for (name, interface) in config.missing_interfaces() {
         warnings.push(format!("vip.{name} will be in FAULT: interface {interface} does not exist"));
     }
     for (name, script) in &config.scripts {

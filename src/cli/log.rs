@@ -143,6 +143,13 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
         Command::Drain { node, drained: true } => ("drain", format!("{} is drained", node_name(node))),
         Command::Drain { node, drained: false } => ("undrain", format!("{} is in service", node_name(node))),
         Command::Remove { node } => ("remove", format!("{} was removed", node_name(node))),
+        Command::StartTrial(new) => {
+            ("apply", format!("{} applied the configuration {}", new.author, new.digest.abbreviated()))
+        }
+        Command::EndTrial { revision, failure: None } => ("confirm", format!("revision {revision} is confirmed")),
+        Command::EndTrial { revision, failure: Some(reason) } => {
+            ("rollback", format!("revision {revision} was rolled back: {reason}"))
+        }
         Command::OverrideRealServer { service, server, setting } => {
             let effect = match setting {
                 Some(RealServerOverride::Weight(weight)) => format!("has the weight {weight}"),

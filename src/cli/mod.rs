@@ -15,6 +15,7 @@ mod options;
 mod output;
 mod provision;
 mod recovery;
+mod revisions;
 mod rotate;
 mod service;
 mod setup;
@@ -152,9 +153,10 @@ enum Command {
   hamesh log | grep granted
   hamesh log --json")]
     Log(log::LogArgs),
-    /// Validate or convert configuration files.
+    /// Change the configuration of the cluster, or validate or convert files.
     #[command(subcommand)]
     #[command(after_help = "Examples:
+  hamesh config apply new.toml
   hamesh config check /etc/hamesh/hamesh.toml
   hamesh config convert /etc/keepalived/keepalived.conf > cluster.toml")]
     Config(config::ConfigCommand),

@@ -97,6 +97,6 @@ impl Registrar for Admission {
     }
 
     fn cluster_toml(&self) -> String {
-        self.config.borrow().cluster_file.as_ref().and_then(|file| file.text.clone()).unwrap_or_default()
+        self.config.borrow().cluster_text().unwrap_or_default().to_owned()
     }
 }

@@ -1,11 +1,12 @@
 //! The gossip facts that describe a node to operators: its version, its Raft failure and its configuration.
 
 use crate::config::Config;
+use crate::config::sections::setting_digests;
 use crate::mesh::pki::authority::sha256;
 use hamesh_gossip::{Gossip, NodeFacts};
 use hamesh_raft::command::NodeId;
 use ipnet::IpNet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub const VERSION_KEY: &str = "version";
@@ -13,6 +14,10 @@ pub const VERSION_KEY: &str = "version";
 pub const RAFT_ERROR_KEY: &str = "raft-error";
 /// Followed by a section name. The value is a JSON object of the settings that must be equal on all nodes.
 const CONFIG_PREFIX: &str = "config/";
+/// The value is a JSON object with a digest for each setting in a director's `cluster.toml`.
+const DIGESTS_KEY: &str = "config-digests";
+/// Keeps the value well within a gossip message.
+const MAX_DIGESTS: usize = 128;
 /// A longer list is replaced by its digest, so that it fits into a gossip message.
 const MAX_LISTED_ADDRESSES: usize = 255;
 
@@ -43,6 +48,29 @@ pub fn config_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<String, Nod
     }
     settings.retain(|_, values| values.len() > 1);
     settings
+}
+
+/// Publishes the running `cluster.toml` for [`file_drift`]. This parses the text again, which can take a while.
+pub fn publish_digests(gossip: &Gossip, config: &Config) {
+    match config.cluster_text() {
+        Some(text) => gossip.set_fact(DIGESTS_KEY, serde_json::json!(setting_digests(text, MAX_DIGESTS)).to_string()),
+        None => gossip.remove_fact(DIGESTS_KEY),
+    }
+}
+
+/// Groups the live directors by their `cluster.toml`, and names the settings that differ or that only some have.
+pub fn file_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> (Vec<Vec<NodeId>>, BTreeSet<String>) {
+    let mut variants = BTreeMap::<&String, Vec<NodeId>>::new();
+    for (node, facts) in facts.iter().filter(|(_, facts)| facts.alive) {
+        facts.values.get(DIGESTS_KEY).into_iter().for_each(|json| variants.entry(json).or_default().push(*node));
+    }
+    let parse = |json: &&String| serde_json::from_str::<BTreeMap<String, String>>(json).unwrap_or_default();
+    let digests = Vec::from_iter(variants.keys().map(parse));
+    let differing =
+        digests.iter().flatten().filter(|(name, own)| digests.iter().any(|other| other.get(*name) != Some(*own)));
+    let mut groups = Vec::from_iter(variants.into_values());
+    groups.sort();
+    (groups, differing.map(|(name, _)| name.clone()).collect())
 }
 
 /// Uses one fact per section, because the cost of a gossip round grows with the number of facts.

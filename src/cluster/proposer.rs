@@ -4,7 +4,7 @@ use super::rpc::{Reply, Request, RpcClient, RpcError};
 use crate::config::MAX_LEASE_TTL;
 use crate::kernel::thread::lock;
 use hamesh_fencing::grantor::Grantor;
-use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, Outcome, SessionId};
+use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, Outcome, Role, SessionId};
 use hamesh_raft::state::State;
 use hamesh_raft::{ProposeError, Raft, codec};
 use std::collections::BTreeSet;
@@ -215,6 +215,11 @@ impl Proposer {
             | Command::Drain { .. }
             | Command::Remove { .. }
             | Command::OverrideRealServer { .. } => true,
+            Command::StartTrial(_) => state.members.get(&origin).is_some_and(|member| member.role == Role::Director),
+            // The leader ends a trial, even if it is a witness.
+            Command::EndTrial { .. } => {
+                origin == self.node || state.members.get(&origin).is_some_and(|member| member.role == Role::Director)
+            }
             Command::Bootstrap { .. } => origin == self.node,
             // Reserved for the leader's grantor.
             Command::Fence { .. } | Command::Expire { .. } | Command::Grant { .. } => false,

@@ -36,6 +36,8 @@ pub enum Request {
     Counters(String),
     /// Requests the recipient's view of the network.
     Report,
+    /// A message about the replicated configuration, for the module `rollout`.
+    Rollout(Vec<u8>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -59,6 +61,7 @@ pub enum Reply {
     /// `None` if the service is not programmed on the node.
     Counters(Option<ServiceCounters>),
     Report(NodeReport),
+    Rollout(Vec<u8>),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -32,7 +32,13 @@ pub struct RpcHandlers {
     pub read_counters: CounterReader,
     /// Set once the components that the report describes have started.
     pub reporter: Arc<OnceLock<Reporter>>,
+    /// Set once the node can reload its configuration.
+    pub rollout: Arc<OnceLock<RolloutHandler>>,
 }
+
+/// Answers the body of a [`Request::Rollout`] from a member.
+pub type RolloutHandler =
+    Box<dyn Fn(NodeId, Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, HandlerError>> + Send + Sync>;
 
 /// Answers [`Request::Counters`]. Its duration grows with the number of real servers.
 pub type CounterReader = Arc<dyn Fn(&str) -> Option<ServiceCounters> + Send + Sync>;
@@ -114,6 +120,7 @@ impl RpcHandlers {
             Request::Members => Reply::Members(MemberList { applied: view.applied, members: peers(&view.state) }),
             Request::Certificate(request) => Reply::Certificate(self.certificates.sign(from, &request)?.to_vec()),
             Request::Report => Reply::Report(self.reporter.get().ok_or(RpcError::Starting)?().await),
+            Request::Rollout(body) => Reply::Rollout(self.rollout.get().ok_or(RpcError::Starting)?(from, body).await?),
             Request::History(body) => {
                 let (reply, response) = oneshot::channel();
                 self.history

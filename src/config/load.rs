@@ -9,6 +9,7 @@ use super::select_node::select_node;
 use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
 use super::toml;
 use super::validate::{validate, validate_node};
+use hamesh_raft::command::Role;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -99,18 +100,28 @@ pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
 /// Like [`load`], but reads from `files`.
 pub fn load_from(files: impl FileSource + 'static, path: &Path) -> Result<Config, ConfigErrors> {
     let cx = ParseContext::new(files);
-    load_node(cx.open(path), false, cx)
+    load_node(cx.open(path), ClusterSource::File, cx)
 }
 
 /// Like [`load`], but accepts a missing `cluster.toml`, which a joining node is about to receive.
 pub fn load_for_join(path: &Path) -> Result<Config, ConfigErrors> {
     let cx = ParseContext::new(Disk);
-    load_node(cx.open(path), true, cx)
+    load_node(cx.open(path), ClusterSource::OptionalFile, cx)
 }
 
 /// Like [`load_for_join`], for a `hamesh.toml` that has not been written to `path` yet.
 pub fn load_draft(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
-    load_node(Some(Arc::new(SourceFile::decode(path, text.as_bytes()))), true, ParseContext::new(Disk))
+    load_node(
+        Some(Arc::new(SourceFile::decode(path, text.as_bytes()))),
+        ClusterSource::OptionalFile,
+        ParseContext::new(Disk),
+    )
+}
+
+/// Like [`load`], but as if `cluster.toml` contained `text`.
+pub fn load_with_cluster_text(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
+    let cx = ParseContext::new(Disk);
+    load_node(cx.open(path), ClusterSource::Text(text), cx)
 }
 
 /// Loads only `hamesh.toml`, so that the command line can reach the daemon while the other files are invalid.
@@ -138,7 +149,35 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
     cx.finish(Some)
 }
 
-fn load_node(file: Option<Arc<SourceFile>>, joining: bool, cx: ParseContext) -> Result<Config, ConfigErrors> {
+/// The origin of the text of `cluster.toml`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClusterSource<'a> {
+    File,
+    OptionalFile,
+    Text(&'a str),
+}
+
+/// Relative paths in the result refer to the directory of `path`, wherever the text comes from.
+fn read_cluster(
+    path: &Path,
+    node: Option<&NodeConfig>,
+    source: ClusterSource<'_>,
+    cx: &ParseContext,
+) -> io::Result<Arc<SourceFile>> {
+    if let ClusterSource::Text(text) = source {
+        return Ok(Arc::new(SourceFile::decode(path, text.as_bytes())));
+    }
+    let file = cx.read(path)?;
+    let witness = node.filter(|node| node.role == Role::Witness);
+    let copy = witness.and_then(|node| cx.files.read(&ClusterFile::witness_copy(node, &file.text)).ok());
+    Ok(copy.map_or(file, |bytes| Arc::new(SourceFile::decode(path, &bytes))))
+}
+
+fn load_node(
+    file: Option<Arc<SourceFile>>,
+    source: ClusterSource<'_>,
+    cx: ParseContext,
+) -> Result<Config, ConfigErrors> {
     let Some(node) = file.and_then(|file| toml::parse_node(&file, &cx)) else { return cx.finish(|_| None) };
     let report_unreadable = |path: &Spanned<PathBuf>, error: io::Error| {
         cx.error(&path.span, format!("cannot read {}: {error}", path.value.display()));
@@ -146,9 +185,9 @@ fn load_node(file: Option<Arc<SourceFile>>, joining: bool, cx: ParseContext) -> 
     validate_node(&node, &cx);
     let mut cluster = ClusterConfig::default();
     if let Some(path) = &node.cluster {
-        match cx.read(&path.value) {
+        match read_cluster(&path.value, node.config.as_ref(), source, &cx) {
             Ok(file) => cluster = ClusterConfig::from_file(&file, &cx),
-            Err(error) if joining && error.kind() == ErrorKind::NotFound => {
+            Err(error) if source == ClusterSource::OptionalFile && error.kind() == ErrorKind::NotFound => {
                 cluster.file = Some(ClusterFile { path: path.value.clone(), text: None });
             }
             Err(error) => report_unreadable(path, error),

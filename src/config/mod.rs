@@ -22,6 +22,7 @@ mod load;
 pub(crate) mod program;
 mod raw;
 mod schema;
+pub(crate) mod sections;
 mod select_node;
 mod source;
 mod syntax;
@@ -31,7 +32,9 @@ mod validate;
 pub use convert::convert;
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
-pub use load::{ClusterConfig, check, load, load_draft, load_for_join, load_from, load_node_settings};
+pub use load::{
+    ClusterConfig, check, load, load_draft, load_for_join, load_from, load_node_settings, load_with_cluster_text,
+};
 pub use program::ProgramError;
 pub use schema::*;
 pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile};

@@ -8,7 +8,7 @@ use crate::cluster::membership::peer_list;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::report::Reporter;
 use crate::cluster::rpc::RpcClient;
-use crate::cluster::rpc_server::{HistoryRequest, RpcHandlers, RpcServer};
+use crate::cluster::rpc_server::{HistoryRequest, RolloutHandler, RpcHandlers, RpcServer};
 use crate::cluster::{facts, registration};
 use crate::config::Config;
 use crate::failover::ClusterHandles;
@@ -38,6 +38,7 @@ pub struct Cluster {
     pub proposer: Proposer,
     pub admission: Admission,
     pub reporter: Arc<OnceLock<Reporter>>,
+    pub rollout: Arc<OnceLock<RolloutHandler>>,
     pub rpc: RpcClient,
     voter: Arc<Mutex<Voter>>,
     grantor: Arc<Mutex<Grantor>>,
@@ -90,7 +91,7 @@ impl Cluster {
             proposer: proposer.clone(),
             certificates: certificates.clone(),
         };
-        let reporter = Arc::new(OnceLock::new());
+        let (reporter, rollout) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         server.enable(RpcHandlers {
             raft: raft.clone(),
             rpc: rpc.clone(),
@@ -104,6 +105,7 @@ impl Cluster {
                 lvs.counters(config.services.get(service)?)
             }),
             reporter: reporter.clone(),
+            rollout: rollout.clone(),
         });
         if data_dir::needs_bootstrap(dir, node) {
             registration::bootstrap(&raft, &identity, &config.node).await.context("cannot bootstrap the cluster")?;
@@ -113,7 +115,21 @@ impl Cluster {
         tokio::spawn(peer_list::maintain(node, raft.clone(), rpc.clone(), gossip.clone(), members_at_join));
         tokio::spawn(peer_list::reset_backoff_on_reconnect(mesh.clone(), raft.clone()));
         tokio::spawn(certificates.renew_when_due());
-        Ok(Self { node, incarnation, identity, mesh, raft, gossip, proposer, admission, reporter, rpc, voter, grantor })
+        Ok(Self {
+            node,
+            incarnation,
+            identity,
+            mesh,
+            raft,
+            gossip,
+            proposer,
+            admission,
+            reporter,
+            rollout,
+            rpc,
+            voter,
+            grantor,
+        })
     }
 
     /// Returns the handles for the history thread. `requests` belongs to the sender that was passed to [`Self::start`].

@@ -23,6 +23,7 @@ use crate::kernel::{netns, thread};
 use crate::lvs::{IpvsMode, Lvs};
 use crate::mesh::pki::identity::Identity;
 use crate::notify::{self, NotifyHandle};
+use crate::rollout::{self, LocalStatus, Rollout, RolloutInputs};
 use crate::track::{self, TrackHandle, TrackInputs};
 use anyhow::{Context, Result, anyhow, bail};
 use hamesh_fencing::clock::LeaseInstant;
@@ -194,6 +195,7 @@ impl Daemon {
         }
 
         let (rejected, reload_rejected) = watch::channel(false);
+        let (rollout_sender, rollout_status) = watch::channel(LocalStatus::default());
         let collector = Arc::new(StatusCollector {
             incarnation: cluster.incarnation,
             identity: cluster.identity.clone(),
@@ -205,25 +207,15 @@ impl Daemon {
             failover: failover.clone(),
             lvs: lvs.clone(),
             health: health.clone(),
-            trackers,
+            trackers: trackers.clone(),
             bfd: bfd.status(),
             host_findings,
             reload_rejected,
+            rollout: rollout_status,
             history: history.clone(),
         });
         cluster.reporter.get_or_init(|| survey::reporter(collector.clone()));
         let monitor_task = history_task.runtime().spawn(monitor::run(collector.clone(), history_task.follows_crash()));
-        let (reloads, reload_requests) = mpsc::channel(1);
-        let (restarts, restart_requests) = mpsc::channel(1);
-        let commands = Arc::new(CommandHandler {
-            config: config.clone(),
-            raft: cluster.raft.clone(),
-            proposer: cluster.proposer.clone(),
-            admission: cluster.admission.clone(),
-            collector: collector.clone(),
-            reloads,
-            restarts,
-        });
         let reloader = Arc::new(Reloader {
             file: config_file.to_owned(),
             config: config_sender,
@@ -235,20 +227,50 @@ impl Daemon {
             lvs,
             bfd,
             notify: notify.clone(),
-            history,
+            history: history.clone(),
+            exclusive: Mutex::new(()),
             static_network: Mutex::new(is_director.then(|| StaticNetwork::start(&initial.statics))),
+        });
+        let rollout = Rollout::load(RolloutInputs {
+            node: cluster.node,
+            incarnation: cluster.incarnation,
+            config: config.clone(),
+            raft: cluster.raft.clone(),
+            rpc: cluster.rpc.clone(),
+            proposer: cluster.proposer.clone(),
+            gossip: cluster.gossip.clone(),
+            failover: failover.clone(),
+            trackers,
+            history,
+            reload: reloader.clone(),
+            status: rollout_sender,
+        });
+        let rollout = Arc::new(rollout.await);
+        let (reloads, reload_requests) = mpsc::channel(1);
+        let (restarts, restart_requests) = mpsc::channel(1);
+        let commands = Arc::new(CommandHandler {
+            config: config.clone(),
+            raft: cluster.raft.clone(),
+            proposer: cluster.proposer.clone(),
+            admission: cluster.admission.clone(),
+            collector: collector.clone(),
+            reloads,
+            restarts,
+            rollout: rollout.clone(),
         });
 
         let admin_thread = thread::spawn("admin", pending).context("cannot start the admin thread")?;
+        cluster.rollout.get_or_init(|| rollout.clone().into_handler(admin_thread.clone()));
         let api = ApiServer::start(&admin_thread, collector, commands)?;
         // This must be the last fallible step: exiting with an armed watchdog would reset the machine.
         if let Some(device) = &initial.node.watchdog {
             failover.attach_watchdog(open_watchdog(device)?);
         }
+        let reloads = reloader.clone().run(reload_requests, hangup);
         Ok(Self {
             membership_task: tokio::spawn(membership.clone().run()),
             lease_thread_exit: tokio::spawn(exited),
-            reload_task: admin_thread.spawn(reloader.clone().run(reload_requests, hangup)),
+            reload_task: admin_thread.spawn(async move { tokio::join!(reloads, rollout::run(&rollout)).0 }),
             config,
             cluster,
             membership,

@@ -10,7 +10,10 @@ use crate::config::{self, Config, ConfigErrors, Diagnostic};
 use crate::failover::{Failover, FailoverError, StaticNetwork};
 use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::lvs::{Lvs, LvsError};
+use crate::mesh::transport::HandlerError;
 use crate::notify::{FifoError, NotifyHandle, open_fifos};
+use crate::rollout::Reload;
+use futures_util::future::BoxFuture;
 use hamesh_gossip::Gossip;
 use hamesh_raft::ClusterView;
 use hamesh_raft::command::{GroupName, NodeId, Role};
@@ -63,6 +66,8 @@ pub struct Reloader {
     pub bfd: Bfd,
     pub notify: NotifyHandle,
     pub history: History,
+    /// Orders the reloads of the operator and those of a rollout.
+    pub exclusive: Mutex<()>,
     /// `None` on a witness. Locked while a reload is applied, so that a shutdown can wait for it.
     pub static_network: Mutex<Option<StaticNetwork>>,
 }
@@ -101,10 +106,25 @@ impl Reloader {
 
     /// Returns a summary of the changes.
     async fn reload(&self) -> Result<String, ReloadError> {
+        let _exclusive = self.exclusive.lock().await;
         let file = self.file.clone();
         let new = Arc::new(spawn_blocking(move || config::load(&file)).await??);
         let old = self.config.borrow().clone();
         self.validate(&old, &new).await?;
+        check_complete(&old, &new)?;
+        self.activate(old, new).await
+    }
+
+    /// Returns the running configuration, and a valid one that has `text` as its `cluster.toml`.
+    async fn load_with_text(&self, text: String) -> Result<(Arc<Config>, Arc<Config>), ReloadError> {
+        let file = self.file.clone();
+        let new = Arc::new(spawn_blocking(move || config::load_with_cluster_text(&file, &text)).await??);
+        let old = self.config.borrow().clone();
+        self.validate(&old, &new).await?;
+        Ok((old, new))
+    }
+
+    async fn activate(&self, old: Arc<Config>, new: Arc<Config>) -> Result<String, ReloadError> {
         let fifos = open_fifos(&new)?;
         let bfd_setup = self.bfd.prepare(&new.bfd)?;
 
@@ -132,18 +152,6 @@ impl Reloader {
         if let Some(change) = diff::disruptive_change(old, new) {
             return Err(change.into());
         }
-        if let Some(path) = diff::emptied_file(old, new) {
-            return Err(ReloadError::EmptiedFile(path.to_owned()));
-        }
-        if let Some(warning) = diff::truncation(old, new) {
-            return Err(ReloadError::Truncated(Box::new(warning.clone())));
-        }
-        if new.instances.is_empty() && !old.instances.is_empty() {
-            return Err(ReloadError::NoGroups);
-        }
-        if new.instances.is_empty() && new.services.is_empty() && !old.services.is_empty() {
-            return Err(ReloadError::NoServices);
-        }
         // The instance would need a new lease, which would interrupt its traffic.
         match self.held_instances(old).await.into_iter().find(|name| diff::sync_group_changed(old, new, name)) {
             Some(name) => Err(ReloadError::HeldSyncGroup(name)),
@@ -159,4 +167,46 @@ impl Reloader {
         let is_granted = |name: &str| state.holder_node(config.group_of(name)) == Some(self.node);
         config.instances.keys().filter(|name| is_served(name) || is_granted(name)).cloned().collect()
     }
+}
+
+impl Reload for Reloader {
+    fn check(&self, text: String) -> BoxFuture<'_, Result<Arc<Config>, HandlerError>> {
+        Box::pin(async move {
+            let (old, new) = self.load_with_text(text).await?;
+            check_complete(&old, &new)?;
+            Ok(new)
+        })
+    }
+
+    fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>> {
+        Box::pin(async move {
+            let _exclusive = self.exclusive.lock().await;
+            // A rollback may have to remove the only VIP, so only the files on disk are checked for completeness.
+            let running = self.config.borrow().cluster_text().unwrap_or_default().to_owned();
+            if let Ok((old, reread)) = self.load_with_text(running).await {
+                check_complete(&old, &reread)?;
+            }
+            let (old, new) = self.load_with_text(text).await?;
+            let changes = self.activate(old, new).await?;
+            self.rejected.send_replace(false);
+            Ok(changes)
+        })
+    }
+}
+
+/// Rejects a configuration that appears to come from partly written files.
+fn check_complete(old: &Config, new: &Config) -> Result<(), ReloadError> {
+    if let Some(path) = diff::emptied_file(old, new) {
+        return Err(ReloadError::EmptiedFile(path.to_owned()));
+    }
+    if let Some(warning) = diff::truncation(old, new) {
+        return Err(ReloadError::Truncated(Box::new(warning.clone())));
+    }
+    if new.instances.is_empty() && !old.instances.is_empty() {
+        return Err(ReloadError::NoGroups);
+    }
+    if new.instances.is_empty() && new.services.is_empty() && !old.services.is_empty() {
+        return Err(ReloadError::NoServices);
+    }
+    Ok(())
 }

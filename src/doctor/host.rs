@@ -22,25 +22,6 @@ const MIB: u64 = 1 << 20;
 const MIN_FREE_BYTES: u64 = 16 * MIB;
 const LOW_FREE_BYTES: u64 = 128 * MIB;
 
-/// Lists the interfaces without which an instance is in FAULT on this node, as pairs of instance and interface.
-fn required_interfaces(config: &Config) -> Vec<(&str, &str)> {
-    let mut pairs = Vec::new();
-    for (name, instance) in config.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
-        // hamesh creates the macvlan devices, so only their parents must exist.
-        let macvlans = instance.macvlans();
-        let underlying = |name| macvlans.iter().find(|device| device.name == name).map_or(name, |device| device.parent);
-        let tracked = instance.secondary_interfaces().into_iter().filter(|name| !instance.is_untracked_interface(name));
-        let required: BTreeSet<&str> = tracked.map(underlying).chain([instance.interface.as_str()]).collect();
-        pairs.extend(required.into_iter().map(|interface| (name.as_str(), interface)));
-    }
-    pairs
-}
-
-/// Returns the pairs of instance and interface for which the interface is required but does not exist.
-pub fn missing_interfaces(config: &Config) -> impl Iterator<Item = (&str, &str)> {
-    required_interfaces(config).into_iter().filter(|(_, interface)| if_nametoindex(*interface).is_err())
-}
-
 pub fn check_interfaces(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     let listen = config.node.listen.ip();
@@ -53,7 +34,7 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
         Err(error) => return vec![Finding::skipped(format!("cannot list the interfaces: {error}"))],
     };
     let mut users: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (vip, interface) in required_interfaces(config).into_iter().filter(|_| config.node.role == Role::Director) {
+    for (vip, interface) in config.required_interfaces().into_iter().filter(|_| config.node.role == Role::Director) {
         users.entry(interface).or_default().push(vip);
     }
     for (interface, vips) in &users {

@@ -14,7 +14,6 @@ mod sysctls;
 mod vrrp;
 
 pub use finding::{Check, Finding, Outcome};
-pub use host::missing_interfaces;
 
 use crate::api::status::{Health, Status};
 use crate::api::survey::Survey;

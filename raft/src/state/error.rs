@@ -65,6 +65,12 @@ pub enum CommandError {
     DefinitionMismatch(String, GroupName),
     #[error("{0} still has a lease: stop hamesh on that node, or wait for the lease to expire")]
     SessionOpen(String),
+    #[error("revision {0} is still pending; wait, or run `hamesh config confirm` or `hamesh config rollback`")]
+    RevisionPending(u64),
+    #[error("revision {0} was created in the meantime; review the differences and apply the file again")]
+    RevisionConflict(u64),
+    #[error("revision {0} is not pending; see `hamesh config history`")]
+    RevisionNotPending(u64),
     #[error("{0} is the only member")]
     LastMember(String),
 }

@@ -45,7 +45,7 @@ pub(super) async fn get_access(
 }
 
 /// A client that may send commands. The request is rejected before its body is read otherwise.
-pub(super) struct Operator(Peer);
+pub(super) struct Operator(pub(super) Peer);
 
 impl FromRequestParts<Api> for Operator {
     type Rejection = ApiError;

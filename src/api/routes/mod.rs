@@ -3,6 +3,7 @@
 //! The OpenAPI document is generated from the handlers, and includes their doc comments.
 
 mod commands;
+mod config;
 mod context;
 mod events;
 mod probes;
@@ -54,6 +55,9 @@ fn documented_routes() -> OpenApiRouter<Api> {
         .routes(routes!(tokens::list_tokens))
         .routes(routes!(commands::get_access))
         .routes(routes!(commands::send_command))
+        .routes(routes!(config::get_config, config::apply_config))
+        .routes(routes!(config::list_revisions))
+        .routes(routes!(config::decide_revision))
         .routes(routes!(probes::check_liveness))
         .routes(routes!(probes::check_readiness))
         .routes(routes!(probes::check_master))

@@ -9,9 +9,13 @@ use super::notify::NotifyConfig;
 use super::service::{HealthConfig, IpvsConfig, ServiceConfig};
 use super::track::{TrackScript, UpDownDelays};
 use crate::config::diagnostic::Diagnostic;
+use crate::config::sections::digest_of;
+use crate::config::source::{Disk, FileSource, SourceFile};
 use crate::model::InstanceName;
 use hamesh_raft::command::{GroupDefinition, GroupName};
+use nix::net::if_::if_nametoindex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -56,6 +60,11 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the text of `cluster.toml`, if the node uses one.
+    pub fn cluster_text(&self) -> Option<&str> {
+        self.cluster_file.as_ref()?.text.as_deref()
+    }
+
     /// Returns the definitions of all instances.
     pub fn definitions(&self) -> Vec<GroupDefinition> {
         self.instances.values().map(InstanceConfig::definition).collect()
@@ -96,6 +105,27 @@ impl Config {
         inherited.chain(self.interface_delays.clone()).collect()
     }
 
+    /// Lists the interfaces without which an instance is in FAULT on this node, as pairs of instance and interface.
+    pub fn required_interfaces(&self) -> Vec<(&str, &str)> {
+        let mut pairs = Vec::new();
+        for (name, instance) in self.instances.iter().filter(|(_, instance)| instance.priority.is_some()) {
+            // hamesh creates the macvlan devices, so only their parents must exist.
+            let macvlans = instance.macvlans();
+            let underlying =
+                |name| macvlans.iter().find(|device| device.name == name).map_or(name, |device| device.parent);
+            let tracked =
+                instance.secondary_interfaces().into_iter().filter(|name| !instance.is_untracked_interface(name));
+            let required: BTreeSet<&str> = tracked.map(underlying).chain([instance.interface.as_str()]).collect();
+            pairs.extend(required.into_iter().map(|interface| (name.as_str(), interface)));
+        }
+        pairs
+    }
+
+    /// Returns those of the [required interfaces](Self::required_interfaces) that this host lacks.
+    pub fn missing_interfaces(&self) -> Vec<(&str, &str)> {
+        self.required_interfaces().into_iter().filter(|(_, interface)| if_nametoindex(*interface).is_err()).collect()
+    }
+
     /// Returns true if `instance` has virtual services or controls the IPVS sync daemon.
     pub fn uses_ipvs(&self, instance: &str) -> bool {
         let sync_instance = self.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_deref());
@@ -116,4 +146,18 @@ pub struct ClusterFile {
     pub path: PathBuf,
     /// `None` if a joining node has not received the file yet.
     pub text: Option<String>,
+}
+
+impl ClusterFile {
+    /// Reads the text that is in the file now.
+    pub fn read(&self) -> io::Result<String> {
+        Ok(SourceFile::decode(&self.path, &Disk.read(&self.path)?).text)
+    }
+
+    /// Returns the file that a witness loads instead of a `cluster.toml` with the text `replaced`, if it exists.
+    ///
+    /// A witness may write only to its data directory. The digest in the name lets a later edit take precedence.
+    pub fn witness_copy(node: &NodeConfig, replaced: &str) -> PathBuf {
+        node.data_dir.join(format!("cluster-{}.toml", digest_of(replaced).abbreviated()))
+    }
 }

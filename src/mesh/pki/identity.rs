@@ -31,13 +31,16 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 /// The file that marks a complete identity.
 pub const RECORD_FILE: &str = "node.toml";
+/// The node's record of the replicated configuration.
+pub const REVISIONS_FILE: &str = "revisions.json";
 /// The files of an identity, with their permission bits.
-pub const FILES: [(&str, u32); 6] = [
+pub const FILES: [(&str, u32); 7] = [
     ("node.key", 0o600),
     ("ca.key", 0o600),
     ("node.pem", 0o644),
     ("ca.pem", 0o644),
     ("members.toml", 0o644),
+    (REVISIONS_FILE, 0o600),
     (RECORD_FILE, 0o644),
 ];
 

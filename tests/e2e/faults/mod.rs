@@ -17,6 +17,7 @@ mod random;
 mod reload;
 mod requests;
 mod resources;
+mod rollout;
 mod scripts;
 mod stalled;
 mod tokens;
@@ -38,6 +39,7 @@ pub fn cases() -> Vec<TestCase> {
         reload::cases(),
         requests::cases(),
         resources::cases(),
+        rollout::cases(),
         stalled::cases(),
         scripts::cases(),
     ];

@@ -1,0 +1,181 @@
+//! The state that the parts of a rollout share, and the replies to other nodes.
+
+use super::check::check_node;
+use super::message::{Attempt, NodeCheck, NodeReport, Request, RunningText};
+use super::store::{Store, check_writable};
+use crate::cluster::proposer::Proposer;
+use crate::cluster::rpc::{self, MAX_MESSAGE_BYTES, Reply, RpcClient, RpcError};
+use crate::cluster::rpc_server::RolloutHandler;
+use crate::config::Config;
+use crate::config::sections::digest_of;
+use crate::director::InstanceStatus;
+use crate::failover::Failover;
+use crate::history::{EventKind, History, NewEvent, Severity};
+use crate::kernel::thread::lock;
+use crate::mesh::transport::HandlerError;
+use crate::track::TrackHandle;
+use futures_util::future::BoxFuture;
+use hamesh_gossip::Gossip;
+use hamesh_raft::command::{NodeId, Role};
+use hamesh_raft::state::State;
+use hamesh_raft::{Raft, codec};
+use serde::de::DeserializeOwned;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+/// Loads this node's configuration with another text in place of its `cluster.toml`. Changes no file.
+pub trait Reload: Send + Sync {
+    /// Returns the configuration, or the reason why a reload would reject it.
+    fn check(&self, text: String) -> BoxFuture<'_, Result<Arc<Config>, HandlerError>>;
+    /// Puts the configuration into effect, and returns a summary of the changes.
+    fn apply(&self, text: String) -> BoxFuture<'_, Result<String, HandlerError>>;
+}
+
+/// The connections of [`Rollout`] to the rest of the daemon.
+pub struct RolloutInputs {
+    pub node: NodeId,
+    pub incarnation: u64,
+    pub config: watch::Receiver<Arc<Config>>,
+    pub raft: Raft,
+    pub rpc: RpcClient,
+    pub proposer: Proposer,
+    pub gossip: Gossip,
+    pub failover: Failover,
+    pub trackers: TrackHandle,
+    pub history: History,
+    pub reload: Arc<dyn Reload>,
+    pub status: watch::Sender<LocalStatus>,
+}
+
+/// How this node's configuration differs from the intended one.
+#[derive(Clone, Debug, Default)]
+pub struct LocalStatus {
+    /// Whether `cluster.toml` differs from the running text.
+    pub is_edited: bool,
+    /// The operation that the node keeps retrying, and the reason for its failure.
+    pub behind: Option<String>,
+}
+
+/// This node's part in the replicated configuration.
+pub struct Rollout {
+    pub(super) inputs: RolloutInputs,
+    /// Only the installer changes it.
+    pub(super) store: watch::Sender<Arc<Store>>,
+    /// The text that a director has most recently announced.
+    pub(super) staged: Mutex<Option<String>>,
+    pub(super) attempt: Mutex<Option<Attempt>>,
+}
+
+impl Rollout {
+    pub async fn load(inputs: RolloutInputs) -> Self {
+        let data_dir = inputs.config.borrow().node.data_dir.clone();
+        let store = spawn_blocking(move || Store::load(&data_dir)).await.unwrap_or_default();
+        Self { inputs, store: watch::Sender::new(Arc::new(store)), staged: Mutex::default(), attempt: Mutex::default() }
+    }
+
+    /// Responds to other nodes on `runtime`, where the validation of a large text cannot delay Raft.
+    pub fn into_handler(self: Arc<Self>, runtime: Handle) -> RolloutHandler {
+        Box::new(move |from, body| {
+            let rollout = self.clone();
+            let reply = runtime.spawn(async move { rollout.serve(from, body).await });
+            Box::pin(async move { reply.await? })
+        })
+    }
+
+    async fn serve(&self, from: NodeId, body: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
+        Ok(match codec::decode::<Request>(&body, MAX_MESSAGE_BYTES)? {
+            Request::Check(_) | Request::Stage(_) | Request::Stored(_) if !self.is_director(from) => {
+                return Err(format!("{} is not a director", self.state().node_name(from)).into());
+            }
+            Request::Check(text) => codec::encode(&self.check(text).await?),
+            Request::Stage(text) => {
+                *lock(&self.staged) = Some(text);
+                codec::encode(&())
+            }
+            Request::Running(digest) => {
+                // The text is read last, so that it is at least as new as the revision.
+                let installed = self.store().progress.installed;
+                let text = Some(self.running_text()).filter(|text| digest_of(text) == digest);
+                codec::encode(&RunningText { text, installed })
+            }
+            Request::Stored(digest) => codec::encode(&self.store().text(digest)),
+            Request::Report => codec::encode(&self.report().await),
+        })
+    }
+
+    async fn check(&self, text: String) -> Result<NodeCheck, HandlerError> {
+        let old = self.config();
+        check_writable(&old)?;
+        let new = self.inputs.reload.check(text).await?;
+        let status = self.inputs.failover.status().await;
+        Ok(check_node(&old, &new, &status.director, &self.inputs.trackers).await)
+    }
+
+    async fn report(&self) -> NodeReport {
+        // The attempt is read first, so that the VIPs are those after it.
+        let attempt = lock(&self.attempt).clone();
+        let is_served =
+            |instance: &InstanceStatus| instance.gate_open || instance.vrrp.state.followed_master().is_some();
+        let status = self.inputs.failover.status().await;
+        let served = status.director.instances.iter().filter(|(_, instance)| is_served(instance));
+        NodeReport { attempt, served: served.map(|(name, _)| name.clone()).collect() }
+    }
+
+    /// Sends `request` to a director, which may be this node. Nothing that a witness sends is used.
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        to: NodeId,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<T, HandlerError> {
+        if !self.is_director(to) {
+            return Err("it is not connected as a director".into());
+        }
+        let body = codec::encode(request);
+        let reply = if to == self.inputs.node {
+            self.serve(to, body).await?
+        } else if let Reply::Rollout(reply) = self.inputs.rpc.request(to, &rpc::Request::Rollout(body), timeout).await?
+        {
+            reply
+        } else {
+            return Err(RpcError::UnexpectedMessage.into());
+        };
+        Ok(codec::decode(&reply, MAX_MESSAGE_BYTES)?)
+    }
+
+    pub(super) fn is_director(&self, node: NodeId) -> bool {
+        if node == self.inputs.node {
+            return self.config().node.role == Role::Director;
+        }
+        self.inputs.rpc.mesh.is_director(node)
+    }
+
+    /// Includes this node if it is a director.
+    pub(super) fn reachable_directors(&self) -> Vec<NodeId> {
+        let is_reachable = |node: &NodeId| self.inputs.proposer.is_running(*node) && self.is_director(*node);
+        self.state().members.keys().copied().filter(is_reachable).collect()
+    }
+
+    pub fn state(&self) -> Arc<State> {
+        self.inputs.raft.view().borrow().state.clone()
+    }
+
+    pub(super) fn config(&self) -> Arc<Config> {
+        self.inputs.config.borrow().clone()
+    }
+
+    pub(super) fn store(&self) -> Arc<Store> {
+        self.store.borrow().clone()
+    }
+
+    pub(super) fn running_text(&self) -> String {
+        self.config().cluster_text().unwrap_or_default().to_owned()
+    }
+
+    pub(super) fn record(&self, code: &str, severity: Severity, subject: &str, message: String) {
+        self.inputs.history.record(NewEvent::new(EventKind::Config, code, severity, subject, message));
+    }
+}

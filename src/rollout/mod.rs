@@ -1,0 +1,30 @@
+//! Puts one `cluster.toml` into effect on all nodes, and rolls it back if it does harm.
+//!
+//! 1. `coordinator` has every reachable director validate the text (`check`), and combines the results (`plan`).
+//! 2. It sends the text to these directors, and commits its digest as a pending revision.
+//! 3. On each node, `installer` reloads the text and writes it to `cluster.toml`, in the steps that `progress` selects.
+//! 4. On the leader, `supervisor` polls the directors, and confirms or rolls back the revision as `trial` decides.
+//!
+//! The text never enters the Raft log. A node accepts it only from its own admin socket or from a director, so a
+//! witness cannot supply one, even as the leader.
+
+mod check;
+mod context;
+mod coordinator;
+mod drift;
+mod installer;
+mod message;
+mod plan;
+mod progress;
+mod store;
+mod supervisor;
+mod trial;
+
+pub use context::{LocalStatus, Reload, Rollout, RolloutInputs};
+pub use coordinator::{Change, MAX_TEXT_BYTES, RolloutError};
+pub use plan::Plan;
+
+/// Installs and supervises revisions, and watches for drift. Runs until it is dropped.
+pub async fn run(rollout: &Rollout) {
+    tokio::join!(installer::run(rollout), supervisor::run(rollout), drift::run(rollout));
+}

@@ -1,0 +1,182 @@
+//! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
+
+use super::message::{NodeCheck, VipCheck};
+use hamesh_raft::command::{NodeId, Role, Trial};
+use hamesh_raft::state::State;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use utoipa::ToSchema;
+
+/// The time that a trial allows for distributing and reloading a text, and its shortest healthy period.
+const BASE_TRIAL_TIME: Duration = Duration::from_secs(5);
+/// A slower tracker does not prolong the trial.
+const MAX_DETECTION_TIME: Duration = Duration::from_mins(1);
+
+/// The check of each reachable director, or its reason for rejecting the text.
+pub type Checks = BTreeMap<NodeId, Result<NodeCheck, String>>;
+
+/// The expected effect of a new `cluster.toml`.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct Plan {
+    /// The text that this node runs.
+    pub running: String,
+    /// The changes on each director, and the VIPs that would move.
+    pub effects: Vec<String>,
+    /// Losses of redundancy and possible mistakes.
+    pub warnings: Vec<String>,
+    /// Problems that prevent the change unless it is forced.
+    pub risks: Vec<String>,
+    /// Problems that always prevent the change.
+    pub errors: Vec<String>,
+    /// The revision that has this text. Null for a dry run.
+    pub revision: Option<u64>,
+}
+
+impl Plan {
+    /// `priority_names` has the pairs of VIP and node name from the text.
+    pub(super) fn new(state: &State, checks: &Checks, priority_names: &[(String, String)]) -> Self {
+        let mut plan = Self::default();
+        for (node, member) in state.members.iter().filter(|(_, member)| member.role == Role::Director) {
+            let name = &member.name;
+            match checks.get(node) {
+                None => plan.warnings.push(format!("{name} is unreachable, and installs the file when it returns")),
+                Some(Err(error)) => plan.errors.push(format!("{name}: {error}")),
+                Some(Ok(check)) => {
+                    plan.effects.push(format!("{name}: {}", check.changes));
+                    plan.warnings.extend(check.removed.iter().map(|vip| format!("vip.{vip} is removed from {name}")));
+                }
+            }
+        }
+        // A forecast that lacks a director would mislead.
+        if !plan.errors.is_empty() {
+            return plan;
+        }
+        let mut vips = BTreeMap::<&String, Vec<(NodeId, &VipCheck)>>::new();
+        for (node, check) in valid(checks) {
+            check.vips.iter().for_each(|(name, vip)| vips.entry(name).or_default().push((node, vip)));
+        }
+        for (vip, directors) in &vips {
+            plan.forecast_holder(state, vip, directors);
+        }
+        for (vip, name) in priority_names.iter().filter(|(_, name)| state.member_named(name).is_none()) {
+            let message = format!("vip.{vip}.priority names {name}, which is not a member");
+            // The name of a node that is about to join takes nothing away from the others.
+            match vips.get(vip).into_iter().flatten().find(|(_, new)| new.had_priority && new.priority.is_none()) {
+                Some((node, _)) => plan.risks.push(format!("{message}, and no longer {}", state.node_name(*node))),
+                None => plan.warnings.push(message),
+            }
+        }
+        for group in BTreeSet::from_iter(valid(checks).flat_map(|(_, check)| &check.added_sync_groups)) {
+            plan.risks.push(format!("sync.{group} is new, so a rollback would need a restart of its holder"));
+        }
+        plan
+    }
+
+    /// Whether the text may be applied.
+    pub fn is_acceptable(&self, force: bool) -> bool {
+        self.errors.is_empty() && (force || self.risks.is_empty())
+    }
+
+    /// Ignores delays and LAN reachability, which the grantor also considers.
+    fn forecast_holder(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
+        for (node, check) in directors {
+            let name = state.node_name(*node);
+            if let Some(fault) = &check.fault {
+                self.warnings.push(format!("vip.{vip} would be in FAULT on {name}: {fault}"));
+            } else if check.had_priority && check.priority.is_none() {
+                self.warnings.push(format!("{name} could no longer hold vip.{vip}"));
+            }
+        }
+        let holder = directors.iter().find(|(_, check)| check.is_served).map(|(node, _)| *node);
+        let eligible = directors.iter().filter(|(_, check)| check.priority.is_some() && check.fault.is_none());
+        let next = eligible.max_by_key(|(node, check)| {
+            let is_drained = state.members.get(node).is_some_and(|member| member.drained);
+            let may_claim = check.is_served || !check.nopreempt;
+            (!is_drained, state.is_pinned(&check.group, *node), may_claim, check.priority, check.is_served)
+        });
+        let name = |node| state.node_name(node);
+        match (holder, next.map(|(node, _)| *node)) {
+            (Some(_), None) => self.risks.push(format!("vip.{vip} would be left without a holder")),
+            (None, None) => self.warnings.push(format!("vip.{vip} would have no holder")),
+            (None, Some(next)) => self.effects.push(format!("vip.{vip} would start on {}", name(next))),
+            (Some(holder), Some(next)) if holder == next => {}
+            (Some(holder), Some(next)) => {
+                self.effects.push(format!("vip.{vip} would move from {} to {}", name(holder), name(next)));
+            }
+        }
+    }
+}
+
+/// Returns the conditions that the checked text must meet once it is installed.
+pub fn define_trial(checks: &Checks, confirm_within: Option<Duration>) -> Trial {
+    let served = valid(checks).flat_map(|(_, check)| &check.vips).filter(|(_, vip)| vip.is_served);
+    let longest = |time: fn(&NodeCheck) -> Duration| valid(checks).map(|(_, check)| time(check)).max();
+    Trial {
+        directors: checks.keys().copied().collect(),
+        vips: Vec::from_iter(BTreeSet::from_iter(served.map(|(name, _)| name.clone()))),
+        tolerance: BASE_TRIAL_TIME.saturating_add(longest(|check| check.takeover_time).unwrap_or_default()),
+        settle_time: BASE_TRIAL_TIME
+            + longest(|check| check.detection_time).unwrap_or_default().min(MAX_DETECTION_TIME),
+        confirm_within,
+    }
+}
+
+fn valid(checks: &Checks) -> impl Iterator<Item = (NodeId, &NodeCheck)> {
+    checks.iter().filter_map(|(node, check)| Some((*node, check.as_ref().ok()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Plans for the VIP `web`, which the first director serves.
+    fn plan(directors: [VipCheck; 2], named: &str) -> Plan {
+        let checks = Checks::from_iter((1..).zip(directors).map(|(node, vip)| {
+            let vips = BTreeMap::from([("web".to_owned(), VipCheck { is_served: node == 1, ..vip })]);
+            (NodeId(node), Ok(NodeCheck { vips, ..NodeCheck::default() }))
+        }));
+        assert_eq!(define_trial(&checks, None).vips, ["web"]);
+        let names = Vec::from_iter(named.split_whitespace().map(|name| ("web".to_owned(), name.to_owned())));
+        Plan::new(&State::default(), &checks, &names)
+    }
+
+    fn priority(priority: u8) -> VipCheck {
+        VipCheck { had_priority: true, priority: Some(priority), ..VipCheck::default() }
+    }
+
+    fn faulty() -> VipCheck {
+        VipCheck { fault: Some("interface eht0 does not exist".into()), ..priority(200) }
+    }
+
+    #[test]
+    fn vip_moves_only_by_preemption_or_fault() {
+        let patient = || VipCheck { nopreempt: true, ..priority(200) };
+        for (directors, moves) in [
+            ([priority(100), priority(100)], false),
+            ([priority(100), priority(101)], true),
+            ([priority(100), patient()], false),
+            ([faulty(), patient()], true),
+            ([priority(100), faulty()], false),
+        ] {
+            let plan = plan(directors, "");
+            assert_eq!(plan.effects, Vec::from_iter(moves.then_some("vip.web would move from n1 to n2")));
+            assert!(plan.is_acceptable(false));
+        }
+    }
+
+    #[test]
+    fn loss_of_a_served_vip_must_be_forced() {
+        let plan = plan([faulty(), faulty()], "");
+        assert_eq!(plan.risks, ["vip.web would be left without a holder"]);
+        assert!(!plan.is_acceptable(false) && plan.is_acceptable(true));
+    }
+
+    #[test]
+    fn unknown_name_is_a_risk_only_if_a_director_loses_its_priority() {
+        let dropped = plan([priority(200), VipCheck { priority: None, ..priority(0) }], "lb22");
+        assert_eq!(dropped.risks, ["vip.web.priority names lb22, which is not a member, and no longer n2"]);
+        let added = plan([priority(200), priority(100)], "lb4");
+        assert!(added.is_acceptable(false) && added.warnings.len() == 1);
+    }
+}

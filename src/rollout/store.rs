@@ -1,0 +1,106 @@
+//! The files that a rollout writes: the node's record of the revisions, and `cluster.toml`.
+
+use super::progress::Progress;
+use crate::config::sections::digest_of;
+use crate::config::{ClusterFile, Config};
+use crate::mesh::pki::identity::{IdentityError, REVISIONS_FILE, write_atomically};
+use hamesh_raft::command::{ConfigDigest, Role};
+use hamesh_raft::state::Revisions;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    #[error("hamesh.toml names no cluster.toml; set node.cluster")]
+    NoClusterFile,
+    #[error("cannot replace {0}: {1}")]
+    Replace(PathBuf, io::Error),
+    #[error(transparent)]
+    Write(#[from] IdentityError),
+    #[error(transparent)]
+    Encode(#[from] serde_json::Error),
+}
+
+/// The contents of `revisions.json` in the data directory.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Store {
+    pub progress: Progress,
+    /// By digest, in hexadecimal.
+    texts: BTreeMap<String, String>,
+}
+
+impl Store {
+    /// A node without a readable file starts again with the current revision.
+    pub fn load(data_dir: &Path) -> Self {
+        let path = data_dir.join(REVISIONS_FILE);
+        let read = || -> io::Result<Self> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
+        read().unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(path = %path.display(), %error, "cannot read the stored revisions");
+            }
+            Self::default()
+        })
+    }
+
+    pub fn save(&self, data_dir: &Path) -> Result<(), StoreError> {
+        Ok(write_atomically(&data_dir.join(REVISIONS_FILE), &serde_json::to_vec(self)?, 0o600)?)
+    }
+
+    pub fn text(&self, digest: ConfigDigest) -> Option<&String> {
+        self.texts.get(&digest.to_string())
+    }
+
+    pub fn insert(&mut self, text: &str) {
+        self.texts.insert(digest_of(text).to_string(), text.to_owned());
+    }
+
+    /// Keeps only the texts of `revisions`, and the text for a rollback.
+    pub fn prune(&mut self, revisions: &Revisions) {
+        let needed =
+            revisions.iter().map(|revision| revision.digest).chain(self.progress.undo.map(|undo| undo.replaced));
+        let needed = Vec::from_iter(needed.map(|digest| digest.to_string()));
+        self.texts.retain(|digest, _| needed.contains(digest));
+    }
+}
+
+/// Succeeds if this director is permitted to replace its `cluster.toml`.
+pub fn check_writable(config: &Config) -> Result<(), StoreError> {
+    let file = config.cluster_file.as_ref().ok_or(StoreError::NoClusterFile)?;
+    let check = || -> io::Result<()> {
+        let target = fs::canonicalize(&file.path)?;
+        Ok(accessat(CWD, target.parent().unwrap_or(&target), Access::WRITE_OK, AtFlags::EACCESS)?)
+    };
+    check().map_err(|error| StoreError::Replace(file.path.clone(), error))
+}
+
+/// Makes `text` the node's `cluster.toml`. A previous file that is not among `revisions` is kept beside it.
+pub fn write_cluster_file(config: &Config, text: &str, revisions: &Revisions) -> Result<(), StoreError> {
+    let Some(file) = &config.cluster_file else {
+        return if config.node.role == Role::Witness { Ok(()) } else { Err(StoreError::NoClusterFile) };
+    };
+    let failed = |error| StoreError::Replace(file.path.clone(), error);
+    let previous = file.read().map_err(failed)?;
+    if config.node.role == Role::Witness {
+        return Ok(write_atomically(&ClusterFile::witness_copy(&config.node, &previous), text.as_bytes(), 0o600)?);
+    }
+    if previous == text {
+        return Ok(());
+    }
+    // A symbolic link stays in place.
+    let target = fs::canonicalize(&file.path).map_err(failed)?;
+    let metadata = target.metadata().map_err(failed)?;
+    let digest = digest_of(&previous);
+    if revisions.iter().all(|revision| revision.digest != digest) {
+        let copy = target.with_added_extension(format!("replaced-{}", digest.abbreviated()));
+        fs::copy(&target, &copy).map_err(failed)?;
+        tracing::warn!(copy = %copy.display(), "replacing a locally edited cluster.toml");
+    }
+    write_atomically(&target, text.as_bytes(), metadata.mode() & 0o777)?;
+    // The file is complete even if the daemon may not change its owner.
+    chown(&target, Some(metadata.uid()), Some(metadata.gid())).ok();
+    Ok(())
+}

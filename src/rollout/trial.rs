@@ -1,0 +1,151 @@
+//! Decides whether a pending revision is confirmed or rolled back, without I/O.
+
+use super::message::NodeReport;
+use crate::model::text::list_first;
+use hamesh_raft::command::Trial;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const MAX_LISTED_VIPS: usize = 4;
+/// Bounds the size of the Raft entry.
+const MAX_ERROR_CHARS: usize = 500;
+
+/// The report of each director of a trial, by node name. `None` if the director did not respond.
+pub type Reports = BTreeMap<String, Option<NodeReport>>;
+
+/// The state of a trial at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// All directors run the revision, and all VIPs of the trial are served.
+    Healthy,
+    /// Normal for a moment, for example while a VIP moves.
+    Impaired(String),
+    Failed(String),
+}
+
+impl Condition {
+    pub fn assess(revision: u64, trial: &Trial, reports: &Reports) -> Self {
+        let mut impairment = None;
+        for (node, report) in reports {
+            let attempt =
+                report.as_ref().map(|report| report.attempt.as_ref().filter(|tried| tried.revision == revision));
+            match attempt.map(|attempt| attempt.map(|attempt| &attempt.error)) {
+                Some(Some(Some(error))) => {
+                    let error = String::from_iter(error.chars().take(MAX_ERROR_CHARS));
+                    return Self::Failed(format!("{node} could not apply it: {error}"));
+                }
+                Some(Some(None)) => {}
+                Some(None) => impairment = impairment.or_else(|| Some(format!("{node} has not applied it"))),
+                None => impairment = impairment.or_else(|| Some(format!("{node} does not respond"))),
+            }
+        }
+        let is_served = |vip: &String| reports.values().flatten().any(|report| report.served.contains(vip));
+        let unserved = list_first(MAX_LISTED_VIPS, trial.vips.iter().filter(|vip| !is_served(vip)));
+        let no_holder = (!unserved.is_empty()).then(|| format!("vip.{unserved} has no holder"));
+        impairment.or(no_holder).map_or(Self::Healthy, Self::Impaired)
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Confirm,
+    RollBack(String),
+}
+
+/// Accumulates the conditions that one leader observes. Times count from the start of the trial.
+#[derive(Debug, Default)]
+pub struct TrialTimer {
+    /// The time of the previous sample, and whether it was healthy.
+    previous: Option<(Duration, bool)>,
+    /// Since the last impairment.
+    healthy_for: Duration,
+    /// The sum of all impairments, so that a flapping VIP also ends the trial.
+    impaired_for: Duration,
+}
+
+impl TrialTimer {
+    /// Returns `None` while the trial continues.
+    pub fn observe(&mut self, trial: &Trial, elapsed: Duration, condition: Condition) -> Option<Verdict> {
+        let is_healthy = condition == Condition::Healthy;
+        match self.previous.replace((elapsed, is_healthy)) {
+            Some((time, true)) if is_healthy => self.healthy_for += elapsed.saturating_sub(time),
+            Some((time, false)) => self.impaired_for += elapsed.saturating_sub(time),
+            Some(_) | None => self.healthy_for = Duration::ZERO,
+        }
+        match (condition, trial.confirm_within) {
+            (Condition::Failed(reason), _) => Some(Verdict::RollBack(reason)),
+            (Condition::Impaired(reason), _) if self.impaired_for >= trial.tolerance => Some(Verdict::RollBack(reason)),
+            (_, Some(limit)) if elapsed >= limit => {
+                Some(Verdict::RollBack(format!("it was not confirmed within {}", humantime::format_duration(limit))))
+            }
+            (Condition::Healthy, None) if self.healthy_for >= trial.settle_time => Some(Verdict::Confirm),
+            (Condition::Healthy | Condition::Impaired(_), _) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rollout::message::Attempt;
+
+    fn trial(confirm_within: Option<u64>) -> Trial {
+        let (tolerance, settle_time) = (Duration::from_secs(4), Duration::from_secs(3));
+        let confirm_within = confirm_within.map(Duration::from_secs);
+        Trial { directors: Vec::new(), vips: vec!["web".into()], tolerance, settle_time, confirm_within }
+    }
+
+    fn report(revision: u64, error: Option<&str>, served: &str) -> Option<NodeReport> {
+        let attempt = Some(Attempt { revision, error: error.map(str::to_owned) });
+        Some(NodeReport { attempt, served: served.split_whitespace().map(str::to_owned).collect() })
+    }
+
+    #[test]
+    fn every_director_and_every_vip_counts() {
+        let impaired = |reason: &str| Condition::Impaired(reason.to_owned());
+        for (lb1, lb2, expected) in [
+            (report(2, None, ""), report(2, None, "web"), Condition::Healthy),
+            (report(2, None, "db"), report(2, None, ""), impaired("vip.web has no holder")),
+            (report(2, None, "web"), report(1, Some("old"), ""), impaired("lb2 has not applied it")),
+            (None, report(2, None, "web"), impaired("lb1 does not respond")),
+            (None, report(2, Some("full"), "web"), Condition::Failed("lb2 could not apply it: full".into())),
+        ] {
+            let reports = Reports::from([("lb1".into(), lb1), ("lb2".into(), lb2)]);
+            assert_eq!(Condition::assess(2, &trial(None), &reports), expected);
+        }
+    }
+
+    /// Feeds one sample per second: `+` is healthy, `-` impaired and `!` failed. Returns the first verdict.
+    fn first_verdict(trial: &Trial, samples: &str) -> Option<(u64, Verdict)> {
+        let mut timer = TrialTimer::default();
+        (0..).zip(samples.chars()).find_map(|(second, sample)| {
+            let condition = match sample {
+                '+' => Condition::Healthy,
+                '-' => Condition::Impaired("impaired".into()),
+                _ => Condition::Failed("failed".into()),
+            };
+            Some((second, timer.observe(trial, Duration::from_secs(second), condition)?))
+        })
+    }
+
+    #[test]
+    fn revision_is_confirmed_after_an_uninterrupted_healthy_period() {
+        assert_eq!(first_verdict(&trial(None), "++++"), Some((3, Verdict::Confirm)));
+        assert_eq!(first_verdict(&trial(None), "-+++--+++++"), Some((9, Verdict::Confirm)));
+    }
+
+    #[test]
+    fn failure_and_lasting_or_repeated_impairment_roll_back() {
+        for (samples, second, reason) in [("+!", 1, "failed"), ("++-----", 6, "impaired"), ("-+-+-+-+-", 8, "impaired")]
+        {
+            assert_eq!(first_verdict(&trial(None), samples), Some((second, Verdict::RollBack(reason.into()))));
+        }
+    }
+
+    #[test]
+    fn healthy_revision_is_rolled_back_without_the_requested_confirmation() {
+        let expected = Verdict::RollBack("it was not confirmed within 6s".into());
+        assert_eq!(first_verdict(&trial(Some(6)), "++++++++"), Some((6, expected)));
+        assert_eq!(first_verdict(&trial(Some(60)), "-----"), Some((4, Verdict::RollBack("impaired".into()))));
+    }
+}
