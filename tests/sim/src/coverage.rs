@@ -98,6 +98,7 @@ pub const REQUIRED_EVENTS: &[&str] = &[
     "raft: slow flush",
     "raft: snapshot installed",
     "raft: unflushed entries lost",
+    "recovery: forced while a lease was live",
     "reload: all addresses changed",
     "reload: instance added",
     "reload: instance changed in place",

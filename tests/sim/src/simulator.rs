@@ -111,6 +111,8 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
         faults::run(&mut world);
         if !world.has_failed() && world.env.one_in(12) {
             liveness::trials::run(&mut world);
+        } else if !world.has_failed() && world.env.baseline.unfenced_after.is_none() && world.env.one_in(20) {
+            liveness::forced_recovery::run(&mut world);
         }
     }
     for node in &world.nodes {

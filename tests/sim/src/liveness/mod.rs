@@ -1,5 +1,6 @@
 //! Checks that VIPs are served, and bounds their outages. The bounds are listed in the crate's README.md.
 
+pub mod forced_recovery;
 mod observe;
 pub mod persistent;
 mod recovery;
