@@ -209,6 +209,26 @@ tests:
               summary: "Lease renewals do not reach lb2."
               description: "Allow the lease port, by default UDP 7113, between all nodes."
 
+  - name: a link is down only if the member is connected
+    interval: 1m
+    input_series:
+      - series: 'hamesh_node_lease_port_reachable{job="hamesh", instance="lb1", node="lb2"}'
+        values: 1x2
+      - series: 'hamesh_node_link_up{job="hamesh", instance="lb1", node="lb2", link="2"}'
+        values: 1 0 0
+      - series: 'hamesh_node_lease_port_reachable{job="hamesh", instance="lb1", node="lb3"}'
+        values: 0x2
+      - series: 'hamesh_node_link_up{job="hamesh", instance="lb1", node="lb3", link="2"}'
+        values: 0x2
+    alert_rule_test:
+      - alertname: HameshLinkDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: hamesh, node: lb2, link: "2", severity: warning }
+            exp_annotations:
+              summary: "Link 2 to lb2 is down."
+              description: "Run `hamesh status`, and check that network."
+
   - name: a failed scrape counts only for hamesh
     interval: 1m
     input_series:

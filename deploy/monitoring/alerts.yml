@@ -113,6 +113,15 @@ groups:
           summary: Lease renewals do not reach {{ $labels.node }}.
           description: Allow the lease port, by default UDP 7113, between all nodes.
 
+      - alert: HameshLinkDown
+        expr: min by (job, node, link) (hamesh_node_link_up and ignoring (link) hamesh_node_lease_port_reachable == 1) == 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Link {{ $labels.link }} to {{ $labels.node }} is down.
+          description: Run `hamesh status`, and check that network.
+
       - alert: HameshReloadRejected
         expr: hamesh_config_last_reload_successful == 0
         for: 5m

@@ -2,6 +2,7 @@
 //!
 //! [`crate::state::State::apply`] defines the effect of each command.
 
+use crate::address::MeshAddress;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
@@ -145,8 +146,8 @@ pub struct NewMember {
     pub role: Role,
     /// The failure domain. Voters are spread across racks.
     pub rack: String,
-    /// The address of the mesh endpoint.
-    pub address: SocketAddr,
+    /// The addresses of the mesh endpoint.
+    pub address: MeshAddress,
     /// SHA-256 of the node's public key (SubjectPublicKeyInfo, DER).
     pub key: [u8; 32],
 }
@@ -189,8 +190,8 @@ pub enum Command {
         /// The node's start counter. Must be greater than the registered value.
         incarnation: u64,
         rack: String,
-        /// The current address of the mesh endpoint.
-        address: SocketAddr,
+        /// The current addresses of the mesh endpoint.
+        address: MeshAddress,
     },
     /// Replaces the registered key of a member. Its previous key is refused from then on.
     ReplaceKey {

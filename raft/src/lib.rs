@@ -6,6 +6,7 @@
 //! openraft's types are never exported, stored or sent, so upgrading openraft cannot change a disk or wire format.
 
 mod adapter;
+pub mod address;
 pub mod codec;
 pub mod command;
 mod config;

@@ -9,6 +9,7 @@ mod revisions;
 pub use error::CommandError;
 pub use revisions::{Revision, RevisionStatus, Revisions};
 
+use crate::address::MeshAddress;
 use crate::command::{
     ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName, InvitationId, Leadership,
     NewMember, NodeId, Outcome, RealServerOverride, Role, SessionId, WallTime,
@@ -64,8 +65,8 @@ pub struct Member {
     pub role: Role,
     /// The failure domain.
     pub rack: String,
-    /// The address of the mesh endpoint.
-    pub address: SocketAddr,
+    /// The addresses of the mesh endpoint.
+    pub address: MeshAddress,
     /// SHA-256 of the node's public key.
     pub key: [u8; 32],
     /// The last registered start counter, or 0 before the first start.
@@ -157,9 +158,7 @@ impl State {
             }
             Command::RevokeInvitation { id } => self.revoke_invitation(*id),
             Command::Join { invitation, member, at } => self.join(*invitation, member, *at),
-            Command::Register { node, incarnation, rack, address } => {
-                self.register(*node, *incarnation, rack, *address)
-            }
+            Command::Register { node, incarnation, rack, address } => self.register(*node, *incarnation, rack, address),
             Command::ReplaceKey { node, key } => self.replace_key(*node, *key),
             &Command::OpenSession { node, incarnation, attempt, ttl, promise, gate, closed_gate } => {
                 let session = Session { node, incarnation, attempt, ttl, promise, gate, fenced: None };
@@ -375,7 +374,7 @@ impl State {
         node
     }
 
-    fn register(&mut self, node: NodeId, incarnation: u64, rack: &str, address: SocketAddr) -> Result {
+    fn register(&mut self, node: NodeId, incarnation: u64, rack: &str, address: &MeshAddress) -> Result {
         let member = self.members.get_mut(&node).ok_or(CommandError::UnknownMember)?;
         if incarnation <= member.incarnation {
             let name = member.name.clone();
@@ -384,7 +383,7 @@ impl State {
         member.incarnation = incarnation;
         member.attempt = 0;
         rack.clone_into(&mut member.rack);
-        member.address = address;
+        member.address.clone_from(address);
         Ok(Outcome::Done)
     }
 

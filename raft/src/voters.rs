@@ -177,7 +177,7 @@ mod tests {
                 name: format!("lb{n}"),
                 role: *role,
                 rack: (*rack).to_owned(),
-                address: "10.0.0.1:7112".parse().unwrap(),
+                address: ([10, 0, 0, 1], 7112).into(),
                 key: [u8::try_from(n).unwrap(); 32],
             };
             if n == 0 {

@@ -1,6 +1,7 @@
 //! Invariants of the replicated state under arbitrary, delayed and duplicate commands: a group has at most one holder,
 //! its tokens only increase, and no address is held in two groups.
 
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::codec;
 use hamesh_raft::command::{
     ClusterEpoch, ClusterId, Command, Family, FencingToken, GateId, GroupDefinition, GroupName, InvitationId,
@@ -9,7 +10,7 @@ use hamesh_raft::command::{
 use hamesh_raft::state::{Grant, State};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 const TTL: Duration = Duration::from_secs(1);
@@ -20,7 +21,7 @@ fn leader(node: u64) -> Leadership {
 }
 
 fn new_member(name: &str, key: u8) -> NewMember {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7112));
+    let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 7112));
     NewMember { name: name.to_owned(), role: Role::Director, rack: "r1".to_owned(), address, key: [key; 32] }
 }
 
@@ -41,7 +42,7 @@ fn grant(group: &str, to: SessionId) -> Command {
 }
 
 fn register(node: u64, incarnation: u64) -> Command {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7112));
+    let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 7112));
     Command::Register { node: NodeId(node), incarnation, rack: "r1".to_owned(), address }
 }
 

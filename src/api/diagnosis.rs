@@ -16,6 +16,7 @@ use crate::track::{TrackHandle, TrackState};
 use crate::vrrp::router::StateKind;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::LanReachability;
+use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -40,11 +41,20 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
     let mut blocked = reachable - &snapshot.failover.lease_peers;
     blocked.remove(local);
     if !blocked.is_empty() {
-        let port = lease_address(snapshot.config.node.listen).port();
+        let port = lease_address(snapshot.config.node.address.first().listen).port();
         warnings.add(Warning::LeasePortBlocked { nodes: snapshot.node_names(&blocked), port });
         if snapshot.quorum && !snapshot.has_lease_quorum() {
             warnings.add(Warning::NoLeaseQuorum { port });
         }
+    }
+    let connected = reachable & &snapshot.failover.lease_peers;
+    for (index, address) in snapshot.config.node.address.listen().enumerate() {
+        let is_down = |node: &&NodeId| {
+            let links = snapshot.links.get(*node).map_or(&[][..], Vec::as_slice);
+            links.len() > 1 && links.get(index).is_some_and(|link| !link.up)
+        };
+        let nodes = snapshot.node_names(connected.iter().filter(is_down));
+        warnings.extend((!nodes.is_empty()).then_some(Warning::LinkDown { number: index + 1, address, nodes }));
     }
 }
 

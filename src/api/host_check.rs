@@ -88,7 +88,9 @@ pub async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<
     let is_saved = |file: &&str| fs::read_to_string(file).is_ok_and(|text| defines_gate(&text));
     findings.extend(FIREWALL_FILES.into_iter().filter(is_saved).map(|file| Finding::SavedGate { file }));
     findings.extend(flowtables()?.into_iter().map(|name| Finding::Flowtable { name }));
-    findings.extend(is_mesh_untracked()?.then_some(Finding::MeshTranslated { port: config.node.listen.port() }));
+    findings.extend(
+        is_mesh_untracked()?.then_some(Finding::MeshTranslated { port: config.node.address.first().listen.port() }),
+    );
     let interfaces: BTreeSet<&str> = config.instances.values().flat_map(InstanceConfig::required_interfaces).collect();
     for interface in interfaces {
         if links.has_ingress_program(interface).await? {

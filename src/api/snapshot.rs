@@ -3,7 +3,7 @@
 use crate::config::Config;
 use crate::director::PeerLinks;
 use crate::failover::FailoverStatus;
-use crate::mesh::transport::PeerConnectivity;
+use crate::mesh::transport::{LinkState, Mesh, PeerConnectivity};
 use hamesh_gossip::{NodeFacts, live_facts};
 use hamesh_raft::command::{GroupName, NodeId, SessionId};
 use hamesh_raft::membership::Membership;
@@ -27,6 +27,7 @@ pub(super) struct Snapshot {
     /// Includes the local node.
     pub(super) reachable: BTreeSet<NodeId>,
     pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
+    pub(super) links: BTreeMap<NodeId, Vec<LinkState>>,
     pub(super) facts: BTreeMap<NodeId, NodeFacts>,
     pub(super) failover: Arc<FailoverStatus>,
     membership: Membership,
@@ -40,11 +41,12 @@ impl Snapshot {
         config: Arc<Config>,
         raft: &RaftStatus,
         view: ClusterView,
-        connectivity: BTreeMap<NodeId, PeerConnectivity>,
+        mesh: &Mesh,
         facts: BTreeMap<NodeId, NodeFacts>,
         failover: Arc<FailoverStatus>,
     ) -> Self {
         let ClusterView { state, applied, effective, .. } = view;
+        let connectivity = mesh.connectivity().borrow().clone();
         let mut reachable = PeerConnectivity::connected_peers(&connectivity);
         reachable.insert(local);
         let leader = raft.leader.filter(|leader| reachable.contains(leader));
@@ -62,6 +64,7 @@ impl Snapshot {
             voters: effective.voters(),
             reachable,
             connectivity,
+            links: mesh.links(),
             facts,
             failover,
             membership: effective,

@@ -83,8 +83,12 @@ pub struct NodeStatus {
     #[schema(value_type = String)]
     pub role: Role,
     pub rack: String,
+    /// The mesh address on the first link, as seen from the local node.
     #[schema(value_type = String)]
     pub address: SocketAddr,
+    /// The links between the local node and this one, in the order of `node.listen`. Empty for the local node.
+    #[serde(default)]
+    pub links: Vec<LinkStatus>,
     /// Whether it is connected to the local node in both directions.
     pub reachable: bool,
     /// Whether it is also connected on the lease port.
@@ -100,6 +104,15 @@ pub struct NodeStatus {
     pub faults: Vec<String>,
     /// Increases with each start of the node.
     pub incarnation: u64,
+}
+
+/// One network path to a member.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct LinkStatus {
+    /// The address or host name that the member advertises on this link, with the port.
+    pub address: String,
+    /// Whether the local node has received from it on both ports within the last two seconds.
+    pub up: bool,
 }
 
 /// A `[vip.NAME]` section, with the lease that covers it.

@@ -6,8 +6,8 @@ use super::host_check::Finding;
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standings};
 use super::status::{
-    CandidateStatus, ClusterStatus, FaultStatus, GateState, Health, LocalMetrics, NodeStatus, Status, VipState,
-    VipStatus,
+    CandidateStatus, ClusterStatus, FaultStatus, GateState, Health, LinkStatus, LocalMetrics, NodeStatus, Status,
+    VipState, VipStatus,
 };
 use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warning};
 use crate::bfd::SessionStatus;
@@ -131,9 +131,8 @@ impl StatusCollector {
         let config = self.config.borrow().clone();
         let raft = self.raft.status().borrow().clone();
         let view = self.raft.view().borrow().clone();
-        let connectivity = self.mesh.connectivity().borrow().clone();
         let facts = self.facts.borrow().clone();
-        Snapshot::new(self.identity.record.id, config, &raft, view, connectivity, facts, failover)
+        Snapshot::new(self.identity.record.id, config, &raft, view, &self.mesh, facts, failover)
     }
 
     fn services(&self, servers: bool) -> Vec<ServiceStatus> {
@@ -241,12 +240,14 @@ impl<'a> StatusBuilder<'a> {
         });
         let faults =
             self.problems.iter().filter(|problem| problem.fault && problem.node.as_ref() == Some(&member.name));
+        let (first_link, links) = (member.address.first(), snapshot.links.get(&id).into_iter().flatten());
         NodeStatus {
             name: member.name.clone(),
             id: id.0,
             role: member.role,
             rack: member.rack.clone(),
-            address: member.address,
+            address: if id == snapshot.local { first_link.listen } else { self.sources.mesh.address_of(first_link) },
+            links: links.map(|link| LinkStatus { address: link.address.to_string(), up: link.up }).collect(),
             reachable,
             lease_port_reachable: reachable && (id == snapshot.local || snapshot.failover.lease_peers.contains(&id)),
             voter,

@@ -5,6 +5,7 @@ use crate::config::{Config, Diagnostic};
 use crate::director::{ClaimError, DirectorWarning};
 use crate::history::{Problem, Severity, summarize_names};
 use crate::kernel::{KernelError, sysctl};
+use crate::mesh::transport::lease_address;
 use crate::model::InstanceName;
 use crate::model::address::Mac;
 use crate::model::text::list_first;
@@ -70,6 +71,8 @@ pub enum Warning {
     NodeUnreachable(String),
     #[error("cannot reach the lease port of {}", nodes.join(", "))]
     LeasePortBlocked { nodes: Vec<String>, port: u16 },
+    #[error("receives nothing from {} on link {number} ({})", nodes.join(", "), address.ip())]
+    LinkDown { number: usize, address: SocketAddr, nodes: Vec<String> },
     #[error("cannot renew leases, because it reaches no quorum on UDP port {port}")]
     NoLeaseQuorum { port: u16 },
     #[error("rejected its last reload, and still runs the previous configuration")]
@@ -171,6 +174,7 @@ impl Warning {
             Self::NoLeader | Self::NoQuorum { .. } => (NO_QUORUM, Critical),
             Self::NodeUnreachable(_) => (Problem::NODE_UNREACHABLE, Warning),
             Self::LeasePortBlocked { .. } => (Problem::LEASE_PORT_BLOCKED, Warning),
+            Self::LinkDown { .. } => ("link_down", Warning),
             Self::NoLeaseQuorum { .. } => (NO_LEASE_QUORUM, Warning),
             Self::ReloadRejected => (RELOAD_REJECTED, Warning),
             Self::NoAdverts(_) => ("no_adverts", Warning),
@@ -239,6 +243,11 @@ impl Warning {
             ),
             Self::NodeUnreachable(_) => "Start hamesh there if it is stopped, or check that UDP is not blocked",
             Self::LeasePortBlocked { port, .. } => &format!("Open UDP {port} in both directions"),
+            Self::LinkDown { address, .. } => &format!(
+                "Check that network, and that UDP {} and {} are open on it",
+                address.port(),
+                lease_address(*address).port()
+            ),
             Self::CloneRefused { .. } => "Stop hamesh on that machine and erase its data directory",
             Self::CertificateExpiring(_) => "See its log for renewal errors",
             Self::CertificateExpired(_) => "Run `hamesh node remove` and join it again",
@@ -279,6 +288,7 @@ impl Warning {
             Self::LeasePortBlocked { nodes, .. } => {
                 format!("no longer lacks a connection to the lease port of {}", nodes.join(", "))
             }
+            Self::LinkDown { number, nodes, .. } => format!("link {number} is no longer down for {}", nodes.join(", ")),
             Self::NoLeaseQuorum { .. } => "can renew leases again".to_owned(),
             Self::InterfaceDown { name, .. } | Self::SecondaryInterfaceDown(name) => {
                 format!("interface {name} is no longer down")

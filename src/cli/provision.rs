@@ -116,12 +116,12 @@ pub fn create_cluster(node: &NodeConfig, name: Option<&str>) -> Result<(), Failu
 /// Exchanges `token` for an identity, and copies a missing `cluster.toml`.
 pub fn join_cluster(config: &Config, token: &JoinToken, probe_lease_port: bool) -> Result<Joined, Failure> {
     netns::enter(config.net_namespace.as_deref())?;
-    let NodeConfig { data_dir, name, role, rack, listen, .. } = config.node.clone();
+    let NodeConfig { data_dir, name, role, rack, address, .. } = config.node.clone();
     let cluster_file = config.cluster_file.as_ref().map(|file| file.path.clone());
     if let Some(directory) = cluster_file.as_deref().and_then(Path::parent) {
         fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
-    let joiner = Joiner { data_dir, cluster_file, name, role, rack, listen, probe_lease_port };
+    let joiner = Joiner { data_dir, cluster_file, name, role, rack, address, probe_lease_port };
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let joined = match runtime.block_on(crate::mesh::join::join(token, &joiner)) {
         Err(error @ JoinError::Refused(_)) => return Err(Failure::new(ErrorCode::Refused, error)),
@@ -138,7 +138,7 @@ pub fn join_cluster(config: &Config, token: &JoinToken, probe_lease_port: bool) 
 /// Prints the values that were detected, or read from an existing file.
 pub fn print_node(node: &NodeConfig) {
     println!("node name   {} ({})", node.name, node.role);
-    println!("address     {}", node.listen);
+    println!("address     {}", node.address);
     if let Some(interface) = &node.interface {
         println!("interface   {interface}");
     }

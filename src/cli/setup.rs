@@ -161,7 +161,7 @@ impl JoinArgs {
         let mut file = load()?;
         if !check_membership(&file.config.node, Some(&token), None)? {
             check_cluster_file_available(&file.config, &token)?;
-            println!("joining as {} with the address {}", file.config.node.name, file.config.node.listen);
+            println!("joining as {} with the address {}", file.config.node.name, file.config.node.address);
             provision::join_cluster(&file.config, &token, true)?;
             // The copied file has the VIPs that determine the interface. `start_service` reports any errors in it.
             file = load().unwrap_or(file);

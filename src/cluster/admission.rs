@@ -41,7 +41,8 @@ impl Admission {
         let (mut addresses, mut keys) = (Vec::new(), Vec::new());
         // This node is listed first, because it is known to be running.
         if is_director {
-            addresses.push(self.config.borrow().node.listen);
+            let config = self.config.borrow().clone();
+            addresses.push(self.mesh.address_of(config.node.address.first()));
             keys.push(self.identity.credentials().key.hash());
         }
         for (node, member) in &self.state().members {
@@ -49,7 +50,7 @@ impl Admission {
             if let Some((Role::Director, key)) = self.mesh.certified(*node)
                 && keys.len() < MAX_TOKEN_DIRECTORS
             {
-                addresses.push(member.address);
+                addresses.push(self.mesh.address_of(member.address.first()));
                 keys.push(key);
             }
         }

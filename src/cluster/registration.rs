@@ -5,12 +5,12 @@ use crate::config::NodeConfig;
 use crate::mesh::peers;
 use crate::mesh::pki::identity::{Identity, Peer};
 use crate::mesh::transport::{HandshakeRefusal, Mesh};
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::{Command, NewMember, NodeId};
 use hamesh_raft::entry::EntryPayload;
 use hamesh_raft::state::State;
 use hamesh_raft::{BootstrapError, ClusterView, ProposeError, Raft, Store};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -33,7 +33,7 @@ pub async fn bootstrap(raft: &Raft, identity: &Identity, config: &NodeConfig) ->
             name: record.name.clone(),
             role: record.role,
             rack: config.rack.clone(),
-            address: config.listen,
+            address: config.address.clone(),
             key: identity.credentials().key.hash(),
         },
     };
@@ -55,7 +55,7 @@ pub async fn register(
     incarnation: u64,
     config: &NodeConfig,
 ) -> Result<(), ProposalError> {
-    let command = Command::Register { node, incarnation, rack: config.rack.clone(), address: config.listen };
+    let command = Command::Register { node, incarnation, rack: config.rack.clone(), address: config.address.clone() };
     let is_registered =
         |view: &ClusterView| view.state.members.get(&node).is_some_and(|member| member.incarnation == incarnation);
     let mut view = raft.view();
@@ -97,20 +97,23 @@ pub async fn deregister(raft: &Raft, proposer: &Proposer, mesh: &Mesh, node: Nod
     }
 }
 
-/// If `listen` is not the registered address, checks that this node is not still running there.
+/// Checks that this node is not still running at a registered address that it no longer listens on.
 ///
 /// Must finish before Raft starts, because a clone of the only voter could grant itself leases.
 pub async fn check_address_change(
     node: NodeId,
-    listen: SocketAddr,
+    address: &MeshAddress,
     members: &BTreeMap<NodeId, Peer>,
     mesh: &Mesh,
 ) -> Result<(), HandshakeRefusal> {
-    let Some(previous) = members.get(&node).map(|member| member.address).filter(|address| *address != listen) else {
+    let Some(previous) = members.get(&node).map(|member| &member.address) else { return Ok(()) };
+    let vacated = previous.links().iter().filter(|link| address.listen().all(|listen| listen != link.listen));
+    let vacated = Vec::from_iter(vacated);
+    if vacated.is_empty() {
         return Ok(());
-    };
-    tracing::info!(%previous, %listen, "address changed; probing the previous address");
-    mesh.check_address_change(previous, PROBE_DURATION).await
+    }
+    tracing::info!(%previous, listen = %address.first().listen, "address changed; probing the previous address");
+    mesh.check_address_change(&vacated, PROBE_DURATION).await
 }
 
 /// The members as of the last committed entry in `store`, or `at_join` if that entry predates the join of `node`.

@@ -43,9 +43,11 @@ pub fn disruptive_change(old: &Config, new: &Config) -> Option<DisruptiveChange>
         ("net_namespace", old.net_namespace != new.net_namespace),
         ("the directory of admin.socket", old.admin.socket.parent() != new.admin.socket.parent()),
     ]);
+    let same_listen = old.node.address.listen().eq(new.node.address.listen());
     let restart = changed_names([
         ("node.rack", old.node.rack != new.node.rack),
-        ("node.listen", old.node.listen != new.node.listen),
+        ("node.listen", !same_listen),
+        ("node.advertise", same_listen && old.node.address != new.node.address),
         ("admin.socket", old.admin.socket != new.admin.socket),
         ("admin.metrics", old.admin.metrics != new.admin.metrics),
         ("[lease]", old.lease != new.lease),

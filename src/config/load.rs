@@ -30,7 +30,7 @@ impl ClusterConfig {
         let cx = ParseContext::new(files);
         let mut cluster = cx.open(path).map(|file| Self::from_file(&file, &cx)).unwrap_or_default();
         cluster.warnings = cx.diagnostics();
-        validate(select_node(cluster.raw.clone(), None, &cx), None, &cx);
+        validate(select_node(cluster.raw.clone(), None, &cx), &[], &cx);
         cx.finish(|_| Some(cluster))
     }
 
@@ -47,8 +47,8 @@ impl ClusterConfig {
         let cx = ParseContext::new(MemoryFiles::default());
         // The node was not read from a file, so diagnostics have no line to point to.
         let span = Span::whole_file(&Arc::new(SourceFile::decode(Path::new("hamesh.toml"), &[])));
-        let listen = Spanned { value: node.listen, span };
-        self.clone().into_config(Some(node.clone()), AdminConfig::default(), Some(&listen), cx)
+        let listen = Vec::from_iter(node.address.listen().map(|value| Spanned { value, span: span.clone() }));
+        self.clone().into_config(Some(node.clone()), AdminConfig::default(), &listen, cx)
     }
 
     fn from_file(file: &Arc<SourceFile>, cx: &ParseContext) -> Self {
@@ -61,7 +61,7 @@ impl ClusterConfig {
         self,
         node: Option<NodeConfig>,
         admin: AdminConfig,
-        listen: Option<&Spanned<SocketAddr>>,
+        listen: &[Spanned<SocketAddr>],
         cx: ParseContext,
     ) -> Result<Config, ConfigErrors> {
         self.warnings.into_iter().for_each(|warning| cx.report(warning));
@@ -144,7 +144,7 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
             FileFormat::Cluster => select_node(toml::parse_cluster(&file, &cx), None, &cx),
             FileFormat::Keepalived => keepalived::parse(&file, config_id, false, &cx),
         };
-        validate(raw, None, &cx);
+        validate(raw, &[], &cx);
     }
     cx.finish(Some)
 }
@@ -205,5 +205,5 @@ fn load_node(
         }
     }
     let admin = toml::load_credentials(node.admin, &cx);
-    cluster.into_config(node.config, admin, node.listen.as_ref(), cx)
+    cluster.into_config(node.config, admin, &node.listen, cx)
 }

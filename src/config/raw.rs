@@ -30,7 +30,7 @@ pub struct RawNode {
     /// `None` without `name` or `listen`. The fields below are validated even then.
     pub config: Option<NodeConfig>,
     pub role: Role,
-    pub listen: Option<Spanned<SocketAddr>>,
+    pub listen: Vec<Spanned<SocketAddr>>,
     pub cluster: Option<Spanned<PathBuf>>,
     pub keepalived_config: Option<Spanned<PathBuf>>,
     pub keepalived_id: Option<String>,

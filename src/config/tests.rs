@@ -325,6 +325,17 @@ fn invalid_node_settings_are_rejected() {
         listen("10.0.0.1:65535"),
         "hamesh.toml:4:10: `node.listen` cannot have port 65535 / lease traffic uses the next port: use 1 to 65534\n"
     );
+    let links = |lines: &str| node(&format!("name = \"a\"\nrole = \"witness\"\nlisten = {lines}"));
+    for (lines, expected) in [
+        ("[]", "a value or a non-empty list"),
+        ("['10.0.0.1:1', '10.0.0.1:3']", "has `10.0.0.1` twice"),
+        ("['10.0.0.1:1', '10.1.0.1:1', '10.2.0.1:1', '10.3.0.1:1', '10.4.0.1:1']", "more than 4 addresses"),
+        ("['10.0.0.1:1', '10.1.0.1:1']\nadvertise = 'a.example:1'", "differ in length"),
+        ("'10.0.0.1:1'\nadvertise = 'a.example'", "is not an address or host name with a port"),
+        ("'10.0.0.1:1'\nadvertise = 'a.example:0'", "`node.advertise` cannot have port 0"),
+    ] {
+        assert!(links(lines).contains(expected), "{}", links(lines));
+    }
     let socket = format!("{valid}[admin]\nsocket = \"/{}\"\nmetrics = \"localhost\"", "x".repeat(107));
     assert_eq!(
         node(&socket),

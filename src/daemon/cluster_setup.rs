@@ -54,18 +54,18 @@ impl Cluster {
         lvs: Lvs,
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
-        let (node, listen, dir) = (identity.record.id, config.node.listen, &config.node.data_dir);
+        let (node, address, dir) = (identity.record.id, &config.node.address, &config.node.data_dir);
         let store = data_dir::open_store(dir, node)?;
         let incarnation = store.next_incarnation(fastrand::u16(..))?;
 
         let server = Arc::new(RpcServer::default());
         let members_at_join = initial_members(dir)?;
         let known_members = registration::last_known_members(node, &store, &members_at_join);
-        let mesh = Mesh::bind(listen, identity.clone(), incarnation, ConnectionTiming::MESH, server.clone())?;
+        let mesh = Mesh::bind(address, identity.clone(), incarnation, ConnectionTiming::MESH, server.clone())?;
         mesh.set_members(known_members.clone());
         // A restart in place has replaced the process at the previous address.
         if !restart::is_restarted_in_place() {
-            let check = registration::check_address_change(node, listen, &known_members, &mesh);
+            let check = registration::check_address_change(node, address, &known_members, &mesh);
             check.await.map_err(|refusal| data_dir::record_refusal(dir, refusal))?;
         }
 

@@ -10,16 +10,16 @@ use crate::api::command_handler::RestartRequest;
 use crate::api::server::{ListenError, check_listeners};
 use crate::bfd::BfdError;
 use crate::config::diff::{self, DisruptiveChange};
-use crate::config::{self, Config, ConfigErrors};
+use crate::config::{self, ConfigErrors};
 use crate::director::{InstanceChange, lease_definition};
 use crate::history::Severity;
 use crate::kernel::netns;
 use crate::mesh::pki::identity::IdentityError;
-use crate::mesh::transport::lease_address;
+use crate::mesh::transport::{bind_links, lease_address};
 use hamesh_raft::codec;
 use hamesh_raft::command::GroupName;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::IpAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -58,7 +58,7 @@ pub enum RestartError {
     #[error("the network namespace `{0}` has been deleted or replaced; use `systemctl restart hamesh`")]
     NamespaceReplaced(String),
     #[error("cannot bind node.listen {0}: {1}")]
-    Bind(SocketAddr, io::Error),
+    Bind(IpAddr, io::Error),
     #[error(transparent)]
     Listen(#[from] ListenError),
     #[error(transparent)]
@@ -126,13 +126,16 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     if let Some(name) = new.net_namespace.as_ref().filter(|name| !netns::is_current(name)) {
         return Err(RestartError::NamespaceReplaced(name.clone()));
     }
-    let endpoints = |config: &Config| [config.node.listen, lease_address(config.node.listen)];
-    for mut address in endpoints(&new) {
-        // This process has the port, so only the IP address can be tested.
-        if endpoints(&old).iter().any(|current| current.port() == address.port()) {
-            address.set_port(0);
-        }
-        UdpSocket::bind(address).map_err(|error| RestartError::Bind(new.node.listen, error))?;
+    let current_ports =
+        Vec::from_iter(old.node.address.listen().flat_map(|mesh| [mesh.port(), lease_address(mesh).port()]));
+    for endpoint in [|mesh| mesh, lease_address] {
+        let mut addresses = Vec::from_iter(new.node.address.listen().map(endpoint));
+        // This process has these ports, so only the IP address can be tested.
+        addresses
+            .iter_mut()
+            .filter(|address| current_ports.contains(&address.port()))
+            .for_each(|address| address.set_port(0));
+        bind_links(&addresses).map_err(|(address, error)| RestartError::Bind(address.ip(), error))?;
     }
     check_listeners(&old.admin, &new.admin)?;
     reloader.bfd.prepare(&new.bfd)?;

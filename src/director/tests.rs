@@ -81,7 +81,7 @@ impl Fixture {
             address_lists: BTreeMap::new(),
             skip_startup_delay: false,
         };
-        let (now, address) = (LeaseInstant::default() + SECOND, setup.config.node.listen);
+        let (now, address) = (LeaseInstant::default() + SECOND, setup.config.node.address.clone());
         let (state, index, actions, assigned, failing, hanging) = Default::default();
         let mut fixture = Self {
             director: Director::new(now, UNIX_TIME, setup),
@@ -93,8 +93,13 @@ impl Fixture {
             failing,
             hanging,
         };
-        let first_member =
-            NewMember { name: "lb1".into(), role: Role::Director, rack: "a".into(), address, key: [0; 32] };
+        let first_member = NewMember {
+            name: "lb1".into(),
+            role: Role::Director,
+            rack: "a".into(),
+            address: address.clone(),
+            key: [0; 32],
+        };
         let epoch = ClusterEpoch::FIRST;
         fixture.commit(&Command::Bootstrap { cluster: ClusterId(1), name: "test".into(), epoch, first_member });
         fixture.commit(&Command::Register { node: NODE, incarnation: 1, rack: "a".into(), address });

@@ -24,8 +24,8 @@ const LOW_FREE_BYTES: u64 = 128 * MIB;
 
 pub fn check_interfaces(config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let listen = config.node.listen.ip();
-    if let Err(error) = UdpSocket::bind((listen, 0)) {
+    for listen in config.node.address.listen().map(|address| address.ip()) {
+        let Err(error) = UdpSocket::bind((listen, 0)) else { continue };
         let fix = "Assign the address to an interface, or correct `node.listen`";
         findings.push(Finding::failed(format!("cannot listen on {listen}: {error}"), fix));
     }
@@ -52,7 +52,8 @@ pub fn check_interfaces(config: &Config) -> Vec<Finding> {
             Some(_) => None,
         });
     }
-    or_ok(findings, format!("up: {}", abbreviate([listen.to_string().as_str()].into_iter().chain(users.into_keys()))))
+    let listen = Vec::from_iter(config.node.address.listen().map(|address| address.ip().to_string()));
+    or_ok(findings, format!("up: {}", abbreviate(listen.iter().map(String::as_str).chain(users.into_keys()))))
 }
 
 pub fn check_disk(data_dir: &Path) -> Finding {

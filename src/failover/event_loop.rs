@@ -76,9 +76,10 @@ impl EventLoop {
         commands: mpsc::UnboundedReceiver<Command>,
         lease_peers: watch::Sender<BTreeSet<NodeId>>,
     ) -> Result<Self, FailoverError> {
-        let listen = handles.config.borrow().node.listen;
+        let address = handles.config.borrow().node.address.clone();
         let (endpoint, datagrams) =
-            LeaseEndpoint::bind(listen, handles.identity.clone(), handles.incarnation, ConnectionTiming::LEASE)?;
+            LeaseEndpoint::bind(&address, handles.identity.clone(), handles.incarnation, ConnectionTiming::LEASE)?;
+        handles.mesh.attach(&endpoint);
         Ok(Self {
             lease_connectivity: endpoint.connectivity(),
             executor,

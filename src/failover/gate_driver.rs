@@ -222,7 +222,8 @@ pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
     GateConfig {
         mesh_endpoints: configs
             .iter()
-            .flat_map(|config| [config.node.listen, lease_address(config.node.listen)])
+            .flat_map(|config| config.node.address.listen())
+            .flat_map(|mesh| [mesh, lease_address(mesh)])
             .collect(),
         service_marks,
         service_endpoints,

@@ -125,8 +125,8 @@ fn check_overrides(config: &Config, overrides: &Overrides) -> Result<()> {
     };
     let conflict = if let Some(name) = overrides.node_name.as_ref().filter(|name| **name != node.name) {
         format!("names this node {}, not {name}", node.name)
-    } else if let Some(address) = overrides.address.filter(|address| *address != node.listen) {
-        format!("has the address {}, not {address}", node.listen)
+    } else if let Some(address) = overrides.address.filter(|address| *address != node.address.first().listen) {
+        format!("has the address {}, not {address}", node.address.first().listen)
     } else if let Some(interface) = overrides.interface.as_ref().filter(|name| !uses(name)) {
         format!("does not use the interface {interface}")
     } else {
@@ -180,7 +180,7 @@ mod tests {
         let config = generate(&["10.0.0.100/24"], Some(7));
         let same = Overrides {
             node_name: Some("lb1".into()),
-            address: Some(config.node.listen),
+            address: Some(config.node.address.first().listen),
             interface: Some("ens5".into()),
         };
         check_overrides(&config, &same).unwrap();

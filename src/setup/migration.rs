@@ -92,7 +92,7 @@ pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
         }
     }
     if HAMESH.main_pid().is_none() {
-        for address in [config.node.listen, lease_address(config.node.listen)] {
+        for address in config.node.address.listen().flat_map(|mesh| [mesh, lease_address(mesh)]) {
             let error = UdpSocket::bind(address).err();
             reasons
                 .extend(error.map(|error| format!("cannot listen on {address}/udp: {error}. Use another --address")));

@@ -4,8 +4,9 @@ mod reachability;
 mod stalled;
 
 use super::*;
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, Family, GateId, GroupDefinition, InvitationId, NewMember, Role};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 
 const TTL: Duration = Duration::from_secs(1);
 const PROMISE: Duration = Duration::from_millis(1013);
@@ -60,9 +61,10 @@ impl Fixture {
 
     /// Adds a director with a session and a candidacy for `web`.
     fn add_director(&mut self, node: u64) {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+        let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
         let role = Role::Director;
-        let member = NewMember { name: format!("lb{node}"), role, rack: String::new(), address, key: [0; 32] };
+        let member =
+            NewMember { name: format!("lb{node}"), role, rack: String::new(), address: address.clone(), key: [0; 32] };
         if node == 1 {
             let epoch = ClusterEpoch::FIRST;
             self.append(Command::Bootstrap {

@@ -2,9 +2,10 @@ mod deadlines;
 
 use super::*;
 use crate::message::{GrantChange, RelayedProposal, SessionActivity};
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::GroupDefinition;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, Family, InvitationId, Leadership, NewMember, Role};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 
 const TTL: Duration = Duration::from_secs(1);
 const NODE: NodeId = NodeId(1);
@@ -45,9 +46,14 @@ impl Fixture {
     fn new() -> Self {
         let identity = Identity { node: NODE, incarnation: 1, process: 5, gate: GATE };
         let mut fixture = Self { holder: Holder::new(identity, TIMING), state: State::default(), index: 0, seq: 0 };
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-        let first_member =
-            NewMember { name: "lb1".to_owned(), role: Role::Director, rack: String::new(), address, key: [0; 32] };
+        let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
+        let first_member = NewMember {
+            name: "lb1".to_owned(),
+            role: Role::Director,
+            rack: String::new(),
+            address: address.clone(),
+            key: [0; 32],
+        };
         let epoch = ClusterEpoch::FIRST;
         fixture.append(&Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch, first_member });
         fixture.append(&Command::Register { node: NODE, incarnation: 1, rack: String::new(), address });
@@ -250,7 +256,7 @@ fn resumed_session_claims_only_recorded_grants_that_are_still_valid() {
     let record =
         |grants| LeaseRecord { sid, ttl: TTL, promise: TIMING.promise, gate: GATE, grants, applied: fixture.index };
     let identity = Identity { node: NODE, incarnation: 2, process: 6, gate: GATE };
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+    let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
     let register = Command::Register { node: NODE, incarnation: 2, rack: String::new(), address };
     let claims_with = |grants: BTreeSet<(GroupName, FencingToken)>, replayed: bool| {
         let mut holder = Holder::resume(at(100), identity, TIMING.renew_interval, record(grants));
@@ -389,8 +395,9 @@ fn stop_without_a_quorum_ends_after_the_gate_is_closed() {
 impl Fixture {
     /// Adds a second director that is a candidate for `web`.
     fn add_standby(&mut self) -> SessionId {
-        let (node, role, address) = (NodeId(2), Role::Director, SocketAddr::from((Ipv4Addr::LOCALHOST, 2)));
-        let member = NewMember { name: "lb2".to_owned(), role, rack: String::new(), address, key: [1; 32] };
+        let (node, role, address) = (NodeId(2), Role::Director, MeshAddress::from((Ipv4Addr::LOCALHOST, 2)));
+        let member =
+            NewMember { name: "lb2".to_owned(), role, rack: String::new(), address: address.clone(), key: [1; 32] };
         let (id, expires_at) = (InvitationId(1), TTL);
         self.append(&Command::Invite { id, secret_hash: [0; 32], role, expires_at });
         self.append(&Command::Join { invitation: id, member, at: Duration::ZERO });

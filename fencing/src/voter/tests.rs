@@ -1,7 +1,8 @@
 use super::*;
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, Leadership, NewMember, Role};
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 const TTL: Duration = Duration::from_secs(1);
@@ -27,9 +28,14 @@ fn open(closed_gate: Option<GateId>, attempt: u64) -> Command {
 /// A cluster with one registered director, which has opened session [`SID`].
 fn state() -> State {
     let leadership = Leadership { term: 1, node: NODE };
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-    let first_member =
-        NewMember { name: "lb1".to_owned(), role: Role::Director, rack: String::new(), address, key: [0; 32] };
+    let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
+    let first_member = NewMember {
+        name: "lb1".to_owned(),
+        role: Role::Director,
+        rack: String::new(),
+        address: address.clone(),
+        key: [0; 32],
+    };
     let epoch = ClusterEpoch::FIRST;
     let mut state = State::default();
     state.apply(

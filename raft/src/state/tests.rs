@@ -1,4 +1,5 @@
 use super::*;
+use crate::address::MeshAddress;
 use crate::command::Family;
 use std::net::Ipv4Addr;
 
@@ -18,7 +19,7 @@ impl Log {
             name: name.to_owned(),
             role: Role::Director,
             rack: String::new(),
-            address: SocketAddr::from((Ipv4Addr::LOCALHOST, 1)),
+            address: MeshAddress::from((Ipv4Addr::LOCALHOST, 1)),
             key: [0; 32],
         };
         let epoch = ClusterEpoch::FIRST;
@@ -43,7 +44,7 @@ impl Log {
     }
 
     fn register(&mut self, node: u64, incarnation: u64) -> Outcome {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+        let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
         self.apply(&Command::Register { node: NodeId(node), incarnation, rack: String::new(), address })
     }
 
@@ -314,7 +315,7 @@ fn removal_frees_name_but_not_id() {
     assert!(matches!(log.register(2, 2), Outcome::Refused(_)));
     let (id, role, expires_at) = (InvitationId(2), Role::Director, Duration::from_secs(9));
     log.apply(&Command::Invite { id, secret_hash: [0; 32], role, expires_at });
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+    let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
     let member = NewMember { name: "lb2".to_owned(), role, rack: String::new(), address, key: [1; 32] };
     assert_eq!(log.apply(&Command::Join { invitation: id, member, at: Duration::ZERO }), Outcome::Joined(NodeId(3)));
     log.apply(&Command::Remove { node: NodeId(3) });

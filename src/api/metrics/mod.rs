@@ -68,6 +68,11 @@ fn add_cluster(page: &mut Page, status: &Status) {
     });
     per_node("hamesh_node_voter", "1 if the member is a voter.", |node| node.voter);
     per_node("hamesh_node_drained", "1 if the member is drained.", |node| node.drained);
+    let mut links =
+        page.gauge("hamesh_node_link_up", ["node", "link"], "1 if this link to the member works on both ports.");
+    for node in &status.nodes {
+        node.links.iter().zip(1_usize..).for_each(|(link, number)| links.add_flag([&node.name, &number], link.up));
+    }
 }
 
 fn add_vips(page: &mut Page, status: &Status) {

@@ -21,6 +21,7 @@ pub fn render(status: &Status, all: bool) -> String {
         Some(headline(status)),
         (!status.problems.is_empty()).then(|| problem_list(&status.problems, limit)),
         Some(node_table(&status.nodes, &status.node)),
+        status.nodes.iter().any(|node| node.links.len() > 1).then(|| link_table(&status.nodes)),
         (!status.vips.is_empty()).then(|| vip_table(&status.vips, status.cluster.quorum, limit)),
         (!status.services.is_empty()).then(|| service_table(&status.services, limit)),
         (!status.bfd.is_empty()).then(|| bfd_table(&status.bfd)),
@@ -89,6 +90,16 @@ fn node_table(nodes: &[NodeStatus], local: &str) -> String {
         }
     }
     text
+}
+
+fn link_table(nodes: &[NodeStatus]) -> String {
+    let rows = nodes.iter().flat_map(|node| {
+        node.links.iter().zip(1_usize..).map(|(link, number)| {
+            let (style, state) = if link.up { (PLAIN, "up") } else { (BAD, "down") };
+            (style, [node.name.clone(), number.to_string(), link.address.clone(), state.to_owned()])
+        })
+    });
+    styled_table(["PEER", "LINK", "ADDRESS", "STATE"], rows)
 }
 
 fn vip_table(vips: &[VipStatus], quorum: bool, limit: usize) -> String {

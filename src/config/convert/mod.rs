@@ -46,7 +46,7 @@ pub fn convert(path: &Path, node: Option<&str>, config_id: Option<&str>) -> Resu
     let node = node.map_or_else(|| cx.files.short_host_name().to_lowercase(), str::to_owned);
     let raw = keepalived::parse(&file, config_id, false, &cx);
     let namespace = raw.net_namespace.clone();
-    let config = validate(raw, None, &cx);
+    let config = validate(raw, &[], &cx);
     cx.finish(|warnings| {
         let mut header = format!("# Converted from {}.\n", path.display());
         for Diagnostic { span, message, .. } in warnings {

@@ -2,6 +2,7 @@
 
 use crate::model::address::Vip;
 use crate::model::route::Routing;
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::Role;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,8 +20,8 @@ pub struct NodeConfig {
     pub rack: String,
     /// Director or witness.
     pub role: Role,
-    /// The address of the mesh endpoint. The lease endpoint uses the next port.
-    pub listen: SocketAddr,
+    /// The keys `listen` and `advertise`.
+    pub address: MeshAddress,
     /// The interface of the VIP groups that have `interface = "auto"`.
     pub interface: Option<String>,
     /// The directory for keys, the Raft log and other persistent state.
@@ -39,7 +40,7 @@ impl NodeConfig {
             name: name.into(),
             rack,
             role: Role::Director,
-            listen,
+            address: listen.into(),
             interface: None,
             data_dir,
             guard: false,

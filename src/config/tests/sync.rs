@@ -26,7 +26,7 @@ fn parse_keepalived(sync: &str) -> (Vec<InstanceConfig>, Vec<String>) {
 fn with_instances(instances: &str, sync: &str) -> (Vec<InstanceConfig>, Vec<String>) {
     let cx = ParseContext::new(Disk);
     let file = Arc::new(SourceFile { path: "k.conf".into(), text: format!("{instances}{sync}") });
-    let validated = validate(parse(&file, None, false, &cx), None, &cx);
+    let validated = validate(parse(&file, None, false, &cx), &[], &cx);
     let messages = cx.diagnostics().into_iter().map(|diagnostic| diagnostic.message).collect();
     (validated.instances.into_values().rev().collect(), messages)
 }

@@ -1,11 +1,12 @@
 //! Reads `hamesh.toml`.
 
 use super::admin::read_admin;
-use super::reader::{Section, read_document};
-use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
+use super::reader::{Section, Value, read_document};
+use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::raw::{RawAdmin, RawNode};
 use crate::config::schema::{DEFAULT_DATA_DIR, DEFAULT_RACK, NodeConfig};
 use crate::config::source::SourceFile;
+use hamesh_raft::address::{DialAddress, LinkAddress, MAX_LINKS, MeshAddress};
 use hamesh_raft::command::Role;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,9 +31,9 @@ fn read_node(node: &Section<'_>, admin: RawAdmin) -> RawNode {
     let data_dir = node.path("data_dir").unwrap_or_else(|| DEFAULT_DATA_DIR.into());
     let (guard, watchdog) = (node.flag("guard"), node.path("watchdog"));
     let interface = node.string("interface");
-    let required = name.zip(listen.as_ref().map(|listen| listen.value));
+    let required = name.zip(read_mesh_address(node, &listen));
     let config =
-        required.map(|(name, listen)| NodeConfig { name, rack, role, listen, interface, data_dir, guard, watchdog });
+        required.map(|(name, address)| NodeConfig { name, rack, role, address, interface, data_dir, guard, watchdog });
     let [cluster, keepalived_config] = ["cluster", "keepalived_config"].map(|key| node.get(key)?.path());
     let keepalived_id = node.string("keepalived_id");
     RawNode { span: node.span.clone(), config, role, listen, cluster, keepalived_config, keepalived_id, guard, admin }
@@ -48,16 +49,49 @@ fn read_name(section: &Section<'_>) -> Option<String> {
     Some(name)
 }
 
-fn read_listen(section: &Section<'_>) -> Option<Spanned<SocketAddr>> {
-    let listen = section.required("listen")?.parse::<SocketAddr>("an address and port", "10.0.0.11:7112")?;
-    let ip = listen.value.ip();
-    if ip.is_unspecified() || ip.is_multicast() {
-        let error = Diagnostic::error(&listen.span, format!("other nodes cannot reach `{ip}`"));
-        section.cx.report(error.help("use the address that they should connect to"));
+fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {
+    let values = section.required("listen").map(Value::one_or_more).unwrap_or_default();
+    let parse = |value: Value<'_>| value.parse::<SocketAddr>("an address and port", "10.0.0.11:7112");
+    let listen = Vec::from_iter(values.into_iter().filter_map(parse));
+    for (index, Spanned { value: address, span }) in listen.iter().enumerate() {
+        check_reachable("listen", &DialAddress::Ip(*address), span, section.cx);
+        if listen[..index].iter().any(|earlier| earlier.value.ip() == address.ip()) {
+            let error = Diagnostic::error(span, format!("`node.listen` has `{}` twice", address.ip()));
+            section.cx.report(error.help("use one address on each network"));
+        }
     }
-    if let port @ (0 | u16::MAX) = listen.value.port() {
-        let error = Diagnostic::error(&listen.span, format!("`node.listen` cannot have port {port}"));
-        section.cx.report(error.help("lease traffic uses the next port: use 1 to 65534"));
+    if let Some(excess) = listen.get(MAX_LINKS) {
+        section.cx.error(&excess.span, format!("`node.listen` has more than {MAX_LINKS} addresses"));
     }
-    Some(listen)
+    listen
+}
+
+/// Pairs each address of `listen` with its entry in `advertise`.
+fn read_mesh_address(section: &Section<'_>, listen: &[Spanned<SocketAddr>]) -> Option<MeshAddress> {
+    let mut links = Vec::from_iter(listen.iter().map(|listen| LinkAddress::direct(listen.value)));
+    let values = section.get("advertise").map(Value::one_or_more).unwrap_or_default();
+    let parse =
+        |value: Value<'_>| value.parse::<DialAddress>("an address or host name with a port", "lb1.example.com:7112");
+    let advertise = Option::<Vec<_>>::from_iter(values.into_iter().map(parse))?;
+    if let Some(last) = advertise.last().filter(|_| !links.is_empty() && advertise.len() != links.len()) {
+        let error = Diagnostic::error(&last.span, "`node.advertise` and `node.listen` differ in length");
+        section.cx.report(error.help("give one entry for each address of `listen`, in the same order"));
+    }
+    for (link, Spanned { value, span }) in links.iter_mut().zip(advertise) {
+        check_reachable("advertise", &value, &span, section.cx);
+        link.advertise = value;
+    }
+    links.try_into().ok()
+}
+
+fn check_reachable(key: &str, address: &DialAddress, span: &Span, cx: &ParseContext) {
+    let ip = address.socket_address().map(|address| address.ip());
+    if let Some(ip) = ip.filter(|ip| ip.is_unspecified() || ip.is_multicast()) {
+        let error = Diagnostic::error(span, format!("other nodes cannot reach `{ip}`"));
+        cx.report(error.help("use the address that they should connect to"));
+    }
+    if let port @ (0 | u16::MAX) = address.port() {
+        let error = Diagnostic::error(span, format!("`node.{key}` cannot have port {port}"));
+        cx.report(error.help("lease traffic uses the next port: use 1 to 65534"));
+    }
 }

@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 /// The lease thread uses at most half a CPU, and 10,000 advertisements per second take about a third of one.
 const MAX_ADVERTS_PER_SECOND: u128 = 15_000;
 
-pub fn validate(instances: &[RawInstance], listen: Option<&Spanned<SocketAddr>>, cx: &ParseContext) {
+pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &ParseContext) {
     for (index, instance) in instances.iter().enumerate() {
         let earlier = &instances[..index];
         let Spanned { value: name, span } = &instance.name;
@@ -215,12 +215,7 @@ fn check_multicast(instance: &RawInstance, cx: &ParseContext) {
     }
 }
 
-fn check_addresses(
-    instance: &RawInstance,
-    earlier: &[RawInstance],
-    listen: Option<&Spanned<SocketAddr>>,
-    cx: &ParseContext,
-) {
+fn check_addresses(instance: &RawInstance, earlier: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &ParseContext) {
     for (index, Spanned { value: address, span }) in instance.all_addresses().enumerate() {
         let ip = address.addr();
         let untracked = instance.address_options.get(&ip).is_some_and(|options| options.untracked);
@@ -244,7 +239,7 @@ fn check_addresses(
             cx.report(error.related(&first.span, format!("first used by `{}`", other.name.value)).help(help));
         }
         // A closed gate would block the mesh, so the node could never get the lease that opens it.
-        if let Some(listen) = listen.filter(|listen| listen.value.ip() == ip) {
+        if let Some(listen) = listen.iter().find(|listen| listen.value.ip() == ip) {
             let error = Diagnostic::error(span, format!("`{ip}` is both a VIP and this node's mesh address"));
             let help = "set `node.listen` to an address that does not fail over";
             cx.report(error.related(&listen.span, "the mesh address").help(help));

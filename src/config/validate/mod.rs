@@ -32,7 +32,7 @@ pub struct Validated {
 }
 
 /// `listen` is the node's mesh address, if known.
-pub fn validate(mut raw: RawConfig, listen: Option<&Spanned<SocketAddr>>, cx: &ParseContext) -> Validated {
+pub fn validate(mut raw: RawConfig, listen: &[Spanned<SocketAddr>], cx: &ParseContext) -> Validated {
     let sync_groups = sync_group::validate(std::mem::take(&mut raw.sync_groups), &mut raw.instances, cx);
     instance::validate(&raw.instances, listen, cx);
     check_mail_delivery(&raw, cx);

@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 pub fn validate(
     services: Vec<RawService>,
     instances: &[RawInstance],
-    mesh: Option<&Spanned<SocketAddr>>,
+    mesh: &[Spanned<SocketAddr>],
     cx: &ParseContext,
 ) -> BTreeMap<String, ServiceConfig> {
     check_duplicates(&services, cx);
@@ -25,10 +25,9 @@ pub fn validate(
             return None;
         }
         service.vip = service.vip.take().or_else(|| instance_with_addresses(&service.listen, instances));
-        match (&service.vip, mesh) {
-            (Some(vip), _) => check_instance(&service, &instances[find_instance(vip, instances, cx)?], cx),
-            (None, Some(mesh)) => check_mesh_ports(&service, mesh, cx),
-            (None, None) => {}
+        match &service.vip {
+            Some(vip) => check_instance(&service, &instances[find_instance(vip, instances, cx)?], cx),
+            None => mesh.iter().for_each(|mesh| check_mesh_ports(&service, mesh, cx)),
         }
         Some(service.build(keys.into_iter().map(|key| key.value).collect()))
     });

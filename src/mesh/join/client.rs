@@ -15,6 +15,7 @@ use crate::mesh::pki::tls::{self, TlsError};
 use crate::mesh::transport::ConnectionTiming;
 use crate::mesh::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::mesh::transport::quic::{self, describe};
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::codec;
 use hamesh_raft::command::{NodeId, Role};
 use quinn::{ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode};
@@ -52,8 +53,8 @@ pub struct Joiner {
     pub role: Role,
     /// `[node] rack`.
     pub rack: String,
-    /// `[node] listen`.
-    pub listen: SocketAddr,
+    /// `[node] listen` and `advertise`.
+    pub address: MeshAddress,
     /// Whether to fail unless the cluster also reaches the lease port. Otherwise the node joins, but cannot vote.
     pub probe_lease_port: bool,
 }
@@ -94,7 +95,7 @@ pub enum JoinError {
     ConfigUnavailable(PathBuf),
     #[error(
         "cannot listen on {address}/udp: {source}: check --address or `listen` in [node], and stop any running hamesh. The address \
-         must be on a local interface; NAT between nodes is not supported"
+         must be on a local interface; behind NAT, put the public address in `advertise`"
     )]
     Listen { address: SocketAddr, source: io::Error },
     #[error(transparent)]
@@ -124,13 +125,13 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
         name: joiner.name.clone(),
         role: joiner.role,
         rack: joiner.rack.clone(),
-        listen: joiner.listen,
+        address: joiner.address.clone(),
         probe_lease_port: joiner.probe_lease_port,
         wall: wall_now(),
         step: JoinStep::FetchConfig,
     };
     let mut probe_listeners = Vec::new();
-    for address in request.probed_addresses() {
+    for address in request.probed_addresses(joiner.address.first().listen) {
         probe_listeners.push((listen_for_probe(address, &key)?, address));
     }
     let result = async {
@@ -189,7 +190,7 @@ async fn fetch_config(
 fn listen_for_probe(listen: SocketAddr, key: &PrivateKey) -> Result<Endpoint, JoinError> {
     let server = tls::joiner_server(key, quic::transport_config(&ConnectionTiming::MESH)?)?;
     let failed = |source| JoinError::Listen { address: listen, source };
-    let socket = quic::bind_socket(listen).map_err(failed)?;
+    let socket = quic::bind_socket(listen, false).map_err(failed)?;
     let endpoint =
         Endpoint::new(EndpointConfig::default(), Some(server), socket, Arc::new(TokioRuntime)).map_err(failed)?;
     let accepting = endpoint.clone();

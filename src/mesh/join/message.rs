@@ -3,6 +3,7 @@
 use crate::mesh::pki::authority::ExportedKey;
 use crate::mesh::pki::identity::Peer;
 use crate::mesh::transport::lease_address;
+use hamesh_raft::address::{DialAddress, MeshAddress};
 use hamesh_raft::command::{ClusterEpoch, ClusterId, InvitationId, NodeId, Role, WallTime};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -36,8 +37,8 @@ pub struct JoinRequest {
     pub role: Role,
     /// `[node] rack`.
     pub rack: String,
-    /// `[node] listen`.
-    pub listen: SocketAddr,
+    /// `[node] listen` and `advertise`.
+    pub address: MeshAddress,
     /// Whether the joiner also accepts a reachability probe on its lease port.
     pub probe_lease_port: bool,
     /// The joiner's clock.
@@ -47,9 +48,9 @@ pub struct JoinRequest {
 }
 
 impl JoinRequest {
-    /// The addresses at which the director must reach the joiner.
-    pub(super) fn probed_addresses(&self) -> Vec<SocketAddr> {
-        [self.listen].into_iter().chain(self.probe_lease_port.then(|| lease_address(self.listen))).collect()
+    /// The addresses at which the director must reach a joiner whose mesh port is at `mesh`.
+    pub(super) fn probed_addresses(&self, mesh: SocketAddr) -> Vec<SocketAddr> {
+        [mesh].into_iter().chain(self.probe_lease_port.then(|| lease_address(mesh))).collect()
     }
 }
 
@@ -106,11 +107,11 @@ pub enum JoinRefusal {
         "the name {name} belongs to the member at {address}: choose another with --node-name or `name` in [node], or first run \
          `hamesh node remove {name}`"
     )]
-    NameInUse { name: String, address: SocketAddr },
+    NameInUse { name: String, address: MeshAddress },
     #[error(
         "the address {address} belongs to {name}: choose another with --address or `listen` in [node], or remove that node first"
     )]
-    AddressInUse { address: SocketAddr, name: String },
+    AddressInUse { address: DialAddress, name: String },
     #[error(
         "this node's clock is {} {} the cluster's (limit {MAX_CLOCK_SKEW:?}): synchronise it, for example with NTP",
         format_seconds(*skew),
@@ -119,9 +120,11 @@ pub enum JoinRefusal {
     ClockSkew { skew: Duration, ahead: bool },
     #[error(
         "the cluster cannot reach this node at {address}: {reason}; check the address, and allow the mesh's UDP \
-         ports (by default 7112 and 7113) in all firewalls. NAT between nodes is not supported"
+         ports (by default 7112 and 7113) in all firewalls. Behind NAT, forward them and set `advertise` in [node]"
     )]
     JoinerUnreachable { address: SocketAddr, reason: String },
+    #[error("the cluster cannot resolve {address}: {reason}; check `advertise` in [node], and DNS on the members")]
+    Unresolved { address: DialAddress, reason: String },
     #[error("the cluster cannot admit nodes now: {reason}; try again later")]
     NotReady { reason: String },
     #[error("invalid join request: {reason}")]

@@ -10,6 +10,7 @@ use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep,
 use crate::mesh::pki::authority::{Authority, KeyHash, request_key_hash, sha256};
 use crate::mesh::pki::identity::peers;
 use crate::mesh::transport::frame::JOIN_REQUEST_LIMIT;
+use crate::mesh::transport::resolver::resolve;
 use crate::mesh::transport::{ConnectError, HandlerError};
 use futures_util::future::BoxFuture;
 use hamesh_raft::codec;
@@ -64,17 +65,17 @@ pub async fn admit(request: &JoinRequest, registrar: &dyn Registrar) -> JoinResp
     }
     match add_member(request, registrar).await {
         Ok(admitted) => {
-            let JoinRequest { name, role, listen, .. } = request;
-            tracing::info!(node = %name, %role, %listen, "node joined");
+            let JoinRequest { name, role, address, .. } = request;
+            tracing::info!(node = %name, %role, %address, "node joined");
             JoinResponse::Admitted(Box::new(admitted))
         }
         // Debug level, because unauthenticated clients could otherwise flood the log.
         Err(refusal @ JoinRefusal::UnknownInvitation) => {
-            tracing::debug!(listen = %request.listen, "join refused: unknown token");
+            tracing::debug!(address = %request.address, "join refused: unknown token");
             JoinResponse::Refused(refusal)
         }
         Err(refusal) => {
-            tracing::warn!(name = request.name, listen = %request.listen, %refusal, "join refused");
+            tracing::warn!(name = request.name, address = %request.address, %refusal, "join refused");
             JoinResponse::Refused(refusal)
         }
     }
@@ -129,7 +130,10 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
         return Err(JoinRefusal::ClockSkew { skew, ahead: request.wall > now });
     }
     let not_ready = |reason: &str| JoinRefusal::NotReady { reason: reason.into() };
-    for address in request.probed_addresses() {
+    let link = request.address.first();
+    let unresolved =
+        |error: std::io::Error| JoinRefusal::Unresolved { address: link.advertise.clone(), reason: error.to_string() };
+    for address in request.probed_addresses(resolve(link).await.map_err(unresolved)?) {
         if let Err(error) = registrar.probe_joiner(address, key).await {
             return Err(JoinRefusal::JoinerUnreachable { address, reason: error.to_string() });
         }
@@ -138,7 +142,7 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
         name: request.name.clone(),
         role: request.role,
         rack: request.rack.clone(),
-        address: request.listen,
+        address: request.address.clone(),
         key,
     };
     let node =
@@ -168,15 +172,21 @@ fn check_name_and_address(request: &JoinRequest, state: &State) -> Result<(), Jo
             reason: "a node name has 1 to 63 letters, digits, `-`, `_` or `.`".into(),
         });
     }
-    if request.listen.ip().is_unspecified() || request.listen.port() == 0 || request.listen.port() == u16::MAX {
-        let reason = format!("`listen` is {}, but needs a specific address and a port from 1 to 65534", request.listen);
-        return Err(JoinRefusal::BadRequest { reason });
-    }
     if let Some(member) = state.members.values().find(|member| member.name == request.name) {
-        return Err(JoinRefusal::NameInUse { name: request.name.clone(), address: member.address });
+        return Err(JoinRefusal::NameInUse { name: request.name.clone(), address: member.address.clone() });
     }
-    if let Some(member) = state.members.values().find(|member| member.address == request.listen) {
-        return Err(JoinRefusal::AddressInUse { address: request.listen, name: member.name.clone() });
+    for address in request.address.advertised() {
+        if address.socket_address().is_some_and(|address| address.ip().is_unspecified())
+            || matches!(address.port(), 0 | u16::MAX)
+        {
+            let reason = format!("{address} is not a specific address with a port from 1 to 65534");
+            return Err(JoinRefusal::BadRequest { reason });
+        }
+        if let Some(member) =
+            state.members.values().find(|member| member.address.advertised().any(|used| used == address))
+        {
+            return Err(JoinRefusal::AddressInUse { address: address.clone(), name: member.name.clone() });
+        }
     }
     Ok(())
 }

@@ -18,6 +18,7 @@ use super::authority::{
     Authority, AuthorityError, KeyHash, PrivateKey, certificate_to_pem, certificates_from_pem, key_hash, random, to_hex,
 };
 use super::credentials::Credentials;
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime};
 use hamesh_raft::state::{Member, State};
 use rustls_pki_types::CertificateDer;
@@ -51,8 +52,8 @@ pub struct Peer {
     pub name: String,
     /// A certificate with any other role is refused.
     pub role: Role,
-    /// The address of the mesh endpoint. The lease endpoint uses the next port.
-    pub address: std::net::SocketAddr,
+    /// The addresses of the mesh endpoint.
+    pub address: MeshAddress,
     /// SHA-256 of the member's public key. Any other key is refused, unless this key has endorsed it.
     pub key: KeyHash,
     /// The last registered incarnation.
@@ -61,10 +62,10 @@ pub struct Peer {
 
 /// Returns every member in `state`.
 pub fn peers(state: &State) -> BTreeMap<NodeId, Peer> {
-    let peer = |&Member { ref name, role, address, key, incarnation, .. }: &Member| Peer {
+    let peer = |&Member { ref name, role, ref address, key, incarnation, .. }: &Member| Peer {
         name: name.clone(),
         role,
-        address,
+        address: address.clone(),
         key,
         incarnation,
     };
@@ -404,7 +405,7 @@ struct MemberEntry {
     #[serde(default)]
     name: String,
     role: Role,
-    address: std::net::SocketAddr,
+    address: MeshAddress,
     key: String,
     incarnation: u64,
 }
@@ -416,7 +417,7 @@ impl MemberEntry {
             id: id.0,
             name: peer.name.clone(),
             role: peer.role,
-            address: peer.address,
+            address: peer.address.clone(),
             key,
             incarnation: peer.incarnation,
         }
@@ -430,7 +431,7 @@ impl MemberEntry {
         let peer = Peer {
             name: self.name.clone(),
             role: self.role,
-            address: self.address,
+            address: self.address.clone(),
             key,
             incarnation: self.incarnation,
         };

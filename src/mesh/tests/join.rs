@@ -42,7 +42,7 @@ impl FakeRegistrar {
 }
 
 fn director(name: &str, address: SocketAddr, key: KeyHash) -> NewMember {
-    NewMember { name: name.into(), role: Role::Director, rack: "r1".into(), address, key }
+    NewMember { name: name.into(), role: Role::Director, rack: "r1".into(), address: address.into(), key }
 }
 
 impl Registrar for FakeRegistrar {
@@ -130,7 +130,8 @@ impl Fixture {
             epoch: cluster.epoch,
             first_member: director("lb1", listen, key),
         });
-        let mesh = Mesh::bind(listen, identity, 1, TEST_TIMING, Arc::new(JoinHandler(registrar.clone()))).unwrap();
+        let mesh =
+            Mesh::bind(&listen.into(), identity, 1, TEST_TIMING, Arc::new(JoinHandler(registrar.clone()))).unwrap();
         mesh.set_members(cluster.members);
         assert!(registrar.mesh.set(mesh.clone()).is_ok());
         Self { registrar, mesh, listen, cluster: cluster.id, key, dir: tempfile::tempdir().unwrap() }
@@ -159,7 +160,7 @@ impl Fixture {
             name: name.into(),
             role: Role::Director,
             rack: "r1".into(),
-            listen: address(),
+            address: address().into(),
             probe_lease_port: true,
         }
     }
@@ -202,7 +203,7 @@ async fn joined_node_connects_to_mesh() {
     assert_eq!(initial_members(&joiner.data_dir).unwrap(), joined.members);
     assert_eq!(joined.members.len(), 2);
     let echo = Arc::new(Echo::default());
-    let mesh = Mesh::bind(joiner.listen, Arc::new(identity), 1, TEST_TIMING, echo).unwrap();
+    let mesh = Mesh::bind(&joiner.address, Arc::new(identity), 1, TEST_TIMING, echo).unwrap();
     mesh.set_members(joined.members);
     fixture.mesh.set_members(peers(&fixture.registrar.state()));
     wait_for_peers(mesh.connectivity(), "connected", all_connected).await;
@@ -259,7 +260,7 @@ async fn failed_join_reports_cause_and_changes_nothing() {
     assert!(fixture.assert_join_fails(&good, &duplicate_name).await.contains("the name lb1 belongs to the member at"));
     let invalid_name = Joiner { name: "lb 2".into(), ..joiner.clone() };
     assert!(fixture.assert_join_fails(&good, &invalid_name).await.contains("1 to 63 letters"));
-    let taken = Joiner { listen: fixture.listen, ..joiner.clone() };
+    let taken = Joiner { address: fixture.listen.into(), ..joiner.clone() };
     assert!(fixture.assert_join_fails(&good, &taken).await.contains("cannot listen on"));
 
     state(&|state| state.clock_ahead = Duration::from_secs(552));
@@ -288,7 +289,7 @@ async fn token_is_not_sent_to_impostor_with_the_ca_key() {
     let record = TestCluster::new(33, 1).identities[&NodeId(1)].record.clone();
     let (listen, echo) = (address(), Arc::new(Echo::default()));
     let impostor =
-        Mesh::bind(listen, Arc::new(Identity::new(record, credentials)), 1, TEST_TIMING, echo.clone()).unwrap();
+        Mesh::bind(&listen.into(), Arc::new(Identity::new(record, credentials)), 1, TEST_TIMING, echo.clone()).unwrap();
     let joiner = fixture.joiner("lb2");
     let token = fixture.invite(Role::Director);
     let misled = JoinToken { addresses: vec![listen, fixture.listen], ..token };
@@ -316,14 +317,14 @@ async fn unreachable_joiner_is_refused() {
     let joiner = fixture.joiner("lb2");
     // The joiner's address is either silent or leads to another host, as it could behind NAT.
     let other = PrivateKey::generate().unwrap();
-    let request = |listen| JoinRequest {
+    let request = |listen: SocketAddr| JoinRequest {
         invitation: token.invitation,
         secret: token.secret,
         csr: PrivateKey::generate().unwrap().signing_request().unwrap(),
         name: joiner.name.clone(),
         role: Role::Director,
         rack: "r1".into(),
-        listen,
+        address: listen.into(),
         probe_lease_port: false,
         wall: wall_now(),
         step: JoinStep::Admit,

@@ -14,7 +14,7 @@ const TIMING: ConnectionTiming = ConnectionTiming {
 
 fn node(cluster: &TestCluster, id: u64) -> (LeaseEndpoint, Receiver<Datagram>) {
     let identity = cluster.identities[&NodeId(id)].clone();
-    let (endpoint, datagrams) = LeaseEndpoint::bind(cluster.address(id), identity, 1, TIMING).unwrap();
+    let (endpoint, datagrams) = LeaseEndpoint::bind(&cluster.address(id).into(), identity, 1, TIMING).unwrap();
     endpoint.set_peers(cluster.members.clone());
     (endpoint, datagrams)
 }
@@ -74,7 +74,7 @@ async fn other_cluster_and_other_epoch_are_refused() {
     other_epoch.authority = cluster.authority;
     other_epoch.identities = [(NodeId(2), other_epoch.identity(NodeId(2)))].into();
     other_epoch.members = cluster.members.clone();
-    other_epoch.members.get_mut(&NodeId(2)).unwrap().address = address();
+    other_epoch.members.get_mut(&NodeId(2)).unwrap().address = address().into();
     let (other_epoch_node, _datagrams) = node(&other_epoch, 2);
     let is_refused = |peers: &BTreeMap<NodeId, PeerConnectivity>| {
         peers[&NodeId(1)].last_error.as_ref().is_some_and(|reason| reason.contains("epoch mismatch"))
@@ -93,9 +93,9 @@ async fn loss_and_delay_do_not_shrink_the_congestion_window() {
     // Node 1 reaches node 2 through a lossy link.
     let lossy = EmulatedLink::new(Duration::from_millis(50), 30, u32::MAX);
     let identity = cluster.identities[&NodeId(1)].clone();
-    let (one, mut responses) = LeaseEndpoint::bind(cluster.address(1), identity, 1, TIMING).unwrap();
+    let (one, mut responses) = LeaseEndpoint::bind(&cluster.address(1).into(), identity, 1, TIMING).unwrap();
     let mut members = cluster.members.clone();
-    members.get_mut(&NodeId(2)).unwrap().address = start_proxy(cluster.address(2), &lossy, &lossy).await;
+    members.get_mut(&NodeId(2)).unwrap().address = start_proxy(cluster.address(2), &lossy, &lossy).await.into();
     one.set_peers(members);
     let up = |peers: &BTreeMap<NodeId, PeerConnectivity>| peers[&NodeId(2)].outgoing.is_some();
     wait_for_peers(one.connectivity(), "connected over the bad path", up).await;
@@ -119,7 +119,7 @@ async fn clone_of_running_member_cannot_send() {
     let cluster = TestCluster::new(42, 2);
     let ((one, _), (original, _)) = (node(&cluster, 1), node(&cluster, 2));
     wait_for_peers(one.connectivity(), "connected", all_connected).await;
-    let (clone, _) = LeaseEndpoint::bind(address(), cluster.identities[&NodeId(2)].clone(), 2, TIMING).unwrap();
+    let (clone, _) = LeaseEndpoint::bind(&address().into(), cluster.identities[&NodeId(2)].clone(), 2, TIMING).unwrap();
     clone.set_peers(cluster.members.clone());
     wait_for_peers(clone.connectivity(), "refused", |peers| {
         peers[&NodeId(1)].last_error.as_ref().is_some_and(|error| error.contains("is a clone"))

@@ -3,6 +3,7 @@
 mod join;
 mod lease;
 mod link;
+mod redundancy;
 mod rpc;
 mod slow_links;
 mod streams;
@@ -64,7 +65,7 @@ impl TestCluster {
             Peer {
                 name: identity.record.name.clone(),
                 role: Role::Director,
-                address,
+                address: address.into(),
                 key: identity.credentials().key.hash(),
                 incarnation: 0,
             },
@@ -89,7 +90,7 @@ impl TestCluster {
     }
 
     pub fn address(&self, node: u64) -> SocketAddr {
-        self.members[&NodeId(node)].address
+        self.members[&NodeId(node)].address.first().listen
     }
 }
 

@@ -12,8 +12,8 @@ const SECOND: Duration = Duration::from_secs(1);
 
 fn start(cluster: &TestCluster, identity: Arc<Identity>, incarnation: u64) -> (Mesh, Arc<Echo>) {
     let echo = Arc::new(Echo::default());
-    let listen = cluster.members[&identity.record.id].address;
-    let mesh = Mesh::bind(listen, identity, incarnation, TEST_TIMING, echo.clone()).unwrap();
+    let listen = cluster.members[&identity.record.id].address.first().listen;
+    let mesh = Mesh::bind(&listen.into(), identity, incarnation, TEST_TIMING, echo.clone()).unwrap();
     mesh.set_members(cluster.members.clone());
     (mesh, echo)
 }
@@ -45,14 +45,14 @@ async fn refusal(
         Peer {
             name: intruder.record.name.clone(),
             role: Role::Director,
-            address: address(),
+            address: address().into(),
             key: intruder.credentials().key.hash(),
             incarnation: 0,
         },
     );
     let other_echo = Arc::new(Echo::default());
-    let listen = intruder_members[&id].address;
-    let other = Mesh::bind(listen, intruder, incarnation, TEST_TIMING, other_echo.clone()).unwrap();
+    let listen = intruder_members[&id].address.first().listen;
+    let other = Mesh::bind(&listen.into(), intruder, incarnation, TEST_TIMING, other_echo.clone()).unwrap();
     other.set_members(intruder_members);
     let is_refused = |peers: &BTreeMap<NodeId, PeerConnectivity>| {
         let message = peers[&NodeId(1)].last_error.as_ref();
@@ -208,7 +208,7 @@ async fn rotated_key_is_accepted_by_outdated_peer_and_old_key_is_refused() {
     one.close().await;
     two.close().await;
 
-    cluster.members.get_mut(&NodeId(1)).unwrap().address = address();
+    cluster.members.get_mut(&NodeId(1)).unwrap().address = address().into();
     cluster.members.get_mut(&NodeId(2)).unwrap().key = key;
     assert_eq!(refusal(&cluster, stolen, 1, true).await.0, HandshakeRefusal::Key("lb2".into()));
 }
@@ -358,7 +358,7 @@ fn restarted_peer_reconnects_before_idle_timeout() {
     let bind = |id: u64, incarnation| {
         let echo = Arc::new(Echo::default());
         let identity = cluster.identities[&NodeId(id)].clone();
-        let mesh = Mesh::bind(cluster.address(id), identity, incarnation, TEST_TIMING, echo).unwrap();
+        let mesh = Mesh::bind(&cluster.address(id).into(), identity, incarnation, TEST_TIMING, echo).unwrap();
         mesh.set_members(cluster.members.clone());
         mesh
     };
@@ -387,7 +387,8 @@ fn restarted_peer_sends_stateless_reset() {
     let bind = |id: u64, incarnation, members| {
         let identity = cluster.identities[&NodeId(id)].clone();
         let mesh =
-            Mesh::bind(cluster.address(id), identity, incarnation, TEST_TIMING, Arc::new(Echo::default())).unwrap();
+            Mesh::bind(&cluster.address(id).into(), identity, incarnation, TEST_TIMING, Arc::new(Echo::default()))
+                .unwrap();
         mesh.set_members(members);
         mesh
     };
@@ -439,7 +440,7 @@ async fn member_reconnects_after_address_change() {
     let ((one, _), (two, _)) = (node(&cluster, 1), node(&cluster, 2));
     wait_for_peers(one.connectivity(), "connected", all_connected).await;
     two.close().await;
-    cluster.members.get_mut(&NodeId(2)).unwrap().address = address();
+    cluster.members.get_mut(&NodeId(2)).unwrap().address = address().into();
     let (moved, _) = start(&cluster, cluster.identities[&NodeId(2)].clone(), 2);
     one.set_members(cluster.members.clone());
     wait_for_peers(one.connectivity(), "connected again", |peers| {
@@ -471,7 +472,8 @@ async fn stalled_handshakes_do_not_block_members() {
     let cluster = TestCluster::new(15, 3);
     // No incoming handshake times out during the test, so the member can only use a reserved slot.
     let (timing, echo) = (ConnectionTiming { connect_timeout: TIMEOUT * 3, ..TEST_TIMING }, Arc::new(Echo::default()));
-    let mesh = Mesh::bind(cluster.address(1), cluster.identities[&NodeId(1)].clone(), 1, timing, echo.clone()).unwrap();
+    let mesh = Mesh::bind(&cluster.address(1).into(), cluster.identities[&NodeId(1)].clone(), 1, timing, echo.clone())
+        .unwrap();
     mesh.set_members(cluster.members.clone());
     // 64 clients from a non-member address connect and never send a hello.
     let client = tls::client(
@@ -525,7 +527,7 @@ async fn gossip_runs_over_the_mesh() {
     let mut nodes = Vec::new();
     for (id, identity) in &cluster.identities {
         let handler = Arc::new(GossipHandler(OnceLock::new()));
-        let mesh = Mesh::bind(cluster.members[id].address, identity.clone(), 1, TEST_TIMING, handler.clone()).unwrap();
+        let mesh = Mesh::bind(&cluster.members[id].address, identity.clone(), 1, TEST_TIMING, handler.clone()).unwrap();
         mesh.set_members(cluster.members.clone());
         let members = cluster.members.keys().copied().collect();
         let transport = Arc::new(mesh.clone());
@@ -551,7 +553,7 @@ async fn gossip_runs_over_the_mesh() {
 /// Starts a second process with the identity of node 2 at a new address.
 fn start_clone(cluster: &TestCluster, incarnation: u64) -> (Mesh, SocketAddr) {
     let (listen, identity) = (address(), cluster.identities[&NodeId(2)].clone());
-    let mesh = Mesh::bind(listen, identity, incarnation, TEST_TIMING, Arc::new(Echo::default())).unwrap();
+    let mesh = Mesh::bind(&listen.into(), identity, incarnation, TEST_TIMING, Arc::new(Echo::default())).unwrap();
     mesh.set_members(cluster.members.clone());
     (mesh, listen)
 }

@@ -16,11 +16,13 @@ async fn four_members_connect_over_slow_links() {
     for (node, identity) in &cluster.identities {
         let mut members = cluster.members.clone();
         for (other, peer) in members.iter_mut().filter(|(other, _)| *other != node) {
-            peer.address = start_proxy(peer.address, &links[node], &links[other]).await;
+            peer.address = start_proxy(peer.address.first().listen, &links[node], &links[other]).await.into();
         }
-        let listen = cluster.members[node].address;
-        let mesh = Mesh::bind(listen, identity.clone(), 1, ConnectionTiming::MESH, Arc::new(Echo::default())).unwrap();
-        let (leases, datagrams) = LeaseEndpoint::bind(listen, identity.clone(), 1, ConnectionTiming::LEASE).unwrap();
+        let listen = cluster.members[node].address.first().listen;
+        let mesh =
+            Mesh::bind(&listen.into(), identity.clone(), 1, ConnectionTiming::MESH, Arc::new(Echo::default())).unwrap();
+        let (leases, datagrams) =
+            LeaseEndpoint::bind(&listen.into(), identity.clone(), 1, ConnectionTiming::LEASE).unwrap();
         mesh.set_members(members.clone());
         leases.set_peers(members);
         nodes.push((mesh, leases, datagrams));

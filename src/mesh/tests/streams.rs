@@ -59,14 +59,14 @@ async fn connect_timeout_grows_on_high_latency_link() {
     let cluster = TestCluster::new(42, 2);
     let start = |id: u64, members: BTreeMap<NodeId, Peer>| {
         let (identity, echo) = (cluster.identities[&NodeId(id)].clone(), Arc::new(Echo::default()));
-        let mesh = Mesh::bind(cluster.address(id), identity, 1, ConnectionTiming::MESH, echo).unwrap();
+        let mesh = Mesh::bind(&cluster.address(id).into(), identity, 1, ConnectionTiming::MESH, echo).unwrap();
         mesh.set_members(members);
         mesh
     };
     // The TLS and membership handshakes take two round trips of 300 ms.
     let far = EmulatedLink::new(Duration::from_millis(150), 0, u32::MAX);
     let mut members = cluster.members.clone();
-    members.get_mut(&NodeId(2)).unwrap().address = start_proxy(cluster.address(2), &far, &far).await;
+    members.get_mut(&NodeId(2)).unwrap().address = start_proxy(cluster.address(2), &far, &far).await.into();
     let (one, two) = (start(1, members), start(2, cluster.members.clone()));
     wait_for_peers(one.connectivity(), "the far member is connected", |peers| peers[&NodeId(2)].outgoing.is_some())
         .await;

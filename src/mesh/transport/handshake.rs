@@ -289,7 +289,7 @@ mod tests {
         Peer {
             name: "lb2".into(),
             role: Role::Director,
-            address: "127.0.0.1:1".parse().unwrap(),
+            address: ([127, 0, 0, 1], 1).into(),
             key: [2; 32],
             incarnation,
         }

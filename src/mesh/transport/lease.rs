@@ -4,12 +4,14 @@
 //! Datagrams may be lost, duplicated or delayed. A lost connection does not prove that the peer has failed.
 
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
-use super::manager::{BindError, ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
+use super::manager::{ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
+use super::socket::BindError;
 use super::{handshake, quic};
 use crate::mesh::pki::identity::{Identity, Peer};
 use crate::mesh::pki::tls::{self, TlsError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::NodeId;
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn::{Connection, TransportConfig};
@@ -66,14 +68,14 @@ fn transport(timing: &ConnectionTiming) -> Result<TransportConfig, TlsError> {
 /// A cloneable handle to the lease endpoint, which runs until its runtime shuts down.
 #[derive(Clone)]
 pub struct LeaseEndpoint {
-    manager: Arc<ConnectionManager>,
+    pub(super) manager: Arc<ConnectionManager>,
 }
 
 impl LeaseEndpoint {
-    /// Opens the endpoint at [`lease_address`] on the current runtime, and returns it with the incoming datagrams.
+    /// Opens the endpoint at the [`lease_address`] of each link on the current runtime, and returns it with the incoming datagrams.
     /// It refuses all connections until [`Self::set_peers`] is called.
     pub fn bind(
-        listen: SocketAddr,
+        address: &MeshAddress,
         identity: Arc<Identity>,
         incarnation: u64,
         timing: ConnectionTiming,
@@ -82,7 +84,7 @@ impl LeaseEndpoint {
         let options =
             EndpointOptions { label: "lease", alpn: &[tls::ALPN_LEASE], timing, transport, address: lease_address };
         let manager =
-            ConnectionManager::bind(listen, identity, incarnation, options, Arc::new(DatagramHandler { sender }))?;
+            ConnectionManager::bind(address, identity, incarnation, options, Arc::new(DatagramHandler { sender }))?;
         Ok((Self { manager }, datagrams))
     }
 

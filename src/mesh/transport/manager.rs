@@ -5,32 +5,25 @@
 
 use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 use super::handshake::{self, Admission, HandshakeError, HandshakeRefusal, Hello, PROTOCOLS, PeerCertificate};
+use super::paths::PathTable;
 use super::quic::{self, describe};
+use super::resolver::ResolvedNames;
+use super::socket::{BindError, RedundantSocket, SharedPaths};
 use crate::mesh::clock::wall_now;
 use crate::mesh::pki::authority::{KeyHash, node_name};
 use crate::mesh::pki::identity::{Identity, Peer};
 use crate::mesh::pki::tls::{self, TlsError};
 use futures_util::future::BoxFuture;
+use hamesh_raft::address::{DialAddress, MeshAddress};
 use hamesh_raft::command::NodeId;
 use quinn::{Connection, Endpoint, TokioRuntime, TransportConfig, VarInt};
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-
-/// An error while opening an endpoint.
-#[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the error messages describe the variants")]
-pub enum BindError {
-    #[error("cannot listen on {address}/udp: {source}: check `listen`, and that no other hamesh runs here")]
-    Socket { address: SocketAddr, source: io::Error },
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-}
 
 /// A failed connection attempt.
 #[derive(Debug, thiserror::Error)]
@@ -69,12 +62,13 @@ pub(super) struct EndpointOptions {
     pub alpn: &'static [&'static [u8]],
     pub timing: ConnectionTiming,
     pub transport: fn(&ConnectionTiming) -> Result<TransportConfig, TlsError>,
-    /// Maps a member's `listen` address to the address of this kind of endpoint.
+    /// Maps a mesh address to the address of this kind of endpoint.
     pub address: fn(SocketAddr) -> SocketAddr,
 }
 
 pub(super) struct ConnectionManager {
     pub endpoint: Endpoint,
+    pub paths: Arc<SharedPaths>,
     identity: Arc<Identity>,
     incarnation: u64,
     options: EndpointOptions,
@@ -104,7 +98,10 @@ struct State {
 
 /// The task that maintains the outgoing connection to one member.
 struct Dialer {
-    address: SocketAddr,
+    /// The first advertised address. A change of the others leaves the connections open.
+    address: DialAddress,
+    /// The address under which QUIC knows the member.
+    alias: SocketAddr,
     key: KeyHash,
     /// Ends the backoff, for example because the member has connected to this node.
     retry_now: Arc<Notify>,
@@ -117,7 +114,7 @@ struct Dialer {
 
 impl Dialer {
     fn targets(&self, peer: &Peer) -> bool {
-        self.address == peer.address && self.key == peer.key
+        self.address == peer.address.first().advertise && self.key == peer.key
     }
 }
 
@@ -139,7 +136,7 @@ const CLONE_REPORT_DURATION: Duration = Duration::from_secs(300);
 impl ConnectionManager {
     /// Opens the endpoint on the current runtime.
     pub fn bind(
-        listen: SocketAddr,
+        address: &MeshAddress,
         identity: Arc<Identity>,
         incarnation: u64,
         options: EndpointOptions,
@@ -154,11 +151,12 @@ impl ConnectionManager {
             attempts.push((timing.connect_timeout, tls::client(&identity, alpn, transport)?));
             timing.connect_timeout *= 2;
         }
-        let address = (options.address)(listen);
-        let failed = |source| BindError::Socket { address, source };
-        let socket = quic::bind_socket(address).map_err(failed)?;
+        let listen = Vec::from_iter(address.listen().map(options.address));
+        let paths = Arc::new(SharedPaths::new(PathTable::new(identity.record.id, listen.clone(), options.address)));
+        let socket = Arc::new(RedundantSocket::bind(&listen, paths.clone())?);
         let config = quic::endpoint_config(&identity.credentials().key, options.label)?;
-        let endpoint = Endpoint::new(config, Some(server), socket, Arc::new(TokioRuntime)).map_err(failed)?;
+        let endpoint = Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(TokioRuntime))
+            .map_err(|source| BindError::Socket { address: listen[0], source })?;
         let record = &identity.record;
         let state = State {
             admission: Admission::new(record.id, record.cluster, record.epoch),
@@ -169,6 +167,7 @@ impl ConnectionManager {
         };
         let manager = Arc::new(Self {
             endpoint,
+            paths,
             incarnation,
             options,
             attempts,
@@ -189,6 +188,10 @@ impl ConnectionManager {
     pub fn set_members(self: &Arc<Self>, members: BTreeMap<NodeId, Peer>) {
         let me = self.identity.record.id;
         let mut state = self.state();
+        let addresses = members.iter().map(|(node, peer)| (*node, peer.address.clone())).collect();
+        if !self.paths.read().has_members(&addresses) {
+            self.paths.write().set_members(addresses);
+        }
         let is_unchanged = |node: &NodeId, dialer: &Dialer| members.get(node).is_some_and(|peer| dialer.targets(peer));
         let removed: Vec<NodeId> =
             state.dialers.iter().filter(|(node, dialer)| !is_unchanged(node, dialer)).map(|(node, _)| *node).collect();
@@ -203,11 +206,13 @@ impl ConnectionManager {
         for (&node, peer) in members.iter().filter(|(node, _)| **node != me) {
             state.dialers.entry(node).or_insert_with(|| {
                 let retry_now = Arc::new(Notify::new());
+                let (address, alias) =
+                    (peer.address.first().advertise.clone(), self.paths.read().alias(node, &peer.address));
                 let task = self
                     .runtime
-                    .spawn(self.clone().maintain_outgoing(node, peer.clone(), retry_now.clone()))
+                    .spawn(self.clone().maintain_outgoing(node, peer.clone(), alias, retry_now.clone()))
                     .abort_handle();
-                Dialer { address: peer.address, key: peer.key, retry_now, task, stopped: false, address_change: None }
+                Dialer { address, alias, key: peer.key, retry_now, task, stopped: false, address_change: None }
             });
         }
         self.connectivity.send_if_modified(|connectivity| {
@@ -219,6 +224,23 @@ impl ConnectionManager {
             !removed.is_empty() || connectivity.len() != kept
         });
         state.admission.set_members(members);
+    }
+
+    /// Applies the results of name resolution until the resolver is dropped.
+    pub fn follow_names(&self, mut names: watch::Receiver<ResolvedNames>) {
+        let paths = self.paths.clone();
+        names.mark_changed();
+        self.runtime.spawn(async move {
+            while names.changed().await.is_ok() {
+                let names = names.borrow_and_update().clone();
+                paths.write().set_names(names);
+            }
+        });
+    }
+
+    /// Replaces an alias with a network address, for messages.
+    fn network_address(&self, address: SocketAddr) -> SocketAddr {
+        self.paths.read().to_network(address).unwrap_or(address)
     }
 
     /// The name of `node` for messages.
@@ -271,15 +293,14 @@ impl ConnectionManager {
     }
 
     /// Connects to one member, and reconnects with backoff whenever the connection is lost.
-    async fn maintain_outgoing(self: Arc<Self>, node: NodeId, peer: Peer, retry_now: Arc<Notify>) {
-        let address = (self.options.address)(peer.address);
+    async fn maintain_outgoing(self: Arc<Self>, node: NodeId, peer: Peer, alias: SocketAddr, retry_now: Arc<Notify>) {
         let timing = self.options.timing;
         let initial = || (timing.backoff_min, self.attempts.iter());
         let (mut backoff, mut attempts) = initial();
         loop {
             let Some((limit, client)) = attempts.next().or(self.attempts.last()) else { return };
             let result = tokio::select! {
-                result = timeout(*limit, self.dial(node, address, client)) => result,
+                result = timeout(*limit, self.dial(node, alias, client)) => result,
                 () = retry_now.notified(), if *limit > timing.connect_timeout => {
                     (backoff, attempts) = initial();
                     continue;
@@ -308,11 +329,15 @@ impl ConnectionManager {
                     self.state().outgoing.remove(&node);
                     self.set_connection(node, Direction::Outgoing, None);
                     (backoff, attempts) = initial();
-                    format!("{address}: {}", describe(&reason))
+                    describe(&reason)
                 }
                 Ok(Err(ConnectError::Connect(quinn::ConnectError::EndpointStopping))) => return,
-                Ok(Err(error)) => format!("{address}: {error}"),
-                Err(_) => format!("{address}: timed out"),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "timed out".to_owned(),
+            };
+            let error = match self.paths.read().to_network(alias) {
+                Some(address) => format!("{address}: {error}"),
+                None => format!("{}: the name does not resolve to an address of this member", peer.address),
             };
             self.set_last_error(node, error);
             // Jitter keeps two nodes from retrying in lockstep.
@@ -333,8 +358,10 @@ impl ConnectionManager {
         let cluster = self.identity.record.cluster;
         let connection = self.endpoint.connect_with(client.clone(), address, &node_name(node, cluster))?.await?;
         let certificate = PeerCertificate::of(&connection, cluster).map_err(HandshakeError::Refused)?;
-        let result =
-            handshake::initiate(&connection, &self.hello(), |hello| self.admit(certificate, address, hello)).await;
+        let result = handshake::initiate(&connection, &self.hello(), |hello| {
+            self.admit(certificate, self.network_address(address), hello)
+        })
+        .await;
         match result {
             Ok(hello) => Ok((connection, hello)),
             // A removed node still has a valid certificate, and must not be able to disable this one.
@@ -372,14 +399,14 @@ impl ConnectionManager {
                     drop(incoming.retry());
                     continue;
                 }
-                if !self.is_member_address(incoming.remote_address()) {
+                if !self.paths.read().is_member_ip(incoming.remote_address().ip()) {
                     incoming.ignore();
                     continue;
                 }
             }
             let manager = self.clone();
             tokio::spawn(async move {
-                let (address, endpoint) = (incoming.remote_address(), manager.options.label);
+                let (address, endpoint) = (manager.network_address(incoming.remote_address()), manager.options.label);
                 let limit = HANDSHAKE_TIMEOUT.max(manager.options.timing.connect_timeout);
                 let accepted = timeout(limit, manager.accept_connection(incoming)).await;
                 drop(permit);
@@ -393,10 +420,6 @@ impl ConnectionManager {
                 }
             });
         }
-    }
-
-    fn is_member_address(&self, address: SocketAddr) -> bool {
-        self.state().dialers.values().any(|dialer| dialer.address.ip() == address.ip())
     }
 
     async fn accept_connection(&self, incoming: quinn::Incoming) -> Result<Accepted, ConnectError> {
@@ -420,7 +443,7 @@ impl ConnectionManager {
         if let Err(error) = &result
             && !connected
         {
-            self.set_last_error(certificate.node, format!("{source}: {error}"));
+            self.set_last_error(certificate.node, format!("{}: {error}", self.network_address(source)));
         }
         Ok(Accepted::Member(Box::new(certificate), connection, result?))
     }
@@ -483,7 +506,9 @@ impl ConnectionManager {
         hello: Hello,
         source: SocketAddr,
     ) -> Result<(), HandshakeRefusal> {
-        let result = match self.find_origin(certificate, &hello, source).await {
+        let origin = self.find_origin(certificate, &hello, source).await;
+        let source = self.network_address(source);
+        let result = match origin {
             Origin::Registered => self.state().admission.admit(certificate, &hello),
             // The original may only be unreachable from here. Recording this incarnation would lock it out.
             Origin::Moved => self.state().admission.check(certificate, &hello),
@@ -500,6 +525,9 @@ impl ConnectionManager {
     /// Both present the member's key and a new incarnation from an unregistered address, so this waits until the
     /// registered address responds or times out. A refused clone disables itself permanently, so a refusal requires
     /// a fresh response from the original. An open connection is not enough: it outlives a killed process.
+    ///
+    /// A member behind NAT may always connect from an unregistered address. It is recognised because the process that
+    /// responds at its advertised address has the same incarnation.
     async fn find_origin(&self, certificate: PeerCertificate, hello: &Hello, source: SocketAddr) -> Origin {
         if certificate.node == self.identity.record.id
             && self.identity.credentials().has_had_key(certificate.keys.current)
@@ -519,10 +547,7 @@ impl ConnectionManager {
                     // Not a member, so the admission check refuses it.
                     return Origin::Moved;
                 };
-                let original = (self.options.address)(dialer.address);
-                if (source.ip(), source.port()) == (original.ip(), original.port())
-                    || state.admission.is_known_process(hello)
-                {
+                if source == dialer.alias || state.admission.is_known_process(hello) {
                     return Origin::Registered;
                 }
                 match state.outgoing.get(&certificate.node) {
@@ -532,7 +557,7 @@ impl ConnectionManager {
                     Some(connection) => {
                         let acks = connection.stats().frame_rx.acks;
                         if baseline.replace(acks).is_some_and(|before| before < acks) {
-                            return Origin::Clone { original };
+                            return Origin::Clone { original: self.network_address(dialer.alias) };
                         }
                     }
                     // A restart in place has no time to wait: its lease is running.

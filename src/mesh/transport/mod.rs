@@ -1,19 +1,24 @@
 //! The two QUIC endpoints of a node.
 //!
 //! [`Mesh`] carries Raft, gossip and requests on streams. [`LeaseEndpoint`] carries lease datagrams on a separate port
-//! and thread, so that other traffic cannot delay a renewal.
+//! and thread, so that other traffic cannot delay a renewal. Both send every datagram on all of the node's links.
 
 mod connectivity;
 pub(super) mod frame;
 pub(super) mod handshake;
 mod lease;
 mod manager;
+mod paths;
 pub(super) mod quic;
+pub(super) mod resolver;
 pub(super) mod rpc;
+mod socket;
 
 pub use connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
 pub use frame::MessageKind;
 pub use handshake::{HandshakeRefusal, Hello};
 pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError, lease_address};
-pub use manager::{BindError, ConnectError};
+pub use manager::ConnectError;
+pub use paths::LinkState;
 pub use rpc::{CallError, HandlerError, Mesh, MeshHandler};
+pub use socket::{BindError, bind_links};

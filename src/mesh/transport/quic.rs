@@ -66,13 +66,18 @@ impl ConnectionIdGenerator for OpaqueIdGenerator {
     }
 }
 
-/// Binds a UDP socket with buffers large enough for bursts.
-pub(crate) fn bind_socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
+/// Binds a UDP socket with buffers large enough for bursts. With `freebind`, the host need not have the address.
+pub(crate) fn bind_socket(listen: SocketAddr, freebind: bool) -> io::Result<std::net::UdpSocket> {
     const BUFFER_SIZE: usize = 1 << 20;
     let socket = socket2::Socket::new(socket2::Domain::for_address(listen), socket2::Type::DGRAM, None)?;
     socket.set_recv_buffer_size(BUFFER_SIZE)?;
     socket.set_send_buffer_size(BUFFER_SIZE)?;
     socket.set_nonblocking(true)?;
+    match listen {
+        SocketAddr::V4(_) if freebind => socket.set_freebind_v4(true)?,
+        SocketAddr::V6(_) if freebind => socket.set_freebind_v6(true)?,
+        SocketAddr::V4(_) | SocketAddr::V6(_) => {}
+    }
     socket.bind(&listen.into())?;
     Ok(socket.into())
 }

@@ -3,17 +3,22 @@
 use super::connectivity::{ConnectionTiming, PeerConnectivity};
 use super::frame::{self, FrameError, JOIN_KIND, JOIN_REQUEST_LIMIT, JOIN_RESPONSE_LIMIT, MessageKind};
 use super::handshake::HandshakeRefusal;
-use super::manager::{BindError, ConnectError, ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
+use super::lease::LeaseEndpoint;
+use super::manager::{ConnectError, ConnectionHandler, ConnectionManager, Direction, EndpointOptions};
+use super::paths::LinkState;
 use super::quic::{self, describe};
+use super::resolver::{Resolver, resolve};
+use super::socket::{BindError, SharedPaths};
 use crate::mesh::pki::authority::KeyHash;
 use crate::mesh::pki::identity::{Identity, Peer};
 use crate::mesh::pki::tls;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
+use hamesh_raft::address::{LinkAddress, MeshAddress};
 use hamesh_raft::command::{NodeId, Role};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -62,6 +67,8 @@ pub enum CallError {
 pub struct Mesh {
     manager: Arc<ConnectionManager>,
     message_slots: Arc<Semaphore>,
+    resolver: Arc<Resolver>,
+    lease_paths: Arc<OnceLock<Arc<SharedPaths>>>,
 }
 
 /// Further one-way messages are dropped.
@@ -89,7 +96,7 @@ const STATUS_ERROR: u8 = 1;
 impl Mesh {
     /// Opens the endpoint on the current runtime. It accepts only join requests until [`Mesh::set_members`] is called.
     pub fn bind(
-        listen: SocketAddr,
+        address: &MeshAddress,
         identity: Arc<Identity>,
         incarnation: u64,
         timing: ConnectionTiming,
@@ -105,12 +112,39 @@ impl Mesh {
         let (non_member_slots, join_slots) =
             (Arc::new(Semaphore::new(MAX_NON_MEMBERS)), Arc::new(Semaphore::new(MAX_JOINS)));
         let handler = Arc::new(StreamHandler { handler, non_member_slots, join_slots });
-        let manager = ConnectionManager::bind(listen, identity, incarnation, options, handler)?;
-        Ok(Self { manager, message_slots: Arc::new(Semaphore::new(MAX_MESSAGES_IN_FLIGHT)) })
+        let manager = ConnectionManager::bind(address, identity, incarnation, options, handler)?;
+        let resolver = Arc::new(Resolver::default());
+        manager.follow_names(resolver.names.subscribe());
+        let message_slots = Arc::new(Semaphore::new(MAX_MESSAGES_IN_FLIGHT));
+        Ok(Self { manager, message_slots, resolver, lease_paths: Arc::default() })
+    }
+
+    /// Resolves host names for the node's lease endpoint, whose thread must not block, and includes that endpoint in
+    /// [`Self::links`].
+    pub fn attach(&self, lease: &LeaseEndpoint) {
+        lease.manager.follow_names(self.resolver.names.subscribe());
+        self.lease_paths.get_or_init(|| lease.manager.paths.clone());
+    }
+
+    /// The links to each other member, in the order of `node.listen`. A link is up if it works on both ports.
+    pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
+        let mut links = self.manager.paths.links();
+        for (node, lease_links) in self.lease_paths.get().map(|paths| paths.links()).unwrap_or_default() {
+            for (link, lease_link) in links.get_mut(&node).into_iter().flatten().zip(lease_links) {
+                link.up &= lease_link.up;
+            }
+        }
+        links
+    }
+
+    /// The address that a member advertises on `link`, or the address that it binds while its name is unresolved.
+    pub fn address_of(&self, link: &LinkAddress) -> SocketAddr {
+        self.resolver.names.borrow().address_of(link).unwrap_or(link.listen)
     }
 
     /// Sets the nodes to connect to. Connections from other nodes, or with other keys, are refused.
     pub fn set_members(&self, members: BTreeMap<NodeId, Peer>) {
+        self.resolver.set_links(members.values().flat_map(|peer| peer.address.links()), &self.manager.runtime);
         self.manager.set_members(members);
     }
 
@@ -187,13 +221,24 @@ impl Mesh {
         self.manager.recent_clones()
     }
 
-    /// Probes this node's `previous` address for `duration`, while the members do the same.
+    /// Probes this node's `previous` addresses for `duration`, while the members do the same.
     ///
     /// # Errors
     /// This node is a clone of a running member, or its data is outdated.
-    pub async fn check_address_change(&self, previous: SocketAddr, duration: Duration) -> Result<(), HandshakeRefusal> {
+    pub async fn check_address_change(
+        &self,
+        previous: &[&LinkAddress],
+        duration: Duration,
+    ) -> Result<(), HandshakeRefusal> {
+        let probes = previous.iter().map(|link| async move {
+            match resolve(link).await {
+                Ok(address) => self.manager.probe_own_identity(address).await,
+                // The members still need the time.
+                Err(_) => std::future::pending().await,
+            }
+        });
         // Does not end at the first refusal, so that every member can report the clone.
-        timeout(duration, self.manager.probe_own_identity(previous)).await.ok();
+        timeout(duration, join_all(Vec::from_iter(probes))).await.ok();
         self.superseded().borrow().clone().map_or(Ok(()), Err)
     }
 
@@ -204,10 +249,12 @@ impl Mesh {
 
     /// Checks that a joining node with `key` is reachable at `address`.
     ///
-    /// The probe uses the mesh socket, so it passes the same routes and firewall rules as later traffic.
+    /// The probe uses the first link's socket, so it passes the same routes and firewall rules as later traffic.
     pub async fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> Result<(), ConnectError> {
         let transport = quic::transport_config(&ConnectionTiming::MESH)?;
         let client = tls::pinned_client(vec![key], tls::ALPN_PROBE, Arc::new(transport))?;
+        // A node that repeats its join is already a member.
+        let address = self.manager.paths.read().to_alias(address);
         let connecting = self.manager.endpoint.connect_with(client, address, "joiner.hamesh.internal")?;
         let connection = timeout(PROBE_TIMEOUT, connecting).await??;
         connection.close(0u32.into(), b"done");
@@ -221,6 +268,7 @@ impl Mesh {
 
     /// Closes all connections and notifies the peers.
     pub async fn close(&self) {
+        self.resolver.set_links([], &self.manager.runtime);
         self.manager.close().await;
     }
 }

@@ -70,6 +70,20 @@ pub fn scenario_with(name: &str, config: String, body: impl Scenario) -> TestCas
     TestCase::new(format!("faults::{name}"), move |dir| Fixture::start(dir, &config)?.run(body)).needs(&["ip"])
 }
 
+/// Like [`scenario`], but `prepare` changes the network and the nodes' files before the cluster forms. Its result is
+/// passed to `body`.
+pub fn prepared_scenario<T: 'static>(
+    name: &str,
+    prepare: fn(&Topology, &Cluster) -> Result<T>,
+    body: fn(&mut Fixture, &mut T) -> Result<()>,
+) -> TestCase {
+    let test = move |dir: &Path| {
+        let (fixture, mut prepared) = Fixture::start_prepared(dir, &default_config(), prepare)?;
+        fixture.run(|fixture| body(fixture, &mut prepared))
+    };
+    TestCase::new(format!("faults::{name}"), test).needs(&["ip"])
+}
+
 /// A test in which the VIP must stay on [`LB1`], without an outage.
 pub fn harmless_scenario(name: &str, body: impl Scenario) -> TestCase {
     scenario(name, |fixture| fixture.expect_undisturbed(body))
@@ -100,16 +114,22 @@ pub struct Fixture {
 
 impl Fixture {
     pub fn start(dir: &Path, config: &str) -> Result<Self> {
+        Ok(Self::start_prepared(dir, config, |_, _| Ok(()))?.0)
+    }
+
+    fn start_prepared<T>(dir: &Path, config: &str, prepare: fn(&Topology, &Cluster) -> Result<T>) -> Result<(Self, T)> {
         let created = Instant::now();
         let topology = Topology::new(dir, seed()?)?;
-        let cluster = Cluster::form(&topology, hamesh(), config, |_| {}).context("forming the cluster")?;
+        let mut cluster = Cluster::configure(&topology, hamesh(), config)?;
+        let prepared = prepare(&topology, &cluster)?;
+        cluster.init_and_join(&mut |_| {}).context("forming the cluster")?;
         let fixture = Self { cluster, topology, created, expiry_expected: None };
         fixture.wait_leader(WITNESS)?;
         fixture.wait_healthy()?;
-        Ok(fixture)
+        Ok((fixture, prepared))
     }
 
-    fn run(mut self, scenario: impl Scenario) -> Result<()> {
+    fn run(mut self, scenario: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let sampler = TokenSampler::start(&self.cluster);
         let start = Instant::now();
         let result = scenario(&mut self).and_then(|()| {

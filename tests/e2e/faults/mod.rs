@@ -8,6 +8,7 @@ mod disk;
 mod fixture;
 mod flood;
 mod lan_port;
+mod links;
 mod members;
 mod network;
 mod placement;
@@ -30,6 +31,7 @@ pub fn cases() -> Vec<TestCase> {
         disk::cases(),
         flood::cases(),
         lan_port::cases(),
+        links::cases(),
         members::cases(),
         network::cases(),
         placement::cases(),

@@ -41,6 +41,15 @@ pub struct NodeStatus {
     pub voter: bool,
     /// The number of times that the member's daemon has started.
     pub incarnation: u64,
+    /// The links between the reporting node and the member.
+    pub links: Vec<LinkStatus>,
+}
+
+/// An entry of `nodes[].links`.
+#[derive(Clone, Debug, Deserialize)]
+pub struct LinkStatus {
+    /// Whether the reporting node receives from the member on this link.
+    pub up: bool,
 }
 
 /// An entry of `vips`.

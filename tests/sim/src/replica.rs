@@ -328,7 +328,7 @@ impl Replica {
         let (member, incarnation) = (&self.raft.state.members[&self.id], host.incarnation);
         if member.incarnation != incarnation && env.now >= self.register_at && self.raft.leader.is_some() {
             self.register_at = env.now + REGISTER_RETRY_INTERVAL;
-            let (rack, address) = (member.rack.clone(), member.address);
+            let (rack, address) = (member.rack.clone(), member.address.clone());
             self.propose(env, Command::Register { node: self.id, incarnation, rack, address });
         }
     }

@@ -12,12 +12,13 @@ use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder::{self, Action, Holder};
 use hamesh_fencing::message::{Ack, Message, Renew, SessionQuery};
 use hamesh_fencing::voter;
+use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::{
     ClusterEpoch, ClusterId, Command, FencingToken, InvitationId, Leadership, NewMember, NodeId, Role, SessionId,
 };
 use hamesh_raft::state::State;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -295,7 +296,7 @@ impl Cluster {
         let Director { applied, incarnation, .. } = *self.directors[0];
         let state = self.states[applied].clone();
         if let Some(member) = state.members.get(&NodeId(1)).filter(|m| m.incarnation != incarnation) {
-            let (rack, address) = (member.rack.clone(), member.address);
+            let (rack, address) = (member.rack.clone(), member.address.clone());
             self.send_proposal(Command::Register { node: NodeId(1), incarnation, rack, address });
         }
         self.run_holder(0, holder::Event::Tick)
@@ -849,15 +850,20 @@ impl Cluster {
 
 /// Commands that admit both directors. The voters hold no lease, so the state need not list them.
 fn registrations() -> Vec<Command> {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7112));
+    let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 7112));
     let new_member = |node: u64| NewMember {
         name: format!("lb{node}"),
         role: Role::Director,
         rack: String::new(),
-        address,
+        address: address.clone(),
         key: [0; 32],
     };
-    let register = |node: u64| Command::Register { node: NodeId(node), incarnation: 1, rack: String::new(), address };
+    let register = |node: u64| Command::Register {
+        node: NodeId(node),
+        incarnation: 1,
+        rack: String::new(),
+        address: address.clone(),
+    };
     let id = InvitationId(2);
     vec![
         Command::Bootstrap {

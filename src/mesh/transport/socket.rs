@@ -1,0 +1,167 @@
+//! Combines one UDP socket per link into a single socket for QUIC.
+//!
+//! Every datagram to a member is sent on all links, as in the Parallel Redundancy Protocol (IEC 62439-3). QUIC discards
+//! the duplicates (RFC 9000 section 12.3) and sees one path. The failure of a link therefore loses no datagram, and
+//! needs neither detection nor failover.
+
+use super::paths::{LinkState, PathTable};
+use super::quic::bind_socket;
+use crate::mesh::pki::tls::TlsError;
+use hamesh_raft::command::NodeId;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind, IoSliceMut};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+/// An error while opening an endpoint.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
+pub enum BindError {
+    #[error("cannot listen on {address}/udp: {source}: check `listen`, and that no other hamesh runs here")]
+    Socket { address: SocketAddr, source: io::Error },
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+/// Binds a socket to each address. A socket whose address is missing starts to work when the address is assigned.
+///
+/// # Errors
+/// Returns the address and the cause if a port is unavailable, or if the host has none of the addresses.
+pub fn bind_links(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, (SocketAddr, io::Error)> {
+    let mut missing = 0;
+    let bind = |&address: &SocketAddr| {
+        let result = match bind_socket(address, false) {
+            Err(error) if error.kind() == ErrorKind::AddrNotAvailable && missing + 1 < addresses.len() => {
+                missing += 1;
+                bind_socket(address, true)
+            }
+            result => result,
+        };
+        result.map_err(|error| (address, error))
+    };
+    addresses.iter().map(bind).collect()
+}
+
+/// The [`PathTable`] of an endpoint, with its clock. Only a change of an address takes the write lock.
+#[derive(Debug)]
+pub(super) struct SharedPaths {
+    table: RwLock<PathTable>,
+    created: Instant,
+}
+
+impl SharedPaths {
+    pub fn new(table: PathTable) -> Self {
+        Self { table: RwLock::new(table), created: Instant::now() }
+    }
+
+    pub fn read(&self) -> RwLockReadGuard<'_, PathTable> {
+        self.table.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn write(&self) -> RwLockWriteGuard<'_, PathTable> {
+        self.table.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
+        self.read().links(self.created.elapsed())
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct RedundantSocket {
+    /// The local address and the socket of each link. Never empty.
+    links: Vec<(IpAddr, Arc<dyn AsyncUdpSocket>)>,
+    paths: Arc<SharedPaths>,
+    /// The link to read first. It rotates, so that a flood on one link cannot starve the others.
+    next_receiver: AtomicUsize,
+}
+
+impl RedundantSocket {
+    /// Opens the sockets on the current runtime. `addresses` must not be empty.
+    pub fn bind(addresses: &[SocketAddr], paths: Arc<SharedPaths>) -> Result<Self, BindError> {
+        let sockets = bind_links(addresses).map_err(|(address, source)| BindError::Socket { address, source })?;
+        let links = addresses.iter().zip(sockets).map(|(&address, socket)| {
+            let socket =
+                TokioRuntime.wrap_udp_socket(socket).map_err(|source| BindError::Socket { address, source })?;
+            Ok((address.ip(), socket))
+        });
+        Ok(Self { links: links.collect::<Result<_, BindError>>()?, paths, next_receiver: AtomicUsize::new(0) })
+    }
+
+    fn send_on(&self, link: usize, destination: SocketAddr, transmit: &Transmit<'_>) -> io::Result<()> {
+        let result = self.links[link].1.try_send(&Transmit { destination, src_ip: None, ..transmit.clone() });
+        // Waiting for a full buffer would delay the other links, so the copy is dropped instead.
+        if self.links.len() > 1 { Ok(()) } else { result }
+    }
+
+    fn sockets(&self) -> impl Iterator<Item = &Arc<dyn AsyncUdpSocket>> {
+        self.links.iter().map(|(_, socket)| socket)
+    }
+}
+
+impl AsyncUdpSocket for RedundantSocket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(AnyWritable(self.sockets().map(|socket| socket.clone().create_io_poller()).collect()))
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let paths = self.paths.read();
+        if let Some(mut copies) = paths.destinations(transmit.destination) {
+            return copies.try_for_each(|(link, destination)| self.send_on(link, destination, transmit));
+        }
+        // A reply to any other address leaves on the link of the request, and a probe on the first link.
+        let link = self.links.iter().position(|(ip, _)| Some(*ip) == transmit.src_ip).unwrap_or(0);
+        self.send_on(link, transmit.destination, transmit)
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let first = self.next_receiver.load(Ordering::Relaxed);
+        for link in (first..self.links.len()).chain(0..first) {
+            let Poll::Ready(count) = self.links[link].1.poll_recv(cx, buffers, meta)? else { continue };
+            self.next_receiver.store(link + 1, Ordering::Relaxed);
+            let (paths, now) = (self.paths.read(), self.paths.created.elapsed());
+            for datagram in meta.iter_mut().take(count) {
+                datagram.addr = paths.receive(datagram.addr, now);
+            }
+            return Poll::Ready(Ok(count));
+        }
+        Poll::Pending
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.links[0].1.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.sockets().map(|socket| socket.max_transmit_segments()).min().unwrap_or(1)
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.sockets().map(|socket| socket.max_receive_segments()).max().unwrap_or(1)
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.sockets().any(|socket| socket.may_fragment())
+    }
+}
+
+/// Ready as soon as one link can send.
+#[derive(Debug)]
+struct AnyWritable(Vec<Pin<Box<dyn UdpPoller>>>);
+
+impl UdpPoller for AnyWritable {
+    fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.iter_mut().map(|link| link.as_mut().poll_writable(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+    }
+}
