@@ -202,10 +202,15 @@ impl State {
     /// Returns the state with which `survivor` continues alone in `epoch`, or `None` if it is not a member.
     ///
     /// All sessions end, so the caller must make sure that no other node still serves. Invitations are deleted, because
-    /// this state may not show that they were used or revoked.
+    /// this state may not show that they were used or revoked. A pending revision is rolled back.
     pub fn recovered(&self, survivor: NodeId, epoch: ClusterEpoch) -> Option<Self> {
         let member = Member { incarnation: 0, attempt: 0, drained: false, ..self.members.get(&survivor)?.clone() };
+        let mut revisions = self.revisions.clone();
+        if let Some((pending, _)) = self.revisions.pending() {
+            revisions.end_trial(pending.number, Some("the cluster was recovered during its trial")).ok()?;
+        }
         Some(Self {
+            revisions,
             cluster: Some(Cluster { epoch, ..self.cluster.clone()? }),
             members: [(survivor, member)].into(),
             invitations: BTreeMap::new(),

@@ -1,6 +1,6 @@
 use super::*;
 use crate::address::MeshAddress;
-use crate::command::Family;
+use crate::command::{ConfigDigest, Family, NewRevision, Trial};
 use std::net::Ipv4Addr;
 
 const LEADERSHIP: Leadership = Leadership { term: 1, node: NodeId(1) };
@@ -362,12 +362,16 @@ fn recovered_state_has_one_member_and_grants_higher_tokens() {
     log.declare(one, "web", 1);
     assert!(log.grant("web", one));
     log.apply(&Command::Drain { node: NodeId(2), drained: true });
+    let (digest, author, trial) = (ConfigDigest([1; 32]), String::new(), Trial::default());
+    log.apply(&Command::StartTrial(NewRevision { previous: 0, local: None, digest, author, time: TTL, trial }.into()));
+    assert!(log.state.revisions.pending().is_some());
     let (_, old_token) = log.holder("web").unwrap();
 
     let epoch = ClusterEpoch::FIRST.next(log.index, Duration::ZERO);
     assert_eq!(log.state.recovered(NodeId(3), epoch), None);
     let mut log = Log { state: log.state.recovered(NodeId(2), epoch).unwrap(), index: epoch.first_index };
     assert!(log.state.was_removed(NodeId(1)) && log.state.invitations.is_empty());
+    assert_eq!(log.state.revisions.current(), None, "the trial cannot be completed without the other directors");
     assert_eq!(log.register(2, 1), Outcome::Done, "a restored node counts its starts from the beginning");
     let two = log.open(2, 1, 1, true).unwrap();
     log.declare(two, "web", 1);
