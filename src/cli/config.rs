@@ -84,7 +84,7 @@ fn check(file: &Path, id: Option<&str>, strict: bool) -> Result<(), Failure> {
 
 pub fn host_warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (name, interface) in config.missing_interfaces() {
+    for (name, interface) in config::missing_interfaces(config) {
         warnings.push(format!("vip.{name} will be in FAULT: interface {interface} does not exist"));
     }
     for (name, script) in &config.scripts {

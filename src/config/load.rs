@@ -5,6 +5,7 @@ use super::format::FileFormat;
 use super::keepalived;
 use super::raw::RawConfig;
 use super::schema::{AdminConfig, ClusterFile, Config, NodeConfig};
+use super::sections::digest_of;
 use super::select_node::select_node;
 use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
 use super::toml;
@@ -149,6 +150,13 @@ pub fn check(path: &Path, config_id: Option<&str>) -> Result<Vec<Diagnostic>, Co
     cx.finish(Some)
 }
 
+/// Returns the file that a witness loads, if it exists, instead of a `cluster.toml` with the text `replaced`.
+///
+/// A witness may write only to its data directory. The digest in the name lets a later edit take precedence.
+pub fn witness_copy(node: &NodeConfig, replaced: &str) -> PathBuf {
+    node.data_dir.join(format!("cluster-{}.toml", digest_of(replaced).abbreviated()))
+}
+
 /// The origin of the text of `cluster.toml`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClusterSource<'a> {
@@ -169,7 +177,7 @@ fn read_cluster(
     }
     let file = cx.read(path)?;
     let witness = node.filter(|node| node.role == Role::Witness);
-    let copy = witness.and_then(|node| cx.files.read(&ClusterFile::witness_copy(node, &file.text)).ok());
+    let copy = witness.and_then(|node| cx.files.read(&witness_copy(node, &file.text)).ok());
     Ok(copy.map_or(file, |bytes| Arc::new(SourceFile::decode(path, &bytes))))
 }
 

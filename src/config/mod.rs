@@ -16,6 +16,7 @@ mod convert;
 mod diagnostic;
 pub(crate) mod diff;
 mod format;
+mod host;
 mod interfaces;
 mod keepalived;
 mod load;
@@ -31,9 +32,11 @@ mod validate;
 
 pub use convert::convert;
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
+pub use host::{missing_interfaces, read_cluster_file};
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
 pub use load::{
     ClusterConfig, check, load, load_draft, load_for_join, load_from, load_node_settings, load_with_cluster_text,
+    witness_copy,
 };
 pub use program::ProgramError;
 pub use schema::*;

@@ -1,7 +1,7 @@
 //! Determines the effect of a new configuration on this director, without running any of its scripts.
 
 use super::message::{NodeCheck, VipCheck};
-use crate::config::{Config, InstanceConfig, Track, TrackTarget, diff};
+use crate::config::{Config, InstanceConfig, Track, TrackTarget, diff, missing_interfaces};
 use crate::director::DirectorStatus;
 use crate::health::probe::local::count_processes;
 use crate::kernel::process::check_runnable;
@@ -20,7 +20,7 @@ pub async fn check_node(old: &Config, new: &Config, director: &DirectorStatus, t
 
     // A fault of one instance affects its whole sync group.
     let mut faults = BTreeMap::new();
-    for (name, interface) in new.missing_interfaces() {
+    for (name, interface) in missing_interfaces(new) {
         faults.insert(new.group_of(name), format!("interface {interface} does not exist"));
     }
     let mut vips = BTreeMap::new();

@@ -2,6 +2,7 @@
 
 use super::context::Rollout;
 use crate::cluster::facts::publish_digests;
+use crate::config::read_cluster_file;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -23,7 +24,8 @@ pub async fn run(rollout: &Rollout) {
             loop {
                 sleep(FILE_POLL_INTERVAL).await;
                 let config = config.clone();
-                let differs = move || config.cluster_file.as_ref().is_some_and(|file| file.read().ok() != file.text);
+                let differs =
+                    move || config.cluster_file.as_ref().is_some_and(|file| read_cluster_file(file).ok() != file.text);
                 let is_edited = spawn_blocking(differs).await.unwrap_or(false);
                 rollout.inputs.status.send_modify(|status| status.is_edited = is_edited);
             }

@@ -2,7 +2,7 @@
 
 use super::progress::Progress;
 use crate::config::sections::digest_of;
-use crate::config::{ClusterFile, Config};
+use crate::config::{Config, read_cluster_file, witness_copy};
 use crate::mesh::pki::identity::{IdentityError, REVISIONS_FILE, write_atomically};
 use hamesh_raft::command::{ConfigDigest, Role};
 use hamesh_raft::state::Revisions;
@@ -83,9 +83,9 @@ pub fn write_cluster_file(config: &Config, text: &str, revisions: &Revisions) ->
         return if config.node.role == Role::Witness { Ok(()) } else { Err(StoreError::NoClusterFile) };
     };
     let failed = |error| StoreError::Replace(file.path.clone(), error);
-    let previous = file.read().map_err(failed)?;
+    let previous = read_cluster_file(file).map_err(failed)?;
     if config.node.role == Role::Witness {
-        return Ok(write_atomically(&ClusterFile::witness_copy(&config.node, &previous), text.as_bytes(), 0o600)?);
+        return Ok(write_atomically(&witness_copy(&config.node, &previous), text.as_bytes(), 0o600)?);
     }
     if previous == text {
         return Ok(());

@@ -9,13 +9,9 @@ use super::notify::NotifyConfig;
 use super::service::{HealthConfig, IpvsConfig, ServiceConfig};
 use super::track::{TrackScript, UpDownDelays};
 use crate::config::diagnostic::Diagnostic;
-use crate::config::sections::digest_of;
-use crate::config::source::{Disk, FileSource, SourceFile};
 use crate::model::InstanceName;
 use hamesh_raft::command::{GroupDefinition, GroupName};
-use nix::net::if_::if_nametoindex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -121,11 +117,6 @@ impl Config {
         pairs
     }
 
-    /// Returns those of the [required interfaces](Self::required_interfaces) that this host lacks.
-    pub fn missing_interfaces(&self) -> Vec<(&str, &str)> {
-        self.required_interfaces().into_iter().filter(|(_, interface)| if_nametoindex(*interface).is_err()).collect()
-    }
-
     /// Returns true if `instance` has virtual services or controls the IPVS sync daemon.
     pub fn uses_ipvs(&self, instance: &str) -> bool {
         let sync_instance = self.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_deref());
@@ -146,18 +137,4 @@ pub struct ClusterFile {
     pub path: PathBuf,
     /// `None` if a joining node has not received the file yet.
     pub text: Option<String>,
-}
-
-impl ClusterFile {
-    /// Reads the text that is in the file now.
-    pub fn read(&self) -> io::Result<String> {
-        Ok(SourceFile::decode(&self.path, &Disk.read(&self.path)?).text)
-    }
-
-    /// Returns the file that a witness loads instead of a `cluster.toml` with the text `replaced`, if it exists.
-    ///
-    /// A witness may write only to its data directory. The digest in the name lets a later edit take precedence.
-    pub fn witness_copy(node: &NodeConfig, replaced: &str) -> PathBuf {
-        node.data_dir.join(format!("cluster-{}.toml", digest_of(replaced).abbreviated()))
-    }
 }
