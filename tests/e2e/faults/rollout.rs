@@ -24,6 +24,8 @@ pub fn cases() -> Vec<TestCase> {
         handover_scenario("applied_change_reaches_node_that_was_down", catch_up).full(),
         handover_scenario("applied_change_needs_requested_confirmation", confirmation).full(),
         scenario("applied_change_is_undone_after_its_node_is_killed", killed_author).full(),
+        handover_scenario("applied_change_is_undone_after_the_leader_is_killed", killed_leader).full(),
+        scenario("applied_change_is_retried_by_node_that_rejects_it", rejecting_node).full(),
         scenario("applied_change_is_undone_by_isolated_node", isolated_director).full(),
         scenario("applied_change_ends_reported_drift", drift).full(),
     ]
@@ -151,6 +153,38 @@ fn killed_author(fixture: &mut Fixture) -> Result<()> {
         apply(fixture, LB3, &new, &[], 0, &["revision 3 is confirmed"])?;
         wait_running(fixture, &NODES, &new)
     })
+}
+
+fn killed_leader(fixture: &mut Fixture) -> Result<()> {
+    fixture.expect_undisturbed(|fixture| {
+        apply(fixture, LB2, &with_second_address(&long_lease_config()), &["--confirm-within", "20s"], 0, &[])?;
+        fixture.cluster.kill(WITNESS)?;
+        wait_history(fixture, "rolled back: it was not confirmed")?;
+        wait_running(fixture, &DIRECTORS, &long_lease_config())?;
+        fixture.cluster.start(WITNESS, &[])?;
+        wait_running(fixture, &[WITNESS], &long_lease_config())
+    })
+}
+
+fn rejecting_node(fixture: &mut Fixture) -> Result<()> {
+    // A relative path is in each node's own directory.
+    let new = edit(&default_config(), "version = 3", "version = 2") + "authentication = { pass_file = \"new.pass\" }\n";
+    let provide = |fixture: &Fixture, node| {
+        let file = fixture.cluster.cluster_file(node).with_file_name("new.pass");
+        fs::copy(file.with_file_name("vrrp.pass"), &file)
+    };
+    for node in [LB1, LB2, WITNESS] {
+        provide(fixture, node)?;
+    }
+    apply(fixture, LB1, &new, &["--force"], REFUSED, &["error: lb3: ", "new.pass"])?;
+    fixture.cluster.stop(LB3)?;
+    fixture.cluster.wait(LB1, "lb3 to be unreachable", |status| status.nodes.iter().any(|node| !node.reachable))?;
+    apply(fixture, LB1, &new, &[], 0, &["revision 2 is confirmed"])?;
+    fixture.cluster.start(LB3, &[])?;
+    fixture.wait_warning(LB1, &["lb3", "cannot install configuration revision 2", "new.pass"])?;
+    wait_running(fixture, &[LB3], &default_config())?;
+    provide(fixture, LB3)?;
+    wait_running(fixture, &NODES, &new)
 }
 
 /// The revision itself could have cut the node off, for example with a static route.

@@ -29,6 +29,7 @@ fn status_names_the_fault_of_dead_standbys(dir: &Path) -> Result<()> {
     let config = base_config(VrrpVariant::V3);
     let bed = Testbed::form(network(dir)?, &config)?;
     let lb1 = bed.host(LB1);
+    wait_result(lb1, "status --check", 0, &["cluster hamesh: OK", "lb1 200  lb2 150, lb3 100"])?;
     // All hosts share one PID namespace, so each tracks a process of its own.
     let mut proxies = Vec::new();
     for director in [LB1, LB2, LB3] {
@@ -37,7 +38,7 @@ fn status_names_the_fault_of_dead_standbys(dir: &Path) -> Result<()> {
         proxies.push(bed.host(director).start(&name, &dir.join(&name), &["600".into()], &[])?);
         bed.reload(director, &format!("{config}track = [{{ process = \"{name}\" }}]\n"))?;
     }
-    wait_result(lb1, "status --check", 0, &["cluster hamesh: OK", "lb1 200  lb2 150, lb3 100"])?;
+    wait_result(lb1, "status --check", 1, &["differs in vip.web.track", "lb1 200  lb2 150, lb3 100"])?;
     wait_result(lb1, &format!("explain {VIP}"), 0, &["vip web: OK", "Holder:     lb1", "Successor:  lb2"])?;
 
     proxies[LB2].kill()?;

@@ -33,7 +33,7 @@ pub fn group_access(dir: &Path) -> Result<()> {
         let output = run_as_user("4711", arguments)?;
         ensure!(output.contains("lb1") && !output.contains("exit "), "{arguments}: {output}");
     }
-    for arguments in ["token", "reload", "vip move web --to lb1"] {
+    for arguments in ["token", "reload", "vip move web --to lb1", "config show"] {
         ensure_contains(&run_as_user("4711", arguments)?, &["read-only", "exit 5"])?;
     }
     ensure_contains(&run_as_user("4712", "status")?, &["group hamesh", "exit 5"])?;
@@ -60,6 +60,10 @@ pub fn token(dir: &Path) -> Result<()> {
         expect_command(host, TOKEN, command, 403)?;
     }
     expect(host, "GET /v1/tokens", 403)?;
+    for request in ["GET /v1/config", "POST /v1/config", "GET /v1/config/revisions", "POST /v1/config/decision"] {
+        let (status, body) = receive(send(host, request, &format!("authorization: Bearer {TOKEN}\r\n"), "")?)?;
+        ensure!(status == 403, "{request} returned {status}: {body}");
+    }
     ensure!(receive(send(host, "GET /v1/status", "host: rebound.example\r\n", "")?)?.0 == 403, "DNS rebinding works");
 
     fs::write(host.dir().join("api.key"), TOKEN.to_uppercase())?;
