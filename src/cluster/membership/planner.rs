@@ -308,7 +308,8 @@ mod tests {
         let mut state = State::default();
         for node in (1..=size).map(NodeId) {
             let member = json!({
-                "name": node.to_string(), "role": "director", "rack": "a", "address": "10.0.0.1:7112",
+                "name": node.to_string(), "role": "director", "rack": "a",
+                "address": [{ "listen": "10.0.0.1:7112", "advertise": "10.0.0.1:7112" }],
                 "key": vec![0; 32], "incarnation": 1, "attempt": 1, "drained": false,
             });
             let (ttl, gate) = (Duration::from_secs(1), GateId(1));
