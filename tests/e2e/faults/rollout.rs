@@ -176,12 +176,12 @@ fn rejecting_node(fixture: &mut Fixture) -> Result<()> {
     for node in [LB1, LB2, WITNESS] {
         provide(fixture, node)?;
     }
-    apply(fixture, LB1, &new, &["--force"], REFUSED, &["error: lb3: ", "new.pass"])?;
+    apply(fixture, LB1, &new, &["--force"], REFUSED, &["error: lb3: ", "cannot read the password"])?;
     fixture.cluster.stop(LB3)?;
     fixture.cluster.wait(LB1, "lb3 to be unreachable", |status| status.nodes.iter().any(|node| !node.reachable))?;
     apply(fixture, LB1, &new, &[], 0, &["revision 2 is confirmed"])?;
     fixture.cluster.start(LB3, &[])?;
-    fixture.wait_warning(LB1, &["lb3", "cannot install configuration revision 2", "new.pass"])?;
+    fixture.wait_warning(LB1, &["lb3", "cannot install configuration revision 2", "cannot read the password"])?;
     wait_running(fixture, &[LB3], &default_config())?;
     provide(fixture, LB3)?;
     wait_running(fixture, &NODES, &new)
