@@ -169,6 +169,8 @@ async fn epoch_mismatch_is_reported_on_both_sides() {
     let found = ClusterEpoch { counter: 2, first_index: 3 };
     assert_eq!(reason, HandshakeRefusal::Epoch { expected: cluster.epoch, found });
     assert!(message.contains("must join again"), "{message}");
+    assert!(!reason.is_final(), "an excluded node must not disable a recovered one");
+    assert!(HandshakeRefusal::Epoch { expected: found, found: cluster.epoch }.is_final());
 }
 
 #[tokio::test]

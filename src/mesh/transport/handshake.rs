@@ -59,7 +59,7 @@ pub enum HandshakeRefusal {
     Protocol { expected: (u16, u16), found: (u16, u16) },
     #[error("cluster mismatch: expected {expected}, found {found}")]
     Cluster { expected: ClusterId, found: ClusterId },
-    #[error("cluster epoch mismatch: `hamesh recover` or `hamesh restore` has excluded the older of the two nodes")]
+    #[error("cluster epoch mismatch: nodes that `hamesh recover` or `hamesh restore` has excluded must join again")]
     Epoch { expected: ClusterEpoch, found: ClusterEpoch },
     #[error("the node presents the certificate of another node")]
     WrongCertificate,
