@@ -1,6 +1,6 @@
 //! `hamesh recover`, `backup` and `restore`, judged by the owners on the wire and the tokens that scripts receive.
 
-use super::{ensure_fails, is_reachable, join_token, voters, wait_candidates};
+use super::{ensure_fails, is_reachable, join_token, start_pair, voters, wait_candidates};
 use crate::harness::{TestCase, hamesh, report_latency};
 use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, ensure};
@@ -18,6 +18,7 @@ const REFUSED: &str = "exit status: 7";
 pub(super) fn cases() -> Vec<TestCase> {
     vec![
         TestCase::new("members::survivor_recovers_lost_majority", survivor_recovers_lost_majority).needs_root(),
+        TestCase::new("members::pair_recovers_from_loss_of_voter", pair_recovers_from_loss_of_voter).full(),
         TestCase::new("members::killed_recovery_is_completed", killed_recovery_is_completed).needs_root().full(),
         TestCase::new("members::unsafe_recovery_is_refused", unsafe_recovery_is_refused).needs_root().full(),
         TestCase::new("members::old_backup_keeps_tokens_increasing", old_backup_keeps_tokens_increasing)
@@ -101,6 +102,21 @@ fn survivor_recovers_lost_majority(dir: &Path) -> Result<()> {
     test.bed.ensure_never_two_owners()
 }
 
+fn pair_recovers_from_loss_of_voter(dir: &Path) -> Result<()> {
+    let mut bed = start_pair(dir)?;
+    let cluster = &mut bed.cluster;
+    cluster.kill(LB1)?;
+    cluster.command(LB2, &["recover", "--yes"])?;
+    bed.topology.wait_owner("lb2")?;
+    // The old voter is a quorum by itself.
+    let returned = Instant::now();
+    ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "epoch mismatch"])?;
+    bed.ensure_keeps_vip("lb2", returned)?;
+    rejoin(&mut bed.cluster, LB1, LB2)?;
+    bed.topology.wait_owner("lb1")?;
+    bed.ensure_never_two_owners()
+}
+
 fn killed_recovery_is_completed(dir: &Path) -> Result<()> {
     let mut test = TokenBed::start(dir)?;
     test.kill(&[LB1, LB2, WITNESS])?;
@@ -142,6 +158,9 @@ fn old_backup_keeps_tokens_increasing(dir: &Path) -> Result<()> {
     let path = dir.join("backup");
     let (cluster, file) = (&test.bed.cluster, path.to_str().context("the path is not UTF-8")?);
     ensure_fails(cluster.command(WITNESS, &["backup", file]), &[REFUSED, "a director"])?;
+    let (new_file, applied) = (format!("{file}.toml"), fs::read_to_string(cluster.cluster_file(LB2))? + "# applied\n");
+    fs::write(&new_file, &applied)?;
+    cluster.command(LB2, &["config", "apply", &new_file])?;
     cluster.command(LB2, &["backup", file])?;
     ensure!(fs::metadata(file)?.permissions().mode() & 0o077 == 0, "other users can read the backup");
     ensure_fails(cluster.command(LB2, &["restore", file, "--yes"]), &[REFUSED, "already belongs"])?;
@@ -162,6 +181,8 @@ fn old_backup_keeps_tokens_increasing(dir: &Path) -> Result<()> {
         cluster.command(LB2, &["restore", file, "--yes"])?;
         cluster.start(LB2, &[])?;
         test.wait_serving(LB2)?;
+        ensure_contains(&test.bed.cluster.command(LB2, &["config", "show"])?, &[&applied])?;
+        ensure_contains(&test.bed.cluster.command(LB2, &["config", "history"])?, &["confirmed"])?;
         ensure_fails(test.bed.cluster.command(LB3, &["run"]), &[REFUSED, "epoch mismatch"])?;
         rejoin(&mut test.bed.cluster, LB1, LB2)?;
         test.wait_serving(LB1)?;
