@@ -242,6 +242,20 @@ impl Mesh {
         self.superseded().borrow().clone().map_or(Ok(()), Err)
     }
 
+    /// Waits until every member has accepted a connection from this node, for at most `limit`.
+    ///
+    /// # Errors
+    /// A member has refused this node [for good](HandshakeRefusal::is_final).
+    pub async fn wait_until_accepted(&self, limit: Duration) -> Result<(), HandshakeRefusal> {
+        let (mut connectivity, mut superseded) = (self.connectivity(), self.superseded());
+        tokio::select! {
+            _ = connectivity.wait_for(|peers| peers.values().all(|peer| peer.outgoing.is_some())) => {}
+            _ = superseded.wait_for(Option::is_some) => {}
+            () = tokio::time::sleep(limit) => {}
+        }
+        self.superseded().borrow().clone().map_or(Ok(()), Err)
+    }
+
     /// Watches the address of each refused peer and the last reason. An entry is removed once the peer is admitted.
     pub fn refused(&self) -> watch::Receiver<BTreeMap<NodeId, (SocketAddr, HandshakeRefusal)>> {
         self.manager.refused.subscribe()
