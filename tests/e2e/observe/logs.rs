@@ -60,7 +60,7 @@ fn faults_are_logged_plainly(dir: &Path) -> Result<()> {
     let (mesh, isolated) = (&bed.topology.mesh, [bed.topology.mesh_port(LB3)]);
     let partition = mesh.cut(&isolated, &bed.topology.mesh_ports_except(LB3), FrameFilter::Any);
     errors.push(bed.cluster.command(LB3, &["node", "drain", "lb2"]).err().context("an isolated node drained lb2")?);
-    wait_for("the removal of lb3", || bed.cluster.command(LB1, &["node", "remove", "lb3"]))?;
+    wait_for("the removal of lb3", || bed.cluster.command(LB1, &["node", "remove", "lb3", "--force"]))?;
     drop(partition);
     wait_logged(&bed, LB1, &format!("a removed node; stop hamesh there address={}", bed.topology.mesh_address(LB3)))?;
 
