@@ -13,7 +13,7 @@ use output::OutputTail;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use std::fs::File;
 use std::future::ready;
-use std::io::{self, PipeWriter, Read};
+use std::io::{self, PipeWriter, Read, Write};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub enum ProcessError {
     Wait(io::Error),
     #[error("{0}")]
     Failed(ExitStatus),
-    #[error("cannot create a pipe for the output: {0}")]
+    #[error("cannot create a pipe: {0}")]
     Pipe(io::Error),
 }
 
@@ -199,7 +199,7 @@ pub fn check_runnable(command: &ScriptCommand) -> Result<(), ProcessError> {
     Ok(resolve(command)?.check_executable()?)
 }
 
-fn resolve(ScriptCommand { argv, user, rules }: &ScriptCommand) -> Result<Program, ProcessError> {
+fn resolve(ScriptCommand { argv, user, rules, .. }: &ScriptCommand) -> Result<Program, ProcessError> {
     let name = argv.first().ok_or(ProcessError::EmptyCommand)?;
     Ok(Program::resolve(name, user.as_deref(), rules.protects_root())?)
 }
@@ -218,7 +218,10 @@ fn prepare(script: &ScriptCommand) -> Result<PreparedCommand, ProcessError> {
     with_shell.arg("--").arg(path);
     for command in [&mut direct, &mut with_shell] {
         command.args(&script.argv[1..]).process_group(0);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .stdin(open_input(&script.input).map_err(ProcessError::Pipe)?)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         for variable in ["IFS", "LD_PRELOAD", "LD_LIBRARY_PATH", "NOTIFY_SOCKET"] {
             command.env_remove(variable);
         }
@@ -228,6 +231,20 @@ fn prepare(script: &ScriptCommand) -> Result<PreparedCommand, ProcessError> {
         }
     }
     Ok(PreparedCommand { direct, with_shell })
+}
+
+/// Returns a standard input that contains `text` and then ends.
+fn open_input(text: &str) -> io::Result<Stdio> {
+    if text.is_empty() {
+        return Ok(Stdio::null());
+    }
+    // Every pipe has at least this capacity, so the write does not block.
+    if text.len() > libc::PIPE_BUF {
+        return Err(io::Error::other("the input is longer than 4 KiB"));
+    }
+    let (reader, mut writer) = io::pipe()?;
+    writer.write_all(text.as_bytes())?;
+    Ok(reader.into())
 }
 
 #[cfg(test)]
@@ -265,6 +282,13 @@ mod tests {
         assert_eq!(run(&script(&["true"])).await, Ok(()), "found in PATH");
         assert_eq!(run(&script(&["/bin/true"])).await, Ok(()));
         assert_eq!(run(&script(&["/bin/sh", "-c", "exit 3"])).await, Err("exit status: 3".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn command_reads_its_input() {
+        let mut script = script(&["/bin/sh", "-c", "cat; exit 1"]);
+        script.command.input = "action=off\n".to_owned();
+        assert_eq!(run(&script).await.unwrap_err(), "exit status: 1, output: action=off");
     }
 
     #[tokio::test]

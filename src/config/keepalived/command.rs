@@ -97,7 +97,8 @@ impl Scripts {
         };
         let user = user.or_else(|| self.default_user(line));
         let rules = ScriptRules::Keepalived { script_security: self.security };
-        let command = check_on_host(ScriptCommand { argv: interpret(argv, word, cx), user, rules }, line, cx)?;
+        let command =
+            check_on_host(ScriptCommand { user, rules, ..ScriptCommand::new(interpret(argv, word, cx)) }, line, cx)?;
         if command.user.is_none() {
             let help = match &self.user {
                 Some(_) => "`script_user` applies only to the scripts below it, as in keepalived",

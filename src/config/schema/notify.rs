@@ -1,5 +1,6 @@
 //! Notification settings: scripts, FIFOs and mail.
 
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -38,26 +39,29 @@ pub enum NotifyTrigger {
 }
 
 /// A program to run, without a shell.
-#[derive(Clone, Debug, derive_more::Display, PartialEq, Eq)]
+#[derive(Clone, Debug, derive_more::Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[display("{}", argv.join(" "))]
 pub struct ScriptCommand {
     /// The program, as an absolute path or a name in `PATH`, and its arguments.
     pub argv: Vec<String>,
-    /// The user to run as. Defaults to the daemon's user.
+    /// The user to run as. Defaults to the user that started hamesh.
     pub user: Option<String>,
+    /// The program's standard input, at most 4 KiB. It may contain secrets.
+    pub input: String,
     /// Depends on the format of the file that names the script.
     pub rules: ScriptRules,
 }
 
 impl ScriptCommand {
-    /// A command with the native rules that runs as the daemon's user.
+    /// A command with the native rules that runs as the default user, without input.
     pub fn new(argv: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        Self { argv: argv.into_iter().map(Into::into).collect(), user: None, rules: ScriptRules::Native }
+        let argv = argv.into_iter().map(Into::into).collect();
+        Self { argv, user: None, input: String::new(), rules: ScriptRules::Native }
     }
 }
 
 /// The rules by which the daemon runs a script.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ScriptRules {
     /// The rules for TOML files. The notify scripts of one subject run one after another.
     Native,

@@ -24,6 +24,7 @@ fn tracked_scripts_and_interfaces_have_keepalived_defaults() {
     let config = load_conf(&text);
     let script = TrackScript {
         command: ScriptCommand {
+            input: String::new(),
             argv: ["/usr/bin/test", "-e", "/run/a b"].map(str::to_owned).to_vec(),
             user: Some("nobody".to_owned()),
             rules: ScriptRules::Keepalived { script_security: true },
