@@ -389,6 +389,7 @@ impl Grantor {
             | Command::Remove { .. }
             | Command::StartTrial(_)
             | Command::EndTrial { .. }
+            | Command::RaiseFormatLevel(_)
             | Command::OverrideRealServer { .. } => command,
         }
     }

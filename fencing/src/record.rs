@@ -3,7 +3,7 @@
 //! A grant is added before it is claimed, and removed before its Release is sent. The whole record is removed before
 //! `OpenSession` and `CloseSession`. It therefore never lists a grant that a pending proposal gives up.
 
-use hamesh_raft::codec;
+use hamesh_raft::codec::{FormatLevel, LEVELS, RECORD};
 use hamesh_raft::command::{FencingToken, GateId, GroupName, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -35,18 +35,33 @@ pub struct LeaseRecord {
 #[derive(Clone, Debug, Hash)]
 pub struct RecordFile {
     path: PathBuf,
+    level: FormatLevel,
 }
 
 impl RecordFile {
-    /// The record file in `directory`.
+    /// The record file in `directory`. It is written at the oldest supported format level until [`Self::set_level`].
     pub fn in_directory(directory: &Path) -> Self {
-        Self { path: directory.join("lease-record") }
+        Self { path: directory.join("lease-record"), level: LEVELS.oldest }
+    }
+
+    /// The format level at which the record is written.
+    pub fn level(&self) -> FormatLevel {
+        self.level
+    }
+
+    /// Follows the cluster's format level. Converts an existing record, because the next build may not read its version.
+    pub fn set_level(&mut self, level: FormatLevel) -> io::Result<()> {
+        let previous = std::mem::replace(&mut self.level, level);
+        if RECORD.version_at(previous) == RECORD.version_at(level) {
+            return Ok(());
+        }
+        self.write(self.read()?.as_ref())
     }
 
     /// Reads the record. A corrupt file counts as missing, so its session is not resumed.
     pub fn read(&self) -> io::Result<Option<LeaseRecord>> {
         match fs::read(&self.path) {
-            Ok(bytes) => Ok(codec::decode(&bytes, MAX_RECORD_BYTES).ok()),
+            Ok(bytes) => Ok(RECORD.decode(&bytes, MAX_RECORD_BYTES).ok()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -66,13 +81,13 @@ impl RecordFile {
             };
         };
         let temporary = self.path.with_extension("new");
-        fs::write(&temporary, codec::encode(record)).and_then(|()| fs::rename(&temporary, &self.path)).or_else(
-            |error| {
+        fs::write(&temporary, RECORD.encode(self.level, record))
+            .and_then(|()| fs::rename(&temporary, &self.path))
+            .or_else(|error| {
                 let path = self.path.display();
                 tracing::warn!(%path, %error, "cannot write the lease record: a restart will cause a failover");
                 self.write(None)
-            },
-        )
+            })
     }
 }
 

@@ -153,6 +153,7 @@ impl Voter {
             | Command::Grant { .. }
             | Command::StartTrial(_)
             | Command::EndTrial { .. }
+            | Command::RaiseFormatLevel(_)
             | Command::OverrideRealServer { .. }
             | Command::Pin { .. }
             | Command::Drain { .. }

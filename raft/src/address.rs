@@ -176,7 +176,7 @@ mod tests {
     fn decoding_checks_the_number_of_links() {
         for count in 0..=MAX_LINKS + 1 {
             let links = vec![LinkAddress::direct(([10, 0, 0, 1], 7112).into()); count];
-            let decoded = codec::decode::<MeshAddress>(&codec::encode(&links), 1024);
+            let decoded = codec::LOG.decode::<MeshAddress>(&codec::LOG.encode(codec::LEVELS.newest, &links), 1024);
             assert_eq!(decoded.is_ok(), (1..=MAX_LINKS).contains(&count), "{count}");
         }
     }

@@ -1,132 +1,271 @@
 //! The encoding of network messages and disk records: a version byte, then bincode with variable-length integers.
 //!
-//! bincode identifies fields and variants by position. Builds with the same [`VERSION`] must interoperate, so:
-//! - Never change the fields of an encoded struct. Add enum variants only at the end.
-//! - Older builds reject a new variant as malformed. A request can be retried on another node, but every voter must
-//!   decode every [`Command`](crate::command::Command). Propose a new command only once all members support it.
-//! - Any other change, including a change to the effect of a command, needs a new version. Different versions reject
-//!   each other's messages and files, so that upgrade requires stopping the whole cluster.
+//! Each [`Format`] has its own versions. A version is named after the *format level* that introduced it, so a level
+//! selects one version of every format. Two nodes communicate at the highest level that both support. Files are written
+//! at the level of the cluster, which only [`RaiseFormatLevel`](crate::command::Command::RaiseFormatLevel) changes.
+//!
+//! bincode identifies fields and variants by position. Every addition to an encoded type therefore needs a new level
+//! and a [`Since`] attribute. `tests/formats/README.md` has the procedure.
 
 use bincode::{DefaultOptions, ErrorKind, Options};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::cell::Cell;
+use std::fmt;
 use thiserror::Error;
 
-/// The only format version that this build reads and writes.
-pub const VERSION: u8 = 6;
+/// Selects one version of each [`Format`].
+pub type FormatLevel = u8;
 
-/// An error from [`decode`].
+/// The level of a cluster that has never raised it.
+pub const FIRST_LEVEL: FormatLevel = 7;
+
+/// The levels at which this build can be a member of a cluster.
+pub const LEVELS: LevelRange = LevelRange { oldest: 7, newest: 7 };
+
+/// Messages between members: Raft RPCs, requests and lease datagrams.
+pub const WIRE: Format = Format { name: "wire", versions: &[7] };
+/// The Raft log and its snapshot, and the state in a backup.
+pub const LOG: Format = Format { name: "log", versions: &[6, 7] };
+/// The lease record, and the other files in `/run` that pass from one process to the next.
+pub const RECORD: Format = Format { name: "lease record", versions: &[6] };
+/// Messages that precede the choice of a level: the handshake, join tokens and the join protocol. It never changes.
+pub const HANDSHAKE: Format = Format { name: "handshake", versions: &[FIRST_LEVEL] };
+
+/// The format levels that a build supports. Both ends are inclusive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LevelRange {
+    /// The lowest level.
+    pub oldest: FormatLevel,
+    /// The highest level.
+    pub newest: FormatLevel,
+}
+
+impl LevelRange {
+    /// Whether `level` is supported.
+    pub fn contains(self, level: FormatLevel) -> bool {
+        (self.oldest..=self.newest).contains(&level)
+    }
+
+    /// Returns the highest level in both ranges.
+    pub fn highest_common(self, other: Self) -> Option<FormatLevel> {
+        Some(self.newest.min(other.newest)).filter(|level| self.contains(*level) && other.contains(*level))
+    }
+}
+
+/// Writes `level 7` or `levels 7 to 8`.
+impl fmt::Display for LevelRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { oldest, newest } = self;
+        if oldest == newest { write!(f, "level {oldest}") } else { write!(f, "levels {oldest} to {newest}") }
+    }
+}
+
+/// An error from [`Format::decode`].
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum DecodeError {
     #[error("empty input")]
     Empty,
-    #[error("unsupported format version {found}, expected {VERSION}")]
-    Version { found: u8 },
+    #[error("unsupported {} format version {found}, expected one of {:?}", format.name, format.versions)]
+    Version { format: Format, found: u8 },
     #[error("input of {length} bytes, or a length prefix in it, exceeds the limit of {limit}")]
     TooLong { length: usize, limit: usize },
     #[error("malformed: {0}")]
     Malformed(Box<ErrorKind>),
 }
 
-/// Encodes `value`.
-///
-/// # Panics
-/// If the `Serialize` implementation of `T` fails or produces a sequence of unknown length.
-pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
-    let mut bytes = vec![VERSION];
-    DefaultOptions::new().serialize_into(&mut bytes, value).expect("the type is serializable with bincode");
-    bytes
+/// A set of encoded types that is versioned as a whole.
+#[derive(Clone, Copy, Debug)]
+pub struct Format {
+    /// The name in messages.
+    pub name: &'static str,
+    /// The versions that this build reads, in ascending order. Never empty.
+    pub versions: &'static [u8],
 }
 
-/// Decodes exactly one `T` from at most `limit` bytes.
+impl Format {
+    /// Returns the version that `level` selects, or the oldest version if `level` predates it.
+    pub fn version_at(self, level: FormatLevel) -> u8 {
+        self.versions.iter().copied().rfind(|version| *version <= level).unwrap_or(self.versions[0])
+    }
+
+    /// Encodes `value` in the version that `level` selects. Fields that this version lacks are left out.
+    ///
+    /// # Panics
+    /// If the `Serialize` implementation of `T` fails or produces a sequence of unknown length.
+    pub fn encode<T: Serialize + ?Sized>(self, level: FormatLevel, value: &T) -> Vec<u8> {
+        let version = self.version_at(level);
+        let mut bytes = vec![version];
+        with_version(version, || DefaultOptions::new().serialize_into(&mut bytes, value))
+            .expect("the type is serializable with bincode");
+        bytes
+    }
+
+    /// Decodes exactly one `T` of any supported version from at most `limit` bytes.
+    ///
+    /// The input may be untrusted: a forged length prefix does not cause a large allocation.
+    pub fn decode<T: DeserializeOwned>(self, bytes: &[u8], limit: usize) -> Result<T, DecodeError> {
+        Ok(self.decode_request(bytes, limit)?.0)
+    }
+
+    /// Like [`Self::decode`], but also returns the level at which the sender can read a reply.
+    pub fn decode_request<T: DeserializeOwned>(
+        self,
+        bytes: &[u8],
+        limit: usize,
+    ) -> Result<(T, FormatLevel), DecodeError> {
+        let (&version, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
+        if !self.versions.contains(&version) {
+            return Err(DecodeError::Version { format: self, found: version });
+        }
+        let length = bytes.len();
+        if length > limit {
+            return Err(DecodeError::TooLong { length, limit });
+        }
+        let options = DefaultOptions::new().with_limit(body.len() as u64).reject_trailing_bytes();
+        let value = with_version(version, || options.deserialize(body)).map_err(|error| {
+            let is_too_long = matches!(*error, ErrorKind::SizeLimit);
+            if is_too_long { DecodeError::TooLong { length, limit } } else { DecodeError::Malformed(error) }
+        })?;
+        Ok((value, version))
+    }
+}
+
+thread_local! {
+    /// The version that is being encoded or decoded. serde cannot pass an argument to the function of a field.
+    static VERSION: Cell<u8> = const { Cell::new(u8::MAX) };
+}
+
+/// Calls `f`, during which [`Since`] applies the layout of `version`. Outside such a call, all fields are present.
+pub fn with_version<T>(version: u8, f: impl FnOnce() -> T) -> T {
+    let outer = VERSION.replace(version);
+    let result = f();
+    VERSION.set(outer);
+    result
+}
+
+/// Marks a part of an encoded type that was added at format level `LEVEL`.
 ///
-/// The input may be untrusted: a forged length prefix does not cause a large allocation.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, DecodeError> {
-    let (&found, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
-    if found != VERSION {
-        return Err(DecodeError::Version { found });
+/// - A field with `#[serde(with = "Since::<8>")]` is absent from older versions, and is read from them as its default.
+/// - A new variant goes at the end of its enum. With `#[serde(deserialize_with = "Since::<8>::require")]` on its first
+///   field, it is invalid in older versions.
+#[derive(Debug)]
+pub struct Since<const LEVEL: FormatLevel>;
+
+impl<const LEVEL: FormatLevel> Since<LEVEL> {
+    /// Writes `value`, or nothing in an older version.
+    pub fn serialize<T: Serialize, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+        if VERSION.get() >= LEVEL { value.serialize(serializer) } else { serializer.serialize_unit() }
     }
-    let length = bytes.len();
-    if length > limit {
-        return Err(DecodeError::TooLong { length, limit });
+
+    /// Reads a `T`, or returns its default in an older version.
+    pub fn deserialize<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(input: D) -> Result<T, D::Error> {
+        if VERSION.get() >= LEVEL { T::deserialize(input) } else { Ok(T::default()) }
     }
-    let options = DefaultOptions::new().with_limit(body.len() as u64).reject_trailing_bytes();
-    options.deserialize(body).map_err(|error| {
-        let is_too_long = matches!(*error, ErrorKind::SizeLimit);
-        if is_too_long { DecodeError::TooLong { length, limit } } else { DecodeError::Malformed(error) }
-    })
+
+    /// Reads a `T`, or fails in an older version.
+    pub fn require<'de, T: Deserialize<'de>, D: Deserializer<'de>>(input: D) -> Result<T, D::Error> {
+        if VERSION.get() >= LEVEL {
+            T::deserialize(input)
+        } else {
+            Err(D::Error::custom(format_args!("needs format level {LEVEL}")))
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, Family, GateId, GroupDefinition, SessionId};
     use proptest::prelude::*;
 
     type Nested = (String, Vec<(u64, Option<Vec<u8>>)>);
 
-    fn sample() -> Command {
-        Command::DeclareCandidacy {
-            sid: SessionId(7),
-            group: "web".into(),
-            definition: GroupDefinition { family: Family::V4, vrid: 51, addresses: vec![[203, 0, 113, 10].into()] },
-            priority: 200,
-            preempt: true,
+    const TEST: Format = Format { name: "test", versions: &[3, 5] };
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Sample {
+        Old {
+            first: u8,
+            #[serde(with = "Since::<5>")]
+            added: u8,
+            last: u8,
+        },
+        New(#[serde(deserialize_with = "Since::<5>::require")] u8),
+    }
+
+    #[test]
+    fn added_field_is_absent_from_older_version() {
+        let old = |added| Sample::Old { first: 1, added, last: 3 };
+        assert_eq!(TEST.encode(4, &old(2)), [3, 0, 1, 3]);
+        assert_eq!(TEST.encode(5, &old(2)), [5, 0, 1, 2, 3]);
+        assert_eq!(TEST.decode_request(&[3, 0, 1, 3], 9).unwrap(), (old(0), 3));
+        assert_eq!(TEST.decode_request(&[5, 0, 1, 2, 3], 9).unwrap(), (old(2), 5));
+    }
+
+    #[test]
+    fn added_variant_is_invalid_in_older_version() {
+        let decode = |level| TEST.decode::<Sample>(&TEST.encode(level, &Sample::New(1)), 9);
+        assert_eq!(decode(5).unwrap(), Sample::New(1));
+        assert_eq!(decode(4).unwrap_err().to_string(), "malformed: needs format level 5");
+    }
+
+    #[test]
+    fn every_supported_level_selects_a_version() {
+        for format in [WIRE, LOG, RECORD, HANDSHAKE] {
+            assert!(format.versions.is_sorted() && format.versions[0] <= LEVELS.oldest, "{format:?}");
+            assert!(format.versions.last() <= Some(&LEVELS.newest), "{format:?}");
+        }
+        for level in LEVELS.oldest..=LEVELS.newest {
+            assert!(WIRE.version_at(level) >= LOG.version_at(level), "Raft RPCs carry log entries");
         }
     }
 
     #[test]
-    fn values_round_trip() {
-        let bytes = encode(&sample());
-        assert_eq!(bytes[0], VERSION);
-        assert_eq!(decode::<Command>(&bytes, bytes.len()).unwrap(), sample());
-        let widest = GateId(u128::MAX);
-        assert_eq!(decode::<GateId>(&encode(&widest), 64).unwrap(), widest);
+    fn highest_common_level_needs_an_overlap() {
+        let range = |oldest, newest| LevelRange { oldest, newest };
+        assert_eq!(range(7, 8).highest_common(range(8, 9)), Some(8));
+        assert_eq!(range(7, 9).highest_common(range(7, 8)), Some(8));
+        assert_eq!(range(7, 7).highest_common(range(8, 9)), None);
+        assert_eq!(range(8, 9).highest_common(range(7, 7)), None);
     }
 
     #[test]
-    fn version_mismatch_is_reported() {
-        let mut bytes = encode(&sample());
-        bytes[0] = 9;
-        assert!(matches!(decode::<Command>(&bytes, 1024), Err(DecodeError::Version { found: 9 })));
-        assert!(matches!(decode::<Command>(&[], 1024), Err(DecodeError::Empty)));
+    fn unknown_version_is_reported() {
+        for found in [2, 4, 6] {
+            let error = TEST.decode::<u8>(&[found, 1], 9).unwrap_err();
+            assert_eq!(error.to_string(), format!("unsupported test format version {found}, expected one of [3, 5]"));
+        }
+        assert!(matches!(TEST.decode::<u8>(&[], 9), Err(DecodeError::Empty)));
     }
 
     #[test]
     fn trailing_or_missing_byte_is_rejected() {
-        let mut bytes = encode(&sample());
-        bytes.push(0);
-        let error = decode::<Command>(&bytes, 1024).unwrap_err();
+        let error = TEST.decode::<Sample>(&[3, 0, 1, 2, 3], 9).unwrap_err();
         assert!(error.to_string().contains("remaining"), "{error}");
-        bytes.truncate(bytes.len() - 2);
-        assert!(decode::<Command>(&bytes, 1024).is_err());
+        assert!(TEST.decode::<Sample>(&[5, 0, 1, 3], 9).is_err());
     }
 
     #[test]
     fn huge_length_prefix_is_rejected_without_allocating() {
-        let mut bytes = vec![VERSION, 253]; // 253: eight bytes of length follow
+        let mut bytes = vec![5, 253]; // 253: eight bytes of length follow
         bytes.extend((1u64 << 40).to_le_bytes());
-        for error in [decode::<String>(&bytes, 1024).unwrap_err(), decode::<Vec<u8>>(&bytes, 1024).unwrap_err()] {
+        for error in [TEST.decode::<String>(&bytes, 99).unwrap_err(), TEST.decode::<Vec<u8>>(&bytes, 99).unwrap_err()] {
             assert!(matches!(error, DecodeError::TooLong { .. } | DecodeError::Malformed(_)), "{error}");
         }
     }
 
     #[test]
     fn input_over_limit_is_rejected() {
-        let bytes = encode(&"x".repeat(100));
-        let error = decode::<String>(&bytes, 50).unwrap_err();
+        let error = TEST.decode::<String>(&TEST.encode(5, &"x".repeat(100)), 50).unwrap_err();
         assert!(matches!(error, DecodeError::TooLong { length: 102, limit: 50 }), "{error}");
     }
 
     proptest! {
         #[test]
-        fn arbitrary_input_does_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            if let Some(first) = bytes.first_mut() {
-                *first = VERSION;
-            }
-            if let Ok(value) = decode::<Nested>(&bytes, 1024) {
-                prop_assert_eq!(decode::<Nested>(&encode(&value), 1024).unwrap(), value);
+        fn arbitrary_input_does_not_panic(body in prop::collection::vec(any::<u8>(), 0..200)) {
+            if let Ok(value) = TEST.decode::<Nested>(&[vec![5], body].concat(), 1024) {
+                prop_assert_eq!(TEST.decode::<Nested>(&TEST.encode(5, &value), 1024).unwrap(), value);
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Log entries, votes and snapshots, as they are stored and sent.
 
+use crate::codec::FormatLevel;
 use crate::command::{Command, Leadership};
 use crate::membership::Membership;
 use crate::state::State;
@@ -39,14 +40,14 @@ pub enum EntryPayload {
 
 /// A Raft vote. It is `committed` once a quorum has granted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Serialize, Deserialize)]
-pub(crate) struct Vote {
+pub struct Vote {
     pub(crate) leadership: Leadership,
     pub(crate) committed: bool,
 }
 
 /// The state after applying the log up to and including `last`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Snapshot {
+pub struct Snapshot {
     pub(crate) last: Option<LogId>,
     pub(crate) membership: Membership,
     pub(crate) state: Arc<State>,
@@ -56,5 +57,11 @@ impl LogEntry {
     /// Returns the ID of this entry.
     pub fn log_id(&self) -> LogId {
         LogId { leadership: self.leadership, index: self.index }
+    }
+
+    /// Returns the level to which this entry raises the cluster.
+    pub fn raised_level(&self) -> Option<FormatLevel> {
+        let EntryPayload::Command(command) = &self.payload else { return None };
+        if let Command::RaiseFormatLevel(level) = **command { Some(level) } else { None }
     }
 }

@@ -1,7 +1,7 @@
 //! The errors of [`crate::Raft`], and their conversion from openraft's errors.
 
 use crate::adapter::TypeConfig;
-use crate::codec::DecodeError;
+use crate::codec::{DecodeError, FormatLevel, LEVELS};
 use crate::command::NodeId;
 use openraft::error::{ChangeMembershipError, ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError};
 use thiserror::Error;
@@ -48,6 +48,9 @@ pub enum ProposeError {
     /// The encoded command exceeds [`crate::MAX_COMMAND`].
     #[error("a command of {0} bytes is too long")]
     TooLong(usize),
+    /// The command does not exist at the cluster's format level, which this contains.
+    #[error("the command is not available at format level {0}; upgrade all nodes and run `hamesh upgrade --finalize`")]
+    NeedsNewerFormat(FormatLevel),
     /// Raft has stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
@@ -75,6 +78,8 @@ pub enum ServeError {
     Malformed(DecodeError),
     #[error("invalid Raft request: {reason}")]
     Refused { from: NodeId, reason: &'static str },
+    #[error("the cluster uses format level {0}, but this node supports {LEVELS}; upgrade hamesh there")]
+    UnsupportedLevel(FormatLevel),
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }

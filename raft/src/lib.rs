@@ -27,6 +27,9 @@ pub use error::{BootstrapError, MembershipChangeError, ProposeError, ServeError,
 pub use node::{Applied, Raft};
 pub use observer::{ClusterView, LogObserver};
 pub use rpc::{MAX_COMMAND, MAX_MESSAGE, RaftTransport, Unreachable, validate_message};
+// For the golden files.
+#[doc(hidden)]
+pub use rpc::{Request as RaftRequest, Response as RaftResponse};
 pub use status::{RaftStatus, ReplicationStatus};
 pub use store::{Store, StoreError};
 

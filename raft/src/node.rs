@@ -1,7 +1,7 @@
 //! The handle through which the daemon runs its Raft node.
 
 use crate::adapter::{LogNotifier, LogStore, OpenRaft, Proposal, StateMachine, TypeConfig, to_openraft};
-use crate::codec;
+use crate::codec::{FormatLevel, LOG};
 use crate::command::{Command, Leadership, NodeId, Outcome};
 use crate::config::{Timing, openraft_config};
 use crate::error::{
@@ -107,10 +107,13 @@ impl Raft {
 
     fn write(&self, command: Command, leadership: Option<Leadership>) -> BoxFuture<'_, Result<Applied, ProposeError>> {
         Box::pin(async move {
-            let length = codec::encode(&command).len();
-            if length > MAX_COMMAND {
-                return Err(ProposeError::TooLong(length));
+            let level = self.view().borrow().state.format_level();
+            let bytes = LOG.encode(level, &command);
+            if bytes.len() > MAX_COMMAND {
+                return Err(ProposeError::TooLong(bytes.len()));
             }
+            // This resets the fields that the level lacks, so that older and newer builds apply the same command.
+            let command = LOG.decode(&bytes, MAX_COMMAND).map_err(|_| ProposeError::NeedsNewerFormat(level))?;
             let (responder, response) = ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
             let mut request = self.inner.write(Proposal(Arc::new(command))).responder(responder);
             if let Some(leadership) = leadership {
@@ -188,6 +191,11 @@ impl Raft {
     #[cfg(test)]
     pub(crate) fn openraft(&self) -> &OpenRaft {
         &self.inner
+    }
+
+    /// Returns the format level of this node's store. It is above the cluster's while a raise is not committed.
+    pub fn stored_format_level(&self) -> FormatLevel {
+        self.store.format_level()
     }
 
     /// Watches the applied state and the membership.

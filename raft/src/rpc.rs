@@ -1,7 +1,7 @@
 //! Raft RPCs: the wire format, validation, the server side and the client side.
 
 use crate::adapter::{OpenRaft, TypeConfig, from_openraft, to_openraft};
-use crate::codec;
+use crate::codec::{FormatLevel, LEVELS, WIRE};
 use crate::command::NodeId;
 use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use crate::error::ServeError;
@@ -36,6 +36,9 @@ pub trait RaftTransport: Send + Sync + 'static {
     /// Delivers `request` to [`crate::Raft::serve`] on node `to` and returns the response.
     fn call(&self, to: NodeId, request: Vec<u8>, timeout: Duration)
     -> BoxFuture<'static, Result<Vec<u8>, Unreachable>>;
+
+    /// Returns the level at which requests to node `to` are encoded.
+    fn format_level(&self, to: NodeId) -> FormatLevel;
 }
 
 /// The cause of a failed RPC. Raft retries after a backoff, which [`crate::Raft::reset_backoff`] cancels.
@@ -43,8 +46,9 @@ pub trait RaftTransport: Send + Sync + 'static {
 #[error("{0}")]
 pub struct Unreachable(pub String);
 
+#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Request {
+pub enum Request {
     Append { leader: Vote, previous: Option<LogId>, entries: Vec<LogEntry>, committed: Option<LogId> },
     Vote { candidate: Vote, last: Option<LogId>, transfer: bool },
     PreVote { candidate: Vote, last: Option<LogId>, transfer: bool },
@@ -52,8 +56,9 @@ enum Request {
     Transfer { leader: Vote, to: NodeId, last: Option<LogId> },
 }
 
+#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Response {
+pub enum Response {
     Append(AppendResult),
     Vote { vote: Vote, granted: bool, last: Option<LogId> },
     Snapshot { vote: Vote },
@@ -61,7 +66,7 @@ enum Response {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum AppendResult {
+pub enum AppendResult {
     Success,
     Partial(Option<LogId>),
     Conflict,
@@ -69,7 +74,7 @@ enum AppendResult {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum TransferResult {
+pub enum TransferResult {
     Done,
     VoteChanged { expected: Vote, actual: Vote },
     NotFlushed { expected: Option<LogId>, actual: Option<LogId> },
@@ -84,6 +89,15 @@ impl Request {
             | Self::PreVote { candidate: vote, .. }
             | Self::Snapshot { leader: vote, .. }
             | Self::Transfer { leader: vote, .. } => vote.leadership.node,
+        }
+    }
+
+    /// The format level that a node must support to store the request's entries or snapshot.
+    fn required_level(&self) -> Option<FormatLevel> {
+        match self {
+            Self::Append { entries, .. } => entries.iter().filter_map(LogEntry::raised_level).max(),
+            Self::Snapshot { snapshot, .. } => Some(snapshot.state.format_level()),
+            Self::Vote { .. } | Self::PreVote { .. } | Self::Transfer { .. } => None,
         }
     }
 
@@ -132,19 +146,23 @@ fn has_valid_voter_sets(membership: &Membership) -> bool {
 
 /// Returns whether `message` is a valid request or response. This is the entry point for fuzzing.
 pub fn validate_message(message: &[u8]) -> bool {
-    let request = codec::decode::<Request>(message, MAX_MESSAGE);
-    let response = codec::decode::<Response>(message, MAX_MESSAGE);
+    let request = WIRE.decode::<Request>(message, MAX_MESSAGE);
+    let response = WIRE.decode::<Response>(message, MAX_MESSAGE);
     request.is_ok_and(|request| request.find_violation().is_none()) || response.is_ok()
 }
 
 /// Handles a request from the authenticated node `from`.
 pub(crate) async fn serve(raft: &OpenRaft, from: NodeId, request: &[u8]) -> Result<Vec<u8>, ServeError> {
-    let request: Request = codec::decode(request, MAX_MESSAGE).map_err(ServeError::Malformed)?;
+    let (request, level) = WIRE.decode_request::<Request>(request, MAX_MESSAGE).map_err(ServeError::Malformed)?;
     if request.sender() != from {
         return Err(ServeError::Refused { from, reason: "the request names another node as its sender" });
     }
     if let Some(reason) = request.find_violation() {
         return Err(ServeError::Refused { from, reason });
+    }
+    // The entries that follow may have fields that this build would lose.
+    if let Some(level) = request.required_level().filter(|level| *level > LEVELS.newest) {
+        return Err(ServeError::UnsupportedLevel(level));
     }
     let response = match request {
         Request::Append { leader, previous, entries, committed } => {
@@ -189,7 +207,7 @@ pub(crate) async fn serve(raft: &OpenRaft, from: NodeId, request: &[u8]) -> Resu
             })
         }
     };
-    Ok(codec::encode(&response))
+    Ok(WIRE.encode(level, &response))
 }
 
 fn vote_request(candidate: Vote, last: Option<LogId>, transfer: bool) -> VoteRequest<TypeConfig> {
@@ -233,12 +251,12 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
 
 impl Client {
     async fn call(&self, kind: RPCTypes, request: Request, timeout: Duration) -> RpcResult<Response> {
-        let bytes = codec::encode(&request);
+        let bytes = WIRE.encode(self.transport.format_level(self.to), &request);
         // Do not rely on the transport to enforce the timeout.
         let result = tokio::time::timeout(timeout, self.transport.call(self.to, bytes, timeout)).await;
         let timed_out = Timeout { action: kind, id: self.me.0, target: self.to.0, timeout };
         let bytes = result.map_err(|_| timed_out)?.map_err(|error| openraft::error::Unreachable::new(&error))?;
-        codec::decode(&bytes, MAX_MESSAGE).map_err(|error| {
+        WIRE.decode(&bytes, MAX_MESSAGE).map_err(|error| {
             let message = format!("cannot decode the response from {}: {error}", self.to);
             RPCError::Network(NetworkError::from_string(message))
         })

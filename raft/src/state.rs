@@ -10,6 +10,7 @@ pub use error::CommandError;
 pub use revisions::{Revision, RevisionStatus, Revisions};
 
 use crate::address::MeshAddress;
+use crate::codec::{FIRST_LEVEL, FormatLevel, Since};
 use crate::command::{
     ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName, InvitationId, Leadership,
     NewMember, NodeId, Outcome, RealServerOverride, Role, SessionId, WallTime,
@@ -43,6 +44,9 @@ pub struct State {
     /// The recent versions of the replicated `cluster.toml`.
     pub revisions: Revisions,
     last_node: u64,
+    /// Zero until the first [`Command::RaiseFormatLevel`].
+    #[serde(with = "Since::<7>")]
+    raised_level: FormatLevel,
 }
 
 /// The identity of the cluster.
@@ -195,8 +199,17 @@ impl State {
             Command::EndTrial { revision, failure } => {
                 self.revisions.end_trial(*revision, failure.as_deref()).map(|()| Outcome::Done)
             }
+            Command::RaiseFormatLevel(level) => {
+                self.raised_level = self.raised_level.max(*level);
+                Ok(Outcome::Done)
+            }
         };
         result.unwrap_or_else(|error| Outcome::Refused(error.to_string()))
+    }
+
+    /// The format level of the cluster.
+    pub fn format_level(&self) -> FormatLevel {
+        self.raised_level.max(FIRST_LEVEL)
     }
 
     /// Returns the state with which `survivor` continues alone in `epoch`, or `None` if it is not a member.

@@ -427,7 +427,7 @@ proptest! {
                 prop_assert!(session.fenced.is_none() || !is_candidate, "a fenced session is a candidate");
             }
         }
-        let copy: Option<State> = codec::decode(&codec::encode(&log.state), 1 << 20).ok();
+        let copy: Option<State> = codec::LOG.decode(&codec::LOG.encode(codec::LEVELS.newest, &log.state), 1 << 20).ok();
         prop_assert_eq!(copy, Some(log.state), "the state does not survive encoding");
     }
 }

@@ -30,6 +30,9 @@ pub enum AdminCommand {
     /// Restarts this node's daemon in place, with the binary on disk. The response precedes the restart. Not permitted
     /// over TCP.
     Upgrade,
+    /// Raises the cluster to the newest format level of this node, which every member must support. Older versions
+    /// cannot run afterwards. Not permitted over TCP.
+    FinalizeUpgrade,
     /// Continues the cluster with this director alone, after a majority of the voters is permanently lost. The response
     /// precedes the restart that does so. `force` ignores VRRP advertisements from members. Not permitted over TCP.
     Recover {
@@ -69,7 +72,7 @@ pub enum AdminCommand {
 }
 
 impl AdminCommand {
-    /// Whether the command needs the admin socket, because it manages credentials or restarts the daemon.
+    /// Whether the command needs the admin socket, because it manages credentials, restarts the daemon or is final.
     ///
     /// The holder of an API token must not become a member: replacing that token would not undo it.
     pub(super) fn is_local(&self) -> bool {
@@ -80,6 +83,7 @@ impl AdminCommand {
                 | Self::RotateCertificate
                 | Self::RotateCa
                 | Self::Upgrade
+                | Self::FinalizeUpgrade
                 | Self::Recover { .. }
                 | Self::ExportState
         )
@@ -118,6 +122,7 @@ impl fmt::Display for AdminCommand {
             Self::RotateCa => write!(f, "ca rotate"),
             Self::Reload => write!(f, "reload"),
             Self::Upgrade => write!(f, "upgrade"),
+            Self::FinalizeUpgrade => write!(f, "upgrade --finalize"),
             Self::Recover { force } => write!(f, "recover{}", flag(force)),
             Self::ExportState => write!(f, "backup"),
             Self::MoveVip { vip, to } => write!(f, "vip move {vip} --to {to}"),

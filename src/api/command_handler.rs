@@ -15,6 +15,7 @@ use crate::mesh::wall_now;
 use crate::model::ipvs::MAX_WEIGHT;
 use crate::rollout::Rollout;
 use axum::http::StatusCode;
+use hamesh_raft::codec::LEVELS;
 use hamesh_raft::command::{Command, GroupName, InvitationId, NodeId, RealServerOverride, Role};
 use hamesh_raft::state::State;
 use hamesh_raft::{ClusterView, Raft, RaftStatus};
@@ -120,6 +121,7 @@ impl CommandHandler {
             AdminCommand::RotateCa => self.rotate_ca().await,
             AdminCommand::Reload => self.reload().await,
             AdminCommand::Upgrade => self.restart(false).await.map(|()| "restarting in place".to_owned()),
+            AdminCommand::FinalizeUpgrade => self.finalize_upgrade().await,
             AdminCommand::Recover { force } => {
                 recovery::check(&self.collector, force).await?;
                 self.restart(true).await.map(|()| "restarting as the only member".to_owned())
@@ -207,6 +209,16 @@ impl CommandHandler {
         let (reply, response) = oneshot::channel();
         self.restarts.send(RestartRequest { recover, reply }).await.map_err(|_| AdminError::Stopping)?;
         response.await.map_err(|_| AdminError::Stopping)?.map_err(AdminError::RestartRejected)
+    }
+
+    async fn finalize_upgrade(&self) -> Result<String, AdminError> {
+        let level = LEVELS.newest;
+        if self.state().format_level() >= level {
+            return Ok(format!("the cluster already uses format level {level}"));
+        }
+        self.propose(Command::RaiseFormatLevel(level)).await?;
+        self.wait_until(|view, _| view.state.format_level() >= level).await;
+        Ok(format!("the cluster now uses format level {level}; older versions can no longer run in it"))
     }
 
     async fn move_vip(&self, vip: GroupName, to: &str) -> Result<String, AdminError> {

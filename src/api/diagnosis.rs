@@ -38,6 +38,10 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
     for (_, member) in state.members.iter().filter(|(node, _)| !reachable.contains(node)) {
         warnings.add(Warning::NodeUnreachable(member.name.clone()));
     }
+    let level = state.format_level();
+    for (node, &supported) in snapshot.levels.iter().filter(|(_, supported)| supported.newest < level) {
+        warnings.add(Warning::FormatUnsupported { node: state.node_name(*node), level, supported });
+    }
     let mut blocked = reachable - &snapshot.failover.lease_peers;
     blocked.remove(local);
     if !blocked.is_empty() {
@@ -187,6 +191,13 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
         warnings.add(Warning::FileDrift { settings, groups });
     }
     warnings.extend(state.revisions.pending().map(|(revision, _)| Warning::RevisionPending(revision.number)));
+    let level = state.format_level();
+    let upgraded = snapshot.levels.iter().filter(|(_, supported)| supported.newest > level).map(|(node, _)| node);
+    let upgraded = snapshot.node_names(upgraded);
+    // A node that has just joined has not applied the cluster's level yet.
+    if !upgraded.is_empty() && state.members.contains_key(&snapshot.local) {
+        warnings.add(Warning::UpgradeNotFinalized { level, upgraded });
+    }
     let ca_expiry = identity.credentials().ca_expiry();
     if ca_expiry < wall_now() + CA_WARNING_PERIOD {
         warnings.add(Warning::CaExpiring(ca_expiry));

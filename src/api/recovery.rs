@@ -5,7 +5,7 @@ use super::status_collector::StatusCollector;
 use crate::vrrp::router::{BackupState, State as RouterState};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hamesh_raft::codec;
+use hamesh_raft::codec::{LEVELS, LOG};
 use hamesh_raft::command::Role;
 use hamesh_raft::state::State;
 use std::time::Duration;
@@ -63,10 +63,13 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
 
 /// Encodes `state` and the index of the last entry that it includes.
 pub fn export_state(index: u64, state: &State) -> String {
-    STANDARD.encode(codec::encode(&(index, state)))
+    STANDARD.encode(LOG.encode(state.format_level(), &(index, state)))
 }
 
 /// Decodes the result of [`export_state`].
 pub fn import_state(text: &str) -> anyhow::Result<(u64, State)> {
-    Ok(codec::decode(&STANDARD.decode(text)?, text.len())?)
+    let (index, state): (u64, State) = LOG.decode(&STANDARD.decode(text)?, text.len())?;
+    let level = state.format_level();
+    anyhow::ensure!(LEVELS.contains(level), "it has format level {level}, but this binary supports {LEVELS}");
+    Ok((index, state))
 }

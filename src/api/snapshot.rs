@@ -1,5 +1,6 @@
 //! One consistent copy of the inputs of the status, the problems and the explanations.
 
+use crate::cluster::formats::{SupportedLevels, supported_levels};
 use crate::config::Config;
 use crate::director::PeerLinks;
 use crate::failover::FailoverStatus;
@@ -27,6 +28,7 @@ pub(super) struct Snapshot {
     /// Includes the local node.
     pub(super) reachable: BTreeSet<NodeId>,
     pub(super) connectivity: BTreeMap<NodeId, PeerConnectivity>,
+    pub(super) levels: SupportedLevels,
     pub(super) links: BTreeMap<NodeId, Vec<LinkState>>,
     pub(super) facts: BTreeMap<NodeId, NodeFacts>,
     pub(super) failover: Arc<FailoverStatus>,
@@ -55,6 +57,7 @@ impl Snapshot {
         let has_lease = failover.director.lease_remaining.is_some_and(|remaining| !remaining.is_zero());
         Self {
             local,
+            levels: supported_levels(local, &connectivity),
             config,
             state,
             applied,

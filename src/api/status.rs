@@ -73,6 +73,30 @@ pub struct ClusterStatus {
     pub term: u64,
     /// The index of the last log entry that the local node has applied.
     pub applied: u64,
+    #[serde(default)]
+    pub formats: ClusterFormats,
+}
+
+/// The formats of the files that all nodes write.
+#[derive(Default, Serialize, Deserialize, ToSchema)]
+pub struct ClusterFormats {
+    /// Increases with `hamesh upgrade --finalize`. Every member must support it.
+    pub level: u8,
+    /// The version of the Raft log and of backups.
+    pub log: u8,
+    /// The version of the lease record.
+    pub lease_record: u8,
+}
+
+/// The formats of one node's binary.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct NodeFormats {
+    /// The lowest format level that it supports.
+    pub oldest_level: u8,
+    /// The highest format level that it supports.
+    pub newest_level: u8,
+    /// The version of the messages between it and the local node.
+    pub wire: u8,
 }
 
 #[derive(Serialize, Deserialize, ToSchema)]
@@ -98,6 +122,8 @@ pub struct NodeStatus {
     /// Why it is unreachable, or why it is not a voter.
     pub reason: Option<String>,
     pub version: Option<String>,
+    /// Null while it is not connected.
+    pub formats: Option<NodeFormats>,
     /// One entry per VRRP instance, such as `eth0 up 10.0.0.1 (web)`. An instance in FAULT has `FAULT` instead of `up`.
     pub interfaces: Vec<String>,
     /// The reasons why some of its VIPs are in FAULT. Empty while it is unreachable.

@@ -6,8 +6,8 @@ use super::host_check::Finding;
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standings};
 use super::status::{
-    CandidateStatus, ClusterStatus, FaultStatus, GateState, Health, LinkStatus, LocalMetrics, NodeStatus, Status,
-    VipState, VipStatus,
+    CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus, LocalMetrics,
+    NodeFormats, NodeStatus, Status, VipState, VipStatus,
 };
 use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warning};
 use crate::bfd::SessionStatus;
@@ -26,6 +26,7 @@ use crate::rollout::LocalStatus;
 use crate::track::TrackHandle;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::NodeFacts;
+use hamesh_raft::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_raft::command::NodeId;
 use hamesh_raft::state::Member;
 use hamesh_raft::{Raft, voters};
@@ -62,6 +63,7 @@ impl StatusCollector {
         let services = self.services(servers);
         let problems = self.problems(&snapshot, &services);
         let (builder, record) = (StatusBuilder::new(self, &snapshot, &problems), &self.identity.record);
+        let level = snapshot.state.format_level();
         Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node: record.name.clone(),
@@ -76,6 +78,7 @@ impl StatusCollector {
                 leader: snapshot.leader.map(|node| snapshot.state.node_name(node)),
                 term: snapshot.term,
                 applied: snapshot.applied,
+                formats: ClusterFormats { level, log: LOG.version_at(level), lease_record: RECORD.version_at(level) },
             },
             nodes: snapshot.state.members.iter().map(|(id, member)| builder.node(*id, member)).collect(),
             vips: snapshot.vip_names().into_iter().map(|name| builder.vip(name)).collect(),
@@ -255,6 +258,11 @@ impl<'a> StatusBuilder<'a> {
             reason: error
                 .or_else(|| (reachable && !voter).then(|| voters::learner_reason(&snapshot.state, &snapshot.voters))),
             version: facts.get(VERSION_KEY).cloned(),
+            formats: snapshot.levels.get(&id).map(|levels| NodeFormats {
+                oldest_level: levels.oldest,
+                newest_level: levels.newest,
+                wire: WIRE.version_at(levels.newest.min(LEVELS.newest)),
+            }),
             interfaces: interfaces.collect(),
             faults: faults.map(|problem| problem.message.clone()).collect(),
             incarnation: member.incarnation,

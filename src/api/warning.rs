@@ -12,6 +12,7 @@ use crate::model::text::list_first;
 use crate::track::{TrackState, TrackStatus};
 use crate::vrrp::advert::Discard;
 use crate::vrrp::neighbour::format_mac;
+use hamesh_raft::codec::{FormatLevel, LevelRange};
 use hamesh_raft::command::{Family, GroupDefinition, GroupName, Role, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -36,6 +37,8 @@ pub enum Warning {
     ConfigDrift { setting: String, nodes_by_value: BTreeMap<String, Vec<String>> },
     #[error("cluster.toml differs in {}: one version is on {}", list_first(MAX_LISTED_SETTINGS, settings), groups.join("; another on "))]
     FileDrift { settings: BTreeSet<String>, groups: Vec<String> },
+    #[error("the cluster uses format level {level}, and a newer level is supported by {}", upgraded.join(", "))]
+    UpgradeNotFinalized { level: FormatLevel, upgraded: Vec<String> },
     #[error("configuration revision {0} is pending and may be rolled back")]
     RevisionPending(u64),
 
@@ -69,6 +72,8 @@ pub enum Warning {
     NoQuorum { voters: usize, unreachable: Vec<String> },
     #[error("cannot reach {0}")]
     NodeUnreachable(String),
+    #[error("{node} cannot follow the Raft log: it supports format {supported}, but the cluster uses level {level}")]
+    FormatUnsupported { node: String, level: FormatLevel, supported: LevelRange },
     #[error("cannot reach the lease port of {}", nodes.join(", "))]
     LeasePortBlocked { nodes: Vec<String>, port: u16 },
     #[error("receives nothing from {} on link {number} ({})", nodes.join(", "), address.ip())]
@@ -163,6 +168,8 @@ impl Warning {
             Self::CaExpiring(_) => ("ca_expiring", Warning),
             Self::ConfigDrift { .. } | Self::FileDrift { .. } => ("config_drift", Warning),
             Self::RevisionPending(_) => ("config_pending", Info),
+            Self::UpgradeNotFinalized { .. } => ("upgrade_not_finalized", Info),
+            Self::FormatUnsupported { .. } => ("format_unsupported", Warning),
             Self::NotReloaded => ("config_not_reloaded", Warning),
             Self::RevisionBehind(_) => ("config_behind", Warning),
             Self::NoHolder => (NO_HOLDER, Critical),
@@ -222,6 +229,8 @@ impl Warning {
                 "Run `hamesh config apply` with the intended file, or make the configurations equal and reload"
             }
             Self::RevisionPending(_) => "See `hamesh config history`",
+            Self::UpgradeNotFinalized { .. } => "Once all nodes run the new version, run `hamesh upgrade --finalize`",
+            Self::FormatUnsupported { node, .. } => &format!("Upgrade hamesh on {node}"),
             Self::NotReloaded => "Apply the file with `hamesh config apply`, reload it, or undo the edit",
             Self::RevisionBehind(_) => "It retries until the cause is corrected",
             Self::HolderUnreachable { standby, isolated: true, .. } => {

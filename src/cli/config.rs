@@ -4,7 +4,7 @@ use super::exit::Failure;
 use super::revisions::RevisionCommand;
 use crate::api::warning::forwarding_warning;
 use crate::config::{self, Config, Probe};
-use crate::daemon::restart::is_upgrade_check;
+use crate::daemon::format_check::is_upgrade_check;
 use crate::kernel::process::check_runnable;
 use hamesh_fencing::gate::{Gate, GateError};
 use hamesh_raft::command::Role;

@@ -146,6 +146,7 @@ fn describe(state: &State, command: &Command) -> (&'static str, String) {
         Command::StartTrial(new) => {
             ("apply", format!("{} applied the configuration {}", new.author, new.digest.abbreviated()))
         }
+        Command::RaiseFormatLevel(level) => ("finalize", format!("the format level was raised to {level}")),
         Command::EndTrial { revision, failure: None } => ("confirm", format!("revision {revision} is confirmed")),
         Command::EndTrial { revision, failure: Some(reason) } => {
             ("rollback", format!("revision {revision} was rolled back: {reason}"))

@@ -106,9 +106,12 @@ enum Command {
     Reload(options::DaemonOptions),
     /// Restart the daemon in place with the installed binary. No VIP moves.
     ///
-    /// If the new binary rejects the configuration, the old daemon keeps running and the command exits with 1.
-    #[command(after_help = "Examples:\n  hamesh upgrade  # after replacing /usr/bin/hamesh")]
-    Upgrade(options::DaemonOptions),
+    /// If the new binary rejects the configuration or the cluster's format level, the old daemon keeps running and the
+    /// command exits with 1.
+    #[command(after_help = "Examples:
+  hamesh upgrade             # after replacing /usr/bin/hamesh
+  hamesh upgrade --finalize  # once, after all nodes are upgraded")]
+    Upgrade(upgrade::UpgradeOptions),
     /// Restore service on this director after a majority of the voters is permanently lost.
     ///
     /// This node continues the cluster alone, with higher fencing tokens. All other nodes must join again.
@@ -193,7 +196,7 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Explain(args) => args.run()?,
         Command::Doctor(args) => return args.run(),
         Command::Reload(daemon) => daemon.client()?.execute(&AdminCommand::Reload)?,
-        Command::Upgrade(daemon) => upgrade::run(&daemon)?,
+        Command::Upgrade(options) => upgrade::run(&options)?,
         Command::Recover(args) => args.run()?,
         Command::Backup(args) => args.run()?,
         Command::Restore(args) => args.run()?,

@@ -1,4 +1,4 @@
-//! `hamesh upgrade`: restarts the daemon in place, and waits for the result.
+//! `hamesh upgrade`: restarts the daemon in place, and waits for the result. Also finalizes an upgrade.
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
@@ -11,8 +11,21 @@ use std::time::{Duration, Instant};
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub fn run(daemon: &DaemonOptions) -> Result<(), Failure> {
-    let client = daemon.client()?;
+#[derive(clap::Args)]
+pub struct UpgradeOptions {
+    /// Do not restart, but switch the whole cluster to this version's formats. This rules out a downgrade.
+    #[arg(long)]
+    finalize: bool,
+    #[command(flatten)]
+    daemon: DaemonOptions,
+}
+
+pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
+    let client = options.daemon.client()?;
+    if options.finalize {
+        println!("{}", client.call(&AdminCommand::FinalizeUpgrade)?);
+        return Ok(());
+    }
     let before = client.summary()?;
     client.call(&AdminCommand::Upgrade)?;
     let after = wait_for_restart(&client, &before, before.cluster.quorum)?;

@@ -1,12 +1,14 @@
 //! Delivers commands to the Raft leader, and authorises them there.
 
+use super::formats::{check_raise, supported_levels};
 use super::rpc::{Reply, Request, RpcClient, RpcError};
 use crate::config::MAX_LEASE_TTL;
 use crate::kernel::thread::lock;
 use hamesh_fencing::grantor::Grantor;
+use hamesh_raft::codec::{LEVELS, WIRE};
 use hamesh_raft::command::{Command, GroupName, Leadership, NodeId, Outcome, Role, SessionId};
 use hamesh_raft::state::State;
-use hamesh_raft::{ProposeError, Raft, codec};
+use hamesh_raft::{ProposeError, Raft};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -180,10 +182,17 @@ impl Proposer {
         {
             return Ok(Reply::Refused(format!("{} is running; drain and stop it before removing it", member.name)));
         }
+        if let Command::RaiseFormatLevel(level) = command {
+            let supported = supported_levels(self.node, &self.rpc.mesh.connectivity().borrow());
+            if let Err(error) = check_raise(&state, &supported, level) {
+                return Ok(Reply::Refused(error.to_string()));
+            }
+        }
         let command = lock(&self.grantor).assign_successors(command);
         match timeout(ATTEMPT_TIMEOUT, self.raft.propose_under(leadership, command)).await {
             Ok(Ok(applied)) => Ok(Reply::Applied { index: applied.index, outcome: applied.outcome }),
             Ok(Err(ProposeError::NotLeader(leader))) => Ok(Reply::NotLeader(leader)),
+            Ok(Err(error @ ProposeError::NeedsNewerFormat(_))) => Ok(Reply::Refused(error.to_string())),
             Ok(Err(error)) => Err(error.into()),
             Err(_) => Err(ProposalError::Timeout),
         }
@@ -214,6 +223,7 @@ impl Proposer {
             | Command::Pin { .. }
             | Command::Drain { .. }
             | Command::Remove { .. }
+            | Command::RaiseFormatLevel(_)
             | Command::OverrideRealServer { .. } => true,
             Command::StartTrial(_) => state.members.get(&origin).is_some_and(|member| member.role == Role::Director),
             // The leader ends a trial, even if it is a witness.
@@ -257,7 +267,7 @@ async fn submit_without_duplicates<F: Future<Output = ()> + Send + 'static>(
         while let Some(Ok(finished)) = tasks.try_join_next() {
             in_flight.remove(&finished);
         }
-        let key = codec::encode(&proposal);
+        let key = WIRE.encode(LEVELS.newest, &proposal);
         if in_flight.insert(key.clone()) {
             let submission = submit(proposal);
             tasks.spawn(async move {

@@ -6,6 +6,7 @@ use crate::mesh::peers;
 use crate::mesh::pki::identity::{Identity, Peer};
 use crate::mesh::transport::{HandshakeRefusal, Mesh};
 use hamesh_raft::address::MeshAddress;
+use hamesh_raft::codec::LEVELS;
 use hamesh_raft::command::{Command, NewMember, NodeId};
 use hamesh_raft::entry::EntryPayload;
 use hamesh_raft::state::State;
@@ -37,7 +38,15 @@ pub async fn bootstrap(raft: &Raft, identity: &Identity, config: &NodeConfig) ->
             key: identity.credentials().key.hash(),
         },
     };
-    while raft.view().borrow().state.cluster.is_none() {
+    // The level comes first, because it determines which fields the other entries keep.
+    propose_until(raft, Command::RaiseFormatLevel(LEVELS.newest), |state| state.format_level() >= LEVELS.newest)
+        .await?;
+    propose_until(raft, command, |state| state.cluster.is_some()).await
+}
+
+/// Proposes `command` on the only voter, unless or until `is_applied` holds.
+async fn propose_until(raft: &Raft, command: Command, is_applied: fn(&State) -> bool) -> Result<(), ProposeError> {
+    while !is_applied(&raft.view().borrow().state) {
         match timeout(APPLY_TIMEOUT, raft.propose(command.clone())).await {
             Ok(Ok(_)) => {}
             Ok(Err(ProposeError::NotLeader(_))) | Err(_) => sleep(ELECTION_POLL_INTERVAL).await,

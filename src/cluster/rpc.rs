@@ -6,8 +6,9 @@ use crate::mesh::pki::identity::Peer;
 use crate::mesh::transport::{CallError, Mesh, MessageKind};
 use crate::model::ipvs::ServiceCounters;
 use futures_util::future::BoxFuture;
+use hamesh_raft::codec::{DecodeError, FormatLevel, WIRE};
 use hamesh_raft::command::{Command, NodeId, Outcome};
-use hamesh_raft::{RaftTransport, Unreachable, codec};
+use hamesh_raft::{RaftTransport, Unreachable};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -89,7 +90,7 @@ pub enum RpcError {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error("malformed reply: {0}")]
-    Decode(#[from] codec::DecodeError),
+    Decode(#[from] DecodeError),
     #[error("{0}")]
     Remote(String),
     #[error("unexpected message type")]
@@ -106,8 +107,9 @@ pub struct RpcClient {
 impl RpcClient {
     /// Returns [`Reply::Failed`] as [`RpcError::Remote`].
     pub async fn request(&self, to: NodeId, request: &Request, timeout: Duration) -> Result<Reply, RpcError> {
-        let bytes = self.exchange(to, MessageKind::Request, codec::encode(request), timeout).await?;
-        let reply = codec::decode(&bytes, MAX_MESSAGE_BYTES)?;
+        let body = WIRE.encode(self.mesh.format_level(to), request);
+        let bytes = self.exchange(to, MessageKind::Request, body, timeout).await?;
+        let reply = WIRE.decode(&bytes, MAX_MESSAGE_BYTES)?;
         if let Reply::Failed(reason) = reply { Err(RpcError::Remote(reason)) } else { Ok(reply) }
     }
 
@@ -141,5 +143,9 @@ impl RaftTransport for RpcClient {
             let reply = client.exchange(to, MessageKind::Raft, request, timeout).await;
             reply.map_err(|error| Unreachable(error.to_string()))
         })
+    }
+
+    fn format_level(&self, to: NodeId) -> FormatLevel {
+        self.mesh.format_level(to)
     }
 }

@@ -11,8 +11,9 @@ use crate::mesh::{join, peers};
 use crate::model::ipvs::ServiceCounters;
 use futures_util::future::BoxFuture;
 use hamesh_gossip::Gossip;
+use hamesh_raft::Raft;
+use hamesh_raft::codec::WIRE;
 use hamesh_raft::command::NodeId;
-use hamesh_raft::{Raft, codec};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{mpsc, oneshot};
@@ -75,9 +76,9 @@ impl MeshHandler for RpcServer {
                     Ok(reply?)
                 }
                 MessageKind::Request => {
-                    let request = codec::decode(&body, MAX_MESSAGE_BYTES)?;
+                    let (request, level) = WIRE.decode_request(&body, MAX_MESSAGE_BYTES)?;
                     let reply = handlers.handle_request(from, request).await;
-                    Ok(codec::encode(&reply.unwrap_or_else(|error| Reply::Failed(error.to_string()))))
+                    Ok(WIRE.encode(level, &reply.unwrap_or_else(|error| Reply::Failed(error.to_string()))))
                 }
                 MessageKind::Gossip => Err(RpcError::UnexpectedMessage.into()),
             }

@@ -221,7 +221,7 @@ impl Daemon {
             config: config_sender,
             rejected,
             node: cluster.node,
-            view: cluster.raft.view(),
+            raft: cluster.raft.clone(),
             gossip: cluster.gossip.clone(),
             failover: failover.clone(),
             lvs,

@@ -3,6 +3,7 @@
 mod cluster_setup;
 pub mod data_dir;
 mod error;
+pub mod format_check;
 mod lifecycle;
 mod logging;
 pub mod recovery;

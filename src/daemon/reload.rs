@@ -15,7 +15,7 @@ use crate::notify::{FifoError, NotifyHandle, open_fifos};
 use crate::rollout::Reload;
 use futures_util::future::BoxFuture;
 use hamesh_gossip::Gossip;
-use hamesh_raft::ClusterView;
+use hamesh_raft::Raft;
 use hamesh_raft::command::{GroupName, NodeId, Role};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -59,7 +59,7 @@ pub struct Reloader {
     /// Publishes whether the last reload failed.
     pub rejected: watch::Sender<bool>,
     pub node: NodeId,
-    pub view: watch::Receiver<ClusterView>,
+    pub raft: Raft,
     pub gossip: Gossip,
     pub failover: Failover,
     pub lvs: Lvs,
@@ -162,7 +162,7 @@ impl Reloader {
     /// The instances that this node serves, or that it has been granted and is about to serve.
     pub async fn held_instances(&self, config: &Config) -> Vec<GroupName> {
         let status = self.failover.status().await;
-        let state = self.view.borrow().state.clone();
+        let state = self.raft.view().borrow().state.clone();
         let is_served = |name: &str| status.director.instances.get(name).is_some_and(|instance| instance.gate_open);
         let is_granted = |name: &str| state.holder_node(config.group_of(name)) == Some(self.node);
         config.instances.keys().filter(|name| is_served(name) || is_granted(name)).cloned().collect()

@@ -3,9 +3,9 @@
 //! The gate, the lease record and the addresses stay as they are, and the new process resumes them through crash
 //! recovery. With an exec, no time is lost to a service manager's restart delay.
 
-use super::recovery;
 use super::reload::Reloader;
 use super::signals::ExitSignals;
+use super::{format_check, recovery};
 use crate::api::command_handler::RestartRequest;
 use crate::api::server::{ListenError, check_listeners};
 use crate::bfd::BfdError;
@@ -16,7 +16,7 @@ use crate::history::Severity;
 use crate::kernel::netns;
 use crate::mesh::pki::identity::IdentityError;
 use crate::mesh::transport::{bind_links, lease_address};
-use hamesh_raft::codec;
+use hamesh_raft::codec::FormatLevel;
 use hamesh_raft::command::GroupName;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use std::net::IpAddr;
@@ -30,8 +30,6 @@ use tokio::time::timeout;
 
 /// Set for the new process.
 const RESTARTED_VARIABLE: &str = "HAMESH_RESTARTED_IN_PLACE";
-/// Passes the daemon's data format version to the new binary's `config check`.
-const FORMAT_VARIABLE: &str = "HAMESH_FORMAT_VERSION";
 /// A binary that needs longer to check its configuration would not start within a lease either.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// A killed script can be stuck in the kernel.
@@ -45,12 +43,6 @@ pub enum RestartError {
     CheckTimedOut,
     #[error("`hamesh config check` failed ({status}): {stderr}")]
     CheckFailed { status: ExitStatus, stderr: String },
-    #[error(
-        "the running daemon uses data format {0}, but this binary uses {current}. See Upgrading in \
-         deploy/docs/operations.md",
-        current = codec::VERSION
-    )]
-    IncompatibleFormat(String),
     #[error("{}", .0.summary())]
     Invalid(#[from] ConfigErrors),
     #[error(transparent)]
@@ -116,7 +108,7 @@ pub(super) async fn wait_for_request(
 
 /// Checks that the binary and the configuration on disk would start and resume this node's leases.
 async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
-    validate_upgrade(&reloader.file).await?;
+    validate_upgrade(&reloader.file, reloader.raft.stored_format_level()).await?;
     let new = config::load(&reloader.file)?;
     let old = reloader.config.borrow().clone();
     match diff::disruptive_change(&old, &new) {
@@ -141,7 +133,7 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     reloader.bfd.prepare(&new.bfd)?;
 
     // A session is resumed as a whole, so one changed instance would end all of its leases.
-    let state = reloader.view.borrow().state.clone();
+    let state = reloader.raft.view().borrow().state.clone();
     for name in reloader.held_instances(&old).await {
         if old.lease.ttl != new.lease.ttl {
             return Err(RestartError::LeaseTtlChanged);
@@ -161,23 +153,15 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
 }
 
 /// Runs `hamesh config check` with the binary on disk.
-async fn validate_upgrade(config_file: &Path) -> Result<(), RestartError> {
+async fn validate_upgrade(config_file: &Path, level: FormatLevel) -> Result<(), RestartError> {
     let mut command = tokio::process::Command::new(binary());
-    command.args(["config", "check"]).arg(config_file).env(FORMAT_VARIABLE, codec::VERSION.to_string());
+    command.args(["config", "check"]).arg(config_file).env(format_check::VARIABLE, level.to_string());
     let output = timeout(CONFIG_CHECK_TIMEOUT, command.kill_on_drop(true).output())
         .await
         .map_err(|_| RestartError::CheckTimedOut)?
         .map_err(|error| RestartError::Spawn(binary(), error))?;
     let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     if output.status.success() { Ok(()) } else { Err(RestartError::CheckFailed { status: output.status, stderr }) }
-}
-
-/// Whether a daemon started this process to validate an upgrade. Fails if their data formats differ.
-pub fn is_upgrade_check() -> Result<bool, RestartError> {
-    match env::var(FORMAT_VARIABLE) {
-        Ok(version) if version != codec::VERSION.to_string() => Err(RestartError::IncompatibleFormat(version)),
-        version => Ok(version.is_ok()),
-    }
 }
 
 /// Executes the original command line again. Returns only on failure.

@@ -176,6 +176,9 @@ impl EventLoop {
         let started = LeaseInstant::now();
         let view = self.view.borrow_and_update().clone();
         self.leases.apply(&view);
+        if let Some(executor) = &mut self.executor {
+            executor.set_format_level(view.state.format_level());
+        }
         self.send_to_director(Event::Applied(view.applied, view.state, view.effective));
         self.do_work();
         self.next_view_at = started + LeaseInstant::now().since(started) * 2;

@@ -21,6 +21,7 @@ use crate::notify::NotifyHandle;
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::gate::Gate;
 use hamesh_fencing::holder::{Identity, LeaseTiming};
+use hamesh_raft::codec::FormatLevel;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,6 +130,10 @@ impl Executor {
 
     pub(super) fn packets(&self) -> &PacketQueues {
         &self.packets
+    }
+
+    pub(super) fn set_format_level(&mut self, level: FormatLevel) {
+        self.gate_driver.set_format_level(level);
     }
 
     pub(super) fn handle_event(&mut self, event: Event) {
@@ -256,7 +261,7 @@ impl Executor {
             Action::SuspendMesh(suspended) => leases.suspend_mesh(suspended),
             Action::Notify(event) => self.notify.send(event),
             Action::LeaseChanged(event) => drop(self.outputs.lease_events.send(event)),
-            Action::SaveAddressLists(lists) => self.address_list_file.write(&lists),
+            Action::SaveAddressLists(lists) => self.address_list_file.write(self.gate_driver.format_level(), &lists),
             Action::ReloadFinished(result) => drop(self.reload_replies.pop_front().map(|reply| reply.send(result))),
             Action::Stopped { remove_gate } => {
                 if let Some(reply) = self.stop_reply.take() {

@@ -9,6 +9,7 @@ use crate::model::ipvs::ServiceKey;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::{Gate, GateConfig, GateError, ObservedAdvertisement, RulesetMonitor};
 use hamesh_fencing::record::RecordFile;
+use hamesh_raft::codec::FormatLevel;
 use hamesh_raft::command::GroupDefinition;
 use std::collections::BTreeSet;
 use std::io;
@@ -61,6 +62,17 @@ impl GateDriver {
             record,
             armed_until: LeaseInstant::default(),
         })
+    }
+
+    /// The format level of the files that pass to the next process.
+    pub(super) fn format_level(&self) -> FormatLevel {
+        self.record.level()
+    }
+
+    pub(super) fn set_format_level(&mut self, level: FormatLevel) {
+        if let Err(error) = self.record.set_level(level) {
+            tracing::warn!(%error, level, "cannot convert the lease record");
+        }
     }
 
     pub(super) fn status(&self) -> GateStatus {

@@ -5,15 +5,15 @@ use crate::kernel::thread::lock;
 use crate::mesh::pki::identity::Identity;
 use crate::mesh::transport::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, Mesh, SendError};
 use crate::notify::NotifyHandle;
-use bytes::Bytes;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder::STANDBY_ROUND;
 use hamesh_fencing::message::Message;
 use hamesh_fencing::voter::{self, Voter};
 use hamesh_gossip::Gossip;
+use hamesh_raft::codec::WIRE;
 use hamesh_raft::command::{Command, GroupName, Leadership, NodeId};
-use hamesh_raft::{ClusterView, Raft, codec};
+use hamesh_raft::{ClusterView, Raft};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -66,14 +66,15 @@ impl LeaseService {
 
     /// Handles a datagram for the voter or the grantor, or returns the message if it is for the director.
     pub(super) fn receive(&mut self, Datagram { from, via, bytes }: &Datagram) -> Option<Message> {
-        let message = codec::decode(bytes, DATAGRAM_LIMIT)
+        let (message, level) = WIRE
+            .decode_request(bytes, DATAGRAM_LIMIT)
             .inspect_err(|error| tracing::debug!(%from, %error, "invalid lease message"))
             .ok()?;
         match message {
             _ if self.cluster.mesh_suspended.load(Ordering::SeqCst) => return Some(message),
             Message::Renew(_) | Message::SessionQuery(_) => {
                 let reply = self.run_voter(*from, &message)?;
-                log_send_error(self.endpoint.reply(via, codec::encode(&reply).into()));
+                log_send_error(self.endpoint.reply(via, WIRE.encode(level, &reply).into()));
             }
             Message::SessionReport(report) if report.round != STANDBY_ROUND => {
                 self.run_grantor(grantor::Event::ReportReceived(*from, report));
@@ -86,9 +87,9 @@ impl LeaseService {
 
     /// Sends a message. If this node is among the recipients, returns the reply of its own voter.
     pub(super) fn send(&self, recipients: &BTreeSet<NodeId>, message: &Message) -> Option<Message> {
-        let bytes = Bytes::from(codec::encode(message));
         for node in recipients.iter().filter(|node| **node != self.cluster.node) {
-            log_send_error(self.endpoint.send(*node, bytes.clone()));
+            let bytes = WIRE.encode(self.endpoint.format_level(*node), message);
+            log_send_error(self.endpoint.send(*node, bytes.into()));
         }
         recipients.get(&self.cluster.node).and_then(|node| self.run_voter(*node, message))
     }

@@ -21,7 +21,7 @@ use crate::model::link::Link;
 use crate::vrrp::address_lists::AddressLists;
 use hamesh_fencing::gate::{Gate, GateError, LockedRuleset};
 use hamesh_fencing::record::{LeaseRecord, RecordFile};
-use hamesh_raft::codec;
+use hamesh_raft::codec::{FormatLevel, RECORD};
 use hamesh_raft::command::GateId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -241,13 +241,15 @@ impl AddressListFile {
     pub(super) fn read(&self) -> BTreeMap<InstanceName, AddressLists> {
         fs::read(&self.0)
             .ok()
-            .and_then(|bytes| codec::decode(&bytes, MAX_ADDRESS_LIST_FILE_LEN).ok())
+            .and_then(|bytes| RECORD.decode(&bytes, MAX_ADDRESS_LIST_FILE_LEN).ok())
             .unwrap_or_default()
     }
 
-    pub(super) fn write(&self, lists: &BTreeMap<InstanceName, AddressLists>) {
+    pub(super) fn write(&self, level: FormatLevel, lists: &BTreeMap<InstanceName, AddressLists>) {
         let temporary = self.0.with_extension("new");
-        if let Err(error) = fs::write(&temporary, codec::encode(lists)).and_then(|()| fs::rename(&temporary, &self.0)) {
+        if let Err(error) =
+            fs::write(&temporary, RECORD.encode(level, lists)).and_then(|()| fs::rename(&temporary, &self.0))
+        {
             tracing::warn!(path = %self.0.display(), %error, "cannot save the peers' address lists");
         }
     }

@@ -16,9 +16,10 @@ use crate::mesh::transport::HandlerError;
 use crate::track::TrackHandle;
 use futures_util::future::BoxFuture;
 use hamesh_gossip::Gossip;
+use hamesh_raft::Raft;
+use hamesh_raft::codec::WIRE;
 use hamesh_raft::command::{NodeId, Role};
 use hamesh_raft::state::State;
-use hamesh_raft::{Raft, codec};
 use serde::de::DeserializeOwned;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -86,23 +87,24 @@ impl Rollout {
     }
 
     async fn serve(&self, from: NodeId, body: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
-        Ok(match codec::decode::<Request>(&body, MAX_MESSAGE_BYTES)? {
+        let (request, level) = WIRE.decode_request(&body, MAX_MESSAGE_BYTES)?;
+        Ok(match request {
             Request::Check(_) | Request::Stage(_) | Request::Stored(_) if !self.is_director(from) => {
                 return Err(format!("{} is not a director", self.state().node_name(from)).into());
             }
-            Request::Check(text) => codec::encode(&self.check(text).await?),
+            Request::Check(text) => WIRE.encode(level, &self.check(text).await?),
             Request::Stage(text) => {
                 *lock(&self.staged) = Some(text);
-                codec::encode(&())
+                WIRE.encode(level, &())
             }
             Request::Running(digest) => {
                 // The text is read last, so that it is at least as new as the revision.
                 let installed = self.store().progress.installed;
                 let text = Some(self.running_text()).filter(|text| digest_of(text) == digest);
-                codec::encode(&RunningText { text, installed })
+                WIRE.encode(level, &RunningText { text, installed })
             }
-            Request::Stored(digest) => codec::encode(&self.store().text(digest)),
-            Request::Report => codec::encode(&self.report().await),
+            Request::Stored(digest) => WIRE.encode(level, &self.store().text(digest)),
+            Request::Report => WIRE.encode(level, &self.report().await),
         })
     }
 
@@ -134,7 +136,7 @@ impl Rollout {
         if !self.is_director(to) {
             return Err("it is not connected as a director".into());
         }
-        let body = codec::encode(request);
+        let body = WIRE.encode(self.inputs.rpc.mesh.format_level(to), request);
         let reply = if to == self.inputs.node {
             self.serve(to, body).await?
         } else if let Reply::Rollout(reply) = self.inputs.rpc.request(to, &rpc::Request::Rollout(body), timeout).await?
@@ -143,7 +145,7 @@ impl Rollout {
         } else {
             return Err(RpcError::UnexpectedMessage.into());
         };
-        Ok(codec::decode(&reply, MAX_MESSAGE_BYTES)?)
+        Ok(WIRE.decode(&reply, MAX_MESSAGE_BYTES)?)
     }
 
     pub(super) fn is_director(&self, node: NodeId) -> bool {

@@ -2,7 +2,7 @@
 
 use crate::clock::LeaseInstant;
 use crate::message::RelayedProposal;
-use hamesh_raft::codec;
+use hamesh_raft::codec::{LEVELS, WIRE};
 use std::time::Duration;
 
 /// How long proposals stay unapplied before they are relayed, and the pause between two passes over them.
@@ -42,7 +42,7 @@ impl RelayTimer {
         while bytes < BATCH_BYTES
             && let Some(proposal) = unapplied.get(self.sent)
         {
-            bytes += codec::encode(proposal).len();
+            bytes += WIRE.encode(LEVELS.newest, proposal).len();
             batch.push(proposal.clone());
             self.sent += 1;
         }
@@ -70,7 +70,7 @@ mod tests {
         while sent.len() < unapplied.len() {
             now = timer.deadline().unwrap_or(now);
             let batch = timer.next_batch(now, &unapplied).unwrap_or_default();
-            assert!(codec::encode(&batch).len() < BATCH_BYTES + 32);
+            assert!(WIRE.encode(LEVELS.newest, &batch).len() < BATCH_BYTES + 32);
             sent.extend(batch);
         }
         assert_eq!(sent, unapplied);

@@ -1,9 +1,15 @@
 //! The layout of the redb file, and the functions that open, load and modify it.
+//!
+//! The file has the highest format level that any of its entries or snapshots has named. The transaction that raises it
+//! converts all records, so a later build need not read older versions.
 
 use super::error::StoreError;
-use crate::codec::{DecodeError, decode, encode};
+use crate::codec::{self, DecodeError, FIRST_LEVEL, FormatLevel, LEVELS};
 use crate::entry::{LogEntry, LogId, Snapshot, Vote};
-use redb::{Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageError, TableDefinition};
+use redb::{
+    Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageError, Table, TableDefinition,
+};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,6 +20,8 @@ use std::sync::Arc;
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 
+/// The format level, as one byte. A file without it has [`FIRST_LEVEL`].
+const LEVEL: &str = "level";
 const VOTE: &str = "vote";
 const PURGED: &str = "purged";
 const COMMITTED: &str = "committed";
@@ -33,6 +41,7 @@ pub(super) struct Contents {
     pub committed: Option<LogId>,
     pub snapshot: Option<Arc<Snapshot>>,
     pub incarnation: u64,
+    pub level: FormatLevel,
 }
 
 /// Called when a write is durable or has failed.
@@ -50,6 +59,20 @@ pub(super) enum Write {
 }
 
 impl Write {
+    /// The format level that the file needs for this write.
+    pub(super) fn required_level(&self) -> Option<FormatLevel> {
+        match self {
+            Self::Append(entries, _) => entries.iter().filter_map(LogEntry::raised_level).max(),
+            Self::Snapshot(snapshot, _) => Some(snapshot.state.format_level()),
+            Self::Truncate(..)
+            | Self::Purge(..)
+            | Self::Vote(..)
+            | Self::Committed(_)
+            | Self::Incarnation(..)
+            | Self::Close(_) => None,
+        }
+    }
+
     pub(super) fn report(self, result: Result<(), StoreError>) {
         match self {
             Self::Append(_, done)
@@ -78,34 +101,87 @@ pub(super) fn commit(
     {
         let mut log = transaction.open_table(LOG)?;
         let mut meta = transaction.open_table(META)?;
+        let stored = read_level(&meta)?;
+        let level = batch.iter().filter_map(Write::required_level).chain(stored).fold(LEVELS.oldest, Ord::max);
+        if stored != Some(level) {
+            convert(&mut log, &mut meta, level)?;
+        }
         let mut snapshot = None;
         for write in batch {
             match write {
                 Write::Append(entries, _) => {
                     for entry in entries {
-                        log.insert(entry.index, encode(entry).as_slice())?;
+                        log.insert(entry.index, encode(level, entry).as_slice())?;
                     }
                 }
                 Write::Truncate(from, _) => log.retain_in(*from.., |_, _| false)?,
                 Write::Purge(last, _) => {
                     log.retain_in(..=last.index, |_, _| false)?;
-                    meta.insert(PURGED, encode(last).as_slice())?;
+                    meta.insert(PURGED, encode(level, last).as_slice())?;
                 }
-                Write::Vote(vote, _) => drop(meta.insert(VOTE, encode(vote).as_slice())?),
+                Write::Vote(vote, _) => drop(meta.insert(VOTE, encode(level, vote).as_slice())?),
                 Write::Snapshot(newest, _) => snapshot = Some(newest),
-                Write::Incarnation(count, _) => drop(meta.insert(INCARNATION, encode(count).as_slice())?),
+                Write::Incarnation(count, _) => drop(meta.insert(INCARNATION, encode(level, count).as_slice())?),
                 Write::Committed(_) | Write::Close(_) => {}
             }
         }
         if let Some(snapshot) = snapshot {
-            meta.insert(SNAPSHOT, encode(snapshot.as_ref()).as_slice())?;
+            meta.insert(SNAPSHOT, encode(level, snapshot.as_ref()).as_slice())?;
         }
         if let Some(log_id) = committed.take() {
-            meta.insert(COMMITTED, encode(&log_id).as_slice())?;
+            meta.insert(COMMITTED, encode(level, &log_id).as_slice())?;
         }
     }
     transaction.commit()?;
     Ok(())
+}
+
+fn encode<T: Serialize>(level: FormatLevel, value: &T) -> Vec<u8> {
+    codec::LOG.encode(level, value)
+}
+
+/// Rewrites all records at `level`.
+fn convert(
+    log: &mut Table<'_, u64, &'static [u8]>,
+    meta: &mut Table<'_, &'static str, &'static [u8]>,
+    level: FormatLevel,
+) -> Result<(), redb::Error> {
+    type Conversion = fn(&[u8], FormatLevel) -> Result<Vec<u8>, redb::Error>;
+    fn convert_record<T: Serialize + DeserializeOwned>(
+        bytes: &[u8],
+        level: FormatLevel,
+    ) -> Result<Vec<u8>, redb::Error> {
+        let value = codec::LOG.decode::<T>(bytes, MAX_RECORD_SIZE);
+        Ok(encode(level, &value.map_err(|error| redb::Error::Corrupted(error.to_string()))?))
+    }
+
+    let mut entries = Vec::new();
+    for item in log.iter()? {
+        let (index, record) = item?;
+        entries.push((index.value(), convert_record::<LogEntry>(record.value(), level)?));
+    }
+    for (index, record) in entries {
+        log.insert(index, record.as_slice())?;
+    }
+    let conversions: [(&str, Conversion); 5] = [
+        (VOTE, convert_record::<Vote>),
+        (PURGED, convert_record::<LogId>),
+        (COMMITTED, convert_record::<Option<LogId>>),
+        (SNAPSHOT, convert_record::<Snapshot>),
+        (INCARNATION, convert_record::<u64>),
+    ];
+    for (key, conversion) in conversions {
+        let converted = meta.get(key)?.map(|record| conversion(record.value(), level)).transpose()?;
+        if let Some(record) = converted {
+            meta.insert(key, record.as_slice())?;
+        }
+    }
+    meta.insert(LEVEL, [level].as_slice())?;
+    Ok(())
+}
+
+fn read_level(meta: &impl ReadableTable<&'static str, &'static [u8]>) -> Result<Option<FormatLevel>, StorageError> {
+    Ok(meta.get(LEVEL)?.and_then(|record| record.value().first().copied()))
 }
 
 /// Opens the file and verifies all its checksums. Creates the file if it is missing.
@@ -145,7 +221,12 @@ pub(super) fn load(database: &Database, path: &Path) -> Result<Contents, StoreEr
     let corrupt_file = |error: &dyn std::fmt::Display| StoreError::corrupt(path, "file", error);
     let transaction = database.begin_read().map_err(|error| corrupt_file(&error))?;
     let meta = transaction.open_table(META).map_err(|error| corrupt_file(&error))?;
+    let level = read_level(&meta).map_err(|error| corrupt_file(&error))?.unwrap_or(FIRST_LEVEL);
+    if !LEVELS.contains(level) {
+        return Err(StoreError::UnsupportedVersion { path: path.to_owned(), found: level });
+    }
     let mut contents = Contents {
+        level,
         vote: read_meta(&meta, path, VOTE)?,
         purged: read_meta(&meta, path, PURGED)?,
         committed: read_meta::<Option<LogId>>(&meta, path, COMMITTED)?.flatten(),
@@ -187,8 +268,8 @@ fn read_meta<T: DeserializeOwned>(meta: &MetaTable, path: &Path, key: &str) -> R
 }
 
 fn decode_record<T: DeserializeOwned>(path: &Path, key: &str, bytes: &[u8]) -> Result<T, StoreError> {
-    match decode(bytes, MAX_RECORD_SIZE) {
-        Err(DecodeError::Version { found }) => Err(StoreError::UnsupportedVersion { path: path.to_owned(), found }),
+    match codec::LOG.decode(bytes, MAX_RECORD_SIZE) {
+        Err(DecodeError::Version { found, .. }) => Err(StoreError::UnsupportedVersion { path: path.to_owned(), found }),
         result => result.map_err(|error| StoreError::corrupt(path, key, error)),
     }
 }

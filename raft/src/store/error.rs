@@ -1,5 +1,6 @@
 //! Errors of the Raft store.
 
+use crate::codec::{FormatLevel, LEVELS};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -21,12 +22,11 @@ pub enum StoreError {
     Corrupt { path: PathBuf, key: String, reason: String },
     /// The file is intact, but has an unsupported format. It is left unchanged.
     #[error(
-        "{} has format version {found}, expected {}; run the version of hamesh that wrote it, or move the data \
-         directory away and run `hamesh join` to join as a new node",
-    path.display(),
-    crate::codec::VERSION
-)]
-    UnsupportedVersion { path: PathBuf, found: u8 },
+        "{} has format level {found}, but this binary supports {LEVELS}; run the version of hamesh that wrote it, or \
+         move the data directory away and run `hamesh join` to join as a new node",
+        path.display()
+    )]
+    UnsupportedVersion { path: PathBuf, found: FormatLevel },
     /// A write failed. The contents of the file are now unknown, so all later writes fail too.
     #[error("{}: a write failed and the store is read-only until restart: {reason}", path.display())]
     WriteFailed { path: PathBuf, reason: String },

@@ -10,6 +10,7 @@ mod writer;
 pub use error::StoreError;
 pub(crate) use writer::wait_for_flush;
 
+use crate::codec::FormatLevel;
 use crate::command::{Leadership, NodeId};
 use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use crate::membership::Membership;
@@ -90,6 +91,11 @@ impl Store {
         (self.log_bounds().1.into_iter().chain(snapshot.last).map(|last| last.index).max().unwrap_or(0), state)
     }
 
+    /// Returns the format level of the file, including queued writes. Only a build that supports it can open the file.
+    pub fn format_level(&self) -> FormatLevel {
+        self.contents().level
+    }
+
     /// Returns the last result of [`Self::next_incarnation`], or 0 before the first start.
     pub fn incarnation(&self) -> u64 {
         self.contents().incarnation
@@ -103,7 +109,8 @@ impl Store {
         let next = {
             let mut contents = self.contents();
             contents.incarnation = ((contents.incarnation >> NONCE_BITS) + 1) << NONCE_BITS | u64::from(nonce);
-            self.queue(Write::Incarnation(contents.incarnation, Box::new(move |result| drop(sender.send(result)))));
+            let write = Write::Incarnation(contents.incarnation, Box::new(move |result| drop(sender.send(result))));
+            self.queue(&mut contents, write);
             contents.incarnation
         };
         flushed.recv().map_err(|_| StoreError::Closed { path: self.inner.path.clone() })?.map(|()| next)
@@ -153,7 +160,7 @@ impl Store {
             next = Some(entry.index + 1);
         }
         contents.log.extend(entries.iter().map(|entry| (entry.index, entry.clone())));
-        self.queue(Write::Append(entries, done));
+        self.queue(&mut contents, Write::Append(entries, done));
         Ok(())
     }
 
@@ -161,7 +168,7 @@ impl Store {
     pub(crate) fn truncate(&self, from: u64, done: FlushCallback) {
         let mut contents = self.contents();
         contents.log.split_off(&from);
-        self.queue(Write::Truncate(from, done));
+        self.queue(&mut contents, Write::Truncate(from, done));
     }
 
     /// Removes the entries up to and including `last`. A snapshot must cover them.
@@ -171,7 +178,7 @@ impl Store {
         if contents.purged.is_none_or(|purged| purged.index < last.index) {
             contents.purged = Some(last);
         }
-        self.queue(Write::Purge(last, done));
+        self.queue(&mut contents, Write::Purge(last, done));
     }
 
     pub(crate) fn vote(&self) -> Option<Vote> {
@@ -181,7 +188,7 @@ impl Store {
     pub(crate) fn save_vote(&self, vote: Vote, done: FlushCallback) {
         let mut contents = self.contents();
         contents.vote = Some(vote);
-        self.queue(Write::Vote(vote, done));
+        self.queue(&mut contents, Write::Vote(vote, done));
     }
 
     pub(crate) fn committed(&self) -> Option<LogId> {
@@ -192,7 +199,7 @@ impl Store {
     pub(crate) fn save_committed(&self, committed: Option<LogId>) {
         let mut contents = self.contents();
         contents.committed = committed;
-        self.queue(Write::Committed(committed));
+        self.queue(&mut contents, Write::Committed(committed));
     }
 
     pub(crate) fn snapshot(&self) -> Option<Arc<Snapshot>> {
@@ -208,12 +215,13 @@ impl Store {
         }
         // Write even an unchanged snapshot, so that `done` is not called before it is durable.
         if let Some(newest) = contents.snapshot.clone() {
-            self.queue(Write::Snapshot(newest, done));
+            self.queue(&mut contents, Write::Snapshot(newest, done));
         }
     }
 
-    /// The caller must hold the lock on the contents, so that memory and disk change in the same order.
-    fn queue(&self, write: Write) {
+    /// Takes the locked contents, so that memory and disk change in the same order.
+    fn queue(&self, contents: &mut Contents, write: Write) {
+        contents.level = write.required_level().into_iter().fold(contents.level, Ord::max);
         self.inner.writer.queue(write);
     }
 

@@ -299,7 +299,7 @@ async fn forged_or_malformed_request_changes_nothing() {
     let vote = |term: u64, node: u64| {
         // The encoding of `Request::Vote`: variant 1, the candidate, an empty log, no transfer.
         let candidate = (Leadership { term, node: NodeId(node) }, false);
-        codec::encode(&(1u32, candidate, Option::<u64>::None, false))
+        codec::WIRE.encode(LEVELS.newest, &(1u32, candidate, Option::<u64>::None, false))
     };
     let forged = victim.raft.serve(NodeId(2), vote(99, 1)).await;
     assert!(matches!(forged, Err(ServeError::Refused { from: NodeId(2), .. })), "{forged:?}");
@@ -314,15 +314,37 @@ async fn forged_or_malformed_request_changes_nothing() {
     assert!(victim.raft.serve(NodeId(1), vote(1, 1)).await.is_ok());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_does_not_store_a_level_that_it_lacks() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_network, members) = cluster(2, dir.path()).await;
+    let next = LEVELS.newest + 1;
+    let leadership = Leadership { term: 99, node: NodeId(1) };
+    let (leader, raise) = (crate::entry::Vote { leadership, committed: true }, Command::RaiseFormatLevel(next));
+    let mut state = crate::state::State::default();
+    state.apply(0, leadership, &raise);
+    let entry = LogEntry { index: 0, leadership, payload: EntryPayload::Command(raise.into()) };
+    let membership = members[0].raft.view().borrow().membership.clone();
+    let snapshot = crate::entry::Snapshot { last: Some(entry.log_id()), membership, state: state.into() };
+    for request in [
+        crate::RaftRequest::Append { leader, previous: None, entries: vec![entry], committed: None },
+        crate::RaftRequest::Snapshot { leader, snapshot },
+    ] {
+        let result = members[1].raft.serve(NodeId(1), codec::WIRE.encode(LEVELS.newest, &request)).await;
+        assert!(matches!(result, Err(ServeError::UnsupportedLevel(level)) if level == next), "{result:?}");
+    }
+    assert_eq!(members[1].raft.stored_format_level(), LEVELS.oldest);
+}
+
 /// Upgrades the nodes to an incompatible version one by one, the leader last.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn mixed_format_versions_do_not_corrupt_log() {
     let dir = tempfile::tempdir().unwrap();
     let (network, members) = cluster(3, dir.path()).await;
-    let foreign = [&[codec::VERSION + 1][..], &codec::encode(&invite(7))[1..]].concat();
+    let foreign = [&[LEVELS.newest + 1][..], &codec::WIRE.encode(LEVELS.newest, &invite(7))[1..]].concat();
     let error = members[0].raft.serve(NodeId(2), foreign).await.unwrap_err();
-    let expected = format!("format version {}, expected {}", codec::VERSION + 1, codec::VERSION);
+    let expected = format!("wire format version {}, expected", LEVELS.newest + 1);
     assert!(error.to_string().contains(&expected), "{error}");
 
     network.other_version.lock().unwrap().insert(NodeId(3));

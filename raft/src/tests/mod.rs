@@ -4,6 +4,7 @@ mod cluster;
 mod crash;
 mod suite;
 
+use crate::codec::{FormatLevel, LEVELS};
 use crate::command::{Command, InvitationId, NodeId, Role};
 use crate::entry::{EntryPayload, LogEntry};
 use crate::membership::Membership;
@@ -81,6 +82,10 @@ impl TestNetwork {
 }
 
 impl RaftTransport for TestTransport {
+    fn format_level(&self, _: NodeId) -> FormatLevel {
+        LEVELS.newest
+    }
+
     fn call(&self, to: NodeId, mut request: Vec<u8>, _: Duration) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
         let (me, network) = (self.me, self.network.clone());
         let version_mismatch = {
@@ -89,7 +94,7 @@ impl RaftTransport for TestTransport {
         };
         let too_long = network.max_request_size.lock().unwrap().is_some_and(|limit| request.len() > limit);
         if version_mismatch {
-            request[0] = crate::codec::VERSION - 1;
+            request[0] = LEVELS.newest + 1;
         }
         async move {
             if too_long {

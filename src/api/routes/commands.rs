@@ -129,6 +129,7 @@ fn describe(command: &AdminCommand, sender: &str, result: &Result<String, AdminE
         | AdminCommand::RotateCa
         | AdminCommand::Reload
         | AdminCommand::Upgrade
+        | AdminCommand::FinalizeUpgrade
         | AdminCommand::Recover { .. }
         | AdminCommand::ExportState => (local, Vec::new()),
     };

@@ -1,6 +1,6 @@
 //! The text of `hamesh status`. Long reasons go below the tables, so that the tables fit a terminal.
 
-use crate::api::status::{Health, NodeStatus, Status, VipStatus};
+use crate::api::status::{ClusterFormats, Health, NodeStatus, Status, VipStatus};
 use crate::api::warning::NO_LEASE_QUORUM;
 use crate::bfd::SessionStatus;
 use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
@@ -8,7 +8,7 @@ use crate::cli::table::{or_dash, styled_table, yes_no};
 use crate::health::ServiceStatus;
 use crate::history::Problem;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The length of each list without `--all`.
 const MAX_ROWS: usize = 20;
@@ -20,7 +20,7 @@ pub fn render(status: &Status, all: bool) -> String {
     let sections = [
         Some(headline(status)),
         (!status.problems.is_empty()).then(|| problem_list(&status.problems, limit)),
-        Some(node_table(&status.nodes, &status.node)),
+        Some(format!("{}\n{}", node_table(&status.nodes, &status.node), format_line(status))),
         status.nodes.iter().any(|node| node.links.len() > 1).then(|| link_table(&status.nodes)),
         (!status.vips.is_empty()).then(|| vip_table(&status.vips, status.cluster.quorum, limit)),
         (!status.services.is_empty()).then(|| service_table(&status.services, limit)),
@@ -90,6 +90,13 @@ fn node_table(nodes: &[NodeStatus], local: &str) -> String {
         }
     }
     text
+}
+
+fn format_line(status: &Status) -> String {
+    let ClusterFormats { level, log, lease_record } = status.cluster.formats;
+    let wire = BTreeSet::from_iter(status.nodes.iter().filter_map(|node| Some(node.formats.as_ref()?.wire)));
+    let wire = Vec::from_iter(wire.iter().map(u8::to_string)).join(" and ");
+    format!("format level {level}: log {log}, lease record {lease_record}, wire {wire}")
 }
 
 fn link_table(nodes: &[NodeStatus]) -> String {

@@ -16,7 +16,7 @@ use crate::mesh::transport::ConnectionTiming;
 use crate::mesh::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::mesh::transport::quic::{self, describe};
 use hamesh_raft::address::MeshAddress;
-use hamesh_raft::codec;
+use hamesh_raft::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
 use hamesh_raft::command::{NodeId, Role};
 use quinn::{ConnectionError, Endpoint, EndpointConfig, TokioRuntime, TransportErrorCode};
 use std::collections::{BTreeMap, VecDeque};
@@ -129,6 +129,7 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
         probe_lease_port: joiner.probe_lease_port,
         wall: wall_now(),
         step: JoinStep::FetchConfig,
+        levels: LEVELS,
     };
     let mut probe_listeners = Vec::new();
     for address in request.probed_addresses(joiner.address.first().listen) {
@@ -263,7 +264,7 @@ async fn send_request(
     };
     let exchange = async {
         let (mut send, mut recv) = connection.open_bi().await.map_err(quinn::WriteError::from)?;
-        frame::write_last(&mut send, JOIN_KIND, &codec::encode(request)).await?;
+        frame::write_last(&mut send, JOIN_KIND, &HANDSHAKE.encode(FIRST_LEVEL, request)).await?;
         frame::read_last(&mut recv, frame::only(JOIN_KIND, JOIN_RESPONSE_LIMIT)).await
     };
     let result = timeout(RESPONSE_TIMEOUT, exchange).await;
@@ -272,7 +273,7 @@ async fn send_request(
     timeout(Duration::from_millis(200), endpoint.wait_idle()).await.ok();
     let lost = |reason: String| JoinError::ResponseLost { address, reason };
     match result {
-        Ok(Ok((_, body))) => codec::decode(&body, JOIN_RESPONSE_LIMIT).map_err(|error| lost(error.to_string())),
+        Ok(Ok((_, body))) => HANDSHAKE.decode(&body, JOIN_RESPONSE_LIMIT).map_err(|error| lost(error.to_string())),
         Ok(Err(error)) => Err(lost(closed.unwrap_or_else(|| error.to_string()))),
         Err(_) => Err(lost("timed out".into())),
     }

@@ -4,6 +4,7 @@ use crate::mesh::pki::authority::ExportedKey;
 use crate::mesh::pki::identity::Peer;
 use crate::mesh::transport::lease_address;
 use hamesh_raft::address::{DialAddress, MeshAddress};
+use hamesh_raft::codec::{FormatLevel, LevelRange};
 use hamesh_raft::command::{ClusterEpoch, ClusterId, InvitationId, NodeId, Role, WallTime};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -45,6 +46,8 @@ pub struct JoinRequest {
     pub wall: WallTime,
     /// The requested operation.
     pub step: JoinStep,
+    /// The format levels that the joiner supports.
+    pub levels: LevelRange,
 }
 
 impl JoinRequest {
@@ -129,6 +132,11 @@ pub enum JoinRefusal {
     NotReady { reason: String },
     #[error("invalid join request: {reason}")]
     BadRequest { reason: String },
+    #[error(
+        "the cluster uses format level {level}, but this binary supports {supported}: install the version of hamesh \
+         that the members run"
+    )]
+    UnsupportedLevel { level: FormatLevel, supported: LevelRange },
 }
 
 fn format_seconds(duration: Duration) -> humantime::FormattedDuration {

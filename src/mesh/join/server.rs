@@ -13,7 +13,7 @@ use crate::mesh::transport::frame::JOIN_REQUEST_LIMIT;
 use crate::mesh::transport::resolver::resolve;
 use crate::mesh::transport::{ConnectError, HandlerError};
 use futures_util::future::BoxFuture;
-use hamesh_raft::codec;
+use hamesh_raft::codec::{FIRST_LEVEL, HANDSHAKE};
 use hamesh_raft::command::{InvitationId, NewMember, NodeId, Role, WallTime};
 use hamesh_raft::state::State;
 use std::net::SocketAddr;
@@ -43,16 +43,16 @@ pub trait Registrar: Send + Sync {
 
 /// Handles an encoded [`JoinRequest`] and returns the encoded [`JoinResponse`].
 pub async fn handle_request(body: &[u8], registrar: &dyn Registrar) -> Vec<u8> {
-    let response = match codec::decode::<JoinRequest>(body, JOIN_REQUEST_LIMIT) {
+    let response = match HANDSHAKE.decode::<JoinRequest>(body, JOIN_REQUEST_LIMIT) {
         Ok(request) => admit(&request, registrar).await,
         Err(error) => JoinResponse::Refused(JoinRefusal::BadRequest { reason: error.to_string() }),
     };
-    codec::encode(&response)
+    HANDSHAKE.encode(FIRST_LEVEL, &response)
 }
 
 /// Returns the encoded response of a member that cannot handle joins yet.
 pub fn not_ready(reason: &str) -> Vec<u8> {
-    codec::encode(&JoinResponse::Refused(JoinRefusal::NotReady { reason: reason.to_owned() }))
+    HANDSHAKE.encode(FIRST_LEVEL, &JoinResponse::Refused(JoinRefusal::NotReady { reason: reason.to_owned() }))
 }
 
 /// Handles a decoded request.
@@ -110,6 +110,9 @@ fn check_invitation(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
     let director_secret = authority.director_secret(request.invitation, invitation.expires_at);
     if request.role == Role::Director && !bool::from(request.secret.ct_eq(&director_secret)) {
         return Err(JoinRefusal::UnknownInvitation);
+    }
+    if !request.levels.contains(state.format_level()) {
+        return Err(JoinRefusal::UnsupportedLevel { level: state.format_level(), supported: request.levels });
     }
     if invitation.used_by.is_none() {
         check_name_and_address(request, &state)?;

@@ -6,7 +6,7 @@ use crate::mesh::pki::authority::{AuthorityError, KeyHash, random, sha256};
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use hamesh_raft::codec;
+use hamesh_raft::codec::{FIRST_LEVEL, HANDSHAKE};
 use hamesh_raft::command::{ClusterId, InvitationId, Role};
 use std::fmt;
 use std::net::SocketAddr;
@@ -80,14 +80,10 @@ impl JoinToken {
 
     /// Returns the token as text.
     pub fn encode(&self) -> String {
-        let payload = codec::encode(&(
-            &self.addresses,
-            &self.director_keys,
-            self.cluster,
-            self.invitation,
-            self.secret,
-            self.config_hash,
-        ));
+        let payload = HANDSHAKE.encode(
+            FIRST_LEVEL,
+            &(&self.addresses, &self.director_keys, self.cluster, self.invitation, self.secret, self.config_hash),
+        );
         let mut bytes = u16::try_from(payload.len()).unwrap_or(u16::MAX).to_be_bytes().to_vec();
         bytes.extend(payload);
         let check = checksum(self.role, &bytes);
@@ -135,9 +131,9 @@ impl JoinToken {
         if rest.len() != expected_len || checksum(role, payload) != *check || ENGINE.encode(&bytes) != body {
             return Err(JoinTokenError::Checksum);
         }
-        let (addresses, director_keys, cluster, invitation, secret, config_hash) =
-            codec::decode(payload.get(2..).unwrap_or_default(), MAX_PAYLOAD_LEN)
-                .map_err(|_| JoinTokenError::Checksum)?;
+        let (addresses, director_keys, cluster, invitation, secret, config_hash) = HANDSHAKE
+            .decode(payload.get(2..).unwrap_or_default(), MAX_PAYLOAD_LEN)
+            .map_err(|_| JoinTokenError::Checksum)?;
         Ok(Self { role, addresses, director_keys, cluster, invitation, secret, config_hash })
     }
 }

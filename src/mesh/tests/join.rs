@@ -4,6 +4,7 @@ use super::*;
 use crate::mesh::join::*;
 use crate::mesh::pki::authority::{KeyHash, sha256};
 use crate::mesh::pki::identity::{IdentityError, initial_members, peers};
+use hamesh_raft::codec::{LEVELS, LevelRange};
 use hamesh_raft::command::{Command, InvitationId, Leadership, NewMember, Outcome, WallTime};
 use hamesh_raft::state::State;
 use std::path::Path;
@@ -311,13 +312,14 @@ async fn response_for_other_cluster_is_rejected() {
 }
 
 #[tokio::test]
-async fn unreachable_joiner_is_refused() {
+async fn unreachable_or_incompatible_joiner_is_refused() {
     let fixture = Fixture::new(34);
     let token = fixture.invite(Role::Director);
     let joiner = fixture.joiner("lb2");
     // The joiner's address is either silent or leads to another host, as it could behind NAT.
     let other = PrivateKey::generate().unwrap();
     let request = |listen: SocketAddr| JoinRequest {
+        levels: LEVELS,
         invitation: token.invitation,
         secret: token.secret,
         csr: PrivateKey::generate().unwrap().signing_request().unwrap(),
@@ -347,6 +349,9 @@ async fn unreachable_joiner_is_refused() {
         assert_eq!(address, listen);
         assert!(reason.contains(expected), "{reason}");
     }
+    let supported = LevelRange { oldest: LEVELS.newest + 1, newest: LEVELS.newest + 1 };
+    let response = admit(&JoinRequest { levels: supported, ..request(silent) }, &*fixture.registrar).await;
+    assert!(matches!(response, JoinResponse::Refused(JoinRefusal::UnsupportedLevel { .. })), "{response:?}");
     assert_eq!(fixture.registrar.joined(), 0);
     wrong.close(0u32.into(), b"");
     fixture.close().await;

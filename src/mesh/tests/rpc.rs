@@ -267,9 +267,9 @@ async fn format_version_mismatch_is_reported() {
     let (mesh, echo) = node(&cluster, 1);
     let member = connect_raw(&cluster).await;
     let (mut send, _recv) = member.open_bi().await.unwrap();
-    frame::write(&mut send, 1, &[hamesh_raft::codec::VERSION + 1, 0, 0]).await.unwrap();
+    frame::write(&mut send, 1, &[hamesh_raft::codec::FIRST_LEVEL + 1, 0, 0]).await.unwrap();
     let message = quic::describe(&timeout(TIMEOUT, member.closed()).await.unwrap());
-    let expected = format!("format version {}, expected", hamesh_raft::codec::VERSION + 1);
+    let expected = format!("format version {}, expected", hamesh_raft::codec::FIRST_LEVEL + 1);
     assert!(message.contains(&expected), "{message}");
     let has_error = |peers: &BTreeMap<NodeId, PeerConnectivity>| {
         peers[&NodeId(2)].last_error.as_ref().is_some_and(|reason| reason.contains(&expected))
@@ -324,8 +324,7 @@ async fn oversized_or_unknown_frame_is_rejected_by_header() {
     let (mesh, echo) = node(&cluster, 1);
     let member = connect_raw(&cluster).await;
     let hello = handshake::Hello {
-        protocol_min: 1,
-        protocol_max: 1,
+        levels: hamesh_raft::codec::LEVELS,
         cluster: cluster.id,
         epoch: cluster.epoch,
         node: NodeId(2),

@@ -1,5 +1,6 @@
 //! Connection timeouts, and the connection status of each peer.
 
+use hamesh_raft::codec::LevelRange;
 use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,6 +48,8 @@ pub struct ConnectionInfo {
     pub clock_skew: Duration,
     /// The peer's incarnation.
     pub incarnation: u64,
+    /// The format levels that the peer supports.
+    pub levels: LevelRange,
 }
 
 /// The connections between this node and one member.

@@ -8,7 +8,7 @@ use super::quic::describe;
 use crate::mesh::pki::authority::{AuthorityError, KeyHash, key_hash, node_of, role_of};
 use crate::mesh::pki::identity::Peer;
 use crate::mesh::pki::succession::KeyHistory;
-use hamesh_raft::codec;
+use hamesh_raft::codec::{DecodeError, FIRST_LEVEL, HANDSHAKE, LEVELS, LevelRange};
 use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime};
 use hamesh_raft::store::are_from_cloned_disks;
 use quinn::{Connection, RecvStream, VarInt};
@@ -18,9 +18,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// The lowest and highest supported protocol version.
-pub const PROTOCOLS: (u16, u16) = (1, 1);
-
 const MAX_MESSAGE_SIZE: usize = 1024;
 const HELLO: u8 = 1;
 const RESPONSE: u8 = 2;
@@ -29,10 +26,8 @@ const CONFIRM: u8 = 3;
 /// The identity that each side sends in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The lowest supported protocol version.
-    pub protocol_min: u16,
-    /// The highest supported protocol version.
-    pub protocol_max: u16,
+    /// The format levels that the sender supports. The connection uses the highest level that both sides support.
+    pub levels: LevelRange,
     /// The sender's cluster.
     pub cluster: ClusterId,
     /// The epoch that the sender's data belongs to.
@@ -46,7 +41,7 @@ pub struct Hello {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-enum Response {
+pub enum Response {
     Accepted(Hello),
     Refused(HandshakeRefusal),
 }
@@ -55,8 +50,11 @@ enum Response {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum HandshakeRefusal {
-    #[error("no common protocol version: expected {}-{}, found {}-{}", expected.0, expected.1, found.0, found.1)]
-    Protocol { expected: (u16, u16), found: (u16, u16) },
+    #[error(
+        "incompatible versions of hamesh: the refusing node supports format {expected}, the other {found}. Install the \
+         same version on both"
+    )]
+    Formats { expected: LevelRange, found: LevelRange },
     #[error("cluster mismatch: expected {expected}, found {found}")]
     Cluster { expected: ClusterId, found: ClusterId },
     #[error("cluster epoch mismatch: nodes that `hamesh recover` or `hamesh restore` has excluded must join again")]
@@ -174,9 +172,8 @@ impl Admission {
 
     /// Like [`Self::admit`], but does not record the incarnation.
     pub fn check(&mut self, certificate: PeerCertificate, hello: &Hello) -> Result<(), HandshakeRefusal> {
-        if hello.protocol_max < PROTOCOLS.0 || hello.protocol_min > PROTOCOLS.1 {
-            let found = (hello.protocol_min, hello.protocol_max);
-            return Err(HandshakeRefusal::Protocol { expected: PROTOCOLS, found });
+        if LEVELS.highest_common(hello.levels).is_none() {
+            return Err(HandshakeRefusal::Formats { expected: LEVELS, found: hello.levels });
         }
         if hello.cluster != self.cluster {
             return Err(HandshakeRefusal::Cluster { expected: self.cluster, found: hello.cluster });
@@ -218,7 +215,7 @@ pub enum HandshakeError {
     #[error("{0}")]
     Frame(#[from] FrameError),
     #[error("invalid handshake message: {0}")]
-    Malformed(#[from] codec::DecodeError),
+    Malformed(#[from] DecodeError),
 }
 
 /// The close code after a refusal.
@@ -231,7 +228,7 @@ pub async fn initiate(
     admit: impl Fn(&Hello) -> Result<(), HandshakeRefusal>,
 ) -> Result<Hello, HandshakeError> {
     let (mut send, mut recv) = connection.open_bi().await?;
-    frame::write(&mut send, HELLO, &codec::encode(me)).await?;
+    frame::write(&mut send, HELLO, &HANDSHAKE.encode(FIRST_LEVEL, me)).await?;
     match read(&mut recv, RESPONSE).await? {
         Response::Refused(reason) => Err(HandshakeError::RefusedByPeer(reason)),
         Response::Accepted(hello) => match admit(&hello) {
@@ -261,21 +258,22 @@ pub async fn accept<F: Future<Output = Result<(), HandshakeRefusal>>>(
     }
     let hello: Hello = read?;
     if let Err(reason) = admit(hello).await {
-        frame::write_last(&mut send, RESPONSE, &codec::encode(&Response::Refused(reason.clone()))).await?;
+        frame::write_last(&mut send, RESPONSE, &HANDSHAKE.encode(FIRST_LEVEL, &Response::Refused(reason.clone())))
+            .await?;
         // Closing would discard the unsent response. The client closes once it has read it.
         if tokio::time::timeout(Duration::from_secs(1), connection.closed()).await.is_err() {
             connection.close(REFUSED, reason.to_string().as_bytes());
         }
         return Err(HandshakeError::Refused(reason));
     }
-    frame::write_last(&mut send, RESPONSE, &codec::encode(&Response::Accepted(*me))).await?;
+    frame::write_last(&mut send, RESPONSE, &HANDSHAKE.encode(FIRST_LEVEL, &Response::Accepted(*me))).await?;
     frame::read_last(&mut recv, frame::only(CONFIRM, 0)).await?;
     Ok(hello)
 }
 
 async fn read<T: serde::de::DeserializeOwned>(recv: &mut RecvStream, kind: u8) -> Result<T, HandshakeError> {
     let (_, body) = frame::read(recv, frame::only(kind, MAX_MESSAGE_SIZE)).await?;
-    Ok(codec::decode(&body, MAX_MESSAGE_SIZE)?)
+    Ok(HANDSHAKE.decode(&body, MAX_MESSAGE_SIZE)?)
 }
 
 #[cfg(test)]
@@ -303,8 +301,7 @@ mod tests {
 
     fn hello() -> Hello {
         Hello {
-            protocol_min: 1,
-            protocol_max: 3,
+            levels: LevelRange { newest: LEVELS.newest + 1, ..LEVELS },
             cluster: CLUSTER,
             epoch: EPOCH,
             node: NodeId(2),
@@ -352,9 +349,10 @@ mod tests {
     fn each_mismatch_has_its_own_refusal() {
         let refusal = |certificate, hello| admission().admit(certificate, &hello).unwrap_err();
         let other = ClusterEpoch { counter: 2, first_index: 8 };
+        let levels = LevelRange { oldest: LEVELS.newest + 1, newest: LEVELS.newest + 2 };
         assert_eq!(
-            refusal(certificate(2, 2), Hello { protocol_min: 2, ..hello() }),
-            HandshakeRefusal::Protocol { expected: (1, 1), found: (2, 3) }
+            refusal(certificate(2, 2), Hello { levels, ..hello() }),
+            HandshakeRefusal::Formats { expected: LEVELS, found: levels }
         );
         assert_eq!(
             refusal(certificate(2, 2), Hello { cluster: ClusterId(8), ..hello() }),

@@ -12,6 +12,7 @@ use crate::mesh::pki::tls::{self, TlsError};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hamesh_raft::address::MeshAddress;
+use hamesh_raft::codec::FormatLevel;
 use hamesh_raft::command::NodeId;
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn::{Connection, TransportConfig};
@@ -91,6 +92,11 @@ impl LeaseEndpoint {
     /// Sets the nodes to exchange datagrams with.
     pub fn set_peers(&self, members: BTreeMap<NodeId, Peer>) {
         self.manager.set_members(members);
+    }
+
+    /// Returns the format level for datagrams to a member: the highest that both nodes support.
+    pub fn format_level(&self, to: NodeId) -> FormatLevel {
+        self.manager.format_level(to)
     }
 
     /// Sends a datagram on the outgoing connection to a member.

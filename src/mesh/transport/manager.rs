@@ -4,7 +4,7 @@
 //! dialed, so simultaneous dials need no tie-break.
 
 use super::connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
-use super::handshake::{self, Admission, HandshakeError, HandshakeRefusal, Hello, PROTOCOLS, PeerCertificate};
+use super::handshake::{self, Admission, HandshakeError, HandshakeRefusal, Hello, PeerCertificate};
 use super::paths::PathTable;
 use super::quic::{self, describe};
 use super::resolver::ResolvedNames;
@@ -15,6 +15,7 @@ use crate::mesh::pki::identity::{Identity, Peer};
 use crate::mesh::pki::tls::{self, TlsError};
 use futures_util::future::BoxFuture;
 use hamesh_raft::address::{DialAddress, MeshAddress};
+use hamesh_raft::codec::{FormatLevel, LEVELS};
 use hamesh_raft::command::NodeId;
 use quinn::{Connection, Endpoint, TokioRuntime, TransportConfig, VarInt};
 use std::collections::BTreeMap;
@@ -262,6 +263,12 @@ impl ConnectionManager {
         self.state().outgoing.get(&to).cloned()
     }
 
+    /// Returns the format level of the outgoing connection to a member, or the oldest level if there is none.
+    pub fn format_level(&self, to: NodeId) -> FormatLevel {
+        let connection = self.connectivity.borrow().get(&to).and_then(|peer| peer.outgoing);
+        connection.and_then(|connection| LEVELS.highest_common(connection.levels)).unwrap_or(LEVELS.oldest)
+    }
+
     /// Closes all connections, and waits up to 500 ms for the peers to be notified.
     /// The socket is released shortly after the last handle is dropped.
     pub async fn close(&self) {
@@ -282,8 +289,7 @@ impl ConnectionManager {
     fn hello(&self) -> Hello {
         let record = &self.identity.record;
         Hello {
-            protocol_min: PROTOCOLS.0,
-            protocol_max: PROTOCOLS.1,
+            levels: LEVELS,
             cluster: record.cluster,
             epoch: record.epoch,
             node: record.id,
@@ -644,5 +650,5 @@ enum Origin {
 }
 
 fn connection_info(hello: &Hello) -> ConnectionInfo {
-    ConnectionInfo { clock_skew: wall_now().abs_diff(hello.wall), incarnation: hello.incarnation }
+    ConnectionInfo { clock_skew: wall_now().abs_diff(hello.wall), incarnation: hello.incarnation, levels: hello.levels }
 }

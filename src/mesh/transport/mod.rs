@@ -5,7 +5,7 @@
 
 mod connectivity;
 pub(super) mod frame;
-pub(super) mod handshake;
+pub(crate) mod handshake;
 mod lease;
 mod manager;
 mod paths;

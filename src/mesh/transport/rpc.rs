@@ -14,6 +14,7 @@ use crate::mesh::pki::identity::{Identity, Peer};
 use crate::mesh::pki::tls;
 use futures_util::future::{BoxFuture, join_all};
 use hamesh_raft::address::{LinkAddress, MeshAddress};
+use hamesh_raft::codec::FormatLevel;
 use hamesh_raft::command::{NodeId, Role};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use std::collections::BTreeMap;
@@ -158,6 +159,11 @@ impl Mesh {
     /// Whether `peer` has connected with a director's certificate. False for this node itself.
     pub fn is_director(&self, peer: NodeId) -> bool {
         matches!(self.certified(peer), Some((Role::Director, _)))
+    }
+
+    /// Returns the format level for requests to a member: the highest that both nodes support.
+    pub fn format_level(&self, to: NodeId) -> FormatLevel {
+        self.manager.format_level(to)
     }
 
     /// Sends a request and waits up to `limit` for the response. Fails immediately if the member is not connected.

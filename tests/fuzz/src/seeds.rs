@@ -11,10 +11,11 @@ use hamesh::vrrp::{TTL, hmac, multicast_group};
 use hamesh::vrrp::{arp, ndp};
 use hamesh_fencing::message::{Message, Renew, SessionQuery};
 use hamesh_fencing::record::LeaseRecord;
+use hamesh_raft::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_raft::command::{Command, Family, FencingToken, GateId, Leadership, NodeId, Role, SessionId};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::State;
-use hamesh_raft::{EntryPayload, LogEntry, codec};
+use hamesh_raft::{EntryPayload, LogEntry};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -127,26 +128,30 @@ pub fn mesh_message() -> Vec<Vec<u8>> {
         applied: 70_001,
     };
     let valid = [
-        codec::encode(&Message::SessionQuery(SessionQuery { sid: SessionId(3), round: 1 })),
-        codec::encode(&Message::Renew(Renew { sid: SessionId(3), seq: 900, process: u64::MAX, acted_index: 3 })),
-        codec::encode(&record),
+        WIRE.encode(LEVELS.newest, &Message::SessionQuery(SessionQuery { sid: SessionId(3), round: 1 })),
+        WIRE.encode(
+            LEVELS.newest,
+            &Message::Renew(Renew { sid: SessionId(3), seq: 900, process: u64::MAX, acted_index: 3 }),
+        ),
+        RECORD.encode(LEVELS.newest, &record),
     ];
-    let filled = (0..24).flat_map(|kind| [0, 1, 4].map(|fill| [vec![codec::VERSION, kind], vec![fill; 60]].concat()));
+    let filled = (0..24).flat_map(|kind| [0, 1, 4].map(|fill| [vec![LEVELS.newest, kind], vec![fill; 60]].concat()));
     valid.into_iter().chain(filled).collect()
 }
 
 /// One log entry of each kind, and a snapshot.
 pub fn raft_log() -> Vec<Vec<u8>> {
-    let entry = |payload| codec::encode(&LogEntry { index: 70_000, leadership: Leadership::default(), payload });
+    let entry =
+        |payload| LOG.encode(LEVELS.newest, &LogEntry { index: 70_000, leadership: Leadership::default(), payload });
     let drain = Command::Drain { node: NodeId(2), drained: true };
     let payloads =
         [EntryPayload::Blank, EntryPayload::Command(drain.into()), EntryPayload::Membership(Membership::default())];
-    payloads.map(entry).into_iter().chain([codec::encode(&State::default())]).collect()
+    payloads.map(entry).into_iter().chain([LOG.encode(LEVELS.newest, &State::default())]).collect()
 }
 
 /// Filler bytes after each request and response tag.
 pub fn raft_rpc() -> Vec<Vec<u8>> {
-    (0..5).flat_map(|kind| [0, 1].map(|fill| [vec![codec::VERSION, kind], vec![fill; 80]].concat())).collect()
+    (0..5).flat_map(|kind| [0, 1].map(|fill| [vec![LEVELS.newest, kind], vec![fill; 80]].concat())).collect()
 }
 
 /// A greeting of two lines.
@@ -162,7 +167,7 @@ pub fn state_files() -> Vec<Vec<u8>> {
         .and_then(|authority| authority.sign_own(&PrivateKey::generate()?, NodeId(1), Role::Director, Duration::ZERO))
         .expect("create a certificate");
     vec![
-        codec::encode(&lists),
+        RECORD.encode(LEVELS.newest, &lists),
         serde_json::to_vec(&scope).expect("encode the scope"),
         authority::certificate_to_pem(&certificate).into_bytes(),
         certificate.to_vec(),

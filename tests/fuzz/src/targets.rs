@@ -15,9 +15,10 @@ use hamesh::{bfd, config};
 use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_gossip::observation;
+use hamesh_raft::LogEntry;
+use hamesh_raft::codec::{Format, HANDSHAKE, LOG, RECORD, WIRE};
 use hamesh_raft::command::{ClusterId, Command, Family};
 use hamesh_raft::state::State;
-use hamesh_raft::{LogEntry, codec};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use tempfile::TempDir;
@@ -83,23 +84,23 @@ pub fn join_token(input: &[u8]) {
 
 /// Lease, handshake and join messages, Raft commands, and the lease record.
 pub fn mesh_message(input: &[u8]) {
-    decode::<Message>(input);
-    decode::<LeaseRecord>(input);
-    decode::<Command>(input);
-    decode::<Hello>(input);
-    decode::<JoinRequest>(input);
-    decode::<JoinResponse>(input);
+    decode::<Message>(WIRE, input);
+    decode::<LeaseRecord>(RECORD, input);
+    decode::<Command>(WIRE, input);
+    decode::<Hello>(HANDSHAKE, input);
+    decode::<JoinRequest>(HANDSHAKE, input);
+    decode::<JoinResponse>(HANDSHAKE, input);
 }
 
 /// Raft log entries and snapshots.
 pub fn raft_log(input: &[u8]) {
-    decode::<LogEntry>(input);
-    decode::<State>(input);
+    decode::<LogEntry>(LOG, input);
+    decode::<State>(LOG, input);
 }
 
 /// Raft requests and responses.
 pub fn raft_rpc(input: &[u8]) {
-    consume(hamesh_raft::validate_message(input));
+    versions_of(WIRE, input).for_each(|input| consume(hamesh_raft::validate_message(&input)));
 }
 
 /// Replies to SMTP health checks.
@@ -109,7 +110,7 @@ pub fn smtp_reply(input: &[u8]) {
 
 /// State outside the Raft log: VRRP address lists, the IPVS scope, and certificates.
 pub fn state_files(input: &[u8]) {
-    decode::<BTreeMap<String, AddressLists>>(input);
+    decode::<BTreeMap<String, AddressLists>>(RECORD, input);
     consume(serde_json::from_slice::<Scope>(input));
     let from_pem = authority::certificates_from_pem(&String::from_utf8_lossy(input)).unwrap_or_default();
     let certificate = from_pem.first().map_or(input, |certificate| certificate);
@@ -150,8 +151,16 @@ pub fn vrrp_hmac(input: &[u8]) {
     }
 }
 
-fn decode<T: DeserializeOwned>(input: &[u8]) {
-    consume(codec::decode::<T>(input, 1 << 16).map_err(|error| error.to_string()));
+fn decode<T: DeserializeOwned>(format: Format, input: &[u8]) {
+    for input in versions_of(format, input) {
+        consume(format.decode::<T>(&input, 1 << 16).map_err(|error| error.to_string()));
+    }
+}
+
+/// Returns `input` unchanged and with each supported version byte, so that the corpus outlasts a new version.
+fn versions_of(format: Format, input: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    let body = input.get(1..).unwrap_or_default();
+    format.versions.iter().map(move |version| [&[*version], body].concat()).chain([input.to_vec()])
 }
 
 /// Keeps the compiler from removing the call that produced `result`.

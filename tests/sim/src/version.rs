@@ -1,4 +1,4 @@
-//! Models a rolling upgrade between two builds with the same format version (see [`hamesh_raft::codec`]).
+//! Models a rolling upgrade between two builds at one format level (see [`hamesh_raft::codec`]).
 //!
 //! The older build differs in two ways. As leader it prefers other grantees, which must be harmless because each entry
 //! names its grantee. It also cannot decode one command, and drops any message that contains it.

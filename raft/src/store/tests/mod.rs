@@ -1,6 +1,7 @@
 mod power_loss;
 
 use super::*;
+use crate::codec::{FIRST_LEVEL, LEVELS, LOG};
 use crate::command::{Command, Leadership, NodeId, SessionId};
 use crate::entry::EntryPayload;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -197,14 +198,14 @@ fn corruption_error_names_file_key_and_remedy() {
             "vote",
             "malformed",
             Box::new(move |t| {
-                t.open_table(meta).unwrap().insert("vote", &[crate::codec::VERSION, 0][..]).unwrap();
+                t.open_table(meta).unwrap().insert("vote", &[FIRST_LEVEL, 0][..]).unwrap();
             }),
         ),
         (
             "log/7",
             "malformed",
             Box::new(move |t| {
-                t.open_table(log).unwrap().insert(7, &[crate::codec::VERSION, 7, 3, 2, 200][..]).unwrap();
+                t.open_table(log).unwrap().insert(7, &[FIRST_LEVEL, 7, 3, 2, 200][..]).unwrap();
             }),
         ),
         (
@@ -218,7 +219,7 @@ fn corruption_error_names_file_key_and_remedy() {
             "snapshot",
             "does not cover the purged entries",
             Box::new(move |t| {
-                let purged = crate::codec::encode(&log_id(3));
+                let purged = LOG.encode(FIRST_LEVEL, &log_id(3));
                 t.open_table(meta).unwrap().insert("purged", purged.as_slice()).unwrap();
             }),
         ),
@@ -245,16 +246,16 @@ fn unsupported_version_is_reported_and_left_unchanged() {
         drop(populated_store(dir.path()));
         modify_database(dir.path(), |t| {
             if vote {
-                t.open_table(meta).unwrap().insert("vote", &[9u8, 0][..]).unwrap();
+                t.open_table(meta).unwrap().insert("vote", &[99u8, 0][..]).unwrap();
             } else {
-                t.open_table(log).unwrap().insert(39, &[9u8, 1, 2, 3][..]).unwrap();
+                t.open_table(log).unwrap().insert(39, &[99u8, 1, 2, 3][..]).unwrap();
             }
         });
         for _ in 0..2 {
             let error = Store::open(dir.path()).unwrap_err();
-            assert!(matches!(error, StoreError::UnsupportedVersion { found: 9, .. }), "{error}");
+            assert!(matches!(error, StoreError::UnsupportedVersion { found: 99, .. }), "{error}");
             let text = error.to_string();
-            for part in ["raft.redb", "format version 9", "run the version of hamesh that wrote it"] {
+            for part in ["raft.redb", "format level 99", "run the version of hamesh that wrote it"] {
                 assert!(text.contains(part), "{part} is not in: {text}");
             }
         }
@@ -312,4 +313,59 @@ fn flipped_bits_are_detected_or_harmless() {
     }
     // The harmless flips are in unused pages.
     assert!(refused > 150, "only {refused} flips were noticed, {harmless} were harmless");
+}
+
+/// Applies `change` to every record of the file except the level.
+fn for_each_record(dir: &Path, change: impl Fn(&mut Vec<u8>)) {
+    use redb::ReadableTable;
+    modify_database(dir, |transaction| {
+        let mut log = transaction.open_table(redb::TableDefinition::<u64, &[u8]>::new("log")).unwrap();
+        let entries = log.iter().unwrap().flatten().map(|(index, record)| (index.value(), record.value().to_vec()));
+        for (index, mut record) in Vec::from_iter(entries) {
+            change(&mut record);
+            log.insert(index, record.as_slice()).unwrap();
+        }
+        let mut meta = transaction.open_table(redb::TableDefinition::<&str, &[u8]>::new("meta")).unwrap();
+        let records =
+            meta.iter().unwrap().flatten().map(|(key, record)| (key.value().to_owned(), record.value().to_vec()));
+        for (key, mut record) in Vec::from_iter(records.filter(|(key, _)| key != "level")) {
+            change(&mut record);
+            meta.insert(key.as_str(), record.as_slice()).unwrap();
+        }
+    });
+}
+
+#[test]
+fn file_of_version_6_is_read_and_converted_by_the_first_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = populated_store(dir.path());
+    let (entries, vote) = (store.entries(..), store.vote());
+    drop(store);
+    for_each_record(dir.path(), |record| record[0] = 6);
+    let snapshot = Snapshot { last: Some(log_id(0)), ..Snapshot::default() };
+    modify_database(dir.path(), |transaction| {
+        let mut meta = transaction.open_table(redb::TableDefinition::<&str, &[u8]>::new("meta")).unwrap();
+        meta.remove("level").unwrap();
+        meta.insert("snapshot", LOG.encode(6, &snapshot).as_slice()).unwrap();
+    });
+    for _ in 0..2 {
+        let store = Store::open(dir.path()).unwrap();
+        assert_eq!((store.entries(..), store.vote()), (entries.clone(), vote));
+        assert_eq!(store.snapshot().as_deref(), Some(&snapshot));
+        store.next_incarnation(0).unwrap();
+    }
+    for_each_record(dir.path(), |record| assert_eq!(record[0], LOG.version_at(FIRST_LEVEL)));
+}
+
+#[test]
+fn uncommitted_raise_keeps_older_build_from_opening_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, next) = (Store::open(dir.path()).unwrap(), LEVELS.newest + 1);
+    assert_eq!(store.format_level(), LEVELS.oldest);
+    let raise = LogEntry { payload: EntryPayload::Command(Command::RaiseFormatLevel(next).into()), ..entry(0) };
+    write_and_wait(|done| store.append(vec![raise], done)).unwrap();
+    write_and_wait(|done| store.truncate(0, done)).unwrap();
+    assert_eq!(store.format_level(), next);
+    drop(store);
+    assert!(matches!(Store::open(dir.path()), Err(StoreError::UnsupportedVersion { found, .. }) if found == next));
 }

@@ -56,7 +56,9 @@ pub fn token(dir: &Path) -> Result<()> {
     ensure_contains(&expect(host, "GET /v1/status?servers=false", 200)?, &[r#""pinned":"lb1""#])?;
     expect_command(host, TOKEN, r#"{"drain_node": {"node": "lb9"}}"#, 404)?;
     expect_command(host, TOKEN, r#"{"create_token": {"role": "witness", "ttl": {"secs": 60, "nanos": 0}}}"#, 403)?;
-    for command in [r#"{"revoke_token": {"id": "0"}}"#, r#""rotate_certificate""#, r#""rotate_ca""#] {
+    for command in
+        [r#"{"revoke_token": {"id": "0"}}"#, r#""rotate_certificate""#, r#""rotate_ca""#, r#""finalize_upgrade""#]
+    {
         expect_command(host, TOKEN, command, 403)?;
     }
     expect(host, "GET /v1/tokens", 403)?;
