@@ -11,6 +11,8 @@ mod daemon;
 pub mod director;
 mod doctor;
 mod failover;
+#[cfg(test)]
+mod golden_tests;
 pub mod health;
 pub mod history;
 pub mod kernel;

@@ -18,4 +18,6 @@ pub use event::{Event, EventFilter, EventKind, NewEvent, Severity, Transfer, Tra
 pub use handle::History;
 pub use interruptions::{HeldGroup, InterruptionTracker, LeaseSample};
 pub use problem::{Problem, summarize_names};
+#[cfg(test)]
+pub(crate) use replication::Message;
 pub use task::{HistoryInputs, HistoryTask};

@@ -28,7 +28,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A request or a reply, encoded as JSON so that later versions can add fields.
 #[derive(Default, Serialize, Deserialize)]
-struct Message {
+pub(crate) struct Message {
     /// The sender's version vector.
     seen: VersionVector,
     /// Records that the recipient lacks. The first request has none, because the recipient's vector is not known yet.

@@ -13,7 +13,7 @@ mod context;
 mod coordinator;
 mod drift;
 mod installer;
-mod message;
+pub(crate) mod message;
 mod plan;
 mod progress;
 mod store;
@@ -23,6 +23,8 @@ mod trial;
 pub use context::{LocalStatus, Reload, Rollout, RolloutInputs};
 pub use coordinator::{Change, MAX_TEXT_BYTES, RolloutError};
 pub use plan::Plan;
+#[cfg(test)]
+pub(crate) use store::Store;
 
 /// Installs and supervises revisions, and watches for drift. Runs until it is dropped.
 pub async fn run(rollout: &Rollout) {
