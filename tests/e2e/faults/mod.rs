@@ -22,6 +22,7 @@ mod rollout;
 mod scripts;
 mod stalled;
 mod tokens;
+mod upgrade;
 
 use crate::harness::TestCase;
 
@@ -44,6 +45,7 @@ pub fn cases() -> Vec<TestCase> {
         rollout::cases(),
         stalled::cases(),
         scripts::cases(),
+        upgrade::cases(),
     ];
     groups.into_iter().flatten().collect()
 }

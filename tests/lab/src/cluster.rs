@@ -237,7 +237,7 @@ impl Cluster {
         let node = &self.nodes[node];
         let mut args: Vec<OsString> = words.iter().map(OsString::from).collect();
         args.extend(["--config".into(), node.config().into_os_string()]);
-        node.host.output(&self.program, &args, TIMEOUT)
+        node.host.output(&node.program(&self.program), &args, TIMEOUT)
     }
 
     /// Prepares a hamesh command that uses a node's admin socket. It prints to the output of this process.
@@ -246,6 +246,17 @@ impl Cluster {
         let mut command = Command::new(&self.program);
         command.args(words).arg("--socket").arg(self.socket(node)).stdin(Stdio::null());
         command
+    }
+
+    /// Makes `program` the node's binary for commands and later starts. A daemon that was started after the first call
+    /// also uses it for a restart in place.
+    ///
+    /// # Errors
+    /// The link cannot be created.
+    pub fn install(&self, node: usize, program: &Path) -> Result<()> {
+        let link = self.nodes[node].program_link();
+        fs::remove_file(&link).ok();
+        std::os::unix::fs::symlink(program, &link).with_context(|| link.display().to_string())
     }
 
     /// Starts a node's daemon.
@@ -257,7 +268,7 @@ impl Cluster {
         let node = &mut self.nodes[node];
         let mut args = vec![command.into(), "--config".into(), node.config().into_os_string()];
         args.extend(self.run_options.iter().map(OsString::from));
-        node.process = Some(node.host.start("hamesh", &self.program, &args, environment)?);
+        node.process = Some(node.host.start("hamesh", &node.program(&self.program), &args, environment)?);
         Ok(())
     }
 
@@ -471,6 +482,14 @@ impl Cluster {
 }
 
 impl Node {
+    fn program_link(&self) -> PathBuf {
+        self.host.dir().join("hamesh")
+    }
+
+    fn program(&self, default: &Path) -> PathBuf {
+        Some(self.program_link()).filter(|link| link.is_symlink()).unwrap_or_else(|| default.to_owned())
+    }
+
     fn config(&self) -> PathBuf {
         self.host.dir().join("hamesh.toml")
     }
