@@ -43,13 +43,17 @@ impl ClusterEpoch {
     ///
     /// Its log must begin above every index that the cluster has used, including those that this node never saw. It
     /// therefore begins at the Unix time in microseconds, because no log grows by a million entries per second. If the
-    /// clock is behind, it begins 10^9 entries after `last_index`. Until the year 2255, the index is exact as a JSON
-    /// number (RFC 8259 section 6).
+    /// clock is not at least 1 s ahead of `last_index`, it begins 10^9 entries after that. Until the year 2255, the
+    /// index is exact as a JSON number (RFC 8259 section 6).
     #[must_use]
     pub fn next(self, last_index: u64, now: WallTime) -> Self {
-        const MIN_GAP: u64 = 1_000_000_000;
+        const MIN_CLOCK_LEAD: u64 = 1_000_000;
+        const FALLBACK_GAP: u64 = 1_000_000_000;
         let microseconds = now.as_secs() * 1_000_000 + u64::from(now.subsec_micros());
-        Self { counter: self.counter + 1, first_index: microseconds.max(last_index + MIN_GAP) }
+        // An epoch that began ahead of a correct clock would supersede later ones that do not know it.
+        let first_index =
+            if microseconds >= last_index + MIN_CLOCK_LEAD { microseconds } else { last_index + FALLBACK_GAP };
+        Self { counter: self.counter + 1, first_index }
     }
 
     /// Whether this epoch began after `other`.

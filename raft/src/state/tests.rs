@@ -386,5 +386,7 @@ fn epoch_from_an_old_backup_supersedes_a_later_recovery() {
     let last_index = recovered.first_index + 10_000 * hour.as_secs();
     assert!(ClusterEpoch::FIRST.next(20, now + hour).first_index > last_index);
     assert!(recovered.next(last_index, Duration::ZERO).first_index > last_index, "the clock was reset");
+    let second = recovered.next(recovered.first_index + 20, now + Duration::from_secs(10));
+    assert!(ClusterEpoch::FIRST.next(20, now + Duration::from_secs(20)).supersedes(second));
     assert!(recovered.supersedes(ClusterEpoch::FIRST) && !recovered.supersedes(recovered));
 }
