@@ -1,7 +1,7 @@
 //! Quorum leases for VIPs, and the nftables gate that enforces them.
 //!
-//! [`holder`], [`voter`] and [`grantor`] are state machines without I/O. Only [`gate`], [`record::RecordFile`] and
-//! [`clock::LeaseInstant::now`] make system calls.
+//! [`holder`], [`voter`], [`grantor`] and [`power`] are state machines without I/O. Only [`gate`],
+//! [`record::RecordFile`] and [`clock::LeaseInstant::now`] make system calls.
 //!
 #![doc = include_str!("safety.md")]
 
@@ -10,5 +10,6 @@ pub mod gate;
 pub mod grantor;
 pub mod holder;
 pub mod message;
+pub mod power;
 pub mod record;
 pub mod voter;

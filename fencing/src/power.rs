@@ -1,0 +1,228 @@
+//! Power fencing: decides when one of two directors may continue without the other.
+//!
+//! A pair has one voter, which does not need its peer. The node without a vote needs the voter, and has a fence agent
+//! power it off when it fails. A node that has just booted only has the agent read the power state. The argument is
+//! under "Power fencing" in the [crate documentation](crate).
+//!
+//! The caller sends one heartbeat at a time, at most one per [`HEARTBEAT_INTERVAL`], and reports each result. After each
+//! call it stores the [`Record`], and starts or kills the agent to match [`PowerFencing::agent_task`]. Time is counted
+//! in heartbeats, so a node that was paused does not blame its peer.
+
+use hamesh_raft::command::{ClusterEpoch, NodeId, WallTime};
+use hamesh_raft::membership::Membership;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The minimum time between two heartbeats.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// The agent is tested once per this many answered heartbeats: every minute.
+const TEST_PERIOD: u32 = 240;
+
+/// The progress of a node since its machine booted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// The peer may have taken over while this machine was off, so this node must not serve.
+    Booted,
+    /// The node may serve.
+    Cleared,
+    /// As `Cleared`, and the node has decided to power off its peer.
+    PoweringOff {
+        /// The log index of the membership under which it decided.
+        membership: u64,
+    },
+    /// The agent has confirmed that the peer is off. The node must begin a new epoch, and is then `Cleared`.
+    PeerOff,
+}
+
+/// The state that outlasts a process. It exists while power fencing is active.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// Valid only until the machine boots again.
+    pub stage: Stage,
+    /// Whether the peer uses power fencing too, and therefore does not serve alone after a boot.
+    pub peer_waits: bool,
+    /// Whether the agent has reported the running peer as on, and not as off since.
+    pub agent_verified: bool,
+}
+
+impl Record {
+    /// The record when power fencing becomes active. The peer cannot have taken over before that.
+    pub const NEW: Self = Self { stage: Stage::Cleared, peer_waits: false, agent_verified: false };
+
+    /// The record as the first process after a boot must read it.
+    #[must_use]
+    pub fn after_boot(self) -> Self {
+        Self { stage: Stage::Booted, ..self }
+    }
+
+    /// Whether the node could take over from its peer.
+    pub fn is_ready(self) -> bool {
+        self.peer_waits && self.agent_verified
+    }
+}
+
+/// The reply to a heartbeat. With any of them, the sender gives up taking over on the basis of an earlier agent run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer {
+    /// The sender has stored a [`Record`].
+    Active,
+    /// The sender does not use power fencing.
+    Inactive,
+    /// As `Active`, but the sender is stopping on request and must not be powered off.
+    Stopping,
+}
+
+/// The purpose of a run of the fence agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AgentTask {
+    /// Read the power state of a peer that is running, to verify the agent.
+    Test,
+    /// Read the power state of a peer that is unreachable.
+    Query,
+    /// Power off the peer, and then read its power state.
+    PowerOff,
+}
+
+/// The power state that the agent reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names suffice")]
+pub enum Power {
+    On,
+    Off,
+}
+
+/// One node's part in power fencing.
+#[derive(Clone, Debug)]
+pub struct PowerFencing {
+    node: NodeId,
+    record: Record,
+    /// The index of the membership under which the last answered heartbeat was sent, unless the peer is stopping.
+    armed_under: Option<u64>,
+    agent_task: Option<AgentTask>,
+    missed: u32,
+    answers_until_test: u32,
+    /// After a test has reported the peer as off: the answers that are still needed to prove the agent wrong.
+    answers_until_refuted: Option<u8>,
+}
+
+impl PowerFencing {
+    /// Continues from `record`; see [`Record::NEW`] and [`Record::after_boot`].
+    pub fn new(node: NodeId, record: Record) -> Self {
+        let armed_under = if let Stage::PoweringOff { membership } = record.stage { Some(membership) } else { None };
+        Self {
+            node,
+            record,
+            armed_under,
+            agent_task: None,
+            missed: 0,
+            answers_until_test: 0,
+            answers_until_refuted: None,
+        }
+    }
+
+    /// The record that must be on disk.
+    pub fn record(&self) -> Record {
+        self.record
+    }
+
+    /// The agent run that must be in progress. A run that this no longer names is killed, and its result is discarded.
+    pub fn agent_task(&self) -> Option<AgentTask> {
+        self.agent_task
+    }
+
+    /// Tests the agent at the next answer, for example because its configuration has changed.
+    pub fn request_test(&mut self) {
+        self.answers_until_test = 0;
+    }
+
+    /// Handles a heartbeat from the peer. Returns whether to answer it, which allows the peer to serve.
+    pub fn on_heartbeat(&mut self) -> bool {
+        if self.record.stage == Stage::PeerOff {
+            return false;
+        }
+        self.missed = 0;
+        self.agent_task.take_if(|task| *task != AgentTask::Test);
+        if let Stage::PoweringOff { .. } = self.record.stage {
+            self.record.stage = Stage::Cleared;
+        }
+        true
+    }
+
+    /// Handles the answer to a heartbeat. `membership` is the index of the effective membership when it was sent.
+    pub fn on_answer(&mut self, answer: Answer, membership: u64) {
+        if !self.on_heartbeat() {
+            return;
+        }
+        self.record.stage = Stage::Cleared;
+        self.record.peer_waits = answer != Answer::Inactive;
+        self.armed_under = (answer == Answer::Active).then_some(membership);
+        self.answers_until_refuted = self.answers_until_refuted.map(|answers| answers - 1);
+        if self.answers_until_refuted.take_if(|answers| *answers == 0).is_some() && self.record.agent_verified {
+            self.record.agent_verified = false;
+            // The result was merely old if this process was paused while the peer rebooted.
+            self.request_test();
+        }
+        if self.answers_until_test == 0 {
+            self.answers_until_test = TEST_PERIOD;
+            self.agent_task = Some(AgentTask::Test);
+        }
+        self.answers_until_test -= 1;
+    }
+
+    /// Handles a heartbeat without an answer. The peer counts as failed once it has not answered for `patience`.
+    ///
+    /// `membership` is the effective one. A drained node could not serve, so it does not power off its peer.
+    pub fn on_missed(&mut self, patience: Duration, membership: &Membership, is_drained: bool) {
+        self.answers_until_refuted = None;
+        if self.agent_task.take_if(|task| *task == AgentTask::Test).is_some() {
+            self.request_test();
+        }
+        self.missed = self.missed.saturating_add(1);
+        let needs_peer = match self.record.stage {
+            Stage::Booted => true,
+            Stage::Cleared | Stage::PoweringOff { .. } => !membership.is_quorum(&[self.node].into()),
+            Stage::PeerOff => false,
+        };
+        let has_failed = HEARTBEAT_INTERVAL * self.missed > patience;
+        if !has_failed || !needs_peer || !self.record.is_ready() || self.agent_task.is_some() {
+            return;
+        }
+        let is_armed = self.armed_under == Some(membership.index);
+        if is_armed && !membership.is_voter(self.node) && !is_drained {
+            self.record.stage = Stage::PoweringOff { membership: membership.index };
+            self.agent_task = Some(AgentTask::PowerOff);
+        } else {
+            self.agent_task = Some(AgentTask::Query);
+        }
+    }
+
+    /// Handles the end of the [current run](Self::agent_task). `power` is `None` if the agent has failed.
+    pub fn on_agent_exit(&mut self, power: Option<Power>) {
+        match (self.agent_task.take(), power) {
+            (Some(AgentTask::Test), Some(Power::On)) => self.record.agent_verified = true,
+            // The next answer may have been sent before the peer lost its power.
+            (Some(AgentTask::Test), Some(Power::Off)) => self.answers_until_refuted = Some(2),
+            (Some(AgentTask::Query | AgentTask::PowerOff), Some(Power::Off)) => self.record.stage = Stage::PeerOff,
+            (Some(AgentTask::Query | AgentTask::PowerOff), _) => (self.missed, self.answers_until_test) = (0, 0),
+            (Some(AgentTask::Test), None) | (None, _) => {}
+        }
+    }
+}
+
+/// Returns the epoch in which `node` takes over from `peer`; see [`ClusterEpoch::next`].
+///
+/// The two nodes never choose the same epoch, even with equal logs and wrong clocks.
+pub fn takeover_epoch(
+    current: ClusterEpoch,
+    last_index: u64,
+    now: WallTime,
+    node: NodeId,
+    peer: NodeId,
+) -> ClusterEpoch {
+    let epoch = current.next(last_index, now);
+    ClusterEpoch { first_index: epoch.first_index.next_multiple_of(2) + u64::from(node > peer), ..epoch }
+}
+
+#[cfg(test)]
+mod tests;
