@@ -102,6 +102,7 @@ pub fn sync_group_changed(old: &Config, new: &Config, instance: &str) -> bool {
 pub fn summary(old: &Config, new: &Config) -> String {
     let sections = changed_names([
         ("[admin]", old.admin != new.admin),
+        ("[power_fencing]", old.power_fencing != new.power_fencing),
         ("[ipvs]", old.ipvs != new.ipvs),
         ("[notify]", old.notify != new.notify),
         ("[health]", old.health != new.health),

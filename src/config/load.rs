@@ -9,7 +9,7 @@ use super::sections::digest_of;
 use super::select_node::select_node;
 use super::source::{Disk, FileSource, MemoryFiles, SourceFile};
 use super::toml;
-use super::validate::{validate, validate_node};
+use super::validate::{validate, validate_node, validate_power_fencing};
 use hamesh_raft::command::Role;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -73,6 +73,7 @@ impl ClusterConfig {
             Some(Config {
                 node: node?,
                 admin,
+                power_fencing: None,
                 lease: validated.lease,
                 instances: validated.instances,
                 sync_groups: validated.sync_groups,
@@ -212,6 +213,8 @@ fn load_node(
             Err(error) => report_unreadable(path, error),
         }
     }
+    validate_power_fencing(&node, &cluster.raw, &cx);
+    let power_fencing = node.power_fencing.map(|raw| toml::load_power_fencing(raw, &cx));
     let admin = toml::load_credentials(node.admin, &cx);
-    cluster.into_config(node.config, admin, &node.listen, cx)
+    Ok(Config { power_fencing, ..cluster.into_config(node.config, admin, &node.listen, cx)? })
 }

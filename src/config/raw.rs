@@ -36,6 +36,19 @@ pub struct RawNode {
     pub keepalived_id: Option<String>,
     pub guard: bool,
     pub admin: RawAdmin,
+    pub power_fencing: Option<RawPowerFencing>,
+}
+
+/// The `[power_fencing]` section, before its secrets are read.
+pub struct RawPowerFencing {
+    pub peer: Spanned<String>,
+    pub agent: String,
+    /// The names and values of the agent's options.
+    pub options: Vec<(String, String)>,
+    /// The options whose values are in files.
+    pub secret_files: Vec<(String, Spanned<PathBuf>)>,
+    pub delay: Duration,
+    pub timeout: Duration,
 }
 
 /// The `[admin]` section, before its credentials are read.

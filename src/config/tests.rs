@@ -367,6 +367,7 @@ mod convert;
 mod in_memory;
 mod keepalived;
 mod notify;
+mod power_fencing;
 mod route;
 mod service;
 mod statics;

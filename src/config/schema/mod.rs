@@ -7,11 +7,13 @@ mod instance;
 mod lease;
 mod node;
 mod notify;
+mod power_fencing;
 mod root;
 mod service;
 mod tls;
 mod track;
 
 pub use self::{
-    admin::*, bfd::*, check::*, instance::*, lease::*, node::*, notify::*, root::*, service::*, tls::*, track::*,
+    admin::*, bfd::*, check::*, instance::*, lease::*, node::*, notify::*, power_fencing::*, root::*, service::*,
+    tls::*, track::*,
 };

@@ -6,6 +6,7 @@ use super::instance::{InstanceConfig, SyncGroup};
 use super::lease::LeaseProfile;
 use super::node::{NodeConfig, StaticConfig};
 use super::notify::NotifyConfig;
+use super::power_fencing::PowerFencingConfig;
 use super::service::{HealthConfig, IpvsConfig, ServiceConfig};
 use super::track::{TrackScript, UpDownDelays};
 use crate::config::diagnostic::Diagnostic;
@@ -23,6 +24,8 @@ pub struct Config {
     pub node: NodeConfig,
     /// The admin and metrics endpoints.
     pub admin: AdminConfig,
+    /// The fence agent that controls the power of the other director.
+    pub power_fencing: Option<PowerFencingConfig>,
     /// Lease and Raft timing.
     pub lease: LeaseProfile,
     /// All VRRP instances, including those for which this node has no priority.

@@ -1,9 +1,10 @@
 //! Reads `hamesh.toml`.
 
 use super::admin::read_admin;
+use super::power_fencing::read_power_fencing;
 use super::reader::{Section, Value, read_document};
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
-use crate::config::raw::{RawAdmin, RawNode};
+use crate::config::raw::{RawAdmin, RawNode, RawPowerFencing};
 use crate::config::schema::{DEFAULT_DATA_DIR, DEFAULT_RACK, NodeConfig};
 use crate::config::source::SourceFile;
 use hamesh_raft::address::{DialAddress, LinkAddress, MAX_LINKS, MeshAddress};
@@ -19,12 +20,13 @@ const ROLES: [(&str, Role); 2] = [("director", Role::Director), ("witness", Role
 pub fn parse_node(file: &Arc<SourceFile>, cx: &ParseContext) -> Option<RawNode> {
     read_document(file, cx, |root| {
         let admin = root.read_section("admin", read_admin).unwrap_or_default();
+        let power_fencing = root.read_section("power_fencing", read_power_fencing).flatten();
         root.required("node")?;
-        root.read_section("node", |node| read_node(node, admin))
+        root.read_section("node", |node| read_node(node, admin, power_fencing))
     })?
 }
 
-fn read_node(node: &Section<'_>, admin: RawAdmin) -> RawNode {
+fn read_node(node: &Section<'_>, admin: RawAdmin, power_fencing: Option<RawPowerFencing>) -> RawNode {
     let (name, listen) = (read_name(node), read_listen(node));
     let rack = node.string("rack").unwrap_or_else(|| DEFAULT_RACK.into());
     let role = node.choice("role", &ROLES).unwrap_or(Role::Director);
@@ -36,7 +38,18 @@ fn read_node(node: &Section<'_>, admin: RawAdmin) -> RawNode {
         required.map(|(name, address)| NodeConfig { name, rack, role, address, interface, data_dir, guard, watchdog });
     let [cluster, keepalived_config] = ["cluster", "keepalived_config"].map(|key| node.get(key)?.path());
     let keepalived_id = node.string("keepalived_id");
-    RawNode { span: node.span.clone(), config, role, listen, cluster, keepalived_config, keepalived_id, guard, admin }
+    RawNode {
+        span: node.span.clone(),
+        config,
+        role,
+        listen,
+        cluster,
+        keepalived_config,
+        keepalived_id,
+        guard,
+        admin,
+        power_fencing,
+    }
 }
 
 fn read_name(section: &Section<'_>) -> Option<String> {

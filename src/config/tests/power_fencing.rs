@@ -1,0 +1,36 @@
+//! The `[power_fencing]` section.
+
+use super::*;
+
+fn node(keys: &str) -> String {
+    format!("{NODE}[power_fencing]\npeer = 'lb2'\nagent = 'fence_ipmilan'\n{keys}")
+}
+
+#[test]
+fn options_and_secrets_become_the_input_of_the_agent() {
+    let node = node("options = { ip = '10.0.1.12' }\nsecret_files = { password = 'bmc' }");
+    let config = load_files(&[("hamesh.toml", &node), ("cluster.toml", WEB), ("bmc", "hunter2\n")]);
+    assert!(!format!("{config:?}").contains("hunter2"));
+    let command = config.power_fencing.unwrap().off.command;
+    assert_eq!(command.argv, ["fence_ipmilan"]);
+    assert_eq!(command.input, "ip=10.0.1.12\npassword=hunter2\naction=off\n");
+}
+
+#[test]
+fn unsafe_and_contradictory_settings_are_rejected() {
+    let fallback = format!("{WEB}quorum_loss = 'vrrp'");
+    for (node, cluster, error) in [
+        (node("options = { action = 'reboot' }"), WEB, "hamesh chooses the action"),
+        (node("options = { '--ip' = 'bmc' }"), WEB, "invalid agent option `--ip`"),
+        (node("options = { ip = \"bmc\\naction=on\" }"), WEB, "single line"),
+        (node("options = { password = 'hunter2' }"), WEB, "use secret_files"),
+        (node("secret_files = { password = 'missing' }"), WEB, "cannot read missing"),
+        (node("timeout = '0s'"), WEB, "zero"),
+        (node("").replace("lb2", "lb1"), WEB, "must name the other director"),
+        (node("").replace("[node]", "[node]\nrole = 'witness'"), WEB, "a witness"),
+        (node(""), &fallback, "cannot be combined with power fencing"),
+    ] {
+        let found = diagnostics(&[("hamesh.toml", &node), ("cluster.toml", cluster)]);
+        assert!(found.contains(error), "{error}: {found}");
+    }
+}
