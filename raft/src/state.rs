@@ -212,12 +212,17 @@ impl State {
         self.raised_level.max(FIRST_LEVEL)
     }
 
-    /// Returns the state with which `survivor` continues alone in `epoch`, or `None` if it is not a member.
+    /// Like [`Self::continued`], with `survivor` as the only member. Returns `None` if it is not a member.
+    pub fn recovered(&self, survivor: NodeId, epoch: ClusterEpoch) -> Option<Self> {
+        let member = Member { incarnation: 0, attempt: 0, drained: false, ..self.members.get(&survivor)?.clone() };
+        Some(Self { members: [(survivor, member)].into(), ..self.continued(epoch)? })
+    }
+
+    /// Returns the state with which the members continue in `epoch`, or `None` if there is no cluster yet.
     ///
     /// All sessions end, so the caller must make sure that no other node still serves. Invitations are deleted, because
     /// this state may not show that they were used or revoked. A pending revision is rolled back.
-    pub fn recovered(&self, survivor: NodeId, epoch: ClusterEpoch) -> Option<Self> {
-        let member = Member { incarnation: 0, attempt: 0, drained: false, ..self.members.get(&survivor)?.clone() };
+    pub fn continued(&self, epoch: ClusterEpoch) -> Option<Self> {
         let mut revisions = self.revisions.clone();
         if let Some((pending, _)) = self.revisions.pending() {
             revisions.end_trial(pending.number, Some("the cluster was recovered during its trial")).ok()?;
@@ -225,7 +230,6 @@ impl State {
         Some(Self {
             revisions,
             cluster: Some(Cluster { epoch, ..self.cluster.clone()? }),
-            members: [(survivor, member)].into(),
             invitations: BTreeMap::new(),
             sessions: BTreeMap::new(),
             groups: BTreeMap::new(),

@@ -16,6 +16,7 @@ use crate::track::{TrackHandle, TrackState};
 use crate::vrrp::router::StateKind;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::LanReachability;
+use hamesh_fencing::power::Stage;
 use hamesh_raft::command::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,6 +32,7 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
     let Snapshot { state, voters, reachable, local, .. } = snapshot;
     let unreachable = snapshot.node_names(voters.difference(reachable));
     match (snapshot.quorum, unreachable.is_empty()) {
+        _ if snapshot.power.is_waiting() => {}
         (false, true) => warnings.add(Warning::NoLeader),
         (false, false) => warnings.add(Warning::NoQuorum { voters: voters.len(), unreachable }),
         (true, _) => {}
@@ -59,6 +61,21 @@ pub(super) fn check_connections(snapshot: &Snapshot, warnings: &mut WarningSet) 
         };
         let nodes = snapshot.node_names(connected.iter().filter(is_down));
         warnings.extend((!nodes.is_empty()).then_some(Warning::LinkDown { number: index + 1, address, nodes }));
+    }
+}
+
+/// Adds the problems of the local node's power fencing.
+pub(super) fn check_power_fencing(snapshot: &Snapshot, warnings: &mut WarningSet) {
+    let Some(settings) = &snapshot.config.power_fencing else { return };
+    let peer = || settings.peer.clone();
+    warnings.extend(snapshot.power.error.clone().map(Warning::PowerFencingFailed));
+    let Some(record) = snapshot.power.record else { return warnings.add(Warning::PowerFencingInactive(peer())) };
+    match record.stage {
+        Stage::Booted => warnings.add(Warning::WaitingForPeer { peer: peer(), is_ready: record.is_ready() }),
+        Stage::PoweringOff { .. } | Stage::PeerOff => warnings.add(Warning::PoweringOff(peer())),
+        Stage::Cleared if !record.peer_waits => warnings.add(Warning::PeerWithoutPowerFencing(peer())),
+        Stage::Cleared if !record.agent_verified => warnings.add(Warning::AgentUnverified(peer())),
+        Stage::Cleared => {}
     }
 }
 
@@ -174,7 +191,7 @@ pub(super) fn check_cluster(snapshot: &Snapshot, identity: &Identity, warnings: 
             warnings.add(Warning::RaftStopped { node: state.node_name(*node), cause: cause.clone() });
         }
     }
-    if voters.len() < 3 {
+    if voters.len() < 3 && !snapshot.power.record.is_some_and(|record| record.is_ready()) {
         warnings.add(Warning::TooFewVoters);
     }
     for member in state.members.values().filter(|member| member.drained) {

@@ -1,6 +1,7 @@
 //! One consistent copy of the inputs of the status, the problems and the explanations.
 
 use crate::cluster::formats::{SupportedLevels, supported_levels};
+use crate::cluster::power_fencing::task::PowerStatus;
 use crate::config::Config;
 use crate::director::PeerLinks;
 use crate::failover::FailoverStatus;
@@ -32,6 +33,7 @@ pub(super) struct Snapshot {
     pub(super) links: BTreeMap<NodeId, Vec<LinkState>>,
     pub(super) facts: BTreeMap<NodeId, NodeFacts>,
     pub(super) failover: Arc<FailoverStatus>,
+    pub(super) power: PowerStatus,
     membership: Membership,
     peer_links: OnceLock<PeerLinks>,
     held_addresses: OnceLock<BTreeMap<IpAddr, GroupName>>,
@@ -70,10 +72,16 @@ impl Snapshot {
             links: mesh.links(),
             facts,
             failover,
+            power: PowerStatus::default(),
             membership: effective,
             peer_links: OnceLock::new(),
             held_addresses: OnceLock::new(),
         }
+    }
+
+    /// A node that waits for its peer has no quorum, even if it has the only vote.
+    pub(super) fn with_power(self, power: PowerStatus) -> Self {
+        Self { quorum: self.quorum && !power.is_waiting(), power, ..self }
     }
 
     /// The link states of the live directors. The first call parses one gossip fact per director and VIP.
@@ -84,7 +92,7 @@ impl Snapshot {
 
     /// Whether a majority of the voters is connected on the mesh port, even if they have no leader.
     pub(super) fn reaches_quorum(&self) -> bool {
-        self.membership.is_quorum(&self.reachable)
+        self.membership.is_quorum(&self.reachable) && !(self.power.is_waiting() && self.reachable.len() == 1)
     }
 
     /// Whether a majority of the voters is connected on the lease port. Raft grants leases without it, but they never

@@ -12,6 +12,7 @@ use super::status::{
 use super::warning::{NO_HOLDER, NO_QUORUM, Warning, WarningSet, forwarding_warning};
 use crate::bfd::SessionStatus;
 use crate::cluster::facts::VERSION_KEY;
+use crate::cluster::power_fencing::task::PowerHandle;
 use crate::cluster::rpc::RpcClient;
 use crate::config::{Config, InstanceConfig};
 use crate::director::PeerLinkState;
@@ -53,6 +54,7 @@ pub struct StatusCollector {
     /// Whether the last reload failed.
     pub reload_rejected: watch::Receiver<bool>,
     pub rollout: watch::Receiver<LocalStatus>,
+    pub power: PowerHandle,
     pub history: History,
 }
 
@@ -136,6 +138,7 @@ impl StatusCollector {
         let view = self.raft.view().borrow().clone();
         let facts = self.facts.borrow().clone();
         Snapshot::new(self.identity.record.id, config, &raft, view, &self.mesh, facts, failover)
+            .with_power(self.power.status())
     }
 
     fn services(&self, servers: bool) -> Vec<ServiceStatus> {
@@ -161,6 +164,7 @@ impl StatusCollector {
     pub(super) fn check_node(&self, snapshot: &Snapshot) -> WarningSet {
         let mut warnings = WarningSet::default();
         diagnosis::check_connections(snapshot, &mut warnings);
+        diagnosis::check_power_fencing(snapshot, &mut warnings);
         diagnosis::check_identity(snapshot, &self.identity, &mut warnings);
         diagnosis::check_director(snapshot, &self.trackers, &mut warnings);
         for (node, address) in self.mesh.recent_clones() {

@@ -99,6 +99,20 @@ pub enum Warning {
     #[error("its identity and its Raft state belong to different cluster epochs")]
     EpochMismatch,
 
+    // One node's power fencing.
+    #[error("does not serve, because it has not reached {peer} since it booted")]
+    WaitingForPeer { peer: String, is_ready: bool },
+    #[error("is powering off {0} in order to take over")]
+    PoweringOff(String),
+    #[error("power fencing has failed: {0}")]
+    PowerFencingFailed(String),
+    #[error("power fencing is inactive: it needs a cluster of exactly two directors, this node and {0}")]
+    PowerFencingInactive(String),
+    #[error("cannot take over from {0}, which has not confirmed that it uses power fencing too")]
+    PeerWithoutPowerFencing(String),
+    #[error("cannot take over from {0} until the fence agent has reported it as on")]
+    AgentUnverified(String),
+
     // One node's VRRP instances.
     #[error("SERVED WITHOUT A LEASE (quorum_loss = \"vrrp\"), so split brain is possible")]
     Unfenced,
@@ -163,7 +177,7 @@ impl Warning {
         use Severity::{Critical, Info, Warning};
         match self {
             Self::RaftStopped { .. } => ("raft_stopped", Warning),
-            Self::TooFewVoters => ("too_few_voters", Warning),
+            Self::TooFewVoters => (TOO_FEW_VOTERS, Warning),
             Self::Drained(_) => ("node_drained", Info),
             Self::CaExpiring(_) => ("ca_expiring", Warning),
             Self::ConfigDrift { .. } | Self::FileDrift { .. } => ("config_drift", Warning),
@@ -189,6 +203,11 @@ impl Warning {
             Self::CertificateExpiring(_) | Self::CertificateExpired(_) => ("certificate_expiring", Warning),
             Self::CaRotationIncomplete => ("ca_rotation_incomplete", Warning),
             Self::RoleMismatch(_) | Self::EpochMismatch => ("identity_mismatch", Warning),
+            Self::WaitingForPeer { .. } => ("waiting_for_peer", Critical),
+            Self::PoweringOff(_) => ("powering_off_peer", Critical),
+            Self::PowerFencingFailed(_) => ("power_fencing_failed", Warning),
+            Self::PowerFencingInactive(_) => ("power_fencing_inactive", Info),
+            Self::PeerWithoutPowerFencing(_) | Self::AgentUnverified(_) => ("power_fencing_not_ready", Warning),
             Self::LeaseExpired => (LEASE_EXPIRED, Critical),
             Self::Unfenced => ("unfenced", Critical),
             Self::InterfaceDown { .. } | Self::InterfaceMissing(_) | Self::SecondaryInterfaceDown(_) => {
@@ -261,6 +280,15 @@ impl Warning {
             Self::CertificateExpiring(_) => "See its log for renewal errors",
             Self::CertificateExpired(_) => "Run `hamesh node remove` and join it again",
             Self::RoleMismatch(_) => "Rejoin the node to change its role",
+            Self::WaitingForPeer { peer, is_ready } => &format!(
+                "Start or reconnect {peer}{}. If it is certainly not serving, run `hamesh recover`",
+                if *is_ready { ", or power it off" } else { "" }
+            ),
+            Self::PoweringOff(peer) => {
+                &format!("If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`")
+            }
+            Self::PowerFencingFailed(_) | Self::AgentUnverified(_) => "Run `hamesh doctor` there as root",
+            Self::PeerWithoutPowerFencing(peer) => &format!("Add [power_fencing] to hamesh.toml on {peer}, and reload"),
             Self::Unfenced => "Restore the quorum",
             Self::PathDegraded => "Check its network path to the real servers",
             Self::AdvertsDiscarded { .. } => "Check that router's VRID and configuration",
@@ -306,6 +334,8 @@ impl Warning {
                 format!("{object} no longer has a failing value")
             }
             Self::Tracker(tracker) => format!("{} is no longer {}", tracker.object, tracker.state),
+            Self::WaitingForPeer { peer, .. } => format!("no longer waits for {peer}"),
+            Self::PoweringOff(peer) => format!("no longer tries to power off {peer}"),
             Self::PathDegraded => "reaches the real servers again".to_owned(),
             _ => format!("no longer has this problem: {}", self.summary()),
         }
@@ -330,6 +360,8 @@ impl Warning {
     }
 }
 
+/// The code of a cluster that does not survive the loss of a voter.
+pub const TOO_FEW_VOTERS: &str = "too_few_voters";
 /// The code of a node that reaches no quorum on the lease port.
 pub const NO_LEASE_QUORUM: &str = "no_lease_quorum";
 pub(super) const LEASE_EXPIRED: &str = "lease_expired";

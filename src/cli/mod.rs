@@ -95,8 +95,8 @@ enum Command {
     Explain(explain::ExplainArgs),
     /// Test this host and the network between all nodes, and print a fix for each failure.
     ///
-    /// Changes no setting and runs no script. The host checks also work while the daemon is stopped. Exits with 1 if a
-    /// check fails.
+    /// Changes no setting and runs no script, except a fence agent to read the power state. The host checks also work
+    /// while the daemon is stopped. Exits with 1 if a check fails.
     #[command(after_help = "Examples:
   hamesh doctor
   hamesh doctor --json | jq '.findings[] | select(.outcome == \"failed\")'")]

@@ -7,6 +7,7 @@ pub(crate) mod facts;
 pub(crate) mod formats;
 pub(crate) mod log_observer;
 pub mod membership;
+pub(crate) mod power_fencing;
 pub(crate) mod proposer;
 pub(crate) mod registration;
 pub(crate) mod report;

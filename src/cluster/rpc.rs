@@ -6,6 +6,7 @@ use crate::mesh::pki::identity::Peer;
 use crate::mesh::transport::{CallError, Mesh, MessageKind};
 use crate::model::ipvs::ServiceCounters;
 use futures_util::future::BoxFuture;
+use hamesh_fencing::power::Answer;
 use hamesh_raft::codec::{DecodeError, FormatLevel, WIRE};
 use hamesh_raft::command::{Command, NodeId, Outcome};
 use hamesh_raft::{RaftTransport, Unreachable};
@@ -39,6 +40,8 @@ pub enum Request {
     Report,
     /// A message about the replicated configuration, for the module `rollout`.
     Rollout(Vec<u8>),
+    /// From a director that uses power fencing, to its peer.
+    Heartbeat,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,6 +66,7 @@ pub enum Reply {
     Counters(Option<ServiceCounters>),
     Report(NodeReport),
     Rollout(Vec<u8>),
+    Heartbeat(Answer),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 use super::admission::Admission;
 use super::ca_rotation;
 use super::certificate::Certificates;
+use super::power_fencing::task::PowerHandle;
 use super::proposer::Proposer;
 use super::report::Reporter;
 use super::rpc::{MAX_MESSAGE_BYTES, MemberList, Reply, Request, RpcClient, RpcError};
@@ -29,6 +30,7 @@ pub struct RpcHandlers {
     pub proposer: Proposer,
     pub certificates: Certificates,
     pub admission: Admission,
+    pub power: PowerHandle,
     pub history: mpsc::Sender<HistoryRequest>,
     pub read_counters: CounterReader,
     /// Set once the components that the report describes have started.
@@ -122,6 +124,9 @@ impl RpcHandlers {
             Request::Certificate(request) => Reply::Certificate(self.certificates.sign(from, &request)?.to_vec()),
             Request::Report => Reply::Report(self.reporter.get().ok_or(RpcError::Starting)?().await),
             Request::Rollout(body) => Reply::Rollout(self.rollout.get().ok_or(RpcError::Starting)?(from, body).await?),
+            Request::Heartbeat => {
+                Reply::Heartbeat(self.power.answer_heartbeat().await.ok_or("the node is taking over")?)
+            }
             Request::History(body) => {
                 let (reply, response) = oneshot::channel();
                 self.history

@@ -5,6 +5,7 @@ use crate::cluster::admission::Admission;
 use crate::cluster::certificate::Certificates;
 use crate::cluster::log_observer::VoterObserver;
 use crate::cluster::membership::peer_list;
+use crate::cluster::power_fencing::task::PowerHandle;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::report::Reporter;
 use crate::cluster::rpc::RpcClient;
@@ -41,6 +42,7 @@ pub struct Cluster {
     pub gossip: Gossip,
     pub proposer: Proposer,
     pub admission: Admission,
+    pub power: PowerHandle,
     pub reporter: Arc<OnceLock<Reporter>>,
     pub rollout: Arc<OnceLock<RolloutHandler>>,
     pub rpc: RpcClient,
@@ -98,6 +100,7 @@ impl Cluster {
             proposer: proposer.clone(),
             certificates: certificates.clone(),
         };
+        let power = PowerHandle::start(node, config_updates.clone(), raft.view(), rpc.clone())?;
         let (reporter, rollout) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         server.enable(RpcHandlers {
             raft: raft.clone(),
@@ -106,6 +109,7 @@ impl Cluster {
             proposer: proposer.clone(),
             certificates: certificates.clone(),
             admission: admission.clone(),
+            power: power.clone(),
             history,
             read_counters: Arc::new(move |service| {
                 let config = config_updates.borrow().clone();
@@ -131,6 +135,7 @@ impl Cluster {
             gossip,
             proposer,
             admission,
+            power,
             reporter,
             rollout,
             rpc,

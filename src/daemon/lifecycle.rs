@@ -110,7 +110,7 @@ async fn run_node(
         // The VIPs stay up here while the successor starts.
         daemon.membership.wait_for_successor(&handover).await;
     }
-    daemon.stop(handover).await;
+    daemon.stop(handover, request.is_ok()).await;
     request.map(|_| None)
 }
 
@@ -212,6 +212,7 @@ impl Daemon {
             host_findings,
             reload_rejected,
             rollout: rollout_status,
+            power: cluster.power.clone(),
             history: history.clone(),
         });
         cluster.reporter.get_or_init(|| survey::reporter(collector.clone()));
@@ -287,19 +288,29 @@ impl Daemon {
 
     /// Registers the node and reports readiness, while waiting for a signal or a fatal error.
     async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<ExitRequest> {
-        let Cluster { node, incarnation, ref raft, ref proposer, ref mesh, .. } = self.cluster;
+        let Cluster { node, incarnation, ref raft, ref proposer, ref mesh, ref power, .. } = self.cluster;
         let settings = self.config.borrow().node.clone();
         let readiness = tokio::spawn(systemd::report_ready(node, incarnation, raft.view(), self.failover.clone()));
         let restart_accepted =
             restart::wait_for_request(&mut signals.restart, &mut self.restart_requests, &self.reloader);
         let superseded = async { mesh.superseded().wait_for(Option::is_some).await.ok()?.clone() };
+        let newer_epoch = async { *mesh.newer_epoch().wait_for(Option::is_some).await.ok()? };
+        let registration = async {
+            // A process opens no session before it is registered.
+            power.wait_until_cleared().await;
+            register(raft, proposer, node, incarnation, &settings).await
+        };
         let request = tokio::select! {
             () = signals.stop.recv() => Ok(ExitRequest::Stop),
             () = restart_accepted => Ok(ExitRequest::RestartInPlace),
+            () = power.wait_for_takeover() => Ok(ExitRequest::RestartInPlace),
+            Some((leader, epoch)) = newer_epoch => {
+                recovery::request_rejoin(&settings.data_dir, leader, epoch).map(|()| ExitRequest::RestartInPlace)
+            }
             cause = wait_for_raft_failure(&self.cluster, &self.failover) => Err(anyhow!("Raft has stopped: {cause}")),
             Ok(cause) = &mut self.lease_thread_exit => Err(anyhow!("lease thread exited: {cause}")),
             Some(refusal) = superseded => Err(data_dir::record_refusal(&settings.data_dir, refusal)),
-            Err(refusal) = register(raft, proposer, node, incarnation, &settings) => Err(DaemonError::Refused(format!(
+            Err(refusal) = registration => Err(DaemonError::Refused(format!(
                 "{refusal}. If its disk was lost or restored from a backup, erase {} and run `hamesh join` again",
                 settings.data_dir.display()
             )).into()),
@@ -324,7 +335,7 @@ impl Daemon {
         self.leave_mesh().await;
     }
 
-    async fn stop(mut self, handover: VoteHandover) {
+    async fn stop(mut self, handover: VoteHandover, is_requested: bool) {
         self.failover.stop().await;
         let static_network = self.stop_reloads().await;
         if let Some(health) = &self.health {
@@ -337,6 +348,9 @@ impl Daemon {
         self.membership_task.abort();
         self.membership.hand_over_vote(handover).await;
         self.leave_cluster_if_requested().await;
+        if is_requested {
+            self.cluster.power.announce_stop().await;
+        }
         self.leave_mesh().await;
         self.cluster.raft.stop().await;
         let config = self.config.borrow().clone();

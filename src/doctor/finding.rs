@@ -20,6 +20,7 @@ pub enum Check {
     Kernel,
     Sysctls,
     Fencing,
+    Power,
     Scripts,
     Disk,
     Keepalived,

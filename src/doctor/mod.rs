@@ -2,11 +2,13 @@
 //!
 //! The cluster checks compare the reports that the local daemon collects from all members. The host checks need only
 //! the configuration, so they also run while the daemon is stopped. No check changes a setting or runs a script.
+//! The fence agent is run to read the power state.
 
 mod finding;
 mod host;
 mod kernel;
 mod network;
+mod power;
 mod probe;
 mod quorum;
 mod scripts;
@@ -27,7 +29,7 @@ pub type Findings = BTreeMap<Check, Vec<Finding>>;
 /// Checks the cluster. `survey` requests a new survey from the daemon, and is called several times.
 pub fn check_cluster(status: &Status, survey: impl Fn() -> Result<Survey, String>) -> Findings {
     let mut findings = Findings::from([(Check::Health, vec![check_health(status)])]);
-    findings.insert(Check::Quorum, quorum::check(&status.nodes));
+    findings.insert(Check::Quorum, quorum::check(status));
     match survey() {
         Ok(first) => findings.extend([
             (Check::Network, network::check_paths(&status.node, &status.nodes, &first, probe::probe)),
@@ -62,6 +64,7 @@ pub fn check_host(config: &Config, status: Option<&Status>) -> Findings {
         ]),
         Err(error) => findings.extend(skip(&NAMESPACE_CHECKS, &error.to_string())),
     }
+    findings.extend(config.power_fencing.iter().map(|settings| (Check::Power, vec![power::check(settings, status)])));
     findings
 }
 

@@ -1,12 +1,17 @@
 //! How many further failures the quorum survives.
 
 use super::finding::{Finding, or_ok};
-use crate::api::status::NodeStatus;
+use crate::api::status::{NodeStatus, Status};
+use crate::api::warning::TOO_FEW_VOTERS;
 use std::collections::BTreeSet;
 
 const ADD_NODE: &str = "with `hamesh token` and `hamesh join`";
 
-pub fn check(nodes: &[NodeStatus]) -> Vec<Finding> {
+pub fn check(Status { nodes, problems, .. }: &Status) -> Vec<Finding> {
+    let has_enough_voters = problems.iter().all(|problem| problem.code != TOO_FEW_VOTERS);
+    if nodes.len() == 2 && has_enough_voters && nodes.iter().all(|node| node.lease_port_reachable) {
+        return vec![Finding::ok("both directors are reachable, and power fencing lets either continue alone")];
+    }
     let voters = Vec::from_iter(nodes.iter().filter(|node| node.voter));
     let (usable, lost): (Vec<&NodeStatus>, Vec<_>) = voters.iter().partition(|node| node.lease_port_reachable);
     let majority = voters.len() / 2 + 1;

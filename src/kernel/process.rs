@@ -51,9 +51,10 @@ pub enum ProcessError {
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}{}{output}", if output.is_empty() { "" } else { ", output: " })]
 pub struct ScriptFailure {
-    cause: ProcessError,
+    /// Why it did not succeed.
+    pub cause: ProcessError,
     /// The end of its standard output and standard error, on one line.
-    output: String,
+    pub output: String,
 }
 
 impl From<ProcessError> for ScriptFailure {

@@ -59,12 +59,38 @@ impl Store {
     /// Atomically replaces the log in `dir` with `state` at log index `index`. `voter` becomes the only member of the
     /// Raft group. The store must not be open, and is created if it is missing.
     pub fn replace(dir: &Path, state: State, index: u64, voter: NodeId) -> Result<(), StoreError> {
+        Self::rewrite(dir, state, |old_term| {
+            let leadership = Leadership { term: old_term + 1, node: voter };
+            Membership { leadership, index, voter_sets: vec![[voter].into()], learners: BTreeSet::new() }
+        })
+    }
+
+    /// Like [`Self::replace`], for a `learner` that will follow the log which `voter` began at `first_index`.
+    ///
+    /// `state` is stored before that index and in term 0, so the leader's first snapshot replaces it.
+    pub fn replace_as_learner(
+        dir: &Path,
+        state: State,
+        first_index: u64,
+        voter: NodeId,
+        learner: NodeId,
+    ) -> Result<(), StoreError> {
+        Self::rewrite(dir, state, |_| Membership {
+            leadership: Leadership { term: 0, node: voter },
+            index: first_index.saturating_sub(1),
+            voter_sets: vec![[voter].into()],
+            learners: [learner].into(),
+        })
+    }
+
+    /// `membership` receives the current term. Its log ID becomes that of the snapshot.
+    fn rewrite(dir: &Path, state: State, membership: impl FnOnce(u64) -> Membership) -> Result<(), StoreError> {
         let path = dir.join(FILE);
         let database = database::open(dir, &path)?;
         let old = database::load(&database, &path)?;
-        let leadership = Leadership { term: old.vote.map_or(0, |vote| vote.leadership.term) + 1, node: voter };
+        let membership = membership(old.vote.map_or(0, |vote| vote.leadership.term));
+        let Membership { leadership, index, .. } = membership;
         let last = LogId { leadership, index };
-        let membership = Membership { leadership, index, voter_sets: vec![[voter].into()], learners: BTreeSet::new() };
         let writes = [
             Write::Truncate(0, Box::new(drop)),
             Write::Purge(last, Box::new(drop)),

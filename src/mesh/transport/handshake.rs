@@ -76,6 +76,9 @@ pub enum HandshakeRefusal {
     /// The member still responds at its registered address, `original`.
     #[error("{node} is already running at {original}, so the process at {clone} is a clone of it")]
     Duplicate { node: String, original: SocketAddr, clone: SocketAddr },
+    /// The refused node is a member of this newer epoch, and must discard its log.
+    #[error("cluster epoch mismatch: a director has taken over by power fencing, and its peer will rejoin in epoch {}", .0.counter)]
+    Rejoin(ClusterEpoch),
 }
 
 impl HandshakeRefusal {
@@ -177,6 +180,9 @@ impl Admission {
         }
         if hello.cluster != self.cluster {
             return Err(HandshakeRefusal::Cluster { expected: self.cluster, found: hello.cluster });
+        }
+        if self.epoch.supersedes(hello.epoch) && certificate.node != self.me && self.is_registered(certificate) {
+            return Err(HandshakeRefusal::Rejoin(self.epoch));
         }
         if hello.epoch != self.epoch {
             return Err(HandshakeRefusal::Epoch { expected: self.epoch, found: hello.epoch });
@@ -358,8 +364,9 @@ mod tests {
             refusal(certificate(2, 2), Hello { cluster: ClusterId(8), ..hello() }),
             HandshakeRefusal::Cluster { expected: CLUSTER, found: ClusterId(8) }
         );
+        assert_eq!(refusal(certificate(2, 2), Hello { epoch: other, ..hello() }), HandshakeRefusal::Rejoin(EPOCH));
         assert_eq!(
-            refusal(certificate(2, 2), Hello { epoch: other, ..hello() }),
+            refusal(certificate(2, 3), Hello { epoch: other, ..hello() }),
             HandshakeRefusal::Epoch { expected: EPOCH, found: other }
         );
         assert_eq!(

@@ -16,7 +16,7 @@ use crate::mesh::pki::tls::{self, TlsError};
 use futures_util::future::BoxFuture;
 use hamesh_raft::address::{DialAddress, MeshAddress};
 use hamesh_raft::codec::{FormatLevel, LEVELS};
-use hamesh_raft::command::NodeId;
+use hamesh_raft::command::{ClusterEpoch, NodeId, Role};
 use quinn::{Connection, Endpoint, TokioRuntime, TransportConfig, VarInt};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -82,6 +82,8 @@ pub(super) struct ConnectionManager {
     pub connectivity: watch::Sender<BTreeMap<NodeId, PeerConnectivity>>,
     /// Set when a member refuses this process [for good](HandshakeRefusal::is_final).
     pub superseded: watch::Sender<Option<HandshakeRefusal>>,
+    /// Set when a director reports that this node is a member of its newer epoch.
+    pub newer_epoch: watch::Sender<Option<(NodeId, ClusterEpoch)>>,
     /// Notified when a member refuses this node as a non-member.
     pub refused_as_non_member: Notify,
     /// The address and last refusal of each node. An entry requires a valid certificate, which bounds the size.
@@ -177,6 +179,7 @@ impl ConnectionManager {
             state: Mutex::new(state),
             connectivity: watch::Sender::new(BTreeMap::new()),
             superseded: watch::Sender::new(None),
+            newer_epoch: watch::Sender::new(None),
             refused_as_non_member: Notify::new(),
             refused: watch::Sender::new(BTreeMap::new()),
             identity,
@@ -374,6 +377,13 @@ impl ConnectionManager {
             Err(HandshakeError::RefusedByPeer(reason)) if reason.is_final() && self.has_registered_key(certificate) => {
                 self.superseded.send_replace(Some(reason.clone()));
                 Err(HandshakeError::RefusedByPeer(reason).into())
+            }
+            Err(error @ HandshakeError::RefusedByPeer(HandshakeRefusal::Rejoin(epoch))) => {
+                let is_trusted = certificate.role == Role::Director && self.has_registered_key(certificate);
+                if is_trusted && epoch.supersedes(self.identity.record.epoch) {
+                    self.newer_epoch.send_replace(Some((node, epoch)));
+                }
+                Err(error.into())
             }
             Err(error @ HandshakeError::RefusedByPeer(HandshakeRefusal::Unknown)) => {
                 self.refused_as_non_member.notify_waiters();

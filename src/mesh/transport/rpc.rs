@@ -15,7 +15,7 @@ use crate::mesh::pki::tls;
 use futures_util::future::{BoxFuture, join_all};
 use hamesh_raft::address::{LinkAddress, MeshAddress};
 use hamesh_raft::codec::FormatLevel;
-use hamesh_raft::command::{NodeId, Role};
+use hamesh_raft::command::{ClusterEpoch, NodeId, Role};
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -220,6 +220,11 @@ impl Mesh {
     /// Watches for a member refusing this process because it is a clone or has an outdated data directory.
     pub fn superseded(&self) -> watch::Receiver<Option<HandshakeRefusal>> {
         self.manager.superseded.subscribe()
+    }
+
+    /// Watches for a director that has taken over in a newer epoch, in which this node is still a member.
+    pub fn newer_epoch(&self) -> watch::Receiver<Option<(NodeId, ClusterEpoch)>> {
+        self.manager.newer_epoch.subscribe()
     }
 
     /// The address of each member's clone that this node refused in the last few minutes.

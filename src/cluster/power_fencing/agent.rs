@@ -1,0 +1,98 @@
+//! Runs a fence agent and interprets its result.
+
+use crate::config::{PowerFencingConfig, TrackScript};
+use crate::kernel::process::{self, ProcessError, ScriptFailure};
+use hamesh_fencing::power::Power;
+
+/// The exit code of `action=status` for a machine that is off. Interpreters use it for syntax errors too.
+const OFF_EXIT_CODE: i32 = 2;
+const OFF_OUTPUT: &str = "Status: OFF";
+
+/// A failed run of the agent. The message is safe to show to any user.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentError {
+    #[error("{command} failed for action={action}: {cause}")]
+    Failed {
+        command: String,
+        action: &'static str,
+        cause: ProcessError,
+        /// The end of the agent's output, without the configured secrets. Only for the log and for root.
+        output: String,
+    },
+    #[error("{0} reports success, but the power is still on")]
+    StillOn(String),
+}
+
+impl AgentError {
+    pub fn output(&self) -> &str {
+        match self {
+            Self::Failed { output, .. } => output,
+            Self::StillOn(_) => "",
+        }
+    }
+
+    fn new(config: &PowerFencingConfig, script: &TrackScript, action: &'static str, failure: ScriptFailure) -> Self {
+        let output = redact(&failure.output, &config.secrets);
+        Self::Failed { command: script.command.to_string(), action, cause: failure.cause, output }
+    }
+}
+
+/// Reads the power state of the peer.
+pub async fn read_power(config: &PowerFencingConfig) -> Result<Power, AgentError> {
+    match process::run(&config.status).await {
+        Ok(()) => Ok(Power::On),
+        Err(ScriptFailure { cause: ProcessError::Failed(status), output })
+            if status.code() == Some(OFF_EXIT_CODE) && output.contains(OFF_OUTPUT) =>
+        {
+            Ok(Power::Off)
+        }
+        Err(failure) => Err(AgentError::new(config, &config.status, "status", failure)),
+    }
+}
+
+/// Powers off the peer. Exit code 0 is not enough, because a program that ignores its input also returns it.
+pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
+    process::run(&config.off).await.map_err(|failure| AgentError::new(config, &config.off, "off", failure))?;
+    match read_power(config).await? {
+        Power::Off => Ok(()),
+        Power::On => Err(AgentError::StillOn(config.off.command.to_string())),
+    }
+}
+
+/// Agents repeat options that they do not know, with their values.
+fn redact(output: &str, secrets: &[String]) -> String {
+    // The first word of a truncated output may be the end of a secret.
+    let skipped = if output.starts_with('…') { 2 } else { 0 };
+    let parts = Vec::from_iter(secrets.iter().flat_map(|secret| secret.split_whitespace()));
+    let words = output.split_whitespace().skip(skipped);
+    Vec::from_iter(words.map(|word| if parts.iter().any(|part| word.contains(part)) { "***" } else { word })).join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ScriptCommand;
+    use std::time::Duration;
+
+    fn agent(script: &str) -> PowerFencingConfig {
+        let (command, timeout) = (ScriptCommand::new(["/bin/sh", "-c", script]), Duration::from_secs(60));
+        let status = TrackScript { command, interval: timeout, timeout, rise: 1, fall: 1, init_fail: false };
+        let secrets = vec!["open sesame".to_owned()];
+        PowerFencingConfig { peer: "lb2".into(), delay: Duration::ZERO, off: status.clone(), status, secrets }
+    }
+
+    #[tokio::test]
+    async fn off_needs_both_the_exit_code_and_the_output() {
+        assert_eq!(read_power(&agent("echo Status: OFF; exit 2")).await.unwrap(), Power::Off);
+        assert!(read_power(&agent("syntax error (")).await.is_err());
+        assert!(read_power(&agent("echo Status: OFF; exit 1")).await.is_err());
+        assert!(matches!(power_off(&agent("exit 0")).await, Err(AgentError::StillOn(_))));
+    }
+
+    #[tokio::test]
+    async fn secrets_are_removed_from_the_output() {
+        let error = read_power(&agent("echo unknown: pasword=open sesame; exit 1")).await.unwrap_err();
+        assert_eq!(error.output(), "unknown: *** ***");
+        assert_eq!(redact("… same is wrong", &agent("").secrets), "is wrong");
+    }
+}

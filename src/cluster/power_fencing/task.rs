@@ -1,0 +1,285 @@
+//! Exchanges heartbeats with the peer, and runs the fence agent when [`PowerFencing`] requests it.
+
+use super::agent::{self, AgentError};
+use super::record;
+use crate::cluster::rpc::{Reply, Request, RpcClient};
+use crate::config::{Config, PowerFencingConfig};
+use anyhow::Result;
+use futures_util::future::BoxFuture;
+use hamesh_fencing::power::{AgentTask, Answer, HEARTBEAT_INTERVAL, Power, PowerFencing, Record, Stage};
+use hamesh_raft::ClusterView;
+use hamesh_raft::command::{NodeId, Role};
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for its peer to learn of the stop.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_QUEUED_REQUESTS: usize = 8;
+
+/// The state of power fencing on this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PowerStatus {
+    /// `None` unless power fencing is configured, and the cluster consists of this director and the configured peer.
+    pub record: Option<Record>,
+    /// Why the last run of the agent, or the last write of the record, has failed.
+    pub error: Option<String>,
+}
+
+impl PowerStatus {
+    /// Whether this node must not serve, because its peer may have taken over.
+    pub fn is_waiting(&self) -> bool {
+        self.record.is_some_and(|record| matches!(record.stage, Stage::Booted | Stage::PeerOff))
+    }
+}
+
+enum TaskRequest {
+    Heartbeat(oneshot::Sender<Answer>),
+    AnnounceStop(oneshot::Sender<()>),
+}
+
+/// A cloneable handle to the task.
+#[derive(Clone)]
+pub struct PowerHandle {
+    requests: mpsc::Sender<TaskRequest>,
+    status: watch::Receiver<PowerStatus>,
+}
+
+impl PowerHandle {
+    /// Reads the record and starts the task, which runs on every node.
+    pub fn start(
+        node: NodeId,
+        config: watch::Receiver<Arc<Config>>,
+        view: watch::Receiver<ClusterView>,
+        rpc: RpcClient,
+    ) -> Result<Self> {
+        let data_dir = config.borrow().node.data_dir.clone();
+        let stored = record::load(&data_dir)?.map(|stored| stored.current()).transpose()?;
+        let (status_sender, status) = watch::channel(PowerStatus { record: stored, error: None });
+        let (requests, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let task = PowerTask {
+            node,
+            config,
+            view,
+            rpc,
+            status: status_sender,
+            fencing: stored.map(|record| PowerFencing::new(node, record)),
+            stored,
+            agent: None,
+            agent_error: None,
+            stop: None,
+        };
+        tokio::spawn(task.run(queue));
+        Ok(Self { requests, status })
+    }
+
+    pub fn status(&self) -> PowerStatus {
+        self.status.borrow().clone()
+    }
+
+    /// Returns `None` if the peer must not receive an answer.
+    pub async fn answer_heartbeat(&self) -> Option<Answer> {
+        let (reply, answer) = oneshot::channel();
+        self.requests.try_send(TaskRequest::Heartbeat(reply)).ok()?;
+        answer.await.ok()
+    }
+
+    /// Waits until this node may serve.
+    pub async fn wait_until_cleared(&self) {
+        self.wait_for(|status| !status.is_waiting()).await;
+    }
+
+    /// Waits until the record says that the peer is off. The next process then takes over.
+    pub async fn wait_for_takeover(&self) {
+        self.wait_for(|status| status.error.is_none() && status.record.is_some_and(|it| it.stage == Stage::PeerOff))
+            .await;
+    }
+
+    /// Keeps the peer from powering off this node when it stops, and this node from powering off the peer.
+    pub async fn announce_stop(&self) {
+        let (reply, announced) = oneshot::channel();
+        if self.requests.try_send(TaskRequest::AnnounceStop(reply)).is_ok() {
+            timeout(ANNOUNCEMENT_TIMEOUT, announced).await.ok();
+        }
+    }
+
+    async fn wait_for(&self, condition: impl FnMut(&PowerStatus) -> bool) {
+        if self.status.clone().wait_for(condition).await.is_err() {
+            pending::<()>().await;
+        }
+    }
+}
+
+struct PowerTask {
+    node: NodeId,
+    config: watch::Receiver<Arc<Config>>,
+    view: watch::Receiver<ClusterView>,
+    rpc: RpcClient,
+    status: watch::Sender<PowerStatus>,
+    /// `None` while power fencing is inactive.
+    fencing: Option<PowerFencing>,
+    /// The record on disk.
+    stored: Option<Record>,
+    agent: Option<AgentRun>,
+    agent_error: Option<String>,
+    stop: Option<StopAnnouncement>,
+}
+
+/// Dropping it kills the agent.
+struct AgentRun {
+    task: AgentTask,
+    result: BoxFuture<'static, Result<Power, AgentError>>,
+}
+
+struct StopAnnouncement {
+    /// The peer has handled one [`Answer::Stopping`] when it sends the next heartbeat.
+    has_answered: bool,
+    /// Dropped to let the stop continue.
+    waiter: Option<oneshot::Sender<()>>,
+}
+
+/// The answer, if any, and the index of the membership under which the heartbeat was sent.
+type HeartbeatResult = (Option<Answer>, u64);
+
+impl PowerTask {
+    async fn run(mut self, mut requests: mpsc::Receiver<TaskRequest>) {
+        let mut heartbeat: Option<BoxFuture<'static, HeartbeatResult>> = None;
+        let mut delay = Duration::ZERO;
+        loop {
+            let config = self.config.borrow_and_update().clone();
+            let active = config.power_fencing.as_ref().and_then(|settings| Some((settings, self.find_peer(settings)?)));
+            if let Some((_, peer)) = active {
+                self.fencing.get_or_insert_with(|| PowerFencing::new(self.node, Record::NEW));
+                heartbeat.get_or_insert_with(|| self.send_heartbeat(peer, delay));
+            } else {
+                (self.fencing, self.agent_error, heartbeat) = (None, None, None);
+            }
+            self.store_and_publish(&config).await;
+            self.update_agent(active.map(|(settings, _)| settings));
+            tokio::select! {
+                Some(result) = async { Some(heartbeat.as_mut()?.await) } => {
+                    (heartbeat, delay) = (None, HEARTBEAT_INTERVAL);
+                    self.on_heartbeat_result(result, &config);
+                }
+                Some(result) = async { Some(self.agent.as_mut()?.result.as_mut().await) } => self.on_agent_exit(result),
+                request = requests.recv() => match request {
+                    Some(TaskRequest::Heartbeat(reply)) => self.answer(reply),
+                    Some(TaskRequest::AnnounceStop(waiter)) => self.begin_stop(waiter),
+                    None => return,
+                },
+                Ok(()) = self.config.changed() => {
+                    // A running agent has the old options.
+                    self.agent = None;
+                    self.fencing.iter_mut().for_each(PowerFencing::request_test);
+                }
+                Ok(()) = self.view.changed(), if config.power_fencing.is_some() => {}
+            }
+        }
+    }
+
+    /// Returns the configured peer, if it and this node are directors and the only members.
+    fn find_peer(&self, settings: &PowerFencingConfig) -> Option<NodeId> {
+        let state = self.view.borrow().state.clone();
+        let is_pair = state.members.len() == 2 && state.members.values().all(|member| member.role == Role::Director);
+        state.member_named(&settings.peer).filter(|_| is_pair && state.members.contains_key(&self.node))
+    }
+
+    fn send_heartbeat(&self, peer: NodeId, delay: Duration) -> BoxFuture<'static, HeartbeatResult> {
+        let (rpc, view) = (self.rpc.clone(), self.view.clone());
+        Box::pin(async move {
+            sleep(delay).await;
+            let membership = view.borrow().effective.index;
+            let reply = rpc.request(peer, &Request::Heartbeat, HEARTBEAT_TIMEOUT).await;
+            (if let Ok(Reply::Heartbeat(answer)) = reply { Some(answer) } else { None }, membership)
+        })
+    }
+
+    fn on_heartbeat_result(&mut self, (answer, membership): HeartbeatResult, config: &Config) {
+        let (Some(fencing), Some(settings)) = (&mut self.fencing, &config.power_fencing) else { return };
+        match (answer, &mut self.stop) {
+            (Some(answer), _) => fencing.on_answer(answer, membership),
+            (None, Some(stop)) => stop.waiter = None,
+            (None, None) => {
+                let view = self.view.borrow().clone();
+                let is_drained = view.state.members.get(&self.node).is_some_and(|member| member.drained);
+                fencing.on_missed(config.lease.ttl + settings.delay, &view.effective, is_drained);
+            }
+        }
+    }
+
+    fn answer(&mut self, reply: oneshot::Sender<Answer>) {
+        if self.fencing.as_mut().is_some_and(|fencing| !fencing.on_heartbeat()) {
+            return;
+        }
+        let task = self.fencing.as_ref().and_then(PowerFencing::agent_task);
+        self.agent.take_if(|run| Some(run.task) != task);
+        let answer = match &mut self.stop {
+            _ if self.fencing.is_none() || self.stored.is_none() => Answer::Inactive,
+            Some(stop) => {
+                if std::mem::replace(&mut stop.has_answered, true) {
+                    stop.waiter = None;
+                }
+                Answer::Stopping
+            }
+            None => Answer::Active,
+        };
+        reply.send(answer).ok();
+    }
+
+    fn begin_stop(&mut self, waiter: oneshot::Sender<()>) {
+        // A peer that has the only vote powers nothing off.
+        let must_wait = self.fencing.is_some() && self.view.borrow().effective.is_voter(self.node);
+        self.stop = Some(StopAnnouncement { has_answered: false, waiter: must_wait.then_some(waiter) });
+    }
+
+    fn update_agent(&mut self, settings: Option<&PowerFencingConfig>) {
+        let task = self.fencing.as_ref().and_then(PowerFencing::agent_task).filter(|_| self.stop.is_none());
+        self.agent.take_if(|run| Some(run.task) != task);
+        let (None, Some(task), Some(settings)) = (&self.agent, task, settings) else { return };
+        let settings = settings.clone();
+        let result: BoxFuture<'static, _> = if task == AgentTask::PowerOff {
+            tracing::warn!(peer = settings.peer, "peer is unreachable; powering it off");
+            Box::pin(async move { agent::power_off(&settings).await.map(|()| Power::Off) })
+        } else {
+            Box::pin(async move { agent::read_power(&settings).await })
+        };
+        self.agent = Some(AgentRun { task, result });
+    }
+
+    fn on_agent_exit(&mut self, result: Result<Power, AgentError>) {
+        let (Some(fencing), Some(run)) = (&mut self.fencing, self.agent.take()) else { return };
+        fencing.on_agent_exit(result.as_ref().ok().copied());
+        let previous = self.agent_error.take();
+        match result {
+            Ok(Power::Off) if run.task == AgentTask::Test => {
+                self.agent_error = Some("the agent reports the running peer as off".to_owned());
+            }
+            Ok(Power::Off) => tracing::warn!("fence agent confirms that the peer is off"),
+            Ok(Power::On) => {}
+            Err(error) => {
+                self.agent_error = Some(error.to_string());
+                if self.agent_error != previous {
+                    tracing::error!(%error, output = error.output(), "fence agent failed");
+                }
+            }
+        }
+    }
+
+    /// A failed write is repeated after the next event.
+    async fn store_and_publish(&mut self, config: &Config) {
+        let (record, mut error) = (self.fencing.as_ref().map(PowerFencing::record), self.agent_error.clone());
+        if record != self.stored {
+            let data_dir = config.node.data_dir.clone();
+            match spawn_blocking(move || record::store(&data_dir, record)).await.unwrap_or_else(|e| Err(e.into())) {
+                Ok(()) => self.stored = record,
+                Err(cause) => error = Some(format!("{cause:#}")),
+            }
+        }
+        let status = PowerStatus { record, error };
+        self.status.send_if_modified(|current| std::mem::replace(current, status.clone()) != status);
+    }
+}
