@@ -18,6 +18,7 @@ mod lan;
 mod liveness;
 mod log;
 mod node;
+mod pair;
 mod parallel;
 mod persistent_fault;
 mod queue;

@@ -5,7 +5,7 @@ use crate::environment::Environment;
 use crate::parallel::run_on_all_cores;
 use crate::raft::Raft;
 use crate::world::World;
-use crate::{faults, liveness};
+use crate::{faults, liveness, pair};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -115,8 +115,19 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
             liveness::forced_recovery::run(&mut world);
         }
     }
+    if !world.has_failed() && seed.is_multiple_of(20) {
+        run_pair(seed, &mut world.env);
+    }
     for node in &world.nodes {
         world.env.trace(node.id(), || node.raft().map_or_else(|| "not running".to_owned(), Raft::summary));
     }
     world
+}
+
+fn run_pair(seed: u64, env: &mut Environment) {
+    let result = pair::run(seed, &mut |node, tick, event| {
+        env.coverage.add(event);
+        env.trace(node, || format!("{event} at tick {tick}"));
+    });
+    result.unwrap_or_else(|violation| env.fail(violation));
 }
