@@ -1,6 +1,7 @@
 //! Cluster membership through the command line: joins, removals, voters and certificates.
 
 mod clones;
+mod power_fencing;
 mod recovery;
 
 use crate::harness::{TestCase, hamesh};
@@ -65,6 +66,7 @@ pub fn cases() -> Vec<TestCase> {
         .full(),
     ];
     cases.extend(clones::cases());
+    cases.extend(power_fencing::cases());
     cases.extend(recovery::cases());
     cases
 }

@@ -1,0 +1,327 @@
+//! Power fencing in a pair, with Debian's `fence_dummy`.
+//!
+//! The agent keeps each machine's power state in a file. When the file says `off`, the test kills the machine's
+//! processes and ends its boot.
+
+use super::{start_pair, voters, wait_candidates, wait_pair_ready};
+use crate::harness::{TestCase, hamesh, report_latency};
+use crate::testbed::{LB1, LB2, Testbed, base_config, ensure_contains, ensure_fails};
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::cluster::WITNESS;
+use hamesh_lab::frame::FrameFilter;
+use hamesh_lab::switch::Fault;
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::wait::{holds_for, wait_for, wait_until};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Longer than a lease, the default delay and a run of the agent.
+const FENCING_WINDOW: Duration = Duration::from_secs(8);
+const SECRET: &str = "correct-horse";
+
+pub(super) fn cases() -> Vec<TestCase> {
+    let case = |name: &str, body: fn(&mut Pair) -> Result<()>| {
+        let test = move |dir: &Path| {
+            let mut pair = Pair::start(dir)?;
+            let result = body(&mut pair);
+            pair.bed.ensure_never_two_owners().and(result)
+        };
+        TestCase::new(format!("members::power_fencing::{name}"), test).needs(&["fence_dummy"]).full()
+    };
+    vec![
+        case("pair_survives_crash_of_either_node", pair_survives_crash_of_either_node),
+        case("partition_powers_off_one_node", partition_powers_off_one_node),
+        case("node_that_boots_alone_waits", node_that_boots_alone_waits),
+        case("failing_agent_prevents_takeover", failing_agent_prevents_takeover),
+        case("killed_takeover_is_completed_unless_stale", killed_takeover_is_completed_unless_stale),
+        case("maintenance_powers_off_nothing", maintenance_powers_off_nothing),
+    ]
+}
+
+/// lb1 and lb2 with power fencing. Initially lb1 has the vote and the VIP.
+struct Pair {
+    bed: Testbed,
+    /// The file to which the MASTER scripts append their tokens.
+    tokens: PathBuf,
+}
+
+impl Pair {
+    fn start(dir: &Path) -> Result<Self> {
+        let pair = Self { bed: start_pair(dir)?, tokens: dir.join("tokens") };
+        let script = format!("echo $HAMESH_TOKEN >>{}", pair.tokens.display());
+        let notify = format!("[vip.web.notify]\nmaster = {{ command = [\"/bin/sh\", \"-c\", \"{script}\"] }}\n");
+        fs::write(&pair.tokens, format!("{}\n", pair.token(LB1)?))?;
+        for node in [LB1, LB2] {
+            fs::write(pair.power_file(node), "on")?;
+            fs::write(pair.bed.host(node).dir().join("bmc.pass"), SECRET)?;
+            fs::write(pair.bed.cluster.cluster_file(node), base_config(VrrpVariant::V3) + &notify)?;
+        }
+        pair.configure(LB1, &pair.power_file(LB2), "file")?;
+        pair.wait_warning(LB1, "has not confirmed that it uses power fencing")?;
+        pair.configure(LB2, &pair.power_file(LB1), "file")?;
+        pair.wait_protected(LB1)?;
+        Ok(pair)
+    }
+
+    /// Replaces `[power_fencing]` and reloads. The agent does not know `token`, and prints it with a warning.
+    fn configure(&self, node: usize, status_file: &Path, kind: &str) -> Result<()> {
+        let (cluster, status_file) = (&self.bed.cluster, status_file.display());
+        let text = fs::read_to_string(cluster.config_file(node))?;
+        let others = text.split("[power_fencing]").next().unwrap_or_default();
+        let section = format!(
+            "[power_fencing]\npeer = '{}'\nagent = '/usr/sbin/fence_dummy'\nsecret_files = {{ token = 'bmc.pass' }}\n\
+             options = {{ status_file = '{status_file}', type = '{kind}' }}\n",
+            cluster.name(1 - node)
+        );
+        fs::write(cluster.config_file(node), format!("{others}{section}"))?;
+        cluster.command(node, &["reload"]).map(drop)
+    }
+
+    fn power_file(&self, node: usize) -> PathBuf {
+        self.bed.host(node).dir().join("power")
+    }
+
+    fn record_file(&self, node: usize) -> PathBuf {
+        self.bed.cluster.data_dir(node).join("power-fencing.json")
+    }
+
+    fn is_on(&self, node: usize) -> bool {
+        !fs::read_to_string(self.power_file(node)).is_ok_and(|state| state == "off")
+    }
+
+    /// Waits for the peer's agent, and then cuts the power as the BMC would.
+    fn wait_powered_off(&mut self, node: usize) -> Result<()> {
+        wait_until("the agent to power off the node", || !self.is_on(node))?;
+        self.cut_power(node)
+    }
+
+    /// All hosts share one kernel, so the boot ends by changing the ID that the node has recorded.
+    fn cut_power(&mut self, node: usize) -> Result<()> {
+        if self.bed.cluster.is_running(node) {
+            self.bed.cluster.kill(node)?;
+        }
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+        let record = fs::read_to_string(self.record_file(node))?;
+        fs::write(self.record_file(node), record.replace(boot_id.trim(), "an earlier boot"))?;
+        Ok(fs::write(self.power_file(node), "off")?)
+    }
+
+    fn boot(&mut self, node: usize) -> Result<()> {
+        fs::write(self.power_file(node), "on")?;
+        self.bed.cluster.start(node, &[])
+    }
+
+    fn partition(&self) -> Fault {
+        let topology = &self.bed.topology;
+        topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Any)
+    }
+
+    fn token(&self, node: usize) -> Result<u64> {
+        let status = self.bed.cluster.status(node)?;
+        let vip = status.vip().filter(|vip| vip.holder.as_deref() == Some(self.bed.cluster.name(node)));
+        vip.and_then(|vip| vip.token).context("the node has no grant")
+    }
+
+    /// Waits until `node` serves, and its script has received its token. All tokens so far must have increased.
+    fn wait_serving(&self, node: usize) -> Result<()> {
+        self.bed.topology.wait_owner(self.bed.cluster.name(node))?;
+        let tokens = wait_for("the MASTER script", || {
+            let tokens: Vec<u64> =
+                fs::read_to_string(&self.tokens)?.lines().map(str::parse).collect::<Result<_, _>>()?;
+            ensure!(tokens.last() == Some(&self.token(node)?), "the scripts received {tokens:?}");
+            Ok(tokens)
+        })?;
+        ensure!(tokens.is_sorted(), "the tokens do not increase: {tokens:?}");
+        Ok(())
+    }
+
+    /// Waits until both nodes are connected and ready to take over, and lb1 serves.
+    fn wait_protected(&self, voter: usize) -> Result<()> {
+        wait_pair_ready(&self.bed, voter)?;
+        for node in [LB1, LB2] {
+            self.bed.cluster.wait(node, "power fencing to be ready", |status| {
+                !["fewer than 3", "cannot take over", "power fencing"]
+                    .iter()
+                    .any(|text| status.warnings.concat().contains(text))
+            })?;
+        }
+        self.wait_serving(LB1)
+    }
+
+    fn wait_warning(&self, node: usize, text: &str) -> Result<()> {
+        self.bed.cluster.wait(node, text, |status| status.warnings.concat().contains(text)).map(drop)
+    }
+
+    fn ensure_stay_on(&self, nodes: &[usize]) -> Result<()> {
+        holds_for(FENCING_WINDOW, || {
+            ensure!(nodes.iter().all(|node| self.is_on(*node)), "a node was powered off");
+            Ok(())
+        })
+    }
+
+    /// Checks that `nodes` stay on, and that `silent` does not answer for the VIP meanwhile.
+    fn ensure_waits(&self, silent: usize, nodes: &[usize]) -> Result<()> {
+        let (start, name) = (Instant::now(), self.bed.cluster.name(silent));
+        self.ensure_stay_on(nodes)?;
+        ensure!(self.bed.topology.observer.first_reply(start, |host| host == name).is_none(), "{name} served");
+        Ok(())
+    }
+
+    /// The output of `hamesh doctor`, whether or not it passes.
+    fn doctor(&self, node: usize) -> Result<String> {
+        let (program, config) = (hamesh(), self.bed.cluster.config_file(node));
+        self.bed.host(node).bash(&format!("{} doctor --config {} || true", program.display(), config.display()))
+    }
+}
+
+fn pair_survives_crash_of_either_node(pair: &mut Pair) -> Result<()> {
+    ensure_contains(&pair.doctor(LB1)?, &["reports lb2 as on", "lets either continue alone"])?;
+    let start = Instant::now();
+    pair.bed.cluster.kill(LB2)?;
+    pair.ensure_stay_on(&[LB1, LB2])?;
+    pair.bed.ensure_keeps_vip("lb1", start)?;
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_protected(LB1)?;
+
+    for (voter, survivor) in [(LB1, LB2), (LB2, LB1)] {
+        let start = Instant::now();
+        pair.bed.cluster.kill(voter)?;
+        pair.wait_powered_off(voter)?;
+        let cluster = &pair.bed.cluster;
+        cluster.wait(survivor, "the vote", |status| voters(status) == [cluster.name(survivor)])?;
+        pair.wait_serving(survivor)?;
+        report_latency("takeover", start.elapsed());
+        pair.boot(voter)?;
+        pair.wait_protected(survivor)?;
+    }
+    ensure_contains(&pair.bed.cluster.command(LB1, &["events"])?, &["took over from lb2", "rejoined lb2"])
+}
+
+fn partition_powers_off_one_node(pair: &mut Pair) -> Result<()> {
+    let partition = pair.partition();
+    pair.wait_powered_off(LB1)?;
+    pair.wait_serving(LB2)?;
+    // lb1 has the only vote according to its own log.
+    let returned = Instant::now();
+    pair.boot(LB1)?;
+    pair.wait_warning(LB1, "has not reached lb2 since it booted")?;
+    pair.ensure_stay_on(&[LB1, LB2])?;
+    pair.bed.ensure_keeps_vip("lb2", returned)?;
+    drop(partition);
+    pair.wait_protected(LB2)
+}
+
+fn node_that_boots_alone_waits(pair: &mut Pair) -> Result<()> {
+    [LB2, LB1].into_iter().try_for_each(|node| pair.cut_power(node))?;
+    fs::write(pair.power_file(LB1), "on")?;
+    pair.boot(LB2)?;
+    pair.wait_warning(LB2, "has not reached lb1 since it booted")?;
+    pair.ensure_waits(LB2, &[LB1, LB2])?;
+    pair.cut_power(LB1)?;
+    pair.wait_serving(LB2)?;
+
+    // lb1 continues from a log that lacks lb2's epoch.
+    pair.cut_power(LB2)?;
+    pair.boot(LB1)?;
+    pair.wait_serving(LB1)?;
+    pair.boot(LB2)?;
+    pair.wait_protected(LB1)?;
+
+    // The operator overrides the wait.
+    [LB2, LB1].into_iter().try_for_each(|node| pair.cut_power(node))?;
+    fs::write(pair.power_file(LB2), "on")?;
+    pair.boot(LB1)?;
+    pair.wait_warning(LB1, "`hamesh recover`")?;
+    pair.bed.cluster.command(LB1, &["recover", "--yes"])?;
+    pair.wait_serving(LB1)?;
+    pair.wait_warning(LB1, "power fencing is inactive")
+}
+
+fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
+    // The agent reports a missing file as off, like the BMC of another machine.
+    pair.configure(LB2, &pair.power_file(LB1).with_extension("other"), "file")?;
+    pair.wait_warning(LB2, "cannot take over from lb1 until")?;
+    ensure_contains(&pair.doctor(LB2)?, &["reports lb1 as off, but it is running"])?;
+    pair.configure(LB2, &pair.power_file(LB1), "file")?;
+    pair.wait_protected(LB1)?;
+
+    pair.configure(LB2, &pair.power_file(LB1), "fail")?;
+    pair.wait_warning(LB2, "failed for action=status")?;
+    let partition = pair.partition();
+    pair.wait_warning(LB2, "failed for action=off")?;
+    pair.ensure_waits(LB2, &[LB1, LB2])?;
+    let (cluster, doctor) = (&pair.bed.cluster, pair.doctor(LB2)?);
+    ensure_contains(&doctor, &["Ignoring unknown option ***"])?;
+    let texts = [doctor, cluster.status_text(LB2, &["--json"])?, fs::read_to_string(cluster.log(LB2))?];
+    ensure!(!texts.concat().contains(SECRET), "the secret was disclosed");
+    ensure_fails(cluster.command(LB2, &["recover", "--yes"]), &["advertise vip.web"])?;
+
+    pair.configure(LB2, &pair.power_file(LB1), "file")?;
+    pair.wait_powered_off(LB1)?;
+    drop(partition);
+    pair.wait_serving(LB2)
+}
+
+fn killed_takeover_is_completed_unless_stale(pair: &mut Pair) -> Result<()> {
+    let kill_at = |pair: &mut Pair, node: usize, stage: &str| {
+        let file = pair.record_file(node);
+        wait_until(stage, || fs::read_to_string(&file).is_ok_and(|record| record.contains(stage)))?;
+        pair.bed.cluster.kill(node)
+    };
+    pair.bed.cluster.kill(LB1)?;
+    for stage in ["powering_off", "peer_off"] {
+        kill_at(pair, LB2, stage)?;
+        pair.bed.cluster.start(LB2, &[])?;
+    }
+    pair.wait_powered_off(LB1)?;
+    pair.wait_serving(LB2)?;
+    pair.boot(LB1)?;
+    pair.wait_protected(LB2)?;
+
+    // lb1 loses its power just after the confirmation, and lb2 takes over meanwhile.
+    pair.bed.cluster.kill(LB2)?;
+    kill_at(pair, LB1, "peer_off")?;
+    [LB1, LB2].into_iter().try_for_each(|node| pair.cut_power(node))?;
+    let partition = pair.partition();
+    pair.boot(LB2)?;
+    pair.wait_serving(LB2)?;
+    pair.boot(LB1)?;
+    pair.ensure_waits(LB1, &[LB1, LB2])?;
+    drop(partition);
+    pair.wait_protected(LB2)
+}
+
+fn maintenance_powers_off_nothing(pair: &mut Pair) -> Result<()> {
+    [LB2, LB1].into_iter().try_for_each(|node| pair.bed.cluster.restart(node).map(drop))?;
+    pair.wait_protected(LB1)?;
+    pair.bed.cluster.stop(LB1)?;
+    pair.wait_serving(LB2)?;
+    let stopped = Instant::now();
+    pair.ensure_stay_on(&[LB1, LB2])?;
+    pair.bed.ensure_keeps_vip("lb2", stopped)?;
+    // A restart without a boot does not wait for the peer.
+    pair.bed.cluster.stop(LB2)?;
+    pair.bed.cluster.start(LB2, &[])?;
+    pair.wait_serving(LB2)?;
+    pair.bed.cluster.start(LB1, &[])?;
+    pair.wait_protected(LB2)?;
+
+    // Without its lease port, lb1 cannot take the vote.
+    let topology = &pair.bed.topology;
+    let blocked = topology.mesh.cut(&[topology.mesh_port(LB1)], &[topology.mesh_port(LB2)], FrameFilter::Udp(7113));
+    pair.wait_warning(LB2, "Open UDP 7113")?;
+    pair.bed.cluster.stop(LB2)?;
+    pair.wait_warning(LB1, "has no quorum")?;
+    pair.ensure_stay_on(&[LB1, LB2])?;
+    drop(blocked);
+    pair.bed.cluster.start(LB2, &[])?;
+    wait_candidates(&pair.bed, LB2, &["lb1", "lb2"])?;
+
+    pair.bed.cluster.join(WITNESS, &mut |_| {})?;
+    pair.bed.cluster.wait(LB1, "three voters", |status| voters(status).len() == 3)?;
+    pair.wait_warning(LB1, "power fencing is inactive")?;
+    pair.bed.cluster.kill(LB1)?;
+    pair.wait_serving(LB2)?;
+    pair.ensure_stay_on(&[LB1, LB2])
+}
