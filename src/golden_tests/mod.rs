@@ -23,14 +23,16 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{env, fs};
 
-/// Names a directory into which the tests write the files as this build produces them.
+/// Names a directory in which the tests create the golden files that it lacks.
 const WRITE_VARIABLE: &str = "HAMESH_WRITE_GOLDEN";
 const ADVICE: &str = "see tests/formats/README.md";
 
 /// Returns the contents of the golden file `name`. `actual` is its text according to this build.
 fn golden_file(name: &str, actual: &str) -> String {
-    if let Some(directory) = env::var_os(WRITE_VARIABLE) {
-        fs::write(Path::new(&directory).join(name), actual).unwrap();
+    if let Some(path) = env::var_os(WRITE_VARIABLE).map(|directory| Path::new(&directory).join(name))
+        && !path.exists()
+    {
+        fs::write(path, actual).unwrap();
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/golden").join(name);
     fs::read_to_string(path).unwrap_or_default()
