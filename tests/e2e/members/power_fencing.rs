@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Longer than a lease, the default delay and a run of the agent.
-const FENCING_WINDOW: Duration = Duration::from_secs(8);
+const FENCING_WINDOW: Duration = Duration::from_secs(10);
 const SECRET: &str = "correct-horse";
 
 pub(super) fn cases() -> Vec<TestCase> {
@@ -39,6 +39,13 @@ pub(super) fn cases() -> Vec<TestCase> {
     ]
 }
 
+/// The behaviour of the simulated power switch.
+enum Device {
+    Working,
+    /// The power never goes off.
+    Hanging,
+}
+
 /// lb1 and lb2 with power fencing. Initially lb1 has the vote and the VIP.
 struct Pair {
     bed: Testbed,
@@ -57,21 +64,25 @@ impl Pair {
             fs::write(pair.bed.host(node).dir().join("bmc.pass"), SECRET)?;
             fs::write(pair.bed.cluster.cluster_file(node), base_config(VrrpVariant::V3) + &notify)?;
         }
-        pair.configure(LB1, &pair.power_file(LB2), "file")?;
+        pair.configure(LB1, &pair.power_file(LB2), Device::Working)?;
         pair.wait_warning(LB1, "has not confirmed that it uses power fencing")?;
-        pair.configure(LB2, &pair.power_file(LB1), "file")?;
+        pair.configure(LB2, &pair.power_file(LB1), Device::Working)?;
         pair.wait_protected(LB1)?;
         Ok(pair)
     }
 
     /// Replaces `[power_fencing]` and reloads. The agent does not know `token`, and prints it with a warning.
-    fn configure(&self, node: usize, status_file: &Path, kind: &str) -> Result<()> {
+    fn configure(&self, node: usize, status_file: &Path, device: Device) -> Result<()> {
+        let (kind, timeout) = match device {
+            Device::Working => ("file", "30s"),
+            Device::Hanging => ("fail", "2s"),
+        };
         let (cluster, status_file) = (&self.bed.cluster, status_file.display());
         let text = fs::read_to_string(cluster.config_file(node))?;
         let others = text.split("[power_fencing]").next().unwrap_or_default();
         let section = format!(
             "[power_fencing]\npeer = '{}'\nagent = '/usr/sbin/fence_dummy'\nsecret_files = {{ token = 'bmc.pass' }}\n\
-             options = {{ status_file = '{status_file}', type = '{kind}' }}\n",
+             options = {{ status_file = '{status_file}', type = '{kind}' }}\ntimeout = '{timeout}'\n",
             cluster.name(1 - node)
         );
         fs::write(cluster.config_file(node), format!("{others}{section}"))?;
@@ -96,11 +107,12 @@ impl Pair {
         self.cut_power(node)
     }
 
-    /// All hosts share one kernel, so the boot ends by changing the ID that the node has recorded.
+    /// All hosts share one kernel, so this changes the boot ID that the node has recorded, and deletes its lease record.
     fn cut_power(&mut self, node: usize) -> Result<()> {
         if self.bed.cluster.is_running(node) {
             self.bed.cluster.kill(node)?;
         }
+        fs::remove_file(self.bed.host(node).dir().join("lease-record")).ok();
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         let record = fs::read_to_string(self.record_file(node))?;
         fs::write(self.record_file(node), record.replace(boot_id.trim(), "an earlier boot"))?;
@@ -240,24 +252,28 @@ fn node_that_boots_alone_waits(pair: &mut Pair) -> Result<()> {
 
 fn failing_agent_prevents_takeover(pair: &mut Pair) -> Result<()> {
     // The agent reports a missing file as off, like the BMC of another machine.
-    pair.configure(LB2, &pair.power_file(LB1).with_extension("other"), "file")?;
+    pair.configure(LB2, &pair.power_file(LB1).with_extension("other"), Device::Working)?;
     pair.wait_warning(LB2, "cannot take over from lb1 until")?;
     ensure_contains(&pair.doctor(LB2)?, &["reports lb1 as off, but it is running"])?;
-    pair.configure(LB2, &pair.power_file(LB1), "file")?;
+    pair.configure(LB2, &pair.power_file(LB1), Device::Working)?;
     pair.wait_protected(LB1)?;
 
-    pair.configure(LB2, &pair.power_file(LB1), "fail")?;
+    let broken = pair.power_file(LB1).with_extension("broken");
+    fs::write(&broken, "unknown")?;
+    pair.configure(LB2, &broken, Device::Working)?;
     pair.wait_warning(LB2, "failed for action=status")?;
     let partition = pair.partition();
     pair.wait_warning(LB2, "failed for action=off")?;
-    pair.ensure_waits(LB2, &[LB1, LB2])?;
     let (cluster, doctor) = (&pair.bed.cluster, pair.doctor(LB2)?);
     ensure_contains(&doctor, &["Ignoring unknown option ***"])?;
     let texts = [doctor, cluster.status_text(LB2, &["--json"])?, fs::read_to_string(cluster.log(LB2))?];
     ensure!(!texts.concat().contains(SECRET), "the secret was disclosed");
     ensure_fails(cluster.command(LB2, &["recover", "--yes"]), &["advertise vip.web"])?;
+    pair.configure(LB2, &pair.power_file(LB1), Device::Hanging)?;
+    pair.wait_warning(LB2, "killed after a timeout")?;
+    pair.ensure_waits(LB2, &[LB1, LB2])?;
 
-    pair.configure(LB2, &pair.power_file(LB1), "file")?;
+    pair.configure(LB2, &pair.power_file(LB1), Device::Working)?;
     pair.wait_powered_off(LB1)?;
     drop(partition);
     pair.wait_serving(LB2)
