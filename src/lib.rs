@@ -20,7 +20,7 @@ pub mod lvs;
 pub mod mesh;
 pub mod model;
 pub mod notify;
-mod rollout;
+pub mod rollout;
 mod setup;
 #[cfg(test)]
 mod testing;

@@ -1,14 +1,13 @@
 //! The state that the parts of a rollout share, and the replies to other nodes.
 
 use super::check::check_node;
-use super::message::{Attempt, NodeCheck, NodeReport, Request, RunningText};
+use super::message::{NodeCheck, NodeReport, Request, RunningText};
+use super::reconciler::Reconciler;
 use super::store::{Store, check_writable};
 use crate::cluster::proposer::Proposer;
 use crate::cluster::rpc::{self, MAX_MESSAGE_BYTES, Reply, RpcClient, RpcError};
 use crate::cluster::rpc_server::RolloutHandler;
 use crate::config::Config;
-use crate::config::sections::digest_of;
-use crate::director::InstanceStatus;
 use crate::failover::Failover;
 use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::kernel::thread::lock;
@@ -26,6 +25,9 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
+
+/// A node that has no quorum for this long undoes a pending revision by itself.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Loads this node's configuration with another text in place of its `cluster.toml`. Changes no file.
 pub trait Reload: Send + Sync {
@@ -65,16 +67,15 @@ pub struct Rollout {
     pub(super) inputs: RolloutInputs,
     /// Only the installer changes it.
     pub(super) store: watch::Sender<Arc<Store>>,
-    /// The text that a director has most recently announced.
-    pub(super) staged: Mutex<Option<String>>,
-    pub(super) attempt: Mutex<Option<Attempt>>,
+    pub(super) reconciler: Mutex<Reconciler>,
 }
 
 impl Rollout {
     pub async fn load(inputs: RolloutInputs) -> Self {
         let data_dir = inputs.config.borrow().node.data_dir.clone();
         let store = spawn_blocking(move || Store::load(&data_dir)).await.unwrap_or_default();
-        Self { inputs, store: watch::Sender::new(Arc::new(store)), staged: Mutex::default(), attempt: Mutex::default() }
+        let reconciler = Mutex::new(Reconciler::new(ISOLATION_TIMEOUT));
+        Self { inputs, store: watch::Sender::new(Arc::new(store)), reconciler }
     }
 
     /// Responds to other nodes on `runtime`, where the validation of a large text cannot delay Raft.
@@ -94,14 +95,13 @@ impl Rollout {
             }
             Request::Check(text) => WIRE.encode(level, &self.check(text).await?),
             Request::Stage(text) => {
-                *lock(&self.staged) = Some(text);
+                lock(&self.reconciler).stage(text);
                 WIRE.encode(level, &())
             }
             Request::Running(digest) => {
                 // The text is read last, so that it is at least as new as the revision.
-                let installed = self.store().progress.installed;
-                let text = Some(self.running_text()).filter(|text| digest_of(text) == digest);
-                WIRE.encode(level, &RunningText { text, installed })
+                let progress = self.store().progress;
+                WIRE.encode(level, &RunningText::new(progress, &self.running_text(), digest))
             }
             Request::Stored(digest) => WIRE.encode(level, &self.store().text(digest)),
             Request::Report => WIRE.encode(level, &self.report().await),
@@ -118,12 +118,8 @@ impl Rollout {
 
     async fn report(&self) -> NodeReport {
         // The attempt is read first, so that the VIPs are those after it.
-        let attempt = lock(&self.attempt).clone();
-        let is_served =
-            |instance: &InstanceStatus| instance.gate_open || instance.vrrp.state.followed_master().is_some();
-        let status = self.inputs.failover.status().await;
-        let served = status.director.instances.iter().filter(|(_, instance)| is_served(instance));
-        NodeReport { attempt, served: served.map(|(name, _)| name.clone()).collect() }
+        let attempt = lock(&self.reconciler).attempt();
+        NodeReport::new(attempt, &self.inputs.failover.status().await.director)
     }
 
     /// Sends `request` to a director, which may be this node. Nothing that a witness sends is used.

@@ -1,5 +1,8 @@
 //! The requests that nodes exchange about revisions, and their replies.
 
+use super::progress::Progress;
+use crate::config::sections::digest_of;
+use crate::director::{DirectorStatus, InstanceStatus};
 use hamesh_raft::command::{ConfigDigest, GroupName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,25 +57,48 @@ pub struct VipCheck {
     pub fault: Option<String>,
 }
 
+/// A director's reply to a request for the text of a revision.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RunningText {
     /// `None` if the director runs another text.
     pub text: Option<String>,
-    /// The last confirmed revision that the director has installed.
+    /// The last confirmed revision that the director has installed, or 0 while it runs a text that it may undo.
     pub installed: u64,
+}
+
+impl RunningText {
+    /// The reply of a director that runs the text `running`, to a request for `digest`.
+    pub fn new(progress: Progress, running: &str, digest: ConfigDigest) -> Self {
+        // The recipient would take the text of a trial for a local edit, and skip the confirmed revision for good.
+        let installed = if progress.undo.is_some() { 0 } else { progress.installed };
+        Self { text: (digest_of(running) == digest).then(|| running.to_owned()), installed }
+    }
 }
 
 /// A director's state during a trial.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct NodeReport {
+    /// The last pending revision that the process has tried or given up.
     pub attempt: Option<Attempt>,
     /// The instances that this director or an external MASTER serves.
     pub served: BTreeSet<String>,
 }
 
+impl NodeReport {
+    /// `director` must be more recent than `attempt`.
+    pub fn new(attempt: Option<Attempt>, director: &DirectorStatus) -> Self {
+        let is_served =
+            |instance: &InstanceStatus| instance.gate_open || instance.vrrp.state.followed_master().is_some();
+        let served = director.instances.iter().filter(|(_, instance)| is_served(instance));
+        Self { attempt, served: served.map(|(name, _)| name.clone()).collect() }
+    }
+}
+
 /// The result of installing a pending revision.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Attempt {
+    /// The number of the revision.
     pub revision: u64,
+    /// Why the revision is not in effect on the node.
     pub error: Option<String>,
 }

@@ -2,7 +2,7 @@
 //!
 //! 1. `coordinator` has every reachable director validate the text (`check`), and combines the results (`plan`).
 //! 2. It sends the text to these directors, and commits its digest as a pending revision.
-//! 3. On each node, `installer` reloads the text and writes it to `cluster.toml`, in the steps that `progress` selects.
+//! 3. On each node, `installer` reloads the text and writes it to `cluster.toml`, as `reconciler` decides.
 //! 4. On the leader, `supervisor` polls the directors, and confirms or rolls back the revision as `trial` decides.
 //!
 //! The text never enters the Raft log. A node accepts it only from its own admin socket or from a director, so a
@@ -16,17 +16,22 @@ mod installer;
 pub(crate) mod message;
 mod plan;
 mod progress;
+mod reconciler;
 mod store;
 mod supervisor;
 mod trial;
 
-pub use context::{LocalStatus, Reload, Rollout, RolloutInputs};
-pub use coordinator::{Change, MAX_TEXT_BYTES, RolloutError};
-pub use plan::Plan;
+pub(crate) use context::{LocalStatus, Reload, Rollout, RolloutInputs};
+pub(crate) use coordinator::{Change, MAX_TEXT_BYTES, RolloutError};
+pub use message::{Attempt, NodeReport, RunningText};
+pub(crate) use plan::Plan;
+pub use progress::{Progress, Undo};
+pub use reconciler::{Job, NodeState, Operation, Purpose, Reconciler, Task};
 #[cfg(test)]
 pub(crate) use store::Store;
+pub use trial::{Condition, Reports, TrialTimer, Verdict};
 
 /// Installs and supervises revisions, and watches for drift. Runs until it is dropped.
-pub async fn run(rollout: &Rollout) {
+pub(crate) async fn run(rollout: &Rollout) {
     tokio::join!(installer::run(rollout), supervisor::run(rollout), drift::run(rollout));
 }

@@ -20,6 +20,7 @@ pub struct Progress {
 pub struct Undo {
     /// The pending revision.
     pub revision: u64,
+    /// The text that ran before it.
     pub replaced: ConfigDigest,
 }
 
@@ -44,7 +45,7 @@ pub enum Step<'a> {
 
 impl Progress {
     /// `attempted` is the last pending revision that this process has tried or given up.
-    pub fn next_step<'a>(
+    pub(super) fn next_step<'a>(
         &self,
         revisions: &'a Revisions,
         contact: Contact,
@@ -68,7 +69,7 @@ impl Progress {
     }
 
     /// Returns the progress to save before the pending `revision` replaces the `running` text.
-    pub fn before_trial(self, revisions: &Revisions, revision: u64, running: ConfigDigest) -> Self {
+    pub(super) fn before_trial(self, revisions: &Revisions, revision: u64, running: ConfigDigest) -> Self {
         // The running text is not worth restoring if it belongs to a trial itself.
         let replaced = self.unconfirmed_undo(revisions).map_or(running, |undo| undo.replaced);
         Self { undo: Some(Undo { revision, replaced }), ..self }

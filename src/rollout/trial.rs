@@ -20,10 +20,12 @@ pub enum Condition {
     Healthy,
     /// Normal for a moment, for example while a VIP moves.
     Impaired(String),
+    /// A director has rejected the revision.
     Failed(String),
 }
 
 impl Condition {
+    /// Combines the reports about the pending `revision`.
     pub fn assess(revision: u64, trial: &Trial, reports: &Reports) -> Self {
         let mut impairment = None;
         for (node, report) in reports {
@@ -46,9 +48,12 @@ impl Condition {
     }
 }
 
+/// The end of a trial.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
+    /// The revision stays in effect.
     Confirm,
+    /// All nodes undo the revision, for this reason.
     RollBack(String),
 }
 

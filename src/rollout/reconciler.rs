@@ -1,0 +1,280 @@
+//! Turns the steps that bring one node to the current revision into operations, without I/O.
+//!
+//! The process may crash between any two operations. The next process then repeats the whole step.
+
+use super::message::{Attempt, RunningText};
+use super::progress::{Contact, Progress, Step, Undo};
+use crate::config::sections::digest_of;
+use hamesh_raft::state::{Revision, Revisions};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// One node at one moment.
+#[derive(Debug)]
+pub struct NodeState<'a> {
+    /// From the node's copy of the replicated state.
+    pub revisions: &'a Revisions,
+    /// As last saved.
+    pub progress: Progress,
+    /// The text in effect.
+    pub running: &'a str,
+    /// The stored text that `progress.undo` refers to.
+    pub replaced: Option<&'a str>,
+    /// Whether the replicated state has the incarnation of this process.
+    pub is_registered: bool,
+    /// Whether the node is connected to a quorum.
+    pub has_quorum: bool,
+}
+
+/// The next work of a node.
+#[derive(Debug)]
+pub enum Task {
+    /// Request the text from the reachable directors, and pass their replies to [`Reconciler::receive`].
+    Fetch(Revision),
+    /// Perform the job's operations, and pass it to [`Reconciler::finish`].
+    Run(Job),
+}
+
+/// A change of the node that can fail.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Check that `cluster.toml` can be replaced.
+    CheckWritable,
+    /// Put the text into effect.
+    Reload(String),
+    /// Replace `cluster.toml`.
+    WriteFile(String),
+    /// Store the progress and add the texts, atomically.
+    Save(Progress, Vec<String>),
+}
+
+/// The effect of a [`Job`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Installs a pending revision.
+    Try,
+    /// Installs a confirmed revision.
+    Adopt,
+    /// Undoes a revision, for this reason.
+    Restore(&'static str),
+}
+
+/// The operations of one step. It ends at the first failure.
+#[derive(Debug)]
+pub struct Job {
+    /// The number of the revision.
+    pub revision: u64,
+    /// The effect on that revision.
+    pub purpose: Purpose,
+    operations: VecDeque<Operation>,
+    error: Option<String>,
+}
+
+impl Job {
+    fn new(revision: u64, purpose: Purpose, operations: impl IntoIterator<Item = Operation>) -> Self {
+        Self { revision, purpose, operations: operations.into_iter().collect(), error: None }
+    }
+
+    /// Returns `None` once the job has ended. The previous operation must be complete.
+    pub fn next_operation(&mut self) -> Option<Operation> {
+        self.operations.pop_front()
+    }
+
+    /// Reports that the previous operation has failed.
+    pub fn fail(&mut self, error: String) {
+        self.error.get_or_insert(error);
+        // Each half of a restore is useful alone: the reload if the disk is full, and the file if it needs a restart.
+        let is_restore = matches!(self.purpose, Purpose::Restore(_));
+        self.operations.retain(|operation| is_restore && matches!(operation, Operation::WriteFile(_)));
+    }
+
+    /// Whether an operation has failed.
+    pub fn has_failed(&self) -> bool {
+        self.error.is_some()
+    }
+}
+
+/// The state of a rollout that a restart discards. Times are measured from any fixed instant.
+#[derive(Debug)]
+pub struct Reconciler {
+    isolation_timeout: Duration,
+    isolated_since: Option<Duration>,
+    attempt: Option<Attempt>,
+    /// The text that a director has most recently announced.
+    staged: Option<String>,
+    /// The text that a director was running at the last fetch.
+    fetched: Option<String>,
+    /// A confirmed revision that the directors have installed and then replaced locally.
+    superseded: Option<u64>,
+}
+
+impl Reconciler {
+    /// A node that has no quorum for `isolation_timeout` undoes a pending revision by itself.
+    pub fn new(isolation_timeout: Duration) -> Self {
+        Self { isolation_timeout, isolated_since: None, attempt: None, staged: None, fetched: None, superseded: None }
+    }
+
+    /// The last pending revision that this process has tried or given up.
+    pub fn attempt(&self) -> Option<Attempt> {
+        self.attempt.clone()
+    }
+
+    /// Keeps the text of a revision that is about to be proposed. It must come from a director.
+    pub fn stage(&mut self, text: String) {
+        self.staged = Some(text);
+    }
+
+    /// Returns `None` if the node has nothing to do. The previous task must be complete.
+    pub fn next_task(&mut self, now: Duration, node: &NodeState<'_>) -> Option<Task> {
+        let contact = self.update_contact(now, node);
+        let attempted = self.attempt.as_ref().map(|attempt| attempt.revision);
+        let (revision, job) = match node.progress.next_step(node.revisions, contact, attempted)? {
+            Step::Try(revision) => (revision, self.try_pending(node, revision)),
+            Step::Adopt(revision) => (revision, self.adopt(node, revision)),
+            Step::Restore(undo) => return Some(Task::Run(self.restore(node, undo, contact))),
+        };
+        Some(job.map_or_else(|| Task::Fetch(revision.clone()), Task::Run))
+    }
+
+    /// Completes a [`Task::Fetch`]. The replies must come from directors.
+    ///
+    /// # Errors
+    /// The text is unavailable. The caller should wait before it continues.
+    pub fn receive(&mut self, revision: &Revision, replies: Vec<RunningText>) -> Result<(), String> {
+        let is_installed = replies.iter().any(|reply| reply.installed >= revision.number);
+        self.fetched = replies.into_iter().find_map(|reply| reply.text.filter(|text| has_text(revision, text)));
+        if self.fetched.is_none() {
+            if !is_installed || revision.trial().is_some() {
+                return Err("no reachable director runs it".to_owned());
+            }
+            self.superseded = Some(revision.number);
+        }
+        Ok(())
+    }
+
+    /// Completes a [`Task::Run`].
+    ///
+    /// # Errors
+    /// The job has failed and will be repeated. The caller should wait before it continues.
+    pub fn finish(&mut self, Job { revision, purpose, error, .. }: Job) -> Result<(), String> {
+        // A rejected pending revision is not retried. The leader receives the error and rolls the revision back.
+        if purpose == Purpose::Try {
+            self.attempt = Some(Attempt { revision, error });
+            return Ok(());
+        }
+        error.map_or(Ok(()), Err)
+    }
+
+    fn update_contact(&mut self, now: Duration, node: &NodeState<'_>) -> Contact {
+        let is_isolated = node.progress.undo.is_some() && !node.has_quorum;
+        self.isolated_since = is_isolated.then(|| self.isolated_since.unwrap_or(now));
+        match self.isolated_since {
+            Some(since) if now >= since + self.isolation_timeout => Contact::Isolated,
+            _ if node.is_registered => Contact::Current,
+            _ => Contact::Starting,
+        }
+    }
+
+    fn try_pending(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<Job> {
+        let text = self.take_text(node, revision)?;
+        let progress = node.progress.before_trial(node.revisions, revision.number, digest_of(node.running));
+        let save = Operation::Save(progress, vec![node.running.to_owned(), text.clone()]);
+        Some(Job::new(revision.number, Purpose::Try, [save].into_iter().chain(install(node, &text))))
+    }
+
+    fn adopt(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<Job> {
+        let number = revision.number;
+        let is_installed = self.attempt.as_ref().is_some_and(|tried| tried.revision == number && tried.error.is_none());
+        let text =
+            if is_installed || self.superseded == Some(number) { None } else { Some(self.take_text(node, revision)?) };
+        let mut operations = Vec::from_iter(text.iter().flat_map(|text| install(node, text)));
+        operations.push(Operation::Save(Progress { installed: number, undo: None }, Vec::from_iter(text)));
+        Some(Job::new(number, Purpose::Adopt, operations))
+    }
+
+    fn restore(&mut self, node: &NodeState<'_>, undo: Undo, contact: Contact) -> Job {
+        let cause = if contact == Contact::Isolated { "it lost the quorum" } else { "the revision was rolled back" };
+        let mut job = Job::new(undo.revision, Purpose::Restore(cause), []);
+        let Some(text) = node.replaced else {
+            job.fail("the previous text is missing from the data directory".to_owned());
+            return job;
+        };
+        self.attempt = Some(Attempt { revision: undo.revision, error: Some(cause.to_owned()) });
+        let save = Operation::Save(Progress { undo: None, ..node.progress }, Vec::new());
+        job.operations.extend([Operation::Reload(text.to_owned()), Operation::WriteFile(text.to_owned()), save]);
+        job
+    }
+
+    /// Returns a text that a director has just announced or is running. A stored text would let a witness revive an
+    /// old configuration.
+    fn take_text(&mut self, node: &NodeState<'_>, revision: &Revision) -> Option<String> {
+        let fetched = self.fetched.take().filter(|text| has_text(revision, text));
+        let received = self.staged.take_if(|text| has_text(revision, text)).or(fetched);
+        received.or_else(|| has_text(revision, node.running).then(|| node.running.to_owned()))
+    }
+}
+
+fn has_text(revision: &Revision, text: &str) -> bool {
+    digest_of(text) == revision.digest
+}
+
+/// The file is written last, so that a rejected text never reaches it.
+fn install(node: &NodeState<'_>, text: &str) -> Vec<Operation> {
+    let check = (text != node.running).then_some(Operation::CheckWritable);
+    check.into_iter().chain([Operation::Reload(text.to_owned()), Operation::WriteFile(text.to_owned())]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hamesh_raft::command::{Command, Leadership, NewRevision, Trial};
+    use hamesh_raft::state::State;
+
+    /// Revision 1 has the text `new`, and is confirmed.
+    fn revisions() -> Revisions {
+        let (mut state, digest, time, trial) = (State::default(), digest_of("new"), Duration::ZERO, Trial::default());
+        let new = NewRevision { previous: 0, local: None, digest, author: String::new(), time, trial };
+        for command in [Command::StartTrial(Box::new(new)), Command::EndTrial { revision: 1, failure: None }] {
+            state.apply(0, Leadership::default(), &command);
+        }
+        state.revisions
+    }
+
+    /// Returns the operations of a node that runs `old`, after a director has replied with its progress and text.
+    fn operations_after(progress: Progress, running: &str) -> Result<Vec<Operation>, String> {
+        let (revisions, mut reconciler) = (revisions(), Reconciler::new(Duration::ZERO));
+        let node = NodeState {
+            revisions: &revisions,
+            progress: Progress::default(),
+            running: "old",
+            replaced: None,
+            is_registered: true,
+            has_quorum: true,
+        };
+        let Some(Task::Fetch(revision)) = reconciler.next_task(Duration::ZERO, &node) else { panic!("no fetch") };
+        reconciler.receive(&revision, vec![RunningText::new(progress, running, revision.digest)])?;
+        let Some(Task::Run(job)) = reconciler.next_task(Duration::ZERO, &node) else { panic!("no job") };
+        Ok(job.operations.into())
+    }
+
+    #[test]
+    fn revision_is_skipped_only_after_a_local_edit_on_a_director() {
+        let installed = Progress { installed: 1, undo: None };
+        assert!(operations_after(installed, "new").unwrap().contains(&Operation::Reload("new".into())));
+        assert_eq!(operations_after(installed, "edited").unwrap(), [Operation::Save(installed, Vec::new())]);
+        assert!(operations_after(Progress::default(), "old").is_err());
+        let on_trial = Progress { undo: Some(Undo { revision: 2, replaced: digest_of("new") }), ..installed };
+        assert!(operations_after(on_trial, "newer").is_err(), "a rollback returns the director to revision 1");
+    }
+
+    #[test]
+    fn only_a_restore_writes_the_file_after_a_failed_reload() {
+        for (purpose, is_written) in [(Purpose::Try, false), (Purpose::Adopt, false), (Purpose::Restore(""), true)] {
+            let save = Operation::Save(Progress::default(), Vec::new());
+            let mut job = Job::new(1, purpose, [Operation::WriteFile(String::new()), save]);
+            job.fail("rejected".into());
+            assert_eq!(job.next_operation(), is_written.then(|| Operation::WriteFile(String::new())));
+            assert_eq!(job.next_operation(), None);
+        }
+    }
+}
