@@ -19,6 +19,6 @@ pub use frame::MessageKind;
 pub use handshake::{HandshakeRefusal, Hello};
 pub use lease::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, ReplyPath, SendError, lease_address};
 pub use manager::ConnectError;
-pub use paths::LinkState;
+pub use paths::{LinkState, PathTable};
 pub use rpc::{CallError, HandlerError, Mesh, MeshHandler};
 pub use socket::{BindError, bind_links};

@@ -39,7 +39,7 @@ struct Path {
 
 /// The paths from one endpoint to all members. Times are measured from any fixed instant.
 #[derive(Debug)]
-pub(super) struct PathTable {
+pub struct PathTable {
     local: NodeId,
     listen: Vec<SocketAddr>,
     /// Maps a mesh address to the address of this kind of endpoint.
@@ -50,21 +50,23 @@ pub(super) struct PathTable {
 }
 
 impl PathTable {
+    /// A table without members, for the node `local` with one socket at each address of `listen`.
     pub fn new(local: NodeId, listen: Vec<SocketAddr>, endpoint_address: fn(SocketAddr) -> SocketAddr) -> Self {
         let names = ResolvedNames::default();
         Self { local, listen, endpoint_address, members: BTreeMap::new(), names, paths: Vec::new() }
     }
 
-    pub fn has_members(&self, members: &BTreeMap<NodeId, MeshAddress>) -> bool {
+    pub(super) fn has_members(&self, members: &BTreeMap<NodeId, MeshAddress>) -> bool {
         self.members == *members
     }
 
+    /// Replaces the registered addresses, which include those of the local node.
     pub fn set_members(&mut self, members: BTreeMap<NodeId, MeshAddress>) {
         self.members = members;
         self.rebuild();
     }
 
-    pub fn set_names(&mut self, names: ResolvedNames) {
+    pub(super) fn set_names(&mut self, names: ResolvedNames) {
         self.names = names;
         self.rebuild();
     }

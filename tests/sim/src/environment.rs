@@ -3,6 +3,7 @@
 use crate::clocks::Time;
 use crate::coverage::Counters;
 use crate::event::{Delivery, Event, ExecutorEvent, Message, ProcessEvent};
+use crate::networks::{LinkLoss, Networks};
 use crate::persistent_fault::PersistentFaults;
 use crate::queue::EventQueue;
 use crate::settings::{INSTANCES, Settings};
@@ -48,6 +49,7 @@ pub struct Environment {
     /// The mesh links that drop everything, by the identifier of the cut.
     pub mesh_cuts: BTreeMap<u64, Links>,
     pub lan_cuts: BTreeMap<u64, Links>,
+    pub networks: Networks,
     /// Lost messages per thousand.
     pub loss_rate: u32,
     /// Delayed lease messages per thousand.
@@ -122,6 +124,7 @@ impl Environment {
             persistent_faults: PersistentFaults::default(),
             mesh_cuts: BTreeMap::new(),
             lan_cuts: BTreeMap::new(),
+            networks: Networks::default(),
             loss_rate: 10,
             delay_rate: [NORMAL_DELAY_RATE, NORMAL_DELAY_RATE, 100, 400][rng.usize(0..4)],
             planner_selects_voters: rng.u8(0..3) == 0,
@@ -240,6 +243,7 @@ impl Environment {
         self.faults_enabled = false;
         self.mesh_cuts.clear();
         self.lan_cuts.clear();
+        self.networks.losses.clear();
         (self.forced_voters, self.forced_lan_reports) = (None, Some(LanReports::new()));
         let latest = nanos(self.now + MAX_REMAINING_DELAY);
         self.queue.retain(|at, event| {
@@ -261,6 +265,14 @@ impl Environment {
         self.schedule(duration, Event::Repair(id));
     }
 
+    /// Disables a network of the mesh for `duration`.
+    pub fn lose_link(&mut self, loss: LinkLoss, duration: Duration) {
+        self.trace(NO_NODE, || format!("{loss:?} for {duration:?}"));
+        let id = self.new_id();
+        self.networks.losses.insert(id, loss);
+        self.schedule(duration, Event::Repair(id));
+    }
+
     /// Cuts links on all LANs for `duration`.
     pub fn cut_lan(&mut self, links: Links, duration: Duration) {
         let id = self.new_id();
@@ -269,7 +281,7 @@ impl Environment {
     }
 
     pub fn is_mesh_cut(&self, from: NodeId, to: NodeId) -> bool {
-        self.mesh_cuts.values().any(|cut| cut.contains(&(from, to)))
+        self.mesh_cuts.values().any(|cut| cut.contains(&(from, to))) || !self.networks.connects(from, to)
     }
 
     pub fn is_lan_cut(&self, from: NodeId, to: NodeId) -> bool {

@@ -17,6 +17,7 @@ mod kernel;
 mod lan;
 mod liveness;
 mod log;
+mod networks;
 mod node;
 mod pair;
 mod parallel;

@@ -8,6 +8,7 @@ use crate::gate::GateKind;
 use crate::host::Host;
 use crate::kernel::Kernel;
 use crate::log::{Disk, Snapshot};
+use crate::networks::Networks;
 use crate::node::Node;
 use crate::settings::Settings;
 use crate::version::Version;
@@ -41,6 +42,7 @@ impl World {
         let voters = env.pick(&[1, 3, 3, 3, 5, 5]).min(max_voters(ids.len()));
         let witness = (ids.len() > 2 && env.rng.bool()).then(|| env.pick(&ids[..voters]));
         env.directors = ids.iter().copied().filter(|id| Some(*id) != witness).collect();
+        env.networks = Networks::new(&ids);
         let disk = initial_disk(&mut env, &ids, voters);
         let gate_kind = env.pick(&[GateKind::Nftables, GateKind::WorstCase(env.close_delay)]);
         let mixed_versions = env.one_in(4);
@@ -89,6 +91,7 @@ impl World {
             Event::Repair(id) => {
                 env.mesh_cuts.remove(&id);
                 env.lan_cuts.remove(&id);
+                env.networks.losses.remove(&id);
             }
             Event::Fault(id) => {
                 if let Some(fault) = self.deferred_faults.remove(&id).filter(|_| env.faults_enabled) {

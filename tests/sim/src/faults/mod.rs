@@ -32,7 +32,7 @@ const ALL: Mix = &[
     (replace_namespace, 1), (switch_version, 1), (propose_new_command, 1),
     (pause, 1), (suspend, 1), (suspend_in_isolation, 1), (slew, 1), (set_wall_clock, 1),
     (partition, 2), (cut_one_way, 2), (cut_off_leader, 1), (isolate_with_late_acks, 3), (isolate_until_unfenced, 1),
-    (change_link_quality, 1), (partition_lan, 1), (distort_lan_reports, 1),
+    (change_link_quality, 1), (lose_link, 1), (partition_lan, 1), (distort_lan_reports, 1),
     (force_election, 1), (fence_healthy_holder, 1), (fence_and_kill_voters, 4), (transfer, 1), (pin, 1), (drain, 1),
     (force_voters, 2), (replace_and_restore_voter, 1), (partition_during_voter_change, 1),
     (slow_disk, 1), (slow_kernel, 1), (fail_call, 2), (disable_instance, 2), (recreate_link, 1), (flush_addresses, 1),

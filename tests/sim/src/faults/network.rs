@@ -1,6 +1,7 @@
 //! Partitions of the mesh and the LAN.
 
 use crate::environment::{IDLE_TIMEOUT, Links, NORMAL_DELAY_RATE, links_between};
+use crate::networks::{LinkLoss, NETWORK_COUNT};
 use crate::world::World;
 use hamesh_fencing::grantor::LanReachability::{self, Holder, Isolated, Majority};
 use hamesh_raft::command::{GroupName, NodeId};
@@ -25,6 +26,19 @@ pub fn partition(world: &mut World, _: NodeId) {
     world.env.count("network: partition");
     let links = random_partition(world, 3);
     cut(world, links);
+}
+
+/// Disables one network, often for the victim only. A second loss soon afterwards may cut some pairs of nodes off.
+pub fn lose_link(world: &mut World, victim: NodeId) {
+    let env = &mut world.env;
+    env.count(if env.networks.losses.is_empty() { "network: link lost" } else { "network: second link lost" });
+    let loss = LinkLoss { network: env.rng.usize(..NETWORK_COUNT), node: env.rng.bool().then_some(victim) };
+    let duration = env.lease_percent(5..500);
+    env.lose_link(loss, duration);
+    if env.one_in(3) {
+        let (delay, next) = (env.lease_percent(1..100), world.random_node());
+        world.defer(delay, move |world| lose_link(world, next));
+    }
 }
 
 pub fn partition_lan(world: &mut World, _: NodeId) {

@@ -2,9 +2,10 @@
 
 use super::observe::*;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
-use crate::environment::links_between;
+use crate::environment::{NO_NODE, links_between};
 use crate::faults::step_wall_clock;
 use crate::kernel::Kernel;
+use crate::networks::{LinkLoss, NETWORK_COUNT};
 use crate::world::World;
 use hamesh_raft::command::{Command, NodeId};
 use std::time::Duration;
@@ -27,6 +28,7 @@ pub fn run(world: &mut World) {
     let mut trials: [Trial; _] = [
         lose_leader,
         lose_standby,
+        lose_each_network,
         restart_holder,
         disrupt_holder,
         block_holder_input,
@@ -102,6 +104,18 @@ fn lose_standby(world: &mut World) -> Option<()> {
     let downtime = failover_bound(longest_ttl(world));
     world.kill(standby, downtime);
     expect_no_disruption(world, downtime, "losing a standby");
+    Some(())
+}
+
+/// Each loss outlasts a lease, and the next one begins without a pause.
+fn lose_each_network(world: &mut World) -> Option<()> {
+    world.env.record(NO_NODE, "trial: each network lost");
+    let duration = longest_ttl(world) * 5 / 4;
+    for network in 0..NETWORK_COUNT {
+        world.env.lose_link(LinkLoss { network, node: None }, duration);
+        expect_no_disruption(world, duration, "losing a network");
+        world.env.networks.losses.clear();
+    }
     Some(())
 }
 
