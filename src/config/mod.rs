@@ -23,7 +23,7 @@ mod load;
 pub(crate) mod program;
 mod raw;
 mod schema;
-pub(crate) mod sections;
+pub mod sections;
 mod select_node;
 mod source;
 mod syntax;

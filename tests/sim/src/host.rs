@@ -1,6 +1,7 @@
 //! A simulated machine: the state that outlives a hamesh process.
 
 use crate::clocks::{Clocks, Time};
+use crate::cluster_file::ClusterFile;
 use crate::environment::Environment;
 use crate::gate::{Gate, GateKind, Held};
 use crate::kernel::Kernel;
@@ -32,6 +33,10 @@ pub struct Host {
     pub faults: HostFaults,
     /// Set when another program deletes a device or an address, until the director has had time to react.
     pub externally_changed: bool,
+    /// The `cluster.toml` that the next process starts with.
+    pub stored_file: ClusterFile,
+    /// The `cluster.toml` that `config` is based on.
+    loaded_file: ClusterFile,
     settings: Settings,
     config: Arc<Config>,
 }
@@ -81,6 +86,8 @@ impl Host {
             paused_until: Time::ZERO,
             faults: HostFaults::default(),
             externally_changed: false,
+            stored_file: ClusterFile::default(),
+            loaded_file: ClusterFile::default(),
             config: settings.to_config(),
             settings,
         }
@@ -97,7 +104,16 @@ impl Host {
 
     pub fn edit_settings(&mut self, edit: impl FnOnce(&mut Settings)) {
         edit(&mut self.settings);
-        self.config = self.settings.to_config();
+        self.load_file(self.loaded_file);
+    }
+
+    pub fn loaded_file(&self) -> ClusterFile {
+        self.loaded_file
+    }
+
+    /// Changes the configuration that the next reload puts into effect.
+    pub fn load_file(&mut self, file: ClusterFile) {
+        (self.loaded_file, self.config) = (file, file.apply_to(self.settings.clone()).to_config());
     }
 
     pub fn gates(&self) -> impl Iterator<Item = &Gate> {

@@ -5,6 +5,7 @@ pub mod simulator;
 
 mod checks;
 mod clocks;
+mod cluster_file;
 mod coverage;
 mod environment;
 mod event;
@@ -25,6 +26,7 @@ mod persistent_fault;
 mod queue;
 mod raft;
 mod replica;
+mod rollout;
 mod settings;
 mod version;
 mod world;

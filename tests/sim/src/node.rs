@@ -71,6 +71,9 @@ impl Node {
         }
         env.trace(host.id, || format!("starts with {:?}", host.settings()));
         host.incarnation += 1;
+        if host.loaded_file() != host.stored_file {
+            host.load_file(host.stored_file);
+        }
         let (pid, now) = (env.new_id(), host.clocks.read(env.now));
         let executor = env.directors.contains(&host.id).then(|| Executor::new(env, host, pid, now));
         let mut process = Process { pid, started_at: env.now, replica: Replica::new(env, host, pid, now), executor };

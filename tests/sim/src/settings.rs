@@ -70,6 +70,8 @@ pub struct InstanceSettings {
     pub renumbered: bool,
     /// Omits the instance, unless it is in the sync group.
     pub deleted: bool,
+    /// Names an interface that does not exist.
+    pub has_mistyped_interface: bool,
 }
 
 impl Settings {
@@ -149,7 +151,7 @@ impl Settings {
             let received = self.instances.get(index + 1).map_or(0, |next| next.moved_addresses);
             let received = (3 - received..3).map(|host| [10, 1, instance.vrid + 1, host]);
             instance.addresses = own.chain(received).map(|octets| IpAddr::from(octets).into()).collect();
-            instance.interface = self.interface_of(index).to_owned();
+            instance.interface = if settings.has_mistyped_interface { "eht0" } else { self.interface_of(index) }.into();
             instance.interval = self.advert_interval;
             instance.legacy_peers = self.legacy_peers.clone();
             instance.unfenced_after = self.unfenced_after;

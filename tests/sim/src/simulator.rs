@@ -5,7 +5,7 @@ use crate::environment::Environment;
 use crate::parallel::run_on_all_cores;
 use crate::raft::Raft;
 use crate::world::World;
-use crate::{faults, liveness, pair};
+use crate::{faults, liveness, pair, rollout};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -107,6 +107,8 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
     let mut world = World::new(env);
     if has_persistent_faults {
         liveness::persistent::run(&mut world);
+    } else if world.env.baseline.unfenced_after.is_none() && world.env.one_in(16) {
+        rollout::run(&mut world);
     } else {
         faults::run(&mut world);
         if !world.has_failed() && world.env.one_in(12) {

@@ -10,6 +10,7 @@ mod reload;
 
 pub use clock::step_wall_clock;
 
+use crate::clocks::Time;
 use crate::world::World;
 use clock::*;
 use cluster::*;
@@ -75,6 +76,20 @@ const UNFENCED: Mix = &[
     (isolate_until_unfenced, 3), (partition_lan, 1), (advertise_as_legacy_peer, 1), (cut_power, 1), (pause, 1),
     (change_priority, 1), (restructure, 1), (fail_call, 1), (disable_instance, 1),
 ];
+
+/// The theme of schedules that apply revisions: nodes that miss a part of a rollout.
+#[rustfmt::skip]
+const ROLLOUTS: Mix = &[
+    (kill, 3), (cut_power, 1), (stop, 1), (pause, 1), (partition, 2), (isolate, 2), (cut_off_leader, 2),
+    (cut_one_way, 1), (lose_link, 1), (force_election, 1), (slow_disk, 1), (fail_call, 1),
+];
+
+/// Injects faults from now on, with enough time between them for some trials to succeed. Returns the time to end them.
+pub fn start_for_rollouts(world: &mut World) -> Time {
+    let (start, max_gap) = (world.env.millis(250..600), world.env.pick(&[100, 250]));
+    world.defer(start, move |world| inject_next(world, ROLLOUTS, max_gap));
+    start + world.env.lease_percent(300..800)
+}
 
 /// Runs the cluster under random faults for a few lease durations.
 pub fn run(world: &mut World) {

@@ -3,5 +3,5 @@
 pub mod forced_recovery;
 mod observe;
 pub mod persistent;
-mod recovery;
+pub mod recovery;
 pub mod trials;
