@@ -313,7 +313,7 @@ pub enum Command {
 
 /// The SHA-256 of the text of a `cluster.toml`. It is displayed in hexadecimal.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[display("{}", _0.map(|byte| format!("{byte:02x}")).concat())]
+#[display("{}", to_hex(_0))]
 pub struct ConfigDigest(pub [u8; 32]);
 
 impl ConfigDigest {
@@ -321,6 +321,11 @@ impl ConfigDigest {
     pub fn abbreviated(self) -> String {
         self.to_string().chars().take(8).collect()
     }
+}
+
+/// Formats a SHA-256 digest as 64 hexadecimal digits.
+pub fn to_hex(digest: &[u8; 32]) -> String {
+    digest.map(|byte| format!("{byte:02x}")).concat()
 }
 
 /// A revision of `cluster.toml` that is being added.

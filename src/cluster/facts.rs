@@ -2,7 +2,7 @@
 
 use crate::config::Config;
 use crate::config::sections::setting_digests;
-use crate::mesh::pki::authority::sha256;
+use crate::model::digest::sha256;
 use hamesh_gossip::{Gossip, NodeFacts};
 use hamesh_raft::command::NodeId;
 use ipnet::IpNet;

@@ -23,7 +23,7 @@ mod load;
 pub(crate) mod program;
 mod raw;
 mod schema;
-pub mod sections;
+pub(crate) mod sections;
 mod select_node;
 mod source;
 mod syntax;

@@ -1,19 +1,11 @@
 //! Reads `cluster.toml` as plain TOML, for the questions that do not depend on a node.
 
-use hamesh_raft::command::ConfigDigest;
-use ring::digest::{SHA256, digest};
+use crate::model::digest::digest_of;
 use std::collections::BTreeMap;
 use toml::{Table, Value};
 
 /// Reaches a key of a named section, such as `vip.web.track`.
 const MAX_DEPTH: usize = 3;
-
-/// Returns the SHA-256 of `text`.
-pub fn digest_of(text: &str) -> ConfigDigest {
-    let mut bytes = [0; 32];
-    bytes.copy_from_slice(digest(&SHA256, text.as_bytes()).as_ref());
-    ConfigDigest(bytes)
-}
 
 /// Returns a short digest of each setting by its dotted name. Comments, layout and the order of keys have no effect.
 ///

@@ -1,6 +1,7 @@
 //! Value types shared by the configuration, the state machines and the kernel interfaces. Nothing here performs I/O.
 
 pub mod address;
+pub mod digest;
 pub mod event;
 pub mod histogram;
 pub mod ipvs;

@@ -1,8 +1,8 @@
 //! The requests that nodes exchange about revisions, and their replies.
 
 use super::progress::Progress;
-use crate::config::sections::digest_of;
 use crate::director::{DirectorStatus, InstanceStatus};
+use crate::model::digest::digest_of;
 use hamesh_raft::command::{ConfigDigest, GroupName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,7 +4,7 @@
 
 use super::message::{Attempt, RunningText};
 use super::progress::{Contact, Progress, Step, Undo};
-use crate::config::sections::digest_of;
+use crate::model::digest::digest_of;
 use hamesh_raft::state::{Revision, Revisions};
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! The files that a rollout writes: the node's record of the revisions, and `cluster.toml`.
 
 use super::progress::Progress;
-use crate::config::sections::digest_of;
 use crate::config::{Config, read_cluster_file, witness_copy};
 use crate::mesh::pki::identity::{IdentityError, REVISIONS_FILE, write_atomically};
+use crate::model::digest::digest_of;
 use hamesh_raft::command::{ConfigDigest, Role};
 use hamesh_raft::state::Revisions;
 use rustix::fs::{Access, AtFlags, CWD, accessat};

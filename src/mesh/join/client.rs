@@ -6,7 +6,7 @@
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
 use super::token::JoinToken;
 use crate::mesh::clock::wall_now;
-use crate::mesh::pki::authority::{AuthorityError, PrivateKey, sha256};
+use crate::mesh::pki::authority::{AuthorityError, PrivateKey};
 use crate::mesh::pki::credentials::Credentials;
 use crate::mesh::pki::identity::{
     IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key, write_atomically,
@@ -15,6 +15,7 @@ use crate::mesh::pki::tls::{self, TlsError};
 use crate::mesh::transport::ConnectionTiming;
 use crate::mesh::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::mesh::transport::quic::{self, describe};
+use crate::model::digest::sha256;
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
 use hamesh_raft::command::{NodeId, Role};

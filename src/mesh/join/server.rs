@@ -7,11 +7,12 @@
 //! the CA key.
 
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep, MAX_CLOCK_SKEW};
-use crate::mesh::pki::authority::{Authority, KeyHash, request_key_hash, sha256};
+use crate::mesh::pki::authority::{Authority, KeyHash, request_key_hash};
 use crate::mesh::pki::identity::peers;
 use crate::mesh::transport::frame::JOIN_REQUEST_LIMIT;
 use crate::mesh::transport::resolver::resolve;
 use crate::mesh::transport::{ConnectError, HandlerError};
+use crate::model::digest::sha256;
 use futures_util::future::BoxFuture;
 use hamesh_raft::codec::{FIRST_LEVEL, HANDSHAKE};
 use hamesh_raft::command::{InvitationId, NewMember, NodeId, Role, WallTime};

@@ -2,7 +2,8 @@
 //!
 //! The last part contains a length, the payload and a checksum, so copying mistakes are detected before connecting.
 
-use crate::mesh::pki::authority::{AuthorityError, KeyHash, random, sha256};
+use crate::mesh::pki::authority::{AuthorityError, KeyHash, random};
+use crate::model::digest::sha256;
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};

@@ -4,6 +4,7 @@
 //! 0 limit the CA to such certificates. The organizational unit of the subject is the node's role. Only directors have
 //! the CA key, so a witness cannot obtain a director's certificate, whatever it writes to the Raft log.
 
+use crate::model::digest::sha256;
 use hamesh_raft::command::{ClusterId, InvitationId, NodeId, Role, WallTime};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
@@ -301,18 +302,6 @@ pub fn certificate_to_pem(certificate: &CertificateDer<'_>) -> String {
 
 fn parse(certificate: &[u8]) -> Result<x509_parser::certificate::X509Certificate<'_>, AuthorityError> {
     Ok(parse_x509_certificate(certificate).map_err(|error| AuthorityError::Certificate(error.to_string()))?.1)
-}
-
-/// Returns the SHA-256 digest of `bytes`.
-pub fn sha256(bytes: &[u8]) -> [u8; 32] {
-    let mut out = [0; 32];
-    out.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref());
-    out
-}
-
-/// Formats a hash as 64 hexadecimal digits.
-pub fn to_hex(hash: &KeyHash) -> String {
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns cryptographically secure random bytes.

@@ -15,11 +15,11 @@
 //! the old and the new key, and the certificate determines which one is used.
 
 use super::authority::{
-    Authority, AuthorityError, KeyHash, PrivateKey, certificate_to_pem, certificates_from_pem, key_hash, random, to_hex,
+    Authority, AuthorityError, KeyHash, PrivateKey, certificate_to_pem, certificates_from_pem, key_hash, random,
 };
 use super::credentials::Credentials;
 use hamesh_raft::address::MeshAddress;
-use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime};
+use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime, to_hex};
 use hamesh_raft::state::{Member, State};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};

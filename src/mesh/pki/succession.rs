@@ -5,7 +5,8 @@
 //! self-signed certificate whose common name is the hash of the new key. A node presents its endorsements after its
 //! certificate, newest first. The CA key alone cannot create one.
 
-use super::authority::{AuthorityError, KeyHash, PrivateKey, common_name, is_signed_by, key_hash, to_hex};
+use super::authority::{AuthorityError, KeyHash, PrivateKey, common_name, is_signed_by, key_hash};
+use hamesh_raft::command::to_hex;
 use rustls_pki_types::CertificateDer;
 
 /// The number of endorsements that a node keeps, and that a peer verifies.

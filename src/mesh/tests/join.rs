@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::mesh::join::*;
-use crate::mesh::pki::authority::{KeyHash, sha256};
+use crate::mesh::pki::authority::KeyHash;
 use crate::mesh::pki::identity::{IdentityError, initial_members, peers};
+use crate::model::digest::sha256;
 use hamesh_raft::codec::{LEVELS, LevelRange};
 use hamesh_raft::command::{Command, InvitationId, Leadership, NewMember, Outcome, WallTime};
 use hamesh_raft::state::State;

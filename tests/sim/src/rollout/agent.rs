@@ -7,7 +7,7 @@ use crate::cluster_file::ClusterFile;
 use crate::event::ExecutorEvent;
 use crate::executor::Executor;
 use crate::world::World;
-use hamesh::config::sections::digest_of;
+use hamesh::model::digest::digest_of;
 use hamesh::rollout::{
     Condition, Job, NodeReport, NodeState, Operation, Progress, Purpose, Reconciler, Reports, Task, TrialTimer, Verdict,
 };

@@ -3,7 +3,7 @@
 use super::agent::{Agent, Store};
 use crate::cluster_file::{Change, ClusterFile};
 use crate::world::World;
-use hamesh::config::sections::digest_of;
+use hamesh::model::digest::digest_of;
 use hamesh::rollout::{Purpose, Reports, RunningText};
 use hamesh_raft::command::{Command, NewRevision, NodeId, Trial};
 use hamesh_raft::state::{Revision, RevisionStatus};
