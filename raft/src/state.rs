@@ -207,6 +207,15 @@ impl State {
         result.unwrap_or_else(|error| Outcome::Refused(error.to_string()))
     }
 
+    /// Returns the state after `commands`, each with the index and the leadership of its log entry.
+    pub fn replayed<'a>(&self, commands: impl IntoIterator<Item = (u64, Leadership, &'a Command)>) -> Self {
+        let mut state = self.clone();
+        for (index, leadership, command) in commands {
+            state.apply(index, leadership, command);
+        }
+        state
+    }
+
     /// The format level of the cluster.
     pub fn format_level(&self) -> FormatLevel {
         self.raised_level.max(FIRST_LEVEL)

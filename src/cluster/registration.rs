@@ -8,9 +8,8 @@ use crate::mesh::transport::{HandshakeRefusal, Mesh};
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::codec::LEVELS;
 use hamesh_raft::command::{Command, NewMember, NodeId};
-use hamesh_raft::entry::EntryPayload;
 use hamesh_raft::state::State;
-use hamesh_raft::{BootstrapError, ClusterView, ProposeError, Raft, Store};
+use hamesh_raft::{BootstrapError, ClusterView, LogEntry, ProposeError, Raft, Store};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -129,23 +128,18 @@ pub async fn check_address_change(
 pub fn last_known_members(node: NodeId, store: &Store, at_join: &BTreeMap<NodeId, Peer>) -> BTreeMap<NodeId, Peer> {
     use Command::{Bootstrap, Invite, Join, Register, Remove, ReplaceKey, RevokeInvitation};
     let (snapshot, entries) = store.history();
-    let mut state = State::clone(&snapshot);
-    for entry in entries {
-        // Skips the lease entries, which would delay a daemon that resumes its lease.
-        if let EntryPayload::Command(command) = &entry.payload
-            && matches!(
-                **command,
-                Bootstrap { .. }
-                    | Invite { .. }
-                    | RevokeInvitation { .. }
-                    | Join { .. }
-                    | Register { .. }
-                    | ReplaceKey { .. }
-                    | Remove { .. }
-            )
-        {
-            state.apply(entry.index, entry.leadership, command);
-        }
-    }
+    // Skips the lease entries, which would delay a daemon that resumes its lease.
+    let state = snapshot.replayed(entries.iter().filter_map(LogEntry::command).filter(|(_, _, command)| {
+        matches!(
+            command,
+            Bootstrap { .. }
+                | Invite { .. }
+                | RevokeInvitation { .. }
+                | Join { .. }
+                | Register { .. }
+                | ReplaceKey { .. }
+                | Remove { .. }
+        )
+    }));
     if state.members.contains_key(&node) { peers(&state) } else { at_join.clone() }
 }

@@ -12,7 +12,7 @@ pub(crate) use writer::wait_for_flush;
 
 use crate::codec::FormatLevel;
 use crate::command::{Leadership, NodeId};
-use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
+use crate::entry::{LogEntry, LogId, Snapshot, Vote};
 use crate::membership::Membership;
 use crate::state::State;
 use database::{Contents, FlushCallback, Write};
@@ -108,12 +108,8 @@ impl Store {
     /// This includes the entries that are not known to be committed, because the leader may have committed them.
     pub fn latest_state(&self) -> (u64, State) {
         let snapshot = self.snapshot().unwrap_or_default();
-        let mut state = State::clone(&snapshot.state);
-        for entry in self.entries(snapshot.last.map_or(0, |last| last.index + 1)..) {
-            if let EntryPayload::Command(command) = &entry.payload {
-                state.apply(entry.index, entry.leadership, command);
-            }
-        }
+        let entries = self.entries(snapshot.last.map_or(0, |last| last.index + 1)..);
+        let state = snapshot.state.replayed(entries.iter().filter_map(LogEntry::command));
         (self.log_bounds().1.into_iter().chain(snapshot.last).map(|last| last.index).max().unwrap_or(0), state)
     }
 

@@ -9,7 +9,6 @@ use crate::world::World;
 use hamesh_fencing::clock::promise_duration;
 use hamesh_raft::command::{Leadership, NodeId};
 use hamesh_raft::membership::Membership;
-use hamesh_raft::state::State;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,12 +45,10 @@ pub fn run(world: &mut World) {
 
 /// Replaces the log as the real store does.
 fn begin_epoch(disk: &mut Disk, survivor: NodeId, now: Duration) {
-    let mut state = State::clone(&disk.snapshot.state);
-    for (index, entry) in (disk.snapshot.index + 1..).zip(&disk.log) {
-        if let Payload::Command(command) = &entry.payload {
-            state.apply(index, entry.leadership, command);
-        }
-    }
+    let entries = (disk.snapshot.index + 1..).zip(&disk.log);
+    let state = disk.snapshot.state.replayed(entries.filter_map(|(index, entry)| {
+        if let Payload::Command(command) = &entry.payload { Some((index, entry.leadership, command)) } else { None }
+    }));
     let epoch = state.cluster.as_ref().expect("the cluster exists").epoch;
     let epoch = epoch.next(disk.snapshot.index + disk.log.len() as u64, now);
     let state = Arc::new(state.recovered(survivor, epoch).expect("no node leaves the cluster"));
