@@ -16,6 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long a node with a new address probes its previous one.
 const PROBE_DURATION: Duration = Duration::from_secs(2);
+/// How long the start of Raft waits for a member that is down. A crashed holder can still resume the default lease.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(250);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -105,23 +107,22 @@ pub async fn deregister(raft: &Raft, proposer: &Proposer, mesh: &Mesh, node: Nod
     }
 }
 
-/// Checks that this node is not still running at a registered address that it no longer listens on.
+/// Checks that no member refuses this node, and that it is not still running at an address that it has vacated.
 ///
-/// Must finish before Raft starts, because a clone of the only voter could grant itself leases.
-pub async fn check_address_change(
+/// Must finish before Raft starts. A clone of the only voter could grant itself leases, and so could the nodes that a
+/// forced recovery has excluded.
+pub async fn check_start(
     node: NodeId,
     address: &MeshAddress,
     members: &BTreeMap<NodeId, Peer>,
     mesh: &Mesh,
 ) -> Result<(), HandshakeRefusal> {
-    let Some(previous) = members.get(&node).map(|member| &member.address) else { return Ok(()) };
-    let vacated = previous.links().iter().filter(|link| address.listen().all(|listen| listen != link.listen));
-    let vacated = Vec::from_iter(vacated);
-    if vacated.is_empty() {
-        return Ok(());
+    let registered = members.get(&node).into_iter().flat_map(|member| member.address.links());
+    let vacated = Vec::from_iter(registered.filter(|link| address.listen().all(|listen| listen != link.listen)));
+    for link in &vacated {
+        tracing::info!(previous = %link.advertise, %address, "address changed; probing the previous address");
     }
-    tracing::info!(%previous, listen = %address.first().listen, "address changed; probing the previous address");
-    mesh.check_address_change(&vacated, PROBE_DURATION).await
+    mesh.check_accepted(&vacated, if vacated.is_empty() { FIRST_CONTACT_TIMEOUT } else { PROBE_DURATION }).await
 }
 
 /// The members as of the last committed entry in `store`, or `at_join` if that entry predates the join of `node`.

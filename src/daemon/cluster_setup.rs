@@ -26,11 +26,7 @@ use hamesh_gossip::Gossip;
 use hamesh_raft::Raft;
 use hamesh_raft::command::NodeId;
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-
-/// How long the start of Raft waits for a member that is down. A crashed holder can still resume the default lease.
-const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The components that make this node a member of the cluster.
 pub struct Cluster {
@@ -71,10 +67,7 @@ impl Cluster {
         mesh.set_members(known_members.clone());
         // A restart in place has replaced the process at the previous address.
         if !restart::is_restarted_in_place() {
-            let check = registration::check_address_change(node, address, &known_members, &mesh);
-            check.await.map_err(|refusal| data_dir::record_refusal(dir, refusal))?;
-            // Nodes that a forced recovery has excluded may still be a quorum of their own, and would serve at once.
-            let check = mesh.wait_until_accepted(FIRST_CONTACT_TIMEOUT);
+            let check = registration::check_start(node, address, &known_members, &mesh);
             check.await.map_err(|refusal| data_dir::record_refusal(dir, refusal))?;
         }
 

@@ -232,37 +232,28 @@ impl Mesh {
         self.manager.recent_clones()
     }
 
-    /// Probes this node's `previous` addresses for `duration`, while the members do the same.
+    /// Gives the members up to `limit` to refuse this process. Meanwhile it probes the `vacated` addresses, at which
+    /// this node is registered but no longer listens. Without any, it returns once every member has accepted it.
     ///
     /// # Errors
-    /// This node is a clone of a running member, or its data is outdated.
-    pub async fn check_address_change(
-        &self,
-        previous: &[&LinkAddress],
-        duration: Duration,
-    ) -> Result<(), HandshakeRefusal> {
-        let probes = previous.iter().map(|link| async move {
-            match resolve(link).await {
-                Ok(address) => self.manager.probe_own_identity(address).await,
-                // The members still need the time.
-                Err(_) => std::future::pending().await,
+    /// This node is refused [for good](HandshakeRefusal::is_final), for example as a clone of a running member.
+    pub async fn check_accepted(&self, vacated: &[&LinkAddress], limit: Duration) -> Result<(), HandshakeRefusal> {
+        let (mut connectivity, mut superseded) = (self.connectivity(), self.superseded());
+        let probes = vacated.iter().map(|link| async move {
+            if let Ok(address) = resolve(link).await {
+                self.manager.probe_own_identity(address).await;
             }
         });
-        // Does not end at the first refusal, so that every member can report the clone.
-        timeout(duration, join_all(Vec::from_iter(probes))).await.ok();
-        self.superseded().borrow().clone().map_or(Ok(()), Err)
-    }
-
-    /// Waits until every member has accepted a connection from this node, for at most `limit`.
-    ///
-    /// # Errors
-    /// A member has refused this node [for good](HandshakeRefusal::is_final).
-    pub async fn wait_until_accepted(&self, limit: Duration) -> Result<(), HandshakeRefusal> {
-        let (mut connectivity, mut superseded) = (self.connectivity(), self.superseded());
+        let probe = async {
+            join_all(Vec::from_iter(probes)).await;
+            std::future::pending::<()>().await;
+        };
+        // After an address change, the members probe too. Each needs the whole time to report a clone.
+        let may_end_early = vacated.is_empty();
         tokio::select! {
-            _ = connectivity.wait_for(|peers| peers.values().all(|peer| peer.outgoing.is_some())) => {}
-            _ = superseded.wait_for(Option::is_some) => {}
-            () = tokio::time::sleep(limit) => {}
+            _ = connectivity.wait_for(|peers| peers.values().all(|peer| peer.outgoing.is_some())), if may_end_early => {}
+            _ = superseded.wait_for(Option::is_some), if may_end_early => {}
+            _ = timeout(limit, probe) => {}
         }
         self.superseded().borrow().clone().map_or(Ok(()), Err)
     }
