@@ -1,10 +1,11 @@
 //! `GET /v1/survey`: collects the [`NodeReport`] of every member over the mesh.
 
 use super::status_collector::StatusCollector;
-use crate::cluster::report::{InstanceReport, NodeReport, PeerReport, Reporter};
+use crate::cluster::report::{InstanceReport, NodeReport, PeerReport};
 use crate::cluster::rpc::{Reply, Request, RpcError};
 use crate::config::{Disk, FileSource, InstanceConfig, InterfaceAddress};
 use crate::director::InstanceStatus;
+use crate::mesh::transport::HandlerError;
 use crate::vrrp::Auth;
 use crate::vrrp::router::StateKind;
 use chrono::{DateTime, Utc};
@@ -77,12 +78,9 @@ async fn request_report(sources: &StatusCollector, node: NodeId) -> Result<NodeR
     if let Reply::Report(report) = reply { Ok(report) } else { Err(RpcError::UnexpectedMessage) }
 }
 
-/// Returns the function that answers the requests of other members.
-pub fn reporter(sources: Arc<StatusCollector>) -> Reporter {
-    Box::new(move || {
-        let sources = sources.clone();
-        Box::pin(async move { local_report(&sources).await })
-    })
+/// Answers the request of another member.
+pub async fn respond(sources: Arc<StatusCollector>, _from: NodeId, (): ()) -> Result<NodeReport, HandlerError> {
+    Ok(local_report(&sources).await)
 }
 
 async fn local_report(sources: &StatusCollector) -> NodeReport {

@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 pub(crate) mod ca_rotation;
 pub(crate) mod certificate;
+pub(crate) mod delegate;
 pub(crate) mod facts;
 pub(crate) mod formats;
 pub(crate) mod log_observer;

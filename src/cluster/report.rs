@@ -1,14 +1,10 @@
 //! A member's view of the network, which `hamesh doctor` compares with those of the other members.
 
 use chrono::{DateTime, Utc};
-use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
-
-/// Builds the local node's report.
-pub type Reporter = Box<dyn Fn() -> BoxFuture<'static, NodeReport> + Send + Sync>;
 
 /// One node's view of the network.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]

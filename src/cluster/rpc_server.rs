@@ -3,9 +3,10 @@
 use super::admission::Admission;
 use super::ca_rotation;
 use super::certificate::Certificates;
+use super::delegate::Delegate;
 use super::power_fencing::task::PowerHandle;
 use super::proposer::Proposer;
-use super::report::Reporter;
+use super::report::NodeReport;
 use super::rpc::{MAX_MESSAGE_BYTES, MemberList, Reply, Request, RpcClient, RpcError};
 use crate::mesh::transport::{HandlerError, MeshHandler, MessageKind};
 use crate::mesh::{join, peers};
@@ -17,7 +18,6 @@ use hamesh_raft::codec::WIRE;
 use hamesh_raft::command::NodeId;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::{mpsc, oneshot};
 
 /// Rejects all requests until [`Self::enable`] is called. The handlers need the mesh, which needs this server first.
 #[derive(Default)]
@@ -31,27 +31,23 @@ pub struct RpcHandlers {
     pub certificates: Certificates,
     pub admission: Admission,
     pub power: PowerHandle,
-    pub history: mpsc::Sender<HistoryRequest>,
     pub read_counters: CounterReader,
-    /// Set once the components that the report describes have started.
-    pub reporter: Arc<OnceLock<Reporter>>,
-    /// Set once the node can reload its configuration.
-    pub rollout: Arc<OnceLock<RolloutHandler>>,
+    pub delegates: Arc<Delegates>,
 }
 
-/// Answers the body of a [`Request::Rollout`] from a member.
-pub type RolloutHandler =
-    Box<dyn Fn(NodeId, Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, HandlerError>> + Send + Sync>;
+/// The handlers that run on other threads.
+#[derive(Default)]
+pub struct Delegates {
+    /// Answers [`Request::History`].
+    pub history: Delegate<Vec<u8>, Vec<u8>>,
+    /// Answers [`Request::Report`].
+    pub report: Delegate<(), NodeReport>,
+    /// Answers [`Request::Rollout`].
+    pub rollout: Delegate<Vec<u8>, Vec<u8>>,
+}
 
 /// Answers [`Request::Counters`]. Its duration grows with the number of real servers.
 pub type CounterReader = Arc<dyn Fn(&str) -> Option<ServiceCounters> + Send + Sync>;
-
-/// A [`Request::History`], which another thread answers so that it cannot delay Raft.
-pub struct HistoryRequest {
-    pub from: NodeId,
-    pub body: Vec<u8>,
-    pub reply: oneshot::Sender<serde_json::Result<Vec<u8>>>,
-}
 
 impl RpcServer {
     pub fn enable(&self, handlers: RpcHandlers) {
@@ -122,17 +118,11 @@ impl RpcHandlers {
             }
             Request::Members => Reply::Members(MemberList { applied: view.applied, members: peers(&view.state) }),
             Request::Certificate(request) => Reply::Certificate(self.certificates.sign(from, &request)?.to_vec()),
-            Request::Report => Reply::Report(self.reporter.get().ok_or(RpcError::Starting)?().await),
-            Request::Rollout(body) => Reply::Rollout(self.rollout.get().ok_or(RpcError::Starting)?(from, body).await?),
+            Request::Report => Reply::Report(self.delegates.report.call(from, ()).await?),
+            Request::Rollout(body) => Reply::Rollout(self.delegates.rollout.call(from, body).await?),
+            Request::History(body) => Reply::History(self.delegates.history.call(from, body).await?),
             Request::Heartbeat => {
                 Reply::Heartbeat(self.power.answer_heartbeat().await.ok_or("the node is taking over")?)
-            }
-            Request::History(body) => {
-                let (reply, response) = oneshot::channel();
-                self.history
-                    .try_send(HistoryRequest { from, body, reply })
-                    .map_err(|_| "the history thread is busy")?;
-                Reply::History(response.await??)
             }
             Request::Counters(service) => {
                 let read = self.read_counters.clone();

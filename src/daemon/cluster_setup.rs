@@ -7,9 +7,8 @@ use crate::cluster::log_observer::VoterObserver;
 use crate::cluster::membership::peer_list;
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::cluster::proposer::Proposer;
-use crate::cluster::report::Reporter;
 use crate::cluster::rpc::RpcClient;
-use crate::cluster::rpc_server::{HistoryRequest, RolloutHandler, RpcHandlers, RpcServer};
+use crate::cluster::rpc_server::{Delegates, RpcHandlers, RpcServer};
 use crate::cluster::{facts, registration};
 use crate::config::Config;
 use crate::failover::ClusterHandles;
@@ -25,7 +24,7 @@ use hamesh_fencing::voter::Voter;
 use hamesh_gossip::Gossip;
 use hamesh_raft::Raft;
 use hamesh_raft::command::NodeId;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, watch};
 
 /// The components that make this node a member of the cluster.
@@ -39,8 +38,7 @@ pub struct Cluster {
     pub proposer: Proposer,
     pub admission: Admission,
     pub power: PowerHandle,
-    pub reporter: Arc<OnceLock<Reporter>>,
-    pub rollout: Arc<OnceLock<RolloutHandler>>,
+    pub delegates: Arc<Delegates>,
     pub rpc: RpcClient,
     voter: Arc<Mutex<Voter>>,
     grantor: Arc<Mutex<Grantor>>,
@@ -52,7 +50,6 @@ impl Cluster {
         started: LeaseInstant,
         identity: Arc<Identity>,
         config_updates: watch::Receiver<Arc<Config>>,
-        history: mpsc::Sender<HistoryRequest>,
         lvs: Lvs,
     ) -> Result<Self> {
         let config = config_updates.borrow().clone();
@@ -94,7 +91,7 @@ impl Cluster {
             certificates: certificates.clone(),
         };
         let power = PowerHandle::start(node, config_updates.clone(), raft.view(), rpc.clone())?;
-        let (reporter, rollout) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
+        let delegates = Arc::new(Delegates::default());
         server.enable(RpcHandlers {
             raft: raft.clone(),
             rpc: rpc.clone(),
@@ -103,13 +100,11 @@ impl Cluster {
             certificates: certificates.clone(),
             admission: admission.clone(),
             power: power.clone(),
-            history,
             read_counters: Arc::new(move |service| {
                 let config = config_updates.borrow().clone();
                 lvs.counters(config.services.get(service)?)
             }),
-            reporter: reporter.clone(),
-            rollout: rollout.clone(),
+            delegates: delegates.clone(),
         });
         if data_dir::needs_bootstrap(dir, node) {
             registration::bootstrap(&raft, &identity, &config.node).await.context("cannot bootstrap the cluster")?;
@@ -129,20 +124,15 @@ impl Cluster {
             proposer,
             admission,
             power,
-            reporter,
-            rollout,
+            delegates,
             rpc,
             voter,
             grantor,
         })
     }
 
-    /// Returns the handles for the history thread. `requests` belongs to the sender that was passed to [`Self::start`].
-    pub fn connect_history(
-        &self,
-        config: watch::Receiver<Arc<Config>>,
-        requests: mpsc::Receiver<HistoryRequest>,
-    ) -> HistoryInputs {
+    /// Returns the handles for the history thread.
+    pub fn connect_history(&self, config: watch::Receiver<Arc<Config>>) -> HistoryInputs {
         HistoryInputs {
             node: self.node,
             name: self.identity.record.name.clone(),
@@ -151,7 +141,7 @@ impl Cluster {
             raft: self.raft.clone(),
             gossip: self.gossip.clone(),
             rpc: self.rpc.clone(),
-            requests,
+            delegates: self.delegates.clone(),
         }
     }
 

@@ -43,8 +43,6 @@ use tokio::time::sleep;
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// After Raft has failed, the daemon checks this often whether it still serves a VIP.
 const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of requests from peers that may wait for the history thread. Peers retry if the queue is full.
-const MAX_HISTORY_REQUESTS: usize = 64;
 
 /// Runs the daemon until it is stopped or fails. A restart in place does not return.
 pub fn run(config_file: &Path, ipvs: IpvsMode) -> Result<(), DaemonError> {
@@ -157,15 +155,14 @@ impl Daemon {
         let (lease_sender, lease_events) = std::sync::mpsc::channel();
         let in_place = restart::is_restarted_in_place();
         let recovered = failover::recover(initial.clone(), lvs.clone(), lease_sender, in_place).await?;
-        let (history_sender, history_requests) = mpsc::channel(MAX_HISTORY_REQUESTS);
-        let cluster = Cluster::start(started, identity, config.clone(), history_sender, lvs.clone()).await?;
+        let cluster = Cluster::start(started, identity, config.clone(), lvs.clone()).await?;
         let notify = NotifyHandle::start(&initial, lease_events)?;
         let bfd = Bfd::start(&initial.bfd)?;
         let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone(), notify.clone()));
         let membership =
             MembershipManager::new(cluster.node, cluster.raft.clone(), &cluster.mesh, failover.lease_peers());
         // Reading the stored events takes time, so the lease thread is already running.
-        let history_task = HistoryTask::start(cluster.connect_history(config.clone(), history_requests));
+        let history_task = HistoryTask::start(cluster.connect_history(config.clone()));
         let history_task = history_task.await.context("cannot start the history thread")?;
         let history = history_task.history().clone();
 
@@ -215,7 +212,7 @@ impl Daemon {
             power: cluster.power.clone(),
             history: history.clone(),
         });
-        cluster.reporter.get_or_init(|| survey::reporter(collector.clone()));
+        cluster.delegates.report.serve(history_task.runtime(), collector.clone(), survey::respond);
         let monitor_task = history_task.runtime().spawn(monitor::run(collector.clone(), history_task.follows_crash()));
         let reloader = Arc::new(Reloader {
             file: config_file.to_owned(),
@@ -261,7 +258,7 @@ impl Daemon {
         });
 
         let admin_thread = thread::spawn("admin", pending).context("cannot start the admin thread")?;
-        cluster.rollout.get_or_init(|| rollout.clone().into_handler(admin_thread.clone()));
+        cluster.delegates.rollout.serve(&admin_thread, rollout.clone(), Rollout::respond);
         let api = ApiServer::start(&admin_thread, collector, commands)?;
         // This must be the last fallible step: exiting with an armed watchdog would reset the machine.
         if let Some(device) = &initial.node.watchdog {

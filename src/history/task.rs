@@ -7,7 +7,7 @@ use super::members::membership_events;
 use super::replication::Replicator;
 use super::transfers::{Circumstances, HolderChange, find_changes};
 use crate::cluster::rpc::RpcClient;
-use crate::cluster::rpc_server::HistoryRequest;
+use crate::cluster::rpc_server::Delegates;
 use crate::config::Config;
 use crate::director::PeerLinks;
 use crate::kernel::thread::{self, lock};
@@ -55,8 +55,8 @@ pub struct HistoryInputs {
     pub gossip: Gossip,
     /// Sends requests to the peers.
     pub rpc: RpcClient,
-    /// The requests from the peers.
-    pub requests: mpsc::Receiver<HistoryRequest>,
+    /// Provides the requests from the peers.
+    pub delegates: Arc<Delegates>,
 }
 
 /// Controls the history thread, which exits when this is dropped.
@@ -71,7 +71,7 @@ pub struct HistoryTask {
 impl HistoryTask {
     /// Loads the stored history, records the start of this process, and starts the thread.
     pub async fn start(inputs: HistoryInputs) -> io::Result<Self> {
-        let HistoryInputs { node, name, incarnation, config, raft, gossip, rpc, requests } = inputs;
+        let HistoryInputs { node, name, incarnation, config, raft, gossip, rpc, delegates } = inputs;
         let directory = config.borrow().node.data_dir.clone();
         let (file, log) = spawn_blocking(move || HistoryFile::load(&directory)).await?;
         let (file, history) = (Arc::new(Mutex::new(file)), History::new(node, &name, incarnation, log));
@@ -93,7 +93,9 @@ impl HistoryTask {
         let (flushes, flush_requests) = mpsc::channel(1);
         let runtime = thread::spawn("history", move || recorder.run(flush_requests))?;
         runtime.spawn(keep_saved(file.clone(), history.clone()));
-        runtime.spawn(serve_requests(replicator.clone(), requests));
+        delegates.history.serve(&runtime, replicator.clone(), |replicator, from, request| async move {
+            Ok(replicator.respond(from, &request)?)
+        });
         runtime.spawn(replicator.run());
         Ok(Self { history, follows_crash, runtime, file, flushes })
     }
@@ -120,12 +122,6 @@ impl HistoryTask {
             timeout(FLUSH_TIMEOUT, completion).await.ok();
         }
         timeout(FLUSH_TIMEOUT, save(&self.file, &self.history)).await.ok();
-    }
-}
-
-async fn serve_requests(replicator: Replicator, mut requests: mpsc::Receiver<HistoryRequest>) {
-    while let Some(HistoryRequest { from, body, reply }) = requests.recv().await {
-        reply.send(replicator.respond(from, &body)).ok();
     }
 }
 

@@ -6,7 +6,6 @@ use super::reconciler::Reconciler;
 use super::store::{Store, check_writable};
 use crate::cluster::proposer::Proposer;
 use crate::cluster::rpc::{self, MAX_MESSAGE_BYTES, Reply, RpcClient, RpcError};
-use crate::cluster::rpc_server::RolloutHandler;
 use crate::config::Config;
 use crate::failover::Failover;
 use crate::history::{EventKind, History, NewEvent, Severity};
@@ -22,7 +21,6 @@ use hamesh_raft::state::State;
 use serde::de::DeserializeOwned;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -78,13 +76,9 @@ impl Rollout {
         Self { inputs, store: watch::Sender::new(Arc::new(store)), reconciler }
     }
 
-    /// Responds to other nodes on `runtime`, where the validation of a large text cannot delay Raft.
-    pub fn into_handler(self: Arc<Self>, runtime: Handle) -> RolloutHandler {
-        Box::new(move |from, body| {
-            let rollout = self.clone();
-            let reply = runtime.spawn(async move { rollout.serve(from, body).await });
-            Box::pin(async move { reply.await? })
-        })
+    /// Answers the request of another member.
+    pub async fn respond(self: Arc<Self>, from: NodeId, body: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
+        self.serve(from, body).await
     }
 
     async fn serve(&self, from: NodeId, body: Vec<u8>) -> Result<Vec<u8>, HandlerError> {
