@@ -8,6 +8,7 @@ use axum::http::header::{AUTHORIZATION, HOST};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode};
 use nix::unistd::{Uid, User};
+use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 
 /// The group whose members may connect to the admin socket.
@@ -46,6 +47,15 @@ impl Peer {
             (_, Some(_), Some(_)) => (StatusCode::UNAUTHORIZED, "the token does not match admin.token_file"),
         };
         Err(ApiError::new(status, reason))
+    }
+
+    /// Succeeds on the admin socket. The error refers the client to `hamesh <command>`.
+    pub(super) fn ensure_local(self, command: impl Display) -> Result<(), ApiError> {
+        if matches!(self, Self::Unix(_)) {
+            return Ok(());
+        }
+        let reason = format!("this request is not available over TCP. Run `hamesh {command}` on the node");
+        Err(ApiError::new(StatusCode::FORBIDDEN, reason))
     }
 
     /// Returns the user name or the IP address. This may block on a directory service.

@@ -77,9 +77,8 @@ pub(super) async fn send_command(
     _: Query<NoParameters>,
     Json(command): Json<AdminCommand>,
 ) -> Result<Json<CommandResponse>, ApiError> {
-    if command.is_local() && matches!(peer, Peer::Tcp { .. }) {
-        let reason = format!("this command is not available over TCP. Run `hamesh {command}` on the node");
-        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    if command.is_local() {
+        peer.ensure_local(&command)?;
     }
     let _exemption = connection.exempt();
     // In a task of its own, the command is completed and recorded even if the client disconnects.

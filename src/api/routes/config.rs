@@ -29,9 +29,8 @@ impl FromRequestParts<Api> for LocalOperator {
     type Rejection = ApiError;
 
     async fn from_request_parts(request: &mut Parts, api: &Api) -> Result<Self, ApiError> {
-        if let Some(Peer::Tcp { .. }) = request.extensions.get::<Peer>() {
-            let reason = "the configuration is not available over TCP. Run `hamesh config` on a director";
-            return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+        if let Some(peer) = request.extensions.get::<Peer>() {
+            peer.ensure_local("config")?;
         }
         Operator::from_request_parts(request, api).await.map(|Operator(peer)| Self(peer))
     }

@@ -5,7 +5,6 @@ use crate::api::access::Peer;
 use crate::api::error::ApiError;
 use crate::mesh::wall_now;
 use axum::extract::{Query, State};
-use axum::http::StatusCode;
 use axum::{Extension, Json};
 use chrono::{DateTime, Utc};
 use hamesh_raft::command::Role;
@@ -39,10 +38,7 @@ pub(super) async fn list_tokens(
     Extension(peer): Extension<Peer>,
     _: Query<NoParameters>,
 ) -> Result<Json<TokenList>, ApiError> {
-    if matches!(peer, Peer::Tcp { .. }) {
-        let reason = "join tokens are not available over TCP. Run `hamesh token list` on a node";
-        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
-    }
+    peer.ensure_local("token list")?;
     let state = api.collector.raft.view().borrow().state.clone();
     let mut tokens = Vec::from_iter(state.open_invitations(wall_now()).map(|(id, invitation)| TokenStatus {
         id: id.to_string(),
