@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// The time that a trial allows for distributing and reloading a text, and its shortest healthy period.
-const BASE_TRIAL_TIME: Duration = Duration::from_secs(5);
+/// The time that a trial allows for distributing and reloading a text.
+const INSTALL_TIME: Duration = Duration::from_secs(5);
+/// The shortest healthy period that confirms a revision.
+const MIN_SETTLE_TIME: Duration = Duration::from_secs(5);
 /// A slower tracker does not prolong the trial.
 const MAX_DETECTION_TIME: Duration = Duration::from_mins(1);
 
@@ -115,8 +117,8 @@ pub fn define_trial(checks: &Checks, confirm_within: Option<Duration>) -> Trial 
     Trial {
         directors: checks.keys().copied().collect(),
         vips: Vec::from_iter(BTreeSet::from_iter(served.map(|(name, _)| name.clone()))),
-        tolerance: BASE_TRIAL_TIME.saturating_add(longest(|check| check.takeover_time).unwrap_or_default()),
-        settle_time: BASE_TRIAL_TIME
+        tolerance: INSTALL_TIME.saturating_add(longest(|check| check.takeover_time).unwrap_or_default()),
+        settle_time: MIN_SETTLE_TIME
             + longest(|check| check.detection_time).unwrap_or_default().min(MAX_DETECTION_TIME),
         confirm_within,
     }

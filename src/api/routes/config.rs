@@ -19,7 +19,7 @@ use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use utoipa::IntoParams;
 
-/// JSON needs two bytes for a quote or a line break.
+/// JSON escapes can double the size of a valid text. The rest leaves room for the other fields.
 const MAX_CHANGE_BYTES: usize = 3 * MAX_TEXT_BYTES;
 
 /// An operator on the admin socket. `cluster.toml` can contain secrets, and names scripts that run as root.
