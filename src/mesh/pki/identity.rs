@@ -18,6 +18,7 @@ use super::authority::{
     Authority, AuthorityError, KeyHash, PrivateKey, certificate_to_pem, certificates_from_pem, key_hash, random,
 };
 use super::credentials::Credentials;
+use super::parsed::ParsedCredentials;
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime, to_hex};
 use hamesh_raft::state::{Member, State};
@@ -94,7 +95,7 @@ pub struct NodeRecord {
 pub struct Identity {
     /// The contents of `node.toml`.
     pub record: NodeRecord,
-    credentials: RwLock<Arc<Credentials>>,
+    credentials: RwLock<(Arc<Credentials>, Result<ParsedCredentials, rustls::Error>)>,
     /// Serialises updates. A handshake never waits for this lock, which is held during disk writes.
     updating: Mutex<()>,
 }
@@ -146,7 +147,8 @@ impl Identity {
 
     /// Combines a record with credentials, without validating them.
     pub fn new(record: NodeRecord, credentials: Credentials) -> Self {
-        Self { record, credentials: RwLock::new(Arc::new(credentials)), updating: Mutex::default() }
+        let parsed = ParsedCredentials::new(&credentials);
+        Self { record, credentials: RwLock::new((Arc::new(credentials), parsed)), updating: Mutex::default() }
     }
 
     /// Loads and validates the identity in `data_dir`.
@@ -158,7 +160,12 @@ impl Identity {
 
     /// Returns the current keys and certificates.
     pub fn credentials(&self) -> Arc<Credentials> {
-        self.credentials.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.credentials.read().unwrap_or_else(PoisonError::into_inner).0.clone()
+    }
+
+    /// Returns the current credentials for a handshake.
+    pub(super) fn parsed_credentials(&self) -> Result<ParsedCredentials, rustls::Error> {
+        self.credentials.read().unwrap_or_else(PoisonError::into_inner).1.clone()
     }
 
     /// Changes, validates and stores the credentials, and uses them for future handshakes. Blocks on the disk.
@@ -174,8 +181,10 @@ impl Identity {
         let mut new = Credentials::clone(&old);
         change(&mut new)?;
         new.verify(self.record.cluster, self.record.id, self.record.role).map_err(IdentityError::from)?;
+        let unusable = |error: rustls::Error| IdentityError::from(AuthorityError::Certificate(error.to_string()));
+        let parsed = ParsedCredentials::new(&new).map_err(unusable)?;
         write_credentials(data_dir, Some(&old), &new)?;
-        *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = (Arc::new(new), Ok(parsed));
         Ok(())
     }
 

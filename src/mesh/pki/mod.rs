@@ -4,5 +4,6 @@ pub mod authority;
 pub mod ca_rotation;
 pub mod credentials;
 pub mod identity;
+mod parsed;
 pub(super) mod succession;
 pub(super) mod tls;

@@ -4,18 +4,17 @@
 
 use super::authority::{AuthorityError, KeyHash, PrivateKey, key_hash};
 use super::identity::Identity;
+use super::parsed::provider;
 use super::succession::KeyHistory;
 use quinn::TransportConfig;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{CryptoProvider, verify_tls13_signature};
+use rustls::crypto::verify_tls13_signature;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{
-    ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
-};
+use rustls::server::{ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::Arc;
 
@@ -116,7 +115,8 @@ impl ServerCertVerifier for ServerVerifier {
             Self::Member(identity) => {
                 let certificate = ParsedCertificate::try_from(end_entity)?;
                 let algorithms = provider().signature_verification_algorithms.all;
-                verify_server_cert_signed_by_trust_anchor(&certificate, &roots(identity)?, &[], now, algorithms)?;
+                let roots = identity.parsed_credentials()?.roots;
+                verify_server_cert_signed_by_trust_anchor(&certificate, &roots, &[], now, algorithms)?;
                 verify_server_name(&certificate, name)?;
             }
             Self::Pinned(keys) => {
@@ -175,9 +175,7 @@ impl ClientCertVerifier for ClientVerifier {
         _endorsements: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::new(roots(&self.identity)?), provider()).build();
-        verifier.map_err(|error| Error::General(error.to_string()))?.verify_client_cert(end_entity, &[], now)
+        self.identity.parsed_credentials()?.client_verifier.verify_client_cert(end_entity, &[], now)
     }
 
     fn verify_tls12_signature(
@@ -203,26 +201,13 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
-fn roots(identity: &Identity) -> Result<RootCertStore, Error> {
-    let mut roots = RootCertStore::empty();
-    identity.credentials().trusted.iter().try_for_each(|ca| roots.add(ca.clone()))?;
-    Ok(roots)
-}
-
 /// Presents the node's current certificate, followed by the endorsements of its key.
 #[derive(Debug)]
 struct ChainResolver(Arc<Identity>);
 
 impl ChainResolver {
     fn current(&self) -> Option<Arc<CertifiedKey>> {
-        let credentials = self.0.credentials();
-        let key = provider().key_provider.load_private_key(credentials.key.der()).ok()?;
-        let chain = [&credentials.certificate].into_iter().chain(&credentials.endorsements);
-        Some(Arc::new(CertifiedKey::new(chain.cloned().collect(), key)))
+        Some(self.0.parsed_credentials().ok()?.chain)
     }
 }
 
