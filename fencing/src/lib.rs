@@ -12,4 +12,6 @@ pub mod holder;
 pub mod message;
 pub mod power;
 pub mod record;
+#[cfg(test)]
+mod testing;
 pub mod voter;

@@ -2,9 +2,10 @@ mod deadlines;
 
 use super::*;
 use crate::message::{GrantChange, RelayedProposal, SessionActivity};
+use crate::testing::first_member;
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::GroupDefinition;
-use hamesh_raft::command::{ClusterEpoch, ClusterId, Family, InvitationId, Leadership, NewMember, Role};
+use hamesh_raft::command::{Family, InvitationId, Leadership, NewMember, Role};
 use std::net::Ipv4Addr;
 
 const TTL: Duration = Duration::from_secs(1);
@@ -46,17 +47,9 @@ impl Fixture {
     fn new() -> Self {
         let identity = Identity { node: NODE, incarnation: 1, process: 5, gate: GATE };
         let mut fixture = Self { holder: Holder::new(identity, TIMING), state: State::default(), index: 0, seq: 0 };
-        let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
-        let first_member = NewMember {
-            name: "lb1".to_owned(),
-            role: Role::Director,
-            rack: String::new(),
-            address: address.clone(),
-            key: [0; 32],
-        };
-        let epoch = ClusterEpoch::FIRST;
-        fixture.append(&Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch, first_member });
-        fixture.append(&Command::Register { node: NODE, incarnation: 1, rack: String::new(), address });
+        for command in first_member() {
+            fixture.append(&command);
+        }
         fixture
     }
 

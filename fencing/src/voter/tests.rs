@@ -1,8 +1,7 @@
 use super::*;
-use hamesh_raft::address::MeshAddress;
-use hamesh_raft::command::{ClusterEpoch, ClusterId, Leadership, NewMember, Role};
+use crate::testing::first_member;
+use hamesh_raft::command::Leadership;
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
 const TTL: Duration = Duration::from_secs(1);
@@ -28,24 +27,8 @@ fn open(closed_gate: Option<GateId>, attempt: u64) -> Command {
 /// A cluster with one registered director, which has opened session [`SID`].
 fn state() -> State {
     let leadership = Leadership { term: 1, node: NODE };
-    let address = MeshAddress::from((Ipv4Addr::LOCALHOST, 1));
-    let first_member = NewMember {
-        name: "lb1".to_owned(),
-        role: Role::Director,
-        rack: String::new(),
-        address: address.clone(),
-        key: [0; 32],
-    };
-    let epoch = ClusterEpoch::FIRST;
-    let mut state = State::default();
-    state.apply(
-        1,
-        leadership,
-        &Command::Bootstrap { cluster: ClusterId(1), name: "c".to_owned(), epoch, first_member },
-    );
-    state.apply(2, leadership, &Command::Register { node: NODE, incarnation: 1, rack: String::new(), address });
-    state.apply(3, leadership, &open(None, 1));
-    state
+    let commands = Vec::from_iter(first_member().into_iter().chain([open(None, 1)]));
+    State::default().replayed((1..).zip(&commands).map(|(index, command)| (index, leadership, command)))
 }
 
 fn voter(state: &State) -> Voter {
