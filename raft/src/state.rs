@@ -642,7 +642,11 @@ impl State {
         if self.members.len() == 1 {
             return Err(CommandError::LastMember(name));
         }
-        self.members.remove(&node);
+        // A director keeps the CA key, from which it can derive the secret of any director's token. It also receives the
+        // secret of any token that lists it.
+        if self.members.remove(&node).is_some_and(|member| member.role == Role::Director) {
+            self.invitations.retain(|_, invitation| invitation.used_by.is_some());
+        }
         Ok(Outcome::Done)
     }
 

@@ -187,7 +187,7 @@ impl CommandHandler {
 
     async fn rotate_ca(&self) -> Result<String, AdminError> {
         ca_rotation::rotate(&self.admission.certificates).await?;
-        // The secrets of director tokens are derived from the old CA key, and any token may list a removed director.
+        // The secrets of director tokens are derived from the old CA key.
         let open = Vec::from_iter(self.state().open_invitations(wall_now()).map(|(id, _)| *id));
         for id in &open {
             self.revoke_invitation(*id).await?;
@@ -293,7 +293,11 @@ impl CommandHandler {
         if !self.wait_until(|view, _| !view.effective.members().contains(&node)).await {
             return Err(AdminError::RemovalTimedOut(name));
         }
-        let advice = if is_director { ". It still has the CA key: run `hamesh ca rotate` on a director" } else { "" };
+        let advice = if is_director {
+            ". All unused join tokens are revoked. It still has the CA key: run `hamesh ca rotate` on a director"
+        } else {
+            ""
+        };
         Ok(format!("{name} was removed; its name and address can be reused{advice}"))
     }
 

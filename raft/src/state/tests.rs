@@ -324,6 +324,14 @@ fn removal_frees_name_but_not_id() {
 }
 
 #[test]
+fn removal_of_a_director_revokes_only_unused_invitations() {
+    let mut log = Log::new();
+    log.apply(&Command::Invite { id: InvitationId(2), secret_hash: [0; 32], role: Role::Witness, expires_at: TTL });
+    assert_eq!(log.apply(&Command::Remove { node: NodeId(2) }), Outcome::Done);
+    assert_eq!(Vec::from_iter(log.state.invitations.keys().copied()), [InvitationId(1)]);
+}
+
+#[test]
 fn amend_keeps_token_and_frees_removed_addresses() {
     let (mut log, one, two) = holder_and_standby();
     log.declare(two, "mail", 3);

@@ -108,7 +108,7 @@ pub enum JoinRefusal {
     WrongRole { invited: Role, requested: Role },
     #[error(
         "the name {name} belongs to the member at {address}: choose another with --node-name or `name` in [node], or first run \
-         `hamesh node remove {name}`"
+         `hamesh node remove {name}` and create a new token"
     )]
     NameInUse { name: String, address: MeshAddress },
     #[error(

@@ -87,7 +87,7 @@ fn interrupt_ca_rotation(fixture: &mut Fixture) -> Result<()> {
 
 fn revoke_and_remove(fixture: &mut Fixture) -> Result<()> {
     let cluster = &mut fixture.cluster;
-    let (revoked, outdated) = (cluster.command(LB1, &["token"])?, cluster.command(LB1, &["token"])?);
+    let (revoked, before_removal) = (cluster.command(LB1, &["token"])?, cluster.command(LB1, &["token"])?);
     let output = cluster.command(LB1, &["token", "list"])?;
     let ids = Vec::from_iter(output.lines().skip(1).filter_map(|line| line.split(' ').next()));
     ensure!(ids.len() == 2, "expected the two unused tokens: {output}");
@@ -102,8 +102,11 @@ fn revoke_and_remove(fixture: &mut Fixture) -> Result<()> {
     ensure_contains(&cluster.command(WITNESS, &["node", "remove", "lb3"])?, &["hamesh ca rotate"])?;
     cluster.wait(LB1, "the removal", |status| status.nodes.len() == 3)?;
     fs::rename(&data_dir, &moved)?;
-    ensure_fails(cluster.command(LB3, &["join", revoked.trim()]), &["may have been revoked"])?;
+    for token in [revoked, before_removal] {
+        ensure_fails(cluster.command(LB3, &["join", token.trim()]), &["may have been revoked"])?;
+    }
 
+    let outdated = cluster.command(LB1, &["token"])?;
     ensure_contains(&cluster.command(LB1, &["ca", "rotate"])?, &["join tokens revoked: 1"])?;
     ensure_fails(cluster.command(LB3, &["join", outdated.trim()]), &["may have been revoked"])?;
     fs::remove_dir_all(&data_dir)?;
