@@ -33,7 +33,7 @@ impl MeshAddress {
         &self.0
     }
 
-    /// The first link, which is also used for joining.
+    /// The first link, whose address identifies the node to QUIC.
     pub fn first(&self) -> &LinkAddress {
         &self.0[0]
     }

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Each director adds about 50 characters to a token.
+/// Each director adds about 50 characters to a token, and 10 for each further link.
 const MAX_TOKEN_DIRECTORS: usize = 3;
 
 #[derive(Clone)]
@@ -43,7 +43,7 @@ impl Admission {
         // This node is listed first, because it is known to be running.
         if is_director {
             let config = self.config.borrow().clone();
-            addresses.push(self.mesh.address_of(config.node.address.first()));
+            addresses.extend(config.node.address.links().iter().map(|link| self.mesh.address_of(link)));
             keys.push(self.identity.credentials().key.hash());
         }
         for (node, member) in &self.state().members {
@@ -51,7 +51,7 @@ impl Admission {
             if let Some((Role::Director, key)) = self.mesh.certified(*node)
                 && keys.len() < MAX_TOKEN_DIRECTORS
             {
-                addresses.push(self.mesh.address_of(member.address.first()));
+                addresses.extend(member.address.links().iter().map(|link| self.mesh.address_of(link)));
                 keys.push(key);
             }
         }
@@ -75,8 +75,8 @@ impl Registrar for Admission {
         wall_now()
     }
 
-    fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>> {
-        Box::pin(self.mesh.probe_joiner(address, key))
+    fn probe_joiner(&self, link: usize, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>> {
+        Box::pin(self.mesh.probe_joiner(link, address, key))
     }
 
     fn propose(

@@ -1,7 +1,7 @@
 //! The joining node's side of `hamesh join`.
 //!
 //! The node sends its secret only to a director whose key is in the token. Meanwhile it listens on its mesh
-//! address, so that the director can check its reachability. A failed join leaves only `node.key`, which a retry reuses.
+//! addresses, so that the director can check its reachability. A failed join leaves only `node.key`, which a retry reuses.
 
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
 use super::token::JoinToken;
@@ -12,9 +12,9 @@ use crate::mesh::pki::identity::{
     IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key, write_atomically,
 };
 use crate::mesh::pki::tls::{self, TlsError};
-use crate::mesh::transport::ConnectionTiming;
 use crate::mesh::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::mesh::transport::quic::{self, describe};
+use crate::mesh::transport::{ConnectionTiming, bind_links, lease_address};
 use crate::model::digest::sha256;
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::codec::{FIRST_LEVEL, HANDSHAKE, LEVELS};
@@ -133,8 +133,13 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
         levels: LEVELS,
     };
     let mut probe_listeners = Vec::new();
-    for address in request.probed_addresses(joiner.address.first().listen) {
-        probe_listeners.push((listen_for_probe(address, &key)?, address));
+    let mesh = Vec::from_iter(joiner.address.listen());
+    let lease = joiner.probe_lease_port.then(|| mesh.iter().copied().map(lease_address).collect());
+    for addresses in [mesh].into_iter().chain(lease) {
+        let sockets = bind_links(&addresses).map_err(|(address, source)| JoinError::Listen { address, source })?;
+        for (socket, address) in sockets.into_iter().zip(addresses) {
+            probe_listeners.push((listen_for_probe(socket, address, &key)?, address));
+        }
     }
     let result = async {
         let config = match missing_file.zip(token.config_hash) {
@@ -189,10 +194,9 @@ async fn fetch_config(
 }
 
 /// Accepts the director's reachability probe on one of this node's addresses.
-fn listen_for_probe(listen: SocketAddr, key: &PrivateKey) -> Result<Endpoint, JoinError> {
+fn listen_for_probe(socket: std::net::UdpSocket, listen: SocketAddr, key: &PrivateKey) -> Result<Endpoint, JoinError> {
     let server = tls::joiner_server(key, quic::transport_config(&ConnectionTiming::MESH)?)?;
     let failed = |source| JoinError::Listen { address: listen, source };
-    let socket = quic::bind_socket(listen, false).map_err(failed)?;
     let endpoint =
         Endpoint::new(EndpointConfig::default(), Some(server), socket, Arc::new(TokioRuntime)).map_err(failed)?;
     let accepting = endpoint.clone();
@@ -214,7 +218,7 @@ async fn close_listener(probe_listener: Endpoint, listen: SocketAddr) {
     timeout(Duration::from_millis(200), probe_listener.wait_idle()).await.ok();
     drop(probe_listener);
     for _ in 0..50 {
-        if std::net::UdpSocket::bind(listen).is_ok() {
+        if !std::net::UdpSocket::bind(listen).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
             return;
         }
         sleep(Duration::from_millis(10)).await;

@@ -28,7 +28,7 @@ pub trait Registrar: Send + Sync {
     /// Reads the wall clock.
     fn now(&self) -> WallTime;
     /// See [`crate::mesh::transport::Mesh::probe_joiner`].
-    fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>>;
+    fn probe_joiner(&self, link: usize, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>>;
     /// Commits and applies the join, and returns the node ID. A retry with the same invitation and key returns the same ID.
     fn propose(
         &self,
@@ -134,14 +134,7 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
         return Err(JoinRefusal::ClockSkew { skew, ahead: request.wall > now });
     }
     let not_ready = |reason: &str| JoinRefusal::NotReady { reason: reason.into() };
-    let link = request.address.first();
-    let unresolved =
-        |error: std::io::Error| JoinRefusal::Unresolved { address: link.advertise.clone(), reason: error.to_string() };
-    for address in request.probed_addresses(resolve(link).await.map_err(unresolved)?) {
-        if let Err(error) = registrar.probe_joiner(address, key).await {
-            return Err(JoinRefusal::JoinerUnreachable { address, reason: error.to_string() });
-        }
-    }
+    check_reachable(request, key, registrar).await?;
     let member = NewMember {
         name: request.name.clone(),
         role: request.role,
@@ -167,6 +160,36 @@ async fn add_member(request: &JoinRequest, registrar: &dyn Registrar) -> Result<
         epoch: cluster.epoch,
         members: peers(&state),
     })
+}
+
+/// One working link is enough, as it is for a member. The error is that of the first link.
+async fn check_reachable(request: &JoinRequest, key: KeyHash, registrar: &dyn Registrar) -> Result<(), JoinRefusal> {
+    let Err(refusal) = probe_link(request, 0, key, registrar).await else { return Ok(()) };
+    for link in 1..request.address.links().len() {
+        if probe_link(request, link, key, registrar).await.is_ok() {
+            return Ok(());
+        }
+    }
+    Err(refusal)
+}
+
+async fn probe_link(
+    request: &JoinRequest,
+    link: usize,
+    key: KeyHash,
+    registrar: &dyn Registrar,
+) -> Result<(), JoinRefusal> {
+    let joiner = &request.address.links()[link];
+    let unresolved = |error: std::io::Error| JoinRefusal::Unresolved {
+        address: joiner.advertise.clone(),
+        reason: error.to_string(),
+    };
+    for address in request.probed_addresses(resolve(joiner).await.map_err(unresolved)?) {
+        if let Err(error) = registrar.probe_joiner(link, address, key).await {
+            return Err(JoinRefusal::JoinerUnreachable { address, reason: error.to_string() });
+        }
+    }
+    Ok(())
 }
 
 fn check_name_and_address(request: &JoinRequest, state: &State) -> Result<(), JoinRefusal> {

@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 pub struct JoinToken {
     /// The role of the invited node.
     pub role: Role,
-    /// The directors to contact, in order.
+    /// The addresses of the directors on all their links, in the order in which to try them.
     pub addresses: Vec<SocketAddr>,
     /// SHA-256 of the public keys of these directors. The CA would not suffice, because removed directors keep its key.
     pub director_keys: Vec<KeyHash>,

@@ -56,8 +56,8 @@ impl Registrar for FakeRegistrar {
         wall_now() + self.state.lock().unwrap().clock_ahead
     }
 
-    fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>> {
-        Box::pin(async move { self.mesh.get().unwrap().probe_joiner(address, key).await })
+    fn probe_joiner(&self, link: usize, address: SocketAddr, key: KeyHash) -> BoxFuture<'_, Result<(), ConnectError>> {
+        Box::pin(async move { self.mesh.get().unwrap().probe_joiner(link, address, key).await })
     }
 
     fn propose(

@@ -263,14 +263,15 @@ impl Mesh {
         self.manager.refused.subscribe()
     }
 
-    /// Checks that a joining node with `key` is reachable at `address`.
+    /// Checks that a joining node with `key` is reachable at `address`, on the link with the index `link`.
     ///
-    /// The probe uses the first link's socket, so it passes the same routes and firewall rules as later traffic.
-    pub async fn probe_joiner(&self, address: SocketAddr, key: KeyHash) -> Result<(), ConnectError> {
+    /// The probe uses that link's socket, so it passes the same routes and firewall rules as later traffic.
+    pub async fn probe_joiner(&self, link: usize, address: SocketAddr, key: KeyHash) -> Result<(), ConnectError> {
         let transport = quic::transport_config(&ConnectionTiming::MESH)?;
         let client = tls::pinned_client(vec![key], tls::ALPN_PROBE, Arc::new(transport))?;
         // A node that repeats its join is already a member.
         let address = self.manager.paths.read().to_alias(address);
+        self.manager.paths.route_probe(address, link);
         let connecting = self.manager.endpoint.connect_with(client, address, "joiner.hamesh.internal")?;
         let connection = timeout(PROBE_TIMEOUT, connecting).await??;
         connection.close(0u32.into(), b"done");

@@ -6,18 +6,22 @@
 
 use super::paths::{LinkState, PathTable};
 use super::quic::bind_socket;
+use crate::kernel::thread::lock;
 use crate::mesh::pki::tls::TlsError;
 use hamesh_raft::command::NodeId;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::{Context, Poll};
 use std::time::Instant;
+
+/// Far more joining nodes than a director probes at once.
+const MAX_PROBE_ROUTES: usize = 64;
 
 /// An error while opening an endpoint.
 #[derive(Debug, thiserror::Error)]
@@ -52,12 +56,14 @@ pub fn bind_links(addresses: &[SocketAddr]) -> Result<Vec<UdpSocket>, (SocketAdd
 #[derive(Debug)]
 pub(super) struct SharedPaths {
     table: RwLock<PathTable>,
+    /// The destinations of the latest probes, each with its link. The newest is first.
+    probes: Mutex<VecDeque<(SocketAddr, usize)>>,
     created: Instant,
 }
 
 impl SharedPaths {
     pub fn new(table: PathTable) -> Self {
-        Self { table: RwLock::new(table), created: Instant::now() }
+        Self { table: RwLock::new(table), probes: Mutex::default(), created: Instant::now() }
     }
 
     pub fn read(&self) -> RwLockReadGuard<'_, PathTable> {
@@ -66,6 +72,17 @@ impl SharedPaths {
 
     pub fn write(&self) -> RwLockWriteGuard<'_, PathTable> {
         self.table.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Selects the link for a connection to `destination`, which is not a member.
+    pub fn route_probe(&self, destination: SocketAddr, link: usize) {
+        let mut probes = lock(&self.probes);
+        probes.push_front((destination, link));
+        probes.truncate(MAX_PROBE_ROUTES);
+    }
+
+    fn probe_link(&self, destination: SocketAddr) -> Option<usize> {
+        lock(&self.probes).iter().find(|(probed, _)| *probed == destination).map(|(_, link)| *link)
     }
 
     pub fn links(&self) -> BTreeMap<NodeId, Vec<LinkState>> {
@@ -115,9 +132,11 @@ impl AsyncUdpSocket for RedundantSocket {
         if let Some(mut copies) = paths.destinations(transmit.destination) {
             return copies.try_for_each(|(link, destination)| self.send_on(link, destination, transmit));
         }
-        // A reply to any other address leaves on the link of the request, and a probe on the first link.
-        let link = self.links.iter().position(|(ip, _)| Some(*ip) == transmit.src_ip).unwrap_or(0);
-        self.send_on(link, transmit.destination, transmit)
+        // A reply to any other address leaves on the link of the request.
+        let request_link = self.links.iter().position(|(ip, _)| Some(*ip) == transmit.src_ip);
+        let link = request_link.or_else(|| self.paths.probe_link(transmit.destination)).unwrap_or(0);
+        // A joining node may have more links than this one.
+        if link < self.links.len() { self.send_on(link, transmit.destination, transmit) } else { Ok(()) }
     }
 
     fn poll_recv(

@@ -1,6 +1,6 @@
 //! Redundant mesh links, with the LAN as the second link, and a witness behind NAT.
 
-use super::fixture::{FAULT_DURATION, Fixture, LB1, LB2, NODES, edit, handover_scenario, heal, prepared_scenario};
+use super::fixture::{FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, edit, handover_scenario, heal, prepared_scenario};
 use crate::harness::TestCase;
 use anyhow::{Result, ensure};
 use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
@@ -26,6 +26,8 @@ pub fn cases() -> Vec<TestCase> {
     vec![
         prepared_scenario("loss_of_either_link_drops_no_request", configure_two_links, cut_each_link),
         handover_scenario("link_is_added_under_traffic_and_suffices_for_restarts", add_link_and_restart).full(),
+        prepared_scenario("node_joins_while_the_first_network_is_down", configure_two_links, rejoin_on_second_link)
+            .full(),
         prepared_scenario(
             "witness_behind_nat_votes_and_follows_its_name",
             put_witness_behind_nat,
@@ -98,6 +100,21 @@ fn cut_each_link(fixture: &mut Fixture, lan_ports: &mut [Port; 4]) -> Result<()>
         sleep(FAULT_DURATION / 2);
         [lease_cut, mesh_cut].into_iter().try_for_each(heal)?;
         wait_links(fixture, LB1, [true, true])
+    })
+}
+
+fn rejoin_on_second_link(fixture: &mut Fixture, _: &mut [Port; 4]) -> Result<()> {
+    fixture.expect_undisturbed(|fixture| {
+        let cut = cut_mesh_network(&fixture.topology);
+        let cluster = &mut fixture.cluster;
+        cluster.stop(LB3)?;
+        cluster.wait(WITNESS, "lb3 to be unreachable", |status| status.nodes.iter().any(|node| !node.reachable))?;
+        cluster.command(WITNESS, &["node", "remove", "lb3"])?;
+        cluster.wait(LB1, "the removal", |status| status.nodes.len() == 3)?;
+        fs::remove_dir_all(cluster.data_dir(LB3))?;
+        cluster.join(LB3, &mut |_| {})?;
+        wait_links(fixture, LB3, [false, true])?;
+        heal(cut)
     })
 }
 
