@@ -7,7 +7,7 @@ use crate::api::survey::Survey;
 use crate::cluster::report::PeerReport;
 use crate::mesh::transport::lease_address;
 use chrono::TimeDelta;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::thread;
 
 /// Leases tolerate any skew, but a larger one puts the events of a failover out of order.
@@ -32,14 +32,15 @@ pub fn check_paths(
     };
     let mut findings = Vec::new();
 
-    // An unreachable node is reported once, with all the nodes that cannot reach it.
+    // An unreachable node is reported once per link, with all the nodes that cannot reach it.
     let local_breaks = disconnected(local, |peer| peer.mesh);
     let (unreachable, reachable): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| local_breaks.contains(&&*node.name));
     thread::scope(|scope| {
-        let probes = Vec::from_iter(unreachable.iter().map(|node| scope.spawn(|| probe(local.address, node.address))));
-        for (node, result) in unreachable.iter().zip(probes) {
+        let (probe, paths) = (&probe, unreachable.iter().flat_map(|node| link_addresses(local, node)));
+        let probes = paths.map(|(node, source, address)| (node, address, scope.spawn(move || probe(source, address))));
+        for (node, address, result) in Vec::from_iter(probes) {
             let result = result.join().unwrap_or(ProbeResult::Silent);
-            findings.push(diagnose_unreachable(local, node, &disconnected(node, |peer| peer.mesh), result));
+            findings.push(diagnose_unreachable(local, node, address, &disconnected(node, |peer| peer.mesh), result));
         }
     });
 
@@ -59,6 +60,17 @@ pub fn check_paths(
         1 => vec![Finding::skipped("the cluster has no other member")],
         count => or_ok(findings, format!("all {count} members reach each other on both ports")),
     }
+}
+
+/// Returns `node` with the source and the destination of a probe, for each of its links that has a known address.
+fn link_addresses<'a>(local: &NodeStatus, node: &'a NodeStatus) -> Vec<(&'a NodeStatus, SocketAddr, SocketAddr)> {
+    let others = node.links.iter().skip(1).filter_map(|link| {
+        let address = link.address.to_socket_addrs().ok()?.min()?;
+        // The status has only the first local address, so the routing table selects the others.
+        let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        Some((node, SocketAddr::new(any, 0), address))
+    });
+    [(node, local.address, node.address)].into_iter().chain(others).collect()
 }
 
 /// Assigns each broken path among `nodes` to the end with more broken paths, which is the likely cause.
@@ -91,8 +103,14 @@ fn accept_ports(node: &NodeStatus) -> String {
     format!("nft insert rule inet filter input udp dport {ports} accept")
 }
 
-fn diagnose_unreachable(local: &NodeStatus, node: &NodeStatus, from: &[&str], probe: ProbeResult) -> Finding {
-    let (name, address, mtu) = (&node.name, node.address, required_mtu(node.address));
+fn diagnose_unreachable(
+    local: &NodeStatus,
+    node: &NodeStatus,
+    address: SocketAddr,
+    from: &[&str],
+    probe: ProbeResult,
+) -> Finding {
+    let (name, mtu) = (&node.name, required_mtu(address));
     let failed = |cause: &str, fix: String| {
         Finding::failed(format!("{name} ({address}) is unreachable from {}: {cause}", abbreviate(from)), fix)
     };

@@ -1,7 +1,8 @@
 //! Redundant mesh links, with the LAN as the second link, and a witness behind NAT.
 
 use super::fixture::{FAULT_DURATION, Fixture, LB1, LB2, LB3, NODES, edit, handover_scenario, heal, prepared_scenario};
-use crate::harness::TestCase;
+use crate::harness::{TestCase, hamesh};
+use crate::testbed::ensure_contains;
 use anyhow::{Result, ensure};
 use hamesh_lab::cluster::{Cluster, MESH_PORT, WITNESS};
 use hamesh_lab::frame::FrameFilter;
@@ -109,6 +110,11 @@ fn rejoin_on_second_link(fixture: &mut Fixture, _: &mut [Port; 4]) -> Result<()>
         let cluster = &mut fixture.cluster;
         cluster.stop(LB3)?;
         cluster.wait(WITNESS, "lb3 to be unreachable", |status| status.nodes.iter().any(|node| !node.reachable))?;
+        let doctor = format!("{} doctor --config {} || true", hamesh().display(), cluster.config_file(LB1).display());
+        wait_for("a diagnosis for each link", || {
+            let output = fixture.topology.directors[LB1].host.bash(&doctor)?;
+            ensure_contains(&output, &["lb3 (10.78.0.13:7112) is unreachable", "lb3 (10.77.0.13:7112) is unreachable"])
+        })?;
         cluster.command(WITNESS, &["node", "remove", "lb3"])?;
         cluster.wait(LB1, "the removal", |status| status.nodes.len() == 3)?;
         fs::remove_dir_all(cluster.data_dir(LB3))?;
