@@ -9,7 +9,13 @@ use hamesh::mesh::pki::credentials::Credentials;
 use hamesh::mesh::pki::identity::Identity;
 use hamesh::mesh::wall_now;
 use hamesh_lab::cluster::WITNESS;
-use std::fs;
+use hamesh_lab::wait::{wait_for, wait_until};
+use nix::sys::stat::Mode;
+use nix::unistd::mkfifo;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::process::Child;
 use std::sync::Arc;
 
 pub fn cases() -> Vec<TestCase> {
@@ -18,6 +24,8 @@ pub fn cases() -> Vec<TestCase> {
         harmless_scenario("node_offline_during_key_rotations_catches_up", rotate_keys_without_lb3).full(),
         harmless_scenario("interrupted_key_rotation_is_completed_by_rerun", interrupt_key_rotation).full(),
         harmless_scenario("interrupted_ca_rotation_is_completed_by_rerun", interrupt_ca_rotation).full(),
+        harmless_scenario("key_rotation_is_completed_after_its_node_is_killed", kill_during_key_rotation).full(),
+        harmless_scenario("ca_rotation_is_completed_after_its_node_is_killed", kill_during_ca_rotation).full(),
         harmless_scenario("revoked_token_and_removed_director_are_refused", revoke_and_remove).full(),
     ]
 }
@@ -83,6 +91,81 @@ fn interrupt_ca_rotation(fixture: &mut Fixture) -> Result<()> {
     fs::remove_dir(obstacle)?;
     rotate_ca(fixture, LB3)?;
     restart(fixture, LB2)
+}
+
+fn kill_during_key_rotation(fixture: &mut Fixture) -> Result<()> {
+    // The first kill leaves both keys in `node.key`. The second follows the switch, and precedes the registration.
+    for switches in [false, true] {
+        let old = credentials(fixture, LB3)?.key.hash();
+        let (command, pause) = start_and_pause(fixture, LB3, &["cert", "rotate"], 1)?;
+        let isolation = fixture.isolate(LB3);
+        let pause = (!switches).then_some(pause);
+        if switches {
+            wait_until("the new key", || credentials(fixture, LB3).is_ok_and(|new| new.key.hash() != old))?;
+        }
+        kill_during(fixture, LB3, command)?;
+        drop((pause, isolation));
+        let interrupted = credentials(fixture, LB3)?.key.hash();
+        ensure!((interrupted != old) == switches, "the kill came at the wrong step");
+        fixture.recover()?;
+        fixture.cluster.command(LB3, &["cert", "rotate"])?;
+        ensure!(![old, interrupted].contains(&credentials(fixture, LB3)?.key.hash()), "lb3 kept its key");
+    }
+    restart(fixture, LB3)
+}
+
+fn kill_during_ca_rotation(fixture: &mut Fixture) -> Result<()> {
+    const TRUST: usize = 2;
+    const INSTALL: usize = 4;
+    // The other nodes complete the step, and lb2 does not.
+    for step in [TRUST, INSTALL] {
+        let old = credentials(fixture, LB1)?;
+        let (command, _pause) = start_and_pause(fixture, LB2, &["ca", "rotate"], step)?;
+        wait_for("lb1 to store the step", || {
+            let new = credentials(fixture, LB1)?;
+            ensure!(new.is_rotating_ca() && (new.issuer() != old.issuer()) == (step == INSTALL), "it has not");
+            Ok(())
+        })?;
+        kill_during(fixture, LB2, command)?;
+        ensure!(credentials(fixture, LB2)?.issuer() == old.issuer(), "lb2 has switched to the new CA");
+        fixture.recover()?;
+        fixture.wait_warning(LB1, &["CA rotation is incomplete"])?;
+        rotate_ca(fixture, LB2)?;
+    }
+    restart(fixture, LB2)
+}
+
+/// Starts a command, and blocks the daemon in its `update`th change of the credentials until the file is closed.
+///
+/// Each change reads `node.pem` after it has written the other files. A FIFO in its place blocks that read.
+fn start_and_pause(fixture: &Fixture, node: usize, words: &[&str], update: usize) -> Result<(Child, File)> {
+    let path = fixture.cluster.data_dir(node).join("node.pem");
+    let (original, next) = (path.with_extension("original"), path.with_extension("next"));
+    let contents = fs::read(&path)?;
+    fs::hard_link(&path, &original)?;
+    let replace_with_fifo = || -> Result<()> {
+        mkfifo(&next, Mode::from_bits_truncate(0o644))?;
+        Ok(fs::rename(&next, &path)?)
+    };
+    let wait_for_reader = || {
+        wait_for("a read of node.pem", || Ok(File::options().write(true).custom_flags(libc::O_NONBLOCK).open(&path)?))
+    };
+    replace_with_fifo()?;
+    let command = fixture.cluster.client_command(node, words).spawn()?;
+    for _ in 1..update {
+        let mut fifo = wait_for_reader()?;
+        replace_with_fifo()?;
+        fifo.write_all(&contents)?;
+    }
+    let fifo = wait_for_reader()?;
+    fs::rename(&original, &path)?;
+    Ok((command, fifo))
+}
+
+fn kill_during(fixture: &mut Fixture, node: usize, mut command: Child) -> Result<()> {
+    fixture.cluster.kill(node)?;
+    ensure!(!command.wait()?.success(), "the interrupted command reported success");
+    Ok(())
 }
 
 fn revoke_and_remove(fixture: &mut Fixture) -> Result<()> {
