@@ -12,5 +12,7 @@ pub(crate) mod power_fencing;
 pub(crate) mod proposer;
 pub(crate) mod registration;
 pub(crate) mod report;
-pub(crate) mod rpc;
+// Public for the end-to-end test of a hostile witness.
+#[doc(hidden)]
+pub mod rpc;
 pub(crate) mod rpc_server;

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// A request to a director.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Validates a text without keeping it. The reply is a [`NodeCheck`].

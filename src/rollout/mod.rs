@@ -23,7 +23,7 @@ mod trial;
 
 pub(crate) use context::{LocalStatus, Reload, Rollout, RolloutInputs};
 pub(crate) use coordinator::{Change, MAX_TEXT_BYTES, RolloutError};
-pub use message::{Attempt, NodeReport, RunningText};
+pub use message::{Attempt, NodeReport, Request, RunningText};
 pub(crate) use plan::Plan;
 pub use progress::{Progress, Undo};
 pub use reconciler::{Job, NodeState, Operation, Purpose, Reconciler, Task};

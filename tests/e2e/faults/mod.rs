@@ -7,6 +7,7 @@ mod credentials;
 mod disk;
 mod fixture;
 mod flood;
+mod hostile_witness;
 mod lan_port;
 mod links;
 mod members;
@@ -31,6 +32,7 @@ pub fn cases() -> Vec<TestCase> {
         credentials::cases(),
         disk::cases(),
         flood::cases(),
+        hostile_witness::cases(),
         lan_port::cases(),
         links::cases(),
         members::cases(),

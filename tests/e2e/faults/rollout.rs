@@ -32,7 +32,7 @@ pub fn cases() -> Vec<TestCase> {
 }
 
 /// Runs `hamesh config` on `node`, and checks its exit code and its output.
-fn config(fixture: &Fixture, node: usize, args: &[&str], code: i32, phrases: &[&str]) -> Result<String> {
+pub fn config(fixture: &Fixture, node: usize, args: &[&str], code: i32, phrases: &[&str]) -> Result<String> {
     let output =
         Command::new(hamesh()).arg("config").args(args).arg("--socket").arg(fixture.cluster.socket(node)).output()?;
     let text = String::from_utf8([output.stdout, output.stderr].concat())?;
@@ -41,7 +41,7 @@ fn config(fixture: &Fixture, node: usize, args: &[&str], code: i32, phrases: &[&
     Ok(text)
 }
 
-fn apply(fixture: &Fixture, node: usize, text: &str, options: &[&str], code: i32, phrases: &[&str]) -> Result<()> {
+pub fn apply(fixture: &Fixture, node: usize, text: &str, options: &[&str], code: i32, phrases: &[&str]) -> Result<()> {
     let file = fixture.cluster.cluster_file(node).with_file_name("new.toml");
     fs::write(&file, text)?;
     let args = [&["apply", file.to_str().context("the path is not UTF-8")?][..], options].concat();
@@ -49,7 +49,7 @@ fn apply(fixture: &Fixture, node: usize, text: &str, options: &[&str], code: i32
 }
 
 /// Waits until `nodes` run `text`, and the directors among them also have it in their files.
-fn wait_running(fixture: &Fixture, nodes: &[usize], text: &str) -> Result<()> {
+pub fn wait_running(fixture: &Fixture, nodes: &[usize], text: &str) -> Result<()> {
     nodes.iter().try_for_each(|&node| {
         wait_for(&format!("the configuration on {}", fixture.cluster.name(node)), || {
             let running = config(fixture, node, &["show"], 0, &[])?;
@@ -65,7 +65,7 @@ fn wait_history(fixture: &Fixture, phrase: &str) -> Result<()> {
     wait_for(phrase, || config(fixture, LB1, &["history"], 0, &[phrase]).map(drop))
 }
 
-fn with_second_address(config: &str) -> String {
+pub fn with_second_address(config: &str) -> String {
     edit(config, &format!("{:?}", [FIRST]), &format!("{:?}", [FIRST, SECOND]))
 }
 
