@@ -9,15 +9,18 @@ use std::env;
 /// Contains the result of [`hamesh_raft::Raft::stored_format_level`].
 pub(super) const VARIABLE: &str = "HAMESH_FORMAT_VERSION";
 
+/// Begins each refusal. Other versions search for it, so it must not change.
+const REFUSAL_PREFIX: &str = "the cluster uses format level";
+
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     #[error(
-        "the cluster uses format level {0}, but this binary supports {LEVELS}. A finalized upgrade cannot be undone; \
+        "{REFUSAL_PREFIX} {0}, but this binary supports {LEVELS}. A finalized upgrade cannot be undone; \
          install the newer version again"
     )]
     BinaryTooOld(FormatLevel),
     #[error(
-        "the cluster uses format level {0}, but this binary supports {LEVELS}. Upgrade one release at a time, and run \
+        "{REFUSAL_PREFIX} {0}, but this binary supports {LEVELS}. Upgrade one release at a time, and run \
          `hamesh upgrade --finalize` after each"
     )]
     BinaryTooNew(FormatLevel),
@@ -29,6 +32,11 @@ pub enum FormatError {
 pub fn is_upgrade_check() -> Result<bool, FormatError> {
     let Ok(text) = env::var(VARIABLE) else { return Ok(false) };
     check_level(text.parse().map_err(|_| FormatError::Invalid(text))?).map(|()| true)
+}
+
+/// Returns the refusal if that is the error output of a failed check. Unlike other errors, it never quotes a file.
+pub fn refusal_in(stderr: &str) -> Option<&str> {
+    stderr.strip_prefix("hamesh: ").filter(|message| message.starts_with(REFUSAL_PREFIX))
 }
 
 fn check_level(level: FormatLevel) -> Result<(), FormatError> {

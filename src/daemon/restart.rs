@@ -68,8 +68,9 @@ pub enum RestartError {
 impl RestartError {
     /// Omits the output of `hamesh config check`, which quotes the configuration and may contain a password.
     fn summary(&self) -> String {
-        if let Self::CheckFailed { status, .. } = self {
-            return format!("`hamesh config check` failed ({status}); run it to see the errors");
+        if let Self::CheckFailed { status, stderr } = self {
+            let hidden = || format!("`hamesh config check` failed ({status}); run it to see the errors");
+            return format_check::refusal_in(stderr).map_or_else(hidden, str::to_owned);
         }
         self.to_string()
     }
