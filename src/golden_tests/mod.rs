@@ -2,6 +2,7 @@
 
 mod sampler;
 
+use crate::cluster::power_fencing::record::StoredRecord;
 use crate::cluster::rpc;
 use crate::director::PeerLinkState;
 use crate::mesh::join::{JoinRequest, JoinResponse, JoinToken};
@@ -147,10 +148,11 @@ fn json_of_golden_files_is_still_read() {
     let has_same_variants = [
         check::<history::Message>("history"),
         check::<rollout::Store>("revisions"),
+        check::<StoredRecord>("power-fencing"),
         check::<Backup>("backup"),
         check::<PeerLinkState>("gossip-link"),
     ];
-    assert_eq!(has_same_variants, [true; 4], "a JSON enum has changed; {ADVICE}");
+    assert_eq!(has_same_variants, [true; 5], "a JSON enum has changed; {ADVICE}");
 }
 
 /// Whether `new` equals `old` except for additional fields.
