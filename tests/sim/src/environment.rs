@@ -248,7 +248,10 @@ impl Environment {
         let latest = nanos(self.now + MAX_REMAINING_DELAY);
         self.queue.retain(|at, event| {
             use Command::{Drain, Pin, PrepareTransfer};
-            let Event::Process(Delivery { event: ProcessEvent::Received(_, message), .. }) = event else { return true };
+            let Event::Process(Delivery { event, .. }) = event else { return true };
+            // A pause can hold back a SIGTERM for longer than the recovery takes.
+            let is_stop = matches!(event, ProcessEvent::Executor(ExecutorEvent::Stop));
+            let ProcessEvent::Received(_, message) = event else { return !is_stop };
             let moves_a_vip = matches!(
                 **message,
                 Message::Propose { command: Pin { .. } | Drain { .. } | PrepareTransfer { .. }, .. }
