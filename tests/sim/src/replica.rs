@@ -366,6 +366,10 @@ impl Replica {
         {
             return;
         }
+        // The daemon passes the reports on every node, so a new leader never has those of its last term.
+        if leadership != last.leadership {
+            self.update_lan_reports(env, now);
+        }
         let (responsive, progress) = (self.responsive_nodes(env), self.raft.progress());
         self.run_grantor(env, now, grantor::Event::LeadershipChanged(leadership));
         self.run_grantor(env, now, grantor::Event::ReachableNodes(responsive.clone()));
