@@ -32,7 +32,7 @@ async fn supervise(rollout: &Rollout, revision: u64, trial: &Trial) {
                 }
             }
         } else {
-            timer = TrialTimer::default();
+            timer.interrupt();
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -57,7 +57,7 @@ pub enum Verdict {
     RollBack(String),
 }
 
-/// Accumulates the conditions that one leader observes. Times count from the start of the trial.
+/// Accumulates the conditions that one node observes while it leads. Times count from the start of the trial.
 #[derive(Debug, Default)]
 pub struct TrialTimer {
     /// The time of the previous sample, and whether it was healthy.
@@ -69,6 +69,12 @@ pub struct TrialTimer {
 }
 
 impl TrialTimer {
+    /// Ends the healthy period, because this node does not lead. The impairments still count if it leads again, so that
+    /// frequent elections cannot keep a bad revision in effect.
+    pub fn interrupt(&mut self) {
+        self.previous = None;
+    }
+
     /// Returns `None` while the trial continues.
     pub fn observe(&mut self, trial: &Trial, elapsed: Duration, condition: Condition) -> Option<Verdict> {
         let is_healthy = condition == Condition::Healthy;
@@ -120,13 +126,17 @@ mod tests {
         }
     }
 
-    /// Feeds one sample per second: `+` is healthy, `-` impaired and `!` failed. Returns the first verdict.
+    /// Feeds one sample per second: `+` is healthy, `-` impaired, `!` failed and `.` a follower. Returns the first verdict.
     fn first_verdict(trial: &Trial, samples: &str) -> Option<(u64, Verdict)> {
         let mut timer = TrialTimer::default();
         (0..).zip(samples.chars()).find_map(|(second, sample)| {
             let condition = match sample {
                 '+' => Condition::Healthy,
                 '-' => Condition::Impaired("impaired".into()),
+                '.' => {
+                    timer.interrupt();
+                    return None;
+                }
                 _ => Condition::Failed("failed".into()),
             };
             Some((second, timer.observe(trial, Duration::from_secs(second), condition)?))
@@ -145,6 +155,12 @@ mod tests {
         {
             assert_eq!(first_verdict(&trial(None), samples), Some((second, Verdict::RollBack(reason.into()))));
         }
+    }
+
+    #[test]
+    fn lost_leadership_restarts_only_the_healthy_period() {
+        assert_eq!(first_verdict(&trial(None), "+++.++++"), Some((7, Verdict::Confirm)));
+        assert_eq!(first_verdict(&trial(None), "---..---"), Some((7, Verdict::RollBack("impaired".into()))));
     }
 
     #[test]

@@ -148,11 +148,13 @@ impl Agent {
         let (node, env) = world.node_and_env(self.id);
         let Some((revision, trial)) = node.raft().and_then(|raft| raft.state.revisions.pending()) else { return };
         let known = self.trial.filter(|(number, _)| *number == revision.number);
-        if known.is_none() || reports.is_none() {
+        if known.is_none() {
             self.timer = TrialTimer::default();
         }
         let (revision, start) = *self.trial.insert(known.unwrap_or((revision.number, env.now)));
-        let Some(condition) = reports.map(|reports| Condition::assess(revision, trial, reports)) else { return };
+        let Some(condition) = reports.map(|reports| Condition::assess(revision, trial, reports)) else {
+            return self.timer.interrupt();
+        };
         let Some(verdict) = self.timer.observe(trial, env.now - start, condition) else { return };
         let failure = if let Verdict::RollBack(reason) = verdict { Some(reason) } else { None };
         node.propose(env, Command::EndTrial { revision, failure });
