@@ -20,8 +20,10 @@ pub mod lvs;
 pub mod mesh;
 pub mod model;
 pub mod notify;
+mod privsep;
 pub mod rollout;
 mod setup;
+mod supervisor;
 #[cfg(test)]
 mod testing;
 pub mod track;

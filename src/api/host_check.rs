@@ -2,10 +2,10 @@
 
 use crate::config::{Config, InstanceConfig};
 use crate::kernel::{link, thread};
+use crate::privsep;
 use hamesh_fencing::gate::{TABLE_NAME, flowtables, is_mesh_untracked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::fs;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval is this many times the duration of a check, which grows with the number of addresses.
 const IDLE_RATIO: u32 = 200;
 /// The files that distributions load into nftables at boot.
-const FIREWALL_FILES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
+pub const FIREWALL_FILES: [&str; 3] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft"];
 
 /// A setting that the operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -85,7 +85,9 @@ async fn run(config: watch::Receiver<Arc<Config>>, output: watch::Sender<BTreeSe
 /// Adds the current findings. Needs `CAP_NET_ADMIN`.
 pub async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (links, addresses) = link::connect()?;
-    let is_saved = |file: &&str| fs::read_to_string(file).is_ok_and(|text| defines_gate(&text));
+    let is_saved = |file: &&str| {
+        privsep::open_file(file.as_ref()).and_then(std::io::read_to_string).is_ok_and(|text| defines_gate(&text))
+    };
     findings.extend(FIREWALL_FILES.into_iter().filter(is_saved).map(|file| Finding::SavedGate { file }));
     findings.extend(flowtables()?.into_iter().map(|name| Finding::Flowtable { name }));
     findings.extend(

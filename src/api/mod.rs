@@ -1,6 +1,6 @@
 //! The daemon's HTTP API, for the CLI, the dashboard, Prometheus and load balancers.
 
-mod access;
+pub mod access;
 pub mod command;
 pub mod command_handler;
 mod dashboard;

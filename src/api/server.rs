@@ -1,6 +1,6 @@
 //! The two listeners of the API: the admin socket and the TCP port.
 
-use super::access::{Peer, READER_GROUP};
+use super::access::Peer;
 use super::command_handler::CommandHandler;
 use super::http::{HttpServer, Limits, Transport};
 use super::renderer::Renderer;
@@ -8,16 +8,15 @@ use super::routes::{Api, router};
 use super::status_collector::StatusCollector;
 use crate::config::{AdminConfig, DEFAULT_API_ADDRESS, ServerCertificate};
 use crate::kernel::thread;
+use crate::privsep::{self, Request};
 use futures_util::future::join_all;
-use nix::unistd::Group;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::sign::SingleCertAndKey;
-use std::fs::{self, Permissions};
 use std::future::pending;
 use std::io;
-use std::net::SocketAddr;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::net::{Shutdown, SocketAddr};
+use std::os::unix::net::UnixStream as SupervisorConnection;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +42,7 @@ pub enum ListenError {
 }
 
 pub struct ApiServer {
-    socket: PathBuf,
+    socket_keeper: SupervisorConnection,
     listeners: Vec<HttpServer>,
 }
 
@@ -72,8 +71,9 @@ impl ApiServer {
 
         let _context = admin_thread.enter();
         let identify = |stream, _| async move { identify_user(stream) };
+        let (admin_listener, socket_keeper) = bind_admin(&socket)?;
         let mut listeners =
-            vec![HttpServer::start(bind_admin(&socket)?, ADMIN_LIMITS, new_router("render-admin")?, identify)];
+            vec![HttpServer::start(admin_listener, ADMIN_LIMITS, new_router("render-admin")?, identify)];
         if let Some(address) = metrics {
             let tcp_thread = thread::spawn("http", pending)?;
             let _context = tcp_thread.enter();
@@ -85,14 +85,12 @@ impl ApiServer {
                 listeners.push(HttpServer::start(listener, TCP_LIMITS, new_router("render-http")?, handshake));
             }
         }
-        Ok(Self { socket, listeners })
+        Ok(Self { socket_keeper, listeners })
     }
 
     /// Removes the socket, ends the event streams, and waits briefly for requests in progress.
     pub async fn shut_down(&self) {
-        if let Err(error) = fs::remove_file(&self.socket) {
-            tracing::debug!(%error, "cannot remove the admin socket");
-        }
+        self.socket_keeper.shutdown(Shutdown::Both).ok();
         join_all(self.listeners.iter().map(HttpServer::shut_down)).await;
     }
 }
@@ -119,12 +117,8 @@ async fn accept_tcp(
     Ok((Box::new(TlsAcceptor::from(Arc::new(tls)).accept(stream).await?), peer))
 }
 
-/// Checks that the listeners of `next` can be bound once those of `running` are closed.
-pub fn check_listeners(running: &AdminConfig, next: &AdminConfig) -> Result<(), ListenError> {
-    if next.socket != running.socket {
-        bind_admin(&next.socket)?;
-        fs::remove_file(&next.socket).ok();
-    }
+/// Checks that the TCP listener of `next` can be bound once that of `running` is closed.
+pub fn check_tcp_listener(running: &AdminConfig, next: &AdminConfig) -> Result<(), ListenError> {
     if let Some(mut address) = next.metrics.filter(|address| *address != DEFAULT_API_ADDRESS) {
         // This process has the port, so only the IP address can be tested.
         if running.metrics.is_some_and(|current| current.port() == address.port()) {
@@ -135,26 +129,15 @@ pub fn check_listeners(running: &AdminConfig, next: &AdminConfig) -> Result<(), 
     Ok(())
 }
 
-fn bind_admin(socket: &Path) -> Result<UnixListener, ListenError> {
+/// The supervisor removes the socket when the returned connection is closed.
+fn bind_admin(socket: &Path) -> Result<(UnixListener, SupervisorConnection), ListenError> {
     let bind = || {
-        socket.parent().map_or(Ok(()), fs::create_dir_all)?;
-        // An existing socket is stale: a running daemon would have kept this process from binding the mesh port.
-        fs::remove_file(socket).ok();
-        let listener = UnixListener::bind(socket)?;
-        let mode = if assign_to_readers(socket) { 0o660 } else { 0o600 };
-        fs::set_permissions(socket, Permissions::from_mode(mode))?;
-        Ok(listener)
+        let (descriptor, connection) = privsep::request_descriptor(&Request::BindAdminSocket)?;
+        let listener = std::os::unix::net::UnixListener::from(descriptor);
+        listener.set_nonblocking(true)?;
+        Ok((UnixListener::from_std(listener)?, connection))
     };
     bind().map_err(|error| ListenError::Admin(socket.to_owned(), error))
-}
-
-/// Returns false if the group does not exist, or if this process may not give files to it.
-fn assign_to_readers(socket: &Path) -> bool {
-    let Ok(Some(group)) = Group::from_name(READER_GROUP) else { return false };
-    let result = chown(socket, None, Some(group.gid.as_raw()));
-    result
-        .inspect_err(|error| tracing::info!(group = READER_GROUP, %error, "no group access to the admin socket"))
-        .is_ok()
 }
 
 /// Returns `None` if the default address is unavailable. The operator may not even know that hamesh listens there, so
@@ -179,21 +162,14 @@ mod tests {
 
     #[tokio::test]
     async fn listener_check_detects_unusable_addresses() {
-        let dir = tempfile::tempdir().unwrap();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = listener.local_addr().unwrap();
-        let admin =
-            |socket: &str, metrics| AdminConfig { socket: dir.path().join(socket), metrics, ..AdminConfig::default() };
-        let (running, with_metrics) = (admin("hamesh.sock", None), admin("hamesh.sock", Some(taken)));
-        check_listeners(&running, &running).unwrap();
-        check_listeners(&with_metrics, &with_metrics).unwrap();
-        let error = check_listeners(&running, &with_metrics).unwrap_err();
+        let admin = |metrics| AdminConfig { metrics, ..AdminConfig::default() };
+        let (running, with_metrics) = (admin(None), admin(Some(taken)));
+        check_tcp_listener(&running, &running).unwrap();
+        check_tcp_listener(&with_metrics, &with_metrics).unwrap();
+        let error = check_tcp_listener(&running, &with_metrics).unwrap_err();
         assert!(error.to_string().contains("cannot listen on admin.metrics"), "{error}");
-
-        let next = admin("run/other.sock", Some((taken.ip(), 0).into()));
-        check_listeners(&running, &next).unwrap();
-        assert!(!next.socket.exists(), "the check left its socket behind");
-        fs::write(dir.path().join("file"), "").unwrap();
-        check_listeners(&running, &admin("file/other.sock", None)).unwrap_err();
+        check_tcp_listener(&running, &admin(Some((taken.ip(), 0).into()))).unwrap();
     }
 }

@@ -1,6 +1,7 @@
 //! Exit codes, and the error type of all commands.
 
-use crate::daemon::{DaemonError, print_fatal_error};
+use crate::daemon::DaemonError;
+use crate::daemon::logging::print_fatal_error;
 use std::fmt::Display;
 use std::process::ExitCode;
 

@@ -6,7 +6,8 @@ use super::options::ConfigOption;
 use crate::api::status::{Status, VipStatus};
 use crate::kernel::netns;
 use crate::lvs::IpvsMode;
-use crate::{config, daemon, failover};
+use crate::{config, failover, supervisor};
+use std::process::ExitCode;
 
 #[derive(clap::Args)]
 pub struct GuardArgs {
@@ -24,7 +25,7 @@ pub struct GuardArgs {
 }
 
 impl GuardArgs {
-    pub fn run(self) -> Result<(), Failure> {
+    pub fn run(self) -> Result<ExitCode, Failure> {
         let file = &self.config.path;
         // keepalived.conf is not loaded here, so that an error in it does not make `--check` fail.
         let settings = config::load_node_settings(file);
@@ -36,7 +37,7 @@ impl GuardArgs {
             let director = settings.ok().map(|(node, _)| node).filter(|node| !node.guard);
             failover::remove_gate(director.as_ref().map(|node| node.data_dir.as_path()))?;
             println!("removed hamesh's VIP addresses and its gate; this host is no longer fenced");
-            return Ok(());
+            return Ok(ExitCode::SUCCESS);
         }
         let (node, admin) = settings?;
         if !node.guard {
@@ -50,9 +51,9 @@ impl GuardArgs {
             let closed = failover::close_gate(&config)?;
             println!("{}", if closed { "the gate is closed" } else { "a running daemon already controls the gate" });
         } else {
-            daemon::run(file, IpvsMode::Enabled).map_err(Failure::from_daemon)?;
+            return supervisor::run(file, IpvsMode::Enabled).map_err(Failure::from_daemon);
         }
-        Ok(())
+        Ok(ExitCode::SUCCESS)
     }
 }
 

@@ -27,6 +27,7 @@ mod vip;
 
 use crate::api::command::AdminCommand;
 use crate::lvs::IpvsMode;
+use crate::{daemon, supervisor};
 use clap::{CommandFactory, Parser};
 use std::process::ExitCode;
 
@@ -51,20 +52,14 @@ enum Command {
     /// Migrate one host at a time, in any order. The first host creates the cluster, and the others join it with a
     /// token. If hamesh does not become ready, the host returns to keepalived.
     Migrate(migrate::MigrateArgs),
-    /// Run the daemon in the foreground.
+    /// Run the daemon and its supervisor in the foreground.
     #[command(after_help = "Examples:
   hamesh run
   hamesh run --config ./hamesh.toml --no-ipvs")]
-    Run {
-        #[command(flatten)]
-        config: options::ConfigOption,
-        /// Run and report health checks, but do not program IPVS.
-        ///
-        /// Use this to try a configuration on a kernel without IPVS. The node still holds VIPs but balances no traffic,
-        /// and `hamesh status` shows a warning. The flag stays in effect across reloads and restarts in place.
-        #[arg(long)]
-        no_ipvs: bool,
-    },
+    Run(RunArgs),
+    /// The child process of `hamesh run`.
+    #[command(hide = true)]
+    Daemon(RunArgs),
     /// Run the daemon in guard mode, to fence an unmodified keepalived.
     ///
     /// keepalived keeps running VRRP, but its VIPs pass traffic only while this node holds their lease. Requires
@@ -175,6 +170,24 @@ enum Command {
     Demo(hamesh_lab::demo::Options),
 }
 
+#[derive(clap::Args)]
+struct RunArgs {
+    #[command(flatten)]
+    config: options::ConfigOption,
+    /// Run and report health checks, but do not program IPVS.
+    ///
+    /// Use this to try a configuration on a kernel without IPVS. The node still holds VIPs but balances no traffic,
+    /// and `hamesh status` shows a warning. The flag stays in effect across reloads and restarts in place.
+    #[arg(long)]
+    no_ipvs: bool,
+}
+
+impl RunArgs {
+    fn ipvs(&self) -> IpvsMode {
+        if self.no_ipvs { IpvsMode::Disabled } else { IpvsMode::Enabled }
+    }
+}
+
 /// Runs the command given in the process arguments.
 pub fn main() -> ExitCode {
     execute(Command::parse()).unwrap_or_else(exit::Failure::report)
@@ -186,11 +199,11 @@ fn execute(command: Command) -> Result<ExitCode, exit::Failure> {
         Command::Token(args) => args.run()?,
         Command::Join(args) => args.run()?,
         Command::Migrate(args) => args.run()?,
-        Command::Run { config, no_ipvs } => {
-            let ipvs = if no_ipvs { IpvsMode::Disabled } else { IpvsMode::Enabled };
-            crate::daemon::run(&config.path, ipvs).map_err(exit::Failure::from_daemon)?;
+        Command::Run(args) => {
+            return supervisor::run(&args.config.path, args.ipvs()).map_err(exit::Failure::from_daemon);
         }
-        Command::Guard(args) => args.run()?,
+        Command::Daemon(args) => daemon::run(args.ipvs()).map_err(exit::Failure::from_daemon)?,
+        Command::Guard(args) => return args.run(),
         Command::Events(args) => args.run()?,
         Command::Status(args) => return args.run(),
         Command::Explain(args) => args.run()?,

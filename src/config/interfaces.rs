@@ -2,13 +2,14 @@
 
 use ipnet::IpNet;
 use nix::sys::socket::SockaddrStorage;
+use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
 /// The value of `vip.NAME.interface` that lets each node select its own interface.
 pub const AUTO_INTERFACE: &str = "auto";
 
 /// An address on one of the host's interfaces.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InterfaceAddress {
     /// The interface name.
     pub interface: String,

@@ -120,9 +120,13 @@ pub fn load_draft(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
     )
 }
 
-/// Like [`load`], but as if `cluster.toml` contained `text`.
-pub fn load_with_cluster_text(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
-    let cx = ParseContext::new(Disk);
+/// Like [`load_from`], but as if `cluster.toml` contained `text`.
+pub(super) fn load_with_cluster_text(
+    files: impl FileSource + 'static,
+    path: &Path,
+    text: &str,
+) -> Result<Config, ConfigErrors> {
+    let cx = ParseContext::new(files);
     load_node(cx.open(path), ClusterSource::Text(text), cx)
 }
 

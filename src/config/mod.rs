@@ -25,6 +25,7 @@ mod raw;
 mod schema;
 pub(crate) mod sections;
 mod select_node;
+mod snapshot;
 mod source;
 mod syntax;
 mod toml;
@@ -32,14 +33,12 @@ mod validate;
 
 pub use convert::convert;
 pub use diagnostic::{ConfigErrors, Diagnostic, Severity, Span};
-pub use host::{missing_interfaces, read_cluster_file};
+pub use host::missing_interfaces;
 pub use interfaces::{AUTO_INTERFACE, InterfaceAddress, find_interface};
-pub use load::{
-    ClusterConfig, check, load, load_draft, load_for_join, load_from, load_node_settings, load_with_cluster_text,
-    witness_copy,
-};
+pub use load::{ClusterConfig, check, load, load_draft, load_for_join, load_from, load_node_settings, witness_copy};
 pub use program::ProgramError;
 pub use schema::*;
+pub use snapshot::ConfigSnapshot;
 pub use source::{Disk, FileKind, FileSource, MemoryFiles, SourceFile};
 pub use syntax::parse_duration;
 

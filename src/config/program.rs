@@ -1,13 +1,15 @@
 //! Resolves the program and the user of a script on this host.
 
+use crate::model::serial_error;
 use nix::unistd::{Gid, Group, Uid, User};
+use serde::{Deserialize, Serialize};
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The reason why a program cannot be started.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ProgramError {
     #[error("{0} not found in PATH")]
@@ -17,13 +19,13 @@ pub enum ProgramError {
     #[error("unknown group {0}")]
     UnknownGroup(String),
     #[error("cannot look up user or group {0}: {1}")]
-    Lookup(String, nix::Error),
+    Lookup(String, #[serde(with = "serial_error")] io::Error),
     #[error(
         "not run as root: {0} can be changed by other users; make it owned and writable only by root, or set `user`"
     )]
     InsecurePath(PathBuf),
     #[error("cannot run {0}: {1}")]
-    NotRunnable(PathBuf, io::Error),
+    NotRunnable(PathBuf, #[serde(with = "serial_error")] io::Error),
 }
 
 /// A program and the account that runs it.
@@ -86,7 +88,7 @@ pub(crate) fn find_program(name: &str) -> Result<PathBuf, ProgramError> {
 /// Resolves `USER` or `USER:GROUP`. The default is the user's primary group.
 pub(crate) fn find_user(text: &str) -> Result<(Uid, Gid), ProgramError> {
     let (name, group) = text.split_once(':').map_or((text, None), |(name, group)| (name, Some(group)));
-    let failed = |error| ProgramError::Lookup(text.to_owned(), error);
+    let failed = |error: nix::Error| ProgramError::Lookup(text.to_owned(), error.into());
     let user = User::from_name(name).map_err(failed)?.ok_or_else(|| ProgramError::UnknownUser(name.to_owned()))?;
     let Some(name) = group else { return Ok((user.uid, user.gid)) };
     let group = Group::from_name(name).map_err(failed)?.ok_or_else(|| ProgramError::UnknownGroup(name.to_owned()))?;

@@ -2,6 +2,7 @@
 
 use super::interfaces::{self, InterfaceAddress};
 use super::program::{Program, ProgramError};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -50,7 +51,7 @@ pub trait FileSource {
 }
 
 /// The file types that keepalived's `include` distinguishes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileKind {
     /// A regular file without execute permission.
     File,
@@ -176,7 +177,7 @@ pub struct SourceFile {
 
 impl SourceFile {
     /// Decodes UTF-8. Invalid bytes are read as Latin-1, which occurs in the comments of old files.
-    pub(super) fn decode(path: &Path, bytes: &[u8]) -> Self {
+    pub fn decode(path: &Path, bytes: &[u8]) -> Self {
         let mut text = String::new();
         for chunk in bytes.utf8_chunks() {
             text += chunk.valid();

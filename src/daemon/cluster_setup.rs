@@ -16,7 +16,6 @@ use crate::history::HistoryInputs;
 use crate::lvs::Lvs;
 use crate::mesh::pki::identity::{Identity, initial_members};
 use crate::mesh::transport::{ConnectionTiming, Mesh};
-use crate::notify::NotifyHandle;
 use anyhow::{Context, Result};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::Grantor;
@@ -146,7 +145,7 @@ impl Cluster {
     }
 
     /// Starts the task that submits the lease thread's proposals, and returns the handles for that thread.
-    pub fn connect_lease_thread(&self, config: watch::Receiver<Arc<Config>>, notify: NotifyHandle) -> ClusterHandles {
+    pub fn connect_lease_thread(&self, config: watch::Receiver<Arc<Config>>) -> ClusterHandles {
         let (proposals, queue) = mpsc::unbounded_channel();
         tokio::spawn(self.proposer.clone().serve_queue(queue));
         ClusterHandles {
@@ -161,7 +160,6 @@ impl Cluster {
             config,
             mesh_suspended: self.rpc.suspended.clone(),
             proposals,
-            notify,
         }
     }
 }

@@ -3,7 +3,8 @@
 use super::error::DaemonError;
 use crate::cluster::certificate;
 use crate::config::NodeConfig;
-use crate::mesh::pki::identity::{Identity, write_atomically};
+use crate::kernel::files::write_atomically;
+use crate::mesh::pki::identity::Identity;
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_raft::Store;
 use hamesh_raft::command::NodeId;

@@ -21,6 +21,16 @@ pub enum DaemonError {
     Transient(anyhow::Error),
 }
 
+impl DaemonError {
+    pub(super) fn map_message(self, map: fn(String) -> String) -> Self {
+        match self {
+            Self::Refused(reason) => Self::Refused(map(reason)),
+            Self::Unusable(error) => Self::Unusable(anyhow::Error::msg(map(format!("{error:#}")))),
+            Self::Transient(error) => Self::Transient(anyhow::Error::msg(map(format!("{error:#}")))),
+        }
+    }
+}
+
 impl From<anyhow::Error> for DaemonError {
     /// An unknown error counts as transient, because a needless restart does less harm than a missing one.
     fn from(error: anyhow::Error) -> Self {

@@ -7,7 +7,7 @@ use hamesh_raft::codec::{FormatLevel, LEVELS};
 use std::env;
 
 /// Contains the result of [`hamesh_raft::Raft::stored_format_level`].
-pub(super) const VARIABLE: &str = "HAMESH_FORMAT_VERSION";
+pub const VARIABLE: &str = "HAMESH_FORMAT_VERSION";
 
 /// Begins each refusal. Other versions search for it, so it must not change.
 const REFUSAL_PREFIX: &str = "the cluster uses format level";

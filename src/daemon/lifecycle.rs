@@ -1,10 +1,12 @@
 //! The startup and shutdown sequences of the daemon.
 
+use super::candidate::{Candidate, adapt_paths};
 use super::cluster_setup::Cluster;
 use super::error::DaemonError;
 use super::reload::Reloader;
+use super::restart::{RESTART_EXIT_CODE, Restart};
 use super::signals::{ExitSignals, Signals, ignore_dump_requests};
-use super::{data_dir, logging, recovery, restart, systemd};
+use super::{data_dir, logging, readiness, recovery, restart};
 use crate::api::command_handler::{CommandHandler, RestartRequest};
 use crate::api::server::ApiServer;
 use crate::api::status_collector::StatusCollector;
@@ -14,18 +16,19 @@ use crate::cluster::facts::RAFT_ERROR_KEY;
 use crate::cluster::membership::manager::MembershipManager;
 use crate::cluster::membership::planner::VoteHandover;
 use crate::cluster::registration::{deregister, register};
-use crate::config::{self, Config};
+use crate::config::{Config, NodeConfig};
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
 use crate::history::HistoryTask;
+use crate::kernel::thread;
 use crate::kernel::watchdog::Watchdog;
-use crate::kernel::{netns, thread};
 use crate::lvs::{IpvsMode, Lvs};
-use crate::mesh::pki::identity::Identity;
-use crate::notify::{self, NotifyHandle};
+use crate::mesh::pki::identity::{Identity, IdentityError, RECORD_FILE};
+use crate::notify::{self, NotifyClient};
+use crate::privsep::{self, Confinement, ReportWriter, Request, Startup};
 use crate::rollout::{self, LocalStatus, Rollout, RolloutInputs};
 use crate::track::{self, TrackHandle, TrackInputs};
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::Raft;
 use hamesh_raft::command::Role;
@@ -44,63 +47,93 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// After Raft has failed, the daemon checks this often whether it still serves a VIP.
 const HELD_VIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs the daemon until it is stopped or fails. A restart in place does not return.
-pub fn run(config_file: &Path, ipvs: IpvsMode) -> Result<(), DaemonError> {
-    run_process(config_file, ipvs).map_err(DaemonError::from).inspect_err(systemd::report_failure)
+/// Runs the daemon, as a child of the supervisor, until it is stopped or fails. A restart in place does not return.
+pub fn run(ipvs: IpvsMode) -> Result<(), DaemonError> {
+    let result = run_process(ipvs).map_err(|error| DaemonError::from(error).map_message(privsep::restore_paths));
+    result.inspect_err(|error| drop(privsep::call_blocking::<()>(&Request::Failed(error.to_string()))))
 }
 
-fn run_process(config_file: &Path, ipvs: IpvsMode) -> Result<()> {
+fn run_process(ipvs: IpvsMode) -> Result<()> {
+    privsep::attach().context("only the supervisor can start the daemon; use `hamesh run`")?;
+    // Executing /proc/self/exe has named the process `exe`.
+    rustix::thread::set_name(c"hamesh-daemon")?;
+    let (Startup { config: snapshot, follows_crash }, _) = privsep::call_blocking(&Request::Start)?;
+    let config = snapshot.load()?;
+    drop(snapshot);
+    let confinement = give_up_privileges(&config)?;
     let log = logging::init();
-    let config = Arc::new(config::load(config_file)?);
-    // Only the log thread exists yet, and it uses no network.
-    netns::enter(config.net_namespace.as_deref())?;
+    if confinement == Confinement::StillRoot {
+        tracing::warn!("the daemon keeps user ID 0, because this container or namespace permits no other user");
+    }
     // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
     let Signals { mut exit, hangup, dump } = Signals::install()?;
-    restart::kill_inherited_children();
     Raft::warm_up();
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.spawn(ignore_dump_requests(dump));
-    let result = runtime.block_on(run_node(config_file, config, ipvs, &mut exit, hangup));
-    // The daemon is not dropped, so that it renews its lease until the exec.
-    if let Ok(Some(_daemon)) = result {
+    runtime.spawn(readiness::send_heartbeats());
+    let reports = ReportWriter::connect()?;
+    let result = runtime.block_on(run_node(adapt_paths(config), follows_crash, ipvs, reports, &mut exit, hangup));
+    // The daemon is not dropped, so that it renews its lease until the process ends.
+    if let Ok(Some((restart, _daemon))) = result {
         drop(log);
-        bail!("cannot restart in place: {}. Start hamesh again", restart::exec(exit));
+        if let Restart::Daemon = restart {
+            std::process::exit(RESTART_EXIT_CODE.into());
+        }
+        privsep::call_blocking::<()>(&Request::RestartInPlace)?;
+        // The next supervisor kills this process when its own daemon is about to take over.
+        loop {
+            std::thread::park();
+        }
     }
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     result.map(drop)
 }
 
-/// Returns the running daemon if it is to be restarted in place.
+/// Must precede the first thread, and any input from the network.
+fn give_up_privileges(config: &Config) -> Result<Confinement> {
+    let NodeConfig { role, data_dir, .. } = &config.node;
+    // A mistyped data_dir must not give some other directory to the daemon.
+    if !data_dir.join(RECORD_FILE).try_exists().unwrap_or(true) {
+        return Err(IdentityError::NotAMember(data_dir.clone()).into());
+    }
+    let confinement = privsep::confine(*role, data_dir, &config.admin.runtime_dir());
+    Ok(confinement.context("cannot give up privileges").map_err(DaemonError::Unusable)?)
+}
+
+/// Returns the running daemon if it is to be restarted.
 async fn run_node(
-    config_file: &Path,
     config: Arc<Config>,
+    follows_crash: bool,
     ipvs: IpvsMode,
+    reports: ReportWriter,
     signals: &mut ExitSignals,
     hangup: Signal,
-) -> Result<Option<Daemon>> {
+) -> Result<Option<(Restart, Daemon)>> {
     let recovery = recovery::complete(&config).await?;
     let identity = Arc::new(data_dir::load_identity(&config.node)?);
     let is_director = config.node.role == Role::Director;
     if is_director && !config.node.guard {
         failover::check_no_other_master(&config).await?;
     }
-    if is_director && notify::is_cold_start(&config, restart::is_restarted_in_place()) {
+    // A lease that could be resumed would expire during the script.
+    if is_director && !follows_crash && !restart::is_restarted_in_place() && !failover::has_lease_record(&config) {
         tokio::select! {
             () = notify::run_lifecycle_script("startup", config.notify.startup.as_ref()) => {}
             () = signals.stop.recv() => return Ok(None),
         }
     }
 
-    let mut daemon = Daemon::start(config_file, config, identity, ipvs, hangup).await?;
+    let mut daemon = Daemon::start(config, identity, ipvs, reports, hangup).await?;
     recovery.into_iter().for_each(|event| daemon.history.history().record(event));
-    tokio::spawn(systemd::feed_watchdog(daemon.failover.clone()));
     let request = daemon.wait_for_exit(signals).await;
-    if let Ok(ExitRequest::RestartInPlace) = request {
-        daemon.prepare_exec().await;
-        return Ok(Some(daemon));
+    if let Ok(ExitRequest::Restart(restart)) = request {
+        daemon.prepare_restart(restart).await;
+        return Ok(Some((restart, daemon)));
     }
     tracing::info!("stopping");
-    systemd::report_stopping();
+    if request.is_ok() {
+        tokio::spawn(privsep::call::<()>(&Request::Stopping));
+    }
     daemon.monitor_task.abort();
     daemon.history.history().record_stop(request.as_ref().err().map(ToString::to_string));
     let handover = VoteHandover::new(LeaseInstant::now());
@@ -114,7 +147,7 @@ async fn run_node(
 
 enum ExitRequest {
     Stop,
-    RestartInPlace,
+    Restart(Restart),
 }
 
 /// The components that take part in a shutdown.
@@ -126,7 +159,7 @@ struct Daemon {
     failover: Failover,
     lease_thread_exit: JoinHandle<FailoverError>,
     health: Option<HealthChecker>,
-    notify: NotifyHandle,
+    notify: NotifyClient,
     history: HistoryTask,
     monitor_task: JoinHandle<()>,
     reloader: Arc<Reloader>,
@@ -137,10 +170,10 @@ struct Daemon {
 
 impl Daemon {
     async fn start(
-        config_file: &Path,
         initial: Arc<Config>,
         identity: Arc<Identity>,
         ipvs: IpvsMode,
+        reports: ReportWriter,
         hangup: Signal,
     ) -> Result<Self> {
         let started = LeaseInstant::now();
@@ -152,13 +185,12 @@ impl Daemon {
         }
 
         // Recovery comes before any slow step, because a killed process may have left addresses and an open gate.
-        let (lease_sender, lease_events) = std::sync::mpsc::channel();
         let in_place = restart::is_restarted_in_place();
-        let recovered = failover::recover(initial.clone(), lvs.clone(), lease_sender, in_place).await?;
+        let recovered = failover::recover(initial.clone(), lvs.clone(), reports, in_place).await?;
         let cluster = Cluster::start(started, identity, config.clone(), lvs.clone()).await?;
-        let notify = NotifyHandle::start(&initial, lease_events)?;
+        let notify = NotifyClient::connect(&initial.node.name).await?;
         let bfd = Bfd::start(&initial.bfd)?;
-        let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone(), notify.clone()));
+        let (failover, exited) = recovered.start(cluster.connect_lease_thread(config.clone()));
         let membership =
             MembershipManager::new(cluster.node, cluster.raft.clone(), &cluster.mesh, failover.lease_peers());
         // Reading the stored events takes time, so the lease thread is already running.
@@ -215,7 +247,6 @@ impl Daemon {
         cluster.delegates.report.serve(history_task.runtime(), collector.clone(), survey::respond);
         let monitor_task = history_task.runtime().spawn(monitor::run(collector.clone(), history_task.follows_crash()));
         let reloader = Arc::new(Reloader {
-            file: config_file.to_owned(),
             config: config_sender,
             rejected,
             node: cluster.node,
@@ -224,7 +255,6 @@ impl Daemon {
             failover: failover.clone(),
             lvs,
             bfd,
-            notify: notify.clone(),
             history: history.clone(),
             exclusive: Mutex::new(()),
             static_network: Mutex::new(is_director.then(|| StaticNetwork::start(&initial.statics))),
@@ -287,7 +317,7 @@ impl Daemon {
     async fn wait_for_exit(&mut self, signals: &mut ExitSignals) -> Result<ExitRequest> {
         let Cluster { node, incarnation, ref raft, ref proposer, ref mesh, ref power, .. } = self.cluster;
         let settings = self.config.borrow().node.clone();
-        let readiness = tokio::spawn(systemd::report_ready(node, incarnation, raft.view(), self.failover.clone()));
+        let readiness = tokio::spawn(readiness::report_ready(node, incarnation, raft.view(), self.failover.clone()));
         let restart_accepted =
             restart::wait_for_request(&mut signals.restart, &mut self.restart_requests, &self.reloader);
         let superseded = async { mesh.superseded().wait_for(Option::is_some).await.ok()?.clone() };
@@ -299,10 +329,10 @@ impl Daemon {
         };
         let request = tokio::select! {
             () = signals.stop.recv() => Ok(ExitRequest::Stop),
-            () = restart_accepted => Ok(ExitRequest::RestartInPlace),
-            () = power.wait_for_takeover() => Ok(ExitRequest::RestartInPlace),
+            restart = restart_accepted => Ok(ExitRequest::Restart(restart)),
+            () = power.wait_for_takeover() => Ok(ExitRequest::Restart(Restart::Daemon)),
             Some((leader, epoch)) = newer_epoch => {
-                recovery::request_rejoin(&settings.data_dir, leader, epoch).map(|()| ExitRequest::RestartInPlace)
+                recovery::request_rejoin(&settings.data_dir, leader, epoch).map(|()| ExitRequest::Restart(Restart::Daemon))
             }
             cause = wait_for_raft_failure(&self.cluster, &self.failover) => Err(anyhow!("Raft has stopped: {cause}")),
             Ok(cause) = &mut self.lease_thread_exit => Err(anyhow!("lease thread exited: {cause}")),
@@ -317,18 +347,22 @@ impl Daemon {
     }
 
     /// Leaves the lease thread running. The next process resumes its lease as it would after a crash.
-    async fn prepare_exec(&mut self) {
+    async fn prepare_restart(&mut self, restart: Restart) {
         tracing::info!("restarting in place");
         self.monitor_task.abort();
         self.history.history().record_restart();
         // The next process cannot clean up objects that are no longer in its configuration.
         if let Some(mut static_network) = self.stop_reloads().await
-            && let Ok(next) = config::load(&self.reloader.file)
+            && let Restart::InPlace = restart
+            && let Ok(Ok(next)) = Candidate::load(None).await
         {
-            static_network.update(&next.statics).await;
-            self.notify.send_deleted(&self.config.borrow(), &next);
+            let current = self.config.borrow().clone();
+            static_network.update(&next.config.statics).await;
+            self.notify.send_deleted(&current, &next.config).await;
         }
-        self.notify.finish(false).await;
+        if let Restart::InPlace = restart {
+            self.notify.finish(false).await;
+        }
         self.leave_mesh().await;
     }
 
@@ -403,9 +437,9 @@ async fn wait_for_raft_failure(cluster: &Cluster, failover: &Failover) -> String
 }
 
 fn open_watchdog(device: &Path) -> Result<Watchdog> {
-    let watchdog = Watchdog::open(device).with_context(|| {
+    let (descriptor, _) = privsep::request_descriptor(&Request::OpenWatchdog).with_context(|| {
         format!("cannot open the watchdog {} (its driver must be loaded and the device unused)", device.display())
     })?;
     tracing::info!(device = %device.display(), "watchdog armed");
-    Ok(watchdog)
+    Ok(Watchdog::new(descriptor.into()))
 }

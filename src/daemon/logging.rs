@@ -18,7 +18,8 @@ const DEFAULT_FILTER: &str = "info,openraft=off,chitchat=off,quinn=warn";
 const MAX_QUEUED_LINES: usize = 4096;
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
-pub(super) fn init() -> LogGuard {
+/// Starts the log thread.
+pub fn init() -> LogGuard {
     let (style, filter) = (Style::from_environment(), env::var(FILTER_VARIABLE).ok().map(EnvFilter::try_new));
     let (queue, guard) = non_blocking(io::stderr(), style);
     let (filter, filter_error) = match filter.transpose() {
@@ -133,7 +134,7 @@ fn non_blocking(output: impl Write + Send + 'static, style: Style) -> (NonBlocki
 }
 
 /// Flushes the log when dropped, waiting at most [`FLUSH_TIMEOUT`].
-pub(super) struct LogGuard(Option<WorkerGuard>);
+pub struct LogGuard(Option<WorkerGuard>);
 
 impl Drop for LogGuard {
     fn drop(&mut self) {

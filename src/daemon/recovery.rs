@@ -8,7 +8,8 @@ use super::error::DaemonError;
 use crate::cluster::power_fencing::record as power_record;
 use crate::config::Config;
 use crate::history::{EventKind, NewEvent, Severity};
-use crate::mesh::pki::identity::{Identity, IdentityError, NodeRecord, write_atomically, write_record};
+use crate::kernel::files::write_atomically;
+use crate::mesh::pki::identity::{Identity, NodeRecord, write_record};
 use crate::mesh::wall_now;
 use anyhow::{Context, Result, anyhow};
 use hamesh_fencing::clock::{MAX_CLOSE_DELAY, promise_duration};
@@ -17,6 +18,7 @@ use hamesh_raft::Store;
 use hamesh_raft::command::{ClusterEpoch, NodeId};
 use hamesh_raft::state::State;
 use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 use tokio::time::sleep;
 
@@ -25,7 +27,7 @@ const RECOVER_MARKER: &str = "recover";
 const REJOIN_MARKER: &str = "rejoin";
 
 /// Makes the next start recover the cluster.
-pub(super) fn request(data_dir: &Path) -> Result<(), IdentityError> {
+pub(super) fn request(data_dir: &Path) -> io::Result<()> {
     write_atomically(&data_dir.join(RECOVER_MARKER), b"", 0o600)
 }
 

@@ -2,22 +2,24 @@
 //!
 //! All steps that can fail come first, so a rejected reload leaves the running configuration in effect.
 
+use super::candidate::Candidate;
 use crate::api::command_handler::ReloadRequest;
 use crate::bfd::{Bfd, BfdError};
 use crate::cluster::facts::publish_config;
 use crate::config::diff::{self, DisruptiveChange};
-use crate::config::{self, Config, ConfigErrors, Diagnostic};
+use crate::config::{Config, ConfigErrors, Diagnostic};
 use crate::failover::{Failover, FailoverError, StaticNetwork};
 use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::lvs::{Lvs, LvsError};
 use crate::mesh::transport::HandlerError;
-use crate::notify::{FifoError, NotifyHandle, open_fifos};
+use crate::privsep::ReloadStep;
 use crate::rollout::Reload;
 use futures_util::future::BoxFuture;
 use hamesh_gossip::Gossip;
 use hamesh_raft::Raft;
 use hamesh_raft::command::{GroupName, NodeId, Role};
 use std::collections::BTreeSet;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::signal::unix::Signal;
@@ -41,7 +43,7 @@ enum ReloadError {
     #[error("the sync group of vip.{0} cannot change while this node holds it; restart hamesh to apply the change")]
     HeldSyncGroup(GroupName),
     #[error(transparent)]
-    Fifo(#[from] FifoError),
+    Supervisor(#[from] io::Error),
     #[error(transparent)]
     Bfd(#[from] BfdError),
     #[error(transparent)]
@@ -53,7 +55,6 @@ enum ReloadError {
 }
 
 pub struct Reloader {
-    pub file: PathBuf,
     /// Publishes the configuration in effect.
     pub config: watch::Sender<Arc<Config>>,
     /// Publishes whether the last reload failed.
@@ -64,7 +65,6 @@ pub struct Reloader {
     pub failover: Failover,
     pub lvs: Lvs,
     pub bfd: Bfd,
-    pub notify: NotifyHandle,
     pub history: History,
     /// Orders the reloads of the operator and those of a rollout.
     pub exclusive: Mutex<()>,
@@ -107,25 +107,22 @@ impl Reloader {
     /// Returns a summary of the changes.
     async fn reload(&self) -> Result<String, ReloadError> {
         let _exclusive = self.exclusive.lock().await;
-        let file = self.file.clone();
-        let new = Arc::new(spawn_blocking(move || config::load(&file)).await??);
-        let old = self.config.borrow().clone();
-        self.validate(&old, &new).await?;
-        check_complete(&old, &new)?;
-        self.activate(old, new).await
+        let (old, candidate) = self.load(None).await?;
+        check_complete(&old, &candidate.config)?;
+        self.activate(old, candidate).await
     }
 
-    /// Returns the running configuration, and a valid one that has `text` as its `cluster.toml`.
-    async fn load_with_text(&self, text: String) -> Result<(Arc<Config>, Arc<Config>), ReloadError> {
-        let file = self.file.clone();
-        let new = Arc::new(spawn_blocking(move || config::load_with_cluster_text(&file, &text)).await??);
+    /// Returns the running configuration, and a valid new one. `cluster_text` replaces the contents of `cluster.toml`.
+    async fn load(&self, cluster_text: Option<String>) -> Result<(Arc<Config>, Candidate), ReloadError> {
+        let candidate = Candidate::load(cluster_text).await??;
         let old = self.config.borrow().clone();
-        self.validate(&old, &new).await?;
-        Ok((old, new))
+        self.validate(&old, &candidate.config).await?;
+        Ok((old, candidate))
     }
 
-    async fn activate(&self, old: Arc<Config>, new: Arc<Config>) -> Result<String, ReloadError> {
-        let fifos = open_fifos(&new)?;
+    async fn activate(&self, old: Arc<Config>, mut candidate: Candidate) -> Result<String, ReloadError> {
+        let new = candidate.config.clone();
+        candidate.perform(ReloadStep::Prepare).await?;
         let bfd_setup = self.bfd.prepare(&new.bfd)?;
 
         let mut static_network = self.static_network.lock().await;
@@ -142,7 +139,9 @@ impl Reloader {
         }
         self.bfd.apply(bfd_setup);
         // This follows the director's reload, so that removed instances still run their old notify scripts.
-        self.notify.reload(&new, fifos).await;
+        if let Err(error) = candidate.perform(ReloadStep::Commit).await {
+            tracing::error!(%error, "the supervisor has not applied the configuration; restart hamesh");
+        }
         publish_config(&self.gossip, &new, Some(&old));
         self.config.send_replace(new.clone());
         Ok(diff::summary(&old, &new))
@@ -172,9 +171,9 @@ impl Reloader {
 impl Reload for Reloader {
     fn check(&self, text: String) -> BoxFuture<'_, Result<Arc<Config>, HandlerError>> {
         Box::pin(async move {
-            let (old, new) = self.load_with_text(text).await?;
-            check_complete(&old, &new)?;
-            Ok(new)
+            let (old, candidate) = self.load(Some(text)).await?;
+            check_complete(&old, &candidate.config)?;
+            Ok(candidate.config)
         })
     }
 
@@ -183,11 +182,11 @@ impl Reload for Reloader {
             let _exclusive = self.exclusive.lock().await;
             // A rollback may have to remove the only VIP, so only the files on disk are checked for completeness.
             let running = self.config.borrow().cluster_text().unwrap_or_default().to_owned();
-            if let Ok((old, reread)) = self.load_with_text(running).await {
-                check_complete(&old, &reread)?;
+            if let Ok((old, reread)) = self.load(Some(running)).await {
+                check_complete(&old, &reread.config)?;
             }
-            let (old, new) = self.load_with_text(text).await?;
-            let changes = self.activate(old, new).await?;
+            let (old, candidate) = self.load(Some(text)).await?;
+            let changes = self.activate(old, candidate).await?;
             self.rejected.send_replace(false);
             Ok(changes)
         })

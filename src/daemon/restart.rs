@@ -1,48 +1,35 @@
-//! Restart in place (`hamesh upgrade`, SIGUSR2): the daemon executes the binary on disk and keeps its VIPs.
+//! Restart in place (`hamesh upgrade`, SIGUSR2): the node switches to the binary on disk and keeps its VIPs.
 //!
 //! The gate, the lease record and the addresses stay as they are, and the new process resumes them through crash
-//! recovery. With an exec, no time is lost to a service manager's restart delay.
+//! recovery. This module decides whether a restart can proceed, and the supervisor performs it.
 
+use super::candidate::Candidate;
 use super::reload::Reloader;
-use super::signals::ExitSignals;
 use super::{format_check, recovery};
 use crate::api::command_handler::RestartRequest;
-use crate::api::server::{ListenError, check_listeners};
+use crate::api::server::{ListenError, check_tcp_listener};
 use crate::bfd::BfdError;
+use crate::config::ConfigErrors;
 use crate::config::diff::{self, DisruptiveChange};
-use crate::config::{self, ConfigErrors};
 use crate::director::{InstanceChange, lease_definition};
 use crate::history::Severity;
 use crate::kernel::netns;
-use crate::mesh::pki::identity::IdentityError;
 use crate::mesh::transport::{bind_links, lease_address};
-use hamesh_raft::codec::FormatLevel;
+use crate::privsep::{self, ReloadStep, Request};
 use hamesh_raft::command::GroupName;
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use std::net::IpAddr;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
-use std::time::{Duration, Instant};
-use std::{env, fs, io, process, thread};
+use std::{env, io};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 
-/// Set for the new process.
-const RESTARTED_VARIABLE: &str = "HAMESH_RESTARTED_IN_PLACE";
-/// A binary that needs longer to check its configuration would not start within a lease either.
-const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// A killed script can be stuck in the kernel.
-const REAP_TIMEOUT: Duration = Duration::from_millis(100);
+/// Set for the new supervisor and its first daemon. The value is the process ID of the old daemon.
+pub const RESTARTED_VARIABLE: &str = "HAMESH_RESTARTED_IN_PLACE";
+/// Makes the supervisor start the daemon again. `EX_TEMPFAIL` of sysexits.h.
+pub const RESTART_EXIT_CODE: u8 = 75;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RestartError {
-    #[error("cannot run {0}: {1}")]
-    Spawn(PathBuf, io::Error),
-    #[error("`hamesh config check` timed out after {CONFIG_CHECK_TIMEOUT:?}")]
-    CheckTimedOut,
     #[error("`hamesh config check` failed ({status}): {stderr}")]
-    CheckFailed { status: ExitStatus, stderr: String },
+    CheckFailed { status: String, stderr: String },
     #[error("{}", .0.summary())]
     Invalid(#[from] ConfigErrors),
     #[error(transparent)]
@@ -56,7 +43,7 @@ pub enum RestartError {
     #[error(transparent)]
     Bfd(#[from] BfdError),
     #[error(transparent)]
-    Marker(#[from] IdentityError),
+    Io(#[from] io::Error),
     #[error("lease.ttl has changed while this node holds VIPs; use `systemctl restart hamesh`")]
     LeaseTtlChanged,
     #[error("vip.{0} has changed while this node holds it; reload first, or use `systemctl restart hamesh`")]
@@ -76,41 +63,52 @@ impl RestartError {
     }
 }
 
+/// How much of the node starts again.
+#[derive(Clone, Copy)]
+pub(super) enum Restart {
+    /// Both processes, with the binary and the configuration on disk.
+    InPlace,
+    /// Only the daemon, with the running binary and configuration, so that no file can prevent a change of epoch.
+    Daemon,
+}
+
 /// Returns once a restart has been requested, by `signal` or over the API, and can proceed.
 pub(super) async fn wait_for_request(
     signal: &mut tokio::signal::unix::Signal,
     requests: &mut mpsc::Receiver<RestartRequest>,
     reloader: &Reloader,
-) {
+) -> Restart {
     loop {
         let request = tokio::select! {
             Some(request) = requests.recv() => Some(request),
             _ = signal.recv() => None,
         };
-        let result = validate(reloader).await.and_then(|()| match request {
-            Some(RestartRequest { recover: true, .. }) => {
-                Ok(recovery::request(&reloader.config.borrow().node.data_dir)?)
-            }
-            Some(_) | None => Ok(()),
-        });
+        let result = if request.as_ref().is_some_and(|request| request.recover) {
+            recovery::request(&reloader.config.borrow().node.data_dir).map(|()| Restart::Daemon).map_err(Into::into)
+        } else {
+            validate(reloader).await.map(|()| Restart::InPlace)
+        };
         if let Err(error) = &result {
             tracing::error!(%error, "restart rejected; the daemon keeps running");
             reloader.record("restart_rejected", Severity::Warning, format!("rejected a restart: {}", error.summary()));
         }
-        let is_accepted = result.is_ok();
         if let Some(request) = request {
-            request.reply.send(result.map_err(|error| error.summary())).ok();
+            request.reply.send(result.as_ref().map(drop).map_err(RestartError::summary)).ok();
         }
-        if is_accepted {
-            return;
+        if let Ok(restart) = result {
+            return restart;
         }
     }
 }
 
 /// Checks that the binary and the configuration on disk would start and resume this node's leases.
 async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
-    validate_upgrade(&reloader.file, reloader.raft.stored_format_level()).await?;
-    let new = config::load(&reloader.file)?;
+    let check = Request::CheckUpgrade(reloader.raft.stored_format_level());
+    if let Some((status, stderr)) = privsep::call(&check).await? {
+        return Err(RestartError::CheckFailed { status, stderr });
+    }
+    let mut candidate = Candidate::load(None).await??;
+    let new = candidate.config.clone();
     let old = reloader.config.borrow().clone();
     match diff::disruptive_change(&old, &new) {
         None | Some(DisruptiveChange::Restart(_) | DisruptiveChange::LeaseTtl) => {}
@@ -130,7 +128,9 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
             .for_each(|address| address.set_port(0));
         bind_links(&addresses).map_err(|(address, error)| RestartError::Bind(address.ip(), error))?;
     }
-    check_listeners(&old.admin, &new.admin)?;
+    let socket_check = candidate.perform(ReloadStep::CheckAdminSocket).await;
+    socket_check.map_err(|error| ListenError::Admin(new.admin.socket.clone(), error))?;
+    check_tcp_listener(&old.admin, &new.admin)?;
     reloader.bfd.prepare(&new.bfd)?;
 
     // A session is resumed as a whole, so one changed instance would end all of its leases.
@@ -153,51 +153,7 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     Ok(())
 }
 
-/// Runs `hamesh config check` with the binary on disk.
-async fn validate_upgrade(config_file: &Path, level: FormatLevel) -> Result<(), RestartError> {
-    let mut command = tokio::process::Command::new(binary());
-    command.args(["config", "check"]).arg(config_file).env(format_check::VARIABLE, level.to_string());
-    let output = timeout(CONFIG_CHECK_TIMEOUT, command.kill_on_drop(true).output())
-        .await
-        .map_err(|_| RestartError::CheckTimedOut)?
-        .map_err(|error| RestartError::Spawn(binary(), error))?;
-    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    if output.status.success() { Ok(()) } else { Err(RestartError::CheckFailed { status: output.status, stderr }) }
-}
-
-/// Executes the original command line again. Returns only on failure.
-pub(super) fn exec(signals: ExitSignals) -> io::Error {
-    if let Err(error) = signals.block_for_exec() {
-        return error;
-    }
-    process::Command::new(binary()).args(env::args_os().skip(1)).env(RESTARTED_VARIABLE, "1").exec()
-}
-
-pub(super) fn is_restarted_in_place() -> bool {
+/// Whether this process replaces another one in a restart in place.
+pub fn is_restarted_in_place() -> bool {
     env::var_os(RESTARTED_VARIABLE).is_some()
-}
-
-/// Kills and reaps scripts from before the exec, whose timeouts are no longer enforced. Call it before starting any.
-pub(super) fn kill_inherited_children() {
-    // As PID 1 of a container, this process also adopts unrelated orphans.
-    if !is_restarted_in_place() || process::id() == 1 {
-        return;
-    }
-    let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
-    let children: String = tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok()).collect();
-    let mut pids: Vec<Pid> = children.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect();
-    for pid in &pids {
-        // Each script is the leader of its own process group.
-        kill_process_group(*pid, Signal::KILL).ok();
-    }
-    let deadline = Instant::now() + REAP_TIMEOUT;
-    while !pids.is_empty() && Instant::now() < deadline {
-        pids.retain(|pid| matches!(waitid(WaitId::Pid(*pid), WaitIdOptions::EXITED | WaitIdOptions::NOHANG), Ok(None)));
-        thread::sleep(Duration::from_millis(1));
-    }
-}
-
-/// Uses `argv[0]`, because `/proc/self/exe` still refers to the old file after an upgrade.
-fn binary() -> PathBuf {
-    env::args_os().next().map_or_else(|| "hamesh".into(), PathBuf::from)
 }

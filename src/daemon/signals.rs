@@ -1,10 +1,9 @@
-//! Signal handling.
+//! Signal handling. The supervisor forwards the signals that it receives to the daemon.
 //!
-//! Signals stay blocked from just before a restart in place until the new process has installed its handlers.
-//! Otherwise they would terminate it without a handover.
+//! A new daemon, and a supervisor that restarts in place, begin with the signals blocked until they have installed
+//! their handlers. Otherwise a signal would terminate them without a handover.
 
-use futures_util::FutureExt;
-use nix::sys::signal::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2, SigSet, raise};
+use nix::sys::signal::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2, SigSet};
 use std::io;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -42,15 +41,13 @@ impl Signals {
     }
 }
 
-impl ExitSignals {
-    /// Blocks the signals on this thread. An unhandled stop request is left pending for the next process.
-    pub fn block_for_exec(mut self) -> io::Result<()> {
-        handled_signals().thread_block()?;
-        if self.stop.recv().now_or_never().is_some() {
-            raise(SIGTERM)?;
-        }
-        Ok(())
-    }
+/// Calls `start` with the handled signals blocked, which a process that it starts or executes inherits.
+pub fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
+    // pthread_sigmask(3) fails only on an invalid argument.
+    handled_signals().thread_block().ok();
+    let result = start();
+    handled_signals().thread_unblock().ok();
+    result
 }
 
 impl StopSignals {

@@ -1,9 +1,12 @@
-//! Removes the gate, together with the kernel state that would serve a VIP without it.
+//! Removes the kernel state of a daemon that stops or is gone.
 
 use super::error::FailoverError;
+use crate::config::Config;
 use crate::kernel::link;
+use crate::kernel::routing::Routes;
 use crate::lvs;
 use hamesh_fencing::gate::{self, Gate, GateConfig};
+use hamesh_fencing::record::RecordFile;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
@@ -13,6 +16,24 @@ use tokio::runtime::Builder;
 pub(super) fn remove_own_gate(gate: Gate) -> Result<(), FailoverError> {
     delete_nat_mappings(&gate.addresses())?;
     Ok(gate.remove()?)
+}
+
+/// Removes the lease record, and the addresses, routes and rules of all VIPs. The gate and `[static]` stay in place.
+///
+/// Fails, and changes nothing, while a daemon runs in this network namespace.
+pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
+    let mut ruleset = Gate::acquire()?;
+    let record = RecordFile::in_directory(&config.admin.runtime_dir());
+    record.write(None).map_err(FailoverError::io("delete the lease record"))?;
+    if config.node.guard {
+        return Ok(());
+    }
+    let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
+    let mut vips = config.vips();
+    // A reload may have been interrupted before it removed an address.
+    vips.extend(ruleset.stale_addresses(&[])?);
+    let removed = addresses.remove_everywhere(&Vec::from_iter(vips)).await;
+    Ok(Routes::new(links).remove_all_except(&config.statics.routing).await.and(removed)?)
 }
 
 /// Removes the gate of a daemon that no longer runs, after its addresses and NAT mappings.

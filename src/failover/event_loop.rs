@@ -8,6 +8,7 @@ use crate::config::Config;
 use crate::director::{DirectorStatus, Event, ReloadError};
 use crate::kernel::watchdog::Watchdog;
 use crate::mesh::transport::{ConnectionTiming, Datagram, LeaseEndpoint, PeerConnectivity};
+use crate::privsep::ReportWriter;
 use futures_util::future::OptionFuture;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::Gate;
@@ -20,15 +21,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 
-/// The longest sleep while a watchdog has to be fed.
-const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
-
 /// A request from another thread.
 pub(super) enum Command {
     Event(Event),
     Reload(Arc<Config>, oneshot::Sender<Result<(), ReloadError>>),
     Status(oneshot::Sender<FailoverStatus>),
-    Ping(oneshot::Sender<()>),
     AttachWatchdog(Watchdog),
     /// Stops the director. The voter and the grantor keep running.
     Stop(oneshot::Sender<Option<Gate>>),
@@ -55,6 +52,7 @@ pub(super) struct EventLoop {
     leases: LeaseService,
     /// `None` on a witness.
     executor: Option<Executor>,
+    reports: ReportWriter,
     watchdog: Option<Watchdog>,
     commands: mpsc::UnboundedReceiver<Command>,
     datagrams: mpsc::Receiver<Datagram>,
@@ -73,6 +71,7 @@ impl EventLoop {
     pub(super) fn new(
         handles: ClusterHandles,
         executor: Option<Executor>,
+        reports: ReportWriter,
         commands: mpsc::UnboundedReceiver<Command>,
         lease_peers: watch::Sender<BTreeSet<NodeId>>,
     ) -> Result<Self, FailoverError> {
@@ -83,6 +82,7 @@ impl EventLoop {
         Ok(Self {
             lease_connectivity: endpoint.connectivity(),
             executor,
+            reports,
             watchdog: None,
             commands,
             datagrams,
@@ -102,7 +102,7 @@ impl EventLoop {
         self.on_raft_status();
         loop {
             self.do_work();
-            if self.timeout(LeaseInstant::now()) == Some(Duration::ZERO) {
+            if self.timeout(LeaseInstant::now()).is_zero() {
                 // The QUIC endpoint and the packet readers are tasks of this thread.
                 tokio::task::yield_now().await;
             }
@@ -121,8 +121,8 @@ impl EventLoop {
                     None => return,
                 },
                 Some(()) = OptionFuture::from(self.executor.as_mut().map(Executor::receive)) => {}
-                () = std::future::ready(()), if timeout == Some(Duration::ZERO) => {}
-                () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {}
+                () = std::future::ready(()), if timeout.is_zero() => {}
+                () = sleep(timeout) => {}
             }
         }
     }
@@ -136,8 +136,9 @@ impl EventLoop {
         }
         self.leases.poll_timer(LeaseInstant::now());
         if let Some(executor) = &mut self.executor {
-            executor.run_slice(&self.leases);
+            executor.run_slice(&self.leases, &mut self.reports);
         }
+        self.reports.poll(LeaseInstant::now());
         if !self.is_gate_stuck()
             && let Some(watchdog) = &mut self.watchdog
         {
@@ -145,14 +146,14 @@ impl EventLoop {
         }
     }
 
-    fn timeout(&self, now: LeaseInstant) -> Option<Duration> {
+    /// The heartbeats also wake the thread often enough to feed a watchdog.
+    fn timeout(&self, now: LeaseInstant) -> Duration {
         let timeouts = [
             self.leases.next_deadline().map(|deadline| now.until(deadline)),
             self.executor.as_ref().and_then(|executor| executor.timeout(now)),
             Some(now.until(self.next_view_at)).filter(|remaining| !remaining.is_zero()),
-            self.watchdog.as_ref().map(|_| WATCHDOG_INTERVAL),
         ];
-        timeouts.into_iter().flatten().min()
+        timeouts.into_iter().flatten().fold(self.reports.timeout(now), Ord::min)
     }
 
     /// True if a session has ended and the gate could not be closed. The watchdog is then left to reset the machine.
@@ -226,7 +227,6 @@ impl EventLoop {
                 None => drop(reply.send(Ok(()))),
             },
             Command::Status(reply) => drop(reply.send(self.status())),
-            Command::Ping(reply) => reply.send(()).unwrap_or_default(),
             Command::AttachWatchdog(watchdog) => self.watchdog = Some(watchdog),
             Command::Stop(reply) => {
                 if !self.is_gate_stuck()

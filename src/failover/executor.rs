@@ -16,8 +16,7 @@ use crate::director::{Action, Director, Event, FenceOp, Operation, OperationId, 
 use crate::lvs::Lvs;
 use crate::mesh::wall_now;
 use crate::model::InstanceName;
-use crate::model::event::LeaseEvent;
-use crate::notify::NotifyHandle;
+use crate::privsep::{Report, ReportWriter};
 use hamesh_fencing::clock::{LeaseInstant, MAX_CLOSE_DELAY, promise_duration};
 use hamesh_fencing::gate::Gate;
 use hamesh_fencing::holder::{Identity, LeaseTiming};
@@ -36,7 +35,6 @@ const MIN_ANNOUNCE_SLICE: Duration = Duration::from_millis(1);
 /// The consumers of the director's output outside the lease thread. Sending to them never blocks.
 pub(super) struct Outputs {
     pub(super) lvs: Lvs,
-    pub(super) lease_events: std::sync::mpsc::Sender<LeaseEvent>,
     pub(super) link_states: mpsc::UnboundedSender<(InstanceName, Option<PeerLinkState>)>,
     pub(super) interface_states: watch::Sender<BTreeMap<String, bool>>,
     pub(super) scan_requests: Arc<Notify>,
@@ -59,7 +57,6 @@ pub(super) struct Executor {
     announcer: Announcer,
     address_list_file: AddressListFile,
     outputs: Outputs,
-    notify: NotifyHandle,
     reload_replies: VecDeque<oneshot::Sender<Result<(), ReloadError>>>,
     stop_reply: Option<oneshot::Sender<Option<Gate>>>,
 }
@@ -110,7 +107,6 @@ impl Executor {
             announcer: Announcer::default(),
             address_list_file: host.address_list_file,
             outputs,
-            notify: handles.notify.clone(),
             reload_replies: VecDeque::new(),
             stop_reply: None,
         };
@@ -183,7 +179,7 @@ impl Executor {
     }
 
     /// Runs the director for at most one time slice.
-    pub(super) fn run_slice(&mut self, leases: &LeaseService) {
+    pub(super) fn run_slice(&mut self, leases: &LeaseService, reports: &mut ReportWriter) {
         while let Ok(response) = self.responses.try_recv() {
             self.handle_response(response);
         }
@@ -202,7 +198,7 @@ impl Executor {
         while !self.preempted
             && let Some(action) = self.director.poll_action(now, wall_now())
         {
-            self.perform(action, leases);
+            self.perform(action, leases, reports);
             now = LeaseInstant::now();
             self.preempted = now.reached(end);
         }
@@ -222,7 +218,7 @@ impl Executor {
         self.budget.charge(started, LeaseInstant::now());
     }
 
-    fn perform(&mut self, action: Action, leases: &LeaseService) {
+    fn perform(&mut self, action: Action, leases: &LeaseService, reports: &mut ReportWriter) {
         if !matches!(action, Action::Advertise(_) | Action::Announce(_)) {
             self.transmitter.flush();
         }
@@ -259,8 +255,8 @@ impl Executor {
             Action::Propose(command) => leases.propose(None, command),
             Action::Publish(instance, state) => drop(self.outputs.link_states.send((instance, state))),
             Action::SuspendMesh(suspended) => leases.suspend_mesh(suspended),
-            Action::Notify(event) => self.notify.send(event),
-            Action::LeaseChanged(event) => drop(self.outputs.lease_events.send(event)),
+            Action::Notify(event) => reports.send(&Report::Event(event)),
+            Action::LeaseChanged(event) => reports.send(&Report::Lease(event)),
             Action::SaveAddressLists(lists) => self.address_list_file.write(self.gate_driver.format_level(), &lists),
             Action::ReloadFinished(result) => drop(self.reload_replies.pop_front().map(|reply| reply.send(result))),
             Action::Stopped { remove_gate } => {

@@ -19,6 +19,19 @@ pub(super) fn kill_point(sequence: &str, step: u8) {
     }
 }
 
+/// Makes the supervisor die with a daemon that has a kill point, instead of restarting it.
+#[cfg(feature = "fault-injection")]
+pub fn follow_kill_point() {
+    use rustix::process::{Signal, getpid, kill_process};
+
+    if std::env::var_os("HAMESH_KILL_POINT").is_some() {
+        kill_process(getpid(), Signal::KILL).ok();
+    }
+}
+
+#[cfg(not(feature = "fault-injection"))]
+pub fn follow_kill_point() {}
+
 #[cfg(not(feature = "fault-injection"))]
 pub(super) fn gate_disabled() -> bool {
     false

@@ -13,8 +13,8 @@ use crate::kernel::realtime;
 use crate::kernel::watchdog::Watchdog;
 use crate::lvs::Lvs;
 use crate::model::InstanceName;
-use crate::model::event::LeaseEvent;
 use crate::model::track::TrackEffect;
+use crate::privsep::{self, ReportWriter};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_raft::command::{NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ const STATUS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(50);
 pub async fn recover(
     config: Arc<Config>,
     lvs: Lvs,
-    lease_events: std::sync::mpsc::Sender<LeaseEvent>,
+    reports: ReportWriter,
     restarted_in_place: bool,
 ) -> Result<Recovered, FailoverError> {
     let (commands, command_receiver) = mpsc::unbounded_channel();
@@ -56,13 +56,8 @@ pub async fn recover(
             status: Arc::default(),
         })),
     };
-    let outputs = Outputs {
-        lvs,
-        lease_events,
-        link_states: link_state_sender,
-        interface_states,
-        scan_requests: Arc::clone(&scan_requests),
-    };
+    let outputs =
+        Outputs { lvs, link_states: link_state_sender, interface_states, scan_requests: Arc::clone(&scan_requests) };
     let ((prepared_sender, prepared), (exit_sender, exit)) = (oneshot::channel(), oneshot::channel());
     let run = async move || {
         let host = match config.node.role {
@@ -74,11 +69,11 @@ pub async fn recover(
         let Ok(handles) = handles.await else { return Ok(()) };
         let executor =
             host.map(|host| Executor::new(host, config, restarted_in_place, &handles, outputs)).transpose()?;
-        EventLoop::new(handles, executor, command_receiver, lease_peers)?.run().await;
+        EventLoop::new(handles, executor, reports, command_receiver, lease_peers)?.run().await;
         Ok(())
     };
     let thread = std::thread::Builder::new().name("lease".to_owned()).spawn(move || {
-        realtime::enable(realtime::LEASE_THREAD_PRIORITY);
+        privsep::enable_realtime(realtime::LEASE_THREAD_PRIORITY);
         let runtime = Builder::new_current_thread()
             .max_blocking_threads(1)
             .enable_all()
@@ -196,11 +191,6 @@ impl Failover {
             *pending = false;
         }
         (status.clone(), *answered)
-    }
-
-    /// Returns when the lease thread has run its event loop. Fails if the thread has exited.
-    pub async fn ping(&self) -> Result<(), FailoverError> {
-        self.request(Command::Ping).await
     }
 
     /// Reports the combined result of an instance's trackers.

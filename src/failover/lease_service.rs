@@ -4,7 +4,6 @@ use crate::config::Config;
 use crate::kernel::thread::lock;
 use crate::mesh::pki::identity::Identity;
 use crate::mesh::transport::{DATAGRAM_LIMIT, Datagram, LeaseEndpoint, Mesh, SendError};
-use crate::notify::NotifyHandle;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::grantor::{self, Grantor};
 use hamesh_fencing::holder::STANDBY_ROUND;
@@ -37,7 +36,6 @@ pub struct ClusterHandles {
     pub mesh_suspended: Arc<AtomicBool>,
     /// Commands for the leader. A command with a leadership may only be proposed under that leadership.
     pub proposals: mpsc::UnboundedSender<(Option<Leadership>, Command)>,
-    pub notify: NotifyHandle,
 }
 
 pub(super) struct LeaseService {

@@ -15,6 +15,7 @@ use crate::kernel::routing::Routes;
 use crate::kernel::socket::is_local_mac;
 use crate::kernel::{self, KernelError, realtime};
 use crate::model::link::Link;
+use crate::privsep;
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -51,7 +52,7 @@ impl Netlink {
         let lease_runtime = Handle::current();
         let (ready, started) = std::sync::mpsc::channel();
         kernel::thread::spawn("netlink", move || async move {
-            realtime::enable(realtime::NETLINK_THREAD_PRIORITY);
+            privsep::enable_realtime(realtime::NETLINK_THREAD_PRIORITY);
             let run = async {
                 let (handle, worker) = Worker::new(guard_mode, lease_runtime, responses.clone())?;
                 let watched = handle.watched.subscribe();

@@ -18,6 +18,7 @@ use crate::mesh::pki::authority;
 use crate::model::InstanceName;
 use crate::model::address::{Interface, format_addresses};
 use crate::model::link::Link;
+use crate::privsep;
 use crate::vrrp::address_lists::AddressLists;
 use hamesh_fencing::gate::{Gate, GateError, LockedRuleset};
 use hamesh_fencing::record::{LeaseRecord, RecordFile};
@@ -25,7 +26,7 @@ use hamesh_raft::codec::{FormatLevel, RECORD};
 use hamesh_raft::command::GateId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -65,16 +66,19 @@ fn has_vrrp_socket() -> bool {
     files.iter().filter_map(|file| fs::read_to_string(file).ok()).any(|text| text.lines().any(is_vrrp))
 }
 
+/// Whether a previous daemon has left a session that this one may be able to resume.
+pub fn has_lease_record(config: &Config) -> bool {
+    matches!(RecordFile::in_directory(&privsep::reachable_path(&config.admin.runtime_dir())).read(), Ok(Some(_)))
+}
+
 pub(super) async fn prepare_host(config: &Config, lvs: &Lvs) -> Result<PreparedHost, FailoverError> {
-    let directory = config.admin.socket.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(directory).map_err(FailoverError::io(format_args!("create {}", directory.display())))?;
-    let record_file = RecordFile::in_directory(directory);
+    let directory = privsep::reachable_path(&config.admin.runtime_dir());
+    let record_file = RecordFile::in_directory(&directory);
     let record = record_file.read().map_err(FailoverError::io("read the lease record"))?;
     let (links, addresses) = link::connect().map_err(FailoverError::netlink)?;
 
     // A static address may be the primary address of an interface. `StaticNetwork` logs and retries the failures.
     static_network::add_missing(&config.statics, &links, &addresses).await;
-    config.statics.files.iter().for_each(|(path, init)| static_network::initialize_file(path, init));
 
     let (specs, vips) = (link_specs(config), Vec::from_iter(config.vips()));
     let mut existing = BTreeMap::new();

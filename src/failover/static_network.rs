@@ -1,16 +1,13 @@
 //! Maintains the addresses, routes and rules of `[static]`, which do not depend on a lease.
 
 use super::error::FailoverError;
-use crate::config::{FileInit, StaticConfig};
+use crate::config::StaticConfig;
 use crate::kernel::KernelError;
 use crate::kernel::address::Addresses;
 use crate::kernel::link::{self, LinkMonitor, Links};
 use crate::kernel::routing::Routes;
 use futures_util::FutureExt;
-use std::fs::OpenOptions;
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -47,9 +44,6 @@ impl StaticNetwork {
             return;
         }
         self.task.shutdown().await;
-        for (path, init) in config.files.iter().filter(|(path, init)| self.config.files.get(*path) != Some(init)) {
-            initialize_file(path, init);
-        }
         if let Err(error) = remove_obsolete(&self.config, config).await {
             tracing::error!(%error, "cannot remove a static address or route");
         }
@@ -59,19 +53,6 @@ impl StaticNetwork {
     /// Removes all entries that hamesh has added.
     pub async fn remove(&mut self) {
         self.update(&StaticConfig::default()).await;
-    }
-}
-
-/// Writes the initial value of a tracked file.
-pub(super) fn initialize_file(path: &Path, init: &FileInit) {
-    let mut options = OpenOptions::new();
-    // Another user may have put a symbolic link or a FIFO at the path.
-    options.write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-    options.create(true).truncate(true).create_new(!init.overwrite);
-    if let Err(error) = options.open(path).and_then(|mut file| writeln!(file, "{}", init.initial_value))
-        && error.kind() != ErrorKind::AlreadyExists
-    {
-        tracing::error!(path = %path.display(), %error, "cannot initialize a tracked file");
     }
 }
 
@@ -121,26 +102,4 @@ async fn remove_obsolete(old: &StaticConfig, new: &StaticConfig) -> Result<(), F
         }
     }
     Ok(result?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::fs;
-
-    #[test]
-    fn tracked_file_is_overwritten_only_on_request_and_never_through_a_link() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = |name: &str| directory.path().join(name);
-        fs::write(path("kept"), "9\n").unwrap();
-        fs::write(path("replaced"), "-77777\n").unwrap();
-        std::os::unix::fs::symlink(path("kept"), path("link")).unwrap();
-        for (name, initial_value, overwrite) in
-            [("new", 0, false), ("kept", 5, false), ("replaced", -5, true), ("link", 1, true)]
-        {
-            initialize_file(&path(name), &FileInit { initial_value, overwrite });
-        }
-        let contents = ["new", "kept", "replaced"].map(|name| fs::read_to_string(path(name)).unwrap());
-        assert_eq!(contents, ["0\n", "9\n", "-5\n"]);
-    }
 }

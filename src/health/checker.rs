@@ -11,7 +11,7 @@ use crate::kernel::thread::{self, lock};
 use crate::lvs::Lvs;
 use crate::model::InstanceName;
 use crate::model::histogram::Histogram;
-use crate::notify::NotifyHandle;
+use crate::notify::NotifyClient;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use hamesh_gossip::{Gossip, live_facts};
@@ -45,7 +45,7 @@ pub struct HealthHandles {
     /// Receives the desired services.
     pub lvs: Lvs,
     /// Receives changes of real servers and service quorums.
-    pub notifications: NotifyHandle,
+    pub notifications: NotifyClient,
     /// Receives the same changes, if this director is responsible for the service.
     pub history: History,
     /// Called for each [`Action::PathDegraded`].

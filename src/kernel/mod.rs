@@ -1,8 +1,9 @@
-//! Wrappers around Linux interfaces: netlink, IPVS, sockets, namespaces, sysctl, child processes, scheduling and
+//! Wrappers around Linux interfaces: netlink, IPVS, sockets, namespaces, sysctl, files, child processes, scheduling and
 //! the watchdog.
 
 pub mod address;
 mod error;
+pub mod files;
 pub mod ipvs;
 pub mod link;
 pub mod neighbour;

@@ -4,13 +4,19 @@
 //! replace is not run as root, unless a `keepalived.conf` lacks `enable_script_security`.
 
 mod output;
+mod table;
+
+pub use table::list_command_lines;
 
 use crate::config::program::Program;
-use crate::config::{ProgramError, ScriptCommand, TrackScript};
+use crate::config::{ProgramError, ScriptCommand};
+use derive_more::Display;
 use futures_util::future::join_all;
 use nix::unistd::{Gid, Uid};
 use output::OutputTail;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::fs::File;
 use std::future::ready;
 use std::io::{self, PipeWriter, Read, Write};
@@ -41,44 +47,82 @@ pub enum ProcessError {
     Timeout(Duration),
     #[error("cannot wait for the process: {0}")]
     Wait(io::Error),
-    #[error("{0}")]
-    Failed(ExitStatus),
     #[error("cannot create a pipe: {0}")]
     Pipe(io::Error),
 }
 
-/// A failed tracking script.
-#[derive(Debug, thiserror::Error)]
-#[error("{cause}{}{output}", if output.is_empty() { "" } else { ", output: " })]
-pub struct ScriptFailure {
-    /// Why it did not succeed.
-    pub cause: ProcessError,
+/// A command to run to its end.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Job {
+    /// The program and its arguments.
+    pub command: ScriptCommand,
+    /// Applies to the lookups of user and path, and again to the process.
+    pub time_limit: Duration,
+    /// The destination of standard output and standard error.
+    pub output: Output,
+}
+
+/// What becomes of a command's output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Output {
+    /// It goes to `/dev/null`.
+    Discard,
+    /// Its end is returned in [`Completion::output`].
+    Capture,
+}
+
+/// The result of a [`Job`].
+#[derive(Debug, Display, Serialize, Deserialize)]
+#[display("{outcome}{}{output}", if output.is_empty() { "" } else { ", output: " })]
+pub struct Completion {
+    /// How the command has ended.
+    pub outcome: Outcome,
     /// The end of its standard output and standard error, on one line.
     pub output: String,
 }
 
-impl From<ProcessError> for ScriptFailure {
-    fn from(cause: ProcessError) -> Self {
-        Self { cause, output: String::new() }
+/// How a command has ended.
+#[derive(Debug, Display, Serialize, Deserialize)]
+pub enum Outcome {
+    /// It has exited with this code.
+    #[display("exit status: {_0}")]
+    Exited(i32),
+    /// A signal or its time limit has ended it.
+    Aborted(String),
+    /// A local problem has kept it from starting.
+    NotStarted(String),
+}
+
+impl Completion {
+    /// The result for a command that could not be started.
+    pub fn not_started(cause: impl fmt::Display) -> Self {
+        Self { outcome: Outcome::NotStarted(cause.to_string()), output: String::new() }
+    }
+
+    /// Succeeds if the command has exited with 0. The error has the cause and the output.
+    pub fn into_result(self) -> Result<(), String> {
+        if matches!(self.outcome, Outcome::Exited(0)) { Ok(()) } else { Err(self.to_string()) }
     }
 }
 
-/// Runs a tracking script. Succeeds if it exits with status 0 within its timeout.
-pub async fn run(script: &TrackScript) -> Result<(), ScriptFailure> {
-    let (writer, mut output) = OutputTail::new().map_err(ProcessError::Pipe)?;
-    let running = spawn(&script.command, &[], Some(writer), script.timeout, || ready(true)).await?;
-    let result = output.read_until(running.ok_or(ProcessError::Cancelled)?.wait(script.timeout)).await;
-    let output = output.finish();
-    match result {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(ScriptFailure { cause: ProcessError::Failed(status), output }),
-        Err(cause) => Err(ScriptFailure { cause, output }),
-    }
-}
-
-/// Runs a command for at most `time_limit` and returns its exit status.
-pub async fn status(command: &ScriptCommand, time_limit: Duration) -> Result<ExitStatus, ProcessError> {
-    start(command, &[], time_limit).await?.wait(time_limit).await
+/// Runs a command until it exits or exceeds its time limit. Dropping the future kills it.
+pub async fn run(Job { command, time_limit, output }: &Job) -> Completion {
+    let start = async {
+        let pipe = (*output == Output::Capture).then(OutputTail::new).transpose().map_err(ProcessError::Pipe)?;
+        let (writer, tail) = pipe.unzip();
+        let running = spawn(command, &[], writer, *time_limit, || ready(true)).await?;
+        Ok::<_, ProcessError>((running.ok_or(ProcessError::Cancelled)?, tail))
+    };
+    let (result, output) = match start.await {
+        Ok((running, Some(mut tail))) => (tail.read_until(running.wait(*time_limit)).await, tail.finish()),
+        Ok((running, None)) => (running.wait(*time_limit).await, String::new()),
+        Err(error) => return Completion::not_started(error),
+    };
+    let outcome = match result {
+        Ok(status) => status.code().map_or_else(|| Outcome::Aborted(status.to_string()), Outcome::Exited),
+        Err(error) => Outcome::Aborted(error.to_string()),
+    };
+    Completion { outcome, output }
 }
 
 /// A running command. Dropping it before it exits kills its process group.
@@ -257,22 +301,15 @@ mod tests {
     use nix::unistd::{Group, User};
     use std::os::unix::fs::PermissionsExt;
 
-    async fn run(script: &TrackScript) -> Result<(), String> {
-        super::run(script).await.map_err(|error| error.to_string())
+    async fn run(script: &Job) -> Result<(), String> {
+        super::run(script).await.into_result()
     }
 
-    fn script(command: &[&str]) -> TrackScript {
-        TrackScript {
-            command: ScriptCommand::new(command.iter().copied()),
-            interval: Duration::from_secs(1),
-            timeout: TIMEOUT,
-            rise: 1,
-            fall: 1,
-            init_fail: false,
-        }
+    fn script(command: &[&str]) -> Job {
+        Job { command: ScriptCommand::new(command.iter().copied()), time_limit: TIMEOUT, output: Output::Capture }
     }
 
-    fn script_as(user: &str, command: &[&str]) -> TrackScript {
+    fn script_as(user: &str, command: &[&str]) -> Job {
         let mut script = script(command);
         script.command.user = Some(user.to_owned());
         script
@@ -299,7 +336,7 @@ mod tests {
         assert_eq!(shell("set -e; head -c 1000000 /dev/zero").await, Ok(()), "a full pipe must not fail the script");
         let long = shell("seq 100000; exit 1").await.unwrap_err();
         assert!(long.len() < 400 && long.contains("output: … ") && long.ends_with(" 99999 100000"), "{long}");
-        let hung = TrackScript { timeout: Duration::from_millis(500), ..script(&["yes"]) };
+        let hung = Job { time_limit: Duration::from_millis(500), ..script(&["yes"]) };
         assert!(run(&hung).await.unwrap_err().contains("timeout"));
     }
 

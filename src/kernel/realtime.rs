@@ -3,22 +3,27 @@
 
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, getrlimit};
+use std::io;
 
 /// Above ordinary tasks, and below the kernel's real-time threads.
 pub const LEASE_THREAD_PRIORITY: i32 = 20;
 /// Just below the lease thread, whose address and route changes this thread performs.
 pub const NETLINK_THREAD_PRIORITY: i32 = 19;
 
-/// Switches the calling thread to `SCHED_FIFO` and locks the process's memory. Failures are only logged.
-pub fn enable(priority: i32) {
+/// Switches the thread with this ID to `SCHED_FIFO`. 0 is the calling thread.
+///
+/// Needs `CAP_SYS_NICE`, or a sufficient `RLIMIT_RTPRIO` and the same user.
+pub fn schedule(thread: i32, priority: i32) -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: priority };
-    // SAFETY: the pointer is to a live, initialised struct; pid 0 is the calling thread.
-    let result =
-        unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, &raw const parameters) };
-    if result != 0 {
-        let error = std::io::Error::last_os_error();
-        tracing::warn!(%error, "cannot enable real-time scheduling; grant CAP_SYS_NICE or raise LimitRTPRIO");
-    }
+    // SAFETY: the pointer is to a live, initialised struct.
+    let result = unsafe {
+        libc::sched_setscheduler(thread, libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, &raw const parameters)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Keeps the process's pages in memory. A failure is only logged.
+pub fn lock_memory() {
     // Under a limit, locking would make later allocations fail.
     if getrlimit(Resource::Memlock).current.is_none()
         && let Err(error) = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)

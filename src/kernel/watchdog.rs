@@ -3,9 +3,8 @@
 //! Once opened, it resets the machine unless it is written to within the driver's timeout, 60 s for softdog.
 
 use hamesh_fencing::clock::LeaseInstant;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
 use std::time::Duration;
 
 /// Half of the shortest timeout that a driver can have.
@@ -22,9 +21,9 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// Opens the device, which starts the timer. Fails if the device is missing or in use.
-    pub fn open(path: &Path) -> io::Result<Self> {
-        Ok(Self { device: OpenOptions::new().write(true).open(path)?, last_fed: None, failing: false })
+    /// Takes a device that has been opened for writing, which has started the timer.
+    pub fn new(device: File) -> Self {
+        Self { device, last_fed: None, failing: false }
     }
 
     /// Restarts the timer, unless that was done within the last 500 ms.
@@ -61,8 +60,7 @@ mod tests {
     fn feeds_are_rate_limited_and_disarm_writes_magic_close() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watchdog");
-        std::fs::write(&path, "").unwrap();
-        let mut watchdog = Watchdog::open(&path).unwrap();
+        let mut watchdog = Watchdog::new(File::create(&path).unwrap());
         assert_eq!(std::fs::read(&path).unwrap(), b"", "opening does not feed the watchdog");
         (0..=200).for_each(|tick| watchdog.feed(at(10_000 + tick * 10)));
         assert_eq!(std::fs::read(&path).unwrap(), b"\0\0\0\0\0");
@@ -74,18 +72,9 @@ mod tests {
     fn drop_does_not_disarm() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watchdog");
-        std::fs::write(&path, "").unwrap();
-        let mut watchdog = Watchdog::open(&path).unwrap();
+        let mut watchdog = Watchdog::new(File::create(&path).unwrap());
         watchdog.feed(at(0));
         drop(watchdog);
         assert_eq!(std::fs::read(&path).unwrap(), b"\0", "a crash must leave the timer running");
-    }
-
-    #[test]
-    fn missing_device_is_not_created() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("watchdog");
-        assert_eq!(Watchdog::open(&path).unwrap_err().kind(), io::ErrorKind::NotFound);
-        assert!(!path.exists());
     }
 }

@@ -2,9 +2,10 @@
 
 use derive_more::Display;
 use hamesh_fencing::clock::LeaseInstant;
+use serde::{Deserialize, Serialize};
 
 /// A change of a VRRP instance or sync group on this node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The instance or sync group that changed.
     pub subject: Subject,
@@ -17,7 +18,7 @@ pub struct Event {
 }
 
 /// Identifies a VRRP instance or sync group by name.
-#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Subject {
     /// `[vip.NAME]`, or keepalived's `vrrp_instance`.
     #[display("vip.{_0}")]
@@ -28,7 +29,7 @@ pub enum Subject {
 }
 
 /// The type of an [`Event`]. `Display` gives keepalived's name for it.
-#[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[display(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum EventKind {
     /// The subject entered MASTER.
@@ -57,7 +58,7 @@ impl EventKind {
 }
 
 /// A change to this node's leases. The fallback of `quorum_loss = "vrrp"` counts as a lease with token 0.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum LeaseEvent {
     /// The subject is held under this token.
     Acquired(Subject, u64),

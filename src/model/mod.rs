@@ -7,6 +7,7 @@ pub mod histogram;
 pub mod ipvs;
 pub mod link;
 pub mod route;
+pub mod serial_error;
 pub mod text;
 pub mod track;
 

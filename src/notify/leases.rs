@@ -1,7 +1,7 @@
 //! Checks that the lease behind a MASTER notification is still valid when the notification is delivered.
 //!
-//! The lease thread appends [`LeaseEvent`]s to an unbounded channel, so it never waits for the notification thread. It
-//! reports a release before another node can learn of it, and the channel is drained before each check.
+//! The lease thread reports a release before another node can learn of it, and all its [`LeaseEvent`]s are read before
+//! each check.
 
 use crate::kernel::thread::lock;
 use crate::model::event::{LeaseEvent, Subject};
@@ -30,16 +30,18 @@ pub struct LeaseTracker(Arc<Mutex<Reader>>);
 
 struct Reader {
     events: mpsc::Receiver<LeaseEvent>,
+    fetch: Box<dyn Fn() + Send>,
     table: LeaseTable,
 }
 
 impl LeaseTracker {
-    pub fn new(events: mpsc::Receiver<LeaseEvent>) -> Self {
-        Self(Arc::new(Mutex::new(Reader { events, table: LeaseTable::default() })))
+    /// When `fetch` returns, `events` must contain everything that the lease thread has reported.
+    pub fn new(events: mpsc::Receiver<LeaseEvent>, fetch: impl Fn() + Send + 'static) -> Self {
+        Self(Arc::new(Mutex::new(Reader { events, fetch: Box::new(fetch), table: LeaseTable::default() })))
     }
 
     /// Whether a notification that requires `lease` may be delivered now. Waits while the lease is overdue.
-    pub async fn permits(&self, lease: Option<&RequiredLease>) -> bool {
+    pub(super) async fn permits(&self, lease: Option<&RequiredLease>) -> bool {
         let Some(lease) = lease else { return true };
         loop {
             let validity = self.drain().table.check(LeaseInstant::now(), lease);
@@ -51,7 +53,7 @@ impl LeaseTracker {
         }
     }
 
-    pub async fn drain_periodically(self) {
+    pub(super) async fn drain_periodically(self) {
         loop {
             sleep(DRAIN_INTERVAL).await;
             drop(self.drain());
@@ -60,6 +62,7 @@ impl LeaseTracker {
 
     fn drain(&self) -> MutexGuard<'_, Reader> {
         let mut reader = lock(&self.0);
+        (reader.fetch)();
         while let Ok(event) = reader.events.try_recv() {
             reader.table.apply(event);
         }

@@ -2,12 +2,12 @@
 
 use super::notifier::Mail;
 use crate::config::{MailConfig, MailLogin};
+use crate::privsep::{self, Request};
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
 use lettre::transport::smtp::client::{Certificate, Tls, TlsParameters, TlsParametersBuilder};
 use lettre::transport::smtp::extension::ClientId;
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 use std::path::PathBuf;
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 #[derive(Debug, thiserror::Error)]
@@ -26,9 +26,9 @@ enum MailError {
     Timeout,
 }
 
-/// Sends the queued mail in order until the queue is closed. A failed delivery is logged and not retried.
-pub(super) async fn deliver_queue(config: MailConfig, node: String, mut queue: mpsc::Receiver<Mail>) {
-    while let Some(mail) = queue.recv().await {
+/// Fetches mail from the supervisor and sends it, one message at a time. A failure is logged and not retried.
+pub(super) async fn deliver_all(node: String) {
+    while let Ok((config, mail)) = privsep::call::<(MailConfig, Mail)>(&Request::NextMail).await {
         let result = timeout(config.timeout, send(&config, &node, &mail, None)).await;
         if let Err(error) = result.unwrap_or(Err(MailError::Timeout)) {
             tracing::warn!(server = config.server, subject = mail.subject, %error, "cannot send mail");
@@ -49,8 +49,8 @@ async fn send(config: &MailConfig, node: &str, mail: &Mail, extra_root: Option<C
         transport = transport.tls(Tls::Required(tls.build()?));
     }
     if let Some(MailLogin { username, password_file }) = &config.login {
-        let password = tokio::fs::read_to_string(password_file)
-            .await
+        let password = privsep::open_file(password_file)
+            .and_then(std::io::read_to_string)
             .map_err(|error| MailError::PasswordFile(password_file.clone(), error))?;
         transport = transport.credentials((username, password.trim_end_matches(['\r', '\n'])).into());
     }

@@ -1,7 +1,9 @@
 //! Notifications about VRRP instances, sync groups, services and real servers: scripts, FIFOs and mail.
 //!
-//! The formats are those of keepalived. Delivery has its own thread, so it never delays a failover.
+//! The formats are those of keepalived. Delivery has its own thread in the supervisor, so it never delays a failover
+//! and survives a crash of the daemon.
 
+mod client;
 mod fifo;
 mod leases;
 #[cfg(feature = "mail")]
@@ -12,7 +14,9 @@ mod task;
 #[cfg(test)]
 mod tests;
 
+pub use client::{Notice, NotifyClient};
 pub use fifo::{Fifo, FifoError, open_fifos};
-pub use notifier::ServiceChange;
-pub use scripts::{is_cold_start, run_lifecycle_script};
+pub use leases::LeaseTracker;
+pub use notifier::{Mail, ServiceChange};
+pub use scripts::run_lifecycle_script;
 pub use task::NotifyHandle;

@@ -6,13 +6,14 @@
 use super::leases::RequiredLease;
 use crate::config::{FifoTopic, InstanceNotify, NotifyConfig, NotifyTrigger, ScriptCommand};
 use crate::model::event::{Event, EventKind, Subject};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
 pub(super) const MAX_QUEUED_SCRIPTS: usize = 32;
 const MAX_EARLY_EVENTS: usize = 8192;
 
 /// A service or one of its real servers went up or down on this director.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceChange {
     /// The service in keepalived's notation, such as `[203.0.113.10]:tcp:80`.
     pub service: String,
@@ -65,9 +66,12 @@ pub(super) struct ScriptRun {
     pub lease: Option<RequiredLease>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Mail {
+/// A notification by mail.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mail {
+    /// Starts with the configured prefix.
     pub subject: String,
+    /// Plain text.
     pub body: String,
 }
 

@@ -2,10 +2,10 @@
 
 use super::leases::LeaseTracker;
 use super::notifier::{QueueId, ScriptRun};
-use crate::config::{Config, LifecycleScript, ScriptRules};
-use crate::kernel::process;
+use crate::config::{LifecycleScript, ScriptRules};
+use crate::kernel::process::{self, Output};
+use crate::privsep;
 use futures_util::future::join;
-use hamesh_fencing::record::RecordFile;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
@@ -127,19 +127,11 @@ async fn run_script(queue: QueueId, run: ScriptRun, leases: LeaseTracker, mut st
     }
 }
 
-/// Whether to run the `startup` script. A process that may resume a lease skips it, because the lease would expire.
-pub fn is_cold_start(config: &Config, restarted_in_place: bool) -> bool {
-    let record = config.admin.socket.parent().map(|directory| RecordFile::in_directory(directory).read());
-    !restarted_in_place && !matches!(record, Some(Ok(Some(_))))
-}
-
 /// Runs the `startup` or `shutdown` script, if configured. A failure is only logged.
 pub async fn run_lifecycle_script(phase: &str, script: Option<&LifecycleScript>) {
     let Some(LifecycleScript { command, timeout }) = script else { return };
     tracing::info!(phase, %command, "running lifecycle script");
-    match process::status(command, *timeout).await {
-        Ok(status) if status.success() => {}
-        Ok(status) => tracing::error!(phase, %status, "lifecycle script failed"),
-        Err(error) => tracing::error!(phase, %error, "lifecycle script failed"),
+    if let Err(error) = privsep::run_script(command, *timeout, Output::Discard).await.into_result() {
+        tracing::error!(phase, %error, "lifecycle script failed");
     }
 }

@@ -4,10 +4,10 @@ use super::fifo::Fifo;
 use super::leases::LeaseTracker;
 use super::notifier::{Action, Input, Mail, Notifier, ServiceChange};
 use super::scripts::{STOP_GRACE, ScriptRunner};
-use crate::config::{Config, InstanceNotify};
+use crate::config::{Config, InstanceNotify, MailConfig};
 use crate::kernel::process::{self, RunningCommand};
 use crate::kernel::thread;
-use crate::model::event::{Event, EventKind, LeaseEvent, Subject};
+use crate::model::event::{Event, Subject};
 use hamesh_raft::command::GroupName;
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// Applies to both the request queue and the mail queue. Thousands of instances can change state at once.
+/// Thousands of instances can change state at once.
 const QUEUE_CAPACITY: usize = 8192;
 const FINISH_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -31,9 +31,12 @@ pub struct NotifyHandle(mpsc::Sender<Request>);
 
 impl NotifyHandle {
     /// Starts the thread. A FIFO that cannot be opened is logged and skipped, so that the VIPs are still served.
-    pub fn start(config: &Arc<Config>, lease_events: std::sync::mpsc::Receiver<LeaseEvent>) -> io::Result<Self> {
+    pub fn start(
+        config: &Arc<Config>,
+        leases: LeaseTracker,
+        mail_queue: mpsc::Sender<(MailConfig, Mail)>,
+    ) -> io::Result<Self> {
         let open = |fifo| Fifo::open(fifo).inspect_err(|error| tracing::error!(%error, "FIFO disabled")).ok();
-        let leases = LeaseTracker::new(lease_events);
         let task = NotifyTask {
             config: config.clone(),
             notifier: Notifier::new(&config.node.name, &config.notify, local_subjects(config)),
@@ -41,7 +44,7 @@ impl NotifyHandle {
             leases,
             fifos: config.notify.fifos.iter().filter_map(open).collect(),
             fifo_readers: Vec::new(),
-            mail_queue: None,
+            mail_queue,
         };
         let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
         thread::spawn("notify", move || task.run(requests))?;
@@ -52,16 +55,6 @@ impl NotifyHandle {
     pub fn send(&self, event: Event) {
         if let Err(error) = self.0.try_send(Request::Notify(Input::Vrrp(event))) {
             tracing::error!(%error, capacity = QUEUE_CAPACITY, "notification dropped");
-        }
-    }
-
-    /// Before a restart in place, reports the instances that the `next` configuration no longer has.
-    pub fn send_deleted(&self, current: &Config, next: &Config) {
-        for (name, instance) in current.instances.iter().filter(|(name, _)| next.local_instance(name).is_none()) {
-            if let Some(priority) = instance.priority {
-                let subject = Subject::Instance(name.clone());
-                self.send(Event { subject, kind: EventKind::Deleted, priority, token: None });
-            }
         }
     }
 
@@ -107,14 +100,12 @@ struct NotifyTask {
     leases: LeaseTracker,
     fifos: Vec<Fifo>,
     fifo_readers: Vec<RunningCommand>,
-    mail_queue: Option<mpsc::Sender<Mail>>,
+    mail_queue: mpsc::Sender<(MailConfig, Mail)>,
 }
 
 impl NotifyTask {
     async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         tokio::spawn(self.leases.clone().drain_periodically());
-        #[cfg(feature = "mail")]
-        self.start_mail();
         self.start_fifo_readers().await;
         let (stopped, done) = loop {
             tokio::select! {
@@ -147,26 +138,13 @@ impl NotifyTask {
     }
 
     async fn reload(&mut self, config: Arc<Config>, fifos: Vec<Fifo>) {
-        let previous = std::mem::replace(&mut self.config, config);
-        if previous.notify.mail != self.config.notify.mail {
-            #[cfg(feature = "mail")]
-            self.start_mail();
-        }
+        self.config = config;
         // Like keepalived, restart the FIFO readers: they may have been edited or have exited.
         process::terminate_all(std::mem::take(&mut self.fifo_readers), STOP_GRACE).await;
         self.fifos = fifos;
         self.start_fifo_readers().await;
         let actions = self.notifier.reconfigure(&self.config.notify, local_subjects(&self.config));
         self.perform(actions).await;
-    }
-
-    #[cfg(feature = "mail")]
-    fn start_mail(&mut self) {
-        self.mail_queue = self.config.notify.mail.clone().map(|config| {
-            let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
-            tokio::spawn(super::mail::deliver_queue(config, self.config.node.name.clone(), queue));
-            sender
-        });
     }
 
     async fn start_fifo_readers(&mut self) {
@@ -192,8 +170,10 @@ impl NotifyTask {
                     }
                 }
                 Action::Mail(mail) => {
-                    if let Some(Err(error)) = self.mail_queue.as_ref().map(|queue| queue.try_send(mail)) {
-                        tracing::error!(subject = error.into_inner().subject, "mail dropped: queue full");
+                    if let Some(config) = self.config.notify.mail.clone()
+                        && let Err(error) = self.mail_queue.try_send((config, mail))
+                    {
+                        tracing::error!(subject = error.into_inner().1.subject, "mail dropped: queue full");
                     }
                 }
                 Action::Dropped(queue, run) => {
@@ -208,6 +188,7 @@ impl NotifyTask {
 mod tests {
     use super::*;
     use crate::config::{MemoryFiles, load_from};
+    use crate::model::event::{EventKind, LeaseEvent};
     use crate::testing::{TIMEOUT, resolve_config, wait_until};
     use hamesh_fencing::clock::LeaseInstant;
     use std::fs;
@@ -219,12 +200,16 @@ mod tests {
         Event { subject: Subject::Instance("web".to_owned()), kind, priority: 100, token: Some(7) }
     }
 
+    fn start_thread(config: &Arc<Config>, lease_events: std::sync::mpsc::Receiver<LeaseEvent>) -> NotifyHandle {
+        NotifyHandle::start(config, LeaseTracker::new(lease_events, || ()), mpsc::channel(1).0).unwrap()
+    }
+
     /// Starts the thread with a lease for `web` that is valid until `deadline`.
     fn start(cluster: &str, deadline: LeaseInstant) -> (NotifyHandle, std::sync::mpsc::Sender<LeaseEvent>) {
         let (leases, lease_events) = std::sync::mpsc::channel();
         leases.send(LeaseEvent::Acquired(Subject::Instance("web".to_owned()), 7)).unwrap();
         leases.send(LeaseEvent::Renewed(deadline)).unwrap();
-        (NotifyHandle::start(&resolve_config(cluster), lease_events).unwrap(), leases)
+        (start_thread(&resolve_config(cluster), lease_events), leases)
     }
 
     #[tokio::test]
@@ -272,7 +257,7 @@ mod tests {
         let (leases, lease_events) = std::sync::mpsc::channel();
         leases.send(LeaseEvent::Acquired(Subject::Instance("web".to_owned()), 7)).unwrap();
         leases.send(LeaseEvent::Renewed(LeaseInstant::now() + TIMEOUT)).unwrap();
-        let handle = NotifyHandle::start(&Arc::new(config), lease_events).unwrap();
+        let handle = start_thread(&Arc::new(config), lease_events);
         for kind in [EventKind::Backup, EventKind::Master] {
             handle.send(event(kind));
         }

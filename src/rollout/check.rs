@@ -4,7 +4,7 @@ use super::message::{NodeCheck, VipCheck};
 use crate::config::{Config, InstanceConfig, Track, TrackTarget, diff, missing_interfaces};
 use crate::director::DirectorStatus;
 use crate::health::probe::local::count_processes;
-use crate::kernel::process::check_runnable;
+use crate::privsep::check_runnable;
 use crate::track::TrackHandle;
 use crate::vrrp::OWNER_PRIORITY;
 use nix::net::if_::if_nametoindex;
@@ -85,7 +85,7 @@ async fn predict_fault(config: &Config, track: &Track) -> Option<String> {
             if_nametoindex(name.as_str()).err().map(|_| format!("interface {name} does not exist"))
         }
         TrackTarget::Script(name) => {
-            let error = check_runnable(&config.scripts.get(name)?.command).err()?;
+            let error = check_runnable(&config.scripts.get(name)?.command).await.err()?;
             Some(format!("script {name} cannot run: {error}"))
         }
         TrackTarget::Process(process) => {

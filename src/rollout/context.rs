@@ -104,7 +104,7 @@ impl Rollout {
 
     async fn check(&self, text: String) -> Result<NodeCheck, HandlerError> {
         let old = self.config();
-        check_writable(&old)?;
+        check_writable(&old).await?;
         let new = self.inputs.reload.check(text).await?;
         let status = self.inputs.failover.status().await;
         Ok(check_node(&old, &new, &status.director, &self.inputs.trackers).await)

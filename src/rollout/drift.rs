@@ -1,8 +1,8 @@
 //! Publishes the digests of a director's running settings, and detects edits that have not been reloaded.
 
 use super::context::Rollout;
+use super::store::read_cluster_file;
 use crate::cluster::facts::publish_digests;
-use crate::config::read_cluster_file;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;

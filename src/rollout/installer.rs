@@ -115,7 +115,7 @@ impl Installer<'_> {
     async fn perform(&self, operation: Operation) -> Result<Option<String>, HandlerError> {
         match operation {
             Operation::CheckWritable if !self.rollout.is_director(self.rollout.inputs.node) => {}
-            Operation::CheckWritable => check_writable(&self.rollout.config())?,
+            Operation::CheckWritable => check_writable(&self.rollout.config()).await?,
             Operation::Reload(text) => return self.rollout.inputs.reload.apply(text).await.map(Some),
             Operation::WriteFile(text) => self.write_file(&text).await?,
             Operation::Save(progress, texts) => self.save(progress, &texts).await?,

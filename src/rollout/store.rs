@@ -1,15 +1,16 @@
 //! The files that a rollout writes: the node's record of the revisions, and `cluster.toml`.
 
 use super::progress::Progress;
-use crate::config::{Config, read_cluster_file, witness_copy};
-use crate::mesh::pki::identity::{IdentityError, REVISIONS_FILE, write_atomically};
+use crate::config::{ClusterFile, Config, SourceFile, witness_copy};
+use crate::kernel::files::write_atomically;
+use crate::mesh::pki::identity::REVISIONS_FILE;
 use crate::model::digest::digest_of;
+use crate::privsep::{self, Request};
 use hamesh_raft::command::{ConfigDigest, Role};
 use hamesh_raft::state::Revisions;
-use rustix::fs::{Access, AtFlags, CWD, accessat};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -20,7 +21,7 @@ pub enum StoreError {
     #[error("cannot replace {0}: {1}")]
     Replace(PathBuf, io::Error),
     #[error(transparent)]
-    Write(#[from] IdentityError),
+    Write(#[from] io::Error),
     #[error(transparent)]
     Encode(#[from] serde_json::Error),
 }
@@ -67,17 +68,20 @@ impl Store {
     }
 }
 
-/// Succeeds if this director is permitted to replace its `cluster.toml`.
-pub fn check_writable(config: &Config) -> Result<(), StoreError> {
+/// Succeeds if the supervisor is permitted to replace this director's `cluster.toml`.
+pub async fn check_writable(config: &Config) -> Result<(), StoreError> {
     let file = config.cluster_file.as_ref().ok_or(StoreError::NoClusterFile)?;
-    let check = || -> io::Result<()> {
-        let target = fs::canonicalize(&file.path)?;
-        Ok(accessat(CWD, target.parent().unwrap_or(&target), Access::WRITE_OK, AtFlags::EACCESS)?)
-    };
-    check().map_err(|error| StoreError::Replace(file.path.clone(), error))
+    privsep::call(&Request::CheckClusterFile).await.map_err(|error| StoreError::Replace(file.path.clone(), error))
 }
 
-/// Makes `text` the node's `cluster.toml`. A previous file that is not among `revisions` is kept beside it.
+/// Reads the text that is in `cluster.toml` now, and decodes it as a load does. Blocks.
+pub fn read_cluster_file(file: &ClusterFile) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    privsep::open_file(&file.path)?.read_to_end(&mut bytes)?;
+    Ok(SourceFile::decode(&file.path, &bytes).text)
+}
+
+/// Makes `text` the node's `cluster.toml`. A previous file that is not among `revisions` is kept beside it. Blocks.
 pub fn write_cluster_file(config: &Config, text: &str, revisions: &Revisions) -> Result<(), StoreError> {
     let Some(file) = &config.cluster_file else {
         return if config.node.role == Role::Witness { Ok(()) } else { Err(StoreError::NoClusterFile) };
@@ -90,17 +94,8 @@ pub fn write_cluster_file(config: &Config, text: &str, revisions: &Revisions) ->
     if previous == text {
         return Ok(());
     }
-    // A symbolic link stays in place.
-    let target = fs::canonicalize(&file.path).map_err(failed)?;
-    let metadata = target.metadata().map_err(failed)?;
     let digest = digest_of(&previous);
-    if revisions.iter().all(|revision| revision.digest != digest) {
-        let copy = target.with_added_extension(format!("replaced-{}", digest.abbreviated()));
-        fs::copy(&target, &copy).map_err(failed)?;
-        tracing::warn!(copy = %copy.display(), "replacing a locally edited cluster.toml");
-    }
-    write_atomically(&target, text.as_bytes(), metadata.mode() & 0o777)?;
-    // The file is complete even if the daemon may not change its owner.
-    chown(&target, Some(metadata.uid()), Some(metadata.gid())).ok();
-    Ok(())
+    let keeps_copy = revisions.iter().all(|revision| revision.digest != digest);
+    let request = Request::WriteClusterFile { text: text.to_owned(), keeps_copy };
+    privsep::call_blocking::<()>(&request).map(drop).map_err(failed)
 }

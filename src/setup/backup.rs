@@ -3,7 +3,8 @@
 use crate::api::recovery::import_state;
 use crate::config::Config;
 use crate::daemon::recovery::begin_epoch;
-use crate::mesh::pki::identity::{self, FILES, Identity, RECORD_FILE, write_atomically};
+use crate::kernel::files::write_atomically;
+use crate::mesh::pki::identity::{self, FILES, Identity, RECORD_FILE};
 use anyhow::{Context, Result, ensure};
 use chrono::{DateTime, SubsecRound, Utc};
 use hamesh_raft::command::ClusterEpoch;

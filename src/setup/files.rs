@@ -4,7 +4,7 @@
 
 use super::host::{Detected, Overrides};
 use crate::config::{self, AUTO_INTERFACE, Config, InstanceConfig};
-use crate::mesh::pki::identity::write_atomically;
+use crate::kernel::files::write_atomically;
 use anyhow::{Context, Result, bail, ensure};
 use ipnet::IpNet;
 use std::fs::{self, Permissions};

@@ -1,18 +1,17 @@
 //! Reads tracked files whenever they change.
 //!
 //! Changes are detected with inotify. A file is polled instead where inotify would miss them: on network and pseudo
-//! file systems, behind a symbolic link, and while its directory does not exist.
+//! file systems, behind a symbolic link, while its directory does not exist, and if only the supervisor may read it.
 
 use crate::health::probe::local::parse_number;
 use crate::kernel::socket::register_descriptor;
+use crate::privsep;
 use nix::sys::statfs::{self, BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, FsType, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,7 +139,7 @@ fn add_watches(inotify: &OwnedFd, path: &Path) -> io::Result<()> {
 
 /// Returns the integer at the start of the file: 0 if the file is missing, and `None` if it is empty.
 fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
-    let file = match open_regular(path) {
+    let file = match privsep::open_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Some(0)),
         result => result?,
     };
@@ -151,14 +150,6 @@ fn read_value(path: &Path) -> Result<Option<i64>, FileError> {
         "" => Ok(None),
         text => parse_number(text).map(Some).ok_or_else(|| FileError::NotANumber(text.to_owned())),
     }
-}
-
-fn open_regular(path: &Path) -> io::Result<File> {
-    if !path.metadata()?.is_file() {
-        return Err(io::Error::other("not a regular file"));
-    }
-    // The flags protect against a FIFO or terminal that replaces the file after the check.
-    File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)
 }
 
 #[cfg(test)]

@@ -6,9 +6,11 @@ use crate::bfd::SessionStatus;
 use crate::config::{Config, TrackTarget};
 use crate::health::CheckResult;
 use crate::health::probe::{self, local};
-use crate::kernel::{process, thread};
+use crate::kernel::process::Output;
+use crate::kernel::thread;
 use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
+use crate::privsep;
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -128,7 +130,7 @@ impl TrackTask {
         for action in actions {
             match action {
                 Action::RunScript(name, script) => self.start_run(TrackTarget::Script(name), async move {
-                    process::run(&script).await.map_err(|error| error.to_string())
+                    privsep::run_script(&script.command, script.timeout, Output::Capture).await.into_result()
                 }),
                 Action::RunCheck(tracked) => self.start_run(TrackTarget::Check(tracked.clone()), async move {
                     match probe::run(tracked.address, &tracked.check).await.result {

@@ -52,17 +52,17 @@ fn measure(options: &Options, testbed: &Testbed) -> Result<()> {
     let daemon = testbed.daemon()?;
     let before = testbed.snapshot()?;
     let start = Instant::now();
-    println!("\nanonymous memory of lb1 before the load: {} MiB", anonymous_kib(daemon.id())? >> 10);
+    println!("\nanonymous memory of lb1 before the load: {} MiB", anonymous_kib(daemon.daemon_id()?)? >> 10);
     println!("round   peak, MiB   after, MiB   CPU, % of a core");
     let mut stats = BTreeMap::new();
     let mut memory_after = Vec::new();
     for round in 1..=options.rounds {
         let (round_start, cpu_before) = (Instant::now(), daemon.cpu_time());
         let load = Load { size: options.size, clients: options.clients, end: round_start + *options.load };
-        let peak = track_peak_memory(daemon.id(), || testbed.host().netns().run(|| load.run(&mut stats)))?;
+        let peak = track_peak_memory(daemon.daemon_id()?, || testbed.host().netns().run(|| load.run(&mut stats)))?;
         let cpu = (daemon.cpu_time() - cpu_before).div_duration_f64(round_start.elapsed()) * 100.0;
         sleep(*options.rest);
-        let after = anonymous_kib(daemon.id())?;
+        let after = anonymous_kib(daemon.daemon_id()?)?;
         println!("{round:>5}   {:>9}   {:>10}   {cpu:>16.0}", peak >> 10, after >> 10);
         memory_after.push(after);
     }

@@ -117,7 +117,8 @@ fn measure_lease(options: &Options, vip: IpAddr, lease: Duration) -> Result<usiz
     let worker = move || -> Result<(Vec<Trial>, usize)> {
         let mut gate = GateFixture::start(vip)?;
         // Keeps the client's scheduling delays out of the results.
-        realtime::enable(realtime::NETLINK_THREAD_PRIORITY);
+        // Without the privilege, the measurement is only less precise.
+        realtime::schedule(0, realtime::NETLINK_THREAD_PRIORITY).ok();
         let (mut trials, mut flushed) = (Vec::new(), 0);
         for number in 0..trials_per_worker {
             let flush = gate.is_persistent() && number % 10 == 5;

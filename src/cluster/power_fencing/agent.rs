@@ -1,7 +1,8 @@
 //! Runs a fence agent and interprets its result.
 
 use crate::config::{PowerFencingConfig, TrackScript};
-use crate::kernel::process::{self, ProcessError, ScriptFailure};
+use crate::kernel::process::{Completion, Outcome, Output};
+use crate::privsep;
 use hamesh_fencing::power::Power;
 
 /// The exit code of `action=status` for a machine that is off. Interpreters use it for syntax errors too.
@@ -15,7 +16,7 @@ pub enum AgentError {
     Failed {
         command: String,
         action: &'static str,
-        cause: ProcessError,
+        cause: Outcome,
         /// The end of the agent's output, without the configured secrets. Only for the log and for root.
         output: String,
     },
@@ -31,32 +32,38 @@ impl AgentError {
         }
     }
 
-    fn new(config: &PowerFencingConfig, script: &TrackScript, action: &'static str, failure: ScriptFailure) -> Self {
+    fn new(config: &PowerFencingConfig, script: &TrackScript, action: &'static str, failure: Completion) -> Self {
         let output = redact(&failure.output, &config.secrets);
-        Self::Failed { command: script.command.to_string(), action, cause: failure.cause, output }
+        Self::Failed { command: script.command.to_string(), action, cause: failure.outcome, output }
     }
 }
 
 /// Reads the power state of the peer.
 pub async fn read_power(config: &PowerFencingConfig) -> Result<Power, AgentError> {
-    match process::run(&config.status).await {
-        Ok(()) => Ok(Power::On),
-        Err(ScriptFailure { cause: ProcessError::Failed(status), output })
-            if status.code() == Some(OFF_EXIT_CODE) && output.contains(OFF_OUTPUT) =>
-        {
-            Ok(Power::Off)
+    let completion = run(&config.status).await;
+    match completion.outcome {
+        Outcome::Exited(0) => Ok(Power::On),
+        Outcome::Exited(OFF_EXIT_CODE) if completion.output.contains(OFF_OUTPUT) => Ok(Power::Off),
+        Outcome::Exited(_) | Outcome::Aborted(_) | Outcome::NotStarted(_) => {
+            Err(AgentError::new(config, &config.status, "status", completion))
         }
-        Err(failure) => Err(AgentError::new(config, &config.status, "status", failure)),
     }
 }
 
 /// Powers off the peer. Exit code 0 is not enough, because a program that ignores its input also returns it.
 pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
-    process::run(&config.off).await.map_err(|failure| AgentError::new(config, &config.off, "off", failure))?;
+    let completion = run(&config.off).await;
+    if !matches!(completion.outcome, Outcome::Exited(0)) {
+        return Err(AgentError::new(config, &config.off, "off", completion));
+    }
     match read_power(config).await? {
         Power::Off => Ok(()),
         Power::On => Err(AgentError::StillOn(config.off.command.to_string())),
     }
+}
+
+async fn run(script: &TrackScript) -> Completion {
+    privsep::run_script(&script.command, script.timeout, Output::Capture).await
 }
 
 /// Agents repeat options that they do not know, with their values.

@@ -1,6 +1,6 @@
 //! Stores the [`Record`] in the data directory, with the boot that it belongs to.
 
-use crate::mesh::pki::identity::write_atomically;
+use crate::kernel::files::write_atomically;
 use anyhow::{Context, Result};
 use hamesh_fencing::power::Record;
 use serde::{Deserialize, Serialize};

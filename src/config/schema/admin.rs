@@ -24,6 +24,13 @@ pub struct AdminConfig {
     pub certificate: Option<ServerCertificate>,
 }
 
+impl AdminConfig {
+    /// The directory for the lease record and other state that a reboot must clear. It is beside the socket.
+    pub fn runtime_dir(&self) -> PathBuf {
+        self.socket.with_file_name("hamesh.state")
+    }
+}
+
 impl Default for AdminConfig {
     fn default() -> Self {
         let socket = "/run/hamesh/hamesh.sock".into();

@@ -38,7 +38,6 @@ pub struct Check {
 }
 
 /// The test that a check performs.
-#[expect(clippy::large_enum_variant, reason = "the large variant is the most common one")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Probe {
     /// Opens a TCP connection.

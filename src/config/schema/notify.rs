@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ pub enum NotifyTrigger {
 }
 
 /// A program to run, without a shell.
-#[derive(Clone, Debug, derive_more::Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, derive_more::Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[display("{}", argv.join(" "))]
 pub struct ScriptCommand {
     /// The program, as an absolute path or a name in `PATH`, and its arguments.
@@ -60,7 +61,19 @@ impl ScriptCommand {
     }
 }
 
-/// The rules by which the daemon runs a script.
+/// Omits the input.
+impl fmt::Debug for ScriptCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { argv, user, rules, .. } = self;
+        f.debug_struct("ScriptCommand")
+            .field("argv", argv)
+            .field("user", user)
+            .field("rules", rules)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The rules by which a script is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ScriptRules {
     /// The rules for TOML files. The notify scripts of one subject run one after another.
@@ -135,7 +148,7 @@ pub enum FifoTopic {
 }
 
 /// Mail delivery over SMTP.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MailConfig {
     /// The subject prefix. Defaults to the node name.
     pub name: Option<String>,
@@ -158,7 +171,7 @@ pub struct MailConfig {
 }
 
 /// The credentials for an SMTP server.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MailLogin {
     /// The account name.
     pub username: String,

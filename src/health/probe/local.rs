@@ -2,12 +2,12 @@
 
 use super::error::ProbeError;
 use crate::config::{ArgumentMatch, ScriptCommand, TrackProcess};
-use crate::kernel::{process, thread};
+use crate::kernel::process::{Outcome, Output};
+use crate::kernel::thread;
+use crate::privsep;
 use hamesh_gossip::observation::WeightAdjustment;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,6 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 const MAX_FILE_LEN: u64 = 64;
-/// The kernel's limit for one argument. A whole command line can be several megabytes (execve(2)).
-const MAX_CMDLINE_LEN: u64 = 128 * 1024;
-const MAX_COMM_LEN: u64 = 64;
-/// The kernel truncates process names to this length (proc(5)).
-const TRUNCATED_COMM_LEN: usize = 15;
-/// Bounds the duration of a scan of /proc.
-const MAX_PROCESSES: usize = 100_000;
 
 /// Exit status 0 is a success. With `dynamic`, statuses 2 to 255 also succeed and set the weight to 0 to 253.
 pub(super) async fn script(
@@ -29,12 +22,11 @@ pub(super) async fn script(
     time_limit: Duration,
     dynamic: bool,
 ) -> Result<WeightAdjustment, ProbeError> {
-    let running = process::start(command, &[], time_limit).await.map_err(ProbeError::skipped)?;
-    let status = running.wait(time_limit).await.map_err(ProbeError::failed)?;
-    match status.code() {
-        Some(0) => Ok(WeightAdjustment::Configured),
-        Some(code @ 2..) if dynamic => Ok(WeightAdjustment::Absolute(u32::try_from(code - 2).unwrap_or(0))),
-        Some(_) | None => Err(ProbeError::failed(status)),
+    match privsep::run_script(command, time_limit, Output::Discard).await.outcome {
+        Outcome::Exited(0) => Ok(WeightAdjustment::Configured),
+        Outcome::Exited(code @ 2..) if dynamic => Ok(WeightAdjustment::Absolute(u32::try_from(code - 2).unwrap_or(0))),
+        Outcome::NotStarted(cause) => Err(ProbeError::skipped(cause)),
+        outcome @ (Outcome::Exited(_) | Outcome::Aborted(_)) => Err(ProbeError::failed(outcome)),
     }
 }
 
@@ -75,12 +67,11 @@ fn path_lock(path: &Path) -> Arc<Mutex<()>> {
 
 /// A missing file or invalid content counts as 0.
 fn read_number(path: &Path) -> io::Result<i64> {
-    // Opening must not block on a FIFO or acquire a controlling terminal.
-    let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path);
-    let Ok(file) = opened else { return Ok(0) };
-    if !file.metadata()?.is_file() {
-        return Err(io::Error::other("not a regular file"));
-    }
+    let file = match privsep::open_file(path) {
+        Ok(file) => file,
+        Err(error) if error.raw_os_error().is_some() => return Ok(0),
+        Err(error) => return Err(error),
+    };
     let mut text = Vec::new();
     let read = file.take(MAX_FILE_LEN).read_to_end(&mut text);
     Ok(read.ok().and_then(|_| parse_number(&String::from_utf8_lossy(&text))).unwrap_or(0))
@@ -107,23 +98,19 @@ pub fn parse_number(text: &str) -> Option<i64> {
 
 /// Succeeds if a process with this name is running.
 pub(super) async fn process(name: &str) -> Result<(), ProbeError> {
-    let found = scan_processes(name, |name| command_lines(name)?.next().transpose()).await?;
-    found.map(drop).ok_or_else(|| ProbeError::Failed(format!("process {name} is not running")))
+    let is_running = !list_command_lines(name).await?.is_empty();
+    is_running.then_some(()).ok_or_else(|| ProbeError::Failed(format!("process {name} is not running")))
 }
 
 /// Counts the running processes with the name and arguments of `process`.
 pub async fn count_processes(process: &TrackProcess) -> Result<u32, ProbeError> {
-    let filter = process.clone();
-    let count = move |name: &str| command_lines(name)?.map(|line| Ok(u32::from(has_arguments(&filter, &line?)))).sum();
-    scan_processes(&process.command[0], count).await
+    let lines = list_command_lines(&process.command[0]).await?;
+    Ok(lines.iter().map(|line| u32::from(has_arguments(process, line))).sum())
 }
 
-async fn scan_processes<T: Send + 'static>(
-    name: &str,
-    scan: impl FnOnce(&str) -> io::Result<T> + Send + 'static,
-) -> Result<T, ProbeError> {
+async fn list_command_lines(name: &str) -> Result<Vec<Vec<u8>>, ProbeError> {
     let (lock_key, name) = (format!("/proc/{name}"), name.to_owned());
-    let result = run_serialised(lock_key.as_ref(), move || scan(&name)).await;
+    let result = run_serialised(lock_key.as_ref(), move || privsep::list_command_lines(&name)).await;
     result.map_err(|error| ProbeError::Skipped(format!("cannot list processes: {error}")))
 }
 
@@ -142,45 +129,12 @@ fn has_arguments(process: &TrackProcess, command: &[u8]) -> bool {
     }
 }
 
-/// Returns the command lines of all processes called `name`, truncated to [`MAX_CMDLINE_LEN`].
-fn command_lines(name: &str) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>>> {
-    let is_process = |entry: &io::Result<fs::DirEntry>| {
-        let is_numeric = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
-        entry.as_ref().map_or(true, is_numeric)
-    };
-    let all = fs::read_dir("/proc")?.filter(is_process).enumerate();
-    Ok(all.filter_map(move |(index, entry)| {
-        if index >= MAX_PROCESSES {
-            let message = format!("there are more than {MAX_PROCESSES}");
-            return (index == MAX_PROCESSES).then(|| Err(io::Error::other(message)));
-        }
-        entry.map(|entry| command_line_if_named(&entry.path(), name)).transpose()
-    }))
-}
-
-/// `name` must equal `argv[0]`. A name without a slash may instead match `comm`, the program's or script's file name.
-fn command_line_if_named(process: &Path, name: &str) -> Option<Vec<u8>> {
-    // The process may have exited since the directory was listed.
-    let read = |file: &str, limit: u64| {
-        let mut bytes = Vec::new();
-        let opened = File::open(process.join(file));
-        let read = opened.and_then(|file| file.take(limit).read_to_end(&mut bytes));
-        if read.is_ok() { bytes } else { Vec::new() }
-    };
-    let command = read("cmdline", MAX_CMDLINE_LEN);
-    let comm_matches =
-        || read("comm", MAX_COMM_LEN).trim_ascii_end() == &name.as_bytes()[..name.len().min(TRUNCATED_COMM_LEN)];
-    let matches =
-        command.split(|byte| *byte == 0).next() == Some(name.as_bytes()) || (!name.contains('/') && comm_matches());
-    // A zombie has no command line.
-    (matches && !command.is_empty()).then_some(command)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::config::UpDownDelays;
     use crate::testing::{TIMEOUT, wait_until};
+    use std::fs;
 
     fn command(words: &[&str]) -> Vec<String> {
         words.iter().map(|word| (*word).to_owned()).collect()
@@ -283,39 +237,6 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(process("no-such-program-anywhere").await.is_err());
-    }
-
-    /// Uses an imitation of /proc.
-    #[test]
-    fn proc_reads_are_bounded_and_match_either_name() {
-        let dir = tempfile::tempdir().unwrap();
-        let process = |name: &str| {
-            let path = dir.path().join(name);
-            fs::create_dir(&path).unwrap();
-            path
-        };
-        let endless = process("1");
-        for file in ["cmdline", "comm"] {
-            std::os::unix::fs::symlink("/dev/zero", endless.join(file)).unwrap();
-        }
-        assert_eq!(command_line_if_named(&endless, "sleep"), None);
-        let long = process("2");
-        let line = |length: u64| ["/bin/sleep".to_owned(), "x".repeat(usize::try_from(length).unwrap())].join("\0");
-        fs::write(long.join("cmdline"), line(MAX_CMDLINE_LEN * 2)).unwrap();
-        let read = command_line_if_named(&long, "/bin/sleep").map(|command| command.len() as u64);
-        assert_eq!(read, Some(MAX_CMDLINE_LEN));
-        // For a script, `comm` holds the script's name and `argv[0]` the interpreter.
-        fs::write(long.join("comm"), "a-name-of-more-than-15-bytes\n"[..15].to_owned() + "\n").unwrap();
-        assert!(command_line_if_named(&long, "a-name-of-more-than-15-bytes").is_some());
-        assert_eq!(command_line_if_named(&long, "sleep"), None);
-        assert_eq!(command_line_if_named(&process("3"), "sleep"), None, "the process has exited");
-        // A process that has changed its title.
-        let titled = process("4");
-        fs::write(titled.join("cmdline"), "nginx: master process nginx\0\0").unwrap();
-        fs::write(titled.join("comm"), "nginx\n").unwrap();
-        for name in ["nginx", "nginx: master process nginx"] {
-            assert!(command_line_if_named(&titled, name).is_some(), "{name}");
-        }
     }
 
     #[tokio::test]

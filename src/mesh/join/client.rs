@@ -5,12 +5,11 @@
 
 use super::message::{Admitted, JoinRefusal, JoinRequest, JoinResponse, JoinStep};
 use super::token::JoinToken;
+use crate::kernel::files::write_atomically;
 use crate::mesh::clock::wall_now;
 use crate::mesh::pki::authority::{AuthorityError, PrivateKey};
 use crate::mesh::pki::credentials::Credentials;
-use crate::mesh::pki::identity::{
-    IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key, write_atomically,
-};
+use crate::mesh::pki::identity::{IdentityError, NodeRecord, Peer, ensure_not_member, install, load_or_create_key};
 use crate::mesh::pki::tls::{self, TlsError};
 use crate::mesh::transport::frame::{self, JOIN_KIND, JOIN_RESPONSE_LIMIT};
 use crate::mesh::transport::quic::{self, describe};
@@ -158,7 +157,7 @@ pub async fn join(token: &JoinToken, joiner: &Joiner) -> Result<Joined, JoinErro
     let copied_cluster_file = config.is_some();
     // A witness can run with an empty file. A director would silently serve nothing.
     if let Some(file) = missing_file.filter(|_| copied_cluster_file || joiner.role == Role::Witness) {
-        write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644)?;
+        write_atomically(file, config.unwrap_or_default().as_bytes(), 0o644).map_err(IdentityError::Write)?;
     }
     install(&joiner.data_dir, &record, &credentials, &admitted.members)?;
     Ok(Joined { record, members: admitted.members, copied_cluster_file })

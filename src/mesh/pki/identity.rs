@@ -19,15 +19,16 @@ use super::authority::{
 };
 use super::credentials::Credentials;
 use super::parsed::ParsedCredentials;
+use crate::kernel::files::write_atomically;
 use hamesh_raft::address::MeshAddress;
 use hamesh_raft::command::{ClusterEpoch, ClusterId, NodeId, Role, WallTime, to_hex};
 use hamesh_raft::state::{Member, State};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
@@ -125,6 +126,8 @@ pub enum IdentityError {
     Exposed { path: PathBuf, mode: u32 },
     #[error("{}: {reason}; restore the file from a backup, or move the directory away and join again", .path.display())]
     Corrupt { path: PathBuf, reason: String },
+    #[error(transparent)]
+    Write(#[from] io::Error),
     #[error(transparent)]
     Authority(#[from] AuthorityError),
 }
@@ -290,26 +293,6 @@ pub fn ensure_not_member(data_dir: &Path) -> Result<(), IdentityError> {
     Err(IdentityError::AlreadyAMember { path: data_dir.into(), node: record.name, cluster: record.cluster_name })
 }
 
-/// Replaces a file atomically and durably. The new file has the permission bits `mode`.
-pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), IdentityError> {
-    let temporary = path.with_extension("new");
-    let write = || -> io::Result<()> {
-        // A temporary file left by a crash would keep its old permissions.
-        if let Err(error) = fs::remove_file(&temporary)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            return Err(error);
-        }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        // The parent of a bare file name is "", which cannot be opened.
-        File::open(Path::new(".").join(path.parent().unwrap_or(path)))?.sync_all()
-    };
-    write().map_err(file_error("write", path))
-}
-
 fn read_keys(path: &Path) -> Result<Vec<PrivateKey>, IdentityError> {
     let text = read_secret(path)?;
     let blocks = text.trim_end().split_inclusive("-----END PRIVATE KEY-----");
@@ -352,7 +335,7 @@ fn read(path: &Path) -> Result<String, IdentityError> {
 
 fn write_toml<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError> {
     let text = toml::to_string(value).map_err(corrupt(path))?;
-    write_atomically(path, text.as_bytes(), 0o644)
+    Ok(write_atomically(path, text.as_bytes(), 0o644)?)
 }
 
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {

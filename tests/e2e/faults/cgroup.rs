@@ -34,7 +34,7 @@ impl Cgroup {
     }
 
     pub fn add(&self, process: &Process) -> Result<()> {
-        self.set("cgroup.procs", &process.id().to_string())
+        [process.id(), process.daemon_id()?].iter().try_for_each(|id| self.set("cgroup.procs", &id.to_string()))
     }
 
     /// Writes `blocks` blocks of 64 KiB from inside the group, and flushes each one. Unflushed pages cannot be reclaimed

@@ -22,6 +22,7 @@ mod resources;
 mod rollout;
 mod scripts;
 mod stalled;
+mod supervisor;
 mod tokens;
 mod upgrade;
 
@@ -47,6 +48,7 @@ pub fn cases() -> Vec<TestCase> {
         rollout::cases(),
         stalled::cases(),
         scripts::cases(),
+        supervisor::cases(),
         upgrade::cases(),
     ];
     groups.into_iter().flatten().collect()

@@ -21,7 +21,7 @@ pub fn cases() -> Vec<TestCase> {
 }
 
 fn idle_metrics_clients(fixture: &mut Fixture) -> Result<()> {
-    let descriptors = format!("/proc/{}/fd", fixture.cluster.process(LB1)?.id());
+    let descriptors = format!("/proc/{}/fd", fixture.cluster.process(LB1)?.daemon_id()?);
     let before = fs::read_dir(&descriptors)?.count();
     let connect = || (0..IDLE_CONNECTIONS).map(|_| Ok(TcpStream::connect(METRICS_ADDRESS)?)).collect();
     let _idle: Vec<TcpStream> = fixture.host(LB1).netns().run(connect)?;

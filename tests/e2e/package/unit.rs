@@ -18,7 +18,8 @@ pub fn cases() -> Vec<TestCase> {
         case("permanent_error_fails_the_unit_once", permanent_error_fails_the_unit_once),
         case("crash_and_transient_error_restart_the_daemon", crash_and_transient_error_restart_the_daemon),
         case("journal_has_priorities_and_no_second_timestamp", journal_has_priorities),
-        case("watchdog_restarts_a_hung_lease_thread", watchdog_restarts_a_hung_lease_thread).needs(&["perl"]),
+        case("hung_supervisor_and_lease_thread_are_restarted", hung_supervisor_and_lease_thread_are_restarted)
+            .needs(&["perl"]),
         case("watchdog_spares_slow_scripts_and_a_restart_in_place", watchdog_spares_a_healthy_daemon),
         case("unprivileged_witness_decides_a_failover", unprivileged_witness_decides_a_failover),
         case("scripts_are_restricted_only_by_the_optional_sandbox", scripts_are_restricted_only_by_the_sandbox),
@@ -113,26 +114,31 @@ fn journal_has_priorities(lab: &Fixture) -> Result<()> {
     wait_logged("warning", &[r#""level":"WARN","message":"SIGUSR1 ignored"#]).map(drop)
 }
 
-fn watchdog_restarts_a_hung_lease_thread(lab: &Fixture) -> Result<()> {
+fn hung_supervisor_and_lease_thread_are_restarted(lab: &Fixture) -> Result<()> {
     let [lb1] = lab.install(["lb1"])?;
     configure(&lb1, "director", "")?;
     init_cluster(&lb1)?;
-    let wait_for_restart = |count: usize| {
-        wait_for("a restart", || ensure_property(&lb1, "NRestarts", &count.to_string()))?;
-        ensure!(lb1.journal("hamesh")?.matches("Watchdog timeout").count() == count, "not restarted by the watchdog");
-        wait_for("readiness", || ensure_property(&lb1, "ActiveState", "active"))?;
-        lab.wait_owner("lb1")
-    };
     lb1.bash("systemctl kill --signal=STOP hamesh")?;
-    wait_for_restart(1)?;
+    wait_for("a restart", || ensure_property(&lb1, "NRestarts", "1"))?;
+    ensure_contains(&lb1.journal("hamesh")?, &["Watchdog timeout"])?;
+    wait_for("readiness", || ensure_property(&lb1, "ActiveState", "active"))?;
+    lab.wait_owner("lb1")?;
 
     // PTRACE_SEIZE and PTRACE_INTERRUPT stop one thread. The tracer exits when that thread is killed.
-    let pid = unit_property(&lb1, "MainPID")?;
+    let pid = lb1.bash("grep -slx hamesh-daemon /proc/[0-9]*/comm | cut -d / -f 3")?;
+    let (pid, incarnation) = (pid.trim(), lb1.status()?.incarnation("lb1")?);
+    ensure!(lb1.bash(&format!("stat --format %U /proc/{pid}"))? == "hamesh\n", "the daemon has another user");
     let thread = lb1.bash(&format!("grep -lx lease /proc/{pid}/task/*/comm | head -n 1 | cut -d / -f 5"))?;
     let trace = format!("syscall({}, $_, {}, 0, 0) == 0 or die $! for 0x4206, 0x4207", libc::SYS_ptrace, thread.trim());
     lb1.write("/root/hang.pl", format!("{trace}; waitpid(-1, 0x40000000) for 1, 2"))?;
     lb1.bash("systemd-run perl /root/hang.pl")?;
-    wait_for_restart(2)
+    wait_for("a new daemon", || {
+        ensure!(lb1.status()?.incarnation("lb1")? > incarnation, "the hung daemon is still running");
+        Ok(())
+    })?;
+    ensure_contains(&lb1.journal("hamesh")?, &["the daemon is hung", "the lease thread"])?;
+    lab.wait_owner("lb1")?;
+    ensure_property(&lb1, "NRestarts", "1")
 }
 
 fn watchdog_spares_a_healthy_daemon(lab: &Fixture) -> Result<()> {

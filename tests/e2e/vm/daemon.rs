@@ -151,13 +151,19 @@ impl Daemon {
     }
 
     pub fn signal(&mut self, signal: Signal) -> Result<()> {
-        self.process()?.signal(signal)
+        let process = self.process()?;
+        // The supervisor forwards the other signals.
+        if matches!(signal, Signal::SIGSTOP | Signal::SIGCONT) {
+            process.signal_hamesh(signal)
+        } else {
+            process.signal(signal)
+        }
     }
 
     /// Stops the daemon with SIGSTOP, and returns when its lease has certainly expired.
     pub fn freeze_past_lease(&mut self) -> Result<()> {
         let process = self.process()?;
-        process.signal(Signal::SIGSTOP)?;
+        process.signal_hamesh(Signal::SIGSTOP)?;
         wait_until("hamesh to stop after SIGSTOP", || process.state() == Some('T'))?;
         sleep(LEASE);
         Ok(())

@@ -156,7 +156,7 @@ pub fn start_after_kill_removes_stale_services(dir: &Path) -> Result<()> {
     const FOREIGN_SERVICE: &str = "10.5.0.99:80";
     // With its lease record the daemon could resume the lease, and would then keep the services.
     let start_new_session = |daemon: &mut Daemon| {
-        fs::remove_file(daemon.host.dir().join("run/lease-record"))?;
+        fs::remove_file(daemon.host.dir().join("run/hamesh.state/lease-record"))?;
         daemon.start()
     };
 

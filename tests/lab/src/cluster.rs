@@ -350,7 +350,7 @@ impl Cluster {
     /// It was not running, or does not stop.
     pub fn freeze(&mut self, node: usize) -> Result<()> {
         let process = self.process_mut(node)?;
-        process.signal(Signal::SIGSTOP)?;
+        process.signal_hamesh(Signal::SIGSTOP)?;
         wait_until("the daemon to stop after SIGSTOP", || process.state() == Some('T'))
     }
 
@@ -359,7 +359,7 @@ impl Cluster {
     /// # Errors
     /// It was not running.
     pub fn thaw(&mut self, node: usize) -> Result<()> {
-        self.process_mut(node)?.signal(Signal::SIGCONT)
+        self.process_mut(node)?.signal_hamesh(Signal::SIGCONT)
     }
 
     /// A node's name.

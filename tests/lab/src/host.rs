@@ -344,6 +344,41 @@ impl Process {
         kill(pid(self.child.id())?, signal).with_context(|| format!("{signal} to {}", self.label))
     }
 
+    /// The ID of hamesh's daemon, if this process is its supervisor.
+    ///
+    /// # Errors
+    /// No daemon is running.
+    pub fn daemon_id(&self) -> Result<u32> {
+        self.daemon_ids().pop().with_context(|| format!("{} has no daemon", self.label))
+    }
+
+    /// Sends a signal to hamesh's daemon, but not to its supervisor.
+    ///
+    /// # Errors
+    /// No daemon is running.
+    pub fn signal_daemon(&self, signal: Signal) -> Result<()> {
+        kill(pid(self.daemon_id()?)?, signal).with_context(|| format!("{signal} to the daemon of {}", self.label))
+    }
+
+    /// Sends a signal to hamesh's supervisor and daemon, but not to their scripts. Use it for SIGSTOP and SIGCONT.
+    ///
+    /// # Errors
+    /// The supervisor has exited.
+    pub fn signal_hamesh(&self, signal: Signal) -> Result<()> {
+        self.signal(signal)?;
+        for id in self.daemon_ids() {
+            // The daemon may be between two runs.
+            kill(pid(id)?, signal).ok();
+        }
+        Ok(())
+    }
+
+    /// There are two during a restart in place. A daemon that has just started is still named after `/proc/self/exe`.
+    fn daemon_ids(&self) -> Vec<u32> {
+        let name = |id: &u32| fs::read_to_string(format!("/proc/{id}/comm")).unwrap_or_default();
+        descendants(self.id()).into_iter().filter(|id| ["hamesh-daemon", "exe"].contains(&name(id).trim())).collect()
+    }
+
     /// Sends a signal to the process and its descendants, parents first.
     ///
     /// # Errors

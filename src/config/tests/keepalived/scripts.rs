@@ -1,7 +1,7 @@
 //! How the scripts of a `keepalived.conf` are split, which user runs them, and which ones are ignored.
 
 use super::*;
-use crate::kernel::process;
+use crate::kernel::process::{self, Job, Output};
 use crate::testing::TIMEOUT;
 use std::fs;
 use std::net::TcpListener;
@@ -86,11 +86,12 @@ async fn dev_tcp_check_passes_while_the_port_is_open() {
     let port = listener.local_addr().unwrap().port();
     let config =
         load_conf(&tracking(&format!("vrrp_script alive {{\nscript \"</dev/tcp/127.0.0.1/{port}\"\n}}\n"), ""));
-    let mut script = TrackScript { timeout: TIMEOUT, ..config.scripts["alive"].clone() };
-    process::run(&script).await.unwrap();
+    let mut script =
+        Job { command: config.scripts["alive"].command.clone(), time_limit: TIMEOUT, output: Output::Capture };
+    process::run(&script).await.into_result().unwrap();
     // Nothing can listen on port 0, whereas another test could reuse a closed port.
     script.command.argv[2] = script.command.argv[2].replace(&format!("/{port}"), "/0");
-    process::run(&script).await.unwrap_err();
+    process::run(&script).await.into_result().unwrap_err();
 }
 
 #[test]

@@ -1,0 +1,138 @@
+//! A copy of everything that a configuration was loaded from.
+//!
+//! The supervisor loads the configuration as root, and passes the snapshot to the daemon. Both then have the same
+//! configuration, although the daemon may not read the files and they can change at any time.
+
+use super::diagnostic::ConfigErrors;
+use super::interfaces::InterfaceAddress;
+use super::load::{load_from, load_with_cluster_text};
+use super::program::ProgramError;
+use super::schema::Config;
+use super::source::{Disk, FileKind, FileSource};
+use crate::model::serial_error::SerialError;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The files and host properties behind one configuration. The first [`load`](Self::load) fills it. Clones share it.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ConfigSnapshot {
+    node_file: OsString,
+    cluster_text: Option<String>,
+    /// The results of the methods of [`FileSource`], encoded with bincode.
+    results: Arc<Mutex<BTreeMap<Query, Vec<u8>>>>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Query {
+    Read(OsString),
+    ReadStart(OsString, usize),
+    Kind(OsString),
+    List(OsString),
+    Canonical(OsString),
+    HostName,
+    Variable(String),
+    UserExists(String),
+    Program(String, Option<String>, bool),
+    Addresses,
+}
+
+impl ConfigSnapshot {
+    /// An empty snapshot for the `hamesh.toml` at `node_file`. `cluster_text` replaces the contents of `cluster.toml`.
+    pub fn new(node_file: &Path, cluster_text: Option<String>) -> Self {
+        Self { node_file: node_file.into(), cluster_text, results: Arc::default() }
+    }
+
+    /// Loads the configuration. Accesses the host only for files and properties that the snapshot lacks.
+    pub fn load(&self) -> Result<Config, ConfigErrors> {
+        let (files, path) = (self.clone(), Path::new(&self.node_file));
+        match &self.cluster_text {
+            Some(text) => load_with_cluster_text(files, path, text),
+            None => load_from(files, path),
+        }
+    }
+
+    fn cached<T: Serialize + DeserializeOwned>(&self, query: Query, look_up: impl FnOnce() -> T) -> T {
+        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        results.get(&query).and_then(|bytes| bincode::deserialize(bytes).ok()).unwrap_or_else(|| {
+            let result = look_up();
+            results.extend(bincode::serialize(&result).map(|bytes| (query, bytes)));
+            result
+        })
+    }
+
+    fn cached_read(&self, query: Query, read: impl FnOnce() -> io::Result<Vec<u8>>) -> io::Result<Vec<u8>> {
+        Ok(self.cached(query, || read().map_err(|error| SerialError::from(&error)))?)
+    }
+}
+
+impl FileSource for ConfigSnapshot {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.cached_read(Query::Read(path.into()), || Disk.read(path))
+    }
+
+    fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+        self.cached_read(Query::ReadStart(path.into(), limit), || Disk.read_start(path, limit))
+    }
+
+    fn kind(&self, path: &Path) -> Option<FileKind> {
+        self.cached(Query::Kind(path.into()), || Disk.kind(path))
+    }
+
+    fn list(&self, directory: &Path) -> Vec<OsString> {
+        self.cached(Query::List(directory.into()), || Disk.list(directory))
+    }
+
+    fn canonical(&self, path: &Path) -> PathBuf {
+        self.cached(Query::Canonical(path.into()), || Disk.canonical(path).into_os_string()).into()
+    }
+
+    fn short_host_name(&self) -> String {
+        self.cached(Query::HostName, || Disk.short_host_name())
+    }
+
+    fn env_var(&self, name: &str) -> Option<String> {
+        self.cached(Query::Variable(name.into()), || Disk.env_var(name))
+    }
+
+    fn user_exists(&self, name: &str) -> bool {
+        self.cached(Query::UserExists(name.into()), || Disk.user_exists(name))
+    }
+
+    fn find_program(&self, name: &str, user: Option<&str>, protect_root: bool) -> Result<PathBuf, ProgramError> {
+        let query = Query::Program(name.into(), user.map(Into::into), protect_root);
+        self.cached(query, || Disk.find_program(name, user, protect_root))
+    }
+
+    fn interface_addresses(&self) -> Vec<InterfaceAddress> {
+        self.cached(Query::Addresses, || Disk.interface_addresses())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn copy_gives_the_same_configuration_without_the_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let node_file = dir.path().join("hamesh.toml");
+        fs::write(&node_file, "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k.conf'").unwrap();
+        fs::write(dir.path().join("k.conf"), "include *.vrrp\n").unwrap();
+        let instance = "vrrp_instance web {\ninterface eth0\nvirtual_router_id 1\nnotify_master /bin/true\n\
+                        notify_backup /no/such/script\nvirtual_ipaddress {\n203.0.113.10/24\n}\n}\n";
+        fs::write(dir.path().join("web.vrrp"), instance).unwrap();
+
+        let snapshot = ConfigSnapshot::new(&node_file, None);
+        let original = snapshot.load().unwrap();
+        assert!(original.instances.contains_key("web"));
+        let copy: ConfigSnapshot = bincode::deserialize(&bincode::serialize(&snapshot).unwrap()).unwrap();
+        drop(dir);
+        assert_eq!(copy.load().unwrap(), original);
+    }
+}

@@ -1,0 +1,34 @@
+//! Obtains configurations from the supervisor, because the daemon may not be able to read their files.
+
+use crate::config::{Config, ConfigErrors, ConfigSnapshot};
+use crate::privsep::{self, Connection, ReloadStep, Request};
+use std::io;
+use std::sync::Arc;
+use tokio::task::spawn_blocking;
+
+/// A configuration that both processes have loaded, and that is not in effect yet.
+pub struct Candidate {
+    pub config: Arc<Config>,
+    connection: Connection,
+}
+
+impl Candidate {
+    /// Reads the files again. `cluster_text` replaces the contents of `cluster.toml`.
+    pub async fn load(cluster_text: Option<String>) -> io::Result<Result<Self, ConfigErrors>> {
+        let mut connection = privsep::connect().await?;
+        let snapshot: ConfigSnapshot = connection.call(&Request::LoadConfig { cluster_text }).await?;
+        let config = spawn_blocking(move || snapshot.load()).await?;
+        Ok(config.map(|config| Self { config: adapt_paths(config), connection }))
+    }
+
+    /// Makes the supervisor perform `step` with this configuration.
+    pub async fn perform(&mut self, step: ReloadStep) -> io::Result<()> {
+        self.connection.call(&step).await
+    }
+}
+
+/// Makes `node.data_dir` usable for the unprivileged daemon.
+pub fn adapt_paths(mut config: Config) -> Arc<Config> {
+    config.node.data_dir = privsep::reachable_path(&config.node.data_dir);
+    Arc::new(config)
+}

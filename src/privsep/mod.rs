@@ -1,0 +1,22 @@
+//! Privilege separation: how the daemon gives up root, and asks its supervisor for the operations that need it.
+//!
+//! The daemon's standard input is a socket to the supervisor. For each [`Request`], the daemon creates a socket pair
+//! and passes one end over it. Requests therefore need no identifiers, any thread can make them, and closing the
+//! connection cancels one. Both processes run the same binary, so the protocol has no version.
+//!
+//! In a process without a supervisor, such as a benchmark, scripts and files are accessed directly.
+
+mod client;
+mod confinement;
+mod connection;
+mod protocol;
+mod reports;
+
+pub use client::{
+    attach, call, call_blocking, check_runnable, connect, enable_realtime, list_command_lines, open_file,
+    request_descriptor, run_script,
+};
+pub use confinement::{Confinement, confine, reachable_path, restore_paths};
+pub use connection::{Connection, Listener};
+pub use protocol::{ReloadStep, Request, Startup};
+pub use reports::{HEARTBEAT_INTERVAL, Report, ReportReader, ReportWriter};

@@ -1,0 +1,86 @@
+//! The daemon's requests. The supervisor trusts none of them, and checks each against its own configuration.
+
+use crate::config::{ConfigSnapshot, ScriptCommand};
+use crate::kernel::process::Job;
+use hamesh_raft::codec::FormatLevel;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+/// The first message on a connection. The reply is an `io::Result` of `()`, unless another type is given.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Returns [`Startup`].
+    Start,
+    /// Ends the daemon that a restart in place replaces. The connection then carries [`Report`](super::Report)s.
+    Reports,
+    /// Starts notifications and initializes the tracked files. The connection then carries notices.
+    Notifications,
+    /// Waits for a notification that is to be sent by mail, and returns it with the mail settings.
+    NextMail,
+    /// Has no reply. Each `()` that follows shows that the threads of Raft and the mesh are making progress.
+    Heartbeats,
+    /// The node participates in the cluster, or has stopped waiting for a quorum.
+    Ready,
+    /// The daemon has begun to stop.
+    Stopping,
+    /// The daemon is about to exit with this error.
+    Failed(String),
+    /// Reads the configuration and returns a [`ConfigSnapshot`]. [`ReloadStep`]s may follow.
+    LoadConfig {
+        /// Replaces the contents of `cluster.toml`.
+        cluster_text: Option<String>,
+    },
+    /// Fails unless `cluster.toml` may be replaced.
+    CheckClusterFile,
+    /// Replaces `cluster.toml`.
+    WriteClusterFile {
+        /// The new contents.
+        text: String,
+        /// Whether to save the previous file beside it.
+        keeps_copy: bool,
+    },
+    /// Runs a configured script, and returns its [`Completion`](crate::kernel::process::Completion).
+    Run(Job),
+    /// Fails unless the script could be started.
+    CheckRunnable(ScriptCommand),
+    /// Returns the command lines of the processes with this name, as `Vec<Vec<u8>>`.
+    CommandLines(String),
+    /// Passes a read-only descriptor for a configured file.
+    OpenFile(PathBuf),
+    /// Passes a descriptor for `node.watchdog`, which starts its timer.
+    OpenWatchdog,
+    /// Passes a listener for `admin.socket`. The socket is removed when the connection is closed.
+    BindAdminSocket,
+    /// Gives one of the daemon's threads real-time scheduling.
+    Realtime {
+        /// As returned by `gettid(2)`.
+        thread: i32,
+        /// For `SCHED_FIFO`.
+        priority: i32,
+    },
+    /// Runs `hamesh config check` with the binary on disk, which must support this level. If that fails, returns its
+    /// status and its error output, as `Option<(String, String)>`.
+    CheckUpgrade(FormatLevel),
+    /// Makes the supervisor execute the binary on disk. The daemon then waits to be killed.
+    RestartInPlace,
+}
+
+/// An operation on the configuration that [`Request::LoadConfig`] has read.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ReloadStep {
+    /// Fails unless its `admin.socket` can be bound.
+    CheckAdminSocket,
+    /// Opens its FIFOs. This is the last step that can fail.
+    Prepare,
+    /// Makes it the configuration in effect.
+    Commit,
+}
+
+/// The reply to [`Request::Start`].
+#[derive(Serialize, Deserialize)]
+pub struct Startup {
+    /// After a crash, this is the configuration that was in effect.
+    pub config: ConfigSnapshot,
+    /// Whether the previous daemon of this supervisor ended without its shutdown sequence.
+    pub follows_crash: bool,
+}

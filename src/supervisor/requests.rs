@@ -1,0 +1,258 @@
+//! Serves the requests of one daemon.
+
+use super::state::{LoadedConfig, State};
+use super::{files, systemd, upgrade};
+use crate::config::ConfigSnapshot;
+use crate::kernel::files::open_regular;
+use crate::kernel::process;
+use crate::kernel::realtime::{self, LEASE_THREAD_PRIORITY};
+use crate::kernel::thread::lock;
+use crate::notify::{Notice, open_fifos};
+use crate::privsep::{Connection, Listener, ReloadStep, Request, Startup};
+use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::Role;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+use tokio::sync::Notify;
+use tokio::task::{JoinSet, spawn_blocking};
+
+/// The context of one daemon's requests.
+pub struct Server {
+    pub state: Arc<State>,
+    pub daemon_id: u32,
+    pub predecessor: Arc<upgrade::Predecessor>,
+    pub restart_requested: Notify,
+}
+
+impl Server {
+    /// Never returns. Dropping the future cancels all requests, which kills their scripts.
+    pub async fn run(self: Arc<Self>, listener: Listener) {
+        let mut handlers = JoinSet::new();
+        let mut is_open = true;
+        loop {
+            tokio::select! {
+                accepted = listener.accept(), if is_open => match accepted {
+                    Ok(connection) => drop(handlers.spawn(self.clone().serve(connection))),
+                    Err(error) if error.raw_os_error() == Some(libc::EMFILE) => {
+                        tracing::error!(%error, "request of the daemon dropped");
+                    }
+                    Err(_) => is_open = false,
+                },
+                Some(_) = handlers.join_next() => {}
+                else => std::future::pending().await,
+            }
+        }
+    }
+
+    /// An error means that the daemon has closed the connection.
+    async fn serve(self: Arc<Self>, mut connection: Connection) -> io::Result<()> {
+        let (state, config) = (&self.state, self.state.config());
+        match connection.receive().await? {
+            Request::Start => {
+                let startup =
+                    Startup { config: state.loaded().snapshot.clone(), follows_crash: state.notifier().is_some() };
+                connection.reply(Ok(startup)).await
+            }
+            Request::Reports => {
+                self.predecessor.end(state).await;
+                connection.reply(Ok(())).await?;
+                state.inbox.follow(connection.into_stream()).await
+            }
+            Request::Notifications => self.serve_notices(connection).await,
+            Request::NextMail => tokio::select! {
+                Some(mail) = state.next_mail() => connection.reply(Ok(mail)).await,
+                () = connection.closed() => Ok(()),
+            },
+            Request::Heartbeats => loop {
+                connection.receive::<()>().await?;
+                lock(&state.monitor).on_runtime_heartbeat(LeaseInstant::now());
+            },
+            Request::Ready => {
+                lock(&state.monitor).on_ready();
+                connection.reply(blocking(systemd::report_ready).await).await
+            }
+            Request::Stopping => connection.reply(blocking(systemd::report_stopping).await).await,
+            Request::Failed(error) => connection.reply(blocking(move || systemd::report_failure(&error)).await).await,
+            Request::LoadConfig { cluster_text } => self.serve_reload(connection, cluster_text).await,
+            Request::CheckClusterFile => {
+                connection.reply(blocking(move || files::find_writable_cluster_file(&config).map(drop)).await).await
+            }
+            Request::WriteClusterFile { text, keeps_copy } => {
+                connection.reply(blocking(move || files::replace_cluster_file(&config, &text, keeps_copy)).await).await
+            }
+            Request::Run(job) => {
+                if let Err(error) = state.permits(|policy| policy.permits_command(&job.command)) {
+                    tracing::error!(command = %job.command, "the daemon requested a script that is not configured");
+                    return connection.reply::<()>(Err(error)).await;
+                }
+                tokio::select! {
+                    biased;
+                    () = connection.closed() => Ok(()),
+                    completion = process::run(&job) => connection.reply(Ok(completion)).await,
+                }
+            }
+            Request::CheckRunnable(command) => {
+                let check = move || process::check_runnable(&command).map_err(io::Error::other);
+                connection.reply(blocking(check).await).await
+            }
+            Request::CommandLines(name) => {
+                connection.reply(blocking(move || process::list_command_lines(&name)).await).await
+            }
+            Request::OpenFile(path) => {
+                let permitted = state.permits(|policy| policy.permits_file(&path));
+                let file = blocking(move || permitted.and_then(|()| open_regular(&path))).await;
+                connection.reply_with_descriptor(file.map(Into::into)).await
+            }
+            Request::OpenWatchdog => {
+                let open =
+                    move || File::options().write(true).open(config.node.watchdog.as_ref().ok_or(ErrorKind::NotFound)?);
+                connection.reply_with_descriptor(blocking(open).await.map(Into::into)).await
+            }
+            Request::BindAdminSocket => match blocking(move || files::bind_admin_socket(&config.admin.socket)).await {
+                Ok((listener, _file)) => {
+                    connection.reply_with_descriptor(Ok(listener.into())).await?;
+                    connection.closed().await;
+                    Ok(())
+                }
+                Err(error) => connection.reply::<()>(Err(error)).await,
+            },
+            Request::Realtime { thread, priority } => {
+                let task = Path::new("/proc").join(format!("{}/task/{thread}", self.daemon_id)).metadata();
+                connection
+                    .reply(task.and_then(|_| realtime::schedule(thread, priority.min(LEASE_THREAD_PRIORITY))))
+                    .await
+            }
+            Request::CheckUpgrade(level) => connection.reply(upgrade::check(&state.node_file, level).await).await,
+            Request::RestartInPlace => {
+                connection.reply(Ok(())).await?;
+                self.restart_requested.notify_one();
+                Ok(())
+            }
+        }
+    }
+
+    async fn serve_notices(&self, mut connection: Connection) -> io::Result<()> {
+        let (state, config) = (&self.state, self.state.config());
+        // The files keep their values across a crash of the daemon.
+        if state.notifier().is_none() && config.node.role == Role::Director {
+            spawn_blocking(move || files::initialize_tracked_files(&config, None)).await?;
+        }
+        connection.reply(state.start_notifier().await).await?;
+        loop {
+            match connection.receive().await? {
+                Notice::Event(event) => state.notify(event),
+                Notice::Service(mut change) => {
+                    let is_refused = |script: &mut _| state.permits(|policy| policy.permits_command(script)).is_err();
+                    if let Some(command) = change.script.take_if(is_refused) {
+                        tracing::error!(%command, "the daemon requested a script that is not configured");
+                    }
+                    if let Some(notifier) = state.notifier() {
+                        notifier.send_service_change(change).await;
+                    }
+                }
+                Notice::Finish { is_stopped } => {
+                    state.finish_notifier(is_stopped).await;
+                    return connection.reply(Ok(())).await;
+                }
+            }
+        }
+    }
+
+    async fn serve_reload(&self, mut connection: Connection, cluster_text: Option<String>) -> io::Result<()> {
+        let running = self.state.config();
+        let is_new_text = cluster_text.is_some() && cluster_text.as_deref() != running.cluster_text();
+        let (snapshot, current) = (ConfigSnapshot::new(&self.state.node_file, cluster_text), running.clone());
+        let source = snapshot.clone();
+        let load = move || {
+            // A text can name any script or file, so it needs the same permission as replacing the file.
+            if is_new_text && current.node.role == Role::Director {
+                files::find_writable_cluster_file(&current)?;
+            }
+            Ok(LoadedConfig::load(source).ok())
+        };
+        // The daemon finds any errors in the snapshot again, and reports them.
+        let loaded = match blocking(load).await {
+            Ok(loaded) => connection.reply(Ok(snapshot)).await.map(|()| loaded)?,
+            Err(error) => return connection.reply::<()>(Err(error)).await,
+        };
+        let (loaded, mut fifos) = (loaded.ok_or(ErrorKind::InvalidInput)?, Vec::new());
+        loop {
+            let (config, running) = (loaded.config.clone(), running.clone());
+            let result = match connection.receive().await? {
+                ReloadStep::CheckAdminSocket if config.admin.socket == running.admin.socket => Ok(()),
+                ReloadStep::CheckAdminSocket => {
+                    blocking(move || files::bind_admin_socket(&config.admin.socket).map(drop)).await
+                }
+                ReloadStep::Prepare => {
+                    blocking(move || open_fifos(&config).map_err(io::Error::other)).await.map(|opened| fifos = opened)
+                }
+                ReloadStep::Commit => {
+                    if config.node.role == Role::Director {
+                        spawn_blocking(move || files::initialize_tracked_files(&config, Some(&running))).await?;
+                    }
+                    self.state.activate(loaded, fifos).await;
+                    return connection.reply(Ok(())).await;
+                }
+            };
+            connection.reply(result).await?;
+        }
+    }
+}
+
+/// Keeps a slow disk or directory service from delaying the supervisor's main loop.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    spawn_blocking(work).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ScriptCommand;
+    use crate::kernel::process::{Completion, Job, Output};
+    use crate::supervisor::monitor::Monitor;
+    use crate::testing::TIMEOUT;
+    use serde::de::DeserializeOwned;
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::net::UnixStream;
+
+    async fn call<T: DeserializeOwned>(server: &Arc<Server>, request: Request) -> io::Result<T> {
+        let (own, other) = UnixStream::pair()?;
+        tokio::spawn(server.clone().serve(Connection::new(other)?));
+        Connection::new(own)?.call(&request).await
+    }
+
+    #[tokio::test]
+    async fn compromised_daemon_gets_only_what_is_configured() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        let startup = |file: &str| format!("[notify]\nstartup = {{ command = ['touch', {:?}] }}", path(file));
+        fs::write(path("hamesh.toml"), "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\ncluster = 'c.toml'").unwrap();
+        fs::write(path("c.toml"), startup("configured")).unwrap();
+        fs::set_permissions(path("c.toml"), Permissions::from_mode(0o444)).unwrap();
+        let loaded = LoadedConfig::load(ConfigSnapshot::new(&path("hamesh.toml"), None)).unwrap();
+        let state = Arc::new(State::new(&path("hamesh.toml"), loaded, Monitor::new(LeaseInstant::now(), false)));
+        let (daemon_id, predecessor) = (std::process::id(), Arc::default());
+        let server = Arc::new(Server { state, daemon_id, predecessor, restart_requested: Notify::new() });
+        let touch = |file: &str| {
+            let command = ScriptCommand::new(["touch".to_owned(), path(file).display().to_string()]);
+            Request::Run(Job { command, time_limit: TIMEOUT, output: Output::Discard })
+        };
+
+        call::<Completion>(&server, touch("configured")).await.unwrap().into_result().unwrap();
+        call::<()>(&server, Request::OpenFile(path("c.toml"))).await.unwrap();
+        for (request, expected) in [
+            (touch("injected"), "the supervisor refused"),
+            (Request::OpenFile(path("hamesh.toml")), "the supervisor refused"),
+            (Request::LoadConfig { cluster_text: Some(startup("injected")) }, "read-only"),
+            (Request::WriteClusterFile { text: startup("injected"), keeps_copy: false }, "read-only"),
+            (Request::Realtime { thread: 1, priority: 1 }, "No such file"),
+        ] {
+            let error = call::<()>(&server, request).await.unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+        assert!(path("configured").exists() && !path("injected").exists());
+    }
+}
