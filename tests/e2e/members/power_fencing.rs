@@ -112,7 +112,7 @@ impl Pair {
         if self.bed.cluster.is_running(node) {
             self.bed.cluster.kill(node)?;
         }
-        fs::remove_file(self.bed.host(node).dir().join("lease-record")).ok();
+        fs::remove_file(self.bed.host(node).dir().join("hamesh.state/lease-record")).ok();
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         let record = fs::read_to_string(self.record_file(node))?;
         fs::write(self.record_file(node), record.replace(boot_id.trim(), "an earlier boot"))?;
