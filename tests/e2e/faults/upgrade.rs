@@ -144,7 +144,7 @@ fn wait_status(fixture: &Fixture, node: usize, words: &[&str]) -> Result<()> {
 
 fn wait_record_version(fixture: &Fixture, version: u8) -> Result<()> {
     wait_for("the version of the holder's lease record", || {
-        let record = fs::read(fixture.cluster.socket(LB1).with_file_name("lease-record"))?;
+        let record = fs::read(fixture.cluster.socket(LB1).with_file_name("hamesh.state/lease-record"))?;
         ensure!(record.first() == Some(&version), "expected version {version}: {record:?}");
         Ok(())
     })

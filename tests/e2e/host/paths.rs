@@ -62,7 +62,7 @@ fn check_fencing(fixture: &mut Fixture, flows: &[Flow], fault: Fault) -> Result<
     let lb1 = &mut fixture.lb1.daemon;
     match fault {
         Fault::Partition => lb1.partition()?,
-        Fault::Freeze => lb1.signal_hamesh(Signal::SIGSTOP)?,
+        Fault::Freeze => lb1.signal(Signal::SIGSTOP)?,
         Fault::Kill => lb1.kill()?,
     }
     fixture.lb2.daemon.wait_gate_open()?;
