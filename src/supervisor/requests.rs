@@ -224,6 +224,17 @@ mod tests {
         Connection::new(own)?.call(&request).await
     }
 
+    #[test]
+    fn witness_configuration_has_no_fifo_or_script() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("hamesh.toml");
+        fs::write(&file, "[node]\nname = 'w'\nrole = 'witness'\nlisten = '192.0.2.1:7112'\ncluster = 'c'").unwrap();
+        let text = "[notify]\nfifo = [{ path = '/run/fifo', script = { command = ['/bin/cat'] } }]".to_owned();
+        let loaded = LoadedConfig::load(ConfigSnapshot::new(&file, Some(text))).unwrap();
+        assert_eq!(loaded.snapshot.load().unwrap().notify.fifos.len(), 1);
+        assert_eq!(loaded.config.notify.fifos, []);
+    }
+
     #[tokio::test]
     async fn compromised_daemon_gets_only_what_is_configured() {
         let dir = tempfile::tempdir().unwrap();

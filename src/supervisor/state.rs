@@ -3,12 +3,13 @@
 use super::inbox::Inbox;
 use super::monitor::Monitor;
 use super::policy::Policy;
-use crate::config::{Config, ConfigErrors, ConfigSnapshot, MailConfig};
+use crate::config::{Config, ConfigErrors, ConfigSnapshot, MailConfig, NotifyConfig};
 use crate::kernel::thread::lock;
 use crate::model::event::{Event, LeaseEvent};
 use crate::notify::{Fifo, LeaseTracker, Mail, NotifyHandle};
 use crate::privsep::Report;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::Role;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -33,6 +34,11 @@ impl LoadedConfig {
         let policy = Arc::new(Policy::new(&config));
         config.services.clear();
         config.warnings.clear();
+        // A witness's daemon can supply any text as its configuration, so no script or FIFO in it may take effect.
+        if config.node.role == Role::Witness {
+            config.notify = NotifyConfig::default();
+            config.instances.clear();
+        }
         Ok(Self { snapshot, config: Arc::new(config), policy })
     }
 }
