@@ -171,9 +171,9 @@ impl StatusCollector {
             warnings.add(Warning::CloneRefused { node: snapshot.state.node_name(node), address });
         }
         warnings.extend(forwarding_warning(&snapshot.config).filter(|_| !self.lvs.is_disabled()));
-        let LocalStatus { is_edited, behind } = self.rollout.borrow().clone();
+        let LocalStatus { edited_file, behind } = self.rollout.borrow().clone();
         let rejected = self.reload_rejected.borrow().then_some(Warning::ReloadRejected);
-        warnings.extend(rejected.or(is_edited.then_some(Warning::NotReloaded)));
+        warnings.extend(rejected.or(edited_file.map(Warning::NotReloaded)));
         warnings.extend(behind.map(Warning::RevisionBehind));
         let ipvs = self.lvs.status();
         warnings.extend(ipvs.service_error.into_iter().chain(ipvs.settings_error).map(Warning::Ipvs));

@@ -16,6 +16,7 @@ use hamesh_raft::codec::{FormatLevel, LevelRange};
 use hamesh_raft::command::{Family, GroupDefinition, GroupName, Role, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
@@ -82,8 +83,8 @@ pub enum Warning {
     NoLeaseQuorum { port: u16 },
     #[error("rejected its last reload, and still runs the previous configuration")]
     ReloadRejected,
-    #[error("its cluster.toml was edited but not reloaded")]
-    NotReloaded,
+    #[error("{0} was edited but not reloaded")]
+    NotReloaded(PathBuf),
     #[error("{0}")]
     RevisionBehind(String),
     #[error("refused a clone of {node} at {address}")]
@@ -184,7 +185,7 @@ impl Warning {
             Self::RevisionPending(_) => ("config_pending", Info),
             Self::UpgradeNotFinalized { .. } => ("upgrade_not_finalized", Info),
             Self::FormatUnsupported { .. } => ("format_unsupported", Warning),
-            Self::NotReloaded => ("config_not_reloaded", Warning),
+            Self::NotReloaded(_) => ("config_not_reloaded", Warning),
             Self::RevisionBehind(_) => ("config_behind", Warning),
             Self::NoHolder => (NO_HOLDER, Critical),
             Self::NoStandby => ("no_standby", Warning),
@@ -250,7 +251,9 @@ impl Warning {
             Self::RevisionPending(_) => "See `hamesh config history`",
             Self::UpgradeNotFinalized { .. } => "Once all nodes run the new version, run `hamesh upgrade --finalize`",
             Self::FormatUnsupported { node, .. } => &format!("Upgrade hamesh on {node}"),
-            Self::NotReloaded => "Apply the file with `hamesh config apply`, reload it, or undo the edit",
+            Self::NotReloaded(_) => {
+                "Run `hamesh reload`, or undo the edit. To change cluster.toml on all nodes, use `hamesh config apply`"
+            }
             Self::RevisionBehind(_) => "It retries until the cause is corrected",
             Self::HolderUnreachable { standby, isolated: true, .. } => {
                 &format!("Check the switch port and VLAN of {standby} first")

@@ -8,7 +8,7 @@ use super::interfaces::InterfaceAddress;
 use super::load::{load_from, load_with_cluster_text};
 use super::program::ProgramError;
 use super::schema::Config;
-use super::source::{Disk, FileKind, FileSource};
+use super::source::{Disk, FileKind, FileSource, SourceFile};
 use crate::model::serial_error::SerialError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -54,6 +54,27 @@ impl ConfigSnapshot {
             Some(text) => load_with_cluster_text(files, path, text),
             None => load_from(files, path),
         }
+    }
+
+    /// Returns a file whose contents have changed since the load. `cluster_file` is the path of `cluster.toml`. Blocks.
+    pub fn find_edited_file(&self, cluster_file: Option<&Path>) -> Option<PathBuf> {
+        let mut files = Vec::new();
+        if let Some((path, text)) = cluster_file.zip(self.cluster_text.as_ref()) {
+            files.push((path.to_owned(), text.clone().into_bytes()));
+        }
+        for (query, result) in &*self.results.lock().unwrap_or_else(PoisonError::into_inner) {
+            if let Query::Read(path) = query
+                && let Ok(Ok::<_, SerialError>(bytes)) = bincode::deserialize(result)
+            {
+                files.push((path.into(), bytes));
+            }
+        }
+        let is_edited = |(path, loaded): &(PathBuf, Vec<u8>)| {
+            let is_same = |now: Vec<u8>| SourceFile::decode(path, &now) == SourceFile::decode(path, loaded);
+            // A FIFO or a device cannot be read again.
+            Disk.kind(path) != Some(FileKind::Other) && !Disk.read(path).is_ok_and(is_same)
+        };
+        files.into_iter().find(is_edited).map(|(path, _)| path)
     }
 
     fn cached<T: Serialize + DeserializeOwned>(&self, query: Query, look_up: impl FnOnce() -> T) -> T {
@@ -119,7 +140,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn copy_gives_the_same_configuration_without_the_files() {
+    fn snapshot_detects_edits_and_outlasts_the_files() {
         let dir = tempfile::tempdir().unwrap();
         let node_file = dir.path().join("hamesh.toml");
         fs::write(&node_file, "[node]\nname = 'lb1'\nlisten = '192.0.2.1:7112'\nkeepalived_config = 'k.conf'").unwrap();
@@ -132,6 +153,9 @@ mod tests {
         let original = snapshot.load().unwrap();
         assert!(original.instances.contains_key("web"));
         let copy: ConfigSnapshot = bincode::deserialize(&bincode::serialize(&snapshot).unwrap()).unwrap();
+        assert_eq!(snapshot.find_edited_file(None), None);
+        fs::write(dir.path().join("web.vrrp"), "").unwrap();
+        assert_eq!(snapshot.find_edited_file(None), Some(dir.path().join("web.vrrp")));
         drop(dir);
         assert_eq!(copy.load().unwrap(), original);
     }

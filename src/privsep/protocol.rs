@@ -30,6 +30,8 @@ pub enum Request {
         /// Replaces the contents of `cluster.toml`.
         cluster_text: Option<String>,
     },
+    /// Returns a file of the configuration in effect that has changed since it was read, as `Option<PathBuf>`.
+    FindEditedFile,
     /// Fails unless `cluster.toml` may be replaced.
     CheckClusterFile,
     /// Replaces `cluster.toml`.

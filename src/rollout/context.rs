@@ -19,6 +19,7 @@ use hamesh_raft::codec::WIRE;
 use hamesh_raft::command::{NodeId, Role};
 use hamesh_raft::state::State;
 use serde::de::DeserializeOwned;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -54,8 +55,8 @@ pub struct RolloutInputs {
 /// How this node's configuration differs from the intended one.
 #[derive(Clone, Debug, Default)]
 pub struct LocalStatus {
-    /// Whether `cluster.toml` differs from the running text.
-    pub is_edited: bool,
+    /// A configuration file that has changed since it was loaded.
+    pub edited_file: Option<PathBuf>,
     /// The operation that the node keeps retrying, and the reason for its failure.
     pub behind: Option<String>,
 }

@@ -1,8 +1,8 @@
 //! Publishes the digests of a director's running settings, and detects edits that have not been reloaded.
 
 use super::context::Rollout;
-use super::store::read_cluster_file;
 use crate::cluster::facts::publish_digests;
+use crate::privsep::{self, Request};
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -17,17 +17,14 @@ pub async fn run(rollout: &Rollout) {
     let mut configs = rollout.inputs.config.clone();
     loop {
         let config = configs.borrow_and_update().clone();
-        rollout.inputs.status.send_modify(|status| status.is_edited = false);
-        let (gossip, published) = (rollout.inputs.gossip.clone(), config.clone());
-        spawn_blocking(move || publish_digests(&gossip, &published)).await.ok();
+        rollout.inputs.status.send_modify(|status| status.edited_file = None);
+        let gossip = rollout.inputs.gossip.clone();
+        spawn_blocking(move || publish_digests(&gossip, &config)).await.ok();
         let watch_file = async {
             loop {
                 sleep(FILE_POLL_INTERVAL).await;
-                let config = config.clone();
-                let differs =
-                    move || config.cluster_file.as_ref().is_some_and(|file| read_cluster_file(file).ok() != file.text);
-                let is_edited = spawn_blocking(differs).await.unwrap_or(false);
-                rollout.inputs.status.send_modify(|status| status.is_edited = is_edited);
+                let edited = privsep::call(&Request::FindEditedFile).await.unwrap_or_default();
+                rollout.inputs.status.send_modify(|status| status.edited_file = edited);
             }
         };
         tokio::select! {

@@ -75,7 +75,7 @@ pub async fn check_writable(config: &Config) -> Result<(), StoreError> {
 }
 
 /// Reads the text that is in `cluster.toml` now, and decodes it as a load does. Blocks.
-pub fn read_cluster_file(file: &ClusterFile) -> io::Result<String> {
+fn read_cluster_file(file: &ClusterFile) -> io::Result<String> {
     let mut bytes = Vec::new();
     privsep::open_file(&file.path)?.read_to_end(&mut bytes)?;
     Ok(SourceFile::decode(&file.path, &bytes).text)

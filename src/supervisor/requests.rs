@@ -76,6 +76,11 @@ impl Server {
             Request::Stopping => connection.reply(blocking(systemd::report_stopping).await).await,
             Request::Failed(error) => connection.reply(blocking(move || systemd::report_failure(&error)).await).await,
             Request::LoadConfig { cluster_text } => self.serve_reload(connection, cluster_text).await,
+            Request::FindEditedFile => {
+                let snapshot = state.loaded().snapshot.clone();
+                let find = move || Ok(snapshot.find_edited_file(config.cluster_file.as_ref().map(|file| &*file.path)));
+                connection.reply(blocking(find).await).await
+            }
             Request::CheckClusterFile => {
                 connection.reply(blocking(move || files::find_writable_cluster_file(&config).map(drop)).await).await
             }
