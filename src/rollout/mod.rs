@@ -3,7 +3,7 @@
 //! 1. `coordinator` has every reachable director validate the text (`check`), and combines the results (`plan`).
 //! 2. It sends the text to these directors, and commits its digest as a pending revision.
 //! 3. On each node, `installer` reloads the text and writes it to `cluster.toml`, as `reconciler` decides.
-//! 4. On the leader, `supervisor` polls the directors, and confirms or rolls back the revision as `trial` decides.
+//! 4. On the leader, `trial_runner` polls the directors, and confirms or rolls back the revision as `trial` decides.
 //!
 //! The text never enters the Raft log. A node accepts it only from its own admin socket or from a director, so a
 //! witness cannot supply one, even as the leader.
@@ -18,8 +18,8 @@ mod plan;
 mod progress;
 mod reconciler;
 mod store;
-mod supervisor;
 mod trial;
+mod trial_runner;
 
 pub(crate) use context::{LocalStatus, Reload, Rollout, RolloutInputs};
 pub(crate) use coordinator::{Change, MAX_TEXT_BYTES, RolloutError};
@@ -33,5 +33,5 @@ pub use trial::{Condition, Reports, TrialTimer, Verdict};
 
 /// Installs and supervises revisions, and watches for drift. Runs until it is dropped.
 pub(crate) async fn run(rollout: &Rollout) {
-    tokio::join!(installer::run(rollout), supervisor::run(rollout), drift::run(rollout));
+    tokio::join!(installer::run(rollout), trial_runner::run(rollout), drift::run(rollout));
 }
