@@ -79,7 +79,7 @@ fn interrupt_key_rotation(fixture: &mut Fixture) -> Result<()> {
 
 fn interrupt_ca_rotation(fixture: &mut Fixture) -> Result<()> {
     // This takes the place of a temporary file, so lb3 can store the new CA but not its new certificate.
-    let obstacle = fixture.cluster.data_dir(LB3).join("node.new");
+    let obstacle = fixture.cluster.data_dir(LB3).join(".node.pem.hamesh-tmp");
     fs::create_dir(&obstacle)?;
     ensure_fails(fixture.cluster.command(LB2, &["ca", "rotate"]), &["incomplete, and waits for lb3"])?;
     ensure!(credentials(fixture, LB2)?.issuer() != credentials(fixture, LB3)?.issuer(), "both use the same CA");
