@@ -57,6 +57,12 @@ impl Backup {
 
     /// Replaces `path` atomically with a file that only its owner can read.
     pub fn write(&self, path: &Path) -> Result<()> {
+        // The rename would replace a device or a link such as /dev/stdout.
+        ensure!(
+            !path.symlink_metadata().is_ok_and(|existing| !existing.is_file()),
+            "cannot write the backup to {}, which is not a regular file. Give the name of a file",
+            path.display()
+        );
         Ok(write_atomically(path, &serde_json::to_vec_pretty(self)?, 0o600)?)
     }
 
