@@ -51,7 +51,8 @@ fn late_holder_is_rejected(db1: &Container, db2: &Container) -> Result<()> {
     db1.bash("hamesh vip move db --to db2")?;
     let script = wait_for("db2's script", || db2.bash("pgrep --oldest --exact mariadb-promote"))?;
     let stale_token = token(db2)?;
-    db2.bash(&format!("kill -STOP {} $(systemctl show --property MainPID --value hamesh)", script.trim()))?;
+    let hamesh = "$(systemctl show --property MainPID --value hamesh) $(pgrep --exact hamesh-daemon)";
+    db2.bash(&format!("kill -STOP {} {hamesh}", script.trim()))?;
     sql(db1, &format!("KILL {locker}"))?;
 
     let current_token = wait_promoted(db1)?;
