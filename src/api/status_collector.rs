@@ -23,6 +23,7 @@ use crate::lvs::Lvs;
 use crate::mesh::pki::authority::expires_at;
 use crate::mesh::pki::identity::Identity;
 use crate::mesh::transport::Mesh;
+use crate::privsep;
 use crate::rollout::LocalStatus;
 use crate::track::TrackHandle;
 use hamesh_fencing::clock::LeaseInstant;
@@ -175,6 +176,7 @@ impl StatusCollector {
         let rejected = self.reload_rejected.borrow().then_some(Warning::ReloadRejected);
         warnings.extend(rejected.or(edited_file.map(Warning::NotReloaded)));
         warnings.extend(behind.map(Warning::RevisionBehind));
+        warnings.extend((!privsep::is_supervisor_responsive()).then_some(Warning::SupervisorUnresponsive));
         let ipvs = self.lvs.status();
         warnings.extend(ipvs.service_error.into_iter().chain(ipvs.settings_error).map(Warning::Ipvs));
         warnings.extend(self.host_findings.borrow().iter().cloned().map(Warning::Host));

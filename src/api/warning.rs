@@ -85,6 +85,8 @@ pub enum Warning {
     ReloadRejected,
     #[error("{0} was edited but not reloaded")]
     NotReloaded(PathBuf),
+    #[error("its supervisor does not respond, so no script can start")]
+    SupervisorUnresponsive,
     #[error("{0}")]
     RevisionBehind(String),
     #[error("refused a clone of {node} at {address}")]
@@ -185,6 +187,7 @@ impl Warning {
             Self::RevisionPending(_) => ("config_pending", Info),
             Self::UpgradeNotFinalized { .. } => ("upgrade_not_finalized", Info),
             Self::FormatUnsupported { .. } => ("format_unsupported", Warning),
+            Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
             Self::NotReloaded(_) => ("config_not_reloaded", Warning),
             Self::RevisionBehind(_) => ("config_behind", Warning),
             Self::NoHolder => (NO_HOLDER, Critical),
@@ -251,6 +254,7 @@ impl Warning {
             Self::RevisionPending(_) => "See `hamesh config history`",
             Self::UpgradeNotFinalized { .. } => "Once all nodes run the new version, run `hamesh upgrade --finalize`",
             Self::FormatUnsupported { node, .. } => &format!("Upgrade hamesh on {node}"),
+            Self::SupervisorUnresponsive => "Drain the node, and kill and start hamesh there",
             Self::NotReloaded(_) => {
                 "Run `hamesh reload`, or undo the edit. To change cluster.toml on all nodes, use `hamesh config apply`"
             }

@@ -70,7 +70,7 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     Raft::warm_up();
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.spawn(ignore_dump_requests(dump));
-    runtime.spawn(readiness::send_heartbeats());
+    runtime.spawn(privsep::exchange_heartbeats());
     let reports = ReportWriter::connect()?;
     let result = runtime.block_on(run_node(adapt_paths(config), follows_crash, ipvs, reports, &mut exit, hangup));
     // The daemon is not dropped, so that it renews its lease until the process ends.

@@ -1,10 +1,9 @@
-//! Reports the daemon's readiness and progress to the supervisor.
+//! Reports the daemon's readiness to the supervisor.
 
 use crate::failover::Failover;
 use crate::privsep::{self, Request};
 use hamesh_raft::ClusterView;
 use hamesh_raft::command::{NodeId, Role};
-use std::io;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -12,7 +11,6 @@ use tokio::time::{sleep, timeout};
 /// The first node to boot has no quorum, and must neither fail its unit nor block the units ordered after it.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports readiness once this node participates in the cluster, or after [`QUORUM_TIMEOUT`].
 pub async fn report_ready(node: NodeId, incarnation: u64, view: watch::Receiver<ClusterView>, failover: Failover) {
@@ -26,16 +24,6 @@ pub async fn report_ready(node: NodeId, incarnation: u64, view: watch::Receiver<
     }
     if let Err(error) = privsep::call::<()>(&Request::Ready).await {
         tracing::error!(%error, "cannot report readiness; check NOTIFY_SOCKET");
-    }
-}
-
-/// Shows the supervisor that the current runtime makes progress. The lease thread has its own heartbeats.
-pub async fn send_heartbeats() -> io::Result<()> {
-    let mut connection = privsep::connect().await?;
-    connection.send(&Request::Heartbeats).await?;
-    loop {
-        connection.send(&()).await?;
-        sleep(HEARTBEAT_INTERVAL).await;
     }
 }
 

@@ -17,7 +17,7 @@ pub enum Request {
     Notifications,
     /// Waits for a notification that is to be sent by mail, and returns it with the mail settings.
     NextMail,
-    /// Has no reply. Each `()` that follows shows that the threads of Raft and the mesh are making progress.
+    /// Has no reply itself. Each `()` that follows shows that Raft and the mesh are making progress, and is answered.
     Heartbeats,
     /// The node participates in the cluster, or has stopped waiting for a quorum.
     Ready,

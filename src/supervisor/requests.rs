@@ -68,6 +68,7 @@ impl Server {
             Request::Heartbeats => loop {
                 connection.receive::<()>().await?;
                 lock(&state.monitor).on_runtime_heartbeat(LeaseInstant::now());
+                connection.reply(Ok(())).await?;
             },
             Request::Ready => {
                 lock(&state.monitor).on_ready();

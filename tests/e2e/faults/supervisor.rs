@@ -34,6 +34,7 @@ pub fn cases() -> Vec<TestCase> {
         scenario_with("killed_daemon_is_restarted_and_resumes_its_lease", long_lease_config() + EFFECTS, resume).full(),
         scenario_with("failed_upgrade_is_demoted_by_the_new_supervisor", config(), fail_during_upgrade).full(),
         scenario("hung_witness_is_restarted", hang_witness).full(),
+        scenario("frozen_supervisor_is_reported_and_moves_no_vip", freeze_supervisor).full(),
         scenario("daemon_dies_with_its_supervisor", kill_supervisor).full(),
         prepared_scenario("daemon_works_below_a_directory_of_root", hide_directories, use_hidden_files).full(),
     ];
@@ -136,6 +137,20 @@ fn hang_witness(fixture: &mut Fixture) -> Result<()> {
         fixture.cluster.process(WITNESS)?.signal_daemon(Signal::SIGSTOP)?;
         wait_until("the hung daemon to be killed", || !Path::new(&format!("/proc/{hung}")).exists())?;
         fixture.wait_healthy()
+    })
+}
+
+fn freeze_supervisor(fixture: &mut Fixture) -> Result<()> {
+    fixture.expect_undisturbed(|fixture| {
+        let daemon = fixture.cluster.process(LB1)?.daemon_id()?;
+        fixture.cluster.process(LB1)?.signal(Signal::SIGSTOP)?;
+        fixture.wait_warning(LB2, &["lb1", "supervisor does not respond"])?;
+        fixture.cluster.process(LB1)?.signal(Signal::SIGCONT)?;
+        fixture
+            .cluster
+            .wait(LB1, "no warning", |status| status.warnings.iter().all(|text| !text.contains("supervisor")))?;
+        ensure!(fixture.cluster.process(LB1)?.daemon_id()? == daemon, "the supervisor blamed the daemon for its pause");
+        Ok(())
     })
 }
 
