@@ -119,12 +119,13 @@ async fn accept_tcp(
 
 /// Checks that the TCP listener of `next` can be bound once that of `running` is closed.
 pub fn check_tcp_listener(running: &AdminConfig, next: &AdminConfig) -> Result<(), ListenError> {
-    if let Some(mut address) = next.metrics.filter(|address| *address != DEFAULT_API_ADDRESS) {
+    if let Some(configured) = next.metrics.filter(|address| *address != DEFAULT_API_ADDRESS) {
+        let mut address = configured;
         // This process has the port, so only the IP address can be tested.
         if running.metrics.is_some_and(|current| current.port() == address.port()) {
             address.set_port(0);
         }
-        bind_tcp(address)?;
+        std::net::TcpListener::bind(address).map_err(|error| ListenError::Tcp(configured, error))?;
     }
     Ok(())
 }

@@ -155,6 +155,7 @@ impl Client {
     fn disconnected(&self, cause: impl Display) -> Failure {
         let message = format!("lost the connection to the daemon at {}: {cause}", self.socket.display());
         Failure::new(ErrorCode::DaemonUnreachable, message)
+            .with_advice("The command may have taken effect. Check `hamesh status`.")
     }
 
     async fn connect(&self) -> Result<UnixStream, Failure> {

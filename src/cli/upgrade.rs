@@ -29,7 +29,7 @@ pub fn run(options: &UpgradeOptions) -> Result<(), Failure> {
     let before = client.summary()?;
     client.call(&AdminCommand::Upgrade)?;
     let after = wait_for_restart(&client, &before, before.cluster.quorum)?;
-    println!("{} runs version {}, and ran {} before", after.node, after.version, before.version);
+    println!("{} has restarted with version {} (previously {})", after.node, after.version, before.version);
     Ok(())
 }
 

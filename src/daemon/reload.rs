@@ -38,6 +38,8 @@ enum ReloadError {
     NoServices,
     #[error("{0} is empty or missing and may be truncated; put a comment line in it if this is intended")]
     EmptiedFile(PathBuf),
+    #[error("the new text is empty")]
+    EmptyText,
     #[error("the file may be truncated; correct this problem and reload again:\n{}", .0.summary())]
     Truncated(Box<Diagnostic>),
     #[error("the sync group of vip.{0} cannot change while this node holds it; restart hamesh to apply the change")]
@@ -171,6 +173,9 @@ impl Reloader {
 impl Reload for Reloader {
     fn check(&self, text: String) -> BoxFuture<'_, Result<Arc<Config>, HandlerError>> {
         Box::pin(async move {
+            if text.trim().is_empty() {
+                return Err(ReloadError::EmptyText.into());
+            }
             let (old, candidate) = self.load(Some(text)).await?;
             check_complete(&old, &candidate.config)?;
             Ok(candidate.config)

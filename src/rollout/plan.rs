@@ -65,7 +65,9 @@ impl Plan {
             let message = format!("vip.{vip}.priority names {name}, which is not a member");
             // The name of a node that is about to join takes nothing away from the others.
             match vips.get(vip).into_iter().flatten().find(|(_, new)| new.had_priority && new.priority.is_none()) {
-                Some((node, _)) => plan.risks.push(format!("{message}, and no longer {}", state.node_name(*node))),
+                Some((node, _)) => {
+                    plan.risks.push(format!("{message}. {} would lose its priority", state.node_name(*node)))
+                }
                 None => plan.warnings.push(message),
             }
         }
@@ -177,7 +179,7 @@ mod tests {
     #[test]
     fn unknown_name_is_a_risk_only_if_a_director_loses_its_priority() {
         let dropped = plan([priority(200), VipCheck { priority: None, ..priority(0) }], "lb22");
-        assert_eq!(dropped.risks, ["vip.web.priority names lb22, which is not a member, and no longer n2"]);
+        assert_eq!(dropped.risks, ["vip.web.priority names lb22, which is not a member. n2 would lose its priority"]);
         let added = plan([priority(200), priority(100)], "lb4");
         assert!(added.is_acceptable(false) && added.warnings.len() == 1);
     }

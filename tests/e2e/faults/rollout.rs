@@ -76,7 +76,10 @@ fn typos(fixture: &mut Fixture) -> Result<()> {
         for (text, phrases) in [
             (edit(&valid, LAN_NIC, "eht0"), ["FAULT on lb3: interface eht0 does not exist", no_holder]),
             (format!("{valid}track = [{{ process = \"haprxy\" }}]\n"), ["process haprxy is not running", no_holder]),
-            (edit(&valid, "lb2 =", "lb22 ="), ["+priority = { lb1 = 200, lb22", "not a member, and no longer lb2"]),
+            (
+                edit(&valid, "lb2 =", "lb22 ="),
+                ["+priority = { lb1 = 200, lb22", "not a member. lb2 would lose its priority"],
+            ),
             (edit(&valid, "vrid", "vird"), ["error: lb3: ", "vird"]),
             (edit(&valid, "profile = \"default\"", "ttl = \"3s\""), ["error: lb1: ", "cannot be reloaded"]),
         ] {
