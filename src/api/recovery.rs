@@ -2,9 +2,10 @@
 
 use super::snapshot::Snapshot;
 use super::status_collector::StatusCollector;
-use crate::vrrp::router::{BackupState, State as RouterState};
+use crate::vrrp::router::State as RouterState;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::codec::{LEVELS, LOG};
 use hamesh_raft::command::Role;
 use hamesh_raft::state::State;
@@ -26,8 +27,8 @@ pub enum Obstacle {
     #[error("this node reaches a majority of the voters. To remove a failed node, use `hamesh node remove`")]
     HasQuorum,
     #[error(
-        "another member seems to advertise vip.{0} on the LAN, so only the mesh may have failed. Repair the mesh. If \
-         all other nodes are off, add --force"
+        "another router seems to advertise vip.{0} on the LAN, so only the mesh may have failed. Repair the mesh. If \
+         all other members are off, add --force"
     )]
     StillAdvertised(String),
 }
@@ -53,10 +54,14 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
     } else if snapshot.reaches_quorum() {
         return Some(Obstacle::HasQuorum);
     }
-    // Only a member's advertisements keep a candidate in BACKUP. In guard mode, keepalived runs that timer instead.
+    // In guard mode, keepalived runs the VRRP timers instead.
     let mut instances = snapshot.failover.director.instances.iter().filter(|_| !force && !snapshot.config.node.guard);
-    let (name, _) = instances.find(|(_, instance)| {
-        matches!(instance.vrrp.state, RouterState::Backup { substate: BackupState::Candidate, .. })
+    // A node that has restarted without a quorum takes the other members for external routers, so any sender counts.
+    let (name, _) = instances.find(|(name, instance)| {
+        let interval = snapshot.config.instances.get(*name).map(|config| config.interval).unwrap_or_default();
+        // Without advertisements, a router leaves BACKUP. It also does so if it ignores them.
+        matches!(instance.vrrp.state, RouterState::Backup { .. })
+            || instance.external_masters.within(LeaseInstant::now(), interval * 3).next().is_some()
     })?;
     Some(Obstacle::StillAdvertised(name.clone()))
 }

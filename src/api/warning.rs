@@ -294,7 +294,9 @@ impl Warning {
             Self::PoweringOff(peer) => {
                 &format!("If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`")
             }
-            Self::PowerFencingFailed(_) | Self::AgentUnverified(_) => "Run `hamesh doctor` there as root",
+            Self::PowerFencingFailed(_) | Self::AgentUnverified(_) => {
+                "Run `hamesh doctor` there as root, correct the cause, and reload"
+            }
             Self::PeerWithoutPowerFencing(peer) => &format!("Add [power_fencing] to hamesh.toml on {peer}, and reload"),
             Self::Unfenced => "Restore the quorum",
             Self::PathDegraded => "Check its network path to the real servers",
@@ -303,7 +305,7 @@ impl Warning {
             Self::ExternalMaster { has_holder: true, .. } => {
                 "The cluster also holds the VIP, so both may answer for it"
             }
-            Self::ExternalMaster { has_holder: false, .. } => "The cluster leaves the VIP to it",
+            Self::ExternalMaster { accepted: true, .. } => "The cluster leaves the VIP to it",
             Self::IpvsDisabled => "Start it without the flag to use IPVS",
             _ => return None,
         };

@@ -28,7 +28,7 @@ pub struct RecoverArgs {
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Proceed even if another member seems to send VRRP advertisements.
+    /// Proceed even if another router seems to send VRRP advertisements.
     #[arg(long)]
     force: bool,
 }

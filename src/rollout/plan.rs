@@ -66,7 +66,7 @@ impl Plan {
             // The name of a node that is about to join takes nothing away from the others.
             match vips.get(vip).into_iter().flatten().find(|(_, new)| new.had_priority && new.priority.is_none()) {
                 Some((node, _)) => {
-                    plan.risks.push(format!("{message}. {} would lose its priority", state.node_name(*node)))
+                    plan.risks.push(format!("{message}. {} would lose its priority", state.node_name(*node)));
                 }
                 None => plan.warnings.push(message),
             }

@@ -141,13 +141,22 @@ fn killed_recovery_is_completed(dir: &Path) -> Result<()> {
 }
 
 fn unsafe_recovery_is_refused(dir: &Path) -> Result<()> {
-    let TokenBed { bed, .. } = TokenBed::start(dir)?;
-    let (cluster, topology, start) = (&bed.cluster, &bed.topology, Instant::now());
+    let TokenBed { mut bed, .. } = TokenBed::start(dir)?;
+    let (cluster, topology, start) = (&mut bed.cluster, &bed.topology, Instant::now());
     ensure_fails(cluster.command(WITNESS, &["recover", "--yes"]), &[REFUSED, "on a director"])?;
     ensure_fails(cluster.command(LB3, &["recover", "--yes", "--force"]), &[REFUSED, "reaches a majority"])?;
     let partition = topology.mesh.cut(&[topology.mesh_port(LB3)], &topology.mesh_ports_except(LB3), FrameFilter::Any);
     cluster.wait(LB3, "the loss of the quorum", |status| !is_reachable(status, "lb1") && !status.cluster.quorum)?;
     ensure_fails(cluster.command(LB3, &["recover", "--yes"]), &[REFUSED, "advertise vip.web"])?;
+    // After a restart, lb3 does not know that the advertisements come from a member. It may even ignore them.
+    for setting in ["", "legacy_peers = []\n"] {
+        let text = fs::read_to_string(cluster.cluster_file(LB3))?;
+        fs::write(cluster.cluster_file(LB3), text.replace("[vip.web]\n", &format!("[vip.web]\n{setting}")))?;
+        cluster.kill(LB3)?;
+        cluster.start(LB3, &[])?;
+        cluster.wait(LB3, "the admin socket", |_| true)?;
+        ensure_fails(cluster.command(LB3, &["recover", "--yes"]), &[REFUSED, "advertise vip.web"])?;
+    }
     drop(partition);
     cluster.wait_all_connected()?;
     bed.ensure_keeps_vip("lb1", start)
