@@ -120,14 +120,14 @@ pub fn load_draft(path: &Path, text: &str) -> Result<Config, ConfigErrors> {
     )
 }
 
-/// Like [`load_from`], but as if `cluster.toml` contained `text`.
-pub(super) fn load_with_cluster_text(
+/// Like [`load_from`], but takes the text of `cluster.toml` from `source`.
+pub(super) fn load_with_source(
     files: impl FileSource + 'static,
     path: &Path,
-    text: &str,
+    source: ClusterSource<'_>,
 ) -> Result<Config, ConfigErrors> {
     let cx = ParseContext::new(files);
-    load_node(cx.open(path), ClusterSource::Text(text), cx)
+    load_node(cx.open(path), source, cx)
 }
 
 /// Loads only `hamesh.toml`, so that the command line can reach the daemon while the other files are invalid.
@@ -164,10 +164,12 @@ pub fn witness_copy(node: &NodeConfig, replaced: &str) -> PathBuf {
 
 /// The origin of the text of `cluster.toml`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ClusterSource<'a> {
+pub(super) enum ClusterSource<'a> {
     File,
     OptionalFile,
     Text(&'a str),
+    /// On a director, the text if there is one. On a witness, always the file itself and never a revision.
+    Trusted(Option<&'a str>),
 }
 
 /// Relative paths in the result refer to the directory of `path`, wherever the text comes from.
@@ -177,11 +179,14 @@ fn read_cluster(
     source: ClusterSource<'_>,
     cx: &ParseContext,
 ) -> io::Result<Arc<SourceFile>> {
-    if let ClusterSource::Text(text) = source {
-        return Ok(Arc::new(SourceFile::decode(path, text.as_bytes())));
-    }
-    let file = cx.read(path)?;
     let witness = node.filter(|node| node.role == Role::Witness);
+    let file = match source {
+        ClusterSource::Trusted(_) if witness.is_some() => return cx.read(path),
+        ClusterSource::Text(text) | ClusterSource::Trusted(Some(text)) => {
+            return Ok(Arc::new(SourceFile::decode(path, text.as_bytes())));
+        }
+        ClusterSource::File | ClusterSource::OptionalFile | ClusterSource::Trusted(None) => cx.read(path)?,
+    };
     let copy = witness.and_then(|node| cx.files.read(&witness_copy(node, &file.text)).ok());
     Ok(copy.map_or(file, |bytes| Arc::new(SourceFile::decode(path, &bytes))))
 }

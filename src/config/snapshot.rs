@@ -5,7 +5,7 @@
 
 use super::diagnostic::ConfigErrors;
 use super::interfaces::InterfaceAddress;
-use super::load::{load_from, load_with_cluster_text};
+use super::load::{ClusterSource, load_with_source};
 use super::program::ProgramError;
 use super::schema::Config;
 use super::source::{Disk, FileKind, FileSource, SourceFile};
@@ -18,13 +18,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The files and host properties behind one configuration. The first [`load`](Self::load) fills it. Clones share it.
+/// The files and host properties behind one configuration. Clones share them.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ConfigSnapshot {
     node_file: OsString,
     cluster_text: Option<String>,
     /// The results of the methods of [`FileSource`], encoded with bincode.
     results: Arc<Mutex<BTreeMap<Query, Vec<u8>>>>,
+    #[serde(skip)]
+    locate: Option<fn(&Path) -> PathBuf>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -44,16 +46,20 @@ enum Query {
 impl ConfigSnapshot {
     /// An empty snapshot for the `hamesh.toml` at `node_file`. `cluster_text` replaces the contents of `cluster.toml`.
     pub fn new(node_file: &Path, cluster_text: Option<String>) -> Self {
-        Self { node_file: node_file.into(), cluster_text, results: Arc::default() }
+        Self { node_file: node_file.into(), cluster_text, results: Arc::default(), locate: None }
     }
 
-    /// Loads the configuration. Accesses the host only for files and properties that the snapshot lacks.
-    pub fn load(&self) -> Result<Config, ConfigErrors> {
-        let (files, path) = (self.clone(), Path::new(&self.node_file));
-        match &self.cluster_text {
-            Some(text) => load_with_cluster_text(files, path, text),
-            None => load_from(files, path),
-        }
+    /// Loads the configuration in the supervisor, which fills the snapshot.
+    ///
+    /// On a witness, this ignores revisions. They come from the daemon, and could name any file for root to read.
+    pub fn load_privileged(&self) -> Result<Config, ConfigErrors> {
+        load_with_source(self.clone(), Path::new(&self.node_file), ClusterSource::Trusted(self.cluster_text.as_deref()))
+    }
+
+    /// Loads the configuration in the daemon. A file that the snapshot lacks is read from the path that `locate` returns.
+    pub fn load_unprivileged(&self, locate: fn(&Path) -> PathBuf) -> Result<Config, ConfigErrors> {
+        let source = self.cluster_text.as_deref().map_or(ClusterSource::File, ClusterSource::Text);
+        load_with_source(Self { locate: Some(locate), ..self.clone() }, Path::new(&self.node_file), source)
     }
 
     /// Returns a file whose contents have changed since the load. `cluster_file` is the path of `cluster.toml`. Blocks.
@@ -93,7 +99,7 @@ impl ConfigSnapshot {
 
 impl FileSource for ConfigSnapshot {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        self.cached_read(Query::Read(path.into()), || Disk.read(path))
+        self.cached_read(Query::Read(path.into()), || Disk.read(&self.locate.unwrap_or(Path::to_path_buf)(path)))
     }
 
     fn read_start(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
@@ -150,13 +156,13 @@ mod tests {
         fs::write(dir.path().join("web.vrrp"), instance).unwrap();
 
         let snapshot = ConfigSnapshot::new(&node_file, None);
-        let original = snapshot.load().unwrap();
+        let original = snapshot.load_privileged().unwrap();
         assert!(original.instances.contains_key("web"));
         let copy: ConfigSnapshot = bincode::deserialize(&bincode::serialize(&snapshot).unwrap()).unwrap();
         assert_eq!(snapshot.find_edited_file(None), None);
         fs::write(dir.path().join("web.vrrp"), "").unwrap();
         assert_eq!(snapshot.find_edited_file(None), Some(dir.path().join("web.vrrp")));
         drop(dir);
-        assert_eq!(copy.load().unwrap(), original);
+        assert_eq!(copy.load_unprivileged(Path::to_path_buf).unwrap(), original);
     }
 }

@@ -17,8 +17,8 @@ impl Candidate {
     pub async fn load(cluster_text: Option<String>) -> io::Result<Result<Self, ConfigErrors>> {
         let mut connection = privsep::connect().await?;
         let snapshot: ConfigSnapshot = connection.call(&Request::LoadConfig { cluster_text }).await?;
-        let config = spawn_blocking(move || snapshot.load()).await?;
-        Ok(config.map(|config| Self { config: adapt_paths(config), connection }))
+        let config = spawn_blocking(move || parse_snapshot(&snapshot)).await?;
+        Ok(config.map(|config| Self { config, connection }))
     }
 
     /// Makes the supervisor perform `step` with this configuration.
@@ -27,8 +27,9 @@ impl Candidate {
     }
 }
 
-/// Makes `node.data_dir` usable for the unprivileged daemon.
-pub fn adapt_paths(mut config: Config) -> Arc<Config> {
+/// Returns the configuration, with a `node.data_dir` that the unprivileged daemon can reach. Blocks.
+pub fn parse_snapshot(snapshot: &ConfigSnapshot) -> Result<Arc<Config>, ConfigErrors> {
+    let mut config = snapshot.load_unprivileged(privsep::reachable_path)?;
     config.node.data_dir = privsep::reachable_path(&config.node.data_dir);
-    Arc::new(config)
+    Ok(Arc::new(config))
 }

@@ -1,6 +1,6 @@
 //! The startup and shutdown sequences of the daemon.
 
-use super::candidate::{Candidate, adapt_paths};
+use super::candidate::{Candidate, parse_snapshot};
 use super::cluster_setup::Cluster;
 use super::error::DaemonError;
 use super::reload::Reloader;
@@ -16,7 +16,7 @@ use crate::cluster::facts::RAFT_ERROR_KEY;
 use crate::cluster::membership::manager::MembershipManager;
 use crate::cluster::membership::planner::VoteHandover;
 use crate::cluster::registration::{deregister, register};
-use crate::config::{Config, NodeConfig};
+use crate::config::Config;
 use crate::failover::{self, Failover, FailoverError, StaticNetwork};
 use crate::health::{HealthChecker, HealthHandles};
 use crate::history::HistoryTask;
@@ -57,10 +57,10 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     privsep::attach().context("only the supervisor can start the daemon; use `hamesh run`")?;
     // Executing /proc/self/exe has named the process `exe`.
     rustix::thread::set_name(c"hamesh-daemon")?;
-    let (Startup { config: snapshot, follows_crash }, _) = privsep::call_blocking(&Request::Start)?;
-    let config = snapshot.load()?;
-    drop(snapshot);
-    let confinement = give_up_privileges(&config)?;
+    let (startup, _) = privsep::call_blocking::<Startup>(&Request::Start)?;
+    let confinement = give_up_privileges(&startup)?;
+    let (config, follows_crash) = (parse_snapshot(&startup.config)?, startup.follows_crash);
+    drop(startup);
     let log = logging::init();
     if confinement == Confinement::StillRoot {
         tracing::warn!("the daemon keeps user ID 0, because this container or namespace permits no other user");
@@ -72,7 +72,7 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     runtime.spawn(ignore_dump_requests(dump));
     runtime.spawn(privsep::exchange_heartbeats());
     let reports = ReportWriter::connect()?;
-    let result = runtime.block_on(run_node(adapt_paths(config), follows_crash, ipvs, reports, &mut exit, hangup));
+    let result = runtime.block_on(run_node(config, follows_crash, ipvs, reports, &mut exit, hangup));
     // The daemon is not dropped, so that it renews its lease until the process ends.
     if let Ok(Some((restart, _daemon))) = result {
         drop(log);
@@ -89,14 +89,14 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     result.map(drop)
 }
 
-/// Must precede the first thread, and any input from the network.
-fn give_up_privileges(config: &Config) -> Result<Confinement> {
-    let NodeConfig { role, data_dir, .. } = &config.node;
+/// Must precede the first thread, and any parsing.
+fn give_up_privileges(Startup { role, data_dir, runtime_dir, .. }: &Startup) -> Result<Confinement> {
+    let data_dir = Path::new(data_dir);
     // A mistyped data_dir must not give some other directory to the daemon.
     if !data_dir.join(RECORD_FILE).try_exists().unwrap_or(true) {
-        return Err(IdentityError::NotAMember(data_dir.clone()).into());
+        return Err(IdentityError::NotAMember(data_dir.to_owned()).into());
     }
-    let confinement = privsep::confine(*role, data_dir, &config.admin.runtime_dir());
+    let confinement = privsep::confine(*role, data_dir, runtime_dir.as_ref());
     Ok(confinement.context("cannot give up privileges").map_err(DaemonError::Unusable)?)
 }
 

@@ -81,10 +81,12 @@ pub fn confine(role: Role, data_dir: &Path, runtime_dir: &Path) -> io::Result<Co
     Ok(if Uid::effective().is_root() { Confinement::StillRoot } else { Confinement::Complete })
 }
 
-/// Returns a path by which the daemon can reach one of its directories, even below a directory that it may not enter.
-pub fn reachable_path(directory: &Path) -> PathBuf {
-    let alias = aliases().find(|(path, _)| *path == directory);
-    alias.map_or_else(|| directory.to_owned(), |(_, alias)| alias.into())
+/// Returns a path by which the daemon can reach one of its directories or a file in it, even below a directory that it
+/// may not enter. Other paths are returned unchanged.
+pub fn reachable_path(path: &Path) -> PathBuf {
+    let alias =
+        aliases().find_map(|(directory, alias)| Some((PathBuf::from(alias), path.strip_prefix(directory).ok()?)));
+    alias.map_or_else(|| path.to_owned(), |(alias, rest)| alias.iter().chain(rest).collect())
 }
 
 /// Replaces the results of [`reachable_path`] in a message by the configured paths.

@@ -3,7 +3,9 @@
 use crate::config::{ConfigSnapshot, ScriptCommand};
 use crate::kernel::process::Job;
 use hamesh_raft::codec::FormatLevel;
+use hamesh_raft::command::Role;
 use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// The first message on a connection. The reply is an `io::Result` of `()`, unless another type is given.
@@ -81,6 +83,12 @@ pub enum ReloadStep {
 /// The reply to [`Request::Start`].
 #[derive(Serialize, Deserialize)]
 pub struct Startup {
+    /// Determines the daemon's capabilities.
+    pub role: Role,
+    /// The value of `node.data_dir`.
+    pub data_dir: OsString,
+    /// The directory of the lease record.
+    pub runtime_dir: OsString,
     /// After a crash, this is the configuration that was in effect.
     pub config: ConfigSnapshot,
     /// Whether the previous daemon of this supervisor ended without its shutdown sequence.

@@ -4,6 +4,7 @@ use crate::api::access::READER_GROUP;
 use crate::config::{Config, FileInit};
 use crate::kernel::files::write_atomically;
 use crate::model::digest::digest_of;
+use hamesh_raft::command::Role;
 use nix::unistd::Group;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use std::fs::{self, OpenOptions, Permissions};
@@ -40,11 +41,12 @@ fn assign_to_readers(socket: &Path) -> bool {
         .is_ok()
 }
 
-/// Returns the file behind `node.cluster` if it may be replaced. A symbolic link stays in place.
+/// Returns the file behind a director's `node.cluster` if it may be replaced. A symbolic link stays in place.
 ///
 /// The file's own write permission counts even for root, so that an operator can refuse replicated configuration.
 pub fn find_writable_cluster_file(config: &Config) -> io::Result<PathBuf> {
-    let target = fs::canonicalize(&config.cluster_file.as_ref().ok_or(ErrorKind::NotFound)?.path)?;
+    let file = config.cluster_file.as_ref().filter(|_| config.node.role == Role::Director);
+    let target = fs::canonicalize(&file.ok_or(ErrorKind::NotFound)?.path)?;
     accessat(CWD, target.parent().unwrap_or(&target), Access::WRITE_OK, AtFlags::EACCESS)?;
     if target.metadata()?.permissions().readonly() {
         return Err(io::Error::other("the file is read-only"));

@@ -51,8 +51,13 @@ impl Server {
         let (state, config) = (&self.state, self.state.config());
         match connection.receive().await? {
             Request::Start => {
-                let startup =
-                    Startup { config: state.loaded().snapshot.clone(), follows_crash: state.notifier().is_some() };
+                let startup = Startup {
+                    role: config.node.role,
+                    data_dir: config.node.data_dir.clone().into(),
+                    runtime_dir: config.admin.runtime_dir().into(),
+                    config: state.loaded().snapshot.clone(),
+                    follows_crash: state.notifier().is_some(),
+                };
                 connection.reply(Ok(startup)).await
             }
             Request::Reports => {
@@ -231,14 +236,26 @@ mod tests {
     }
 
     #[test]
-    fn witness_configuration_has_no_fifo_or_script() {
+    fn witness_cannot_make_the_supervisor_read_or_start_anything() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("hamesh.toml");
-        fs::write(&file, "[node]\nname = 'w'\nrole = 'witness'\nlisten = '192.0.2.1:7112'\ncluster = 'c'").unwrap();
-        let text = "[notify]\nfifo = [{ path = '/run/fifo', script = { command = ['/bin/cat'] } }]".to_owned();
-        let loaded = LoadedConfig::load(ConfigSnapshot::new(&file, Some(text))).unwrap();
-        assert_eq!(loaded.snapshot.load().unwrap().notify.fifos.len(), 1);
-        assert_eq!(loaded.config.notify.fifos, []);
+        let path = |name: &str| dir.path().join(name);
+        let node = "[node]\nname = 'w'\nrole = 'witness'\nlisten = '192.0.2.1:7112'\ncluster = 'c'\ndata_dir = '.'";
+        let own = "[notify]\nfifo = [{ path = '/run/fifo', script = { command = ['/bin/cat'] } }]";
+        let hostile = "[vip.web]\ninterface = 'eth0'\nvrid = 1\nversion = 2\naddresses = ['203.0.113.10/24']\n\
+                       authentication = { pass_file = 'key' }";
+        for (name, text) in [("hamesh.toml", node), ("c", own), ("key", "hunter2")] {
+            fs::write(path(name), text).unwrap();
+        }
+        let settings = crate::config::load_node_settings(&path("hamesh.toml")).unwrap().0;
+        fs::write(crate::config::witness_copy(&settings, own), hostile).unwrap();
+        for text in [None, Some(hostile.to_owned())] {
+            let loaded = LoadedConfig::load(ConfigSnapshot::new(&path("hamesh.toml"), text)).unwrap();
+            assert_eq!(loaded.config.notify.fifos, []);
+            let has_key = || bincode::serialize(&loaded.snapshot).unwrap().windows(7).any(|bytes| bytes == b"hunter2");
+            assert!(!has_key());
+            assert!(loaded.snapshot.load_unprivileged(Path::to_path_buf).unwrap().instances.contains_key("web"));
+            assert!(has_key(), "the text does not name the file");
+        }
     }
 
     #[tokio::test]

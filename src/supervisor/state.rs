@@ -30,11 +30,11 @@ pub struct LoadedConfig {
 impl LoadedConfig {
     /// Blocks.
     pub fn load(snapshot: ConfigSnapshot) -> Result<Self, ConfigErrors> {
-        let mut config = snapshot.load()?;
+        let mut config = snapshot.load_privileged()?;
         let policy = Arc::new(Policy::new(&config));
         config.services.clear();
         config.warnings.clear();
-        // A witness's daemon can supply any text as its configuration, so no script or FIFO in it may take effect.
+        // A witness starts no script, whatever its daemon reports.
         if config.node.role == Role::Witness {
             config.notify = NotifyConfig::default();
             config.instances.clear();
