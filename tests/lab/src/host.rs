@@ -1,6 +1,6 @@
 //! Hosts of the test network. Each has a network namespace, processes and a directory.
 
-use super::wait::TIMEOUT;
+use super::wait::{TIMEOUT, wait_until};
 use anyhow::{Context, Result, bail};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -447,10 +447,17 @@ impl Process {
         if self.wait(Duration::ZERO)?.is_none() {
             // Stop them all first, or keepalived's child would notice its parent's death and remove the VIPs.
             self.signal_all(Signal::SIGSTOP)?;
+            let daemons = self.daemon_ids();
             self.signal_all(Signal::SIGKILL)?;
             if self.wait(TIMEOUT)?.is_none() {
                 bail!("{} survived SIGKILL for {TIMEOUT:?}", self.label);
             }
+            // A daemon keeps its sockets and locks until its last thread has exited.
+            let has_exited = |id: &u32| {
+                let threads = fs::read_dir(format!("/proc/{id}/task")).map_or(0, Iterator::count);
+                threads <= 1 && stat(*id).is_none_or(|(state, _)| state == 'Z')
+            };
+            wait_until("the killed daemon to exit", || daemons.iter().all(has_exited))?;
         }
         Ok(())
     }
