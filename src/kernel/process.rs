@@ -4,6 +4,7 @@
 //! replace is not run as root, unless a `keepalived.conf` lacks `enable_script_security`.
 
 mod output;
+mod parent_death;
 mod table;
 
 pub use table::list_command_lines;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::fs::File;
 use std::future::ready;
-use std::io::{self, PipeWriter, Read, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -105,12 +106,20 @@ impl Completion {
     }
 }
 
-/// Runs a command until it exits or exceeds its time limit. Dropping the future kills it.
+/// Runs a command until it exits or exceeds its time limit. It is killed if the future is dropped or this thread exits.
 pub async fn run(Job { command, time_limit, output }: &Job) -> Completion {
     let start = async {
         let pipe = (*output == Output::Capture).then(OutputTail::new).transpose().map_err(ProcessError::Pipe)?;
         let (writer, tail) = pipe.unzip();
-        let running = spawn(command, &[], writer, *time_limit, || ready(true)).await?;
+        let adjust = |command: &mut Command| {
+            if let Some(writer) = &writer {
+                command.stdout(writer.try_clone()?).stderr(writer.try_clone()?);
+            }
+            // Nothing else would stop a fence agent whose supervisor is killed.
+            parent_death::kill_with_parent(command);
+            Ok(())
+        };
+        let running = spawn(command, adjust, *time_limit, || ready(true)).await?;
         Ok::<_, ProcessError>((running.ok_or(ProcessError::Cancelled)?, tail))
     };
     let (result, output) = match start.await {
@@ -198,14 +207,17 @@ pub async fn start_if<F: Future<Output = bool>>(
     time_limit: Duration,
     condition: impl Fn() -> F,
 ) -> Result<Option<RunningCommand>, ProcessError> {
-    spawn(command, variables, None, time_limit, condition).await
+    let adjust = |command: &mut Command| {
+        command.envs(variables.iter().cloned());
+        Ok(())
+    };
+    spawn(command, adjust, time_limit, condition).await
 }
 
-/// Standard output and standard error go to `output`, or else to `/dev/null`.
+/// Standard output and standard error go to `/dev/null`, unless `adjust` changes that.
 async fn spawn<F: Future<Output = bool>>(
     command: &ScriptCommand,
-    variables: &[(&str, String)],
-    output: Option<PipeWriter>,
+    adjust: impl Fn(&mut Command) -> io::Result<()>,
     time_limit: Duration,
     condition: impl Fn() -> F,
 ) -> Result<Option<RunningCommand>, ProcessError> {
@@ -218,12 +230,7 @@ async fn spawn<F: Future<Output = bool>>(
         Ok(Err(_)) => return Err(ProcessError::Cancelled),
         Err(_) => return Err(ProcessError::LookupTimeout(time_limit)),
     };
-    let spawn = |command: &mut Command| {
-        if let Some(output) = &output {
-            command.stdout(output.try_clone()?).stderr(output.try_clone()?);
-        }
-        command.envs(variables.iter().cloned()).spawn().map(RunningCommand)
-    };
+    let spawn = |command: &mut Command| adjust(command).and_then(|()| command.spawn()).map(RunningCommand);
     let mut result = condition().await.then(|| spawn(&mut direct));
     if matches!(&result, Some(Err(error)) if error.raw_os_error() == Some(libc::ENOEXEC))
         && is_text_file(direct.as_std().get_program().as_ref())
@@ -403,6 +410,21 @@ mod tests {
             std::fs::read_to_string(&path).map_or(true, |stat| stat.contains(") Z "))
         })
         .await;
+    }
+
+    #[tokio::test]
+    async fn job_is_killed_when_its_owner_dies_without_cleanup() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (path, line) = (file.path().to_owned(), format!("echo $$ >{}; exec sleep 600", file.path().display()));
+        let owner = std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.spawn(async move { super::run(&script(&["/bin/sh", "-c", &line])).await });
+            let pid = || std::fs::read_to_string(&path).unwrap();
+            runtime.block_on(wait_until("the job starts", async || pid().ends_with('\n')));
+            std::mem::forget(runtime);
+            pid().trim().parse().unwrap()
+        });
+        wait_for_exit(owner.join().unwrap()).await;
     }
 
     #[tokio::test]
