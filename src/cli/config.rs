@@ -96,6 +96,9 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
                 .push(format!("track_script.{name} will fail: `guard --check` requires guard mode. Remove the script"));
         }
     }
+    if let Some(Err(error)) = config.power_fencing.as_ref().map(|fencing| check_runnable(&fencing.off.command)) {
+        warnings.push(format!("power_fencing.agent will fail: {error}"));
+    }
     for (name, service) in &config.services {
         let errors = service.servers.iter().flat_map(|server| server.checks.iter()).filter_map(|check| {
             let Probe::Script { command, .. } = &check.probe else { return None };
