@@ -69,6 +69,15 @@ pub fn replace_cluster_file(config: &Config, text: &str, keeps_copy: bool) -> io
     Ok(())
 }
 
+/// The daemon owns its data directory, so it could replace any configuration file in there.
+pub fn warn_of_exposed_config(node_file: &Path, config: &Config) {
+    let Ok(data_dir) = config.node.data_dir.canonicalize() else { return };
+    let files = config.cluster_file.iter().map(|file| file.path.as_path()).chain([node_file]);
+    for file in files.filter(|file| file.canonicalize().is_ok_and(|file| file.starts_with(&data_dir))) {
+        tracing::warn!(file = %file.display(), "the unprivileged daemon can change this file; move it out of data_dir");
+    }
+}
+
 /// Writes the initial values of the tracked files that `config` has and `previous` lacks.
 pub fn initialize_tracked_files(config: &Config, previous: Option<&Config>) {
     for (path, init) in &config.statics.files {

@@ -3,8 +3,8 @@
 use super::monitor::{Action, Ending, Monitor};
 use super::requests::Server;
 use super::state::{LoadedConfig, State};
-use super::systemd;
 use super::upgrade::{self, Predecessor};
+use super::{files, systemd};
 use crate::config::ConfigSnapshot;
 use crate::config::diff::{DisruptiveChange, disruptive_change};
 use crate::daemon::restart::{RESTART_EXIT_CODE, RESTARTED_VARIABLE, is_restarted_in_place};
@@ -47,6 +47,7 @@ fn run_process(node_file: &Path, ipvs: IpvsMode) -> Result<ExitCode> {
     let loaded = LoadedConfig::load(ConfigSnapshot::new(node_file, None))?;
     // Only the log thread exists yet, and it uses no network.
     netns::enter(loaded.config.net_namespace.as_deref())?;
+    files::warn_of_exposed_config(node_file, &loaded.config);
     let signals = Signals::install()?;
     let monitor = Monitor::new(LeaseInstant::now(), is_restarted_in_place());
     let state = Arc::new(State::new(node_file, loaded, monitor));
