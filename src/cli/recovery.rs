@@ -19,7 +19,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 const REJOIN_ADVICE: &str =
-    "To add another node, erase its data directory, run `hamesh token` here and `hamesh join TOKEN` there";
+    "To add another node, move its data directory away, run `hamesh token` here and `hamesh join TOKEN` there";
 
 #[derive(clap::Args)]
 pub struct RecoverArgs {

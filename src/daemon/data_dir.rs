@@ -109,5 +109,5 @@ pub(super) fn record_refusal(data_dir: &Path, reason: impl Display) -> anyhow::E
 }
 
 fn refusal_error(data_dir: &Path, reason: impl Display) -> anyhow::Error {
-    DaemonError::Refused(format!("{reason}. Erase {} and run `hamesh join` again", data_dir.display())).into()
+    DaemonError::Refused(format!("{reason}. Move {} away and run `hamesh join` again", data_dir.display())).into()
 }

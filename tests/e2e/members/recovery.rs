@@ -92,7 +92,7 @@ fn survivor_recovers_lost_majority(dir: &Path) -> Result<()> {
         let exit = cluster.process_mut(node)?.wait(TIMEOUT)?;
         ensure!(exit.and_then(|exit| exit.code()) == Some(7), "{} ended with {exit:?}", cluster.name(node));
     }
-    ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "epoch mismatch", "Erase", "`hamesh join`"])?;
+    ensure_fails(cluster.command(LB1, &["run"]), &[REFUSED, "epoch mismatch", "Move", "`hamesh join`"])?;
     test.bed.ensure_keeps_vip("lb3", returned)?;
 
     let cluster = &mut test.bed.cluster;
