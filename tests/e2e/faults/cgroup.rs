@@ -33,8 +33,13 @@ impl Cgroup {
         Ok(fs::read_to_string(self.dir.join(file)).with_context(|| format!("reading {file}"))?.trim().to_owned())
     }
 
+    /// Adds a process, and its daemon if it is a supervisor.
     pub fn add(&self, process: &Process) -> Result<()> {
-        [process.id(), process.daemon_id()?].iter().try_for_each(|id| self.set("cgroup.procs", &id.to_string()))
+        process
+            .daemon_id()
+            .into_iter()
+            .chain([process.id()])
+            .try_for_each(|id| self.set("cgroup.procs", &id.to_string()))
     }
 
     /// Writes `blocks` blocks of 64 KiB from inside the group, and flushes each one. Unflushed pages cannot be reclaimed
