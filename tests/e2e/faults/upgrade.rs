@@ -129,7 +129,7 @@ fn upgrade(fixture: &Fixture, node: usize) -> Result<()> {
 fn restart_with(fixture: &Fixture, node: usize, build: &Path) -> Result<()> {
     fixture.cluster.install(node, build)?;
     let output = fixture.cluster.command(node, &["upgrade"])?;
-    ensure!(output.contains("-next, and ran") == (build != hamesh()), "the wrong build runs: {output}");
+    ensure!(output.contains("-next (previously") == (build != hamesh()), "the wrong build runs: {output}");
     fixture.cluster.wait_all_connected()
 }
 
