@@ -35,11 +35,9 @@ impl Cgroup {
 
     /// Adds a process, and its daemon if it is a supervisor.
     pub fn add(&self, process: &Process) -> Result<()> {
-        process
-            .daemon_id()
-            .into_iter()
-            .chain([process.id()])
-            .try_for_each(|id| self.set("cgroup.procs", &id.to_string()))
+        self.set("cgroup.procs", &process.id().to_string())?;
+        // A daemon that starts later inherits the group.
+        process.daemon_id().map_or(Ok(()), |id| self.set("cgroup.procs", &id.to_string()))
     }
 
     /// Writes `blocks` blocks of 64 KiB from inside the group, and flushes each one. Unflushed pages cannot be reclaimed
