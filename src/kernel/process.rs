@@ -61,6 +61,16 @@ pub struct Job {
     pub time_limit: Duration,
     /// The destination of standard output and standard error.
     pub output: Output,
+    /// Whether the kernel kills the command when the thread that has started it exits. Starting it is then slower,
+    /// and the C library passes a file of any unknown format to the shell.
+    pub dies_with_parent: bool,
+}
+
+impl Job {
+    /// A job that outlives a killed parent.
+    pub fn new(command: ScriptCommand, time_limit: Duration, output: Output) -> Self {
+        Self { command, time_limit, output, dies_with_parent: false }
+    }
 }
 
 /// What becomes of a command's output.
@@ -106,8 +116,8 @@ impl Completion {
     }
 }
 
-/// Runs a command until it exits or exceeds its time limit. It is killed if the future is dropped or this thread exits.
-pub async fn run(Job { command, time_limit, output }: &Job) -> Completion {
+/// Runs a command until it exits or exceeds its time limit. Dropping the future kills it.
+pub async fn run(Job { command, time_limit, output, dies_with_parent }: &Job) -> Completion {
     let start = async {
         let pipe = (*output == Output::Capture).then(OutputTail::new).transpose().map_err(ProcessError::Pipe)?;
         let (writer, tail) = pipe.unzip();
@@ -115,8 +125,9 @@ pub async fn run(Job { command, time_limit, output }: &Job) -> Completion {
             if let Some(writer) = &writer {
                 command.stdout(writer.try_clone()?).stderr(writer.try_clone()?);
             }
-            // Nothing else would stop a fence agent whose supervisor is killed.
-            parent_death::kill_with_parent(command);
+            if *dies_with_parent {
+                parent_death::kill_with_parent(command);
+            }
             Ok(())
         };
         let running = spawn(command, adjust, *time_limit, || ready(true)).await?;
@@ -313,7 +324,7 @@ mod tests {
     }
 
     fn script(command: &[&str]) -> Job {
-        Job { command: ScriptCommand::new(command.iter().copied()), time_limit: TIMEOUT, output: Output::Capture }
+        Job::new(ScriptCommand::new(command.iter().copied()), TIMEOUT, Output::Capture)
     }
 
     fn script_as(user: &str, command: &[&str]) -> Job {
@@ -418,7 +429,9 @@ mod tests {
         let (path, line) = (file.path().to_owned(), format!("echo $$ >{}; exec sleep 600", file.path().display()));
         let owner = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.spawn(async move { super::run(&script(&["/bin/sh", "-c", &line])).await });
+            runtime.spawn(async move {
+                super::run(&Job { dies_with_parent: true, ..script(&["/bin/sh", "-c", &line]) }).await
+            });
             let pid = || std::fs::read_to_string(&path).unwrap();
             runtime.block_on(wait_until("the job starts", async || pid().ends_with('\n')));
             std::mem::forget(runtime);

@@ -3,7 +3,7 @@
 use super::leases::LeaseTracker;
 use super::notifier::{QueueId, ScriptRun};
 use crate::config::{LifecycleScript, ScriptRules};
-use crate::kernel::process::{self, Output};
+use crate::kernel::process::{self, Job, Output};
 use crate::privsep;
 use futures_util::future::join;
 use std::sync::Arc;
@@ -131,7 +131,7 @@ async fn run_script(queue: QueueId, run: ScriptRun, leases: LeaseTracker, mut st
 pub async fn run_lifecycle_script(phase: &str, script: Option<&LifecycleScript>) {
     let Some(LifecycleScript { command, timeout }) = script else { return };
     tracing::info!(phase, %command, "running lifecycle script");
-    if let Err(error) = privsep::run_script(command, *timeout, Output::Discard).await.into_result() {
+    if let Err(error) = privsep::run_script(Job::new(command.clone(), *timeout, Output::Discard)).await.into_result() {
         tracing::error!(phase, %error, "lifecycle script failed");
     }
 }

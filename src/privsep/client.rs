@@ -3,7 +3,7 @@
 use super::connection::{Connection, encode, read_reply, receive_descriptor, send_descriptor};
 use super::protocol::Request;
 use crate::config::ScriptCommand;
-use crate::kernel::process::{self, Completion, Job, Output};
+use crate::kernel::process::{self, Completion, Job};
 use crate::kernel::realtime;
 use rustix::net::SendFlags;
 use serde::de::DeserializeOwned;
@@ -98,14 +98,13 @@ pub fn is_supervisor_responsive() -> bool {
     IS_RESPONSIVE.load(Ordering::Relaxed)
 }
 
-/// Runs a configured script for at most `time_limit`. Dropping the future kills the script.
-pub async fn run_script(command: &ScriptCommand, time_limit: Duration, output: Output) -> Completion {
-    let job = Job { command: command.clone(), time_limit, output };
+/// Runs a configured script until it exits or exceeds its time limit. Dropping the future kills the script.
+pub async fn run_script(job: Job) -> Completion {
     if !is_supervised() {
         return process::run(&job).await;
     }
     // The limit applies once to the lookups of user and path, and once to the process.
-    let reply_limit = time_limit.saturating_mul(2).saturating_add(SCRIPT_REPLY_MARGIN);
+    let reply_limit = job.time_limit.saturating_mul(2).saturating_add(SCRIPT_REPLY_MARGIN);
     match timeout(reply_limit, call(&Request::Run(job))).await {
         Ok(Ok(completion)) => completion,
         Ok(Err(error)) => Completion::not_started(error),

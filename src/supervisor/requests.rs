@@ -272,7 +272,7 @@ mod tests {
         let server = Arc::new(Server { state, daemon_id, predecessor, restart_requested: Notify::new() });
         let touch = |file: &str| {
             let command = ScriptCommand::new(["touch".to_owned(), path(file).display().to_string()]);
-            Request::Run(Job { command, time_limit: TIMEOUT, output: Output::Discard })
+            Request::Run(Job::new(command, TIMEOUT, Output::Discard))
         };
 
         call::<Completion>(&server, touch("configured")).await.unwrap().into_result().unwrap();

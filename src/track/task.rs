@@ -6,7 +6,7 @@ use crate::bfd::SessionStatus;
 use crate::config::{Config, TrackTarget};
 use crate::health::CheckResult;
 use crate::health::probe::{self, local};
-use crate::kernel::process::Output;
+use crate::kernel::process::{Job, Output};
 use crate::kernel::thread;
 use crate::model::InstanceName;
 use crate::model::track::TrackEffect;
@@ -130,7 +130,9 @@ impl TrackTask {
         for action in actions {
             match action {
                 Action::RunScript(name, script) => self.start_run(TrackTarget::Script(name), async move {
-                    privsep::run_script(&script.command, script.timeout, Output::Capture).await.into_result()
+                    privsep::run_script(Job::new(script.command.clone(), script.timeout, Output::Capture))
+                        .await
+                        .into_result()
                 }),
                 Action::RunCheck(tracked) => self.start_run(TrackTarget::Check(tracked.clone()), async move {
                     match probe::run(tracked.address, &tracked.check).await.result {

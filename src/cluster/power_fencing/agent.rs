@@ -1,7 +1,7 @@
 //! Runs a fence agent and interprets its result.
 
 use crate::config::{PowerFencingConfig, TrackScript};
-use crate::kernel::process::{Completion, Outcome, Output};
+use crate::kernel::process::{Completion, Job, Outcome, Output};
 use crate::privsep;
 use hamesh_fencing::power::Power;
 
@@ -63,7 +63,9 @@ pub async fn power_off(config: &PowerFencingConfig) -> Result<(), AgentError> {
 }
 
 async fn run(script: &TrackScript) -> Completion {
-    privsep::run_script(&script.command, script.timeout, Output::Capture).await
+    let job = Job::new(script.command.clone(), script.timeout, Output::Capture);
+    // An agent that outlived a killed supervisor could power off a peer that has reconnected since.
+    privsep::run_script(Job { dies_with_parent: true, ..job }).await
 }
 
 /// Agents repeat options that they do not know, with their values.

@@ -2,7 +2,7 @@
 
 use super::error::ProbeError;
 use crate::config::{ArgumentMatch, ScriptCommand, TrackProcess};
-use crate::kernel::process::{Outcome, Output};
+use crate::kernel::process::{Job, Outcome, Output};
 use crate::kernel::thread;
 use crate::privsep;
 use hamesh_gossip::observation::WeightAdjustment;
@@ -22,7 +22,7 @@ pub(super) async fn script(
     time_limit: Duration,
     dynamic: bool,
 ) -> Result<WeightAdjustment, ProbeError> {
-    match privsep::run_script(command, time_limit, Output::Discard).await.outcome {
+    match privsep::run_script(Job::new(command.clone(), time_limit, Output::Discard)).await.outcome {
         Outcome::Exited(0) => Ok(WeightAdjustment::Configured),
         Outcome::Exited(code @ 2..) if dynamic => Ok(WeightAdjustment::Absolute(u32::try_from(code - 2).unwrap_or(0))),
         Outcome::NotStarted(cause) => Err(ProbeError::skipped(cause)),

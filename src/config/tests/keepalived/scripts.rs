@@ -86,8 +86,7 @@ async fn dev_tcp_check_passes_while_the_port_is_open() {
     let port = listener.local_addr().unwrap().port();
     let config =
         load_conf(&tracking(&format!("vrrp_script alive {{\nscript \"</dev/tcp/127.0.0.1/{port}\"\n}}\n"), ""));
-    let mut script =
-        Job { command: config.scripts["alive"].command.clone(), time_limit: TIMEOUT, output: Output::Capture };
+    let mut script = Job::new(config.scripts["alive"].command.clone(), TIMEOUT, Output::Capture);
     process::run(&script).await.into_result().unwrap();
     // Nothing can listen on port 0, whereas another test could reuse a closed port.
     script.command.argv[2] = script.command.argv[2].replace(&format!("/{port}"), "/0");
