@@ -15,6 +15,8 @@ use tokio::time::{Instant, sleep};
 /// The other nodes may have failed a moment ago. This covers the connection timeouts and VRRP's default master down
 /// interval.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// A daemon that has just started has received no advertisement yet. This covers VRRP's default interval.
+const LISTENING_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a forced recovery is refused.
@@ -35,12 +37,13 @@ pub enum Obstacle {
 
 /// Waits briefly for any obstacle to end.
 pub(super) async fn check(collector: &StatusCollector, force: bool) -> Result<(), Obstacle> {
-    let deadline = Instant::now() + SETTLING_TIME;
+    let start = Instant::now();
     loop {
         match find_obstacle(&collector.snapshot().await, force) {
-            Some(Obstacle::HasQuorum | Obstacle::StillAdvertised(_)) if Instant::now() < deadline => {
+            Some(Obstacle::HasQuorum | Obstacle::StillAdvertised(_)) if start.elapsed() < SETTLING_TIME => {
                 sleep(POLL_INTERVAL).await;
             }
+            None if !force && start.elapsed() < LISTENING_TIME => sleep(POLL_INTERVAL).await,
             obstacle => return obstacle.map_or(Ok(()), Err),
         }
     }
