@@ -13,7 +13,6 @@ use crate::config::ConfigErrors;
 use crate::config::diff::{self, DisruptiveChange};
 use crate::director::{InstanceChange, lease_definition};
 use crate::history::Severity;
-use crate::kernel::netns;
 use crate::mesh::transport::{bind_links, lease_address};
 use crate::privsep::{self, ReloadStep, Request};
 use hamesh_raft::command::GroupName;
@@ -34,8 +33,6 @@ pub enum RestartError {
     Invalid(#[from] ConfigErrors),
     #[error(transparent)]
     Disruptive(#[from] DisruptiveChange),
-    #[error("the network namespace `{0}` has been deleted or replaced; use `systemctl restart hamesh`")]
-    NamespaceReplaced(String),
     #[error("cannot bind node.listen {0}: {1}")]
     Bind(IpAddr, io::Error),
     #[error(transparent)]
@@ -113,9 +110,6 @@ async fn validate(reloader: &Reloader) -> Result<(), RestartError> {
     match diff::disruptive_change(&old, &new) {
         None | Some(DisruptiveChange::Restart(_) | DisruptiveChange::LeaseTtl) => {}
         Some(change) => return Err(change.into()),
-    }
-    if let Some(name) = new.net_namespace.as_ref().filter(|name| !netns::is_current(name)) {
-        return Err(RestartError::NamespaceReplaced(name.clone()));
     }
     let current_ports =
         Vec::from_iter(old.node.address.listen().flat_map(|mesh| [mesh.port(), lease_address(mesh).port()]));

@@ -135,7 +135,7 @@ impl Server {
                     .reply(task.and_then(|_| realtime::schedule(thread, priority.min(LEASE_THREAD_PRIORITY))))
                     .await
             }
-            Request::CheckUpgrade(level) => connection.reply(upgrade::check(&state.node_file, level).await).await,
+            Request::CheckUpgrade(level) => connection.reply(upgrade::check(state, level).await).await,
             Request::RestartInPlace => {
                 connection.reply(Ok(())).await?;
                 self.restart_requested.notify_one();

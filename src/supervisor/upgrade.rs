@@ -7,6 +7,7 @@ use super::state::State;
 use crate::config::Config;
 use crate::daemon::format_check;
 use crate::daemon::restart::RESTARTED_VARIABLE;
+use crate::kernel::netns;
 use crate::kernel::thread::lock;
 use crate::model::event::{Event, EventKind, Subject};
 use hamesh_fencing::clock::LeaseInstant;
@@ -14,7 +15,7 @@ use hamesh_fencing::record::{LeaseRecord, RecordFile};
 use hamesh_raft::codec::FormatLevel;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -26,9 +27,16 @@ use tokio::time::timeout;
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs `hamesh config check` with the binary on disk. If it fails, returns its exit status and its error output.
-pub async fn check(node_file: &Path, level: FormatLevel) -> io::Result<Option<(String, String)>> {
+///
+/// Fails if the next supervisor would not find the network namespace.
+pub async fn check(state: &State, level: FormatLevel) -> io::Result<Option<(String, String)>> {
+    if let Some(name) = state.config().net_namespace.as_ref().filter(|name| !netns::is_current(name)) {
+        return Err(io::Error::other(format!(
+            "the network namespace `{name}` has been deleted or replaced; use `systemctl restart hamesh`"
+        )));
+    }
     let mut command = tokio::process::Command::new(binary());
-    command.args(["config", "check"]).arg(node_file).env(format_check::VARIABLE, level.to_string());
+    command.args(["config", "check"]).arg(&state.node_file).env(format_check::VARIABLE, level.to_string());
     let output = timeout(CONFIG_CHECK_TIMEOUT, command.kill_on_drop(true).output())
         .await
         .map_err(|_| io::Error::other(format!("`hamesh config check` timed out after {CONFIG_CHECK_TIMEOUT:?}")))?
