@@ -19,8 +19,28 @@ pub struct NodeId(pub u64);
 #[display("s{_0}")]
 pub struct SessionId(pub u64);
 
-/// The name of a group, the unit of a lease: a sync group, or a VRRP instance outside any.
+/// The name of a group, the unit of a lease: a sync group, an instance outside any, or an [`anycast_group`].
 pub type GroupName = String;
+
+/// The group under which one director serves the anycast instance `vip`, for example `web@lb1`.
+///
+/// Configured names cannot contain `@`.
+pub fn anycast_group(vip: &str, node_name: &str) -> GroupName {
+    format!("{vip}@{node_name}")
+}
+
+/// The instance and the node name of an [`anycast_group`], or `None` for any other group.
+pub fn split_anycast_group(group: &str) -> Option<(&str, &str)> {
+    group.split_once('@')
+}
+
+/// Whether two groups may hold an address at the same time: they are one group, or belong to one anycast instance.
+///
+/// This is an equivalence relation, so comparing a group with any one holder of an address is enough.
+pub fn may_share_addresses(group: &str, other: &str) -> bool {
+    let vip = |group| split_anycast_group(group).map(|(vip, _)| vip);
+    group == other || vip(group).is_some_and(|own| vip(other) == Some(own))
+}
 
 /// Identifies a grant by its log index. The tokens of a group only increase, also across restarts and forced recovery.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -120,7 +140,7 @@ impl Family {
 pub struct GroupDefinition {
     /// The address family of the virtual router.
     pub family: Family,
-    /// The virtual router's id, 1 to 255 (RFC 9568 section 5.2.3).
+    /// The virtual router's id, 1 to 255 (RFC 9568 section 5.2.3). 0 if the addresses are announced as host routes.
     pub vrid: u8,
     /// The VIPs, sorted.
     pub addresses: Vec<IpAddr>,

@@ -13,7 +13,8 @@ use crate::address::MeshAddress;
 use crate::codec::{FIRST_LEVEL, FormatLevel, Since};
 use crate::command::{
     ClusterEpoch, ClusterId, Command, FencingToken, GateId, GroupDefinition, GroupName, InvitationId, Leadership,
-    NewMember, NodeId, Outcome, RealServerOverride, Role, SessionId, WallTime,
+    NewMember, NodeId, Outcome, RealServerOverride, Role, SessionId, WallTime, anycast_group, may_share_addresses,
+    split_anycast_group,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -313,7 +314,30 @@ impl State {
         node.0 <= self.last_node && !self.members.contains_key(&node)
     }
 
-    /// Maps each held address to its group. No address is held in two groups at once.
+    /// Returns the groups of the anycast instance `vip`, one per director. Those with a holder are announced.
+    pub fn anycast_groups(&self, vip: &str) -> impl Iterator<Item = (&GroupName, &Group)> + use<'_> {
+        let prefix = anycast_group(vip, "");
+        let following = self.groups.range(prefix.clone()..);
+        following.take_while(move |(name, _)| name.starts_with(&prefix)).map(|(name, group)| (name, &**group))
+    }
+
+    /// Whether `sid` must leave the anycast group `group` to the other directors. False for any other group.
+    ///
+    /// A session is unfit if its node is drained or its priority is 0. Like an unfit holder of an exclusive group, it
+    /// keeps serving until a fit one does.
+    pub fn must_withdraw(&self, group: &str, sid: SessionId) -> bool {
+        let Some((vip, _)) = split_anycast_group(group) else { return false };
+        let is_fit = |group: &Group, sid| {
+            let member = self.sessions.get(&sid).and_then(|session| self.members.get(&session.node));
+            member.is_some_and(|member| !member.drained)
+                && group.candidates.get(&sid).is_some_and(|own| own.priority > 0)
+        };
+        let mut others = self.anycast_groups(vip).map(|(_, other)| other);
+        self.groups.get(group).is_some_and(|own| own.candidates.contains_key(&sid) && !is_fit(own, sid))
+            && others.any(|other| other.holder.as_ref().is_some_and(|holder| is_fit(other, holder.sid)))
+    }
+
+    /// Maps each held address to its group. For an anycast address, that is any of the groups that hold it.
     pub fn held_addresses(&self) -> BTreeMap<IpAddr, &GroupName> {
         self.holders()
             .flat_map(|(name, holder)| holder.definition.addresses.iter().map(move |address| (*address, name)))
@@ -347,6 +371,9 @@ impl State {
             }
             Some(_) => return Some(CommandError::SessionFenced(self.session_owner(sid))),
             None => return Some(CommandError::SessionEnded),
+        }
+        if self.must_withdraw(group, sid) {
+            return Some(CommandError::Yielding(self.session_owner(sid)));
         }
         address_conflict(group, &candidate.definition, group_holding)
     }
@@ -674,14 +701,14 @@ fn remove_candidate(group: &mut Arc<Group>, sid: SessionId, node: NodeId) -> Opt
     group.candidates.remove(&sid)
 }
 
-/// Finds an address of `definition` that is held in a group other than `group`.
+/// Finds an address of `definition` that is held in a group that cannot share it with `group`.
 fn address_conflict<'a>(
     group: &str,
     definition: &GroupDefinition,
     group_holding: impl Fn(IpAddr) -> Option<&'a GroupName>,
 ) -> Option<CommandError> {
     definition.addresses.iter().find_map(|address| {
-        let other = group_holding(*address).filter(|other| *other != group)?;
+        let other = group_holding(*address).filter(|other| !may_share_addresses(group, other))?;
         Some(CommandError::AddressHeld(*address, other.clone()))
     })
 }

@@ -47,6 +47,8 @@ pub enum CommandError {
     NotCandidate(String, GroupName),
     #[error("{0} is drained")]
     Drained(String),
+    #[error("{0} cannot reach real servers that other directors reach")]
+    Yielding(String),
     #[error("{0} belongs to vip.{1}, which is held")]
     AddressHeld(IpAddr, GroupName),
     #[error("{0} is held by {1}")]

@@ -398,3 +398,49 @@ fn epoch_from_an_old_backup_supersedes_a_later_recovery() {
     assert!(ClusterEpoch::FIRST.next(20, now + Duration::from_secs(20)).supersedes(second));
     assert!(recovered.supersedes(ClusterEpoch::FIRST) && !recovered.supersedes(recovered));
 }
+
+#[test]
+fn anycast_groups_share_an_address_only_with_each_other() {
+    let mut log = Log::new();
+    let (one, two) = (log.open(1, 1, 1, true).unwrap(), log.open(2, 1, 1, true).unwrap());
+    for (sid, group) in [(one, "web@lb1"), (two, "web@lb2"), (two, "web"), (two, "web2@lb2")] {
+        log.declare(sid, group, 1);
+    }
+    assert!(log.grant("web@lb1", one));
+    assert!(!log.grant("web", two) && !log.grant("web2@lb2", two));
+    assert!(log.grant("web@lb2", two));
+    assert_eq!(Vec::from_iter(log.state.anycast_groups("web").map(|(name, _)| name)), ["web@lb1", "web@lb2"]);
+
+    for group in ["web@lb1", "web@lb2"] {
+        assert!(!log.grant("web", two), "{group} still holds the address");
+        let token = log.state.holder(group).unwrap().token;
+        log.apply(&Command::Release { group: group.to_owned(), token, to: None });
+    }
+    assert!(log.grant("web", two));
+    log.declare(one, "web@lb1", 1);
+    assert!(!log.grant("web@lb1", one));
+}
+
+#[test]
+fn unfit_anycast_director_withdraws_only_while_a_fit_one_announces() {
+    for by_drain in [true, false] {
+        let mut log = Log::new();
+        let (one, two) = (log.open(1, 1, 1, true).unwrap(), log.open(2, 1, 1, true).unwrap());
+        log.declare(one, "web@lb1", 1);
+        log.declare(two, "web@lb2", 1);
+        let make_unfit = |log: &mut Log, node, sid, group: &str| {
+            let definition = log.state.groups[group].candidates[&sid].definition.clone();
+            let degrade =
+                Command::DeclareCandidacy { sid, group: group.into(), definition, priority: 0, preempt: false };
+            log.apply(&if by_drain { Command::Drain { node: NodeId(node), drained: true } } else { degrade });
+        };
+        assert!(log.grant("web@lb1", one));
+        make_unfit(&mut log, 1, one, "web@lb1");
+        assert!(!log.state.must_withdraw("web@lb1", one), "no other director announces");
+        assert!(log.grant("web@lb2", two));
+        assert!(log.state.must_withdraw("web@lb1", one) && !log.state.must_withdraw("web@lb2", two));
+        assert!(log.state.ineligible_reason("web@lb1", one).is_some());
+        make_unfit(&mut log, 2, two, "web@lb2");
+        assert!(!log.state.must_withdraw("web@lb2", two));
+    }
+}
