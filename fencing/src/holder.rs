@@ -59,6 +59,9 @@ pub enum Event {
     Tick,
     /// Become a candidate for the group, or update the candidacy.
     Campaign(GroupName, Candidate),
+    /// When a planned change moves the group's traffic elsewhere, withdraw its routes this long before it is unclaimed.
+    /// Must follow a [`Self::Campaign`]. The default is zero.
+    SetWithdrawalDelay(GroupName, Duration),
     /// Withdraw the candidacy, and release the group if it is held.
     Resign(GroupName),
     /// [`Action::Claim`] succeeded.
@@ -235,6 +238,11 @@ impl Holder {
             Event::Campaign(group, candidate) => {
                 self.candidacies.entry(group).or_insert_with(|| Candidacy::new(candidate.clone())).update(candidate);
             }
+            Event::SetWithdrawalDelay(group, delay) => {
+                if let Some(candidacy) = self.candidacies.get_mut(&group) {
+                    candidacy.withdrawal_delay = Some(delay).filter(|delay| !delay.is_zero());
+                }
+            }
             Event::Resign(group) => {
                 if let Some(candidacy) = self.candidacies.get_mut(&group) {
                     candidacy.wanted = false;
@@ -315,6 +323,11 @@ impl Holder {
         };
         let remaining = self.renewals.deadline().filter(|_| sid.is_some()).map(|deadline| now.until(deadline));
         Status { sid, remaining, held: self.claims.held() }
+    }
+
+    /// The session that is being renewed, if there is one.
+    pub fn live_session(&self) -> Option<SessionId> {
+        if let Phase::Live { sid } = self.phase { Some(sid) } else { None }
     }
 
     /// Whether `group` is being claimed, held or being unclaimed. The gate may be open for it in all three cases.

@@ -172,7 +172,10 @@ impl Explainer<'_> {
         } else if let Some(status) = hold_down {
             let seconds = status.hold_down_ms.div_ceil(1000);
             format!("priority {own} is higher, but after {} recent failures it waits {seconds} s more", status.losses)
-        } else if matches!(standby.reachability, Some(LanReachability::Holder | LanReachability::AdvertsOnly)) {
+        } else if matches!(
+            standby.reachability,
+            Some(LanReachability::Holder | LanReachability::AdvertsOnly | LanReachability::Routed)
+        ) {
             format!("priority {own} is higher, so it is about to preempt")
         } else {
             format!("priority {own} is higher, but it preempts only once it reaches {} on the LAN", holder.name)

@@ -83,6 +83,9 @@ fn encode_config(config: &Config) -> BTreeMap<String, String> {
             ("advertisement_interval", encode_duration(instance.interval)),
             ("addresses", encode_addresses(&instance.addresses)),
         ]);
+        if !instance.uses_vrrp() {
+            settings.insert("mode", instance.mode.to_string());
+        }
         settings.extend(instance.sync_group.clone().map(|group| ("sync", group)));
         if !instance.excluded.is_empty() {
             settings.insert("excluded_addresses", encode_addresses(&instance.excluded));

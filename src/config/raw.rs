@@ -7,7 +7,7 @@ use super::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use super::schema::{
     AddressOptions, AdminConfig, BfdConfig, HealthConfig, InstanceConfig, InstanceNotify, IpvsConfig, LeaseProfile,
     NodeConfig, NotifyConfig, RealServerConfig, ServiceConfig, StaticConfig, Track, TrackScript, TrackTarget,
-    UpDownDelays,
+    UpDownDelays, VipMode,
 };
 use crate::model::ipvs::{Forwarding, ServiceKey};
 use crate::model::route::Routing;
@@ -127,6 +127,9 @@ pub struct NodeOverrides {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawInstance {
     pub name: Spanned<String>,
+    pub mode: VipMode,
+    pub withdrawal_delay: Duration,
+    pub anycast_group: Option<GroupName>,
     pub interface: Option<Spanned<String>>,
     pub vrid: Option<Spanned<u8>>,
     /// An empty string selects the default interface name.
@@ -229,6 +232,9 @@ impl RawInstance {
         let route_interfaces: Vec<String> = self.routing.tracked_interfaces().cloned().collect();
         route_interfaces.iter().for_each(|interface| self.require_interface(interface));
         let instance = InstanceConfig {
+            mode: self.mode,
+            withdrawal_delay: self.withdrawal_delay,
+            anycast_group: self.anycast_group.clone(),
             address_options: self.effective_address_options(),
             vmac_xmit_base: self.vmac_xmit_base.is_some(),
             track_primary: self.track_primary,

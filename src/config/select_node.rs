@@ -3,9 +3,9 @@
 use super::diagnostic::{Diagnostic, ParseContext};
 use super::interfaces::{AUTO_INTERFACE, find_interface};
 use super::raw::{RawConfig, RawInstance};
-use super::schema::{NodeConfig, StaticConfig};
+use super::schema::{NodeConfig, StaticConfig, VipMode};
 use crate::vrrp::OWNER_PRIORITY;
-use hamesh_raft::command::Role;
+use hamesh_raft::command::{Role, anycast_group};
 
 /// Applies the values for `node`. For a witness or `None`, the result has no priorities and no static settings.
 pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseContext) -> RawConfig {
@@ -17,6 +17,8 @@ pub fn select_node(mut raw: RawConfig, node: Option<&NodeConfig>, cx: &ParseCont
     for instance in &mut raw.instances {
         select_interface(instance, node, cx);
         instance.priority = node_priority(instance, node, cx);
+        instance.anycast_group =
+            (instance.mode == VipMode::Anycast).then(|| anycast_group(&instance.name.value, &node.name));
         instance.source = instance.overrides.source.remove(&node.name).or(instance.source.take());
     }
     for session in &mut raw.bfd {

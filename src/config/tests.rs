@@ -83,6 +83,9 @@ fn deploy_examples_are_valid() {
     assert_eq!(config.admin.metrics, Some("127.0.0.1:9746".parse().unwrap()));
     assert_eq!(config.lease, LeaseProfile::default());
     let web = InstanceConfig {
+        mode: VipMode::Vrrp,
+        withdrawal_delay: Duration::ZERO,
+        anycast_group: None,
         localnode: false,
         interface: "eth0".into(),
         family: Family::V4,
@@ -366,6 +369,7 @@ mod cluster;
 mod convert;
 mod in_memory;
 mod keepalived;
+mod modes;
 mod notify;
 mod power_fencing;
 mod route;

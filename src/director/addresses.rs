@@ -26,6 +26,8 @@ pub(super) struct Addresses {
     lease_duration: Duration,
     persistent_gate: bool,
     installed: BTreeMap<InstanceName, AddressSet>,
+    /// The installed instances whose addresses are announced as routes. They attract traffic until they expire.
+    announced: BTreeSet<InstanceName>,
     removals: Vec<Removal>,
     /// Interfaces on which another process may have deleted an address.
     unverified: BTreeSet<String>,
@@ -51,6 +53,7 @@ impl Addresses {
             lease_duration,
             persistent_gate,
             installed: BTreeMap::new(),
+            announced: BTreeSet::new(),
             removals: Vec::new(),
             unverified: BTreeSet::new(),
             refresh_after: LeaseInstant::default(),
@@ -60,16 +63,19 @@ impl Addresses {
         }
     }
 
-    /// Takes responsibility for addresses that the previous process has added.
+    /// Takes responsibility for the addresses without adding them.
     pub(super) fn adopt(&mut self, instance: &Instance) {
         self.installed.insert(instance.name().clone(), instance.address_set());
+        if !instance.config().uses_vrrp() {
+            self.announced.insert(instance.name().clone());
+        }
     }
 
     pub(super) fn add<'a>(&mut self, cx: &mut Context, instances: impl Iterator<Item = &'a Instance>) -> OperationId {
         let mut all = AddressSet::default();
         for instance in instances {
             let set = instance.address_set();
-            self.installed.insert(instance.name().clone(), set.clone());
+            self.adopt(instance);
             all.placements.extend(set.placements);
             all.routing.extend(set.routing);
         }
@@ -77,6 +83,7 @@ impl Addresses {
     }
 
     pub(super) fn remove(&mut self, name: &str) {
+        self.announced.remove(name);
         if let Some(set) = self.installed.remove(name) {
             self.queue_removal(name, set);
         }
@@ -125,7 +132,8 @@ impl Addresses {
 
     /// Returns the lifetime for addresses that are set now, and schedules a refresh before it ends.
     fn assign_lifetime(&mut self, cx: &Context) -> Duration {
-        let count = if self.persistent_gate { self.installed.values().map(count_addresses).sum() } else { 0 };
+        let may_linger = self.persistent_gate && self.announced.is_empty();
+        let count = if may_linger { self.installed.values().map(count_addresses).sum() } else { 0 };
         let scaled = LIFETIME_PER_ADDRESS.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
         let lifetime = scaled.min(MAX_LIFETIME).max(self.lease_duration);
         self.shortest_lifetime = self.shortest_lifetime.min(lifetime);

@@ -40,11 +40,10 @@ impl Attachment {
         let link = primary.cloned().unwrap_or_else(|| Link { up: false, ..last_link.clone() });
         let vmac = config.virtual_mac.as_ref().filter(|_| !guard_mode);
         let device = primary.and(links.usable(vmac.unwrap_or(&config.interface)));
-        let primary_address = primary_address(config, &link);
+        let primary_address = primary_address(config, &link).filter(|_| config.uses_vrrp());
+        let has_source = primary_address.is_some() || !config.uses_vrrp();
         let status = match device {
-            Some(device) if primary_address.is_some() && ((link.up && device.up) || !config.track_primary) => {
-                InterfaceStatus::Up
-            }
+            Some(device) if has_source && ((link.up && device.up) || !config.track_primary) => InterfaceStatus::Up,
             Some(_) => InterfaceStatus::Down,
             None => InterfaceStatus::Absent,
         };

@@ -82,7 +82,7 @@ impl Conflicts {
 
     fn probe_next(&mut self, cx: &mut Context, instances: &Instances) {
         if self.pass.is_empty() {
-            for instance in instances.iter().filter(|instance| instance.is_master()) {
+            for instance in instances.iter().filter(|instance| instance.is_master() && instance.config().uses_vrrp()) {
                 let config = instance.config();
                 let vips = config.addresses_on(&config.interface).map(|vip| vip.address);
                 let vips = vips.filter(|address| Family::of(*address) == config.family);

@@ -14,6 +14,7 @@ use crate::model::InstanceName;
 use crate::model::address::format_addresses;
 use crate::model::event::{Event, EventKind, Subject};
 use crate::model::link::Link;
+use crate::model::route::{Route, Routing};
 use crate::model::track::TrackEffect;
 use crate::vrrp::OWNER_PRIORITY;
 use crate::vrrp::address_lists::{AddressLists, are_disjoint};
@@ -22,7 +23,7 @@ use crate::vrrp::log_limiter::{LogLimiter, RecentSenders};
 use crate::vrrp::router::{self, ExternalMaster, Parameters, Router, State};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::ObservedAdvertisement;
-use hamesh_raft::command::{Family, FencingToken, GroupDefinition};
+use hamesh_raft::command::{Family, FencingToken, GroupDefinition, NodeId};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -37,15 +38,28 @@ pub(super) struct Instance {
     attachment: Attachment,
     /// Allows a final priority-0 advertisement after the primary address has been removed.
     last_source: Option<IpAddr>,
+    /// A director on the VIPs' LAN, if this one is known to be on another.
+    off_lan: Option<NodeId>,
     tracking: Tracking,
     /// The availability of its group as last passed to the router, or `None` before the router has started.
     available: Option<bool>,
     /// The token of the latest claim.
     token: Option<FencingToken>,
+    stage: RouteStage,
     notified_state: Option<EventKind>,
     received: ReceiveHistory,
     transitions: TransitionCounts,
     failover_timer: FailoverTimer,
+}
+
+/// Where an instance stands in a planned move of its host routes. A VRRP instance is always [`Self::Serving`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RouteStage {
+    /// Announced behind the closed gate, before the claim.
+    Incoming,
+    Serving,
+    /// No longer announced, but still served.
+    Withdrawn,
 }
 
 /// The inputs to the effective priority.
@@ -115,8 +129,10 @@ impl Instance {
             adverts: AdvertChannel::new(cx, instance_config, inherited.address_lists),
             last_source: attachment.primary_address,
             attachment,
+            off_lan: None,
             available: None,
             token: None,
+            stage: RouteStage::Serving,
             notified_state: None,
             received: ReceiveHistory::default(),
             transitions: TransitionCounts::default(),
@@ -172,6 +188,11 @@ impl Instance {
         &self.definition
     }
 
+    /// The token of the latest claim.
+    pub(super) fn token(&self) -> Option<FencingToken> {
+        self.token
+    }
+
     pub(super) fn router(&self) -> &Router {
         &self.router
     }
@@ -198,8 +219,21 @@ impl Instance {
 
     /// The addresses and routes that the host needs while the instance is MASTER.
     pub(super) fn address_set(&self) -> AddressSet {
-        let routing = Some(self.config.routing.clone()).filter(|routing| !routing.is_empty());
-        AddressSet { placements: self.attachment.placements(), routing: routing.into_iter().collect() }
+        let (mut placements, mut routing) = (self.attachment.placements(), self.config.routing.clone());
+        match self.stage {
+            RouteStage::Incoming => routing = Routing::default(),
+            RouteStage::Serving => {}
+            // The address is the announcement. Routing daemons ignore a `local` route, which also delivers packets.
+            RouteStage::Withdrawn => {
+                placements.clear();
+                routing.routes.splice(..0, self.definition.addresses.iter().copied().map(Route::local));
+            }
+        }
+        AddressSet { placements, routing: Vec::from_iter(Some(routing).filter(|routing| !routing.is_empty())) }
+    }
+
+    pub(super) fn set_route_stage(&mut self, stage: RouteStage) {
+        self.stage = stage;
     }
 
     /// `transfer_ready_at` is the arrival of the previous holder's `TransferReady` for this token.
@@ -207,7 +241,7 @@ impl Instance {
         if let Some(at) = transfer_ready_at {
             self.failover_timer.on_resigned(at);
         }
-        (self.token, self.received.last_member_advert) = (Some(token), None);
+        (self.token, self.stage, self.received.last_member_advert) = (Some(token), RouteStage::Serving, None);
     }
 
     pub(super) fn set_unfenced(&mut self, cx: &mut Context, unfenced: bool) {
@@ -230,7 +264,25 @@ impl Instance {
 
     /// The reason why this instance puts its group into FAULT, if it does.
     pub(super) fn fault_reason(&self) -> Option<&'static str> {
-        if self.attachment.is_up() { self.tracking.fault.then_some("tracker") } else { Some("link_down") }
+        let faults = [
+            (!self.attachment.is_up(), "link_down"),
+            (self.off_lan.is_some(), "off_lan"),
+            (self.tracking.fault, "tracker"),
+        ];
+        faults.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+    }
+
+    /// Whether a VIP on the primary interface is in one of that interface's own subnets.
+    pub(super) fn is_in_vip_subnet(&self) -> bool {
+        self.config.addresses_on(&self.config.interface).any(|vip| self.attachment.link.is_in_subnet(vip.address))
+    }
+
+    pub(super) fn off_lan(&self) -> Option<NodeId> {
+        self.off_lan
+    }
+
+    pub(super) fn set_off_lan(&mut self, director_on_lan: Option<NodeId>) {
+        self.off_lan = director_on_lan;
     }
 
     pub(super) fn is_available(&self) -> bool {
@@ -451,6 +503,7 @@ impl Instance {
             transitions: self.transitions,
             path_degraded: self.tracking.path_degraded,
             interface: self.attachment.status,
+            off_lan: self.off_lan,
             unavailable_interfaces: self.attachment.unavailable.clone(),
             discard_counts: self.received.discard_counts.clone(),
             recent_discards: self.received.recent_discards.clone(),

@@ -92,8 +92,6 @@ fn interfaces(config: &InstanceConfig) -> impl Iterator<Item = &str> {
 }
 
 fn keys(config: &InstanceConfig) -> impl Iterator<Item = Key> {
-    config
-        .addresses_on(&config.interface)
-        .map(|vip| Key::Vip(vip.address))
-        .chain([Key::Vrid(config.family, config.vrid)])
+    let vips = config.addresses_on(&config.interface).map(|vip| Key::Vip(vip.address));
+    vips.chain([Key::Vrid(config.family, config.vrid)]).filter(|_| config.uses_vrrp())
 }

@@ -6,7 +6,7 @@ use super::action::Action;
 use super::context::Context;
 use super::event::VrrpPacket;
 use super::groups::{lease_definition, local_instances};
-use super::instance::{Inherited, Instance, RouterEffects};
+use super::instance::{Inherited, Instance, RouteStage, RouterEffects};
 use super::instance_index::{InstanceIndex, Key};
 use super::links::Links;
 use super::peer_links::PeerLinks;
@@ -21,7 +21,7 @@ use crate::vrrp::{advert, ah, router};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::gate::ObservedAdvertisement;
 use hamesh_fencing::holder;
-use hamesh_raft::command::{Family, FencingToken, GroupName};
+use hamesh_raft::command::{Family, FencingToken, GroupName, NodeId};
 use hamesh_raft::state::Candidate;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -203,6 +203,8 @@ impl Instances {
                 group.to_owned(),
                 Candidate { definition, priority, preempt },
             ));
+            let delay = self.in_group(group).map(|instance| instance.config().withdrawal_delay).max();
+            cx.push_holder_event(holder::Event::SetWithdrawalDelay(group.to_owned(), delay.unwrap_or_default()));
         }
     }
 
@@ -272,6 +274,11 @@ impl Instances {
         }
     }
 
+    pub(super) fn set_off_lan(&mut self, cx: &mut Context, name: &InstanceName, director_on_lan: Option<NodeId>) {
+        self.instances.entry(name.clone()).and_modify(|instance| instance.set_off_lan(director_on_lan));
+        self.update_groups_of(cx, [name]);
+    }
+
     pub(super) fn follow_keepalived(&mut self, cx: &mut Context, adverts: &[ObservedAdvertisement]) {
         let mut changed = BTreeSet::new();
         for instance in self.instances.values_mut() {
@@ -295,6 +302,13 @@ impl Instances {
         for name in self.names_in_group(group) {
             self.instances.entry(name).and_modify(|instance| instance.begin_claim(token, ready_at));
         }
+    }
+
+    /// Returns the instance, whose [`Instance::address_set`] has changed, unless it uses VRRP.
+    pub(super) fn set_route_stage(&mut self, name: &str, stage: RouteStage) -> Option<&Instance> {
+        let instance = self.instances.get_mut(name).filter(|instance| !instance.config().uses_vrrp())?;
+        instance.set_route_stage(stage);
+        Some(instance)
     }
 
     pub(super) fn set_unfenced(&mut self, cx: &mut Context, name: &str, unfenced: bool) {

@@ -58,7 +58,7 @@ impl Iterator for ActionSequence {
         let failed = self.record_failed || self.gate_failed;
         std::iter::from_fn(|| self.actions.pop_front()).find(|action| match action {
             Arm(_) | Claim(..) | Amend(..) | SendTransferReady(..) | Propose(_) | Relay(..) => !failed,
-            CloseGate | Unclaim(..) | WriteRecord(_) | SendRenew(..) | Stopped => true,
+            CloseGate | Withdraw(_) | Unclaim(..) | WriteRecord(_) | SendRenew(..) | Stopped => true,
         })
     }
 }

@@ -261,7 +261,7 @@ fn specs_of<'a>(instances: impl Iterator<Item = &'a InstanceConfig>, guard_mode:
         for name in instance.required_interfaces() {
             specs.entry(name).or_default();
         }
-        if instance.priority.is_none() {
+        if instance.priority.is_none() || !instance.uses_vrrp() {
             continue;
         }
         // In guard mode keepalived creates the devices.

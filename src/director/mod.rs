@@ -16,6 +16,7 @@ mod event;
 mod failover_timer;
 mod gate_options;
 mod groups;
+mod host_routes;
 mod instance;
 mod instance_index;
 mod instances;
@@ -63,6 +64,7 @@ use hamesh_fencing::message::Message;
 use hamesh_fencing::record::LeaseRecord;
 use hamesh_raft::command::{GroupDefinition, NodeId};
 use hamesh_raft::state::State;
+use host_routes::IncomingRoutes;
 use instances::Instances;
 use leases::Leases;
 use links::Links;
@@ -120,6 +122,7 @@ pub struct Director {
     activations: Activations,
     standalone: StandaloneServices,
     addresses: Addresses,
+    incoming_routes: IncomingRoutes,
     links: Links,
     peers: Peers,
     conflicts: Conflicts,
@@ -174,6 +177,7 @@ impl Director {
             activations,
             standalone,
             addresses,
+            incoming_routes: IncomingRoutes::default(),
             links,
             peers: Peers::new(identity.node),
             conflicts: Conflicts::default(),
@@ -367,6 +371,7 @@ impl Director {
                     self.gate_options.invalidate(cx);
                 }
                 peers.invalidate();
+                self.incoming_routes.invalidate();
                 self.leases.schedule_holder_query(cx);
                 self.cluster = state.clone();
                 cx.push_holder_event(holder::Event::Applied(index, state, membership));
@@ -454,6 +459,7 @@ impl Director {
             holder::Action::Amend(group, _, allowed) => {
                 self.reconfigure(|reload, parts| reload.amend(parts, &group, &allowed));
             }
+            holder::Action::Withdraw(group) => host_routes::withdraw(cx, instances, addresses, &group),
             holder::Action::Unclaim(group, token) => activations.release(cx, instances, &group, token),
             holder::Action::CloseGate => {
                 if !activations.groups().is_empty() {
@@ -483,6 +489,9 @@ impl Director {
     }
 
     fn poll_host(&mut self) {
+        let Self { cx, instances, addresses, activations, .. } = self;
+        let session = self.leases.holder().live_session().filter(|_| self.shutdown.is_none());
+        self.incoming_routes.poll(cx, instances, addresses, activations, &self.cluster, session);
         // Queued holder events may complete a handover, which is more urgent than removing addresses.
         if !self.cx.has_holder_events() {
             self.addresses.poll(&mut self.cx);

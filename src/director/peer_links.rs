@@ -22,6 +22,9 @@ pub struct PeerLinkState {
     pub probe_address: Option<IpAddr>,
     /// The MAC address of the interface.
     pub mac: Option<Mac>,
+    /// Whether a VIP is in a subnet of the interface. `None` without carrier, and for a director that has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_vip_subnet: Option<bool>,
     /// The hosts that it reaches on the LAN.
     pub reachability: LanReachability,
     /// The instance's sync group, if it has one.
@@ -99,7 +102,12 @@ impl PeerLinks {
         for (instance, states) in &previous.groups {
             let current = self.groups.entry(instance.clone()).or_default();
             for (node, old) in states {
-                let down = || PeerLinkState { up: false, reachability: LanReachability::Isolated, ..old.clone() };
+                let down = || PeerLinkState {
+                    up: false,
+                    in_vip_subnet: None,
+                    reachability: LanReachability::Isolated,
+                    ..old.clone()
+                };
                 let state = current.entry(*node).or_insert_with(down);
                 if state.address.is_none() {
                     (state.address, state.probe_address) = (old.address, old.probe_address);
@@ -120,7 +128,16 @@ mod tests {
 
     fn state(reachability: LanReachability, up: bool) -> PeerLinkState {
         let (interface, lease) = ("eth0".to_owned(), Some("edge".to_owned()));
-        PeerLinkState { interface, up, address: None, probe_address: None, mac: None, reachability, lease }
+        PeerLinkState {
+            interface,
+            up,
+            address: None,
+            probe_address: None,
+            mac: None,
+            in_vip_subnet: None,
+            reachability,
+            lease,
+        }
     }
 
     fn links<const N: usize>(states: [(&str, PeerLinkState); N]) -> PeerLinks {

@@ -103,12 +103,17 @@ impl Peers {
         earliest(rounds.chain([self.stale.then_some(self.next_publication)]))
     }
 
-    pub(super) fn poll(&mut self, cx: &mut Context, instances: &Instances, state: &State) {
+    pub(super) fn poll(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
         self.send_probes(cx);
         if self.stale && cx.now().reached(self.next_publication) {
             self.update_monitors(instances, state);
+            let verdicts = instances.iter().map(|instance| (instance, self.off_lan(instance)));
+            let changed = verdicts.filter(|(instance, verdict)| instance.off_lan() != *verdict);
+            for (name, verdict) in Vec::from_iter(changed.map(|(instance, verdict)| (instance.name().clone(), verdict)))
+            {
+                instances.set_off_lan(cx, &name, verdict);
+            }
             self.publish(cx, instances, state);
-
             self.next_publication = cx.now() + instances.min_pass_interval();
             self.stale = false;
             self.send_probes(cx);
@@ -138,7 +143,7 @@ impl Peers {
         self.vips = instances.config().vips();
         let is_fixed = |address: &IpAddr| !self.vips.contains(address);
         let mut lans: BTreeMap<LanId, (Lan, BTreeMap<_, _>)> = BTreeMap::new();
-        for instance in instances.iter() {
+        for instance in instances.iter().filter(|instance| instance.config().uses_vrrp()) {
             let (lan, peers) = lans.entry(lan_id(instance)).or_default();
             lan.source = lan.source.or(instance.attachment().probe_address.filter(is_fixed));
             lan.mac = instance.attachment().link.mac;
@@ -169,6 +174,8 @@ impl Peers {
                 address: attachment.primary_address,
                 probe_address: attachment.probe_address.filter(|address| Some(*address) != attachment.primary_address),
                 mac: attachment.link.mac,
+                in_vip_subnet: (attachment.link.up && instance.config().uses_vrrp())
+                    .then(|| instance.is_in_vip_subnet()),
                 reachability: self.reachability(cx.now(), instance, state),
                 lease: instance.config().sync_group.clone(),
             };
@@ -179,7 +186,33 @@ impl Peers {
         }
     }
 
+    /// Returns a director on the LAN of the instance's VIPs if this director is not on that LAN.
+    ///
+    /// VIPs outside the interface's subnets are common, so that alone proves nothing. Another director must have the
+    /// VIPs' subnet, and must share neither a subnet nor a link with this one. The verdict outlasts that director.
+    fn off_lan(&self, instance: &Instance) -> Option<NodeId> {
+        let lan = self.lans.get(&lan_id(instance)).filter(|_| instance.config().uses_vrrp())?;
+        if instance.is_in_vip_subnet() {
+            return None;
+        }
+        let mut elsewhere = None;
+        for (node, peer) in self.others(instance) {
+            if peer.in_vip_subnet.unwrap_or(instance.off_lan() == Some(node)) {
+                let same_subnet = peer.address.is_some_and(|address| instance.attachment().link.is_in_subnet(address));
+                match same_subnet.then_some(true).or(lan.monitor.shares_link(PeerPort { node, mac: peer.mac })) {
+                    Some(true) => return None,
+                    Some(false) => elsewhere = elsewhere.or(Some(node)),
+                    None => {}
+                }
+            }
+        }
+        elsewhere
+    }
+
     fn reachability(&self, now: LeaseInstant, instance: &Instance, state: &State) -> LanReachability {
+        if !instance.config().uses_vrrp() {
+            return LanReachability::Routed;
+        }
         let Some(lan) = self.lans.get(&lan_id(instance)) else { return LanReachability::Unknown };
         let Some(holder) = self.remote_holder(instance, state) else { return lan.monitor.own_report() };
         let standbys = self.others(instance).filter(|(node, peer)| peer.up && *node != holder.node);

@@ -20,7 +20,7 @@ use crate::model::InstanceName;
 use crate::model::address::format_addresses;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::Holder;
-use hamesh_raft::command::{Family, GroupDefinition};
+use hamesh_raft::command::{Family, GroupDefinition, may_share_addresses};
 use hamesh_raft::state::State;
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -42,7 +42,7 @@ pub enum InstanceChange {
     Amend,
     /// All addresses change, or one moves to another interface. The lease is released first.
     Readdress,
-    /// The virtual router, its virtual MAC or its group changes. The lease is released and the router restarts.
+    /// The mode, the virtual router, its virtual MAC or its group changes. The lease is released and the router restarts.
     Replace,
 }
 
@@ -53,7 +53,8 @@ impl InstanceChange {
             // The virtual MAC device needs a socket for each family before it can announce an address.
             let dual_stack_vmac = config.virtual_mac.is_some()
                 && config.addresses_on(&config.interface).any(|vip| Family::of(vip.address) != config.family);
-            (&config.interface, config.family, config.vrid, config.macvlans(), dual_stack_vmac, &config.sync_group)
+            let router = (config.mode, &config.interface, config.family, config.vrid);
+            (router, config.macvlans(), dual_stack_vmac, &config.sync_group)
         }
         if old == new {
             return Self::Unchanged;
@@ -359,7 +360,9 @@ impl Reconfiguration {
         let holders = LazyCell::new(|| state.held_addresses());
         for name in &self.amending {
             for address in config.local_instance(name).into_iter().flat_map(|config| config.definition().addresses) {
-                if let Some(&holder) = holders.get(&address).filter(|holder| **holder != config.group_of(name)) {
+                if let Some(&holder) =
+                    holders.get(&address).filter(|holder| !may_share_addresses(holder, config.group_of(name)))
+                {
                     warnings.push(DirectorWarning::AddressInUse {
                         address,
                         instance: name.clone(),

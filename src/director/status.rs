@@ -7,7 +7,7 @@ use crate::vrrp::advert::Discard;
 use crate::vrrp::conflict::Conflict;
 use crate::vrrp::log_limiter::RecentSenders;
 use crate::vrrp::router::{self, ExternalMaster};
-use hamesh_raft::command::{GroupName, SessionId};
+use hamesh_raft::command::{GroupName, NodeId, SessionId};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -60,6 +60,8 @@ pub struct InstanceStatus {
     pub path_degraded: bool,
     /// The state of its primary interface.
     pub interface: InterfaceStatus,
+    /// A director on the VIPs' LAN, if this one is known to be on another. The instance is then in FAULT.
+    pub off_lan: Option<NodeId>,
     /// Tracked secondary interfaces that are down or missing.
     pub unavailable_interfaces: Vec<String>,
     /// Discarded packets by reason.

@@ -1,5 +1,8 @@
 //! Tests of a director in a one-node cluster. The simulator covers larger clusters and random faults.
 
+mod host_routes;
+mod off_lan;
+
 use super::*;
 use crate::config::{ClusterConfig, MemoryFiles, NodeConfig};
 use crate::model::address::Interface;
@@ -43,6 +46,7 @@ fn link(name: &str, index: u32) -> Link {
         up: true,
         primary_v4: Some(primary),
         own_addresses: vec![primary.into()],
+        networks: vec!["10.0.0.0/24".parse().unwrap()],
         ..Link::absent(name)
     }
 }
@@ -77,7 +81,7 @@ impl Fixture {
             resumed: None,
             open_definitions: Vec::new(),
             persistent_gate: true,
-            links: vec![link("eth0", 2)],
+            links: vec![link("lo", 1), link("eth0", 2)],
             address_lists: BTreeMap::new(),
             skip_startup_delay: false,
         };

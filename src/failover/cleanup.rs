@@ -2,6 +2,7 @@
 
 use super::error::FailoverError;
 use crate::config::Config;
+use crate::director::localnode_addresses;
 use crate::kernel::link;
 use crate::kernel::routing::Routes;
 use crate::lvs;
@@ -33,7 +34,9 @@ pub async fn remove_claims(config: &Config) -> Result<(), FailoverError> {
     // A reload may have been interrupted before it removed an address.
     vips.extend(ruleset.stale_addresses(&[])?);
     let removed = addresses.remove_everywhere(&Vec::from_iter(vips)).await;
-    Ok(Routes::new(links).remove_all_except(&config.statics.routing).await.and(removed)?)
+    let routes = Routes::new(links);
+    let removed = removed.and(routes.set_local(&localnode_addresses(config)).await);
+    Ok(routes.remove_all_except(&config.statics.routing).await.and(removed)?)
 }
 
 /// Removes the gate of a daemon that no longer runs, after its addresses and NAT mappings.

@@ -214,7 +214,8 @@ fn is_open(held: &[GroupDefinition], deadline: LeaseInstant, now: LeaseInstant, 
 pub(super) fn gate_config(configs: &[&Config]) -> GateConfig {
     let guard_mode = configs.iter().any(|config| config.node.guard);
     let instances = || configs.iter().flat_map(|config| config.instances.values());
-    let interfaces: BTreeSet<_> = instances().flat_map(InstanceConfig::required_interfaces).collect();
+    let interfaces: BTreeSet<_> =
+        instances().filter(|instance| instance.uses_vrrp()).flat_map(InstanceConfig::required_interfaces).collect();
     let (mut service_marks, mut service_endpoints) = (BTreeSet::new(), BTreeSet::new());
     for service in configs.iter().flat_map(|config| config.services.values()) {
         for key in &service.listen {

@@ -142,12 +142,10 @@ impl Links {
         for own in assigned.iter().filter(|own| own.usable && !own.added_by_hamesh && !vips.contains(&own.vip.address))
         {
             link.own_addresses.push(own.vip.address);
+            link.networks.push(own.vip.network());
             match own.vip.address {
                 IpAddr::V4(ip) => link.primary_v4 = link.primary_v4.or(Some(ip)),
-                IpAddr::V6(ip) => {
-                    link.link_local_v6 = link.link_local_v6.or(ip.is_unicast_link_local().then_some(ip));
-                    link.ipv6_networks.push(own.vip.network());
-                }
+                IpAddr::V6(ip) => link.link_local_v6 = link.link_local_v6.or(ip.is_unicast_link_local().then_some(ip)),
             }
         }
         Ok(Some(link))

@@ -4,7 +4,7 @@ use super::error::KernelError;
 use super::link::Links;
 use super::netlink::{ROUTE_PROTOCOL, address_family, io_error, request};
 use super::route_message::{encode_route, encode_rule, route_destination, route_matches, rule_matches, rule_priority};
-use crate::model::route::{Route, RouteAction, Routing, Rule};
+use crate::model::route::{LOCAL_TABLE, Route, Routing, Rule};
 use futures_util::TryStreamExt;
 use hamesh_raft::command::Family;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
@@ -13,13 +13,6 @@ use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope};
 use netlink_packet_route::rule::RuleAttribute;
 use rtnetlink::IpVersion;
 use std::net::IpAddr;
-
-/// `RT_TABLE_LOCAL`. Only [`Routes::set_local`] removes stale routes from it.
-const LOCAL_TABLE: u8 = 255;
-/// The index of `lo` in every network namespace.
-const LOOPBACK_IFINDEX: u32 = 1;
-/// Less preferred than the kernel's route for an assigned address, which has metric 0.
-const LOCAL_METRIC: u32 = 7112;
 
 /// A netlink client for routes and rules.
 #[derive(Clone, Debug)]
@@ -78,6 +71,8 @@ impl Routes {
     }
 
     /// Removes every route and rule that hamesh added, except those in `kept`. Stops at the first error.
+    ///
+    /// The `local` table is left to [`Self::set_local`].
     pub async fn remove_all_except(&self, kept: &Routing) -> Result<(), KernelError> {
         let handle = self.0.handle();
         for (version, family) in [(IpVersion::V4, Family::V4), (IpVersion::V6, Family::V6)] {
@@ -122,10 +117,7 @@ impl Routes {
         }
         for &address in addresses {
             let operation = format!("add local {address} dev lo");
-            let (table, metric) = (u32::from(LOCAL_TABLE), Some(LOCAL_METRIC));
-            let route = Route { action: RouteAction::Local, table, metric, ..Route::new(address.into()) };
-            let mut message = encode_route(&route, &self.0, &operation).await?;
-            message.attributes.push(RouteAttribute::Oif(LOOPBACK_IFINDEX));
+            let message = encode_route(&Route::local(address), &self.0, &operation).await?;
             request(handle, RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE, operation).await?;
         }
         Ok(())

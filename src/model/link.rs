@@ -5,6 +5,9 @@ use hamesh_raft::command::Family;
 use ipnet::IpNet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+/// The name of the loopback interface.
+pub const LOOPBACK: &str = "lo";
+
 /// A snapshot of a network interface. The address fields exclude VIPs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
@@ -20,8 +23,8 @@ pub struct Link {
     pub link_local_v6: Option<Ipv6Addr>,
     /// All its usable addresses.
     pub own_addresses: Vec<IpAddr>,
-    /// The networks of its IPv6 addresses.
-    pub ipv6_networks: Vec<IpNet>,
+    /// The networks of those addresses.
+    pub networks: Vec<IpNet>,
     /// Whether IPv6 forwarding is enabled. Sets the router flag in neighbour advertisements.
     pub forwards_ipv6: bool,
 }
@@ -40,11 +43,17 @@ impl Link {
         }
     }
 
+    /// Whether `address` is in one of the interface's subnets. The link-local subnet, which every link has, does not count.
+    pub fn is_in_subnet(&self, address: IpAddr) -> bool {
+        let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        !is_link_local && self.networks.iter().any(|network| network.contains(&address))
+    }
+
     /// Sets `noprefixroute` on `vip` if the interface already has an address in the same IPv6 network.
     ///
     /// Otherwise both addresses would share one prefix route, which would expire with the VIP.
     pub fn without_duplicate_route(&self, mut vip: Vip) -> Vip {
-        if self.ipv6_networks.contains(&vip.network()) {
+        if vip.address.is_ipv6() && self.networks.contains(&vip.network()) {
             vip.attributes.flags |= NO_PREFIX_ROUTE;
         }
         vip

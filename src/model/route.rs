@@ -1,5 +1,6 @@
 //! Routes and policy rules. They are displayed in the syntax of `ip-route(8)` and `ip-rule(8)`.
 
+use super::link::LOOPBACK;
 use derive_more::Display;
 use hamesh_raft::command::Family;
 use ipnet::IpNet;
@@ -9,6 +10,10 @@ use std::net::IpAddr;
 
 /// The number of the `main` routing table.
 pub const MAIN_TABLE: u32 = 254;
+/// The number of the `local` routing table.
+pub const LOCAL_TABLE: u8 = 255;
+/// Less preferred than the kernel's route for an assigned address, which has metric 0.
+const LOCAL_METRIC: u32 = 7112;
 
 /// Routing realms, which classify IPv4 packets for accounting and for `tc` filters.
 #[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
@@ -159,6 +164,13 @@ impl Route {
     #[must_use]
     pub fn new(to: IpNet) -> Self {
         Self { to, table: MAIN_TABLE, ..Self::default() }
+    }
+
+    /// Creates a route that delivers the packets for `address` to this host, although no interface has the address.
+    #[must_use]
+    pub fn local(address: IpAddr) -> Self {
+        let (table, metric, device) = (LOCAL_TABLE.into(), Some(LOCAL_METRIC), Some(LOOPBACK.to_owned()));
+        Self { action: RouteAction::Local, table, metric, device, ..Self::new(address.into()) }
     }
 }
 

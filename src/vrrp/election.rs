@@ -14,6 +14,8 @@ use std::time::Duration;
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameters {
+    /// False for VIPs that are announced as host routes. The router then sends nothing, and only the lease elects it.
+    pub advertises: bool,
     /// The VRRP version.
     pub version: Version,
     /// The effective priority, 1 to 255.

@@ -103,6 +103,7 @@ mod tests {
 
     fn started() -> Router {
         let mut guard = Router::new_guard(Parameters {
+            advertises: true,
             version: Version::V3,
             priority: 150,
             interval: Duration::from_secs(1),

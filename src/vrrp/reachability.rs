@@ -75,6 +75,8 @@ pub struct StandbyView<'a> {
 #[derive(Clone, Debug, Default)]
 struct PeerState {
     address: Option<IpAddr>,
+    /// Any ARP or NDP packet has come from its address.
+    ever_seen: bool,
     ever_replied: bool,
     replied_in_round: bool,
     missed_rounds: u32,
@@ -135,7 +137,7 @@ impl ReachabilityMonitor {
     pub fn receive(&mut self, address: IpAddr, mac: Mac, is_reply: bool) {
         let mut from_peer = false;
         for peer in self.peers.values_mut().filter(|peer| peer.address == Some(address)) {
-            from_peer = true;
+            (from_peer, peer.ever_seen) = (true, true);
             if is_reply {
                 (peer.ever_replied, peer.replied_in_round) = (true, true);
                 (peer.missed_rounds, peer.confirmed_rounds) = (0, 0);
@@ -217,6 +219,12 @@ impl ReachabilityMonitor {
         } else {
             LanReachability::SomeHosts
         }
+    }
+
+    /// Whether the peer has ever been seen on this link, or `None` while its first probes are outstanding.
+    pub fn shares_link(&self, port: PeerPort) -> Option<bool> {
+        let peer = self.peers.get(&port)?;
+        (peer.ever_seen || peer.missed_rounds >= FAILURE_ROUNDS).then_some(peer.ever_seen)
     }
 
     /// Whether every peer currently replies to probes.

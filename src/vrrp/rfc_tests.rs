@@ -57,7 +57,16 @@ fn with_ttl(codec: &AdvertCodec, ttl: u8) -> Result<Advert, Discard> {
 
 fn parameters(priority: u8, version: Version) -> Parameters {
     let (legacy_peers, timing) = (LegacyPeers::Any, Timing::default());
-    Parameters { version, priority, interval: SECOND, preempt: true, legacy_peers, source: ip(50), timing }
+    Parameters {
+        advertises: true,
+        version,
+        priority,
+        interval: SECOND,
+        preempt: true,
+        legacy_peers,
+        source: ip(50),
+        timing,
+    }
 }
 
 fn router(priority: u8, version: Version) -> Router {

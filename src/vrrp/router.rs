@@ -180,6 +180,13 @@ impl Router {
             self.listening_since = now;
         }
         self.state = next;
+        if !self.parameters.advertises {
+            actions.retain(|action| {
+                !matches!(action, Action::SendAdvert | Action::SendPriorityZero | Action::Announce(_))
+            });
+            // No advertisement will start the delay, so it runs from the beginning of the candidacy.
+            self.update_preempt_delay(now, self.is_candidate());
+        }
         if !matches!(self.state, State::Backup { .. }) {
             self.preempt_delay = PreemptDelay::NotStarted;
         } else if matches!(self.preempt_delay, PreemptDelay::Running(deadline) if now.reached(deadline)) {
@@ -200,6 +207,15 @@ impl Router {
     pub fn next_deadline(&self) -> Option<LeaseInstant> {
         match self.state {
             State::Backup { .. } if self.is_guard() => None,
+            State::Backup { substate: BackupState::Candidate, .. } | State::Master(_)
+                if !self.parameters.advertises =>
+            {
+                if let PreemptDelay::Running(deadline) = self.preempt_delay {
+                    Some(deadline)
+                } else {
+                    None
+                }
+            }
             State::Backup { master_down_deadline, .. } => match self.preempt_delay {
                 PreemptDelay::Running(deadline) => Some(deadline.earlier(master_down_deadline)),
                 PreemptDelay::NotStarted | PreemptDelay::Expired => Some(master_down_deadline),
@@ -356,10 +372,14 @@ impl Router {
         let unchanged = (self.state, vec![]);
         match (self.state, input) {
             (Init, I::Start) | (Fault { .. }, I::LinkUp) => self.start(now),
+            (Init, I::Resume) if !self.parameters.advertises => {
+                (self.backup(now, self.parameters.interval, Candidate), vec![RequestLease])
+            }
             (Init, I::Resume) => (Claiming, vec![RequestLease]),
 
             (Backup { master_down_deadline, .. }, I::Tick) if !now.reached(master_down_deadline) => unchanged,
             (Backup { substate: StartupDelay, .. }, I::Tick) => self.start(now),
+            (Backup { .. }, I::Tick) if !self.parameters.advertises => unchanged,
             (Backup { .. }, I::Tick) => (Claiming, vec![RequestLease]),
             (Backup { substate: Candidate, .. } | Claiming, I::Granted) => {
                 self.send_due(now, Schedule::start(now, &timing.garp))
@@ -420,6 +440,9 @@ impl Router {
         if !now.reached(self.startup_deadline) {
             let substate = BackupState::StartupDelay;
             return (State::Backup { master_down_deadline: self.startup_deadline, substate }, vec![]);
+        }
+        if !self.parameters.advertises {
+            return (self.backup(now, self.parameters.interval, BackupState::Candidate), vec![Action::RequestLease]);
         }
         if self.parameters.priority == OWNER_PRIORITY || self.parameters.legacy_peers.is_empty() {
             let delayed = self.parameters.priority != OWNER_PRIORITY && !self.parameters.timing.preempt_delay.is_zero();

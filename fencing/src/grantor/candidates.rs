@@ -26,6 +26,8 @@ pub enum LanReachability {
     AdvertsOnly,
     /// The holder replies.
     Holder,
+    /// The group is announced as host routes, so it has no LAN.
+    Routed,
 }
 
 /// The leader's current view of the candidates for one group.
@@ -93,7 +95,7 @@ impl<'s> Candidates<'_, 's> {
                 && candidate.priority > priority
                 && matches!(
                     self.reachability(session.node),
-                    Some(LanReachability::Holder | LanReachability::AdvertsOnly)
+                    Some(LanReachability::Holder | LanReachability::AdvertsOnly | LanReachability::Routed)
                 )
                 && self.losses.get(now, self.group, session.node).1.is_zero()
         };

@@ -16,6 +16,8 @@ pub(super) struct Candidacy {
     /// False once the director has resigned. The entry remains to preserve the backoff.
     pub(super) wanted: bool,
     pub(super) proposed_at: Option<LeaseInstant>,
+    /// See `Event::SetWithdrawalDelay`. Never zero.
+    pub(super) withdrawal_delay: Option<Duration>,
     /// The number of consecutive failed claims.
     failures: u32,
     failed_at: Option<LeaseInstant>,
@@ -23,7 +25,7 @@ pub(super) struct Candidacy {
 
 impl Candidacy {
     pub(super) fn new(candidate: Candidate) -> Self {
-        Self { candidate, wanted: true, proposed_at: None, failures: 0, failed_at: None }
+        Self { candidate, wanted: true, proposed_at: None, withdrawal_delay: None, failures: 0, failed_at: None }
     }
 
     pub(super) fn update(&mut self, candidate: Candidate) {

@@ -5,7 +5,9 @@ use super::candidacy::Candidacy;
 use crate::clock::LeaseInstant;
 use crate::message::{GrantChange, RelayedProposal};
 use crate::record::LeaseRecord;
-use hamesh_raft::command::{Command, FencingToken, GroupDefinition, GroupName, NodeId, SessionId};
+use hamesh_raft::command::{
+    Command, FencingToken, GroupDefinition, GroupName, NodeId, SessionId, may_share_addresses, split_anycast_group,
+};
 use hamesh_raft::state::{Grant, State};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +54,10 @@ enum Step {
     Resumed,
     Claiming,
     Held,
+    /// The group's routes are withdrawn, and it is served until routers have stopped using them.
+    Withdrawing {
+        until: LeaseInstant,
+    },
     Unclaiming,
     /// The gate is closed for the group, and the applied state still contains the grant.
     Releasing,
@@ -94,7 +100,9 @@ impl Claim {
         }
         let held_addresses = held_addresses();
         let mut target = wanted.clone();
-        target.addresses.retain(|address| held_addresses.get(address).is_none_or(|other| *other == group));
+        target
+            .addresses
+            .retain(|address| held_addresses.get(address).is_none_or(|other| may_share_addresses(group, other)));
         Some(target).filter(|target| !intersection(self.open_addresses(grant), target).addresses.is_empty())
     }
 
@@ -203,7 +211,7 @@ impl Claims {
     pub(super) fn held(&self) -> BTreeMap<GroupName, FencingToken> {
         self.groups
             .iter()
-            .filter(|(_, claim)| claim.step == Step::Held)
+            .filter(|(_, claim)| matches!(claim.step, Step::Held | Step::Withdrawing { .. }))
             .map(|(group, claim)| (group.clone(), claim.token))
             .collect()
     }
@@ -219,15 +227,18 @@ impl Claims {
             && self.groups.values().all(|claim| claim.step == Step::Held && claim.amendment.is_none())
     }
 
-    /// The expiry times of all retry intervals and of the resume period.
+    /// The expiry times of all retry intervals, withdrawals and the resume period.
     pub(super) fn timers(&self) -> impl Iterator<Item = LeaseInstant> {
         let proposals = |claim: &Claim| [claim.proposed_at, claim.amendment.as_ref().map(|change| change.proposed_at)];
-        self.groups.values().flat_map(proposals).flatten().map(|at| at + RETRY_INTERVAL).chain(self.resume_deadline)
+        let retries = self.groups.values().flat_map(proposals).flatten().map(|at| at + RETRY_INTERVAL);
+        let withdrawal = |claim: &Claim| if let Step::Withdrawing { until } = claim.step { Some(until) } else { None };
+        retries.chain(self.groups.values().filter_map(withdrawal)).chain(self.resume_deadline)
     }
 
-    /// Whether `group` is being unclaimed or released.
+    /// Whether `group` is being withdrawn, unclaimed or released.
     pub(super) fn is_leaving(&self, group: &str) -> bool {
-        self.groups.get(group).is_some_and(|claim| matches!(claim.step, Step::Unclaiming | Step::Releasing))
+        let step = self.groups.get(group).map(|claim| claim.step);
+        matches!(step, Some(Step::Withdrawing { .. } | Step::Unclaiming | Step::Releasing))
     }
 
     pub(super) fn has_claim(&self, group: &str) -> bool {
@@ -251,12 +262,12 @@ impl Claims {
         self.groups.retain(|group, claim| {
             let is_granted = claim.is_granted(group, sid, state);
             match claim.step {
-                Step::Resumed | Step::Claiming | Step::Held if !is_granted => {
+                Step::Resumed | Step::Claiming | Step::Held | Step::Withdrawing { .. } if !is_granted => {
                     claim.step = Step::Unclaiming;
                     actions.push(Action::Unclaim(group.clone(), claim.token));
                     true
                 }
-                Step::Resumed | Step::Claiming | Step::Held | Step::Unclaiming => true,
+                Step::Resumed | Step::Claiming | Step::Held | Step::Withdrawing { .. } | Step::Unclaiming => true,
                 Step::Releasing => is_granted,
             }
         });
@@ -285,7 +296,8 @@ impl Claims {
             let has_successor = state.successor(group).is_some_and(|successor| successor.sid != sid);
             let candidacy = candidacies
                 .get(group)
-                .filter(|candidacy| candidacy.wanted && stopping_since.is_none() && !has_successor);
+                .filter(|candidacy| candidacy.wanted && stopping_since.is_none() && !has_successor)
+                .filter(|_| !state.must_withdraw(group, sid));
             if let Some(candidacy) = candidacy
                 && let Some(claim) = self.groups.get_mut(group).filter(|claim| claim.token == token)
                 && let Some(target) = claim.amendment_target(group, grant, &candidacy.candidate.definition, || {
@@ -312,6 +324,9 @@ impl Claims {
             let awaits_successor = !has_successor
                 && stopping_since.is_some_and(|since| now.since(since) < SUCCESSOR_TIMEOUT)
                 && has_possible_successor(group, sid, definition, state);
+            // Serving on only helps while routers are switching to another director.
+            let is_rerouted = has_successor || split_anycast_group(group).is_some();
+            let withdrawal_delay = candidacies.get(group).and_then(|own| own.withdrawal_delay).filter(|_| is_rerouted);
             match self.groups.get_mut(group) {
                 None => {
                     // If the registration is overdue, no grant counts as fresh, so the group is released.
@@ -344,6 +359,16 @@ impl Claims {
                     Step::Resumed if is_resuming && !has_successor && !candidacies.contains_key(group) => {}
                     // Only a transfer interrupts a claim, because the kernel may be slow or hang.
                     Step::Claiming if !has_successor => {}
+                    Step::Held if let (None, Some(delay)) = (candidacy, withdrawal_delay) => {
+                        claim.step = Step::Withdrawing { until: now + delay };
+                        actions.push(Action::Withdraw(group.clone()));
+                    }
+                    Step::Withdrawing { until } => {
+                        if now.reached(until) {
+                            claim.step = Step::Unclaiming;
+                            actions.push(Action::Unclaim(group.clone(), token));
+                        }
+                    }
                     Step::Resumed | Step::Claiming | Step::Held if candidacy.is_none() && !awaits_successor => {
                         claim.step = Step::Unclaiming;
                         actions.push(Action::Unclaim(group.clone(), token));
@@ -407,7 +432,7 @@ impl Claims {
                     let applied = state.groups.get(group)?.candidates.get(&sid)?.priority;
                     (priority != applied).then_some(GrantChange::Priority(priority))?
                 }
-                Step::Resumed | Step::Claiming | Step::Unclaiming => return None,
+                Step::Resumed | Step::Claiming | Step::Withdrawing { .. } | Step::Unclaiming => return None,
             };
             Some(RelayedProposal { group: group.clone(), token: claim.token, change })
         });

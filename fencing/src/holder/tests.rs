@@ -461,6 +461,41 @@ fn transfer_ready_follows_unclaim_and_record_update() {
     assert_eq!(*release, Command::Release { group: web(), token, to: None });
 }
 
+const WITHDRAWAL_DELAY: Duration = Duration::from_millis(100);
+
+#[test]
+fn transfer_withdraws_routes_before_it_unclaims() {
+    let (mut fixture, sid, token) = Fixture::holding();
+    let successor = fixture.add_standby();
+    fixture.handle(at(10), Event::SetWithdrawalDelay(web(), WITHDRAWAL_DELAY));
+    assert_eq!(fixture.prepare_transfer(at(20), sid, successor).0, [Action::Withdraw(web())]);
+    assert!(!fixture.handle(at(119), Event::Tick).contains(&Action::Unclaim(web(), token)));
+    assert_eq!(fixture.holder.next_deadline(at(119)), Some(at(120)));
+    assert_eq!(fixture.handle(at(120), Event::Tick), [Action::Unclaim(web(), token)]);
+}
+
+#[test]
+fn resignation_without_a_successor_skips_the_withdrawal_delay() {
+    let (mut fixture, _, token) = Fixture::holding();
+    fixture.handle(at(10), Event::SetWithdrawalDelay(web(), WITHDRAWAL_DELAY));
+    assert!(fixture.handle(at(20), Event::Resign(web())).contains(&Action::Unclaim(web(), token)));
+}
+
+#[test]
+fn lost_grant_or_lease_ends_a_withdrawal_at_once() {
+    for loses_lease in [false, true] {
+        let (mut fixture, sid, token) = Fixture::holding();
+        let successor = fixture.add_standby();
+        fixture.handle(at(10), Event::SetWithdrawalDelay(web(), TTL * 2));
+        fixture.prepare_transfer(at(20), sid, successor);
+        if !loses_lease {
+            fixture.append(&Command::Release { group: web(), token, to: None });
+        }
+        let actions = fixture.deliver_state(at(if loses_lease { 1000 } else { 30 }));
+        assert!(actions.contains(&Action::Unclaim(web(), token)), "{actions:?}");
+    }
+}
+
 #[test]
 fn transfer_interrupts_pending_claim() {
     let (mut fixture, sid, token) = Fixture::claiming();
@@ -522,7 +557,9 @@ fn successor_claims_after_transfer_ready_or_end_of_holders_session() {
 
 fn claim_actions(actions: &[Action]) -> Vec<&Action> {
     let is_relevant = |action: &&Action| match action {
-        Action::WriteRecord(_) | Action::Amend(..) | Action::Claim(..) | Action::Unclaim(..) => true,
+        Action::WriteRecord(_) | Action::Amend(..) | Action::Claim(..) | Action::Withdraw(_) | Action::Unclaim(..) => {
+            true
+        }
         Action::Propose(command) => matches!(command, Command::Amend { .. } | Command::Release { .. }),
         Action::SendRenew(..)
         | Action::Arm(_)

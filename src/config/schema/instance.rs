@@ -12,6 +12,7 @@ use crate::vrrp::router::Parameters;
 use crate::vrrp::timing::Timing;
 use crate::vrrp::unicast::Unicast;
 use crate::vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};
+use derive_more::Display;
 use hamesh_raft::command::{Family, GroupDefinition, GroupName};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,16 +22,35 @@ use std::time::Duration;
 pub(crate) const DEFAULT_ADVERT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const DEFAULT_PRIORITY: u8 = 100;
 
+/// How clients find the director that serves a VIP.
+#[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq)]
+#[display(rename_all = "lowercase")]
+pub enum VipMode {
+    /// One director answers ARP or NDP on a shared LAN.
+    #[default]
+    Vrrp,
+    /// One director announces host routes through its routing daemon.
+    Routed,
+    /// Every healthy director announces the host routes, and routers spread the flows.
+    Anycast,
+}
+
 /// One virtual router (`[vip.NAME]`, keepalived's `vrrp_instance`).
 ///
 /// An instance outside a sync group has its own lease, so the manual and the diagnostics call it a VIP group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceConfig {
+    /// How the VIPs are announced. The VRRP settings below have no effect except with [`VipMode::Vrrp`].
+    pub mode: VipMode,
+    /// How long a director keeps serving after a planned withdrawal of its host routes. Zero with VRRP.
+    pub withdrawal_delay: Duration,
+    /// This director's own lease group, if the mode is anycast.
+    pub anycast_group: Option<GroupName>,
     /// The primary interface, which carries the advertisements.
     pub interface: String,
     /// The family of the advertised addresses.
     pub family: Family,
-    /// The virtual router ID, 1 to 255. Unique per interface and family.
+    /// The virtual router ID, 1 to 255. Unique per interface and family. 0 in the modes without VRRP.
     pub vrid: u8,
     /// The name of the macvlan that carries the VIPs and the virtual MAC. By default the VIPs are on `interface`.
     pub virtual_mac: Option<String>,
@@ -93,9 +113,14 @@ pub struct InstanceConfig {
 }
 
 impl InstanceConfig {
-    /// Returns the name of the lease: that of the sync group, or else the instance's own `name`.
+    /// Returns the name of the lease: that of the sync group or anycast group, or else the instance's own `name`.
     pub fn group_name<'a>(&'a self, name: &'a str) -> &'a str {
-        self.sync_group.as_deref().unwrap_or(name)
+        self.sync_group.as_deref().or(self.anycast_group.as_deref()).unwrap_or(name)
+    }
+
+    /// Returns true if the instance sends and receives VRRP, ARP and NDP packets.
+    pub fn uses_vrrp(&self) -> bool {
+        self.mode == VipMode::Vrrp
     }
 
     /// Returns the advertised addresses, followed by the excluded ones.
@@ -185,6 +210,7 @@ impl InstanceConfig {
     /// Returns the parameters of the VRRP state machine, or `None` if this node has no priority.
     pub fn router_parameters(&self, source: IpAddr) -> Option<Parameters> {
         Some(Parameters {
+            advertises: self.uses_vrrp(),
             version: self.version,
             priority: self.priority?,
             interval: self.interval,

@@ -11,7 +11,7 @@ use super::service::{HealthConfig, IpvsConfig, ServiceConfig};
 use super::track::{TrackScript, UpDownDelays};
 use crate::config::diagnostic::Diagnostic;
 use crate::model::InstanceName;
-use hamesh_raft::command::{GroupDefinition, GroupName};
+use hamesh_raft::command::{GroupDefinition, GroupName, split_anycast_group};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -86,9 +86,10 @@ impl Config {
 
     /// Returns the sorted names of the instances that the lease of `group` covers.
     pub fn instances_of(&self, group: &str) -> Vec<InstanceName> {
-        match (self.sync_groups.get(group), self.instances.get(group)) {
+        let name = split_anycast_group(group).map_or(group, |(vip, _)| vip);
+        match (self.sync_groups.get(group), self.instances.get(name)) {
             (Some(sync_group), _) => sync_group.instances.clone(),
-            (None, Some(instance)) if instance.sync_group.is_none() => vec![group.to_owned()],
+            (None, Some(instance)) if instance.group_name(name) == group => vec![name.to_owned()],
             (None, _) => Vec::new(),
         }
     }

@@ -71,6 +71,9 @@ vrrp_instance VI_2 {
     );
     let attributes = AddressAttributes { label: Label::new("eth0:1"), ..AddressAttributes::default() };
     let first = InstanceConfig {
+        mode: VipMode::Vrrp,
+        withdrawal_delay: Duration::ZERO,
+        anycast_group: None,
         localnode: false,
         interface: "eth0".into(),
         family: Family::V4,

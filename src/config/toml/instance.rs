@@ -5,8 +5,9 @@ use super::reader::{Section, Value};
 use super::track::read_track_list;
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::raw::{NodeOverrides, RawConfig, RawInstance, RawSyncGroup};
-use crate::config::schema::{AddressOptions, DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY};
+use crate::config::schema::{AddressOptions, DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, VipMode};
 use crate::config::syntax::{self, HMAC_MODES, HMAC_WINDOW_SECS, MAX_DELAY, MAX_GARP_REFRESH};
+use crate::model::link::LOOPBACK;
 use crate::model::route::Routing;
 use crate::vrrp::checksum::ChecksumMode;
 use crate::vrrp::timing::{Garp, Timing};
@@ -18,14 +19,58 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+const MODES: [(&str, VipMode); 3] =
+    [("vrrp", VipMode::Vrrp), ("routed", VipMode::Routed), ("anycast", VipMode::Anycast)];
+/// The keys that only `mode = "vrrp"` accepts.
+const VRRP_KEYS: [&str; 23] = [
+    "accept",
+    "advertisement_interval",
+    "authentication",
+    "checksum",
+    "down_timer_adverts",
+    "excluded_addresses",
+    "garp",
+    "garp_group",
+    "higher_prio_send_advert",
+    "legacy_peers",
+    "localnode",
+    "lower_prio_no_advert",
+    "multicast",
+    "quorum_loss",
+    "quorum_loss_after",
+    "source",
+    "track_primary",
+    "track_src_ip",
+    "unicast",
+    "version",
+    "virtual_mac",
+    "vmac_xmit_base",
+    "vrid",
+];
+/// The keys that choose between directors, which anycast does not do.
+const ELECTION_KEYS: [&str; 3] = ["nopreempt", "preempt_delay", "rack_weight"];
+/// About the time that a change takes through the director's routing daemon and two FRR routers.
+const ROUTED_WITHDRAWAL_DELAY: Duration = Duration::from_millis(125);
+/// No other director waits for an anycast withdrawal, so it can allow for slower networks.
+const ANYCAST_WITHDRAWAL_DELAY: Duration = Duration::from_secs(1);
+/// A stopping director gives up its handover after 3 s.
+const MAX_WITHDRAWAL_DELAY: Duration = Duration::from_secs(2);
+
 /// `globals` provides the lease duration, scripts and BFD sessions.
 pub fn read_instance(name: Spanned<String>, section: &Section<'_>, globals: &RawConfig) -> RawInstance {
     let cx = section.cx;
+    let mode = section.choice("mode", &MODES).unwrap_or_default();
+    reject_other_modes_keys(section, mode);
     let version = if section.integer("version", 2..=3) == Some(2) { Version::V2 } else { Version::V3 };
     let interval = section.get("advertisement_interval").and_then(Value::duration);
     let interval = interval.unwrap_or_else(|| Spanned { value: DEFAULT_ADVERT_INTERVAL, span: name.span.clone() });
-    let interface = section.required("interface").and_then(Value::string);
-    let vrid = section.required("vrid").and_then(|value| value.integer(1..=255));
+    let (interface, vrid) = if mode == VipMode::Vrrp {
+        let interface = section.required("interface").and_then(Value::string);
+        (interface, section.required("vrid").and_then(|value| value.integer(1..=255)))
+    } else {
+        let loopback = || Some(name.clone().map(|_| LOOPBACK.to_owned()));
+        (section.get("interface").map_or_else(loopback, Value::string), Some(name.clone().map(|_| 0)))
+    };
     let mut address_options = BTreeMap::new();
     let addresses = read_addresses(section.required("addresses"), &mut address_options, cx);
     let excluded = read_addresses(section.get("excluded_addresses"), &mut address_options, cx);
@@ -46,6 +91,9 @@ pub fn read_instance(name: Spanned<String>, section: &Section<'_>, globals: &Raw
     let vmac_xmit_base = section.get("vmac_xmit_base").and_then(Value::boolean);
     RawInstance {
         name,
+        mode,
+        withdrawal_delay: read_withdrawal_delay(section, mode),
+        anycast_group: None,
         interface,
         vrid,
         virtual_mac: section.get("virtual_mac").and_then(read_virtual_mac),
@@ -92,6 +140,29 @@ pub fn read_sync_group(name: Spanned<String>, section: &Section<'_>, globals: &R
         keep_instance_weights: true,
         notify: read_instance_notify(section),
     }
+}
+
+fn reject_other_modes_keys(section: &Section<'_>, mode: VipMode) {
+    let keys = match mode {
+        VipMode::Vrrp => vec!["withdrawal_delay"],
+        VipMode::Routed => VRRP_KEYS.to_vec(),
+        VipMode::Anycast => [&VRRP_KEYS[..], &ELECTION_KEYS].concat(),
+    };
+    for key in keys {
+        if let Some(value) = section.get(key) {
+            let error = Diagnostic::error(&value.span, format!("`{key}` does not apply with mode = \"{mode}\""));
+            section.cx.report(error.help(format!("remove `{key}`, or change `mode`")));
+        }
+    }
+}
+
+fn read_withdrawal_delay(section: &Section<'_>, mode: VipMode) -> Duration {
+    let default = match mode {
+        VipMode::Vrrp => return Duration::ZERO,
+        VipMode::Routed => ROUTED_WITHDRAWAL_DELAY,
+        VipMode::Anycast => ANYCAST_WITHDRAWAL_DELAY,
+    };
+    section.duration_up_to("withdrawal_delay", MAX_WITHDRAWAL_DELAY).unwrap_or(default)
 }
 
 /// Reads `source`: one address for all nodes, or a table by node name.

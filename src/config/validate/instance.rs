@@ -2,12 +2,14 @@
 
 use crate::config::diagnostic::{Diagnostic, ParseContext, Span, Spanned};
 use crate::config::raw::RawInstance;
+use crate::config::schema::VipMode;
 use crate::config::syntax::{
     MAX_GROUP_NAME_LEN, check_interface_name, is_advert_group, is_group_name_char, is_ipv6_link_local,
 };
 use crate::vrrp::Version;
 use crate::vrrp::advert::MAX_ADDRESSES;
 use hamesh_raft::command::Family;
+use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
 /// The lease thread uses at most half a CPU, and 10,000 advertisements per second take about a third of one.
@@ -22,11 +24,18 @@ pub fn validate(instances: &[RawInstance], listen: &[Spanned<SocketAddr>], cx: &
             let error = Diagnostic::error(span, format!("duplicate VIP group `{name}`"));
             cx.report(error.related(&other.name.span, "first defined here"));
         }
-        check_interface_and_vrid(instance, earlier, cx);
-        check_interval(instance, cx);
-        check_family(instance, cx);
-        check_router_addresses(instance, cx);
-        check_multicast(instance, cx);
+        if let Some(interface) = &instance.interface {
+            check_interface_name(&interface.value, &interface.span, cx);
+        }
+        if instance.mode == VipMode::Vrrp {
+            check_vrid(instance, earlier, cx);
+            check_interval(instance, cx);
+            check_family(instance, cx);
+            check_router_addresses(instance, cx);
+            check_multicast(instance, cx);
+        } else {
+            check_host_routes(instance, cx);
+        }
         check_addresses(instance, earlier, listen, cx);
         if let (None, Some(span)) = (&instance.virtual_mac, &instance.vmac_xmit_base) {
             cx.warn(span, "`vmac_xmit_base` has no effect without a virtual MAC");
@@ -58,7 +67,8 @@ pub fn check_group_name(Spanned { value: name, span }: &Spanned<String>, cx: &Pa
 
 /// An overloaded lease thread delays advertisements, and eventually renewals.
 fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
-    let intervals = instances.iter().filter(|instance| instance.priority.is_some()).map(|instance| &instance.interval);
+    let advertising = instances.iter().filter(|instance| instance.priority.is_some() && instance.mode == VipMode::Vrrp);
+    let intervals = advertising.map(|instance| &instance.interval);
     let rate: u128 = intervals.clone().map(|interval| 1_000_000_000 / interval.value.as_nanos().max(1)).sum();
     if let Some(shortest) = intervals.min_by_key(|interval| interval.value).filter(|_| rate > MAX_ADVERTS_PER_SECOND) {
         let message = format!("{rate} advertisements per second may overload a director");
@@ -67,10 +77,33 @@ fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
     }
 }
 
-fn check_interface_and_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
-    let Some(Spanned { value: name, span }) = &instance.interface else { return };
-    check_interface_name(name, span, cx);
-    let Some(vrid) = &instance.vrid else { return };
+/// Checks a routed or anycast instance.
+fn check_host_routes(instance: &RawInstance, cx: &ParseContext) {
+    let (Spanned { value: name, span }, mode) = (&instance.name, instance.mode);
+    if instance.addresses.is_empty() {
+        cx.error(span, format!("`{name}` has no addresses to announce"));
+    }
+    for Spanned { value: address, span } in &instance.addresses {
+        let host = IpNet::from(address.addr());
+        let options = instance.address_options.get(&address.addr());
+        if is_ipv6_link_local(address.addr()) {
+            cx.error(span, format!("the link-local address `{}` cannot be routed", address.addr()));
+        } else if *address != host {
+            let error = Diagnostic::error(span, format!("mode = \"{mode}\" announces only host routes"));
+            cx.report(error.help(format!("write \"{host}\"")));
+        } else if options.is_some_and(|options| options.device.is_some() || options.attributes.peer.is_some()) {
+            let error = Diagnostic::error(span, format!("`dev` and `peer` do not apply with mode = \"{mode}\""));
+            cx.report(error.help("`interface` selects the device for all addresses"));
+        }
+    }
+    if let Some(sync_group) = instance.sync_group.as_ref().filter(|_| mode == VipMode::Anycast) {
+        let error = Diagnostic::error(span, "an anycast group does not fail over, so it cannot be in a sync group");
+        cx.report(error.help(format!("remove `{name}` from `{sync_group}`")));
+    }
+}
+
+fn check_vrid(instance: &RawInstance, earlier: &[RawInstance], cx: &ParseContext) {
+    let (Some(Spanned { value: name, .. }), Some(vrid)) = (&instance.interface, &instance.vrid) else { return };
     for other in earlier {
         if let (Some(other_interface), Some(other_vrid)) = (&other.interface, &other.vrid)
             && (other_vrid.value, &other_interface.value, other.family()) == (vrid.value, name, instance.family())
@@ -245,7 +278,7 @@ fn check_addresses(instance: &RawInstance, earlier: &[RawInstance], listen: &[Sp
             cx.report(error.related(&listen.span, "the mesh address").help(help));
         }
     }
-    if let Some(excess) = instance.addresses.get(MAX_ADDRESSES) {
+    if let Some(excess) = instance.addresses.get(MAX_ADDRESSES).filter(|_| instance.mode == VipMode::Vrrp) {
         cx.error(&excess.span, format!("an advertisement holds at most {MAX_ADDRESSES} addresses"));
     }
 }

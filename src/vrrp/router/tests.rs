@@ -23,6 +23,7 @@ fn at(millis: u64) -> LeaseInstant {
 fn parameters() -> Parameters {
     let legacy_peers = LegacyPeers::Any;
     Parameters {
+        advertises: true,
         version: Version::V3,
         priority: 100,
         interval: SECOND,
@@ -412,7 +413,16 @@ fn any_parameters() -> impl Strategy<Value = Parameters> {
             } else {
                 (Version::V2, Duration::from_secs(step))
             };
-            Parameters { version, priority, interval, preempt, legacy_peers: peers, source: LOCAL, timing }
+            Parameters {
+                advertises: true,
+                version,
+                priority,
+                interval,
+                preempt,
+                legacy_peers: peers,
+                source: LOCAL,
+                timing,
+            }
         },
     )
 }

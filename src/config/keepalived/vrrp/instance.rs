@@ -14,6 +14,7 @@ use crate::config::keepalived::timing::{self, TimingOptions};
 use crate::config::keepalived::trackers::Trackers;
 use crate::config::keepalived::value;
 use crate::config::raw::{NodeOverrides, RawInstance};
+use crate::config::schema::VipMode;
 use crate::config::schema::{DEFAULT_ADVERT_INTERVAL, DEFAULT_PRIORITY, InstanceNotify, Track, TrackTarget};
 use crate::model::route::Routing;
 use crate::vrrp::checksum::ChecksumMode;
@@ -221,6 +222,9 @@ impl InstanceOptions {
             version == Version::V3 && ipv4 && self.v3_checksum_as_v2.unwrap_or(globals.v3_checksum_as_v2);
         RawInstance {
             name,
+            mode: VipMode::Vrrp,
+            withdrawal_delay: Duration::ZERO,
+            anycast_group: None,
             interface: self.interface,
             vrid: self.vrid,
             virtual_mac: self.use_vmac,

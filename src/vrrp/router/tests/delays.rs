@@ -145,3 +145,17 @@ fn options_control_responses_to_other_masters() {
     assert_eq!(quiet.handle(at(10_500), advert(99, PEER, false)), [SendAdvert]);
     assert_eq!(quiet.handle(at(10_800), Event::Announce), [SendAdvert, Announce(2)]);
 }
+
+#[test]
+fn router_without_advertisements_has_only_its_preempt_delay() {
+    let parameters = Parameters { advertises: false, ..with_timing(|timing| timing.preempt_delay = SECOND * 9) };
+    let mut router = Router::new(parameters);
+    assert_eq!(router.handle(at(0), Event::Start { resumed: false }), [RequestLease]);
+    assert_eq!((router.status().preempts, router.next_deadline()), (false, Some(at(9_000))));
+    assert_eq!(router.handle(at(9_000), Event::Tick), [RequestLease]);
+    assert_eq!((router.status().preempts, router.next_deadline()), (true, None));
+    assert_eq!(router.state().kind(), StateKind::Backup);
+    assert_eq!(router.handle(at(10_000), Event::Granted), []);
+    assert_eq!((router.state().kind(), router.next_deadline()), (StateKind::Master, None));
+    assert_eq!(router.handle(at(11_000), Event::Revoked), []);
+}

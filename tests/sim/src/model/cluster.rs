@@ -376,7 +376,7 @@ impl Cluster {
                         events.push(holder::Event::Claimed(group, token));
                     }
                     // The model has no reloads.
-                    Action::Amend(..) => {}
+                    Action::Amend(..) | Action::Withdraw(_) => {}
                     Action::Unclaim(group, token) => {
                         director.open = None;
                         events.push(holder::Event::Unclaimed(group, token));

@@ -1,0 +1,155 @@
+//! Routed and anycast instances.
+
+use super::*;
+use crate::model::route::Route;
+use crate::vrrp::router::StateKind;
+use hamesh_raft::command::InvitationId;
+
+const PEER: NodeId = NodeId(2);
+
+fn announced(mode: &str) -> String {
+    format!("[vip.a]\nmode = '{mode}'\naddresses = ['10.0.0.1']\n")
+}
+
+impl Fixture {
+    /// Adds the director lb2, and makes it a candidate for `group` with the addresses of `[vip.a]`.
+    fn add_peer(&mut self, group: &str) -> SessionId {
+        let (id, role, rack) = (InvitationId(1), Role::Director, "b".to_owned());
+        let mesh = self.state.members[&NODE].address.clone();
+        let member = NewMember { name: "lb2".into(), role, rack: rack.clone(), address: mesh.clone(), key: [1; 32] };
+        self.commit(&Command::Invite { id, secret_hash: [0; 32], role, expires_at: SECOND });
+        self.commit(&Command::Join { invitation: id, member, at: Duration::ZERO });
+        self.commit(&Command::Register { node: PEER, incarnation: 1, rack, address: mesh });
+        let (ttl, promise, gate) = (SECOND, SECOND * 2, GateId(2));
+        self.commit(&Command::OpenSession {
+            node: PEER,
+            incarnation: 1,
+            attempt: 1,
+            ttl,
+            promise,
+            gate,
+            closed_gate: None,
+        });
+        let (sid, group) = (SessionId(self.index), group.to_owned());
+        let definition = GroupDefinition { family: Family::V4, vrid: 0, addresses: vec![address(1)] };
+        self.commit(&Command::DeclareCandidacy { sid, group, definition, priority: 100, preempt: false });
+        sid
+    }
+
+    fn session(&self) -> SessionId {
+        self.director.holder().live_session().unwrap()
+    }
+
+    fn transfer(&mut self, from: SessionId, to: SessionId) -> FencingToken {
+        self.commit(&Command::PrepareTransfer { sid: from, successors: vec![("a".into(), to)] });
+        let token = FencingToken(self.index);
+        self.send(Event::Tick);
+        token
+    }
+
+    /// A director that has become the successor of lb2, and the successor's token.
+    fn incoming() -> (Self, FencingToken) {
+        let mut test = Self::new(&announced("routed"));
+        let peer = test.add_peer("a");
+        test.commit(&Command::Grant { grants: vec![("a".into(), peer)] });
+        test.send(Event::Tick);
+        assert_eq!((test.status("a").vrrp.state.kind(), test.assigned.len()), (StateKind::Backup, 0));
+        let token = test.transfer(peer, test.session());
+        assert_eq!((test.count("Open"), test.assigned.len()), (0, 1), "announced behind the closed gate");
+        (test, token)
+    }
+
+    /// Asserts that a local route replaced the address while the gate was open, and was removed in the end.
+    fn assert_withdrawn_before_closing(&self) {
+        self.assert_order(&["AddAddresses", "RemoveAddresses", "Close", "Release"]);
+        let is_local =
+            |set: &AddressSet| set.routing.iter().any(|routing| routing.routes == [Route::local(address(1))]);
+        let has = |matches: &dyn Fn(&Operation) -> bool| {
+            self.actions.iter().any(|action| matches!(action, Action::Start(_, operation) if matches(operation)))
+        };
+        assert!(has(&|operation| matches!(operation, Operation::AddAddresses(set, _) if is_local(set))));
+        assert!(has(&|operation| matches!(operation, Operation::RemoveAddresses(set) if is_local(set))));
+        assert!(self.assigned.is_empty());
+    }
+}
+
+#[test]
+fn holder_sends_nothing_on_the_lan() {
+    for mode in ["routed", "anycast"] {
+        let test = Fixture::running(&announced(mode));
+        assert_eq!((test.status("a").vrrp.state.kind(), test.assigned.len()), (StateKind::Master, 1));
+        assert_eq!(["Advertise", "Announce", "Probe"].map(|label| test.count(label)), [0; 3]);
+    }
+}
+
+#[test]
+fn announced_addresses_live_for_one_lease_however_many_there_are() {
+    let addresses = Vec::from_iter((0..250).map(|host| format!("10.9.0.{host}")));
+    let test = Fixture::running(&format!("[vip.a]\nmode = 'routed'\naddresses = {addresses:?}"));
+    assert!(test.count("RefreshAddresses") > 0);
+    for action in &test.actions {
+        if let Action::Start(_, Operation::AddAddresses(_, lifetime) | Operation::RefreshAddresses(_, lifetime)) =
+            action
+        {
+            assert_eq!(*lifetime, SECOND);
+        }
+    }
+}
+
+#[test]
+fn planned_move_withdraws_the_route_before_the_gate_closes() {
+    let mut test = Fixture::running(&announced("routed"));
+    let peer = test.add_peer("a");
+    test.transfer(test.session(), peer);
+    test.assert_withdrawn_before_closing();
+}
+
+#[test]
+fn successor_keeps_its_announcement_through_the_claim() {
+    let (mut test, token) = Fixture::incoming();
+    test.send(Event::Message(PEER, Message::TransferReady(token)));
+    assert_eq!((test.count("Open"), test.count("RemoveAddresses"), test.assigned.len()), (1, 0, 1));
+}
+
+#[test]
+fn successor_withdraws_if_it_will_not_claim() {
+    let cancellations: [fn(&mut Fixture, FencingToken); 4] = [
+        |test, token| test.commit(&Command::Release { group: "a".into(), token, to: None }),
+        |test, _| test.now = test.now + SECOND * 2,
+        |test, _| test.director.handle_event(Event::Reload(config(""))),
+        |test, _| test.director.handle_event(Event::Stop),
+    ];
+    for (case, cancel) in cancellations.into_iter().enumerate() {
+        let (mut test, token) = Fixture::incoming();
+        cancel(&mut test, token);
+        test.send(Event::Tick);
+        assert_eq!((test.count("Open"), test.assigned.len()), (0, 0), "case {case}");
+    }
+}
+
+#[test]
+fn drained_anycast_director_withdraws_and_returns() {
+    let mut test = Fixture::running(&announced("anycast"));
+    let peer = test.add_peer("a@lb2");
+    test.commit(&Command::Grant { grants: vec![("a@lb2".into(), peer)] });
+    test.commit(&Command::Drain { node: NODE, drained: true });
+    test.send(Event::Tick);
+    test.assert_withdrawn_before_closing();
+    assert_eq!(test.status("a").vrrp.state.kind(), StateKind::Backup);
+
+    test.commit(&Command::Drain { node: NODE, drained: false });
+    test.commit(&Command::Grant { grants: vec![("a@lb1".into(), test.session())] });
+    test.send(Event::Tick);
+    assert_eq!((test.status("a").vrrp.state.kind(), test.assigned.len()), (StateKind::Master, 1));
+}
+
+#[test]
+fn reload_changes_the_mode_under_a_new_lease() {
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    for (mode, group) in [("routed", "a"), ("anycast", "a@lb1"), ("routed", "a")] {
+        test.reload(&announced(mode)).unwrap();
+        test.assert_order(&["Close", "Release", "Open"]);
+        assert_eq!(Vec::from_iter(test.director.holder().status(test.now).held.into_keys()), [group]);
+        assert_eq!(test.assigned.len(), 1);
+    }
+}

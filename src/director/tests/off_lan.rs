@@ -1,0 +1,64 @@
+//! A director whose interface is not on the LAN of a VRRP instance.
+
+use super::*;
+use hamesh_fencing::grantor::LanReachability;
+
+const PEER: NodeId = NodeId(2);
+const PEER_MAC: [u8; 6] = [4; 6];
+const IN_VIP_SUBNET: [u8; 4] = [10, 1, 0, 2];
+
+/// The director is in 10.0.0.0/24, and the VIP is not.
+fn outside_the_subnet() -> Fixture {
+    Fixture::running(&vip("a", 1, &[1]).replace("10.0.0.1", "10.1.0.1"))
+}
+
+fn gossip(address: [u8; 4], in_vip_subnet: Option<bool>) -> Event {
+    let state = PeerLinkState {
+        interface: "eth0".into(),
+        up: true,
+        address: Some(address.into()),
+        probe_address: None,
+        mac: Some(PEER_MAC),
+        in_vip_subnet,
+        reachability: LanReachability::Unknown,
+        lease: None,
+    };
+    Event::Peers(PeerLinks { groups: [("a".to_owned(), [(PEER, state)].into())].into() })
+}
+
+fn serves(test: &Fixture) -> bool {
+    let status = test.status("a");
+    assert_eq!(status.off_lan, (!status.gate_open).then_some(PEER));
+    status.gate_open
+}
+
+#[test]
+fn director_outside_the_subnet_and_the_link_of_a_peer_stays_in_fault() {
+    let mut test = outside_the_subnet();
+    assert!(serves(&test), "without a peer in that subnet, the VIP may be on a second subnet of this LAN");
+    test.send(gossip(IN_VIP_SUBNET, Some(true)));
+    assert!(!serves(&test));
+    test.send(gossip(IN_VIP_SUBNET, None));
+    assert!(!serves(&test), "the peer has lost its carrier");
+    test.send(Event::Peers(PeerLinks::default()));
+    assert!(!serves(&test), "the peer has failed");
+    test.send(gossip(IN_VIP_SUBNET, Some(false)));
+    assert!(serves(&test), "the peer has left the subnet");
+}
+
+#[test]
+fn any_sign_of_a_shared_lan_allows_the_vip() {
+    let mut test = outside_the_subnet();
+    test.send(gossip([10, 0, 0, 2], Some(true)));
+    assert!(serves(&test), "the peer also has an address in this director's subnet");
+
+    test.send(gossip(IN_VIP_SUBNET, Some(true)));
+    let request =
+        NeighbourPacket { interface: "eth0".into(), address: IN_VIP_SUBNET.into(), mac: PEER_MAC, reply_to: None };
+    test.send(Event::Neighbour(request));
+    assert!(serves(&test), "an ARP request of the peer has arrived");
+
+    let mut test = Fixture::running(&vip("a", 1, &[1]));
+    test.send(gossip(IN_VIP_SUBNET, Some(true)));
+    assert!(serves(&test), "this director is in the VIP's subnet");
+}
