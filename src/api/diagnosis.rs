@@ -140,6 +140,8 @@ fn instance_warnings(
     }
     if let Some(config) = snapshot.config.instances.get(name) {
         let name = config.interface.clone();
+        let off_lan = |peer| Warning::OffLan { interface: name.clone(), peer: snapshot.state.node_name(peer) };
+        warnings.extend(instance.off_lan.map(off_lan));
         match instance.interface {
             InterfaceStatus::Up => {}
             InterfaceStatus::Down => warnings.push(Warning::InterfaceDown { name, family: config.family }),

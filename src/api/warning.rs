@@ -125,6 +125,11 @@ pub enum Warning {
     InterfaceDown { name: String, family: Family },
     #[error("interface {0} does not exist")]
     InterfaceMissing(String),
+    #[error(
+        "not on the VIP's LAN: the VIP is in a subnet of {peer}, which {interface} does not reach directly. Connect \
+         {interface} to that LAN, set mode = \"routed\", or remove this node's priority"
+    )]
+    OffLan { interface: String, peer: String },
     #[error("secondary interface {0} is down or does not exist")]
     SecondaryInterfaceDown(String),
     #[error("{}", format_tracker(.0))]
@@ -217,6 +222,7 @@ impl Warning {
             Self::InterfaceDown { .. } | Self::InterfaceMissing(_) | Self::SecondaryInterfaceDown(_) => {
                 ("interface_down", Warning)
             }
+            Self::OffLan { .. } => ("off_lan", Warning),
             Self::Tracker(_) => (Problem::TRACKER_DOWN, Warning),
             Self::TrackerPending(_) => ("tracker_pending", Info),
             Self::PathDegraded => (Problem::PATH_DEGRADED, Warning),
@@ -319,6 +325,7 @@ impl Warning {
             self,
             InterfaceDown { .. }
                 | InterfaceMissing(_)
+                | OffLan { .. }
                 | SecondaryInterfaceDown(_)
                 | TrackerPending(_)
                 | Tracker(TrackStatus { fault: true, .. })

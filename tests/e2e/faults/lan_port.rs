@@ -4,18 +4,22 @@ use super::fixture::{edit, heal};
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{LB1, LB2, Testbed, base_config, ip};
 use crate::vrrp::{V3, V3_IPV6, V3_IPV6_VMAC, V3_UNICAST, V3_VMAC, variant_name};
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use hamesh_lab::cluster::{Cluster, WITNESS};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::Host;
+use hamesh_lab::status::Status;
 use hamesh_lab::switch::{Fault, Switch};
 use hamesh_lab::topology::{Topology, router_addresses};
 use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::wait::wait_until;
+use hamesh_lab::wait::{holds_for, wait_for, wait_until};
 use hamesh_lab::{LAN_NIC, PREFIX};
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
+
+/// Longer than the master down interval and a lease.
+const OBSERVATION: Duration = Duration::from_secs(6);
 
 pub fn cases() -> Vec<TestCase> {
     let dead_port = |variant| {
@@ -29,6 +33,8 @@ pub fn cases() -> Vec<TestCase> {
         case("dead_port_moves_vip_between_adverts", long_interval).full(),
         case("bridged_guest_does_not_hide_dead_uplink", bridged_guests).full(),
         case("even_split_warns_and_moves_no_vip", even_split).full(),
+        case("director_in_another_subnet_is_refused", |dir| other_subnet(dir, true)).full(),
+        case("other_subnet_on_the_same_lan_is_no_obstacle", |dir| other_subnet(dir, false)).full(),
     ];
     cases.extend([V3_IPV6, V3_UNICAST, V3_VMAC, V3_IPV6_VMAC].map(|variant| dead_port(variant).full()));
     cases
@@ -143,4 +149,35 @@ fn even_split(dir: &Path) -> Result<()> {
     heal(split)?;
     bed.cluster.wait(LB2, "no warning", |status| !status.warnings.iter().any(|text| text.contains("on the LAN")))?;
     Ok(())
+}
+
+/// lb2 has an address in another subnet. If `is_separate`, it is also on another LAN.
+fn other_subnet(dir: &Path, is_separate: bool) -> Result<()> {
+    let topology = network(dir, V3)?;
+    let lb2 = &topology.directors[LB2];
+    ip(&lb2.host, &format!("-4 address flush dev {LAN_NIC}"))?;
+    ip(&lb2.host, &format!("address add 10.99.0.2/24 dev {LAN_NIC}"))?;
+    let others = topology.lan_ports_except(LB2, &[]);
+    let _separation = is_separate.then(|| topology.lan.cut(&[lb2.lan], &others, FrameFilter::Any));
+    let mut cluster = Cluster::bootstrap(&topology, hamesh(), &base_config(V3), &mut |_| {})?;
+    topology.wait_owner("lb1")?;
+    [LB2, WITNESS].into_iter().try_for_each(|node| cluster.join(node, &mut |_| {}))?;
+    cluster.wait(LB2, "three voters", |status| status.nodes.iter().filter(|node| node.voter).count() == 3)?;
+    let lb2_holds = |status: &Status| status.vip().is_some_and(|vip| vip.holder.as_deref() == Some("lb2"));
+    let ensure_explained = |cluster: &Cluster| {
+        let status = cluster.status_text(WITNESS, &[])?;
+        ensure!(status.contains("not on the VIP's LAN"), "{status}");
+        Ok(())
+    };
+    if is_separate {
+        wait_for("the reason in the status", || ensure_explained(&cluster))?;
+    }
+    cluster.stop(LB1)?;
+    cluster.wait(WITNESS, "the takeover", |status| is_separate || lb2_holds(status))?;
+    holds_for(OBSERVATION, || {
+        ensure!(lb2_holds(&cluster.status(WITNESS)?) != is_separate, "the VIP has the wrong holder");
+        if is_separate { ensure_explained(&cluster) } else { Ok(()) }
+    })?;
+    cluster.start(LB1, &[])?;
+    topology.wait_owner("lb1")
 }
