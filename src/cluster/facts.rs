@@ -1,7 +1,7 @@
 //! The gossip facts that describe a node to operators: its version, its Raft failure and its configuration.
 
-use crate::config::Config;
 use crate::config::sections::setting_digests;
+use crate::config::{Config, VipMode};
 use crate::model::digest::sha256;
 use hamesh_gossip::{Gossip, NodeFacts};
 use hamesh_raft::command::NodeId;
@@ -48,6 +48,15 @@ pub fn config_drift(facts: &BTreeMap<NodeId, NodeFacts>) -> BTreeMap<String, Nod
     }
     settings.retain(|_, values| values.len() > 1);
     settings
+}
+
+/// Returns the mode that a node has published for `vip`. VRRP is the default, and is not published.
+pub fn published_mode(facts: &BTreeMap<NodeId, NodeFacts>, vip: &str) -> Option<VipMode> {
+    let key = format!("{CONFIG_PREFIX}vip.{vip}");
+    facts.values().filter(|facts| facts.alive).find_map(|facts| {
+        let mut settings: serde_json::Value = serde_json::from_str(facts.values.get(&key)?).ok()?;
+        serde_json::from_value(settings.get_mut("mode")?.take()).ok()
+    })
 }
 
 /// Publishes the running `cluster.toml` for [`file_drift`]. This parses the text again, which can take a while.

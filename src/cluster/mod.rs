@@ -6,6 +6,7 @@ pub(crate) mod certificate;
 pub(crate) mod delegate;
 pub(crate) mod facts;
 pub(crate) mod formats;
+pub(crate) mod leases;
 pub(crate) mod log_observer;
 pub mod membership;
 pub(crate) mod power_fencing;

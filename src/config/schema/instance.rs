@@ -15,6 +15,7 @@ use crate::vrrp::{Auth, LegacyPeers, OWNER_PRIORITY, Version};
 use derive_more::Display;
 use hamesh_raft::command::{Family, GroupDefinition, GroupName};
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -23,7 +24,8 @@ pub(crate) const DEFAULT_ADVERT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const DEFAULT_PRIORITY: u8 = 100;
 
 /// How clients find the director that serves a VIP.
-#[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum VipMode {
     /// One director answers ARP or NDP on a shared LAN.
