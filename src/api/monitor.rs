@@ -3,6 +3,7 @@
 use super::snapshot::Snapshot;
 use super::status_collector::StatusCollector;
 use super::warning::{LEASE_EXPIRED, Occurrence, RELOAD_REJECTED, WarningSet};
+use crate::cluster::leases::{has_other_holder, lease_mode};
 use crate::history::{
     EventKind, HeldGroup, InterruptionTracker, LeaseSample, NewEvent, Problem, Severity, summarize_names,
 };
@@ -58,7 +59,9 @@ fn sample_leases(Snapshot { local, config, state, failover, .. }: &Snapshot) -> 
     let groups = own.filter_map(|group| {
         let vips = config.instances_of(group);
         let is_served = failover.director.instances.get(vips.first()?)?.gate_open;
-        Some((group.clone(), HeldGroup { token: state.holder(group)?.token.0, is_served, vips }))
+        let grant = state.holder(group)?;
+        let (mode, has_other_holder) = (lease_mode(group, &grant.definition), has_other_holder(state, group));
+        Some((group.clone(), HeldGroup { token: grant.token.0, is_served, mode, has_other_holder, vips }))
     });
     let remaining = failover.director.lease_remaining.unwrap_or_default();
     LeaseSample { groups: groups.collect(), remaining, ttl: config.lease.ttl }

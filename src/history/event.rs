@@ -1,7 +1,9 @@
 //! The entries of the history. Their JSON field names are a stable interface.
 
+use crate::config::VipMode;
 use chrono::{DateTime, SubsecRound, Utc};
 use derive_more::Display;
+use hamesh_raft::command::{GroupName, split_anycast_group};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -9,6 +11,8 @@ use utoipa::ToSchema;
 const MAX_TEXT_LENGTH: usize = 1000;
 /// The code of a holder that stopped serving while the replicated state could not change.
 pub(super) const INTERRUPTED: &str = "vip_interrupted";
+/// Like [`INTERRUPTED`], for one of several directors that announce an anycast VIP.
+pub(super) const ANNOUNCEMENT_INTERRUPTED: &str = "announcement_interrupted";
 /// The code of a holder that serves again under the same token.
 pub(super) const RESUMED: &str = "vip_resumed";
 
@@ -51,10 +55,15 @@ pub(super) enum TransferPhase {
 }
 
 impl Event {
+    /// The group whose lease a transfer concerns.
+    pub(super) fn lease(&self) -> &str {
+        self.transfer.as_ref().and_then(|transfer| transfer.lease.as_deref()).unwrap_or(&self.subject)
+    }
+
     pub(super) fn transfer_position(&self) -> Option<TransferPosition> {
         let transfer = self.transfer.as_ref()?;
         let phase = match (self.code.as_str(), &transfer.to) {
-            (INTERRUPTED | RESUMED, _) => TransferPhase::Held(self.time),
+            (INTERRUPTED | ANNOUNCEMENT_INTERRUPTED | RESUMED, _) => TransferPhase::Held(self.time),
             (_, Some(_)) => TransferPhase::Granted,
             (_, None) => TransferPhase::Ended,
         };
@@ -67,7 +76,7 @@ impl Event {
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum EventKind {
-    /// The holder of a VIP changed, or stopped or resumed serving it.
+    /// The holder of a VIP changed, or stopped or resumed serving it, or a director announced or withdrew it.
     Vip,
     /// A node started, stopped, joined, left or became unreachable, or the leader or the voters changed.
     Node,
@@ -109,6 +118,22 @@ pub struct Transfer {
     pub cause: TransferCause,
     /// The cause in words, such as `lb1 stopped renewing its lease`.
     pub reason: String,
+    /// For an anycast VIP, the director's own lease, such as `web@lb1`. Otherwise absent: the subject names the lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub lease: Option<GroupName>,
+}
+
+impl Transfer {
+    pub(super) fn new(
+        from: Option<String>,
+        to: Option<String>,
+        token: u64,
+        cause: TransferCause,
+        reason: String,
+    ) -> Self {
+        Self { from, to, token, cause, reason, lease: None }
+    }
 }
 
 /// Why the holder of a lease changed.
@@ -164,12 +189,23 @@ impl NewEvent {
         })
     }
 
-    pub(super) fn transfer(code: &str, severity: Severity, group: &str, transfer: Transfer) -> Self {
+    /// The subject is the group, or for an anycast VIP the director, as in `lb2 announces web`.
+    pub(super) fn transfer(code: &str, severity: Severity, group: &str, mode: VipMode, transfer: Transfer) -> Self {
         let Transfer { from, to, token, reason, .. } = &transfer;
-        let (old, new) = (from.as_deref().unwrap_or("none"), to.as_deref().unwrap_or("none"));
+        let anycast = split_anycast_group(group).filter(|_| mode == VipMode::Anycast);
+        let (vip, subject) = anycast.unwrap_or((group, group));
+        let change = match (mode, from.as_deref(), to.as_deref()) {
+            (VipMode::Vrrp, from, to) => format!("{} -> {}: {reason}", from.unwrap_or("none"), to.unwrap_or("none")),
+            (VipMode::Routed, Some(from), Some(to)) => format!("route moved from {from} to {to}: {reason}"),
+            (VipMode::Routed, None, Some(to)) => format!("route announced by {to}: {reason}"),
+            (VipMode::Routed, from, None) => format!("route withdrawn by {}: {reason}", from.unwrap_or("none")),
+            (VipMode::Anycast, Some(_), Some(_)) => format!("announces {vip} again: {reason}"),
+            (VipMode::Anycast, None, Some(_)) => format!("announces {vip}"),
+            (VipMode::Anycast, _, None) => format!("withdrew {vip}: {reason}"),
+        };
         let suffix = if to.is_some() { format!(" (token {token})") } else { String::new() };
-        let Self(event) = Self::new(EventKind::Vip, code, severity, group, format!("{old} -> {new}: {reason}{suffix}"));
-        Self(Event { transfer: Some(transfer), ..event })
+        let Self(event) = Self::new(EventKind::Vip, code, severity, subject, change + &suffix);
+        Self(Event { transfer: Some(Transfer { lease: anycast.map(|_| group.to_owned()), ..transfer }), ..event })
     }
 
     /// Sets the VIPs that the event concerns.
@@ -209,7 +245,7 @@ pub struct EventFilter {
 impl EventFilter {
     /// Applies all conditions except `after` and `limit`.
     pub(super) fn matches(&self, event: &Event) -> bool {
-        let concerns = |vip: &String| event.vips.contains(vip) || (event.transfer.is_some() && event.subject == *vip);
+        let concerns = |vip: &String| event.vips.contains(vip) || (event.transfer.is_some() && event.lease() == vip);
         self.since.is_none_or(|since| event.time >= since)
             && self.kind.is_none_or(|kind| event.kind == kind)
             && self.vip.as_ref().is_none_or(concerns)

@@ -160,7 +160,9 @@ impl History {
     pub(super) fn merge(&self, mut records: Vec<Record>) {
         for record in &mut records {
             let Event { node, code, subject, message, vips, transfer, .. } = Arc::make_mut(&mut record.event);
-            let transfer = transfer.iter_mut().flat_map(|t| t.from.iter_mut().chain(&mut t.to).chain([&mut t.reason]));
+            let transfer = transfer
+                .iter_mut()
+                .flat_map(|t| t.from.iter_mut().chain(&mut t.to).chain(&mut t.lease).chain([&mut t.reason]));
             for text in [node, code, subject, message].into_iter().chain(vips).chain(transfer) {
                 *text = single_line(text);
             }

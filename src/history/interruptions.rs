@@ -2,7 +2,8 @@
 //!
 //! Without a quorum nobody can commit the end of a lease, so the replicated state shows no change of holder.
 
-use super::event::{INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
+use super::event::{ANNOUNCEMENT_INTERRUPTED, INTERRUPTED, NewEvent, RESUMED, Severity, Transfer, TransferCause};
+use crate::config::VipMode;
 use chrono::{DateTime, TimeDelta, Utc};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_raft::command::GroupName;
@@ -28,6 +29,10 @@ pub struct HeldGroup {
     pub token: u64,
     /// Whether the gate is open.
     pub is_served: bool,
+    /// How its VIPs are announced.
+    pub mode: VipMode,
+    /// Whether another director also announced the VIP in the last state that this node received.
+    pub has_other_holder: bool,
     /// The VIPs that it covers.
     pub vips: Vec<String>,
 }
@@ -65,7 +70,7 @@ impl InterruptionTracker {
     pub fn update(&mut self, now: LeaseInstant, time: DateTime<Utc>, sample: LeaseSample) -> Vec<NewEvent> {
         let (node, previous) = (&self.node, self.groups.take());
         let (mut groups, mut events) = (BTreeMap::new(), Vec::new());
-        for (group, HeldGroup { token, is_served, vips }) in sample.groups {
+        for (group, HeldGroup { token, is_served, mode, has_other_holder, vips }) in sample.groups {
             let key = (group, token);
             let service = match &previous {
                 Some(previous) => previous.get(&key).copied().unwrap_or(Service::New),
@@ -74,7 +79,8 @@ impl InterruptionTracker {
             };
             let event = |code, severity, from: bool, to: bool, cause, reason: String| {
                 let (from, to) = (from.then(|| node.clone()), to.then(|| node.clone()));
-                NewEvent::transfer(code, severity, &key.0, Transfer { from, to, token, cause, reason }).with_vips(vips)
+                NewEvent::transfer(code, severity, &key.0, mode, Transfer::new(from, to, token, cause, reason))
+                    .with_vips(vips)
             };
             let served = Service::Served(time + TimeDelta::from_std(sample.remaining).unwrap_or_default());
             let next = match (service, is_served) {
@@ -103,10 +109,12 @@ impl InterruptionTracker {
                     } else {
                         format!("{node} stopped serving, and cannot reach a quorum to renew or hand over its lease")
                     };
-                    events.push(
-                        event(INTERRUPTED, Severity::Critical, true, false, TransferCause::LeaseExpired, reason)
-                            .at(since),
-                    );
+                    let (code, severity) = if has_other_holder {
+                        (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)
+                    } else {
+                        (INTERRUPTED, Severity::Critical)
+                    };
+                    events.push(event(code, severity, true, false, TransferCause::LeaseExpired, reason).at(since));
                     Service::Interrupted
                 }
                 (unchanged, false) => unchanged,
@@ -121,21 +129,30 @@ impl InterruptionTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::event::Event;
 
-    /// Each sample is a time in seconds and the token with its gate, if there is a lease. Returns the times and texts.
-    fn events(follows_crash: bool, samples: &[(u32, Option<(u64, bool)>)]) -> Vec<(i64, String)> {
+    /// Each sample is a time in seconds and the token with its gate, if there is a lease.
+    type Samples<'a> = &'a [(u32, Option<(u64, bool)>)];
+
+    fn track(follows_crash: bool, mode: VipMode, has_other_holder: bool, samples: Samples<'_>) -> Vec<Event> {
         let mut tracker = InterruptionTracker::new("lb1", follows_crash);
+        let name = if mode == VipMode::Anycast { "web@lb1" } else { "web" };
         let events = samples.iter().flat_map(|&(seconds, lease)| {
-            let group =
-                lease.map(|(token, is_served)| ("web".into(), HeldGroup { token, is_served, vips: Vec::new() }));
+            let group = lease.map(|(token, is_served)| {
+                (name.into(), HeldGroup { token, is_served, mode, has_other_holder, vips: Vec::new() })
+            });
             let (remaining, ttl) = (Duration::from_secs(1), Duration::from_secs(3));
             let now = LeaseInstant::default() + Duration::from_secs(seconds.into());
             let time = DateTime::UNIX_EPOCH + TimeDelta::seconds(seconds.into());
             tracker.update(now, time, LeaseSample { groups: group.into_iter().collect(), remaining, ttl })
         });
-        events
-            .map(|NewEvent(event)| (event.time.timestamp(), event.message.split(':').next().unwrap().into()))
-            .collect()
+        events.map(|NewEvent(event)| event).collect()
+    }
+
+    /// Returns the times and texts of the events of a VRRP VIP.
+    fn events(follows_crash: bool, samples: Samples<'_>) -> Vec<(i64, String)> {
+        let events = track(follows_crash, VipMode::Vrrp, false, samples).into_iter();
+        events.map(|event| (event.time.timestamp(), event.message.split(':').next().unwrap().into())).collect()
     }
 
     const OPEN: Option<(u64, bool)> = Some((7, true));
@@ -145,6 +162,21 @@ mod tests {
     fn lost_quorum_is_dated_to_the_end_of_the_lease() {
         let samples = [(0, None), (1, OPEN), (5, CLOSED), (6, CLOSED), (7, CLOSED), (8, OPEN), (9, OPEN)];
         assert_eq!(events(false, &samples), [(2, "lb1 -> none".into()), (8, "none -> lb1".into())]);
+    }
+
+    #[test]
+    fn lost_quorum_interrupts_an_anycast_vip_only_on_its_last_director() {
+        let samples = [(0, None), (1, OPEN), (5, CLOSED), (6, CLOSED), (8, OPEN)];
+        for (has_other_holder, expected) in
+            [(true, (ANNOUNCEMENT_INTERRUPTED, Severity::Warning)), (false, (INTERRUPTED, Severity::Critical))]
+        {
+            let [withdrawn, resumed] = &track(false, VipMode::Anycast, has_other_holder, &samples)[..] else {
+                unreachable!("expected exactly two events")
+            };
+            assert_eq!((&*withdrawn.code, withdrawn.severity), expected);
+            assert!(withdrawn.message.starts_with("withdrew web: "), "{withdrawn:?}");
+            assert!(withdrawn.transfer_position() < resumed.transfer_position());
+        }
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub(super) struct Record {
     pub(super) event: Arc<Event>,
 }
 
-/// Identifies a transfer by its subject and position.
+/// Identifies a transfer by its lease and position.
 type TransferKey = (String, TransferPosition);
 
 /// A bounded set of events without duplicates.
@@ -121,9 +121,9 @@ impl EventLog {
 
     /// The latest known change of the holder of `group`, whenever it arrived.
     pub(super) fn last_transfer(&self, group: &str) -> Option<&Arc<Event>> {
-        let ((subject, _), event) =
+        let ((lease, _), event) =
             self.transfers.range(..=(group.to_owned(), (u64::MAX, TransferPhase::Ended))).next_back()?;
-        (subject == group).then_some(event)
+        (lease == group).then_some(event)
     }
 }
 
@@ -132,7 +132,7 @@ fn has_seen(seen: &VersionVector, record: &Record) -> bool {
 }
 
 fn transfer_key(event: &Event) -> Option<TransferKey> {
-    event.transfer_position().map(|position| (event.subject.clone(), position))
+    event.transfer_position().map(|position| (event.lease().to_owned(), position))
 }
 
 #[cfg(test)]
@@ -148,8 +148,7 @@ pub(super) mod tests {
     fn transfer(origin: u64, number: u64, token: u64, to: Option<&str>) -> Record {
         let mut record = record(origin, number, EventKind::Vip);
         let (to, cause) = (to.map(str::to_owned), TransferCause::Released);
-        Arc::make_mut(&mut record.event).transfer =
-            Some(Transfer { from: None, to, token, cause, reason: String::new() });
+        Arc::make_mut(&mut record.event).transfer = Some(Transfer::new(None, to, token, cause, String::new()));
         record
     }
 
@@ -188,6 +187,18 @@ pub(super) mod tests {
         log.insert(first);
         assert_eq!(messages(&log, EventFilter::default()), ["1.1"]);
         assert_eq!(other.missing_from(log.seen()).count(), 0, "the duplicate would be sent again");
+    }
+
+    #[test]
+    fn anycast_leases_with_the_same_token_are_distinct() {
+        let granted = |number, lease: &str| {
+            let mut record = transfer(1, number, 7, Some("lb1"));
+            Arc::make_mut(&mut record.event).transfer.as_mut().unwrap().lease = Some(lease.to_owned());
+            record
+        };
+        let log = log_of([granted(1, "web@lb1"), granted(2, "dns@lb1"), granted(3, "web@lb1")]);
+        assert_eq!(messages(&log, EventFilter::default()), ["1.1", "1.2"]);
+        assert_eq!(log.last_transfer("dns@lb1").unwrap().message, "1.2");
     }
 
     #[test]

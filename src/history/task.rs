@@ -6,6 +6,7 @@ use super::handle::{History, ProblemReport};
 use super::members::membership_events;
 use super::replication::Replicator;
 use super::transfers::{Circumstances, HolderChange, find_changes};
+use crate::cluster::leases::public_name;
 use crate::cluster::rpc::RpcClient;
 use crate::cluster::rpc_server::Delegates;
 use crate::config::Config;
@@ -253,7 +254,7 @@ impl Recorder {
                 vips.extend(links.instances_of(&change.group).cloned());
             }
             if vips.is_empty() {
-                vips.push(change.group.clone());
+                vips.push(public_name(&change.group).to_owned());
             }
             let holder = change.previous_holder().unwrap_or_default();
             let mut reports = vec![self.history.report_of(holder)];
@@ -267,7 +268,7 @@ impl Recorder {
             let Some(event) = change.into_event(vips, &Circumstances { reports: &reports, has_reloaded }) else {
                 continue;
             };
-            let known = self.history.last_transfer(&event.0.subject);
+            let known = self.history.last_transfer(event.0.lease());
             log_transfer(&event.0);
             if known.is_none_or(|known| known.transfer_position() < event.0.transfer_position()) {
                 self.history.record(event);
@@ -278,7 +279,8 @@ impl Recorder {
 
 fn log_transfer(event: &Event) {
     let Some(Transfer { from, to, token, reason, .. }) = &event.transfer else { return };
-    let (vip, from, to) = (&event.subject, from.as_deref().unwrap_or("none"), to.as_deref().unwrap_or("none"));
+    let (vip, from, to) =
+        (public_name(event.lease()), from.as_deref().unwrap_or("none"), to.as_deref().unwrap_or("none"));
     if event.severity == Severity::Info {
         tracing::info!(%vip, %from, %to, token, reason, "VIP holder changed");
     } else {

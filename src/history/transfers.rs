@@ -6,6 +6,8 @@
 use super::event::{NewEvent, Severity, Transfer, TransferCause};
 use super::handle::ProblemReport;
 use super::problem::Problem;
+use crate::cluster::leases::{has_other_holder, lease_mode};
+use crate::config::VipMode;
 use chrono::{DateTime, Utc};
 use hamesh_raft::command::{GroupName, NodeId};
 use hamesh_raft::state::{Grant, State};
@@ -71,27 +73,34 @@ impl HolderChange {
         let (old, new) = (self.before.holder(&self.group), self.after.holder(&self.group));
         let from = old.map(|grant| self.before.session_owner(grant.sid));
         let to = new.map(|grant| self.after.session_owner(grant.sid));
-        let token = new.or(old)?.token.0;
+        let latest = new.or(old)?;
+        let mode = lease_mode(&self.group, &latest.definition);
+        let is_anycast = mode == VipMode::Anycast;
         let (cause, reason) = match old {
-            Some(old) => self.release_cause(old, &vips, circumstances),
+            Some(old) => self.release_cause(old, mode, &vips, circumstances),
+            None if is_anycast => (TransferCause::Available, format!("{} became available", to.as_deref()?)),
             None => (TransferCause::Available, format!("{} was the best available director", to.as_deref()?)),
         };
+        let without_outage = if is_failure(cause) { Severity::Warning } else { Severity::Info };
         let (code, severity) = match (&from, &to) {
+            (_, Some(_)) if is_anycast => ("vip_announced", without_outage),
             (None, _) => ("vip_acquired", Severity::Info),
-            (Some(_), Some(_)) => ("vip_moved", if is_failure(cause) { Severity::Warning } else { Severity::Info }),
+            (Some(_), Some(_)) => ("vip_moved", without_outage),
+            (Some(_), None) if has_other_holder(&self.after, &self.group) => ("vip_withdrawn", without_outage),
             (Some(_), None) if matches!(cause, TransferCause::ExternalRouter | TransferCause::Reloaded) => {
                 ("vip_lost", Severity::Warning)
             }
             (Some(_), None) => ("vip_lost", Severity::Critical),
         };
-        let transfer = Transfer { from, to, token, cause, reason };
-        Some(NewEvent::transfer(code, severity, &self.group, transfer).with_vips(vips).at(self.time))
+        let transfer = Transfer::new(from, to, latest.token.0, cause, reason);
+        Some(NewEvent::transfer(code, severity, &self.group, mode, transfer).with_vips(vips).at(self.time))
     }
 
     /// The conditions are tested from the most certain to the least.
     fn release_cause(
         &self,
         old: &Grant,
+        mode: VipMode,
         vips: &[String],
         circumstances: &Circumstances<'_>,
     ) -> (TransferCause, String) {
@@ -124,7 +133,8 @@ impl HolderChange {
         let successor = after.holder_node(group).filter(|successor| *successor != node);
         // A successor receives its token when the leader names it, before it becomes the holder.
         let planned = successor.filter(|_| released.holder(group).is_some_and(|new| new.token.0 < new.since));
-        if planned.is_some() && released.members.get(&node).is_some_and(|member| member.drained) {
+        let is_drained = released.members.get(&node).is_some_and(|member| member.drained);
+        if is_drained && (planned.is_some() || mode == VipMode::Anycast) {
             return (Drained, format!("an operator drained {name}"));
         }
         if let Some(fault) = problems.clone().find(|problem| problem.fault) {
@@ -156,7 +166,7 @@ impl HolderChange {
                 return (Preempted, format!("{successor} has priority {high}, higher than {low} on {name}{tracker}"));
             }
             // The leader has no other reason to name a successor.
-            if !circumstances.has_reloaded {
+            if mode == VipMode::Vrrp && !circumstances.has_reloaded {
                 return (LanUnreachable, format!("the other directors could not reach {name} on the LAN"));
             }
         }

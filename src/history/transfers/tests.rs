@@ -4,7 +4,7 @@ use super::*;
 use crate::history::event::{Event, TransferPhase};
 use hamesh_raft::command::{
     ClusterEpoch, ClusterId, Command, Family, GateId, GroupDefinition, InvitationId, Leadership, NewMember, Outcome,
-    Role, SessionId,
+    Role, SessionId, anycast_group,
 };
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ const LB2: NodeId = NodeId(2);
 struct Cluster {
     state: Arc<State>,
     index: u64,
+    vrid: u8,
     pending: Vec<HolderChange>,
     /// The report of the previous holder.
     report: ProblemReport,
@@ -23,6 +24,25 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
+        let mut cluster = Self::without_vips(1);
+        cluster.elect_lb1();
+        assert_eq!(cluster.messages(), ["none -> lb1: lb1 was the best available director (token 10)"]);
+        cluster
+    }
+
+    /// Both directors announce `web`.
+    fn anycast() -> Self {
+        let mut cluster = Self::without_vips(0);
+        let grants = Vec::from_iter([LB1, LB2].map(|node| (cluster.anycast_group(node), cluster.session(node))));
+        for node in [LB1, LB2] {
+            cluster.declare(node, cluster.anycast_group(node), 100);
+        }
+        cluster.apply(Command::Grant { grants });
+        assert_eq!(cluster.lines(), ["lb1 announces web (token 10)", "lb2 announces web (token 10)"]);
+        cluster
+    }
+
+    fn without_vips(vrid: u8) -> Self {
         let member = |name: &str| NewMember {
             name: name.to_owned(),
             role: Role::Director,
@@ -30,20 +50,22 @@ impl Cluster {
             address: ([10, 0, 0, 1], 7112).into(),
             key: [0; 32],
         };
-        let mut cluster = Self::default();
+        let mut cluster = Self { vrid, ..Self::default() };
         let (epoch, invitation) = (ClusterEpoch::FIRST, InvitationId(1));
         let first_member = member("lb1");
         cluster.apply(Command::Bootstrap { cluster: ClusterId(1), name: String::new(), epoch, first_member });
         let (role, expires_at) = (Role::Director, Duration::MAX);
         cluster.apply(Command::Invite { id: invitation, secret_hash: [0; 32], role, expires_at });
         cluster.apply(Command::Join { invitation, member: member("lb2"), at: Duration::ZERO });
-        for (node, priority) in [(LB1, 200), (LB2, 100)] {
-            cluster.start(node, 1);
-            cluster.campaign(node, priority);
-        }
-        cluster.grant(LB1);
-        assert_eq!(cluster.messages(), ["none -> lb1: lb1 was the best available director (token 10)"]);
+        cluster.start(LB1, 1);
+        cluster.start(LB2, 1);
         cluster
+    }
+
+    fn elect_lb1(&mut self) {
+        self.campaign(LB1, 200);
+        self.campaign(LB2, 100);
+        self.grant(LB1);
     }
 
     fn apply(&mut self, command: Command) {
@@ -66,9 +88,23 @@ impl Cluster {
     }
 
     fn campaign(&mut self, node: NodeId, priority: u8) {
-        let definition = GroupDefinition { family: Family::V4, vrid: 1, addresses: vec![[10, 0, 0, 100].into()] };
+        self.declare(node, "web".into(), priority);
+    }
+
+    fn declare(&mut self, node: NodeId, group: GroupName, priority: u8) {
+        let definition =
+            GroupDefinition { family: Family::V4, vrid: self.vrid, addresses: vec![[10, 0, 0, 100].into()] };
         let sid = self.session(node);
-        self.apply(Command::DeclareCandidacy { sid, group: "web".into(), definition, priority, preempt: true });
+        self.apply(Command::DeclareCandidacy { sid, group, definition, priority, preempt: true });
+    }
+
+    fn anycast_group(&self, node: NodeId) -> GroupName {
+        anycast_group("web", &self.state.node_name(node))
+    }
+
+    fn withdraw(&mut self, node: NodeId) {
+        let group = self.anycast_group(node);
+        self.apply(Command::Release { token: self.state.holder(&group).unwrap().token, group, to: None });
     }
 
     fn to(&self, node: NodeId) -> Vec<(GroupName, SessionId)> {
@@ -103,6 +139,11 @@ impl Cluster {
 
     fn messages(&mut self) -> Vec<String> {
         self.events().into_iter().map(|event| event.message).collect()
+    }
+
+    /// The events as `hamesh events` prints them, without the time.
+    fn lines(&mut self) -> Vec<String> {
+        self.events().into_iter().map(|event| format!("{} {}", event.subject, event.message)).collect()
     }
 
     fn cause(&mut self) -> TransferCause {
@@ -210,4 +251,37 @@ fn new_session_of_the_same_process_names_the_blocked_lease_port() {
     cluster.apply(Command::OpenSession { node: LB1, incarnation: 1, attempt: 2, ttl, promise: ttl, gate, closed_gate });
     let expected = "lb1 -> none: lb1 could not renew its lease in time: it cannot reach the lease port of lb2";
     assert_eq!(cluster.messages(), [expected]);
+}
+
+#[test]
+fn routed_vip_reports_its_route() {
+    let mut cluster = Cluster::without_vips(0);
+    cluster.elect_lb1();
+    assert_eq!(cluster.lines(), ["web route announced by lb1: lb1 was the best available director (token 10)"]);
+    cluster.apply(Command::Drain { node: LB1, drained: true });
+    cluster.transfer_to_lb2();
+    assert_eq!(cluster.lines(), ["web route moved from lb1 to lb2: an operator drained lb1 (token 12)"]);
+    cluster.release();
+    assert_eq!(cluster.lines(), ["web route withdrawn by lb2: lb2 released it"]);
+}
+
+#[test]
+fn anycast_withdrawal_is_an_outage_only_on_the_last_director() {
+    let summary = |cluster: &mut Cluster| {
+        let [event] = &cluster.events()[..] else { unreachable!("expected exactly one event") };
+        format!("{} {}: {} {}", event.severity, event.code, event.subject, event.message)
+    };
+    let mut cluster = Cluster::anycast();
+    cluster.apply(Command::Drain { node: LB2, drained: true });
+    cluster.withdraw(LB2);
+    assert_eq!(summary(&mut cluster), "info vip_withdrawn: lb2 withdrew web: an operator drained lb2");
+    cluster.report(Problem::TRACKER_DOWN, "web", true, "script bgp is down");
+    cluster.withdraw(LB1);
+    assert_eq!(summary(&mut cluster), "critical vip_lost: lb1 withdrew web: lb1 entered FAULT: script bgp is down");
+
+    let mut cluster = Cluster::anycast();
+    let sid = cluster.session(LB1);
+    cluster.apply(Command::Fence { sid });
+    cluster.apply(Command::Expire { sid, measured_by: Leadership::default(), grants: Vec::new() });
+    assert_eq!(summary(&mut cluster), "warning vip_withdrawn: lb1 withdrew web: lb1 stopped renewing its lease");
 }
