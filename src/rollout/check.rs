@@ -59,6 +59,7 @@ pub async fn check_node(old: &Config, new: &Config, director: &DirectorStatus, t
     });
     // A new instance waits three intervals for a MASTER (RFC 9568 section 6.1), and the old lease may have to expire.
     let interval = new.instances.values().map(|instance| instance.interval).max().unwrap_or_default();
+    let withdrawal = old.instances.values().map(|instance| instance.withdrawal_delay).max().unwrap_or_default();
     NodeCheck {
         is_running: old.cluster_text() == new.cluster_text(),
         changes: diff::summary(old, new),
@@ -69,7 +70,7 @@ pub async fn check_node(old: &Config, new: &Config, director: &DirectorStatus, t
             .filter(|name| !old.sync_groups.contains_key(*name))
             .cloned()
             .collect(),
-        takeover_time: interval * 3 + new.lease.ttl * 2,
+        takeover_time: interval * 3 + withdrawal + new.lease.ttl * 2,
         detection_time: detection_time(old, new),
         vips,
     }

@@ -58,6 +58,13 @@ pub struct VipCheck {
     pub fault: Option<String>,
 }
 
+impl VipCheck {
+    /// Whether the director could serve the instance.
+    pub(super) fn is_eligible(&self) -> bool {
+        self.priority.is_some() && self.fault.is_none()
+    }
+}
+
 /// A director's reply to a request for the text of a revision.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RunningText {

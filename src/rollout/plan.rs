@@ -1,7 +1,7 @@
 //! Combines the directors' checks of a text into a forecast for the cluster, without I/O.
 
 use super::message::{NodeCheck, VipCheck};
-use hamesh_raft::command::{NodeId, Role, Trial};
+use hamesh_raft::command::{NodeId, Role, Trial, split_anycast_group};
 use hamesh_raft::state::State;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +59,12 @@ impl Plan {
             check.vips.iter().for_each(|(name, vip)| vips.entry(name).or_default().push((node, vip)));
         }
         for (vip, directors) in &vips {
-            plan.forecast_holder(state, vip, directors);
+            plan.forecast_faults(state, vip, directors);
+            if directors.iter().any(|(_, check)| split_anycast_group(&check.group).is_some()) {
+                plan.forecast_announcers(state, vip, directors);
+            } else {
+                plan.forecast_holder(state, vip, directors);
+            }
         }
         for (vip, name) in priority_names.iter().filter(|(_, name)| state.member_named(name).is_none()) {
             let message = format!("vip.{vip}.priority names {name}, which is not a member");
@@ -82,8 +87,7 @@ impl Plan {
         self.errors.is_empty() && (force || self.risks.is_empty())
     }
 
-    /// Ignores delays and LAN reachability, which the grantor also considers.
-    fn forecast_holder(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
+    fn forecast_faults(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
         for (node, check) in directors {
             let name = state.node_name(*node);
             if let Some(fault) = &check.fault {
@@ -92,8 +96,30 @@ impl Plan {
                 self.warnings.push(format!("{name} could no longer hold vip.{vip}"));
             }
         }
+    }
+
+    fn forecast_announcers(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
+        let mut is_announced = false;
+        for (node, check) in directors {
+            let is_drained = state.members.get(node).is_some_and(|member| member.drained);
+            let announces = check.is_eligible() && !is_drained;
+            if announces != check.is_served {
+                let action = if announces { "announce" } else { "withdraw" };
+                self.effects.push(format!("{} would {action} vip.{vip}", state.node_name(*node)));
+            }
+            is_announced |= announces;
+        }
+        if !is_announced {
+            let is_served = directors.iter().any(|(_, check)| check.is_served);
+            let list = if is_served { &mut self.risks } else { &mut self.warnings };
+            list.push(format!("no director would announce vip.{vip}"));
+        }
+    }
+
+    /// Ignores delays and LAN reachability, which the grantor also considers.
+    fn forecast_holder(&mut self, state: &State, vip: &str, directors: &[(NodeId, &VipCheck)]) {
         let holder = directors.iter().find(|(_, check)| check.is_served).map(|(node, _)| *node);
-        let eligible = directors.iter().filter(|(_, check)| check.priority.is_some() && check.fault.is_none());
+        let eligible = directors.iter().filter(|(_, check)| check.is_eligible());
         let next = eligible.max_by_key(|(node, check)| {
             let is_drained = state.members.get(node).is_some_and(|member| member.drained);
             let may_claim = check.is_served || !check.nopreempt;
@@ -174,6 +200,17 @@ mod tests {
         let plan = plan([faulty(), faulty()], "");
         assert_eq!(plan.risks, ["vip.web would be left without a holder"]);
         assert!(!plan.is_acceptable(false) && plan.is_acceptable(true));
+    }
+
+    #[test]
+    fn anycast_vip_never_moves_and_needs_one_director() {
+        let anycast =
+            |checks: [VipCheck; 2]| plan(checks.map(|check| VipCheck { group: "web@lb".into(), ..check }), "");
+        assert_eq!(anycast([priority(100), priority(200)]).effects, ["n2 would announce vip.web"]);
+        let replaced = anycast([faulty(), priority(100)]);
+        assert_eq!(replaced.effects, ["n1 would withdraw vip.web", "n2 would announce vip.web"]);
+        assert!(replaced.is_acceptable(false));
+        assert_eq!(anycast([faulty(), faulty()]).risks, ["no director would announce vip.web"]);
     }
 
     #[test]
