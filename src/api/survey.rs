@@ -112,7 +112,7 @@ fn instance_report(
     guard: bool,
 ) -> Option<InstanceReport> {
     let state = status.vrrp.state.kind();
-    if matches!(state, StateKind::Init | StateKind::Fault) {
+    if !config.uses_vrrp() || matches!(state, StateKind::Init | StateKind::Fault) {
         return None;
     }
     let on_interface = fixed.iter().filter(|own| own.interface == config.interface).map(|own| own.address.trunc());

@@ -16,6 +16,7 @@ pub enum Check {
     Network,
     Clocks,
     Vrrp,
+    Routing,
     Interfaces,
     Kernel,
     Sysctls,
@@ -39,7 +40,7 @@ pub enum Outcome {
     Failed,
 }
 
-/// One result of a check. A check has at least one.
+/// One result of a check. A check that applies to the node has at least one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub outcome: Outcome,

@@ -11,6 +11,7 @@ mod network;
 mod power;
 mod probe;
 mod quorum;
+mod routing;
 mod scripts;
 mod sysctls;
 mod vrrp;
@@ -54,6 +55,7 @@ pub fn check_host(config: &Config, status: Option<&Status>) -> Findings {
         return findings;
     }
     findings.insert(Check::Scripts, scripts::check(config, status));
+    findings.insert(Check::Routing, routing::check(config));
     match netns::enter(config.net_namespace.as_deref()) {
         Ok(()) => findings.extend([
             (Check::Interfaces, host::check_interfaces(config)),

@@ -30,13 +30,16 @@ pub fn check(config: &Config) -> Vec<Finding> {
     let local = Vec::from_iter(config.instances.values().filter(|instance| instance.priority.is_some()));
     for interface in BTreeSet::from_iter(local.iter().map(|instance| instance.interface.as_str())) {
         let on_interface = local.iter().copied().filter(|instance| instance.interface == interface);
-        let (v4, v6): (Vec<_>, Vec<_>) = on_interface.partition(|instance| instance.family == Family::V4);
+        let has_ipv6 = on_interface
+            .clone()
+            .any(|instance| instance.family == Family::V6 || instance.addresses.iter().any(|vip| vip.addr().is_ipv6()));
+        let v4 = Vec::from_iter(on_interface.filter(|instance| instance.uses_vrrp() && instance.family == Family::V4));
         if !v4.is_empty() {
             findings.extend(check_reverse_path(interface, &fixed));
             findings.extend(check_arp(interface, &v4));
         }
         let disable_ipv6 = format!("ipv6/conf/{interface}/disable_ipv6");
-        if !v6.is_empty() && read(&disable_ipv6) == Some(1) {
+        if has_ipv6 && read(&disable_ipv6) == Some(1) {
             let message = format!("IPv6 is disabled on {interface}, which has IPv6 VIPs");
             findings.push(Finding::failed(message, PERSIST).with_command(set(&[&disable_ipv6], 0)));
         }

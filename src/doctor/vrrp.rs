@@ -37,7 +37,7 @@ enum Delivery {
 pub fn check(first: &Survey, survey: impl Fn() -> Result<Survey, String>) -> Vec<Finding> {
     let (mut pending, mut results) = (list_paths(first), Vec::new());
     if pending.is_empty() {
-        return vec![Finding::skipped("no VIP has both a holder and a standby")];
+        return vec![Finding::skipped("no VRRP VIP has both a holder and a standby")];
     }
     let start = Instant::now();
     while !pending.is_empty() {
