@@ -137,6 +137,33 @@ tests:
               summary: "The VIP web has moved more than four times in 10 minutes."
               description: "Run `hamesh events --vip web`."
 
+  - name: announcements of an anycast VIP are counted per director
+    interval: 1m
+    input_series:
+      - series: 'hamesh_vip_info{job="hamesh", instance="lb1", vip="web", mode="anycast"}'
+        values: 1x13
+      - series: 'hamesh_vrrp_transitions_total{job="hamesh", instance="lb1", vip="web", state="MASTER"}'
+        values: 1x10 2 3 4
+      - series: 'hamesh_vrrp_transitions_total{job="hamesh", instance="lb2", vip="web", state="MASTER"}'
+        values: 1x10 3 5 7
+      - series: 'hamesh_vrrp_transitions_total{job="hamesh-other", instance="lb9", vip="web", state="MASTER"}'
+        values: 1x10 3 5 7
+    alert_rule_test:
+      - alertname: HameshAnnouncementFlapping
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: { job: hamesh, instance: lb2, vip: web, severity: warning }
+            exp_annotations:
+              summary: "lb2 has announced the VIP web more than four times in 10 minutes."
+              description: "Run `hamesh events --vip web`."
+      - alertname: HameshVipFlapping
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: { job: hamesh-other, vip: web, severity: warning }
+            exp_annotations:
+              summary: "The VIP web has moved more than four times in 10 minutes."
+              description: "Run `hamesh events --vip web`."
+
   - name: only a failover above the limit is slow
     interval: 1m
     input_series:

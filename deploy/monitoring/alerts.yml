@@ -56,11 +56,24 @@ groups:
           description: Run `hamesh events --vip {{ $labels.vip }}`.
 
       - alert: HameshVipFlapping
-        expr: sum by (job, vip) (increase(hamesh_vrrp_transitions_total{state="MASTER"}[10m])) > 4
+        expr: |
+          sum by (job, vip) (increase(hamesh_vrrp_transitions_total{state="MASTER"}[10m])) > 4
+            unless on (job, vip) hamesh_vip_info{mode="anycast"}
         labels:
           severity: warning
         annotations:
           summary: The VIP {{ $labels.vip }} has moved more than four times in 10 minutes.
+          description: Run `hamesh events --vip {{ $labels.vip }}`.
+
+      # Every director of an anycast VIP enters MASTER, so each is counted separately.
+      - alert: HameshAnnouncementFlapping
+        expr: |
+          sum by (job, instance, vip) (increase(hamesh_vrrp_transitions_total{state="MASTER"}[10m])) > 4
+            and on (job, vip) hamesh_vip_info{mode="anycast"}
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has announced the VIP {{ $labels.vip }} more than four times in 10 minutes."
           description: Run `hamesh events --vip {{ $labels.vip }}`.
 
       # The limit suits the default lease and advertisement interval of 1 s. Prometheus 3 stores the bound as "5.0".

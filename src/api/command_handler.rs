@@ -9,8 +9,9 @@ use super::status_collector::StatusCollector;
 use crate::cluster::admission::Admission;
 use crate::cluster::ca_rotation::{self, CaRotationError};
 use crate::cluster::certificate::{CertificateError, KeyRotationError};
+use crate::cluster::leases::public_name;
 use crate::cluster::proposer::{ProposalError, Proposer};
-use crate::config::Config;
+use crate::config::{Config, VipMode};
 use crate::mesh::wall_now;
 use crate::model::ipvs::MAX_WEIGHT;
 use crate::rollout::Rollout;
@@ -19,6 +20,7 @@ use hamesh_raft::codec::LEVELS;
 use hamesh_raft::command::{Command, GroupName, InvitationId, NodeId, RealServerOverride, Role};
 use hamesh_raft::state::State;
 use hamesh_raft::{ClusterView, Raft, RaftStatus};
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -67,6 +69,11 @@ pub enum AdminError {
     Stopping,
     #[error("it is not safe to take {node} out of service: {risk}. To accept that, add --force")]
     Unsafe { node: String, risk: Risk },
+    #[error(
+        "vip.{0} is an anycast VIP, so it cannot be moved or pinned: every healthy director announces it. To take a \
+         director out of service, run `hamesh node drain NODE`"
+    )]
+    NotMovable(String),
     #[error("recovery refused: {0}")]
     Recovery(#[from] Obstacle),
     #[error("timed out moving {vip}: {reason}. See `hamesh status`")]
@@ -87,6 +94,7 @@ impl AdminError {
             Self::Proposal(ProposalError::Refused(_))
             | Self::TokenUsed { .. }
             | Self::Unsafe { .. }
+            | Self::NotMovable(_)
             | Self::Recovery(_)
             | Self::Token(_)
             | Self::KeyRotation(KeyRotationError::Certificate(_))
@@ -361,11 +369,17 @@ impl CommandHandler {
         state.member_named(name).ok_or_else(|| NotFound::new("node", name, names).into())
     }
 
-    /// Resolves a member of a sync group to that group.
+    /// Returns the lease that moves with `name`. A member of a sync group resolves to that group.
     fn find_group(&self, name: &str) -> Result<GroupName, AdminError> {
-        let (state, group) = (self.state(), self.config.borrow().group_of(name).to_owned());
+        let (state, config, vip) = (self.state(), self.config.borrow().clone(), public_name(name));
+        let is_configured_as_anycast = config.instances.get(vip).is_some_and(|vip| vip.mode == VipMode::Anycast);
+        if is_configured_as_anycast || state.anycast_groups(vip).next().is_some() {
+            return Err(AdminError::NotMovable(vip.to_owned()));
+        }
+        let group = config.group_of(name).to_owned();
         if !state.groups.contains_key(&group) {
-            return Err(NotFound::new("VIP group", name, state.groups.keys()).into());
+            let names = BTreeSet::from_iter(state.groups.keys().map(|group| public_name(group)));
+            return Err(NotFound::new("VIP group", name, names.into_iter()).into());
         }
         Ok(group)
     }
@@ -376,5 +390,5 @@ impl CommandHandler {
 }
 
 fn held_groups(state: &State, node: NodeId) -> Vec<&str> {
-    state.groups.keys().map(String::as_str).filter(|group| state.holder_node(group) == Some(node)).collect()
+    state.groups.keys().filter(|group| state.holder_node(group) == Some(node)).map(|group| public_name(group)).collect()
 }

@@ -4,6 +4,8 @@ use super::snapshot::Snapshot;
 use super::standing::{Standing, Standings};
 use super::warning::{Warning, WarningSet};
 use crate::cluster::facts::{RAFT_ERROR_KEY, config_drift, file_drift};
+use crate::cluster::leases::public_name;
+use crate::config::VipMode;
 use crate::director::{DirectorWarning, InstanceStatus, InterfaceStatus};
 use crate::failover::GateStatus;
 use crate::health::ServiceStatus;
@@ -117,7 +119,7 @@ pub(super) fn check_director(snapshot: &Snapshot, trackers: &TrackHandle, warnin
     for (name, instance) in &snapshot.failover.director.instances {
         for warning in instance_warnings(snapshot, trackers, name, instance) {
             // A fault of one instance affects its whole sync group.
-            let group = warning.is_fault().then(|| snapshot.config.instances_of(snapshot.group_of(name)));
+            let group = warning.is_fault().then(|| snapshot.config.instances_of(&snapshot.group_of(name)));
             warnings.add_for(group.unwrap_or_else(|| vec![name.clone()]), warning);
         }
     }
@@ -134,7 +136,7 @@ fn instance_warnings(
     // Without a quorum nobody can commit the end of the lease, so no transfer shows when service stopped.
     if !snapshot.quorum
         && !instance.gate_open
-        && snapshot.state.holder_node(snapshot.group_of(name)) == Some(snapshot.local)
+        && snapshot.state.holder_node(&snapshot.group_of(name)) == Some(snapshot.local)
     {
         warnings.push(Warning::LeaseExpired);
     }
@@ -157,9 +159,10 @@ fn instance_warnings(
         }
     }
     // A standby requests the lease when advertisements stop. A guard does so whenever its keepalived is MASTER.
-    let holder = snapshot.state.holder_node(snapshot.group_of(name)).filter(|holder| *holder != snapshot.local);
+    let holder = snapshot.state.holder_node(&snapshot.group_of(name)).filter(|holder| *holder != snapshot.local);
     if let Some(holder) = holder.filter(|_| snapshot.quorum && !snapshot.config.node.guard)
         && instance.vrrp.state.kind() == StateKind::Claiming
+        && snapshot.mode_of(name) == VipMode::Vrrp
     {
         warnings.push(Warning::NoAdverts(snapshot.state.node_name(holder)));
     }
@@ -176,7 +179,7 @@ fn instance_warnings(
     {
         warnings.push(Warning::AddressConflict { mac: conflict.mac, address: conflict.address });
     }
-    let has_holder = snapshot.quorum && snapshot.state.holder(snapshot.group_of(name)).is_some();
+    let has_holder = snapshot.quorum && snapshot.state.holder(&snapshot.group_of(name)).is_some();
     let senders = instance.external_masters.within(now, PACKET_WARNING_DURATION);
     for (sender, master) in senders.filter(|(sender, _)| members().all(|member| member.address != Some(*sender))) {
         let (priority, accepted) = (master.priority, master.accepted);
@@ -231,15 +234,16 @@ pub(super) fn check_vips(
     warnings: &mut WarningSet,
 ) {
     let external = node_problems.iter().filter(|problem| problem.code == Problem::EXTERNAL_MASTER);
-    let has_external_master = BTreeSet::from_iter(external.flat_map(|problem| &problem.vips));
+    let has_external_master = BTreeSet::from_iter(external.flat_map(|problem| &problem.vips).map(String::as_str));
     // Without a quorum the replicated state is out of date, and that warning explains everything else.
     for vip in snapshot.vip_names().into_iter().filter(|_| snapshot.quorum) {
-        let mut add = |warning| warnings.add_for([vip.clone()], warning);
-        let (ranking, group) = (standings.rank(vip), snapshot.group_of(vip));
-        if snapshot.state.holder(group).is_none() && !has_external_master.contains(vip) {
-            add(Warning::NoHolder);
-        } else if !ranking.iter().any(|member| member.is_standby()) {
-            add(Warning::NoStandby);
+        let mut add = |warning| warnings.add_for([vip.to_owned()], warning);
+        let (ranking, group, holders) = (standings.rank(vip), &*snapshot.group_of(vip), snapshot.holders(vip));
+        let is_anycast = snapshot.mode_of(vip) == VipMode::Anycast;
+        if holders.is_empty() && !has_external_master.contains(vip) {
+            add(if is_anycast { Warning::NotAnnounced } else { Warning::NoHolder });
+        } else if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
+            add(if is_anycast { Warning::SingleAnnouncer } else { Warning::NoStandby });
         }
         for member in &ranking {
             let (node, holder) = (member.name.to_owned(), snapshot.state.holder(group));
@@ -260,10 +264,10 @@ pub(super) fn check_vips(
         }
         let addresses = snapshot.config.instances.get(vip).into_iter().flat_map(|config| config.definition().addresses);
         let mut misnamed = addresses.filter_map(|address| {
-            let remote =
-                snapshot.group_holding(address).filter(|group| snapshot.config.instances_of(group).is_empty())?;
+            let is_unknown = |group: &str| public_name(group) != vip && snapshot.config.instances_of(group).is_empty();
+            let remote = snapshot.group_holding(address).filter(|group| is_unknown(group))?;
             let holder = snapshot.state.session_owner(snapshot.state.holder(remote)?.sid);
-            Some(Warning::NameMismatch { remote: remote.clone(), holder, address })
+            Some(Warning::NameMismatch { remote: public_name(remote).to_owned(), holder, address })
         });
         misnamed.next().into_iter().for_each(add);
     }

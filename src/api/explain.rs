@@ -3,6 +3,7 @@
 use super::snapshot::Snapshot;
 use super::standing::{RankedMember, Standing, Standings};
 use super::status::{Health, VipStatus};
+use crate::config::VipMode;
 use crate::history::{Event, EventFilter, History, Problem, TransferCause};
 use chrono::{DateTime, Utc};
 use hamesh_fencing::grantor::LanReachability;
@@ -16,17 +17,25 @@ const RECENT_EVENTS: usize = 10;
 #[derive(Serialize, Deserialize, ToSchema)]
 pub struct Explanation {
     pub vip: String,
+    /// `vrrp`, `routed` or `anycast`.
+    #[serde(default)]
+    #[schema(value_type = String)]
+    pub mode: VipMode,
     pub health: Health,
+    /// Always null for an anycast VIP.
     pub holder: Option<String>,
-    /// The holder's fencing token.
+    /// The nodes that announce it as a host route. Always empty for a VRRP VIP.
+    #[serde(default)]
+    pub announced_by: Vec<String>,
+    /// The holder's fencing token. For an anycast VIP, that of the local node.
     pub token: Option<u64>,
-    /// When the holder last changed, if the history still has that event.
+    /// When `holder` or `announced_by` last changed, if the history still has that event.
     pub since: Option<DateTime<Utc>>,
     /// Why the holder has the VIP, or why no node has it.
     pub reason: String,
     /// The node that would take over if the holder failed now.
     pub successor: Option<String>,
-    /// All members: the holder, the standbys in takeover order, then the others.
+    /// All members: the holders, the standbys in takeover order, then the others.
     pub nodes: Vec<NodeExplanation>,
     /// The current problems that list this VIP.
     pub problems: Vec<Problem>,
@@ -48,6 +57,7 @@ pub struct NodeExplanation {
 #[serde(rename_all = "lowercase")]
 #[display(rename_all = "lowercase")]
 pub enum NodeStanding {
+    /// Holds a lease. With anycast, every director that announces the VIP does.
     Holder,
     /// Can take over.
     Standby,
@@ -63,7 +73,7 @@ pub(super) fn explain(
     vip: VipStatus,
 ) -> Explanation {
     let ranking = standings.rank(&vip.name);
-    let holder = ranking.first().filter(|member| matches!(member.standing, Standing::Holder));
+    let holder = ranking.iter().find(|member| vip.holder.as_deref() == Some(member.name));
     let problems = Vec::from_iter(problems.iter().filter(|problem| problem.concerns(&vip.name)).cloned());
     let explainer = Explainer { snapshot, vip: &vip, ranking: &ranking, holder, problems: &problems };
     let mut events = history.query(&EventFilter { vip: Some(vip.name.clone()), ..EventFilter::default() });
@@ -76,7 +86,9 @@ pub(super) fn explain(
         health: vip.health,
         token: vip.token,
         since: vip.since,
+        mode: vip.mode,
         holder: vip.holder.clone(),
+        announced_by: vip.announced_by.clone(),
         vip: vip.name.clone(),
         problems,
     }
@@ -98,6 +110,9 @@ impl Explainer<'_> {
         if !self.snapshot.quorum {
             return "this node has no quorum, so this is the last state that it received".to_owned();
         }
+        if self.vip.mode == VipMode::Anycast && !self.vip.announced_by.is_empty() {
+            return "every healthy director announces an anycast VIP, each under its own lease".to_owned();
+        }
         let Some(holder) = self.holder else {
             return match self.problems.iter().find(|problem| problem.code == Problem::EXTERNAL_MASTER) {
                 Some(external) => external.message.clone(),
@@ -106,7 +121,7 @@ impl Explainer<'_> {
             };
         };
         let current = format!("{} {}", holder.name, self.holder_reason(holder));
-        let last = history.last_transfer(self.snapshot.group_of(&self.vip.name));
+        let last = history.last_transfer(&self.snapshot.group_of(&self.vip.name));
         let transfer = last.as_ref().and_then(|event| event.transfer.as_ref());
         match transfer.filter(|transfer| Some(transfer.token) == self.vip.token) {
             Some(transfer) if ![TransferCause::Available, TransferCause::Preempted].contains(&transfer.cause) => {
@@ -118,9 +133,12 @@ impl Explainer<'_> {
 
     fn holder_reason(&self, holder: &RankedMember<'_>) -> &'static str {
         let mut standbys = self.ranking.iter().filter(|member| member.is_standby()).peekable();
+        let is_drained = self.snapshot.state.members.get(&holder.id).is_some_and(|member| member.drained);
         if !self.snapshot.quorum {
             "was the holder when this node last had a quorum"
-        } else if self.snapshot.state.members.get(&holder.id).is_some_and(|member| member.drained) {
+        } else if self.vip.mode == VipMode::Anycast {
+            if is_drained { "is drained, but has not released its lease yet" } else { "announces it" }
+        } else if is_drained {
             "is drained, and keeps the VIP until a standby can take it"
         } else if self.is_pinned(holder) {
             "holds it because `hamesh vip move` pinned it there"

@@ -1,6 +1,7 @@
 //! Decides whether a node can be drained or removed without putting the service at risk.
 
 use super::status::{NodeStatus, Status, VipStatus};
+use crate::config::VipMode;
 use crate::history::summarize_names;
 use hamesh_raft::command::Role;
 
@@ -13,6 +14,8 @@ pub enum Risk {
     OnlyVote,
     #[error("no standby can take over vip.{}", summarize_names(.0))]
     NoSuccessor(Vec<String>),
+    #[error("no other director announces vip.{}", summarize_names(.0))]
+    LastAnnouncer(Vec<String>),
     #[error("vip.{} would be left without a standby", summarize_names(.0))]
     LastStandby(Vec<String>),
 }
@@ -34,7 +37,13 @@ pub(super) fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
         }
     }
     require_none(status, Risk::NoSuccessor, |vip| vip.holder.as_deref() == Some(name) && vip.standbys.is_empty())?;
-    require_none(status, Risk::LastStandby, |vip| vip.standbys == [name])
+    // A drained director still holds its lease while it withdraws.
+    let remains = |holder: &String| status.nodes.iter().any(|node| node.name == *holder && is_available(node));
+    require_none(status, Risk::LastAnnouncer, |vip| {
+        let announcers = &vip.announced_by;
+        vip.mode == VipMode::Anycast && announcers.iter().any(|node| node == name) && !announcers.iter().any(remains)
+    })?;
+    require_none(status, Risk::LastStandby, |vip| vip.holders().len() <= 1 && vip.standbys == [name])
 }
 
 /// Checks that the cluster can do without the stopped node `name` permanently.
@@ -46,7 +55,9 @@ pub(super) fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     if !status.nodes.iter().any(|node| node.name == name && is_expected_back(node)) {
         return Ok(());
     }
-    require_none(status, Risk::LastStandby, |vip| vip.standbys.iter().all(|standby| standby == name))
+    require_none(status, Risk::LastStandby, |vip| {
+        vip.holders().len() <= 1 && vip.standbys.iter().all(|standby| standby == name)
+    })
 }
 
 fn require_none(
@@ -61,7 +72,7 @@ fn require_none(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::status::fixtures::healthy_trio;
+    use crate::api::status::fixtures::{anycast_trio, healthy_trio};
 
     const LB1: usize = 0;
     const LB3: usize = 2;
@@ -107,6 +118,23 @@ mod tests {
         assert_eq!(check_drain(&status, "lb2"), Ok(()), "the standby takes over");
         status.vips[0].standbys.clear();
         assert_eq!(check_drain(&status, "lb2"), Err(Risk::NoSuccessor(web())));
+    }
+
+    #[test]
+    fn anycast_director_is_drained_only_while_another_announces() {
+        assert_eq!(check_drain(&anycast_trio(&["lb1", "lb2"]), "lb1"), Ok(()));
+        assert_eq!(check_drain(&anycast_trio(&["lb1"]), "lb1"), Err(Risk::LastAnnouncer(web())));
+        assert_eq!(check_drain(&anycast_trio(&["lb1"]), "lb2"), Ok(()));
+        let mut withdrawing = anycast_trio(&["lb1", "lb3"]);
+        withdrawing.nodes[LB1].voter = false;
+        withdrawing.nodes[LB3].drained = true;
+        assert_eq!(check_drain(&withdrawing, "lb1"), Err(Risk::LastAnnouncer(web())));
+    }
+
+    #[test]
+    fn anycast_director_is_removed_only_if_two_others_announce() {
+        assert_eq!(check_removal(&anycast_trio(&["lb1", "lb2"]), "lb3"), Ok(()));
+        assert_eq!(check_removal(&anycast_trio(&["lb1"]), "lb3"), Err(Risk::LastStandby(web())));
     }
 
     #[test]

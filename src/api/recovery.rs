@@ -2,6 +2,7 @@
 
 use super::snapshot::Snapshot;
 use super::status_collector::StatusCollector;
+use crate::config::VipMode;
 use crate::vrrp::router::State as RouterState;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -58,7 +59,9 @@ fn find_obstacle(snapshot: &Snapshot, force: bool) -> Option<Obstacle> {
         return Some(Obstacle::HasQuorum);
     }
     // In guard mode, keepalived runs the VRRP timers instead.
-    let mut instances = snapshot.failover.director.instances.iter().filter(|_| !force && !snapshot.config.node.guard);
+    let instances = snapshot.failover.director.instances.iter().filter(|_| !force && !snapshot.config.node.guard);
+    // The other modes send nothing that this node could receive.
+    let mut instances = instances.filter(|(name, _)| snapshot.mode_of(name) == VipMode::Vrrp);
     // A node that has restarted without a quorum takes the other members for external routers, so any sender counts.
     let (name, _) = instances.find(|(name, instance)| {
         let interval = snapshot.config.instances.get(*name).map(|config| config.interval).unwrap_or_default();

@@ -1,16 +1,19 @@
 //! One consistent copy of the inputs of the status, the problems and the explanations.
 
+use crate::cluster::facts::published_mode;
 use crate::cluster::formats::{SupportedLevels, supported_levels};
+use crate::cluster::leases::{anycast_holders, lease_mode, public_name};
 use crate::cluster::power_fencing::task::PowerStatus;
-use crate::config::Config;
+use crate::config::{Config, VipMode};
 use crate::director::PeerLinks;
 use crate::failover::FailoverStatus;
 use crate::mesh::transport::{LinkState, Mesh, PeerConnectivity};
 use hamesh_gossip::{NodeFacts, live_facts};
-use hamesh_raft::command::{GroupName, NodeId, SessionId};
+use hamesh_raft::command::{GroupName, NodeId, SessionId, anycast_group};
 use hamesh_raft::membership::Membership;
 use hamesh_raft::state::{CommandError, State};
 use hamesh_raft::{ClusterView, RaftStatus};
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -106,18 +109,52 @@ impl Snapshot {
     }
 
     /// The VIPs that are configured here or on a live director, or that have a lease. Sync groups are not VIPs.
-    pub(super) fn vip_names(&self) -> BTreeSet<&String> {
-        let mut names = BTreeSet::from_iter(self.config.instances.keys().chain(self.peer_links().groups.keys()));
-        let covered = BTreeSet::from_iter(names.iter().map(|name| self.group_of(name)));
-        names.extend(self.state.groups.keys().filter(|group| !covered.contains(group.as_str())));
+    pub(super) fn vip_names(&self) -> BTreeSet<&str> {
+        let known = self.config.instances.keys().chain(self.peer_links().groups.keys());
+        let mut names = BTreeSet::from_iter(known.map(String::as_str));
+        let covered = BTreeSet::from_iter(names.iter().filter_map(|name| self.sync_group_of(name)));
+        names.extend(self.state.groups.keys().map(|group| public_name(group)).filter(|name| !covered.contains(name)));
         names
     }
 
-    /// The name of the lease that covers `vip`.
-    pub(super) fn group_of<'a>(&'a self, vip: &'a str) -> &'a str {
+    /// The mode of `vip` in the local configuration, or else in that of a live director, or else in its lease.
+    pub(super) fn mode_of(&self, vip: &str) -> VipMode {
+        let leased = || {
+            let exclusive = self.state.groups.get_key_value(vip).map(|(name, group)| (name, &**group));
+            let (name, group) = exclusive.or_else(|| self.state.anycast_groups(vip).next())?;
+            let candidate = group.candidates.values().next().map(|candidate| &candidate.definition);
+            Some(lease_mode(name, group.holder.as_ref().map(|grant| &grant.definition).or(candidate)?))
+        };
+        let configured = self.config.instances.get(vip).map(|instance| instance.mode);
+        configured.or_else(|| published_mode(&self.facts, vip)).or_else(leased).unwrap_or_default()
+    }
+
+    /// The sync group whose lease covers `vip`.
+    pub(super) fn sync_group_of<'a>(&'a self, vip: &'a str) -> Option<&'a str> {
         match self.config.instances.get(vip) {
-            Some(instance) => instance.group_name(vip),
-            None => self.peer_links().group_of(vip),
+            Some(instance) => instance.sync_group.as_deref(),
+            None => Some(self.peer_links().group_of(vip)).filter(|group| *group != vip),
+        }
+    }
+
+    /// The name of the lease under which `node` would serve `vip`. Only with anycast does it depend on the node.
+    pub(super) fn group_on<'a>(&'a self, vip: &'a str, node: NodeId) -> Cow<'a, str> {
+        match self.mode_of(vip) {
+            VipMode::Anycast => anycast_group(vip, &self.state.node_name(node)).into(),
+            VipMode::Vrrp | VipMode::Routed => self.sync_group_of(vip).unwrap_or(vip).into(),
+        }
+    }
+
+    /// The name of the lease under which the local node would serve `vip`.
+    pub(super) fn group_of<'a>(&'a self, vip: &'a str) -> Cow<'a, str> {
+        self.group_on(vip, self.local)
+    }
+
+    /// The nodes that hold a lease for `vip`. Only with anycast can there be several.
+    pub(super) fn holders(&self, vip: &str) -> Vec<NodeId> {
+        match self.mode_of(vip) {
+            VipMode::Anycast => anycast_holders(&self.state, vip),
+            VipMode::Vrrp | VipMode::Routed => Vec::from_iter(self.state.holder_node(&self.group_of(vip))),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::snapshot::Snapshot;
 use super::warning::NO_LEASE_QUORUM;
+use crate::config::VipMode;
 use crate::history::Problem;
 use hamesh_fencing::grantor::LanReachability;
 use hamesh_raft::command::{NodeId, Role};
@@ -30,6 +31,8 @@ pub(super) enum Standing<'a> {
     Drained,
     #[error("FAULT: {0}")]
     Fault(&'a str),
+    #[error("has not requested the lease yet")]
+    NotCandidate,
     #[error("its configuration lacks this VIP, or gives it no priority")]
     NotConfigured,
     #[error("its VRID or addresses differ from the holder's")]
@@ -77,16 +80,20 @@ impl<'a> Standings<'a> {
         Self { snapshot, faults, blocked }
     }
 
-    /// Returns the holder, then the standbys in the order in which the leader would choose them, then the others.
+    /// Returns the holders, then the standbys in the order in which the leader would choose them, then the others.
     pub(super) fn rank(&self, vip: &'a str) -> Vec<RankedMember<'a>> {
-        let (state, group) = (&self.snapshot.state, self.snapshot.group_of(vip));
-        let mut members = Vec::from_iter(state.members.iter().map(|(id, member)| RankedMember {
-            id: *id,
-            name: &member.name,
-            standing: self.standing(vip, *id, member),
-            candidate: state.candidate_on(group, *id).and_then(|sid| state.groups.get(group)?.candidates.get(&sid)),
-            reachability: self.snapshot.peer_links().get(vip, *id).map(|link| link.reachability),
+        let (state, mode) = (&self.snapshot.state, self.snapshot.mode_of(vip));
+        let mut members = Vec::from_iter(state.members.iter().map(|(id, member)| {
+            let group = &*self.snapshot.group_on(vip, *id);
+            RankedMember {
+                id: *id,
+                name: &member.name,
+                standing: self.standing(vip, mode, group, *id, member),
+                candidate: state.candidate_on(group, *id).and_then(|sid| state.groups.get(group)?.candidates.get(&sid)),
+                reachability: self.snapshot.peer_links().get(vip, *id).map(|link| link.reachability),
+            }
         }));
+        let group = &*self.snapshot.group_of(vip);
         members.sort_by_key(|member| {
             let is_isolated = member.reachability == Some(LanReachability::Isolated);
             let priority = member.candidate.map(|candidate| candidate.priority);
@@ -100,9 +107,8 @@ impl<'a> Standings<'a> {
         members
     }
 
-    fn standing(&self, vip: &str, id: NodeId, member: &Member) -> Standing<'a> {
+    fn standing(&self, vip: &str, mode: VipMode, group: &str, id: NodeId, member: &Member) -> Standing<'a> {
         let (snapshot, state) = (self.snapshot, &self.snapshot.state);
-        let group = snapshot.group_of(vip);
         let has_session = state.sessions.values().any(|session| session.node == id && session.fenced.is_none());
         if state.holder_node(group) == Some(id) {
             return Standing::Holder;
@@ -124,7 +130,8 @@ impl<'a> Standings<'a> {
         let Some(sid) = state.candidate_on(group, id) else {
             // A router that follows an external MASTER or keepalived becomes a candidate when it is needed.
             return match snapshot.peer_links().get(vip, id) {
-                Some(link) if link.up => Standing::Standby,
+                Some(link) if link.up && mode == VipMode::Vrrp => Standing::Standby,
+                Some(link) if link.up => Standing::NotCandidate,
                 Some(_) => Standing::Fault("the reason has not arrived yet"),
                 None => Standing::NotConfigured,
             };

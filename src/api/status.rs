@@ -1,6 +1,7 @@
 //! The status snapshot behind `hamesh status` and the metrics. Its JSON field names are a stable interface.
 
 use crate::bfd::SessionStatus;
+use crate::config::VipMode;
 use crate::failover::FailoverStatus;
 use crate::health::{CheckDurations, ServiceStatus};
 use crate::history::{Problem, Severity};
@@ -142,15 +143,25 @@ pub struct LinkStatus {
 }
 
 /// A `[vip.NAME]` section, with the lease that covers it.
+///
+/// An anycast VIP has one lease per director. `token`, `session` and `lease_remaining_ms` then describe the local one.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub struct VipStatus {
     pub name: String,
+    /// `vrrp`, `routed` or `anycast`.
+    #[serde(default)]
+    #[schema(value_type = String)]
+    pub mode: VipMode,
     /// The sync group whose lease it shares.
     pub sync: Option<String>,
     /// `INIT`, `BACKUP`, `CLAIMING`, `MASTER` or `FAULT` on the local node, or `-` if it has no priority there.
     #[schema(value_type = String)]
     pub state: VipState,
+    /// Always null for an anycast VIP.
     pub holder: Option<String>,
+    /// The nodes that announce it as a host route, ordered by name. Always empty for a VRRP VIP.
+    #[serde(default)]
+    pub announced_by: Vec<String>,
     /// The router outside the cluster that the local node follows as BACKUP.
     #[schema(value_type = Option<String>)]
     pub external_master: Option<IpAddr>,
@@ -167,6 +178,7 @@ pub struct VipStatus {
     pub unfenced: bool,
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
+    /// Null unless the mode is `vrrp`.
     pub vrid: Option<u8>,
     /// The trackers on the local node.
     pub track: Vec<TrackStatus>,
@@ -177,8 +189,20 @@ pub struct VipStatus {
     pub standbys: Vec<String>,
     /// The reachable nodes on which it is in FAULT.
     pub faults: Vec<FaultStatus>,
-    /// When the holder last changed, if the history still has that event.
+    /// When `holder` or `announced_by` last changed, if the history still has that event.
     pub since: Option<DateTime<Utc>>,
+}
+
+impl VipStatus {
+    /// The nodes that hold a lease for the VIP.
+    pub fn holders(&self) -> &[String] {
+        if self.mode == VipMode::Anycast { &self.announced_by } else { self.holder.as_slice() }
+    }
+
+    /// The number of nodes that would remain to serve the VIP if one holder failed.
+    pub fn spare_nodes(&self) -> usize {
+        self.holders().len().saturating_sub(1) + self.standbys.len()
+    }
 }
 
 #[derive(Serialize, Deserialize, ToSchema)]
@@ -259,5 +283,17 @@ pub(crate) mod fixtures {
             "health": "ok", "problems": [],
         });
         serde_json::from_str(&status.to_string()).unwrap()
+    }
+
+    /// Like [`healthy_trio`], with an anycast VIP that `nodes` announce.
+    pub(crate) fn anycast_trio(nodes: &[&str]) -> Status {
+        let mut status = healthy_trio();
+        let vip = &mut status.vips[0];
+        (vip.mode, vip.holder, vip.standbys) = (VipMode::Anycast, None, Vec::new());
+        vip.announced_by = nodes.iter().map(|node| (*node).to_owned()).collect();
+        if nodes.contains(&"lb1") {
+            vip.state = VipState::Running(StateKind::Master);
+        }
+        status
     }
 }

@@ -14,7 +14,7 @@ use crate::bfd::SessionStatus;
 use crate::cluster::facts::VERSION_KEY;
 use crate::cluster::power_fencing::task::PowerHandle;
 use crate::cluster::rpc::RpcClient;
-use crate::config::{Config, InstanceConfig};
+use crate::config::{Config, InstanceConfig, VipMode};
 use crate::director::PeerLinkState;
 use crate::failover::{Failover, GateStatus};
 use crate::health::{HealthChecker, HealthMonitor, NodeNames, ServerQuery, ServicePage, ServiceStatus};
@@ -26,11 +26,12 @@ use crate::mesh::transport::Mesh;
 use crate::privsep;
 use crate::rollout::LocalStatus;
 use crate::track::TrackHandle;
+use chrono::{DateTime, Utc};
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_gossip::NodeFacts;
 use hamesh_raft::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_raft::command::NodeId;
-use hamesh_raft::state::Member;
+use hamesh_raft::state::{Grant, Member};
 use hamesh_raft::{Raft, voters};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -278,33 +279,21 @@ impl<'a> StatusBuilder<'a> {
     /// A sync group has no entry of its own. Its lease is shown with each of its instances.
     fn vip(&self, name: &'a str) -> VipStatus {
         let snapshot = self.snapshot;
-        let group_name = snapshot.group_of(name);
-        let group = snapshot.state.groups.get(group_name).cloned().unwrap_or_default();
-        let mut candidates = Vec::from_iter(group.candidates.iter().map(|(sid, candidate)| {
-            let key = snapshot.state.sessions.get(sid).map(|session| (group_name.to_owned(), session.node));
-            let (losses, hold_down) =
-                key.and_then(|key| snapshot.failover.losses.get(&key).copied()).unwrap_or_default();
-            CandidateStatus {
-                node: snapshot.state.session_owner(*sid),
-                priority: candidate.priority,
-                ineligible_reason: snapshot.ineligible_reason(group_name, *sid).map(|reason| reason.to_string()),
-                losses,
-                hold_down_ms: hold_down.as_millis(),
-            }
-        }));
+        let (state, mode, sync) = (&snapshot.state, snapshot.mode_of(name), snapshot.sync_group_of(name));
+        let groups = BTreeSet::from_iter(state.members.keys().map(|node| snapshot.group_on(name, *node)));
+        let mut candidates = Vec::from_iter(groups.iter().flat_map(|group| self.candidates(group)));
         candidates.sort_by_key(|candidate| Reverse(candidate.priority));
 
         let director = &snapshot.failover.director;
         let (config, local) = (snapshot.config.instances.get(name), director.instances.get(name));
-        let sync = (group_name != name).then(|| group_name.to_owned());
-        let grant = group.holder.as_ref();
+        let group = state.groups.get(&*snapshot.group_of(name));
+        let grant = group.and_then(|group| group.holder.as_ref());
         let is_holder = grant.is_some_and(|grant| Some(grant.sid) == director.session);
         // The grant of a sync group also lists the addresses of its other instances.
-        let granted = grant.filter(|_| sync.is_none()).map(|grant| grant.definition.clone());
-        let definition = granted.or_else(|| config.map(InstanceConfig::definition));
-        let token = grant.map(|grant| grant.token.0);
-        let is_current = |transfer: &Transfer| transfer.to.as_ref().map(|_| transfer.token) == token;
-        let last_transfer = self.sources.history.last_transfer(group_name);
+        let granted = grant.or_else(|| groups.iter().find_map(|group| state.holder(group))).filter(|_| sync.is_none());
+        let definition =
+            granted.map(|grant| grant.definition.clone()).or_else(|| config.map(InstanceConfig::definition));
+        let holders = snapshot.node_names(&snapshot.holders(name));
         let problems = self.problems_by_vip.get(name).into_iter().flatten();
         let faults = problems
             .clone()
@@ -313,12 +302,14 @@ impl<'a> StatusBuilder<'a> {
         let standbys = self.standings.rank(name).into_iter().filter(RankedMember::is_standby);
         VipStatus {
             name: name.to_owned(),
-            sync,
+            mode,
+            sync: sync.map(str::to_owned),
             state: local.map_or(VipState::NotConfigured, |local| VipState::Running(local.vrrp.state.kind())),
-            holder: grant.map(|grant| snapshot.state.session_owner(grant.sid)),
+            holder: holders.first().filter(|_| mode != VipMode::Anycast).cloned(),
+            announced_by: if mode == VipMode::Vrrp { Vec::new() } else { holders },
             external_master: local.and_then(|local| local.vrrp.state.followed_master()),
-            pinned: group.pinned.map(|node| snapshot.state.node_name(node)),
-            token,
+            pinned: group.and_then(|group| group.pinned).map(|node| state.node_name(node)),
+            token: grant.map(|grant| grant.token.0),
             session: grant.map(|grant| grant.sid.0),
             lease_remaining_ms: director.lease_remaining.filter(|_| is_holder).map(|remaining| remaining.as_millis()),
             gate: match snapshot.failover.gate.zip(local) {
@@ -329,15 +320,39 @@ impl<'a> StatusBuilder<'a> {
             },
             unfenced: local.is_some_and(|local| local.unfenced),
             addresses: definition.iter().flat_map(|definition| definition.addresses.iter().copied()).collect(),
-            vrid: definition.map(|definition| definition.vrid),
+            vrid: definition.filter(|_| mode == VipMode::Vrrp).map(|definition| definition.vrid),
             track: self.sources.trackers.status(name),
             candidates,
             health: if snapshot.quorum { Health::of(problems.copied()) } else { Health::Critical },
             standbys: standbys.map(|member| member.name.to_owned()).collect(),
             faults: faults.collect(),
-            since: last_transfer
-                .filter(|event| event.transfer.as_ref().is_some_and(is_current))
-                .map(|event| event.time),
+            since: groups.iter().filter_map(|group| self.last_change(group, state.holder(group))).max(),
         }
+    }
+
+    fn candidates(&self, group: &str) -> Vec<CandidateStatus> {
+        let (snapshot, state) = (self.snapshot, &self.snapshot.state);
+        let candidates = state.groups.get(group).into_iter().flat_map(|group| &group.candidates);
+        let statuses = candidates.map(|(sid, candidate)| {
+            let key = state.sessions.get(sid).map(|session| (group.to_owned(), session.node));
+            let (losses, hold_down) =
+                key.and_then(|key| snapshot.failover.losses.get(&key).copied()).unwrap_or_default();
+            CandidateStatus {
+                node: state.session_owner(*sid),
+                priority: candidate.priority,
+                ineligible_reason: snapshot.ineligible_reason(group, *sid).map(|reason| reason.to_string()),
+                losses,
+                hold_down_ms: hold_down.as_millis(),
+            }
+        });
+        statuses.collect()
+    }
+
+    /// The time of the transfer that led to `grant`, or that left `group` without one.
+    fn last_change(&self, group: &str, grant: Option<&Grant>) -> Option<DateTime<Utc>> {
+        let token = grant.map(|grant| grant.token.0);
+        let is_current = |transfer: &Transfer| transfer.to.as_ref().map(|_| transfer.token) == token;
+        let event = self.sources.history.last_transfer(group)?;
+        event.transfer.as_ref().is_some_and(is_current).then_some(event.time)
     }
 }

@@ -48,6 +48,10 @@ pub enum Warning {
     NoHolder,
     #[error("no standby can take over")]
     NoStandby,
+    #[error("no director announces it")]
+    NotAnnounced,
+    #[error("only one director announces it")]
+    SingleAnnouncer,
     #[error("{holder} holds {address} under the name {remote}, so this node cannot take over")]
     NameMismatch { remote: GroupName, holder: String, address: IpAddr },
     #[error(
@@ -195,8 +199,8 @@ impl Warning {
             Self::SupervisorUnresponsive => ("supervisor_unresponsive", Warning),
             Self::NotReloaded(_) => ("config_not_reloaded", Warning),
             Self::RevisionBehind(_) => ("config_behind", Warning),
-            Self::NoHolder => (NO_HOLDER, Critical),
-            Self::NoStandby => ("no_standby", Warning),
+            Self::NoHolder | Self::NotAnnounced => (NO_HOLDER, Critical),
+            Self::NoStandby | Self::SingleAnnouncer => ("no_standby", Warning),
             Self::NameMismatch { .. } | Self::DefinitionMismatch { .. } => ("vip_mismatch", Warning),
             Self::HolderUnreachable { .. } => ("holder_unreachable", Warning),
             Self::ServiceDown { .. } => ("service_down", Critical),
@@ -252,7 +256,9 @@ impl Warning {
             Self::Drained(node) => &format!("Run `hamesh node undrain {node}` to return it to service"),
             Self::Host(finding) => &finding.advice(),
             Self::CaExpiring(_) | Self::CaRotationIncomplete => "Run `hamesh ca rotate` on a director",
-            Self::NoHolder | Self::NoStandby => &format!("`hamesh explain {vip}` gives the reason for each node"),
+            Self::NoHolder | Self::NoStandby | Self::NotAnnounced | Self::SingleAnnouncer => {
+                &format!("`hamesh explain {vip}` gives the reason for each node")
+            }
             Self::NameMismatch { .. } => "Use the same name on all nodes",
             Self::ConfigDrift { .. } | Self::FileDrift { .. } | Self::DefinitionMismatch { .. } => {
                 "Run `hamesh config apply` with the intended file, or make the configurations equal and reload"
@@ -463,7 +469,10 @@ fn format_drift(nodes_by_value: &BTreeMap<String, Vec<String>>) -> String {
 
 fn format_definition(definition: &GroupDefinition) -> String {
     let addresses = Vec::from_iter(definition.addresses.iter().map(IpAddr::to_string));
-    format!("VRID {} with {}", definition.vrid, addresses.join(" "))
+    match definition.vrid {
+        0 => format!("host routes for {}", addresses.join(" ")),
+        vrid => format!("VRID {vrid} with {}", addresses.join(" ")),
+    }
 }
 
 fn format_tracker(tracker: &TrackStatus) -> String {

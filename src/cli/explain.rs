@@ -7,6 +7,7 @@ use super::output::{self, HEADING, PLAIN, WARNING, health_style, paint, severity
 use super::status::{RESPONSE_TIMEOUT, problem_list};
 use super::table::{or_dash, styled_table};
 use crate::api::explain::{Explanation, NodeStanding};
+use crate::config::VipMode;
 use chrono::{DateTime, Local, Utc};
 use std::net::IpAddr;
 
@@ -45,12 +46,18 @@ fn format_time(time: DateTime<Utc>) -> String {
 
 fn render(explanation: &Explanation) -> String {
     let Explanation { vip, health, reason, problems, events, .. } = explanation;
-    let mut holder = explanation.holder.clone().unwrap_or_else(|| "none".to_owned());
-    holder.extend(explanation.since.map(|since| format!(", since {}", format_time(since))));
-    holder.extend(explanation.token.map(|token| format!(" (token {token})")));
-    let successor = explanation.successor.as_deref().unwrap_or("none");
+    let since = explanation.since.map(|since| format!(", since {}", format_time(since))).unwrap_or_default();
+    let summary = if explanation.mode == VipMode::Anycast {
+        let nodes = if explanation.announced_by.is_empty() { "none" } else { &explanation.announced_by.join(", ") };
+        format!("Announcers: {nodes}{since}\nReason:     {reason}")
+    } else {
+        let [holder, successor] =
+            [&explanation.holder, &explanation.successor].map(|node| node.as_deref().unwrap_or("none"));
+        let token = explanation.token.map(|token| format!(" (token {token})")).unwrap_or_default();
+        format!("Holder:     {holder}{since}{token}\nReason:     {reason}\nSuccessor:  {successor}")
+    };
     let health = paint(health_style(*health).bold(), health.to_string().to_uppercase());
-    let summary = paint(PLAIN, format!("Holder:     {holder}\nReason:     {reason}\nSuccessor:  {successor}"));
+    let summary = paint(PLAIN, format!("Mode:       {}\n{summary}", explanation.mode));
 
     let rows = explanation.nodes.iter().map(|node| {
         let style = if node.standing == NodeStanding::Ineligible { WARNING } else { PLAIN };

@@ -174,8 +174,8 @@ pub fn print_ready(status: &Status) {
     println!("{} is ready; nodes in the cluster: {}, voters: {voters}", status.node, status.nodes.len());
     for vip in &status.vips {
         let external = vip.external_master.map(|address| format!("the VRRP router at {address}"));
-        let holder = vip.holder.clone().or(external).unwrap_or_else(|| "no node".to_owned());
-        println!("vip.{} is on {holder}", vip.name);
+        let holders = Some(vip.holders().join(", ")).filter(|holders| !holders.is_empty());
+        println!("vip.{} is on {}", vip.name, holders.or(external).as_deref().unwrap_or("no node"));
         for track in vip.track.iter().filter(|track| track.fault) {
             println!("warning: this node cannot hold vip.{} while {} is {}", vip.name, track.object, track.state);
         }

@@ -7,7 +7,8 @@ use super::provision::{print_ready, wait_until_ready};
 use super::upgrade::wait_for_restart;
 use crate::api::command::AdminCommand;
 use crate::api::recovery::export_state;
-use crate::config;
+use crate::config::{self, VipMode};
+use crate::history::summarize_names;
 use crate::mesh::pki::identity::ensure_not_member;
 use crate::setup::backup::Backup;
 use crate::setup::files;
@@ -41,6 +42,14 @@ impl RecoverArgs {
         if matches!(before.nodes.as_slice(), [only] if only.name == before.node) {
             println!("{} is already the only member", before.node);
         } else {
+            let routed = before.vips.iter().filter(|vip| vip.mode != VipMode::Vrrp).map(|vip| vip.name.clone());
+            let routed = summarize_names(&Vec::from_iter(routed));
+            if !routed.is_empty() {
+                println!(
+                    "hamesh cannot detect whether another node still announces vip.{routed}. Look for the host routes \
+                     on your routers."
+                );
+            }
             let others = before.nodes.iter().map(|node| node.name.as_str()).filter(|name| *name != before.node);
             confirm(&before.node, &Vec::from_iter(others).join(", "), self.yes)?;
             client.call(&AdminCommand::Recover { force: self.force })?;

@@ -1,7 +1,7 @@
 //! Decides from its status whether a node that has just started is ready.
 
 use crate::api::status::{NodeStatus, Status, VipState, VipStatus};
-use crate::config::{Config, InstanceConfig};
+use crate::config::{Config, InstanceConfig, VipMode};
 use crate::mesh::transport::HandshakeRefusal;
 use crate::track::TrackState;
 use crate::vrrp::router::StateKind;
@@ -46,7 +46,7 @@ pub fn obstacle(status: &Status, faults: Faults) -> Option<String> {
     if count(|node| node.voter) + 2 <= count(|node| node.lease_port_reachable).min(MAX_VOTERS) {
         return Some("the new voters have not been promoted".to_owned());
     }
-    status.vips.iter().find_map(|vip| Some(format!("vip.{} {}", vip.name, vip_obstacle(vip, &status.node, faults)?)))
+    status.vips.iter().find_map(|vip| Some(format!("vip.{} {}", vip.name, vip_obstacle(vip, status, faults)?)))
 }
 
 /// Whether a peer refuses the local node as a non-member. For a moment after a join, that is normal.
@@ -55,17 +55,20 @@ pub fn is_removed(status: &Status) -> bool {
     status.nodes.iter().filter_map(|peer| peer.reason.as_ref()).any(|reason| reason.contains(&refusal))
 }
 
-fn vip_obstacle(vip: &VipStatus, local: &str, faults: Faults) -> Option<&'static str> {
+fn vip_obstacle(vip: &VipStatus, status: &Status, faults: Faults) -> Option<&'static str> {
     let VipState::Running(state) = vip.state else { return None };
     if vip.track.iter().any(|track| track.state == TrackState::Unknown) {
         return Some("has a tracker without a result");
     }
+    let local = &status.node;
+    let is_drained = status.nodes.iter().any(|node| node.name == *local && node.drained);
     let is_standby = vip.holder.as_ref().is_some_and(|holder| holder != local)
-        && vip.candidates.iter().any(|candidate| candidate.node == local);
+        && vip.candidates.iter().any(|candidate| candidate.node == *local);
     match state {
         StateKind::Master => None,
         StateKind::Fault if faults == Faults::Allowed && vip.track.iter().any(|track| track.fault) => None,
         StateKind::Fault => Some("is in FAULT"),
+        _ if vip.mode == VipMode::Anycast => (!is_drained).then_some("is not announced by this node"),
         StateKind::Backup if is_standby || vip.external_master.is_some() => None,
         StateKind::Backup | StateKind::Claiming if is_standby => Some("receives no advertisements from its holder"),
         StateKind::Init | StateKind::Backup | StateKind::Claiming => {
@@ -77,7 +80,7 @@ fn vip_obstacle(vip: &VipStatus, local: &str, faults: Faults) -> Option<&'static
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::status::fixtures::healthy_trio;
+    use crate::api::status::fixtures::{anycast_trio, healthy_trio};
     use crate::track::TrackStatus;
 
     fn obstacle_after(faults: Faults, change: impl FnOnce(&mut Status)) -> String {
@@ -108,6 +111,15 @@ mod tests {
         assert!(after(|vip| vip.holder = None).contains("no holder"));
         assert_eq!(after(|vip| (vip.holder, vip.external_master) = (None, "10.0.0.12".parse().ok())), "");
         assert!(after(|vip| vip.state = VipState::Running(StateKind::Claiming)).contains("no advertisements"));
+    }
+
+    #[test]
+    fn anycast_director_is_ready_once_it_announces_or_if_it_is_drained() {
+        assert_eq!(obstacle(&anycast_trio(&["lb1", "lb2"]), Faults::Forbidden), None);
+        let mut status = anycast_trio(&["lb2"]);
+        assert_eq!(obstacle(&status, Faults::Forbidden).unwrap(), "vip.web is not announced by this node");
+        status.nodes[0].drained = true;
+        assert_eq!(obstacle(&status, Faults::Forbidden), None);
     }
 
     #[test]

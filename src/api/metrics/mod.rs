@@ -3,6 +3,7 @@
 mod exposition;
 
 use super::status::{GateState, Health, NodeStatus, Status, VipState, VipStatus};
+use crate::config::VipMode;
 use crate::director::InstanceStatus;
 use crate::health::{ServerCounts, ServerState, ServerStatus, ServiceStatus};
 use crate::model::ipvs::Traffic;
@@ -11,7 +12,7 @@ use crate::vrrp::router::StateKind;
 use bytes::Bytes;
 use exposition::Page;
 use hamesh_raft::command::Role;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn render(status: &Status) -> Bytes {
     let mut page = Page::default();
@@ -76,6 +77,8 @@ fn add_cluster(page: &mut Page, status: &Status) {
 }
 
 fn add_vips(page: &mut Page, status: &Status) {
+    let mut info = page.gauge("hamesh_vip_info", ["vip", "mode"], "Always 1; the label has the mode of the VIP.");
+    status.vips.iter().for_each(|vip| info.add([&vip.name, &vip.mode], 1));
     let mut per_vip = |name, help, value: &dyn Fn(&VipStatus) -> Option<f64>| {
         let mut family = page.gauge(name, ["vip"], help);
         for (vip, value) in status.vips.iter().filter_map(|vip| Some((vip, value(vip)?))) {
@@ -87,9 +90,12 @@ fn add_vips(page: &mut Page, status: &Status) {
         Some(health_level(vip.health).into())
     });
     per_vip("hamesh_vip_held", "1 if there is a quorum and a member holds the lease.", &|vip| {
-        flag(vip.holder.is_some() && status.cluster.quorum)
+        flag(!vip.holders().is_empty() && status.cluster.quorum)
     });
-    per_vip("hamesh_vip_standbys", "Number of nodes that could take over.", &|vip| Some(vip.standbys.len() as f64));
+    per_vip("hamesh_vip_standbys", "Number of nodes that could take over.", &|vip| Some(vip.spare_nodes() as f64));
+    per_vip("hamesh_vip_announcers", "Number of nodes that announce the host route; absent with VRRP.", &|vip| {
+        (vip.mode != VipMode::Vrrp).then_some(vip.announced_by.len() as f64)
+    });
     per_vip("hamesh_vip_fencing_token", "Fencing token of the holder; absent without a holder.", &|vip| {
         vip.token.map(|token| token as f64)
     });
@@ -160,6 +166,8 @@ fn add_vrrp(page: &mut Page, status: &Status) {
             transitions.add([vip, &state], count);
         }
     }
+    let routed = BTreeSet::from_iter(status.vips.iter().filter(|vip| vip.mode != VipMode::Vrrp).map(|vip| &vip.name));
+    let instances = Vec::from_iter(instances.iter().filter(|(vip, _)| !routed.contains(vip)));
     let mut per_instance = |name, help, value: fn(&InstanceStatus) -> u64| {
         let mut family = page.counter(name, ["vip"], help);
         instances.iter().for_each(|(vip, instance)| family.add([vip], value(instance)));

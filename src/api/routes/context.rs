@@ -4,10 +4,12 @@ use crate::api::command_handler::CommandHandler;
 use crate::api::error::NotFound;
 use crate::api::renderer::Renderer;
 use crate::api::status_collector::StatusCollector;
+use crate::cluster::leases::public_name;
 use crate::config::Config;
 use crate::director::PeerLinkState;
 use crate::history::History;
 use serde::Deserialize;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
@@ -39,18 +41,15 @@ impl Api {
     /// Succeeds if this node or another one has a VIP of this name. This is much cheaper than a status.
     pub(super) fn find_vip(&self, name: &str) -> Result<(), NotFound> {
         let (config, state) = (self.config(), self.collector.raft.view().borrow().state.clone());
-        let is_remote = |name: &str| !config.instances.contains_key(name) && !config.sync_groups.contains_key(name);
+        let leased = state.groups.keys().map(|group| public_name(group));
+        let remote = leased.filter(|name| !config.sync_groups.contains_key(*name));
         let key = format!("{}{name}", PeerLinkState::KEY_PREFIX);
         let is_gossiped = || self.collector.facts.borrow().values().any(|facts| facts.values.contains_key(&key));
-        if config.instances.contains_key(name) || (state.groups.contains_key(name) && is_remote(name)) || is_gossiped()
-        {
+        if config.instances.contains_key(name) || remote.clone().any(|vip| vip == name) || is_gossiped() {
             return Ok(());
         }
-        Err(NotFound::new(
-            "VIP",
-            name,
-            config.instances.keys().chain(state.groups.keys().filter(|name| is_remote(name))),
-        ))
+        let names = BTreeSet::from_iter(config.instances.keys().map(String::as_str).chain(remote));
+        Err(NotFound::new("VIP", name, names.into_iter()))
     }
 }
 

@@ -9,7 +9,7 @@ use crate::model::ipvs::ServiceCounters;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use futures_util::future::join_all;
-use hamesh_raft::command::{NodeId, Role};
+use hamesh_raft::command::{NodeId, Role, anycast_group};
 use serde::Serialize;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -22,7 +22,7 @@ static MESH_REQUESTS: Semaphore = Semaphore::const_new(4);
 
 #[derive(Serialize, ToSchema)]
 pub(super) struct ServiceTraffic {
-    /// The holder of the service's VIP, if there is one. For a service without a VIP, every director.
+    /// The nodes that hold a lease for the service's VIP. For a service without a VIP, every director.
     nodes: Vec<NodeTraffic>,
 }
 
@@ -49,7 +49,9 @@ pub(super) async fn get_traffic(
     let (config, state) = (api.config(), api.collector.raft.view().borrow().state.clone());
     let service = config.services.get(&name).ok_or_else(|| NotFound::new("service", &name, config.services.keys()))?;
     let serving = state.members.iter().filter(|(node, member)| match &service.vip {
-        Some(vip) => state.holder_node(config.group_of(vip)) == Some(**node),
+        Some(vip) => [config.group_of(vip), &anycast_group(vip, &member.name)]
+            .iter()
+            .any(|group| state.holder_node(group) == Some(**node)),
         None => member.role == Role::Director,
     });
     let serving = Vec::from_iter(serving.map(|(node, _)| *node));

@@ -5,6 +5,7 @@ use crate::api::warning::NO_LEASE_QUORUM;
 use crate::bfd::SessionStatus;
 use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, severity_style};
 use crate::cli::table::{or_dash, styled_table, yes_no};
+use crate::config::VipMode;
 use crate::health::ServiceStatus;
 use crate::history::Problem;
 use std::cmp::Reverse;
@@ -14,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const MAX_ROWS: usize = 20;
 /// Further standbys are only counted.
 const MAX_STANDBYS: usize = 2;
+/// Further directors that announce a VIP are only counted. `hamesh explain` lists them.
+const MAX_ANNOUNCERS: usize = 4;
 
 pub fn render(status: &Status, all: bool) -> String {
     let limit = if all { usize::MAX } else { MAX_ROWS };
@@ -22,7 +25,7 @@ pub fn render(status: &Status, all: bool) -> String {
         (!status.problems.is_empty()).then(|| problem_list(&status.problems, limit)),
         Some(format!("{}\n{}", node_table(&status.nodes, &status.node), format_line(status))),
         status.nodes.iter().any(|node| node.links.len() > 1).then(|| link_table(&status.nodes)),
-        (!status.vips.is_empty()).then(|| vip_table(&status.vips, status.cluster.quorum, limit)),
+        (!status.vips.is_empty()).then(|| vip_tables(&status.vips, status.cluster.quorum, limit)),
         (!status.services.is_empty()).then(|| service_table(&status.services, limit)),
         (!status.bfd.is_empty()).then(|| bfd_table(&status.bfd)),
     ];
@@ -109,41 +112,61 @@ fn link_table(nodes: &[NodeStatus]) -> String {
     styled_table(["PEER", "LINK", "ADDRESS", "STATE"], rows)
 }
 
-fn vip_table(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
+/// One table for the VRRP VIPs, and one for those that are announced as host routes.
+fn vip_tables(vips: &[VipStatus], quorum: bool, limit: usize) -> String {
     let mut sorted = Vec::from_iter(vips);
     sorted.sort_by_key(|vip| Reverse(vip.health));
-    let rows = sorted.into_iter().take(limit).map(|vip| {
-        let standbys = Vec::from_iter(vip.standbys.iter().map(|node| with_priority(vip, node)));
-        let cells = [
-            vip.sync.as_ref().map_or_else(|| vip.name.clone(), |sync| format!("{} (in {sync})", vip.name)),
-            shorten(&vip.addresses, 1).unwrap_or_else(|| "-".to_owned()),
-            vip.health.to_string(),
-            holder(vip, quorum),
-            shorten(&standbys, MAX_STANDBYS).unwrap_or_else(|| "none".to_owned()),
-            or_dash(vip.token),
-            vip.state.to_string(),
-            format!("{}{}", vip.gate, if vip.unfenced { ", NO LEASE" } else { "" }),
-        ];
-        (if vip.health == Health::Ok { PLAIN } else { health_style(vip.health) }, cells)
-    });
-    let mut text = styled_table(["VIP", "ADDRESS", "HEALTH", "HOLDER", "STANDBYS", "TOKEN", "STATE", "GATE"], rows);
+    let (vrrp, routed): (Vec<_>, Vec<_>) = sorted.into_iter().take(limit).partition(|vip| vip.mode == VipMode::Vrrp);
+    let style = |vip: &VipStatus| if vip.health == Health::Ok { PLAIN } else { health_style(vip.health) };
+    let mut tables = Vec::new();
+    if !vrrp.is_empty() {
+        let rows = vrrp.into_iter().map(|vip| (style(vip), vip_cells(vip, quorum)));
+        tables.push(styled_table(["VIP", "ADDRESS", "HEALTH", "HOLDER", "STANDBYS", "TOKEN", "STATE", "GATE"], rows));
+    }
+    if !routed.is_empty() {
+        let rows = routed.into_iter().map(|vip| {
+            let [name, address, health, holder, standbys, token, state, gate] = vip_cells(vip, quorum);
+            (style(vip), [name, address, vip.mode.to_string(), health, holder, standbys, token, state, gate])
+        });
+        let header = ["VIP", "ADDRESS", "MODE", "HEALTH", "ANNOUNCED BY", "STANDBYS", "TOKEN", "STATE", "GATE"];
+        tables.push(styled_table(header, rows));
+    }
+    let mut text = tables.join("\n\n");
     if vips.len() > limit {
+        let unheld = vips.iter().filter(|vip| vip.holders().is_empty()).map(|_| "none");
+        let holders = vips.iter().flat_map(VipStatus::holders).map(String::as_str).chain(unheld);
         text += &omitted(vips.len(), limit, "VIPs");
         text += &format!("\nVIPs by health: {}", tally(vips.iter().map(|vip| vip.health)));
-        text += &format!("\nVIPs by holder: {}", tally(vips.iter().map(|vip| vip.holder.as_deref().unwrap_or("none"))));
+        text += &format!("\nVIPs by holder: {}", tally(holders));
     }
     text
 }
 
-fn holder(vip: &VipStatus, quorum: bool) -> String {
-    let Some(holder) = &vip.holder else {
+fn vip_cells(vip: &VipStatus, quorum: bool) -> [String; 8] {
+    let standbys = Vec::from_iter(vip.standbys.iter().map(|node| with_priority(vip, node)));
+    let no_standby = if vip.mode == VipMode::Anycast { "-" } else { "none" };
+    [
+        vip.sync.as_ref().map_or_else(|| vip.name.clone(), |sync| format!("{} (in {sync})", vip.name)),
+        shorten(&vip.addresses, 1).unwrap_or_else(|| "-".to_owned()),
+        vip.health.to_string(),
+        holders(vip, quorum),
+        shorten(&standbys, MAX_STANDBYS).unwrap_or_else(|| no_standby.to_owned()),
+        or_dash(vip.token),
+        vip.state.to_string(),
+        format!("{}{}", vip.gate, if vip.unfenced { ", NO LEASE" } else { "" }),
+    ]
+}
+
+fn holders(vip: &VipStatus, quorum: bool) -> String {
+    let Some(holders) = shorten(vip.holders(), MAX_ANNOUNCERS) else {
         return vip.external_master.map_or_else(|| "none".to_owned(), |router| format!("{router} (external)"));
     };
     match &vip.pinned {
-        _ if !quorum => format!("{holder} (last known)"),
-        Some(pinned) if pinned == holder => format!("{holder} (pinned)"),
-        Some(pinned) => format!("{holder} (moving to {pinned})"),
-        None => with_priority(vip, holder),
+        _ if !quorum => format!("{holders} (last known)"),
+        _ if vip.mode == VipMode::Anycast => holders,
+        Some(pinned) if *pinned == holders => format!("{holders} (pinned)"),
+        Some(pinned) => format!("{holders} (moving to {pinned})"),
+        None => with_priority(vip, &holders),
     }
 }
 
