@@ -33,6 +33,7 @@ const ASSETS: &[Asset] = &[
     asset!("live.js"),
     asset!("nodes.js"),
     asset!("overview.js"),
+    asset!("placement.js"),
     asset!("problems.js"),
     asset!("route.js"),
     asset!("services.js"),

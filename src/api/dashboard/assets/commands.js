@@ -3,6 +3,7 @@
 import { get, sendCommand } from "./api.js";
 import { h, render } from "./dom.js";
 import { formatCount, formatList } from "./format.js";
+import { eligibleNodes, isAnycast, isRedundant } from "./placement.js";
 import { icon } from "./widgets.js";
 
 const dialog = document.getElementById("command");
@@ -50,23 +51,24 @@ export function confirmUnpin(vip) {
 export function confirmDrain(node, status) {
   const names = (vips) => formatList(vips.map((vip) => vip.name));
   const held = status.vips.filter((vip) => vip.holder === node.name);
-  const stranded = held.filter((vip) => vip.standbys.length === 0);
+  const announced = status.vips.filter((vip) => isAnycast(vip) && vip.announced_by.includes(node.name));
+  const stranded = [...held, ...announced].filter((vip) => !isRedundant(vip));
   const exposed = status.vips.filter(
-    (vip) => vip.standbys.length === 1 && [vip.holder, vip.standbys[0]].includes(node.name),
+    (vip) => eligibleNodes(vip).length === 2 && eligibleNodes(vip).includes(node.name),
   );
   openDialog({
     title: `Drain ${node.name}`,
     action: "Drain",
     text: [
-      held.length > 0
-        ? `${formatCount(held.length, "VIP")} will move to other nodes: ${names(held)}.`
-        : `${node.name} holds no VIP.`,
+      held.length > 0 && `${formatCount(held.length, "VIP")} will move to other nodes: ${names(held)}.`,
+      announced.length > 0 && `${node.name} will withdraw ${names(announced)}.`,
+      held.length + announced.length === 0 && `${node.name} holds no VIP.`,
       node.name === status.cluster.leader && "Another node will become the leader.",
       `${node.name} stays drained until you undrain it.`,
     ],
     warning:
       (stranded.length > 0 && `No other node can take ${names(stranded)}.`) ||
-      (exposed.length > 0 && `${names(exposed)} will have no standby.`),
+      (exposed.length > 0 && `${names(exposed)} will have no redundancy.`),
     command: () => ({ drain_node: { node: node.name } }),
     cli: () => `hamesh node drain ${node.name}`,
   });

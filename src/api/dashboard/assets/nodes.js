@@ -3,6 +3,7 @@
 import { confirmDrain, confirmUndrain } from "./commands.js";
 import { h } from "./dom.js";
 import { formatCount, formatList, formatNumber } from "./format.js";
+import { holders } from "./placement.js";
 import { href } from "./route.js";
 import { badge, tag } from "./widgets.js";
 
@@ -28,7 +29,7 @@ function nodeState(node, status) {
 
 function nodeCard(node, status) {
   const state = nodeState(node, status);
-  const held = status.vips.filter((vip) => vip.holder === node.name).map((vip) => vip.name);
+  const held = status.vips.filter((vip) => holders(vip).includes(node.name)).map((vip) => vip.name);
   const reasons = node.reachable ? node.faults : [node.reason ?? `No connection from ${status.node}`];
   const hidden = reasons.length - MAX_REASONS;
   const heldVips = held.length > 2 ? formatCount(held.length, "VIP") : formatList(held);

@@ -5,6 +5,7 @@ import { h } from "./dom.js";
 import { eventTable, newestFirst } from "./events.js";
 import { formatCount, formatNumber } from "./format.js";
 import { nodesByRack } from "./nodes.js";
+import { holders, isRedundant } from "./placement.js";
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { timeline, transfersUrl } from "./timeline.js";
@@ -59,8 +60,8 @@ function summary({ status, isStale }) {
 
   const voters = nodes.filter((node) => node.voter);
   const reachable = voters.filter((node) => node.lease_port_reachable).length;
-  const held = vips.filter((vip) => vip.holder).length;
-  const unprotected = vips.filter((vip) => vip.standbys.length === 0).length;
+  const held = vips.filter((vip) => holders(vip).length > 0).length;
+  const unprotected = vips.filter((vip) => !isRedundant(vip)).length;
   const servers = (state) => services.reduce((sum, service) => sum + service.server_counts[state], 0);
   const [up, down, unknown] = ["up", "down", "unknown"].map(servers);
   const ratio = (part, total) => `${formatNumber(part)} of ${formatNumber(total)}`;
@@ -81,8 +82,8 @@ function summary({ status, isStale }) {
       !cluster.quorum
         ? "Leases need a quorum"
         : unprotected
-          ? `${formatNumber(unprotected)} without a standby`
-          : "Each has a standby",
+          ? `${formatNumber(unprotected)} without redundancy`
+          : "Each is redundant",
     ),
     services.length > 0 &&
       tile(

@@ -2,7 +2,8 @@
 
 import { buildUrl } from "./api.js";
 import { h } from "./dom.js";
-import { formatCount, formatNumber } from "./format.js";
+import { formatCount, formatList, formatNumber } from "./format.js";
+import { holders } from "./placement.js";
 import { href } from "./route.js";
 import { trafficGraphs } from "./traffic.js";
 import {
@@ -78,7 +79,7 @@ export const servicePage = {
       filterSelect(query, "state", "State", [["", "Any state"], ...states]),
     ];
     const servers = (page) => [healthMatrix(page.service.servers, status), pager(pageOffset(query), page.matched)];
-    const holder = status.vips.find((vip) => vip.name === service.vip)?.holder;
+    const holder = formatList(status.vips.filter((vip) => vip.name === service.vip).flatMap(holders));
     return [
       pageTitle(name, badge(serviceState(service))),
       witnessNote(status),

@@ -1,9 +1,10 @@
-// The ownership timeline: one bar per VIP, divided into the periods between its transfers.
+// The ownership timeline: one bar per lease, divided into the periods between its transfers.
 
 import { buildUrl } from "./api.js";
 import { h } from "./dom.js";
 import { newestFirst } from "./events.js";
 import { formatDuration, formatTime } from "./format.js";
+import { isAnycast } from "./placement.js";
 import {
   filterSelect,
   matchesSearch,
@@ -68,11 +69,18 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
     return directors.includes(node) ? `node-${directors.indexOf(node) % NODE_COLOURS}` : "former";
   };
 
-  const row = (vip) => {
-    const periods = holdingPeriods(vip, byVip.get(vip.name), oldest, end).filter((period) => period.end >= start);
+  const track = ({ director, holder, transfers }) => {
+    const periods = holdingPeriods(holder, transfers, oldest, end).filter((period) => period.end >= start);
     if (!status.cluster.quorum && periods.at(-1)?.holder) periods.at(-1).isUnconfirmed = true;
-    const bars = periods.slice(-MAX_PERIODS_PER_ROW).map((period) => bar(period, start, end, colourOf(period.holder)));
-    return h("div.lane", { key: vip.name, "data-vip": vip.name }, vipLink(vip.name), h("div.track", bars));
+    // One director's withdrawal of an anycast VIP is no outage.
+    const withdrawn = { label: `${director} withdrawn`, colour: "withdrawn" };
+    const look = (node) => (director && !node ? withdrawn : { label: node ?? "no holder", colour: colourOf(node) });
+    const bars = periods.slice(-MAX_PERIODS_PER_ROW).map((period) => bar(period, start, end, look(period.holder)));
+    return h("div.track", { key: director ?? "" }, bars);
+  };
+  const row = (vip) => {
+    const tracks = h("div.tracks", leasesOf(vip, byVip.get(vip.name)).map(track));
+    return h("div.lane", { key: vip.name, "data-vip": vip.name }, vipLink(vip.name), tracks);
   };
   const ticks = [0, 0.25, 0.5, 0.75, 1].map((fraction) => h("span", formatTime(start + fraction * (end - start))));
   const legend = [...directors, null].map((node) =>
@@ -86,23 +94,34 @@ export function timeline({ status, query, now }, vips, events, { maxRows } = {})
   return maxRows ? chart(sorted.slice(0, maxRows)) : paged(sorted, query, chart, ROWS_PER_PAGE);
 }
 
+/** Returns the current `holder` and the `transfers` of each lease. Those of an anycast VIP each have a `director`. */
+function leasesOf(vip, transfers) {
+  if (!isAnycast(vip)) return [{ holder: vip.holder, transfers: transfers.filter(({ transfer }) => !transfer.lease) }];
+  const own = transfers.filter(({ transfer }) => transfer.lease);
+  return [...new Set([...vip.announced_by, ...own.map((event) => event.subject)])].sort().map((director) => ({
+    director,
+    holder: vip.announced_by.includes(director) ? director : null,
+    transfers: own.filter((event) => event.subject === director),
+  }));
+}
+
 /**
  * Returns `{ holder, start, end, event }` for each period, oldest first. `event` is the transfer that began it.
  * Nothing is known about the time before `oldest`, the first transfer of any VIP in the loaded history.
  */
-function holdingPeriods(vip, transfers, oldest, now) {
+function holdingPeriods(holder, transfers, oldest, now) {
   // The events come from several nodes, whose clocks can differ. The sort is stable.
   transfers.sort((a, b) => a.transfer.token - b.transfer.token);
   const periods = transfers.map((event) => ({ holder: event.transfer.to, start: Date.parse(event.time), event }));
-  const initial = transfers.length > 0 ? transfers[0].transfer.from : vip.holder;
+  const initial = transfers.length > 0 ? transfers[0].transfer.from : holder;
   if (initial && !(periods[0]?.start <= oldest)) periods.unshift({ holder: initial, start: oldest });
   return periods.map((period, index) => ({ ...period, end: Math.max(period.start, periods[index + 1]?.start ?? now) }));
 }
 
-function bar(period, start, end, colour) {
+function bar(period, start, end, { label, colour }) {
   const percent = (time) => (100 * (Math.max(time, start) - start)) / (end - start);
   const [left, right] = [percent(period.start), percent(period.end)];
-  const holder = (period.holder ?? "no holder") + (period.isUnconfirmed ? " (last known)" : "");
+  const holder = label + (period.isUnconfirmed ? " (last known)" : "");
   const title = `${holder} from ${formatTime(period.start)}, for ${formatDuration(period.end - period.start)}`;
   const cause = period.event?.message ?? "The start of this period is not in the history.";
   return h(

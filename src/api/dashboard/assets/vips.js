@@ -5,6 +5,7 @@ import { confirmMove, confirmUnpin } from "./commands.js";
 import { h } from "./dom.js";
 import { eventTable, newestFirst } from "./events.js";
 import { formatList, formatNumber } from "./format.js";
+import { holders, isAnycast } from "./placement.js";
 import { problemSection } from "./problems.js";
 import { href } from "./route.js";
 import { serviceTable, sortServices } from "./services.js";
@@ -29,6 +30,7 @@ import {
   worstFirst,
 } from "./widgets.js";
 
+const MAX_LISTED_HOLDERS = 4;
 const STANDINGS = {
   holder: { tone: "ok", label: "Holder" },
   standby: { tone: "info", label: "Standby" },
@@ -38,8 +40,8 @@ const STANDINGS = {
 export const vipsPage = {
   render({ status, query }) {
     const isMatch = (vip) =>
-      matchesSearch(query, [vip.name, vip.sync, ...vip.addresses]) &&
-      (!query.holder || vip.holder === query.holder) &&
+      matchesSearch(query, [vip.name, vip.sync, vip.mode, ...vip.addresses]) &&
+      (!query.holder || holders(vip).includes(query.holder)) &&
       (!query.health || vip.health !== "ok");
     const directors = status.nodes.filter((node) => node.role === "director");
     const controls = [
@@ -82,7 +84,7 @@ export const vipPage = {
       pageTitle(name, badge(HEALTH[vip.health]), h("div.controls", actions(vip, status))),
       section(
         "explanation",
-        "Holder",
+        holderLabel(vip),
         null,
         whenLoaded(resources.explanation, (data) => explain(data, vip, status)),
       ),
@@ -119,8 +121,9 @@ export function vipTable(vips, status) {
       { key: vip.name, "data-vip": vip.name },
       h("th", { scope: "row" }, vipLink(vip.name)),
       h("td", badge(HEALTH[vip.health])),
+      h("td", vip.mode),
       h("td.holder", holder(vip, status)),
-      h("td", vip.standbys.length > 0 ? formatList(vip.standbys) : h("span.bad", "none")),
+      h("td", formatList(vip.standbys) || (isAnycast(vip) ? "–" : h("span.bad", "none"))),
       h("td.mono", formatList(vip.addresses, 2)),
       h("td", vip.since && timestamp(vip.since)),
       h(
@@ -129,25 +132,31 @@ export function vipTable(vips, status) {
       ),
       h("td.actions", actions(vip, status)),
     );
-  const headers = ["VIP", "Health", "Holder", "Standbys", "Addresses", "Since", "Faults", h("span.hidden", "Actions")];
+  const headers = ["VIP", "Health", "Mode", "Served by", "Standbys", "Addresses", "Since", "Faults"];
   return table(
-    headers,
+    [...headers, h("span.hidden", "Actions")],
     vips.map(row),
     status.vips.length > 0 ? "No VIP matches the filters." : "No VIP is configured.",
   );
 }
 
+function holderLabel(vip) {
+  return vip.mode === "vrrp" ? "Holder" : "Announced by";
+}
+
 function holder(vip, status) {
+  const names = formatList(holders(vip), MAX_LISTED_HOLDERS);
   const external = vip.external_master && `${vip.external_master} (external)`;
   return [
-    vip.holder ? h("strong", vip.holder) : (external ?? h("span.bad", "none")),
-    vip.holder && !status.cluster.quorum && tag("last known"),
+    names ? h("strong", names) : (external ?? h("span.bad", "none")),
+    names && !status.cluster.quorum && tag("last known"),
     vip.pinned && tag(vip.pinned === vip.holder ? "pinned" : `pinned to ${vip.pinned}`),
     vip.unfenced && tag(`${status.node} serves without a lease`),
   ];
 }
 
 function actions(vip, status) {
+  if (isAnycast(vip)) return [];
   const button = (label, confirm) =>
     h("button", { "aria-label": `${label} ${vip.name}`, onclick: () => confirm(vip, status) }, `${label}…`);
   return [vip.pinned && button("Unpin", confirmUnpin), button("Move", confirmMove)];
@@ -155,24 +164,26 @@ function actions(vip, status) {
 
 function explain(explanation, vip, status) {
   const isWitness = (name) => status.nodes.some((node) => node.name === name && node.role === "witness");
+  const standings = isAnycast(vip) ? { ...STANDINGS, holder: { tone: "ok", label: "Announces" } } : STANDINGS;
   const row = ({ node, standing, priority, reason }) =>
     h(
       "tr",
       { key: node },
       h("th", { scope: "row" }, node),
-      h("td", badge(isWitness(node) ? { tone: "unknown", label: "Witness" } : STANDINGS[standing])),
+      h("td", badge(isWitness(node) ? { tone: "unknown", label: "Witness" } : standings[standing])),
       h("td", priority ?? "–"),
       h("td.wide.message", reason),
     );
   return [
     h("p.lead.message", `${explanation.reason}.`),
     facts([
-      ["Holder", holder(vip, status)],
+      ["Mode", vip.mode],
+      [holderLabel(vip), holder(vip, status)],
       ["Since", explanation.since ? timestamp(explanation.since) : "–"],
-      ["Next in line", explanation.successor ?? h("span.bad", "none")],
-      ["Fencing token", explanation.token ?? "–"],
+      !isAnycast(vip) && ["Next in line", explanation.successor ?? h("span.bad", "none")],
+      [isAnycast(vip) ? `Fencing token of ${status.node}` : "Fencing token", explanation.token ?? "–"],
       ["Addresses", h("span.mono", formatList(vip.addresses, 20))],
-      ["VRID", vip.vrid ?? "–"],
+      vip.mode === "vrrp" && ["VRID", vip.vrid ?? "–"],
       vip.sync && ["Sync group", vip.sync],
     ]),
     table(["Node", "Standing", "Priority", "Reason"], explanation.nodes.map(row), "No node is a candidate."),
