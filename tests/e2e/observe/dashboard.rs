@@ -1,6 +1,7 @@
 //! The web dashboard in a real browser. It is opened on lb3, so it must learn of faults from the other nodes.
 
 use super::browser::{Browser, ENTER, ESCAPE, PROGRAMS};
+use super::host_routes;
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ip, network};
 use anyhow::{Result, ensure};
@@ -43,6 +44,7 @@ pub fn cases() -> Vec<TestCase> {
     let cases = [
         TestCase::new("observe::dashboard_shows_faults_with_their_causes", shows_faults_with_their_causes).needs_root(),
         TestCase::new("observe::dashboard_sends_only_confirmed_commands", sends_only_confirmed_commands),
+        TestCase::new("observe::dashboard_shows_who_announces_host_routes", shows_who_announces_host_routes),
         TestCase::new("observe::dashboard_marks_stale_data_and_recovers", marks_stale_data_and_recovers),
         TestCase::new("observe::dashboard_pages_a_large_configuration", pages_a_large_configuration).needs(&["ip"]),
     ];
@@ -157,6 +159,34 @@ fn sends_only_confirmed_commands(dir: &Path) -> Result<()> {
     browser.click("[aria-label='Undrain lb1']")?;
     confirm("lb1 is back in service", "lb1")?;
     ensure_clean(&browser, &["net::ERR_", "status of 401"])
+}
+
+fn shows_who_announces_host_routes(dir: &Path) -> Result<()> {
+    let topology = network(dir)?;
+    let cluster = Cluster::form(&topology, hamesh(), host_routes::CONFIG, |_| {})?;
+    let browser = open_dashboard(&topology.directors[LB3].host, "")?;
+    browser.wait_text("tr[data-vip=web]", &["anycast", "lb1, lb2, lb3"])?;
+    browser.wait_text("tr[data-vip=db]", &["routed", "lb1", "Move"])?;
+    browser.wait_text(".summary", &["2 of 2 held", "Each is redundant"])?;
+    ensure!(browser.count("tr[data-vip=web] button")? == 0, "an anycast VIP can be moved");
+    browser.click("[aria-label='Drain lb1']")?;
+    browser.wait_text("dialog", &["1 VIP will move to other nodes: db", "lb1 will withdraw web"])?;
+    browser.click("dialog button")?;
+
+    cluster.command(LB3, &["node", "drain", "lb1"])?;
+    browser.wait_text("[data-node=lb1]", &["Holds no VIP"])?;
+    browser.wait_text(".lane[data-vip=web] .withdrawn[aria-label*='an operator drained lb1']", &[])?;
+    browser.wait_text(".lane[data-vip=db] .period[aria-label*='route moved from lb1 to lb2']", &[])?;
+    ensure!(browser.count(".lane[data-vip=web] .track")? == 3, "a director has no bar");
+    ensure!(browser.count(".lane[data-vip=web] .vacant")? == 0, "a withdrawal is shown as an outage");
+    browser.save_screenshots("host-routes")?;
+
+    browser.click("tr[data-vip=web] a")?;
+    browser.wait_text("#explanation tr", &["lb2", "Announces"])?;
+    browser.wait_text("#explanation tr", &["lb1", "Ineligible", "drained"])?;
+    ensure!(browser.count("main button")? == 0, "an anycast VIP can be moved");
+    browser.save_screenshots("anycast")?;
+    ensure_clean(&browser, &[])
 }
 
 fn marks_stale_data_and_recovers(dir: &Path) -> Result<()> {

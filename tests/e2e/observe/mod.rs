@@ -6,6 +6,7 @@ mod dashboard;
 pub mod demo;
 mod doctor;
 mod events;
+mod host_routes;
 mod logs;
 mod prometheus;
 mod service;
@@ -21,6 +22,7 @@ pub fn cases() -> Vec<TestCase> {
         demo::cases(),
         doctor::cases(),
         events::cases(),
+        host_routes::cases(),
         logs::cases(),
         prometheus::cases(),
         status::cases(),
