@@ -266,7 +266,7 @@ fn table(service: &ServiceConfig, servers: &BTreeMap<ipvs::Endpoint, ipvs::RealS
         let persistence = service.persistence.map(|timeout| ipvs::Persistence { timeout, granularity, engine });
         let (flags, one_packet) = (service.flags, service.one_packet);
         let settings = ipvs::Settings { scheduler: service.scheduler.to_owned(), flags, one_packet, persistence };
-        (*key, ipvs::Service { settings, servers: servers.clone() })
+        (*key, ipvs::Service { settings, servers: servers.clone(), layout: None })
     };
     service.listen.iter().map(entry).collect()
 }

@@ -64,7 +64,7 @@ mod tests {
     fn table(last: u8, servers: u8) -> Table {
         let endpoint = |n| Endpoint { ip: [10, 0, 5, n].into(), port: 80 };
         let servers = (1..=servers).map(|n| (endpoint(n), RealServer::new(Forwarding::Nat, 1))).collect();
-        [(key(last, 80), Service { settings: Settings::new("rr"), servers })].into()
+        [(key(last, 80), Service::new(Settings::new("rr"), servers))].into()
     }
 
     #[test]

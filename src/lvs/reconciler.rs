@@ -275,7 +275,13 @@ impl Reconciler {
             self.backlog.iter().all(&can_wait)
         };
         match self.progress.track(|| self.ipvs.table_with_stats(&self.scope, should_continue)) {
-            Ok(Some((table, stats))) => {
+            Ok(Some((mut table, stats))) => {
+                for (key, service) in &mut table {
+                    let previous = self.programmed.get(key).and_then(|previous| previous.layout.as_ref());
+                    if let Some((layout, previous)) = service.layout.as_mut().zip(previous) {
+                        layout.restore_weights(previous);
+                    }
+                }
                 self.programmed = table;
                 self.status.send_modify(|status| {
                     status.stats = Arc::new(stats);

@@ -55,7 +55,7 @@ fn expected_table(weights: Weights) -> Table {
             let weight = if n == u32::from(SERVICES / 2) && k == 0 { weights.one } else { weights.all };
             (address, RealServer::new(Forwarding::Nat, weight))
         };
-        let service = Service { settings: Settings::new("wrr"), servers: (0..count).map(server).collect() };
+        let service = Service::new(Settings::new("wrr"), (0..count).map(server).collect());
         next += count;
         table.insert(ServiceKey::Address(Protocol::Tcp, endpoint), service);
     }

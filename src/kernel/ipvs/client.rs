@@ -7,8 +7,8 @@ use super::sync_daemon::{SyncDaemon, SyncRole};
 use crate::config::IpvsTimeouts;
 use crate::kernel::error::KernelError;
 use crate::model::ipvs::{
-    Change, Connections, Endpoint, RealServer, Scope, Service, ServiceKey, ServiceStats, Settings, Table, TableStats,
-    Traffic,
+    Change, Connections, Endpoint, MAGLEV, MaglevLayout, RealServer, Scope, Service, ServiceKey, ServiceStats,
+    Settings, Table, TableStats, Traffic,
 };
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -35,7 +35,7 @@ impl Ipvs {
         services.map_err(|error| KernelError::new("list IPVS services", error))
     }
 
-    /// Lists the servers of a service. The list is empty if the service does not exist.
+    /// Lists the servers of a service, the most recently added first. The list is empty if the service does not exist.
     pub fn servers(
         &mut self,
         key: &ServiceKey,
@@ -62,9 +62,12 @@ impl Ipvs {
             if !should_continue() {
                 return Ok(None);
             }
-            let mut service = Service { settings, servers: BTreeMap::new() };
+            let servers = self.servers(&key)?;
+            let weights = servers.iter().rev().map(|(endpoint, server, ..)| (*endpoint, server.weight));
+            let layout = (settings.scheduler == MAGLEV).then(|| MaglevLayout(weights.collect()));
+            let mut service = Service { settings, servers: BTreeMap::new(), layout };
             let mut service_stats = ServiceStats { traffic, servers: BTreeMap::new() };
-            for (endpoint, server, connections, traffic) in self.servers(&key)? {
+            for (endpoint, server, connections, traffic) in servers {
                 service.servers.insert(endpoint, server);
                 service_stats.servers.insert(endpoint, (connections, traffic));
             }

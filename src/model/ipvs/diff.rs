@@ -1,6 +1,6 @@
 //! Computes the commands that turn one IPVS table into another.
 
-use super::table::{Endpoint, RealServer, Service, ServiceKey, Settings, Table};
+use super::table::{Endpoint, MAGLEV, MaglevLayout, RealServer, Service, ServiceKey, Settings, Table};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -38,48 +38,99 @@ impl Change {
     pub fn apply_to(&self, table: &mut Table) {
         match self {
             Self::AddService(key, settings) => {
-                let new = Service { settings: settings.clone(), servers: BTreeMap::new() };
-                table.entry(*key).or_insert(new);
+                let new = || Service::new(settings.clone(), BTreeMap::new());
+                apply_settings(table.entry(*key).or_insert_with(new), settings);
             }
             Self::SetService(key, settings) => {
-                table.entry(*key).and_modify(|service| service.settings.clone_from(settings));
+                table.entry(*key).and_modify(|service| apply_settings(service, settings));
             }
             Self::RemoveService(key) => drop(table.remove(key)),
             Self::AddServer(key, endpoint, server) | Self::SetServer(key, endpoint, server) => {
-                if let Some(service) = table.get_mut(key) {
-                    service.servers.insert(*endpoint, *server);
+                let Some(service) = table.get_mut(key) else { return };
+                match (service.servers.insert(*endpoint, *server), &mut service.layout) {
+                    (None, Some(layout)) => layout.add(*endpoint, server.weight),
+                    (Some(_), Some(layout)) => layout.set_weight(*endpoint, server.weight),
+                    (_, None) => {}
                 }
             }
             Self::RemoveServer(key, endpoint) => {
-                if let Some(service) = table.get_mut(key) {
-                    service.servers.remove(endpoint);
+                let Some(service) = table.get_mut(key) else { return };
+                service.servers.remove(endpoint);
+                if let Some(layout) = &mut service.layout {
+                    layout.remove(*endpoint);
                 }
             }
         }
     }
 }
 
+/// After a change to `mh`, the layout omits the existing servers, because their order is unknown.
+fn apply_settings(service: &mut Service, settings: &Settings) {
+    service.settings.clone_from(settings);
+    service.layout = (settings.scheduler == MAGLEV).then(|| service.layout.take().unwrap_or_default());
+}
+
 /// Returns the fewest changes that turn `current` into `desired`.
 ///
 /// Obsolete services are removed first, so they cannot capture packets meant for new ones. Within a service, servers
 /// are added, then updated, then removed, so the service is never temporarily empty.
+///
+/// A desired [`MaglevLayout`] can require that servers are removed and added again, one at a time. Their connections
+/// continue, because the kernel keeps a removed server for as long as connections refer to it.
 pub fn diff(current: &Table, desired: &Table) -> Vec<Change> {
     let obsolete = current.keys().filter(|key| !desired.contains_key(key));
     let mut changes: Vec<Change> = obsolete.map(|key| Change::RemoveService(*key)).collect();
-    for (&key, Service { settings, servers }) in desired {
-        match current.get(&key) {
+    for (&key, Service { settings, servers, layout }) in desired {
+        let old = current.get(&key);
+        match old {
             None => changes.push(Change::AddService(key, settings.clone())),
             Some(old) if old.settings != *settings => changes.push(Change::SetService(key, settings.clone())),
             Some(_) => {}
         }
         let no_servers = BTreeMap::new();
-        let existing = current.get(&key).map_or(&no_servers, |old| &old.servers);
-        let new = servers.iter().filter(|(endpoint, _)| !existing.contains_key(endpoint));
-        changes.extend(new.map(|(endpoint, server)| Change::AddServer(key, *endpoint, *server)));
-        let changed = servers.iter().filter(|(endpoint, new)| existing.get(endpoint).is_some_and(|old| old != *new));
-        changes.extend(changed.map(|(endpoint, server)| Change::SetServer(key, *endpoint, *server)));
+        let existing = old.map_or(&no_servers, |old| &old.servers);
+        if let Some(layout) = layout {
+            changes.extend(arrange_servers(key, old, servers, layout));
+        } else {
+            let new = servers.iter().filter(|(endpoint, _)| !existing.contains_key(endpoint));
+            changes.extend(new.map(|(endpoint, server)| Change::AddServer(key, *endpoint, *server)));
+            let changed =
+                servers.iter().filter(|(endpoint, new)| existing.get(endpoint).is_some_and(|old| old != *new));
+            changes.extend(changed.map(|(endpoint, server)| Change::SetServer(key, *endpoint, *server)));
+        }
         let removed = existing.keys().filter(|endpoint| !servers.contains_key(endpoint));
         changes.extend(removed.map(|endpoint| Change::RemoveServer(key, *endpoint)));
+    }
+    changes
+}
+
+/// Adds and updates `servers` so that they end up in `layout`.
+///
+/// The kernel can only append a server. The longest prefix of `layout` that is already in order stays in place.
+fn arrange_servers(
+    key: ServiceKey,
+    current: Option<&Service>,
+    servers: &BTreeMap<Endpoint, RealServer>,
+    layout: &MaglevLayout,
+) -> Vec<Change> {
+    let mut changes = Vec::new();
+    let mut remaining = current.and_then(|current| current.layout.as_ref()).into_iter().flat_map(|layout| &layout.0);
+    for &(endpoint, last_weight) in &layout.0 {
+        let Some(&server) = servers.get(&endpoint) else { continue };
+        let mut existing = current.and_then(|current| current.servers.get(&endpoint)).copied();
+        let weighted = RealServer { weight: last_weight, ..server };
+        // A failed search exhausts `remaining`, so all later servers are appended too.
+        match remaining.find(|(other, _)| *other == endpoint) {
+            Some((_, current_weight)) if *current_weight == last_weight => {}
+            Some(_) => changes.push(Change::SetServer(key, endpoint, *existing.insert(weighted))),
+            None => {
+                changes.extend(existing.replace(weighted).map(|_| Change::RemoveServer(key, endpoint)));
+                changes.push(Change::AddServer(key, endpoint, weighted));
+            }
+        }
+        if existing != Some(server) {
+            changes.push(Change::SetServer(key, endpoint, server));
+        }
     }
     changes
 }

@@ -14,6 +14,9 @@ use std::time::Duration;
 pub const SCHEDULERS: [&str; 14] =
     ["rr", "wrr", "lc", "wlc", "lblc", "lblcr", "dh", "sh", "mh", "sed", "nq", "fo", "ovf", "twos"];
 
+/// The name of the Maglev scheduler.
+pub const MAGLEV: &str = "mh";
+
 /// The largest weight or connection threshold. The kernel stores both in an `int`.
 pub const MAX_WEIGHT: u32 = i32::MAX.cast_unsigned();
 
@@ -104,7 +107,20 @@ pub struct Service {
     pub settings: Settings,
     /// The real servers.
     pub servers: BTreeMap<Endpoint, RealServer>,
+    /// In a copy of the kernel's table, this is set if the scheduler is `mh`. In a desired table, `None` accepts any layout.
+    pub layout: Option<MaglevLayout>,
 }
+
+/// The servers of an `mh` service in the order of their addition, each with its last non-zero weight.
+///
+/// Linux fills the Maglev lookup table (Eisenbud et al., NSDI 2016, section 3.4) by giving the servers turns in the
+/// reverse of this order. A server with weight 0 keeps the turns of its last non-zero weight. Two kernels with the same
+/// servers and weights therefore select the same server for every client only if their layouts are equal too. See
+/// `ip_vs_mh_populate` in `net/netfilter/ipvs/ip_vs_mh.c`, and `__ip_vs_update_dest` in `ip_vs_ctl.c`.
+///
+/// The kernel does not report the last non-zero weight. It is 0 here if it is unknown, or if there was none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MaglevLayout(pub Vec<(Endpoint, u32)>);
 
 /// The scheduling options of a virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -303,6 +319,36 @@ impl Granularity {
         match family {
             Family::V4 => Self::Netmask(Ipv4Addr::BROADCAST),
             Family::V6 => Self::Prefix(128),
+        }
+    }
+}
+
+impl Service {
+    /// Creates a service that accepts any [`MaglevLayout`].
+    pub fn new(settings: Settings, servers: BTreeMap<Endpoint, RealServer>) -> Self {
+        Self { settings, servers, layout: None }
+    }
+}
+
+impl MaglevLayout {
+    pub(super) fn add(&mut self, endpoint: Endpoint, weight: u32) {
+        self.0.push((endpoint, weight));
+    }
+
+    pub(super) fn set_weight(&mut self, endpoint: Endpoint, weight: u32) {
+        if let Some((_, last_weight)) = self.0.iter_mut().find(|(other, _)| *other == endpoint && weight > 0) {
+            *last_weight = weight;
+        }
+    }
+
+    pub(super) fn remove(&mut self, endpoint: Endpoint) {
+        self.0.retain(|(other, _)| *other != endpoint);
+    }
+
+    /// Completes a layout that was read from the kernel with the weights that `previous` has recorded.
+    pub fn restore_weights(&mut self, previous: &Self) {
+        for (endpoint, weight) in self.0.iter_mut().filter(|(_, weight)| *weight == 0) {
+            *weight = previous.0.iter().find(|(other, _)| other == endpoint).map_or(0, |(_, weight)| *weight);
         }
     }
 }

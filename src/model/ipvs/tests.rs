@@ -74,7 +74,7 @@ pub(crate) fn keyed() -> impl Strategy<Value = (ServiceKey, Settings)> {
 
 fn table() -> impl Strategy<Value = Table> {
     proptest::collection::vec((keyed(), btree_map(endpoint(), server(), 0..5)), 0..6).prop_map(|services| {
-        services.into_iter().map(|((key, settings), servers)| (key, Service { settings, servers })).collect()
+        services.into_iter().map(|((key, settings), servers)| (key, Service::new(settings, servers))).collect()
     })
 }
 
@@ -82,7 +82,7 @@ fn table() -> impl Strategy<Value = Table> {
 fn apply(table: &mut Table, change: &Change) -> Result<(), &'static str> {
     match change {
         Change::AddService(key, settings) => {
-            let service = Service { settings: settings.clone(), servers: BTreeMap::new() };
+            let service = Service::new(settings.clone(), BTreeMap::new());
             table.insert(*key, service).map_or(Ok(()), |_| Err("EEXIST"))
         }
         Change::SetService(key, settings) => {
@@ -123,6 +123,31 @@ fn distance(current: &Table, desired: &Table) -> usize {
     keys.into_iter().map(count).sum()
 }
 
+const MAGLEV_KEY: ServiceKey = ServiceKey::Mark(NonZeroU32::MIN, Family::V4);
+
+/// One `mh` service with a layout, as an anycast service has.
+fn maglev_table() -> impl Strategy<Value = Table> {
+    btree_map(endpoint(), (server(), 1..3u32), 0..8).prop_map(|servers| {
+        let last_weight = |server: &RealServer, former| if server.weight > 0 { server.weight } else { former };
+        let layout = servers.iter().map(|(endpoint, (server, former))| (*endpoint, last_weight(server, *former)));
+        let layout = Some(MaglevLayout(layout.collect()));
+        let servers = servers.into_iter().map(|(endpoint, (server, _))| (endpoint, server)).collect();
+        Table::from([(MAGLEV_KEY, Service { settings: Settings::new(MAGLEV), servers, layout })])
+    })
+}
+
+/// A reference model of the kernel's list of servers, with the `last_weight` of each.
+fn apply_to_list(list: &mut Vec<(Endpoint, u32)>, change: &Change) {
+    match *change {
+        Change::AddServer(_, endpoint, server) => list.push((endpoint, server.weight)),
+        Change::SetServer(_, endpoint, server) if server.weight > 0 => {
+            list.iter_mut().find(|entry| entry.0 == endpoint).unwrap().1 = server.weight;
+        }
+        Change::RemoveServer(_, endpoint) => list.retain(|entry| entry.0 != endpoint),
+        Change::SetServer(..) | Change::AddService(..) | Change::SetService(..) | Change::RemoveService(_) => {}
+    }
+}
+
 proptest! {
     #![proptest_config(crate::testing::proptest_config())]
 
@@ -158,6 +183,36 @@ proptest! {
     }
 
     #[test]
+    fn maglev_layout_is_independent_of_history(
+        mut history in proptest::collection::vec((maglev_table(), 0..3), 0..4), desired in maglev_table(),
+    ) {
+        for (table, kind) in history.iter_mut().filter(|(_, kind)| *kind > 0) {
+            let service = table.get_mut(&MAGLEV_KEY).unwrap();
+            (service.layout, service.settings) = (None, Settings::new(if *kind == 1 { MAGLEV } else { "rr" }));
+        }
+        let (mut kernel, mut list, mut copy) = (Table::new(), Vec::new(), Table::new());
+        for table in history.iter().map(|(table, _)| table).chain([&desired]) {
+            for change in diff(&copy, table) {
+                prop_assert_eq!(apply(&mut kernel, &change), Ok(()), "{}", change);
+                apply_to_list(&mut list, &change);
+                change.apply_to(&mut copy);
+            }
+        }
+        prop_assert_eq!(&Some(MaglevLayout(list)), &desired[&MAGLEV_KEY].layout);
+        prop_assert_eq!(&copy, &desired);
+        prop_assert_eq!(diff(&copy, &desired), Vec::new());
+    }
+
+    #[test]
+    fn failure_and_recovery_change_one_maglev_server_in_place(up in maglev_table(), index in 0..8usize) {
+        let mut down = up.clone();
+        down.get_mut(&MAGLEV_KEY).unwrap().servers.values_mut().skip(index).take(1).for_each(|server| server.weight = 0);
+        for changes in [diff(&up, &down), diff(&down, &up)] {
+            prop_assert!(matches!(changes[..], [] | [Change::SetServer(..)]), "{:?}", changes);
+        }
+    }
+
+    #[test]
     fn equal_tables_have_empty_diff(current in table()) {
         prop_assert_eq!(diff(&current, &current), Vec::new());
     }
@@ -168,7 +223,7 @@ fn services_are_removed_before_others_are_added() {
     let endpoint = |last, port| Endpoint { ip: IpAddr::from([10, 0, 0, last]), port };
     let (old, new) =
         (ServiceKey::Address(Protocol::Tcp, endpoint(9, 80)), ServiceKey::Address(Protocol::Tcp, endpoint(1, 80)));
-    let service = Service { settings: Settings::new("wrr"), servers: BTreeMap::new() };
+    let service = Service::new(Settings::new("wrr"), BTreeMap::new());
     let changes = diff(&Table::from([(old, service.clone())]), &Table::from([(new, service.clone())]));
     assert_eq!(changes, [Change::RemoveService(old), Change::AddService(new, service.settings)]);
 }

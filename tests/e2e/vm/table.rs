@@ -32,7 +32,7 @@ pub fn mark(number: u32) -> NonZeroU32 {
 }
 
 pub fn service(scheduler: &str, servers: impl IntoIterator<Item = (Endpoint, RealServer)>) -> Service {
-    Service { settings: Settings::new(scheduler), servers: servers.into_iter().collect() }
+    Service::new(Settings::new(scheduler), servers.into_iter().collect())
 }
 
 /// A sync daemon on `eth0` that leaves all optional settings to the kernel.
@@ -60,7 +60,7 @@ pub fn write_table_in(ipvs: &mut Ipvs, scope: &Scope, desired: &Table) -> Result
     let errors = ipvs.apply(&diff(&current, desired));
     ensure!(errors.is_empty(), "the kernel rejected changes: {errors:?}");
     let written = ipvs.table(scope)?;
-    ensure!(written == *desired, "the kernel has {written:?}, expected {desired:?}");
+    ensure!(diff(&written, desired).is_empty(), "the kernel has {written:?}, expected {desired:?}");
     Ok(())
 }
 
@@ -221,7 +221,7 @@ pub fn table_restored_by_ipvsadm_reads_back_equal(dir: &Path) -> Result<()> {
     // ipvsadm saves no thresholds.
     let servers = expected.values_mut().flat_map(|service| service.servers.values_mut());
     servers.for_each(|server| (server.upper_threshold, server.lower_threshold) = (0, 0));
-    ensure!(ipvs.table(&default_scope())? == expected, "ipvsadm restored a different table");
+    ensure!(diff(&ipvs.table(&default_scope())?, &expected).is_empty(), "ipvsadm restored a different table");
     Ok(())
 }
 
