@@ -302,6 +302,8 @@ pub struct RawService {
     pub mark: Vec<Spanned<Mark>>,
     pub servers: Vec<Spanned<RealServerConfig>>,
     pub sorry_server: Option<Spanned<(SocketAddr, Forwarding)>>,
+    /// Whether `config.scheduler` is only a default, which depends on the mode of the VIP group.
+    pub default_scheduler: bool,
     /// The settings that need no source location. [`Self::build`] fills in the others from the fields above.
     pub config: ServiceConfig,
 }

@@ -179,6 +179,7 @@ pub fn service(servers: u32, probe: &Probe) -> ServiceConfig {
     };
     ServiceConfig {
         vip: Some("web".to_owned()),
+        anycast: false,
         listen: vec![ServiceKey::Address(Protocol::Tcp, SocketAddr::from(([203, 0, 113, 10], PORT)).into())],
         protocol: Protocol::Tcp,
         scheduler: "rr",

@@ -12,6 +12,8 @@ use std::time::Duration;
 pub struct ServiceConfig {
     /// The instance that the service fails over with. `None` for a standalone service, which runs on every director.
     pub vip: Option<String>,
+    /// Whether `vip` is an anycast group. All its directors then select the same real server for a client.
+    pub anycast: bool,
     /// One or more address and port pairs or firewall marks.
     pub listen: Vec<ServiceKey>,
     /// The transport protocol.

@@ -350,3 +350,54 @@ fn service_without_vip_key_finds_its_group_or_is_standalone() {
         assert!(vip_of(listen, "udp").unwrap_err().contains("would receive the node's mesh traffic"), "{listen}");
     }
 }
+
+const ANYCAST_SERVICE: &str = r#"[vip.web]
+mode = "anycast"
+addresses = ["203.0.113.10/32"]
+[service.web]
+listen = "203.0.113.10:80"
+"#;
+
+#[test]
+fn anycast_service_uses_maglev_and_keeps_failed_servers() {
+    let text = format!("{ANYCAST_SERVICE}forwarding = \"direct\"\nserver = [{{ address = \"10.0.5.11:80\" }}]\n");
+    let service = &load_cluster(&text).services["web"];
+    assert_eq!(service.scheduler, "mh");
+    assert!(service.anycast && service.flags.first && service.servers[0].inhibit_on_failure);
+    let service = &load_cluster(&text.replace("anycast", "routed")).services["web"];
+    assert_eq!((service.scheduler, service.anycast, service.flags.first), ("wlc", false, false));
+}
+
+#[test]
+fn anycast_service_rejects_options_that_depend_on_one_director() {
+    for (forwarding, service, server, option) in [
+        ("nat", "", "", "NAT"),
+        ("direct", "", ", forwarding = \"nat\"", "NAT"),
+        ("nat", "sorry_server = \"10.0.5.99:80\"", ", forwarding = \"tunnel\"", "NAT"),
+        ("direct", "scheduler = \"wlc\"", "", "the scheduler `wlc`"),
+        ("direct", "persistence = \"5m\"", "", "`persistence`"),
+        ("direct", "slow_start = \"5s\"", "", "`slow_start`"),
+        ("direct", "drain_timeout = \"5s\"", "", "`drain_timeout`"),
+        ("direct", "quorum = 2\nhysteresis = 1", ", weight = 3", "`hysteresis`"),
+        ("direct", "ha_suspend = true", "", "`ha_suspend`"),
+        ("direct", "", ", upper_threshold = 9", "`upper_threshold`"),
+        ("direct", "check = { file = { path = \"/run/down\" } }", "", "a file or process check"),
+        ("direct", "check = { process = { name = \"nginx\" } }", "", "a file or process check"),
+    ] {
+        let text = format!(
+            "{ANYCAST_SERVICE}forwarding = \"{forwarding}\"\nserver = [{{ address = \"10.0.5.11:80\"{server} }}]\n{service}\n"
+        );
+        let errors = diagnostics(&[("cluster.toml", &text)]);
+        assert!(errors.contains(&format!("an anycast service cannot use {option}: ")), "{text}{errors}");
+        assert_eq!(errors.lines().count(), 1, "{errors}");
+        assert_eq!(diagnostics(&[("cluster.toml", &text.replace("anycast", "routed"))]), "");
+    }
+}
+
+#[test]
+fn ipvs_sync_cannot_follow_an_anycast_group() {
+    let text = format!("{ANYCAST_SERVICE}forwarding = \"direct\"\nserver = [{{ address = \"10.0.5.11:80\" }}]\n");
+    let check = |vip| diagnostics(&[("cluster.toml", &format!("{text}[ipvs.sync]\ninterface = \"eth0\"\n{vip}"))]);
+    assert!(check("vip = \"web\"").contains("cannot follow the anycast group `web`"));
+    assert_eq!(check(""), "");
+}

@@ -54,7 +54,9 @@ pub fn read_service(name: Spanned<String>, section: &Section<'_>, sessions: &[Ra
         min_up: section.integer("min_up", 0..=65_535).unwrap_or(0),
         ..ServiceConfig::default()
     };
-    RawService { name, vip, listen, mark, servers: dedup_servers(servers, Diagnostic::error, cx), sorry_server, config }
+    let (servers, default_scheduler) =
+        (dedup_servers(servers, Diagnostic::error, cx), section.get("scheduler").is_none());
+    RawService { name, vip, listen, mark, servers, sorry_server, default_scheduler, config }
 }
 
 fn read_listen(section: &Section<'_>) -> Vec<Spanned<SocketAddr>> {

@@ -1,5 +1,6 @@
 //! Checks the rules that apply to both file formats, and converts a [`RawConfig`] to schema types.
 
+mod anycast_service;
 mod bfd;
 mod instance;
 mod service;
@@ -9,7 +10,7 @@ use super::diagnostic::{Diagnostic, ParseContext, Spanned};
 use super::raw::{RawConfig, RawInstance, RawNode};
 use super::schema::{
     BfdConfig, HealthConfig, InstanceConfig, IpvsConfig, LeaseProfile, NotifyConfig, ServiceConfig, StaticConfig,
-    SyncGroup, TrackScript, UpDownDelays,
+    SyncGroup, TrackScript, UpDownDelays, VipMode,
 };
 use crate::model::InstanceName;
 use hamesh_raft::command::{GroupName, Role};
@@ -90,11 +91,17 @@ fn check_mail_delivery(raw: &RawConfig, cx: &ParseContext) {
 }
 
 fn check_ipvs_sync(raw: &RawConfig, cx: &ParseContext) {
-    if let Some(name) = raw.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_ref())
-        && let Some(first) = raw.instances.first()
-        && !raw.instances.iter().any(|instance| instance.name.value == *name)
-    {
-        cx.error(&first.name.span, format!("IPVS connection sync refers to the unknown VIP group `{name}`"));
+    let Some(name) = raw.ipvs.sync.as_ref().and_then(|sync| sync.vip.as_ref()) else { return };
+    match (raw.instances.iter().find(|instance| instance.name.value == *name), raw.instances.first()) {
+        (Some(instance), _) if instance.mode == VipMode::Anycast => {
+            let message =
+                format!("IPVS connection sync cannot follow the anycast group `{name}`: no director would receive");
+            cx.report(Diagnostic::error(&instance.name.span, message).help("remove `ipvs.sync.vip`"));
+        }
+        (None, Some(first)) => {
+            cx.error(&first.name.span, format!("IPVS connection sync refers to the unknown VIP group `{name}`"));
+        }
+        (Some(_), _) | (None, None) => {}
     }
 }
 

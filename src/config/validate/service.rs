@@ -1,9 +1,10 @@
 //! Validates virtual services and their references to VRRP instances.
 
+use super::anycast_service;
 use super::instance::find_instance;
 use crate::config::diagnostic::{Diagnostic, ParseContext, Spanned};
 use crate::config::raw::{RawInstance, RawService, single_port};
-use crate::config::schema::{Check, ServiceConfig};
+use crate::config::schema::{Check, ServiceConfig, VipMode};
 use crate::model::ipvs::{Forwarding, Granularity, Protocol, ServiceKey};
 use hamesh_raft::command::Family;
 use std::collections::BTreeMap;
@@ -26,7 +27,13 @@ pub fn validate(
         }
         service.vip = service.vip.take().or_else(|| instance_with_addresses(&service.listen, instances));
         match &service.vip {
-            Some(vip) => check_instance(&service, &instances[find_instance(vip, instances, cx)?], cx),
+            Some(vip) => {
+                let instance = &instances[find_instance(vip, instances, cx)?];
+                check_instance(&service, instance, cx);
+                if instance.mode == VipMode::Anycast {
+                    anycast_service::validate(&mut service, instance, cx);
+                }
+            }
             None => mesh.iter().for_each(|mesh| check_mesh_ports(&service, mesh, cx)),
         }
         Some(service.build(keys.into_iter().map(|key| key.value).collect()))

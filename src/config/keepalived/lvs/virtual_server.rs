@@ -78,6 +78,7 @@ pub(super) fn parse(
         addresses.name.value += " inet6";
     }
     RawService {
+        default_scheduler: false,
         vip: addresses.instance_for_marks(config),
         name: addresses.name,
         listen: addresses.listen,
