@@ -55,6 +55,12 @@ pub fn copy_forwarding(parent: &str, interface: &str) -> Result<(), KernelError>
     Ok(())
 }
 
+/// Makes IPVS schedule the packets of flows that began on another director, and the ICMP errors that refer to them.
+/// By default, it schedules only a TCP SYN or an SCTP INIT, and the director resets the other connections.
+pub fn schedule_established_flows() -> Result<(), KernelError> {
+    ["sloppy_tcp", "sloppy_sctp", "schedule_icmp"].iter().try_for_each(|name| set(&format!("net/ipv4/vs/{name}"), "1"))
+}
+
 /// Whether this host forwards packets. Also true if the setting cannot be read, to avoid false warnings.
 pub fn is_forwarding_enabled(family: Family) -> bool {
     let name = match family {

@@ -4,6 +4,7 @@ use super::ownership::{remove_stale_services, scope};
 use super::progress::Progress;
 use super::reconciler::{Command, IpvsStatus, LvsError, Reconciler, schedulers};
 use crate::config::{Config, ServiceConfig};
+use crate::kernel::sysctl;
 use crate::kernel::thread::lock;
 use crate::model::ipvs::{DesiredServices, ServiceCounters, ServiceGroup, Table};
 use futures_util::future::join_all;
@@ -58,11 +59,21 @@ impl Lvs {
     /// Prepares IPVS for `config`, at startup and before each reload. Blocks, and must not be called concurrently.
     ///
     /// The thread starts with the first configuration that has services. Services left by an earlier run are removed,
-    /// except those of the `resumed` groups. Once the thread runs, this only loads the required schedulers.
+    /// except those of the `resumed` groups. Once the thread runs, this only loads the required schedulers and
+    /// sets the sysctls.
     pub fn start(&self, config: &Config, resumed: BTreeSet<ServiceGroup>) -> Result<(), LvsError> {
         if self.is_disabled() {
             return Ok(());
         }
+        self.prepare_reconciler(config, resumed)?;
+        // The sysctls exist only after the reconciler has loaded IPVS.
+        if config.services.values().any(|service| service.anycast) {
+            sysctl::schedule_established_flows()?;
+        }
+        Ok(())
+    }
+
+    fn prepare_reconciler(&self, config: &Config, resumed: BTreeSet<ServiceGroup>) -> Result<(), LvsError> {
         if self.0.commands.get().is_some() {
             let (done, loaded) = channel();
             self.send(Command::LoadSchedulers(schedulers(config), done));
