@@ -158,6 +158,9 @@ fn instance_warnings(
             warnings.push(Warning::TrackerPending(track.object));
         }
     }
+    if instance.services_pending {
+        warnings.push(Warning::TrackerPending("the health check of the real servers".to_owned()));
+    }
     // A standby requests the lease when advertisements stop. A guard does so whenever its keepalived is MASTER.
     let holder = snapshot.state.holder_node(&snapshot.group_of(name)).filter(|holder| *holder != snapshot.local);
     if let Some(holder) = holder.filter(|_| snapshot.quorum && !snapshot.config.node.guard)

@@ -201,7 +201,7 @@ impl Daemon {
         let (findings_sender, host_findings) = watch::channel(BTreeSet::new());
         let (mut health, mut trackers) = (None, TrackHandle::default());
         if is_director {
-            let director = failover.clone();
+            let (director, anycast_director) = (failover.clone(), failover.clone());
             health = Some(HealthChecker::start(HealthHandles {
                 node: cluster.node,
                 config: config.clone(),
@@ -212,6 +212,7 @@ impl Daemon {
                 notifications: notify.clone(),
                 history: history.clone(),
                 on_path_degraded: Box::new(move |instance, degraded| director.set_path_degraded(instance, degraded)),
+                on_services_ready: Box::new(move |instance| anycast_director.set_services_ready(instance)),
             })?);
             let director = failover.clone();
             trackers = track::start(TrackInputs {

@@ -56,6 +56,8 @@ pub enum Event {
     Track(InstanceName, TrackEffect),
     /// True if this director reaches far fewer of an instance's real servers than other directors do.
     PathDegraded(InstanceName, bool),
+    /// The services of an anycast instance equal those of the other directors, so the instance may be announced.
+    ServicesReady(InstanceName),
     /// Switch to this configuration.
     Reload(Arc<Config>),
     /// Hand over all groups and clean up the host.

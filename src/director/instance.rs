@@ -68,6 +68,8 @@ struct Tracking {
     fault: bool,
     /// True until the trackers have a first result. The instance is then in FAULT, but that is not notified.
     pending: bool,
+    /// True until the anycast services equal those of the other directors. Like `pending`, this is a silent FAULT.
+    services_pending: bool,
     path_degraded: bool,
     /// Whether the guarded keepalived is MASTER, once that is known.
     keepalived_master: Option<bool>,
@@ -113,6 +115,8 @@ impl Instance {
             Attachment::new(instance_config, config.node.guard, links, &Link::absent(&instance_config.interface));
         let parameters = router_parameters(instance_config, attachment.primary_address)?;
         let pending = !instance_config.track.is_empty() && !inherited.resumed;
+        let services_pending = !inherited.resumed
+            && config.services.values().any(|service| service.anycast && service.vip.as_deref() == Some(name));
         let mut instance = Self {
             name: name.to_owned(),
             config: instance_config.clone(),
@@ -122,6 +126,7 @@ impl Instance {
                 priority: parameters.priority,
                 fault: pending,
                 pending,
+                services_pending,
                 path_degraded: false,
                 keepalived_master: None,
             },
@@ -268,6 +273,7 @@ impl Instance {
             (!self.attachment.is_up(), "link_down"),
             (self.off_lan.is_some(), "off_lan"),
             (self.tracking.fault, "tracker"),
+            (self.tracking.services_pending, "services_pending"),
         ];
         faults.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }
@@ -306,7 +312,11 @@ impl Instance {
     }
 
     pub(super) fn is_tracking_pending(&self) -> bool {
-        self.tracking.pending
+        self.tracking.pending || self.tracking.services_pending
+    }
+
+    pub(super) fn set_services_ready(&mut self) {
+        self.tracking.services_pending = false;
     }
 
     pub(super) fn set_path_degraded(&mut self, cx: &mut Context, degraded: bool) {
@@ -502,6 +512,7 @@ impl Instance {
             vrrp: self.router.status(),
             transitions: self.transitions,
             path_degraded: self.tracking.path_degraded,
+            services_pending: self.tracking.services_pending,
             interface: self.attachment.status,
             off_lan: self.off_lan,
             unavailable_interfaces: self.attachment.unavailable.clone(),

@@ -256,9 +256,17 @@ impl Instances {
 
     pub(super) fn set_track_effect(&mut self, cx: &mut Context, name: &str, effect: TrackEffect) {
         self.track_effects.insert(name.to_owned(), effect);
+        self.update_tracking(cx, name, |instance, cx| instance.apply_track_effect(cx, effect));
+    }
+
+    pub(super) fn set_services_ready(&mut self, cx: &mut Context, name: &str) {
+        self.update_tracking(cx, name, |instance, _| instance.set_services_ready());
+    }
+
+    fn update_tracking(&mut self, cx: &mut Context, name: &str, update: impl FnOnce(&mut Instance, &mut Context)) {
         let Some(instance) = self.instances.get_mut(name) else { return };
         let (was_pending, group) = (instance.is_tracking_pending(), instance.group().to_owned());
-        instance.apply_track_effect(cx, effect);
+        update(instance, cx);
         self.update_group(cx, &group);
         if was_pending && !self.in_group(&group).any(Instance::is_available) {
             // The routers are already in FAULT, so no state change will trigger the notification.

@@ -401,6 +401,7 @@ impl Director {
             Event::KeepalivedAdverts(adverts) => instances.follow_keepalived(cx, &adverts),
             Event::Track(name, effect) => instances.set_track_effect(cx, &name, effect),
             Event::PathDegraded(name, degraded) => instances.set_path_degraded(cx, &name, degraded),
+            Event::ServicesReady(name) => instances.set_services_ready(cx, &name),
             Event::Reload(config) => self.reconfiguration.request(cx, config),
             Event::Stop => {
                 self.shutdown.get_or_insert(Shutdown::HandingOver);

@@ -58,6 +58,8 @@ pub struct InstanceStatus {
     pub unfenced: bool,
     /// True if this director fails to reach real servers that other directors reach.
     pub path_degraded: bool,
+    /// True while an anycast instance is in FAULT because its real servers have no check results yet.
+    pub services_pending: bool,
     /// The state of its primary interface.
     pub interface: InterfaceStatus,
     /// A director on the VIPs' LAN, if this one is known to be on another. The instance is then in FAULT.

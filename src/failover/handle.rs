@@ -203,6 +203,11 @@ impl Failover {
         self.send_event(Event::PathDegraded(instance, degraded));
     }
 
+    /// Reports that the services of an anycast instance equal those of the other directors.
+    pub fn set_services_ready(&self, instance: InstanceName) {
+        self.send_event(Event::ServicesReady(instance));
+    }
+
     /// Whether each used or tracked interface is up, after its configured delays. A missing interface is down.
     pub fn interface_states(&self) -> watch::Receiver<BTreeMap<String, bool>> {
         self.interface_states.clone()

@@ -2,7 +2,7 @@
 
 use super::target::{CheckReport, CheckResult};
 use crate::config::{Check, LossPolicy, SlowPolicy};
-use hamesh_gossip::observation::{ObservedWeight, TargetState, WeightAdjustment};
+use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
 use std::time::Duration;
 
 /// The local state of one target. Times are relative to the start of the monitor.
@@ -68,6 +68,12 @@ impl CheckState {
     pub(super) fn weight(&self) -> ObservedWeight {
         let percent = self.slow.filter(|_| self.is_slow).map_or(100, |slow| slow.weight_percent);
         ObservedWeight { adjustment: self.adjustment, percent }
+    }
+
+    /// The result as other directors receive it. A target that is down has no weight.
+    pub(super) fn observation(&self) -> Option<Observation> {
+        let state = self.state()?;
+        Some(if state == TargetState::Up { Observation { state, weight: self.weight() } } else { state.into() })
     }
 
     /// The duration of the latest successful probe.

@@ -5,7 +5,7 @@ use super::probe;
 use super::status::{NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use super::target::{CheckReport, CheckResult};
 use crate::bfd::SessionStatus;
-use crate::config::Config;
+use crate::config::{Config, VipMode};
 use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::kernel::thread::{self, lock};
 use crate::lvs::Lvs;
@@ -17,7 +17,8 @@ use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_raft::ClusterView;
 use hamesh_raft::command::NodeId;
-use std::collections::BTreeMap;
+use hamesh_raft::state::State;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -50,6 +51,8 @@ pub struct HealthHandles {
     pub history: History,
     /// Called for each [`Action::PathDegraded`].
     pub on_path_degraded: Box<dyn Fn(InstanceName, bool) + Send>,
+    /// Called for each [`Action::ServicesReady`].
+    pub on_services_ready: Box<dyn Fn(InstanceName) + Send>,
 }
 
 /// A handle to the health check thread, which exits when the last clone is dropped.
@@ -161,6 +164,13 @@ impl Driver {
         let held = groups.flat_map(|group| config.instances_of(group)).collect();
         self.dispatch(Event::Overrides(state.server_overrides.clone())).await;
         self.dispatch(Event::HeldInstances(held)).await;
+        // A state without this node's session can be too old to list the announcing directors and the overrides.
+        if state.sessions.values().any(|session| session.node == self.handles.node) {
+            let local = config.instances.iter().filter(|(_, instance)| instance.priority.is_some());
+            let anycast = local.filter(|(_, instance)| instance.mode == VipMode::Anycast);
+            let anycast = anycast.map(|(name, _)| (name.clone(), announcers(&state, name))).collect();
+            self.dispatch(Event::AnycastInstances(anycast)).await;
+        }
     }
 
     async fn apply_bfd_state(&mut self) {
@@ -173,10 +183,11 @@ impl Driver {
     }
 
     /// Whether this director records the events of the services of `vip`. That is the holder, whose view of the real
-    /// servers is in effect, or else the first director that has a lease session.
+    /// servers is in effect, or the first of an anycast VIP's holders, or else the first director that has a lease session.
     fn is_responsible_for(&self, vip: Option<&str>) -> bool {
         let (state, config) = (self.handles.view.borrow().state.clone(), self.handles.config.borrow().clone());
-        let holder = vip.and_then(|vip| state.holder_node(config.group_of(vip)));
+        let holder =
+            vip.and_then(|vip| announcers(&state, vip).pop_first().or(state.holder_node(config.group_of(vip))));
         let first = || state.sessions.values().map(|session| session.node).min();
         holder.or_else(first).is_none_or(|node| node == self.handles.node)
     }
@@ -197,6 +208,7 @@ impl Driver {
                 }
                 Action::Changed(_) => {}
                 Action::SetServices(services) => self.handles.lvs.set_services(services),
+                Action::ServicesReady(instance) => (self.handles.on_services_ready)(instance),
                 Action::PathDegraded(instance, degraded) => {
                     if degraded {
                         tracing::warn!(%instance, "path to real servers degraded: checks fail only on this director");
@@ -209,6 +221,11 @@ impl Driver {
         }
         lock(&self.monitor).finish_event(LeaseInstant::now());
     }
+}
+
+/// The directors that hold a lease for the anycast VIP group `vip`.
+fn announcers(state: &State, vip: &str) -> BTreeSet<NodeId> {
+    state.anycast_groups(vip).filter_map(|(group, _)| state.holder_node(group)).collect()
 }
 
 fn describe(HealthChange { service, vip, server, up, reason }: HealthChange) -> NewEvent {

@@ -4,6 +4,8 @@
 //! rendezvous hashing, however many services use it. The directors gossip their results. A new holder therefore starts
 //! with a correct IPVS table, and a director can distinguish a failed server from a fault in its own network path.
 //!
+//! The targets of an anycast VIP are probed by all its directors, and the majority decides.
+//!
 //! [`HealthMonitor`] is the sans-I/O state machine, and [`HealthChecker`] runs it on a thread.
 
 mod check_state;

@@ -7,7 +7,7 @@ use super::status::{
     NodeNames, ObservationStatus, ServerQuery, ServerState, ServerStatus, ServicePage, ServiceStatus, describe_override,
 };
 use super::target::{CheckReport, CheckResult, Target};
-use super::verdict::{Verdict, combine_states, combine_weights};
+use super::verdict::{Tally, Verdict, combine_states, combine_weights};
 use crate::config::{HealthConfig, Probe, RealServerConfig, ServiceConfig};
 use crate::model::InstanceName;
 use crate::model::ipvs::{DesiredServices, Table, TableStats};
@@ -45,6 +45,8 @@ pub enum Event {
     Configure(HealthConfig, BTreeMap<String, ServiceConfig>),
     /// The VRRP instances whose VIPs this node holds.
     HeldInstances(BTreeSet<InstanceName>),
+    /// The anycast instances that this node takes part in, each with the directors that announce it.
+    AnycastInstances(BTreeMap<InstanceName, BTreeSet<NodeId>>),
     /// All overrides in effect.
     Overrides(Overrides),
     /// The result of each BFD session that has one, by session name.
@@ -72,6 +74,8 @@ pub enum Action {
     Changed(HealthChange),
     /// Whether at least a quarter of an instance's targets fail only on this director. Sent on each change.
     PathDegraded(InstanceName, bool),
+    /// The desired services of an anycast instance now equal those of the other directors. Sent once per configuration.
+    ServicesReady(InstanceName),
 }
 
 /// A real server or a service went down or came up.
@@ -103,6 +107,9 @@ pub struct HealthMonitor {
     peers: Peers,
     bfd_sessions: BTreeMap<String, CheckResult>,
     held: BTreeSet<InstanceName>,
+    anycast: BTreeMap<InstanceName, BTreeSet<NodeId>>,
+    /// The anycast instances for which [`Action::ServicesReady`] was sent.
+    ready: BTreeSet<InstanceName>,
     overrides: Overrides,
     /// The next slow-start step, drain timeout or confirmation of a degraded path.
     policy_deadline: Option<Duration>,
@@ -133,7 +140,7 @@ struct ServiceEntry {
 struct TargetEntry {
     target: Arc<Target>,
     instances: BTreeSet<InstanceName>,
-    /// Whether all services that use the target have `ha_suspend`.
+    /// Whether all services that use the target have `ha_suspend` or are anycast services.
     holder_only: bool,
     /// Whether a standalone service uses the target. Every director forwards to it, and so tests its own path.
     standalone: bool,
@@ -202,6 +209,7 @@ impl HealthMonitor {
                 true
             }
             Event::HeldInstances(held) => mem::replace(&mut self.held, held) != self.held,
+            Event::AnycastInstances(anycast) => mem::replace(&mut self.anycast, anycast) != self.anycast,
             Event::Overrides(overrides) => mem::replace(&mut self.overrides, overrides) != self.overrides,
             Event::CheckCompleted(id, report) => self.record_result(now, id, report),
             Event::BfdSessions(sessions) => self.update_bfd(now, sessions),
@@ -220,6 +228,7 @@ impl HealthMonitor {
             self.assign_targets(now);
             self.evaluate_services(now, &mut actions);
             self.update_degraded_paths(now, &mut actions);
+            self.update_readiness(&mut actions);
         }
         if evaluate || now >= self.next_heartbeat {
             self.publish(now, &mut actions);
@@ -269,7 +278,7 @@ impl HealthMonitor {
                 });
                 entry.instances.extend(service.vip.clone());
                 entry.standalone |= service.vip.is_none();
-                entry.holder_only &= service.ha_suspend;
+                entry.holder_only &= service.ha_suspend || service.anycast;
                 id
             };
             let register_all = |server: &RealServerConfig| {
@@ -284,6 +293,8 @@ impl HealthMonitor {
             self.services.insert(name, ServiceEntry { service, policy, targets });
         }
         (self.config, self.assignment) = (config, None);
+        // A reload can replace an instance, which then waits for its services again.
+        self.ready.clear();
         changes.extend(old_services.iter().flat_map(|(name, old)| old.policy.service_removed(name, &old.service)));
         changes
     }
@@ -292,7 +303,7 @@ impl HealthMonitor {
     fn assign_targets(&mut self, now: Duration) {
         // A director that gave up a VIP because of a degraded path keeps probing its targets. Otherwise the path would
         // appear to have recovered, and the director would take the VIP back.
-        let instances = &self.held | &self.degraded;
+        let instances = self.held.iter().chain(&self.degraded).chain(self.anycast.keys()).cloned().collect();
         let assignment = Assignment { directors: self.peers.nodes().chain([self.node]).collect(), instances };
         if self.assignment.as_ref() == Some(&assignment) {
             return;
@@ -327,7 +338,8 @@ impl HealthMonitor {
         let reasons = OnceCell::new();
         for (name, ServiceEntry { service, policy, targets }) in &mut services {
             let servers = service.servers.iter().zip(&*targets);
-            let inputs: Vec<_> = servers.clone().map(|(server, ids)| self.server_input(name, server, ids)).collect();
+            let inputs: Vec<_> =
+                servers.clone().map(|(server, ids)| self.server_input(name, service, server, ids)).collect();
             let had_quorum = policy.has_quorum();
             let Evaluation { table, changes, changed_servers, deadline } = policy.evaluate(now, name, service, &inputs);
             actions.extend(changes.into_iter().map(Action::Notify));
@@ -356,11 +368,10 @@ impl HealthMonitor {
     fn update_degraded_paths(&mut self, now: Duration, actions: &mut Vec<Action>) {
         let mut counts = BTreeMap::<&InstanceName, (usize, usize, Duration)>::new();
         for (id, entry) in &self.targets {
-            let fails_only_here = self.verdict(*id).fails_only_here;
             for instance in &entry.instances {
                 let (total, failing, interval) = counts.entry(instance).or_default();
                 *total += 1;
-                if fails_only_here {
+                if self.verdict(*id, self.anycast.contains_key(instance)).fails_only_here {
                     (*failing, *interval) = (*failing + 1, entry.target.check.interval.max(*interval));
                 }
             }
@@ -383,6 +394,22 @@ impl HealthMonitor {
         self.degraded = degraded;
     }
 
+    /// A director may announce an anycast VIP once it has the results of the directors that already do, and its own.
+    /// Without its own results, it could attract traffic that it cannot forward.
+    fn update_readiness(&mut self, actions: &mut Vec<Action>) {
+        let has_result = |check: &CheckState| check.state().is_some() || check.was_always_skipped();
+        for (instance, announcers) in &self.anycast {
+            let mut targets = self.targets.values().filter(|entry| entry.instances.contains(instance));
+            if !self.ready.contains(instance)
+                && announcers.iter().all(|node| *node == self.node || self.peers.nodes().any(|peer| peer == *node))
+                && targets.all(|entry| entry.check.as_ref().is_some_and(has_result))
+            {
+                self.ready.insert(instance.clone());
+                actions.push(Action::ServicesReady(instance.clone()));
+            }
+        }
+    }
+
     /// Gossips the keys that changed since the last call.
     fn publish(&mut self, now: Duration, actions: &mut Vec<Action>) {
         if now >= self.next_heartbeat {
@@ -391,9 +418,7 @@ impl HealthMonitor {
         }
         let shared = self.targets.iter().filter(|(_, entry)| !entry.target.is_local());
         let checks = shared.filter_map(|(id, entry)| Some((*id, entry.check.as_ref()?)));
-        let observations = checks
-            .clone()
-            .filter_map(|(id, check)| Some((id, Observation { state: check.state()?, weight: check.weight() })));
+        let observations = checks.clone().filter_map(|(id, check)| Some((id, check.observation()?)));
         let mut facts = observation::encode(&observations.collect());
         facts.extend(observation::encode_reasons(checks.filter_map(|(id, check)| Some((id, check.down_reason()?)))));
         // A node without a heartbeat is not chosen as an observer.
@@ -451,18 +476,24 @@ impl HealthMonitor {
     }
 
     /// Combines the results for all targets of a server.
-    fn server_input(&self, service: &str, server: &RealServerConfig, ids: &[TargetId]) -> ServerInput {
-        let weights: Vec<_> = ids.iter().map(|id| self.target_weight(*id, server.weight)).collect();
+    fn server_input(
+        &self,
+        name: &str,
+        service: &ServiceConfig,
+        server: &RealServerConfig,
+        ids: &[TargetId],
+    ) -> ServerInput {
+        let weights: Vec<_> = ids.iter().map(|id| self.target_weight(*id, server.weight, service.anycast)).collect();
         ServerInput {
-            state: self.combined_state(ids),
+            state: self.combined_state(ids, service.anycast),
             weight: combine_weights(server.weight, &weights),
-            admin_override: self.overrides.get(&(service.to_owned(), server.address)).copied(),
+            admin_override: self.overrides.get(&(name.to_owned(), server.address)).copied(),
         }
     }
 
-    fn combined_state(&self, ids: &[TargetId]) -> Option<TargetState> {
+    fn combined_state(&self, ids: &[TargetId], anycast: bool) -> Option<TargetState> {
         // A script that no director can run must not keep the server's state unknown.
-        combine_states(ids.iter().filter_map(|id| match self.verdict(*id).state {
+        combine_states(ids.iter().filter_map(|id| match self.verdict(*id, anycast).state {
             None if self.is_unrunnable_script(*id) => None,
             state => Some(state),
         }))
@@ -477,11 +508,27 @@ impl HealthMonitor {
         self.targets.get(&id)?.check.as_ref()
     }
 
-    fn verdict(&self, id: TargetId) -> Verdict {
-        self.peers.tally(id).verdict(self.local_check(id).and_then(CheckState::state), self.config.min_agreement)
+    /// The observations of all directors, including this one.
+    fn cluster_tally(&self, id: TargetId) -> Tally {
+        let mut tally = self.peers.tally(id).clone();
+        if let Some(observation) = self.local_check(id).and_then(CheckState::observation) {
+            tally.add(self.node, observation);
+        }
+        tally
     }
 
-    fn target_weight(&self, id: TargetId, configured: u32) -> ObservedWeight {
+    fn verdict(&self, id: TargetId, anycast: bool) -> Verdict {
+        let local = self.local_check(id).and_then(CheckState::state);
+        match anycast {
+            true => self.cluster_tally(id).majority_verdict(local),
+            false => self.peers.tally(id).verdict(local, self.config.min_agreement),
+        }
+    }
+
+    fn target_weight(&self, id: TargetId, configured: u32, anycast: bool) -> ObservedWeight {
+        if anycast {
+            return self.cluster_tally(id).majority_weight(configured);
+        }
         let local = self.local_check(id).filter(|check| check.state().is_some()).map(CheckState::weight);
         local.unwrap_or_else(|| self.peers.tally(id).agreed_weight(configured, self.config.min_agreement))
     }
@@ -545,7 +592,7 @@ impl HealthMonitor {
         reasons: &FailureReasons<'_>,
     ) -> ServerStatus {
         let (server, ids) = (&entry.service.servers[index], &entry.targets[index]);
-        let input = self.server_input(service, server, ids);
+        let input = self.server_input(service, &entry.service, server, ids);
         let results = self.results_by_director(ids, reasons);
         let checks = || ids.iter().filter_map(|id| self.local_check(*id));
         let response_time = checks().filter_map(CheckState::response_time).max();
@@ -561,7 +608,10 @@ impl HealthMonitor {
             state: self.server_state(entry, index),
             effective_weight: self.effective_weight(&entry.service, server.address),
             admin_override: input.admin_override.map(describe_override),
-            explanation: self.explain_state(server, ids, &results),
+            explanation: match entry.service.anycast {
+                true => self.explain_majority(server, ids),
+                false => self.explain_state(server, ids, &results),
+            },
             reason: checks().find_map(CheckState::last_error).map(str::to_owned),
             response_ms: response_time.map(|time| time.as_secs_f64() * 1000.0),
             connections: None,
@@ -572,7 +622,7 @@ impl HealthMonitor {
 
     fn server_state(&self, entry: &ServiceEntry, index: usize) -> ServerState {
         let assumed = || entry.policy.is_down(&entry.service.servers[index]).then_some(TargetState::Down);
-        self.combined_state(&entry.targets[index]).or_else(assumed).into()
+        self.combined_state(&entry.targets[index], entry.service.anycast).or_else(assumed).into()
     }
 
     /// Whether any director reports the target as down.
@@ -609,6 +659,24 @@ impl HealthMonitor {
         directors
     }
 
+    /// Each check has its own majority. This describes the check that is closest to taking the server down.
+    fn explain_majority(&self, server: &RealServerConfig, ids: &[TargetId]) -> String {
+        if self.combined_state(ids, true).is_none() {
+            return self.explain_state(server, ids, &BTreeMap::new());
+        }
+        let checks = ids.iter().map(|id| {
+            let Verdict { state, fails_only_here } = self.verdict(*id, true);
+            (state == Some(TargetState::Down), fails_only_here, self.cluster_tally(*id).counts())
+        });
+        let (is_down, fails_only_here, (down, total)) = checks.max().unwrap_or_default();
+        let up = total - down;
+        match (is_down, fails_only_here) {
+            (true, _) => format!("down on {down} of {total} directors; the majority decides"),
+            (false, true) => format!("down here, but up on {up} of {total} directors: check the network path"),
+            (false, false) => format!("up on {up} of {total} directors; the majority decides"),
+        }
+    }
+
     fn explain_state(
         &self,
         server: &RealServerConfig,
@@ -620,7 +688,7 @@ impl HealthMonitor {
         let (up, required) = (total - down, self.config.min_agreement.min(total));
         match results.get(&self.node).map_or(ServerState::Unknown, DirectorResults::state) {
             _ if server.checks.is_empty() => "no checks configured".to_owned(),
-            ServerState::Down if ids.iter().any(|id| self.verdict(*id).fails_only_here) => {
+            ServerState::Down if ids.iter().any(|id| self.verdict(*id, false).fails_only_here) => {
                 format!("down here, but up on {up} of {total} other directors: check the network path")
             }
             ServerState::Up if down > 0 => format!("up here, but down on {down} of {total} other directors"),

@@ -129,7 +129,7 @@ impl ServicePolicy {
         }
         if let Some((address, forwarding)) = service.sorry_server {
             if use_sorry_server {
-                pool.insert(address.into(), ipvs::RealServer::new(forwarding, 1));
+                pool.insert(address.into(), ipvs::RealServer::new(forwarding, sorry_server_weight(service)));
             } else if service.sorry_server_inhibit {
                 // The sorry server may also be a regular server, which then keeps its weight.
                 pool.entry(address.into()).or_insert(ipvs::RealServer::new(forwarding, 0));
@@ -259,14 +259,32 @@ fn slow_start_weight(weight: u32, elapsed: Duration, duration: Duration) -> u32 
     u32::try_from(scaled).unwrap_or(weight).max(1).min(weight)
 }
 
+/// The failed servers of an anycast service stay in the lookup table, and could leave no entries for a small weight.
+fn sorry_server_weight(service: &ServiceConfig) -> u32 {
+    let weights = service.servers.iter().map(|server| server.weight);
+    if service.anycast { weights.fold(1, u32::max) } else { 1 }
+}
+
+/// Orders the servers by address. A server with weight 0 keeps the lookup table entries of its configured weight.
+fn maglev_layout(service: &ServiceConfig, pool: &BTreeMap<ipvs::Endpoint, ipvs::RealServer>) -> ipvs::MaglevLayout {
+    let configured: BTreeMap<ipvs::Endpoint, u32> =
+        service.servers.iter().map(|server| (server.address.into(), server.weight.max(1))).collect();
+    let entries = pool.iter().map(|(endpoint, server)| match server.weight {
+        0 => (*endpoint, configured.get(endpoint).copied().unwrap_or_else(|| sorry_server_weight(service))),
+        weight => (*endpoint, weight),
+    });
+    ipvs::MaglevLayout(entries.collect())
+}
+
 fn table(service: &ServiceConfig, servers: &BTreeMap<ipvs::Endpoint, ipvs::RealServer>) -> ipvs::Table {
+    let layout = service.anycast.then(|| maglev_layout(service, servers));
     let entry = |key: &ipvs::ServiceKey| {
         let granularity = service.granularity.unwrap_or(ipvs::Granularity::single_address(key.family()));
         let engine = service.engine.map(str::to_owned);
         let persistence = service.persistence.map(|timeout| ipvs::Persistence { timeout, granularity, engine });
         let (flags, one_packet) = (service.flags, service.one_packet);
         let settings = ipvs::Settings { scheduler: service.scheduler.to_owned(), flags, one_packet, persistence };
-        (*key, ipvs::Service { settings, servers: servers.clone(), layout: None })
+        (*key, ipvs::Service { settings, servers: servers.clone(), layout: layout.clone() })
     };
     service.listen.iter().map(entry).collect()
 }

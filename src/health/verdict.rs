@@ -2,13 +2,15 @@
 //!
 //! A director's own result always wins, because its own path to the server is the one that carries the traffic. The
 //! results of its peers apply while it has none, for example just after a failover.
+//!
+//! Anycast services are the exception. Their directors must all select the same servers, so the majority decides.
 
 use crate::model::ipvs::MAX_WEIGHT;
 use hamesh_gossip::observation::{Observation, ObservedWeight, TargetState, WeightAdjustment};
 use hamesh_raft::command::NodeId;
 use std::collections::BTreeMap;
 
-/// A summary of the peers' observations of one target.
+/// A summary of several directors' observations of one target.
 ///
 /// Where a method takes `min_agreement` and fewer peers report, all of them must agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,6 +57,28 @@ impl Tally {
         };
         let fails_only_here = local == Some(TargetState::Down) && peers == Some(TargetState::Up);
         Verdict { state: local.or(peers), fails_only_here }
+    }
+
+    /// The target is down if more than half of the directors report it down. The tally must include `local`.
+    ///
+    /// A fixed number of reports would let the directors of one disconnected rack remove the servers everywhere.
+    pub(super) fn majority_verdict(&self, local: Option<TargetState>) -> Verdict {
+        let state = match self.total {
+            0 => None,
+            total if self.down > total / 2 => Some(TargetState::Down),
+            _ => Some(TargetState::Up),
+        };
+        Verdict { state, fails_only_here: local == Some(TargetState::Down) && state == Some(TargetState::Up) }
+    }
+
+    /// Returns the median of the weights from the directors that report the target up. A tie selects the higher one.
+    pub(super) fn majority_weight(&self, configured: u32) -> ObservedWeight {
+        self.agreed_weight(configured, (self.total - self.down) / 2 + 1)
+    }
+
+    /// The number of directors that report the target down, and the number that report it at all.
+    pub(super) fn counts(&self) -> (usize, usize) {
+        (self.down, self.total)
     }
 
     /// Returns the n-th lowest reported weight, where n is `min_agreement`.

@@ -114,7 +114,7 @@ async fn run_director(
                         let size = services[&"web".into()].values().map(|service| service.servers.len()).sum();
                         table.send_replace(size);
                     }
-                    Action::Notify(_) | Action::Changed(_) | Action::PathDegraded(..) => {}
+                    Action::Notify(_) | Action::Changed(_) | Action::PathDegraded(..) | Action::ServicesReady(_) => {}
                 }
             }
         }

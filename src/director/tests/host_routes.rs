@@ -153,3 +153,14 @@ fn reload_changes_the_mode_under_a_new_lease() {
         assert_eq!(test.assigned.len(), 1);
     }
 }
+
+#[test]
+fn anycast_director_waits_for_its_services() {
+    let service =
+        "[service.a]\nvip = \"a\"\nmark = 1\nforwarding = \"direct\"\nserver = [{ address = \"10.0.5.1:80\" }]\n";
+    let mut test = Fixture::running(&(announced("anycast") + service));
+    assert!(test.assigned.is_empty() && test.status("a").services_pending);
+    assert_eq!(test.notifications(&Subject::Instance("a".into())), []);
+    test.send(Event::ServicesReady("a".into()));
+    assert!(!test.assigned.is_empty() && test.status("a").gate_open);
+}

@@ -1,5 +1,7 @@
 //! Runs several monitors with lossless gossip against simulated real servers.
 
+mod anycast;
+
 use super::*;
 use crate::config::{Check, ScriptCommand, SlowPolicy};
 use crate::health::{WeightAdjustment, fixtures};
@@ -26,6 +28,7 @@ struct Cluster {
     facts: BTreeMap<NodeId, BTreeMap<String, String>>,
     desired: BTreeMap<NodeId, Arc<DesiredServices>>,
     degraded: BTreeSet<NodeId>,
+    ready: BTreeSet<NodeId>,
     probes: BTreeMap<NodeId, usize>,
     changes: BTreeMap<NodeId, Vec<HealthChange>>,
     response_time: Duration,
@@ -48,6 +51,7 @@ impl Cluster {
             facts: BTreeMap::new(),
             desired: BTreeMap::new(),
             degraded: BTreeSet::new(),
+            ready: BTreeSet::new(),
             probes: BTreeMap::new(),
             changes: BTreeMap::new(),
             response_time: Duration::from_millis(1),
@@ -78,6 +82,7 @@ impl Cluster {
                     Action::SetServices(desired) => drop(self.desired.insert(node, desired)),
                     Action::Notify(ServiceChange { script, mail, .. }) => assert_eq!((script, mail), (None, None)),
                     Action::Changed(change) => self.changes.entry(node).or_default().push(change),
+                    Action::ServicesReady(_) => drop(self.ready.insert(node)),
                     Action::PathDegraded(_, true) => assert!(self.degraded.insert(node)),
                     Action::PathDegraded(_, false) => assert!(self.degraded.remove(&node)),
                 }
@@ -257,7 +262,8 @@ fn distinct_sources_yield_distinct_targets_with_cluster_wide_ids() {
             | Action::SetServices(_)
             | Action::Notify(_)
             | Action::Changed(_)
-            | Action::PathDegraded(..) => None,
+            | Action::PathDegraded(..)
+            | Action::ServicesReady(_) => None,
         });
         checks.collect::<BTreeMap<_, _>>()
     };
@@ -428,7 +434,11 @@ fn reload(change: impl Fn(&mut ServiceConfig), responds: impl Fn(NodeId, u8) -> 
         match action {
             Action::SetServices(desired) => drop(cluster.desired.insert(NodeId(1), desired)),
             Action::RunCheck(id, target) => probes.push((id, target.address)),
-            Action::Publish(..) | Action::Notify(_) | Action::Changed(_) | Action::PathDegraded(..) => {}
+            Action::Publish(..)
+            | Action::Notify(_)
+            | Action::Changed(_)
+            | Action::PathDegraded(..)
+            | Action::ServicesReady(_) => {}
         }
     }
     let immediately = cluster.pool_size(1);
@@ -533,7 +543,11 @@ fn bfd_result_applies_immediately_without_probe() {
                     pool_size = desired[&"web".into()].values().map(|table| table.servers.len()).sum();
                 }
                 Action::RunCheck(..) => panic!("a BFD check must not run a probe"),
-                Action::Publish(..) | Action::Notify(_) | Action::Changed(_) | Action::PathDegraded(..) => {}
+                Action::Publish(..)
+                | Action::Notify(_)
+                | Action::Changed(_)
+                | Action::PathDegraded(..)
+                | Action::ServicesReady(_) => {}
             }
         }
         pool_size

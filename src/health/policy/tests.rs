@@ -291,3 +291,23 @@ fn all_servers_stay_below_min_up() {
     assert_eq!(pool(&mut policy, &fail_open, &[1, 2, 3]), "1x1 2x2 3x3");
     assert!(policy.has_quorum());
 }
+
+#[test]
+fn anycast_layout_is_unchanged_by_failures_and_drains() {
+    let mut service = ServiceConfig { anycast: true, sorry_server_inhibit: true, ..service() };
+    service.servers.reverse();
+    service.servers.iter_mut().for_each(|server| server.inhibit_on_failure = true);
+    let (up, down, drain) = (TargetState::Up, TargetState::Down, Some(RealServerOverride::Drain));
+    for (state, admin_override, pool) in
+        [(up, None, "1x1 2x2 3x3 9x0"), (down, None, "1x0 2x0 3x0 9x3"), (up, drain, "1x0 2x0 3x0 9x3")]
+    {
+        let input =
+            |server: &RealServerConfig| ServerInput { state: Some(state), weight: server.weight, admin_override };
+        let inputs: Vec<_> = service.servers.iter().map(input).collect();
+        let table = ServicePolicy::default().evaluate(Duration::ZERO, "web", &service, &inputs).table;
+        assert_eq!(format_pool(&table), pool);
+        let layout = &table[&service.listen[0]].layout.as_ref().unwrap().0;
+        let layout = Vec::from_iter(layout.iter().map(|(endpoint, weight)| (last_octet(endpoint.ip), *weight)));
+        assert_eq!(layout, [(1, 1), (2, 2), (3, 3), (9, 3)]);
+    }
+}

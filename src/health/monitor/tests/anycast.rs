@@ -1,0 +1,114 @@
+//! The directors of an anycast service must all derive the same table.
+
+use super::*;
+
+fn anycast_services() -> BTreeMap<String, ServiceConfig> {
+    let mut services = services(4, 0);
+    let service = services.get_mut("web").unwrap();
+    service.anycast = true;
+    service.servers.iter_mut().for_each(|server| (server.weight, server.inhibit_on_failure) = (10, true));
+    services
+}
+
+impl Cluster {
+    /// Directors 1 to `count`, which all take part in the anycast VIP `web`.
+    fn anycast(count: u64) -> Self {
+        let mut cluster = Self::with_services(count, &anycast_services());
+        (1..=count).for_each(|node| cluster.set_announcers(node, &[], |_, _| true));
+        cluster
+    }
+
+    fn set_announcers(&mut self, node: u64, announcers: &[u64], responds: impl Fn(NodeId, u8) -> bool) {
+        let instances = [("web".to_owned(), announcers.iter().copied().map(NodeId).collect())];
+        self.event(NodeId(node), Event::AnycastInstances(instances.into()), &responds);
+    }
+
+    fn start_director(&mut self, node: u64) {
+        let monitor = HealthMonitor::new(self.now, NodeId(node), HealthConfig::default(), &anycast_services());
+        self.monitors.insert(NodeId(node), monitor);
+    }
+
+    /// The weights of the four servers. Panics unless all directors have the same table.
+    fn common_weights(&self) -> [u32; 4] {
+        for node in self.monitors.keys() {
+            assert_eq!(self.desired[node], self.desired[&NodeId(1)], "{node}");
+        }
+        [1, 2, 3, 4].map(|server| self.weight(1, server).unwrap())
+    }
+}
+
+#[test]
+fn majority_decides_on_every_director() {
+    let mut cluster = Cluster::anycast(5);
+    // Server n fails on n directors.
+    cluster.run_for(8 * SECOND, |node, server| node.0 > server.into());
+    assert_eq!(cluster.common_weights(), [10, 10, 0, 0]);
+    let explanation = |node, server| cluster.server_status(node, server).explanation;
+    assert_eq!(explanation(5, 3), "down on 3 of 5 directors; the majority decides");
+    assert_eq!(explanation(5, 2), "up on 3 of 5 directors; the majority decides");
+    assert_eq!(explanation(1, 2), "down here, but up on 3 of 5 directors: check the network path");
+    assert_eq!(cluster.server_status(1, 2).state, ServerState::Up);
+}
+
+#[test]
+fn weight_is_the_median_on_every_director() {
+    let mut cluster = Cluster::anycast(3);
+    cluster.adjustment = |node, _| WeightAdjustment::Absolute([2, 7, 30][usize::try_from(node.0).unwrap() - 1]);
+    cluster.run_for(3 * SECOND, |_, _| true);
+    assert_eq!(cluster.common_weights(), [7; 4]);
+    cluster.run_for(6 * SECOND, |node, server| server != 4 && (node, server) != (NodeId(2), 1));
+    assert_eq!(cluster.common_weights(), [30, 7, 7, 0]);
+}
+
+#[test]
+fn disconnected_minority_degrades_and_removes_no_server() {
+    let mut cluster = Cluster::anycast(5);
+    cluster.run_for(8 * SECOND, |node, _| node.0 > 2);
+    assert_eq!(cluster.common_weights(), [10; 4]);
+    assert_eq!(cluster.degraded, [NodeId(1), NodeId(2)].into());
+    cluster.run_for(5 * SECOND, |_, _| true);
+    assert_eq!(cluster.degraded, BTreeSet::new());
+}
+
+#[test]
+fn table_is_stable_while_directors_join_and_die() {
+    let responds = |_, server| server != 2;
+    let mut cluster = Cluster::anycast(3);
+    cluster.run_for(5 * SECOND, |_, _| true);
+    cluster.run_for(5 * SECOND, responds);
+    let table = cluster.desired[&NodeId(1)].clone();
+    assert_eq!(cluster.common_weights(), [10, 0, 10, 10]);
+
+    cluster.start_director(4);
+    cluster.set_announcers(4, &[1, 2, 3], responds);
+    assert_ne!(cluster.desired[&NodeId(4)], table, "a new director assumes that all servers are up");
+    for step in 0..200 {
+        if step == 100 {
+            cluster.monitors.remove(&NodeId(3));
+            cluster.facts.remove(&NodeId(3));
+        }
+        cluster.ready.iter().for_each(|node| assert_eq!(cluster.desired[node], table, "{node} at step {step}"));
+        cluster.run_for(STEP, responds);
+    }
+    assert!(cluster.ready.contains(&NodeId(4)));
+}
+
+#[test]
+fn director_is_not_ready_without_the_results_of_an_announcer() {
+    let mut cluster = Cluster::anycast(1);
+    cluster.start_director(2);
+    cluster.set_announcers(2, &[1, 3], |_, _| true);
+    cluster.run_for(5 * SECOND, |_, _| true);
+    assert_eq!(cluster.ready, [NodeId(1)].into());
+    cluster.set_announcers(2, &[1], |_, _| true);
+    cluster.run_for(SECOND, |_, _| true);
+    assert_eq!(cluster.ready, [NodeId(1), NodeId(2)].into());
+}
+
+#[test]
+fn director_outside_the_vip_group_does_not_vote() {
+    let mut cluster = Cluster::anycast(1);
+    (2..=3).for_each(|node| cluster.start_director(node));
+    cluster.run_for(6 * SECOND, |node, _| node == NodeId(1));
+    assert_eq!(cluster.common_weights(), [10; 4]);
+}
