@@ -98,13 +98,17 @@ impl Daemon {
     /// Joins and starts two more nodes, and waits until all three vote.
     pub fn admit(&self, director: &mut Self, witness: &mut Self) -> Result<()> {
         self.wait_status("a quorum", |status| status.cluster.quorum)?;
-        for (daemon, role) in [(director, "director"), (witness, "witness")] {
-            let output = self.command(&["token", "--role", role])?;
-            daemon.command(&["join", output.trim().lines().last().context("hamesh token printed nothing")?])?;
-            daemon.start()?;
-            daemon.wait_status("a quorum", |status| status.cluster.quorum)?;
-        }
+        self.join(director, "director")?;
+        self.join(witness, "witness")?;
         self.wait_status("three voters", |status| status.nodes.iter().filter(|node| node.voter).count() == 3)
+    }
+
+    /// Joins `daemon` to this node's cluster, and starts it.
+    pub fn join(&self, daemon: &mut Self, role: &str) -> Result<()> {
+        let output = self.command(&["token", "--role", role])?;
+        daemon.command(&["join", output.trim().lines().last().context("hamesh token printed nothing")?])?;
+        daemon.start()?;
+        daemon.wait_status("a quorum", |status| status.cluster.quorum)
     }
 
     /// Drops this node's mesh traffic, so that it can neither renew nor acquire a lease.

@@ -6,6 +6,7 @@
 //!
 //! To run a single check: `tests/lab/vm boot --virtual-time target/debug/deps/e2e-HASH MODULE::CHECK`.
 
+mod anycast;
 mod clocks;
 pub mod daemon;
 mod interfaces;
@@ -118,6 +119,12 @@ const FULL_BOOTS: &[Boot] = &[
         vm: GUEST,
         programs: &["ip", "nft"],
         checks: checks![standalone::every_director_with_a_lease_serves],
+    },
+    Boot {
+        name: "vm::anycast_connections_survive_director_changes",
+        vm: GUEST,
+        programs: &["ip", "bird"],
+        checks: checks![anycast::direct_routing_survives_director_changes, anycast::tunnels_survive_director_changes],
     },
     Boot {
         name: "vm::lvs_direct_routing_recipe_balances_and_fails_over",

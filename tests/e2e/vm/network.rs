@@ -90,7 +90,7 @@ pub fn mark_packets(host: &Host, expression: &str, mark: u32) -> Result<()> {
 }
 
 /// `names` are relative to `/proc/sys/net`.
-fn set_sysctls(host: &Host, names: &[&str], value: &str) -> Result<()> {
+pub fn set_sysctls(host: &Host, names: &[&str], value: &str) -> Result<()> {
     let write = |name| fs::write(format!("/proc/sys/net/{name}"), value).with_context(|| format!("setting {name}"));
     host.netns().run(|| names.iter().try_for_each(write))
 }
