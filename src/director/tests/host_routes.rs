@@ -147,7 +147,7 @@ fn drained_anycast_director_withdraws_and_returns() {
 fn reload_changes_the_mode_under_a_new_lease() {
     let mut test = Fixture::running(&vip("a", 1, &[1]));
     for (mode, group) in [("routed", "a"), ("anycast", "a@lb1"), ("routed", "a")] {
-        test.reload(&announced(mode)).unwrap();
+        test.reload(&(announced(mode) + "interface = 'eth0'")).unwrap();
         test.assert_order(&["Close", "Release", "Open"]);
         assert_eq!(Vec::from_iter(test.director.holder().status(test.now).held.into_keys()), [group]);
         assert_eq!(test.assigned.len(), 1);

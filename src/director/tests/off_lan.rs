@@ -5,11 +5,11 @@ use hamesh_fencing::grantor::LanReachability;
 
 const PEER: NodeId = NodeId(2);
 const PEER_MAC: [u8; 6] = [4; 6];
-const IN_VIP_SUBNET: [u8; 4] = [10, 1, 0, 2];
+const IN_VIP_SUBNET: [u8; 4] = [10, 7, 0, 2];
 
 /// The director is in 10.0.0.0/24, and the VIP is not.
 fn outside_the_subnet() -> Fixture {
-    Fixture::running(&vip("a", 1, &[1]).replace("10.0.0.1", "10.1.0.1"))
+    Fixture::running(&vip("a", 1, &[1]).replace("10.0.0.1", "10.7.0.1"))
 }
 
 fn gossip(address: [u8; 4], in_vip_subnet: Option<bool>) -> Event {

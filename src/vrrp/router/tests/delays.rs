@@ -157,5 +157,5 @@ fn router_without_advertisements_has_only_its_preempt_delay() {
     assert_eq!(router.state().kind(), StateKind::Backup);
     assert_eq!(router.handle(at(10_000), Event::Granted), []);
     assert_eq!((router.state().kind(), router.next_deadline()), (StateKind::Master, None));
-    assert_eq!(router.handle(at(11_000), Event::Revoked), []);
+    assert_eq!(router.handle(at(11_000), Event::Revoked), [RequestLease], "the delay starts again");
 }
