@@ -335,6 +335,11 @@ impl Holder {
         self.claims.has_claim(group)
     }
 
+    /// Whether `group` is being withdrawn, unclaimed or released.
+    pub fn is_leaving(&self, group: &str) -> bool {
+        self.claims.is_leaving(group)
+    }
+
     /// Whether a session has ended and [`Event::GateClosed`] is still outstanding.
     pub fn is_closing_gate(&self) -> bool {
         matches!(self.phase, Phase::ClosingGate { .. })

@@ -6,7 +6,7 @@ use crate::gate::Held;
 use crate::node::Node;
 use hamesh::config::LEASE_PROFILES;
 use hamesh::director::UNFENCED_TOKEN;
-use hamesh_raft::command::{FencingToken, GateId, GroupName, NodeId, SessionId};
+use hamesh_raft::command::{FencingToken, GateId, GroupName, NodeId, SessionId, split_anycast_group};
 use hamesh_raft::state::State;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -167,8 +167,11 @@ fn check_single_owner(env: &mut Environment, first: &Open<'_>, second: &Open<'_>
     let (group, other) = (&first.held.group, &second.held.group);
     let shared =
         first.held.definition.addresses.iter().find(|address| second.held.definition.addresses.contains(address));
+    let anycast_vip = |group| split_anycast_group(group).map(|(vip, _)| vip);
     if group == other && first.gate != second.gate {
         env.fail(format!("single owner: {group} is open on {here} and on {there}"));
+    } else if group != other && anycast_vip(group).is_some() && anycast_vip(group) == anycast_vip(other) {
+        env.count("lease: anycast on several directors");
     } else if let Some(address) = shared.filter(|_| group != other) {
         env.fail(format!("single owner: {address} is open as {group} on {here} and as {other} on {there}"));
     }

@@ -316,10 +316,10 @@ impl Executor {
             && self.failed_trackers == cx.host.faults.failed_trackers
             && now.reached(self.checks.retries_due_by)
             && !self.is_due(now)
-            && !host_checks::has_unfinished_claim(&self.director, now);
+            && !host_checks::has_unfinished_claim(&self.director, cx.host.id, now);
         if has_settled {
             cx.env.count("director: host checked after settling");
-            cx.report(host_checks::when_settled(cx.host, &self.director, &self.config, now));
+            cx.report(host_checks::when_settled(cx.host, &self.director, &self.config, &cx.replica.raft.state, now));
             (self.checks.changed, self.checks.reloaded, cx.host.externally_changed) = (false, false, false);
         }
     }
@@ -573,6 +573,9 @@ impl Job {
 }
 
 fn run_operation(cx: &mut Context<'_>, operation: &Operation) -> Result<(), HostError> {
+    if matches!(operation, Operation::AddAddresses(set, _) if set.placements.is_empty() && !set.routing.is_empty()) {
+        cx.env.count("director: routes withdrawn before a release");
+    }
     match operation {
         Operation::AddAddresses(..) => {
             if let Err(error) = cx.try_call(Call::AddAddresses) {

@@ -72,7 +72,7 @@ pub enum Call {
 impl Host {
     pub fn new(env: &mut Environment, id: NodeId, version: Version, gate_kind: GateKind, disk: Disk) -> Self {
         let profile = env.pick_profile();
-        let settings = env.baseline.for_node(&mut env.rng, profile);
+        let settings = env.baseline.for_node(&mut env.rng, id, profile);
         Self {
             id,
             version,

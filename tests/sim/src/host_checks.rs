@@ -7,6 +7,8 @@ use hamesh::director::{Director, Hold, UNFENCED_TOKEN, link_specs};
 use hamesh::model::ipvs::ServiceGroup;
 use hamesh::vrrp::router::State;
 use hamesh_fencing::clock::LeaseInstant;
+use hamesh_raft::command::{NodeId, anycast_group};
+use hamesh_raft::state::State as ClusterState;
 
 /// The gate opens last. `config` is `None` if a reload may have overlapped with the claim.
 pub fn before_open(host: &Host, config: Option<&Config>, Hold { group, token, definitions }: &Hold) -> Option<String> {
@@ -41,18 +43,33 @@ pub fn after_change(Host { id, kernel, gate, .. }: &Host) -> Option<String> {
     Some(format!("gate coverage: {exposed} on {id} is up before the gate is attached to it"))
 }
 
-/// Whether a group is claimed but not open yet, or resumed but not confirmed yet.
-pub fn has_unfinished_claim(director: &Director, now: LeaseInstant) -> bool {
+/// Whether a group is claimed but not open yet, resumed but not confirmed yet, or withdrawn but not closed yet.
+pub fn has_unfinished_claim(director: &Director, node: NodeId, now: LeaseInstant) -> bool {
     let (holder, held) = (director.holder(), director.holder().status(now).held);
-    INSTANCES.into_iter().chain([SYNC_GROUP]).any(|group| holder.has_claim(group) && !held.contains_key(group))
+    let anycast = INSTANCES.map(|name| anycast_group(name, &node.to_string()));
+    let mut groups = INSTANCES.into_iter().chain([SYNC_GROUP]).chain(anycast.iter().map(String::as_str));
+    groups.any(|group| holder.has_claim(group) && (!held.contains_key(group) || holder.is_leaving(group)))
 }
 
 /// Once the director has nothing left to do, the kernel and the routers agree with the gate and the configuration.
-pub fn when_settled(host: &Host, director: &Director, config: &Config, now: LeaseInstant) -> Option<String> {
+pub fn when_settled(
+    host: &Host,
+    director: &Director,
+    config: &Config,
+    cluster: &ClusterState,
+    now: LeaseInstant,
+) -> Option<String> {
     let Host { id, kernel, gate, .. } = host;
     let held = || gate.held().iter().map(|held| &held.definition);
     let is_held = |name: &str| held().any(|definition| instance_name(definition) == name);
-    if let Some(address) = kernel.addresses().find(|address| !held().any(|held| held.addresses.contains(address))) {
+    // The successor of a routed group announces it before the claim.
+    let routed = config.instances.iter().filter(|(_, instance)| !instance.uses_vrrp());
+    let successors = routed.filter_map(|(name, _)| cluster.successor(config.group_of(name)));
+    let incoming = successors.filter(|grant| Some(grant.sid) == director.holder().live_session());
+    let expected = Vec::from_iter(held().chain(incoming.map(|grant| &grant.definition)));
+    if let Some(address) =
+        kernel.addresses().find(|address| !expected.iter().any(|own| own.addresses.contains(address)))
+    {
         return Some(format!("cleanup: {id} still has the address {address}"));
     }
     let lease = director.holder().status(now);

@@ -1,8 +1,8 @@
 //! The parts of a node's configuration that schedules vary.
 
-use hamesh::config::{ClusterConfig, Config, LeaseProfile, NodeConfig, Track, TrackTarget};
+use hamesh::config::{ClusterConfig, Config, LeaseProfile, NodeConfig, Track, TrackTarget, VipMode};
 use hamesh::vrrp::LegacyPeers;
-use hamesh_raft::command::{GroupDefinition, GroupName};
+use hamesh_raft::command::{GroupDefinition, GroupName, NodeId, anycast_group};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -45,6 +45,7 @@ static TEMPLATE: LazyLock<Config> = LazyLock::new(|| {
 
 #[derive(Clone, Debug)]
 pub struct Settings {
+    pub node: NodeId,
     pub profile: LeaseProfile,
     pub advert_interval: Duration,
     pub legacy_peers: LegacyPeers,
@@ -59,6 +60,8 @@ pub struct Settings {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InstanceSettings {
+    /// In the sync group, anycast counts as routed. The VRID stays, because the models identify instances by it.
+    pub mode: VipMode,
     pub priority: u8,
     pub preempt: bool,
     pub has_service: bool,
@@ -86,6 +89,7 @@ impl Settings {
             ..InstanceSettings::default()
         });
         Self {
+            node: NodeId::default(),
             instances: instances.collect(),
             profile,
             advert_interval: Duration::from_millis(intervals[rng.usize(..intervals.len())]),
@@ -98,8 +102,8 @@ impl Settings {
     }
 
     /// A copy for one node, with random priorities.
-    pub fn for_node(&self, rng: &mut fastrand::Rng, profile: LeaseProfile) -> Self {
-        let mut settings = Self { profile, ..self.clone() };
+    pub fn for_node(&self, rng: &mut fastrand::Rng, node: NodeId, profile: LeaseProfile) -> Self {
+        let mut settings = Self { node, profile, ..self.clone() };
         for instance in &mut settings.instances {
             (instance.priority, instance.preempt) = (rng.u8(50..250), rng.bool());
         }
@@ -157,7 +161,13 @@ impl Settings {
             instance.unfenced_after = self.unfenced_after;
             instance.sync_group.take_if(|_| !is_synced);
             (instance.priority, instance.nopreempt) = (Some(settings.priority), !settings.preempt);
-            instance.virtual_mac = settings.has_virtual_mac.then(|| format!("vrrp.{}", instance.vrid));
+            instance.mode =
+                if is_synced && settings.mode == VipMode::Anycast { VipMode::Routed } else { settings.mode };
+            instance.anycast_group =
+                (instance.mode == VipMode::Anycast).then(|| anycast_group(name, &self.node.to_string()));
+            instance.withdrawal_delay = if instance.uses_vrrp() { Duration::ZERO } else { self.profile.ttl / 8 };
+            instance.virtual_mac =
+                (settings.has_virtual_mac && instance.uses_vrrp()).then(|| format!("vrrp.{}", instance.vrid));
             if settings.has_tracker {
                 instance.track.push(Track { target: TrackTarget::Script(name.to_owned()), weight: 0, reverse: false });
             }

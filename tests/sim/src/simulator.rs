@@ -104,9 +104,15 @@ fn run(seed: u64, drift_ppm: u32, traced: bool) -> World {
     if !has_persistent_faults && env.one_in(16) {
         env.baseline.unfenced_after = Some(env.longest_ttl() * 3);
     }
+    let has_host_routes = seed % 10 == 3 && !has_persistent_faults && env.baseline.unfenced_after.is_none();
+    for index in (0..env.baseline.instances.len()).filter(|_| has_host_routes) {
+        env.baseline.instances[index].mode = env.pick(&faults::MODES[1..]);
+    }
     let mut world = World::new(env);
     if has_persistent_faults {
         liveness::persistent::run(&mut world);
+    } else if has_host_routes {
+        faults::run_with_mode_changes(&mut world);
     } else if world.env.baseline.unfenced_after.is_none() && world.env.one_in(16) {
         rollout::run(&mut world);
     } else {

@@ -9,6 +9,7 @@ mod process;
 mod reload;
 
 pub use clock::step_wall_clock;
+pub use reload::MODES;
 
 use crate::clocks::Time;
 use crate::world::World;
@@ -108,6 +109,13 @@ pub fn run(world: &mut World) {
     }
     world.defer(start, move |world| inject_next(world, theme, max_gap));
     world.run_for(start + duration);
+}
+
+/// Like [`run`], but nodes also switch their instances between VRRP, routed and anycast.
+pub fn run_with_mode_changes(world: &mut World) {
+    let start = world.env.lease_percent(100..300);
+    world.defer(start, |world| inject_next(world, &[(change_mode, 1)], 200));
+    run(world);
 }
 
 /// `max_gap` is the longest time between two faults, in percent of a lease.

@@ -2,6 +2,7 @@
 
 use crate::settings::Settings;
 use crate::world::World;
+use hamesh::config::VipMode;
 use hamesh_raft::command::NodeId;
 
 pub fn change_priority(world: &mut World, victim: NodeId) {
@@ -48,6 +49,14 @@ pub fn restructure(world: &mut World, victim: NodeId) {
         let delay = world.env.lease_percent(0..60);
         world.defer(delay, move |world| roll_out(world, victim, move |settings| *option(settings, instance) = !value));
     }
+}
+
+pub const MODES: [VipMode; 3] = [VipMode::Vrrp, VipMode::Routed, VipMode::Anycast];
+
+pub fn change_mode(world: &mut World, victim: NodeId) {
+    world.env.count("reload: mode changed");
+    let (instance, mode) = (world.random_instance(), world.env.pick(&MODES));
+    roll_out(world, victim, move |settings| settings.instances[instance].mode = mode);
 }
 
 /// Reloads `first` now, and in half of the cases the other nodes soon afterwards.

@@ -31,7 +31,8 @@ pub fn end_faults(world: &mut World) {
         });
         let (node, env) = world.node_and_env(id);
         node.host.faults = HostFaults::default();
-        node.host.edit_settings(|settings| *settings = env.baseline.for_node(&mut env.rng, settings.profile));
+        node.host
+            .edit_settings(|settings| *settings = env.baseline.for_node(&mut env.rng, settings.node, settings.profile));
         if std::mem::replace(&mut node.host.version, Version::Newer) == Version::Older {
             node.kill(env, "process: killed");
         }
