@@ -57,7 +57,7 @@ fn announcers_are_shown(dir: &Path) -> Result<()> {
 
     for (node, host) in [(LB2, lb2), (WITNESS, witness)] {
         wait_announcers(&cluster, node, "lb1", &["lb1", "lb2", "lb3"])?;
-        wait_result(host, "status --check", 0, &["routed   ok      lb1 200", "anycast  ok      lb1, lb2, lb3"])?;
+        wait_result(host, "status", 0, &["routed   ok      lb1 200", "anycast  ok      lb1, lb2, lb3"])?;
         wait_result(host, "explain 203.0.113.10", 0, &["Mode:       anycast", "Announcers: lb1, lb2, lb3"])?;
         wait_result(host, "events --vip web", 0, &["lb1 announces web", "lb2 announces web", "lb3 announces web"])?;
         for command in ["vip move web --to lb2", "vip unpin web", "vip move web@lb2 --to lb2"] {
@@ -80,7 +80,7 @@ fn announcers_are_shown(dir: &Path) -> Result<()> {
         fs::write(host.dir().join("uplink"), "1")?;
     }
     wait_result(lb2, "events", 0, &["lb1 withdrew web: lb1 entered FAULT", "lb3 withdrew web: lb3 entered FAULT"])?;
-    wait_result(lb2, "status", 0, &["DEGRADED", "only one director announces it"])?;
+    wait_result(lb2, "status", 0, &["anycast  degraded", "only one director announces it"])?;
     wait_result(lb2, "node drain lb2", 7, &["no other director announces vip.web"])?;
     let events = cluster.command(LB3, &["events", "--vip", "web", "--json"])?;
     ensure!(!events.contains(r#""critical""#), "a withdrawal counts as an outage:\n{events}");
@@ -96,6 +96,7 @@ fn applied_checked_and_recovered(dir: &Path) -> Result<()> {
     let mut cluster = Cluster::form(&topology, hamesh(), CONFIG, |_| {})?;
     let lb2 = &topology.directors[LB2].host;
     wait_announcers(&cluster, LB2, "lb1", &["lb1", "lb2", "lb3"])?;
+    wait_result(lb2, "status --check", 0, &[])?;
 
     let doctor = || run(lb2, &command_line(lb2, "doctor")).map(|(_, output)| output);
     ensure_contains(&doctor()?, &["no VRRP VIP has", "neither FRR nor BIRD runs", "nothing is tracked for db,"])?;
