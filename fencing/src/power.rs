@@ -170,10 +170,10 @@ impl PowerFencing {
         self.answers_until_test -= 1;
     }
 
-    /// Handles a heartbeat without an answer. The peer counts as failed once it has not answered for `patience`.
+    /// Handles a heartbeat without an answer. The peer counts as failed once it has not answered for `failure_timeout`.
     ///
     /// `membership` is the effective one. A drained node could not serve, so it does not power off its peer.
-    pub fn on_missed(&mut self, patience: Duration, membership: &Membership, is_drained: bool) {
+    pub fn on_missed(&mut self, failure_timeout: Duration, membership: &Membership, is_drained: bool) {
         self.answers_until_refuted = None;
         if self.agent_task.take_if(|task| *task == AgentTask::Test).is_some() {
             self.request_test();
@@ -184,7 +184,7 @@ impl PowerFencing {
             Stage::Cleared | Stage::PoweringOff { .. } => !membership.is_quorum(&[self.node].into()),
             Stage::PeerOff => false,
         };
-        let has_failed = HEARTBEAT_INTERVAL * self.missed > patience;
+        let has_failed = HEARTBEAT_INTERVAL * self.missed > failure_timeout;
         if !has_failed || !needs_peer || !self.record.is_ready() || self.agent_task.is_some() {
             return;
         }

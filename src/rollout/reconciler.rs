@@ -9,7 +9,7 @@ use hamesh_raft::state::{Revision, Revisions};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// One node at one moment.
+/// The inputs from which a node decides its next step.
 #[derive(Debug)]
 pub struct NodeState<'a> {
     /// From the node's copy of the replicated state.

@@ -2,7 +2,7 @@ use super::*;
 
 const LOCAL: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);
-const PATIENCE: Duration = Duration::from_secs(1);
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn membership(index: u64, voters: &[NodeId]) -> Membership {
     Membership { index, voter_sets: vec![voters.iter().copied().collect()], ..Membership::default() }
@@ -18,9 +18,9 @@ fn ready() -> PowerFencing {
 }
 
 fn lose_peer(fencing: &mut PowerFencing, membership: &Membership) -> Option<AgentTask> {
-    (0..4).for_each(|_| fencing.on_missed(PATIENCE, membership, false));
+    (0..4).for_each(|_| fencing.on_missed(FAILURE_TIMEOUT, membership, false));
     assert_eq!(fencing.agent_task(), None);
-    fencing.on_missed(PATIENCE, membership, false);
+    fencing.on_missed(FAILURE_TIMEOUT, membership, false);
     fencing.agent_task()
 }
 

@@ -17,8 +17,8 @@ const FAULT_TICKS: u32 = 1500;
 const SETTLING_TICKS: u32 = 300;
 const TAKEOVER_TICKS: u32 = 40;
 const STEPS_PER_TICK: u32 = 24;
-const PATIENCE: Duration = Duration::from_secs(1);
-/// A power-off can take effect this long after its agent was killed. The argument requires less than [`PATIENCE`].
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A power-off can take effect this long after its agent was killed. The argument requires less than [`FAILURE_TIMEOUT`].
 const LATE_COMMAND_TICKS: u32 = 3;
 const START_TIME: Duration = Duration::from_secs(1_800_000_000);
 
@@ -54,7 +54,7 @@ struct Pair<'a> {
     machines: [Machine; 2],
     has_faults: bool,
     is_partitioned: bool,
-    /// The epoch of the last takeover, whose first index is below its tokens.
+    /// The epoch that the last takeover began. Its tokens are above its first index.
     last_epoch: ClusterEpoch,
     trace: &'a mut dyn FnMut(NodeId, u32, &'static str),
 }
@@ -263,7 +263,7 @@ impl Pair<'_> {
                 next
             }
             Heartbeat::Sent { .. } | Heartbeat::Answered { .. } => {
-                self.process(node).fencing.on_missed(PATIENCE, &membership(index), false);
+                self.process(node).fencing.on_missed(FAILURE_TIMEOUT, &membership(index), false);
                 next
             }
         };
