@@ -399,10 +399,10 @@ impl HealthMonitor {
     fn update_readiness(&mut self, actions: &mut Vec<Action>) {
         let has_result = |check: &CheckState| check.state().is_some() || check.was_always_skipped();
         for (instance, announcers) in &self.anycast {
+            let has_peer_results = announcers.iter().all(|node| *node == self.node || self.peers.contains(*node));
             let mut targets = self.targets.values().filter(|entry| entry.instances.contains(instance));
             if !self.ready.contains(instance)
-                && announcers.iter().all(|node| *node == self.node || self.peers.nodes().any(|peer| peer == *node))
-                && targets.all(|entry| entry.check.as_ref().is_some_and(has_result))
+                && targets.all(|entry| has_peer_results && entry.check.as_ref().is_some_and(has_result))
             {
                 self.ready.insert(instance.clone());
                 actions.push(Action::ServicesReady(instance.clone()));

@@ -83,6 +83,10 @@ impl Peers {
         self.peers.keys().copied()
     }
 
+    pub(super) fn contains(&self, node: NodeId) -> bool {
+        self.peers.contains_key(&node)
+    }
+
     pub(super) fn tally(&self, id: TargetId) -> &Tally {
         self.tallies.get(&id).unwrap_or(const { &Tally::EMPTY })
     }

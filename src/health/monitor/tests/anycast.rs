@@ -112,3 +112,14 @@ fn director_outside_the_vip_group_does_not_vote() {
     cluster.run_for(6 * SECOND, |node, _| node == NodeId(1));
     assert_eq!(cluster.common_weights(), [10; 4]);
 }
+
+/// Directors without services publish no results.
+#[test]
+fn waiting_director_is_ready_when_a_reload_removes_the_services() {
+    let mut cluster = Cluster::with_services(1, &anycast_services());
+    cluster.set_announcers(1, &[2], |_, _| true);
+    cluster.run_for(SECOND, |_, _| true);
+    assert_eq!(cluster.ready, BTreeSet::new());
+    cluster.event(NodeId(1), Event::Configure(HealthConfig::default(), BTreeMap::new()), &|_, _| true);
+    assert_eq!(cluster.ready, [NodeId(1)].into());
+}
