@@ -8,7 +8,9 @@ use super::network::{
 use super::table::{open_ipvs, tcp_key};
 use anyhow::{Context, Result, anyhow, ensure};
 use hamesh_lab::host::{Host, Process};
+use hamesh_lab::status::Status;
 use hamesh_lab::wait::wait_for;
+use nix::sys::signal::Signal;
 use std::fmt::Write;
 use std::fs;
 use std::net::IpAddr;
@@ -57,6 +59,9 @@ fn connections_survive_director_changes(dir: &Path, forwarding: &str) -> Result<
     // This server stays down while the fourth director joins.
     site.network.stop_server(1);
     site.wait_weights([1, 1, 0, 1])?;
+    let (service, server) = (socket_addr(ANYCAST_VIP[V4], PORT), POOL[1][V4]);
+    site.directors[2].host.bash(&format!("ipvsadm -d -t {service} -r {server}"))?;
+    site.wait_weights([1, 1, 0, 1]).context("after an external change")?;
 
     let mut connections = site.connect(CONNECTIONS)?;
     for name in ["s0", SERVER_NAMES[0], "s3"] {
@@ -79,9 +84,26 @@ fn connections_survive_director_changes(dir: &Path, forwarding: &str) -> Result<
     })
     .context("draining lb1")?;
 
+    // The flows return to connection entries whose servers were deleted in the meantime.
+    with_traffic(&mut connections, || {
+        site.directors[0].command(&["node", "undrain", "lb1"])?;
+        site.wait_next_hops(4)
+    })
+    .context("undraining lb1")?;
+
+    // The new daemon cannot read the last weight of the failed server from the kernel.
+    with_traffic(&mut connections, || {
+        let lb3 = &mut site.directors[2];
+        let before = lb3.status::<Status>()?.incarnation("lb3")?;
+        lb3.signal(Signal::SIGUSR2)?;
+        lb3.wait_status("a restart", |status| status.incarnation("lb3").is_ok_and(|current| current > before))?;
+        lb3.wait_gate_open()
+    })
+    .context("restarting lb3")?;
+
     with_traffic(&mut connections, || {
         site.directors[1].kill()?;
-        site.wait_next_hops(2)
+        site.wait_next_hops(3)
     })
     .context("killing lb2")
 }

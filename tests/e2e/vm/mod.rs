@@ -123,7 +123,7 @@ const FULL_BOOTS: &[Boot] = &[
     Boot {
         name: "vm::anycast_connections_survive_director_changes",
         vm: GUEST,
-        programs: &["ip", "bird"],
+        programs: &["ip", "ipvsadm", "bird"],
         checks: checks![anycast::direct_routing_survives_director_changes, anycast::tunnels_survive_director_changes],
     },
     Boot {
