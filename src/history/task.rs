@@ -279,8 +279,7 @@ impl Recorder {
 
 fn log_transfer(event: &Event) {
     let Some(Transfer { from, to, token, reason, .. }) = &event.transfer else { return };
-    let (vip, from, to) =
-        (public_name(event.lease()), from.as_deref().unwrap_or("none"), to.as_deref().unwrap_or("none"));
+    let (vip, from, to) = (event.lease(), from.as_deref().unwrap_or("none"), to.as_deref().unwrap_or("none"));
     if event.severity == Severity::Info {
         tracing::info!(%vip, %from, %to, token, reason, "VIP holder changed");
     } else {
