@@ -381,7 +381,9 @@ impl Claims {
             actions.push(self.write_record(record));
         }
         actions.extend(claims);
-        if stopping_since.is_none() {
+        // A stop releases all groups at once by closing the session, unless a withdrawal would keep the others down.
+        let is_withdrawing = || self.groups.values().any(|claim| matches!(claim.step, Step::Withdrawing { .. }));
+        if stopping_since.is_none() || is_withdrawing() {
             self.propose_releases(now, state, actions, record);
         }
     }

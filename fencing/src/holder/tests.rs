@@ -420,23 +420,32 @@ impl Fixture {
         let index = self.append(&Command::PrepareTransfer { sid, successors: vec![(web(), successor)] });
         (self.deliver_state(now), FencingToken(index))
     }
+
+    /// Makes `sid` the holder of a second group, for which `standby` is also a candidate.
+    fn claim_dns(&mut self, sid: SessionId, standby: SessionId) -> FencingToken {
+        let mut candidate = candidate();
+        candidate.definition.addresses = vec![Ipv4Addr::new(203, 0, 113, 2).into()];
+        for sid in [sid, standby] {
+            let Candidate { definition, priority, preempt } = candidate.clone();
+            self.append(&Command::DeclareCandidacy { sid, group: dns(), definition, priority, preempt });
+        }
+        let token = FencingToken(self.append(&Command::Grant { grants: vec![(dns(), sid)] }));
+        self.handle(at(10), Event::Campaign(dns(), candidate));
+        self.deliver_state(at(10));
+        self.handle(at(11), Event::Claimed(dns(), token));
+        token
+    }
+}
+
+fn dns() -> GroupName {
+    "dns".to_owned()
 }
 
 #[test]
 fn transfer_ready_waits_until_all_transferred_groups_are_closed() {
     let (mut fixture, sid, web_token) = Fixture::holding();
     let successor = fixture.add_standby();
-    let dns = || "dns".to_owned();
-    let mut candidate = candidate();
-    candidate.definition.addresses = vec![Ipv4Addr::new(203, 0, 113, 2).into()];
-    for sid in [sid, successor] {
-        let Candidate { definition, priority, preempt } = candidate.clone();
-        fixture.append(&Command::DeclareCandidacy { sid, group: dns(), definition, priority, preempt });
-    }
-    let dns_token = FencingToken(fixture.append(&Command::Grant { grants: vec![(dns(), sid)] }));
-    fixture.handle(at(10), Event::Campaign(dns(), candidate));
-    fixture.deliver_state(at(10));
-    fixture.handle(at(11), Event::Claimed(dns(), dns_token));
+    let dns_token = fixture.claim_dns(sid, successor);
 
     let successors = vec![(web(), successor), (dns(), successor)];
     let index = fixture.append(&Command::PrepareTransfer { sid, successors });
@@ -472,6 +481,19 @@ fn transfer_withdraws_routes_before_it_unclaims() {
     assert!(!fixture.handle(at(119), Event::Tick).contains(&Action::Unclaim(web(), token)));
     assert_eq!(fixture.holder.next_deadline(at(119)), Some(at(120)));
     assert_eq!(fixture.handle(at(120), Event::Tick), [Action::Unclaim(web(), token)]);
+}
+
+#[test]
+fn stop_releases_a_closed_group_while_another_is_withdrawing() {
+    let (mut fixture, sid, token) = Fixture::holding();
+    let successor = fixture.add_standby();
+    fixture.claim_dns(sid, successor);
+    fixture.handle(at(12), Event::SetWithdrawalDelay(dns(), WITHDRAWAL_DELAY));
+    fixture.handle(at(15), Event::Stop);
+    fixture.append(&Command::PrepareTransfer { sid, successors: vec![(web(), successor), (dns(), successor)] });
+    fixture.deliver_state(at(20));
+    let actions = fixture.handle(at(21), Event::Unclaimed(web(), token));
+    assert!(actions.contains(&Action::Propose(Command::Release { group: web(), token, to: None })), "{actions:?}");
 }
 
 #[test]
