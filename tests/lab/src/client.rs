@@ -10,6 +10,7 @@ use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recv, recvmsg, sendmsg, setsockopt, sockopt,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::{Domain, Socket, Type};
 use std::collections::BTreeMap;
 use std::io::{IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -19,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-const ECHO_PORT: u16 = 7777;
+pub(crate) const ECHO_PORT: u16 = 7777;
 
 /// A reply that lags by more than this many requests does not end an outage.
 const MAX_REPLY_AGE: u64 = 50;
@@ -27,36 +28,29 @@ const MAX_REPLY_AGE: u64 = 50;
 /// Limits the delay before the server thread notices a request to stop.
 const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A thread that is stopped and joined on drop.
+/// A real-time thread that is stopped and joined on drop.
 #[derive(Debug)]
-struct Worker {
+pub(crate) struct Worker {
     stopping: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Worker {
-    /// Calls `step` repeatedly with a socket of the VIP's address family in the host's network namespace.
+    /// Calls `step` repeatedly with a socket from [`bind_udp`].
     fn start(host: &Host, vip: IpAddr, port: u16, mut step: impl FnMut(&UdpSocket) + Send + 'static) -> Result<Self> {
-        let socket = host.netns().run(|| {
-            let any = match vip {
-                IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-                IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-            };
-            let socket = UdpSocket::bind((any, port)).context("binding a UDP socket")?;
-            match vip {
-                IpAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).context("IP_PKTINFO")?,
-                IpAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true).context("IPV6_PKTINFO")?,
-            }
-            Ok(socket)
-        })?;
+        let socket = bind_udp(host, vip, port)?;
+        Self::repeat(host, move || step(&socket))
+    }
+
+    /// Calls `step` repeatedly.
+    pub(crate) fn repeat(host: &Host, mut step: impl FnMut() + Send + 'static) -> Result<Self> {
         let stopping = Arc::new(AtomicBool::new(false));
         let stop_requested = Arc::clone(&stopping);
-        // A socket stays in the namespace where it was created, whichever thread uses it.
         let thread = thread::Builder::new().name(format!("udp {}", host.name())).spawn(move || {
             // Keep this thread's scheduling delays out of the measurements.
             drop(sys::set_realtime_priority(sys::LAB_THREAD_PRIORITY));
             while !stop_requested.load(Ordering::Relaxed) {
-                step(&socket);
+                step();
             }
         })?;
         Ok(Self { stopping, thread: Some(thread) })
@@ -72,6 +66,28 @@ impl Drop for Worker {
             eprintln!("lab: client or echo server thread panicked");
         }
     }
+}
+
+/// Binds a socket of the VIP's address family. It stays in the host's network namespace, whichever thread uses it.
+pub(crate) fn bind_udp(host: &Host, vip: IpAddr, port: u16) -> Result<UdpSocket> {
+    host.netns().run(|| {
+        let any = match vip {
+            IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        };
+        let address = SocketAddr::new(any, port);
+        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+        if vip.is_ipv6() {
+            socket.set_only_v6(true).context("IPV6_V6ONLY")?;
+        }
+        socket.bind(&address.into()).context("binding a UDP socket")?;
+        let socket = UdpSocket::from(socket);
+        match vip {
+            IpAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).context("IP_PKTINFO")?,
+            IpAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true).context("IPV6_PKTINFO")?,
+        }
+        Ok(socket)
+    })
 }
 
 /// Replies to each datagram with its payload and the host's name, from the address that the datagram was sent to.

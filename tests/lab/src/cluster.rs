@@ -12,6 +12,7 @@ use nix::sys::signal::Signal;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Write;
+use std::net::Ipv4Addr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -135,7 +136,15 @@ impl Cluster {
     /// # Errors
     /// A file cannot be written.
     pub fn configure(topology: &Topology, program: &Path, cluster_toml: &str) -> Result<Self> {
-        let cluster = Self::write_node_configs(topology, program, false)?;
+        Self::configure_hosts(&mesh_hosts(topology), program, cluster_toml)
+    }
+
+    /// Like [`Cluster::configure`], for hosts with their mesh addresses in any network.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn configure_hosts(hosts: &[(Host, Ipv4Addr)], program: &Path, cluster_toml: &str) -> Result<Self> {
+        let cluster = Self::write_node_configs(hosts, program, false)?;
         // The other nodes receive cluster.toml when they join.
         let file = cluster.cluster_file(0);
         fs::write(&file, cluster_toml).with_context(|| file.display().to_string())?;
@@ -161,16 +170,15 @@ impl Cluster {
     /// # Errors
     /// A file cannot be written.
     pub fn configure_guards(topology: &Topology, program: &Path) -> Result<Self> {
-        Self::write_node_configs(topology, program, true)
+        Self::write_node_configs(&mesh_hosts(topology), program, true)
     }
 
-    fn write_node_configs(topology: &Topology, program: &Path, guards: bool) -> Result<Self> {
-        let hosts = topology.directors.iter().map(|director| &director.host).chain([&topology.witness]);
-        let nodes = hosts.map(|host| Node { host: host.clone(), process: None }).collect();
+    fn write_node_configs(hosts: &[(Host, Ipv4Addr)], program: &Path, guards: bool) -> Result<Self> {
+        let nodes = hosts.iter().map(|(host, _)| Node { host: host.clone(), process: None }).collect();
         let cluster = Self { program: program.to_owned(), nodes, guards, run_options: &[] };
-        for (index, node) in cluster.nodes.iter().enumerate() {
+        for (index, (node, (_, address))) in cluster.nodes.iter().zip(hosts).enumerate() {
             let file = node.config();
-            let text = node_toml(node, guards, &format!("{}:{MESH_PORT}", topology.mesh_address(index)), index);
+            let text = node_toml(node, guards, &format!("{address}:{MESH_PORT}"), index);
             fs::write(&file, text).with_context(|| file.display().to_string())?;
             let file = node.host.dir().join(PASS_FILE);
             fs::write(&file, VrrpVariant::PASSWORD).with_context(|| file.display().to_string())?;
@@ -497,6 +505,12 @@ impl Node {
     fn socket(&self) -> PathBuf {
         self.host.dir().join("hamesh.sock")
     }
+}
+
+/// The directors and the witness, with their mesh addresses.
+fn mesh_hosts(topology: &Topology) -> Vec<(Host, Ipv4Addr)> {
+    let hosts = topology.directors.iter().map(|director| &director.host).chain([&topology.witness]);
+    hosts.enumerate().map(|(index, host)| (host.clone(), topology.mesh_address(index))).collect()
 }
 
 fn node_toml(node: &Node, guards: bool, listen: &str, index: usize) -> String {

@@ -1,12 +1,12 @@
-//! Runs FRR's vrrpd on a host.
+//! Runs FRR on a host, as a VRRP peer or as a BGP router.
 //!
-//! FRR expects an existing macvlan that has the virtual MAC and the VIP. It sets `protodown` on it while in BACKUP.
+//! vrrpd expects an existing macvlan that has the virtual MAC and the VIP. It sets `protodown` on it while in BACKUP.
 
 use super::host::{Host, Process};
 use super::variant::VrrpVariant;
-use super::wait::TIMEOUT;
+use super::wait::{TIMEOUT, wait_until};
 use super::{ADVERT_SECONDS, LAN_NIC, VRID};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
 use nix::unistd::User;
 use std::ffi::OsString;
@@ -14,8 +14,6 @@ use std::fs;
 use std::os::unix::fs::chown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 /// The location of the FRR daemons on Debian.
 const PROGRAM_DIR: &str = "/usr/lib/frr";
@@ -36,9 +34,6 @@ impl Frr {
     /// FRR cannot be started, or the kernel does not support `protodown` on a macvlan.
     pub fn start(host: &Host, variant: VrrpVariant, priority: u8) -> Result<Self> {
         create_macvlan(host, variant)?;
-        let user = User::from_name(USER)?.with_context(|| format!("user {USER} does not exist"))?;
-        let run = host.dir().join("run/frr");
-        fs::create_dir_all(&run)?;
         let family = if variant.ipv6 { "ipv6" } else { "ip" };
         let configuration = format!(
             "interface {LAN_NIC}
@@ -51,28 +46,8 @@ impl Frr {
             u32::from(ADVERT_SECONDS) * 1000,
             variant.vip()
         );
-        for (name, text) in [("vrrpd.conf", configuration.as_str()), ("zebra.conf", "")] {
-            fs::write(run.join(name), text)?;
-            chown(run.join(name), Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
-        }
-        chown(&run, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
-        let start = |name: &str| {
-            let args = ["-f", "-i", "-z", "--vty_socket", "--log"];
-            let values =
-                [format!("/run/frr/{name}.conf"), format!("/run/frr/{name}.pid"), "/run/frr/zserv.api".to_owned()];
-            let values = values.into_iter().chain(["/run/frr".to_owned(), "stdout".to_owned()]);
-            let args: Vec<OsString> =
-                args.iter().zip(values).flat_map(|(arg, value)| [arg.into(), value.into()]).collect();
-            host.start(name, &Path::new(PROGRAM_DIR).join(name), &args, &[])
-        };
-        let zebra = start("zebra")?;
-        let (socket, started) = (run.join("zserv.api"), Instant::now());
-        // vrrpd retries a failed connection only after 10 s. Test by connecting, as a stale socket file may exist.
-        while UnixStream::connect(&socket).is_err() {
-            ensure!(started.elapsed() < TIMEOUT, "zebra is not listening on {}", socket.display());
-            sleep(Duration::from_millis(20));
-        }
-        Ok(Self { vrrpd: start("vrrpd")?, zebra })
+        let zebra = start_daemon(host, "zebra", "")?;
+        Ok(Self { vrrpd: start_daemon(host, "vrrpd", &configuration)?, zebra })
     }
 
     /// Sends SIGTERM, which makes vrrpd release the VIP, and waits for it to exit.
@@ -84,6 +59,40 @@ impl Frr {
         self.vrrpd.wait(TIMEOUT)?.context("vrrpd did not exit")?;
         Ok(())
     }
+}
+
+/// Starts zebra, bfdd and bgpd, and loads `configuration`, which is the text of an integrated `frr.conf`.
+///
+/// # Errors
+/// A daemon cannot be started, or rejects a line.
+pub fn start_bgp(host: &Host, configuration: &str) -> Result<Vec<Process>> {
+    let daemons = ["zebra", "bfdd", "bgpd"].into_iter().map(|name| start_daemon(host, name, ""));
+    let daemons = daemons.collect::<Result<_>>()?;
+    fs::write(host.dir().join("run/frr/frr.conf"), configuration)?;
+    host.bash("vtysh --inputfile /run/frr/frr.conf")?;
+    Ok(daemons)
+}
+
+/// Starts one daemon with its own configuration file, and waits until it accepts connections. Start zebra first,
+/// because the other daemons retry a failed connection to it only after 10 s.
+fn start_daemon(host: &Host, name: &str, configuration: &str) -> Result<Process> {
+    let user = User::from_name(USER)?.with_context(|| format!("user {USER} does not exist"))?;
+    let run = host.dir().join("run/frr");
+    let file = run.join(format!("{name}.conf"));
+    fs::create_dir_all(&run)?;
+    fs::write(&file, configuration)?;
+    for path in [&run, &file] {
+        chown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
+    }
+    let args = format!("-f /run/frr/{name}.conf --log stdout");
+    let args: Vec<OsString> = args.split(' ').map(OsString::from).collect();
+    let process = host.start(name, &Path::new(PROGRAM_DIR).join(name), &args, &[])?;
+    let sockets = [format!("{name}.vty"), "zserv.api".to_owned()];
+    // Test by connecting, as a stale socket file may exist.
+    wait_until(&format!("{name} to listen on {}", host.name()), || {
+        sockets.iter().all(|socket| UnixStream::connect(run.join(socket)).is_ok())
+    })?;
+    Ok(process)
 }
 
 /// Creates the macvlan with the VIP, unless it exists. It has no carrier until FRR becomes MASTER.

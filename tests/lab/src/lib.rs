@@ -3,7 +3,7 @@
 //! Hosts are network namespaces ([`host`]) connected by user-space Ethernet switches ([`switch`]) that inject and count
 //! faults. An [`observer`] in the LAN switch and UDP clients ([`client`]) record which hosts answer for the VIP, so
 //! results do not depend on the logs of the system under test. The end-to-end tests, the benchmarks and the [`demo`]
-//! use this crate. It starts the hamesh binary and does not link the daemon.
+//! use this crate. It starts the hamesh binary and does not link the daemon. [`racks`] is a second, routed network.
 
 pub mod client;
 pub mod cluster;
@@ -18,6 +18,7 @@ mod lateness;
 pub mod metrics;
 pub mod observer;
 mod pcap;
+pub mod racks;
 pub mod sandbox;
 pub mod status;
 pub mod switch;
