@@ -12,6 +12,7 @@ mod notify;
 mod observe;
 mod package;
 mod recipe;
+mod routed;
 mod testbed;
 mod track;
 mod vm;
@@ -34,6 +35,7 @@ fn main() -> Result<ExitCode> {
         notify::cases(),
         observe::cases(),
         package::cases(),
+        routed::cases(),
         track::cases(),
         vm::cases(),
     ];

@@ -1,0 +1,209 @@
+//! Routed and anycast VIPs in three racks, with the files of the BGP recipe.
+//!
+//! Every test covers a routed and an anycast VIP in both address families, and ends by checking that two directors
+//! never served the routed VIP at the same time.
+
+use crate::harness::{TestCase, hamesh, report_latency};
+use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, ensure_contains};
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::racks::{Event, Recipe, RoutingDaemon, Site, Vip};
+use hamesh_lab::wait::{holds_for, wait_for, wait_until};
+use std::io::{Read, Write};
+use std::net::{Ipv6Addr, TcpListener, TcpStream};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Its 3 s lease outlasts the stalls of an overloaded machine.
+const LEASE_PROFILE: &str = "wan";
+/// The default of an anycast VIP.
+const ANYCAST_WITHDRAWAL_DELAY: Duration = Duration::from_secs(1);
+/// Long enough for a probe to receive a reply, if there is one.
+const PROBE_WINDOW: Duration = Duration::from_millis(200);
+
+type Scenario = fn(&mut Site) -> Result<()>;
+
+pub fn cases() -> Vec<TestCase> {
+    let scenarios: [(&str, Scenario); 11] = [
+        ("frozen_director_is_withdrawn", |site| replace_lb1(site, Event::Freeze)),
+        ("killed_director_is_withdrawn", |site| replace_lb1(site, Event::Kill)),
+        ("crashed_machine_is_withdrawn", |site| replace_lb1(site, Event::Crash)),
+        ("partitioned_rack_withdraws", |site| replace_lb1(site, Event::RackPartition)),
+        ("director_without_quorum_withdraws", |site| replace_lb1(site, Event::MeshPartition)),
+        ("failed_routing_daemon_causes_fault", routing_failure),
+        ("drained_director_hands_over", |site| hand_over(site, Event::Drain)),
+        ("stopped_director_hands_over", |site| hand_over(site, Event::Stop)),
+        ("move_affects_only_the_routed_vip", move_vip),
+        ("restart_in_place_loses_no_request", restart_in_place),
+        ("only_vips_are_announced", only_vips_are_announced),
+    ];
+    let in_ci = ["frozen_director_is_withdrawn", "drained_director_hands_over"];
+    let mut cases = Vec::new();
+    for daemon in [RoutingDaemon::Frr, RoutingDaemon::Bird] {
+        for (name, scenario) in scenarios {
+            let case = case(name, daemon, move |site| site.form_cluster().and_then(|()| scenario(site)));
+            cases.push(if daemon == RoutingDaemon::Frr && in_ci.contains(&name) { case } else { case.full() });
+        }
+        cases.push(case("joined_director_receives_anycast_flows", daemon, join).full());
+    }
+    let control = TestCase::new("routed::two_servers_are_detected_without_the_gate", without_gate);
+    cases.push(with_prerequisites(control, RoutingDaemon::Bird).full());
+    cases
+}
+
+fn case(name: &str, daemon: RoutingDaemon, scenario: impl FnOnce(&mut Site) -> Result<()> + 'static) -> TestCase {
+    let case = TestCase::new(format!("routed::{name}_with_{daemon}"), move |dir| {
+        let mut site = new_site(dir, daemon)?;
+        scenario(&mut site)?;
+        site.ensure_exclusive()
+    });
+    with_prerequisites(case, daemon)
+}
+
+fn with_prerequisites(case: TestCase, daemon: RoutingDaemon) -> TestCase {
+    let case = case.needs(&["ip", "nft", "sysctl", "bgpd"]).needs_root();
+    if daemon == RoutingDaemon::Bird { case.needs(&["bird"]) } else { case }
+}
+
+fn new_site(dir: &Path, daemon: RoutingDaemon) -> Result<Site> {
+    Site::new(dir, &Recipe::new(Path::new(env!("CARGO_MANIFEST_DIR"))), daemon, hamesh(), LEASE_PROFILE)
+}
+
+fn all_vips(site: &Site) -> impl Iterator<Item = &Vip> {
+    site.routed.iter().chain(&site.anycast)
+}
+
+fn replace_lb1(site: &mut Site, event: Event) -> Result<()> {
+    withdraw_lb1(site, event)?;
+    site.revert(event)
+}
+
+/// Causes the event, and waits until lb1 neither announces nor serves any VIP.
+fn withdraw_lb1(site: &mut Site, event: Event) -> Result<()> {
+    let start = Instant::now();
+    site.inject(event)?;
+    let period = start..Instant::now();
+    wait_for("lb1 to withdraw and close its gate", || {
+        let since = Instant::now();
+        holds_for(PROBE_WINDOW, || {
+            all_vips(site).try_for_each(|vip| {
+                ensure!(vip.neighbours[LB1].servers(since).is_empty(), "lb1 serves {}", vip.address);
+                Ok(())
+            })
+        })?;
+        all_vips(site).try_for_each(|vip| {
+            ensure!(!site.network.is_announced(LB1, vip.address)?, "lb1 announces {}", vip.address);
+            Ok(())
+        })
+    })?;
+    all_vips(site).for_each(|vip| report_latency(&format!("outage of {}", vip.address), vip.client.outage(&period)));
+    Ok(())
+}
+
+fn routing_failure(site: &mut Site) -> Result<()> {
+    withdraw_lb1(site, Event::RoutingFailure)?;
+    ensure_contains(&site.cluster.status_text(LB1, &[])?, &["FAULT", "bgp"])?;
+    site.revert(Event::RoutingFailure)
+}
+
+/// lb1 serves the anycast VIP while its route is withdrawn. A slow machine can only make that period longer.
+fn hand_over(site: &mut Site, event: Event) -> Result<()> {
+    let start = Instant::now();
+    withdraw_lb1(site, event)?;
+    for vip in &site.anycast {
+        let last_period = vip.neighbours[LB1].served_periods().pop().context("lb1 never served")?;
+        let served = last_period.end.saturating_duration_since(start);
+        // Half of the delay allows for a stalled probe.
+        ensure!(served > ANYCAST_WITHDRAWAL_DELAY / 2, "lb1 served {} for only {served:?}", vip.address);
+    }
+    site.revert(event)
+}
+
+fn move_vip(site: &mut Site) -> Result<()> {
+    let start = Instant::now();
+    site.inject(Event::Move)?;
+    ensure_tcp_reaches(site, LB2)?;
+    site.revert(Event::Move)?;
+    ensure_no_loss(site.anycast.iter(), start)
+}
+
+/// Connects from the client to both addresses of the routed VIP. Only `director` listens.
+fn ensure_tcp_reaches(site: &Site, director: usize) -> Result<()> {
+    let netns = site.network.racks[director].director.netns();
+    let listener = netns.run(|| Ok(TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0))?))?;
+    let port = listener.local_addr()?.port();
+    site.routed.iter().try_for_each(|vip| {
+        let mut client = site.network.client.netns().run(|| Ok(TcpStream::connect((vip.address, port))?))?;
+        listener.accept()?.0.write_all(b"reply")?;
+        let mut reply = String::new();
+        client.read_to_string(&mut reply)?;
+        ensure_contains(&reply, &["reply"])
+    })
+}
+
+fn restart_in_place(site: &mut Site) -> Result<()> {
+    let start = Instant::now();
+    site.inject(Event::RestartInPlace)?;
+    // An address that the new daemon does not refresh expires within this window.
+    holds_for(FAILOVER_WINDOW + ANYCAST_WITHDRAWAL_DELAY, || {
+        site.routed.iter().try_for_each(|vip| {
+            let servers = vip.client.servers(start);
+            ensure!(servers.iter().eq(["lb1"]), "{servers:?} served {}", vip.address);
+            Ok(())
+        })
+    })?;
+    ensure_no_loss(all_vips(site), start)?;
+    site.wait_served_by("lb1", &Site::DIRECTORS)
+}
+
+fn ensure_no_loss<'a>(mut vips: impl Iterator<Item = &'a Vip>, since: Instant) -> Result<()> {
+    let period = since..Instant::now();
+    vips.try_for_each(|vip| {
+        wait_for("the replies in flight", || {
+            let outage = vip.client.outage(&period);
+            ensure!(outage.is_zero(), "requests to {} were lost over {outage:?}", vip.address);
+            Ok(())
+        })
+    })
+}
+
+/// The filters pass only host routes from the VIP ranges.
+fn only_vips_are_announced(site: &mut Site) -> Result<()> {
+    let rack = &site.network.racks[LB1];
+    let refused = "192.0.2.1/32 203.0.113.129/25 2001:db8:e::1/128 2001:db8:f::1:1/112";
+    rack.director
+        .bash(&format!("for a in {refused} 203.0.113.99/32 2001:db8:f::99/128; do ip address add $a dev lo; done"))?;
+    let routes = wait_for("the routes for the last two addresses", || {
+        let routes = rack.router.bash("ip -4 route show proto bgp; ip -6 route show proto bgp")?;
+        ensure_contains(&routes, &["203.0.113.99", "2001:db8:f::99"])?;
+        Ok(routes)
+    })?;
+    let announced = routes.lines().filter(|route| route.contains("dev lan")).count();
+    ensure!(announced == all_vips(site).count() + 2, "{routes}");
+    Ok(())
+}
+
+fn join(site: &mut Site) -> Result<()> {
+    site.cluster.init(&mut |_| {})?;
+    site.wait_served_by("lb1", &["lb1"])?;
+    for director in [LB2, LB3] {
+        site.cluster.join(director, &mut |_| {})?;
+        site.wait_served_by("lb1", &Site::DIRECTORS[..=director])?;
+    }
+    Ok(())
+}
+
+/// The negative control for [`Site::ensure_exclusive`].
+fn without_gate(dir: &Path) -> Result<()> {
+    let mut site = new_site(dir, RoutingDaemon::Bird)?;
+    site.form_cluster()?;
+    site.cluster.stop(LB1)?;
+    site.cluster.start(LB1, &[("HAMESH_UNSAFE_NO_GATE", "1".to_owned())])?;
+    site.cluster.wait_all_connected()?;
+    site.wait_served_by("lb1", &Site::DIRECTORS)?;
+    site.cluster.freeze(LB1)?;
+    // A permanent address makes the overlap independent of how fast lb2 takes over.
+    for vip in &site.routed {
+        site.network.racks[LB1].director.bash(&format!("ip address replace {} dev lo", vip.address))?;
+    }
+    wait_until("an overlap in both families", || site.routed.iter().all(|vip| !vip.overlap().is_zero()))
+}
