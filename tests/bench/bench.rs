@@ -8,6 +8,7 @@ mod failover;
 mod gate;
 mod ipvs_table;
 mod mesh;
+mod routed;
 mod scale;
 mod single_node;
 
@@ -36,6 +37,8 @@ enum Benchmark {
     Gate(gate::Options),
     /// Outage after the MASTER stops or crashes, compared with keepalived
     Failover(failover::Options),
+    /// Outage of routed and anycast VIPs after each fault and planned change, with FRR and BIRD
+    Routed(routed::Options),
     /// CPU, memory, advertisement jitter and failover time with many virtual routers, compared with keepalived
     Scale(scale::Options),
     /// CPU and memory use of health checks
@@ -60,6 +63,7 @@ fn main() -> Result<ExitCode> {
     match Options::parse().benchmark {
         Some(Benchmark::Gate(options)) => return run_in_sandbox(|| gate::run(&options)),
         Some(Benchmark::Failover(options)) => return run_in_sandbox(|| failover::run(&options)),
+        Some(Benchmark::Routed(options)) => return run_in_sandbox(|| routed::run(&options)),
         Some(Benchmark::Scale(options)) => return run_in_sandbox(|| scale::run(&options)),
         Some(Benchmark::Checks(options)) => return run_in_sandbox(|| checks::run(&options)),
         Some(Benchmark::Api(options)) => return run_in_sandbox(|| api::run(&options)),
