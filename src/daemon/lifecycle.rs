@@ -159,6 +159,7 @@ struct Daemon {
     failover: Failover,
     lease_thread_exit: JoinHandle<FailoverError>,
     health: Option<HealthChecker>,
+    trackers: TrackHandle,
     notify: NotifyClient,
     history: HistoryTask,
     monitor_task: JoinHandle<()>,
@@ -269,7 +270,7 @@ impl Daemon {
             proposer: cluster.proposer.clone(),
             gossip: cluster.gossip.clone(),
             failover: failover.clone(),
-            trackers,
+            trackers: trackers.clone(),
             history,
             reload: reloader.clone(),
             status: rollout_sender,
@@ -298,6 +299,7 @@ impl Daemon {
         let reloads = reloader.clone().run(reload_requests, hangup);
         Ok(Self {
             membership_task: tokio::spawn(membership.clone().run()),
+            trackers,
             lease_thread_exit: tokio::spawn(exited),
             reload_task: admin_thread.spawn(async move { tokio::join!(reloads, rollout::run(&rollout)).0 }),
             config,
@@ -350,6 +352,8 @@ impl Daemon {
     /// Leaves the lease thread running. The next process resumes its lease as it would after a crash.
     async fn prepare_restart(&mut self, restart: Restart) {
         tracing::info!("restarting in place");
+        // The restart kills running scripts. Counting that as a failure would release the VIPs.
+        self.trackers.stop();
         self.monitor_task.abort();
         self.history.history().record_restart();
         // The next process cannot clean up objects that are no longer in its configuration.

@@ -13,6 +13,7 @@ use crate::model::track::TrackEffect;
 use crate::privsep;
 use hamesh_fencing::clock::LeaseInstant;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -32,7 +33,10 @@ pub struct TrackInputs {
 
 /// Reads the status of tracked objects. The default handle tracks nothing.
 #[derive(Clone, Debug, Default)]
-pub struct TrackHandle(Arc<Mutex<Tracker>>);
+pub struct TrackHandle {
+    tracker: Arc<Mutex<Tracker>>,
+    is_stopped: Arc<AtomicBool>,
+}
 
 impl TrackHandle {
     /// The objects that `instance` tracks.
@@ -40,8 +44,13 @@ impl TrackHandle {
         self.lock().status(instance)
     }
 
+    /// Ignores all further results, so that the last reported effects stay in force.
+    pub fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+    }
+
     fn lock(&self) -> MutexGuard<'_, Tracker> {
-        thread::lock(&self.0)
+        thread::lock(&self.tracker)
     }
 }
 
@@ -49,7 +58,7 @@ impl TrackHandle {
 pub fn start(mut inputs: TrackInputs) -> std::io::Result<TrackHandle> {
     let config = inputs.config.borrow_and_update().clone();
     let tracker = Tracker::new(LeaseInstant::now(), &config.instances, &config.scripts);
-    let handle = TrackHandle(Arc::new(Mutex::new(tracker)));
+    let handle = TrackHandle { tracker: Arc::new(Mutex::new(tracker)), is_stopped: Arc::default() };
     let task = TrackTask { inputs, tracker: handle.clone(), checks: JoinSet::new(), runs: BTreeMap::new() };
     thread::spawn("track", move || task.run())?;
     Ok(handle)
@@ -127,6 +136,9 @@ impl TrackTask {
     }
 
     fn perform(&mut self, actions: Vec<Action>) {
+        if self.tracker.is_stopped.load(Ordering::Relaxed) {
+            return;
+        }
         for action in actions {
             match action {
                 Action::RunScript(name, script) => self.start_run(TrackTarget::Script(name), async move {
