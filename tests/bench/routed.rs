@@ -33,8 +33,13 @@ pub fn run(options: &Options) -> Result<()> {
     let recipe = Recipe::new(Path::new(env!("CARGO_MANIFEST_DIR")));
     let program = Path::new(env!("CARGO_BIN_EXE_hamesh"));
     let events = if options.events.is_empty() { Event::value_variants() } else { &options.events };
-    println!("Median / maximum time from the first to the last lost request in {} runs, in ms", options.runs);
-    print_row("daemon", "event", ["routed IPv4", "routed IPv6", "anycast IPv4", "anycast IPv6"].map(String::from));
+    println!(
+        "Median / maximum of {} runs, in ms. The outage lasts from the first to the last lost request.",
+        options.runs
+    );
+    println!("Recovery is the time from the event to the last lost request of any address.");
+    let header = ["routed IPv4", "routed IPv6", "anycast IPv4", "anycast IPv6", "recovery"];
+    print_row("daemon", "event", header.map(String::from));
     options.daemons.iter().try_for_each(|&daemon| {
         with_fresh_dir("routed", |dir| {
             let mut site = Site::new(dir, &recipe, daemon, program, &options.profile)?;
@@ -49,9 +54,9 @@ pub fn run(options: &Options) -> Result<()> {
     })
 }
 
-/// Returns the outages of each address, in the order of the table's columns.
-fn measure(site: &mut Site, event: Event, runs: u32) -> Result<[Vec<Duration>; 4]> {
-    let mut outages: [Vec<Duration>; 4] = Default::default();
+/// Returns the outages of each address and the recovery times, in the order of the table's columns.
+fn measure(site: &mut Site, event: Event, runs: u32) -> Result<[Vec<Duration>; 5]> {
+    let mut outages: [Vec<Duration>; 5] = Default::default();
     for run in 0..runs {
         // Spread the runs over the one-second periods of address expiry and of the tracking script.
         sleep(SETTLE_TIME + Duration::from_secs(1) * run / runs);
@@ -60,9 +65,10 @@ fn measure(site: &mut Site, event: Event, runs: u32) -> Result<[Vec<Duration>; 4
         sleep(SETTLE_TIME);
         let period = start..Instant::now();
         sleep(REPLY_TIME);
-        for (outages, vip) in outages.iter_mut().zip(site.routed.iter().chain(&site.anycast)) {
-            outages.push(vip.client.outage(&period));
-        }
+        let clients = || site.routed.iter().chain(&site.anycast).map(|vip| &vip.client);
+        let recovery = clients().map(|client| client.recovery_time(&period)).max();
+        let results = clients().map(|client| client.outage(&period)).chain(recovery);
+        outages.iter_mut().zip(results).for_each(|(column, result)| column.push(result));
         site.revert(event)?;
     }
     Ok(outages)
@@ -73,6 +79,6 @@ fn summarise(mut outages: Vec<Duration>) -> String {
     format!("{} / {}", outages[outages.len() / 2].as_millis(), outages[outages.len() - 1].as_millis())
 }
 
-fn print_row(daemon: &str, event: &str, cells: [String; 4]) {
+fn print_row(daemon: &str, event: &str, cells: [String; 5]) {
     println!("{daemon:7} {event:15}{}", cells.map(|cell| format!("{cell:>15}")).concat());
 }

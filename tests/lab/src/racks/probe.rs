@@ -80,6 +80,14 @@ impl Probe {
         lost.next().map_or(Duration::ZERO, |first| lost.next_back().unwrap_or(first).sent - first.sent + self.interval)
     }
 
+    /// The time from the start of `period` to the end of its [outage](Self::outage), or zero if there is none.
+    #[must_use]
+    pub fn recovery_time(&self, period: &Range<Instant>) -> Duration {
+        let requests = lock(&self.requests);
+        let last_lost = requests.iter().rfind(|request| period.contains(&request.sent) && request.reply.is_none());
+        last_lost.map_or(Duration::ZERO, |last| last.sent - period.start + self.interval)
+    }
+
     /// The periods in which every request was answered. Each lasts from the first reply to the last request, so that
     /// scheduling delays can only shorten it.
     #[must_use]
