@@ -93,9 +93,11 @@ pub fn truncation<'a>(old: &Config, new: &'a Config) -> Option<&'a Diagnostic> {
 
 /// Whether `instance` joins or leaves a sync group, or its sync group gains or loses a member.
 pub fn sync_group_changed(old: &Config, new: &Config, instance: &str) -> bool {
-    let group = old.group_of(instance);
-    let members = |config: &Config| config.sync_groups.get(group).map(|sync| sync.instances.clone());
-    group != new.group_of(instance) || members(old) != members(new)
+    let sync_group = |config: &Config| {
+        let name = config.instances.get(instance)?.sync_group.clone()?;
+        Some((config.instances_of(&name), name))
+    };
+    sync_group(old) != sync_group(new)
 }
 
 /// Describes the reloadable changes, for example as `vip.web added, [notify] changed`.

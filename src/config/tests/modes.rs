@@ -41,3 +41,13 @@ fn settings_of_another_mode_are_rejected() {
         assert!(output.contains(error), "{error}: {output}");
     }
 }
+
+#[test]
+fn anycast_lease_is_not_a_sync_group() {
+    let anycast = load_cluster(&group("anycast", ""));
+    for other in [group("routed", ""), WEB.to_owned(), "[lease]".to_owned()].map(|text| load_cluster(&text)) {
+        assert!(
+            !diff::sync_group_changed(&anycast, &other, "web") && !diff::sync_group_changed(&other, &anycast, "web")
+        );
+    }
+}

@@ -8,6 +8,7 @@ use crate::testbed::{FAILOVER_WINDOW, LB1, LB2, LB3, ensure_contains};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::racks::{Event, Recipe, RoutingDaemon, Site, Vip};
 use hamesh_lab::wait::{holds_for, wait_for, wait_until};
+use std::fs;
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, TcpListener, TcpStream};
 use std::path::Path;
@@ -45,6 +46,8 @@ pub fn cases() -> Vec<TestCase> {
         }
         cases.push(case("joined_director_receives_anycast_flows", daemon, join).full());
     }
+    cases.push(case("applied_file_changes_modes_and_removes_a_vip", RoutingDaemon::Bird, change_modes).full());
+    cases.push(case("permanent_copy_of_a_vip_is_reported", RoutingDaemon::Bird, permanent_copy).full());
     let control = TestCase::new("routed::two_servers_are_detected_without_the_gate", without_gate);
     cases.push(with_prerequisites(control, RoutingDaemon::Bird).full());
     cases
@@ -190,6 +193,39 @@ fn join(site: &mut Site) -> Result<()> {
         site.wait_served_by("lb1", &Site::DIRECTORS[..=director])?;
     }
     Ok(())
+}
+
+/// Only the anycast VIP changes, because the routed one must stay exclusive.
+fn change_modes(site: &mut Site) -> Result<()> {
+    site.form_cluster()?;
+    let file = site.cluster.cluster_file(LB1);
+    let (anycast, draft) = (fs::read_to_string(&file)?, file.with_file_name("draft.toml"));
+    let (before, rest) = anycast.split_once("[vip.web]").context("the recipe has no vip.web")?;
+    let removed = format!("{before}{}", rest.split_once("\n\n").context("vip.web is the last section")?.1);
+    let routed = anycast.replace("\"anycast\"", "\"routed\"");
+    for (text, expected) in [(&routed, 1), (&anycast, Site::DIRECTORS.len()), (&removed, 0)] {
+        fs::write(&draft, text)?;
+        site.cluster.command(LB1, &["config", "apply", &draft.to_string_lossy()])?;
+        wait_for("the announcements", || {
+            site.anycast.iter().try_for_each(|vip| {
+                let mut count = 0;
+                for director in [LB1, LB2, LB3] {
+                    count += usize::from(site.network.is_announced(director, vip.address)?);
+                }
+                ensure!(count == expected, "{count} directors announce {}", vip.address);
+                Ok(())
+            })
+        })?;
+    }
+    Ok(())
+}
+
+fn permanent_copy(site: &mut Site) -> Result<()> {
+    site.form_cluster()?;
+    site.network.racks[LB3].director.bash(&format!("ip address add {} dev lo", site.routed[0].address))?;
+    wait_for("the problem", || {
+        ensure_contains(&site.cluster.status_text(LB1, &[])?, &["lb3", "permanent address on lo"])
+    })
 }
 
 /// The negative control for [`Site::ensure_exclusive`].
