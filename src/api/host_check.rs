@@ -32,6 +32,10 @@ pub enum Finding {
          holds it"
     )]
     VipOnOtherDevice { vip: IpAddr, device: String },
+    #[error(
+        "the VIP {vip} is a permanent address on {device}, so the routing daemon announces it even without the lease"
+    )]
+    PermanentAnnouncement { vip: IpAddr, device: String },
     #[error("{file} contains a saved copy of hamesh's nftables tables, which can make loading the firewall fail")]
     SavedGate { file: &'static str },
     #[error("source NAT to a VIP has matched mesh packets, so they now bypass connection tracking")]
@@ -50,6 +54,9 @@ impl Finding {
             Self::IngressProgram { .. } => "Make sure that it passes VIP traffic to the kernel unchanged".to_owned(),
             Self::VipOnOtherDevice { device, .. } => {
                 format!("Remove it from {device}, or give local clients another address")
+            }
+            Self::PermanentAnnouncement { device, .. } => {
+                format!("Remove it from {device}; hamesh adds it when needed")
             }
             Self::SavedGate { .. } => format!("Delete the tables named {TABLE_NAME} from that file"),
             Self::MeshTranslated { port } => format!(
@@ -104,7 +111,7 @@ pub async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<
     for instance in config.instances.values() {
         for vip in instance.all_addresses().map(|address| address.addr()) {
             let devices = instance.macvlans().into_iter().map(|device| device.name).chain([instance.interface_of(vip)]);
-            expected_devices.insert(vip, devices.collect::<Vec<_>>());
+            expected_devices.insert(vip, (instance.uses_vrrp(), devices.collect::<Vec<_>>()));
         }
     }
     let vips = Vec::from_iter(expected_devices.keys().copied());
@@ -115,7 +122,10 @@ pub async fn check(config: &Config, findings: &mut BTreeSet<Finding>) -> Result<
         // An error means that the device has just been deleted.
         let Ok(device) = nix::net::if_::if_indextoname(index) else { continue };
         let device = device.to_string_lossy().into_owned();
-        if !expected_devices[&vip].contains(&device.as_str()) {
+        let (uses_vrrp, expected) = &expected_devices[&vip];
+        if !uses_vrrp && assigned.lifetime.is_none() {
+            findings.insert(Finding::PermanentAnnouncement { vip, device });
+        } else if !expected.contains(&device.as_str()) {
             findings.insert(Finding::VipOnOtherDevice { vip, device });
         }
     }
