@@ -137,7 +137,7 @@ impl Explainer<'_> {
         if !self.snapshot.quorum {
             "was the holder when this node last had a quorum"
         } else if self.vip.mode == VipMode::Anycast {
-            if is_drained { "is drained, but has not released its lease yet" } else { "announces it" }
+            if is_drained { "is drained, and withdraws once another director announces it" } else { "announces it" }
         } else if is_drained {
             "is drained, and keeps the VIP until a standby can take it"
         } else if self.is_pinned(holder) {

@@ -196,6 +196,7 @@ impl NewEvent {
         let (vip, subject) = anycast.unwrap_or((group, group));
         let change = match (mode, from.as_deref(), to.as_deref()) {
             (VipMode::Vrrp, from, to) => format!("{} -> {}: {reason}", from.unwrap_or("none"), to.unwrap_or("none")),
+            (VipMode::Routed, Some(from), Some(to)) if from == to => format!("route stays with {to}: {reason}"),
             (VipMode::Routed, Some(from), Some(to)) => format!("route moved from {from} to {to}: {reason}"),
             (VipMode::Routed, None, Some(to)) => format!("route announced by {to}: {reason}"),
             (VipMode::Routed, from, None) => format!("route withdrawn by {}: {reason}", from.unwrap_or("none")),
