@@ -291,7 +291,16 @@ impl Claims {
             .saturating_sub(self.groups.values().filter(|claim| claim.step == Step::Claiming).count());
         let (mut claims, mut record_changed, held_addresses) = (Vec::new(), false, OnceCell::new());
         let is_resuming = stopping_since.is_none() && self.resume_deadline.is_some_and(|until| !now.reached(until));
-        for (group, grant) in self.usable_grants(sid, state) {
+        let grants = self.usable_grants(sid, state);
+        let awaits_successor = |group: &str, grant: &Grant| {
+            stopping_since.is_some_and(|since| now.since(since) < SUCCESSOR_TIMEOUT)
+                && state.successor(group).is_none_or(|successor| successor.sid == sid)
+                && has_possible_successor(group, sid, &grant.definition, state)
+        };
+        // Routing daemons batch updates. A batch that an anycast VIP opens early would also carry the withdrawal of a
+        // routed VIP ahead of its successor's announcement.
+        let any_awaits_successor = grants.iter().any(|(group, grant)| awaits_successor(group, grant));
+        for (group, grant) in grants {
             let (token, definition) = (grant.token, &grant.definition);
             let has_successor = state.successor(group).is_some_and(|successor| successor.sid != sid);
             let candidacy = candidacies
@@ -321,11 +330,10 @@ impl Claims {
                 continue;
             }
             let candidacy = candidacy.filter(|candidacy| candidacy.candidate.definition == *definition);
-            let awaits_successor = !has_successor
-                && stopping_since.is_some_and(|since| now.since(since) < SUCCESSOR_TIMEOUT)
-                && has_possible_successor(group, sid, definition, state);
+            let is_anycast = split_anycast_group(group).is_some();
+            let awaits_successor = if is_anycast { any_awaits_successor } else { awaits_successor(group, grant) };
             // Serving on only helps while routers are switching to another director.
-            let is_rerouted = has_successor || split_anycast_group(group).is_some();
+            let is_rerouted = has_successor || (is_anycast && !awaits_successor);
             let withdrawal_delay = candidacies.get(group).and_then(|own| own.withdrawal_delay).filter(|_| is_rerouted);
             match self.groups.get_mut(group) {
                 None => {

@@ -497,6 +497,25 @@ fn stop_releases_a_closed_group_while_another_is_withdrawing() {
 }
 
 #[test]
+fn stop_withdraws_anycast_and_routed_groups_together() {
+    let (mut fixture, sid, _) = Fixture::holding();
+    let successor = fixture.add_standby();
+    let (anycast, mut candidate) = (|| "dns@lb1".to_owned(), candidate());
+    candidate.definition.addresses = vec![Ipv4Addr::new(203, 0, 113, 2).into()];
+    let declaration = fixture.handle(at(10), Event::Campaign(anycast(), candidate));
+    fixture.commit(&declaration);
+    let token = FencingToken(fixture.append(&Command::Grant { grants: vec![(anycast(), sid)] }));
+    fixture.deliver_state(at(10));
+    fixture.handle(at(11), Event::Claimed(anycast(), token));
+    for group in [web(), anycast()] {
+        fixture.handle(at(12), Event::SetWithdrawalDelay(group, WITHDRAWAL_DELAY));
+    }
+    assert!(claim_actions(&fixture.handle(at(15), Event::Stop)).is_empty());
+    let (actions, _) = fixture.prepare_transfer(at(20), sid, successor);
+    assert_eq!(actions, [Action::Withdraw(anycast()), Action::Withdraw(web())]);
+}
+
+#[test]
 fn resignation_without_a_successor_skips_the_withdrawal_delay() {
     let (mut fixture, _, token) = Fixture::holding();
     fixture.handle(at(10), Event::SetWithdrawalDelay(web(), WITHDRAWAL_DELAY));
