@@ -130,8 +130,8 @@ pub enum Warning {
     #[error("interface {0} does not exist")]
     InterfaceMissing(String),
     #[error(
-        "not on the VIP's LAN: the VIP is in a subnet of {peer}, which {interface} does not reach directly. Connect \
-         {interface} to that LAN, set mode = \"routed\", or remove this node's priority"
+        "not on the VIP's LAN: {peer} has the VIP's subnet, and {interface} is on another network. Connect \
+         {interface} to the LAN of {peer}, set mode = \"routed\", or remove this node's priority"
     )]
     OffLan { interface: String, peer: String },
     #[error("secondary interface {0} is down or does not exist")]

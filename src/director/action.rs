@@ -71,6 +71,8 @@ pub enum Action {
     LeaseChanged(LeaseEvent),
     /// Store the address lists for the next run.
     SaveAddressLists(BTreeMap<InstanceName, AddressLists>),
+    /// Store the verdicts for the next run, also across a reboot.
+    SaveOffLan(OffLanVerdicts),
     /// The result of the oldest unanswered `Event::Reload`.
     ReloadFinished(Result<(), ReloadError>),
     /// The response to `Event::Stop`, and the last action.
@@ -79,6 +81,9 @@ pub enum Action {
         remove_gate: bool,
     },
 }
+
+/// The VRRP instances whose LAN this director is not on. Maps the lowest VIP of each to a director on that LAN.
+pub type OffLanVerdicts = BTreeMap<IpAddr, NodeId>;
 
 /// A synchronous change to the gate or the lease record.
 #[derive(Clone, Debug)]

@@ -34,8 +34,8 @@ mod timer_queue;
 mod unfenced;
 
 pub use action::{
-    Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec, LinkWatchSet, Operation,
-    OperationId, Placement, ReloadError, SuspectedConflict,
+    Action, AddressSet, Advertisement, Announcement, FenceOp, Hold, HostError, LinkSpec, LinkWatchSet, OffLanVerdicts,
+    Operation, OperationId, Placement, ReloadError, SuspectedConflict,
 };
 pub use event::{Event, LanId, NeighbourPacket, VrrpPacket};
 pub use groups::{lease_definition, localnode_addresses, resumable, resumed_addresses, resumed_services};
@@ -99,6 +99,8 @@ pub struct Setup {
     pub links: Vec<Link>,
     /// The last [`Action::SaveAddressLists`] of the previous process.
     pub address_lists: BTreeMap<InstanceName, AddressLists>,
+    /// The last [`Action::SaveOffLan`] of any earlier process.
+    pub off_lan: OffLanVerdicts,
     /// True after a restart in place.
     pub skip_startup_delay: bool,
 }
@@ -179,7 +181,7 @@ impl Director {
             addresses,
             incoming_routes: IncomingRoutes::default(),
             links,
-            peers: Peers::new(identity.node),
+            peers: Peers::new(identity.node, setup.off_lan),
             conflicts: Conflicts::default(),
             gate_options: GateOptions::default(),
             reconfiguration: Reconfiguration::default(),

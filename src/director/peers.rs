@@ -1,6 +1,6 @@
 //! Probes the other directors on each LAN, and publishes this director's link states.
 
-use super::action::Action;
+use super::action::{Action, OffLanVerdicts};
 use super::context::{Context, earliest};
 use super::event::{LanId, NeighbourPacket};
 use super::instance::Instance;
@@ -23,6 +23,7 @@ pub(super) struct Peers {
     lans: BTreeMap<LanId, Lan>,
     /// A VIP can move, so it is neither the source nor the target of a probe.
     vips: BTreeSet<IpAddr>,
+    off_lan: OffLanVerdicts,
     published: BTreeMap<InstanceName, PeerLinkState>,
     /// True if `published` may be out of date.
     stale: bool,
@@ -39,9 +40,9 @@ struct Lan {
 }
 
 impl Peers {
-    pub(super) fn new(node: NodeId) -> Self {
+    pub(super) fn new(node: NodeId, off_lan: OffLanVerdicts) -> Self {
         let (links, lans, vips, published, next_publication) = Default::default();
-        Self { node, links, lans, vips, published, stale: true, next_publication }
+        Self { node, links, lans, vips, off_lan, published, stale: true, next_publication }
     }
 
     pub(super) fn links(&self) -> &PeerLinks {
@@ -107,12 +108,7 @@ impl Peers {
         self.send_probes(cx);
         if self.stale && cx.now().reached(self.next_publication) {
             self.update_monitors(instances, state);
-            let verdicts = instances.iter().map(|instance| (instance, self.off_lan(instance)));
-            let changed = verdicts.filter(|(instance, verdict)| instance.off_lan() != *verdict);
-            for (name, verdict) in Vec::from_iter(changed.map(|(instance, verdict)| (instance.name().clone(), verdict)))
-            {
-                instances.set_off_lan(cx, &name, verdict);
-            }
+            self.update_off_lan(cx, instances, state);
             self.publish(cx, instances, state);
             self.next_publication = cx.now() + instances.min_pass_interval();
             self.stale = false;
@@ -186,27 +182,46 @@ impl Peers {
         }
     }
 
+    fn update_off_lan(&mut self, cx: &mut Context, instances: &mut Instances, state: &State) {
+        let (mut verdicts, mut changes) = (OffLanVerdicts::new(), Vec::new());
+        for instance in instances.iter() {
+            let vip = instance.definition().addresses.first().copied();
+            let previous = vip.and_then(|vip| self.off_lan.get(&vip).copied()).filter(|node| !state.was_removed(*node));
+            let verdict = self.find_director_on_vip_lan(instance, previous);
+            verdicts.extend(vip.zip(verdict));
+            changes.extend((verdict != instance.off_lan()).then(|| (instance.name().clone(), verdict)));
+        }
+        changes.into_iter().for_each(|(name, verdict)| instances.set_off_lan(cx, &name, verdict));
+        if verdicts != self.off_lan {
+            self.off_lan.clone_from(&verdicts);
+            cx.emit(Action::SaveOffLan(verdicts));
+        }
+    }
+
     /// Returns a director on the LAN of the instance's VIPs if this director is not on that LAN.
     ///
     /// VIPs outside the interface's subnets are common, so that alone proves nothing. Another director must have the
-    /// VIPs' subnet, and must share neither a subnet nor a link with this one. The verdict outlasts that director.
-    fn off_lan(&self, instance: &Instance) -> Option<NodeId> {
+    /// VIPs' subnet, and must share neither a subnet nor a link with this one. The `previous` result stands until there
+    /// is evidence against it, because it matters most while that director is down.
+    fn find_director_on_vip_lan(&self, instance: &Instance, previous: Option<NodeId>) -> Option<NodeId> {
         let lan = self.lans.get(&lan_id(instance)).filter(|_| instance.config().uses_vrrp())?;
         if instance.is_in_vip_subnet() {
             return None;
         }
-        let mut elsewhere = None;
+        let has_left =
+            |node| self.links.get(instance.name(), node).is_some_and(|peer| peer.in_vip_subnet == Some(false));
+        let mut found = previous.filter(|node| !has_left(*node));
         for (node, peer) in self.others(instance) {
-            if peer.in_vip_subnet.unwrap_or(instance.off_lan() == Some(node)) {
+            if peer.in_vip_subnet.unwrap_or(previous == Some(node)) {
                 let same_subnet = peer.address.is_some_and(|address| instance.attachment().link.is_in_subnet(address));
                 match same_subnet.then_some(true).or(lan.monitor.shares_link(PeerPort { node, mac: peer.mac })) {
                     Some(true) => return None,
-                    Some(false) => elsewhere = elsewhere.or(Some(node)),
+                    Some(false) => found = found.or(Some(node)),
                     None => {}
                 }
             }
         }
-        elsewhere
+        found
     }
 
     fn reachability(&self, now: LeaseInstant, instance: &Instance, state: &State) -> LanReachability {

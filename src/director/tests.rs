@@ -74,6 +74,10 @@ struct Fixture {
 
 impl Fixture {
     fn new(cluster: &str) -> Self {
+        Self::with_verdicts(cluster, OffLanVerdicts::new())
+    }
+
+    fn with_verdicts(cluster: &str, off_lan: OffLanVerdicts) -> Self {
         let setup = Setup {
             identity: holder::Identity { node: NODE, incarnation: 1, process: 1, gate: GateId(1) },
             timing: LeaseTiming { ttl: SECOND, promise: SECOND * 2, renew_interval: SECOND / 5 },
@@ -83,6 +87,7 @@ impl Fixture {
             persistent_gate: true,
             links: vec![link("lo", 1), link("eth0", 2)],
             address_lists: BTreeMap::new(),
+            off_lan,
             skip_startup_delay: false,
         };
         let (now, address) = (LeaseInstant::default() + SECOND, setup.config.node.address.clone());

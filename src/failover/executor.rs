@@ -7,12 +7,15 @@ use super::fault_injection::kill_point;
 use super::gate_driver::{GateDriver, GateStatus};
 use super::lease_service::{ClusterHandles, LeaseService};
 use super::netlink::{Netlink, Request, Response};
+use super::off_lan_file;
 use super::recovery::{self, AddressListFile, PreparedHost};
 use super::rx::PacketQueues;
 use super::sockets::LinkSockets;
 use super::tx::Transmitter;
 use crate::config::Config;
-use crate::director::{Action, Director, Event, FenceOp, Operation, OperationId, PeerLinkState, ReloadError, Setup};
+use crate::director::{
+    Action, Director, Event, FenceOp, OffLanVerdicts, Operation, OperationId, PeerLinkState, ReloadError, Setup,
+};
 use crate::lvs::Lvs;
 use crate::mesh::wall_now;
 use crate::model::InstanceName;
@@ -56,6 +59,7 @@ pub(super) struct Executor {
     transmitter: Transmitter,
     announcer: Announcer,
     address_list_file: AddressListFile,
+    off_lan: watch::Sender<OffLanVerdicts>,
     outputs: Outputs,
     reload_replies: VecDeque<oneshot::Sender<Result<(), ReloadError>>>,
     stop_reply: Option<oneshot::Sender<Option<Gate>>>,
@@ -72,6 +76,7 @@ impl Executor {
         let (response_sender, responses) = mpsc::unbounded_channel();
         let netlink = Netlink::start(config.node.guard, response_sender.clone(), outputs.interface_states.clone());
         let (ttl, gate) = (config.lease.ttl, host.gate.as_ref());
+        let off_lan = off_lan_file::open(&config.node.data_dir);
         let setup = Setup {
             identity: Identity {
                 node: handles.node,
@@ -90,6 +95,7 @@ impl Executor {
             persistent_gate: gate.is_some_and(Gate::is_persistent),
             links: host.links.iter().map(|(link, _)| link.clone()).collect(),
             address_lists: host.address_list_file.read(),
+            off_lan: off_lan.borrow().clone(),
             skip_startup_delay: restarted_in_place,
         };
         let mut executor = Self {
@@ -106,6 +112,7 @@ impl Executor {
             transmitter: Transmitter::default(),
             announcer: Announcer::default(),
             address_list_file: host.address_list_file,
+            off_lan,
             outputs,
             reload_replies: VecDeque::new(),
             stop_reply: None,
@@ -258,6 +265,7 @@ impl Executor {
             Action::Notify(event) => reports.send(&Report::Event(event)),
             Action::LeaseChanged(event) => reports.send(&Report::Lease(event)),
             Action::SaveAddressLists(lists) => self.address_list_file.write(self.gate_driver.format_level(), &lists),
+            Action::SaveOffLan(verdicts) => drop(self.off_lan.send_replace(verdicts)),
             Action::ReloadFinished(result) => drop(self.reload_replies.pop_front().map(|reply| reply.send(result))),
             Action::Stopped { remove_gate } => {
                 if let Some(reply) = self.stop_reply.take() {

@@ -16,6 +16,7 @@ mod handle;
 mod lease_service;
 mod link_monitor;
 mod netlink;
+mod off_lan_file;
 mod probe_targets;
 mod recovery;
 mod rx;

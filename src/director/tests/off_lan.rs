@@ -8,8 +8,8 @@ const PEER_MAC: [u8; 6] = [4; 6];
 const IN_VIP_SUBNET: [u8; 4] = [10, 7, 0, 2];
 
 /// The director is in 10.0.0.0/24, and the VIP is not.
-fn outside_the_subnet() -> Fixture {
-    Fixture::running(&vip("a", 1, &[1]).replace("10.0.0.1", "10.7.0.1"))
+fn outside_the_subnet() -> String {
+    vip("a", 1, &[1]).replace("10.0.0.1", "10.7.0.1")
 }
 
 fn gossip(address: [u8; 4], in_vip_subnet: Option<bool>) -> Event {
@@ -34,7 +34,7 @@ fn serves(test: &Fixture) -> bool {
 
 #[test]
 fn director_outside_the_subnet_and_the_link_of_a_peer_stays_in_fault() {
-    let mut test = outside_the_subnet();
+    let mut test = Fixture::running(&outside_the_subnet());
     assert!(serves(&test), "without a peer in that subnet, the VIP may be on a second subnet of this LAN");
     test.send(gossip(IN_VIP_SUBNET, Some(true)));
     assert!(!serves(&test));
@@ -48,7 +48,7 @@ fn director_outside_the_subnet_and_the_link_of_a_peer_stays_in_fault() {
 
 #[test]
 fn any_sign_of_a_shared_lan_allows_the_vip() {
-    let mut test = outside_the_subnet();
+    let mut test = Fixture::running(&outside_the_subnet());
     test.send(gossip([10, 0, 0, 2], Some(true)));
     assert!(serves(&test), "the peer also has an address in this director's subnet");
 
@@ -61,4 +61,17 @@ fn any_sign_of_a_shared_lan_allows_the_vip() {
     let mut test = Fixture::running(&vip("a", 1, &[1]));
     test.send(gossip(IN_VIP_SUBNET, Some(true)));
     assert!(serves(&test), "this director is in the VIP's subnet");
+}
+
+#[test]
+fn saved_verdict_applies_without_the_peer_and_only_to_its_vip() {
+    let mut test = Fixture::running(&outside_the_subnet());
+    test.send(gossip(IN_VIP_SUBNET, Some(true)));
+    let saved = |action: &Action| if let Action::SaveOffLan(verdicts) = action { Some(verdicts.clone()) } else { None };
+    let mut test = Fixture::with_verdicts(&outside_the_subnet(), test.actions.iter().find_map(saved).unwrap());
+    test.send(Event::Tick);
+    assert_eq!((serves(&test), test.count("Open")), (false, 0));
+    test.reload(&outside_the_subnet().replace("10.7", "10.8")).unwrap();
+    assert!(serves(&test));
+    assert_eq!(test.actions.iter().find_map(saved), Some(OffLanVerdicts::new()));
 }

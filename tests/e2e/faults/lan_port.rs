@@ -173,6 +173,11 @@ fn other_subnet(dir: &Path, is_separate: bool) -> Result<()> {
         wait_for("the reason in the status", || ensure_explained(&cluster))?;
     }
     cluster.stop(LB1)?;
+    // The new process cannot learn the subnets of lb1.
+    cluster.restart(LB2)?;
+    if is_separate {
+        wait_for("the reason after the restart", || ensure_explained(&cluster))?;
+    }
     cluster.wait(WITNESS, "the takeover", |status| is_separate || lb2_holds(status))?;
     holds_for(OBSERVATION, || {
         ensure!(lb2_holds(&cluster.status(WITNESS)?) != is_separate, "the VIP has the wrong holder");

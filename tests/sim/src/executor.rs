@@ -123,6 +123,7 @@ impl Executor {
             persistent_gate: env.rng.bool(),
             links,
             address_lists: Default::default(),
+            off_lan: Default::default(),
             skip_startup_delay: false,
         };
         env.notify(host.id, ExecutorEvent::TrackersChanged);
@@ -415,7 +416,8 @@ impl Executor {
             | Action::PollKeepalived
             | Action::Notify(_)
             | Action::LeaseChanged(_)
-            | Action::SaveAddressLists(_) => {}
+            | Action::SaveAddressLists(_)
+            | Action::SaveOffLan(_) => {}
         }
     }
 
