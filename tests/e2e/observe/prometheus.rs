@@ -29,6 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Continues the VIP's section. The relative path gives each director its own tracked file.
 const TRACKER: &str = "track = [{ file = \"tracked\", weight = 1 }]\n";
+/// Some alert rules select anycast VIPs, and every selector must match a series.
+const ANYCAST_VIP: &str = "[vip.dns]\nmode = \"anycast\"\naddresses = [\"203.0.113.53/32\"]\n";
 
 pub fn cases() -> Vec<TestCase> {
     vec![
@@ -90,10 +92,10 @@ fn prometheus_observes_faults(dir: &Path) -> Result<()> {
     for director in &topology.directors {
         director.host.bash("echo 1 >/proc/sys/net/ipv4/ip_forward")?;
     }
-    let config = base_config(VrrpVariant::V3) + TRACKER + &two_server_service("http");
+    let config = base_config(VrrpVariant::V3) + TRACKER + ANYCAST_VIP + &two_server_service("http");
     let mut bed = Testbed::new(topology, "lb1", |topology| form_with_public_metrics(topology, &config))?;
     let prometheus = Prometheus::start(&bed)?;
-    prometheus.wait_query("count(hamesh_vip_standbys == 2) == 4")?;
+    prometheus.wait_query(r#"count(hamesh_vip_standbys{vip="web"} == 2) == 4"#)?;
     prometheus.wait_query("absent(ALERTS) and max(hamesh_health) == 0")?;
 
     drop(second_server);
@@ -114,7 +116,8 @@ fn prometheus_observes_faults(dir: &Path) -> Result<()> {
     }
     set_trackers(&bed, &[LB2, LB3], "0")?;
     bed.reload(LB3, &config)?;
-    prometheus.wait_query("min(hamesh_config_last_reload_successful) == 1 and min(hamesh_vip_standbys) == 2")?;
+    prometheus.wait_query("min(hamesh_config_last_reload_successful) == 1")?;
+    prometheus.wait_query(r#"min(hamesh_vip_standbys{vip="web"}) == 2"#)?;
 
     for target in ["lb2", "lb3", "lb1", "lb2", "lb3", "lb1"] {
         bed.cluster.command(WITNESS, &["vip", "move", "web", "--to", target])?;
