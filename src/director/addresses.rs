@@ -63,7 +63,7 @@ impl Addresses {
         }
     }
 
-    /// Takes responsibility for the addresses without adding them.
+    /// Records the instance's addresses as installed, so they are refreshed and later removed. Does not add them.
     pub(super) fn adopt(&mut self, instance: &Instance) {
         self.installed.insert(instance.name().clone(), instance.address_set());
         if !instance.config().uses_vrrp() {

@@ -10,7 +10,8 @@
 //!                       PrepareTransfer               withdrawal_delay later
 //! ```
 //!
-//! None of this opens a gate or keeps one open, so it has no part in the safety of the lease.
+//! This module only changes addresses and routes. `Holder` keeps the gate open during the withdrawal delay, but never
+//! beyond the lease.
 
 use super::activation::Activations;
 use super::addresses::Addresses;

@@ -22,7 +22,7 @@ pub struct PeerLinkState {
     pub probe_address: Option<IpAddr>,
     /// The MAC address of the interface.
     pub mac: Option<Mac>,
-    /// Whether a VIP is in a subnet of the interface. `None` without carrier, and for a director that has failed.
+    /// Whether a VIP is in a subnet of the interface. `None` if the interface has no carrier or the director has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_vip_subnet: Option<bool>,
     /// The hosts that it reaches on the LAN.

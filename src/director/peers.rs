@@ -198,7 +198,7 @@ impl Peers {
         }
     }
 
-    /// Returns a director on the LAN of the instance's VIPs if this director is not on that LAN.
+    /// Detects that this director is not on the LAN of the instance's VIPs. If so, returns a director that is.
     ///
     /// VIPs outside the interface's subnets are common, so that alone proves nothing. Another director must have the
     /// VIPs' subnet, and must share neither a subnet nor a link with this one. The `previous` result stands until there

@@ -77,7 +77,7 @@ fn check_advert_rate(instances: &[RawInstance], cx: &ParseContext) {
     }
 }
 
-/// Checks a routed or anycast instance.
+/// Validates the settings of a routed or anycast instance, and reports errors to `cx`.
 fn check_host_routes(instance: &RawInstance, cx: &ParseContext) {
     let (Spanned { value: name, span }, mode) = (&instance.name, instance.mode);
     if instance.addresses.is_empty() {

@@ -47,7 +47,7 @@ impl Fixture {
         token
     }
 
-    /// A director that has become the successor of lb2, and the successor's token.
+    /// Starts a planned move from lb2 to the director under test. Also returns the token that this director will hold.
     fn incoming() -> (Self, FencingToken) {
         let mut test = Self::new(&announced("routed"));
         let peer = test.add_peer("a");

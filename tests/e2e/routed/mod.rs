@@ -14,7 +14,7 @@ use std::net::{Ipv6Addr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Its 3 s lease outlasts the stalls of an overloaded machine.
+/// This profile has a 3 s lease, which does not expire when an overloaded test machine stalls.
 const LEASE_PROFILE: &str = "wan";
 /// The default of an anycast VIP.
 const ANYCAST_WITHDRAWAL_DELAY: Duration = Duration::from_secs(1);
