@@ -5,6 +5,7 @@ use super::probe;
 use super::status::{NodeNames, ServerQuery, ServicePage, ServiceStatus};
 use super::target::{CheckReport, CheckResult};
 use crate::bfd::SessionStatus;
+use crate::cluster::leases::anycast_holders;
 use crate::config::{Config, VipMode};
 use crate::history::{EventKind, History, NewEvent, Severity};
 use crate::kernel::thread::{self, lock};
@@ -17,8 +18,7 @@ use hamesh_gossip::observation::{TargetId, WeightAdjustment};
 use hamesh_gossip::{Gossip, live_facts};
 use hamesh_raft::ClusterView;
 use hamesh_raft::command::NodeId;
-use hamesh_raft::state::State;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -168,7 +168,8 @@ impl Driver {
         if state.sessions.values().any(|session| session.node == self.handles.node) {
             let local = config.instances.iter().filter(|(_, instance)| instance.priority.is_some());
             let anycast = local.filter(|(_, instance)| instance.mode == VipMode::Anycast);
-            let anycast = anycast.map(|(name, _)| (name.clone(), announcers(&state, name))).collect();
+            let anycast =
+                anycast.map(|(name, _)| (name.clone(), anycast_holders(&state, name).into_iter().collect())).collect();
             self.dispatch(Event::AnycastInstances(anycast)).await;
         }
     }
@@ -186,8 +187,8 @@ impl Driver {
     /// servers is in effect, or the first of an anycast VIP's holders, or else the first director that has a lease session.
     fn is_responsible_for(&self, vip: Option<&str>) -> bool {
         let (state, config) = (self.handles.view.borrow().state.clone(), self.handles.config.borrow().clone());
-        let holder =
-            vip.and_then(|vip| announcers(&state, vip).pop_first().or(state.holder_node(config.group_of(vip))));
+        let holder = vip
+            .and_then(|vip| anycast_holders(&state, vip).into_iter().min().or(state.holder_node(config.group_of(vip))));
         let first = || state.sessions.values().map(|session| session.node).min();
         holder.or_else(first).is_none_or(|node| node == self.handles.node)
     }
@@ -221,11 +222,6 @@ impl Driver {
         }
         lock(&self.monitor).finish_event(LeaseInstant::now());
     }
-}
-
-/// The directors that hold a lease for the anycast VIP group `vip`.
-fn announcers(state: &State, vip: &str) -> BTreeSet<NodeId> {
-    state.anycast_groups(vip).filter_map(|(group, _)| state.holder_node(group)).collect()
 }
 
 fn describe(HealthChange { service, vip, server, up, reason }: HealthChange) -> NewEvent {
