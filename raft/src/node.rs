@@ -13,7 +13,6 @@ use crate::observer::{ClusterView, LogObserver};
 use crate::rpc::{self, ClientFactory, MAX_COMMAND, RaftTransport};
 use crate::status::{self, RaftStatus, ReplicationStatus, StatusWatches};
 use crate::store::Store;
-use base2histogram::LogScale;
 use futures_util::future::BoxFuture;
 use openraft::error::RaftError;
 use openraft::impls::ProgressResponder;
@@ -21,7 +20,6 @@ use openraft::raft::ClientWriteResult;
 use openraft::{ChangeMembers, EmptyNode, Precondition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -48,12 +46,6 @@ pub struct Raft {
 
 // Futures that involve openraft are boxed. An `async fn` would be compiled again in every crate that awaits it.
 impl Raft {
-    /// Builds openraft's 25 MB of histogram tables in the background. Otherwise they delay [`Self::start`], and a
-    /// restarting node could lose its leases.
-    pub fn warm_up() {
-        thread::spawn(|| LogScale::get(LogScale::DEFAULT_WIDTH));
-    }
-
     /// Starts the node from the contents of `store`, and reports them to `observer` before returning.
     ///
     /// With an empty store, the node waits for [`Self::bootstrap`] or for a leader to contact it.

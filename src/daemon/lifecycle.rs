@@ -30,7 +30,6 @@ use crate::rollout::{self, LocalStatus, Rollout, RolloutInputs};
 use crate::track::{self, TrackHandle, TrackInputs};
 use anyhow::{Context, Result, anyhow};
 use hamesh_fencing::clock::LeaseInstant;
-use hamesh_raft::Raft;
 use hamesh_raft::command::Role;
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -67,7 +66,6 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     }
     // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
     let Signals { mut exit, hangup, dump } = Signals::install()?;
-    Raft::warm_up();
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.spawn(ignore_dump_requests(dump));
     runtime.spawn(privsep::exchange_heartbeats());
