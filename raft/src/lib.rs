@@ -19,6 +19,7 @@ mod rpc;
 pub mod state;
 mod status;
 pub mod store;
+mod ticker;
 pub mod voters;
 
 pub use config::Timing;

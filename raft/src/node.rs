@@ -13,6 +13,7 @@ use crate::observer::{ClusterView, LogObserver};
 use crate::rpc::{self, ClientFactory, MAX_COMMAND, RaftTransport};
 use crate::status::{self, RaftStatus, ReplicationStatus, StatusWatches};
 use crate::store::Store;
+use crate::ticker::Ticker;
 use futures_util::future::BoxFuture;
 use openraft::error::RaftError;
 use openraft::impls::ProgressResponder;
@@ -40,6 +41,7 @@ pub struct Raft {
     inner: OpenRaft,
     notifier: Arc<LogNotifier>,
     watches: StatusWatches,
+    ticker: Ticker,
     store: Store,
     runtime: Handle,
 }
@@ -65,7 +67,8 @@ impl Raft {
                 .await
                 .map_err(|fatal| StartError::Raft(fatal_cause(&fatal)))?;
             let watches = StatusWatches::spawn(&inner, timing.heartbeat);
-            Ok(Self { me, inner, notifier, watches, store, runtime: Handle::current() })
+            let ticker = Ticker::spawn(inner.clone(), timing.election_min);
+            Ok(Self { me, inner, notifier, watches, ticker, store, runtime: Handle::current() })
         })
     }
 
@@ -120,7 +123,7 @@ impl Raft {
 
     /// Handles an RPC that the authenticated node `from` sent with [`RaftTransport::call`].
     pub fn serve(&self, from: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, ServeError>> {
-        Box::pin(async move { rpc::serve(&self.inner, from, &request).await })
+        Box::pin(async move { rpc::serve(&self.inner, &self.ticker, from, &request).await })
     }
 
     /// Adds `node` as a learner. Waits for the commit, but not for the learner to catch up.

@@ -7,6 +7,7 @@ use crate::entry::{EntryPayload, LogEntry, LogId, Snapshot, Vote};
 use crate::error::ServeError;
 use crate::membership::Membership;
 use crate::state::State;
+use crate::ticker::Ticker;
 use futures_util::future::BoxFuture;
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
@@ -152,7 +153,12 @@ pub fn validate_message(message: &[u8]) -> bool {
 }
 
 /// Handles a request from the authenticated node `from`.
-pub(crate) async fn serve(raft: &OpenRaft, from: NodeId, request: &[u8]) -> Result<Vec<u8>, ServeError> {
+pub(crate) async fn serve(
+    raft: &OpenRaft,
+    ticker: &Ticker,
+    from: NodeId,
+    request: &[u8],
+) -> Result<Vec<u8>, ServeError> {
     let (request, level) = WIRE.decode_request::<Request>(request, MAX_MESSAGE).map_err(ServeError::Malformed)?;
     if request.sender() != from {
         return Err(ServeError::Refused { from, reason: "the request names another node as its sender" });
@@ -172,7 +178,12 @@ pub(crate) async fn serve(raft: &OpenRaft, from: NodeId, request: &[u8]) -> Resu
                 entries: entries.into_iter().map(to_openraft::entry).collect(),
                 leader_commit: committed.map(to_openraft::log_id),
             };
-            Response::Append(match raft.append_entries(rpc).await? {
+            let received_at = Instant::now();
+            let response = raft.append_entries(rpc).await?;
+            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                ticker.pause(received_at);
+            }
+            Response::Append(match response {
                 AppendEntriesResponse::Success => AppendResult::Success,
                 AppendEntriesResponse::PartialSuccess(matched) => {
                     AppendResult::Partial(matched.as_ref().map(from_openraft::log_id))
@@ -193,6 +204,7 @@ pub(crate) async fn serve(raft: &OpenRaft, from: NodeId, request: &[u8]) -> Resu
             Response::Snapshot { vote: from_openraft::vote(&response.vote) }
         }
         Request::Transfer { leader, to, last } => {
+            ticker.resume();
             let request = TransferLeaderRequest::new(to_openraft::vote(leader), to.0, last.map(to_openraft::log_id));
             Response::Transfer(match raft.handle_transfer_leader(request).await? {
                 Ok(()) => TransferResult::Done,
