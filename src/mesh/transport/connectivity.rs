@@ -15,9 +15,9 @@ pub struct ConnectionTiming {
     pub backoff_min: Duration,
     /// The delay doubles up to this value.
     pub backoff_max: Duration,
-    /// A connection is lost after this long without a packet. At least three times `keepalive`.
+    /// A connection is lost after this long without a packet. It survives a pause of this duration less `keepalive`.
     pub idle_timeout: Duration,
-    /// The interval at which the dialing side sends keep-alives.
+    /// The dialing side sends a keep-alive after this long without a packet. QUIC repeats a lost one at once.
     pub keepalive: Duration,
 }
 
@@ -27,8 +27,8 @@ impl ConnectionTiming {
         connect_timeout: Duration::from_millis(300),
         backoff_min: Duration::from_millis(50),
         backoff_max: Duration::from_millis(500),
-        idle_timeout: Duration::from_millis(700),
-        keepalive: Duration::from_millis(200),
+        idle_timeout: Duration::from_millis(1000),
+        keepalive: Duration::from_millis(500),
     };
 
     /// The timeouts of the lease endpoint, which reconnects faster and tolerates more loss.
@@ -36,8 +36,8 @@ impl ConnectionTiming {
         connect_timeout: Duration::from_millis(300),
         backoff_min: Duration::from_millis(10),
         backoff_max: Duration::from_millis(50),
-        idle_timeout: Duration::from_millis(1000),
-        keepalive: Duration::from_millis(250),
+        idle_timeout: Duration::from_millis(1250),
+        keepalive: Duration::from_millis(500),
     };
 }
 

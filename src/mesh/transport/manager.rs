@@ -8,6 +8,7 @@ use super::handshake::{self, Admission, HandshakeError, HandshakeRefusal, Hello,
 use super::paths::PathTable;
 use super::quic::{self, describe};
 use super::resolver::ResolvedNames;
+use super::runtime::QuicRuntime;
 use super::socket::{BindError, RedundantSocket, SharedPaths};
 use crate::mesh::clock::wall_now;
 use crate::mesh::pki::authority::{KeyHash, node_name};
@@ -17,7 +18,7 @@ use futures_util::future::BoxFuture;
 use hamesh_raft::address::{DialAddress, MeshAddress};
 use hamesh_raft::codec::{FormatLevel, LEVELS};
 use hamesh_raft::command::{ClusterEpoch, NodeId, Role};
-use quinn::{Connection, Endpoint, TokioRuntime, TransportConfig, VarInt};
+use quinn::{Connection, Endpoint, TransportConfig, VarInt};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -158,7 +159,7 @@ impl ConnectionManager {
         let paths = Arc::new(SharedPaths::new(PathTable::new(identity.record.id, listen.clone(), options.address)));
         let socket = Arc::new(RedundantSocket::bind(&listen, paths.clone())?);
         let config = quic::endpoint_config(&identity.credentials().key, options.label)?;
-        let endpoint = Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(TokioRuntime))
+        let endpoint = Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(QuicRuntime))
             .map_err(|source| BindError::Socket { address: listen[0], source })?;
         let record = &identity.record;
         let state = State {

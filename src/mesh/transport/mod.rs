@@ -12,6 +12,7 @@ mod paths;
 pub(super) mod quic;
 pub(super) mod resolver;
 pub(super) mod rpc;
+mod runtime;
 mod socket;
 
 pub use connectivity::{ConnectionInfo, ConnectionTiming, PeerConnectivity};
