@@ -66,7 +66,8 @@ fn run_process(ipvs: IpvsMode) -> Result<()> {
     }
     // Startup can resume a lease, so even an early SIGTERM must lead to a handover.
     let Signals { mut exit, hangup, dump } = Signals::install()?;
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    // A second worker would be woken for almost every packet.
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.spawn(ignore_dump_requests(dump));
     runtime.spawn(privsep::exchange_heartbeats());
     let reports = ReportWriter::connect()?;
