@@ -3,6 +3,9 @@
 //! Each node publishes *facts*, which are string keys with string values. They reach the other members within a few
 //! rounds, in no particular order. Facts inform health checks and status; the safety of leases never depends on them.
 //!
+//! A node that has published or received a change contacts [`FANOUT`] members at once, but only once per round.
+//! Without changes it contacts them less often, to exchange heartbeats and to make up for lost messages.
+//!
 //! chitchat's UDP transport is unauthenticated, so messages use a [`GossipTransport`] instead. This pins chitchat to
 //! 0.11: later versions do not expose message serialisation (chitchat issue 207).
 
@@ -29,6 +32,10 @@ use transport::{Incoming, SocketAdapter, TransportAdapter, address_of, node_at};
 
 /// The default duration of a gossip round.
 pub const INTERVAL: Duration = Duration::from_millis(200);
+/// The time between two exchanges while no fact changes, in rounds.
+const IDLE_ROUNDS: f32 = 2.5;
+/// The number of members that receive a change directly. chitchat uses the same number for its own exchanges.
+const FANOUT: usize = 3;
 /// Further received messages are dropped. Later rounds repeat their content.
 const INBOX_CAPACITY: usize = 256;
 /// Only affects chitchat's choice of gossip partners. [`FailureDetector`] decides liveness.
@@ -110,13 +117,13 @@ impl Gossip {
         let config = ChitchatConfig {
             chitchat_id: ChitchatId::new(local.to_string(), incarnation, address_of(local)),
             cluster_id: cluster.to_owned(),
-            gossip_interval: interval,
+            gossip_interval: interval.mul_f32(IDLE_ROUNDS),
             listen_addr: address_of(local),
             // chitchat cannot change its seeds at run time, so the driver contacts missing members instead.
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig {
                 phi_threshold: PHI_THRESHOLD,
-                initial_interval: interval,
+                initial_interval: interval.mul_f32(IDLE_ROUNDS),
                 max_interval: interval * 10,
                 dead_node_grace_period: interval * DEAD_NODE_ROUNDS,
                 ..FailureDetectorConfig::default()
@@ -133,8 +140,16 @@ impl Gossip {
         let (output, facts) = watch::channel(BTreeMap::new());
         let subscriber = shared.clone();
         let listener = chitchat.chitchat().lock().await.subscribe_event("", move |_| subscriber.wake.notify_one());
-        let detectors = BTreeMap::new();
-        let driver = Driver { local, shared: shared.clone(), output, detectors, chitchat, _listener: listener };
+        let driver = Driver {
+            local,
+            shared: shared.clone(),
+            output,
+            detectors: BTreeMap::new(),
+            has_new_facts: false,
+            may_spread: true,
+            chitchat,
+            _listener: listener,
+        };
         tokio::spawn(driver.run(interval));
         Ok(Self { shared, facts, inbox })
     }
@@ -185,6 +200,10 @@ struct Driver {
     shared: Arc<Shared>,
     output: watch::Sender<BTreeMap<NodeId, NodeFacts>>,
     detectors: BTreeMap<NodeId, FailureDetector>,
+    /// A fact of any node has changed since the last [`Self::spread_new_facts`].
+    has_new_facts: bool,
+    /// No change has been spread in this round.
+    may_spread: bool,
     chitchat: ChitchatHandle,
     _listener: ListenerHandle,
 }
@@ -198,6 +217,7 @@ impl Driver {
             tokio::select! {
                 () = self.shared.wake.notified() => {
                     self.synchronise(false).await;
+                    self.spread_new_facts();
                     // Batches a burst of changes.
                     sleep(round_duration / 10).await;
                 }
@@ -205,9 +225,22 @@ impl Driver {
                     for node in self.synchronise(true).await {
                         self.chitchat.gossip(address_of(node)).ok();
                     }
+                    self.may_spread = true;
+                    self.spread_new_facts();
                 }
                 // chitchat exits when its inbox closes with the last `Gossip` handle.
                 _ = self.chitchat.termination_watcher() => return,
+            }
+        }
+    }
+
+    fn spread_new_facts(&mut self) {
+        if self.has_new_facts && self.may_spread {
+            (self.has_new_facts, self.may_spread) = (false, false);
+            let facts = self.output.borrow();
+            let peers = facts.iter().filter(|(node, facts)| facts.alive && **node != self.local);
+            for (node, _) in fastrand::choose_multiple(peers, FANOUT) {
+                self.chitchat.gossip(address_of(*node)).ok();
             }
         }
     }
@@ -278,6 +311,7 @@ impl Driver {
                     NodeFacts { alive, ..known.clone() }
                 }
                 Some(_) | None => {
+                    self.has_new_facts = true;
                     let values = state.key_values().map(|(key, value)| (key.to_owned(), value.to_owned()));
                     NodeFacts { alive, incarnation, values: Arc::new(values.collect()), version }
                 }

@@ -9,6 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
+/// The encoded length of a delta without changes, in bytes.
+const EMPTY_DELTA_LEN: usize = 1;
+
 /// Carries messages of up to 64 KiB between members. Messages may be lost or reordered.
 pub trait GossipTransport: Send + Sync + 'static {
     /// Sends without blocking. The recipient passes the message to [`crate::Gossip::receive`].
@@ -42,7 +45,9 @@ impl Transport for TransportAdapter {
 #[async_trait]
 impl Socket for SocketAdapter {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        if let Some(node) = node_at(to) {
+        // In an idle cluster, every third message would be an empty acknowledgement, which has no effect.
+        let is_empty = matches!(&message, ChitchatMessage::Ack { delta } if delta.serialized_len() == EMPTY_DELTA_LEN);
+        if let Some(node) = node_at(to).filter(|_| !is_empty) {
             self.transport.send(node, message.serialize_to_vec());
         }
         Ok(())
