@@ -19,7 +19,7 @@ const QUEUE_CAPACITY: usize = 1024;
 /// The most packets that the director takes from each queue at a time.
 const PACKET_BATCH: usize = 64;
 const MAX_PACKET_LEN: usize = 65_535;
-/// A reader pauses for this long when its socket is empty, so that consecutive packets share a wake-up.
+/// While packets are frequent, a reader pauses for this long when its socket is empty, so that they share a wake-up.
 const ADVERT_BATCH_WINDOW: Duration = Duration::from_millis(1);
 const NEIGHBOUR_BATCH_WINDOW: Duration = Duration::from_millis(10);
 /// A reader that gets this many packets within twice [`FLOOD_PAUSE`] pauses, and lets the kernel drop the excess.
@@ -93,6 +93,8 @@ struct Reader {
     interface: Arc<str>,
     sender: mpsc::Sender<Event>,
     dropped: Arc<AtomicU64>,
+    /// When the socket was last found empty, or the pause after that ended.
+    idle_since: Instant,
     window_start: Instant,
     packets_in_window: u32,
 }
@@ -100,7 +102,16 @@ struct Reader {
 impl Reader {
     fn new(interface: &str, queue: &Queue) -> Self {
         let (sender, dropped) = (queue.sender.clone(), queue.dropped.clone());
-        Self { interface: interface.into(), sender, dropped, window_start: Instant::now(), packets_in_window: 0 }
+        let now = Instant::now();
+        Self { interface: interface.into(), sender, dropped, idle_since: now, window_start: now, packets_in_window: 0 }
+    }
+
+    /// After a single packet, a pause would only add a wake-up.
+    async fn pause_if_busy(&mut self, window: Duration) {
+        if self.idle_since.elapsed() < window {
+            sleep(window).await;
+        }
+        self.idle_since = Instant::now();
     }
 
     async fn read_adverts(mut self, socket: Arc<VrrpSocket>, ah: bool) {
@@ -108,7 +119,7 @@ impl Reader {
         loop {
             let received = match socket.try_receive(&mut buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    sleep(ADVERT_BATCH_WINDOW).await;
+                    self.pause_if_busy(ADVERT_BATCH_WINDOW).await;
                     socket.receive(&mut buffer).await
                 }
                 received => received,
@@ -127,7 +138,7 @@ impl Reader {
         loop {
             let received = match socket.try_receive() {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    sleep(NEIGHBOUR_BATCH_WINDOW).await;
+                    self.pause_if_busy(NEIGHBOUR_BATCH_WINDOW).await;
                     socket.receive().await
                 }
                 received => received,

@@ -15,8 +15,10 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// The time between two [`Report::Heartbeat`]s.
+/// The longest time between two [`Report::Heartbeat`]s.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// A heartbeat is sent up to this much early if the thread is awake anyway.
+const HEARTBEAT_SLACK: Duration = Duration::from_millis(60);
 /// The kernel charges about 1 KiB for each report, and thousands of instances can change state at once.
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 const BACKLOG_RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -69,7 +71,7 @@ impl ReportWriter {
     /// Sends the heartbeat if it is due, and retries queued reports. Call it again after [`Self::timeout`].
     pub fn poll(&mut self, now: LeaseInstant) {
         self.flush();
-        if self.backlog.is_empty() && now.reached(self.next_heartbeat) {
+        if self.backlog.is_empty() && (now + HEARTBEAT_SLACK).reached(self.next_heartbeat) {
             self.next_heartbeat = now + HEARTBEAT_INTERVAL;
             self.send(&Report::Heartbeat);
         }
