@@ -41,6 +41,7 @@ mod sets;
 mod table;
 #[cfg(test)]
 mod tests;
+mod usage;
 mod wall_clock;
 
 pub use advertisements::ObservedAdvertisement;

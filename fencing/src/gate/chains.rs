@@ -29,6 +29,11 @@
 //! The tag is stored in `meta priority`, because firewalls, container networks and IPVS use every bit of `meta mark`.
 //! Packets of a leased VIP are not tagged.
 //!
+//! # Cost
+//!
+//! Rules that need an element of an empty set are left out (see `usage.rs`). No rule may therefore have an effect
+//! before its last lookup.
+//!
 //! # Saved rulesets
 //!
 //! nft must be able to print every rule and parse the result. That explains the protocol matches that repeat those of
@@ -38,6 +43,7 @@ use super::advertisements::RETENTION;
 use super::expression::*;
 use super::sets::{DESTINATION_TAG, Scope, Set};
 use super::table::{KernelFeatures, Table};
+use super::usage::Usage;
 use hamesh_raft::command::Family;
 use netlink_packet_netfilter::nftables::{Expressions, MetaKey};
 
@@ -47,8 +53,6 @@ pub(super) const LEASE: &str = "lease";
 pub(super) const ACCEPT_IF_LEASED: &str = "accept_if_leased";
 /// The base chain of the `netdev` table.
 pub(super) const EGRESS: &str = "egress";
-/// A base chain that is empty except in guard mode. See [`record_adverts`].
-pub(super) const RECORD_ADVERTS: &str = "record_adverts";
 
 const RECORD_PLAIN: &str = "record_plain";
 const RECORD_AH: &str = "record_ah";
@@ -104,8 +108,9 @@ fn base(name: &'static str, hook: u32, priority: i32, rules: Vec<Rule>) -> Chain
     Chain { name, hook: Some((hook, priority)), rules }
 }
 
-/// The chains of `table`, except the lease chains and [`EGRESS`], which are rewritten separately.
-pub(super) fn chains(table: Table, features: KernelFeatures) -> Vec<Chain> {
+/// The chains of `table`, except the lease chains and [`EGRESS`], which are rewritten separately. `usage` affects only
+/// their rules.
+pub(super) fn chains(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Chain> {
     let mut chains: Vec<_> = Field::all(table).iter().map(|field| field.fence_chain(table)).collect();
     match table {
         Table::Arp => chains.extend(arp_base_chains()),
@@ -114,9 +119,13 @@ pub(super) fn chains(table: Table, features: KernelFeatures) -> Vec<Chain> {
             chains.extend(translation_chains());
             chains.extend(mesh_chains(features));
             chains.extend([record_chain(RECORD_PLAIN, 0), record_chain(RECORD_AH, AH_LENGTH)]);
-            chains.extend(inet_base_chains());
+            chains.extend(inet_base_chains(usage.guard_mode));
         }
         Table::Netdev => chains.extend(announcement_chains()),
+    }
+    let failing = usage.failing_lookups(table);
+    for chain in &mut chains {
+        chain.rules.retain(|rule| !rule.iter().any(|expression| failing.contains(expression)));
     }
     chains
 }
@@ -245,7 +254,7 @@ fn arp_base_chains() -> [Chain; 2] {
     ]
 }
 
-fn inet_base_chains() -> [Chain; 10] {
+fn inet_base_chains(guard_mode: bool) -> [Chain; 9] {
     use Family::{V4, V6};
     const PREROUTING: u32 = 0;
     const INPUT: u32 = 1;
@@ -279,6 +288,9 @@ fn inet_base_chains() -> [Chain; 10] {
         rule![is_from_mesh(V4), jump(TAG_MESH)],
         rule![is_from_mesh(V6), jump(TAG_MESH)],
     ];
+    let mut output_end = Vec::from_iter(record_adverts().into_iter().filter(|_| guard_mode));
+    output_end.push(verify_destination());
+    output_end.extend(fence_announcements(table));
     let postrouting = vec![
         Field::OutputDevice.fence(table),
         rule![has_tag(SOURCE_TAG), jump(VERIFY_SOURCE)],
@@ -294,8 +306,7 @@ fn inet_base_chains() -> [Chain; 10] {
         base("forward", FORWARD, FIRST, vec![tag_source(V4), tag_source(V6)]),
         base("output", OUTPUT, FIRST, output),
         base("local_clients", OUTPUT, BEFORE_LOCAL_IPVS, fence_services()),
-        base(RECORD_ADVERTS, OUTPUT, LAST - 1, Vec::new()),
-        base("output_end", OUTPUT, LAST, [vec![verify_destination()], fence_announcements(table)].concat()),
+        base("output_end", OUTPUT, LAST, output_end),
         base("postrouting", POSTROUTING, LAST, postrouting),
     ]
 }
@@ -440,8 +451,8 @@ fn fence_payload(key: &Rule, set: impl Fn(Scope) -> Set) -> Vec<Rule> {
     ]
 }
 
-/// The rules of [`RECORD_ADVERTS`] in guard mode. They record keepalived's advertisements before these are fenced.
-pub(super) fn record_adverts() -> [Rule; 2] {
+/// Records keepalived's advertisements in guard mode, before they are fenced.
+fn record_adverts() -> [Rule; 2] {
     [
         rule![has_protocol(VRRP), jump(RECORD_PLAIN)],
         rule![has_protocol(AH), transport(0, 1), equal(&[VRRP]), jump(RECORD_AH)],

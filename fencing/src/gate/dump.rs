@@ -133,6 +133,11 @@ pub(super) fn resources(socket: &mut NftSocket, scope: Scope) -> io::Result<Reso
     Ok(resources)
 }
 
+/// The contents of the [`sets::option_sets`].
+pub(super) fn options(socket: &mut NftSocket) -> io::Result<Elements> {
+    sets::option_sets().map(|set| Ok((set, members(socket, Table::Inet, set)?))).collect()
+}
+
 /// The contents of a set, encoded as in [`Elements`].
 fn members(socket: &mut NftSocket, table: Table, set: Set) -> io::Result<BTreeSet<Vec<u8>>> {
     use {DataAttribute::Value, SetElementAttribute::*};

@@ -9,6 +9,7 @@ use super::netlink::{CommitError, NftSocket, Request};
 use super::requests;
 use super::sets::{self, Elements, Resources, Scope, Set};
 use super::table::{KernelFeatures, Table};
+use super::usage::Usage;
 use super::wall_clock::WallClock;
 use crate::clock::LeaseInstant;
 use hamesh_raft::command::{Family, GateId, GroupDefinition};
@@ -45,6 +46,8 @@ pub struct Gate {
     held: Vec<GroupDefinition>,
     /// The sets written by [`Gate::set_localnode`] and [`Gate::set_no_accept`].
     options: Elements,
+    /// The usage that the rules in the kernel were written for.
+    usage: Usage,
     /// The deadline that the gate was last armed for.
     deadline: Option<LeaseInstant>,
     /// The gate is known to be intact while the ruleset has this generation.
@@ -56,14 +59,15 @@ pub struct Gate {
 /// The requests for an empty gate, encoded in advance so that a repair is fast.
 pub(super) struct RepairTemplate {
     interfaces: Vec<String>,
+    usage: Usage,
     pub(super) requests: Vec<Request>,
 }
 
 impl RepairTemplate {
     /// Returns `None` for a persistent gate, which other processes cannot damage.
-    fn new(id: GateId, features: KernelFeatures, interfaces: Vec<String>) -> Option<Self> {
-        (!features.persistent)
-            .then(|| Self { requests: requests::create_empty_gate(id, features, &interfaces), interfaces })
+    fn new(id: GateId, features: KernelFeatures, interfaces: Vec<String>, usage: &Usage) -> Option<Self> {
+        let requests = (!features.persistent).then(|| requests::create_gate(id, features, &interfaces, usage))?;
+        Some(Self { interfaces, usage: usage.clone(), requests })
     }
 }
 
@@ -225,14 +229,11 @@ impl Gate {
     /// same transaction.
     pub fn reconfigure(&mut self, groups: &[GroupDefinition], config: &GateConfig) -> Result<(), GateError> {
         self.attach_egress(config)?;
-        let guarded = Resources::of(groups, &self.config);
         let held: Vec<_> =
             self.held.iter().filter(|held| groups.iter().any(|group| group.covers(held))).cloned().collect();
-        let kept = Resources::of(&held, &self.config);
         let before = (std::mem::replace(&mut self.groups, groups.to_vec()), std::mem::replace(&mut self.held, held));
-        let requests = [sets::fill(&guarded, &kept), sets::replace(&sets::config_elements(config))].concat();
-        let result = self.commit(&requests);
-        self.repair_if_rejected(result).inspect_err(|_| (self.groups, self.held) = before)
+        let elements = sets::group_elements(&self.groups, &self.held, config);
+        self.replace_elements(&elements, requests::rewrite_table).inspect_err(|_| (self.groups, self.held) = before)
     }
 
     /// Lets this host be a direct-routing real server for `addresses` without holding them. The gate passes packets
@@ -250,9 +251,33 @@ impl Gate {
 
     fn set_options(&mut self, elements: Elements) -> Result<(), GateError> {
         let before = self.options.clone();
-        let result = self.commit(&sets::replace(&elements));
-        self.options.extend(elements);
-        self.repair_if_rejected(result).inspect_err(|_| self.options = before)
+        self.options.extend(elements.clone());
+        self.replace_elements(&elements, requests::rewrite_rules).inspect_err(|_| self.options = before)
+    }
+
+    /// Replaces the contents of some sets, and adapts the `inet` table to them in the same transaction.
+    fn replace_elements(
+        &mut self,
+        elements: &Elements,
+        rewrite: fn(Table, KernelFeatures, &Usage) -> Vec<Request>,
+    ) -> Result<(), GateError> {
+        let before = self.usage.clone();
+        self.usage.guard_mode = self.config.guard_mode;
+        self.usage.update(elements);
+        let mut requests = rewrite(Table::Inet, self.features, &self.usage);
+        requests.extend(sets::replace(elements));
+        let result = self.commit(&requests);
+        let result = self.repair_if_rejected(result).inspect_err(|_| self.usage = before);
+        self.update_template();
+        result
+    }
+
+    /// Encodes the template again if the interfaces or the usage have changed.
+    fn update_template(&mut self) {
+        let interfaces = dump::egress_interfaces(&self.socket, &self.config, self.features);
+        if self.template.as_ref().is_some_and(|old| old.interfaces != interfaces || old.usage != self.usage) {
+            self.template = RepairTemplate::new(self.id, self.features, interfaces, &self.usage);
+        }
     }
 
     /// Stores `config` and recreates the egress chain on its interfaces.
@@ -264,7 +289,7 @@ impl Gate {
             self.commit(&requests)?;
         }
         self.config = config.clone();
-        self.template = RepairTemplate::new(self.id, self.features, interfaces);
+        self.update_template();
         Ok(())
     }
 
@@ -313,8 +338,7 @@ impl Gate {
             return Ok(true);
         }
         // Most changes concern other tables, and a needless repair would interrupt traffic.
-        let rule_count = template.requests.iter().filter(|request| request.is_rule()).count()
-            + requests::guard_mode_rules(&self.config).len();
+        let rule_count = template.requests.iter().filter(|request| request.is_rule()).count();
         let elements = self.expected_elements();
         match dump::is_intact(&mut self.socket, rule_count, &elements) {
             Ok(true) => self.generation = Some(generation),
@@ -328,9 +352,7 @@ impl Gate {
 
     fn expected_elements(&self) -> Elements {
         let mut elements = self.options.clone();
-        elements.extend(Resources::of(&self.groups, &self.config).elements(Scope::Guarded));
-        elements.extend(Resources::of(&self.held, &self.config).elements(Scope::Held));
-        elements.extend(sets::config_elements(&self.config));
+        elements.extend(sets::group_elements(&self.groups, &self.held, &self.config));
         elements
     }
 
@@ -340,19 +362,18 @@ impl Gate {
     /// As [`Gate::arm`].
     pub fn repair(&mut self) -> Result<(), GateError> {
         let (id, features) = (self.id, self.features);
-        let interfaces = dump::egress_interfaces(&self.socket, &self.config, features);
-        if self.template.as_ref().is_none_or(|template| template.interfaces != interfaces) {
-            self.template = RepairTemplate::new(id, features, interfaces.clone());
-        }
+        self.update_template();
         // Deleting a missing table would fail, so each one is created first.
         let mut requests =
             for_all_tables(|table| vec![requests::create_table(table, id, features), requests::delete_table(table)]);
         requests.extend(match &self.template {
             Some(template) => template.requests.clone(),
-            None => requests::create_empty_gate(id, features, &interfaces),
+            None => {
+                let interfaces = dump::egress_interfaces(&self.socket, &self.config, features);
+                requests::create_gate(id, features, &interfaces, &self.usage)
+            }
         });
         requests.extend(sets::add(&self.expected_elements()));
-        requests.extend(requests::guard_mode_rules(&self.config));
         let generation = self.socket.generation().map_err(read_error)?;
         // Arming needs its own transaction, because registering hooks takes longer than `max_arm_latency`.
         self.socket.commit(&requests)?;
@@ -452,6 +473,18 @@ pub struct LockedRuleset {
     existing: Option<TableInfo>,
 }
 
+/// The state that a gate takes over from an earlier process.
+pub(super) struct Adopted {
+    held: Vec<GroupDefinition>,
+    options: Elements,
+}
+
+impl Default for Adopted {
+    fn default() -> Self {
+        Self { held: Vec::new(), options: sets::option_sets().map(|set| (set, BTreeSet::new())).collect() }
+    }
+}
+
 impl LockedRuleset {
     /// The gate of an earlier process, if it is intact. Its held groups stay open until its lease expires.
     pub fn existing_gate(&self) -> Option<GateId> {
@@ -491,27 +524,25 @@ impl LockedRuleset {
     /// [`GateError::NotFound`] if there is no intact gate. After any error, acquire again and call [`Self::install`].
     pub fn adopt(mut self, groups: &[GroupDefinition], config: &GateConfig) -> Result<Gate, GateError> {
         let Some(TableInfo { id: Some(id), persistent, .. }) = self.existing else { return Err(GateError::NotFound) };
-        let guarded = Resources::of(groups, config);
         let current = self.existing_resources(Scope::Held)?;
         let is_held = |group: &&GroupDefinition| current.contains(&Resources::of(std::slice::from_ref(*group), config));
         let held: Vec<_> = groups.iter().filter(is_held).cloned().collect();
-        let kept = Resources::of(&held, config);
         let deletion = dump::egress_deletion(&mut self.socket).map_err(read_error)?;
         // The kernel cannot change a table's owner and its chains in the same transaction.
         let features = KernelFeatures::all(persistent);
         self.socket.commit(&Table::ALL.map(|table| requests::create_table(table, id, features)))?;
-        self.into_gate(id, persistent, groups, config, held, |features, interfaces| {
-            [deletion.clone(), requests::rewrite_gate(features, interfaces, &guarded, &kept)].concat()
+        let adopted = Adopted { held, options: dump::options(&mut self.socket).map_err(read_error)? };
+        self.into_gate(id, persistent, groups, config, adopted, |features, interfaces, usage| {
+            let tables = for_all_tables(|table| requests::rewrite_table(table, features, usage));
+            [deletion.clone(), tables, requests::create_egress(features, interfaces)].concat()
         })
     }
 
     /// Installs a closed gate, atomically replacing any existing one.
     pub fn install(mut self, id: GateId, groups: &[GroupDefinition], config: &GateConfig) -> Result<Gate, GateError> {
-        let guarded = Resources::of(groups, config);
         let deletions = dump::table_deletions(&mut self.socket).map_err(read_error)?;
-        self.into_gate(id, true, groups, config, Vec::new(), |features, interfaces| {
-            let creation = requests::create_gate(id, features, interfaces, &guarded, &Resources::default());
-            [deletions.clone(), creation].concat()
+        self.into_gate(id, true, groups, config, Adopted::default(), |features, interfaces, usage| {
+            [deletions.clone(), requests::create_gate(id, features, interfaces, usage)].concat()
         })
     }
 
@@ -521,25 +552,27 @@ impl LockedRuleset {
         self.socket.commit(&requests)
     }
 
-    /// Commits the requests that `build` returns for the given features and egress interfaces. Retries without each
-    /// feature that the kernel lacks.
+    /// Commits the requests that `build` returns for the given features and egress interfaces, and fills the sets.
+    /// Retries without each feature that the kernel lacks.
     pub(super) fn into_gate(
         mut self,
         id: GateId,
         persistent: bool,
         groups: &[GroupDefinition],
         config: &GateConfig,
-        held: Vec<GroupDefinition>,
-        build: impl Fn(KernelFeatures, &[String]) -> Vec<Request>,
+        Adopted { held, options }: Adopted,
+        build: impl Fn(KernelFeatures, &[String], &Usage) -> Vec<Request>,
     ) -> Result<Gate, GateError> {
+        let mut elements = options.clone();
+        elements.extend(sets::group_elements(groups, &held, config));
+        let usage = Usage::new(config.guard_mode, &elements);
         let wall_clock = WallClock::watch()?;
         let mut features = KernelFeatures::all(persistent);
         loop {
             let generation = self.socket.generation().map_err(read_error)?;
             let interfaces = dump::egress_interfaces(&self.socket, config, features);
-            let mut requests = build(features, &interfaces);
-            requests.extend(requests::guard_mode_rules(config));
-            requests.extend(sets::replace(&sets::config_elements(config)));
+            let mut requests = build(features, &interfaces, &usage);
+            requests.extend(sets::replace(&elements));
             match self.socket.try_commit(&requests) {
                 Ok(()) => {
                     return Ok(Gate {
@@ -551,11 +584,12 @@ impl LockedRuleset {
                         groups: groups.to_vec(),
                         config: config.clone(),
                         held,
-                        options: Elements::new(),
+                        options,
                         deadline: None,
                         generation: Some(next_generation(generation)),
                         advertisements: AdvertisementLog::default(),
-                        template: RepairTemplate::new(id, features, interfaces),
+                        template: RepairTemplate::new(id, features, interfaces, &usage),
+                        usage,
                     });
                 }
                 Err(error) => match fallback_features(features, &requests, &error) {

@@ -1,12 +1,12 @@
 //! The requests that create, arm and disarm the gate's tables.
 
 use super::chains::{self, ACCEPT_IF_LEASED, Chain, LEASE, Rule};
-use super::config::GateConfig;
 use super::datatype::record;
 use super::expression::*;
 use super::netlink::Request;
-use super::sets::{self, Resources, Set, element_message, fill, flush};
+use super::sets::{self, Set, element_message, flush};
 use super::table::{KernelFeatures, TABLE_NAME, Table};
+use super::usage::Usage;
 use hamesh_raft::command::GateId;
 use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE};
 use netlink_packet_netfilter::nftables::*;
@@ -14,31 +14,21 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// The comment of each table. A gate with another layout number is replaced instead of adopted.
-const COMMENT: &str = "hamesh gate, layout 10. Do not edit or save this table.\0";
+const COMMENT: &str = "hamesh gate, layout 11. Do not edit or save this table.\0";
 
 /// The chains that [`arm`] rewrites.
 fn lease_chains(table: Table) -> &'static [&'static str] {
     if table == Table::Inet { &[LEASE, ACCEPT_IF_LEASED] } else { &[LEASE] }
 }
 
-/// Creates a closed gate with filled sets. The tables must not exist.
-pub(super) fn create_gate(
-    id: GateId,
-    features: KernelFeatures,
-    interfaces: &[String],
-    guarded: &Resources,
-    held: &Resources,
-) -> Vec<Request> {
-    [create_empty_gate(id, features, interfaces), fill(guarded, held)].concat()
-}
-
-/// Creates a closed gate with empty sets.
-pub(super) fn create_empty_gate(id: GateId, features: KernelFeatures, interfaces: &[String]) -> Vec<Request> {
+/// Creates a closed gate with empty sets. The tables must not exist.
+pub(super) fn create_gate(id: GateId, features: KernelFeatures, interfaces: &[String], usage: &Usage) -> Vec<Request> {
     let mut requests = Vec::new();
     for table in Table::ALL {
         requests.push(create_table(table, id, features));
-        requests.extend(sets::declare(table));
-        let mut chains = chains::chains(table, features);
+        let sets = (1..).zip(Set::all(table));
+        requests.extend(sets.map(|(id, set)| sets::declare(table, set, id, usage.capacity(table, set))));
+        let mut chains = chains::chains(table, features, usage);
         chains.extend(lease_chains(table).iter().map(|name| Chain { name, hook: None, rules: Vec::new() }));
         requests.extend(chains.iter().map(|chain| create_chain(table, chain, &[])));
         requests.extend(chains.iter().flat_map(|chain| append_rules(table, chain)));
@@ -48,22 +38,23 @@ pub(super) fn create_empty_gate(id: GateId, features: KernelFeatures, interfaces
     requests
 }
 
-/// Rewrites an existing gate, except for its lease. The egress chain must have been deleted.
-pub(super) fn rewrite_gate(
-    features: KernelFeatures,
-    interfaces: &[String],
-    guarded: &Resources,
-    held: &Resources,
-) -> Vec<Request> {
-    let mut requests = fill(guarded, held);
-    for table in Table::ALL {
-        for chain in chains::chains(table, features) {
-            requests.push(flush_chain(table, chain.name));
-            requests.extend(append_rules(table, &chain));
-        }
-    }
-    requests.extend(create_egress(features, interfaces));
-    requests
+/// Rewrites the rules of an existing table, except for its lease and the egress chain.
+pub(super) fn rewrite_rules(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Request> {
+    replace_rules(table, &chains::chains(table, features, usage), Vec::new())
+}
+
+/// As [`rewrite_rules`], but also recreates the sets that have a fixed capacity. They are empty afterwards.
+pub(super) fn rewrite_table(table: Table, features: KernelFeatures, usage: &Usage) -> Vec<Request> {
+    let sized = (1..).zip(Set::all(table)).filter_map(|(id, set)| Some((id, set, usage.capacity(table, set)?)));
+    let recreation =
+        sized.flat_map(|(id, set, capacity)| [sets::delete(table, set), sets::declare(table, set, id, Some(capacity))]);
+    replace_rules(table, &chains::chains(table, features, usage), recreation.collect())
+}
+
+/// `set_changes` are applied while `chains` have no rules.
+fn replace_rules(table: Table, chains: &[Chain], set_changes: Vec<Request>) -> Vec<Request> {
+    let flushes = chains.iter().map(|chain| flush_chain(table, chain.name));
+    flushes.chain(set_changes).chain(chains.iter().flat_map(|chain| append_rules(table, chain))).collect()
 }
 
 /// Creates the egress chain, which can only exist with at least one interface.
@@ -73,12 +64,6 @@ pub(super) fn create_egress(features: KernelFeatures, interfaces: &[String]) -> 
     }
     let chain = chains::egress_chain(features);
     [create_chain(Table::Netdev, &chain, interfaces)].into_iter().chain(append_rules(Table::Netdev, &chain)).collect()
-}
-
-/// The additional rules of guard mode, if it is enabled.
-pub(super) fn guard_mode_rules(config: &GateConfig) -> Vec<Request> {
-    let rules = chains::record_adverts().into_iter().filter(|_| config.guard_mode);
-    rules.map(|expressions| rule(Table::Inet, chains::RECORD_ADVERTS, expressions)).collect()
 }
 
 /// Creates a table, or takes ownership of one that an earlier process left.

@@ -137,6 +137,14 @@ impl Set {
         }
     }
 
+    pub(super) fn scope(self) -> Option<Scope> {
+        let (Self::Addresses(scope, _) | Self::NdTargets(scope) | Self::Vrids(scope, _) | Self::Devices(scope)) = self
+        else {
+            return None;
+        };
+        Some(scope)
+    }
+
     fn is_map(self) -> bool {
         matches!(self, Self::TagMap(_))
     }
@@ -161,8 +169,24 @@ pub(super) fn addresses<'a>(set: impl Fn(Family) -> Set, addresses: impl IntoIte
     per_family(set, addresses.into_iter().map(|address| (*address, [])))
 }
 
-/// The sets that depend only on `config`.
-pub(super) fn config_elements(config: &GateConfig) -> Elements {
+/// The sets that [`Gate::set_localnode`](super::Gate::set_localnode) and
+/// [`Gate::set_no_accept`](super::Gate::set_no_accept) write.
+pub(super) fn option_sets() -> impl Iterator<Item = Set> {
+    Family::ALL
+        .into_iter()
+        .flat_map(|family| [Set::Localnode(family), Set::NoAccept(family)])
+        .chain([Set::DirectorMacs])
+}
+
+/// The sets that depend only on the groups and on `config`.
+pub(super) fn group_elements(guarded: &[GroupDefinition], held: &[GroupDefinition], config: &GateConfig) -> Elements {
+    let mut elements = config_elements(config);
+    elements.extend(Resources::of(guarded, config).elements(Scope::Guarded));
+    elements.extend(Resources::of(held, config).elements(Scope::Held));
+    elements
+}
+
+fn config_elements(config: &GateConfig) -> Elements {
     let padded = |[high, low]: [u8; 2]| [high, low, 0, 0];
     let mesh = config.mesh_endpoints.iter().map(|endpoint| (endpoint.ip(), padded(endpoint.port().to_be_bytes())));
     let mut elements = per_family(Set::Mesh, mesh);
@@ -255,41 +279,40 @@ pub(super) fn device_name(key: &[u8]) -> Option<String> {
     String::from_utf8(name.to_vec()).ok()
 }
 
-/// Creates the sets of a table.
-pub(super) fn declare(table: Table) -> Vec<Request> {
-    let declare = |(id, set): (u32, Set)| {
-        let mut flags = SetFlags::empty();
-        flags.set(SetFlags::Map, set.is_map());
-        flags.set(SetFlags::Timeout, matches!(set, Set::Session | Set::Adverts(_)));
-        flags.set(SetFlags::Eval, matches!(set, Set::MeshUntracked | Set::Adverts(_)));
-        let (key, value) = (set.key(), set.is_map().then_some(Datatype::Priority));
-        let (key_type, key_length) = key_layout(&key);
-        let mut attributes = vec![
-            SetAttribute::Table(TABLE_NAME.into()),
-            SetAttribute::Name(set.name().into()),
-            SetAttribute::Flags(flags),
-            SetAttribute::KeyType(key_type),
-            SetAttribute::KeyLen(key_length),
-            SetAttribute::Id(id),
-            SetAttribute::UserData(set_user_data(&key, value)),
-        ];
-        if let Some(value) = value {
-            attributes.extend([SetAttribute::DataType(value.id()), SetAttribute::DataLen(value.length())]);
-        }
-        Request::new(table, NfTablesMessage::NewSet(SetMessage { attributes }), NLM_F_CREATE)
-    };
-    (1..).zip(Set::all(table)).map(declare).collect()
+/// Creates a set. `capacity` limits the number of elements, unless it is zero.
+pub(super) fn declare(table: Table, set: Set, id: u32, capacity: Option<u32>) -> Request {
+    let mut flags = SetFlags::empty();
+    flags.set(SetFlags::Map, set.is_map());
+    flags.set(SetFlags::Timeout, matches!(set, Set::Session | Set::Adverts(_)));
+    flags.set(SetFlags::Eval, matches!(set, Set::MeshUntracked | Set::Adverts(_)));
+    let (key, value) = (set.key(), set.is_map().then_some(Datatype::Priority));
+    let (key_type, key_length) = key_layout(&key);
+    let mut attributes = vec![
+        SetAttribute::Table(TABLE_NAME.into()),
+        SetAttribute::Name(set.name().into()),
+        SetAttribute::Flags(flags),
+        SetAttribute::KeyType(key_type),
+        SetAttribute::KeyLen(key_length),
+        SetAttribute::Id(id),
+        SetAttribute::UserData(set_user_data(&key, value)),
+    ];
+    if let Some(value) = value {
+        attributes.extend([SetAttribute::DataType(value.id()), SetAttribute::DataLen(value.length())]);
+    }
+    attributes.extend(capacity.map(|size| SetAttribute::Description(vec![SetDescription::Size(size)])));
+    Request::new(table, NfTablesMessage::NewSet(SetMessage { attributes }), NLM_F_CREATE)
+}
+
+/// The kernel rejects this while a rule refers to the set.
+pub(super) fn delete(table: Table, set: Set) -> Request {
+    let attributes = vec![SetAttribute::Table(TABLE_NAME.into()), SetAttribute::Name(set.name().into())];
+    Request::new(table, NfTablesMessage::DeleteSet(SetMessage { attributes }), 0)
 }
 
 /// Each set of `elements`, once for every table that has it.
 pub(super) fn in_tables(elements: &Elements) -> impl Iterator<Item = (Table, Set, &BTreeSet<Vec<u8>>)> {
     let sets = Table::ALL.into_iter().flat_map(|table| Set::all(table).into_iter().map(move |set| (table, set)));
     sets.filter_map(|(table, set)| Some((table, set, elements.get(&set)?)))
-}
-
-/// Replaces the guarded and the held elements.
-pub(super) fn fill(guarded: &Resources, held: &Resources) -> Vec<Request> {
-    [replace(&guarded.elements(Scope::Guarded)), replace(&held.elements(Scope::Held))].concat()
 }
 
 /// Replaces the contents of the sets in `elements`.

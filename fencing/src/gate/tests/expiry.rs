@@ -83,9 +83,7 @@ fn slow_arming_is_undone() {
     gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
     // These elements make the transaction exceed the permitted latency.
     let addresses: Vec<_> = (0..60_000u32).map(|i| IpAddr::from(Ipv4Addr::from(0x0b00_0000 + i))).collect();
-    let large_group = GroupDefinition { family: Family::V4, vrid: 99, addresses };
-    let resources = Resources::of(&[large_group], &config());
-    let slow = sets::add(&resources.elements(Scope::Held));
+    let slow = sets::add(&sets::addresses(Set::Localnode, &addresses));
     assert!(matches!(gate.commit_and_arm(LeaseInstant::now() + SECOND, slow), Err(GateError::Late)));
     assert_eq!(lan.arp_replies(VIP), 0);
     gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();

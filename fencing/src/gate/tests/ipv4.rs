@@ -210,13 +210,12 @@ fn packet_sockets_are_fenced_on_interface_created_later() {
         let lan = Lan::new();
         let config = || GateConfig { vrrp_interfaces: vec!["eth0".into(), "late0".into()], ..GateConfig::default() };
         let mut gate = lan.director.run(move || {
-            let guarded = Resources::of(&groups(), &config());
-            let build = |mut features: KernelFeatures, names: &[String]| {
+            let build = |mut features: KernelFeatures, names: &[String], usage: &Usage| {
                 features.missing_interfaces = auto_attach;
                 let names = if auto_attach { names } else { &["eth0".to_owned()] };
-                requests::create_gate(ID, features, names, &guarded, &Resources::default())
+                requests::create_gate(ID, features, names, usage)
             };
-            let mut gate = acquire().into_gate(ID, true, &groups(), &config(), Vec::new(), build).unwrap();
+            let mut gate = acquire().into_gate(ID, true, &groups(), &config(), Adopted::default(), build).unwrap();
             gate.features.missing_interfaces = auto_attach;
             gate
         });

@@ -330,3 +330,26 @@ fn no_accept_vip_takes_part_in_neighbour_discovery() {
     let datagram = |frame: &Frame| is_from(frame, VIP6) && frame.bytes[20] == 17;
     capture.receive(datagram);
 }
+
+/// The first configuration has no rules for IPv6, and room for only one IPv4 address.
+#[test]
+#[ignore = "needs network namespaces"]
+fn reconfiguration_fences_more_addresses_and_a_new_family() {
+    let lan = Lan6::new();
+    let mut gate = lan.gate(web());
+    let mentions_ipv6_vips = || {
+        let chain = lan.0.director.command("nft", "list chain inet hamesh input").stdout;
+        String::from_utf8(chain).unwrap().contains("@vip6")
+    };
+    gate.hold(&web()).unwrap();
+    gate.arm(LeaseInstant::now() + LONG_LEASE).unwrap();
+    assert!(lan.echoes(VIP6) && lan.0.echoes(OTHER_VIP), "control: these addresses are not guarded yet");
+    assert!(!mentions_ipv6_vips());
+
+    let all = [groups(), groups6()].concat();
+    gate.reconfigure(&all, &config()).unwrap();
+    assert!(mentions_ipv6_vips());
+    assert_eq!([lan.0.echoes(VIP), lan.0.echoes(OTHER_VIP), lan.echoes(VIP6)], [true, false, false]);
+    gate.hold(&all).unwrap();
+    assert_eq!([lan.0.echoes(VIP), lan.0.echoes(OTHER_VIP), lan.echoes(VIP6)], [true; 3]);
+}

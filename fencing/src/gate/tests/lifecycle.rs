@@ -234,8 +234,7 @@ fn damage_to_unprotected_gate_is_detected_and_repaired() {
 fn feature_is_disabled_only_if_kernel_lacks_it() {
     use rustix::io::Errno;
     let all = KernelFeatures::all(true);
-    let requests =
-        requests::create_gate(ID, all, &config().egress_interfaces(), &Resources::default(), &Resources::default());
+    let requests = requests::create_gate(ID, all, &config().egress_interfaces(), &Usage::default());
     let index = |matches: &dyn Fn(&str) -> bool| {
         let requests: Vec<_> = requests.iter().map(ToString::to_string).collect();
         requests.iter().position(|request| matches(request)).unwrap()
@@ -274,13 +273,12 @@ fn without_egress_hook_only_packet_sockets_bypass_gate() {
     };
     let lan = Lan::new();
     let mut gate = lan.director.run(move || {
-        let guarded = Resources::of(&groups(), &config());
-        let build = |features: KernelFeatures, names: &[String]| {
-            let mut requests = requests::create_gate(ID, features, names, &guarded, &Resources::default());
+        let build = |features: KernelFeatures, names: &[String], usage: &Usage| {
+            let mut requests = requests::create_gate(ID, features, names, usage);
             requests.iter_mut().for_each(remove_egress_hook);
             requests
         };
-        acquire().into_gate(ID, true, &groups(), &config(), Vec::new(), build).unwrap()
+        acquire().into_gate(ID, true, &groups(), &config(), Adopted::default(), build).unwrap()
     });
     assert_eq!(gate.features, KernelFeatures { egress: false, ..KernelFeatures::all(gate.is_persistent()) });
     assert!(!gate.fences_packet_sockets());

@@ -11,11 +11,12 @@ mod lifecycle;
 mod monitor;
 mod virtual_mac;
 
-use super::handle::{arm_timeout, fallback_features, for_all_tables, max_arm_latency, next_generation};
+use super::handle::{Adopted, arm_timeout, fallback_features, for_all_tables, max_arm_latency, next_generation};
 use super::lock::Lock;
 use super::netlink::{CommitError, Request};
-use super::sets::{Resources, Scope};
+use super::sets::Set;
 use super::table::{KernelFeatures, Table};
+use super::usage::Usage;
 use super::wall_clock::WallClock;
 use super::*;
 use crate::clock::LeaseInstant;
@@ -71,10 +72,8 @@ fn install() -> Gate {
 
 /// Installs a gate that other processes can change, as before Linux 6.9.
 fn install_unprotected() -> Gate {
-    let guarded = Resources::of(&groups(), &config());
-    let build =
-        |features, names: &[String]| requests::create_gate(ID, features, names, &guarded, &Resources::default());
-    acquire().into_gate(ID, false, &groups(), &config(), Vec::new(), build).unwrap()
+    let build = |features, names: &[String], usage: &Usage| requests::create_gate(ID, features, names, usage);
+    acquire().into_gate(ID, false, &groups(), &config(), Adopted::default(), build).unwrap()
 }
 
 /// Installs a gate on the director.
