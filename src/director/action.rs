@@ -94,8 +94,8 @@ pub enum FenceOp {
     Arm(LeaseInstant),
     /// Open these groups in one transaction.
     Open(Vec<Hold>),
-    /// Close one group.
-    Close(Hold),
+    /// Close these groups in one transaction.
+    Close(Vec<Hold>),
     /// Close all groups and cancel the deadline.
     CloseAll,
     /// Change the addresses of an open group without interrupting those that remain.

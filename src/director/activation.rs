@@ -192,13 +192,27 @@ impl Activations {
         }
     }
 
-    /// Release, step 1: cancels queued MASTER notifications and closes the gate.
+    /// As [`Self::release_all`], for one group.
     pub(super) fn release(&mut self, cx: &mut Context, instances: &Instances, group: &str, token: FencingToken) {
-        self.set_stage(group, token, Stage::Releasing);
-        for subject in subjects(instances, group) {
-            cx.emit(Action::LeaseChanged(LeaseEvent::Released(subject)));
+        self.release_all(cx, instances, &[(group.to_owned(), token)]);
+    }
+
+    /// Release, step 1: cancels queued MASTER notifications and closes the gate.
+    pub(super) fn release_all(
+        &mut self,
+        cx: &mut Context,
+        instances: &Instances,
+        groups: &[(GroupName, FencingToken)],
+    ) {
+        let mut holds = Vec::new();
+        for (group, token) in groups {
+            self.set_stage(group, *token, Stage::Releasing);
+            for subject in subjects(instances, group) {
+                cx.emit(Action::LeaseChanged(LeaseEvent::Released(subject)));
+            }
+            holds.push(hold(instances, group, *token));
         }
-        cx.fence(FenceOp::Close(hold(instances, group, token)));
+        cx.fence(FenceOp::Close(holds));
     }
 
     /// Release, step 2: removes services and addresses, and makes the routers BACKUP, even if the gate did not close.

@@ -8,7 +8,7 @@ use crate::vrrp::router;
 use hamesh_fencing::clock::LeaseInstant;
 use hamesh_fencing::holder::{self, Holder};
 use hamesh_fencing::message::{Message, SessionReport};
-use hamesh_raft::command::GroupName;
+use hamesh_raft::command::{FencingToken, GroupName};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -110,6 +110,15 @@ impl Leases {
 
     pub(super) fn next_action(&mut self) -> Option<holder::Action> {
         self.sequence.next()
+    }
+
+    /// Takes the [`holder::Action::Unclaim`]s that are next in line, so that they can share a gate transaction.
+    pub(super) fn next_unclaims(&mut self) -> impl Iterator<Item = (GroupName, FencingToken)> {
+        std::iter::from_fn(|| {
+            let holder::Action::Unclaim(group, token) = self.sequence.actions.front()?.clone() else { return None };
+            self.sequence.actions.pop_front();
+            Some((group, token))
+        })
     }
 
     pub(super) fn take_resigned(&mut self) -> Vec<GroupName> {

@@ -221,12 +221,7 @@ impl Director {
             FenceOp::Open(holds) => {
                 holds.into_iter().for_each(|hold| activations.on_opened(cx, instances, hold, &result));
             }
-            FenceOp::Close(hold) => match activations.on_closed(cx, instances, addresses, &hold, &result) {
-                outcome if hold.token == UNFENCED_TOKEN => unfenced.on_released(cx, instances, activations, outcome),
-                ReleaseOutcome::Released => cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token)),
-                ReleaseOutcome::ClaimFailed => cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token)),
-                ReleaseOutcome::CloseFailed => leases.on_close_failed(cx),
-            },
+            FenceOp::Close(holds) => holds.into_iter().for_each(|hold| self.on_closed(hold, &result)),
             FenceOp::CloseAll if unfenced.is_active() => unfenced.on_gate_closed(cx, instances, result),
             FenceOp::CloseAll => leases.on_gate_closed(cx, result),
             FenceOp::Amend { after, .. } => {
@@ -241,6 +236,16 @@ impl Director {
             }
             FenceOp::RefreshInterfaces => self.links.on_gate_refreshed(cx, &result),
             FenceOp::SetNoAccept(_) | FenceOp::SetLocalnode(..) => self.gate_options.on_written(cx, result),
+        }
+    }
+
+    fn on_closed(&mut self, hold: Hold, result: &Result<(), HostError>) {
+        let Self { cx, instances, leases, activations, addresses, unfenced, .. } = self;
+        match activations.on_closed(cx, instances, addresses, &hold, result) {
+            outcome if hold.token == UNFENCED_TOKEN => unfenced.on_released(cx, instances, activations, outcome),
+            ReleaseOutcome::Released => cx.push_holder_event(holder::Event::Unclaimed(hold.group, hold.token)),
+            ReleaseOutcome::ClaimFailed => cx.push_holder_event(holder::Event::ClaimFailed(hold.group, hold.token)),
+            ReleaseOutcome::CloseFailed => leases.on_close_failed(cx),
         }
     }
 
@@ -463,7 +468,10 @@ impl Director {
                 self.reconfigure(|reload, parts| reload.amend(parts, &group, &allowed));
             }
             holder::Action::Withdraw(group) => host_routes::withdraw(cx, instances, addresses, &group),
-            holder::Action::Unclaim(group, token) => activations.release(cx, instances, &group, token),
+            holder::Action::Unclaim(group, token) => {
+                let groups = Vec::from_iter([(group, token)].into_iter().chain(self.leases.next_unclaims()));
+                activations.release_all(cx, instances, &groups);
+            }
             holder::Action::CloseGate => {
                 if !activations.groups().is_empty() {
                     tracing::warn!("lease lost: no quorum renewed it in time, or the leader revoked it");

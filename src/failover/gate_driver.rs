@@ -2,7 +2,7 @@
 
 use super::fault_injection::kill_point;
 use crate::config::{Config, InstanceConfig};
-use crate::director::{FenceOp, HostError};
+use crate::director::{FenceOp, Hold, HostError};
 use crate::kernel::socket::register_descriptor;
 use crate::mesh::transport::lease_address;
 use crate::model::ipvs::ServiceKey;
@@ -96,14 +96,13 @@ impl GateDriver {
                 self.armed_until = *deadline;
             }
             FenceOp::Open(holds) => {
-                let definitions: Vec<_> = holds.iter().flat_map(|hold| hold.definitions.clone()).collect();
                 kill_point("claim", 2);
-                self.update(|gate| gate.hold(&definitions))?;
+                self.update(|gate| gate.hold(&definitions(holds)))?;
                 kill_point("claim", 3);
             }
-            FenceOp::Close(hold) => {
+            FenceOp::Close(holds) => {
                 kill_point("release", 1);
-                self.update(|gate| gate.release(&hold.definitions))?;
+                self.update(|gate| gate.release(&definitions(holds)))?;
                 kill_point("release", 2);
             }
             FenceOp::CloseAll => self.update(Gate::close)?,
@@ -204,6 +203,10 @@ fn repair(gate: &mut Gate) -> Option<Instant> {
         }
     }
     None
+}
+
+fn definitions(holds: &[Hold]) -> Vec<GroupDefinition> {
+    holds.iter().flat_map(|hold| hold.definitions.clone()).collect()
 }
 
 fn is_open(held: &[GroupDefinition], deadline: LeaseInstant, now: LeaseInstant, address: IpAddr) -> bool {

@@ -438,12 +438,13 @@ impl Executor {
                 cx.try_call(Call::OpenGroup)?;
                 holds.iter().for_each(|hold| self.open(cx, hold));
             }
-            FenceOp::Close(hold) => {
-                if !cx.host.gate.holds(&hold.group) && self.jobs.iter().flatten().any(Job::is_part_of_a_claim) {
+            FenceOp::Close(holds) => {
+                let any_closed = holds.iter().any(|hold| !cx.host.gate.holds(&hold.group));
+                if any_closed && self.jobs.iter().flatten().any(Job::is_part_of_a_claim) {
                     cx.env.count("director: release overtook a claim");
                 }
                 cx.try_call(Call::CloseGroup)?;
-                cx.host.gate.release(&hold.definitions);
+                holds.iter().for_each(|hold| cx.host.gate.release(&hold.definitions));
             }
             FenceOp::CloseAll => {
                 cx.try_call(Call::CloseGate)?;
