@@ -247,6 +247,21 @@ impl State {
         })
     }
 
+    /// The groups that may have been added, changed or removed since `previous`, in the order of their names.
+    ///
+    /// This compares pointers, so it is much faster than a lookup of each group. After a snapshot it returns all groups.
+    pub fn changed_groups<'a>(&'a self, previous: &'a Self) -> Vec<&'a GroupName> {
+        let (mut changed, mut old) = (Vec::new(), previous.groups.iter().peekable());
+        for (name, group) in &self.groups {
+            changed.extend(std::iter::from_fn(|| old.next_if(|(removed, _)| *removed < name)).map(|(name, _)| name));
+            if old.next_if(|(same, _)| *same == name).is_none_or(|(_, old)| !Arc::ptr_eq(old, group)) {
+                changed.push(name);
+            }
+        }
+        changed.extend(old.map(|(name, _)| name));
+        changed
+    }
+
     /// Returns the current grant of `group`.
     pub fn holder(&self, group: &str) -> Option<&Grant> {
         self.groups.get(group)?.holder.as_ref()
@@ -499,7 +514,7 @@ impl State {
         let node = self.sessions.get(&sid).ok_or(CommandError::SessionEnded)?.node;
         let group = self.groups.get_mut(name).ok_or_else(|| CommandError::UnknownGroup(name.into()))?;
         remove_candidate(group, sid, node).ok_or_else(|| self.not_candidate(sid, name))?;
-        self.remove_empty_groups();
+        self.remove_group_if_empty(name);
         Ok(Outcome::Done)
     }
 
@@ -627,7 +642,7 @@ impl State {
         if let Some(to) = to.filter(|to| self.ineligible_reason(name, *to).is_none()) {
             self.set_holder(name, to, index).ok();
         }
-        self.remove_empty_groups();
+        self.remove_group_if_empty(name);
         Ok(Outcome::Done)
     }
 
@@ -682,8 +697,18 @@ impl State {
     }
 
     fn remove_empty_groups(&mut self) {
-        self.groups.retain(|_, group| group.holder.is_some() || !group.candidates.is_empty());
+        self.groups.retain(|_, group| !is_empty(group));
     }
+
+    fn remove_group_if_empty(&mut self, name: &str) {
+        if self.groups.get(name).is_some_and(|group| is_empty(group)) {
+            self.groups.remove(name);
+        }
+    }
+}
+
+fn is_empty(group: &Group) -> bool {
+    group.holder.is_none() && group.candidates.is_empty()
 }
 
 /// Ends the current grant. The successor, if any, becomes the holder.

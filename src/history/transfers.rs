@@ -34,7 +34,7 @@ pub(super) fn find_changes(
     time: DateTime<Utc>,
 ) {
     let token = |state: &State, group: &str| state.holder(group).map(|grant| grant.token);
-    let groups = before.groups.keys().chain(after.groups.keys());
+    let groups = after.changed_groups(before).into_iter();
     let mut changed = BTreeSet::from_iter(groups.filter(|group| token(before, group) != token(after, group)));
     for change in pending.iter_mut().filter(|change| change.after.holder(&change.group).is_none()) {
         if before.holder(&change.group).is_none() && changed.remove(&change.group) {

@@ -45,31 +45,23 @@ impl LossHistory {
     /// Counts each ended grant as a loss, unless the cause was a pin, a drain or a candidate with a higher priority.
     ///
     /// The comparison uses the holder's priority at the time of the grant, so a flapping priority does cause losses.
-    pub(super) fn update(&mut self, now: LeaseInstant, state: &State) {
+    pub(super) fn update(&mut self, now: LeaseInstant, previous: &State, state: &State) {
         let retention = self.max_hold_down * 2;
         self.counts.retain(|_, count| now.since(count.last_at) < retention);
-        let Self { grants, counts, .. } = self;
-        grants.retain(|group, old| {
-            let new = observe_grant(now, state, group);
-            match &new {
-                Some(new) if new.token == old.token => return true,
-                Some(new) if new.node == old.node || new.priority > old.priority => return false,
-                Some(_) | None => {}
+        for group in state.changed_groups(previous) {
+            let (old, new) = (self.grants.get(group), observe_grant(now, state, group));
+            if old.map(|old| old.token) == new.as_ref().map(|new| new.token) {
+                continue;
             }
-            let pinned = state.groups.get(group).and_then(|group| group.pinned);
-            let drained = state.members.get(&old.node).is_none_or(|member| member.drained);
-            if !drained && pinned.is_none_or(|node| node == old.node) {
-                let count = counts.entry((group.clone(), old.node)).or_insert(LossCount { losses: 0, last_at: now });
+            if let Some(old) = old.filter(|old| is_loss(state, group, old, new.as_ref())) {
+                let count =
+                    self.counts.entry((group.clone(), old.node)).or_insert(LossCount { losses: 0, last_at: now });
                 (count.losses, count.last_at) = (count.losses.saturating_add(1), now);
             }
-            false
-        });
-        for group in state.groups.keys() {
-            if !grants.contains_key(group)
-                && let Some(granted) = observe_grant(now, state, group)
-            {
-                grants.insert(group.clone(), granted);
-            }
+            match new {
+                Some(new) => self.grants.insert(group.clone(), new),
+                None => self.grants.remove(group),
+            };
         }
     }
 
@@ -95,6 +87,14 @@ impl LossHistory {
         }
         (count.losses, hold_down(count.losses, self.max_hold_down).saturating_sub(elapsed))
     }
+}
+
+fn is_loss(state: &State, group: &str, old: &ObservedGrant, new: Option<&ObservedGrant>) -> bool {
+    let pinned = state.groups.get(group).and_then(|group| group.pinned);
+    let drained = state.members.get(&old.node).is_none_or(|member| member.drained);
+    new.is_none_or(|new| new.node != old.node && new.priority <= old.priority)
+        && !drained
+        && pinned.is_none_or(|node| node == old.node)
 }
 
 fn observe_grant(now: LeaseInstant, state: &State, group: &str) -> Option<ObservedGrant> {

@@ -444,3 +444,17 @@ fn unfit_anycast_director_withdraws_only_while_a_fit_one_announces() {
         assert!(!log.state.must_withdraw("web@lb2", two));
     }
 }
+
+#[test]
+fn changed_groups_lists_added_changed_and_removed_groups() {
+    let with_groups = |names: &[&str]| State {
+        groups: names.iter().map(|name| (name.to_string(), Arc::default())).collect(),
+        ..State::default()
+    };
+    let before = with_groups(&["a", "c", "d", "e", "g"]);
+    let mut after = before.clone();
+    assert!(after.changed_groups(&before).is_empty());
+    after.groups.retain(|name, _| name != "a" && name != "g");
+    after.groups.extend(with_groups(&["b", "d", "f"]).groups);
+    assert_eq!(after.changed_groups(&before), ["a", "b", "d", "f", "g"]);
+}
