@@ -40,8 +40,9 @@ const PREEMPT_DELAY: Duration = Duration::from_secs(1);
 const LAN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The minimum time between two transfers of a group that are caused by LAN reports.
 const LAN_TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
-/// More transfers at once would delay the renewals of both directors.
-const MAX_CONCURRENT_TRANSFERS: usize = 64;
+/// The groups of a batch are down together, so a larger one lengthens their outage. Each batch costs every node
+/// several passes over all groups, so a smaller one prolongs a large failback.
+const MAX_CONCURRENT_TRANSFERS: usize = 128;
 /// How long a session has to act on a grant, if its lease is shorter. A thousand grants may arrive together.
 const MIN_ACT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -93,6 +94,8 @@ pub struct Grantor {
     local_activity: BTreeMap<SessionId, SessionActivity>,
     suspects: BTreeMap<SessionId, Suspect>,
     groups: BTreeMap<GroupName, GroupTimers>,
+    /// The groups whose transfer waits for [`MAX_CONCURRENT_TRANSFERS`].
+    queued_transfers: BTreeSet<GroupName>,
     /// Sessions that hold groups, with the index of the latest entry that granted one or named its successor.
     latest_grants: BTreeMap<SessionId, u64>,
     losses: LossHistory,
@@ -183,6 +186,7 @@ impl Grantor {
             local_activity: BTreeMap::new(),
             suspects: BTreeMap::new(),
             groups: BTreeMap::new(),
+            queued_transfers: BTreeSet::new(),
             latest_grants: BTreeMap::new(),
             losses: LossHistory::new(max_hold_down),
             round: 0,
@@ -229,6 +233,7 @@ impl Grantor {
                 }
                 self.suspects.clear();
                 self.groups.clear();
+                self.queued_transfers.clear();
                 self.replication.reset_progress();
                 self.schedule.request_tick(Some(now));
                 return Some(Scope::All);
@@ -275,8 +280,12 @@ impl Grantor {
             }
         }
         self.latest_grants = latest_grants(&self.state);
-        self.groups.retain(|name, _| self.state.groups.contains_key(name));
-        self.losses.update(now, &self.state);
+        for name in self.state.changed_groups(&previous) {
+            if !self.state.groups.contains_key(name) {
+                self.groups.remove(name);
+            }
+        }
+        self.losses.update(now, &previous, &self.state);
         self.suspects.retain(|sid, _| self.state.sessions.contains_key(sid));
         // An entry can also affect unchanged groups, for example by freeing an address or completing a transfer.
         self.schedule.request_scan(now);
@@ -336,13 +345,9 @@ impl Grantor {
     }
 
     fn groups_in_scope(&self, scope: Scope, previous: &State) -> Vec<GroupName> {
-        let is_in_scope = |(name, group): &(&GroupName, &Arc<Group>)| match scope {
-            Scope::Free => group.holder.is_none(),
-            Scope::Changed => {
-                group.holder.is_none()
-                    || previous.groups.get(*name).is_none_or(|previous| !Arc::ptr_eq(previous, group))
-            }
-            Scope::All => true,
+        let changed = if scope == Scope::Changed { self.state.changed_groups(previous) } else { Vec::new() };
+        let is_in_scope = |(name, group): &(&GroupName, &Arc<Group>)| {
+            scope == Scope::All || group.holder.is_none() || changed.binary_search(name).is_ok()
         };
         self.state.groups.iter().filter(is_in_scope).map(|(name, _)| name.clone()).collect()
     }
@@ -581,7 +586,10 @@ impl Grantor {
         let mut free_slots = MAX_CONCURRENT_TRANSFERS
             .saturating_sub(self.groups.values().filter(|timers| is_transferring(timers)).count());
         let mut successors: BTreeMap<SessionId, Vec<(GroupName, SessionId)>> = BTreeMap::new();
-        for name in names {
+        // Waiting for the end of the previous batch lets the transfers share a log entry and a gate transaction.
+        let batch = if free_slots == MAX_CONCURRENT_TRANSFERS { free_slots } else { 0 };
+        let dequeued: Vec<_> = std::iter::from_fn(|| self.queued_transfers.pop_first()).take(batch).collect();
+        for name in dequeued.iter().chain(names) {
             let Some(holder) = state.holder(name).filter(|_| state.successor(name).is_none()) else { continue };
             let candidates = self.candidates(name, &state, &held_addresses);
             let (requested, replacement, preemptor) =
@@ -597,8 +605,13 @@ impl Grantor {
             let damped = timers.lan_transfer_at.is_some_and(|at| now.since(at) < LAN_TRANSFER_INTERVAL);
             let is_new = self.losses.granted_at(name).is_none_or(|since| now.since(since) < LAN_GRACE_PERIOD);
             let replacement = replacement.filter(|_| requested.is_none() && !damped && !is_new);
-            let ready = free_slots > 0 && !is_transferring(timers);
-            let Some(to) = requested.or(replacement).or(preemptor).filter(|_| ready) else { continue };
+            let Some(to) = requested.or(replacement).or(preemptor).filter(|_| !is_transferring(timers)) else {
+                continue;
+            };
+            if free_slots == 0 {
+                self.queued_transfers.insert(name.clone());
+                continue;
+            }
             if replacement.is_some() {
                 timers.lan_transfer_at = Some(now);
             }

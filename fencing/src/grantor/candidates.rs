@@ -47,7 +47,12 @@ impl<'s> Candidates<'_, 's> {
     ///
     /// The pinned node comes first and isolated nodes come last. Priority and then node id order the rest.
     pub(super) fn eligible(&self) -> Vec<SessionId> {
-        let group_of = |address| self.held_addresses.get_or_init(|| self.state.held_addresses()).get(&address).copied();
+        // The group's own addresses cannot conflict, so a transfer does not need to collect those of all groups.
+        let own = self.state.holder(self.group).map_or(&[][..], |holder| &holder.definition.addresses);
+        let group_of = |address| match own.binary_search(&address) {
+            Ok(_) => None,
+            Err(_) => self.held_addresses.get_or_init(|| self.state.held_addresses()).get(&address).copied(),
+        };
         let mut eligible: Vec<_> = self
             .all()
             .filter(|(sid, ..)| {

@@ -505,7 +505,7 @@ fn grant_to_another_candidate_resets_backoff() {
 }
 
 #[test]
-fn concurrent_transfers_are_limited() {
+fn transfers_proceed_in_batches_without_waiting_for_a_tick() {
     let mut fixture = Fixture::new();
     let [first, _, third] = fixture.sids.clone()[..] else { panic!() };
     for vrid in 2..=200 {
@@ -518,10 +518,10 @@ fn concurrent_transfers_are_limited() {
         fixture.append(Command::Grant { grants: vec![(group, first)] });
     }
     fixture.append(Command::Drain { node: NodeId(1), drained: true });
+    fixture.tick(0, &[]);
     let mut named = |millis| {
         fixture.now = at(millis);
-        let mut actions = fixture.deliver_state(&voters(1, &[1, 2, 3]));
-        actions.extend(fixture.grantor.handle(fixture.now, Event::Tick(fixture.local_activity.clone())));
+        let actions = fixture.deliver_state(&voters(1, &[1, 2, 3]));
         let successors = actions.into_iter().filter_map(|action| match action {
             Action::Propose(_, Command::PrepareTransfer { successors, .. }) => Some(successors),
             Action::SendQuery(..) | Action::Propose(..) => None,
@@ -534,8 +534,8 @@ fn concurrent_transfers_are_limited() {
         }
         successors.len()
     };
-    let rounds: Vec<usize> = (1..=5).map(|round| named(round * 20)).collect();
-    assert_eq!(rounds, [64, 64, 64, 8, 0]);
+    let rounds: Vec<usize> = (1..=3).map(|round| named(round * 20)).collect();
+    assert_eq!(rounds, [128, 72, 0]);
 }
 
 #[test]
