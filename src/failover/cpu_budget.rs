@@ -1,4 +1,4 @@
-//! Limits sustained VRRP work to half of a core.
+//! Limits sustained VRRP work to a share of one core.
 //!
 //! The lease thread has real-time priority. Without a limit, a packet flood or a thousand instances with 10 ms
 //! advertisements would starve the Raft group on which the leases depend.
@@ -9,17 +9,37 @@ use std::time::Duration;
 /// This much work may run without a pause, which is enough to take over a thousand instances.
 const MAX_BURST: Duration = Duration::from_secs(1);
 
+/// The cause of some work, which determines its share.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Work {
+    /// Any host on the LAN can cause this work, and reading the packets costs further time.
+    ReceivedPackets,
+    /// Only the configuration causes this work.
+    Timers,
+}
+
+impl Work {
+    /// The share of a core in percent.
+    fn share(self) -> u32 {
+        match self {
+            Self::ReceivedPackets => 50,
+            Self::Timers => 85,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct CpuBudget {
-    /// The instant by which past work will have been matched by the same amount of idle time.
+    /// The instant by which past work will have been followed by enough idle time.
     balanced_at: LeaseInstant,
 }
 
 impl CpuBudget {
-    pub(super) fn charge(&mut self, started: LeaseInstant, now: LeaseInstant) {
+    pub(super) fn charge(&mut self, work: Work, started: LeaseInstant, now: LeaseInstant) {
         let elapsed = now.since(started);
+        let cost = elapsed * 100 / work.share();
         // Lease work is never paused, so limit the debt that it adds.
-        self.balanced_at = (self.balanced_at.later(started) + elapsed * 2).earlier(now + MAX_BURST + elapsed);
+        self.balanced_at = (self.balanced_at.later(started) + cost).earlier(now + MAX_BURST + (cost - elapsed));
     }
 
     /// How long further VRRP work must wait.
@@ -32,22 +52,36 @@ impl CpuBudget {
 mod tests {
     use super::*;
 
-    #[test]
-    fn burst_runs_without_pause_and_sustained_work_gets_half() {
-        let (start, slice) = (LeaseInstant::default() + MAX_BURST, Duration::from_millis(5));
+    const SLICE: Duration = Duration::from_millis(5);
+
+    /// Works as much as the budget allows. Returns the work done before the first pause, and in total.
+    fn work_for(duration: Duration, work: Work) -> (Option<Duration>, Duration) {
+        let start = LeaseInstant::default() + MAX_BURST;
         let (mut budget, mut now) = (CpuBudget::default(), start);
         let (mut worked, mut worked_before_pause) = (Duration::ZERO, None);
-        while now.since(start) < MAX_BURST * 10 {
+        while now.since(start) < duration {
             let pause = budget.required_pause(now);
             if !pause.is_zero() {
                 worked_before_pause.get_or_insert(worked);
             }
-            budget.charge(now + pause, now + pause + slice);
-            now = now + pause + slice;
-            worked += slice;
+            budget.charge(work, now + pause, now + pause + SLICE);
+            now = now + pause + SLICE;
+            worked += SLICE;
         }
-        assert_eq!(worked_before_pause, Some(MAX_BURST + slice));
-        assert!(worked <= MAX_BURST * 11 / 2 + slice * 2, "{worked:?}");
         assert_eq!(budget.required_pause(now + MAX_BURST * 2), Duration::ZERO);
+        (worked_before_pause, worked)
+    }
+
+    #[test]
+    fn burst_of_packets_runs_without_pause_and_a_flood_gets_half() {
+        let (worked_before_pause, worked) = work_for(MAX_BURST * 10, Work::ReceivedPackets);
+        assert_eq!(worked_before_pause, Some(MAX_BURST + SLICE));
+        assert!(worked <= MAX_BURST * 11 / 2 + SLICE * 2, "{worked:?}");
+    }
+
+    #[test]
+    fn timers_get_most_of_a_core_but_not_all() {
+        let (_, worked) = work_for(MAX_BURST * 100, Work::Timers);
+        assert!((MAX_BURST * 85..MAX_BURST * 87).contains(&worked), "{worked:?}");
     }
 }

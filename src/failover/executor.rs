@@ -1,7 +1,7 @@
 //! Polls the director and performs its actions.
 
 use super::announcer::Announcer;
-use super::cpu_budget::CpuBudget;
+use super::cpu_budget::{CpuBudget, Work};
 use super::error::FailoverError;
 use super::fault_injection::kill_point;
 use super::gate_driver::{GateDriver, GateStatus};
@@ -196,7 +196,11 @@ impl Executor {
         if !self.budget.required_pause(started).is_zero() && !is_due(started, self.director.lease_deadline()) {
             return;
         }
-        self.packets.take_batch().for_each(|packet| self.director.handle_event(packet));
+        let mut work = Work::Timers;
+        for packet in self.packets.take_batch() {
+            self.director.handle_event(packet);
+            work = Work::ReceivedPackets;
+        }
         if is_due(started, self.director.next_deadline()) {
             self.director.handle_event(Event::Tick);
         }
@@ -222,7 +226,7 @@ impl Executor {
             });
             now = LeaseInstant::now();
         }
-        self.budget.charge(started, LeaseInstant::now());
+        self.budget.charge(work, started, LeaseInstant::now());
     }
 
     fn perform(&mut self, action: Action, leases: &LeaseService, reports: &mut ReportWriter) {
