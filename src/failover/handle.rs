@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Limits the handover and the removal of services and addresses at a stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -31,6 +31,9 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time between two snapshots is at least this base plus a share per instance. This limits the load from clients.
 const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(5);
 const STATUS_INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(50);
+/// The pause after parsing the link states of all directors, as a multiple of the time that it took.
+const PEER_LINKS_IDLE_RATIO: u32 = 50;
+const MAX_PEER_LINKS_PAUSE: Duration = Duration::from_millis(200);
 
 /// Starts the lease thread. On a director, also installs or adopts the gate and removes the previous run's state.
 ///
@@ -133,11 +136,14 @@ async fn forward_peer_links(gossip: Gossip, failover: Failover) {
         if live == parsed {
             continue;
         }
+        let started = Instant::now();
         let links = PeerLinks::from_gossip(live.iter().map(|(node, values)| (*node, &**values)));
         if links != forwarded {
             failover.send_event(Event::Peers(links.clone()));
         }
         (parsed, forwarded) = (live, links);
+        // With a thousand instances, each pass costs milliseconds here and on the lease thread.
+        sleep((started.elapsed() * PEER_LINKS_IDLE_RATIO).min(MAX_PEER_LINKS_PAUSE)).await;
     }
 }
 
