@@ -159,7 +159,9 @@ impl AdvertCodec {
     pub fn encode(&self, priority: u8, source: IpAddr, destination: IpAddr) -> Vec<u8> {
         let addresses = &self.addresses[..self.addresses.len().min(MAX_ADDRESSES)];
         let count = u8::try_from(addresses.len()).unwrap_or(u8::MAX);
-        let mut message = vec![self.version.number() << 4 | ADVERTISEMENT, self.vrid, priority, count];
+        // Enough for the header, IPv6 addresses and the authentication data of VRRPv2.
+        let mut message = Vec::with_capacity(16 * (addresses.len() + 1));
+        message.extend([self.version.number() << 4 | ADVERTISEMENT, self.vrid, priority, count]);
         match self.version {
             Version::V2 => message.extend([auth_type(&self.auth), seconds(self.interval)]),
             Version::V3 => message.extend(centiseconds(self.interval).to_be_bytes()),
