@@ -12,6 +12,7 @@ use crate::cluster::certificate::{CertificateError, KeyRotationError};
 use crate::cluster::leases::public_name;
 use crate::cluster::proposer::{ProposalError, Proposer};
 use crate::config::{Config, VipMode};
+use crate::history::summarize_names;
 use crate::mesh::wall_now;
 use crate::model::ipvs::MAX_WEIGHT;
 use crate::rollout::Rollout;
@@ -266,7 +267,7 @@ impl CommandHandler {
         if self.wait_until(is_drained).await {
             return Ok(format!("{name} is drained: it holds no VIP and is not the leader"));
         }
-        let held = held_groups(&self.state(), node).join(", ");
+        let held = summarize_names(&held_groups(&self.state(), node));
         let reason = if held.is_empty() {
             "it is still the leader or the only voter, because no other node is ready".to_owned()
         } else if self.config.borrow().node.guard {
@@ -389,6 +390,7 @@ impl CommandHandler {
     }
 }
 
-fn held_groups(state: &State, node: NodeId) -> Vec<&str> {
-    state.groups.keys().filter(|group| state.holder_node(group) == Some(node)).map(|group| public_name(group)).collect()
+fn held_groups(state: &State, node: NodeId) -> Vec<String> {
+    let held = state.groups.keys().filter(|group| state.holder_node(group) == Some(node));
+    held.map(|group| public_name(group).to_owned()).collect()
 }
