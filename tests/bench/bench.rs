@@ -4,13 +4,17 @@
 mod api;
 mod check_rate;
 mod checks;
+mod cost;
 mod failover;
 mod gate;
 mod ipvs_table;
+mod lan;
 mod mesh;
 mod routed;
+mod routers;
 mod scale;
 mod single_node;
+mod statistics;
 
 use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
@@ -19,6 +23,9 @@ use hamesh_lab::workdir::with_fresh_dir;
 use hamesh_lab::{gate_fixture, sandbox};
 use std::path::Path;
 use std::process::ExitCode;
+
+/// The binary under test.
+const HAMESH: &str = env!("CARGO_BIN_EXE_hamesh");
 
 /// Measures the latency and resource use of hamesh.
 #[derive(Parser, Debug)]
@@ -33,6 +40,8 @@ struct Options {
 
 #[derive(Subcommand, Debug)]
 enum Benchmark {
+    /// CPU and memory use against their targets, compared with keepalived
+    Cost(cost::Options),
     /// When the kernel closes the gate of a frozen process, and the cost of a lease renewal
     Gate(gate::Options),
     /// Outage after the MASTER stops or crashes, compared with keepalived
@@ -61,6 +70,7 @@ enum Benchmark {
 
 fn main() -> Result<ExitCode> {
     match Options::parse().benchmark {
+        Some(Benchmark::Cost(options)) => return run_in_sandbox(|| cost::run(&options)),
         Some(Benchmark::Gate(options)) => return run_in_sandbox(|| gate::run(&options)),
         Some(Benchmark::Failover(options)) => return run_in_sandbox(|| failover::run(&options)),
         Some(Benchmark::Routed(options)) => return run_in_sandbox(|| routed::run(&options)),

@@ -97,7 +97,8 @@ struct Measurement {
     removal: Duration,
     /// CPU time of the start, of all one-line reloads, and of the full reload.
     cpu: [Duration; 3],
-    resident: u64,
+    /// In MiB.
+    memory: f64,
 }
 
 impl Director {
@@ -181,7 +182,7 @@ impl Director {
         program.signal(Signal::SIGHUP)?;
         let full_reload = self.wait_table(&table, &program)? - signalled;
         cpu.push(program.cpu_time());
-        let resident = program.resident_bytes();
+        let memory = program.memory()?.total_mib();
 
         let signalled = Instant::now();
         program.signal(Signal::SIGTERM)?;
@@ -205,7 +206,7 @@ impl Director {
             full_reload,
             removal,
             cpu,
-            resident,
+            memory,
         })
     }
 }
@@ -234,6 +235,6 @@ pub fn run(dir: &Path) -> Result<()> {
     print_row("CPU time, start", |result| result.cpu[0]);
     print_row(&format!("CPU time, {SMALL_RELOADS} reloads of one weight"), |result| result.cpu[1]);
     print_row("CPU time, reload of all weights", |result| result.cpu[2]);
-    println!("{:44} {:>6} MiB {:>6} MiB", "resident memory", hamesh.resident >> 20, keepalived.resident >> 20);
+    println!("{:44} {:>6.0} MiB {:>6.0} MiB", "memory", hamesh.memory, keepalived.memory);
     Ok(())
 }

@@ -6,11 +6,12 @@
 mod capture;
 mod network;
 
+use crate::routers::Routers;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::Cluster;
 use hamesh_lab::host::Process;
 use hamesh_lab::workdir::fresh_dir;
-use network::{Network, Size};
+use network::Network;
 use nix::sys::signal::Signal;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use std::fs;
@@ -34,6 +35,7 @@ pub struct Options {
     profile: Option<String>,
 }
 
+const VIPS_PER_ROUTER: u8 = 4;
 /// Limits the wait for one director to own all addresses.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
 /// The pause between two phases.
@@ -62,7 +64,7 @@ impl Pair for Cluster {
 
 struct KeepalivedPair<'a> {
     network: &'a Network,
-    size: Size,
+    size: Routers,
     processes: [Option<Process>; 2],
 }
 
@@ -95,7 +97,7 @@ struct Measurement {
     /// MASTER and BACKUP, as fractions of one core.
     cpu: [f64; 2],
     /// MASTER and BACKUP, in MiB.
-    memory: [u64; 2],
+    memory: [f64; 2],
     /// The gap between advertisements, in intervals: median, p99, maximum.
     spacing: [f64; 3],
     /// Advertisements that the BACKUP sent in the steady state.
@@ -114,7 +116,7 @@ enum Outcome {
     },
 }
 
-fn measure(network: &Network, size: Size, seconds: u64, pair: &mut dyn Pair) -> Result<Outcome> {
+fn measure(network: &Network, size: Routers, seconds: u64, pair: &mut dyn Pair) -> Result<Outcome> {
     let started = Instant::now();
     while network.vip_count(0)? < size.addresses() {
         if started.elapsed() >= SETTLE_TIMEOUT {
@@ -127,7 +129,8 @@ fn measure(network: &Network, size: Size, seconds: u64, pair: &mut dyn Pair) -> 
     let before = pair.processes()?.map(Process::cpu_time);
     let adverts = network.capture_adverts(window, size)?;
     let after = pair.processes()?.map(Process::cpu_time);
-    let memory = pair.processes()?.map(|process| process.resident_bytes() >> 20);
+    let [master, backup] = pair.processes()?;
+    let memory = [master.memory()?.total_mib(), backup.memory()?.total_mib()];
     let cpu = [0, 1].map(|node| after[node].saturating_sub(before[node]).as_secs_f64() / window.as_secs_f64());
     let owners = network.watch_owners()?;
     pair.kill_master()?;
@@ -173,7 +176,11 @@ pub fn run(options: &Options) -> Result<()> {
     let mut errors = 0;
     for &routers in &options.routers {
         for &interval in &options.intervals {
-            let size = Size { routers, interval: Duration::from_millis(interval.into()) };
+            let size = Routers {
+                count: routers,
+                addresses_each: VIPS_PER_ROUTER,
+                interval: Duration::from_millis(interval.into()),
+            };
             for program in ["hamesh", "keepalived"] {
                 let dir = dir.join(format!("{program}-{routers}-{interval}"));
                 fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
@@ -196,7 +203,7 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn measure_program(dir: &Path, size: Size, options: &Options, program: &str) -> Result<Outcome> {
+fn measure_program(dir: &Path, size: Routers, options: &Options, program: &str) -> Result<Outcome> {
     let network = Network::new(dir)?;
     if program == "hamesh" {
         let mut cluster = network.cluster(size, options.profile.as_deref())?;
@@ -219,7 +226,7 @@ fn format_columns(result: &Measurement) -> String {
     format!(
         "{:>15} {:>13} {:>22} {:>14} {failover:>9} {failback:>17}",
         format!("{:.1} / {:.1}", master * 100.0, backup * 100.0),
-        format!("{m1} / {m2}"),
+        format!("{m1:.0} / {m2:.0}"),
         format!("{:.2}, {:.2}, {:.2}", p50, p99, max),
         result.backup_adverts,
     )

@@ -1,5 +1,6 @@
 //! A one-node hamesh cluster that reads the host's keepalived.conf, for the comparisons in the virtual machine.
 
+use crate::HAMESH;
 use anyhow::Result;
 use hamesh_lab::host::{Host, Process};
 use std::ffi::OsString;
@@ -7,7 +8,6 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-const HAMESH: &str = env!("CARGO_BIN_EXE_hamesh");
 /// Limits one operation of either program under emulation.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(400);
 pub const EXIT_TIMEOUT: Duration = Duration::from_secs(120);

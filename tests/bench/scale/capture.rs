@@ -1,6 +1,6 @@
 //! Captures VRRP advertisements with raw sockets, and gratuitous ARP with packet sockets.
 
-use super::network::{LANS, Size, lan};
+use crate::routers::{LANS, Routers, lan};
 use anyhow::Result;
 use hamesh::vrrp;
 use hamesh_lab::frame::{is_gratuitous, parse_arp};
@@ -149,7 +149,7 @@ impl OwnerTracker {
 
     /// Waits until `director` owns every address. Returns the time from the start or reset to the last change, or
     /// `None` after `timeout`.
-    pub fn wait_owns_all(&self, director: usize, size: Size, timeout: Duration) -> Option<Duration> {
+    pub fn wait_owns_all(&self, director: usize, size: Routers, timeout: Duration) -> Option<Duration> {
         let started = *lock(&self.started);
         loop {
             let owned = lock(&self.ownership).owner.values().filter(|owner| **owner == director).count();

@@ -8,6 +8,7 @@ use super::variant::{Auth, VrrpVariant};
 use super::wait::{TIMEOUT, wait_for, wait_until};
 use super::{ADVERT_SECONDS, GROUP, LAN_NIC, VRID};
 use anyhow::{Context, Result, bail};
+use hamesh_raft::voters::MAX_VOTERS;
 use nix::sys::signal::Signal;
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -30,7 +31,7 @@ struct Node {
     process: Option<Process>,
 }
 
-/// The nodes lb1, lb2, lb3 and witness, with the indices 0 to 3.
+/// In the standard network, the nodes lb1, lb2, lb3 and witness, with the indices 0 to 3.
 #[derive(Debug)]
 pub struct Cluster {
     program: PathBuf,
@@ -139,7 +140,8 @@ impl Cluster {
         Self::configure_hosts(&mesh_hosts(topology), program, cluster_toml)
     }
 
-    /// Like [`Cluster::configure`], for hosts with their mesh addresses in any network.
+    /// Like [`Cluster::configure`], for any number of hosts with their mesh addresses in any network. A host named
+    /// `witness` is a witness, and the others are directors.
     ///
     /// # Errors
     /// A file cannot be written.
@@ -217,7 +219,7 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::form`].
     pub fn join(&mut self, index: usize, on_command: &mut impl FnMut(&str)) -> Result<()> {
-        let role = if index == WITNESS { "witness" } else { "director" };
+        let role = self.nodes[index].role();
         let name = self.nodes[index].host.name().to_owned();
         on_command(&format!("lb1: hamesh token --role {role}    {name}: hamesh join ..."));
         let output = self.command(0, &["token", "--role", role])?;
@@ -376,6 +378,12 @@ impl Cluster {
         self.nodes[node].host.name()
     }
 
+    /// A node's machine.
+    #[must_use]
+    pub fn host(&self, node: usize) -> &Host {
+        &self.nodes[node].host
+    }
+
     /// The index of the node with this name.
     #[must_use]
     pub fn index_of(&self, name: &str) -> Option<usize> {
@@ -477,7 +485,7 @@ impl Cluster {
     pub fn wait_connected(&self, node: usize) -> Result<()> {
         let size = self.size();
         // The cluster keeps an odd number of voters.
-        let voters = size - 1 + size % 2;
+        let voters = (size - 1 + size % 2).min(MAX_VOTERS);
         self.wait(node, "a fully connected mesh", |status| {
             status.cluster.quorum
                 && status.cluster.leader.is_some()
@@ -490,6 +498,10 @@ impl Cluster {
 }
 
 impl Node {
+    fn role(&self) -> &'static str {
+        if self.host.name() == "witness" { "witness" } else { "director" }
+    }
+
     fn program_link(&self) -> PathBuf {
         self.host.dir().join("hamesh")
     }
@@ -515,7 +527,7 @@ fn mesh_hosts(topology: &Topology) -> Vec<(Host, Ipv4Addr)> {
 
 fn node_toml(node: &Node, guards: bool, listen: &str, index: usize) -> String {
     let dir = node.host.dir().display();
-    let role = if index == WITNESS { "witness" } else { "director" };
+    let role = node.role();
     let sources = match (role, guards) {
         ("director", true) => format!("guard = true\nkeepalived_config = \"{dir}/keepalived.conf\"\n"),
         (_, true) => String::new(),

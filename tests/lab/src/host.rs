@@ -6,7 +6,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use rtnetlink::{Handle, LinkUnspec};
+use rtnetlink::{Handle, LinkUnspec, LinkVeth};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::future::Future;
@@ -153,6 +153,20 @@ impl Host {
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Creates a veth pair between `interface` on this host and `peer_interface` on `peer`. Both ends are down.
+    ///
+    /// # Errors
+    /// A netlink request fails.
+    pub fn connect(&self, interface: &str, peer: &Self, peer_interface: &str) -> Result<()> {
+        let result = self.netns.netlink(|handle| async move {
+            handle.link().add(LinkVeth::new(interface, "peer").build()).execute().await?;
+            let far_end = LinkUnspec::new_with_index(link_index(&handle, "peer").await?);
+            let moved = far_end.name(peer_interface.to_owned()).setns_by_fd(peer.netns.as_raw_fd());
+            Ok(handle.link().change(moved.build()).execute().await?)
+        });
+        result.with_context(|| format!("connecting {} to {}", peer.name, self.name))
     }
 
     /// Adds an address to an interface and brings the interface up.
@@ -319,9 +333,6 @@ pub fn local_output<S: AsRef<OsStr>>(
     wait_with_output(command.spawn().with_context(|| format!("starting {}", program.display()))?, timeout)
 }
 
-/// Clock ticks per second in `/proc` (time(7)).
-const USER_HZ: u64 = 100;
-
 /// A process on a host. Dropping it kills the process and its descendants.
 #[derive(Debug)]
 pub struct Process {
@@ -411,30 +422,8 @@ impl Process {
         Some(stat(self.child.id())?.0)
     }
 
-    /// The user and system CPU time of the process and its running descendants.
-    #[must_use]
-    pub fn cpu_time(&self) -> Duration {
-        let ticks = |id: u32| -> Option<u64> {
-            let text = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-            let mut fields = text.rsplit_once(')')?.1.split_whitespace().skip(11);
-            Some(fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
-        };
-        let sum: u64 = self.process_tree().into_iter().filter_map(ticks).sum();
-        Duration::from_millis(sum * 1000 / USER_HZ)
-    }
-
-    /// The resident memory of the process and its running descendants.
-    #[must_use]
-    pub fn resident_bytes(&self) -> u64 {
-        let kibibytes = |id: u32| -> Option<u64> {
-            let text = fs::read_to_string(format!("/proc/{id}/status")).ok()?;
-            let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-            line.trim().trim_end_matches("kB").trim().parse().ok()
-        };
-        self.process_tree().into_iter().filter_map(kibibytes).sum::<u64>() << 10
-    }
-
-    fn process_tree(&self) -> Vec<u32> {
+    /// The IDs of the process and its running descendants.
+    pub(crate) fn process_tree(&self) -> Vec<u32> {
         let id = self.child.id();
         descendants(id).into_iter().chain([id]).collect()
     }

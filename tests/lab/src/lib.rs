@@ -25,6 +25,7 @@ pub mod switch;
 pub mod sys;
 pub mod tcp_client;
 pub mod topology;
+pub mod usage;
 pub mod variant;
 pub mod vm;
 pub mod wait;

@@ -6,6 +6,7 @@ use std::io;
 use std::mem::size_of;
 use std::net::TcpListener;
 use std::os::fd::{AsRawFd, FromRawFd, RawFd};
+use std::time::Duration;
 
 /// Opens a non-blocking packet socket that receives all incoming frames of an interface.
 ///
@@ -117,4 +118,21 @@ pub fn set_realtime_priority(priority: i32) -> io::Result<()> {
         return Err(io::Error::last_os_error());
     }
     Ok(())
+}
+
+/// The CPU time of all threads of a process, including those that have exited.
+pub(crate) fn process_cpu_time(id: u32) -> io::Result<Duration> {
+    let id = libc::pid_t::try_from(id).map_err(|_| io::ErrorKind::InvalidInput)?;
+    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: each call writes one value through a pointer to a local variable of that type.
+    if unsafe { libc::clock_getcpuclockid(id, &raw mut clock) != 0 || libc::clock_gettime(clock, &raw mut time) != 0 } {
+        return Err(io::Error::from_raw_os_error(libc::ESRCH));
+    }
+    Ok(Duration::new(time.tv_sec.try_into().unwrap_or(0), time.tv_nsec.try_into().unwrap_or(0)))
+}
+
+/// The size of a memory page in bytes.
+pub(crate) fn page_size() -> u64 {
+    // SAFETY: sysconf accesses no memory of the caller.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.unsigned_abs()
 }

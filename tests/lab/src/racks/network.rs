@@ -4,10 +4,8 @@ use super::recipe::{Recipe, RoutingDaemon};
 use crate::cluster::MESH_PORT;
 use crate::host::{Host, Process};
 use crate::wait::wait_for;
-use anyhow::{Context, Result, ensure};
-use rtnetlink::{LinkUnspec, LinkVeth};
+use anyhow::{Result, ensure};
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsRawFd;
 use std::path::Path;
 
 /// A rack router and the two hosts on its bridge.
@@ -193,13 +191,7 @@ impl Rack {
 
 /// Creates a veth pair. Its end on `router` is named after `host`, and the other end is `eth0`.
 fn connect(router: &Host, host: &Host) -> Result<()> {
-    let result = router.netns().netlink(|handle| async move {
-        handle.link().add(LinkVeth::new(host.name(), "peer").build()).execute().await?;
-        let peer = LinkUnspec::new_with_index(crate::host::link_index(&handle, "peer").await?);
-        let moved = peer.name("eth0".to_owned()).setns_by_fd(host.netns().as_raw_fd());
-        Ok(handle.link().change(moved.build()).execute().await?)
-    });
-    result.with_context(|| format!("connecting {} to {}", host.name(), router.name()))
+    router.connect(host.name(), host, "eth0")
 }
 
 /// Returns the commands that add both addresses to an interface and bring it up.

@@ -1,0 +1,133 @@
+//! The wake-ups, CPU time and memory of the holder of one VIP, in a four-node cluster with the default lease profile.
+
+use super::figure::{Figure, Target};
+use crate::lan::Lan;
+use anyhow::{Context, Result, ensure};
+use hamesh_lab::cluster::{Cluster, cluster_toml};
+use hamesh_lab::host::Process;
+use hamesh_lab::status::Status;
+use hamesh_lab::topology::PRIORITIES;
+use hamesh_lab::usage::{Memory, mib};
+use hamesh_lab::variant::VrrpVariant;
+use hamesh_lab::wait::wait_for;
+use hamesh_lab::{LAN_NIC, VIP, keepalived};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+const WAKEUP_TARGET: Target = Target::Value(100.0);
+const CPU_TARGET: Target = Target::Value(0.74);
+const MEMORY_TARGET: Target = Target::Value(24.0);
+/// Lets the repeated gratuitous ARP of a new MASTER pass, which both programs send after 5 s.
+const SETTLE_TIME: Duration = Duration::from_secs(6);
+const HOLDER: usize = 0;
+/// The status is read from this node, so that rendering it does not add to the holder's memory.
+const STANDBY: usize = 1;
+
+struct Usage {
+    /// Per second.
+    wakeups: f64,
+    /// In percent of a core.
+    cpu: f64,
+    memory: Memory,
+}
+
+pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
+    let keepalived = measure_keepalived(&dir.join("keepalived"), window)?;
+    let follower = measure_follower(&dir.join("follower"), window)?;
+    let leader = measure_leader(&dir.join("leader"), window)?;
+    let figures = |(holder, usage): (&str, Usage)| {
+        [
+            Figure::new(format!("{holder}: wake-ups"), usage.wakeups, "/s")
+                .keepalived(keepalived.wakeups)
+                .target(WAKEUP_TARGET),
+            Figure::new(format!("{holder}: CPU"), usage.cpu, " %").keepalived(keepalived.cpu).target(CPU_TARGET),
+            Figure::new(format!("{holder}: memory"), usage.memory.total_mib(), " MiB")
+                .keepalived(keepalived.memory.total_mib())
+                .target(MEMORY_TARGET),
+        ]
+    };
+    Ok([("Idle holder", follower), ("Idle holder and Raft leader", leader)].into_iter().flat_map(figures).collect())
+}
+
+fn measure_keepalived(dir: &Path, window: Duration) -> Result<Usage> {
+    let lan = Lan::with_directors(dir, 1)?;
+    let process = keepalived::start(lan.host(0), &keepalived::program()?, VrrpVariant::V3, PRIORITIES[0])?;
+    let has_vip = || lan.host(0).bash(&format!("ip address show dev {LAN_NIC} | grep -F {VIP}/"));
+    wait_for("keepalived to add the VIP", has_vip)?;
+    let usage = sample("keepalived", &process, window)?;
+    has_vip().context("keepalived lost the VIP")?;
+    Ok(usage)
+}
+
+/// The usual case: hamesh moves the leadership away from a holder.
+fn measure_follower(dir: &Path, window: Duration) -> Result<Usage> {
+    let lan = Lan::new(dir, &["lb1", "lb2", "lb3", "witness"])?;
+    measure_holder(&form_cluster(&lan)?, "witness", window)
+}
+
+/// The holder leads only if no other voter is better suited, so the other three nodes are drained directors.
+fn measure_leader(dir: &Path, window: Duration) -> Result<Usage> {
+    let lan = Lan::with_directors(dir, 4)?;
+    let cluster = form_cluster(&lan)?;
+    for node in STANDBY..cluster.size() {
+        cluster.command(node, &["node", "drain", cluster.name(node), "--force"])?;
+    }
+    measure_holder(&cluster, cluster.name(HOLDER), window)
+}
+
+/// Restarts the holder at the end, because it has issued the join tokens and has been the first leader.
+fn form_cluster(lan: &Lan) -> Result<Cluster> {
+    let mut cluster = lan.configure_cluster(&cluster_toml(VrrpVariant::V3, &PRIORITIES))?;
+    cluster.init_and_join(&mut |_| {})?;
+    cluster.stop(HOLDER)?;
+    cluster.start(HOLDER, &[])?;
+    cluster.wait_connected(STANDBY)?;
+    Ok(cluster)
+}
+
+fn measure_holder(cluster: &Cluster, leader: &str, window: Duration) -> Result<Usage> {
+    let holder = cluster.name(HOLDER);
+    let is_placed = |status: &Status| {
+        status.cluster.leader.as_deref() == Some(leader)
+            && status.vip().is_some_and(|vip| vip.holder.as_deref() == Some(holder))
+    };
+    let before = cluster.wait(STANDBY, &format!("{holder} to hold the VIP and {leader} to lead"), is_placed)?;
+    let usage = sample(&format!("hamesh on {holder}, while {leader} leads"), cluster.process(HOLDER)?, window)?;
+    let after = cluster.status(HOLDER)?;
+    let token = |status: &Status| status.vip().and_then(|vip| vip.token);
+    ensure!(is_placed(&after) && token(&after) == token(&before), "the lease or the leader has changed");
+    ensure!(after.vip().is_some_and(|vip| vip.gate == "open"), "the holder's gate is not open");
+    Ok(usage)
+}
+
+/// Measures a program for `window`, and prints the share of each thread name.
+fn sample(label: &str, process: &Process, window: Duration) -> Result<Usage> {
+    sleep(SETTLE_TIME);
+    let (start, cpu_before, threads_before) = (Instant::now(), process.cpu_time(), process.threads());
+    sleep(window);
+    let (elapsed, cpu_after, threads_after) = (start.elapsed(), process.cpu_time(), process.threads());
+    let per_second = |count: u64| count as f64 / elapsed.as_secs_f64();
+    let percent = |time: Duration| time.div_duration_f64(elapsed) * 100.0;
+    let mut by_name = BTreeMap::<String, (u64, Duration)>::new();
+    for (id, thread) in threads_after {
+        let before = threads_before.get(&id);
+        let (wakeups, cpu_time) = by_name.entry(thread.name).or_default();
+        *wakeups += thread.wakeups - before.map_or(0, |before| before.wakeups);
+        *cpu_time += thread.cpu_time - before.map_or(Duration::ZERO, |before| before.cpu_time);
+    }
+    let usage = Usage {
+        wakeups: per_second(by_name.values().map(|(wakeups, _)| wakeups).sum()),
+        cpu: percent(cpu_after.saturating_sub(cpu_before)),
+        memory: process.memory()?,
+    };
+    let Memory { anonymous, binary } = usage.memory;
+    println!("{label}: {:.1} MiB anonymous, {:.1} MiB of the binary", mib(anonymous), mib(binary));
+    println!("  {:16} {:>10} {:>12}", "thread", "wake-ups/s", "% of a core");
+    for (name, (wakeups, cpu_time)) in by_name {
+        println!("  {name:16} {:>10.1} {:>12.3}", per_second(wakeups), percent(cpu_time));
+    }
+    println!("  {:16} {:>10.1} {:>12.3}", "total", usage.wakeups, usage.cpu);
+    Ok(usage)
+}

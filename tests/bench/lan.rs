@@ -1,0 +1,51 @@
+//! Hosts on one kernel bridge. Unlike the lab's standard network, it has no probes and no user-space switch, which
+//! would compete with the programs for CPU time.
+
+use crate::HAMESH;
+use anyhow::Result;
+use hamesh_lab::cluster::Cluster;
+use hamesh_lab::host::Host;
+use hamesh_lab::{LAN_NIC, PREFIX};
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+/// The subnet of the lab's standard VIP.
+const NETWORK: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 0);
+
+/// One LAN that carries both VRRP and the mesh.
+pub struct Lan {
+    /// The hosts with their addresses.
+    pub hosts: Vec<(Host, Ipv4Addr)>,
+    _bridge: Host,
+}
+
+impl Lan {
+    /// Creates fewer than 100 hosts, with their files below `dir`.
+    pub fn new(dir: &Path, names: &[impl AsRef<str>]) -> Result<Self> {
+        let bridge = Host::new("bridge", dir)?;
+        bridge.bash("ip link add lan up type bridge mcast_snooping 0")?;
+        let attach = |(number, name): (u32, &str)| {
+            let (host, address) = (Host::new(name, dir)?, Ipv4Addr::from_bits(NETWORK.to_bits() + number));
+            bridge.connect(name, &host, LAN_NIC)?;
+            bridge.bash(&format!("ip link set dev {name} master lan up"))?;
+            host.add_address(LAN_NIC, address, PREFIX)?;
+            Ok((host, address))
+        };
+        let hosts = (1..).zip(names.iter().map(AsRef::as_ref)).map(attach).collect::<Result<_>>()?;
+        Ok(Self { hosts, _bridge: bridge })
+    }
+
+    /// Creates the hosts lb1 to lb`count`.
+    pub fn with_directors(dir: &Path, count: usize) -> Result<Self> {
+        Self::new(dir, &Vec::from_iter((1..=count).map(|number| format!("lb{number}"))))
+    }
+
+    pub fn host(&self, index: usize) -> &Host {
+        &self.hosts[index].0
+    }
+
+    /// Configures every host as a node, without starting any.
+    pub fn configure_cluster(&self, cluster_toml: &str) -> Result<Cluster> {
+        Cluster::configure_hosts(&self.hosts, Path::new(HAMESH), cluster_toml)
+    }
+}
