@@ -4,6 +4,7 @@ use super::host::Process;
 use super::sys;
 use anyhow::{Context, Result};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -22,10 +23,22 @@ pub struct Memory {
 }
 
 impl Memory {
+    /// The sum of both parts.
+    #[must_use]
+    pub fn total(self) -> u64 {
+        self.anonymous + self.binary
+    }
+
     /// The sum of both parts, in MiB.
     #[must_use]
     pub fn total_mib(self) -> f64 {
-        mib(self.anonymous + self.binary)
+        mib(self.total())
+    }
+}
+
+impl fmt::Display for Memory {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{:.1} MiB anonymous + {:.1} MiB binary", mib(self.anonymous), mib(self.binary))
     }
 }
 

@@ -31,16 +31,24 @@ impl Vm {
     /// # Errors
     /// `tests/lab/vm fetch` has not been run, the guest does not boot, or the executable fails.
     pub fn run_current_exe(&self, arguments: &[&str]) -> Result<()> {
-        let status = Command::new(SCRIPT)
+        let status = self.command(arguments)?.status().with_context(|| format!("starting {SCRIPT}"))?;
+        ensure!(status.success(), "the run in the virtual machine failed; see the output above");
+        Ok(())
+    }
+
+    /// Prepares the command of [`Vm::run_current_exe`], for a caller that reads the output.
+    ///
+    /// # Errors
+    /// The current executable cannot be located.
+    pub fn command(&self, arguments: &[&str]) -> Result<Command> {
+        let mut command = Command::new(SCRIPT);
+        command
             .args(["boot", "--append", self.kernel_arguments])
             .args(self.virtual_time.then_some("--virtual-time"))
             .args(self.root_in_memory.then_some("--root-in-memory"))
             .arg(env::current_exe()?)
-            .args(arguments)
-            .status()
-            .with_context(|| format!("starting {SCRIPT}"))?;
-        ensure!(status.success(), "the run in the virtual machine failed; see the output above");
-        Ok(())
+            .args(arguments);
+        Ok(command)
     }
 }
 
