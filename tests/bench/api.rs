@@ -6,15 +6,16 @@
 mod clients;
 mod testbed;
 
+use crate::status::Snapshot;
 use anyhow::{Context, Result, ensure};
 use clap::value_parser;
 use clients::{Load, Route, RouteStats};
+use hamesh_lab::host::Process;
 use hamesh_lab::workdir::with_fresh_dir;
 use std::collections::BTreeMap;
-use std::fs;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
-use testbed::{Size, Snapshot, Testbed};
+use testbed::{Size, Testbed};
 
 #[derive(clap::Args, Debug)]
 pub struct Options {
@@ -36,7 +37,7 @@ pub struct Options {
 
 /// Allows for the allocator, whose free memory varies between rounds.
 const MAX_GROWTH_PERCENT: u64 = 10;
-const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub fn run(options: &Options) -> Result<()> {
     with_fresh_dir("bench-api", |dir| {
@@ -52,17 +53,17 @@ fn measure(options: &Options, testbed: &Testbed) -> Result<()> {
     let daemon = testbed.daemon()?;
     let before = testbed.snapshot()?;
     let start = Instant::now();
-    println!("\nanonymous memory of lb1 before the load: {} MiB", anonymous_kib(daemon.daemon_id()?)? >> 10);
+    println!("\nmemory of lb1 before the load: {} MiB", memory_kib(daemon)? >> 10);
     println!("round   peak, MiB   after, MiB   CPU, % of a core");
     let mut stats = BTreeMap::new();
     let mut memory_after = Vec::new();
     for round in 1..=options.rounds {
         let (round_start, cpu_before) = (Instant::now(), daemon.cpu_time());
         let load = Load { size: options.size, clients: options.clients, end: round_start + *options.load };
-        let peak = track_peak_memory(daemon.daemon_id()?, || testbed.host().netns().run(|| load.run(&mut stats)))?;
+        let peak = track_peak_memory(daemon, || testbed.host().netns().run(|| load.run(&mut stats)))?;
         let cpu = (daemon.cpu_time() - cpu_before).div_duration_f64(round_start.elapsed()) * 100.0;
         sleep(*options.rest);
-        let after = anonymous_kib(daemon.daemon_id()?)?;
+        let after = memory_kib(daemon)?;
         println!("{round:>5}   {:>9}   {:>10}   {cpu:>16.0}", peak >> 10, after >> 10);
         memory_after.push(after);
     }
@@ -125,22 +126,19 @@ fn verify_memory(after_rounds: &[u64]) -> Result<()> {
     Ok(())
 }
 
-/// Runs `work`, and returns the highest [`anonymous_kib`] of a process during that time.
-fn track_peak_memory(pid: u32, work: impl FnOnce() -> Result<()> + Send) -> Result<u64> {
+/// Runs `work`, and returns the highest [`memory_kib`] of a node during that time.
+fn track_peak_memory(daemon: &Process, work: impl FnOnce() -> Result<()> + Send) -> Result<u64> {
     thread::scope(|scope| {
         let worker = scope.spawn(work);
         let mut peak = 0;
         while !worker.is_finished() {
-            peak = peak.max(anonymous_kib(pid)?);
+            peak = peak.max(memory_kib(daemon)?);
             sleep(MEMORY_SAMPLE_INTERVAL);
         }
         worker.join().ok().context("the load generator panicked")?.map(|()| peak)
     })
 }
 
-/// The heap and stacks of a process. Unlike its resident size, this excludes the executable and mapped files.
-fn anonymous_kib(pid: u32) -> Result<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("hamesh has exited")?;
-    Ok(line.trim().trim_end_matches("kB").trim().parse()?)
+fn memory_kib(daemon: &Process) -> Result<u64> {
+    Ok(daemon.memory()?.total() >> 10)
 }

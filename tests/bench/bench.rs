@@ -3,24 +3,28 @@
 
 mod api;
 mod check_rate;
-mod checks;
 mod cost;
 mod failover;
 mod gate;
+mod ipvs;
 mod ipvs_table;
 mod lan;
-mod mesh;
+mod program;
 mod routed;
 mod routers;
 mod scale;
+mod servers;
+mod services;
 mod single_node;
 mod statistics;
+mod status;
 
 use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
 use hamesh_lab::vm::{self, Vm};
 use hamesh_lab::workdir::with_fresh_dir;
 use hamesh_lab::{gate_fixture, sandbox};
+use rustix::process::{Resource, getrlimit, setrlimit};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -50,41 +54,40 @@ enum Benchmark {
     Routed(routed::Options),
     /// CPU, memory, advertisement jitter and failover time with many virtual routers, compared with keepalived
     Scale(scale::Options),
-    /// CPU and memory use of health checks
-    Checks(checks::Options),
-    /// CPU use, traffic and convergence time of health gossip with many directors and servers
-    Mesh(mesh::Options),
     /// Response times, memory and cluster stability while many clients use the HTTP API of a large cluster
     Api(api::Options),
     /// Time to load, change and remove a large IPVS table, compared with keepalived (in a VM)
     IpvsTable,
     /// Highest health check rate that hamesh and keepalived both sustain, and CPU time per check (in a VM)
     CheckRate,
-    /// Internal: the servers of `checks` and `api`
-    #[command(hide = true)]
-    CheckServers,
     /// Internal: the process that `gate` freezes
     #[command(hide = true, name = gate_fixture::CHILD_ARGUMENT)]
     GateProcess { vip: std::net::IpAddr },
 }
 
 fn main() -> Result<ExitCode> {
+    raise_file_limit()?;
     match Options::parse().benchmark {
+        Some(Benchmark::Cost(options)) if vm::is_guest() => cost::run_in_guest(&options)?,
         Some(Benchmark::Cost(options)) => return run_in_sandbox(|| cost::run(&options)),
         Some(Benchmark::Gate(options)) => return run_in_sandbox(|| gate::run(&options)),
         Some(Benchmark::Failover(options)) => return run_in_sandbox(|| failover::run(&options)),
         Some(Benchmark::Routed(options)) => return run_in_sandbox(|| routed::run(&options)),
         Some(Benchmark::Scale(options)) => return run_in_sandbox(|| scale::run(&options)),
-        Some(Benchmark::Checks(options)) => return run_in_sandbox(|| checks::run(&options)),
         Some(Benchmark::Api(options)) => return run_in_sandbox(|| api::run(&options)),
-        Some(Benchmark::Mesh(options)) => mesh::run(&options)?,
         Some(Benchmark::IpvsTable) => run_in_vm("ipvs-table", ipvs_table::run)?,
         Some(Benchmark::CheckRate) => run_in_vm("check-rate", check_rate::run)?,
-        Some(Benchmark::CheckServers) => checks::serve()?,
         Some(Benchmark::GateProcess { .. }) => gate_fixture::run_child()?,
         None => Options::command().print_help()?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// keepalived and the real servers inherit this limit, and need a descriptor for each running check.
+fn raise_file_limit() -> Result<()> {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    Ok(setrlimit(Resource::Nofile, limit)?)
 }
 
 fn run_in_sandbox(run: impl FnOnce() -> Result<()>) -> Result<ExitCode> {

@@ -4,24 +4,60 @@
 //! A row is one experiment, and yields several figures. It fails if the work was not done, but not if it misses a
 //! target.
 
+mod change;
+mod chart;
+mod checks;
 mod figure;
+mod guest;
 mod idle;
 mod packets;
+mod publish;
+mod routers;
+mod sharing;
+mod table;
 
-use anyhow::{Context, Result, ensure};
-use clap::ValueEnum;
+use anyhow::{Result, ensure};
+use clap::{ValueEnum, value_parser};
 use figure::Figure;
 use hamesh_lab::workdir::with_fresh_dir;
-use std::path::Path;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 #[derive(clap::Args, Debug)]
 pub struct Options {
     /// The rows to measure [default: all]
     rows: Vec<Row>,
+    /// Write the results of these rows into the manual's table and chart
+    #[arg(long)]
+    publish: bool,
     /// Duration of each steady-state measurement
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
+    /// On a kernel without IPVS, skip the comparisons in the virtual machine
+    #[arg(long)]
+    no_vm: bool,
+    /// `checks`: checks per second
+    #[arg(long, default_value_t = 5_000, value_parser = value_parser!(u32).range(1..=50_000))]
+    check_rate: u32,
+    /// `table`: number of reloads
+    #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(2..))]
+    reloads: u32,
+    /// `routers`: number of virtual routers
+    #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u16).range(1..=1_000))]
+    routers: u16,
+    /// `sharing`: cluster sizes
+    #[arg(long, value_delimiter = ',', default_values_t = [3, 9, 24], value_parser = value_parser!(u8).range(2..100))]
+    directors: Vec<u8>,
+    /// `sharing`: number of real servers
+    #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(200..=100_000))]
+    shared_servers: u32,
+    /// `sharing`: time between two checks of a server by one director
+    #[arg(long, default_value = "10s")]
+    check_interval: humantime::Duration,
+    /// `sharing`: lease profile. With shorter timers, 24 daemons can overload a machine with two cores
+    #[arg(long, default_value = "wan")]
+    profile: String,
 }
 
 impl Options {
@@ -30,12 +66,23 @@ impl Options {
     }
 }
 
-#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 enum Row {
     /// CPU time per UDP packet on a MASTER
     Packets,
     /// Wake-ups, CPU and memory of an idle holder
     Idle,
+    /// CPU time per TCP check, and memory
+    Checks,
+    /// Memory with 37,205 real servers, after the start and after many reloads
+    Table,
+    /// CPU time when one server changes its state, among 100 and among 37,205
+    Change,
+    /// CPU, advertisement spacing and failback time with many virtual routers
+    Routers,
+    /// CPU, memory and the time to remove a failed server, with many daemons that share their checks
+    Sharing,
 }
 
 impl Row {
@@ -43,22 +90,28 @@ impl Row {
         format!("{self:?}").to_lowercase()
     }
 
-    fn measure(self, dir: &Path, options: &Options) -> Result<Vec<Figure>> {
-        match self {
+    fn measure(self, options: &Options) -> Result<Vec<Figure>> {
+        with_fresh_dir(&self.name(), |dir| match self {
             Self::Packets => packets::measure(dir, options.window()),
             Self::Idle => idle::measure(dir, options.window()),
-        }
+            Self::Checks => checks::measure(dir, options),
+            Self::Table => table::measure(dir, options),
+            Self::Change => change::measure(dir, options.window()),
+            Self::Routers => routers::measure(dir, options),
+            Self::Sharing => sharing::measure(dir, options),
+        })
     }
 }
 
+/// Continues after a row has failed, and prints and publishes the others.
 pub fn run(options: &Options) -> Result<()> {
     let rows = if options.rows.is_empty() { Row::value_variants() } else { &options.rows };
-    let (mut figures, mut failed) = (Vec::new(), Vec::new());
-    for row in rows {
+    let (mut measured, mut failed) = (BTreeMap::new(), Vec::new());
+    for &row in rows {
         println!("== {}", row.name());
         let start = Instant::now();
-        match with_fresh_dir(&row.name(), |dir| row.measure(dir, options)).with_context(|| row.name()) {
-            Ok(measured) => figures.extend(measured),
+        match row.measure(options) {
+            Ok(figures) => measured.extend([(row, figures)]),
             Err(error) => {
                 println!("error: {error:#}");
                 failed.push(row.name());
@@ -66,7 +119,15 @@ pub fn run(options: &Options) -> Result<()> {
         }
         println!("({:.0?})\n", start.elapsed());
     }
-    println!("{}", figure::terminal_table(&figures));
+    println!("{}", figure::terminal_table(measured.values().flatten()));
+    if options.publish && !measured.is_empty() {
+        publish::publish(measured)?;
+    }
     ensure!(failed.is_empty(), "these rows ended with an error: {}", failed.join(", "));
     Ok(())
+}
+
+/// The part of [`run`] that needs the kernel of the virtual machine.
+pub fn run_in_guest(options: &Options) -> Result<()> {
+    options.rows.iter().try_for_each(|row| guest::print_figures(&row.measure(options)?))
 }

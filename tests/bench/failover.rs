@@ -142,7 +142,7 @@ fn measure(topology: &Topology, pair: &mut dyn Pair, runs: u32) -> Result<[Vec<D
 
 pub fn run(options: &Options) -> Result<()> {
     let keepalived_path = keepalived::program()?;
-    let hamesh_path = Path::new(env!("CARGO_BIN_EXE_hamesh"));
+    let hamesh_path = Path::new(crate::HAMESH);
     let dir = fresh_dir("failover")?;
     println!("Median and maximum outage in {} runs", options.runs);
     println!(

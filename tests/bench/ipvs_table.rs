@@ -1,7 +1,10 @@
 //! Loads, changes and removes 2,277 services with 37,205 real servers, first with keepalived and then with hamesh, from
 //! the same keepalived.conf. The kernel's whole table is verified after each step.
 
+use crate::program::Program;
 use crate::single_node::{self, EXIT_TIMEOUT, STEP_TIMEOUT};
+use crate::status::{ServerStatus, Snapshot};
+use crate::{ipvs, servers};
 use anyhow::{Context, Result, ensure};
 use hamesh::kernel::ipvs::Ipvs;
 use hamesh::model::ipvs::{Endpoint, Forwarding, Protocol, RealServer, Scope, Service, ServiceKey, Settings, Table};
@@ -10,24 +13,25 @@ use hamesh_lab::keepalived;
 use nix::sys::signal::Signal;
 use std::fmt::Write;
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
-use std::path::{Path, PathBuf};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const SERVICES: u16 = 2_277;
-const SERVERS: u32 = 37_205;
+pub const SERVERS: u32 = 37_205;
 const VIPS: u8 = 20;
 /// Limits the wait for the services to be removed after SIGTERM.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The number of one-line reloads, of which the median is reported.
 const SMALL_RELOADS: u32 = 3;
 
 /// `one` is the weight of the first server of the middle service, and `all` that of every other server.
 #[derive(Clone, Copy)]
-struct Weights {
-    all: u32,
-    one: u32,
+pub struct Weights {
+    pub all: u32,
+    pub one: u32,
 }
 
 fn vip(number: u8) -> Ipv4Addr {
@@ -45,13 +49,13 @@ fn service_endpoints() -> Vec<Endpoint> {
 }
 
 /// No two services share a server.
-fn expected_table(weights: Weights) -> Table {
+pub fn expected_table(weights: Weights) -> Table {
     let mut table = Table::new();
-    let mut next = Ipv4Addr::new(10, 32, 0, 1).to_bits();
+    let mut next = 0;
     for (n, endpoint) in (0..).zip(service_endpoints()) {
         let count = SERVERS / u32::from(SERVICES) + u32::from(n < SERVERS % u32::from(SERVICES));
         let server = |k: u32| {
-            let address = Endpoint { ip: Ipv4Addr::from_bits(next + k).into(), port: 80 };
+            let address = Endpoint::from(SocketAddr::from(servers::address(next + k)));
             let weight = if n == u32::from(SERVICES / 2) && k == 0 { weights.one } else { weights.all };
             (address, RealServer::new(Forwarding::Nat, weight))
         };
@@ -83,9 +87,12 @@ fn keepalived_conf(weights: Weights) -> Result<String> {
     Ok(text)
 }
 
-struct Director {
+/// A host on which one program loads the table.
+pub struct Director {
+    program: Program,
     host: Host,
-    ipvs: Ipvs,
+    /// `None` on a kernel without IPVS. hamesh's desired table is then read through its API.
+    ipvs: Option<Ipvs>,
     scope: Scope,
 }
 
@@ -102,125 +109,147 @@ struct Measurement {
 }
 
 impl Director {
-    fn new(name: &str, dir: &Path) -> Result<Self> {
-        let host = Host::new(name, dir)?;
+    /// Creates and configures the host.
+    pub fn new(program: Program, dir: &Path, weights: Weights) -> Result<Self> {
+        let host = Host::new(&program.to_string(), dir)?;
         // The kernel accepts a real server only if it has a route to it.
         host.bash(
             "ip link add eth0 type veth peer name eth1; ip link set eth0 up; ip link set eth1 up; \
              ip addr add 10.5.0.1/8 dev eth0",
         )?;
-        let ipvs = host.netns().run(|| Ok(Ipvs::open()?))?;
-        let scope = Scope { addresses: (0..VIPS).map(|number| vip(number).into()).collect(), ..Scope::default() };
-        Ok(Self { host, ipvs, scope })
-    }
-
-    fn config_path(&self) -> PathBuf {
-        keepalived::config_path(&self.host)
-    }
-
-    /// Polls one service, because reading the whole table is slow. Returns when it first matched.
-    fn wait_service(&mut self, expected: &Table, key: &ServiceKey, program: &Process) -> Result<Instant> {
-        let end = Instant::now() + STEP_TIMEOUT;
-        let service = expected.get(key).context("unknown service")?;
-        loop {
-            if let Ok(servers) = self.ipvs.servers(key)
-                && servers.len() == service.servers.len()
-                && servers.iter().all(|(endpoint, server, ..)| service.servers.get(endpoint) == Some(server))
-            {
-                return Ok(Instant::now());
-            }
-            ensure!(Instant::now() <= end, "timed out waiting for {key}");
-            ensure!(matches!(program.state(), Some('S' | 'R' | 'D')), "the daemon has exited");
-            sleep(Duration::from_millis(3));
+        fs::write(keepalived::config_path(&host), keepalived_conf(weights)?)?;
+        if program == Program::Hamesh {
+            single_node::init(&host)?;
         }
+        let ipvs = ipvs::is_available().then(|| host.netns().run(|| Ok(Ipvs::open()?))).transpose()?;
+        let scope = Scope { addresses: (0..VIPS).map(|number| vip(number).into()).collect(), ..Scope::default() };
+        Ok(Self { program, host, ipvs, scope })
+    }
+
+    pub fn start(&self) -> Result<Process> {
+        single_node::start(self.program, &self.host)
+    }
+
+    /// Writes the configuration and sends SIGHUP. Returns the time of the signal.
+    pub fn reload(&self, weights: Weights, process: &Process) -> Result<Instant> {
+        fs::write(keepalived::config_path(&self.host), keepalived_conf(weights)?)?;
+        let signalled = Instant::now();
+        process.signal(Signal::SIGHUP)?;
+        Ok(signalled)
+    }
+
+    /// Waits for the service that has the weight `one`. Returns when it first matched.
+    pub fn wait_weight(&mut self, expected: &Table, process: &Process) -> Result<Instant> {
+        self.wait_service(expected, SERVICES / 2, process)
     }
 
     /// Waits for the last service, and then verifies the whole table. Returns when the table was complete.
-    fn wait_table(&mut self, expected: &Table, program: &Process) -> Result<Instant> {
-        let (last, _) = expected.last_key_value().context("the expected table is empty")?;
+    pub fn wait_table(&mut self, expected: &Table, process: &Process) -> Result<Instant> {
         let end = Instant::now() + STEP_TIMEOUT;
-        let mut seen = self.wait_service(expected, last, program)?;
-        loop {
-            let table = self.ipvs.table(&self.scope)?;
-            if table == *expected {
-                return Ok(seen);
-            }
-            ensure!(Instant::now() < end, "timed out waiting for the table, which has {} services", table.len());
+        let mut seen = self.wait_service(expected, SERVICES - 1, process)?;
+        while self.ipvs.is_some() && !self.has_table(expected)? {
+            ensure!(Instant::now() < end, "timed out waiting for the complete table");
             seen = Instant::now();
         }
+        Ok(seen)
     }
 
-    fn measure(&mut self, start: impl FnOnce(&Host) -> Result<Process>) -> Result<Measurement> {
-        let mut weights = Weights { all: 1, one: 1 };
-        let table = expected_table(weights);
-        let keys: Vec<ServiceKey> = table.keys().copied().collect();
-        let (first, middle) = (keys[0], keys[usize::from(SERVICES / 2)]);
-        fs::write(self.config_path(), keepalived_conf(weights)?)?;
-        let started = Instant::now();
-        let mut program = start(&self.host)?;
-        let from = self.wait_service(&table, &first, &program)?;
-        let done = self.wait_table(&table, &program)?;
-        let mut cpu = vec![program.cpu_time()];
-
-        let mut small_reloads = Vec::new();
-        for one in 2..2 + SMALL_RELOADS {
-            weights.one = one;
-            let table = expected_table(weights);
-            fs::write(self.config_path(), keepalived_conf(weights)?)?;
-            let signalled = Instant::now();
-            program.signal(Signal::SIGHUP)?;
-            small_reloads.push(self.wait_service(&table, &middle, &program)? - signalled);
-            self.wait_table(&table, &program)?;
-        }
-        small_reloads.sort_unstable();
-        cpu.push(program.cpu_time());
-
-        weights = Weights { all: 7, one: 7 };
-        let table = expected_table(weights);
-        fs::write(self.config_path(), keepalived_conf(weights)?)?;
-        let signalled = Instant::now();
-        program.signal(Signal::SIGHUP)?;
-        let full_reload = self.wait_table(&table, &program)? - signalled;
-        cpu.push(program.cpu_time());
-        let memory = program.memory()?.total_mib();
-
-        let signalled = Instant::now();
-        program.signal(Signal::SIGTERM)?;
-        while !self.ipvs.services()?.is_empty() && signalled.elapsed() < REMOVAL_TIMEOUT {
-            sleep(Duration::from_millis(3));
-        }
-        let removal = signalled.elapsed();
-        if program.wait(EXIT_TIMEOUT)?.is_none() {
-            println!("{}: still running {:.0?} after SIGTERM, sending SIGKILL", self.host.name(), signalled.elapsed());
-            program.kill()?;
-        }
-        let cpu = [cpu[0], cpu[1].saturating_sub(cpu[0]), cpu[2].saturating_sub(cpu[1])];
-        println!(
-            "{}: load {:.1?}, reloads {small_reloads:.1?} and {full_reload:.1?}, removal {removal:.1?}",
-            self.host.name(),
-            done - started
-        );
-        Ok(Measurement {
-            load: [done - started, done - from],
-            small_reload: small_reloads[small_reloads.len() / 2],
-            full_reload,
-            removal,
-            cpu,
-            memory,
+    /// Without IPVS, this compares only the number of servers, and the response adds to hamesh's memory.
+    pub fn has_table(&mut self, expected: &Table) -> Result<bool> {
+        Ok(match &mut self.ipvs {
+            Some(ipvs) => ipvs.table(&self.scope)? == *expected,
+            None => Snapshot::fetch(&self.host)?.servers() == SERVERS,
         })
+    }
+
+    /// Polls one service, because reading the whole table is slow. Returns when it first matched.
+    fn wait_service(&mut self, expected: &Table, index: u16, process: &Process) -> Result<Instant> {
+        let end = Instant::now() + STEP_TIMEOUT;
+        let (key, service) = expected.iter().nth(index.into()).context("unknown service")?;
+        while !self.has_service(key, service) {
+            ensure!(Instant::now() <= end, "timed out waiting for {key}");
+            ensure!(matches!(process.state(), Some('S' | 'R' | 'D')), "the daemon has exited");
+            sleep(POLL_INTERVAL);
+        }
+        Ok(Instant::now())
+    }
+
+    fn has_service(&mut self, key: &ServiceKey, expected: &Service) -> bool {
+        let Some(ipvs) = &mut self.ipvs else { return self.has_first_server(key, expected).unwrap_or(false) };
+        ipvs.servers(key).is_ok_and(|servers| {
+            servers.len() == expected.servers.len()
+                && servers.iter().all(|(endpoint, server, ..)| expected.servers.get(endpoint) == Some(server))
+        })
+    }
+
+    /// Compares the weight of a service's first server with hamesh's API.
+    fn has_first_server(&self, key: &ServiceKey, expected: &Service) -> Option<bool> {
+        let ServiceKey::Address(_, listen) = key else { return None };
+        let (Endpoint { ip: IpAddr::V4(ip), port }, server) = expected.servers.iter().next()? else { return None };
+        let name = format!("{}:{}/tcp", listen.ip, listen.port);
+        let status = ServerStatus::fetch(&self.host, &name, SocketAddrV4::new(*ip, *port)).ok()?;
+        Some(status.effective_weight == Some(server.weight))
     }
 }
 
+fn measure(program: Program, dir: &Path) -> Result<Measurement> {
+    let mut weights = Weights { all: 1, one: 1 };
+    let mut director = Director::new(program, dir, weights)?;
+    let table = expected_table(weights);
+    let started = Instant::now();
+    let mut process = director.start()?;
+    let from = director.wait_service(&table, 0, &process)?;
+    let done = director.wait_table(&table, &process)?;
+    let mut cpu = vec![process.cpu_time()];
+
+    let mut small_reloads = Vec::new();
+    for one in 2..2 + SMALL_RELOADS {
+        weights.one = one;
+        let table = expected_table(weights);
+        let signalled = director.reload(weights, &process)?;
+        small_reloads.push(director.wait_weight(&table, &process)? - signalled);
+        director.wait_table(&table, &process)?;
+    }
+    small_reloads.sort_unstable();
+    cpu.push(process.cpu_time());
+
+    weights = Weights { all: 7, one: 7 };
+    let table = expected_table(weights);
+    let signalled = director.reload(weights, &process)?;
+    let full_reload = director.wait_table(&table, &process)? - signalled;
+    cpu.push(process.cpu_time());
+    let memory = process.memory()?.total_mib();
+
+    let ipvs = director.ipvs.as_mut().context("the kernel has no IPVS")?;
+    let signalled = Instant::now();
+    process.signal(Signal::SIGTERM)?;
+    while !ipvs.services()?.is_empty() && signalled.elapsed() < REMOVAL_TIMEOUT {
+        sleep(POLL_INTERVAL);
+    }
+    let removal = signalled.elapsed();
+    if process.wait(EXIT_TIMEOUT)?.is_none() {
+        println!("{program}: still running {:.0?} after SIGTERM, sending SIGKILL", signalled.elapsed());
+        process.kill()?;
+    }
+    let cpu = [cpu[0], cpu[1].saturating_sub(cpu[0]), cpu[2].saturating_sub(cpu[1])];
+    println!(
+        "{program}: load {:.1?}, reloads {small_reloads:.1?} and {full_reload:.1?}, removal {removal:.1?}",
+        done - started
+    );
+    Ok(Measurement {
+        load: [done - started, done - from],
+        small_reload: small_reloads[small_reloads.len() / 2],
+        full_reload,
+        removal,
+        cpu,
+        memory,
+    })
+}
+
 pub fn run(dir: &Path) -> Result<()> {
-    let program = keepalived::program()?;
     println!("{SERVICES} services with {SERVERS} servers");
-    let mut director = Director::new("keepalived", dir)?;
-    let keepalived =
-        director.measure(|host| keepalived::run_with_lvs(host, &program)).context("measuring keepalived")?;
-    let mut director = Director::new("hamesh", dir)?;
-    fs::write(director.config_path(), keepalived_conf(Weights { all: 1, one: 1 })?)?;
-    single_node::init(&director.host)?;
-    let hamesh = director.measure(single_node::start).context("measuring hamesh")?;
+    let keepalived = measure(Program::Keepalived, dir).context("measuring keepalived")?;
+    let hamesh = measure(Program::Hamesh, dir).context("measuring hamesh")?;
 
     println!("{:44} {:>10} {:>10} {:>18}", "", "hamesh", "keepalived", "hamesh/keepalived");
     let print_row = |label: &str, field: fn(&Measurement) -> Duration| {

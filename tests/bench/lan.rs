@@ -6,6 +6,7 @@ use anyhow::Result;
 use hamesh_lab::cluster::Cluster;
 use hamesh_lab::host::Host;
 use hamesh_lab::{LAN_NIC, PREFIX};
+use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
@@ -15,7 +16,7 @@ const NETWORK: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 0);
 /// One LAN that carries both VRRP and the mesh.
 pub struct Lan {
     /// The hosts with their addresses.
-    pub hosts: Vec<(Host, Ipv4Addr)>,
+    hosts: Vec<(Host, Ipv4Addr)>,
     _bridge: Host,
 }
 
@@ -44,8 +45,26 @@ impl Lan {
         &self.hosts[index].0
     }
 
+    pub fn hosts(&self) -> impl Iterator<Item = &Host> {
+        self.hosts.iter().map(|(host, _)| host)
+    }
+
     /// Configures every host as a node, without starting any.
     pub fn configure_cluster(&self, cluster_toml: &str) -> Result<Cluster> {
         Cluster::configure_hosts(&self.hosts, Path::new(HAMESH), cluster_toml)
     }
+}
+
+/// Stops the running nodes, and starts them with another `cluster.toml`.
+///
+/// Use this to give a large configuration to a cluster that was formed with a small one. Forming requests the complete
+/// status many times, which is slow and would add to the memory that is measured.
+pub fn restart_with(cluster: &mut Cluster, cluster_toml: &str) -> Result<()> {
+    let nodes = Vec::from_iter((0..cluster.size()).filter(|node| cluster.process(*node).is_ok()));
+    nodes.iter().rev().try_for_each(|node| cluster.stop(*node))?;
+    for node in nodes {
+        fs::write(cluster.cluster_file(node), cluster_toml)?;
+        cluster.start(node, &[])?;
+    }
+    Ok(())
 }

@@ -31,7 +31,7 @@ const REPLY_TIME: Duration = Duration::from_millis(100);
 
 pub fn run(options: &Options) -> Result<()> {
     let recipe = Recipe::new(Path::new(env!("CARGO_MANIFEST_DIR")));
-    let program = Path::new(env!("CARGO_BIN_EXE_hamesh"));
+    let program = Path::new(crate::HAMESH);
     let events = if options.events.is_empty() { Event::value_variants() } else { &options.events };
     println!(
         "Median / maximum of {} runs, in ms. The outage lasts from the first to the last lost request.",

@@ -1,8 +1,10 @@
-//! A one-node hamesh cluster that reads the host's keepalived.conf, for the comparisons in the virtual machine.
+//! keepalived, or a one-node hamesh cluster, with the host's keepalived.conf.
 
-use crate::HAMESH;
+use crate::program::Program;
+use crate::{HAMESH, ipvs};
 use anyhow::Result;
 use hamesh_lab::host::{Host, Process};
+use hamesh_lab::keepalived;
 use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
@@ -12,8 +14,13 @@ use std::time::Duration;
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(400);
 pub const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub fn start(host: &Host) -> Result<Process> {
-    let args = ["run".into(), "--config".into(), host.dir().join("hamesh.toml").into_os_string()];
+/// On a kernel without IPVS, hamesh runs with `--no-ipvs`, and keepalived exits.
+pub fn start(program: Program, host: &Host) -> Result<Process> {
+    if program == Program::Keepalived {
+        return keepalived::run_with_lvs(host, &keepalived::program()?);
+    }
+    let mut args = vec!["run".into(), "--config".into(), host.dir().join("hamesh.toml").into_os_string()];
+    args.extend((!ipvs::is_available()).then(|| "--no-ipvs".into()));
     host.start("hamesh", Path::new(HAMESH), &args, &[])
 }
 

@@ -1,25 +1,26 @@
 //! Three directors with many VIPs, services and real servers.
 //!
 //! The directors run with `--no-ipvs`. Each checks every server over TCP. The servers' addresses are local to each
-//! director, where one process accepts all connections, so that the checks do not load the user-space switch.
+//! director, where one thread accepts all connections, so that the checks do not load the user-space switch.
 
+use crate::HAMESH;
+use crate::lan::restart_with;
+use crate::servers::{self, Servers};
+use crate::status::Snapshot;
 use anyhow::{Result, ensure};
 use clap::value_parser;
 use derive_more::Display;
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::{Host, Process};
-use hamesh_lab::metrics::{METRICS_ADDRESS, http_get};
 use hamesh_lab::observer::Observer;
 use hamesh_lab::switch::Switch;
 use hamesh_lab::topology::{PRIORITIES, Topology};
 use hamesh_lab::variant::VrrpVariant;
-use hamesh_lab::wait::{TIMEOUT, wait_for};
+use hamesh_lab::wait::wait_for;
 use hamesh_lab::{GROUP, VIP};
-use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::fs;
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -27,8 +28,6 @@ const NODES: usize = 3;
 const LB1: usize = 0;
 /// A VRID has eight bits, so more VIPs need more LANs.
 const VIPS_PER_LAN: u32 = 250;
-const FIRST_SERVER: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 1);
-const SERVER_NETWORK: &str = "10.32.0.0/11";
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The size of the configuration.
@@ -82,7 +81,7 @@ impl Size {
         }
         for service in 0..self.services {
             let addresses = (service..self.servers).step_by(self.services.try_into()?);
-            let addresses = addresses.map(|server| Ipv4Addr::from_bits(FIRST_SERVER.to_bits() + server));
+            let addresses = addresses.map(servers::address);
             writeln!(
                 toml,
                 "[service.{}]\nvip = \"{}\"\nlisten = \"{}:{}\"\nforwarding = \"nat\"\nserver = [{}]\n\
@@ -91,7 +90,7 @@ impl Size {
                 self.vip_name(service),
                 vip_address(service % self.vips),
                 1000 + service / self.vips,
-                Vec::from_iter(addresses.map(|address| format!("{{ address = \"{address}:80\" }}"))).join(", "),
+                Vec::from_iter(addresses.map(|address| format!("{{ address = \"{address}\" }}"))).join(", "),
                 self.check_interval,
             )?;
         }
@@ -117,35 +116,10 @@ fn vip_address(vip: u32) -> Ipv4Addr {
     if vip == 0 { VIP } else { lan_address(vip / VIPS_PER_LAN, 257 + vip % VIPS_PER_LAN) }
 }
 
-/// The fields of `/v1/status` that the benchmark uses.
-#[derive(Deserialize)]
-pub struct Snapshot {
-    pub cluster: ClusterStatus,
-    nodes: Vec<hamesh_lab::status::NodeStatus>,
-    pub vips: Vec<hamesh_lab::status::VipStatus>,
-    services: Vec<ServiceStatus>,
-}
-
-#[derive(Deserialize)]
-pub struct ClusterStatus {
-    leader: Option<String>,
-    pub term: u64,
-}
-
-#[derive(Deserialize)]
-struct ServiceStatus {
-    server_counts: ServerCounts,
-}
-
-#[derive(Deserialize)]
-struct ServerCounts {
-    up: u32,
-}
-
 pub struct Testbed {
     cluster: Cluster,
     topology: Topology,
-    _servers: Vec<Process>,
+    _servers: Vec<Servers>,
     _lans: Vec<Switch>,
 }
 
@@ -156,7 +130,7 @@ impl Testbed {
         let topology = Topology::with_vip(dir, 1, VIP.into(), PROBE_INTERVAL)?;
         let hosts = Vec::from_iter(topology.directors.iter().map(|director| &director.host));
         let lans = (0..size.vips.div_ceil(VIPS_PER_LAN)).map(|lan| add_lan(&hosts, lan)).collect::<Result<_>>()?;
-        let servers = hosts.iter().map(|host| start_servers(host)).collect::<Result<_>>()?;
+        let servers = hosts.iter().map(|&host| Servers::on_host(host.clone())).collect::<Result<_>>()?;
         let cluster = form_cluster(&topology, size)?;
         let testbed = Self { cluster, topology, _servers: servers, _lans: lans };
         testbed.wait_ready(size)?;
@@ -174,9 +148,7 @@ impl Testbed {
             status.cluster.leader.is_some()
                 && status.nodes.iter().filter(|node| node.voter && node.reachable).count() == NODES
         })?;
-        wait("every server to be up", &|status| {
-            status.services.iter().map(|service| service.server_counts.up).sum::<u32>() == size.servers
-        })?;
+        wait("every server to be up", &|status| status.servers_up() == size.servers)?;
         wait("every VIP to be on its preferred node", &|status| {
             let holders: BTreeMap<_, _> = status.vips.iter().map(|vip| (&vip.name, vip.holder.as_deref())).collect();
             let preferred = |vip| Some(self.cluster.name(preferred_node(vip)));
@@ -202,9 +174,7 @@ impl Testbed {
 
     /// The status of lb1, without the servers.
     pub fn snapshot(&self) -> Result<Snapshot> {
-        let mut stream = self.host().netns().run(|| Ok(TcpStream::connect(METRICS_ADDRESS)?))?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        Ok(serde_json::from_str(&http_get(&mut stream, "/v1/status?servers=false")?)?)
+        Snapshot::fetch(self.host())
     }
 }
 
@@ -220,24 +190,12 @@ fn add_lan(hosts: &[&Host], lan: u32) -> Result<Switch> {
     Ok(switch)
 }
 
-fn start_servers(host: &Host) -> Result<Process> {
-    host.bash(&format!("ip route add local {SERVER_NETWORK} dev lo"))?;
-    host.start("servers", &std::env::current_exe()?, &["check-servers".into()], &[])
-}
-
-/// Forms the cluster with one VIP, and restarts it with the full configuration. Forming requests the complete status
-/// many times, which would otherwise be part of the memory before the load.
 fn form_cluster(topology: &Topology, size: Size) -> Result<Cluster> {
-    let hamesh = Path::new(env!("CARGO_BIN_EXE_hamesh"));
-    let mut cluster = Cluster::configure(topology, hamesh, &cluster_toml(VrrpVariant::V3, &PRIORITIES))?.without_ipvs();
+    let mut cluster =
+        Cluster::configure(topology, Path::new(HAMESH), &cluster_toml(VrrpVariant::V3, &PRIORITIES))?.without_ipvs();
     cluster.init(&mut |_| {})?;
     (1..NODES).try_for_each(|node| cluster.join(node, &mut |_| {}))?;
     cluster.wait(LB1, "three voters", |status| status.nodes.iter().filter(|node| node.voter).count() == NODES)?;
-    (0..NODES).rev().try_for_each(|node| cluster.stop(node))?;
-    let toml = size.cluster_toml()?;
-    for node in 0..NODES {
-        fs::write(cluster.cluster_file(node), &toml)?;
-        cluster.start(node, &[])?;
-    }
+    restart_with(&mut cluster, &size.cluster_toml()?)?;
     Ok(cluster)
 }

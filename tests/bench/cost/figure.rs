@@ -1,11 +1,12 @@
 //! One line of the cost table.
 
 use comfy_table::{Table, presets};
+use serde::{Deserialize, Serialize};
 
 const HEADER: [&str; 6] = ["Work", "hamesh", "keepalived", "Ratio", "Target", "Result"];
 
 /// A measured value of hamesh, in which less is better.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Figure {
     work: String,
     unit: String,
@@ -17,12 +18,28 @@ pub struct Figure {
 }
 
 /// An upper limit.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Target {
     /// For hamesh's value, in the unit of the figure.
     Value(f64),
     /// For the ratio of hamesh to keepalived.
     Ratio(f64),
+}
+
+/// A figure compared with its target.
+pub struct Outcome {
+    /// The value or the ratio that the target limits.
+    pub value: f64,
+    pub limit: f64,
+    /// `value` with its unit.
+    pub text: String,
+}
+
+impl Outcome {
+    pub fn verdict(&self) -> &'static str {
+        if self.value <= self.limit { "met" } else { "missed" }
+    }
 }
 
 impl Figure {
@@ -45,40 +62,59 @@ impl Figure {
         Self { target: Some(target), ..self }
     }
 
-    /// The value that the target limits, and the limit.
-    fn value_and_limit(&self) -> Option<(f64, f64)> {
-        match self.target? {
-            Target::Value(limit) => Some((self.hamesh, limit)),
-            Target::Ratio(limit) => Some((self.ratio?, limit)),
-        }
+    pub fn work(&self) -> &str {
+        &self.work
+    }
+
+    /// `None` if the figure has no target.
+    pub fn outcome(&self) -> Option<Outcome> {
+        Some(match self.target? {
+            Target::Value(limit) => Outcome { value: self.hamesh, limit, text: self.quantity(self.hamesh) },
+            Target::Ratio(limit) => {
+                let value = self.ratio?;
+                Outcome { value, limit, text: format!("{}× keepalived", round(value)) }
+            }
+        })
+    }
+
+    fn quantity(&self, value: f64) -> String {
+        format!("{}{}", round(value), self.unit)
     }
 
     fn cells(&self) -> [String; 6] {
-        let quantity = |value: f64| format!("{}{}", round(value), self.unit);
         let target = |target| match target {
             Target::Value(limit) => format!("≤ {limit}{}", self.unit),
             Target::Ratio(limit) => format!("ratio ≤ {limit}"),
         };
-        let result = |(value, limit)| if value <= limit { "met" } else { "missed" }.to_owned();
         [
             self.work.clone(),
-            quantity(self.hamesh),
-            self.keepalived.map(quantity).unwrap_or_default(),
+            self.quantity(self.hamesh),
+            self.keepalived.map(|value| self.quantity(value)).unwrap_or_default(),
             self.ratio.map(round).unwrap_or_default(),
             self.target.map(target).unwrap_or_default(),
-            self.value_and_limit().map(result).unwrap_or_default(),
+            self.outcome().map_or("", |outcome| outcome.verdict()).to_owned(),
         ]
     }
 }
 
-/// Formats a number with three significant digits, and at most three decimals.
+/// Formats a number with about three significant digits, and at most three decimals.
 fn round(value: f64) -> String {
     let decimals = [100.0, 10.0, 0.1].into_iter().filter(|bound| value != 0.0 && value.abs() < *bound).count();
     format!("{value:.decimals$}")
 }
 
-pub fn terminal_table(figures: &[Figure]) -> Table {
+/// Formats a number below one million as the manual does, such as `37,205`.
+pub fn thousands(number: u32) -> String {
+    if number < 1000 { number.to_string() } else { format!("{},{:03}", number / 1000, number % 1000) }
+}
+
+pub fn terminal_table<'a>(figures: impl Iterator<Item = &'a Figure>) -> Table {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(HEADER).add_rows(figures.iter().map(Figure::cells));
+    table.load_style(presets::NOTHING).set_header(HEADER).add_rows(figures.map(Figure::cells));
     table
+}
+
+pub fn markdown_table(figures: &[Figure]) -> String {
+    let lines = String::from_iter(figures.iter().map(|figure| format!("| {} |\n", figure.cells().join(" | "))));
+    format!("| {} |\n|{}\n{lines}", HEADER.join(" | "), "---|".repeat(HEADER.len()))
 }

@@ -7,7 +7,7 @@ use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Process;
 use hamesh_lab::status::Status;
 use hamesh_lab::topology::PRIORITIES;
-use hamesh_lab::usage::{Memory, mib};
+use hamesh_lab::usage::Memory;
 use hamesh_lab::variant::VrrpVariant;
 use hamesh_lab::wait::wait_for;
 use hamesh_lab::{LAN_NIC, VIP, keepalived};
@@ -122,8 +122,7 @@ fn sample(label: &str, process: &Process, window: Duration) -> Result<Usage> {
         cpu: percent(cpu_after.saturating_sub(cpu_before)),
         memory: process.memory()?,
     };
-    let Memory { anonymous, binary } = usage.memory;
-    println!("{label}: {:.1} MiB anonymous, {:.1} MiB of the binary", mib(anonymous), mib(binary));
+    println!("{label}: {}", usage.memory);
     println!("  {:16} {:>10} {:>12}", "thread", "wake-ups/s", "% of a core");
     for (name, (wakeups, cpu_time)) in by_name {
         println!("  {name:16} {:>10.1} {:>12.3}", per_second(wakeups), percent(cpu_time));

@@ -1,11 +1,13 @@
 //! Captures VRRP advertisements with raw sockets, and gratuitous ARP with packet sockets.
 
 use crate::routers::{LANS, Routers, lan};
-use anyhow::Result;
+use crate::statistics::percentile;
+use anyhow::{Result, ensure};
 use hamesh::vrrp;
 use hamesh_lab::frame::{is_gratuitous, parse_arp};
 use hamesh_lab::host::{Host, link_index};
 use hamesh_lab::sys;
+use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -18,6 +20,8 @@ use std::time::{Duration, Instant};
 /// Only this many virtual routers are timed. Timing all would use more CPU than the programs under test.
 const TIMED_ROUTERS: u8 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Holds every announcement of a failover. A dropped one would be noticed only when it is repeated, 5 s later.
+const ANNOUNCEMENT_BUFFER: usize = 64 << 20;
 /// Offsets in an advertisement whose IPv4 header has no options.
 const VRID_OFFSET: usize = 21;
 const PRIORITY_OFFSET: usize = 22;
@@ -35,12 +39,11 @@ impl AdvertStats {
         let timed = advert_socket(backup, 0, Some(TIMED_ROUTERS))?;
         let claims = (0..LANS).map(|number| advert_socket(master, number, None)).collect::<Result<Vec<_>>>()?;
         let end = Instant::now() + window;
-        let mut gaps = thread::spawn(move || measure_gaps(timed, end))
+        let gaps = thread::spawn(move || measure_gaps(timed, end))
             .join()
             .map_err(|_| anyhow::anyhow!("the capture thread panicked"))??;
-        gaps.sort_unstable();
-        let in_intervals = |at: usize| gaps.get(at).map_or(0.0, |span| span.as_secs_f64() / interval.as_secs_f64());
-        let last = gaps.len().saturating_sub(1);
+        ensure!(!gaps.is_empty(), "the MASTER sent no advertisements");
+        let in_intervals = || gaps.iter().map(|gap| gap.div_duration_f64(interval));
         let mut from_backup = 0;
         for mut socket in claims {
             let mut packet = [0; 2048];
@@ -48,10 +51,7 @@ impl AdvertStats {
                 from_backup += u64::from(length > PRIORITY_OFFSET && packet[PRIORITY_OFFSET] > 0);
             }
         }
-        Ok(Self {
-            spacing: [in_intervals(gaps.len() / 2), in_intervals(last * 99 / 100), in_intervals(last)],
-            from_backup,
-        })
+        Ok(Self { spacing: [50, 99, 100].map(|percent| percentile(in_intervals(), percent)), from_backup })
     }
 }
 
@@ -128,9 +128,9 @@ impl OwnerTracker {
                     SockFilter::new(0x06, 0, 0, 0),
                     SockFilter::new(0x06, 0, 0, u32::MAX),
                 ])?;
-                // Thousands of addresses are announced at once, and a dropped announcement is repeated only a minute
-                // later.
-                socket.set_recv_buffer_size(4 << 20)?;
+                // Without the privilege to exceed `rmem_max`, the buffer may be too small.
+                setsockopt(&socket, RcvBufForce, &ANNOUNCEMENT_BUFFER)
+                    .or_else(|_| socket.set_recv_buffer_size(ANNOUNCEMENT_BUFFER))?;
                 socket.set_nonblocking(false)?;
                 socket.set_read_timeout(Some(POLL_INTERVAL))?;
                 let (ownership, stop) = (ownership.clone(), stop.clone());
@@ -149,11 +149,11 @@ impl OwnerTracker {
 
     /// Waits until `director` owns every address. Returns the time from the start or reset to the last change, or
     /// `None` after `timeout`.
-    pub fn wait_owns_all(&self, director: usize, size: Routers, timeout: Duration) -> Option<Duration> {
+    pub fn wait_owns_all(&self, director: usize, routers: Routers, timeout: Duration) -> Option<Duration> {
         let started = *lock(&self.started);
         loop {
             let owned = lock(&self.ownership).owner.values().filter(|owner| **owner == director).count();
-            if owned >= size.addresses() {
+            if owned >= routers.addresses() {
                 return Some(lock(&self.ownership).last.unwrap_or(started).saturating_duration_since(started));
             }
             if started.elapsed() > timeout {
