@@ -16,6 +16,7 @@ mod scale;
 mod servers;
 mod services;
 mod single_node;
+mod soak;
 mod statistics;
 mod status;
 
@@ -46,6 +47,8 @@ struct Options {
 enum Benchmark {
     /// CPU and memory use against their targets, compared with keepalived
     Cost(cost::Options),
+    /// Verifies that memory, descriptors and disk use stay flat during failovers, reloads and scrapes
+    Soak(soak::Options),
     /// When the kernel closes the gate of a frozen process, and the cost of a lease renewal
     Gate(gate::Options),
     /// Outage after the MASTER stops or crashes, compared with keepalived
@@ -70,6 +73,7 @@ fn main() -> Result<ExitCode> {
     match Options::parse().benchmark {
         Some(Benchmark::Cost(options)) if vm::is_guest() => cost::run_in_guest(&options)?,
         Some(Benchmark::Cost(options)) => return run_in_sandbox(|| cost::run(&options)),
+        Some(Benchmark::Soak(options)) => return run_in_sandbox(|| soak::run(&options)),
         Some(Benchmark::Gate(options)) => return run_in_sandbox(|| gate::run(&options)),
         Some(Benchmark::Failover(options)) => return run_in_sandbox(|| failover::run(&options)),
         Some(Benchmark::Routed(options)) => return run_in_sandbox(|| routed::run(&options)),
